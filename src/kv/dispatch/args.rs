@@ -1,4 +1,5 @@
-//! Helpers for parsing a command's arguments.
+//! Helpers with which handlers parse their arguments. They accept what Redis accepts, and fail with
+//! its error messages.
 
 use super::{Access, Outcome, SYNTAX, Stop, Target, Visitor};
 use crate::kv::error::CommandError;
@@ -40,7 +41,8 @@ pub fn operand<'a>(rest: &mut ArgSlice<'a>) -> Outcome<&'a [u8]> {
     rest.split_off_first().copied().ok_or(SYNTAX)
 }
 
-/// Visits the keys that follow a `numkeys` argument at `AT`.
+/// Visits the keys of a command such as `ZUNION numkeys key ...`, whose `numkeys` argument is at
+/// position `AT`.
 pub fn counted_keys<'a, const AT: usize, const WRITES: bool>(
     args: Args<'a>,
     visit: &mut Visitor<'a, '_>,

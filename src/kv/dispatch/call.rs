@@ -1,11 +1,23 @@
-//! The context of a handler, and the one way to pause.
+//! The context that a handler runs in, which lets a long command pause and resume.
 //!
 //! When the turn's budget is spent, a handler returns [`Stop::Pause`]. Its [`Job`] is kept, and the
-//! next turn runs the handler again from its start with that job.
+//! next turn calls the handler again *from its start* with that job. Most handlers leave this to
+//! their one long loop, [`Call::steps`] or [`Call::emit`]. For example, `SADD` with a million
+//! members does this:
 //!
-//! Most handlers leave this to their one long loop, [`Call::steps`] or [`Call::emit`]. After a pause,
-//! [`Call::open`] returns the collection as it was left, and the loop continues with its original
-//! range. So a handler must write nothing before its loop, and must not fail after a write.
+//! ```text
+//! let mut set = call.open(key, Set)?;                     runs in every slice
+//! let added = call.change_each(&mut set, members, ..)?;   continues where it paused
+//! call.save(&set, "sadd");                                runs once, in the last slice
+//! ```
+//!
+//! After a pause, [`Call::open`] returns the collection as the loop left it, and the loop continues
+//! with the rest of its original range. Two rules follow. A handler must write nothing before its
+//! loop, because that code is repeated. And it must not fail after a write, because nothing undoes
+//! the write.
+//!
+//! Each slice parses the arguments again. A resumed [`Call::steps`] runs several times as long as
+//! that took, so the total work stays linear.
 
 use std::any::Any;
 use std::borrow::Cow;
@@ -25,11 +37,12 @@ use crate::proto::reply::Reply;
 pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 pub const SYNTAX: Stop = Stop::Invalid(CommandError::Syntax);
 
-/// The work of walking one argument, once per slice.
+/// The work that is charged for parsing one argument, which every slice does again.
 const ARG_WORK: u64 = 16;
-/// A resumed loop runs this many times as long as it took to reach it, which keeps the total linear.
+/// A resumed loop does at least this many times the work that the handler repeated to reach it,
+/// even if that exceeds the turn's budget.
 const SLICE_RATIO: u64 = 3;
-/// The memory of an entry in a map of a job's state, without its key.
+/// The estimated size of one entry, without its key, in a map that a handler keeps in its job.
 const MAP_ENTRY_BYTES: usize = 96;
 
 /// Why a handler returns without a reply. Errors convert into it with `?`.
@@ -71,7 +84,7 @@ pub type Resume = Option<Box<Job>>;
 pub struct Open<'a> {
     pub key: &'a [u8],
     tree: Collection,
-    /// It replaces whatever the key holds.
+    /// Whether saving the collection replaces the key's old value, of whatever type.
     is_new: bool,
 }
 
@@ -89,19 +102,21 @@ impl DerefMut for Open<'_> {
     }
 }
 
-/// What survives a pause.
+/// The state of a command that is kept while it is paused.
 #[derive(Debug, Default)]
 pub struct Job {
     /// Whether the command has paused before.
     pub is_resumed: bool,
-    /// The loop's first step, and those that remain.
+    /// The start of the loop's original range.
     pub first: usize,
+    /// The steps of the loop that have not run yet.
     pub left: Range<usize>,
     /// The handler's own count, such as of added elements.
     pub total: usize,
     /// The reply that is being written.
     pub out: Output,
-    /// See [`Job::parts`]. Most commands have none, and `None` is free to drop.
+    /// See [`Job::parts`]. It is an `Option` because most commands do not use it, and dropping
+    /// `None` costs nothing.
     parts: Option<Vec<Reply>>,
     /// The size of `parts`, if they are a transaction's replies.
     pub held_bytes: usize,
@@ -114,12 +129,14 @@ pub struct Job {
     /// See [`Call::reserve`].
     reserved_bytes: u64,
     seed: Option<u64>,
-    /// The collection that the loop was changing, and its key unless it is a new one.
+    /// The collection that the loop was changing when it paused, with its key. The key is `None` if
+    /// the collection came from [`Call::create`].
     edited: Option<Box<(Option<Vec<u8>>, Collection)>>,
 }
 
 impl Job {
-    /// Replies that are complete, or a second list beside `out`.
+    /// A list of replies that survives a pause, for example those of a transaction's finished
+    /// commands, or the items of a second array in a reply such as that of `XAUTOCLAIM`.
     pub fn parts(&mut self) -> &mut Vec<Reply> {
         self.parts.get_or_insert_default()
     }
@@ -128,7 +145,8 @@ impl Job {
         self.parts.as_ref().map_or(0, Vec::len)
     }
 
-    /// The handler's own state, which starts as the default. A handler has one such type.
+    /// Any further state that the handler keeps across pauses. It starts as `T::default()`. A
+    /// handler must use the same `T` in every call.
     pub fn state<T: Default + Any + Send>(&mut self) -> &mut T {
         let state = self.state.get_or_insert_with(|| Box::new(T::default()));
         state.downcast_mut().expect("a handler has one type of state")
@@ -145,8 +163,9 @@ pub struct Call<'s> {
     pub executor: Executor<'s>,
     pub spec: &'static Spec,
     pub job: Job,
-    /// When this slice began, and the work of walking the arguments, which the store does not count.
+    /// The store's work counter when this slice began.
     started: Until,
+    /// The work of parsing the arguments in this slice, which the store's counter does not include.
     parsing_work: u64,
 }
 
@@ -183,13 +202,14 @@ impl<'s> Call<'s> {
         Ok(operands)
     }
 
-    /// Pauses a pass over more arguments than each slice could walk again.
+    /// Pauses, and records that the arguments `rest` have not been processed. This is for commands
+    /// with so many arguments that parsing them all again in each slice would take too long.
     pub fn pause_before<T>(&mut self, rest: Args<'_>) -> Outcome<T> {
         self.job.rest = Some(rest.as_suffix());
         Err(Stop::Pause)
     }
 
-    /// The arguments that [`Call::pause_before`] left of `all`, or else all of them.
+    /// The arguments that remained at [`Call::pause_before`], or `all` if there was no such pause.
     pub fn resume_args<'a>(&mut self, all: Args<'a>) -> Args<'a> {
         self.job.rest.take().map_or(all, |rest| all.suffix(rest))
     }
@@ -200,18 +220,20 @@ impl<'s> Call<'s> {
         self.executor.nested().run(spec, args, &mut self.job.nested).ok_or(Stop::Pause)
     }
 
-    /// The store and the reply's items, borrowed together.
+    /// Borrows the store and the reply that is being built at the same time.
     pub fn io(&mut self) -> (&Store, &mut Output) {
         (self.executor.store(), &mut self.job.out)
     }
 
-    /// A random number. In the log, it is the same on every node.
+    /// A random number below `bound`. For a logged command, it is the same on every node.
     pub fn random_below(&mut self, bound: usize) -> usize {
         let seed = self.job.seed.unwrap_or_else(|| self.seed());
         (*self.job.seed.insert(Rng::new(seed).draw()) % bound as u64) as usize
     }
 
-    /// Accounts for a new entry in a map of the job's state. Call it only before the first write.
+    /// Counts one more entry of the handler's temporary data against the memory limit, and fails
+    /// with an OOM error if it does not fit. Because it can fail, call it only before the first
+    /// write.
     pub fn reserve(&mut self, key_bytes: usize) -> Outcome<()> {
         self.job.reserved_bytes += (key_bytes + MAP_ENTRY_BYTES) as u64;
         let allowance = self.store().allowance().max(limits::MEMORY_OVERSHOOT_BYTES);
@@ -287,14 +309,16 @@ impl<'s> Call<'s> {
         }
     }
 
-    /// Ends the loop after this step.
+    /// If `is_done`, ends the loop after the current step.
     pub fn stop_if(&mut self, is_done: bool) {
         if is_done {
             self.job.left.end = 0;
         }
     }
 
-    /// Runs `step` for each number of `range`, and returns `job.total`.
+    /// Runs `step` for each number of `range`, and returns `job.total`. When the budget is spent,
+    /// it stores `open` in the job and fails with [`Stop::Pause`]. After a pause it ignores
+    /// `range`, and continues with the steps that were left.
     pub fn steps(
         &mut self,
         open: &mut Open<'_>,
@@ -344,8 +368,9 @@ impl<'s> Call<'s> {
         })
     }
 
-    /// Removes as many entries as `range` is long, a leaf at a time. `next` returns the rank at
-    /// which to continue, and how many to remove there at most.
+    /// Removes `range.len()` entries from the collection, up to one leaf of its tree per step.
+    /// Before each step, `next` returns the rank at which to remove and the most entries to remove
+    /// there.
     pub fn remove_runs(
         &mut self,
         open: &mut Open<'_>,
@@ -362,7 +387,8 @@ impl<'s> Call<'s> {
         })
     }
 
-    /// Visits entries with their ranks, for reading. `visit` can end the loop by emptying `job.left`.
+    /// Calls `visit` for each entry in `ranks`, with its rank, and pauses when the budget is spent.
+    /// It fails if the reply grows too large. `visit` can end the loop by emptying `job.left`.
     pub fn emit(
         &mut self,
         tree: &Collection,

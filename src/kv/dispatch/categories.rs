@@ -1,4 +1,8 @@
 //! Derives a command's ACL categories from its declaration.
+//!
+//! Most categories follow from a command's flags, group and type: `SADD` is a fast write to a set,
+//! so it is in `@write`, `@set` and `@fast`. Where Redis departs from these rules, the command
+//! declares the exception with a `CATEGORY_` flag or a [`Trait`].
 
 use super::{Flags, Group, Handler, Spec, Trait};
 use crate::kv::state::collection::Kind;
@@ -7,13 +11,15 @@ impl Spec {
     /// Its categories, in Redis's order.
     pub fn categories(&self) -> impl Iterator<Item = &'static str> + use<> {
         let has = |flag| self.flags.contains(flag);
-        // A container cannot run, so it has no category of its group.
+        // A container such as `CLIENT` cannot run by itself, so only its subcommands get the
+        // category of its group.
         let is_in = |group| self.group == group && !matches!(self.handler, Handler::Container);
         let is_of = |kind| self.kind == Some(kind);
         let (is_admin, is_watch) = (has(Flags::ADMIN), self.has(Trait::WatchesKeys));
         // `+@read` and `+@write` must not grant an operator's command.
         let [reads, writes] = [Flags::READONLY, Flags::WRITE].map(|flag| has(flag) && !is_admin);
-        // These go through the log, but Redis does not count them as writes.
+        // Scripts and published messages go through the log, but Redis does not put them in
+        // `@write`.
         let is_stateless = matches!(self.group, Group::Scripting | Group::PubSub);
         let is_generic =
             is_in(Group::Generic) && self.kind.is_none() && !has(Flags::CATEGORY_CONNECTION);
@@ -43,7 +49,8 @@ impl Spec {
             ("@fast", has(Flags::FAST)),
             ("@slow", !has(Flags::FAST)),
             ("@blocking", has(Flags::BLOCKING) || self.has(Trait::Waits)),
-            // A client must be able to find the leader.
+            // `SENTINEL` commands are exempt, because a user with `-@dangerous` must still be able
+            // to find the leader.
             ("@dangerous", is_admin && !is_in(Group::Sentinel) || has(Flags::CATEGORY_DANGEROUS)),
             ("@connection", is_connection && !self.has(Trait::ManagesSessions)),
             ("@transaction", self.group == Group::Transactions),
@@ -57,8 +64,9 @@ impl Spec {
         self.categories().any(|own| own == category)
     }
 
-    /// Whether this container's `HELP` is in a category. As in Redis, it shares only its topic with
-    /// the other subcommands.
+    /// Whether this container's `HELP` subcommand is in a category. As in Redis, it is always in
+    /// `@slow`, and it shares a topic such as `@stream` with the other subcommands, but never a
+    /// category such as `@write` or `@admin`.
     pub fn is_help_in_category(&self, category: &str) -> bool {
         category == "@slow"
             || matches!(category, "@connection" | "@keyspace" | "@stream" | "@scripting")

@@ -1,4 +1,13 @@
-//! The syntax of `TXN`, whose arguments carry other commands.
+//! Parses `TXN`, a conditional transaction like etcd's, which is sent as one command:
+//!
+//! ```text
+//! TXN IF VALUE lock me THEN 2 DEL lock ELSE 2 GET lock
+//! ```
+//!
+//! If every `IF` clause holds, the `THEN` commands run, and otherwise the `ELSE` commands do. Each
+//! command is preceded by its number of arguments, the name included. The parser is here and not
+//! with the handler, because the command table must look inside a `TXN` to validate it and to find
+//! its keys.
 
 use super::args::is;
 use crate::kv::error::CommandError;
@@ -32,7 +41,8 @@ impl Test<'_> {
 
 pub enum Clause<'a> {
     If(&'a [u8], Test<'a>),
-    /// The position of the live import must be this one. Empty means that there is none.
+    /// `IF MIRROR position`: the live import must be at this position. An empty position requires
+    /// that no import is in progress and that the cluster is not protected from imports.
     IfMirror(&'a [u8]),
     /// A command after `THEN` or `ELSE`.
     Branch {

@@ -1,8 +1,12 @@
 //! Runs data commands in slices of bounded work.
 //!
+//! An [`Executor`] runs either a command from the log, which may change the store and must give the
+//! same result on every node, or a read that only this node evaluates. The same handlers serve
+//! both, so a read can also be part of a logged transaction.
+//!
 //! A long command pauses when the budget is spent, so that heartbeats continue, and resumes in a
-//! later turn. Until it ends the caller must neither change the store nor show it to anyone. The
-//! result never depends on where the slices end.
+//! later turn. Until it ends, the caller must neither change the store nor let a client read it.
+//! The command is then still atomic, and its result does not depend on where the slices end.
 
 use std::sync::Arc;
 
@@ -18,7 +22,7 @@ use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::types::{ClusterTime, CommandSet};
 
-/// What a read needs that one node evaluates.
+/// The inputs of a read that this node evaluates by itself, outside the log.
 #[derive(Debug)]
 pub struct ReadContext<'a> {
     /// The store. Its clock alone decides which keys have expired.
@@ -51,11 +55,11 @@ pub struct Executor<'a> {
 }
 
 impl<'a> Executor<'a> {
-    /// For commands from the log.
+    /// Creates an executor for a command from the log.
     #[inline]
     pub fn for_log(table: &'static Table, store: &'a mut Store, until: Until) -> Executor<'a> {
-        // Under command set 1 a transaction's result depends on the work counter, which local
-        // commands would advance between slices.
+        // Under command set 1, a transaction's result depends on the work counter. Reads on this
+        // node would advance that counter between slices, so commands do not pause there.
         let until = if store.command_set() == CommandSet::FIRST { Until::UNLIMITED } else { until };
         Executor {
             table,
@@ -67,7 +71,7 @@ impl<'a> Executor<'a> {
         }
     }
 
-    /// For reads that one node evaluates.
+    /// Creates an executor for a read that this node evaluates by itself.
     #[inline]
     pub fn for_read(
         table: &'static Table,
@@ -153,14 +157,16 @@ impl<'a> Executor<'a> {
         if let Mode::Read(context) = self.mode { Some(context.luck) } else { None }
     }
 
-    /// A random seed. In the log, it is the same on every node.
+    /// A random seed. For a logged command it is derived from the store, and so is the same on
+    /// every node.
     pub fn seed(&self) -> u64 {
         let logged = || self.store().revision().0 ^ self.store().clock().0 << 20;
         self.local_rng().map_or_else(logged, Rng::draw)
     }
 
-    /// The error that a write would get whatever the store holds, so that it need not be logged. The
-    /// handler runs up to its first [`Executor::require_store`].
+    /// Returns the error that a write would get whatever the store holds, such as a syntax error,
+    /// so that the node can refuse it without logging it. This runs the handler up to its first
+    /// [`Executor::require_store`], and only for handlers that are declared to call that.
     pub fn precheck(self, spec: &'static Spec, args: Args<'_>) -> Option<Reply> {
         let Handler::Write(_, _, run) = spec.handler else { return None };
         if spec.kind.is_none() && !spec.has(Trait::ParsesFirst) {
@@ -173,8 +179,8 @@ impl<'a> Executor<'a> {
         }
     }
 
-    /// Marks where a handler's result starts to depend on the store. Opening a key and starting a
-    /// loop imply it.
+    /// Marks the point at which a handler's result starts to depend on the store; a precheck stops
+    /// here. [`Call::open`] and [`Call::steps`] call it for the handler.
     #[inline]
     pub fn require_store(&self) -> Outcome<()> {
         if self.is_precheck { Err(Stop::Pause) } else { Ok(()) }
@@ -202,7 +208,7 @@ impl<'a> Executor<'a> {
 }
 
 impl Call<'_> {
-    /// The only caller of handlers.
+    /// Checks the types of a string command's keys, and calls the command's handler.
     #[inline]
     pub(in crate::kv) fn run_handler(&mut self, args: Args<'_>) -> Outcome {
         if self.store().has_collections() && self.misuses_collection(args) {
@@ -213,7 +219,8 @@ impl Call<'_> {
                 store.begin_command(code);
                 run(self, args)
             }
-            // A transaction without writes uses this wrapper to select a database.
+            // The `SCOPED` wrapper is declared as a write, but a read-only transaction uses it too,
+            // to select a database outside the log.
             (Handler::Write(logged::SCOPED, _, run), None) | (Handler::Read(_, _, run), _) => {
                 run(self, args)
             }

@@ -1,4 +1,5 @@
-//! Phrases that the help texts of several commands share.
+//! Phrases that appear in the help texts of several commands. They are defined once, so that the
+//! texts stay consistent.
 
 pub const OK: &str = "`OK`.";
 pub const VALUE: &str = "The value, or nil if the key does not exist.";

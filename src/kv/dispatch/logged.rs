@@ -1,7 +1,16 @@
-//! The form of commands in the log: wrappers around a command, and transactions.
+//! Encodes commands for the log, together with the context that they need there.
 //!
-//! A wrapper is a command whose first argument is a header, and whose other arguments are those of
-//! the inner command. Numbers are little-endian.
+//! A node that applies a command does not have the client's connection, so the database, the user
+//! and the session must be in the log. They are added by *wrappers*. A wrapper is a command whose
+//! first argument is a header, and whose other arguments are those of the inner command. For
+//! example, `SET k v` (code 1) from the user `app` in database 2 is logged as:
+//!
+//! ```text
+//! code SCOPED_GROWS, arguments [1, database 2, "app"] SET k v
+//! ```
+//!
+//! A command that needs no context is logged without a wrapper. Numbers in headers are
+//! little-endian.
 //!
 //! | wrapper | header |
 //! |---|---|
@@ -9,7 +18,11 @@
 //! | [`Logged::InSession`] | session u64, number u64, lowest awaited number u64, inner code u16 |
 //! | [`Logged::Resolved`] | inner code u16, outcomes |
 //!
-//! A `_GROWS` code marks a wrapper or transaction that is refused when memory or disk is short.
+//! A whole `MULTI` transaction is logged as one command too; see [`Composite`].
+//!
+//! A scope or session wrapper, or a `MULTI` transaction, has a `_GROWS` code if a command inside it
+//! can add data. When memory or disk space is short, it can then be refused by its code, without
+//! decoding it.
 
 use std::collections::BTreeMap;
 
@@ -116,7 +129,7 @@ pub(super) fn carries_others(code: u16) -> bool {
     is_wrapper(code) || is_exec(code) || code == TXN
 }
 
-/// The command inside its outcomes and its scope.
+/// Removes the `Resolved` and `Scoped` wrappers from a command. A session wrapper remains.
 #[inline]
 fn unscoped(mut command: BatchCommand<'_>) -> BatchCommand<'_> {
     while let Logged::Resolved { inner, .. } | Logged::Scoped { inner, .. } =
@@ -223,7 +236,8 @@ pub struct Composite {
     bytes: Vec<u8>,
 }
 
-/// The code of a statement that the receiving node has answered. Its argument is the reply.
+/// The code of a statement that the client's node has already executed, such as a `PING` inside
+/// `MULTI`. Its only argument is the encoded reply.
 pub const ANSWERED: u16 = NEVER_LOGGED;
 
 /// What a transaction requires of a watched key.
@@ -231,7 +245,7 @@ pub const ANSWERED: u16 = NEVER_LOGGED;
 pub enum Watched {
     /// The key has this revision, or is missing if that is 0.
     At(Revision),
-    /// The key is missing, and has not been created after this revision. From command set 5.
+    /// The key is missing, and has not been created after this revision. This needs command set 5.
     MissingSince(Revision),
     /// The client's node has seen a change, so the transaction aborts.
     Changed,
@@ -264,7 +278,8 @@ impl Composite {
         Composite::watching(watched.iter().map(|(key, revision)| (&**key, Watched::At(*revision))))
     }
 
-    /// A transaction that runs only if these stored keys are as required.
+    /// A transaction that runs only if each of these keys meets its [`Watched`] condition. The keys
+    /// are given in the form in which the store holds them.
     pub(crate) fn watching<'a>(
         watched: impl ExactSizeIterator<Item = (&'a [u8], Watched)>,
     ) -> Composite {

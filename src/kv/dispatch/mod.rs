@@ -1,8 +1,35 @@
-//! What a command is, how it is found, and how it runs.
+//! Declares commands, finds them, and runs them.
 //!
-//! A [`Spec`] declares a command. A [`Table`] finds specs by name and by log code. An [`Executor`]
-//! runs a handler with a [`Call`] as its context. This module knows no particular handler: the
-//! executor is given the table.
+//! Each command is one constant [`Spec`], which names its handler and lists its properties:
+//!
+//! ```text
+//! Spec::new("sadd", -3, Write(136, SET_3, add))    name, arity, log code, command set, handler
+//!     .of(Set)                                     the type of its key
+//!     .with(&[Flags::DENYOOM, Flags::FAST])        Redis's flags
+//!     .keys(Keys::INSERTS)                         where its keys are and how it uses them
+//! ```
+//!
+//! When a client sends `SADD s a b`:
+//!
+//! 1. The node that receives it finds the spec by name and checks the arguments
+//!    ([`Table::resolve`]).
+//! 2. The command is a write, so it goes into the log under the code 136. If it needs a database, a
+//!    user or a session, it is wrapped with them (`logged.rs`).
+//! 3. Every node that applies the entry finds the spec by that code, and an [`Executor`] calls
+//!    `add` with a [`Call`], which gives it the store.
+//!
+//! A plain read is not logged. The node that received it runs its handler on the local store.
+//!
+//! Permission checks, `COMMAND INFO`, memory checks and keyspace notifications all read the same
+//! spec, so they cannot disagree about a command. Replicas agree because a log code never changes
+//! its meaning and handlers are deterministic.
+//!
+//! All commands run on the event loop's thread, so a long one must pause when the turn's work
+//! budget is spent, and continue in a later turn. Each uninterrupted run is called a *slice*. The
+//! cost is that such a handler must be written so that it can be called again; `call.rs` has the
+//! rules.
+//!
+//! This module does not depend on any handler. `kv/table.rs` collects the specs into the [`Table`].
 
 pub mod args;
 mod call;
@@ -30,7 +57,7 @@ pub use table::{CODE_LIMIT, HELP, Table, flatten};
 
 pub use crate::proto::batch::NEVER_LOGGED;
 
-/// What a file of commands needs.
+/// The imports that a file which declares commands usually needs.
 pub mod prelude {
     pub use super::Handler::{Container, Local, Read, Write};
     pub use super::args::{ArgSlice, at_least, counted_keys, ensure, integer, is, operand};

@@ -1,12 +1,16 @@
-//! Replies that are encoded as they are built, in the client's protocol.
+//! Builds a reply with many items, such as that of `LRANGE`.
+//!
+//! An [`Output`] encodes each item into one buffer as it is added, in the client's protocol. That
+//! avoids an allocation for each item, and lets a handler check the size of its reply as it grows.
 
 use crate::limits;
 use crate::proto::reply::{Protocol, Reply, push_bulk, push_count};
 
-/// Pops stop here, so that their reply is never dropped for its size.
+/// A command that pops many elements stops once its reply exceeds this size. A reply that was too
+/// large to send would lose the elements that it had removed.
 const POP_BYTES: usize = 16 * 1024 * 1024;
 
-/// The items of an aggregate.
+/// The encoded items of an array, set or map, without the header that gives their number.
 #[derive(Debug, Default, Clone)]
 pub struct Output {
     pub is_resp3: bool,
@@ -23,7 +27,8 @@ impl Output {
     }
 
     pub fn bulk(&mut self, bytes: &[u8]) {
-        // With space for a score, which would otherwise double the buffer of one large member.
+        // Also reserve space for a score. After one large member, adding the score would otherwise
+        // double the buffer.
         self.bytes.reserve(bytes.len() + 64);
         self.count += 1;
         push_bulk(&mut self.bytes, bytes);
@@ -35,14 +40,15 @@ impl Output {
             .encode(if self.is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 }, &mut self.bytes);
     }
 
-    /// One item that is an array of `length` items, which `write` adds.
+    /// Adds an array of `length` items, which counts as one item here. `write` must add exactly
+    /// that many.
     pub fn nested(&mut self, length: usize, write: impl FnOnce(&mut Output)) {
         push_count(&mut self.bytes, b'*', length);
         write(self);
         self.count -= length - 1;
     }
 
-    /// Two items, or one array of both.
+    /// Adds two items, or one array of both if `is_nested`.
     pub fn pair(&mut self, first: &[u8], second: &Reply, is_nested: bool) {
         let write = |out: &mut Output| {
             out.bulk(first);
@@ -111,7 +117,8 @@ impl Output {
     }
 }
 
-/// The shortest digits that read back the same, with an exponent where Redis uses one.
+/// Formats a float as Redis does: with the fewest digits that parse back to the same value, and
+/// with an exponent only for very large or small values.
 pub fn format_double(value: f64) -> String {
     if value.fract() == 0.0 && value.abs() <= (i64::MAX / 2) as f64 {
         return (value as i64).to_string();

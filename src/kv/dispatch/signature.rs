@@ -1,4 +1,7 @@
-//! Flags, key positions and groups, as Redis's `COMMAND INFO` and `COMMAND DOCS` report them.
+//! The parts of a command's declaration that Redis defines: flags, key positions and groups.
+//!
+//! `COMMAND INFO` and `COMMAND DOCS` report them, and cluster clients use them to find a command's
+//! keys. The server uses the same values, for example to check key permissions.
 
 use crate::proto::args::Args;
 
@@ -44,7 +47,7 @@ impl Flags {
     pub const CATEGORY_KEYSPACE: Flags = Flags(1 << 18);
     /// In the category `@connection`; every command of [`Group::Connection`] is.
     pub const CATEGORY_CONNECTION: Flags = Flags(1 << 19);
-    /// In the category `@write` without being a write here.
+    /// In the category `@write`, although that does not follow from its other flags and its group.
     pub(crate) const CATEGORY_WRITE: Flags = Flags(1 << 20);
     /// The flags of most local commands.
     pub(crate) const LOCAL: Flags = Flags::NOSCRIPT.and(Flags::LOADING).and(Flags::STALE);

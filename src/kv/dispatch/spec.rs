@@ -1,5 +1,8 @@
-//! The declaration of a command. Whatever differs between commands is a field here, so that no
-//! other code has to test a command's name.
+//! The declaration of a command.
+//!
+//! Every property that differs between commands is a field of [`Spec`], so that no other code has
+//! to test a command's name. A spec is built at compile time: [`Spec::new`] takes the name, the
+//! arity and the handler, and builder methods change the remaining fields from their defaults.
 
 use super::args::ArgSlice;
 use super::{Call, ConnectionCommand, Extension, Flags, Group, Keys, NEVER_LOGGED, Outcome, help};
@@ -21,8 +24,9 @@ pub type Check = fn(Args<'_>) -> Result<(), CommandError>;
 /// What runs a command.
 #[derive(Clone, Copy, Debug)]
 pub enum Handler {
-    /// Changes the store, so it goes through the log. The number identifies the command there and
-    /// must never change or be reused. The command is refused until its set is in force.
+    /// The command changes the store, so it goes through the log. The number is its code there,
+    /// which must never change or be reused. The command is refused until its command set is
+    /// active.
     Write(u16, CommandSet, Run),
     /// Reads the store. It has a code too, because a transaction can take it into the log.
     Read(u16, CommandSet, Run),
@@ -50,9 +54,11 @@ pub enum Trait {
     ParsesFirst,
     /// A local command that scripts may call.
     InScripts,
-    /// `KEYS`: over many keys, the node runs it incrementally beside other commands.
+    /// The command is `KEYS`. If there are many keys, the node lists them over several turns, and
+    /// runs other commands meanwhile.
     ListsKeys,
-    /// Its arguments are command names, at most as many as the table has.
+    /// Its arguments are command names. It is refused if it has more of them than there are
+    /// commands.
     NamesCommands,
     /// It opens or closes a session, which every user who can write may do.
     ManagesSessions,
@@ -144,11 +150,12 @@ impl Events {
         Events { on_set: ("set", NotifyFlags::STRING), on_delete: "del", expire_on_set: false };
 }
 
-/// How much more data a command can add than it carries.
+/// How much data a command can add beyond the size of its arguments. The leader uses this to decide
+/// whether the command needs a trial; see `kv/trial/growth.rs`.
 #[derive(Clone, Copy, Debug)]
 pub enum Expansion {
     None,
-    /// It can extend a value with so many zero bytes.
+    /// It can add up to this many bytes, as `SETRANGE` does when it pads a string with zeros.
     Padding(u64),
     /// It can store a copy of existing data.
     Copy,
@@ -160,8 +167,8 @@ pub struct Wait<'a> {
     pub keys: ArgSlice<'a>,
     /// 0 means no timeout.
     pub timeout_ms: u64,
-    /// Whether an attempt on empty keys would do nothing but miss, so that the client can join
-    /// their queues without one.
+    /// Whether the command has no effect while its keys are empty. If other clients already wait on
+    /// all its keys, the client can then queue after them without logging an attempt first.
     pub only_misses: bool,
 }
 
@@ -258,8 +265,9 @@ impl Spec {
     }
 
     setters! {
-        /// Rejects invalid arguments. A transaction reports such an error at `EXEC`, a `TXN` is
-        /// refused whole, and a session's sequence number is not used.
+        /// Sets a function that rejects invalid arguments before the command is logged. Inside
+        /// `MULTI` such an error is reported at `EXEC`, and inside `TXN` it refuses the whole
+        /// `TXN`. In a session, the refused command does not use up its sequence number.
         check: Check;
         /// The positions of its keys.
         keys: Keys;
@@ -271,13 +279,15 @@ impl Spec {
         targets: Targets => Some;
         /// Lists the key permissions that it needs, if they differ from what it names.
         permissions: Permissions => Some;
-        /// Names another command whose work these arguments can do. That permission is needed too.
+        /// Sets a function that names a second command whose permission is also needed, because
+        /// with these arguments this command can do the same work.
         implied: Implied => Some;
         channels: Channels => Some;
         /// Exempts a string command from the type check, for the arguments that pass the test.
         accepts_any_type: Predicate => Some;
-        /// The local command that answers until its command set is in force, if an earlier release
-        /// accepts these arguments.
+        /// For a command that an earlier release answered locally: sets a function that returns the
+        /// old local command, if that accepts these arguments. It answers until this command's
+        /// command set is active.
         fallback: Fallback => Some;
         /// For a command that can add far more data than it carries.
         expansion: fn(Args<'_>) -> Expansion => Some;
@@ -315,12 +325,14 @@ impl Spec {
         Spec { wait: Some(wait), ..self.with(&[Flags::BLOCKING]) }
     }
 
-    /// Arguments that pass the test need a later command set than the command itself.
+    /// Declares that the command needs the later command set `version` if `is_used` returns true
+    /// for its arguments, for example because they include an option that was added later.
     pub const fn newer_form(self, version: CommandSet, is_used: Predicate) -> Spec {
         Spec { newer_form: Some((version, is_used)), ..self }
     }
 
-    /// The arguments as in `key value [EX seconds]`, a one-line summary, and the reply.
+    /// Sets the help text: the arguments as in `key value [EX seconds]`, a one-line summary, and a
+    /// description of the reply.
     pub const fn doc(
         self,
         usage: &'static str,
@@ -335,7 +347,7 @@ impl Spec {
         self.since("0.1.0").differs("Not in Redis.")
     }
 
-    /// The keyspace event for a string value that it sets.
+    /// Sets the keyspace event that is emitted when the command stores a string value.
     pub const fn notifies(mut self, event: &'static str, class: NotifyFlags) -> Spec {
         self.events.on_set = (event, class);
         self

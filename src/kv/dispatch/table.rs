@@ -1,4 +1,10 @@
-//! Finds commands by name and by log code, and looks into commands that carry others.
+//! Finds commands by name, for clients, and by code, for the log.
+//!
+//! Both indexes are built at compile time, so a code that is used twice fails the build.
+//!
+//! Some commands carry others: wrappers, `MULTI` transactions and `TXN`. The `visit_` methods look
+//! inside them, so that a caller can ask which keys a command names, or whether it runs a script,
+//! without knowing those encodings.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -17,7 +23,8 @@ use crate::proto::reply::{Reply, escape_echo};
 /// Every log code is below this.
 pub const CODE_LIMIT: usize = 1024;
 
-/// Slots of the name index: more than twice the commands, so that a search takes a step or two.
+/// The size of the hash table of names. It is kept less than half full, so that a lookup usually
+/// takes one or two probes.
 const SLOTS: usize = 1024;
 
 /// The `HELP` subcommand of every container.
@@ -167,7 +174,7 @@ impl Table {
         self.check(spec, args).map(|()| spec)
     }
 
-    /// The command's own check, and the checks that need the table.
+    /// Runs the command's own argument check, and those checks that need to look up other commands.
     #[inline]
     pub fn check(&self, spec: &Spec, args: Args<'_>) -> Result<(), CommandError> {
         if spec.code == logged::TXN {
@@ -260,7 +267,8 @@ impl Table {
         }
     }
 
-    /// Visits all that a client has sent in a logged command, at any depth.
+    /// Visits the command that the client sent, without its wrappers, and then every command that
+    /// is nested in it.
     pub fn visit_sent(
         &self,
         command: BatchCommand<'_>,
@@ -271,7 +279,8 @@ impl Table {
         self.visit_carried(sent, &mut |spec, args| self.visit_sent(spec.logged(args), visit));
     }
 
-    /// Whether [`Table::visit_sent`] could find a command that passes the test. This is much cheaper.
+    /// A cheap filter for [`Table::visit_sent`]: if this returns `false`, neither the command with
+    /// this code nor any command inside it passes `test`.
     #[inline]
     pub fn may_contain(&self, code: u16, test: impl FnOnce(&Spec) -> bool) -> bool {
         logged::carries_others(code) || self.by_code(code).is_some_and(test)
