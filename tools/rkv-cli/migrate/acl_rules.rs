@@ -1,10 +1,13 @@
-//! An ACL user's rules, as Redis, Valkey or raftkv writes them.
+//! Parses an ACL user's rules, as Redis, Valkey or raftkv lists them.
 //!
-//! The cluster validates the rules. This module only brings them into one form, so that a typical
-//! user equals its copy, and finds out whether a user could administer the cluster.
+//! Servers spell the same rules differently: one has `allkeys` or `>password` where another has
+//! `~*` or the password's hash. This module converts them to one form, so that a typical user
+//! compares equal to its copy. It also determines whether a user could administer the cluster. It
+//! does not validate the rules; the cluster does that.
 
 #[derive(PartialEq)]
 pub struct Rules {
+    /// The rules outside any selector.
     own: Vec<String>,
     selectors: Vec<Vec<String>>,
 }
@@ -31,12 +34,13 @@ impl Rules {
         Some(Rules { own: normalize(own.into_iter()), selectors })
     }
 
-    /// The arguments of `ACL SETUSER name reset`.
+    /// The rules as the arguments that follow `ACL SETUSER name reset`.
     pub fn arguments(&self) -> impl Iterator<Item = String> {
         let selectors = self.selectors.iter().map(|rules| format!("({})", rules.join(" ")));
         self.own.iter().cloned().chain(selectors)
     }
 
+    /// The last rule of this kind, or an empty string.
     fn last(&self, wanted: Kind) -> &str {
         self.own.iter().rfind(|rule| kind(rule) == wanted).map_or("", String::as_str)
     }
@@ -57,9 +61,11 @@ impl Rules {
     }
 }
 
-/// Rules of different kinds do not affect each other.
+/// What a rule controls. Rules of different kinds do not affect each other, so they can be
+/// reordered.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
+    /// `on` or `off`.
     Switch,
     Password,
     Command,
@@ -90,7 +96,8 @@ fn normalize<'a>(words: impl Iterator<Item = &'a str>) -> Vec<String> {
     rules
 }
 
-/// A rule as the cluster lists it; `None` if it restricts nothing there.
+/// Converts a rule to the form in which the cluster lists it. Returns `None` for a rule that has no
+/// meaning in the cluster and restricts nothing.
 fn convert(rule: &str) -> Option<String> {
     let hash = |password: &str| {
         hex::encode(ring::digest::digest(&ring::digest::SHA256, password.as_bytes()))

@@ -1,11 +1,18 @@
-//! Copies all keys from one server to another, and then compares them. Both must be idle, or the
-//! comparison reports the keys that changed.
+//! Copies all keys from one server to another with ordinary commands, and then compares them.
+//!
+//! Each database is scanned twice. The first pass reads each key from both servers, and writes it
+//! if the destination lacks it. A different value there is overwritten only with `--replace`. The
+//! second pass compares the two sides.
+//!
+//! The scans are not a snapshot. Both servers must be idle, or the comparison reports the keys that
+//! changed.
 
 use super::extra::{self, SourceKeys};
 use super::server::{ByteStrings, Item, Result, Server};
 use super::{Arguments, Remote, Report};
 
-/// A key that is missing on one side is no problem if it expires this soon on the other.
+/// A key that exists on only one side is not a problem if its TTL there is below this, because it
+/// has probably just expired on the other side.
 const EXPIRING_MS: i64 = 2000;
 
 struct Migration<'a> {
@@ -14,7 +21,8 @@ struct Migration<'a> {
     replaces: bool,
     report: &'a mut Report,
     database: u64,
-    /// Collected only if the destination had keys.
+    /// The source's keys, for finding those that exist only at the destination. This is `None` if
+    /// the destination was empty, or with `--merge`.
     source_keys: Option<SourceKeys>,
     copied: usize,
     verified: usize,
@@ -55,7 +63,7 @@ pub fn run(
     Ok(format!("{summary}copied: {}, verified: {}", run.copied, run.verified))
 }
 
-/// Loads the libraries whose source the target does not have yet.
+/// Loads each function library in `sources`, unless the target has one with the same code.
 pub fn copy_libraries(
     target: &mut Server,
     sources: ByteStrings,
@@ -96,7 +104,8 @@ impl Migration<'_> {
             let mut cursor = None;
             while let Some(mut keys) = self.source.scan(&[b"SCAN"], &mut cursor)? {
                 self.report.bar.inc(keys.len() as u64);
-                // Only the last pass counts, so a key that is deleted before it is reported.
+                // Collect the source's keys in the second pass. A key that was copied and then
+                // deleted at the source is then reported as existing only at the destination.
                 if let Some(all) = self.source_keys.as_mut().filter(|_| name == "verifying") {
                     keys.iter().for_each(|key| all.insert(self.database, key));
                 }
@@ -141,7 +150,8 @@ impl Migration<'_> {
     }
 
     fn verify(&mut self, keys: &ByteStrings) -> Result<()> {
-        // A hash's field may expire between the reads of its two sides.
+        // Compare differing keys a second time, because a hash field may have expired between the
+        // reads of the two sides.
         let differing = self.differing(keys)?;
         for key in self.differing(&differing)? {
             self.report(&key, "verification failed: the copy differs from the source");

@@ -1,4 +1,12 @@
-//! `--finish` and `--abort`, which end a live import, and the wait for the import to catch up.
+//! Ends a live import, with `--finish` or `--abort`.
+//!
+//! These run in another process than `--follow`, and communicate with it only through the position
+//! that the cluster stores. `--finish` polls both servers until the source has taken no write for a
+//! while and the position has reached the source's offset. It then runs `MIRROR END`, on the
+//! condition that the position is still the same. The tool cannot stop the source's writers, so it
+//! checks the source once more afterwards, and reports a late write as a problem.
+//!
+//! `--abort` ends the import without waiting, and keeps what has been copied.
 
 use std::time::{Duration, Instant};
 
@@ -12,20 +20,25 @@ use super::{Remote, Report};
 
 /// The cut-over needs the source to take no write for this long.
 const QUIET: Duration = Duration::from_millis(500);
-/// A follower stores a group's problems in the write after that group. This is the time for that.
+/// How long the import must have been caught up before the cut-over. `--follow` learns of a failed
+/// command from a group's reply and stores the new problem count in its next write, which this
+/// leaves time for.
 const SETTLE: Duration = Duration::from_millis(200);
-/// The cut-over fails if the source is written, or the follower makes no progress, for this long.
+/// The cut-over fails if the source keeps taking writes, or the position does not advance, for this
+/// long.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The time that a follower gets to reconnect to a source with a new replication ID.
+/// How long `--follow` gets to reconnect when it does not appear to be following this source.
 const RECONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 pub const POLL: Duration = Duration::from_millis(20);
-/// How long an abort is visible in the position. Before command set 5, a follower has no other way
-/// to distinguish it from a cut-over.
+/// How long `--abort` leaves an empty position in the cluster before it ends the import. Before
+/// command set 5, seeing that position is the only way for `--follow` to distinguish an abort from
+/// a cut-over.
 pub const ABORT_NOTICE: Duration = Duration::from_secs(1);
 
 const NO_IMPORT: &str = "no live import is in progress";
 
-/// Watches an import approach a state of its source.
+/// Tracks an import's position while a caller waits for it to catch up, to detect that it is stuck
+/// or follows another server.
 #[derive(Default)]
 pub struct Progress {
     /// The last position, and when it was first seen.
@@ -35,8 +48,8 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Whether the cluster has the writes of `target`. Fails if waiting will not help. `current` is
-    /// the source's latest status.
+    /// Whether `position` includes every write that the source had when `target` was read.
+    /// `current` is the source's latest status. Fails if waiting longer will not help.
     pub fn has_reached(
         &mut self,
         position: &Position,
@@ -82,6 +95,8 @@ impl Progress {
         Ok(false)
     }
 
+    /// Returns `false` until the import has seemed to follow another server for `limit`, and then
+    /// fails with `error`.
     fn fail_after(&mut self, limit: Duration, error: String) -> Result<bool> {
         let since = self.mismatched.get_or_insert_with(Instant::now);
         if since.elapsed() < limit { Ok(false) } else { Err(error.into()) }
@@ -156,7 +171,7 @@ pub fn abort(mut cluster: Server) -> Result<String> {
     if cluster.0.command(&["MIRROR", "GET"])? == Value::Nil {
         return Err(NO_IMPORT.into());
     }
-    // An import never ends successfully at this position.
+    // The empty position has no replication ID, so `--follow` cannot mistake it for a cut-over.
     cluster.0.command(&["MIRROR", "SET", &Position::default().encode()])?;
     std::thread::sleep(ABORT_NOTICE);
     cluster.0.command(&["MIRROR", "END"])?;

@@ -1,5 +1,10 @@
 //! Finds the keys that exist only at the destination, such as jobs that the source has finished
 //! since an earlier import.
+//!
+//! The destination is scanned after the copy, and each key is looked up among the source's. Those
+//! are kept as 64-bit hashes, so they need 8 bytes each, however long they are. A hash collision
+//! can only make an extra key go unnoticed; it never makes `--prune` delete a key that the source
+//! has.
 
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -27,8 +32,9 @@ impl SourceKeys {
     }
 }
 
-/// Reports or deletes the other keys in these `databases`, which come with their sizes. Returns the
-/// start of the run's summary.
+/// Reports each key of `target` that is not in `source_keys`, or deletes it if `prunes`.
+/// `databases` has the number and the key count of each database to scan. Returns the text with
+/// which the run's summary starts.
 pub fn check(
     target: &mut Server,
     databases: &[(u64, u64)],

@@ -1,4 +1,12 @@
 //! Imports and exports RDB files.
+//!
+//! An import reads the file twice. The first pass verifies it, and finds the keys that cannot be
+//! imported or that already exist in the cluster. Only the second pass writes, so a damaged file
+//! leaves the cluster unchanged. The import as a whole is not atomic: clients can see the keys
+//! arrive.
+//!
+//! An export downloads a snapshot of the cluster and converts it locally, so the file shows one
+//! point in time. It needs temporary files as large as the data.
 
 mod aof;
 mod duplicates;
@@ -29,7 +37,8 @@ fn from_start(mut file: &File) -> io::Result<BufReader<&File>> {
     file.rewind().map(|()| BufReader::with_capacity(BUFFER_BYTES, file))
 }
 
-/// Finds which keys exist in the cluster, a page at a time.
+/// Finds which of the file's keys already exist in the cluster, with one pipeline of `EXISTS` for
+/// each page of keys. Each key is kept with its sequence number in the file.
 #[derive(Default)]
 struct Conflicts {
     page: Vec<(u64, Key)>,
@@ -60,7 +69,7 @@ impl Conflicts {
     }
 }
 
-/// Ends an error that has stopped an import before its first write.
+/// Adds "nothing was written" to an error that occurred before the import's first write.
 fn unwritten(error: impl std::fmt::Display) -> String {
     let error = error.to_string();
     let separator = if error.contains('\n') { "\n" } else { "; " };
@@ -98,7 +107,8 @@ pub fn import(
             input::name_of(path)
         ));
     }
-    // A key that cannot be imported is at the source all the same.
+    // Keys that cannot be imported still count as the source's, so that `--prune` does not delete
+    // them in the cluster.
     report.keys.iter().for_each(|(database, key)| keys.insert(*database, key));
     conflicts.check(&mut cluster)?;
     for (number, key) in conflicts.found {

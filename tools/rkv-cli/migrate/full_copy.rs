@@ -1,7 +1,11 @@
-//! Replaces the cluster's contents with a source's snapshot.
+//! Replaces the cluster's contents with a source's snapshot, when a live import starts or cannot
+//! resume.
 //!
-//! This is the only step of a live import that deletes data. It starts once the whole snapshot has
-//! arrived intact, and only if the operator has agreed to lose what the snapshot cannot replace.
+//! This step deletes all of the cluster's data, so it has two safeguards. It starts only after the
+//! whole snapshot has arrived and been verified. And it stops if the cluster may hold the only copy
+//! of the data. For example, a source without persistence restarts and offers an empty snapshot. A
+//! Redis replica would load that and lose everything. The import instead keeps its copy, and waits
+//! for the operator to choose `--abort` or `--force`.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
@@ -24,7 +28,8 @@ pub struct Consent {
 }
 
 impl Consent {
-    /// Fails unless a new import may start in this cluster. Returns whether it is protected.
+    /// Fails if the cluster is protected and `--force` is missing, or if it has data and
+    /// `--replace` is missing. Otherwise returns whether it is protected.
     pub fn check_start(self, cluster: &mut Server) -> Result<bool> {
         let is_protected = LastImport::read(cluster)?.is_some_and(|last| last.is_protected);
         if is_protected && !self.forces {
@@ -76,7 +81,8 @@ pub fn receive(replica: &mut Replica, report: &mut Report) -> Result<Snapshot> {
     let (size, input) = replica.begin_snapshot().map_err(lost)?;
     report.note("copying all keys");
     report.begin("receiving".into(), size.unwrap_or(0), true);
-    // The old copy keeps its problems until it is replaced.
+    // Count this snapshot's problems separately. The count for the cluster's current copy must stay
+    // valid until that copy is replaced.
     let mut own = Report { bar: report.bar.clone(), problems: 0, keys: BTreeSet::new() };
     let mut keys = SourceKeys::default();
     let survey = Survey::take(&mut replica.input, &mut own, |_, key| {
@@ -98,27 +104,32 @@ impl Snapshot {
     pub fn load(self, writer: &mut Writer<'_>, consent: Consent, history: History) -> Result<u64> {
         let Snapshot { input, survey, keys, problems } = self;
         match &writer.committed {
-            // Clients could write to the cluster while the snapshot was arriving.
+            // Check again, because clients could write to the cluster while the snapshot was
+            // arriving.
             None if consent.check_start(&mut writer.cluster)? => {
                 writer.cluster.0.command(&["MIRROR", "PROTECT", "OFF"])?;
             }
             None => {}
-            // Repeating the command that has stopped, as a supervisor does, is no confirmation.
+            // Once the import has stopped, `--replace` is not enough: a supervisor that restarts
+            // the same command line would otherwise delete the copy.
             Some(old) if consent.forces || consent.replaces && !old.is_stopped => {}
             Some(_) => stop_if_keys_are_lost(writer, keys, history)?,
         }
-        // With --replace, the operator's user needs no permission to count the keys.
+        // These reads only serve the message, so ignore their errors. With `--replace`, the
+        // operator's user may lack the permission for them.
         if !is_empty(&mut writer.cluster).unwrap_or(false) {
             let contents = contents(&mut writer.cluster).unwrap_or("keys and functions".into());
             writer.report.note(&format!("deleting the cluster's {contents}"));
         }
         (writer.report.problems, writer.report.keys) = (problems, BTreeSet::new());
-        // A random start keeps the positions of two copies apart.
+        // Until the snapshot is loaded, the offset only counts groups. It starts at a random
+        // number, so that a delayed group of another full copy cannot match this one's position.
         let offset = RandomState::new().hash_one(()) >> 2;
         writer.position = Some(Position { offset, ..Position::default() });
         let flush = [byte_strings(&[b"FLUSHALL"]), byte_strings(&[b"FUNCTION", b"FLUSH"])];
         writer.push_all(flush.into())?;
-        // Expiry is suspended only from the end of this group on.
+        // Send the deletion as a group of its own. Its last command stores the position, which
+        // suspends expiry, and that must happen before any key with a TTL is loaded.
         writer.flush()?;
         for source in &survey.libraries {
             writer.push(&[b"FUNCTION", b"LOAD", source])?;
@@ -129,10 +140,12 @@ impl Snapshot {
     }
 }
 
-/// How a snapshot is related to the copy that the cluster has.
+/// What is known about the relation between a new snapshot and the copy that the cluster already
+/// has.
 #[derive(Clone, Copy)]
 pub enum History {
-    /// It has the same replication ID, so only clients and expiry have deleted keys.
+    /// The snapshot has the same replication ID. Any key that it lacks was deleted by a client or
+    /// has expired.
     Same,
     /// The source is known to have restarted without its data.
     Lost,
@@ -140,7 +153,10 @@ pub enum History {
     Unknown,
 }
 
-/// Marks the import as stopped and fails, if the cluster may have the only copy of the data.
+/// Marks the import as stopped and fails if the cluster may have the only copy of the data: the
+/// source has restarted empty, or it has another history and lacks more than half of the cluster's
+/// keys. An import that has stopped before stays stopped, unless the history is the same or the
+/// cluster is empty.
 fn stop_if_keys_are_lost(
     writer: &mut Writer<'_>,
     keys: SourceKeys,
@@ -170,8 +186,8 @@ fn stop_if_keys_are_lost(
     .into())
 }
 
-/// The number of the cluster's keys that the snapshot lacks, and of all its keys. A missing key that
-/// has expired counts as neither.
+/// Returns how many of the cluster's keys the snapshot lacks, and how many keys the cluster has. A
+/// key that the snapshot lacks and whose deadline has passed is left out of both numbers.
 fn count_missing(writer: &mut Writer<'_>, keys: SourceKeys) -> Result<(usize, usize)> {
     let (is_in_snapshot, mut missing, mut kept) = (keys.into_lookup(), 0, 0);
     for (database, _) in writer.cluster.databases()? {

@@ -1,4 +1,8 @@
 //! Measures and shows how far the cluster is behind the source of a live import.
+//!
+//! The lag in bytes is the difference between the two offsets. For the lag in seconds, the source's
+//! offset is sampled regularly, and the lag is the age of the oldest sample that the cluster has
+//! not reached yet.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -11,7 +15,8 @@ use super::Report;
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 pub struct Lag {
-    /// The source's offsets that have not been reached, and when each was seen.
+    /// The samples of the source's offset that the cluster had not reached at the last update, and
+    /// the latest sample. Each has the time at which it was taken.
     ahead: VecDeque<(u64, Instant)>,
     logged: Option<Instant>,
     has_caught_up: bool,
@@ -23,7 +28,7 @@ impl Lag {
         Lag { ahead: VecDeque::new(), logged: None, has_caught_up: false }
     }
 
-    /// Shows that the cluster is at `offset` and the source at `target`.
+    /// Records that the cluster is at `offset` and the source at `target`, and shows the lag.
     pub fn update(&mut self, offset: u64, target: u64, report: &Report) {
         let was_measured = !self.ahead.is_empty();
         self.ahead.retain(|(target, _)| *target > offset);

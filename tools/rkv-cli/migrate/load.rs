@@ -1,5 +1,13 @@
-//! Loads an RDB file in two passes. The first verifies all of it and finds what cannot be imported;
-//! only the second writes.
+//! Loads an RDB file into the cluster, in two passes.
+//!
+//! [`Survey::take`] reads the whole file without writing. It verifies the file, and finds the keys
+//! that raftkv cannot store. [`Survey::load`] reads it again, and turns each value into ordinary
+//! commands: a list becomes as many `RPUSH` commands as its size requires, followed by `PEXPIREAT`
+//! if it has a TTL.
+//!
+//! Both passes handle one element at a time, so a collection can be larger than any single command.
+//! The cost is that the input must be readable twice, and that a large collection does not appear
+//! atomically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
@@ -24,7 +32,7 @@ pub struct Survey {
     pub libraries: ByteStrings,
     /// In a replication snapshot: the database in which the command stream continues.
     pub stream_database: u64,
-    /// The keys to leave out, by their number in the file.
+    /// The keys that the second pass leaves out, by their sequence numbers in the file.
     pub skipped: BTreeSet<u64>,
 }
 
@@ -49,7 +57,7 @@ fn located<T, R: Read>(
     })
 }
 
-/// Why raftkv cannot store an element.
+/// The reason why raftkv cannot store an element, if there is one.
 fn obstacle(element: &Element) -> Option<String> {
     let (largest, total, limit) = match element {
         Element::Bytes(bytes) | Element::Scored(bytes, _) => (bytes.len(), 0, limits::VALUE_BYTES),
@@ -65,13 +73,15 @@ fn obstacle(element: &Element) -> Option<String> {
         }
         _ => return None,
     };
-    // The rest of a command is for its key and its group.
+    // The command that writes the element also needs space for the key and for names such as a
+    // consumer group's.
     let is_too_large = largest > limit || total > limits::COMMAND_BYTES - 4 * limits::KEY_BYTES;
     is_too_large.then(|| format!("a value exceeds the limit of {limit} bytes"))
 }
 
 impl Survey {
-    /// Reads a whole file. `visit` gets each key that can be imported, with its number.
+    /// Reads the whole file, and reports the keys that cannot be imported. `visit` is called with
+    /// each of the other keys and its sequence number in the file.
     pub fn take(
         input: impl Read,
         report: &mut Report,
@@ -138,8 +148,8 @@ impl Survey {
         Ok(Survey { bytes: reader.offset(), ending: reader.ending(), ..survey })
     }
 
-    /// Writes the keys of the same file, and returns their number. With `replaces`, it deletes each
-    /// collection first.
+    /// Writes the keys of the file that was surveyed, and returns their number. With `replaces`, it
+    /// deletes the old value before it writes a collection, so that the two are not merged.
     pub fn load(&self, input: impl Read, writer: &mut Writer<'_>, replaces: bool) -> Result<u64> {
         writer.report.begin("importing".into(), self.bytes, true);
         let (mut reader, mut number, mut copied) = (FileReader::new(input), 0, 0);
@@ -182,13 +192,16 @@ struct Value<'v, 'r> {
     stream: Stream,
 }
 
+/// The state that is kept between the elements of a stream. An RDB file lists a group's pending
+/// entries first, and then each consumer with the IDs that it owns.
 #[derive(Default)]
 struct Stream {
     has_entries: bool,
     group: Vec<u8>,
     /// The group's pending entries, with their delivery times and counts.
     pending: BTreeMap<StreamId, (i64, i64)>,
-    /// The last consumer's name and its two times.
+    /// The current consumer's name, the time at which it was last seen, and the time at which it
+    /// was last active.
     consumer: [Vec<u8>; 3],
 }
 
@@ -241,6 +254,7 @@ impl Stream {
             }
             Element::StreamState { last, max_deleted, added } => {
                 if !self.has_entries {
+                    // Create the empty stream by adding a temporary group.
                     writer.push(&[b"XGROUP", b"CREATE", key, b"", b"0", b"MKSTREAM"])?;
                     writer.push(&[b"XGROUP", b"DESTROY", key, b""])?;
                 }

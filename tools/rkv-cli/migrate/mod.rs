@@ -1,9 +1,42 @@
-//! `import` and `export`: moves data between this cluster and a Redis server or an RDB file.
+//! `import` and `export`, which move data between this cluster and a Redis server or a file.
 //!
-//! `copy` copies between two idle servers, `file` handles RDB files, and `follow` mirrors a server
-//! that keeps taking writes, until `cutover` ends the import. `verify` compares two servers that are
-//! in use, `users` copies ACL users, and `from_backup` brings keys back from a raftkv backup. Whatever
-//! is not copied is a problem, which is listed and fails the run.
+//! | task | module |
+//! |---|---|
+//! | copy between two idle servers, in either direction | `copy` |
+//! | import or export an RDB file | `file` |
+//! | mirror a server that keeps taking writes, and end that | `follow`, `cutover` |
+//! | compare a server with the cluster while it is in use | `verify` |
+//! | copy ACL users | `users` |
+//! | bring keys back from a raftkv backup | `from_backup` |
+//!
+//! The tool is an ordinary client of the cluster, so imported data is replicated and checked like
+//! any other write. A key, command or user that cannot be copied is a *problem*: the tool prints it
+//! and continues, and the run fails at the end.
+//!
+//! A *live import* is the most involved case. For example:
+//!
+//! 1. `rkv-cli import redis://old --follow` connects to the source as a replica (`replica`). It
+//!    receives a snapshot, and replaces the cluster's contents with it (`full_copy`).
+//! 2. The source then streams its writes. The tool converts them (`translate`), and sends them in
+//!    *groups* (`writer`). Each group is one atomic write, which also stores the offset reached in
+//!    the stream (`position`). The cluster refuses other clients' writes meanwhile.
+//! 3. The operator stops the source's writers and runs `rkv-cli import redis://old --finish`. That
+//!    waits until the stored offset has reached the source's, and lets the cluster take writes.
+//!    This is the *cut-over*.
+//!
+//! A group that takes the cluster from offset 100 to 180 is, in outline:
+//!
+//! ```text
+//! TXN IF MIRROR <offset 100> THEN INCR a THEN DEL b THEN MIRROR SET <offset 180>
+//! ```
+//!
+//! If the reply is lost and the group is sent again, the condition no longer holds, so each write
+//! is applied exactly once. The tool keeps no state of its own, so after a crash another process
+//! can resume from the stored position.
+//!
+//! The costs are that only one group is in flight at a time, that the source must produce a
+//! snapshot for each full copy, and that the snapshot and the unapplied stream need space in a
+//! temporary file.
 
 mod acl_rules;
 mod copy;
@@ -104,7 +137,8 @@ struct Arguments {
 }
 
 impl Arguments {
-    /// The file, unless the argument is a server: a URL, or a host that no file is named after.
+    /// The argument as a path, or `None` if it names a server. It names a server if it is a URL, or
+    /// if it neither looks like a path nor is an existing file.
     fn file(&self) -> Option<&Path> {
         let path = Path::new(&self.url);
         let looks_like_file = self.url == "-"
@@ -156,7 +190,8 @@ impl Remote {
 struct Report {
     bar: ProgressBar,
     problems: usize,
-    /// The keys that have a problem. Each counts once.
+    /// The database and name of each key that [`Report::key_problem`] has reported, so that it
+    /// reports no key twice.
     keys: BTreeSet<(u64, Vec<u8>)>,
 }
 
@@ -191,7 +226,8 @@ impl Report {
         }
     }
 
-    /// Reports a write that the cluster lacks, under the key that it changes.
+    /// Reports a command that was not applied to the cluster, and names the key that it would have
+    /// changed.
     fn command_problem(&mut self, database: u64, command: &[Vec<u8>], text: &str) {
         let name = command.first().map_or(Vec::new(), |name| name.to_ascii_uppercase());
         let at = if matches!(&name[..], b"BITOP" | b"MSETEX" | b"XGROUP") { 2 } else { 1 };
@@ -210,7 +246,7 @@ pub fn handles(command: &[Vec<u8>]) -> bool {
     })
 }
 
-/// `selected` is the database of `-n` or `--db`.
+/// Runs `import` or `export`. `selected` is the database of a `-n` or `--db` before the command.
 pub fn run(options: &Options, command: &[Vec<u8>], selected: Option<u8>) -> Outcome {
     let mut arguments =
         Arguments::parse_from(command.iter().map(|arg| String::from_utf8_lossy(arg).into_owned()));
@@ -277,7 +313,7 @@ fn usage_problem(arguments: &Arguments, is_import: bool, selected: Option<u8>) -
     Some(format!("import and export keep each key in its database; {advice}"))
 }
 
-/// Returns the summary.
+/// Runs any task other than an import from a backup, and returns its summary line.
 fn migrate(
     options: &Options,
     arguments: &Arguments,

@@ -1,4 +1,9 @@
-//! The state of a live import, which the cluster stores through `MIRROR`.
+//! The state of a live import, which the cluster stores through the `MIRROR` command.
+//!
+//! A position is a line of text such as `8f3c... 1840 0 2`: the source's replication ID, the offset
+//! in its command stream, the selected database and the number of problems. The cluster only
+//! compares it for equality. Each group of writes requires the old position and stores the new one
+//! atomically, so the position always describes the data that the cluster has.
 
 use raftkv::client::ClientError;
 
@@ -12,8 +17,8 @@ const RESULT_COMMAND_SET: u32 = 5;
 pub struct Position {
     /// The source's replication ID; `None` until its snapshot is loaded.
     pub replication_id: Option<String>,
-    /// The offset in the source's command stream. Until the snapshot is loaded, this is a counter
-    /// that changes with each group.
+    /// The offset in the source's command stream. Until the snapshot is loaded, this is instead a
+    /// counter that each group increments, so that a resent group is not applied twice.
     pub offset: u64,
     /// The database that the stream has selected.
     pub database: u64,
@@ -55,23 +60,27 @@ impl Position {
         Ok(Some(Position::decode(&text).ok_or(FOREIGN)?))
     }
 
-    /// The start of a `TXN` that runs only at this position.
+    /// The first arguments of a `TXN` that runs only if the cluster is at this position. With
+    /// `None`, it runs only if a new import may start.
     pub fn guard(position: Option<&Position>) -> ByteStrings {
         let text = position.map(Position::encode).unwrap_or_default();
         byte_strings(&[b"TXN", b"IF", b"MIRROR", text.as_bytes()])
     }
 }
 
-/// The state that the last live import has left.
+/// What the cluster remembers after a live import has ended.
 pub struct LastImport {
+    /// The position at which the import ended; `None` if no import has ended yet.
     pub position: Option<Position>,
+    /// Whether `--finish --protect` has forbidden another import without `--force`.
     pub is_protected: bool,
 }
 
 impl LastImport {
     /// Returns `None` if the cluster is too old to keep this state, or the user may not read it.
     pub fn read(cluster: &mut Server) -> Result<Option<LastImport>> {
-        // A node refuses a newer command with an error after which the client keeps retrying.
+        // Check the command set first. A node refuses a command of an inactive set with a retryable
+        // error, so the client would keep retrying `MIRROR RESULT`.
         let info = cluster.info().unwrap_or_default();
         let active = info_field(&info, "raft_command_set").and_then(|it| it.parse::<u32>().ok());
         if active.is_some_and(|active| active < RESULT_COMMAND_SET) {
@@ -92,7 +101,8 @@ impl LastImport {
     }
 }
 
-/// The cluster's position is no longer the one that this process wrote.
+/// The error when the cluster's position is no longer the one that this process wrote. It holds the
+/// position that was found, or `None` if the import has ended.
 #[derive(Debug)]
 pub struct Superseded(pub Option<Position>);
 

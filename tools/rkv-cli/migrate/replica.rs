@@ -1,10 +1,15 @@
 //! The replica's side of Redis's replication protocol.
 //!
-//! A thread receives the stream into a temporary file as fast as it arrives, because a source drops
-//! a replica whose backlog outgrows its buffer. That thread also sends the acknowledgements.
+//! The client sends `PSYNC` with the replication ID and offset that it has reached. The source
+//! either continues its command stream from there, or sends an RDB snapshot first.
 //!
-//! They all have one offset that a source never has. The source therefore keeps the connection, but
-//! never chooses this client in `FAILOVER`, and never counts it as a copy of a write in `WAIT`.
+//! A source disconnects a replica that reads too slowly, and the cluster may well be slower than
+//! the source. A thread therefore copies everything into a temporary file, the *spool*, as fast as
+//! it arrives, and the import reads from that file at its own pace.
+//!
+//! That thread also sends the acknowledgements that keep the connection open. They always report
+//! offset 1, which a source never has. So the source never chooses this client in `FAILOVER`, and
+//! never counts it as a copy of a write in `WAIT`.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -20,7 +25,8 @@ use super::Remote;
 use super::server::{ByteStrings, Result};
 
 const ACK_INTERVAL: Duration = Duration::from_millis(100);
-/// A source's offset is 0 or at least the size of a command.
+/// The acknowledgement. A source's offset is either 0 or at least the size of a command, so it is
+/// never 1.
 const ACK: [&str; 3] = ["REPLCONF", "ACK", "1"];
 /// The newest version of Valkey whose snapshots the RDB reader knows.
 const VALKEY_VERSION: &str = "9.0.0";
@@ -28,7 +34,7 @@ const VALKEY_VERSION: &str = "9.0.0";
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The length of the mark that ends a snapshot of unknown size.
 const MARK_BYTES: usize = 40;
-/// The file's space is released in steps of this size.
+/// The disk space of the part of the spool that has been read is freed in steps of this size.
 const RELEASE_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The source does not let this client replicate.
@@ -50,11 +56,12 @@ impl std::error::Error for Forbidden {}
 
 #[derive(Default)]
 struct State {
+    /// The number of bytes in the spool.
     received: u64,
-    /// Why nothing more will arrive.
+    /// The error that ended the connection, once it has ended.
     failure: Option<String>,
-    /// Whether the source has answered `PSYNC`. Until then, each acknowledgement would restart its
-    /// `repl-diskless-sync-delay`.
+    /// Whether the source has answered `PSYNC`. No periodic acknowledgement is sent before that,
+    /// because each one would restart the source's `repl-diskless-sync-delay`.
     has_started: bool,
 }
 
@@ -79,7 +86,7 @@ impl Spool {
     }
 }
 
-/// The file into which a [`Replica`] receives.
+/// Creates the temporary file into which a [`Replica`] receives.
 pub fn create_spool_file() -> Result<File> {
     Ok(tempfile::tempfile().map_err(|error| in_tmpdir("create", &error))?)
 }
@@ -93,7 +100,8 @@ fn in_tmpdir(action: &str, error: &io::Error) -> String {
     format!("cannot {action} a temporary file in TMPDIR ({}): {cause}", directory.display())
 }
 
-/// Runs until the connection fails or the spool has no reader.
+/// Copies the connection's bytes into the spool and sends acknowledgements, until the connection
+/// fails or all readers of the spool are dropped.
 fn receive(mut connection: Connection, spool: &Weak<Spool>) -> Result<()> {
     let (mut heard, mut last_ack) = (Instant::now(), Instant::now());
     while let Some(spool) = spool.upgrade() {
@@ -136,11 +144,13 @@ impl Read for Cursor {
     }
 }
 
-/// How the source continues.
+/// The source's answer to `PSYNC`.
 pub enum Start {
-    /// With the commands after the requested offset, perhaps under a new replication ID.
+    /// The source sends the commands after the requested offset, perhaps under this new replication
+    /// ID.
     Continue(Option<String>),
-    /// With a snapshot that has this replication ID and offset.
+    /// The source sends a snapshot, which has this replication ID and offset, and then the commands
+    /// after it.
     Snapshot(String, u64),
 }
 
@@ -150,7 +160,8 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Asks to continue after this replication ID and offset, or else for a snapshot.
+    /// Connects and sends `PSYNC`. It asks to continue after the replication ID and offset in
+    /// `after`, or for a snapshot if that is `None`.
     pub fn connect(remote: &Remote, file: File, after: Option<(&str, u64)>) -> Result<Replica> {
         let timeout = remote.options.reply_timeout;
         let mut connection =
@@ -187,7 +198,8 @@ impl Replica {
         }
     }
 
-    /// The next line, after the empty ones with which a source shows that it is alive.
+    /// Reads the next line that is not empty. A source sends empty lines as keepalives while it
+    /// prepares a snapshot.
     fn line(&mut self) -> io::Result<String> {
         let mut line = Vec::new();
         while line.trim_ascii().is_empty() {
@@ -205,8 +217,8 @@ impl Replica {
         &self.input.get_ref().spool
     }
 
-    /// Reads what precedes a snapshot. Returns the snapshot's size if it is known, and a second
-    /// reader of it.
+    /// Reads the line that precedes a snapshot. Returns the snapshot's size if the source has sent
+    /// it, and a second reader at the snapshot's start, so that it can be read twice.
     pub fn begin_snapshot(&mut self) -> Result<(Option<u64>, BufReader<Cursor>)> {
         let line = self.line()?;
         let size = line.strip_prefix('$').ok_or_else(|| format!("the source sent {line}"))?;
@@ -217,18 +229,19 @@ impl Replica {
         ))
     }
 
-    /// Reads what follows a snapshot whose size was not known.
+    /// Skips the mark that follows a snapshot whose size was not sent.
     pub fn skip_end_mark(&mut self) -> io::Result<()> {
         self.input.read_exact(&mut [0; MARK_BYTES])
     }
 
-    /// Why the connection has ended, once all that it delivered has been read.
+    /// The error that ended the connection. It is `None` until every received byte has been read.
     pub fn failure(&self) -> Option<String> {
         let state = self.spool().state();
         state.failure.clone().filter(|_| state.received == self.offset())
     }
 
-    /// Whether reading would not wait, after waiting at most this long.
+    /// Waits at most `timeout` for unread bytes or for the end of the connection, and returns
+    /// whether either has come.
     pub fn is_ready(&self, timeout: Duration) -> bool {
         !self.input.buffer().is_empty() || {
             let state = self.spool().wait(self.offset(), timeout);
@@ -263,7 +276,8 @@ impl Replica {
     }
 }
 
-/// Whether an error means that the source cannot serve a replica yet, and has not tried to.
+/// Whether an error reply means that the source cannot serve a replica yet. The source has then not
+/// started a snapshot, so retrying is cheap.
 pub fn is_unready(error: &str) -> bool {
     ["LOADING", "NOMASTERLINK", "MASTERDOWN", "BUSY", "NOAUTH"]
         .iter()

@@ -1,4 +1,12 @@
-//! Reads keys as the commands that recreate them. Equal values give equal commands on any server.
+//! A connection to Redis or raftkv that reads keys in a form which is the same on every server.
+//!
+//! A key is read as the commands that would recreate it. For example, a set becomes `SADD key a b
+//! c`, with its members sorted. Equal values give equal commands, however each server stores them,
+//! so this one form serves both to copy a key and to compare two copies. `DUMP` would not do,
+//! because its payload depends on the server's version and on the value's encoding.
+//!
+//! The cost is that a key is held in memory whole, and that a large collection is read with several
+//! commands, which is not atomic.
 
 use std::collections::BTreeSet;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -10,7 +18,9 @@ use raftkv::proto::reply_decoder::Value;
 pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 pub type ByteStrings = Vec<Vec<u8>>;
 
+/// The number of keys or elements that are requested at a time.
 pub const PAGE: usize = 256;
+/// A collection is split into commands of about this size.
 const COMMAND_BYTES: usize = 256 * 1024;
 
 pub fn byte_strings(parts: &[&[u8]]) -> ByteStrings {
@@ -38,11 +48,13 @@ pub fn now_ms() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i64
 }
 
+/// A key's value, as the commands that create it, and its deadline.
 pub struct Item {
     pub commands: Vec<ByteStrings>,
-    /// A Unix time in milliseconds.
+    /// The deadline, as a Unix time in milliseconds.
     pub expires_ms: Option<i64>,
-    /// How far off that may be.
+    /// The possible error of the deadline. It is 0 unless the deadline was computed from a TTL; see
+    /// [`Server::deadlines`].
     pub error_ms: u64,
 }
 
@@ -72,7 +84,8 @@ fn is_unknown<T>(result: &Result<T>) -> bool {
 pub struct Server(pub Client);
 
 impl Server {
-    /// The outer error means that the server is lost.
+    /// Runs the commands, and returns the result of each. The call as a whole fails only if the
+    /// server is unreachable.
     pub fn pipeline(&mut self, commands: &[ByteStrings]) -> Result<Vec<Result<Value>>> {
         let results = self.0.pipeline(commands).into_iter().zip(commands);
         results
@@ -108,7 +121,8 @@ impl Server {
 
     /// The databases that have keys, with their sizes.
     pub fn databases(&mut self) -> Result<Vec<(u64, u64)>> {
-        // INFO shows a raftkv node's own state, which this read brings up to date.
+        // On raftkv, `INFO` shows the node's local state, which may be stale. A linearizable read
+        // first makes the node catch up.
         self.0.command(&["DBSIZE"])?;
         let parse = |line: &str| {
             let (database, counts) = line.strip_prefix("db")?.split_once(":keys=")?;
@@ -117,7 +131,8 @@ impl Server {
         Ok(self.info()?.lines().filter_map(parse).collect())
     }
 
-    /// The source of each function library. There are none if the command is not available.
+    /// The code of each function library. Any error reply, such as that of a server without
+    /// `FUNCTION`, counts as an empty list.
     pub fn libraries(&mut self) -> Result<ByteStrings> {
         match self.0.command(&["FUNCTION", "LIST", "WITHCODE"]) {
             Ok(Value::Array(all)) => {
@@ -128,8 +143,8 @@ impl Server {
         }
     }
 
-    /// What `PEXPIRETIME` returns for each key, and its error. Redis 6 lacks that command, so there it
-    /// is the server's time plus the TTL.
+    /// For each key, what `PEXPIRETIME` returns and the possible error of that in milliseconds.
+    /// Redis 6 lacks the command, so there the deadline is estimated as `TIME` plus `PTTL`.
     pub fn deadlines(&mut self, keys: &ByteStrings) -> Result<Vec<Result<(i64, u64)>>> {
         let number = |reply: Result<Value>| match reply? {
             Value::Integer(number) => Ok(number),
@@ -158,7 +173,8 @@ impl Server {
         Ok(deadlines.collect())
     }
 
-    /// The next page, or `None` after the last.
+    /// Returns the next page of a command such as `SCAN` or `HSCAN key`, or `None` after the last
+    /// page. `cursor` must start as `None`.
     pub fn scan(
         &mut self,
         command: &[&[u8]],
@@ -181,6 +197,7 @@ impl Server {
         Ok(Some(page.collect()))
     }
 
+    /// Reads each key; `None` means that it does not exist.
     pub fn read(&mut self, keys: &ByteStrings) -> Result<Vec<Result<Option<Item>>>> {
         let mut ask = |name: &[u8]| {
             self.pipeline(&keys.iter().map(|key| byte_strings(&[name, key])).collect::<Vec<_>>())
@@ -272,7 +289,8 @@ impl Server {
     }
 }
 
-/// Servers print the same score with different digits.
+/// Turns a `member score` pair from `ZSCAN` into `score member` for `ZADD`. It also reformats the
+/// score, because servers print the same number with different digits.
 fn score_first(row: ByteStrings) -> Result<ByteStrings> {
     let score: f64 = str::from_utf8(&row[1])?.parse()?;
     Ok(byte_strings(&[format!("{:e}", score + 0.0).as_bytes(), &row[0]]))

@@ -1,7 +1,12 @@
-//! What the source of a live import reports about its replication, in `INFO`.
+//! Interprets the `INFO` output of an import's source.
+//!
+//! The replication stream does not show whether the source is itself up to date, whether it still
+//! takes writes, or why it closed a connection. The import infers these from one `INFO` reply, or
+//! from the difference between two.
 
 use super::server::{Result, Server, info_field};
 
+/// One reply to `INFO`.
 #[derive(Clone)]
 pub struct Status(String);
 
@@ -10,13 +15,14 @@ impl Status {
         Ok(Status(source.info().map_err(|error| format!("the source: {error}"))?))
     }
 
-    /// Like [`Status::read`], but fails if the source is known to lack writes.
+    /// Like [`Status::read`], but fails if the source may lack writes; see [`Status::doubt`].
     pub fn read_current(source: &mut Server) -> Result<Status> {
         let status = Status::read(source)?;
         status.doubt().map_or(Ok(status), |doubt| Err(doubt.into()))
     }
 
-    /// Why the source may lack writes.
+    /// A message if the source may lack acknowledged writes: it is failing over, is still loading,
+    /// or is a replica that has lost its primary.
     pub fn doubt(&self) -> Option<String> {
         if self.field("master_failover_state").is_some_and(|state| state != "no-failover") {
             return Some("the source is in a failover; try again when that has ended".into());
@@ -51,7 +57,9 @@ impl Status {
         Ok(self.required("master_repl_offset")?.parse()?)
     }
 
-    /// Values of which one changes with each client's write. An expiry or a ping changes none.
+    /// Values to compare between two statuses, to detect that a client has written in between. The
+    /// replication offset is only a fallback, because expiries and pings advance it too. The time
+    /// of the last save is included because a save resets the count of changes.
     pub fn write_marks(&self) -> [Option<&str>; 3] {
         let writes = self.field("rdb_changes_since_last_save").or(self.field("master_repl_offset"));
         [self.field("master_replid"), writes, self.field("rdb_last_save_time")]
@@ -62,7 +70,9 @@ impl Status {
         Some(format!("{}:{}", self.field("master_host")?, self.field("master_port")?))
     }
 
-    /// A replica reports its link as up until a timeout, and does not forward its clients' writes.
+    /// A warning if the source is a replica. A replica reports a broken link as up until a timeout
+    /// passes, and does not forward its own clients' writes, so the copy can lack writes without
+    /// any error.
     pub fn replica_warning(&self) -> Option<String> {
         let (primary, seconds) = (self.primary()?, self.field("master_last_io_seconds_ago")?);
         let local = match self.has("slave_read_only", "0") {
@@ -80,8 +90,9 @@ impl Status {
         !self.has("connected_slaves", "0")
     }
 
-    /// Whether an import at another replication ID may be about to continue with this server. An
-    /// importer is a replica without a port.
+    /// Whether an import whose position has this other replication ID may be about to resume with
+    /// this server. That is so if it is the server's previous ID, or if an importer is connected,
+    /// which shows as a replica with port 0.
     pub fn may_be_followed(&self, replication_id: &str) -> bool {
         self.has("master_replid2", replication_id)
             || self.0.lines().any(|line| line.starts_with("slave") && line.contains(",port=0,"))
@@ -92,8 +103,8 @@ impl Status {
         self.field("shutdown_in_milliseconds").is_some()
     }
 
-    /// Whether the source is another process than it was, and has got no keys from a file or a
-    /// primary. Redis 6 does not report that.
+    /// Whether the source has restarted since `earlier`, and has loaded no keys from a file or a
+    /// primary. This is always false for Redis 6, which does not report how many keys it loaded.
     pub fn has_restarted_empty(&self, earlier: &Status) -> bool {
         self.field("run_id") != earlier.field("run_id")
             && self.has("rdb_last_load_keys_loaded", "0")

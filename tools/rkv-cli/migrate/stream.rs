@@ -1,4 +1,8 @@
-//! A stream with its groups, consumers and pending entries, as commands. Idle times restart.
+//! Reads a stream as the commands that recreate it, with its groups, consumers and pending entries.
+//!
+//! `XADD` adds the entries, `XGROUP` creates the groups and consumers, `XCLAIM ... FORCE` restores
+//! each pending entry, and `XSETID` restores the stream's counters. Idle times are not copied, so
+//! they start again from zero.
 
 use std::collections::BTreeMap;
 
@@ -17,11 +21,13 @@ fn field(map: &Value, name: &str) -> Option<Vec<u8>> {
         .pop()
 }
 
+/// Parses a stream ID into its two numbers, by which IDs sort.
 fn order(id: &[u8]) -> Vec<u64> {
     String::from_utf8_lossy(id).split('-').filter_map(|part| part.parse().ok()).collect()
 }
 
-/// All rows of `XRANGE` or `XPENDING`. Each starts with its ID.
+/// Reads all pages of `XRANGE` or `XPENDING`. The start ID goes between `command` and `end`. Each
+/// returned row begins with an entry's ID.
 fn rows(server: &mut Server, command: &[&[u8]], end: &[&[u8]]) -> Result<Vec<ByteStrings>> {
     let mut rows: Vec<ByteStrings> = Vec::new();
     loop {
@@ -84,7 +90,9 @@ pub fn read(server: &mut Server, key: &[u8]) -> Result<Vec<ByteStrings>> {
                 b"FORCE",
                 b"JUSTID",
             ]));
-            // A deleted entry can still be pending. It is recreated until it has been claimed.
+            // A deleted entry can still be pending, but `XCLAIM` needs it to exist. Add a
+            // placeholder, and remove it afterwards: with `XDEL` if an older entry exists, and
+            // otherwise through the final `XTRIM`.
             entries.entry(order(id)).or_insert_with(|| {
                 deletions.extend(
                     oldest
@@ -100,6 +108,7 @@ pub fn read(server: &mut Server, key: &[u8]) -> Result<Vec<ByteStrings>> {
     let [last, deleted] = ["last-generated-id", "max-deleted-entry-id"]
         .map(|name| field(&info, name).unwrap_or("0-0".into()));
     let added = field(&info, "entries-added").unwrap_or(length.clone().into());
+    // An empty stream is created by adding one entry, which `XTRIM` then removes.
     let placeholder = entries.is_empty().then(|| byte_strings(&[b"0-1", b"", b""]));
     let additions = entries
         .into_values()

@@ -1,7 +1,11 @@
 //! Turns the commands of a source's replication stream into writes to the cluster.
 //!
-//! A source sends most commands as its client did. A command that the cluster lacks or refuses is
-//! reported as a problem, unless older commands have exactly the same effect.
+//! A source sends most commands as its client did, and they are passed on unchanged. A few newer
+//! commands and options that raftkv lacks are rewritten as older ones with exactly the same effect:
+//! for example, `HGETDEL key FIELDS 1 f` becomes `HDEL key f`.
+//!
+//! Each command is first checked against raftkv's command table, because one invalid command would
+//! make the cluster refuse its whole group. Such a command is skipped and reported as a problem.
 
 use raftkv::kv::command::{self, NEVER_LOGGED};
 use raftkv::limits;
@@ -10,7 +14,8 @@ use raftkv::proto::args::{Args, push_arg};
 use super::server::{ByteStrings, Result, byte_strings};
 use super::writer::Writer;
 
-/// Adds a command of the source's stream to the open group.
+/// Adds a command of the source's stream to the writer's current group. `database` is the database
+/// that the stream has selected, and `SELECT` updates it.
 pub fn apply(command: ByteStrings, database: &mut u64, writer: &mut Writer<'_>) -> Result<()> {
     let name = command.first().map_or(Vec::new(), |name| name.to_ascii_lowercase());
     let commands = match (&name[..], &command[..]) {
@@ -18,7 +23,9 @@ pub fn apply(command: ByteStrings, database: &mut u64, writer: &mut Writer<'_>) 
             *database = String::from_utf8_lossy(number).parse()?;
             return Ok(());
         }
-        // None of these changes a key. Nothing reads the cluster yet, so transactions may be split.
+        // None of these changes a key. Dropping `MULTI` and `EXEC` lets a transaction be split
+        // across groups, which is acceptable because applications do not use the cluster before the
+        // cut-over.
         (b"ping" | b"replconf" | b"multi" | b"exec" | b"publish" | b"spublish", _) => return Ok(()),
         (b"hsetex", _) => set_fields(&command).unwrap_or_else(|| vec![command]),
         (b"xadd" | b"xtrim", _) => vec![without_trim_limit(command)],
@@ -46,7 +53,7 @@ pub fn apply(command: ByteStrings, database: &mut u64, writer: &mut Writer<'_>) 
     writer.push_all(commands)
 }
 
-/// Why the cluster would refuse a whole group that has this command.
+/// The reason, if any, for which the cluster would refuse a whole group that contains this command.
 fn obstacle(command: &[Vec<u8>]) -> Option<String> {
     let mut encoded = Vec::new();
     command.iter().for_each(|arg| push_arg(&mut encoded, arg));
@@ -66,8 +73,9 @@ fn is(arg: &[u8], word: &str) -> bool {
     arg.eq_ignore_ascii_case(word.as_bytes())
 }
 
-/// A source sends an approximate trim as the exact one that it has made, but leaves `LIMIT` in the
-/// command for its replicas to ignore. `KEEPREF` of Redis 8 is the default, and is dropped too.
+/// Removes `LIMIT` and `KEEPREF` from `XADD` or `XTRIM`. A source replicates an approximate trim as
+/// the exact trim that it performed, but leaves `LIMIT` in the command, where only its replicas
+/// accept it. `KEEPREF`, from Redis 8, only states the default.
 fn without_trim_limit(mut command: ByteStrings) -> ByteStrings {
     let mut at = 2;
     while let [option, rest @ ..] = command.get(at..).unwrap_or_default() {
@@ -83,7 +91,8 @@ fn without_trim_limit(mut command: ByteStrings) -> ByteStrings {
     command
 }
 
-/// Redis 8 also accepts the condition of `HPEXPIREAT key time` after the fields.
+/// Moves a condition such as `NX` from the end of `HPEXPIREAT` to its place before `FIELDS`. Redis
+/// 8 accepts both orders, and raftkv only the second.
 fn with_condition_first(mut command: ByteStrings) -> ByteStrings {
     if let [_, _, _, word, count, rest @ ..] = &command[..]
         && is(word, "fields")
@@ -94,8 +103,9 @@ fn with_condition_first(mut command: ByteStrings) -> ByteStrings {
     command
 }
 
-/// `HSETEX` of Redis 8 and Valkey 9, as older commands. A source sends it only if its conditions
-/// held, and with an absolute time.
+/// Rewrites `HSETEX`, from Redis 8 and Valkey 9, as older commands; `None` if its form is not
+/// recognized. Its conditions can be dropped, because a source replicates it only if they held. A
+/// source also converts any TTL to `PXAT`.
 fn set_fields(command: &[Vec<u8>]) -> Option<Vec<ByteStrings>> {
     let (key, rest) = (command.get(1)?, command.get(2..)?);
     let (before, rest) = rest.split_at(rest.iter().position(|arg| is(arg, "fields"))?);

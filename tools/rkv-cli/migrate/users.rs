@@ -61,7 +61,7 @@ pub fn import(mut cluster: Server, arguments: &Arguments, report: &mut Report) -
     Ok(format!("users copied: {copied}, unchanged: {unchanged}"))
 }
 
-/// Returns the cluster's reason if it refuses the rules.
+/// Replaces a user's rules. Returns the error reply if the cluster refuses them.
 fn set(cluster: &mut Server, name: &str, rules: &Rules) -> Result<Option<String>> {
     let head = ["ACL", "SETUSER", name, "reset"].map(String::from);
     let command: Vec<_> = head.into_iter().chain(rules.arguments()).collect();
@@ -82,7 +82,8 @@ fn read_file(path: &Path) -> Result<Users> {
     parse(&text.map_err(|_| "not an ACL file: it is not UTF-8 text (an RDB file has no users)")?)
 }
 
-/// An error does not quote its line, which can contain passwords.
+/// Parses the lines of `ACL LIST` or of an ACL file. An error gives only the line's number and not
+/// its text, which can contain passwords.
 fn parse(text: &str) -> Result<Users> {
     let mut users = Users::new();
     for (number, line) in (1..).zip(text.lines()) {

@@ -1,9 +1,14 @@
-//! `--verify`: compares every key of a source and the cluster, while the source is being written.
+//! `--verify`, which compares every key of a source and the cluster while the source takes writes.
 //!
-//! One pass over each server finds the keys that seem to differ. Each of those is compared again, in
-//! rounds: read the source, wait until the import has caught up, read the cluster, and read the
-//! source again. A key is verified as soon as its copy equals one of the source's values. A key that
-//! never does is a problem, unless both sides keep changing, so that no two reads can be compared.
+//! A single comparison is not enough, because the import lags: the source may have `n = 8` while
+//! the cluster still has `n = 7`. One pass over each server therefore only finds *suspects*, the
+//! keys that seem to differ. Each suspect is compared again, in rounds: read the source, wait until
+//! the import has caught up, read the cluster, and read the source again. The key is verified as
+//! soon as the cluster's value equals either of the source's values.
+//!
+//! A key that differs in every round is a problem if its value at the source was mostly stable, or
+//! if its value in the cluster never changed. Otherwise it changes too fast to be compared, and is
+//! only counted as changing.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
@@ -18,7 +23,8 @@ use super::server::{ByteStrings, Item, PAGE, Result, Server, byte_strings, now_m
 use super::source::Status;
 use super::{Remote, Report, describe_key};
 
-/// A key that alternates between two values, such as a lock, is unlikely to differ in all rounds.
+/// The number of times that a suspect is compared. It is high enough that a key which alternates
+/// between two values, such as a lock, is unlikely to differ every time by chance.
 const ROUNDS: usize = 8;
 /// A key is a problem if it differs in this many rounds during which the source's value is constant.
 const CONSTANT_ROUNDS: usize = 6;
@@ -30,7 +36,7 @@ struct Comparison<'a> {
     cluster: Server,
     report: &'a mut Report,
     database: u64,
-    /// The keys that have differed once.
+    /// The keys that differed in the first comparison and await their rounds.
     suspects: ByteStrings,
     verified: usize,
     changing: usize,
@@ -41,6 +47,7 @@ struct Comparison<'a> {
 struct Suspect {
     key: Vec<u8>,
     difference: String,
+    /// The number of rounds in which both reads of the source gave the same value.
     constant_rounds: usize,
     /// A hash of the cluster's value in each round.
     copies: Vec<u64>,
@@ -205,9 +212,11 @@ fn read(server: &mut Server, keys: &ByteStrings) -> Result<Vec<Reading>> {
     Ok(readings.map(|reading| Ok(reading?.and_then(|item| comparable(item, now)))).collect())
 }
 
-/// Removes what can differ between a primary and a correct replica.
+/// Removes from an item what can differ between a primary and a correct replica. Returns `None` if
+/// the key, or every field of its hash, has expired.
 fn comparable(mut item: Item, now_ms: i64) -> Option<Item> {
-    // The cluster keeps a key or field that has expired until the source has noticed that too.
+    // During a live import, the cluster keeps an expired key or field until the source replicates
+    // its deletion.
     let is_past =
         |time: &[u8]| String::from_utf8_lossy(time).parse().is_ok_and(|it: i64| it <= now_ms);
     if item.expires_ms.is_some_and(|ms| ms <= now_ms) {

@@ -1,8 +1,10 @@
-//! Explains how to convert an append-only file (AOF) to an RDB file.
+//! Recognizes an append-only file (AOF), and builds the messages that tell the operator how to
+//! convert it to an RDB file.
 //!
-//! An AOF is a log of commands, and only the server that wrote it is sure to replay all of them with
-//! the same result. Since Redis 7 it is a directory, in which `NAME.manifest` lists a base file and
-//! the files with later writes. The names of those start with `NAME` too.
+//! The tool does not import an AOF. An AOF is a log of commands, and only the server that wrote it
+//! is sure to replay all of them with the same result. Since Redis 7 it is a directory, in which
+//! `NAME.manifest` lists a base file and the files with later writes. The names of those files
+//! start with `NAME` too.
 
 use std::path::Path;
 
@@ -10,7 +12,8 @@ use super::input::name_of;
 
 const FIND_DIRECTORY: &str = "If it is from an appendonlydir, run the import with the path of that directory for instructions";
 
-/// The directory and the `NAME` of the only AOF that `path` holds, or is a file of.
+/// Finds the AOF that is in the directory `path`, or that the file `path` belongs to. Returns its
+/// directory and its `NAME`, or `None` unless exactly one manifest matches.
 fn find_manifest(path: &Path) -> Option<(&Path, String)> {
     let parent = path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let directory = if path.is_dir() { path } else { parent };
@@ -67,8 +70,8 @@ fn convert_directory((directory, name): (&Path, String)) -> String {
     conversion(&format!("cp -RL {directory} aof-copy/appendonlydir"), &quoted(&name))
 }
 
-/// The commands work on a copy, because the server changes the files that it loads. They use a Unix
-/// socket, so that they cannot reach another server.
+/// The instructions for converting an AOF. They work on a copy, because a server changes the files
+/// that it loads, and they use a Unix socket, so that `SHUTDOWN` cannot reach another server.
 fn conversion(copy: &str, name: &str) -> String {
     format!(
         "To convert the whole AOF, load it with the version of Redis or Valkey that wrote it:\n  \

@@ -1,5 +1,8 @@
-//! Finds a key that a file has twice, as when the files of two servers were merged. Redis refuses
-//! such a file, and an import would mix the two values.
+//! Detects a key that occurs twice in an RDB file, as when the files of two servers were merged.
+//! Redis refuses such a file, and an import would mix the two values.
+//!
+//! Only a 64-bit hash of each key is kept in memory. If two hashes are equal, the file is read
+//! again to compare the names, so a collision cannot fail an import.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
@@ -26,7 +29,7 @@ impl Duplicates {
         self.hashes.push(self.hash(key));
     }
 
-    /// Reads the file again only if two hashes are equal, to compare the names.
+    /// Fails if a key was added twice. `file` is read only if two hashes are equal.
     pub fn check(mut self, file: impl Read) -> Result<()> {
         self.hashes.sort_unstable();
         let repeated: BTreeSet<_> =

@@ -72,7 +72,8 @@ pub fn name_of(path: &Path) -> String {
     if path == Path::new("-") { "stdin".into() } else { path.display().to_string() }
 }
 
-/// The file, or a temporary copy if it is compressed with gzip or cannot be read twice.
+/// Opens the input, and checks that it starts like an RDB file. If it is compressed with gzip or
+/// cannot be read twice, as with a pipe, this returns a temporary copy of its content.
 pub fn open(path: &Path) -> Result<File> {
     let name = name_of(path);
     let unreadable = |error: io::Error| format!("cannot read {name}: {error}");
@@ -155,7 +156,8 @@ pub fn check_end(mut file: &File, path: &Path, survey: &Survey, report: &Report)
         skip_padding(&mut rest)?;
         head = read_head(&mut rest)?;
     }
-    // The next file or command can come after a line of the replication protocol.
+    // Search at every offset, because a line of the replication protocol may precede a second file
+    // or the commands.
     let mut formats = (0..head.len()).map(|at| identify(&head[at..]));
     let has_commands = head.windows(3).any(|it| it == b"\r\n$") || identify(&head) == Format::Aof;
     if head.is_empty() {
@@ -169,7 +171,7 @@ pub fn check_end(mut file: &File, path: &Path, survey: &Survey, report: &Report)
         let what = format!("is an append-only file (AOF) with commands after offset {end}");
         return Err(aof::refusal(path, &what).into());
     } else if survey.ending == Ending::Bare {
-        // One damaged byte can look like the end of such a file.
+        // Without a checksum, one damaged byte can look like the end marker.
         return Err(format!(
             "{name} continues after its end at offset {end}, and has no checksum, so it is probably \
              damaged; to import that part all the same, cut it off with head -c {end}"

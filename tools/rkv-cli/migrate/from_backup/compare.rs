@@ -1,4 +1,8 @@
 //! Compares keys of a backup with the cluster's.
+//!
+//! Deadlines are compared first, with `PEXPIRETIME`, which also finds the missing keys. Only the
+//! keys that pass are fetched with `DUMP`. If two payloads differ, they are decoded and compared
+//! element by element, because hash fields may have expired since the backup.
 
 use raftkv::client::ClientError;
 use raftkv::kv::command_set::THIS;
@@ -8,7 +12,8 @@ use raftkv::proto::reply_decoder::Value;
 
 use crate::migrate::server::{Result, Server, byte_strings};
 
-/// Deadlines are stored in the cluster's time, whose offset from Unix time is corrected now and then.
+/// Deadlines that differ by at most this much are equal. They are stored in cluster time, so their
+/// Unix time shifts when the cluster corrects its clock offset.
 const DEADLINE_TOLERANCE_MS: u64 = 1000;
 /// The number of values that are read at a time. Each can have 64 MiB.
 const DUMPS_IN_FLIGHT: usize = 16;
@@ -18,15 +23,16 @@ const FOOTER_BYTES: usize = 10;
 /// What the cluster has under a key's name.
 pub enum Found {
     Missing,
-    /// Nothing, and all fields of the backup's hash have expired.
+    /// The key is missing, and the backup's value has expired too, for example because all fields
+    /// of its hash have.
     Expired,
     Equal,
     Different,
-    /// The cluster has refused to return it, with this error.
+    /// The cluster has refused to return the key, with this error.
     Unreadable(String),
 }
 
-/// The parts of a payload from `DUMP`.
+/// Decodes the elements of a `DUMP` payload.
 pub fn elements(payload: &[u8]) -> impl Iterator<Item = Result<Element>> {
     let (body, footer) = payload.split_at(payload.len().saturating_sub(FOOTER_BYTES));
     let version = footer.first_chunk().map_or(0, |version| u16::from_le_bytes(*version));
@@ -49,7 +55,8 @@ fn is_same(payloads: [&[u8]; 2], unix_ms: u64) -> Result<bool> {
         elements(payload).filter(|it| !it.as_ref().is_ok_and(|it| expires_by(it, unix_ms)))
     });
     let is_hash = |payload| matches!(elements(payload).next(), Some(Ok(Element::Field(..))));
-    // A hash has another tag once none of its fields has a deadline.
+    // The first byte is the RDB type. Two hashes can differ in it and still be equal, because the
+    // type changes when the last field with a deadline expires.
     if payloads[0].first() != payloads[1].first() && !payloads.into_iter().all(is_hash) {
         return Ok(false);
     }
@@ -74,7 +81,7 @@ fn reply_of(result: Result<Value>) -> Result<std::result::Result<Value, String>>
     }
 }
 
-/// What the cluster has for each key. `now_ms` is its time.
+/// Compares each key with the cluster's. `now_ms` is the cluster's Unix time.
 pub fn find(cluster: &mut Server, keys: &[Key<'_>], now_ms: u64) -> Result<Vec<Found>> {
     let ask = |name: &[u8], key: &Key<'_>| byte_strings(&[name, key.name]);
     let commands: Vec<_> = keys.iter().map(|key| ask(b"PEXPIRETIME", key)).collect();

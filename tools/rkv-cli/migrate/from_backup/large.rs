@@ -1,7 +1,8 @@
 //! Writes a collection that is too large for one command, so that it still appears atomically.
 //!
-//! It is built under a temporary name, counted, and then renamed. The temporary key has a TTL that a
-//! second connection keeps renewing, so it does not outlive an import that is killed.
+//! The collection is built under a temporary name. Its length is then checked, in case a client has
+//! deleted it meanwhile, and one transaction gives it its deadline and its real name. The temporary
+//! key has a TTL that a second connection keeps renewing, so it expires if the import is killed.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -26,7 +27,7 @@ const RENEW_INTERVAL: Duration = Duration::from_millis(50);
 
 pub enum Outcome {
     Written,
-    /// Its deadline passed while it was built.
+    /// The key's deadline passed while it was being built.
     Expired,
     /// A client has created the key meanwhile, and it is kept.
     Exists,

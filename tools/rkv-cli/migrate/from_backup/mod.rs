@@ -1,9 +1,18 @@
-//! `import` from a raftkv backup: brings back keys while the cluster and its writers keep running.
+//! `import` from a raftkv backup, which brings back keys while the cluster and its writers keep
+//! running.
 //!
-//! The backup's state at the chosen point is rebuilt in memory, as for a restore. Its keys are then
-//! handled a page at a time: each is compared with the cluster's, and written if it is missing. One
-//! command writes a whole key, and unless `--replace` is given, that command itself checks that the key
-//! is still missing. So a client never sees part of a key, and never loses a write to the import.
+//! For example, a client deletes the `user:*` keys by mistake at revision 900. An import with
+//! `--before-revision 900 --pattern 'user:*'` rebuilds the state before that revision in this
+//! process's memory, as a restore would (`source`). It then compares the matching keys with the
+//! cluster's, a page at a time (`compare`), and writes those that are missing. A key that has
+//! another value is reported and kept, unless `--replace` is given.
+//!
+//! One command writes a whole key: `SET`, `RESTORE`, or the renaming of a temporary key (`large`).
+//! Without `--replace`, that command itself checks that the key is still missing. So a client never
+//! sees part of a key, and never loses a write to the import. An interrupted import can be
+//! repeated.
+//!
+//! The cost is that the whole backup must fit in this machine's memory, even if few keys match.
 
 mod compare;
 mod large;
@@ -62,11 +71,9 @@ impl BackupArguments {
     }
 }
 
-/// The raftkv backup that the arguments name, if they name one. `selected` is the database of a `-n` or
-/// `--db` before the command.
-///
-/// # Errors
-/// An option does not apply to this kind of source.
+/// Returns the location of the raftkv backup that the arguments name, or `None` if they name
+/// another kind of source. `selected` is the database of a `-n` or `--db` before the command. Fails
+/// if an option does not apply to this kind of source.
 pub fn select(
     arguments: &mut Arguments,
     is_import: bool,
@@ -103,7 +110,7 @@ pub fn select(
     Ok(Some(location))
 }
 
-/// What has become of the keys.
+/// The number of keys with each result, for the summary.
 #[derive(Default)]
 struct Counts {
     copied: u64,
@@ -216,7 +223,7 @@ impl<'a> Import<'a> {
         self.report.problem(&describe_key(self.database.into(), name, text));
     }
 
-    /// Prints a change that a dry run leaves out.
+    /// Prints a change that a dry run would have made.
     fn announce(&self, name: &[u8], text: &str) -> Result<()> {
         let line = describe_key(self.database.into(), name, text);
         Ok(self.report.bar.suspend(|| writeln!(std::io::stdout(), "{line}"))?)
@@ -240,7 +247,8 @@ impl<'a> Import<'a> {
         let now_ms = cluster_time_ms(&mut self.cluster)?;
         keys.retain(|key| {
             let is_expired = key.expires_ms.is_some_and(|ms| ms <= now_ms);
-            // Its holder has lost the lease, or still has the key.
+            // A key on a lease is never restored. Either the lease is alive and its holder manages
+            // the key, or it has ended and the key must stay deleted.
             self.counts.leased += u64::from(key.is_leased);
             self.counts.expired += u64::from(is_expired && !key.is_leased);
             !key.is_leased && !is_expired
@@ -262,7 +270,7 @@ impl<'a> Import<'a> {
         self.send(writes)
     }
 
-    /// Counts or reports a key that is not to be written.
+    /// Whether to write this key. If not, the key is counted or reported here.
     fn should_write(&mut self, key: &Key<'_>, found: Found) -> Result<bool> {
         let Arguments { replace, verify, backup, .. } = self.arguments;
         match found {
@@ -290,7 +298,8 @@ impl<'a> Import<'a> {
         self.problem(name, "kept: it exists with another value or TTL; --replace overwrites it");
     }
 
-    /// The one command that writes a key. A key that is too large for that is written here.
+    /// Returns the one command that writes a key. If the key is too large for one command, this
+    /// writes it through `large` instead, and returns `None`.
     fn command_for(&mut self, key: &Key<'_>) -> Result<Option<ByteStrings>> {
         let (replaces, deadline) =
             (self.arguments.replace, key.expires_ms.map(|ms| ms.to_string()));

@@ -1,4 +1,9 @@
 //! Recognizes a raftkv backup, and loads its state at the requested point.
+//!
+//! A backup is either one snapshot file or the directory of a continuous backup. Only the directory
+//! has the log, so only it allows choosing a time or a revision. It can hold several lineages,
+//! because each restore starts a new one. An import then prefers the lineage of the running
+//! cluster.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -58,8 +63,9 @@ pub fn load(
         let own =
             connection.ok().and_then(|mut it| it.call(&["PING"], timeout).ok().and(it.lineage()));
         with_histories(location, |histories| {
-            // After a restore, the mistake to undo is normally in the cluster's current lineage.
-            // A comparison with that lineage would say nothing about the restore.
+            // The mistake to undo is normally in the cluster's current lineage. But `--verify` is
+            // used to check a restore, and comparing the cluster with its own lineage would not
+            // check that, so it has no preference.
             let own = own.filter(|_| !is_comparison);
             let current = histories.iter().find(|it| own.is_some() && it.lineage() == own);
             let history = current.map_or_else(|| only_lineage(histories), Ok)?;
