@@ -10,8 +10,7 @@ pub mod bugs;
 pub mod compat;
 pub mod mark;
 
-pub(crate) use bugs::{Mutation as Defect, is_on as has_defect};
-// Released paths. Code in this repository imports from `bugs` instead.
+// Released paths. New code imports from `bugs` instead.
 #[doc(hidden)]
 pub use compat::{self as mutation, Mutation, is_on};
 pub use mark::{Mark, reached};

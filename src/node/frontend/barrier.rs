@@ -24,7 +24,7 @@ use crate::node::replies::{loading, not_done};
 use crate::proto::batch::changes_users;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
-use crate::testing::{Defect, has_defect};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{ClientId, CommandSet, Instant, LogIndex};
 
 /// Why a command waits for a barrier, which determines what happens if there is none to be had.
@@ -101,7 +101,7 @@ impl Frontend {
             && !leads_with_current_users(&backend.replica);
         let lacks_memory = || {
             backend.growth_refusal_for(client) == Some(GrowthRefusal::Memory)
-                && !has_defect(Defect::OomIgnoresPipeline)
+                && !is_on(Mutation::OomIgnoresPipeline)
                 && (TABLE.grows(command, args) || is_exec && client.block.grows())
         };
         let reason = if !is_permitted || access::is_failing_login(backend, call) {
@@ -123,7 +123,7 @@ impl Frontend {
         } else if lacks_memory() {
             Some(Reason::Refusal)
         } else if subscribes(command) {
-            (!has_defect(Defect::SubscribesAtOnce)).then_some(Reason::Freshness)
+            (!is_on(Mutation::SubscribesAtOnce)).then_some(Reason::Freshness)
         } else {
             (command.extension() == Some(Extension::Acl) && acl::shows_users(args))
                 .then_some(Reason::Freshness)
@@ -148,7 +148,7 @@ impl Frontend {
         match reason {
             Reason::Safety => false,
             Reason::Freshness => backend.health.is_out_of_service(),
-            Reason::Refusal => self.skips_barriers(backend) || has_defect(Defect::RefusesAtOnce),
+            Reason::Refusal => self.skips_barriers(backend) || is_on(Mutation::RefusesAtOnce),
         }
     }
 
@@ -224,7 +224,7 @@ impl Frontend {
             for Waiter { client, barrier, reason } in self.barriers.0.drain(..count) {
                 if outcome == Barrier::Failed {
                     backend.clients.note_login(client);
-                } else if !has_defect(Defect::LoginIsNotConfirmed) {
+                } else if !is_on(Mutation::LoginIsNotConfirmed) {
                     access::confirm(backend, client, barrier, effects);
                 }
                 if reason.is_some() {

@@ -15,10 +15,11 @@ use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
 use crate::node::replies::{not_done, within};
 use crate::proto::args::Args;
-use crate::proto::batch::{Batch, BatchBuilder, BatchCommand, Standing};
+use crate::proto::batch::{Batch, BatchBuilder, BatchCommand, BatchStatus};
 use crate::proto::message::{BatchId, GatewayId};
 use crate::proto::reply::Reply;
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{BatchSeq, Boot, ClientId, Instant, LogIndex};
 
 /// A batch that has no number yet.
@@ -471,7 +472,7 @@ impl Pending {
         reached(Mark::BatchEmptied);
         self.is_given_up = true;
         let batch = Batch::decode(&self.payload).expect("the gateway built it");
-        self.payload = batch.emptied(Standing::GivenUp);
+        self.payload = batch.emptied(BatchStatus::GivenUp);
         let is_failure = is_on(Mutation::MaybeReportedAsFailure);
         let write = if is_failure { not_done(timeout) } else { in_doubt(timeout) };
         // A read has no effect, so it is never in doubt.

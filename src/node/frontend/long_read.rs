@@ -17,7 +17,7 @@ use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
 use crate::node::replies::{loading, not_done};
 use crate::proto::args::Args;
-use crate::testing::{Defect, has_defect};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::Instant;
 
 #[derive(Debug)]
@@ -56,7 +56,7 @@ impl Frontend {
 
     /// Whether a long read or a half-applied command keeps other commands away from the store.
     pub(super) fn is_store_busy(&self, backend: &Backend) -> bool {
-        let is_exposed = has_defect(Defect::TrialIsVisible) && backend.replica.is_in_trial();
+        let is_exposed = is_on(Mutation::TrialIsVisible) && backend.replica.is_in_trial();
         self.has_long_read() || backend.replica.machine().is_mid_command() && !is_exposed
     }
 

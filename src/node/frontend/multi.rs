@@ -25,7 +25,7 @@ use crate::node::replica::Replica;
 use crate::node::replies::{left_behind, loading, refusal};
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
-use crate::testing::{Defect, has_defect};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{ClientId, CommandSet, Instant, Revision};
 
 /// Whether a command runs immediately even inside MULTI.
@@ -212,7 +212,7 @@ fn requirements<'a>(
 ) -> impl ExactSizeIterator<Item = (&'a [u8], Watched)> + use<'a> {
     let checked = replica.store().committed_revision();
     let log_knows_creations = replica.machine().command_set() >= CommandSet::FIFTH
-        && !has_defect(Defect::WatchMissesCreation);
+        && !is_on(Mutation::WatchMissesCreation);
     block.watched.iter().map(move |(key, revision)| {
         let required = match *revision {
             // The abort must still be decided in the log, because a retried EXEC in a session may

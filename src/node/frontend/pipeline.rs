@@ -39,7 +39,8 @@ use crate::proto::args::Args;
 use crate::proto::frame::SessionMark;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{ClientId, CommandSet, Instant};
 
 const WAIT: ConnectionCommand = ConnectionCommand::Server(ServerCommand::Wait);

@@ -18,7 +18,8 @@ use crate::node::telemetry::slowlog::Slowlog;
 use crate::proto::args::Args;
 use crate::proto::message::{Message, ReadId};
 use crate::proto::reply::Reply;
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{Boot, ClientId, ClusterTime, Instant, LogIndex, ReadRound, ServerId};
 
 /// The reads of one turn.

@@ -27,10 +27,11 @@ use crate::node::health::Impairment;
 use crate::node::replica::{BatchObserver, Executed, Replica};
 use crate::node::replies::{not_executed, refusal};
 use crate::node::telemetry::latencies::{Latencies, Took};
-use crate::proto::batch::{ACL_CODE, Batch, Standing};
+use crate::proto::batch::{ACL_CODE, Batch, BatchStatus};
 use crate::proto::message::{GatewayId, GrowthRefusal, Message};
 use crate::proto::snapshot::SnapshotHeader;
-use crate::testing::{Mark, Mutation, is_on, reached};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
 use crate::types::{ClusterTime, CommandSet, Identity, Instant, LogIndex, ServerId};
 
 /// A batch from this node's clients that is being applied.
@@ -284,13 +285,13 @@ fn begin_own(
     effects: &mut Vec<Effect>,
 ) {
     if pending.is_given_up {
-        let is_whole = batch.standing == Standing::Whole;
+        let is_whole = batch.standing == BatchStatus::Whole;
         reached(if is_whole { Mark::GivenUpTookEffect } else { Mark::EmptiedTookEffect });
     }
     let refused = match batch.standing {
-        Standing::Whole | Standing::GivenUp => None,
-        Standing::RefusedDisk => Some(GrowthRefusal::Disk),
-        Standing::RefusedMemory => Some(GrowthRefusal::Memory),
+        BatchStatus::Whole | BatchStatus::GivenUp => None,
+        BatchStatus::RefusedDisk => Some(GrowthRefusal::Disk),
+        BatchStatus::RefusedMemory => Some(GrowthRefusal::Memory),
     };
     if let Some(refused) = refused {
         for origin in &pending.origins {
