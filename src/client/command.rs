@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::kv::dispatch::ConnectionCommand;
 use crate::kv::dispatch::{Group, Handler, Spec};
 use crate::kv::table::TABLE;
 use crate::proto::args::{Args, push_arg};
@@ -48,7 +47,7 @@ fn touched(args: &[impl AsRef<[u8]>]) -> Touched {
             Touched::Keys(spec.keys.of(args).map(<[u8]>::to_vec).collect())
         }
         // These execute other commands.
-        Handler::Local(ConnectionCommand::Exec | ConnectionCommand::SessionDo) => Touched::All,
+        _ if matches!(spec.name, "exec" | "session|do") => Touched::All,
         _ => Touched::Nothing,
     };
     resolve_with(args, of_spec).unwrap_or(Touched::All)

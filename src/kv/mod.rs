@@ -12,7 +12,6 @@ pub(crate) mod dispatch;
 pub(crate) mod engine;
 pub mod error;
 pub mod glob;
-pub mod introspection;
 pub mod key_export;
 pub mod loader;
 pub mod machine;

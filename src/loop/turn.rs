@@ -608,7 +608,10 @@ impl Steps for Server {
     /// `EndOfTurn` then makes the node emit its remaining effects.
     fn hand_over_requests(&mut self) {
         let Server { clients, node, effects, now, .. } = self;
-        clients.take_half_closed().into_iter().for_each(|client| node.client_half_closed(client));
+        clients
+            .take_half_closed()
+            .into_iter()
+            .for_each(|client| node.client_half_closed(client, effects));
         clients.report_behind(|client, is_behind| {
             node.handle(*now, Input::Behind { client, is_behind }, effects);
         });

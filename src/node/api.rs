@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::backend::Backend;
+use super::backend::{Backend, notes};
 use super::effect::Effect;
-use super::frontend::access;
+use super::frontend::{Cause, access, finish_reload};
 use super::queues::Queue;
 use super::status::{Peer, PeersStamp, Status};
 use super::telemetry::Telemetry;
@@ -76,12 +76,12 @@ impl Node {
     }
 
     pub(crate) fn share_progress(&self, effects: &mut Vec<Effect>) {
-        super::notes::share_progress(&self.backend, effects);
+        notes::share_progress(&self.backend, effects);
     }
 
     /// The driver promises to call [`Node::reload`] whenever [`Node::wants_reload`] is true.
     pub(crate) fn enable_reload(&mut self) {
-        self.frontend.enable_reload();
+        self.frontend.process.reloads = Some(Vec::new());
     }
 
     pub(crate) fn set_script_timer(&mut self, timer: Timer) {
@@ -113,17 +113,17 @@ impl Node {
 
     /// Whether commands wait for a long script, on this node or on the leader.
     pub(crate) fn is_blocked_by_script(&self) -> bool {
-        self.frontend.holds_writes() && !self.stopping.has_begun()
+        self.frontend.data.busy.holds_writes() && !self.stopping.has_begun()
     }
 
     /// Whether a script on this node has started and not ended.
     pub(crate) fn runs_script(&self) -> bool {
-        self.frontend.runs_script(&self.backend)
+        self.frontend.data.runs_script(&self.backend)
     }
 
     /// The client has closed its side, so nothing may be popped for it any more.
-    pub(crate) fn client_half_closed(&mut self, id: ClientId) {
-        self.frontend.stop_waiting(&mut self.backend.clients, id);
+    pub(crate) fn client_half_closed(&mut self, id: ClientId, effects: &mut Vec<Effect>) {
+        self.frontend.client_half_closed(&mut self.backend, id, effects);
     }
 
     /// Fails the health check from now on, so that load balancers send new clients elsewhere.
@@ -133,7 +133,7 @@ impl Node {
 
     /// Ends the waits of a node that is about to stop, so that those clients can move too.
     pub(crate) fn end_waits(&mut self, effects: &mut Vec<Effect>) {
-        self.frontend.end_waits(&mut self.backend, effects);
+        self.frontend.waits.cancel_all(&mut self.backend, Cause::Draining, effects);
     }
 
     /// Whether the client could send its next command on another connection. A library does not
@@ -168,7 +168,7 @@ impl Node {
     }
 
     pub(crate) fn wants_reload(&self) -> bool {
-        self.frontend.wants_reload()
+        self.frontend.process.reloads.as_ref().is_some_and(|waiting| !waiting.is_empty())
     }
 
     /// Applies the settings that can change at run time, and answers `CONFIG RELOAD`.
@@ -191,7 +191,7 @@ impl Node {
                     .to_owned(),
             );
         }
-        let changes = self.frontend.reload(&mut self.backend, loaded, effects);
+        let changes = finish_reload(&mut self.frontend.process, &mut self.backend, loaded, effects);
         self.backend.replica.configure_scripts(&self.backend.config);
         changes
     }
@@ -218,7 +218,7 @@ impl Node {
     /// Whether a client has sent `SHUTDOWN`. The driver must then pass
     /// [`Input::Stop`](super::Input::Stop), as it does for a signal.
     pub fn is_asked_to_stop(&self) -> bool {
-        self.frontend.is_asked_to_stop()
+        self.frontend.process.is_asked_to_stop
     }
 
     /// Whether one disk write has taken longer than an election timeout. A stalled leader transfers
@@ -244,11 +244,10 @@ impl Node {
         let backend = &self.backend;
         let has_successor =
             backend.replica.raft().membership().voters().any(|id| id != backend.replica.id());
-        let has_left_nothing = !backend.replica.is_mid_entry() && !backend.clients.has_unparked();
+        let has_left_nothing = !backend.replica.is_mid_entry() && !backend.clients.has_scheduled();
         let is_done = has_left_nothing
             && self.frontend.is_idle()
             && backend.members.is_idle()
-            && backend.census.deadline() == Instant::NEVER
             && !backend.snapshots.is_exporting();
         let has_handed_over = !(backend.replica.raft().is_leader() && has_successor);
         self.stopping.is_abandoned() || (self.stopping.has_begun() && is_done && has_handed_over)
@@ -262,7 +261,7 @@ impl Node {
     /// Whether the driver should read client sockets. False while the gateway's window is full or
     /// the node is stopping.
     pub fn accepts_requests(&self) -> bool {
-        self.frontend.has_capacity() && !self.stopping.has_begun()
+        self.frontend.has_capacity(&self.backend.clients) && !self.stopping.has_begun()
     }
 
     /// The Raft state, for tests and checkers.

@@ -24,16 +24,16 @@ impl Node {
         };
         let is_followed =
             !self.backend.subscriptions.is_empty() || self.backend.clients.watches_absent_keys();
-        let has_many_waiters = self.frontend.has_many_waiters();
+        let has_many_waiters = self.frontend.waits.blocking.is_large();
         self.backend.replica.machine_mut().bound_history(is_followed || has_many_waiters);
         while self.backend.replica.can_apply(&budget)
-            && !self.frontend.has_long_read()
+            && !self.frontend.data.has_long_read()
             && self.backend.snapshots.may_apply(&self.backend.replica)
         {
             match self.backend.replica.take_interrupted() {
                 Some(applying) => self.resume_entry(now, applying, budget.until, effects),
                 None => {
-                    if self.frontend.has_barriers() {
+                    if !self.frontend.waits.barriers.is_empty() {
                         self.backend.subscriptions.note_next_entry(&self.backend.replica);
                     }
                     let applying = self.backend.replica.begin_entry(now, &mut budget);
@@ -63,8 +63,8 @@ impl Node {
             EntryKind::Batch => {
                 // A batch that cannot be decoded has no effect on any node.
                 if let Some(batch) = Batch::decode(&entry.payload)
-                    && self.frontend.admit_batch(&mut self.backend, now, batch, effects)
-                    && !self.frontend.apply_batch(
+                    && self.frontend.data.admit_batch(&mut self.backend, now, batch, effects)
+                    && !self.frontend.data.apply_batch(
                         &mut self.backend,
                         now,
                         batch,
@@ -83,7 +83,7 @@ impl Node {
     fn apply_membership(&mut self, entry: &Entry, effects: &mut Vec<Effect>) {
         let membership = Membership::decode(&entry.payload)
             .expect("consensus adopted it when it entered the log");
-        self.frontend.rename_gateway(&mut self.backend, gateways(&membership), true, effects);
+        self.frontend.data.rename_gateway(&mut self.backend, gateways(&membership), true, effects);
         self.backend.replica.machine_mut().set_members(gateways(&membership));
     }
 
@@ -109,12 +109,12 @@ impl Node {
         replica.adopt_snapshot(header);
         replica.expect_command_set((header.id, header.command_set));
         self.backend.auth.await_snapshot(header);
-        self.frontend.abort_long_read(&mut self.backend.clients, effects);
+        self.frontend.data.abort_long_read(&mut self.backend.clients, effects);
         if let Some(applying) = self.backend.replica.take_interrupted() {
             self.resume_entry(now, applying, Until::UNLIMITED, effects);
         }
         self.backend.snapshots.begin_loading(&mut self.backend.replica, header, total, effects);
-        self.frontend.overtaken_by(&mut self.backend.clients, header, effects);
+        self.frontend.data.overtaken_by(&mut self.backend.clients, header, effects);
     }
 
     /// Invalidates the watches on missing keys that have been created. It also runs before a parked
@@ -136,7 +136,7 @@ impl Node {
     ) {
         let batch =
             Batch::decode_again(&applying.entry.payload).expect("it decoded when it was started");
-        match self.frontend.apply_batch(
+        match self.frontend.data.apply_batch(
             &mut self.backend,
             now,
             batch,
@@ -201,10 +201,10 @@ impl Node {
     ) {
         let backend = &mut self.backend;
         self.frontend.follow_users(backend, now, effects);
-        self.frontend.recheck_waiters(backend);
+        self.frontend.waits.blocking.mark_all(backend.replica.store().history());
         backend.subscriptions.reset(&backend.replica, &mut backend.clients, effects);
         backend.clients.reset_absent_keys(backend.replica.store().history());
-        self.frontend.rename_gateway(
+        self.frontend.data.rename_gateway(
             backend,
             header.member_gateways().iter().map(|(gateway, ..)| *gateway),
             false,

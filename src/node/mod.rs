@@ -3,23 +3,20 @@
 //! A driver passes each [`Input`] to [`Node::handle`] and executes the resulting [`Effect`]s in
 //! order. [`Node`] only routes inputs and sequences a turn. The state belongs to components with
 //! private fields, which borrow their collaborators as arguments. Each depends only on those before
-//! it: `clients`, `telemetry`, `replica`, `membership`, `snapshots`, `subscriptions`, `frontend`.
+//! it: `clients`, `telemetry`, `replica`, `membership`, `snapshots`, `subscriptions`, `backend`,
+//! `frontend`.
 
 mod api;
 mod apply;
 mod auth;
 mod backend;
-mod census;
 mod clients;
 mod compaction;
 mod contacts;
 mod effect;
 mod frontend;
-mod health;
 mod input;
 mod membership;
-mod memory;
-mod notes;
 mod notices;
 mod queues;
 mod replica;
@@ -32,7 +29,7 @@ mod subscriptions;
 mod telemetry;
 mod turn;
 
-use backend::Backend;
+use backend::{Backend, notes};
 use bytes::Bytes;
 use clients::Clients;
 pub use effect::Effect;
@@ -58,7 +55,7 @@ pub use status::{Peer, PeersStamp, Role, Status};
 use subscriptions::Subscriptions;
 use telemetry::Telemetry;
 pub(crate) use telemetry::metrics::{HostMetrics, PeerTraffic};
-pub(crate) use telemetry::tracer::{Trace, TraceParent};
+pub(crate) use telemetry::tracer::Trace;
 
 use crate::config::{Config, Settings};
 use crate::proto::entry::Recovered;
@@ -148,7 +145,6 @@ impl Node {
             clients: Clients::new(config),
             telemetry: Telemetry::new(now, config, seed),
             notices: Notices::default(),
-            census: census::Census::new(seed),
             auth,
             contacts: Default::default(),
             health: Default::default(),
@@ -207,11 +203,11 @@ impl Node {
                 self.peer_up(peer, incarnation);
                 self.backend.contacts.peer_up(now, peer);
                 self.send_checkpoint(peer, effects);
-                self.frontend.announce_waiters_to(&self.backend, peer, effects);
+                self.frontend.waits.blocking.peer_up(&self.backend, peer, effects);
             }
             Input::PeerDown { peer } => {
                 self.backend.replica.raft_mut().peer_down(now, peer);
-                self.frontend.forget_waiters_of(peer);
+                self.frontend.waits.blocking.peer_down(peer);
                 self.backend.contacts.peer_down(peer);
                 self.backend.health.check_soon();
             }
@@ -231,7 +227,9 @@ impl Node {
             Input::Behind { client, is_behind } => {
                 self.frontend.client_behind(&mut self.backend.clients, now, client, is_behind);
             }
-            Input::ClientGone { client } => self.frontend.client_gone(&mut self.backend, client),
+            Input::ClientGone { client } => {
+                self.frontend.client_gone(&mut self.backend, client, effects)
+            }
             Input::Persisted { through } => {
                 self.backend.replica.raft_mut().persisted(now, through);
                 self.backend
@@ -292,7 +290,7 @@ impl Node {
         backend.replica.raft_mut().peer_up(peer, incarnation);
         backend.members.peer_up(peer);
         if backend.replica.raft().leader() == Some(peer) {
-            self.frontend.resend_all(backend);
+            self.frontend.data.resend_all(backend);
         }
     }
 
@@ -309,29 +307,17 @@ impl Node {
         match message {
             Message::Forward { batch } => backend.replica.receive_forward(now, from, batch),
             Message::ReadIndex { id } if backend.replica.raft().is_leader() => {
-                self.frontend.read_index_requested(from, id)
+                self.frontend.data.reads.remote_asks(from, id)
             }
             Message::ReadIndex { .. } => {}
             Message::ReadIndexResponse { id, index } => {
-                self.frontend.read_index_received(id, index)
+                self.frontend.data.reads.answered(id, index)
             }
             Message::Admin { term: Term::ZERO, words, .. } => match notes::parse(&words)[..] {
                 [b"alive", note] => backend.receive_alive(from, note),
                 [b"synced", term, index] => notes::receive_synced(backend, from, term, index),
                 [b"lags", lags] => notes::receive_progress(backend, from, lags),
-                [b"busy", &[holds]] => self.frontend.leader_is_busy(backend, now, from, holds == 1),
-                [b"kill", number] => self.frontend.kill_requested(backend, from, number, effects),
-                [b"killed", number, &[has_killed]] => self.frontend.kill_answered(
-                    &mut backend.clients,
-                    number,
-                    has_killed == 1,
-                    effects,
-                ),
-                [b"waiters", changes] => self.frontend.waiters_announced(from, changes),
-                [b"census", &[flags], chunk] => {
-                    census::receive(backend, from, flags, chunk, effects)
-                }
-                _ => {}
+                ref note => self.frontend.receive_note(backend, now, from, note, effects),
             },
             Message::Admin { id, term, words } => {
                 if backend.replica.raft().is_leader()

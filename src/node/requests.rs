@@ -3,10 +3,10 @@
 //! A decoder appends a command's arguments to [`Requests::arena`] and then registers it with
 //! [`Requests::push_command`]. No command needs an allocation of its own.
 
-use super::TraceParent;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::frame::SessionMark;
+use crate::proto::otlp::TraceParent;
 use crate::types::ClientId;
 
 /// The commands of one turn, in arrival order.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::Node;
+use super::backend::notes;
 use super::effect::Effect;
 use crate::raft::Action;
 use crate::types::{DiskSpace, Instant, SnapshotReader};
@@ -33,7 +34,6 @@ impl Node {
             backend.members.deadline(&backend.config),
             backend.snapshots.deadline(backend.replica.machine().snapshot_progress()),
             self.stopping.deadline(),
-            backend.census.deadline(),
             self.compactor.deadline(),
         ];
         deadlines.into_iter().fold(subscriptions, Instant::min)
@@ -48,7 +48,7 @@ impl Node {
             if is_exiting { Duration::ZERO } else { backend.config.client.request_timeout };
         backend.members.time_out(&mut backend.clients, now, timeout, effects);
         // These replies may have released parked commands, which are answered in the next turns.
-        if is_exiting && !backend.clients.has_unparked() && !self.frontend.has_long_read() {
+        if is_exiting && !backend.clients.has_scheduled() && !self.frontend.data.has_long_read() {
             self.stopping.abandon();
         }
     }
@@ -58,21 +58,26 @@ impl Node {
         self.note_leadership(effects);
         self.backend.replica.check_held();
         self.backend.snapshots.compact_log(&mut self.backend.replica, now);
-        self.frontend.advance_long_read(&mut self.backend, now, effects);
+        self.frontend.data.advance_long_read(&mut self.backend, now, effects);
         self.apply_committed(now, effects);
         self.backend.members.adopt_identity(self.backend.replica.machine().identity());
         self.backend.replica.stop_if_outdated(effects);
         self.frontend.release_reads(&mut self.backend, now, effects);
-        self.frontend.release_held(&mut self.backend, now, self.stopping.has_begun(), effects);
         self.check_absent_watches();
-        super::census::finish(&mut self.backend, now, effects);
         if self.backend.health.is_due(now) && self.backend.check_health(now, effects) {
             self.frontend.disconnect_listeners(&mut self.backend, effects);
         }
-        self.frontend.serve_waiters(&mut self.backend, now, self.stopping.has_begun(), effects);
-        self.frontend.run_parked(&mut self.backend, now, effects);
-        self.frontend.advance_listings(&mut self.backend, effects);
-        self.frontend.observe_work(&mut self.backend, now, effects);
+        let is_stopping = self.stopping.has_begun();
+        self.frontend.waits.advance(
+            &mut self.frontend.data,
+            &mut self.backend,
+            now,
+            is_stopping,
+            effects,
+        );
+        self.frontend.run_scheduled(&mut self.backend, now, effects);
+        self.frontend.data.advance_listings(&mut self.backend, effects);
+        self.frontend.data.observe_work(&mut self.backend, now, effects);
         self.frontend.seal_turn(&mut self.backend, now);
         let log_space = if self.backend.snapshots.is_loading_full(&self.backend.replica) {
             DiskSpace::Exhausted.into()
@@ -88,8 +93,8 @@ impl Node {
         {
             self.backend.replica.raft_mut().hand_over(now);
         }
-        self.frontend.send_batches(&mut self.backend, now, effects);
-        self.frontend.ask_for_reads(&mut self.backend, now, effects);
+        self.frontend.data.send_batches(&mut self.backend, now, effects);
+        self.frontend.data.ask_for_reads(&mut self.backend, now, effects);
         self.backend.members.progress_admin(
             &self.backend.config,
             &mut self.backend.replica,
@@ -123,7 +128,7 @@ impl Node {
         // confirmed.
         self.frontend.release_reads(&mut self.backend, now, effects);
         if self.stopping.ends_long_reads(now) {
-            self.frontend.refuse_long_reads(&mut self.backend.clients, effects);
+            self.frontend.data.refuse_long_reads(&mut self.backend.clients, effects);
         }
         self.publish_changes(now, effects);
         self.backend.clients.prevent_resends(effects);
@@ -134,7 +139,7 @@ impl Node {
     /// Whether a trial run may hide the store.
     #[inline]
     fn is_store_free(&self) -> bool {
-        !self.frontend.has_long_read() && !self.backend.snapshots.is_loading()
+        !self.frontend.data.has_long_read() && !self.backend.snapshots.is_loading()
     }
 
     /// Resends all pending requests when the leader or the term has changed.
@@ -178,6 +183,6 @@ impl Node {
             }
         }
         self.actions = actions;
-        super::notes::announce_synced(backend, now, effects);
+        notes::announce_synced(backend, now, effects);
     }
 }

@@ -87,3 +87,26 @@ fn field(mut message: &[u8], number: usize) -> Option<&[u8]> {
         }
     }
 }
+
+/// A W3C `traceparent` header.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TraceParent {
+    pub trace_id: u128,
+    pub span_id: u64,
+    pub is_sampled: bool,
+}
+
+impl TraceParent {
+    pub fn parse(header: &[u8]) -> Option<TraceParent> {
+        let mut fields = str::from_utf8(header).ok()?.split('-');
+        let mut hex = |digits| {
+            u128::from_str_radix(fields.next().filter(|field| field.len() == digits)?, 16).ok()
+        };
+        let (version, trace_id, span_id, flags) = (hex(2)?, hex(32)?, hex(16)? as u64, hex(2)?);
+        (version != 0xff && trace_id != 0 && span_id != 0).then_some(TraceParent {
+            trace_id,
+            span_id,
+            is_sampled: flags & 1 == 1,
+        })
+    }
+}

@@ -20,10 +20,27 @@ const LAYERS: [(&[&str], bool); 7] = [
     (&["main", "daemon", "tools"], true),
 ];
 
-/// The modules of `kv`, lowest first. Each may import only from itself and from earlier ones.
-const KV_ORDER: &str = "unsupported error glob engine rng state dispatch acl script commands table \
-                        introspection manual versions machine loader rdb_export key_export trial \
-                        compat";
+/// Modules with their parts, lowest first. A part may import only from itself and from earlier
+/// ones. `Node` and `Frontend` are the structs that own the parts, so only the last ones may use
+/// them.
+const ORDERS: [(&str, &str); 3] = [
+    (
+        "kv",
+        "unsupported error glob engine rng state dispatch acl script commands table manual \
+         versions machine loader rdb_export key_export trial compat",
+    ),
+    (
+        "node",
+        "effect notices queues replies requests status input shutdown compaction contacts clients \
+         telemetry replica auth membership snapshots subscriptions backend frontend Node api apply \
+         turn",
+    ),
+    (
+        "node::frontend",
+        "client_list access monitor redirect resolved transaction data waiting gate local Frontend \
+         dispatch pipeline",
+    ),
+];
 
 /// The modules that make decisions, and so must behave the same in the simulator.
 const PURE: [&str; 4] = ["raft", "kv", "node", "proto"];
@@ -125,25 +142,29 @@ fn check_layers(source: &Source) -> Vec<String> {
     violations
 }
 
-/// Imports that could form a cycle within `kv`. Unit tests may use the whole table.
-fn check_kv_order(source: &Source) -> Vec<String> {
+/// Imports that could form a cycle within a module of [`ORDERS`]. Unit tests may use any part.
+fn check_orders(source: &Source) -> Vec<String> {
     let module = source.module();
-    let rank = |name: &str| KV_ORDER.split(' ').position(|known| known == name);
-    let [kv, own, ..] = &module[..] else { return Vec::new() };
-    if kv != "kv" || source.path.ends_with("_tests.rs") {
-        return Vec::new();
-    }
-    let Some(own_rank) = rank(own) else {
-        return vec![source.violation(1, &format!("add {own} to KV_ORDER"))];
-    };
     let code = source.text.split("#[cfg(test)]\nmod tests {").next().unwrap();
-    let upward = paths(code, &module).into_iter().filter(|Found { path, .. }| {
-        // `pub(in crate::kv)` has no third segment.
-        path.starts_with(&["crate".into(), "kv".into()])
-            && path.get(2).is_some_and(|named| rank(named).is_none_or(|rank| rank > own_rank))
-    });
-    let describe = |Found { line, path }| source.violation(line, &format!("{own} names {path:?}"));
-    upward.map(describe).collect()
+    let mut violations = Vec::new();
+    for (parent, order) in ORDERS.into_iter().filter(|_| !source.path.ends_with("_tests.rs")) {
+        let parent: Vec<String> = parent.split("::").map(str::to_owned).collect();
+        let rank = |name: &str| order.split(' ').position(|known| known == name);
+        let Some([own, ..]) = module.strip_prefix(&parent[..]) else { continue };
+        let Some(own_rank) = rank(own) else {
+            violations.push(source.violation(1, &format!("add {own} to ORDERS")));
+            continue;
+        };
+        for Found { line, path } in paths(code, &module) {
+            // `pub(in crate::kv)` names no part.
+            if let ("crate", Some([named, ..])) = (&*path[0], path[1..].strip_prefix(&parent[..]))
+                && rank(named).is_none_or(|rank| rank > own_rank)
+            {
+                violations.push(source.violation(line, &format!("{own} names {path:?}")));
+            }
+        }
+    }
+    violations
 }
 
 /// What would make a pure module depend on more than its inputs.
@@ -216,17 +237,21 @@ fn imports_go_downwards() {
 }
 
 #[test]
-fn kv_has_no_import_cycle() {
-    assert_none(&violations(check_kv_order));
+fn kv_and_node_have_no_import_cycles() {
+    assert_none(&violations(check_orders));
     for (path, text, count) in [
         ("src/kv/state/store.rs", "use crate::kv::script::Limits;", 1),
         ("src/kv/commands/data/set.rs", "fn f() { crate::kv::table::TABLE.all(); }", 1),
         ("src/kv/dispatch/mod.rs", "use super::acl;", 1),
         ("src/kv/acl/mod.rs", "use crate::kv::store::Store;", 1),
         ("src/kv/new.rs", "", 1),
+        ("src/node/clients/mod.rs", "use super::backend::Backend;", 1),
+        ("src/node/requests.rs", "use super::Trace;", 1),
+        ("src/node/frontend/data/reads.rs", "use crate::node::frontend::Frontend;", 1),
+        ("src/node/frontend/waiting/mod.rs", "use super::{data, local};", 1),
         ("src/kv/machine.rs", "use super::{state, table::TABLE};", 0),
     ] {
-        assert_eq!(check_kv_order(&Source::new(path, text)).len(), count, "{path}: {text}");
+        assert_eq!(check_orders(&Source::new(path, text)).len(), count, "{path}: {text}");
     }
 }
 

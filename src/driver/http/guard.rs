@@ -6,8 +6,9 @@ use std::net::IpAddr;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 
 use super::response::Response;
-use crate::node::{HttpContext, TraceParent};
+use crate::node::HttpContext;
 use crate::proto::http::Request;
+use crate::proto::otlp::TraceParent;
 
 #[derive(Debug, Default)]
 pub(crate) struct Policy {

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
+pub use super::connection_command::ConnectionCommand;
 use crate::kv::dispatch::{self, Call, Executor, HELP, Spec, Stop, Trait, logged};
-pub use crate::kv::dispatch::{
-    CODE_LIMIT, Check, ConnectionCommand, Flags, Group, Keys, NEVER_LOGGED, ReadContext,
-};
+pub use crate::kv::dispatch::{CODE_LIMIT, Check, Flags, Group, Keys, NEVER_LOGGED, ReadContext};
 use crate::kv::engine::work::Until;
 use crate::kv::error::CommandError;
 use crate::kv::state::store::Store;
@@ -103,10 +102,8 @@ fn derive(spec: &Spec) -> Command {
             Handler::Read { check, run: read::<{ logged::EXEC_READS }> }
         }
         dispatch::Handler::Read(..) => Handler::Read { check, run: read::<BY_NAME> },
-        dispatch::Handler::Local(command) => Handler::Connection { check, command },
-        dispatch::Handler::Extended(_) => {
-            let command = ConnectionCommand::Server(dispatch::ServerCommand::Nothing);
-            Handler::Connection { check, command }
+        dispatch::Handler::Local(_) | dispatch::Handler::Node => {
+            Handler::Connection { check, command: ConnectionCommand::named(name) }
         }
         dispatch::Handler::Container => Handler::Container,
     };

@@ -3,6 +3,7 @@
 #![allow(missing_docs)]
 
 pub mod command;
+mod connection_command;
 
 use std::net::SocketAddr;
 
@@ -12,9 +13,7 @@ pub use crate::kv::commands::data::{
     bits, compare, counters, expiry, get_and_modify as exchange, keys, lcs, lease, object, range,
     rename as moves, set, strings, substrings, txn,
 };
-pub use crate::kv::commands::server::{
-    clients, cluster, connection, export, general as server, latency, membership as admin, watches,
-};
+pub use crate::kv::commands::server::{connection, export, latency, membership as admin, watches};
 use crate::kv::commands::{data, server as local};
 use crate::kv::dispatch::logged::{Composite, Effect, Logged, Owned};
 pub use crate::kv::engine::work;
@@ -27,6 +26,56 @@ use crate::kv::versions::Build;
 use crate::proto::args::Args;
 use crate::proto::batch::BatchCommand;
 use crate::types::{ClusterTime, CommandSet, Revision};
+
+pub mod clients {
+    pub use super::connection_command::ClientCommand;
+    pub use super::local::clients::*;
+}
+
+pub mod cluster {
+    pub use super::connection_command::ClusterCommand;
+    pub use super::local::cluster::*;
+}
+
+pub mod server {
+    pub use super::connection_command::ServerCommand;
+    pub use super::local::general::*;
+}
+
+pub mod introspection {
+    use super::local::introspection as own;
+    use super::{Args, TABLE};
+    use crate::kv::error::CommandError;
+    use crate::proto::reply::Reply;
+
+    pub fn commands() -> Reply {
+        own::commands(&TABLE)
+    }
+
+    pub fn count() -> Reply {
+        own::count(&TABLE)
+    }
+
+    pub fn info(args: Args<'_>) -> Reply {
+        own::info(&TABLE, args)
+    }
+
+    pub fn docs(args: Args<'_>) -> Reply {
+        own::docs(&TABLE, args)
+    }
+
+    pub fn list(args: Args<'_>, steps: &mut usize) -> Reply {
+        own::list(&TABLE, args, steps)
+    }
+
+    pub fn help(args: Args<'_>) -> Reply {
+        TABLE.help(args)
+    }
+
+    pub fn get_keys(args: Args<'_>) -> Result<Reply, CommandError> {
+        own::get_keys(&TABLE, args)
+    }
+}
 
 pub mod command_set {
     pub use crate::kv::versions::{Build, THIS, decode, encode};

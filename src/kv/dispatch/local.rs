@@ -1,239 +1,79 @@
-//! Identifies the commands that a node answers itself.
+//! The context of a local command, which the receiving node answers without the log.
+//!
+//! Many local commands need only their arguments, their connection's settings, the configuration or
+//! the store. Their handlers get a [`LocalCall`], and stand beside their declarations like those of
+//! data commands:
+//!
+//! ```text
+//! Spec::new("client|getname", 2, Local(get_name))
+//!
+//! fn get_name(call: &mut LocalCall<'_>, _: Args<'_>) -> Outcome { ... call.connection.name ... }
+//! ```
+//!
+//! A command that needs Raft, other connections or a later reply is declared with
+//! [`Handler::Node`](super::Handler::Node), because `kv` knows nothing of these. Its properties are
+//! still declared here, and `node/frontend/local` has its handler.
 
-/// The commands that `node/` answers by itself.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ConnectionCommand {
-    /// `PING [message]`
-    Ping,
-    /// `ECHO message`
-    Echo,
-    /// `QUIT`
-    Quit,
-    /// `SELECT index`
-    Select,
-    /// `MULTI`
-    Multi,
-    /// `EXEC`
-    Exec,
-    /// `DISCARD`
-    Discard,
-    /// `WATCH key ...`
-    Watch,
-    /// `UNWATCH`
-    Unwatch,
-    /// `KWATCH prefix [FROM revision]`
-    KWatch,
-    /// `KUNWATCH [prefix ...]`
-    KUnwatch,
-    /// `SUBSCRIBE channel ...`
-    Subscribe,
-    /// `PSUBSCRIBE pattern ...`
-    PSubscribe,
-    /// `UNSUBSCRIBE [channel ...]`
-    Unsubscribe,
-    /// `PUNSUBSCRIBE [pattern ...]`
-    PUnsubscribe,
-    /// `PUBSUB CHANNELS [pattern]`
-    PubSubChannels,
-    /// `PUBSUB NUMSUB [channel ...]`
-    PubSubNumSub,
-    /// `PUBSUB NUMPAT`
-    PubSubNumPat,
-    /// `MONITOR`
-    Monitor,
-    /// `HELLO`
-    Hello,
-    /// `COMMAND`
-    Command,
-    /// `HELP` of a command with subcommands
-    Help,
-    /// `SESSION DO session number awaited command ...`. The node routes the command that it
-    /// carries instead.
-    SessionDo,
-    /// `COMMAND COUNT`
-    CommandCount,
-    /// `COMMAND INFO`
-    CommandInfo,
-    /// `COMMAND DOCS`
-    CommandDocs,
-    /// `COMMAND LIST`
-    CommandList,
-    /// `COMMAND GETKEYS`
-    CommandGetKeys,
-    /// `CLIENT ID`
-    ClientId,
-    /// `CLIENT SETNAME name`
-    ClientSetName,
-    /// `CLIENT GETNAME`
-    ClientGetName,
-    /// `CLIENT SETINFO attribute value`
-    ClientSetInfo,
-    /// `CLIENT TRACKING ON|OFF ...`
-    ClientTracking,
-    /// `CLIENT CACHING YES|NO`
-    ClientCaching,
-    /// `CLIENT INFO`
-    ClientInfo,
-    /// `CLIENT READMODE mode`
-    ClientReadMode,
-    /// CLIENT's commands about other connections.
-    Client(ClientCommand),
-    /// CLUSTER's and SENTINEL's commands.
-    Cluster(ClusterCommand),
-    /// Commands about the server as a whole.
-    Server(ServerCommand),
-    /// `INFO [section ...]`
-    Info,
-    /// `CONFIG GET pattern ...`
-    ConfigGet,
-    /// `ROLE`
-    Role,
-    /// `READONLY`
-    ReadOnly,
-    /// `READWRITE`
-    ReadWrite,
-    /// `RAFT INFO`
-    RaftInfo,
-    /// `RAFT NODES`
-    RaftNodes,
-    /// `RAFT HEALTH`
-    RaftHealth,
-    /// `RAFT ADD`, `REMOVE`, `PROMOTE`, `REPLACE`, `MOVE`, `TRANSFER`. The leader executes them.
-    RaftAdmin,
-    /// `RAFT SNAPSHOT`
-    RaftSnapshot,
-    /// `RAFT EXPORT index term offset length`. The reply waits for a disk read.
-    RaftExport,
+use super::{Outcome, Table};
+use crate::config::Settings;
+use crate::kv::state::store::Store;
+use crate::proto::args::Args;
+use crate::proto::reply::Reply;
+use crate::types::ClusterTime;
+
+/// The handler of a local command. The arguments start with the command's name, and have passed its
+/// check. It must not pause.
+pub type RunLocal = fn(&mut LocalCall<'_>, Args<'_>) -> Outcome;
+
+/// What the handler of a local command can see and change.
+pub struct LocalCall<'a> {
+    pub table: &'static Table,
+    /// This node's copy, which may lack acknowledged writes.
+    pub store: &'a Store,
+    pub config: &'a Settings,
+    pub connection: &'a mut ConnectionSettings,
+    /// The number that `CLIENT ID` returns.
+    pub client_id: u64,
+    /// The user that the connection is logged in as.
+    pub user: &'a str,
+    pub unix_time: ClusterTime,
 }
 
-/// Further local commands. [`ConnectionCommand`] is public and exhaustive, so it cannot grow.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Extension {
-    Report,
-    Reload,
-    Acl,
-    AclChange,
-    ScriptKill,
-    WaitAof,
-    RaftLog,
-    GetKeysAndFlags,
-    /// The counterpart of a pub/sub command for shard channels.
-    Sharded(ConnectionCommand),
+/// The settings that a client chooses for its own connection.
+#[derive(Debug, Default)]
+pub struct ConnectionSettings {
+    /// `SELECT`
+    pub database: u8,
+    /// `CLIENT READMODE`
+    pub read_mode: ReadMode,
+    /// `CLIENT CAPA redirect`: the client follows redirections to the leader.
+    pub takes_redirects: bool,
+    /// `CLIENT SETNAME`
+    pub name: String,
+    /// `CLIENT SETINFO LIB-NAME`
+    pub library_name: String,
+    /// `CLIENT SETINFO LIB-VER`
+    pub library_version: String,
 }
 
-/// The `CLIENT` subcommands that concern other connections or reply handling.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ClientCommand {
-    /// `CLIENT LIST [TYPE type | ID id ...]`
-    List,
-    /// `CLIENT KILL ...`
-    Kill,
-    /// `CLIENT PAUSE timeout [WRITE | ALL]`
-    Pause,
-    /// `CLIENT UNPAUSE`
-    Unpause,
-    /// `CLIENT REPLY ON | OFF | SKIP`
-    Reply,
-    /// `CLIENT UNBLOCK id [TIMEOUT | ERROR]`
-    Unblock,
-    /// `CLIENT NO-EVICT`, `CLIENT NO-TOUCH`: these have no effect.
-    Nothing,
-    /// `CLIENT GETREDIR`
-    GetRedir,
-    /// `CLIENT TRACKINGINFO`
-    TrackingInfo,
-    /// `CLIENT CAPA capability ...`
-    Capa,
+/// The consistency level of a connection's reads.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum ReadMode {
+    /// A read sees every write that was acknowledged before it was sent.
+    #[default]
+    Linearizable,
+    /// Linearizable, provided that the leader's lease holds and clock drift stays within its bound.
+    Lease,
+    /// Reads this node's local state, which may be out of date.
+    Stale,
 }
 
-/// The subcommands of `CLUSTER` and `SENTINEL`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ClusterCommand {
-    /// `CLUSTER INFO`
-    Info,
-    /// `CLUSTER MYID`
-    MyId,
-    /// `CLUSTER NODES`
-    Nodes,
-    /// `CLUSTER SLOTS`
-    Slots,
-    /// `CLUSTER SHARDS`
-    Shards,
-    /// `CLUSTER KEYSLOT key`
-    KeySlot,
-    /// `SENTINEL GET-MASTER-ADDR-BY-NAME name`
-    MasterAddress,
-    /// `SENTINEL MASTERS`
-    Masters,
-    /// `SENTINEL MASTER name`
-    Master,
-    /// `SENTINEL REPLICAS name`, `SENTINEL SLAVES name`
-    Replicas,
-    /// `SENTINEL SENTINELS name`
-    Sentinels,
+/// The handler of a command that is accepted and has no effect.
+pub fn do_nothing(_: &mut LocalCall<'_>, _: Args<'_>) -> Outcome {
+    Ok(Reply::OK)
 }
 
-impl ClusterCommand {
-    /// Whether it belongs to `CLUSTER`, which is refused unless clients are redirected.
-    pub fn is_cluster(self) -> bool {
-        use ClusterCommand as C;
-        matches!(self, C::Info | C::MyId | C::Nodes | C::Slots | C::Shards | C::KeySlot)
-    }
-}
-
-/// The commands about the server as a whole.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ServerCommand {
-    /// `TIME`
-    Time,
-    /// `WAIT numreplicas timeout`
-    Wait,
-    /// `AUTH [username] password`
-    Auth,
-    /// `RESET`
-    Reset,
-    /// `CONFIG SET parameter value ...`
-    ConfigSet,
-    /// `CONFIG RESETSTAT`
-    ConfigResetStat,
-    /// `CONFIG REWRITE`
-    ConfigRewrite,
-    /// `DEBUG subcommand ...`
-    Debug,
-    /// `SHUTDOWN`
-    Shutdown,
-    /// `LASTSAVE`
-    LastSave,
-    /// `BGSAVE`
-    BackgroundSave,
-    /// `SAVE`
-    Save,
-    /// A command without an effect, such as `FUNCTION FLUSH` before command set 4.
-    Nothing,
-    /// `FUNCTION LIST` before command set 4: there are none.
-    NoFunctions,
-    /// `FUNCTION STATS`
-    FunctionStats,
-    /// `SCRIPT EXISTS sha1 ...` in release 0.1.0.
-    ScriptExists,
-    /// `SLOWLOG GET [count]`
-    SlowlogGet,
-    /// `SLOWLOG LEN`
-    SlowlogLen,
-    /// `SLOWLOG RESET`
-    SlowlogReset,
-    /// `LATENCY LATEST`
-    LatencyLatest,
-    /// `LATENCY HISTORY event`
-    LatencyHistory,
-    /// `LATENCY RESET [event ...]`
-    LatencyReset,
-    /// `LATENCY DOCTOR`
-    LatencyDoctor,
-    /// `LATENCY HISTOGRAM [command ...]`
-    LatencyHistogram,
-    /// `MEMORY DOCTOR`
-    MemoryDoctor,
-    /// `MEMORY STATS`
-    MemoryStats,
+/// The handler of every `HELP` subcommand.
+pub fn list_subcommands(call: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
+    Ok(call.table.help(args))
 }

@@ -46,12 +46,12 @@ mod table;
 
 pub use call::{Call, Job, Open, Outcome, Resume, SYNTAX, Stop, WRONG_TYPE};
 pub use executor::{Executor, ReadContext, prefetch_keys, string_at};
-pub(crate) use local::Extension;
-pub use local::{ClientCommand, ClusterCommand, ConnectionCommand, ServerCommand};
+pub use local::{ConnectionSettings, LocalCall, ReadMode, RunLocal, do_nothing, list_subcommands};
 pub use output::{Output, format_double};
 pub use signature::{Flags, Group, Keys};
 pub use spec::{
-    Access, Channels, Check, Events, Expansion, Handler, Run, Spec, Target, Trait, Visitor, Wait,
+    Access, Channels, Check, CommandArgs, Credentials, Events, Expansion, Handler, Run, Spec,
+    Target, Trait, Visitor, Wait,
 };
 pub use table::{CODE_LIMIT, HELP, Table, flatten};
 
@@ -59,11 +59,11 @@ pub use crate::proto::batch::NEVER_LOGGED;
 
 /// The imports that a file which declares commands usually needs.
 pub mod prelude {
-    pub use super::Handler::{Container, Local, Read, Write};
+    pub use super::Handler::{Container, Local, Node, Read, Write};
     pub use super::args::{ArgSlice, at_least, counted_keys, ensure, integer, is, operand};
     pub use super::{
-        Access, Call, Expansion, Flags, Group, Keys, Open, Outcome, SYNTAX, Spec, Stop, Target,
-        Trait, Visitor, help, string_at,
+        Access, Call, Expansion, Flags, Group, Keys, LocalCall, Open, Outcome, SYNTAX, Spec, Stop,
+        Target, Trait, Visitor, do_nothing, help, list_subcommands, string_at,
     };
     pub use crate::kv::error::CommandError;
     pub use crate::proto::args::Args;

@@ -5,7 +5,7 @@
 //! arity and the handler, and builder methods change the remaining fields from their defaults.
 
 use super::args::ArgSlice;
-use super::{Call, ConnectionCommand, Extension, Flags, Group, Keys, NEVER_LOGGED, Outcome, help};
+use super::{Call, Flags, Group, Keys, NEVER_LOGGED, Outcome, RunLocal, help};
 use crate::config::NotifyFlags;
 use crate::kv::error::CommandError;
 use crate::kv::state::collection::Kind;
@@ -21,6 +21,12 @@ pub type Run = fn(&mut Call<'_>, Args<'_>) -> Outcome;
 /// been checked already.
 pub type Check = fn(Args<'_>) -> Result<(), CommandError>;
 
+/// A command and its arguments, which start with its name.
+pub type CommandArgs<'a> = (&'static Spec, Args<'a>);
+
+/// A user name and a password, if the arguments have them.
+pub type Credentials<'a> = Option<[&'a [u8]; 2]>;
+
 /// What runs a command.
 #[derive(Clone, Copy, Debug)]
 pub enum Handler {
@@ -30,10 +36,11 @@ pub enum Handler {
     Write(u16, CommandSet, Run),
     /// Reads the store. It has a code too, because a transaction can take it into the log.
     Read(u16, CommandSet, Run),
-    /// The receiving node answers it.
-    Local(ConnectionCommand),
-    /// The receiving node answers it, and the released [`ConnectionCommand`] has no variant for it.
-    Extended(Extension),
+    /// The receiving node answers it, from its own state.
+    Local(RunLocal),
+    /// The same for a command that needs more of the node than a [`super::LocalCall`] offers. Its
+    /// handler is listed under its name in `node/frontend/local`.
+    Node,
     /// Only its subcommands can run.
     Container,
 }
@@ -80,6 +87,42 @@ pub enum Trait {
     UnrestrictedOverHttp,
     /// The HTTP API uses it to get a key, and there it needs the permission of `GET`.
     GetOverHttp,
+
+    // The remaining properties are for local commands.
+    /// It runs only after all earlier commands of its connection have been answered.
+    AwaitsEarlier,
+    /// It may block or pause its connection, so the commands after it are routed separately.
+    DelaysLater,
+    /// It is fast, but reads revisions, and so must wait while a trial run hides the store.
+    ReadsRevisions,
+    /// It is answered even while the store is hidden. This is for health checks, and for what a
+    /// client needs to connect, to find the leader and to kill a script.
+    IgnoresStore,
+    /// It shows only the store's totals. A trial run does not change these, so it is answered
+    /// during one, but it waits for an entry that is half applied.
+    ShowsTotals,
+    /// `MULTI`
+    OpensTransaction,
+    /// `EXEC`
+    RunsTransaction,
+    /// It ends a transaction without running it.
+    DiscardsTransaction,
+    /// It runs immediately even after `MULTI`.
+    NeverQueued,
+    /// It is refused after `MULTI`, because its reply is late, absent or followed by pushes.
+    NotInTransactions,
+    /// It is allowed on a RESP2 connection that has subscriptions.
+    WhileSubscribed,
+    /// It does not use up a `CLIENT CACHING`, which then applies to the next command.
+    KeepsCachingChoice,
+    /// It makes the node send changes or commands to the client, although it is not in `@pubsub`.
+    Listens,
+    /// The leader executes it, and it changes the members or the leader.
+    ChangesMembership,
+    /// It reports on the users, so it waits until this node has applied their latest changes.
+    ShowsUsers,
+    /// It is answered without a login, although Redis's `no_auth` flag is not shown for it.
+    NeedsNoLogin,
 }
 
 /// A part of the keyspace.
@@ -186,7 +229,7 @@ pub struct Spec {
     pub version: CommandSet,
     pub check: Check,
     pub flags: Flags,
-    traits: u32,
+    traits: u64,
     pub keys: Keys,
     pub group: Group,
     pub kind: Option<Kind>,
@@ -198,6 +241,8 @@ pub struct Spec {
     pub(super) accepts_any_type: Option<Predicate>,
     newer_form: Option<(CommandSet, Predicate)>,
     pub fallback: Option<Fallback>,
+    changes_users: Option<Predicate>,
+    pub credentials: Option<fn(Args<'_>) -> Credentials<'_>>,
     pub expansion: Option<fn(Args<'_>) -> Expansion>,
     pub wait: Option<fn(ArgSlice<'_>) -> Option<Wait<'_>>>,
     pub events: Events,
@@ -250,6 +295,8 @@ impl Spec {
             accepts_any_type: None,
             newer_form: None,
             fallback: None,
+            changes_users: None,
+            credentials: None,
             expansion: None,
             wait: None,
             events: Events::DEFAULT,
@@ -289,6 +336,10 @@ impl Spec {
         /// old local command, if that accepts these arguments. It answers until this command's
         /// command set is active.
         fallback: Fallback => Some;
+        /// For a local command: the arguments that pass the test change users, so the node logs it.
+        changes_users: Predicate => Some;
+        /// For a command that logs in: finds the user name and the password.
+        credentials: fn(Args<'_>) -> Credentials<'_> => Some;
         /// For a command that can add far more data than it carries.
         expansion: fn(Args<'_>) -> Expansion => Some;
         /// The release of Redis that introduced it.
@@ -377,18 +428,9 @@ impl Spec {
         self.code != NEVER_LOGGED
     }
 
-    pub fn local(&self) -> Option<ConnectionCommand> {
-        if let Handler::Local(command) = self.handler { Some(command) } else { None }
-    }
-
-    pub fn extension(&self) -> Option<Extension> {
-        if let Handler::Extended(extension) = self.handler { Some(extension) } else { None }
-    }
-
-    /// Whether it starts or ends subscriptions to shard channels.
-    pub fn changes_shard_subscriptions(&self) -> bool {
-        use ConnectionCommand::{Subscribe, Unsubscribe};
-        matches!(self.handler, Handler::Extended(Extension::Sharded(Subscribe | Unsubscribe)))
+    /// Whether it is a local command that changes users, with these arguments.
+    pub fn is_user_change(&self, args: Args<'_>) -> bool {
+        self.changes_users.is_some_and(|changes| changes(args))
     }
 
     /// Whether it accepts `count` arguments, the name included.

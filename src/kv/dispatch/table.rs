@@ -11,8 +11,8 @@ use std::sync::OnceLock;
 
 use super::clauses::{self, Clause};
 use super::{
-    Access, ConnectionCommand, Flags, Group, Handler, Keys, NEVER_LOGGED, Spec, Target, Trait,
-    Visitor, logged,
+    Access, Flags, Group, Handler, Keys, NEVER_LOGGED, Spec, Target, Trait, Visitor,
+    list_subcommands, logged,
 };
 use crate::kv::error::CommandError;
 use crate::limits;
@@ -28,7 +28,7 @@ pub const CODE_LIMIT: usize = 1024;
 const SLOTS: usize = 1024;
 
 /// The `HELP` subcommand of every container.
-pub static HELP: Spec = Spec::new("help", 2, Handler::Local(ConnectionCommand::Help))
+pub static HELP: Spec = Spec::new("help", 2, Handler::Local(list_subcommands))
     .group(Group::Server)
     .with(&[Flags::LOADING, Flags::STALE])
     .doc("", "Show the subcommands", "");
@@ -156,6 +156,27 @@ impl Table {
         let container = args.get(0).and_then(|name| self.lookup(name));
         let container = container.filter(|_| std::ptr::eq(spec, &HELP));
         container.and_then(|container| names.get(container.name)).map_or(spec.name, String::as_str)
+    }
+
+    /// `HELP` for the command named by the first argument: a usage line and a summary line for each
+    /// subcommand, in Redis's layout.
+    pub fn help(&self, args: Args<'_>) -> Reply {
+        let name = args.get(0).unwrap_or_default();
+        let Some(spec) = self.lookup(name) else {
+            return CommandError::InvalidCommand.reply();
+        };
+        let container = spec.name.to_ascii_uppercase();
+        let mut lines =
+            vec![format!("{container} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:")];
+        for subcommand in spec.subcommands {
+            let name = subcommand.short_name().to_ascii_uppercase();
+            lines.push(format!("{name} {}", subcommand.usage).trim_end().to_owned());
+            lines.push(format!("    {}", subcommand.summary));
+        }
+        lines.extend(["HELP".to_owned(), "    Print this help.".to_owned()]);
+        // Status lines, as in Redis.
+        let encode = |line: String| Reply::Encoded(format!("+{line}\r\n").into());
+        Reply::Array(lines.into_iter().map(encode).collect())
     }
 
     /// Finds the command that a client asks for, and checks its arguments.

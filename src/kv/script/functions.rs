@@ -13,7 +13,7 @@ use super::outcome::push_write;
 use super::{commands, shebang};
 use crate::kv::dispatch::logged::Owned;
 use crate::kv::dispatch::prelude::*;
-use crate::kv::dispatch::{ConnectionCommand, Executor, Handler, Output, ServerCommand};
+use crate::kv::dispatch::{Executor, Handler, Output};
 use crate::kv::glob;
 use crate::kv::state::functions::{Function, Library};
 use crate::kv::state::scope::Scope;
@@ -102,10 +102,8 @@ pub const DUMP: Spec = declare("function|dump", 2, Read(268, SET_4, dump))
 pub const INTERNAL: &[Spec] = &[Spec::new("function|store", -2, Write(STORE, SET_4, store))];
 
 /// Earlier releases have no functions, but answer these two commands.
-static NO_FLUSH: Spec =
-    Spec::new("function|flush", -2, Local(ConnectionCommand::Server(ServerCommand::Nothing)));
-static NO_LIST: Spec =
-    Spec::new("function|list", -2, Local(ConnectionCommand::Server(ServerCommand::NoFunctions)));
+static NO_FLUSH: Spec = Spec::new("function|flush", -2, Local(do_nothing));
+static NO_LIST: Spec = Spec::new("function|list", -2, Local(|_, _| Ok(Reply::Array(Vec::new()))));
 
 fn shown(name: &[u8]) -> String {
     escape_echo(name, limits::ECHO_BYTES)

@@ -7,9 +7,7 @@ use super::lua::{Event, Run, Ticket};
 use super::outcome::push_write_head;
 use super::{Halt, Timer, shebang};
 use crate::kv::acl::{self, Denial};
-use crate::kv::dispatch::{
-    ConnectionCommand, Executor, Flags, Resume, ServerCommand, Spec, Trait, logged,
-};
+use crate::kv::dispatch::{Executor, Flags, Resume, Spec, Trait, logged};
 use crate::kv::error::CommandError;
 use crate::kv::state::scope::Scope;
 use crate::kv::state::scripts::Usage;
@@ -178,15 +176,8 @@ impl Host {
             Ok(command) => command,
             Err(refusal) => return run.answer(refusal),
         };
-        if command.has(Trait::Waits) {
-            // A script's writes are on no disk while it runs.
-            return run.answer(match command.local() {
-                Some(_) => Reply::Integer(0),
-                None => Reply::Array(vec![Reply::Integer(0); 2]),
-            });
-        }
-        if let Some(local) = command.local() {
-            return run.answer(self.local(executor, local, args));
+        if !command.is_data() {
+            return run.answer(self.local(executor, command, args));
         }
         if command.is_write() {
             if self.writes.len() + request.encoded.len() > self.budget_bytes {
@@ -286,14 +277,14 @@ impl Host {
         Err(refusal.reply.clone())
     }
 
-    fn local(
-        &mut self,
-        executor: &Executor<'_>,
-        command: ConnectionCommand,
-        args: Args<'_>,
-    ) -> Reply {
-        match (command, args.get(1)) {
-            (ConnectionCommand::Server(ServerCommand::Time), _) => {
+    /// Answers a local command that scripts may call. Its usual handler would use the state of this
+    /// node and of a connection, which a script must not depend on.
+    fn local(&mut self, executor: &Executor<'_>, command: &Spec, args: Args<'_>) -> Reply {
+        match (command.name, args.get(1)) {
+            // A script's writes are on no disk while it runs.
+            ("wait", _) => Reply::Integer(0),
+            ("waitaof", _) => Reply::Array(vec![Reply::Integer(0); 2]),
+            ("time", _) => {
                 let ms = executor.unix_ms();
                 Reply::Array(
                     [ms / 1000, ms % 1000 * 1000]
@@ -301,7 +292,7 @@ impl Host {
                         .into(),
                 )
             }
-            (ConnectionCommand::Select, number) => {
+            ("select", number) => {
                 self.scope.database = number.and_then(parse_integer).unwrap_or(0) as u8;
                 Reply::OK
             }

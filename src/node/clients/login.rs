@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::config::PasswordHash;
-use crate::kv::acl::Proof;
+use crate::kv::acl::{DEFAULT, Proof};
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Login {
@@ -14,10 +14,17 @@ pub enum Login {
     User(Arc<str>),
 }
 
+impl Login {
+    pub fn user(&self) -> &str {
+        if let Login::User(name) = self { name } else { DEFAULT }
+    }
+}
+
 /// The credentials of a connection's last login.
 ///
-/// A login is checked on the node's local state, which may lack an acknowledged change of users. It is
-/// checked again after a read barrier. Until then, each read and write is checked against `proof`.
+/// A login is checked on the node's local state, which may lack an acknowledged change of users. It
+/// is checked again after a read barrier. Until then, each read and write is checked against
+/// `proof`.
 #[derive(Debug)]
 pub struct Credentials {
     /// User names with password hashes, in the order in which they are tried. An HTTP token can be

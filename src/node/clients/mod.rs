@@ -1,12 +1,13 @@
 //! Client connections: their settings and their unanswered commands.
 //!
 //! Each command has a slot and slots leave from the front, so replies keep the order of the
-//! commands whatever order they complete in.
+//! commands whatever order they complete in. [`state`] describes when a command has to wait.
 
 mod absent_keys;
 mod login;
 mod retries;
 mod script_window;
+mod state;
 pub mod stats;
 pub mod transaction;
 
@@ -17,16 +18,16 @@ use absent_keys::AbsentKeys;
 use bytes::Bytes;
 pub use login::{Confirmation, Credentials, Login};
 use script_window::ScriptWindow;
+pub use state::{Barrier, Event, Obstacle, State};
+use state::{Parked, ParkedBytes};
 use transaction::Block;
 
 use super::effect::Effect;
 use super::input::ClientInfo;
 use super::replies::SILENCE;
-use super::requests::Requests;
 use crate::config::Settings;
 use crate::kv::acl::Proof;
-use crate::kv::commands::server::connection::ReadMode;
-use crate::kv::dispatch::Spec;
+use crate::kv::dispatch::{ConnectionSettings, Spec};
 use crate::kv::state::history::History;
 use crate::kv::state::scope::Scope;
 use crate::limits;
@@ -62,18 +63,16 @@ pub struct Client {
     pub info: ClientInfo,
     /// The protocol that its next reply is written in.
     pub protocol: Protocol,
-    /// `CLIENT READMODE`
-    pub read_mode: ReadMode,
+    pub settings: ConnectionSettings,
     /// `CLIENT REPLY OFF`: its commands are not answered.
     pub is_silent: bool,
     /// `CLIENT REPLY SKIP`: its next command is not answered.
     pub skips_next: bool,
-    /// `CLIENT CAPA redirect`: it follows redirections to the leader.
-    pub takes_redirects: bool,
-    /// It is blocked, as in WAIT or DEBUG SLEEP, so its further commands are parked.
-    pub is_held: bool,
+    state: State,
     /// The log index of its last applied write.
     pub last_write: LogIndex,
+    /// The outcome of its last read barrier, and how many more commands that barrier covers.
+    pub barrier: Option<(Barrier, usize)>,
     /// The read index of the barrier that its current command has waited for, if any.
     pub barrier_index: Option<LogIndex>,
     /// Reads that wait for their read index.
@@ -90,62 +89,26 @@ pub struct Client {
     /// Its unread output is over the backpressure threshold, so its reads wait.
     pub is_behind: bool,
     pub is_http: bool,
-    pub database: u8,
     pub login: Login,
     pub credentials: Option<Box<Credentials>>,
-    /// The slot of its blocking command, whose replies go to `Clients::attempts`.
-    pub blocking_slot: Option<u64>,
+    /// The client has closed its side of the connection, and can still receive replies.
     pub is_half_closed: bool,
     pub scripts: ScriptWindow,
     pub profile: Profile,
-    pub parked: Parked,
+    parked: Parked,
     pub burst: Burst,
     outbox: Outbox,
 }
 
 /// What `CLIENT LIST` shows of a connection besides its state.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Profile {
-    /// `CLIENT SETNAME`
-    pub name: String,
-    /// `CLIENT SETINFO LIB-NAME`
-    pub library_name: String,
-    /// `CLIENT SETINFO LIB-VER`
-    pub library_version: String,
     /// When it connected.
     pub since: Instant,
     /// When it last sent a command.
     pub active: Instant,
     /// The name of its last command.
     pub last_command: &'static str,
-}
-
-/// A connection's commands that cannot be routed yet.
-#[derive(Debug, Default)]
-pub struct Parked {
-    /// Commands that wait for earlier reads to finish. A WATCH waits for all earlier commands.
-    pub requests: Requests,
-    /// Whether the first parked command waits for all earlier commands, as WATCH does.
-    pub awaits_earlier: bool,
-    /// Whether the client itself causes its parked commands to wait (see [`Client::is_held`]).
-    pub is_held: bool,
-    /// Whether it is in `Clients::unparked`, which must list it only once.
-    pub is_released: bool,
-    /// Where the first of them stand with a read barrier, and how many commands that applies to.
-    pub barrier: Option<(Barrier, usize)>,
-}
-
-/// The state of the read barrier that a connection's parked commands wait for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Barrier {
-    Pending,
-    /// This node has applied this read index, which covers everything that was acknowledged before
-    /// the commands arrived.
-    Passed(LogIndex),
-    /// The first command has stopped waiting, and is decided on the local state.
-    Abandoned,
-    /// No read index arrived in time.
-    Failed,
 }
 
 /// The commands since a connection last had none outstanding; see [`retries`].
@@ -207,8 +170,9 @@ pub struct Clients {
     behind: usize,
     /// Turns so far.
     turn: u64,
-    /// The clients whose parked commands may run.
-    unparked: Vec<ClientId>,
+    /// The connections in [`State::Scheduled`].
+    scheduled: Vec<ClientId>,
+    parked_bytes: ParkedBytes,
     /// Bytes of queued commands and watched keys, over all clients.
     block_bytes: usize,
     pub stats: stats::CommandStats,
@@ -242,12 +206,12 @@ impl Clients {
         let client = Client {
             info,
             protocol: Protocol::Resp2,
-            read_mode: ReadMode::Linearizable,
+            settings: ConnectionSettings::default(),
             is_silent: false,
             skips_next: false,
-            takes_redirects: false,
-            is_held: false,
+            state: State::Ready,
             last_write: LogIndex::ZERO,
+            barrier: None,
             barrier_index: None,
             reading: 0,
             writing: 0,
@@ -259,16 +223,9 @@ impl Clients {
             is_http: false,
             is_half_closed: false,
             scripts: ScriptWindow::default(),
-            blocking_slot: None,
-            database: 0,
             login: Login::Anonymous,
             credentials: None,
-            profile: Profile {
-                last_command: "NULL",
-                since: now,
-                active: now,
-                ..Profile::default()
-            },
+            profile: Profile { last_command: "NULL", since: now, active: now },
             parked: Parked::default(),
             burst: Burst::default(),
             outbox: Outbox::default(),
@@ -289,7 +246,7 @@ impl Clients {
         self.numbers.remove(&number);
         self.logins.remove(&id);
         self.take_block(id);
-
+        self.take_parked(id);
         self.connections[id.slot as usize] = None;
         self.count -= 1;
     }
@@ -417,8 +374,8 @@ impl Clients {
             self.finish_error(origin, error);
         }
         let Some(client) = self.find(origin.client) else { return };
-        // Also for a client that was cut off, which keeps its place in the queue until then.
-        if client.blocking_slot == Some(origin.slot) {
+        // This holds for a client that was cut off too: its waiter stays until the attempt ends.
+        if client.is_attempt(origin) {
             return self.attempts.push((origin.client, reply));
         }
         if client.outbox.is_cut_off {
@@ -458,7 +415,7 @@ impl Clients {
     /// Counts an error, and gives it the configured prefix.
     #[cold]
     fn finish_error(&mut self, origin: Origin, error: &mut Cow<'static, str>) {
-        if self.get(origin.client).is_some_and(|client| client.blocking_slot == Some(origin.slot)) {
+        if self.get(origin.client).is_some_and(|client| client.is_attempt(origin)) {
             return;
         }
         let slot = self.get(origin.client).and_then(|client| {
@@ -566,7 +523,7 @@ impl Clients {
     pub fn read_done(&mut self, id: ClientId) {
         if let Some(client) = self.find(id) {
             client.reading = client.reading.checked_sub(1).expect("each held read was counted");
-            self.unpark(id);
+            self.schedule_if_free(id);
         }
     }
 
@@ -586,40 +543,8 @@ impl Clients {
             client.last_write = applied.unwrap_or(client.last_write);
             if client.writing == 0 {
                 client.scripts.clear();
+                self.schedule_if_free(id);
             }
-            if client.parked.awaits_earlier {
-                self.unpark(id);
-            }
-        }
-    }
-
-    /// Ends the client's blocking command.
-    pub fn released(&mut self, id: ClientId) {
-        if let Some(client) = self.find(id) {
-            client.is_held = false;
-            self.unpark(id);
-        }
-    }
-
-    /// Calls [`Clients::unpark`] for every client with parked commands.
-    pub fn unpark_all(&mut self) {
-        let parked = |(_, client): &(ClientId, &Client)| !client.parked.requests.is_empty();
-        let ids: Vec<ClientId> = self.iter_with_ids().filter(parked).map(|(id, _)| id).collect();
-        for id in ids {
-            self.unpark(id);
-        }
-    }
-
-    /// Schedules the client's parked commands if they have nothing left to wait for.
-    pub fn unpark(&mut self, id: ClientId) {
-        let Some(client) = self.find(id) else { return };
-        let is_free = !client.is_held
-            && !matches!(client.parked.barrier, Some((Barrier::Pending, _)))
-            && client.reading == 0
-            && (client.writing == 0 || !client.parked.awaits_earlier);
-        if is_free && !client.parked.requests.is_empty() && !client.parked.is_released {
-            client.parked.is_released = true;
-            self.unparked.push(id);
         }
     }
 
@@ -678,27 +603,12 @@ impl Clients {
             client.block.watched_key_changed();
         }
     }
-
-    /// Whether any client has parked commands that may run.
-    pub fn has_unparked(&self) -> bool {
-        !self.unparked.is_empty()
-    }
-
-    /// Takes the clients whose parked commands may run.
-    pub fn take_unparked(&mut self) -> Vec<ClientId> {
-        std::mem::take(&mut self.unparked)
-    }
-
-    /// Puts back clients that this turn had no time for. They come first in the next turn.
-    pub fn requeue_unparked(&mut self, ids: impl Iterator<Item = ClientId>) {
-        self.unparked.splice(..0, ids);
-    }
 }
 
 impl Client {
     pub fn scope(&self) -> Scope {
         Scope {
-            database: self.database,
+            database: self.settings.database,
             is_resp3: self.protocol == Protocol::Resp3,
             is_http: self.is_http,
             may_block: false,
@@ -706,7 +616,7 @@ impl Client {
     }
 
     pub fn user(&self) -> &str {
-        if let Login::User(name) = &self.login { name } else { crate::kv::acl::DEFAULT }
+        self.login.user()
     }
 
     /// Whether its login has only been checked on a state that may have been out of date.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::kv::dispatch::Spec;
 use crate::kv::dispatch::logged::Effect;
+use crate::kv::dispatch::{CommandArgs, Spec};
 use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
 use crate::limits;
@@ -94,8 +94,19 @@ impl Transaction {
 
     /// Whether any queued command accesses the store.
     pub fn uses_store(&self) -> bool {
-        let mut specs = self.queued.iter().filter_map(|queued| queued.command.as_ref().ok());
-        specs.any(|spec| spec.is_data())
+        self.valid_commands().any(|(spec, _)| spec.is_data())
+    }
+
+    /// The queued commands with their arguments, in order.
+    pub fn commands(
+        &self,
+    ) -> impl Iterator<Item = (&Result<&'static Spec, CommandError>, Args<'_>)> {
+        let args = |queued: &Queued| Args::new(queued.count, &self.arena[queued.start..queued.end]);
+        self.queued.iter().map(move |queued| (&queued.command, args(queued)))
+    }
+
+    pub fn valid_commands(&self) -> impl Iterator<Item = CommandArgs<'_>> {
+        self.commands().filter_map(|(command, args)| Some((*command.as_ref().ok()?, args)))
     }
 
     pub fn push(&mut self, command: Result<&'static Spec, CommandError>, args: Args<'_>) {

@@ -1,16 +1,16 @@
 //! Authentication, and the permission check that every command passes.
+//!
+//! Users are replicated, and this node's copy may be behind. Suppose that alice's password was
+//! changed through another node a moment ago, and a client logs in here with the old one. The login
+//! succeeds at once, but stays *unconfirmed* until it has been checked again after a read barrier.
+//! Until then, each of the client's reads and writes carries a proof of the password, which is
+//! checked where the command takes effect. The old password therefore gives no access to data, and
+//! a login costs no round trip.
 
-use std::time::Duration;
-
-use super::Frontend;
-use super::local::client::client_line;
-use super::pipeline::Call;
+use super::client_list::client_line;
 use crate::config::PasswordHash;
 use crate::kv::acl::{self, DEFAULT, Denial, Proof, RECOVERY};
-use crate::kv::commands::server::connection::{ReadMode, hello_with_credentials};
-use crate::kv::commands::server::general::ServerCommand;
-use crate::kv::dispatch::ConnectionCommand;
-use crate::kv::dispatch::{Flags, Group, NEVER_LOGGED};
+use crate::kv::dispatch::{self, CommandArgs, Flags, Group, NEVER_LOGGED, ReadMode, Trait};
 use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
 use crate::limits;
@@ -21,8 +21,6 @@ use crate::node::effect::Effect;
 use crate::proto::args::Args;
 use crate::proto::reply::{Reply, escape_echo};
 use crate::types::{ClientId, Instant, LogIndex};
-
-const AUTH: ConnectionCommand = ConnectionCommand::Server(ServerCommand::Auth);
 
 const USERS_UNKNOWN: &str = "LOADING this node has not loaded the cluster's users yet";
 
@@ -61,21 +59,23 @@ fn verify(backend: &Backend, name: &[u8], password: PasswordHash) -> Option<Logi
         .users()
         .get(name)
         .filter(|_| backend.auth.knows_users() && name != RECOVERY.as_bytes())?;
-    // Any password logs in to an open default user, which must not outlast a password being set.
+    // A default user without a password accepts any. Such a login counts as anonymous, so that it
+    // ends when a password is set.
     let is_anonymous = *user.name == *DEFAULT && user.is_open(secrets.password);
     user.accepts(password, secrets.password)
         .then(|| if is_anonymous { Login::Anonymous } else { Login::User(user.name.clone()) })
 }
 
-/// The first candidate that names a user with its password, or else the verdict on the last.
+/// Checks the ways to read an HTTP token. One that logs in as a named user wins. Otherwise the last
+/// one decides, so `user:wrong` is refused although the default user accepts any password.
 fn verify_any(backend: &Backend, candidates: &[(Box<[u8]>, PasswordHash)]) -> Option<Login> {
     let mut logins = candidates.iter().map(|(name, password)| verify(backend, name, *password));
     let named = logins.clone().flatten().find(|login| *login != Login::Anonymous);
     named.or_else(|| logins.next_back()?)
 }
 
-/// Records the verdict on `candidates`. The recovery user does not depend on replicated state, and an
-/// anonymous client is checked with every command. Any other verdict needs to be confirmed.
+/// Records the verdict on `candidates`. The recovery user does not depend on replicated state, and
+/// an anonymous client is checked with every command. Any other verdict needs to be confirmed.
 fn set_login(
     backend: &mut Backend,
     id: ClientId,
@@ -114,24 +114,19 @@ pub(super) fn confirm(
     }
 }
 
-/// The user name and password of `AUTH` or `HELLO`, if the command is a login.
-fn credentials_of<'a>((command, args): Call<'a>) -> Option<[&'a [u8]; 2]> {
-    match (command.local()?, args.get(2)) {
-        (AUTH, Some(password)) => Some([args.get(1)?, password]),
-        (AUTH, None) => Some([DEFAULT.as_bytes(), args.get(1)?]),
-        (ConnectionCommand::Hello, _) => hello_with_credentials(args).ok()?.1,
-        _ => None,
-    }
+/// Whether the command is a login that this node's state refuses.
+pub(super) fn is_failing_login(backend: &Backend, (command, args): CommandArgs<'_>) -> bool {
+    let credentials = command.credentials.and_then(|credentials| credentials(args));
+    credentials.is_some_and(|[name, password]| {
+        has_needless_password(backend, args)
+            || verify(backend, name, PasswordHash::of(password)).is_none()
+    })
 }
 
-/// Whether the command is a login that this node's state refuses.
-pub(super) fn is_failing_login(backend: &Backend, call @ (command, args): Call<'_>) -> bool {
-    let is_open = || backend.auth.is_open(&backend.config, backend.replica.store().users());
-    match (command.local(), credentials_of(call)) {
-        (Some(AUTH), _) if args.len() == 2 && is_open() => true,
-        (_, Some([name, password])) => verify(backend, name, PasswordHash::of(password)).is_none(),
-        _ => false,
-    }
+/// Whether a login is `AUTH password` although the default user has none, which Redis reports as an
+/// error.
+pub(super) fn has_needless_password(backend: &Backend, args: Args<'_>) -> bool {
+    args.len() == 2 && backend.auth.is_open(&backend.config, backend.replica.store().users())
 }
 
 /// `AUTH` and `HELLO`. Without credentials, the connection must be authenticated already.
@@ -139,7 +134,7 @@ pub(super) fn log_in(
     backend: &mut Backend,
     now: Instant,
     id: ClientId,
-    credentials: Option<[&[u8]; 2]>,
+    credentials: dispatch::Credentials<'_>,
 ) -> Result<(), Reply> {
     let Some([name, password]) = credentials else {
         let refused = backend.clients.get(id).filter(|client| !is_authenticated(backend, client));
@@ -159,18 +154,6 @@ fn refuse_login(backend: &mut Backend, now: Instant, id: ClientId, name: &[u8]) 
     }
     log_denial(backend, now, id, Some(name), Denial { reason: "auth", object: "AUTH".to_owned() });
     CommandError::WrongPassword.reply()
-}
-
-pub(super) fn auth(backend: &mut Backend, now: Instant, id: ClientId, args: Args<'_>) -> Reply {
-    let first = args.get(1).unwrap_or_default();
-    let credentials = match args.get(2) {
-        Some(password) => [first, password],
-        None if backend.auth.is_open(&backend.config, backend.replica.store().users()) => {
-            return CommandError::NoPassword.reply();
-        }
-        None => [DEFAULT.as_bytes(), first],
-    };
-    log_in(backend, now, id, Some(credentials)).err().unwrap_or(Reply::OK)
 }
 
 /// Every HTTP request is authenticated again, by `user:password` or the default user's password.
@@ -217,10 +200,10 @@ fn log_denial(
 pub(super) fn check(
     backend: &Backend,
     client: &Client,
-    (command, args): Call<'_>,
+    (command, args): CommandArgs<'_>,
 ) -> Result<(), Option<Denial>> {
     if command.flags.contains(Flags::NO_AUTH)
-        || command.local() == Some(ConnectionCommand::RaftHealth)
+        || command.has(Trait::NeedsNoLogin)
         || client.user() == RECOVERY
     {
         return Ok(());
@@ -241,7 +224,7 @@ pub(super) fn authorize(
     backend: &mut Backend,
     now: Instant,
     id: ClientId,
-    call: Call<'_>,
+    call: CommandArgs<'_>,
 ) -> Result<(), Reply> {
     let Some(client) = backend.clients.get(id) else { return Ok(()) };
     let Err(denial) = check(backend, client, call) else { return Ok(()) };
@@ -273,10 +256,11 @@ fn enforce_on(
 fn is_revoked(backend: &Backend, id: ClientId, client: &Client) -> bool {
     match backend.replica.store().users().get(client.user().as_bytes()) {
         _ if client.user() == RECOVERY => backend.config.auth.recovery_password.is_none(),
-        // An idle one gets NOAUTH for its next command. After a rejected login, so do pending ones.
+        // An idle client stays connected, and gets NOAUTH for its next command. So does one whose
+        // login was rejected, because each of its pending commands fails by itself.
         _ if !is_authenticated(backend, client) => {
             client.reading + client.writing > 0 && client.login != Login::Rejected
-                || client.is_held
+                || client.blocked_on().is_some()
                 || backend.subscriptions.has(id)
                 || backend.subscriptions.trackers().has(id)
         }
@@ -285,80 +269,59 @@ fn is_revoked(backend: &Backend, id: ClientId, client: &Client) -> bool {
     }
 }
 
-impl Frontend {
-    /// Runs after each applied entry, before its changes are delivered to anyone.
-    pub fn follow_users(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
-        if backend.auth.follow(&backend.replica) {
-            if self.gateway.id().is_none() {
-                // These writes were accepted before the node knew that the cluster has users.
-                self.gateway.time_out(now, Duration::ZERO, &mut backend.clients, effects);
-            }
-            enforce(backend, effects);
-        }
-        self.was_admitted |= self.gateway.id().is_some();
+/// Like [`authorize`], but also refuses what a joining node cannot check, unless this node
+/// `was_admitted`. A refusal aborts the client's transaction.
+pub(super) fn admit(
+    backend: &mut Backend,
+    now: Instant,
+    id: ClientId,
+    call: CommandArgs<'_>,
+    (read_mode, was_admitted): (ReadMode, bool),
+) -> Result<(), Reply> {
+    let mut result = authorize(backend, now, id, call);
+    if result.is_ok() && !was_admitted && is_refused_while_joining(backend, call, read_mode) {
+        let joining = Reply::Error("CLUSTERDOWN this node is still joining the cluster".into());
+        result = Err(backend.unavailable_error().unwrap_or(joining));
     }
+    if let (Err(_), Some(client)) = (&result, backend.clients.find(id)) {
+        client.block.abort();
+    }
+    result
+}
 
-    /// A refusal also aborts the client's transaction.
-    pub(super) fn admit(
-        &self,
-        backend: &mut Backend,
-        now: Instant,
-        id: ClientId,
-        call: Call<'_>,
-        read_mode: ReadMode,
-    ) -> Result<(), Reply> {
-        let mut result = authorize(backend, now, id, call);
-        if result.is_ok()
-            && !self.was_admitted
-            && self.is_refused_while_joining(backend, call, read_mode)
-        {
-            result = Err(backend.unavailable_error().unwrap_or(Reply::Error(
-                "CLUSTERDOWN this node is still joining the cluster".into(),
-            )));
+/// Whether a command must be refused because this node is still catching up to the entry that
+/// admitted it. Such a node has some data, but may lack the users that protect it. Commands that go
+/// through the log or a read index are checked again there. Stale reads, subscriptions and admin
+/// commands are not.
+fn is_refused_while_joining(
+    backend: &Backend,
+    (command, _): CommandArgs<'_>,
+    read_mode: ReadMode,
+) -> bool {
+    let raft = backend.replica.raft();
+    let own = || {
+        backend
+            .replica
+            .member(raft.id())
+            .filter(|member| member.incarnation == backend.members.identity().incarnation)
+    };
+    let is_joining = || {
+        own().is_none_or(|member| {
+            member.admitted > LogIndex(1)
+                && member.admitted > backend.replica.last_applied()
+                && raft.leader().is_some()
+        })
+    };
+    let is_immediate = match command.code {
+        NEVER_LOGGED => {
+            command.flags.contains(Flags::ADMIN)
+                && (command.group == Group::Raft || !backend.replica.is_blank())
         }
-        if let (Err(_), Some(client)) = (&result, backend.clients.find(id)) {
-            client.block.abort();
-        }
-        result
-    }
-
-    /// A node that is catching up to its admission has data, but maybe not yet the users. It
-    /// refuses whatever would not wait for them.
-    fn is_refused_while_joining(
-        &self,
-        backend: &Backend,
-        (command, _): Call<'_>,
-        read_mode: ReadMode,
-    ) -> bool {
-        let raft = backend.replica.raft();
-        let own = || {
-            backend
-                .replica
-                .member(raft.id())
-                .filter(|member| member.incarnation == backend.members.identity().incarnation)
-        };
-        let is_joining = || {
-            own().is_none_or(|member| {
-                member.admitted > LogIndex(1)
-                    && member.admitted > backend.replica.last_applied()
-                    && raft.leader().is_some()
-            })
-        };
-        let is_immediate = match command.code {
-            NEVER_LOGGED => {
-                command.flags.contains(Flags::ADMIN)
-                    && (command.group == Group::Raft || !backend.replica.is_blank())
-            }
-            _ => read_mode == ReadMode::Stale,
-        };
-        let listens = command.group == Group::PubSub
-            || matches!(
-                command.local(),
-                Some(ConnectionCommand::Monitor | ConnectionCommand::ClientTracking)
-            );
-        (is_immediate || listens)
-            && !backend.snapshots.is_loading()
-            && (!backend.config.join.is_empty() || raft.leader().is_some() || raft.is_recovering())
-            && is_joining()
-    }
+        _ => read_mode == ReadMode::Stale,
+    };
+    let listens = command.group == Group::PubSub || command.has(Trait::Listens);
+    (is_immediate || listens)
+        && !backend.snapshots.is_loading()
+        && (!backend.config.join.is_empty() || raft.leader().is_some() || raft.is_recovering())
+        && is_joining()
 }

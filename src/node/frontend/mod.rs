@@ -1,159 +1,102 @@
-//! Routes client commands and holds them until they can be answered.
+//! Takes client commands from their arrival to their reply.
+//!
+//! A command passes through these parts, each of which imports only from those after it:
+//!
+//! 1. [`pipeline`] keeps each connection's commands in order, and parks those that must wait.
+//! 2. [`dispatch`] checks a command and chooses its handler.
+//! 3. [`local`] answers the commands that need no log, such as `PING`, `INFO` and `MULTI`.
+//! 4. [`waiting`] holds the commands that wait for an event, such as `BLPOP`, with their timers.
+//! 5. [`data`] sends writes through the log and reads through a read index.
+//!
+//! For example, `GET a` goes from `pipeline` through `dispatch` to `data`, which answers it a few
+//! turns later. `BLPOP a 0` stays in `waiting`, which sends an attempt to `data` whenever the key
+//! has an element.
+//!
+//! This file has the events that concern several parts.
 
 pub(super) mod access;
-mod barrier;
-mod blocked;
-mod busy;
-mod gateway;
-mod listings;
+mod client_list;
+mod data;
+mod dispatch;
+mod gate;
 mod local;
-mod long_read;
-mod multi;
-mod parking;
-mod pending_reads;
+mod monitor;
 mod pipeline;
-mod reads;
-mod rivals;
-mod script_kill;
-mod waiters;
-mod writes;
+mod redirect;
+mod resolved;
+mod transaction;
+mod waiting;
 
 use std::time::Duration;
 
-use blocked::Holding;
-use gateway::Gateway;
-use listings::Listings;
-use long_read::LongRead;
-use parking::ParkedBytes;
-use reads::Reads;
-use writes::OwnBatch;
+use data::DataPath;
+use local::ProcessControl;
+pub(super) use local::config::finish_reload;
+pub(super) use waiting::Cause;
+use waiting::{Timer, Waits, barrier};
 
 use super::backend::Backend;
 use super::effect::Effect;
 use super::queues::{Queue, TURN_AT_MOST, queue};
-use super::replies::not_executed;
 use crate::config::Settings;
 use crate::kv::engine::work::Until;
-use crate::kv::rng::Rng;
 use crate::limits;
 use crate::node::clients::Clients;
-use crate::node::clients::Origin;
-use crate::proto::message::ReadId;
-use crate::types::{Boot, ClientId, Instant, LogIndex, ServerId};
+use crate::types::{Boot, ClientId, Instant, ServerId};
 
 /// All client commands between their arrival and their reply.
 #[derive(Debug)]
 pub struct Frontend {
-    gateway: Gateway,
-    /// This node's own batch, while it is being applied.
-    own_batch: Option<OwnBatch>,
-    reads: Reads,
-    barriers: barrier::Barriers,
-    listings: Listings,
-    long_read: Option<LongRead>,
-    holding: Holding,
-    parked_bytes: ParkedBytes,
-    /// This turn's work budget for commands that are answered immediately.
-    immediate_until: Until,
-    /// The same for those that are answered while the store is hidden.
-    busy_until: Until,
-    rng: Rng,
-    /// The ceiling for `CONFIG SET maxclients`: descriptors were reserved for this many.
-    most_clients: usize,
-    /// Whether a client has sent SHUTDOWN.
-    is_asked_to_stop: bool,
-    /// The `CONFIG RELOAD` commands that wait for the driver; `None` if it cannot reload.
-    reloads: Option<Vec<Origin>>,
+    pub data: DataPath,
+    pub waits: Waits,
+    pub process: ProcessControl,
+    /// This turn's work budget for the commands that are answered while the store is hidden.
+    hidden_store_until: Until,
     /// Whether this node has ever known its cluster's state up to its own admission.
     was_admitted: bool,
-    waiters: waiters::Waiters,
-    busy: busy::Busy,
-    kills: script_kill::Kills,
-    /// The last command that was taken has filled its client's window of scripts.
-    has_filled_window: bool,
 }
 
 impl Frontend {
     pub fn new(config: &Settings, boot: Boot, seed: u64) -> Frontend {
+        let most_clients = config.limits.max_clients;
         Frontend {
-            gateway: Gateway::new(boot),
-            own_batch: None,
-            waiters: Default::default(),
-            barriers: Default::default(),
-            busy: Default::default(),
-            kills: Default::default(),
-            has_filled_window: false,
+            data: DataPath::new(config, boot, seed),
+            waits: Waits::new(seed),
+            process: ProcessControl { most_clients, is_asked_to_stop: false, reloads: None },
+            hidden_store_until: Until::default(),
             was_admitted: false,
-            reloads: None,
-            long_read: None,
-            reads: Reads::new(boot, config.limits.turn_work),
-            listings: Listings::default(),
-            holding: Holding::default(),
-            parked_bytes: ParkedBytes::default(),
-            immediate_until: Until::default(),
-            busy_until: Until::default(),
-            rng: Rng::new(seed),
-            most_clients: config.limits.max_clients,
-            is_asked_to_stop: false,
         }
     }
 
     /// Whether more commands may be read from sockets.
-    pub fn has_capacity(&self) -> bool {
-        self.gateway.has_capacity() && self.reads.has_capacity() && self.parked_bytes.has_capacity()
+    pub fn has_capacity(&self, clients: &Clients) -> bool {
+        self.data.gateway.has_capacity()
+            && self.data.reads.has_capacity()
+            && clients.parked_bytes().by_node < limits::GATEWAY_WAITING_BYTES
     }
 
     /// Whether no client is waiting for a reply.
     pub fn is_idle(&self) -> bool {
-        self.gateway.is_idle()
-            && self.reads.is_idle()
-            && self.listings.is_empty()
-            && !self.has_long_read()
-            && self.holding.len() == 0
-            && self.waiters.is_empty()
-            && self.kills.deadline() == Instant::NEVER
+        self.data.is_idle() && self.waits.is_idle()
     }
 
-    pub fn is_asked_to_stop(&self) -> bool {
-        self.is_asked_to_stop
-    }
-
-    /// The node is shutting down: commands held by CLIENT PAUSE will never run.
-    pub fn stop(&mut self, now: Instant) {
-        self.holding.keep_paused(now);
-    }
-
-    pub fn read_index_requested(&mut self, from: ServerId, id: ReadId) {
-        self.reads.remote_asks(from, id);
-    }
-
-    pub fn read_index_received(&mut self, id: ReadId, index: LogIndex) {
-        self.reads.answered(id, index);
+    /// Whether a refusal would be decided on the local state now, without a read barrier.
+    pub fn skips_barriers(&self, backend: &Backend) -> bool {
+        barrier::refuses_at_once(&self.data, backend)
     }
 
     /// When a command can make progress, times out or must be resent.
     pub fn deadline(&self, backend: &Backend, is_stopping: bool) -> Instant {
-        let wants_store = self.reads.is_cut_short() && !backend.snapshots.is_loading()
-            || backend.clients.has_unparked()
-            || !backend.clients.attempts.is_empty()
-            || !self.listings.is_empty();
-        if wants_store && !self.is_store_busy(backend)
-            || self.has_long_read()
-            || is_stopping && self.holding.len() > 0
-        {
+        let wants_store = self.data.has_ready_reads(backend)
+            || backend.clients.has_scheduled()
+            || !backend.clients.attempts.is_empty();
+        if wants_store && !self.data.is_store_busy(backend) || self.data.has_long_read() {
             return Instant::ZERO;
         }
-        let timeout = decision_timeout(backend);
-        let grace = self.busy.grace_until(&backend.config, timeout);
-        let verdicts = self.gateway.deadline(timeout).min(self.reads.deadline(timeout)).max(grace);
-        let resends = self
-            .resend_deadline(backend)
-            .min(self.reads.resend_deadline(backend.config.resend_after()));
-        let others = self.holding.deadline().min(self.waiters.deadline());
-        verdicts.min(resends).min(others).min(self.busy.deadline()).min(self.kills.deadline())
+        self.data.deadline(backend).min(self.waits.deadline(is_stopping))
     }
 
-    /// Answers commands that stayed undecided for too long, or all of them if `is_exiting`.
+    /// Fails the commands that have been undecided for too long, or all of them if `is_exiting`.
     pub fn time_out(
         &mut self,
         backend: &mut Backend,
@@ -161,56 +104,92 @@ impl Frontend {
         is_exiting: bool,
         effects: &mut Vec<Effect>,
     ) {
-        let timeout = if is_exiting { Duration::ZERO } else { decision_timeout(backend) };
-        if is_exiting || now >= self.busy.grace_until(&backend.config, timeout) {
-            let cause = backend.health.holds_writes().filter(|_| !is_exiting);
-            // When the cause is a lost majority, the default error is just as precise.
-            if let Some(cause) = cause.filter(|cause| cause.is_local()) {
-                let reply = || not_executed(cause);
-                self.gateway.refuse_unsent(now, timeout, reply, &mut backend.clients, effects);
-            }
-            self.gateway.time_out(now, timeout, &mut backend.clients, effects);
-            self.reads.time_out(now, timeout, &mut backend.clients, effects);
-            self.release_barriers(backend, effects);
+        if self.data.time_out(backend, now, is_exiting, effects) {
+            self.waits.barriers.release(&mut self.data, backend, effects);
         }
-        self.kills.time_out(backend, if is_exiting { Instant::NEVER } else { now }, effects);
-        self.reads.ask_overdue_again(now, backend.config.resend_after());
-        if now >= self.resend_deadline(backend) {
-            self.gateway.resend_unanswered();
+        if is_exiting {
+            self.waits.kills.time_out_all(&mut self.waits.timers, backend, effects);
         }
     }
 
-    /// Schedules everything pending to be sent to the leader again.
-    pub fn resend_all(&mut self, backend: &Backend) {
-        self.gateway.resend();
-        self.reads.start_over(backend.replica.raft().commit_index());
+    /// Answers confirmed reads, and releases the commands that have waited for a barrier.
+    #[inline]
+    pub fn release_reads(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.data.reads.has_pending() {
+            let readable = self.waits.blocking.readable_through(backend.replica.last_applied());
+            self.data.answer_reads(backend, now, readable, effects);
+        }
+        self.waits.barriers.release(&mut self.data, backend, effects);
+    }
+
+    /// Closes this turn's write batch and read group.
+    pub fn seal_turn(&mut self, backend: &mut Backend, now: Instant) {
+        if !backend.clients.logins.is_empty() {
+            self.waits.barriers.confirm_logins(&mut self.data, backend, now);
+        }
+        self.data.seal_turn(backend);
+    }
+
+    /// Enforces a change of users. It runs after each applied entry, before its changes are
+    /// delivered.
+    #[inline]
+    pub fn follow_users(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
+        let gateway = &mut self.data.gateway;
+        if backend.auth.follow(&backend.replica) {
+            if gateway.id().is_none() {
+                // These writes were accepted before the node knew that the cluster has users.
+                gateway.time_out(now, Duration::ZERO, &mut backend.clients, effects);
+            }
+            access::enforce(backend, effects);
+        }
+        self.was_admitted |= gateway.id().is_some();
+    }
+
+    /// Handles a note from a peer, unless it is not about client commands.
+    pub fn receive_note(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        from: ServerId,
+        note: &[&[u8]],
+        effects: &mut Vec<Effect>,
+    ) {
+        let Frontend { data, waits, .. } = self;
+        match *note {
+            [b"busy", &[holds]] => waits.leader_is_busy(data, backend, now, from, holds == 1),
+            [b"kill", number] => waits.kills.requested(data, backend, from, number, effects),
+            [b"killed", number, &[has_killed]] => {
+                waits.kills.answered(&mut waits.timers, backend, number, has_killed == 1, effects)
+            }
+            [b"waiters", changes] => waits.blocking.receive_announcements(from, changes),
+            [b"census", &[flags], chunk] => {
+                waits.census.receive(backend, from, flags, chunk, effects)
+            }
+            _ => {}
+        }
     }
 
     /// The leader or the term has changed.
     pub fn leader_changed(&mut self, backend: &Backend) {
-        self.resend_all(backend);
-        self.reads.forget_remote();
-        self.busy.leader_changed();
+        self.data.resend_all(backend);
+        self.data.reads.forget_remote();
+        self.data.busy.is_held_by_leader = false;
+        self.waits.timers.stop(&Timer::LeaderBusy);
     }
 
-    /// A client's unread replies crossed the backpressure threshold, in either direction.
-    pub fn client_behind(
-        &mut self,
-        clients: &mut Clients,
-        now: Instant,
-        client: ClientId,
-        is_behind: bool,
-    ) {
-        clients.note_behind(client, is_behind);
-        self.reassign_parked(clients, now, client, is_behind);
-        if !is_behind {
-            self.reads.resume(now, client);
-        }
+    /// The node is shutting down, so the commands that `CLIENT PAUSE` holds will never run.
+    pub fn stop(&mut self, now: Instant) {
+        self.waits.pause.make_permanent(&mut self.waits.timers, now);
     }
 
     /// Disconnects blocked, subscribed and tracking clients, because this node sees no changes.
     pub fn disconnect_listeners(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
-        self.disconnect_waiters(&mut backend.clients, |_| true, effects);
+        self.waits.cancel_all(backend, Cause::Unavailable, effects);
         backend.subscriptions.invalidate_caches(&mut backend.clients, effects);
         let subscriptions = &backend.subscriptions;
         let listens = |id: &ClientId| subscriptions.has(*id) || subscriptions.trackers().has(*id);
@@ -220,44 +199,60 @@ impl Frontend {
         }
     }
 
-    pub fn client_gone(&mut self, backend: &mut Backend, client: ClientId) {
-        self.reads.forget(client);
-        self.waiters.remove(client);
-        self.holding.remove(client);
-        self.busy.client_closed(client);
-        self.drop_parked(&mut backend.clients, client);
-        backend.subscriptions.leave(client);
-        backend.clients.leave(client);
+    /// A client's unread replies have crossed the backpressure threshold, in either direction.
+    pub fn client_behind(
+        &mut self,
+        clients: &mut Clients,
+        now: Instant,
+        id: ClientId,
+        is_behind: bool,
+    ) {
+        clients.note_behind(id, is_behind);
+        clients.reassign_parked(id, self.waits.pause.holds(now, true));
+        if !is_behind {
+            self.data.reads.resume(now, id);
+        }
     }
 
-    /// Closes this turn's write batch and read group.
-    pub fn seal_turn(&mut self, backend: &mut Backend, now: Instant) {
-        if !backend.clients.logins.is_empty() {
-            self.confirm_logins(backend, now);
+    /// A client has closed its side of the connection.
+    pub fn client_half_closed(
+        &mut self,
+        backend: &mut Backend,
+        id: ClientId,
+        effects: &mut Vec<Effect>,
+    ) {
+        if let Some(client) = backend.clients.find(id) {
+            client.is_half_closed = true;
         }
-        if !self.keeps_batch_open(backend) {
-            self.gateway.end_batch();
-        }
-        self.reads.end_turn(backend.replica.last_applied());
+        self.waits.cancel(backend, id, Cause::HalfClosed, effects);
+        self.data.busy.client_closed(id);
+    }
+
+    pub fn client_gone(&mut self, backend: &mut Backend, id: ClientId, effects: &mut Vec<Effect>) {
+        self.waits.cancel(backend, id, Cause::Disconnected, effects);
+        self.data.reads.forget(id);
+        self.data.busy.client_closed(id);
+        backend.subscriptions.leave(id);
+        backend.clients.leave(id);
     }
 
     pub fn queues(&self, backend: &Backend) -> [Queue; 11] {
-        let (batches, batch_bytes) = self.gateway.pending_held();
-        let (waiting, waiting_bytes) = self.gateway.waiting_held();
-        let (groups, group_bytes, remote) = self.reads.held();
+        let (batches, batch_bytes) = self.data.gateway.pending_held();
+        let (waiting, waiting_bytes) = self.data.gateway.waiting_held();
+        let (groups, group_bytes, remote) = self.data.reads.held();
         // All parked commands may be released in one turn.
         let waiting_most = 2 * (limits::GATEWAY_WAITING_BYTES + TURN_AT_MOST);
         // Each script is a batch. A turn takes commands from sockets and from parked ones.
         let waiting_batches_most =
             limits::GATEWAY_WINDOW_BATCHES + limits::TURN_BYTES / limits::ARG_COST_BYTES;
         let window_most = limits::GATEWAY_WINDOW_BYTES + TURN_AT_MOST;
-        let (parked, clients) = (&self.parked_bytes, &backend.clients);
+        let (parked, clients) = (backend.clients.parked_bytes(), &backend.clients);
         [
             queue("GATEWAY_WINDOW_BATCHES", batches, limits::GATEWAY_WINDOW_BATCHES),
             queue("GATEWAY_WINDOW_BYTES", batch_bytes, window_most),
             queue("GATEWAY_WINDOW_BATCHES (waiting)", waiting, waiting_batches_most),
-            queue("GATEWAY_WAITING_BYTES", waiting_bytes + parked.by_node(), waiting_most),
-            queue("HELD_BYTES", parked.by_clients(), limits::HELD_BYTES),
+            queue("GATEWAY_WAITING_BYTES", waiting_bytes + parked.by_node, waiting_most),
+            queue("HELD_BYTES", parked.by_clients, limits::HELD_BYTES),
             queue("GATEWAY_READ_GROUPS", groups, limits::GATEWAY_READ_GROUPS),
             queue("GATEWAY_WAITING_BYTES (reads)", group_bytes, waiting_most),
             queue("LEADER_READ_REQUESTS", remote, limits::LEADER_READ_REQUESTS),
@@ -267,20 +262,9 @@ impl Frontend {
             // Each client waits for one thing at a time.
             queue(
                 "WAITING_CLIENTS",
-                self.holding.len(),
+                self.waits.progress.len(),
                 clients.len().min(limits::WAITING_CLIENTS),
             ),
         ]
-    }
-}
-
-/// How long a data command may stay undecided. It is short on a node that cannot learn the outcome.
-fn decision_timeout(backend: &Backend) -> Duration {
-    let timeout = backend.config.client.request_timeout;
-    match backend.replica.raft().is_left_behind()
-        || backend.members.is_outside(&backend.config, &backend.replica)
-    {
-        true => timeout.min(backend.config.raft.election_timeout.1),
-        false => timeout,
     }
 }

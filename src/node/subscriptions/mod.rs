@@ -9,6 +9,7 @@ mod tracking;
 mod watches;
 
 use monitors::Monitors;
+pub use pubsub::Kind;
 use pubsub::Subscribers;
 use tracking::Trackers;
 use watches::Watches;
@@ -21,7 +22,7 @@ use super::replies::split_address;
 use crate::config::{NotifyFlags, Settings};
 use crate::kv::acl::User;
 use crate::kv::commands::server::watches::parse as parse_watch;
-use crate::kv::dispatch::{Access, ConnectionCommand, Target};
+use crate::kv::dispatch::{Access, Target};
 use crate::kv::state::history::{History, Position};
 use crate::kv::table::TABLE;
 use crate::limits;
@@ -110,8 +111,9 @@ impl Subscriptions {
         self.entry_starts.push((replica.last_applied().next(), replica.store().history().end()));
     }
 
-    /// Where a client's new subscription starts: right after the read index of its barrier, although
-    /// this turn may have applied more. Many clients publish without awaiting the confirmation.
+    /// Where a client's new subscription starts: right after the read index of its barrier,
+    /// although this turn may have applied more. Many clients publish without awaiting the
+    /// confirmation.
     fn start_for(&self, client: &mut Client, history: &History) -> Position {
         let after = client.barrier_index.take().map(|index| index.max(client.last_write));
         let later = self.entry_starts.iter().find(|(index, _)| after.is_some_and(|it| *index > it));
@@ -267,31 +269,17 @@ impl Subscriptions {
         self.delivered = store.revision();
     }
 
-    /// Executes KWATCH and KUNWATCH.
-    pub fn watch_command(
-        &mut self,
-        replica: &Replica,
-        now: Instant,
-        (id, database): (ClientId, u8),
-        command: ConnectionCommand,
-        args: Args<'_>,
-    ) -> Reply {
-        let watches = &mut self.watches;
-        match command {
-            ConnectionCommand::KUnwatch if args.len() == 1 => Reply::count(watches.end_all(id)),
-            ConnectionCommand::KUnwatch => Reply::count(
-                args.iter()
-                    .skip(1)
-                    .filter(|prefix| watches.end(id, &[&[database], *prefix].concat()))
-                    .count(),
-            ),
-            ConnectionCommand::KWatch => self.begin_watch(replica, now, id, database, args),
-            _ => unreachable!("connection_command sends only these here"),
+    /// KUNWATCH. Returns the number of watches that it has ended.
+    pub fn end_watches(&mut self, id: ClientId, database: u8, args: Args<'_>) -> usize {
+        if args.len() == 1 {
+            return self.watches.end_all(id);
         }
+        let prefixes = args.iter().skip(1);
+        prefixes.filter(|prefix| self.watches.end(id, &[&[database], *prefix].concat())).count()
     }
 
     /// KWATCH. Replies with the revision after which changes are delivered.
-    fn begin_watch(
+    pub fn begin_watch(
         &mut self,
         replica: &Replica,
         now: Instant,

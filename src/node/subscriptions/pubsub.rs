@@ -11,9 +11,7 @@ use bytes::Bytes;
 use super::Subscriptions;
 use crate::config::NotifyFlags;
 use crate::kv::commands::data::swap;
-use crate::kv::commands::server::general::ServerCommand;
 use crate::kv::commands::server::pubsub;
-use crate::kv::dispatch::ConnectionCommand;
 use crate::kv::glob;
 use crate::kv::state::history::{Change, ChangeKind, Detail, History, Position};
 use crate::kv::state::store::Store;
@@ -56,7 +54,7 @@ struct ClientChannels {
 
 /// Channels, or patterns of channels.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Kind {
+pub enum Kind {
     Channel,
     Pattern,
 }
@@ -152,17 +150,15 @@ impl Subscribers {
         [&b"s"[..usize::from(self.is_sharded)], plain].concat()
     }
 
-    /// This node's reply to `PUBSUB NUMSUB`, or else to `PUBSUB CHANNELS`.
-    pub fn census(&self, command: ConnectionCommand, args: Args<'_>, store: &Store) -> Reply {
-        if command == ConnectionCommand::PubSubNumSub {
-            let pair = |channel| {
-                [
-                    Reply::bulk(channel),
-                    Reply::count(self.channels.get(channel).map_or(0, Audience::len)),
-                ]
-            };
-            return Reply::Array(args.iter().skip(2).flat_map(pair).collect());
-        }
+    /// This node's reply to `PUBSUB NUMSUB`.
+    pub fn count_subscribers(&self, args: Args<'_>) -> Reply {
+        let count = |channel| Reply::count(self.channels.get(channel).map_or(0, Audience::len));
+        let pairs = args.iter().skip(2).flat_map(|channel| [Reply::bulk(channel), count(channel)]);
+        Reply::Array(pairs.collect())
+    }
+
+    /// This node's reply to `PUBSUB CHANNELS`.
+    pub fn list_channels(&self, args: Args<'_>, store: &Store) -> Reply {
         let mut steps = 0;
         let names = self.active(args.get(2), &mut steps);
         store.work().add(steps);
@@ -440,16 +436,16 @@ impl Subscribers {
 }
 
 impl Subscriptions {
-    /// Executes SUBSCRIBE and its family, and PUBSUB.
-    pub fn subscription_command(
+    /// Starts a client's subscriptions to the names in `args`, or ends them unless `is_start`.
+    pub fn change_subscriptions(
         &mut self,
         replica: &Replica,
         clients: &mut Clients,
         id: ClientId,
-        (command, is_sharded): (ConnectionCommand, bool),
+        (kind, is_sharded): (Kind, bool),
+        is_start: bool,
         args: Args<'_>,
     ) -> Reply {
-        use ConnectionCommand as C;
         let Some(protocol) = clients.protocol(id) else {
             return Reply::OK;
         };
@@ -458,44 +454,10 @@ impl Subscriptions {
         let subscribers =
             if is_sharded { &mut self.shard_subscribers } else { &mut self.subscribers };
         subscribers.is_sharded = is_sharded;
-        match command {
-            C::Subscribe => subscribe(subscribers, Kind::Channel, id, protocol, end, args),
-            C::PSubscribe => subscribe(subscribers, Kind::Pattern, id, protocol, end, args),
-            C::Unsubscribe => unsubscribe(subscribers, Kind::Channel, id, protocol, args),
-            C::PUnsubscribe => unsubscribe(subscribers, Kind::Pattern, id, protocol, args),
-            C::PubSubChannels | C::PubSubNumSub => {
-                subscribers.census(command, args, replica.store())
-            }
-            C::PubSubNumPat => Reply::count(subscribers.patterns.len()),
-
-            _ => unreachable!("connection_command sends only these here"),
+        match is_start {
+            true => subscribe(subscribers, kind, id, protocol, end, args),
+            false => unsubscribe(subscribers, kind, id, protocol, args),
         }
-    }
-
-    /// Whether the command is refused because the client is subscribed in RESP2, where replies and
-    /// messages look alike.
-    pub fn is_restricted(
-        &mut self,
-        clients: &mut Clients,
-        id: ClientId,
-        command: Option<ConnectionCommand>,
-    ) -> bool {
-        use ConnectionCommand as C;
-        let is_allowed = matches!(
-            command,
-            Some(
-                C::Subscribe
-                    | C::PSubscribe
-                    | C::Unsubscribe
-                    | C::PUnsubscribe
-                    | C::KWatch
-                    | C::KUnwatch
-                    | C::Ping
-                    | C::Quit
-                    | C::Server(ServerCommand::Reset)
-            )
-        );
-        !is_allowed && self.listens_in_resp2(clients, id)
     }
 
     /// Whether this client receives messages as arrays, which it could mistake for replies.

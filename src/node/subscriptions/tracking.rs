@@ -11,7 +11,7 @@ use super::Subscriptions;
 use super::pubsub::Subscribers;
 use crate::kv::commands::server::tracking;
 use crate::kv::commands::server::tracking::{Mode, Tracking};
-use crate::kv::dispatch::{ConnectionCommand, Spec};
+use crate::kv::dispatch::Spec;
 use crate::kv::error::CommandError;
 use crate::kv::state::history::{ChangeKind, History, Position};
 use crate::kv::table::TABLE;
@@ -420,23 +420,8 @@ fn invalidation(protocol: Protocol, keys: Option<&BTreeSet<&[u8]>>) -> Bytes {
 }
 
 impl Subscriptions {
-    /// Executes CLIENT TRACKING and CLIENT CACHING.
-    pub fn tracking_command(
-        &mut self,
-        clients: &Clients,
-        id: ClientId,
-        command: ConnectionCommand,
-        args: Args<'_>,
-    ) -> Reply {
-        let done = match command {
-            ConnectionCommand::ClientTracking => self.track(clients, id, args),
-            ConnectionCommand::ClientCaching => self.note_caching(id, args),
-            _ => unreachable!("connection_command sends only these here"),
-        };
-        done.map_or_else(|error| error.reply(), |()| Reply::OK)
-    }
-
-    fn track(
+    /// CLIENT TRACKING
+    pub fn track(
         &mut self,
         clients: &Clients,
         id: ClientId,
@@ -472,7 +457,8 @@ impl Subscriptions {
         Ok(())
     }
 
-    fn note_caching(&mut self, id: ClientId, args: Args<'_>) -> Result<(), CommandError> {
+    /// CLIENT CACHING
+    pub fn note_caching(&mut self, id: ClientId, args: Args<'_>) -> Result<(), CommandError> {
         let tracker = self.trackers.of_clients.get_mut(&id);
         let is_opt =
             |tracker: &&mut Tracker| matches!(tracker.switch.mode, Mode::OptIn | Mode::OptOut);

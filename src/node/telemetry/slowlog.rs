@@ -102,7 +102,7 @@ impl Slowlog {
     ) {
         let client = clients.find(origin.client);
         let client =
-            client.map(|client| (client.info.address.to_string(), client.profile.name.clone()));
+            client.map(|client| (client.info.address.to_string(), client.settings.name.clone()));
         let (address, name) = client.unwrap_or_default();
         let id = self.next_id;
         self.next_id += 1;

@@ -183,7 +183,14 @@ fn blocked_client_closed_for_excess_input_is_logged_with_the_blocking_command() 
     let mut config = config();
     config.client.debug_commands = true;
     let line = format!("SET a {}", "x".repeat(1_000_000));
-    for (held_by, command) in [("WAIT", "WAIT 9 0"), ("DEBUG SLEEP", "DEBUG SLEEP 5")] {
+    for (held_by, command) in [
+        ("WAIT", "WAIT 9 0"),
+        ("WAITAOF", "WAITAOF 0 9 0"),
+        ("SAVE", "SAVE"),
+        ("BLPOP", "BLPOP jobs 0"),
+        ("DEBUG SLEEP", "DEBUG SLEEP 5"),
+        ("CLIENT PAUSE", "CLIENT PAUSE 5000"),
+    ] {
         let mut world = World::leading_with(&config);
         world.node.take_notices();
         world.request(1, command);

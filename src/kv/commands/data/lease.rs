@@ -4,7 +4,6 @@
 //! attached keys expire atomically with the lease. The lease table is in `state/leases.rs`.
 
 use super::expiry::{Lifetime, Unit};
-use crate::kv::dispatch::ConnectionCommand as C;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::Store;
 use crate::limits;
@@ -91,7 +90,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .complexity("O(log N) where N is the number of attached keys.")
         .errors(help::NO_LEASE)
         .differs("Not in Redis. A collection stays attached until it is deleted or replaced."),
-    Spec::new("lease|help", 2, Local(C::Help))
+    Spec::new("lease|help", 2, Local(list_subcommands))
         .with(&[Flags::LOADING, Flags::STALE])
         .doc("", "Show helpful text about the different subcommands", "An array of lines.")
         .own(),

@@ -3,7 +3,6 @@
 
 use byteorder::{ByteOrder, LittleEndian};
 
-use crate::kv::dispatch::ConnectionCommand as C;
 use crate::kv::dispatch::logged::{self, Logged};
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::scope::SESSION_OWNERS;
@@ -64,7 +63,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .complexity("O(log N) where N is the number of sessions.")
         .errors(help::NOT_AN_INTEGER)
         .own(),
-    Spec::new("session|do", -6, Local(C::SessionDo))
+    Spec::new("session|do", -6, Local(refuse_nested))
         .check(|args| parse_do(args).map(drop).ok_or(CommandError::NotAnInteger))
         .group(Group::Connection)
         .with(&[Flags::NOSCRIPT])
@@ -88,12 +87,17 @@ const SUBCOMMANDS: &[Spec] = &[
              Reads run as they do without a session. A command rejected before it enters the log \
              does not consume a number.",
         ),
-    Spec::new("session|help", 2, Local(C::Help))
+    Spec::new("session|help", 2, Local(list_subcommands))
         .group(Group::Connection)
         .with(&[Flags::LOADING, Flags::STALE])
         .doc("", "Show helpful text about the different subcommands", "An array of lines.")
         .own(),
 ];
+
+/// The node unwraps `SESSION DO` before it routes a command, so its handler sees only a nested one.
+fn refuse_nested(_: &mut LocalCall<'_>, _: Args<'_>) -> Outcome {
+    Err(SYNTAX)
+}
 
 /// The wrappers in the log. No client can name them.
 pub(in crate::kv) const INTERNAL: &[Spec] = &[

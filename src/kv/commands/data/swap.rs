@@ -3,8 +3,6 @@
 //! Keys are moved one by one, in slices, so each gets a new revision and `WATCH`, `KWATCH`, client
 //! tracking and blocked clients see ordinary changes. The store is hidden until the last slice.
 
-use crate::kv::dispatch::ConnectionCommand;
-use crate::kv::dispatch::ServerCommand;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::GENERIC_EVENT;
 use crate::kv::state::scope::Scope;
@@ -31,8 +29,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("swapdb", 3, Write(CODE,
 
 /// Release 0.1.0 answers `SWAPDB 0 0`, so it must also work before command set 3 is in force.
 fn fallback(args: Args<'_>) -> Option<&'static Spec> {
-    static LOCAL: Spec =
-        Spec::new("swapdb", 3, Local(ConnectionCommand::Server(ServerCommand::Nothing)));
+    static LOCAL: Spec = Spec::new("swapdb", 3, Local(do_nothing));
     (parse(args) == Ok([0, 0])).then_some(&LOCAL)
 }
 

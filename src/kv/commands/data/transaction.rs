@@ -7,9 +7,9 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
+use crate::kv::dispatch::logged;
 use crate::kv::dispatch::logged::Watched;
 use crate::kv::dispatch::prelude::*;
-use crate::kv::dispatch::{ConnectionCommand as C, logged};
 use crate::kv::state::creations::KeyHash;
 use crate::kv::state::store::Store;
 use crate::limits;
@@ -18,13 +18,18 @@ use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{CommandSet, Revision};
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Spec::new("multi", 1, Local(C::Multi))
+    Spec::new("multi", 1, Node)
+        .marked(Trait::OpensTransaction)
+        .marked(Trait::NeverQueued)
+        .marked(Trait::KeepsCachingChoice)
         .group(Group::Transactions)
         .with(&[Flags::LOCAL, Flags::FAST, Flags::ALLOW_BUSY])
         .doc("", "Mark the start of a transaction block", help::OK)
         .since("1.2.0")
         .errors("`ERR MULTI calls can not be nested`"),
-    Spec::new("exec", 1, Local(C::Exec))
+    Spec::new("exec", 1, Node)
+        .marked(Trait::RunsTransaction)
+        .marked(Trait::NeverQueued)
         .group(Group::Transactions)
         .with(&[Flags::LOCAL, Flags::SKIP_SLOWLOG])
         .doc(
@@ -40,14 +45,19 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
              CLIENT REPLY, SUBSCRIBE or similar commands. Once its replies exceed 64 MiB, \
              remaining reads return an error; all writes are still executed.",
         ),
-    Spec::new("discard", 1, Local(C::Discard))
+    Spec::new("discard", 1, Node)
+        .marked(Trait::DiscardsTransaction)
+        .marked(Trait::NeverQueued)
         .group(Group::Transactions)
         .with(&[Flags::LOCAL, Flags::FAST, Flags::ALLOW_BUSY])
         .doc("", "Discard all commands issued after MULTI", help::OK)
         .complexity("O(N), when N is the number of queued commands")
         .since("2.0.0")
         .errors("`ERR DISCARD without MULTI`"),
-    Spec::new("watch", -2, Local(C::Watch))
+    Spec::new("watch", -2, Node)
+        .marked(Trait::AwaitsEarlier)
+        .marked(Trait::ReadsRevisions)
+        .marked(Trait::NeverQueued)
         .group(Group::Transactions)
         .with(&[Flags::LOCAL, Flags::FAST, Flags::ALLOW_BUSY])
         .keys(Keys::all(1, &["RO"]))
@@ -64,7 +74,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .differs(
             "Keys are watched by revision: setting a key to its current value counts as a change.",
         ),
-    Spec::new("unwatch", 1, Local(C::Unwatch))
+    Spec::new("unwatch", 1, Node)
         .group(Group::Transactions)
         .with(&[Flags::LOCAL, Flags::FAST, Flags::ALLOW_BUSY])
         .doc("", "Forget about all watched keys", help::OK)

@@ -1,11 +1,12 @@
 //! The `ACL` commands. A node hashes the passwords of a change and logs it as `acl|apply`.
 
 use crate::config::PasswordHash;
-use crate::kv::acl::{CATEGORIES, DEFAULT, Denial, NO_FILE, User, Users};
+use crate::kv::acl::{CATEGORIES, Context, DEFAULT, Denial, NO_FILE, User, Users};
+use crate::kv::commands::data::session;
 use crate::kv::dispatch::Table;
 use crate::kv::dispatch::logged::Owned;
 use crate::kv::dispatch::prelude::*;
-use crate::kv::dispatch::{Extension, Handler::Extended};
+use crate::kv::state::scope::Scope;
 use crate::kv::state::store::Store;
 use crate::kv::unsupported;
 use crate::limits;
@@ -23,12 +24,16 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("acl", -2, Container)
     .since("6.0.0")];
 
 const SUBCOMMANDS: &[Spec] = &[
-    Spec::new("acl|setuser", -3, Extended(Extension::AclChange))
+    Spec::new("acl|setuser", -3, Node)
+        .marked(Trait::AwaitsEarlier)
+        .changes_users(|_| true)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc("username [rule ...]", "Create or change a user on all nodes", "`OK`")
         .differs("Replicated. Not allowed in a transaction."),
-    Spec::new("acl|deluser", -3, Extended(Extension::AclChange))
+    Spec::new("acl|deluser", -3, Node)
+        .marked(Trait::AwaitsEarlier)
+        .changes_users(|_| true)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc(
@@ -37,23 +42,32 @@ const SUBCOMMANDS: &[Spec] = &[
             "The number deleted.",
         )
         .differs("Replicated. Not allowed in a transaction."),
-    Spec::new("acl|getuser", 3, Extended(Extension::Acl))
+    Spec::new("acl|getuser", 3, Local(get_user))
+        .marked(Trait::AwaitsEarlier)
+        .marked(Trait::ShowsUsers)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc("username", "Get a user's rules", "A map, or nil."),
-    Spec::new("acl|list", 2, Extended(Extension::Acl))
+    Spec::new("acl|list", 2, Local(list_users))
+        .marked(Trait::AwaitsEarlier)
+        .marked(Trait::ShowsUsers)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc("", "List the users with their rules", "An array of lines."),
-    Spec::new("acl|users", 2, Extended(Extension::Acl))
+    Spec::new("acl|users", 2, Local(list_names))
+        .marked(Trait::AwaitsEarlier)
+        .marked(Trait::ShowsUsers)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc("", "List the user names", "An array of names."),
-    Spec::new("acl|log", -2, Extended(Extension::Acl))
+    Spec::new("acl|log", -2, Node)
+        .marked(Trait::AwaitsEarlier)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc("[count | RESET]", "List this node's recent denials", "An array of maps."),
-    Spec::new("acl|dryrun", -4, Extended(Extension::Acl))
+    Spec::new("acl|dryrun", -4, Local(dry_run))
+        .marked(Trait::AwaitsEarlier)
+        .marked(Trait::ShowsUsers)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc(
@@ -61,19 +75,23 @@ const SUBCOMMANDS: &[Spec] = &[
             "Check whether a user may run a command",
             "`OK`, or the reason.",
         ),
-    Spec::new("acl|save", 2, Extended(Extension::Acl))
+    Spec::new("acl|save", 2, Local(do_nothing))
+        .marked(Trait::AwaitsEarlier)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc("", "Do nothing: every change is already durable", "`OK`"),
-    Spec::new("acl|whoami", 2, Extended(Extension::Acl))
+    Spec::new("acl|whoami", 2, Local(|call, _| Ok(Reply::bulk(call.user.as_bytes()))))
+        .marked(Trait::AwaitsEarlier)
         .group(Group::Server)
         .with(&[Flags::LOCAL])
         .doc("", "Get this connection's user", "The name."),
-    Spec::new("acl|cat", -2, Extended(Extension::Acl))
+    Spec::new("acl|cat", -2, Local(list_categories))
+        .marked(Trait::AwaitsEarlier)
         .group(Group::Server)
         .with(&[Flags::LOCAL])
         .doc("[category]", "List the categories, or the commands of one", "An array of names."),
-    Spec::new("acl|genpass", -2, Extended(Extension::Acl))
+    Spec::new("acl|genpass", -2, Node)
+        .marked(Trait::AwaitsEarlier)
         .group(Group::Server)
         .with(&[Flags::LOCAL])
         .doc("[bits]", "Generate a random password", "Hexadecimal digits."),
@@ -81,6 +99,90 @@ const SUBCOMMANDS: &[Spec] = &[
 
 pub(in crate::kv) const INTERNAL: &[Spec] =
     &[Spec::new("acl|apply", -3, Write(ACL_CODE, SET_3, apply)).newer_form(SET_4, has_selector)];
+
+fn strings(items: impl IntoIterator<Item = impl AsRef<str>>) -> Reply {
+    Reply::Array(items.into_iter().map(|item| Reply::bulk(item.as_ref().as_bytes())).collect())
+}
+
+fn map<const N: usize>(fields: [(&'static str, Reply); N]) -> Reply {
+    Reply::Map(fields.map(|(name, value)| (Reply::Word(name), value)).into())
+}
+
+/// A user as this node sees it: with the password from `auth.password_file`, if that applies.
+fn with_file_password(call: &LocalCall<'_>, user: &User) -> User {
+    let mut user = user.clone();
+    if let Some(file) = call.config.auth.password.filter(|_| user.uses_file) {
+        user.has_no_password = false;
+        user.passwords.insert(0, file);
+    }
+    user
+}
+
+fn list_names(call: &mut LocalCall<'_>, _: Args<'_>) -> Outcome {
+    Ok(strings(call.store.users().all().map(|user| &user.name)))
+}
+
+fn list_users(call: &mut LocalCall<'_>, _: Args<'_>) -> Outcome {
+    let line =
+        |user: &User| format!("user {} {}", user.name, with_file_password(call, user).describe());
+    Ok(strings(call.store.users().all().map(|user| line(user))))
+}
+
+fn get_user(call: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
+    let Some(user) = call.store.users().get(args.get(2).unwrap_or_default()) else {
+        return Ok(Reply::Nil);
+    };
+    let user = with_file_password(call, user);
+    let [commands, keys, channels] = user.permissions().map(|rules| Reply::Bulk(rules.into()));
+    let selectors = user.selectors.iter().map(|selector| {
+        let [commands, keys, channels] = selector.permissions().map(|it| Reply::Bulk(it.into()));
+        map([("commands", commands), ("keys", keys), ("channels", channels)])
+    });
+    Ok(map([
+        ("flags", strings(user.flags())),
+        ("passwords", strings(user.passwords.iter().map(|hash| hash.to_hex()))),
+        ("commands", commands),
+        ("keys", keys),
+        ("channels", channels),
+        ("selectors", Reply::Array(selectors.collect())),
+    ]))
+}
+
+fn list_categories(call: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
+    let name = match args.get(2) {
+        _ if args.len() > 3 => return Err(SYNTAX),
+        None => return Ok(strings(CATEGORIES)),
+        Some(name) => escape_echo(name, limits::ECHO_BYTES),
+    };
+    let known = CATEGORIES.iter().find(|known| known.eq_ignore_ascii_case(&name));
+    let name = known.ok_or_else(|| format!("ERR Unknown category '{name}'"))?;
+    let all = call.table.all().flat_map(|command| command.subcommands.iter().chain([command]));
+    let members = all.filter(|command| command.categories().any(|own| own[1..] == **name));
+    Ok(strings(members.map(|command| command.name)))
+}
+
+fn dry_run(&mut LocalCall { table, store, .. }: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
+    let missing = |what, at| {
+        let name = escape_echo(args.get(at).unwrap_or_default(), limits::ECHO_BYTES);
+        format!("ERR {what} '{name}' not found")
+    };
+    let user = args.get(2).and_then(|name| store.users().get(name));
+    let user = user.ok_or_else(|| missing("User", 2))?;
+    let tried = session::parse_do(args.skip(3)).map_or(args.skip(3), |(_, inner)| inner);
+    let command = table.named(tried).map_err(|_| missing("Command", args.len() - tried.len()))?;
+    if !command.takes(tried.len()) {
+        return Err(CommandError::WrongArity(command.name).into());
+    }
+    let verdict = Context { table, store, scope: Scope::default() }.check(user, command, tried);
+    let Err(Denial { reason, object }) =
+        verdict.and_then(|()| user.check_session_use(table, command))
+    else {
+        return Ok(Reply::OK);
+    };
+    let verb = if reason == "command" { "run" } else { "access" };
+    let text = format!("This user has no permissions to {verb} the '{object}' {reason}");
+    Ok(Reply::Bulk(text.into()))
+}
 
 fn rule_error(rule: &str, problem: &str) -> String {
     format!("ERR Error in ACL SETUSER modifier '{rule:.128}': {problem}")

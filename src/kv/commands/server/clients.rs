@@ -5,173 +5,156 @@
 use std::collections::BTreeSet;
 
 use super::general::timeout_ms;
-pub use crate::kv::dispatch::ClientCommand;
-use crate::kv::dispatch::ConnectionCommand as C;
 use crate::kv::dispatch::prelude::*;
 use crate::limits;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::escape_echo;
 
-pub(in crate::kv) const LIST: Spec =
-    Spec::new("client|list", -2, Local(C::Client(ClientCommand::List)))
-        .check(|args| list(args).map(drop))
-        .group(Group::Connection)
-        .with(&[Flags::LOCAL, Flags::ADMIN])
-        .doc(
-            "[TYPE normal | master | replica | pubsub] [ID client-id ...]",
-            "Get the list of client connections",
-            "A line for each connection.",
-        )
-        .complexity("O(N) where N is the number of client connections")
-        .since("2.4.0")
-        .tips(&["nondeterministic_output"])
-        .errors("`ERR Unknown client type '...'`, `ERR Invalid client ID`")
-        .differs("Lists this node's clients, with only the fields that apply to raftkv.");
+pub(in crate::kv) const LIST: Spec = Spec::new("client|list", -2, Node)
+    .check(|args| list(args).map(drop))
+    .group(Group::Connection)
+    .with(&[Flags::LOCAL, Flags::ADMIN])
+    .doc(
+        "[TYPE normal | master | replica | pubsub] [ID client-id ...]",
+        "Get the list of client connections",
+        "A line for each connection.",
+    )
+    .complexity("O(N) where N is the number of client connections")
+    .since("2.4.0")
+    .tips(&["nondeterministic_output"])
+    .errors("`ERR Unknown client type '...'`, `ERR Invalid client ID`")
+    .differs("Lists this node's clients, with only the fields that apply to raftkv.");
 
-pub(in crate::kv) const KILL: Spec = Spec::new(
-    "client|kill",
-    -3,
-    Local(C::Client(ClientCommand::Kill)),
-)
-.check(|args| kill(args).map(drop))
-.group(Group::Connection)
-.with(&[Flags::LOCAL, Flags::ADMIN])
-.doc(
-    "ip:port | [ID client-id] [TYPE type] [USER username] [ADDR ip:port] [LADDR ip:port] \
+pub(in crate::kv) const KILL: Spec = Spec::new("client|kill", -3, Node)
+    .check(|args| kill(args).map(drop))
+    .group(Group::Connection)
+    .with(&[Flags::LOCAL, Flags::ADMIN])
+    .doc(
+        "ip:port | [ID client-id] [TYPE type] [USER username] [ADDR ip:port] [LADDR ip:port] \
          [SKIPME yes | no] [MAXAGE seconds]",
-    "Kill the connection of a client",
-    "`OK` for the address form, otherwise the number of connections closed.",
-)
-.complexity("O(N) where N is the number of client connections")
-.since("2.4.0")
-.errors("`ERR No such client`, `ERR No such user '...'`, `ERR client-id should be greater than 0`")
-.differs("Affects only this node's clients. A write already sent may still be applied.");
+        "Kill the connection of a client",
+        "`OK` for the address form, otherwise the number of connections closed.",
+    )
+    .complexity("O(N) where N is the number of client connections")
+    .since("2.4.0")
+    .errors(
+        "`ERR No such client`, `ERR No such user '...'`, `ERR client-id should be greater than 0`",
+    )
+    .differs("Affects only this node's clients. A write already sent may still be applied.");
 
-pub(in crate::kv) const PAUSE: Spec = Spec::new(
-    "client|pause",
-    -3,
-    Local(C::Client(ClientCommand::Pause)),
-)
-.check(|args| pause(args).map(drop))
-.group(Group::Connection)
-.with(&[Flags::LOCAL, Flags::ADMIN])
-.doc(
-    "timeout [WRITE | ALL]",
-    "Stop processing commands from clients of this node for some time",
-    help::OK,
-)
-.since("3.0.0")
-.errors("`ERR timeout is negative`, `ERR CLIENT PAUSE mode must be WRITE or ALL`")
-.differs(
-    "Affects only this node's clients; keys continue to expire. A packet that contains a write \
+pub(in crate::kv) const PAUSE: Spec = Spec::new("client|pause", -3, Node)
+    .marked(Trait::DelaysLater)
+    .check(|args| pause(args).map(drop))
+    .group(Group::Connection)
+    .with(&[Flags::LOCAL, Flags::ADMIN])
+    .doc(
+        "timeout [WRITE | ALL]",
+        "Stop processing commands from clients of this node for some time",
+        help::OK,
+    )
+    .since("3.0.0")
+    .errors("`ERR timeout is negative`, `ERR CLIENT PAUSE mode must be WRITE or ALL`")
+    .differs(
+        "Affects only this node's clients; keys continue to expire. A packet that contains a write \
          is held in full.",
-);
+    );
 
-pub(in crate::kv) const UNPAUSE: Spec =
-    Spec::new("client|unpause", 2, Local(C::Client(ClientCommand::Unpause)))
-        .group(Group::Connection)
-        .with(&[Flags::LOCAL, Flags::ADMIN])
-        .doc("", "Resume processing of clients that were paused", help::OK)
-        .complexity("O(N) where N is the number of paused clients")
-        .since("6.2.0")
-        .differs("An ALL pause also blocks this command, as in Redis.");
+pub(in crate::kv) const UNPAUSE: Spec = Spec::new("client|unpause", 2, Node)
+    .group(Group::Connection)
+    .with(&[Flags::LOCAL, Flags::ADMIN])
+    .doc("", "Resume processing of clients that were paused", help::OK)
+    .complexity("O(N) where N is the number of paused clients")
+    .since("6.2.0")
+    .differs("An ALL pause also blocks this command, as in Redis.");
 
-pub(in crate::kv) const REPLY: Spec =
-    Spec::new("client|reply", 3, Local(C::Client(ClientCommand::Reply)))
-        .check(|args| reply_mode(args).map(drop))
-        .group(Group::Connection)
-        .with(&[Flags::LOCAL])
-        .doc(
-            "ON | OFF | SKIP",
-            "Instruct the server whether to reply to commands",
-            "`OK` for ON, nothing for OFF and SKIP.",
-        )
-        .since("3.2.0")
-        .errors("`ERR syntax error`");
+pub(in crate::kv) const REPLY: Spec = Spec::new("client|reply", 3, Node)
+    .marked(Trait::NotInTransactions)
+    .check(|args| reply_mode(args).map(drop))
+    .group(Group::Connection)
+    .with(&[Flags::LOCAL])
+    .doc(
+        "ON | OFF | SKIP",
+        "Instruct the server whether to reply to commands",
+        "`OK` for ON, nothing for OFF and SKIP.",
+    )
+    .since("3.2.0")
+    .errors("`ERR syntax error`");
 
-pub(in crate::kv) const UNBLOCK: Spec =
-    Spec::new("client|unblock", -3, Local(C::Client(ClientCommand::Unblock)))
-        .check(|args| unblock(args).map(drop))
-        .group(Group::Connection)
-        .with(&[Flags::LOCAL, Flags::ADMIN])
-        .doc(
-            "client-id [TIMEOUT | ERROR]",
-            "Unblock a client that is waiting in a blocking command",
-            "1 if the client was blocked, otherwise 0.",
-        )
-        .complexity("O(log N) where N is the number of client connections")
-        .since("5.0.0")
-        .errors("`ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR`")
-        .differs("Affects only this node's clients.");
+pub(in crate::kv) const UNBLOCK: Spec = Spec::new("client|unblock", -3, Node)
+    .check(|args| unblock(args).map(drop))
+    .group(Group::Connection)
+    .with(&[Flags::LOCAL, Flags::ADMIN])
+    .doc(
+        "client-id [TIMEOUT | ERROR]",
+        "Unblock a client that is waiting in a blocking command",
+        "1 if the client was blocked, otherwise 0.",
+    )
+    .complexity("O(log N) where N is the number of client connections")
+    .since("5.0.0")
+    .errors("`ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR`")
+    .differs("Affects only this node's clients.");
 
-pub(in crate::kv) const NO_EVICT: Spec =
-    Spec::new("client|no-evict", 3, Local(C::Client(ClientCommand::Nothing)))
-        .check(check_switch)
-        .group(Group::Connection)
-        .with(&[Flags::LOCAL, Flags::ADMIN])
-        .doc(
-            "ON | OFF",
-            "Set client eviction mode for the current connection; has no effect",
-            help::OK,
-        )
-        .since("7.0.0")
-        .errors("`ERR syntax error`")
-        .differs("Nothing is evicted.");
+pub(in crate::kv) const NO_EVICT: Spec = Spec::new("client|no-evict", 3, Local(do_nothing))
+    .check(check_switch)
+    .group(Group::Connection)
+    .with(&[Flags::LOCAL, Flags::ADMIN])
+    .doc("ON | OFF", "Set client eviction mode for the current connection; has no effect", help::OK)
+    .since("7.0.0")
+    .errors("`ERR syntax error`")
+    .differs("Nothing is evicted.");
 
-pub(in crate::kv) const NO_TOUCH: Spec =
-    Spec::new("client|no-touch", 3, Local(C::Client(ClientCommand::Nothing)))
-        .check(check_switch)
-        .group(Group::Connection)
-        .with(&[Flags::LOCAL])
-        .doc(
-            "ON | OFF",
-            "Set whether this connection updates key access times; has no effect",
-            help::OK,
-        )
-        .since("7.2.0")
-        .errors("`ERR syntax error`")
-        .differs("Access times are not tracked.");
+pub(in crate::kv) const NO_TOUCH: Spec = Spec::new("client|no-touch", 3, Local(do_nothing))
+    .check(check_switch)
+    .group(Group::Connection)
+    .with(&[Flags::LOCAL])
+    .doc(
+        "ON | OFF",
+        "Set whether this connection updates key access times; has no effect",
+        help::OK,
+    )
+    .since("7.2.0")
+    .errors("`ERR syntax error`")
+    .differs("Access times are not tracked.");
 
-pub(in crate::kv) const GETREDIR: Spec = Spec::new(
-    "client|getredir",
-    2,
-    Local(C::Client(ClientCommand::GetRedir)),
-)
-.group(Group::Connection)
-.with(&[Flags::LOCAL])
-.doc(
-    "",
-    "Get tracking notifications redirection client ID if any",
-    "The ID of the client that receives invalidations; 0 if not redirected, -1 if tracking is \
+pub(in crate::kv) const GETREDIR: Spec = Spec::new("client|getredir", 2, Node)
+    .group(Group::Connection)
+    .with(&[Flags::LOCAL])
+    .doc(
+        "",
+        "Get tracking notifications redirection client ID if any",
+        "The ID of the client that receives invalidations; 0 if not redirected, -1 if tracking is \
          off.",
-)
-.since("6.0.0");
+    )
+    .since("6.0.0");
 
-pub(in crate::kv) const TRACKINGINFO: Spec =
-    Spec::new("client|trackinginfo", 2, Local(C::Client(ClientCommand::TrackingInfo)))
-        .group(Group::Connection)
-        .with(&[Flags::LOCAL])
-        .doc(
-            "",
-            "Return information about server assisted client side caching for the connection",
-            "A map of flags, redirection and prefixes.",
-        )
-        .since("6.2.0");
+pub(in crate::kv) const TRACKINGINFO: Spec = Spec::new("client|trackinginfo", 2, Node)
+    .group(Group::Connection)
+    .with(&[Flags::LOCAL])
+    .doc(
+        "",
+        "Return information about server assisted client side caching for the connection",
+        "A map of flags, redirection and prefixes.",
+    )
+    .since("6.2.0");
 
-pub(in crate::kv) const CAPA: Spec =
-    Spec::new("client|capa", -3, Local(C::Client(ClientCommand::Capa)))
-        .group(Group::Connection)
-        .with(&[Flags::LOCAL])
-        .doc(
-            "capability [capability ...]",
-            "Declare client capabilities; redirect enables redirection to the leader",
-            help::OK,
-        )
-        .since("0.1.0")
-        .differs(
-            "A Valkey command. With `redirect`, a non-leader returns `REDIRECT host:port` for this \
+pub(in crate::kv) const CAPA: Spec = Spec::new("client|capa", -3, Local(declare_capabilities))
+    .group(Group::Connection)
+    .with(&[Flags::LOCAL])
+    .doc(
+        "capability [capability ...]",
+        "Declare client capabilities; redirect enables redirection to the leader",
+        help::OK,
+    )
+    .since("0.1.0")
+    .differs(
+        "A Valkey command. With `redirect`, a non-leader returns `REDIRECT host:port` for this \
          connection's key commands; after READONLY, only for writes.",
-        );
+    );
+
+fn declare_capabilities(call: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
+    call.connection.takes_redirects |= redirects(args);
+    Ok(Reply::OK)
+}
 
 /// Whether CLIENT CAPA includes `redirect`. Unknown capabilities are ignored, as in Valkey.
 pub fn redirects(args: Args<'_>) -> bool {

@@ -3,8 +3,6 @@
 //! Any node serves any client, so discovery only saves a hop. With `redirect = "moved"`, CLUSTER
 //! reports the leader as master of all slots. SENTINEL reports it in any configuration.
 
-pub use crate::kv::dispatch::ClusterCommand;
-use crate::kv::dispatch::ConnectionCommand as C;
 use crate::kv::dispatch::prelude::*;
 
 /// The number of hash slots in Redis Cluster.
@@ -24,20 +22,23 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
 ];
 
 const CLUSTER: &[Spec] = &[
-    Spec::new("cluster|info", 2, Local(C::Cluster(ClusterCommand::Info)))
+    Spec::new("cluster|info", 2, Node)
+        .marked(Trait::IgnoresStore)
         .group(Group::Cluster)
         .with(&[Flags::LOADING, Flags::STALE])
         .doc("", "Get the cluster state in Redis Cluster format", "`name:value` lines.")
         .since("3.0.0")
         .errors(help::CLUSTER_OFF)
         .differs(help::ONE_SHARD),
-    Spec::new("cluster|myid", 2, Local(C::Cluster(ClusterCommand::MyId)))
+    Spec::new("cluster|myid", 2, Node)
+        .marked(Trait::IgnoresStore)
         .group(Group::Cluster)
         .with(&[Flags::LOADING, Flags::STALE])
         .doc("", "Return this node's ID in Redis Cluster format", "Forty hexadecimal digits.")
         .since("3.0.0")
         .errors(help::CLUSTER_OFF),
-    Spec::new("cluster|nodes", 2, Local(C::Cluster(ClusterCommand::Nodes)))
+    Spec::new("cluster|nodes", 2, Node)
+        .marked(Trait::IgnoresStore)
         .group(Group::Cluster)
         .with(&[Flags::LOADING, Flags::STALE])
         .doc(
@@ -49,7 +50,8 @@ const CLUSTER: &[Spec] = &[
         .since("3.0.0")
         .errors(help::CLUSTER_OFF)
         .differs(help::ONE_SHARD),
-    Spec::new("cluster|slots", 2, Local(C::Cluster(ClusterCommand::Slots)))
+    Spec::new("cluster|slots", 2, Node)
+        .marked(Trait::IgnoresStore)
         .group(Group::Cluster)
         .with(&[Flags::LOADING, Flags::STALE])
         .doc(
@@ -62,7 +64,8 @@ const CLUSTER: &[Spec] = &[
         .tips(&["nondeterministic_output"])
         .errors(help::CLUSTER_OFF)
         .differs(help::ONE_SHARD),
-    Spec::new("cluster|shards", 2, Local(C::Cluster(ClusterCommand::Shards)))
+    Spec::new("cluster|shards", 2, Node)
+        .marked(Trait::IgnoresStore)
         .group(Group::Cluster)
         .with(&[Flags::LOADING, Flags::STALE])
         .doc("", "Get the slots and nodes of the only shard", "One shard.")
@@ -71,7 +74,8 @@ const CLUSTER: &[Spec] = &[
         .tips(&["nondeterministic_output"])
         .errors(help::CLUSTER_OFF)
         .differs(help::ONE_SHARD),
-    Spec::new("cluster|keyslot", 3, Local(C::Cluster(ClusterCommand::KeySlot)))
+    Spec::new("cluster|keyslot", 3, Node)
+        .marked(Trait::IgnoresStore)
         .group(Group::Cluster)
         .with(&[Flags::LOADING, Flags::STALE])
         .doc("key", "Returns the hash slot of the specified key", "The key's slot.")
@@ -81,48 +85,50 @@ const CLUSTER: &[Spec] = &[
 ];
 
 const SENTINEL: &[Spec] = &[
-    Spec::new(
-        "sentinel|get-master-addr-by-name",
-        3,
-        Local(C::Cluster(ClusterCommand::MasterAddress)),
-    )
-    .group(Group::Sentinel)
-    .with(&[Flags::LOCAL, Flags::ADMIN])
-    .doc(
-        "master-name",
-        "Get the leader's client address, given the cluster name",
-        "The leader's host and port, or nil.",
-    )
-    .since("2.8.4")
-    .differs(help::ANY_NODE_IS_SENTINEL),
-    Spec::new("sentinel|masters", 2, Local(C::Cluster(ClusterCommand::Masters)))
+    Spec::new("sentinel|get-master-addr-by-name", 3, Node)
+        .marked(Trait::IgnoresStore)
+        .group(Group::Sentinel)
+        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .doc(
+            "master-name",
+            "Get the leader's client address, given the cluster name",
+            "The leader's host and port, or nil.",
+        )
+        .since("2.8.4")
+        .differs(help::ANY_NODE_IS_SENTINEL),
+    Spec::new("sentinel|masters", 2, Node)
+        .marked(Trait::IgnoresStore)
         .group(Group::Sentinel)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc("", "Show the leader as the only monitored master", "An array of one map.")
         .since("2.8.4")
         .differs(help::ANY_NODE_IS_SENTINEL),
-    Spec::new("sentinel|master", 3, Local(C::Cluster(ClusterCommand::Master)))
+    Spec::new("sentinel|master", 3, Node)
+        .marked(Trait::IgnoresStore)
         .group(Group::Sentinel)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc("master-name", "Show the leader", "A map.")
         .since("2.8.4")
         .errors("`ERR No such master with that name`")
         .differs(help::ANY_NODE_IS_SENTINEL),
-    Spec::new("sentinel|replicas", 3, Local(C::Cluster(ClusterCommand::Replicas)))
+    Spec::new("sentinel|replicas", 3, Node)
+        .marked(Trait::IgnoresStore)
         .group(Group::Sentinel)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc("master-name", "Show the members other than the leader", "An array of maps.")
         .since("2.8.4")
         .errors("`ERR No such master with that name`")
         .differs(help::ANY_NODE_IS_SENTINEL),
-    Spec::new("sentinel|slaves", 3, Local(C::Cluster(ClusterCommand::Replicas)))
+    Spec::new("sentinel|slaves", 3, Node)
+        .marked(Trait::IgnoresStore)
         .group(Group::Sentinel)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc("master-name", "Show the members other than the leader", "As SENTINEL REPLICAS.")
         .since("2.8.4")
         .errors("`ERR No such master with that name`")
         .differs(help::ANY_NODE_IS_SENTINEL),
-    Spec::new("sentinel|sentinels", 3, Local(C::Cluster(ClusterCommand::Sentinels)))
+    Spec::new("sentinel|sentinels", 3, Node)
+        .marked(Trait::IgnoresStore)
         .group(Group::Sentinel)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc(

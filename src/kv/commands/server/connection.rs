@@ -1,17 +1,18 @@
-//! Declarations and parsers for RAFT and the Redis commands that client libraries need to connect.
+//! `RAFT`, and the Redis commands that client libraries need to connect.
 //!
 //! The node handles these commands itself. They never enter the log, so they have no log code.
 
-use super::{clients, export, general, membership, tracking};
+use super::{clients, config, export, introspection, membership, tracking};
+use crate::kv::dispatch::Credentials;
+pub use crate::kv::dispatch::ReadMode;
 use crate::kv::dispatch::prelude::*;
-use crate::kv::dispatch::{ConnectionCommand as C, Extension, Handler::Extended};
-use crate::kv::glob;
 use crate::limits;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::{Protocol, escape_echo};
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Spec::new("ping", -1, Local(C::Ping))
+    Spec::new("ping", -1, Node)
+        .marked(Trait::WhileSubscribed)
         .check(check_ping)
         .group(Group::Connection)
         .with(&[Flags::FAST])
@@ -20,16 +21,18 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .doc("[message]", "Ping the server", "`PONG`, or the message.")
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
         .differs("Succeeds even without a leader. Use RAFT HEALTH to check write availability."),
-    Spec::new("echo", 2, Local(C::Echo))
+    Spec::new("echo", 2, Local(|_, args| Ok(Reply::bulk(args.get(1).unwrap_or_default()))))
         .group(Group::Connection)
         .with(&[Flags::LOADING, Flags::STALE, Flags::FAST])
         .marked(Trait::InScripts)
         .doc("message", "Echo the given string", "The message."),
-    Spec::new("quit", -1, Local(C::Quit))
+    Spec::new("quit", -1, Node)
+        .marked(Trait::NeverQueued)
+        .marked(Trait::WhileSubscribed)
         .group(Group::Connection)
         .with(&[Flags::LOCAL, Flags::FAST, Flags::NO_AUTH, Flags::ALLOW_BUSY])
         .doc("", "Close the connection", "`OK`, and the connection is closed."),
-    Spec::new("select", 2, Local(C::Select))
+    Spec::new("select", 2, Local(select))
         .check(check_select)
         .group(Group::Connection)
         .with(&[Flags::LOADING, Flags::STALE, Flags::FAST])
@@ -38,7 +41,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .doc("index", "Change the selected database for the current connection", help::OK)
         .errors("`ERR DB index is out of range`")
         .differs("There are always 16 databases, numbered 0 to 15."),
-    Spec::new("hello", -1, Local(C::Hello))
+    Spec::new("hello", -1, Node)
+        .marked(Trait::IgnoresStore)
+        .credentials(|args| hello_with_credentials(args).ok()?.1)
         .check(|args| hello(args).map(drop))
         .group(Group::Connection)
         .with(&[Flags::LOCAL, Flags::FAST, Flags::NO_AUTH, Flags::ALLOW_BUSY])
@@ -53,20 +58,14 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
              option '...'`",
         )
         .differs("AUTH checks the ACL users, which are replicated to all nodes."),
-    Spec::new("command", -1, Local(C::Command))
-        .group(Group::Server)
-        .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
-        .subcommands(COMMAND_SUBCOMMANDS)
-        .doc("", "Get array of Redis command details", "An array of each command's fields.")
-        .complexity("O(N) where N is the total number of Redis commands")
-        .since("2.8.13")
-        .tips(&["nondeterministic_output_order"]),
+    introspection::COMMAND,
     Spec::new("client", -2, Container)
         .group(Group::Connection)
         .subcommands(CLIENT_SUBCOMMANDS)
         .doc("", "A container for client connection commands", "")
         .since("2.4.0"),
-    Spec::new("info", -1, Local(C::Info))
+    Spec::new("info", -1, Node)
+        .marked(Trait::ShowsTotals)
         .group(Group::Server)
         .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_DANGEROUS])
         .doc(
@@ -80,12 +79,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
              reports each command's p50, p99 and p99.9 as upper bounds of its LATENCY HISTOGRAM \
              buckets.",
         ),
-    Spec::new("config", -2, Container)
-        .group(Group::Server)
-        .subcommands(CONFIG_SUBCOMMANDS)
-        .doc("", "A container for server configuration commands", "")
-        .since("2.0.0"),
-    Spec::new("role", 1, Local(C::Role))
+    config::CONFIG,
+    Spec::new("role", 1, Node)
+        .marked(Trait::IgnoresStore)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::FAST, Flags::CATEGORY_ADMIN, Flags::CATEGORY_DANGEROUS])
         .doc(
@@ -95,7 +91,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         )
         .since("2.8.12")
         .differs("The offset is a log index."),
-    Spec::new("readonly", 1, Local(C::ReadOnly))
+    Spec::new("readonly", 1, Local(|call, _| set_read_mode(call, ReadMode::Stale)))
         .group(Group::Cluster)
         .with(&[Flags::LOADING, Flags::STALE, Flags::FAST, Flags::CATEGORY_CONNECTION])
         .doc(
@@ -105,7 +101,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         )
         .since("3.0.0")
         .differs("Writes are still allowed."),
-    Spec::new("readwrite", 1, Local(C::ReadWrite))
+    Spec::new("readwrite", 1, Local(|call, _| set_read_mode(call, ReadMode::Linearizable)))
         .group(Group::Cluster)
         .with(&[Flags::LOADING, Flags::STALE, Flags::FAST, Flags::CATEGORY_CONNECTION])
         .doc(
@@ -121,127 +117,29 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .since("0.1.0"),
 ];
 
-const COMMAND_SUBCOMMANDS: &[Spec] = &[
-    Spec::new("command|info", -2, Local(C::CommandInfo))
-        .group(Group::Server)
-        .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
-        .marked(Trait::NamesCommands)
-        .doc(
-            "[command-name ...]",
-            "Get array of specific Redis command details, or all when no argument is given.",
-            "An array of each command's fields, with nil for unknown commands.",
-        )
-        .complexity("O(N) where N is the number of commands to look up")
-        .since("2.8.13")
-        .tips(&["nondeterministic_output_order"])
-        .errors("`ERR too many command names`"),
-    Spec::new("command|getkeys", -4, Local(C::CommandGetKeys))
-        .group(Group::Server)
-        .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
-        .doc("command [arg ...]", "Extract keys given a full Redis command", "An array of keys.")
-        .complexity("O(N) where N is the number of arguments to the command")
-        .since("2.8.13")
-        .errors("`ERR Invalid command specified`, `ERR The command has no key arguments`"),
-    Spec::new("command|getkeysandflags", -3, Extended(Extension::GetKeysAndFlags))
-        .group(Group::Server)
-        .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
-        .doc(
-            "command [arg ...]",
-            "Extract keys and their access flags",
-            "A key and its flags per key.",
-        )
-        .complexity("O(N) where N is the number of arguments to the command")
-        .since("7.0.0")
-        .errors("`ERR Invalid command specified`, `ERR The command has no key arguments`"),
-    Spec::new("command|count", 2, Local(C::CommandCount))
-        .group(Group::Server)
-        .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
-        .doc("", "Get total number of Redis commands", "The number of commands.")
-        .since("2.8.13"),
-    Spec::new("command|list", -2, Local(C::CommandList))
-        .check(check_command_list)
-        .group(Group::Server)
-        .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
-        .doc(
-            "[FILTERBY ACLCAT category | FILTERBY PATTERN pattern]",
-            "Get an array of Redis command names",
-            "An array of names.",
-        )
-        .complexity("O(N) where N is the total number of Redis commands")
-        .since("7.0.0")
-        .tips(&["nondeterministic_output_order"])
-        .errors("`ERR syntax error`, `ERR the pattern is longer than 1024 bytes`"),
-    Spec::new("command|docs", -2, Local(C::CommandDocs))
-        .group(Group::Server)
-        .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
-        .marked(Trait::NamesCommands)
-        .doc(
-            "[command-name ...]",
-            "Get array of specific Redis command documentation",
-            "A map from names to documentation.",
-        )
-        .complexity("O(N) where N is the number of commands to look up")
-        .since("7.0.0")
-        .tips(&["nondeterministic_output_order"])
-        .errors("`ERR too many command names`")
-        .differs("A bracketed group is shown as one argument."),
-];
-
-const CONFIG_SUBCOMMANDS: &[Spec] = &[
-    Spec::new("config|get", -3, Local(C::ConfigGet))
-        .check(|args| match args.encoded().len() <= limits::ADMIN_BYTES {
-            true => Ok(()),
-            false => Err(CommandError::RequestTooLong),
-        })
-        .group(Group::Server)
-        .with(&[Flags::LOCAL, Flags::ADMIN])
-        .doc(
-            "parameter [parameter ...]",
-            "Get the values of configuration parameters",
-            "A map of parameters.",
-        )
-        .complexity("O(N) when N is the number of configuration parameters provided")
-        .since("2.0.0")
-        .errors("`ERR the request is longer than 8192 bytes`")
-        .differs(
-            "Of Redis's parameters, only the few that clients and test harnesses request are \
-             supported.",
-        ),
-    general::CONFIG_SET,
-    general::CONFIG_RESETSTAT,
-    general::CONFIG_REWRITE,
-    Spec::new("config|reload", 2, Extended(Extension::Reload))
-        .group(Group::Server)
-        .with(&[Flags::LOCAL, Flags::ADMIN])
-        .doc(
-            "",
-            "Reload this node's configuration and certificates",
-            "A map of the `applied` keys and those with `restart_required`.",
-        )
-        .errors("`ERR ...` with the problem; nothing is changed.")
-        .own(),
-];
-
 const CLIENT_SUBCOMMANDS: &[Spec] = &[
-    Spec::new("client|id", 2, Local(C::ClientId))
+    Spec::new("client|id", 2, Local(|call, _| Ok(Reply::Integer(call.client_id as i64))))
+        .marked(Trait::IgnoresStore)
         .group(Group::Connection)
         .with(&[Flags::LOCAL])
         .doc("", "Returns the client ID for the current connection", "The connection ID.")
         .since("5.0.0")
         .differs("IDs are local to each node."),
-    Spec::new("client|setname", 3, Local(C::ClientSetName))
+    Spec::new("client|setname", 3, Local(set_name))
+        .marked(Trait::IgnoresStore)
         .check(|args| check_name(args.get(2).unwrap_or_default(), "Client names"))
         .group(Group::Connection)
         .with(&[Flags::LOCAL])
         .doc("connection-name", "Set the current connection name", help::OK)
         .since("2.6.9")
         .errors("`ERR Client names cannot contain spaces, newlines or special characters.`"),
-    Spec::new("client|getname", 2, Local(C::ClientGetName))
+    Spec::new("client|getname", 2, Local(get_name))
         .group(Group::Connection)
         .with(&[Flags::LOCAL])
         .doc("", "Get the current connection name", "The name or nil.")
         .since("2.6.9"),
-    Spec::new("client|setinfo", 4, Local(C::ClientSetInfo))
+    Spec::new("client|setinfo", 4, Local(set_info))
+        .marked(Trait::IgnoresStore)
         .check(|args| client_attribute(args).map(drop))
         .group(Group::Connection)
         .with(&[Flags::LOCAL])
@@ -252,7 +150,7 @@ const CLIENT_SUBCOMMANDS: &[Spec] = &[
         )
         .since("7.2.0")
         .errors("`ERR Unrecognized option '...'`"),
-    Spec::new("client|info", 2, Local(C::ClientInfo))
+    Spec::new("client|info", 2, Node)
         .group(Group::Connection)
         .with(&[Flags::LOCAL])
         .doc(
@@ -273,7 +171,8 @@ const CLIENT_SUBCOMMANDS: &[Spec] = &[
     clients::GETREDIR,
     clients::TRACKINGINFO,
     clients::CAPA,
-    Spec::new("client|readmode", 3, Local(C::ClientReadMode))
+    Spec::new("client|readmode", 3, Local(|call, args| set_read_mode(call, read_mode(args)?)))
+        .marked(Trait::IgnoresStore)
         .check(|args| read_mode(args).map(drop))
         .group(Group::Connection)
         .with(&[Flags::LOCAL])
@@ -288,17 +187,21 @@ const CLIENT_SUBCOMMANDS: &[Spec] = &[
 ];
 
 const RAFT_SUBCOMMANDS: &[Spec] = &[
-    Spec::new("raft|info", 2, Local(C::RaftInfo))
+    Spec::new("raft|info", 2, Node)
+        .marked(Trait::IgnoresStore)
         .group(Group::Raft)
         .with(&[Flags::LOCAL])
         .doc("", "Show this node's Raft state as name:value lines", "`name:value` lines.")
         .own(),
-    Spec::new("raft|nodes", 2, Local(C::RaftNodes))
+    Spec::new("raft|nodes", 2, Node)
+        .marked(Trait::IgnoresStore)
         .group(Group::Raft)
         .with(&[Flags::LOCAL])
         .doc("", "List the cluster members, one per line", "A line for each member.")
         .own(),
-    Spec::new("raft|health", 2, Local(C::RaftHealth))
+    Spec::new("raft|health", 2, Node)
+        .marked(Trait::IgnoresStore)
+        .marked(Trait::NeedsNoLogin)
         .group(Group::Raft)
         .with(&[Flags::LOCAL])
         .marked(Trait::Unrestricted)
@@ -309,7 +212,9 @@ const RAFT_SUBCOMMANDS: &[Spec] = &[
         )
         .errors("`CLUSTERDOWN ...`, `LOADING ...`, `MISCONF ...` or `OOM ...`, with the reason.")
         .own(),
-    Spec::new("raft|report", 3, Extended(Extension::Report))
+    Spec::new("raft|report", 3, Node)
+        .marked(Trait::AwaitsEarlier)
+        .marked(Trait::ShowsTotals)
         .group(Group::Raft)
         .with(&[Flags::LOCAL])
         .doc(
@@ -318,7 +223,8 @@ const RAFT_SUBCOMMANDS: &[Spec] = &[
             "The body of the HTTP route `/metrics`, `/stats`, `/status` or `/cluster/info`.",
         )
         .own(),
-    Spec::new("raft|snapshot", 2, Local(C::RaftSnapshot))
+    Spec::new("raft|snapshot", 2, Node)
+        .marked(Trait::AwaitsEarlier)
         .group(Group::Raft)
         .with(&[Flags::LOCAL, Flags::CATEGORY_ADMIN, Flags::CATEGORY_DANGEROUS])
         .doc(
@@ -339,19 +245,6 @@ const RAFT_SUBCOMMANDS: &[Spec] = &[
     membership::TRANSFER,
 ];
 
-/// Checks the filter of `COMMAND LIST`. `MODULE` is valid, and matches nothing.
-fn check_command_list(args: Args<'_>) -> Result<(), CommandError> {
-    let mut operands = args.iter().skip(2);
-    let is_filter = |by| ["aclcat", "pattern", "module"].iter().any(|name| is(by, name));
-    match (operands.next(), operands.next(), operands.next(), operands.next()) {
-        (None, ..) => Ok(()),
-        (Some(keyword), Some(by), Some(_), None) if is(keyword, "filterby") && is_filter(by) => {
-            glob::check(args.iter().skip(4))
-        }
-        _ => Err(CommandError::Syntax),
-    }
-}
-
 fn check_ping(args: Args<'_>) -> Result<(), CommandError> {
     if args.len() <= 2 { Ok(()) } else { Err(CommandError::WrongCount("ping")) }
 }
@@ -363,6 +256,40 @@ pub(in crate::kv) fn check_select(args: Args<'_>) -> Result<(), CommandError> {
         Ok(index) if (0..limits::DATABASES.into()).contains(&index) => Ok(()),
         Ok(_) => Err(CommandError::DatabaseRange),
     }
+}
+
+fn select(call: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
+    call.connection.database = args.get(1).and_then(parse_integer).unwrap_or(0) as u8;
+    Ok(Reply::OK)
+}
+
+fn set_read_mode(call: &mut LocalCall<'_>, mode: ReadMode) -> Outcome {
+    if mode == ReadMode::Lease && !call.config.raft.lease {
+        return Err("ERR lease reads are off: set 'lease = true' under [raft] in every node's \
+                    configuration"
+            .into());
+    }
+    call.connection.read_mode = mode;
+    Ok(Reply::OK)
+}
+
+fn set_name(call: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
+    call.connection.name = String::from_utf8_lossy(args.get(2).unwrap_or_default()).into();
+    Ok(Reply::OK)
+}
+
+fn get_name(call: &mut LocalCall<'_>, _: Args<'_>) -> Outcome {
+    let name = call.connection.name.as_bytes();
+    Ok(if name.is_empty() { Reply::Nil } else { Reply::bulk(name) })
+}
+
+fn set_info(call: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
+    let (setting, value) = match client_attribute(args)? {
+        ClientAttribute::LibraryName(name) => (&mut call.connection.library_name, name),
+        ClientAttribute::LibraryVersion(version) => (&mut call.connection.library_version, version),
+    };
+    *setting = String::from_utf8_lossy(value).into();
+    Ok(Reply::OK)
 }
 
 /// A parsed HELLO command.
@@ -379,12 +306,7 @@ pub fn hello(args: Args<'_>) -> Result<Hello<'_>, CommandError> {
     hello_with_credentials(args).map(|(hello, _)| hello)
 }
 
-/// A user name and a password.
-pub(crate) type Credentials<'a> = Option<[&'a [u8]; 2]>;
-
-pub(crate) fn hello_with_credentials(
-    args: Args<'_>,
-) -> Result<(Hello<'_>, Credentials<'_>), CommandError> {
+fn hello_with_credentials(args: Args<'_>) -> Result<(Hello<'_>, Credentials<'_>), CommandError> {
     let mut credentials = None;
     let mut words = args.iter().skip(1);
     let mut hello = Hello { protocol: None, name: None };
@@ -442,18 +364,6 @@ pub fn client_attribute(args: Args<'_>) -> Result<ClientAttribute<'_>, CommandEr
         let shown = escape_echo(attribute, limits::ECHO_BYTES);
         Err(CommandError::ClientAttribute(shown))
     }
-}
-
-/// The consistency level of a connection's reads.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub enum ReadMode {
-    /// A read sees every write that was acknowledged before it was sent.
-    #[default]
-    Linearizable,
-    /// Linearizable, provided that the leader's lease holds and clock drift stays within its bound.
-    Lease,
-    /// Reads this node's local state, which may be out of date.
-    Stale,
 }
 
 /// Parses CLIENT READMODE.

@@ -1,13 +1,13 @@
 //! The commands with which a client pulls a backup: a snapshot in chunks, and the log after it.
 
 use crate::kv::dispatch::prelude::*;
-use crate::kv::dispatch::{ConnectionCommand as C, Extension, Handler::Extended};
 use crate::kv::state::scope::BACKUP;
 use crate::limits;
 use crate::proto::integer::parse_integer;
 use crate::types::{LogIndex, SnapshotId, Term};
 
-pub(in crate::kv) const EXPORT: Spec = Spec::new("raft|export", 6, Local(C::RaftExport))
+pub(in crate::kv) const EXPORT: Spec = Spec::new("raft|export", 6, Node)
+    .marked(Trait::NotInTransactions)
     .check(|args| parse(args).map(drop))
     .group(Group::Raft)
     .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])
@@ -20,7 +20,9 @@ pub(in crate::kv) const EXPORT: Spec = Spec::new("raft|export", 6, Local(C::Raft
     )
     .own();
 
-pub(in crate::kv) const LOG: Spec = Spec::new("raft|log", 4, Extended(Extension::RaftLog))
+pub(in crate::kv) const LOG: Spec = Spec::new("raft|log", 4, Node)
+    .marked(Trait::AwaitsEarlier)
+    .marked(Trait::IgnoresStore)
     .check(|args| parse_log(args).map(drop))
     .group(Group::Raft)
     .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])

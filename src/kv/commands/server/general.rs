@@ -1,16 +1,16 @@
-//! Declarations and parsers for TIME, WAIT, CONFIG SET, DEBUG, SHUTDOWN, SLOWLOG and similar.
+//! TIME, WAIT, AUTH, DEBUG, SHUTDOWN, SLOWLOG and similar.
 //!
 //! They follow Redis 7 as far as it applies to a replicated store, and never enter the log.
 
-pub use crate::kv::dispatch::ServerCommand;
+use crate::kv::acl::DEFAULT;
+use crate::kv::dispatch::Credentials;
 use crate::kv::dispatch::prelude::*;
-use crate::kv::dispatch::{ConnectionCommand as C, Extension, Handler::Extended};
 use crate::kv::script::{commands as script, functions};
 use crate::limits;
 use crate::proto::integer::parse_integer;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Spec::new("time", 1, Local(C::Server(ServerCommand::Time)))
+    Spec::new("time", 1, Local(time))
         .group(Group::Server)
         .with(&[Flags::LOADING, Flags::STALE, Flags::FAST])
         .marked(Trait::InScripts)
@@ -22,7 +22,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .since("2.6.0")
         .tips(&["nondeterministic_output"])
         .differs("Returns the time that the cluster has agreed on, at millisecond resolution."),
-    Spec::new("wait", 3, Local(C::Server(ServerCommand::Wait)))
+    Spec::new("wait", 3, Node)
+        .marked(Trait::AwaitsEarlier)
         .check(|args| wait(args).map(drop))
         .with(&[Flags::CATEGORY_CONNECTION])
         .marked(Trait::Waits)
@@ -42,7 +43,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
              only the majority it knows of; if more is requested, it replies after the full \
              timeout, or immediately if the timeout is 0.",
         ),
-    Spec::new("waitaof", 4, Extended(Extension::WaitAof))
+    Spec::new("waitaof", 4, Node)
+        .marked(Trait::AwaitsEarlier)
         .check(|args| wait_aof(args).map(drop))
         .with(&[Flags::CATEGORY_CONNECTION])
         .marked(Trait::Waits)
@@ -55,7 +57,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .since("7.2.0")
         .tips(&["request_policy:all_shards", "response_policy:agg_min"])
         .differs("An acknowledged write is already on disk, so the first number is always 1."),
-    Spec::new("auth", -2, Local(C::Server(ServerCommand::Auth)))
+    Spec::new("auth", -2, Node)
+        .marked(Trait::AwaitsEarlier)
+        .credentials(auth_credentials)
         .check(check_auth)
         .group(Group::Connection)
         .with(&[Flags::LOCAL, Flags::FAST, Flags::NO_AUTH, Flags::ALLOW_BUSY])
@@ -66,13 +70,18 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
              ...`, `WRONGPASS ...`",
         )
         .differs("Users and passwords set with ACL SETUSER are replicated to all nodes."),
-    Spec::new("reset", 1, Local(C::Server(ServerCommand::Reset)))
+    Spec::new("reset", 1, Node)
+        .marked(Trait::DiscardsTransaction)
+        .marked(Trait::NeverQueued)
+        .marked(Trait::WhileSubscribed)
         .group(Group::Connection)
         .with(&[Flags::LOCAL, Flags::FAST, Flags::NO_AUTH, Flags::ALLOW_BUSY])
         .doc("", "Reset the connection", "`RESET`.")
         .since("6.2.0")
         .differs("Also cancels watches, subscriptions and tracking."),
-    Spec::new("shutdown", -1, Local(C::Server(ServerCommand::Shutdown)))
+    Spec::new("shutdown", -1, Node)
+        .marked(Trait::IgnoresStore)
+        .marked(Trait::NotInTransactions)
         .check(check_shutdown)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN, Flags::ALLOW_BUSY])
@@ -87,7 +96,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "The node transfers leadership, finishes in-flight requests and exits. Options are \
              ignored because nothing needs saving.",
         ),
-    Spec::new("lastsave", 1, Local(C::Server(ServerCommand::LastSave)))
+    Spec::new("lastsave", 1, Node)
         .group(Group::Server)
         .with(&[
             Flags::LOADING,
@@ -102,7 +111,10 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "Unix time of this process's last snapshot, or of its start if it took none.",
         )
         .tips(&["nondeterministic_output"]),
-    Spec::new("save", 1, Local(C::Server(ServerCommand::Save)))
+    Spec::new("save", 1, Node)
+        .marked(Trait::AwaitsEarlier)
+        .marked(Trait::DelaysLater)
+        .marked(Trait::NotInTransactions)
         .group(Group::Server)
         .with(&[Flags::ADMIN, Flags::NOSCRIPT])
         .doc(
@@ -116,7 +128,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "Snapshots this node without blocking other clients. Write durability does not depend \
              on it.",
         ),
-    Spec::new("bgsave", -1, Local(C::Server(ServerCommand::BackgroundSave)))
+    Spec::new("bgsave", -1, Node)
+        .marked(Trait::AwaitsEarlier)
         .check(check_save)
         .group(Group::Server)
         .with(&[Flags::ADMIN, Flags::NOSCRIPT])
@@ -127,7 +140,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         )
         .errors("`ERR a snapshot at index ... is already in progress`")
         .differs("Like SAVE, but replies immediately."),
-    Spec::new("debug", -2, Local(C::Server(ServerCommand::Debug)))
+    Spec::new("debug", -2, Node)
+        .marked(Trait::DelaysLater)
+        .marked(Trait::NotInTransactions)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc(
@@ -159,7 +174,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
 ];
 
 const SLOWLOG_SUBCOMMANDS: &[Spec] = &[
-    Spec::new("slowlog|get", -2, Local(C::Server(ServerCommand::SlowlogGet)))
+    Spec::new("slowlog|get", -2, Node)
         .check(|args| slowlog_count(args).map(drop))
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
@@ -177,14 +192,14 @@ const SLOWLOG_SUBCOMMANDS: &[Spec] = &[
             "Commands are timed from arrival to reply, including replication and disk writes on a \
              majority. Node-local commands are not logged.",
         ),
-    Spec::new("slowlog|len", 2, Local(C::Server(ServerCommand::SlowlogLen)))
+    Spec::new("slowlog|len", 2, Node)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc("", "Get the slow log's length", "The number of entries.")
         .since("2.2.12")
         .tips(&["request_policy:all_nodes", "response_policy:agg_sum", "nondeterministic_output"])
         .differs(help::PER_NODE),
-    Spec::new("slowlog|reset", 2, Local(C::Server(ServerCommand::SlowlogReset)))
+    Spec::new("slowlog|reset", 2, Node)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc("", "Clear all entries from the slow log", help::OK)
@@ -201,14 +216,17 @@ const FUNCTION_SUBCOMMANDS: &[Spec] = &[
     functions::LIST,
     functions::DUMP,
     functions::RESTORE,
-    Spec::new("function|stats", 2, Local(C::Server(ServerCommand::FunctionStats)))
+    Spec::new("function|stats", 2, Local(function_stats))
+        .marked(Trait::AwaitsEarlier)
         .group(Group::Scripting)
         .with(&[Flags::NOSCRIPT, Flags::ALLOW_BUSY])
         .doc("", "Count the libraries and functions", "A map.")
         .since("7.0.0")
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
         .differs("It waits for a running function, so `running_script` is always nil."),
-    Spec::new("function|kill", 2, Extended(Extension::ScriptKill))
+    Spec::new("function|kill", 2, Node)
+        .marked(Trait::AwaitsEarlier)
+        .marked(Trait::IgnoresStore)
         .group(Group::Scripting)
         .with(&[Flags::NOSCRIPT, Flags::ALLOW_BUSY])
         .doc("", "Stop the function that runs on this node or on the leader", help::OK)
@@ -221,7 +239,9 @@ const SCRIPT_SUBCOMMANDS: &[Spec] = &[
     script::LOAD,
     script::EXISTS,
     script::FLUSH,
-    Spec::new("script|kill", 2, Extended(Extension::ScriptKill))
+    Spec::new("script|kill", 2, Node)
+        .marked(Trait::AwaitsEarlier)
+        .marked(Trait::IgnoresStore)
         .group(Group::Scripting)
         .with(&[Flags::NOSCRIPT, Flags::ALLOW_BUSY])
         .doc("", "Stop the script that runs on this node or on the leader", help::OK)
@@ -230,68 +250,44 @@ const SCRIPT_SUBCOMMANDS: &[Spec] = &[
         .differs("Also stops a script that has written, which then has no effect."),
 ];
 
-pub(in crate::kv) const CONFIG_SET: Spec =
-    Spec::new("config|set", -4, Local(C::Server(ServerCommand::ConfigSet)))
-        .check(|args| match args.len() % 2 {
-            0 => Ok(()),
-            _ => Err(CommandError::Syntax),
-        })
-        .group(Group::Server)
-        .with(&[Flags::LOCAL, Flags::ADMIN])
-        .doc(
-            "parameter value [parameter value ...]",
-            "Set parameters on this node until it restarts",
-            help::OK,
-        )
-        .complexity("O(N) when N is the number of configuration parameters provided")
-        .since("2.0.0")
-        .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
-        .errors(
-            "`ERR Unknown option or number of arguments for CONFIG SET - '...'`, `ERR CONFIG SET \
-         failed (possibly related to argument '...') - ...`",
-        )
-        .differs(
-            "Changes apply to this node until it restarts. `maxmemory`, `notify-keyspace-events`, \
-         `slowlog-log-slower-than`, `slowlog-max-len`, `latency-monitor-threshold`, `timeout` and \
-         `maxclients` can change; `maxclients` cannot exceed its startup value. A client is \
-         subject to both the leader's `maxmemory` and its own node's, so set it on every node. \
-         Other parameters accept only their current value.",
-        );
+pub(in crate::kv) const MEMORY_DOCTOR: Spec = Spec::new("memory|doctor", 2, Node)
+    .group(Group::Server)
+    .doc("", "Outputs memory problems report", "A human-readable report.")
+    .since("4.0.0")
+    .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
+    .differs(help::PER_NODE);
 
-pub(in crate::kv) const CONFIG_RESETSTAT: Spec =
-    Spec::new("config|resetstat", 2, Local(C::Server(ServerCommand::ConfigResetStat)))
-        .group(Group::Server)
-        .with(&[Flags::LOCAL, Flags::ADMIN])
-        .doc("", "Reset the INFO stats counters and raft_longest_turn_us", help::OK)
-        .since("2.0.0")
-        .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
-        .differs(help::PER_NODE);
+pub(in crate::kv) const MEMORY_STATS: Spec = Spec::new("memory|stats", 2, Node)
+    .group(Group::Server)
+    .doc("", "Show memory usage details", "A map of statistics.")
+    .since("4.0.0")
+    .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
+    .differs("Includes only a few of Redis's fields.");
 
-pub(in crate::kv) const CONFIG_REWRITE: Spec =
-    Spec::new("config|rewrite", 2, Local(C::Server(ServerCommand::ConfigRewrite)))
-        .check(|_| Err(CommandError::NoRewrite))
-        .group(Group::Server)
-        .with(&[Flags::LOCAL, Flags::ADMIN])
-        .doc("", "Unsupported: the server never rewrites node.toml", "")
-        .since("2.8.0")
-        .errors("`ERR node.toml is never written by the server: ...`")
-        .differs("Always fails.");
+fn time(call: &mut LocalCall<'_>, _: Args<'_>) -> Outcome {
+    let ms = call.unix_time.0;
+    let parts = [ms / 1000, ms % 1000 * 1000];
+    Ok(Reply::Array(parts.map(|part| Reply::Bulk(part.to_string().into())).into()))
+}
 
-pub(in crate::kv) const MEMORY_DOCTOR: Spec =
-    Spec::new("memory|doctor", 2, Local(C::Server(ServerCommand::MemoryDoctor)))
-        .group(Group::Server)
-        .doc("", "Outputs memory problems report", "A human-readable report.")
-        .since("4.0.0")
-        .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
-        .differs(help::PER_NODE);
+fn function_stats(call: &mut LocalCall<'_>, _: Args<'_>) -> Outcome {
+    let (libraries, functions) = call.store.function_counts();
+    let counts = Reply::Map(vec![
+        (Reply::Word("libraries_count"), Reply::count(libraries)),
+        (Reply::Word("functions_count"), Reply::count(functions)),
+    ]);
+    Ok(Reply::Map(vec![
+        (Reply::Word("running_script"), Reply::Nil),
+        (Reply::Word("engines"), Reply::Map(vec![(Reply::Word("LUA"), counts)])),
+    ]))
+}
 
-pub(in crate::kv) const MEMORY_STATS: Spec =
-    Spec::new("memory|stats", 2, Local(C::Server(ServerCommand::MemoryStats)))
-        .group(Group::Server)
-        .doc("", "Show memory usage details", "A map of statistics.")
-        .since("4.0.0")
-        .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
-        .differs("Includes only a few of Redis's fields.");
+fn auth_credentials(args: Args<'_>) -> Credentials<'_> {
+    match args.get(2) {
+        Some(password) => Some([args.get(1)?, password]),
+        None => Some([DEFAULT.as_bytes(), args.get(1)?]),
+    }
+}
 
 /// Parses WAIT into the number of other nodes and a timeout in milliseconds (0 means no timeout).
 ///

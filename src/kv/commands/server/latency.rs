@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use crate::kv::dispatch::prelude::*;
-use crate::kv::dispatch::{ConnectionCommand as C, ServerCommand};
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("latency", -2, Container)
     .group(Group::Server)
@@ -12,7 +11,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("latency", -2, Container
     .since("2.8.13")];
 
 const LATENCY_SUBCOMMANDS: &[Spec] = &[
-    Spec::new("latency|latest", 2, Local(C::Server(ServerCommand::LatencyLatest)))
+    Spec::new("latency|latest", 2, Node)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc(
@@ -23,7 +22,7 @@ const LATENCY_SUBCOMMANDS: &[Spec] = &[
         .since("2.8.13")
         .tips(&["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"])
         .differs("The only event is `command`."),
-    Spec::new("latency|history", 3, Local(C::Server(ServerCommand::LatencyHistory)))
+    Spec::new("latency|history", 3, Node)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc(
@@ -34,7 +33,7 @@ const LATENCY_SUBCOMMANDS: &[Spec] = &[
         .since("2.8.13")
         .tips(&["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"])
         .differs("The only event is `command`."),
-    Spec::new("latency|reset", -2, Local(C::Server(ServerCommand::LatencyReset)))
+    Spec::new("latency|reset", -2, Node)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc(
@@ -44,13 +43,13 @@ const LATENCY_SUBCOMMANDS: &[Spec] = &[
         )
         .since("2.8.13")
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"]),
-    Spec::new("latency|doctor", 2, Local(C::Server(ServerCommand::LatencyDoctor)))
+    Spec::new("latency|doctor", 2, Node)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc("", "Return a human readable latency analysis report.", "A human-readable report.")
         .since("2.8.13")
         .tips(&["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"]),
-    Spec::new("latency|histogram", -2, Local(C::Server(ServerCommand::LatencyHistogram)))
+    Spec::new("latency|histogram", -2, Node)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc(

@@ -1,7 +1,6 @@
 //! Declarations and parsers for the RAFT membership commands, which execute on the leader.
 
 use crate::config::address_problem;
-use crate::kv::dispatch::ConnectionCommand as C;
 use crate::kv::dispatch::prelude::*;
 use crate::limits;
 use crate::proto::admin::{Addresses, Admin, AdminRequest};
@@ -10,7 +9,10 @@ use crate::proto::integer::parse_integer;
 use crate::proto::reply::escape_echo;
 use crate::types::ServerId;
 
-pub(in crate::kv) const ADD: Spec = Spec::new("raft|add", -3, Local(C::RaftAdmin))
+pub(in crate::kv) const ADD: Spec = Spec::new("raft|add", -3, Node)
+    .marked(Trait::IgnoresStore)
+    .marked(Trait::NotInTransactions)
+    .marked(Trait::ChangesMembership)
     .check(|args| parse(args).map(drop))
     .group(Group::Raft)
     .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])
@@ -22,7 +24,10 @@ pub(in crate::kv) const ADD: Spec = Spec::new("raft|add", -3, Local(C::RaftAdmin
     .errors("The reason the membership change was rejected.")
     .own();
 
-pub(in crate::kv) const REMOVE: Spec = Spec::new("raft|remove", -3, Local(C::RaftAdmin))
+pub(in crate::kv) const REMOVE: Spec = Spec::new("raft|remove", -3, Node)
+    .marked(Trait::IgnoresStore)
+    .marked(Trait::NotInTransactions)
+    .marked(Trait::ChangesMembership)
     .check(|args| parse(args).map(drop))
     .group(Group::Raft)
     .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])
@@ -35,7 +40,10 @@ pub(in crate::kv) const REMOVE: Spec = Spec::new("raft|remove", -3, Local(C::Raf
     .errors("The reason the membership change was rejected.")
     .own();
 
-pub(in crate::kv) const PROMOTE: Spec = Spec::new("raft|promote", -3, Local(C::RaftAdmin))
+pub(in crate::kv) const PROMOTE: Spec = Spec::new("raft|promote", -3, Node)
+    .marked(Trait::IgnoresStore)
+    .marked(Trait::NotInTransactions)
+    .marked(Trait::ChangesMembership)
     .check(|args| parse(args).map(drop))
     .group(Group::Raft)
     .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])
@@ -51,7 +59,10 @@ pub(in crate::kv) const PROMOTE: Spec = Spec::new("raft|promote", -3, Local(C::R
          `vote=yes`.",
     );
 
-pub(in crate::kv) const REPLACE: Spec = Spec::new("raft|replace", -6, Local(C::RaftAdmin))
+pub(in crate::kv) const REPLACE: Spec = Spec::new("raft|replace", -6, Node)
+    .marked(Trait::IgnoresStore)
+    .marked(Trait::NotInTransactions)
+    .marked(Trait::ChangesMembership)
     .check(|args| parse(args).map(drop))
     .group(Group::Raft)
     .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])
@@ -67,7 +78,10 @@ pub(in crate::kv) const REPLACE: Spec = Spec::new("raft|replace", -6, Local(C::R
          RAFT NODES no longer lists it.",
     );
 
-pub(in crate::kv) const MOVE: Spec = Spec::new("raft|move", -5, Local(C::RaftAdmin))
+pub(in crate::kv) const MOVE: Spec = Spec::new("raft|move", -5, Node)
+    .marked(Trait::IgnoresStore)
+    .marked(Trait::NotInTransactions)
+    .marked(Trait::ChangesMembership)
     .check(|args| parse(args).map(drop))
     .group(Group::Raft)
     .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])
@@ -79,7 +93,10 @@ pub(in crate::kv) const MOVE: Spec = Spec::new("raft|move", -5, Local(C::RaftAdm
     .errors("The reason the membership change was rejected.")
     .own();
 
-pub(in crate::kv) const TRANSFER: Spec = Spec::new("raft|transfer", -2, Local(C::RaftAdmin))
+pub(in crate::kv) const TRANSFER: Spec = Spec::new("raft|transfer", -2, Node)
+    .marked(Trait::IgnoresStore)
+    .marked(Trait::NotInTransactions)
+    .marked(Trait::ChangesMembership)
     .check(|args| parse(args).map(drop))
     .group(Group::Raft)
     .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])

@@ -1,11 +1,13 @@
-//! Declarations and argument parsers of commands about connections, the node and the cluster.
+//! The commands about connections, the node and the cluster.
 
 pub(crate) mod acl;
 pub mod clients;
 pub mod cluster;
+mod config;
 pub mod connection;
 pub mod export;
 pub mod general;
+pub mod introspection;
 pub mod latency;
 pub mod membership;
 pub mod monitor;

@@ -5,12 +5,11 @@
 use std::io::Write as _;
 use std::net::SocketAddr;
 
-use crate::kv::dispatch::ConnectionCommand as C;
-use crate::kv::dispatch::ServerCommand;
 use crate::kv::dispatch::prelude::*;
 use crate::types::ClusterTime;
 
-pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("monitor", 1, Local(C::Monitor))
+pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("monitor", 1, Node)
+    .marked(Trait::Listens)
     .group(Group::Server)
     .with(&[Flags::LOCAL, Flags::ADMIN])
     .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::Read))
@@ -58,7 +57,7 @@ pub fn line(
 /// Finds the arguments to redact: all arguments of AUTH, and the two after HELLO's AUTH option,
 /// even if the command is otherwise invalid.
 struct Secrets {
-    command: Option<C>,
+    command: &'static str,
     /// The number of upcoming arguments to redact.
     hidden: usize,
     /// Whether the next argument is the command name or SETNAME's operand, and so not an option.
@@ -67,7 +66,7 @@ struct Secrets {
 
 impl Secrets {
     fn of(command: &Spec) -> Secrets {
-        Secrets { command: command.local(), hidden: 0, is_name: true }
+        Secrets { command: command.name, hidden: 0, is_name: true }
     }
 
     /// Whether `word` is secret. Must be called for every argument in order, starting with the
@@ -78,9 +77,9 @@ impl Secrets {
             self.hidden -= 1;
             return true;
         }
-        if is_first && self.command == Some(C::Server(ServerCommand::Auth)) {
+        if is_first && self.command == "auth" {
             self.hidden = usize::MAX;
-        } else if !is_first && self.command == Some(C::Hello) {
+        } else if !is_first && self.command == "hello" {
             self.hidden = if word.eq_ignore_ascii_case(b"auth") { 2 } else { 0 };
             self.is_name = word.eq_ignore_ascii_case(b"setname");
         }

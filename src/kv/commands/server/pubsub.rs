@@ -5,8 +5,8 @@
 
 use crate::config::NotifyFlags;
 use crate::kv::acl::is_sentinel_channel;
+use crate::kv::dispatch::Channels;
 use crate::kv::dispatch::prelude::*;
-use crate::kv::dispatch::{Channels, ConnectionCommand as C, Extension, Handler::Extended};
 use crate::kv::dispatch::{Events, Table};
 use crate::kv::glob;
 use crate::kv::state::history::{Change, ChangeKind};
@@ -18,7 +18,9 @@ use crate::types::CommandSet;
 pub const PUBLISH: u16 = 80;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Spec::new("subscribe", -2, Local(C::Subscribe))
+    Spec::new("subscribe", -2, Node)
+        .marked(Trait::NotInTransactions)
+        .marked(Trait::WhileSubscribed)
         .group(Group::PubSub)
         .with(&[Flags::LOCAL, Flags::PUBSUB])
         .channels(Channels::Subscribe)
@@ -31,7 +33,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .since("2.0.0")
         .errors("`ERR too many subscriptions on this node`")
         .differs("A client with 8 MiB of unread messages is disconnected."),
-    Spec::new("psubscribe", -2, Local(C::PSubscribe))
+    Spec::new("psubscribe", -2, Node)
+        .marked(Trait::NotInTransactions)
+        .marked(Trait::WhileSubscribed)
         .check(|args| glob::check(args.iter().skip(1)))
         .group(Group::PubSub)
         .with(&[Flags::LOCAL, Flags::PUBSUB])
@@ -48,7 +52,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
              pattern is longer than 1024 bytes`",
         )
         .differs("As SUBSCRIBE."),
-    Spec::new("unsubscribe", -1, Local(C::Unsubscribe))
+    Spec::new("unsubscribe", -1, Node)
+        .marked(Trait::NotInTransactions)
+        .marked(Trait::WhileSubscribed)
         .group(Group::PubSub)
         .with(&[Flags::LOCAL, Flags::PUBSUB])
         .doc(
@@ -58,7 +64,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         )
         .complexity("O(N) where N is the number of clients already subscribed to a channel.")
         .since("2.0.0"),
-    Spec::new("punsubscribe", -1, Local(C::PUnsubscribe))
+    Spec::new("punsubscribe", -1, Node)
+        .marked(Trait::NotInTransactions)
+        .marked(Trait::WhileSubscribed)
         .group(Group::PubSub)
         .with(&[Flags::LOCAL, Flags::PUBSUB])
         .doc(
@@ -97,7 +105,10 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "Messages go through the log, so subscribers on every node receive all of them in the \
              same order.",
         ),
-    Spec::new("ssubscribe", -2, Extended(Extension::Sharded(C::Subscribe)))
+    Spec::new("ssubscribe", -2, Node)
+        .marked(Trait::AwaitsEarlier)
+        .marked(Trait::NotInTransactions)
+        .marked(Trait::WhileSubscribed)
         .group(Group::PubSub)
         .with(&[Flags::LOCAL, Flags::PUBSUB])
         .channels(Channels::SubscribeShard)
@@ -106,7 +117,10 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "Listen to shard channels",
             "A confirmation per channel.",
         ),
-    Spec::new("sunsubscribe", -1, Extended(Extension::Sharded(C::Unsubscribe)))
+    Spec::new("sunsubscribe", -1, Node)
+        .marked(Trait::AwaitsEarlier)
+        .marked(Trait::NotInTransactions)
+        .marked(Trait::WhileSubscribed)
         .group(Group::PubSub)
         .with(&[Flags::LOCAL, Flags::PUBSUB])
         .doc(
@@ -131,7 +145,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
 ];
 
 const PUBSUB_SUBCOMMANDS: &[Spec] = &[
-    Spec::new("pubsub|channels", -2, Local(C::PubSubChannels))
+    Spec::new("pubsub|channels", -2, Node)
         .check(|args| match args.len() <= 3 {
             true => glob::check(args.iter().skip(2)),
             false => Err(CommandError::subcommand_syntax(args, "PUBSUB")),
@@ -142,7 +156,7 @@ const PUBSUB_SUBCOMMANDS: &[Spec] = &[
         .since("2.8.0")
         .errors("`ERR the pattern is longer than 1024 bytes`")
         .differs("Covers the subscribers of all reachable nodes."),
-    Spec::new("pubsub|numsub", -2, Local(C::PubSubNumSub))
+    Spec::new("pubsub|numsub", -2, Node)
         .group(Group::PubSub)
         .with(&[Flags::LOCAL, Flags::PUBSUB])
         .doc(
@@ -152,11 +166,13 @@ const PUBSUB_SUBCOMMANDS: &[Spec] = &[
         )
         .since("2.8.0")
         .differs("Covers the subscribers of all reachable nodes."),
-    Spec::new("pubsub|shardchannels", -2, Extended(Extension::Sharded(C::PubSubChannels)))
+    Spec::new("pubsub|shardchannels", -2, Node)
+        .marked(Trait::AwaitsEarlier)
         .group(Group::PubSub)
         .with(&[Flags::LOCAL, Flags::PUBSUB])
         .doc("[pattern]", "List the active shard channels of all reachable nodes", "An array."),
-    Spec::new("pubsub|shardnumsub", -2, Extended(Extension::Sharded(C::PubSubNumSub)))
+    Spec::new("pubsub|shardnumsub", -2, Node)
+        .marked(Trait::AwaitsEarlier)
         .group(Group::PubSub)
         .with(&[Flags::LOCAL, Flags::PUBSUB])
         .doc(
@@ -164,7 +180,7 @@ const PUBSUB_SUBCOMMANDS: &[Spec] = &[
             "Count the subscribers on all reachable nodes",
             "Channels with counts.",
         ),
-    Spec::new("pubsub|numpat", 2, Local(C::PubSubNumPat))
+    Spec::new("pubsub|numpat", 2, Node)
         .group(Group::PubSub)
         .with(&[Flags::LOCAL, Flags::PUBSUB])
         .doc("", "Get the number of unique subscribed patterns", "The number of patterns.")

@@ -1,6 +1,5 @@
 //! Declarations and parsers for client-side caching: `CLIENT TRACKING` and `CLIENT CACHING`.
 
-use crate::kv::dispatch::ConnectionCommand as C;
 use crate::kv::dispatch::Table;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::Store;
@@ -8,7 +7,8 @@ use crate::limits;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::escape_echo;
 
-pub(in crate::kv) const TRACKING: Spec = Spec::new("client|tracking", -3, Local(C::ClientTracking))
+pub(in crate::kv) const TRACKING: Spec = Spec::new("client|tracking", -3, Node)
+    .marked(Trait::Listens)
     .check(|args| parse(args).map(drop))
     .group(Group::Connection)
     .with(&[Flags::LOCAL])
@@ -30,7 +30,8 @@ pub(in crate::kv) const TRACKING: Spec = Spec::new("client|tracking", -3, Local(
          Installing a snapshot from the leader invalidates all keys.",
     );
 
-pub(in crate::kv) const CACHING: Spec = Spec::new("client|caching", 3, Local(C::ClientCaching))
+pub(in crate::kv) const CACHING: Spec = Spec::new("client|caching", 3, Node)
+    .marked(Trait::KeepsCachingChoice)
     .group(Group::Connection)
     .with(&[Flags::LOCAL])
     .doc("YES | NO", "Instruct the server about tracking or not keys in the next request", help::OK)

@@ -3,7 +3,6 @@
 //! As in etcd, a watcher receives every change after a revision, in order, and is notified if some
 //! have already left [`crate::kv::state::history`].
 
-use crate::kv::dispatch::ConnectionCommand as C;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::history::{Change, ChangeKind};
 use crate::limits;
@@ -12,7 +11,9 @@ use crate::proto::reply::{push_bulk, push_count, push_number};
 use crate::types::Revision;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
-    Spec::new("kwatch", -2, Local(C::KWatch))
+    Spec::new("kwatch", -2, Node)
+        .marked(Trait::NotInTransactions)
+        .marked(Trait::WhileSubscribed)
         .check(|args| parse(args).map(drop))
         .group(Group::PubSub)
         .with(&[Flags::NOSCRIPT, Flags::STALE])
@@ -39,7 +40,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
              a longer silence, switch nodes. In RESP2 the connection accepts only subscriber \
              commands and KUNWATCH.",
         ),
-    Spec::new("kunwatch", -1, Local(C::KUnwatch))
+    Spec::new("kunwatch", -1, Node)
+        .marked(Trait::NotInTransactions)
+        .marked(Trait::WhileSubscribed)
         .group(Group::PubSub)
         .with(&[Flags::NOSCRIPT, Flags::STALE])
         .marked(Trait::WatchesKeys)

@@ -1,86 +1,80 @@
-//! CLUSTER, SENTINEL and redirections to the leader.
+//! `CLUSTER` and `SENTINEL`, with which client libraries find the leader.
 //!
-//! Any node serves any client, so redirection only saves a hop and is opt-in: `-MOVED` with
-//! `client.redirect = "moved"`, or `-REDIRECT` after `CLIENT CAPA redirect`.
+//! `CLUSTER` presents the cluster as one shard whose master is the leader. It is refused unless
+//! clients are redirected. With `SENTINEL`, every node acts as a Sentinel that monitors the leader.
 
 use std::fmt::Write as _;
 
 use bytes::Bytes;
 
+use super::{Handlers, NodeCall};
 use crate::config::Redirect;
-use crate::kv::commands::server::cluster::{ClusterCommand, SLOTS, key_slot};
-use crate::kv::commands::server::connection::ReadMode;
-use crate::kv::dispatch::{Handler, Spec};
-use crate::kv::error::CommandError;
+use crate::kv::commands::server::cluster::{SLOTS, key_slot};
+use crate::kv::dispatch::Outcome;
 use crate::node::backend::Backend;
 use crate::node::replies::split_address;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::raft::membership::Member;
-use crate::types::{ClientId, Incarnation, ServerId};
+use crate::types::{Incarnation, ServerId};
 
-/// The redirection to the leader, if this node is not the leader and the client wants one. Commands
-/// without a key run locally.
-pub(in crate::node::frontend) fn redirection(
-    backend: &mut Backend,
-    id: ClientId,
-    command: &Spec,
-    args: Args<'_>,
-) -> Option<CommandError> {
-    let uses_store = matches!(command.handler, Handler::Write(..) | Handler::Read(..));
-    if !uses_store || backend.replica.raft().is_leader() {
-        return None;
+pub const HANDLERS: Handlers = &[
+    ("cluster|info", |call, _| as_cluster(call).map(cluster_info)),
+    ("cluster|myid", |call, _| as_cluster(call).map(own_name)),
+    ("cluster|nodes", |call, _| as_cluster(call).map(cluster_nodes)),
+    ("cluster|slots", |call, _| as_cluster(call).map(cluster_slots)),
+    ("cluster|shards", |call, _| as_cluster(call).map(cluster_shards)),
+    ("cluster|keyslot", |call, args| {
+        as_cluster(call).map(|_| Reply::Integer(key_slot(args.get(2).unwrap_or_default()).into()))
+    }),
+    ("sentinel|get-master-addr-by-name", |call, args| {
+        Ok(as_sentinel(call, args).map_or(Reply::NilArray, master_address))
+    }),
+    ("sentinel|masters", |call, _| Ok(masters(call.backend))),
+    ("sentinel|master", |call, args| as_sentinel(call, args).map(sentinel_master)),
+    ("sentinel|replicas", |call, args| as_sentinel(call, args).map(replicas)),
+    ("sentinel|slaves", |call, args| as_sentinel(call, args).map(replicas)),
+    ("sentinel|sentinels", |call, args| as_sentinel(call, args).map(sentinels)),
+];
+
+/// Fails unless this node answers `CLUSTER`.
+fn as_cluster<'a>(call: &'a NodeCall<'_>) -> Outcome<&'a Backend> {
+    match call.backend.config.client.redirect {
+        Redirect::None => Err("ERR This instance has cluster support disabled".into()),
+        _ => Ok(call.backend),
     }
-    let is_moved = backend.config.client.redirect == Redirect::Moved;
-    let client = backend.clients.find(id)?;
-    let reads_here = client.read_mode == ReadMode::Stale && !command.is_write();
-    if reads_here || client.is_http || !(is_moved || client.takes_redirects) {
-        return None;
+}
+
+/// Fails unless a `SENTINEL` command names this cluster.
+fn as_sentinel<'a>(call: &'a NodeCall<'_>, args: Args<'_>) -> Outcome<&'a Backend> {
+    match args.get(2) == Some(call.backend.config.cluster.name.as_bytes()) {
+        true => Ok(call.backend),
+        false => Err("ERR No such master with that name".into()),
     }
-    let key = command.keys.of(args).next()?;
-    // Without a leader the command waits for one here.
-    let (host, port) = split_address(&backend.replica.leader_member()?.client);
-    // As in Redis, an IPv6 address has no brackets.
-    let leader = format!("{host}:{port}");
-    Some(match is_moved {
-        true => CommandError::Moved(key_slot(key), leader),
-        false => CommandError::Redirect(leader),
+}
+
+fn own_name(backend: &Backend) -> Reply {
+    backend.replica.member(backend.replica.id()).map_or(Reply::Nil, |own| text(name(own)))
+}
+
+fn master_address(backend: &Backend) -> Reply {
+    backend.replica.leader_member().map_or(Reply::NilArray, |leader| {
+        let (host, port) = split_address(&leader.client);
+        Reply::Array(vec![text(host), text(port.to_string())])
     })
 }
 
-/// Answers CLUSTER and SENTINEL.
-pub(super) fn cluster_command(backend: &Backend, command: ClusterCommand, args: Args<'_>) -> Reply {
-    use ClusterCommand as C;
-    if command.is_cluster() && backend.config.client.redirect == Redirect::None {
-        return Reply::Error("ERR This instance has cluster support disabled".into());
-    }
-    match command {
-        C::Info => cluster_info(backend),
-        C::MyId => {
-            backend.replica.member(backend.replica.id()).map_or(Reply::Nil, |own| text(name(own)))
-        }
-        C::Nodes => cluster_nodes(backend),
-        C::Slots => cluster_slots(backend),
-        C::Shards => cluster_shards(backend),
-        C::KeySlot => Reply::Integer(key_slot(args.get(2).unwrap_or_default()).into()),
-        C::Masters => Reply::Array(
-            backend.replica.leader_member().map(|_| sentinel_master(backend)).into_iter().collect(),
-        ),
-        C::MasterAddress if !is_named(backend, args) => Reply::NilArray,
-        C::MasterAddress => backend.replica.leader_member().map_or(Reply::NilArray, |leader| {
-            let (host, port) = split_address(&leader.client);
-            Reply::Array(vec![text(host), text(port.to_string())])
-        }),
-        _ if !is_named(backend, args) => Reply::Error("ERR No such master with that name".into()),
-        C::Master => sentinel_master(backend),
-        C::Replicas => other_members(backend, backend.replica.raft().leader(), "slave"),
-        C::Sentinels => other_members(backend, Some(backend.replica.id()), "sentinel"),
-    }
+fn masters(backend: &Backend) -> Reply {
+    let master = backend.replica.leader_member().map(|_| sentinel_master(backend));
+    Reply::Array(master.into_iter().collect())
 }
 
-/// Whether a SENTINEL command names this cluster.
-fn is_named(backend: &Backend, args: Args<'_>) -> bool {
-    args.get(2).is_some_and(|name| name == backend.config.cluster.name.as_bytes())
+fn replicas(backend: &Backend) -> Reply {
+    other_members(backend, backend.replica.raft().leader(), "slave")
+}
+
+fn sentinels(backend: &Backend) -> Reply {
+    other_members(backend, Some(backend.replica.id()), "sentinel")
 }
 
 fn all_members(backend: &Backend) -> &[Member] {

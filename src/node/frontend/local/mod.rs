@@ -1,9 +1,155 @@
-//! Commands that a node answers itself, without the log.
+//! Runs the commands that a node answers itself, without the log.
+//!
+//! All of them are declared in `kv/commands`, with every property that affects their routing. Those
+//! that are declared as `Local` have their handler there too. The files here hold the handlers of
+//! those that are declared as `Node`, because they need Raft, other connections or a later reply.
+//! Each file lists its handlers by name, as in:
+//!
+//! ```text
+//! ("slowlog|len", |call, _| Ok(call.backend.telemetry.slowlog().len())),
+//! ```
+//!
+//! A handler usually returns its reply. It can instead pass [`NodeCall::origin`] to a component
+//! that answers later, and return [`LATER`].
 
-pub(super) mod acl;
-pub(super) mod client;
-pub(super) mod cluster;
-mod config;
+mod acl;
+mod client;
+mod cluster;
+pub(super) mod config;
 mod connection;
-mod extensions;
+mod raft;
 mod server;
+mod subscriptions;
+mod transaction;
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use super::data::DataPath;
+use super::waiting::Waits;
+use crate::kv::dispatch::{Handler, LocalCall, Outcome, Spec, Stop};
+use crate::kv::error::CommandError;
+use crate::kv::table::TABLE;
+use crate::node::backend::Backend;
+use crate::node::clients::{Client, Origin};
+use crate::node::effect::Effect;
+use crate::node::telemetry::metrics::Metrics;
+use crate::proto::args::Args;
+use crate::proto::reply::Reply;
+use crate::types::{ClientId, Instant};
+
+/// The arguments start with the command's name, and have passed its check.
+type RunOnNode = fn(&mut NodeCall<'_>, Args<'_>) -> Outcome;
+
+/// The handlers of one file, by command name.
+type Handlers = &'static [(&'static str, RunOnNode)];
+
+const FILES: [Handlers; 9] = [
+    acl::HANDLERS,
+    client::HANDLERS,
+    cluster::HANDLERS,
+    config::HANDLERS,
+    connection::HANDLERS,
+    raft::HANDLERS,
+    server::HANDLERS,
+    subscriptions::HANDLERS,
+    transaction::HANDLERS,
+];
+
+/// The length comes first in the key, so that most comparisons need not look at the text.
+static BY_NAME: LazyLock<BTreeMap<(usize, &str), RunOnNode>> = LazyLock::new(|| {
+    FILES.into_iter().flatten().map(|(name, run)| ((name.len(), *name), *run)).collect()
+});
+
+/// The result of a handler that has left the reply to another component.
+const LATER: Outcome = Err(Stop::Pause);
+
+/// The result of a handler whose component returns the reply only if it need not wait.
+fn now_or_later(reply: Option<Reply>) -> Outcome {
+    reply.ok_or(Stop::Pause)
+}
+
+/// What local commands ask of the process around the node.
+#[derive(Debug)]
+pub struct ProcessControl {
+    /// The ceiling for `CONFIG SET maxclients`: descriptors were reserved for this many.
+    pub most_clients: usize,
+    /// Whether a client has sent `SHUTDOWN`.
+    pub is_asked_to_stop: bool,
+    /// The `CONFIG RELOAD` commands that wait for the driver; `None` if it cannot reload.
+    pub reloads: Option<Vec<Origin>>,
+}
+
+/// What the handler of a local command can see and change.
+pub struct NodeCall<'a> {
+    pub data: &'a mut DataPath,
+    pub waits: &'a mut Waits,
+    pub process: &'a mut ProcessControl,
+    pub backend: &'a mut Backend,
+    pub now: Instant,
+    pub id: ClientId,
+    /// The command's reply slot. It is `None` if the reply is needed at once, as in a transaction.
+    pub origin: Option<Origin>,
+    /// Whether a read must follow the connection's writes in the open batch.
+    pub in_batch: bool,
+    pub effects: &'a mut Vec<Effect>,
+}
+
+impl NodeCall<'_> {
+    /// Runs a local command. Returns its reply, unless that comes later.
+    pub fn run(&mut self, command: &Spec, args: Args<'_>) -> Option<Reply> {
+        let outcome = match command.handler {
+            Handler::Local(run) => run(&mut self.local_call(), args),
+            _ => BY_NAME[&(command.name.len(), command.name)](self, args),
+        };
+        match outcome {
+            Ok(reply) => Some(reply),
+            Err(Stop::Invalid(error)) => Some(error.reply()),
+            Err(Stop::Error(text)) => Some(Reply::Error(text)),
+            Err(Stop::Pause) => None,
+        }
+    }
+
+    fn local_call(&mut self) -> LocalCall<'_> {
+        let Backend { replica, config, clients, .. } = &mut *self.backend;
+        let client = clients.find(self.id).expect("a client leaves only between commands");
+        LocalCall {
+            table: &TABLE,
+            store: replica.store(),
+            config,
+            connection: &mut client.settings,
+            client_id: client.info.id,
+            user: client.login.user(),
+            unix_time: replica.unix_time(self.now),
+        }
+    }
+
+    /// The connection that has sent the command.
+    fn client(&mut self) -> &mut Client {
+        self.backend.clients.find(self.id).expect("a client leaves only between commands")
+    }
+
+    /// The reply slot of a command that cannot run in a transaction.
+    fn slot(&self) -> Outcome<Origin> {
+        Ok(self.origin.ok_or(CommandError::NotInMulti)?)
+    }
+
+    fn metrics(&self) -> Metrics<'_> {
+        self.backend.metrics(self.now, self.waits.blocked_count())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_command_declared_for_the_node_has_exactly_one_handler() {
+        let declared = TABLE.with_subcommands().filter(|it| matches!(it.handler, Handler::Node));
+        let mut declared: Vec<_> = declared.map(|spec| spec.name).collect();
+        let mut handled: Vec<_> = FILES.into_iter().flatten().map(|(name, _)| *name).collect();
+        declared.sort_unstable();
+        handled.sort_unstable();
+        assert_eq!(declared, handled);
+    }
+}

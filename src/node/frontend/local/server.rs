@@ -1,194 +1,125 @@
-//! Server commands: TIME, DEBUG, SHUTDOWN, SLOWLOG, LATENCY, MEMORY and the health check.
+//! The commands about this node as a whole: its statistics, snapshots, replicas, scripts and
+//! shutdown.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::kv::commands::server::connection::ReadMode;
-use crate::kv::commands::server::general;
-use crate::kv::commands::server::general::{Debug, ServerCommand};
+use super::{Handlers, LATER, NodeCall, now_or_later};
+use crate::kv::commands::server::clients::Paused;
+use crate::kv::commands::server::general::{self, Debug};
+use crate::kv::dispatch::Outcome;
 use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::backend::Backend;
-use crate::node::clients::{Login, Origin};
-use crate::node::effect::Effect;
-use crate::node::frontend::blocked::replicas_now;
-use crate::node::frontend::{Frontend, access};
-use crate::node::health::Impairment;
-use crate::node::replies::{DRAINING, SILENCE, left_behind, refusal};
+use crate::node::frontend::waiting::Waits;
+use crate::node::frontend::waiting::progress::replicas_now;
+use crate::node::replies::SILENCE;
+use crate::node::telemetry::info;
+use crate::node::telemetry::slowlog::Slowlog;
 use crate::proto::args::Args;
 use crate::proto::reply::{Protocol, Reply, escape_echo};
-use crate::types::{ClientId, Instant};
 
-impl Frontend {
-    /// Starts a server command that may block its client.
-    pub(in crate::node::frontend) fn handle_server_command(
-        &mut self,
-        backend: &mut Backend,
-        now: Instant,
-        origin: Origin,
-        command: ServerCommand,
-        args: Args<'_>,
-        effects: &mut Vec<Effect>,
-    ) {
-        let is_on = backend.config.client.debug_commands;
-        let reply = match (command, general::debug(args)) {
-            (ServerCommand::Wait, _) => {
-                let wait = general::wait(args).expect("the arguments were validated");
-                return self.begin_wait(backend, now, origin, wait, Reply::count, effects);
-            }
-            (ServerCommand::Save, _) => return self.begin_save(backend, origin, effects),
-            (ServerCommand::Debug, _) if !is_on => CommandError::DebugOff.reply(),
-            (ServerCommand::Debug, Ok(Debug::Sleep(ms))) => {
-                return self.begin_sleep(&mut backend.clients, now, origin, ms);
-            }
-            _ => self.server_command(backend, now, origin.client, command, args),
-        };
-        backend.replica.store().work().add(reply.held_bytes());
-        backend.clients.answer(origin, reply, effects);
-    }
+pub const HANDLERS: Handlers = &[
+    ("info", |call, args| Ok(info::render(&call.metrics(), args))),
+    ("role", |call, _| Ok(info::role(&call.metrics()))),
+    ("wait", |call, args| wait(call, general::wait(args)?, Reply::count)),
+    ("waitaof", |call, args| wait(call, general::wait_aof(args)?, wait_aof_reply)),
+    ("save", save),
+    ("bgsave", save_in_background),
+    ("lastsave", |call, _| {
+        Ok(Reply::Integer((call.backend.snapshots.last_save().0 / 1000) as i64))
+    }),
+    ("shutdown", shut_down),
+    ("debug", debug),
+    ("script|kill", kill_script),
+    ("function|kill", kill_script),
+    ("slowlog|get", |call, args| Ok(slowlog(call).entries(general::slowlog_count(args)?))),
+    ("slowlog|len", |call, _| Ok(slowlog(call).len())),
+    ("slowlog|reset", reset_slowlog),
+    ("latency|latest", |call, _| Ok(slowlog(call).latest())),
+    ("latency|history", |call, args| Ok(slowlog(call).history(args.get(2).unwrap_or_default()))),
+    ("latency|reset", |call, args| Ok(slowlog(call).reset_latency(args.iter().skip(2)))),
+    ("latency|doctor", |call, _| Ok(Reply::Text(Bytes::from(slowlog(call).diagnosis())))),
+    ("latency|histogram", latency_histogram),
+    ("memory|doctor", |call, _| Ok(memory_doctor(call.backend))),
+    ("memory|stats", |call, _| Ok(memory_stats(call.backend))),
+];
 
-    /// Executes a server command that replies immediately.
-    pub(super) fn server_command(
-        &mut self,
-        backend: &mut Backend,
-        now: Instant,
-        id: ClientId,
-        command: ServerCommand,
-        args: Args<'_>,
-    ) -> Reply {
-        use ServerCommand as S;
-        let slowlog = backend.telemetry.slowlog();
-        match command {
-            S::Time => {
-                let ms = backend.replica.unix_time(now).0;
-                let words = [(ms / 1000).to_string(), (ms % 1000 * 1000).to_string()];
-                Reply::Array(words.map(|word| Reply::Bulk(Bytes::from(word))).into())
-            }
-            S::Wait => Reply::count(replicas_now(backend, id)),
-            S::Auth => access::auth(backend, now, id, args),
-            S::Nothing => Reply::OK,
-            S::Reset => reset(backend, id),
-            S::ConfigSet => self.config_set(backend, args).unwrap_or_else(|error| error.reply()),
-            S::ConfigResetStat => {
-                backend.telemetry.reset_stats();
-                backend.clients.stats.reset(backend.replica.store().expired());
-                Reply::OK
-            }
-            S::ConfigRewrite => CommandError::NoRewrite.reply(),
-            S::Debug => debug_command(backend, id, args),
-            S::Shutdown => {
-                self.is_asked_to_stop = true;
-                SILENCE
-            }
-            S::LastSave => Reply::Integer((backend.snapshots.last_save().0 / 1000) as i64),
-            S::BackgroundSave => match backend.snapshots.raft_snapshot() {
-                Reply::OK => Reply::Simple("Background saving started"),
-                refused => refused,
-            },
-            S::Save => unreachable!("SAVE blocks its client and is never in a transaction"),
-            S::NoFunctions => Reply::Array(Vec::new()),
-            S::FunctionStats => {
-                let (libraries, functions) = backend.replica.store().function_counts();
-                let counts = Reply::Map(vec![
-                    (Reply::Word("libraries_count"), Reply::count(libraries)),
-                    (Reply::Word("functions_count"), Reply::count(functions)),
-                ]);
-                Reply::Map(vec![
-                    (Reply::Word("running_script"), Reply::Nil),
-                    (Reply::Word("engines"), Reply::Map(vec![(Reply::Word("LUA"), counts)])),
-                ])
-            }
-            S::ScriptExists => {
-                Reply::Array(args.iter().skip(2).map(|_| Reply::Integer(0)).collect())
-            }
-            S::SlowlogGet => match general::slowlog_count(args) {
-                Ok(count) => slowlog.entries(count),
-                Err(error) => error.reply(),
-            },
-            S::SlowlogLen => slowlog.len(),
-            S::SlowlogReset => {
-                slowlog.reset();
-                Reply::OK
-            }
-            S::LatencyLatest => slowlog.latest(),
-            S::LatencyHistory => slowlog.history(args.get(2).unwrap_or_default()),
-            S::LatencyReset => slowlog.reset_latency(args.iter().skip(2)),
-            S::LatencyDoctor => Reply::Text(Bytes::from(slowlog.diagnosis())),
-            S::LatencyHistogram => {
-                backend.replica.store().work().add(TABLE.all().count() * limits::PASSED_WORK);
-                slowlog.latencies.histogram(args)
-            }
-            S::MemoryDoctor => memory_doctor(backend),
-            S::MemoryStats => memory_stats(backend),
-        }
-    }
-
-    /// `RAFT HEALTH`: whether this node can serve a linearizable write now.
-    pub(super) fn raft_health(&self, backend: &Backend, now: Instant) -> Reply {
-        let refused = |text: String| Reply::Error(text.into());
-        if let Some(why) = backend.unavailable_error() {
-            return why;
-        }
-        if backend.health.is_draining {
-            return refused(DRAINING.to_owned());
-        }
-        match (backend.impairment(now), backend.replica.raft().bootstrap_problem()) {
-            (Some(cause @ Impairment::NoLeader), Some(problem)) => {
-                return refused(format!("CLUSTERDOWN {cause}: {problem}"));
-            }
-            (Some(cause @ Impairment::NoLeader), None)
-                if backend.config.awaits_restore && backend.replica.is_blank() =>
-            {
-                let problem = "this node was prepared for a restore, and waits for the node with \
-                               the lowest ID to be restored and started";
-                return refused(format!("CLUSTERDOWN {cause}: {problem}"));
-            }
-            (Some(Impairment::DiskFull), _) => return left_behind(),
-            (Some(cause), _) => return refused(format!("CLUSTERDOWN {cause}")),
-            (None, _) => {}
-        }
-        if backend.replica.raft().is_leader() && !backend.replica.raft().is_ready() {
-            let text = "CLUSTERDOWN this leader has not committed an entry of its term yet";
-            return refused(text.to_owned());
-        }
-        if self.gateway.id().is_none() {
-            return refused("CLUSTERDOWN this node has not applied its admission yet".to_owned());
-        }
-        if let Some(why) = backend.growth_refusal() {
-            return refusal(why);
-        }
-        Reply::OK
-    }
+/// In a transaction, it replies with the current count instead of waiting.
+fn wait(call: &mut NodeCall<'_>, request: (usize, u64), reply: fn(usize) -> Reply) -> Outcome {
+    let Some(origin) = call.origin else { return Ok(reply(replicas_now(call.backend, call.id))) };
+    let Waits { progress, timers, .. } = &mut *call.waits;
+    now_or_later(progress.begin_wait(timers, call.backend, call.now, origin, request, reply))
 }
 
-/// `RESET`: restores the connection's initial state, including its name, transaction and
-/// subscriptions.
-fn reset(backend: &mut Backend, id: ClientId) -> Reply {
-    backend.clients.take_block(id);
-    backend.subscriptions.leave(id);
-    if let Some(client) = backend.clients.find(id) {
-        client.protocol = Protocol::Resp2;
-        client.profile.name.clear();
-        (client.database, client.login, client.credentials) = (0, Login::Anonymous, None);
-        client.read_mode = ReadMode::Linearizable;
-        client.takes_redirects = false;
-        client.enable_replies();
-        client.retag_last_slot();
-    }
-    Reply::Simple("RESET")
+fn wait_aof_reply(replicas: usize) -> Reply {
+    Reply::Array(vec![Reply::Integer(1), Reply::count(replicas)])
 }
 
-fn debug_command(backend: &mut Backend, id: ClientId, args: Args<'_>) -> Reply {
-    let protocol = backend.clients.find(id).map(|client| client.protocol).unwrap_or_default();
-    match general::debug(args) {
-        Err(error) => error.reply(),
-        Ok(Debug::Sleep(_) | Debug::SetActiveExpire) => Reply::OK,
-        Ok(Debug::Log(text)) => {
-            backend.notices.push(escape_echo(text, limits::ECHO_BYTES));
-            Reply::OK
+fn save(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
+    let origin = call.slot()?;
+    match call.backend.snapshots.raft_snapshot() {
+        Reply::OK => call.waits.progress.begin_save(call.backend, origin),
+        refused => return Ok(refused),
+    }
+    LATER
+}
+
+fn save_in_background(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
+    Ok(match call.backend.snapshots.raft_snapshot() {
+        Reply::OK => Reply::Simple("Background saving started"),
+        refused => refused,
+    })
+}
+
+fn shut_down(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
+    call.process.is_asked_to_stop = true;
+    Ok(SILENCE)
+}
+
+fn kill_script(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
+    // No script runs beside a transaction.
+    let origin = call.origin.ok_or(CommandError::NotBusy)?;
+    let Waits { kills, timers, .. } = &mut *call.waits;
+    now_or_later(kills.begin(timers, call.data, call.backend, call.now, origin, call.effects))
+}
+
+fn slowlog<'a>(call: &'a mut NodeCall<'_>) -> &'a mut Slowlog {
+    call.backend.telemetry.slowlog()
+}
+
+fn reset_slowlog(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
+    slowlog(call).reset();
+    Ok(Reply::OK)
+}
+
+fn latency_histogram(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    call.backend.replica.store().work().add(TABLE.all().count() * limits::PASSED_WORK);
+    Ok(slowlog(call).latencies.histogram(args))
+}
+
+fn debug(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    if !call.backend.config.client.debug_commands {
+        return Err(CommandError::DebugOff.into());
+    }
+    match general::debug(args)? {
+        // This pauses all clients of this node, but Raft continues. SIGSTOP suspends a whole node.
+        Debug::Sleep(ms) => {
+            let (origin, Waits { pause, progress, timers, .. }) = (call.slot()?, &mut *call.waits);
+            pause.begin(timers, call.now, ms, Paused::All);
+            let until = call.now.after(Duration::from_millis(ms));
+            progress.begin_sleep(timers, call.backend, origin, until);
+            LATER
         }
-        Ok(Debug::Error(text)) => Reply::Error(String::from_utf8_lossy(text).into_owned().into()),
-        Ok(Debug::Protocol(name)) => sample(name, protocol),
+        Debug::SetActiveExpire => Ok(Reply::OK),
+        Debug::Log(text) => {
+            call.backend.notices.push(escape_echo(text, limits::ECHO_BYTES));
+            Ok(Reply::OK)
+        }
+        Debug::Error(text) => Err(String::from_utf8_lossy(text).into_owned().into()),
+        Debug::Protocol(name) => Ok(sample(name, call.client().protocol)),
     }
 }
 

@@ -1,0 +1,216 @@
+//! Whether this node can serve, and for how long it could not.
+//!
+//! One diagnosis drives the health check, the decision to hold writes back and the disconnection of
+//! waiting clients, so they cannot disagree. It never depends on how long a command runs.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::Backend;
+use super::notes;
+use crate::limits;
+use crate::node::contacts::Alive;
+use crate::node::effect::Effect;
+use crate::node::status::Role;
+use crate::types::{Instant, LogIndex, ServerId};
+
+/// Why a node cannot serve.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Impairment {
+    /// It runs on a data directory that has not been admitted.
+    Inactive,
+    Removed,
+    ForeignPeers,
+    NoLeader,
+    NoQuorum(ServerId),
+    /// It receives this leader's messages, but the leader does not receive this node's.
+    Unheard(ServerId),
+    DiskFull,
+    DiskStalled,
+    /// It lacks entries that were committed a while ago.
+    Lagging,
+}
+
+impl Impairment {
+    /// Whether the cause is something other than a missing leader.
+    pub fn is_local(self) -> bool {
+        !matches!(self, Impairment::NoLeader | Impairment::NoQuorum(_))
+    }
+}
+
+impl fmt::Display for Impairment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Impairment::Inactive => f.write_str("this node is inactive"),
+            Impairment::Removed => f.write_str("this node was removed from the cluster"),
+            Impairment::ForeignPeers => {
+                f.write_str("this node's configured peers belong to another cluster")
+            }
+            Impairment::NoLeader => f.write_str("this node knows no leader"),
+            Impairment::NoQuorum(leader) => write!(
+                f,
+                "no contact with a majority within an election timeout; the last leader was \
+                 server {leader}"
+            ),
+            Impairment::Unheard(leader) => {
+                write!(f, "the leader, server {leader}, does not receive this node's messages")
+            }
+            Impairment::DiskFull => f.write_str("this node's disk is full and it can't replicate"),
+            Impairment::DiskStalled => f.write_str("this node's disk is stalled"),
+            Impairment::Lagging => f.write_str("this node's log is behind the leader's"),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Health {
+    next_check: Instant,
+    /// The last check's diagnosis, and since when every check has had one.
+    impaired: Option<(Impairment, Instant)>,
+    /// The diagnosis has lasted for longer than an election takes.
+    is_out_of_service: bool,
+    /// Why no new batch is sent, if none is.
+    holds_writes: Option<Impairment>,
+    /// A commit index that the leader announced, and by when this node should reach it. It is
+    /// renewed once it has.
+    lag_marker: (LogIndex, Instant),
+    next_disconnect: Instant,
+    pub is_draining: bool,
+}
+
+impl Health {
+    /// Makes this turn end with a check.
+    pub fn check_soon(&mut self) {
+        self.next_check = Instant::ZERO;
+    }
+
+    #[inline]
+    pub fn is_due(&self, now: Instant) -> bool {
+        now >= self.next_check || self.holds_writes.is_some()
+    }
+
+    /// Whether this node has been unable to serve for so long that waiting is unlikely to help.
+    pub fn is_out_of_service(&self) -> bool {
+        self.is_out_of_service
+    }
+
+    /// A write that is sent now would probably run without this node seeing its result.
+    #[inline]
+    pub fn holds_writes(&self) -> Option<Impairment> {
+        self.holds_writes
+    }
+}
+
+impl Backend {
+    pub fn impairment(&self, now: Instant) -> Option<Impairment> {
+        let raft = self.replica.raft();
+        match self.role() {
+            Role::Recovering => return Some(Impairment::Inactive),
+            Role::Removed => return Some(Impairment::Removed),
+            _ => {}
+        }
+        if self.members.is_among_foreign_peers(&self.config, &self.replica, now) {
+            return Some(Impairment::ForeignPeers);
+        }
+        let Some(leader) = raft.leader() else { return Some(Impairment::NoLeader) };
+        let (marker, due) = self.health.lag_marker;
+        if !self.has_quorum(now) {
+            Some(Impairment::NoQuorum(leader))
+        } else if self.contacts.is_deaf(leader) {
+            Some(Impairment::Unheard(leader))
+        } else if raft.is_left_behind() {
+            Some(Impairment::DiskFull)
+        } else if raft.disk_stall(now) > self.stall_limit() {
+            Some(Impairment::DiskStalled)
+        } else if raft.commit_index() < marker && now >= due {
+            Some(Impairment::Lagging)
+        } else {
+            None
+        }
+    }
+
+    fn stall_limit(&self) -> Duration {
+        limits::STALL.max(2 * self.config.raft.election_timeout.1)
+    }
+
+    /// Whether this node leads a majority, or is in contact with a leader.
+    pub fn has_quorum(&self, now: Instant) -> bool {
+        let raft = self.replica.raft();
+        let is_connected = |id| id == raft.id() || raft.has_link(id);
+        raft.has_quorum_contact(now)
+            && (!raft.is_leader() || raft.membership().is_quorum(is_connected))
+    }
+
+    pub fn is_reachable(&self, member: ServerId) -> bool {
+        member == self.replica.id() || self.contacts.is_reachable(member)
+    }
+
+    /// Renews the diagnosis. Returns whether to disconnect blocked and subscribed clients.
+    ///
+    /// It needs no deadline: a heartbeat or an election timeout starts a turn often enough.
+    pub fn check_health(&mut self, now: Instant, effects: &mut Vec<Effect>) -> bool {
+        self.health.next_check = now.after(self.config.raft.heartbeat / 2);
+        for (peer, note) in self.contacts.check(&self.config, self.replica.raft(), now) {
+            notes::send(self, peer, &[b"alive", &note.encode()], effects);
+        }
+        self.update_memory_limit();
+        let raft = self.replica.raft();
+        if raft.commit_index() >= self.health.lag_marker.0 {
+            // A node that was cut off is not ready until it has caught up.
+            let allowed = match self.health.impaired {
+                Some((Impairment::Lagging, _)) | None => {
+                    self.stall_limit().max(self.config.client.request_timeout / 2)
+                }
+                Some(_) => Duration::ZERO,
+            };
+            self.health.lag_marker = (raft.leader_commit(), now.after(allowed));
+        }
+        let impairment = self.impairment(now);
+        let timeout = self.config.raft.election_timeout.1;
+        let health = &mut self.health;
+        let since = health.impaired.map_or(now, |(_, since)| since);
+        health.impaired = impairment.map(|impairment| (impairment, since));
+        health.is_out_of_service = impairment.is_some() && now.since(since) >= 2 * timeout;
+        // The leader stops sending to a follower whose disk is stalled long before the check fails.
+        let stalling = (raft.disk_stall(now) > timeout).then_some(Impairment::DiskStalled);
+        health.holds_writes = impairment.or(stalling);
+        self.report_health(now, impairment, now.since(since));
+        let must_disconnect = impairment.is_some()
+            && now.since(since) >= limits::UNAVAILABLE_GRACE.max(4 * timeout)
+            && now >= self.health.next_disconnect;
+        if must_disconnect {
+            self.health.next_disconnect = now.after(limits::UNAVAILABLE_DISCONNECT_INTERVAL);
+        }
+        must_disconnect
+    }
+
+    #[inline]
+    pub fn heard_from(&mut self, now: Instant, peer: ServerId) {
+        if self.contacts.heard(now, peer) {
+            self.health.check_soon();
+        }
+    }
+
+    pub fn receive_alive(&mut self, from: ServerId, note: &[u8]) {
+        if let Some(note) = Alive::decode(note) {
+            let was_deaf = self.contacts.is_deaf(from);
+            self.contacts.receive(from, note);
+            if self.contacts.is_deaf(from) != was_deaf {
+                self.health.check_soon();
+            }
+        }
+    }
+
+    fn report_health(&mut self, now: Instant, impairment: Option<Impairment>, lasted: Duration) {
+        let raft = self.replica.raft();
+        let time_ms = raft.clock.wall(now).map_or(0, |wall| wall.0);
+        let events = &mut self.telemetry.events;
+        let peers = raft.membership().members().iter().filter(|member| member.id != raft.id());
+        let peers = peers.map(|member| (member.id, self.contacts.is_reachable(member.id)));
+        events.observe_peers(time_ms, peers);
+        // An ordinary election is shorter, and has an event of its own.
+        if impairment.is_none() || lasted >= self.config.raft.election_timeout.1 {
+            events.observe_availability(time_ms, impairment.as_ref().map(|cause| cause as _));
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! The memory limit in force.
+//!
+//! Every node stores all data, so the limit is the lowest of this node's own and the defaults of
+//! all voters. A limit that is set explicitly on a follower affects only that node's clients.
+
+use super::Backend;
+use crate::node::clients::Client;
+use crate::proto::message::GrowthRefusal;
+use crate::testing::bugs::{Mutation, is_on};
+use crate::types::Instant;
+
+#[derive(Debug, Default)]
+pub struct MemoryLimit {
+    lowest_default: Option<u64>,
+    was_exceeded: bool,
+    next_warning: Instant,
+}
+
+impl Backend {
+    /// In bytes; 0 means none.
+    #[inline]
+    pub fn memory_limit(&self) -> u64 {
+        match (self.config.limits.max_memory, self.memory.lowest_default) {
+            (0, lowest) => lowest.unwrap_or(0),
+            (own, lowest) => own.min(lowest.unwrap_or(own)),
+        }
+    }
+
+    pub fn update_memory_limit(&mut self) {
+        self.memory.lowest_default =
+            self.contacts.lowest_default_limit(&self.config, self.replica.raft());
+    }
+
+    /// An empty store counts as one byte, so that a limit of 1 refuses all growth, as in Redis.
+    #[inline]
+    pub fn is_over_quota(&self) -> bool {
+        let limit = self.memory_limit();
+        limit > 0 && self.snapshots.used_bytes(&self.replica).max(1) >= limit
+    }
+
+    /// Why this node's clients may not grow the store, according to the leader or the local limit.
+    #[inline]
+    pub fn growth_refusal(&self) -> Option<GrowthRefusal> {
+        // The leader's last message may be older than the entries that this node has applied.
+        let store = self.replica.store();
+        let is_current = |refusal: &GrowthRefusal| {
+            *refusal == GrowthRefusal::Disk
+                || store.committed_bytes().max(1) as u64 >= store.memory_limit
+        };
+        let own = || self.is_over_quota().then_some(GrowthRefusal::Memory);
+        self.replica.raft().growth_refusal().filter(is_current).or_else(own)
+    }
+
+    /// The same for one client's next command. The log decides instead if it enforces this node's
+    /// limit and the client has unapplied writes, which may free memory. It also decides for a
+    /// write in a session, which may be a retry of one that has run.
+    #[inline]
+    pub fn growth_refusal_for(&self, client: &Client) -> Option<GrowthRefusal> {
+        self.growth_refusal().filter(|refusal| {
+            let store = self.replica.store();
+            let (logged, own) = (store.memory_limit, self.memory_limit());
+            let log_decides = client.writing > 0 && logged > 0 && (own == 0 || logged <= own)
+                || client.mark.is_some() && store.is_full();
+            *refusal == GrowthRefusal::Disk || !log_decides || is_on(Mutation::OomIgnoresPipeline)
+        })
+    }
+
+    /// Runs before batches are sent. Returns whether the store has reached the limit.
+    #[inline]
+    pub fn enforce_memory_limit(&mut self, now: Instant) -> bool {
+        let (limit, is_exceeded) = (self.memory_limit(), self.is_over_quota());
+        self.replica.set_memory_limit(now, limit);
+        if std::mem::replace(&mut self.memory.was_exceeded, is_exceeded) != is_exceeded
+            && is_exceeded
+            && !self.snapshots.is_loading()
+            && now >= self.memory.next_warning
+        {
+            self.memory.next_warning = now.after(crate::limits::MEMORY_WARNING_INTERVAL);
+            let is_explicit =
+                self.config.has_explicit_max_memory && limit == self.config.limits.max_memory;
+            let source =
+                if is_explicit { "limits.max_memory" } else { "the smallest voter's memory" };
+            self.notices.push(format!(
+                "memory limit reached: commands that add data get OOM; delete keys, add memory or \
+                 set limits.max_memory limit_bytes={limit} source=\"{source}\""
+            ));
+        }
+        is_exceeded
+    }
+}

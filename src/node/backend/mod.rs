@@ -1,0 +1,214 @@
+//! The components that the frontend dispatches to, and the decisions that need several of them:
+//! whether this node can serve ([`health`]) and whether the store may grow ([`memory`]).
+
+pub mod health;
+mod memory;
+pub mod notes;
+
+use std::time::Duration;
+
+use super::clients::Clients;
+use super::membership::Members;
+use super::notices::Notices;
+use super::replica::Replica;
+use super::replies::loading;
+use super::snapshots::Snapshots;
+use super::status::{Role, Status};
+use super::subscriptions::Subscriptions;
+use super::telemetry::Telemetry;
+use super::telemetry::metrics::{ClientMetrics, MemberMetrics, Metrics, RaftMetrics, StoreMetrics};
+use crate::config::Settings;
+use crate::kv::state::scope::Scope;
+use crate::limits;
+use crate::node::effect::Effect;
+use crate::proto::reply::Reply;
+use crate::raft::RoleName;
+use crate::types::Instant;
+
+/// The components that serve requests. Each keeps its own state private.
+#[derive(Debug)]
+pub struct Backend {
+    pub config: Settings,
+    pub replica: Replica,
+    pub members: Members,
+    pub snapshots: Snapshots,
+    pub subscriptions: Subscriptions,
+    pub clients: Clients,
+    pub telemetry: Telemetry,
+    pub notices: Notices,
+    pub auth: super::auth::Auth,
+    pub contacts: super::contacts::Contacts,
+    pub health: health::Health,
+    pub memory: memory::MemoryLimit,
+}
+
+impl Backend {
+    /// The error to reply with if this node is inactive, removed or loading, and so does not follow
+    /// the cluster's changes.
+    pub fn unavailable_error(&self) -> Option<Reply> {
+        let refused = |text: String| Some(Reply::Error(text.into()));
+        if let Some(reason) = self.members.recovering_reason() {
+            return refused(format!("CLUSTERDOWN this node is inactive: {reason}"));
+        }
+        if self.role() == Role::Removed {
+            return refused("CLUSTERDOWN this node was removed from the cluster".to_owned());
+        }
+        self.snapshots.loading_percent().map(loading)
+    }
+
+    pub fn role(&self) -> Role {
+        match self.replica.raft().role() {
+            _ if self.replica.raft().is_recovering() => Role::Recovering,
+            RoleName::Follower if self.members.is_replaying_to_admission(&self.replica) => {
+                Role::Learner
+            }
+            RoleName::Follower | RoleName::PreCandidate if self.replica.was_removed() => {
+                Role::Removed
+            }
+            RoleName::Follower if self.replica.is_learner() => Role::Learner,
+            RoleName::Follower => Role::Follower,
+            RoleName::PreCandidate => Role::PreCandidate,
+            RoleName::Candidate => Role::Candidate,
+            RoleName::Leader => Role::Leader,
+        }
+    }
+
+    /// See [`Node::status`](crate::node::Node::status).
+    pub fn status(&self) -> Status {
+        Status {
+            server: self.replica.id(),
+            incarnation: self.members.identity().incarnation,
+            role: self.role(),
+            current_term: self.replica.raft().current_term(),
+            leader: self.replica.raft().leader(),
+            commit_index: self.replica.raft().commit_index(),
+            last_applied: self.replica.last_applied(),
+            last_log_index: self.replica.raft().log().last_index(),
+            first_log_index: self.replica.raft().log().first_index(),
+            snapshot: self.replica.raft().snapshot(),
+            receiving: self.replica.raft().receiving(),
+            loading_percent: self.snapshots.loading_percent(),
+        }
+    }
+
+    /// How long a data command may stay undecided. It is short on a node that cannot learn the
+    /// outcome.
+    #[inline]
+    pub fn decision_timeout(&self) -> Duration {
+        let timeout = self.config.client.request_timeout;
+        let is_cut_off = self.replica.raft().is_left_behind()
+            || self.members.is_outside(&self.config, &self.replica);
+        if is_cut_off { timeout.min(self.config.raft.election_timeout.1) } else { timeout }
+    }
+
+    /// Whether the store holds a state that clients may see.
+    pub fn has_visible_state(&self) -> bool {
+        !self.snapshots.is_loading() && !self.replica.machine().is_mid_command()
+    }
+
+    /// Updates the telemetry at the end of a turn.
+    pub fn observe_turn(&mut self, now: Instant, effects: &[Effect]) {
+        let raft = self.replica.raft();
+        self.telemetry.timings.observe_log(now, raft.log().last_index(), raft.commit_index());
+        self.telemetry.events.observe(raft, || raft.clock.wall(now).map_or(0, |wall| wall.0));
+        self.telemetry.tracer.collect(&self.clients, effects);
+    }
+
+    /// Collects the metrics of all components. `blocked` is the frontend's count of blocked
+    /// clients.
+    pub fn metrics(&self, now: Instant, blocked: usize) -> Metrics<'_> {
+        let (raft, store) = (self.replica.raft(), self.replica.store());
+        let totals = store.totals();
+        let databases: Vec<_> = (0..limits::DATABASES)
+            .zip(totals.databases)
+            .map(|(database, (keys, expiring))| match keys == 0 || store.has_savepoint() {
+                true => (keys, expiring),
+                false => {
+                    (store.within(Scope { database, ..Scope::default() }, || store.len()), expiring)
+                }
+            })
+            .collect();
+        let (channels, patterns) = self.subscriptions.subscribers().totals();
+        Metrics {
+            config: &self.config,
+            commands: &self.clients.stats,
+            identity: self.members.identity(),
+            status: self.status(),
+            process: self.telemetry.metrics(now),
+            clients: ClientMetrics {
+                connected: self.clients.len(),
+                blocked,
+                channels,
+                patterns,
+                watches: self.subscriptions.watch_count(),
+            },
+            store: StoreMetrics {
+                keys: databases.iter().map(|(keys, _)| keys).sum(),
+                databases,
+                expiring: totals.expiring,
+                expired: totals.expired.saturating_sub(self.clients.stats.expired_baseline),
+                leases: totals.leases,
+                is_mirror: self.replica.store().is_mirror(),
+                backup_time_ms: self.replica.store().backup_time(),
+                backup_gap_ms: self.replica.store().backup_gap_time(),
+                used_bytes: totals.used_bytes as u64,
+                limit_bytes: self.memory_limit(),
+                sessions: totals.sessions,
+                session_bytes: totals.session_bytes,
+                revision: totals.revision,
+                offset: self.replica.machine().last_applied(),
+            },
+            raft: RaftMetrics {
+                is_joint: raft.membership().is_joint(),
+                durable_index: raft.durable_index(),
+                log_bytes: raft.log().total_bytes(),
+                command_set: self.replica.machine().command_set(),
+                known_command_set: self.replica.known_command_set(),
+                awaited_for_upgrade: self.members.awaited_for_upgrade(&self.replica),
+                lineage: self.members.lineage(),
+                cluster_time: self.replica.unix_time(now),
+                clock_skew_ms: self.replica.clock_skew_ms(now),
+                staleness: raft.staleness(now),
+                refused_messages: raft.refused_messages(),
+                malformed_messages: self.replica.malformed_batches()
+                    + self.members.malformed_requests(),
+                diverging_peers: self.replica.diverging_peers(),
+                has_quorum: self.has_quorum(now),
+                is_available: self.impairment(now).is_none() && !self.snapshots.is_loading(),
+                is_disk_stalled: raft.is_disk_stalled(now),
+                recovering_reason: self.members.recovering_reason(),
+            },
+            members: self.member_metrics(now),
+            snapshots: self.snapshots.metrics(&self.config, &self.replica),
+        }
+    }
+
+    fn member_metrics(&self, now: Instant) -> Vec<MemberMetrics<'_>> {
+        let raft = self.replica.raft();
+        let matches = raft.match_indexes();
+        let members = raft.membership().members().iter().map(|member| {
+            let id = member.id;
+            let is_self = id == self.replica.id();
+            // A connected member is healthy even if another process also uses its id.
+            let is_stray = self.members.is_stray(now, id) && !raft.has_link(id);
+            MemberMetrics {
+                member,
+                is_connected: is_self || raft.has_link(id),
+                is_reachable: self.is_reachable(id),
+                is_recovering: is_self && raft.is_recovering() || is_stray,
+                match_index: if is_self {
+                    Some(raft.durable_index())
+                } else {
+                    matches.get(&id).copied()
+                },
+                last_contact: raft.last_contact(now, id),
+                lag: match raft.is_leader() {
+                    true if is_self => Some(0),
+                    true => raft.lag_of(id),
+                    false => raft.leader().and(self.telemetry.reported_lags.get(&id).copied()),
+                },
+            }
+        });
+        members.collect()
+    }
+}

@@ -1,0 +1,68 @@
+//! Unreplicated, best-effort messages between members.
+//!
+//! A note travels as an admin request of term 0, which every release ignores if it does not know
+//! it.
+
+use super::Backend;
+use crate::node::effect::Effect;
+use crate::proto::admin::{AdminId, decode_args, encode_args};
+use crate::proto::args::{Args, push_arg};
+use crate::proto::message::Message;
+use crate::types::{Boot, Instant, LogIndex, ServerId, Term};
+
+pub fn send(backend: &Backend, to: ServerId, parts: &[&[u8]], effects: &mut Vec<Effect>) {
+    let mut encoded = Vec::new();
+    parts.iter().for_each(|part| push_arg(&mut encoded, part));
+    let words = encode_args(Args::new(parts.len() as u32, &encoded));
+    let id = AdminId { boot: Boot::ZERO, number: 0 };
+    backend.members.send(
+        &backend.replica,
+        to,
+        Message::Admin { id, term: Term::ZERO, words },
+        effects,
+    );
+}
+
+/// Sends every member's lag from the leader to its followers, so that any node can report it.
+pub fn share_progress(backend: &Backend, effects: &mut Vec<Effect>) {
+    let raft = backend.replica.raft();
+    let matches = raft.match_indexes();
+    let lags = matches.keys().flat_map(|id| [id.0, raft.lag_of(*id).unwrap_or(0)]);
+    let lags: Vec<u8> = lags.flat_map(u64::to_le_bytes).collect();
+    for id in matches.keys() {
+        send(backend, *id, &[b"lags", &lags], effects);
+    }
+}
+
+/// Tells followers how far this leader's log is durable, if that lets them commit sooner.
+pub fn announce_synced(backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
+    let raft = backend.replica.raft_mut();
+    let Some((index, followers)) = raft.take_announcement(now) else { return };
+    let [term, index] = [raft.current_term().0, index.0].map(u64::to_le_bytes);
+    for id in followers {
+        send(backend, id, &[b"synced", &term, &index], effects);
+    }
+}
+
+pub fn receive_synced(backend: &mut Backend, from: ServerId, term: &[u8], index: &[u8]) {
+    if let [Ok(term), Ok(index)] = [term, index].map(|it| it.try_into().map(u64::from_le_bytes)) {
+        backend.replica.raft_mut().receive_announcement(from, Term(term), LogIndex(index));
+    }
+}
+
+pub fn parse(words: &[u8]) -> Vec<&[u8]> {
+    decode_args(words).iter().flat_map(Args::iter).collect()
+}
+
+pub fn receive_progress(backend: &mut Backend, from: ServerId, lags: &[u8]) {
+    if backend.replica.raft().leader() == Some(from) {
+        let lags = lags
+            .as_chunks()
+            .0
+            .as_chunks()
+            .0
+            .iter()
+            .map(|[id, lag]| (ServerId(u64::from_le_bytes(*id)), u64::from_le_bytes(*lag)));
+        backend.telemetry.reported_lags = lags.chain([(from, 0)]).collect();
+    }
+}

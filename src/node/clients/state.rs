@@ -1,0 +1,295 @@
+//! The state of a connection: whether its next command can run and, if not, what it waits for.
+//!
+//! A connection's commands take effect in the order in which they were sent. When one cannot be
+//! routed yet, it and all later ones are *parked*: they are kept unrouted, in that order. For
+//! example, a client pipelines `GET a` and, a turn later, `SET a 1`. The read still waits for its
+//! read index, and would see the write if that went ahead. So the write is parked, and the
+//! connection is `Parked(EarlierReads)`. The answer to the read makes it `Scheduled`, and at the
+//! end of that turn the write is routed as if it had just arrived.
+//!
+//! Only this file changes the state. Routing looks for obstacles again, so scheduling a connection
+//! too early is harmless. ARCHITECTURE.md has the state diagram, with what ends each wait and when
+//! it times out. A connection that is cut off keeps its state until the driver reports that it is
+//! gone.
+//!
+//! Parked commands take memory. If the node causes the wait, it stops reading from sockets at a
+//! limit. If the client or an operator does, the wait may be long and must not delay other clients,
+//! so that client is disconnected at a limit of its own.
+
+use std::ops::Range;
+
+use super::{Client, Clients, Origin};
+use crate::limits;
+use crate::node::effect::Effect;
+use crate::node::notices::Notices;
+use crate::node::requests::Requests;
+use crate::proto::reply::Reply;
+use crate::testing::{Mark, reached};
+use crate::types::{ClientId, LogIndex};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum State {
+    /// Its commands are routed as they arrive. None is parked.
+    Ready,
+    /// Its first parked command cannot be routed yet.
+    Parked(Obstacle),
+    /// Its last routed command waits for an event. Later commands are parked.
+    Blocked { command: Origin, event: Event },
+    /// Its parked commands are routed in the next turn that has budget left and a visible store.
+    Scheduled,
+}
+
+/// Why a command cannot be routed yet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Obstacle {
+    /// An earlier read of the connection is unanswered, and must not see this command's effect.
+    EarlierReads,
+    /// The command depends on the results of all earlier ones, as `WATCH` does.
+    EarlierCommands,
+    /// The connection has as many scripts in flight as it may; see [`super::script_window`].
+    ScriptWindow,
+    /// This node must first apply a read index. That also covers this many parked commands.
+    Barrier { commands: usize },
+    /// `CLIENT PAUSE` or `DEBUG SLEEP` is in force.
+    Pause,
+}
+
+/// What a blocked command waits for, apart from its timeout.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Event {
+    /// An element in one of its keys, as `BLPOP` does.
+    Data,
+    /// More nodes to have the connection's last write: `WAIT` and `WAITAOF`.
+    Replicas,
+    /// A snapshot to be durable: `SAVE`.
+    Snapshot,
+    /// Nothing: `DEBUG SLEEP`.
+    Time,
+}
+
+/// How a read barrier has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Barrier {
+    /// This node has applied this read index, which covers everything that was acknowledged before
+    /// the commands arrived.
+    Passed(LogIndex),
+    /// The first command has stopped waiting, and is decided on the local state.
+    Abandoned,
+    /// No read index arrived in time.
+    Failed,
+}
+
+/// A connection's commands that have not been routed yet.
+#[derive(Debug, Default)]
+pub(super) struct Parked {
+    pub requests: Requests,
+    /// Whether their bytes count towards [`ParkedBytes::by_clients`].
+    is_caused_by_client: bool,
+}
+
+/// The bytes of all parked commands, by the cause of their wait.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct ParkedBytes {
+    pub by_node: usize,
+    pub by_clients: usize,
+}
+
+impl ParkedBytes {
+    fn of(&mut self, parked: &Parked) -> &mut usize {
+        if parked.is_caused_by_client { &mut self.by_clients } else { &mut self.by_node }
+    }
+
+    fn reassign(&mut self, parked: &mut Parked, is_caused_by_client: bool) {
+        *self.of(parked) -= parked.requests.bytes();
+        parked.is_caused_by_client = is_caused_by_client;
+        *self.of(parked) += parked.requests.bytes();
+    }
+}
+
+impl Client {
+    #[inline]
+    pub fn state(&self) -> State {
+        self.state
+    }
+
+    /// The event that the connection is blocked on, if any.
+    pub fn blocked_on(&self) -> Option<Event> {
+        if let State::Blocked { event, .. } = self.state { Some(event) } else { None }
+    }
+
+    /// Whether a reply to `origin` is only the result of one attempt by a blocking command.
+    #[inline]
+    pub(super) fn is_attempt(&self, origin: Origin) -> bool {
+        matches!(self.state, State::Blocked { command, event: Event::Data }
+            if command.slot == origin.slot)
+    }
+
+    /// Describes a wait that the client or an operator has caused.
+    fn describe_wait(&self) -> String {
+        match self.state {
+            State::Blocked { event: Event::Time, .. } => "blocked in DEBUG SLEEP".to_owned(),
+            State::Blocked { .. } => {
+                format!("blocked in {}", self.profile.last_command.to_ascii_uppercase())
+            }
+            _ if self.is_behind => "not reading its replies".to_owned(),
+            _ => "blocked in CLIENT PAUSE".to_owned(),
+        }
+    }
+}
+
+impl Clients {
+    /// Parks some commands of a batch. The obstacle matters only if the connection is ready.
+    /// Otherwise they wait for what its earlier commands wait for.
+    pub fn park(
+        &mut self,
+        id: ClientId,
+        (batch, places): (&Requests, Range<usize>),
+        obstacle: Obstacle,
+        notices: &mut Notices,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some((client, totals)) = self.with_parked_bytes(id) else { return };
+        reached(Mark::CommandParked);
+        if client.state == State::Ready {
+            client.state = State::Parked(obstacle);
+        }
+        let parked = &mut client.parked;
+        if parked.requests.is_empty() {
+            parked.is_caused_by_client = client.is_behind
+                || matches!(client.state, State::Blocked { .. } | State::Parked(Obstacle::Pause));
+        } else if client.state == State::Scheduled {
+            // The commands now wait only for the turns of other clients.
+            totals.reassign(parked, false);
+        }
+        let before = parked.requests.bytes();
+        places.for_each(|position| parked.requests.push_from(batch, position));
+        let (bytes, limit) = (parked.requests.bytes(), limits::HELD_CLIENT_BYTES);
+        *totals.of(parked) += bytes - before;
+        if parked.is_caused_by_client && (bytes > limit || totals.by_clients > limits::HELD_BYTES) {
+            let (address, wait) = (client.info.address, client.describe_wait());
+            notices.push(format!(
+                "closed the client at {address}: it sent {bytes} bytes while {wait} (limit {limit})"
+            ));
+            self.take_parked(id);
+            self.cut_off(id, effects);
+        }
+    }
+
+    /// Parks commands for which this turn has no budget left, and schedules them for a later one.
+    pub fn postpone(
+        &mut self,
+        id: ClientId,
+        commands: (&Requests, Range<usize>),
+        notices: &mut Notices,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.park(id, commands, Obstacle::EarlierReads, notices, effects);
+        self.schedule_if_free(id);
+    }
+
+    /// Schedules a connection whose earlier commands are no longer in the way.
+    #[inline]
+    pub(super) fn schedule_if_free(&mut self, id: ClientId) {
+        let Some(client) = self.find(id) else { return };
+        let is_free = match client.state {
+            State::Parked(Obstacle::EarlierReads) => client.reading == 0,
+            State::Parked(Obstacle::EarlierCommands | Obstacle::ScriptWindow) => {
+                client.reading == 0 && client.writing == 0
+            }
+            _ => false,
+        };
+        if is_free {
+            client.state = State::Scheduled;
+            self.scheduled.push(id);
+        }
+    }
+
+    /// Blocks the connection of a command that is being routed.
+    pub fn block(&mut self, command: Origin, event: Event) {
+        if let Some(client) = self.find(command.client) {
+            debug_assert_eq!(client.state, State::Ready, "only a ready connection is routed");
+            client.state = State::Blocked { command, event };
+        }
+    }
+
+    /// Answers the command that blocks a connection.
+    pub fn unblock(&mut self, id: ClientId, reply: Reply, effects: &mut Vec<Effect>) {
+        let Some(client) = self.find(id) else { return };
+        let State::Blocked { command, .. } = client.state else {
+            unreachable!("a wait ends only once");
+        };
+        client.state = match client.parked.requests.is_empty() {
+            true => State::Ready,
+            false => State::Parked(Obstacle::EarlierReads),
+        };
+        self.answer(command, reply, effects);
+        self.schedule_if_free(id);
+    }
+
+    /// Records the outcome of the read barrier that a connection waits for.
+    pub fn end_barrier(&mut self, id: ClientId, outcome: Barrier) {
+        if let Some(client) = self.find(id)
+            && let State::Parked(Obstacle::Barrier { commands }) = client.state
+        {
+            client.barrier = Some((outcome, commands));
+            client.state = State::Parked(Obstacle::EarlierCommands);
+            self.schedule_if_free(id);
+        }
+    }
+
+    /// Releases all connections that wait for the end of a pause.
+    pub fn end_pause(&mut self) {
+        let is_paused = |(_, client): &(_, &Client)| client.state == State::Parked(Obstacle::Pause);
+        let paused: Vec<_> = self.iter_with_ids().filter(is_paused).map(|(id, _)| id).collect();
+        for id in paused {
+            self.find(id).expect("it was just listed").state =
+                State::Parked(Obstacle::EarlierReads);
+            self.schedule_if_free(id);
+        }
+    }
+
+    /// Removes and returns a connection's parked commands, to route or to drop them.
+    pub fn take_parked(&mut self, id: ClientId) -> Requests {
+        let Some((client, totals)) = self.with_parked_bytes(id) else { return Requests::default() };
+        if client.blocked_on().is_none() {
+            client.state = State::Ready;
+        }
+        *totals.of(&client.parked) -= client.parked.requests.bytes();
+        std::mem::take(&mut client.parked.requests)
+    }
+
+    /// Decides again who causes a connection's wait, after its unread output has crossed the
+    /// backpressure threshold. A slow client must not stop the node from reading other sockets.
+    pub fn reassign_parked(&mut self, id: ClientId, is_paused: bool) {
+        if let Some((client, totals)) = self.with_parked_bytes(id) {
+            let is_caused_by_client =
+                client.is_behind || client.blocked_on().is_some() || is_paused;
+            totals.reassign(&mut client.parked, is_caused_by_client);
+        }
+    }
+
+    fn with_parked_bytes(&mut self, id: ClientId) -> Option<(&mut Client, &mut ParkedBytes)> {
+        let client = self.connections.get_mut(id.slot as usize)?.as_mut()?;
+        (client.generation == id.generation).then_some((client, &mut self.parked_bytes))
+    }
+
+    #[inline]
+    pub fn parked_bytes(&self) -> ParkedBytes {
+        self.parked_bytes
+    }
+
+    #[inline]
+    pub fn has_scheduled(&self) -> bool {
+        !self.scheduled.is_empty()
+    }
+
+    /// Takes the scheduled connections, in the order in which they were scheduled.
+    pub fn take_scheduled(&mut self) -> Vec<ClientId> {
+        std::mem::take(&mut self.scheduled)
+    }
+
+    /// Puts back the connections that this turn had no time for. They come first in the next turn.
+    pub fn reschedule(&mut self, ids: impl Iterator<Item = ClientId>) {
+        self.scheduled.splice(..0, ids);
+    }
+}

@@ -1,0 +1,75 @@
+//! Describes a connection as `CLIENT LIST` and `ACL LOG` show it.
+
+use crate::kv::commands::server::clients::ClientKind;
+use crate::limits;
+use crate::node::backend::Backend;
+use crate::node::clients::Client;
+use crate::proto::reply::Protocol;
+use crate::types::{ClientId, Instant};
+
+/// Charges the work of scanning all connections.
+pub fn charge_client_scan(backend: &Backend) {
+    backend.replica.store().work().add(backend.clients.len() * limits::PASSED_WORK);
+}
+
+/// The client's type, as Redis defines it.
+pub fn kind_of(backend: &Backend, id: ClientId) -> ClientKind {
+    match backend.subscriptions.subscribers().count(id)
+        + backend.subscriptions.audience(true).count(id)
+    {
+        0 => ClientKind::Normal,
+        _ => ClientKind::PubSub,
+    }
+}
+
+/// One line of `CLIENT LIST`: Redis's fields, in Redis's order. Those about its buffers are 0,
+/// because client libraries fail without them.
+pub fn client_line(backend: &Backend, id: ClientId, client: &Client, now: Instant) -> String {
+    let queued = client.block.queued();
+    let multi = queued.map_or(-1, |count| i64::try_from(count).expect("a count in memory"));
+    let listeners = &backend.subscriptions;
+    let (channels, patterns) = listeners.subscribers().counts(id);
+    let (database, user) = (client.settings.database, client.user().replace(' ', "-"));
+    let watched = client.block.watched.len();
+    let shards = listeners.audience(true).count(id);
+    let mut flags = String::new();
+    let letters = [
+        ('O', listeners.monitors().has(id)),
+        ('P', kind_of(backend, id) == ClientKind::PubSub),
+        ('x', queued.is_some()),
+        ('b', client.blocked_on().is_some()),
+        ('t', listeners.trackers().has(id)),
+        ('R', listeners.trackers().is_redirect_broken(&backend.clients, id)),
+        ('B', listeners.trackers().broadcasts(id)),
+    ];
+    flags.extend(letters.iter().filter(|(_, is_so)| *is_so).map(|(letter, _)| letter));
+    if flags.is_empty() {
+        flags.push('N');
+    }
+    format!(
+        "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={flags} db={database} \
+             sub={channels} psub={patterns} ssub={shards} multi={multi} watch={watched} qbuf=0 \
+             qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem=0 events=r \
+             cmd={} user={user} redir={} \
+             resp={} lib-name={} lib-ver={}\n",
+        client.info.id,
+        client.info.address,
+        client.info.local_address,
+        client.settings.name,
+        now.since(client.profile.since).as_secs(),
+        now.since(client.profile.active).as_secs(),
+        client.profile.last_command,
+        listeners.trackers().redirection(id),
+        version_number(client.protocol),
+        client.settings.library_name,
+        client.settings.library_version,
+    )
+}
+
+/// The number that `HELLO` uses for a protocol.
+pub fn version_number(protocol: Protocol) -> i64 {
+    match protocol {
+        Protocol::Resp2 => 2,
+        Protocol::Resp3 => 3,
+    }
+}

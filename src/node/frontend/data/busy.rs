@@ -1,0 +1,133 @@
+//! Distinguishes a busy cluster from a failed one.
+//!
+//! Suppose that the leader runs a script for 20 s. Without this file, every command on every node
+//! would time out after `client.request_timeout`, although nothing has failed. So a node that has
+//! had unfinished work for [`limits::LONG_WORK`] and is in contact with a majority postpones its
+//! timeouts. If it is the leader, it also sends its followers a `busy` note with each heartbeat,
+//! and they do the same.
+//!
+//! During a long script, new writes also stay on their own node instead of going to the leader.
+//! There they can still be dropped when their client closes its connection. A client that gives up
+//! and sends its writes again would otherwise run them twice.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::gateway::Gateway;
+use crate::config::Settings;
+use crate::limits;
+use crate::node::backend::{Backend, notes};
+use crate::node::clients::Clients;
+use crate::node::effect::Effect;
+use crate::types::{ClientId, Instant, ServerId};
+
+#[derive(Debug, Default)]
+pub struct Busy {
+    /// Since when this node has had unfinished work at the end of every turn.
+    working_since: Option<Instant>,
+    /// Since when a script has been running at the end of every turn.
+    script_since: Option<Instant>,
+    /// When this node or its leader was last known to do long work while a majority was reachable.
+    seen: Option<Instant>,
+    /// Whether the leader has asked this node to hold new writes back. A timer resets it.
+    pub is_held_by_leader: bool,
+    holds_writes: bool,
+    /// When this leader last sent a note, and whether that note asked followers to hold writes
+    /// back.
+    announced: (Instant, bool),
+    /// The clients that have closed their connection in this turn, while writes were held back.
+    closed: BTreeSet<ClientId>,
+}
+
+impl Busy {
+    /// Whether new batches stay on this node.
+    #[inline]
+    pub fn holds_writes(&self) -> bool {
+        self.holds_writes
+    }
+
+    /// No command times out before this.
+    #[inline]
+    pub fn grace_until(&self, config: &Settings, timeout: Duration) -> Instant {
+        let Some(seen) = self.seen.filter(|_| !config.has_explicit_timeout) else {
+            return Instant::ZERO;
+        };
+        // The majority may have been lost this much earlier, without this node knowing.
+        let uncertainty = 2 * config.raft.election_timeout.1 + config.raft.heartbeat;
+        seen.after(timeout - uncertainty.min(timeout / 2))
+    }
+
+    /// Records a `busy` note from the leader.
+    pub fn leader_is_busy(&mut self, now: Instant, holds_writes: bool) {
+        (self.seen, self.is_held_by_leader) = (Some(now), holds_writes);
+    }
+
+    pub fn client_closed(&mut self, id: ClientId) {
+        if self.holds_writes {
+            self.closed.insert(id);
+        }
+    }
+
+    /// Whether [`Busy::track`] must run even in a turn that leaves no work.
+    #[inline]
+    pub(super) fn is_tracking(&self) -> bool {
+        self.working_since.is_some() || self.is_held_by_leader || self.holds_writes
+    }
+
+    /// Decides at the end of a turn whether to postpone timeouts and to hold writes back.
+    pub(super) fn track(
+        &mut self,
+        backend: &Backend,
+        now: Instant,
+        is_working: bool,
+        runs_script: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        let raft = backend.replica.raft();
+        let is_live = raft.has_quorum_contact(now)
+            && raft.leader().is_some_and(|id| raft.is_leader() || raft.has_link(id));
+        let is_long = has_lasted(&mut self.working_since, is_working, now) && is_live;
+        let is_long_script = has_lasted(&mut self.script_since, runs_script, now);
+        self.holds_writes = is_long_script || self.is_held_by_leader;
+        if is_long {
+            self.seen = Some(now);
+        }
+        // A read-only script on the leader does not stop it from appending the writes of other
+        // nodes. They are held back only if the leader itself holds batches for a trial run.
+        let holds = is_long && is_long_script && backend.replica.holds_batches();
+        let (sent, held) = self.announced;
+        if holds != held || is_long && now.since(sent) >= backend.config.raft.heartbeat {
+            self.announced = (now, holds);
+            let timeout = backend.config.raft.election_timeout.1;
+            // A follower whose messages do not reach this leader must let its commands time out.
+            let is_heard =
+                |id: &ServerId| raft.last_contact(now, *id).is_some_and(|ago| ago < timeout);
+            for id in raft.match_indexes().into_keys().filter(is_heard) {
+                notes::send(backend, id, &[b"busy", &[u8::from(holds)]], effects);
+            }
+        }
+    }
+
+    pub(super) fn drop_writes_of_closed(
+        &mut self,
+        gateway: &mut Gateway,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        let closed = std::mem::take(&mut self.closed);
+        if closed.is_empty() {
+            return;
+        }
+        gateway.withdraw(|id| closed.contains(&id), clients, effects);
+        for id in closed {
+            clients.take_parked(id);
+            clients.close(id, effects);
+        }
+    }
+}
+
+/// Updates the start of a period, and returns whether that period has become long.
+fn has_lasted(since: &mut Option<Instant>, continues: bool, now: Instant) -> bool {
+    *since = since.or(Some(now)).filter(|_| continues);
+    since.is_some_and(|since| now.since(since) >= limits::LONG_WORK)
+}

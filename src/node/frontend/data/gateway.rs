@@ -1,0 +1,541 @@
+//! Batches writes, numbers the batches, and keeps them until they are applied or time out.
+//!
+//! A batch is *open* while writes join it, *waiting* once it is sealed, and *pending* once it has a
+//! number and has been sent to the leader. Suppose that the leader fails after batches 7 and 8 were
+//! sent. The gateway sends both to the new leader under the same numbers. The state machine admits
+//! only a gateway's next number, so each batch takes effect once and in order, however many copies
+//! reach the log.
+//!
+//! The number also decides the reply after a timeout. A batch without one has certainly not run. A
+//! batch with one is in doubt.
+//!
+//! A read that must follow a write waits beside the batch and never enters the log.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::pending_reads::HeldReads;
+use crate::kv::dispatch::Spec;
+use crate::kv::trial::has_script;
+use crate::limits;
+use crate::node::clients::{Clients, Origin};
+use crate::node::effect::Effect;
+use crate::node::replies::{not_done, within};
+use crate::proto::args::Args;
+use crate::proto::batch::{Batch, BatchBuilder, BatchCommand, BatchStatus};
+use crate::proto::message::{BatchId, GatewayId};
+use crate::proto::reply::Reply;
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
+use crate::types::{BatchSeq, Boot, ClientId, Instant, LogIndex};
+
+/// A batch that has no number yet.
+#[derive(Debug)]
+struct UnsentBatch {
+    builder: BatchBuilder,
+    origins: Vec<Origin>,
+    reads: HeldReads,
+    since: Instant,
+    /// The last log index when this batch was first considered for sealing.
+    open_until: Option<LogIndex>,
+    /// It has one command, which contains a script.
+    is_script: bool,
+}
+
+/// A numbered batch that this node has not applied yet.
+#[derive(Debug)]
+pub struct Pending {
+    pub seq: BatchSeq,
+    /// The encoded batch.
+    pub payload: Bytes,
+    /// The origins of its commands, in order; empty once they are answered.
+    pub origins: Vec<Origin>,
+    /// The reads that are interleaved with its commands.
+    pub reads: HeldReads,
+    /// When its first command arrived.
+    pub since: Instant,
+    /// Whether it timed out, and its clients were told that the outcome is unknown.
+    pub is_given_up: bool,
+    pub is_script: bool,
+}
+
+/// All batches of this node's clients.
+#[derive(Debug)]
+pub struct Gateway {
+    boot: Boot,
+    id: Option<GatewayId>,
+    open: Option<UnsentBatch>,
+    waiting: VecDeque<UnsentBatch>,
+    waiting_bytes: usize,
+    pending: VecDeque<Pending>,
+    pending_bytes: usize,
+    next_seq: BatchSeq,
+    /// Whether everything pending has to be sent again.
+    must_resend: bool,
+    /// When a batch was first skipped as a gap. Reset when a batch is applied or all are resent.
+    gap_since: Option<Instant>,
+    /// When a pending batch was last sent.
+    sent: Instant,
+    /// The resends since a batch was last applied.
+    resends: u32,
+    /// The last batch's latency, from its first command until it was applied.
+    took: Duration,
+}
+
+impl Gateway {
+    /// Creates the gateway of this boot. It has no ID until the node is admitted.
+    pub fn new(boot: Boot) -> Gateway {
+        Gateway {
+            boot,
+            id: None,
+            open: None,
+            waiting: VecDeque::new(),
+            waiting_bytes: 0,
+            pending: VecDeque::new(),
+            pending_bytes: 0,
+            next_seq: BatchSeq(1),
+            must_resend: false,
+            gap_since: None,
+            sent: Instant::ZERO,
+            resends: 0,
+            took: Duration::ZERO,
+        }
+    }
+
+    /// Its ID, once this node has applied the entry that admitted it.
+    pub fn id(&self) -> Option<GatewayId> {
+        self.id
+    }
+
+    /// Adopts the ID, if any, that an applied membership or a snapshot gives this gateway.
+    ///
+    /// IDs are never reused, so batches sent under the old one can no longer take effect. They were
+    /// definitely not executed if `has_applied_all`, and are in doubt after a snapshot.
+    pub fn rename(
+        &mut self,
+        id: Option<GatewayId>,
+        has_applied_all: bool,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.id == id {
+            return;
+        }
+        let write = if has_applied_all { left_cluster() } else { overtaken_write() };
+        self.id = id;
+        self.next_seq = BatchSeq(1);
+        self.must_resend = false;
+        self.gap_since = None;
+        self.pending_bytes = 0;
+        for mut pending in std::mem::take(&mut self.pending) {
+            pending.answer_all(&left_cluster(), &write, clients, effects);
+        }
+    }
+
+    /// Whether this process sent the batch.
+    pub fn is_own(&self, id: BatchId) -> bool {
+        self.id == Some(id.gateway) && id.epoch == self.boot
+    }
+
+    /// Whether more commands may be accepted. `limits.rs` describes what happens otherwise.
+    pub fn has_capacity(&self) -> bool {
+        self.waiting_bytes < limits::GATEWAY_WAITING_BYTES
+            && self.waiting.len() < limits::GATEWAY_WINDOW_BATCHES
+    }
+
+    /// The count and bytes of the numbered batches.
+    pub fn pending_held(&self) -> (usize, usize) {
+        (self.pending.len(), self.pending_bytes)
+    }
+
+    /// The count and bytes of the batches that wait for a number.
+    pub fn waiting_held(&self) -> (usize, usize) {
+        (self.waiting.len(), self.waiting_bytes)
+    }
+
+    /// Whether a write can join the open batch, and no earlier one has waited longer than `usual`.
+    pub fn is_prompt(&self, now: Instant, usual: Duration) -> bool {
+        let oldest = self.pending.front().map(|pending| pending.since);
+        let oldest = oldest.or(self.waiting.front().map(|unsent| unsent.since));
+        self.open.as_ref().is_some_and(|unsent| !unsent.is_script)
+            && oldest.is_none_or(|since| now.since(since) <= usual)
+    }
+
+    /// Whether no client awaits an answer.
+    pub fn is_idle(&self) -> bool {
+        let is_decided = self.pending.iter().all(|pending| pending.is_given_up);
+        self.open.is_none() && self.waiting.is_empty() && is_decided
+    }
+
+    /// Adds a write to the open batch, and returns whether it contains a script. Such a command has
+    /// a batch to itself, so that no other shares its limits, its timestamp or its delay.
+    pub fn push_write(
+        &mut self,
+        now: Instant,
+        origin: Origin,
+        command: &'static Spec,
+        args: Args<'_>,
+    ) -> bool {
+        let is_script = has_script(BatchCommand { code: command.code, args });
+        if self
+            .open
+            .as_ref()
+            .is_some_and(|unsent| is_script || unsent.is_script || !unsent.builder.fits(&args))
+        {
+            self.end_batch();
+        }
+        let unsent = self.open_batch(now);
+        unsent.builder.push(command.code, &args);
+        unsent.origins.push(origin);
+        unsent.is_script = is_script;
+        is_script
+    }
+
+    /// Removes the writes of some clients from the batches that have not been sent.
+    pub fn withdraw(
+        &mut self,
+        is_withdrawn: impl Fn(ClientId) -> bool,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.end_batch();
+        for unsent in &mut self.waiting {
+            if !unsent.origins.iter().any(|origin| is_withdrawn(origin.client)) {
+                continue;
+            }
+            self.waiting_bytes -= unsent.bytes();
+            let old = std::mem::take(&mut unsent.builder);
+            let commands = old.commands().zip(std::mem::take(&mut unsent.origins));
+            let mut removed = Vec::new();
+            for (position, (command, origin)) in commands.enumerate() {
+                if is_withdrawn(origin.client) {
+                    removed.push(position);
+                    clients.write_done(origin.client);
+                    clients.answer(origin, withdrawn(), effects);
+                } else {
+                    unsent.builder.push(command.code, &command.args);
+                    unsent.origins.push(origin);
+                }
+            }
+            unsent.reads.close_gaps(&removed);
+            self.waiting_bytes += unsent.bytes();
+        }
+    }
+
+    /// Places a read after the writes now in the open batch. That batch is unsent, so it will be
+    /// appended after every write that was acknowledged before the read arrived.
+    pub fn push_read(
+        &mut self,
+        now: Instant,
+        origin: Origin,
+        command: &'static Spec,
+        args: Args<'_>,
+    ) {
+        let unsent = self.open_batch(now);
+        let position = unsent.builder.len();
+        unsent.reads.push(origin, command, args, position);
+    }
+
+    fn open_batch(&mut self, now: Instant) -> &mut UnsentBatch {
+        self.open.get_or_insert_with(|| UnsentBatch {
+            builder: BatchBuilder::default(),
+            origins: Vec::new(),
+            reads: HeldReads::default(),
+            since: now,
+            open_until: None,
+            is_script: false,
+        })
+    }
+
+    /// The entry whose durability the open batch may wait for: the `last` of the first call.
+    /// Returns `None` if no batch is open or it may not grow.
+    pub fn keep_open_until(&mut self, last: LogIndex) -> Option<LogIndex> {
+        let unsent = self.open.as_mut()?;
+        let may_grow = unsent.bytes() < limits::PENDING_BATCH_BYTES && !unsent.is_script;
+        may_grow.then(|| *unsent.open_until.get_or_insert(last))
+    }
+
+    /// Seals the open batch, which then waits for a number.
+    pub fn end_batch(&mut self) {
+        if let Some(unsent) = self.open.take() {
+            self.waiting_bytes += unsent.bytes();
+            self.waiting.push_back(unsent);
+        }
+    }
+
+    /// Numbers the oldest waiting batch and returns its payload for sending. Returns `None` if the
+    /// window is full or this node is not admitted yet.
+    pub fn number_next(&mut self, now: Instant) -> Option<Bytes> {
+        let gateway = self.id?;
+        let next_bytes = self.waiting.front()?.bytes();
+        let has_capacity = self.pending_bytes + next_bytes <= limits::GATEWAY_WINDOW_BYTES
+            && self.pending.len() < limits::GATEWAY_WINDOW_BATCHES;
+        if !has_capacity && !self.pending.is_empty() {
+            return None;
+        }
+        let UnsentBatch { builder, origins, reads, since, is_script, .. } =
+            self.waiting.pop_front()?;
+        self.waiting_bytes -= next_bytes;
+        let seq = self.next_seq;
+        self.next_seq = seq.next();
+        let payload = builder.finish(BatchId { gateway, epoch: self.boot, seq });
+        let pending = Pending {
+            seq,
+            payload: payload.clone(),
+            origins,
+            reads,
+            since,
+            is_given_up: false,
+            is_script,
+        };
+        self.pending_bytes += pending.bytes();
+        self.pending.push_back(pending);
+        self.sent = now;
+        Some(payload)
+    }
+
+    /// The writes of the batch that was numbered last.
+    pub fn newest_origins(&self) -> &[Origin] {
+        self.pending.back().map_or(&[], |pending| &pending.origins)
+    }
+
+    /// Schedules a resend of all pending batches, after a leader change or a reconnection.
+    pub fn resend(&mut self) {
+        self.must_resend = true;
+        self.resends = 0;
+    }
+
+    /// Schedules a resend after a timeout. The batches may still be in flight on a slow link, so
+    /// the timeout backs off; otherwise copies would fill the link faster than it drains.
+    pub fn resend_unanswered(&mut self) {
+        self.must_resend = true;
+        self.resends += 1;
+    }
+
+    /// Records that a batch was skipped because an earlier one was lost. All pending batches must
+    /// be resent, but not once per skipped batch. The last copies may still be in flight, so the
+    /// resend waits until [`resend_deadline`](Gateway::resend_deadline).
+    pub fn note_gap(&mut self, now: Instant) {
+        reached(Mark::GapSeen);
+        self.gap_since.get_or_insert(now);
+    }
+
+    /// Whether a gap was seen since the last resend.
+    pub fn has_seen_gap(&self) -> bool {
+        self.gap_since.is_some()
+    }
+
+    /// Returns the batches to resend now, in order.
+    pub fn take_resend(&mut self, now: Instant) -> Vec<Bytes> {
+        if !std::mem::take(&mut self.must_resend) {
+            return Vec::new();
+        }
+        self.sent = now;
+        if self.gap_since.take().is_some() && !self.pending.is_empty() {
+            reached(Mark::GapSentAgain);
+        }
+        if is_on(Mutation::NeverSendsAgain) {
+            return Vec::new();
+        }
+        if is_on(Mutation::RetryRenumbers) {
+            self.renumber();
+        }
+        self.pending.iter().map(|pending| pending.payload.clone()).collect()
+    }
+
+    /// A deliberate bug for mutation testing: gives all pending batches new numbers.
+    fn renumber(&mut self) {
+        for pending in &mut self.pending {
+            let batch = Batch::decode(&pending.payload).expect("the gateway built it");
+            let mut builder = BatchBuilder::default();
+            batch.commands().for_each(|command| builder.push(command.code, &command.args));
+            pending.seq = self.next_seq;
+            self.next_seq = pending.seq.next();
+            pending.payload = builder.finish(BatchId { seq: pending.seq, ..batch.id });
+        }
+    }
+
+    /// Removes the oldest pending batch, which is being applied.
+    pub fn applied(&mut self, now: Instant, seq: BatchSeq) -> Pending {
+        let pending = self.pending.pop_front().expect("exactly-once: what is applied was pending");
+        assert_eq!(pending.seq, seq, "exactly-once: batches take effect in order");
+        self.pending_bytes -= pending.bytes();
+        self.gap_since = None;
+        self.resends = 0;
+        self.took = now.since(pending.since);
+        pending
+    }
+
+    /// Answers the pending batches that an installed snapshot covers. They took effect, but the
+    /// snapshot lacks their replies.
+    pub fn overtaken(
+        &mut self,
+        epoch: Boot,
+        last_seq: BatchSeq,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        while epoch == self.boot
+            && let Some(front) = self.pending.front()
+            && front.seq <= last_seq
+        {
+            let mut pending = self.pending.pop_front().expect("just seen");
+            self.pending_bytes -= pending.bytes();
+            pending.answer_all(&overtaken_read(), &overtaken_write(), clients, effects);
+        }
+    }
+
+    /// When [`time_out`](Gateway::time_out) is due.
+    pub fn deadline(&self, timeout: Duration) -> Instant {
+        let undecided = self.pending.iter().find(|pending| !pending.is_given_up);
+        let oldest_pending = undecided.map(|pending| pending.since);
+        let waiting = self.waiting.front().or(self.open.as_ref());
+        let oldest_waiting = waiting.map(|unsent| unsent.since);
+        let oldest = [oldest_pending, oldest_waiting].into_iter().flatten().min();
+        oldest.map_or(Instant::NEVER, |since| since.after(timeout))
+    }
+
+    /// When to resend the pending batches: after at least `resend_after`, or `gap_timeout` after a
+    /// gap was seen.
+    pub fn resend_deadline(&self, resend_after: Duration, gap_timeout: Duration) -> Instant {
+        if self.pending.is_empty() || self.must_resend {
+            return Instant::NEVER;
+        }
+        match self.gap_since {
+            // Batches sent since then also follow the gap.
+            Some(since) => since.after(gap_timeout),
+            // High latency suggests a slow link, which copies would saturate.
+            None => {
+                let usual = (2 * self.took).min(limits::RESEND_SHARE * resend_after);
+                self.sent.after(usual.max(resend_after * (1 << self.resends.min(2))))
+            }
+        }
+    }
+
+    /// Drops the batches that have waited for a number for `timeout`. They have certainly not run.
+    pub fn refuse_unsent(
+        &mut self,
+        now: Instant,
+        timeout: Duration,
+        reply: impl Fn() -> Reply,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.open.as_ref().is_some_and(|unsent| now >= unsent.since.after(timeout)) {
+            self.end_batch();
+        }
+        while let Some(front) = self.waiting.front()
+            && now >= front.since.after(timeout)
+        {
+            reached(Mark::UnnumberedTimedOut);
+            let unsent = self.waiting.pop_front().expect("just seen");
+            self.waiting_bytes -= unsent.bytes();
+            let reply = reply();
+            for origin in unsent.origins.iter().copied().chain(unsent.reads.origins()) {
+                clients.write_done(origin.client);
+                clients.answer(origin, reply.clone(), effects);
+            }
+        }
+    }
+
+    /// Answers the batches that are undecided after `timeout`. An unnumbered batch was definitely
+    /// not executed and is dropped. A numbered one is in doubt. It is emptied but keeps its number,
+    /// so its commands are not resent and later batches see no gap.
+    pub fn time_out(
+        &mut self,
+        now: Instant,
+        timeout: Duration,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.refuse_unsent(now, timeout, || not_done(timeout), clients, effects);
+        for pending in &mut self.pending {
+            if pending.is_given_up || now < pending.since.after(timeout) {
+                continue;
+            }
+            self.pending_bytes -= pending.bytes();
+            pending.give_up(timeout, clients, effects);
+            self.pending_bytes += pending.bytes();
+        }
+        if is_on(Mutation::GivenUpLeavesGap) {
+            self.pending.retain(|pending| !pending.is_given_up);
+            self.pending_bytes = self.pending.iter().map(Pending::bytes).sum();
+        }
+    }
+}
+
+impl UnsentBatch {
+    fn bytes(&self) -> usize {
+        self.builder.bytes() + self.reads.bytes()
+    }
+}
+
+impl Pending {
+    fn bytes(&self) -> usize {
+        self.payload.len() + self.reads.bytes()
+    }
+
+    fn give_up(&mut self, timeout: Duration, clients: &mut Clients, effects: &mut Vec<Effect>) {
+        reached(Mark::BatchEmptied);
+        self.is_given_up = true;
+        let batch = Batch::decode(&self.payload).expect("the gateway built it");
+        self.payload = batch.emptied(BatchStatus::GivenUp);
+        let is_failure = is_on(Mutation::MaybeReportedAsFailure);
+        let write = if is_failure { not_done(timeout) } else { in_doubt(timeout) };
+        // A read has no effect, so it is never in doubt.
+        self.answer_all(&not_done(timeout), &write, clients, effects);
+    }
+
+    /// Answers all reads and writes of this batch.
+    fn answer_all(
+        &mut self,
+        read: &Reply,
+        write: &Reply,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        let reads = std::mem::take(&mut self.reads);
+        for origin in reads.origins() {
+            clients.write_done(origin.client);
+            clients.answer(origin, read.clone(), effects);
+        }
+        for origin in std::mem::take(&mut self.origins) {
+            clients.write_done(origin.client);
+            clients.answer(origin, write.clone(), effects);
+        }
+    }
+}
+
+/// The error for a command that was not executed because this node left or rejoined the cluster.
+fn left_cluster() -> Reply {
+    let text = "CLUSTERDOWN this node left or rejoined the cluster; the command was not executed";
+    Reply::Error(text.into())
+}
+
+fn withdrawn() -> Reply {
+    let text = "CLUSTERDOWN the connection was closed while a script was running; the command was \
+                not executed";
+    Reply::Error(text.into())
+}
+
+/// The error for a write whose batch an installed snapshot covers.
+fn overtaken_write() -> Reply {
+    let text = "INDOUBT this node was brought up to date by a snapshot; the command may or may not \
+                have been executed";
+    Reply::Error(text.into())
+}
+
+/// The error for a read in such a batch.
+fn overtaken_read() -> Reply {
+    let text = "CLUSTERDOWN this node was brought up to date by a snapshot; the command was not \
+                executed";
+    Reply::Error(text.into())
+}
+
+/// The error for a write that may have been executed, or may still be.
+fn in_doubt(timeout: Duration) -> Reply {
+    let why = within(timeout, "no majority confirmed the command");
+    Reply::Error(format!("INDOUBT {why}; it may or may not have been executed").into())
+}

@@ -1,0 +1,73 @@
+//! A read that takes several turns, such as a huge MGET or a read-only transaction.
+//!
+//! It must see one state, so nothing is applied until it ends. No other read starts meanwhile, or
+//! overlapping reads could starve writes.
+
+use std::sync::Arc;
+
+use crate::kv::acl::User;
+use crate::kv::dispatch::Spec;
+use crate::kv::dispatch::{Executor, Resume};
+use crate::kv::rng::Rng;
+use crate::kv::script::Halt;
+use crate::kv::table::TABLE;
+use crate::node::backend::Backend;
+use crate::node::clients::Origin;
+use crate::node::effect::Effect;
+use crate::proto::args::Args;
+use crate::types::Instant;
+
+#[derive(Debug)]
+pub struct LongRead {
+    pub origin: Origin,
+    spec: &'static Spec,
+    count: u32,
+    encoded_args: Vec<u8>,
+    resume: Resume,
+    user: Option<Arc<User>>,
+}
+
+impl LongRead {
+    pub fn new(
+        origin: Origin,
+        spec: &'static Spec,
+        args: Args<'_>,
+        resume: Resume,
+        user: Option<Arc<User>>,
+    ) -> LongRead {
+        LongRead {
+            origin,
+            spec,
+            count: args.len() as u32,
+            encoded_args: args.encoded().to_vec(),
+            resume,
+            user,
+        }
+    }
+
+    /// Runs one slice. Returns the read if it needs another.
+    pub fn advance(
+        mut self,
+        backend: &mut Backend,
+        now: Instant,
+        rng: &Rng,
+        effects: &mut Vec<Effect>,
+    ) -> Option<LongRead> {
+        if !backend.clients.awaits(self.origin) {
+            // The client is gone. A script must still run to its end, which frees its memory in
+            // slices.
+            match backend.replica.store().scripts.has_script() {
+                true => backend.replica.store().scripts.stop(Halt::Killed),
+                false => return None,
+            }
+        }
+        let context = backend.replica.read_context(now, rng);
+        let until = context.store.work().until(backend.config.limits.turn_work);
+        let args = Args::new(self.count, &self.encoded_args);
+        let executor = Executor::for_read(&TABLE, &context, until).with_user(self.user.clone());
+        let run = || executor.run(self.spec, args, &mut self.resume);
+        let Some(reply) = context.store.within(self.origin.scope, run) else { return Some(self) };
+        backend.clients.answer(self.origin, reply, effects);
+        None
+    }
+}

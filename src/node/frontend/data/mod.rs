@@ -1,0 +1,330 @@
+//! The path of data commands: writes through the log, and reads through a read index.
+//!
+//! A command that gets here has passed all checks and no longer depends on the state of its
+//! connection. It takes one of three ways:
+//!
+//! - A write joins the open batch of the [`gateway`], and is answered when this node applies that
+//!   batch ([`writes`]).
+//! - A read joins this turn's group, and is answered when this node has applied the group's read
+//!   index ([`reads`]).
+//! - A read after an unapplied write of its connection waits beside the batch. In `SET a 1`,
+//!   `GET a`, `SET a 2`, the read is evaluated between the two writes while the batch is applied.
+//!   It needs no read index, and is not logged.
+//!
+//! Batches and groups fail after `client.request_timeout`, unless [`busy`] has seen that the
+//! cluster is only slow. A read that needs more than one turn continues as a [`long_read`] or, if
+//! it is `KEYS`, in [`listings`].
+
+mod busy;
+mod gateway;
+mod listings;
+mod long_read;
+mod pending_reads;
+mod reads;
+mod writes;
+
+use std::time::Duration;
+
+use busy::Busy;
+use gateway::Gateway;
+use listings::Listings;
+use long_read::LongRead;
+use pending_reads::Responder;
+pub use pending_reads::{KEY_EXISTS, probe};
+use reads::Reads;
+use writes::OwnBatch;
+
+use crate::config::Settings;
+use crate::kv::dispatch::logged::Logged;
+use crate::kv::dispatch::{CommandArgs, ReadMode, Trait};
+use crate::kv::engine::work::Until;
+use crate::kv::rng::Rng;
+use crate::kv::table::TABLE;
+use crate::limits;
+use crate::node::backend::Backend;
+use crate::node::clients::{Clients, Origin};
+use crate::node::effect::Effect;
+use crate::node::replies::{loading, not_done, not_executed};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
+use crate::types::{Boot, ClientId, Instant};
+
+/// All data commands between their routing and their reply.
+#[derive(Debug)]
+pub struct DataPath {
+    pub gateway: Gateway,
+    pub reads: Reads,
+    pub busy: Busy,
+    /// This node's own batch, while it is being applied.
+    own_batch: Option<OwnBatch>,
+    listings: Listings,
+    long_read: Option<LongRead>,
+    /// This turn's work budget for commands that are answered immediately.
+    immediate_until: Until,
+    /// Whether the last write was a script that has filled its connection's window. The caller that
+    /// routed it resets this.
+    pub has_filled_window: bool,
+    pub rng: Rng,
+}
+
+impl DataPath {
+    pub fn new(config: &Settings, boot: Boot, seed: u64) -> DataPath {
+        DataPath {
+            gateway: Gateway::new(boot),
+            reads: Reads::new(boot, config.limits.turn_work),
+            busy: Busy::default(),
+            own_batch: None,
+            listings: Listings::default(),
+            long_read: None,
+            immediate_until: Until::default(),
+            has_filled_window: false,
+            rng: Rng::new(seed),
+        }
+    }
+
+    /// Whether no data command waits for a reply.
+    pub fn is_idle(&self) -> bool {
+        self.gateway.is_idle()
+            && self.reads.is_idle()
+            && self.listings.is_empty()
+            && !self.has_long_read()
+    }
+
+    #[inline]
+    pub fn has_long_read(&self) -> bool {
+        self.long_read.is_some()
+    }
+
+    /// Whether a long read or a half-applied command keeps other commands away from the store.
+    #[inline]
+    pub fn is_store_busy(&self, backend: &Backend) -> bool {
+        let is_exposed = is_on(Mutation::TrialIsVisible) && backend.replica.is_in_trial();
+        self.has_long_read() || backend.replica.machine().is_mid_command() && !is_exposed
+    }
+
+    /// Whether a script on this node has started and not ended.
+    pub fn runs_script(&self, backend: &Backend) -> bool {
+        backend.replica.is_running_script()
+            || self.has_long_read() && backend.replica.store().scripts.has_script()
+    }
+
+    /// Grants a turn's worth of work to the commands that are answered immediately.
+    #[inline]
+    pub fn renew_budget(&mut self, backend: &Backend) {
+        self.immediate_until =
+            backend.replica.store().work().until(backend.config.limits.turn_work);
+    }
+
+    /// Whether immediate commands have used up their budget, or the store is busy.
+    #[inline]
+    pub fn is_budget_spent(&self, backend: &Backend) -> bool {
+        backend.replica.store().work().is_over(self.immediate_until) || self.is_store_busy(backend)
+    }
+
+    /// Routes a data command. A read must be `in_batch` if a write of its connection is unapplied.
+    pub fn route(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        origin: Origin,
+        (command, args): CommandArgs<'_>,
+        in_batch: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        backend.telemetry.tracer.begin(now, origin, command);
+        if command.is_write() {
+            count_in_batch(&mut backend.clients, origin.client);
+            match backend.clients.find(origin.client).and_then(|client| client.mark.take()) {
+                None => {
+                    backend.clients.note_write(origin);
+                    self.push_scoped(backend, now, origin, (command, args), command);
+                }
+                Some(mark) => {
+                    let marked =
+                        Logged::InSession { mark, inner: command.logged(args) }.encode(&TABLE);
+                    self.push_scoped(backend, now, origin, (marked.spec, marked.args()), command);
+                }
+            }
+        } else if in_batch {
+            count_in_batch(&mut backend.clients, origin.client);
+            self.gateway.push_read(now, origin, command, args);
+        } else {
+            self.route_read(backend, now, origin, (command, args), effects);
+        }
+        if command.has(Trait::ListsKeys) {
+            backend.clients.note_listing(origin);
+        }
+    }
+
+    /// Routes a read that follows no unapplied write on its connection.
+    fn route_read(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        origin: Origin,
+        (command, args): CommandArgs<'_>,
+        effects: &mut Vec<Effect>,
+    ) {
+        // An earlier pending read will see a later state, so this one must not overtake it.
+        let Some(client) = backend.clients.get(origin.client) else { return };
+        let (follows_read, read_mode) = (client.reading > 0, client.settings.read_mode);
+        let is_at_once = match read_mode {
+            ReadMode::Linearizable => false,
+            ReadMode::Lease => {
+                backend.replica.raft_mut().note_lease_read(now);
+                let is_current =
+                    !backend.replica.has_unapplied() && backend.replica.overdue(now).is_none();
+                !follows_read && backend.replica.raft().has_lease(now) && is_current
+            }
+            ReadMode::Stale => true,
+        };
+        if is_at_once && read_mode == ReadMode::Lease {
+            reached(Mark::LeaseRead);
+        }
+        // The connection's deferred reads go first.
+        let has_time = !follows_read && !self.is_budget_spent(backend);
+        if is_at_once && has_time {
+            let context = backend.replica.read_context(now, &self.rng);
+            let mut responder = Responder {
+                clients: &mut backend.clients,
+                subscriptions: &mut backend.subscriptions,
+                listings: &mut self.listings,
+                long_read: &mut self.long_read,
+                slice_work: backend.config.limits.turn_work,
+                script_settings: *backend.replica.script_settings(),
+                effects,
+            };
+            responder.answer(origin, command, &context, args);
+        } else {
+            if let Some(client) = backend.clients.find(origin.client) {
+                client.reading += 1;
+            }
+            match is_at_once {
+                true => self.reads.defer(now, origin, command, args),
+                false => self.reads.push(now, origin, command, args),
+            }
+        }
+    }
+
+    /// Whether reads are ready, and only wait for a turn in which the store is free.
+    #[inline]
+    pub fn has_ready_reads(&self, backend: &Backend) -> bool {
+        self.reads.is_cut_short() && !backend.snapshots.is_loading() || !self.listings.is_empty()
+    }
+
+    /// When the oldest batch or group times out, or something must be sent again.
+    #[inline]
+    pub fn deadline(&self, backend: &Backend) -> Instant {
+        let timeout = backend.decision_timeout();
+        let grace = self.busy.grace_until(&backend.config, timeout);
+        let failure = self.gateway.deadline(timeout).min(self.reads.deadline(timeout)).max(grace);
+        let read_resend = self.reads.resend_deadline(backend.config.resend_after());
+        failure.min(self.resend_deadline(backend)).min(read_resend)
+    }
+
+    /// Fails the commands that have been undecided for too long, or all of them if `is_exiting`,
+    /// and schedules the resends that are due. Returns `false` if no command could time out.
+    #[inline]
+    pub fn time_out(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        is_exiting: bool,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let timeout = if is_exiting { Duration::ZERO } else { backend.decision_timeout() };
+        let may_fail = is_exiting || now >= self.busy.grace_until(&backend.config, timeout);
+        if may_fail {
+            let cause = backend.health.holds_writes().filter(|_| !is_exiting);
+            // When the cause is a lost majority, the default error is just as precise.
+            if let Some(cause) = cause.filter(|cause| cause.is_local()) {
+                let reply = || not_executed(cause);
+                self.gateway.refuse_unsent(now, timeout, reply, &mut backend.clients, effects);
+            }
+            self.gateway.time_out(now, timeout, &mut backend.clients, effects);
+            self.reads.time_out(now, timeout, &mut backend.clients, effects);
+        }
+        self.reads.ask_overdue_again(now, backend.config.resend_after());
+        if now >= self.resend_deadline(backend) {
+            self.gateway.resend_unanswered();
+        }
+        may_fail
+    }
+
+    /// Schedules everything pending to be sent to the leader again.
+    pub fn resend_all(&mut self, backend: &Backend) {
+        self.gateway.resend();
+        self.reads.start_over(backend.replica.raft().commit_index());
+    }
+
+    /// Closes this turn's write batch and read group.
+    #[inline]
+    pub fn seal_turn(&mut self, backend: &Backend) {
+        if !self.keeps_batch_open(backend) {
+            self.gateway.end_batch();
+        }
+        self.reads.end_turn(backend.replica.last_applied());
+    }
+
+    /// Notes whether this turn leaves work unfinished. It must run before batches are sent.
+    #[inline]
+    pub fn observe_work(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
+        let is_working = self.is_store_busy(backend)
+            || backend.replica.is_sequencing(now, limits::LONG_WORK)
+            || backend.replica.has_entry_ready() && backend.snapshots.may_apply(&backend.replica);
+        if is_working || self.busy.is_tracking() {
+            self.busy.drop_writes_of_closed(&mut self.gateway, &mut backend.clients, effects);
+            self.busy.track(backend, now, is_working, self.runs_script(backend), effects);
+        }
+    }
+
+    /// Runs the next slice of the long read, if there is one.
+    #[inline]
+    pub fn advance_long_read(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.has_long_read() {
+            let read = self.long_read.take();
+            self.long_read = read.and_then(|read| read.advance(backend, now, &self.rng, effects));
+        }
+    }
+
+    /// Runs the next slice of one `KEYS` command, if there is one.
+    #[inline]
+    pub fn advance_listings(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
+        if self.listings.is_empty() || self.is_store_busy(backend) {
+            return;
+        }
+        if let Some(percent) = backend.snapshots.loading_percent() {
+            // The state machine is incomplete while a snapshot is loading.
+            for origin in self.listings.abandon() {
+                backend.clients.answer(origin, loading(percent), effects);
+            }
+        }
+        self.listings.advance(backend.replica.store(), &mut backend.clients, effects);
+    }
+
+    /// Refuses every read that takes several turns, because the node is stopping.
+    pub fn refuse_long_reads(&mut self, clients: &mut Clients, effects: &mut Vec<Effect>) {
+        let read = self.long_read.take().map(|read| read.origin);
+        for origin in self.listings.abandon().chain(read) {
+            clients.answer(origin, not_done(Duration::ZERO), effects);
+        }
+    }
+
+    /// Refuses the long read, because a snapshot is about to replace the state.
+    pub fn abort_long_read(&mut self, clients: &mut Clients, effects: &mut Vec<Effect>) {
+        if let Some(read) = self.long_read.take() {
+            clients.answer(read.origin, loading(0), effects);
+        }
+    }
+}
+
+fn count_in_batch(clients: &mut Clients, id: ClientId) {
+    if let Some(client) = clients.find(id) {
+        client.writing += 1;
+    }
+}

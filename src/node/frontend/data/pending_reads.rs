@@ -1,0 +1,230 @@
+//! Reads that wait for a read index or for their position in a batch.
+//!
+//! A read keeps its arguments and is evaluated once, when it is released.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::listings::Listings;
+use super::long_read::LongRead;
+use crate::kv::acl;
+use crate::kv::commands::collections::blocking::with_wait;
+use crate::kv::dispatch::Trait;
+use crate::kv::dispatch::{Executor, prefetch_keys};
+use crate::kv::dispatch::{ReadContext, Spec};
+use crate::kv::engine::work::Until;
+use crate::kv::error::CommandError;
+use crate::kv::state::scripts::ScriptSettings;
+use crate::kv::state::store::Store;
+use crate::kv::table::TABLE;
+use crate::limits;
+use crate::node::clients::{Client, Clients, Login, Origin};
+use crate::node::effect::Effect;
+use crate::node::subscriptions::Subscriptions;
+use crate::node::telemetry::latencies::Took;
+use crate::node::telemetry::slowlog::Slowlog;
+use crate::proto::args::Args;
+use crate::proto::reply::Reply;
+use crate::types::{ClientId, ClusterTime};
+
+/// Reads that wait for their client's output to drain.
+pub type ThrottledReads = BTreeMap<ClientId, HeldReads>;
+
+/// Reads in arrival order, with their arguments in one buffer.
+#[derive(Default, Debug)]
+pub struct HeldReads {
+    arena: Vec<u8>,
+    reads: Vec<HeldRead>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct HeldRead {
+    origin: Origin,
+    command: &'static Spec,
+    count: u32,
+    start: usize,
+    end: usize,
+    /// How many commands of its batch come before it.
+    position: usize,
+}
+
+impl HeldReads {
+    /// Adds a read that follows `position` commands of its batch.
+    pub fn push(
+        &mut self,
+        origin: Origin,
+        command: &'static Spec,
+        args: Args<'_>,
+        position: usize,
+    ) {
+        let start = self.arena.len();
+        self.arena.extend_from_slice(args.encoded());
+        let (end, count) = (self.arena.len(), args.len() as u32);
+        self.reads.push(HeldRead { origin, command, count, start, end, position });
+    }
+
+    fn args(&self, read: &HeldRead) -> Args<'_> {
+        Args::new(read.count, &self.arena[read.start..read.end])
+    }
+
+    /// Adjusts the positions after the commands at the sorted `removed` positions left the batch.
+    pub fn close_gaps(&mut self, removed: &[usize]) {
+        for read in &mut self.reads {
+            read.position -= removed.partition_point(|position| *position < read.position);
+        }
+    }
+
+    /// Bytes of arguments.
+    pub fn bytes(&self) -> usize {
+        self.arena.len()
+    }
+
+    /// The origins of the reads, in order.
+    pub fn origins(&self) -> impl Iterator<Item = Origin> {
+        self.reads.iter().map(|read| read.origin)
+    }
+
+    /// Records the latency of all reads, and adds them to the slow log if it was high.
+    pub fn note_time(
+        &self,
+        took: Duration,
+        at: ClusterTime,
+        clients: &mut Clients,
+        slowlog: &mut Slowlog,
+    ) {
+        let bucket = Took::of(took);
+        for read in &self.reads {
+            slowlog.latencies.count(read.command.code, bucket);
+        }
+        if !slowlog.is_slow(took) {
+            return;
+        }
+        let passed = slowlog.note_all(at, took, self.reads.len());
+        for read in &self.reads[passed..] {
+            slowlog.note(at, took, read.origin, (read.command, self.args(read)), clients);
+        }
+    }
+
+    /// Whether read number `next` exists and follows at most `position` commands.
+    pub fn is_due(&self, next: usize, position: usize) -> bool {
+        self.reads.get(next).is_some_and(|read| read.position <= position)
+    }
+
+    /// Answers the reads from `next` on that follow at most `position` commands, within the turn's
+    /// budget. Returns the index of the first remaining read. Reads of clients under backpressure
+    /// move to `throttled`, if that is given.
+    pub fn release(
+        &self,
+        next: usize,
+        position: usize,
+        until: Until,
+        context: &ReadContext<'_>,
+        responder: &mut Responder<'_>,
+        mut throttled: Option<&mut ThrottledReads>,
+    ) -> usize {
+        let mut next = next;
+        while self.is_due(next, position) && !context.store.work().is_over(until) {
+            if next.is_multiple_of(limits::WARMED_KEYS) {
+                let ahead = self.reads[next..].iter().take(limits::WARMED_KEYS);
+                let ahead = ahead.filter(|read| read.origin.scope.database == 0);
+                prefetch_keys(context.store, ahead.map(|read| (read.command, self.args(read))));
+            }
+            let read = self.reads[next];
+            let args = self.args(&read);
+            if let Some(throttled) = &mut throttled
+                && responder.clients.throttles_read(read.origin.client)
+            {
+                let held = throttled.entry(read.origin.client).or_default();
+                held.push(read.origin, read.command, args, 0);
+            } else if responder.clients.awaits(read.origin) {
+                responder.answer(read.origin, read.command, context, args);
+            }
+            next += 1;
+        }
+        next
+    }
+}
+
+/// The result of a probe that has found a key. No blocking command has this reply.
+pub const KEY_EXISTS: Reply = Reply::OK;
+
+/// Checks whether a blocking write such as `BLPOP` would find any of its keys, without running it.
+pub fn probe(store: &Store, command: &Spec, args: Args<'_>) -> Reply {
+    let exists = with_wait(command, args, |wait| wait.keys.iter().any(|key| store.contains(key)));
+    if exists == Some(true) { KEY_EXISTS } else { Reply::NilArray }
+}
+
+/// What is needed to deliver the result of a read.
+pub struct Responder<'a> {
+    pub clients: &'a mut Clients,
+    pub subscriptions: &'a mut Subscriptions,
+    pub listings: &'a mut Listings,
+    pub long_read: &'a mut Option<LongRead>,
+    /// The work after which one read is interrupted.
+    pub slice_work: u64,
+    pub script_settings: ScriptSettings,
+    pub effects: &'a mut Vec<Effect>,
+}
+
+impl Responder<'_> {
+    /// Answers one read. A read that would stall the loop is started here and answered later.
+    pub fn answer(
+        &mut self,
+        origin: Origin,
+        command: &'static Spec,
+        context: &ReadContext<'_>,
+        args: Args<'_>,
+    ) {
+        let (store, mut user) = (context.store, None);
+        if !store.users().is_empty() {
+            let client = self.clients.get(origin.client);
+            user = client.and_then(|client| store.users().get(client.user().as_bytes()));
+            let proof = client.and_then(Client::unconfirmed_proof);
+            if client.is_some_and(|client| client.login == Login::Rejected)
+                || user.zip(proof).is_some_and(|(user, proof)| !proof.holds_for(user))
+            {
+                return self.clients.answer(
+                    origin,
+                    CommandError::WrongPassword.reply(),
+                    self.effects,
+                );
+            }
+            let checker = acl::Context { table: &TABLE, store, scope: origin.scope };
+            if let Err(denial) = checker.check_enabled(user, command, args) {
+                return self.clients.answer(origin, denial.reply(), self.effects);
+            }
+        }
+        // The only writes that take the path of reads are the probes of blocking commands.
+        if command.is_write() {
+            let reply = store.within(origin.scope, || probe(store, command, args));
+            return self.clients.answer(origin, reply, self.effects);
+        }
+        self.subscriptions.trackers_mut().note_read(origin, command, args);
+        let is_long = command.has(Trait::ListsKeys) && context.store.stored() > limits::KEYS_SLICE;
+        let reply = match is_long {
+            true => self.listings.begin(origin, args),
+            false => {
+                let (until, mut resume) = (context.store.work().until(self.slice_work), None);
+                let before = context.store.lookups();
+                store.scripts.begin_command(&self.script_settings);
+                let executor = Executor::for_read(&TABLE, context, until).with_user(user.cloned());
+                let reply = store.within(origin.scope, || executor.run(command, args, &mut resume));
+                self.clients.stats.count_lookups(before, context.store.lookups());
+                if reply.is_none() {
+                    let earlier = self.long_read.replace(LongRead::new(
+                        origin,
+                        command,
+                        args,
+                        resume,
+                        user.cloned(),
+                    ));
+                    assert!(earlier.is_none(), "no read starts during a long one");
+                }
+                reply
+            }
+        };
+        if let Some(reply) = reply {
+            self.clients.answer(origin, reply, self.effects);
+        }
+    }
+}

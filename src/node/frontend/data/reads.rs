@@ -1,0 +1,538 @@
+//! Linearizable reads by read index (dissertation §6.4).
+//!
+//! The reads of one turn form a *group* and share one request. For example, 50 clients send `GET`
+//! to a follower in the same turn. The follower asks the leader once, the leader confirms its
+//! leadership with one round of heartbeats and replies with index 120, and the follower evaluates
+//! all 50 reads once it has applied entry 120. The request was sent after the reads arrived, so
+//! that entry follows every write that was acknowledged before them.
+//!
+//! Groups are released in arrival order, so no client sees the state move backwards.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::DataPath;
+use super::pending_reads::{HeldReads, Responder, ThrottledReads};
+use crate::kv::dispatch::{ReadContext, Spec};
+use crate::limits;
+use crate::node::backend::Backend;
+use crate::node::clients::{Barrier, Clients, Origin};
+use crate::node::effect::Effect;
+use crate::node::replies::not_done;
+use crate::node::telemetry::slowlog::Slowlog;
+use crate::proto::args::Args;
+use crate::proto::message::{Message, ReadId};
+use crate::proto::reply::Reply;
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
+use crate::types::{Boot, ClientId, ClusterTime, Instant, LogIndex, ReadRound, ServerId};
+
+/// The reads of one turn.
+#[derive(Debug)]
+struct Group {
+    reads: HeldReads,
+    since: Instant,
+    /// When the timeout starts. A group that is being answered does not time out.
+    progressed: Instant,
+    state: State,
+    /// The index of the first unanswered read.
+    next: usize,
+    /// The first read index request whose response is valid for this group. If responses take
+    /// longer than the resend timeout, the first to arrive may be for this or any later request.
+    asked_from: Option<ReadId>,
+    /// Some of its reads were throttled, so the group's latency does not apply to all of them.
+    is_in_part: bool,
+    /// Its number as a read barrier, or 0 if no client waits for it as one.
+    barrier: u64,
+}
+
+/// What a group waits for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum State {
+    /// No read index has been requested yet.
+    Fresh,
+    /// This node is the leader, and waits for a heartbeat round.
+    Local { round: ReadRound, index: LogIndex },
+    /// The leader's response.
+    Asked { id: ReadId, at: Instant },
+    /// This index to be applied. Index 0 only waits for a turn with budget left.
+    Confirmed(LogIndex),
+}
+
+/// A follower's read index request that waits on the leader for its round.
+#[derive(Clone, Copy, Debug)]
+struct RemoteRead {
+    from: ServerId,
+    id: ReadId,
+    round: ReadRound,
+    index: LogIndex,
+}
+
+/// The state of a group that only waits for a turn. No entry has index 0.
+const DUE: State = State::Confirmed(LogIndex::ZERO);
+
+impl Group {
+    fn new(now: Instant, state: State) -> Group {
+        Group {
+            reads: HeldReads::default(),
+            since: now,
+            progressed: now,
+            state,
+            next: 0,
+            asked_from: None,
+            is_in_part: false,
+            barrier: 0,
+        }
+    }
+
+    /// Whether it can be answered now.
+    fn is_ready(&self, last_applied: LogIndex) -> bool {
+        matches!(self.state, State::Confirmed(index) if index <= last_applied)
+    }
+}
+
+/// All pending reads.
+#[derive(Debug)]
+pub struct Reads {
+    boot: Boot,
+    /// See [`limits::TURN_WORK`].
+    turn_work: u64,
+    next_number: u64,
+    open_group: Option<Group>,
+    /// Reads that need no confirmation, but arrived after the turn's budget was spent.
+    deferred: Option<Group>,
+    /// Whether a turn has left reads that were ready.
+    is_cut_short: bool,
+    groups: VecDeque<Group>,
+    bytes: usize,
+    /// The reads of clients under backpressure. A pipeline can ask for more data than fits in
+    /// memory.
+    throttled: ThrottledReads,
+    /// Followers' requests that have no round yet, as when the leader does not know its commit
+    /// index.
+    early: Vec<(ServerId, ReadId)>,
+    remote: VecDeque<RemoteRead>,
+    /// The number of the last read barrier that began.
+    last_barrier: u64,
+    /// The barriers that have ended, and whose clients have not been released yet.
+    ended_barriers: VecDeque<(u64, Barrier)>,
+}
+
+impl Reads {
+    pub fn new(boot: Boot, turn_work: u64) -> Reads {
+        Reads {
+            boot,
+            turn_work,
+            next_number: 1,
+            open_group: None,
+            deferred: None,
+            is_cut_short: false,
+            groups: VecDeque::new(),
+            bytes: 0,
+            throttled: ThrottledReads::new(),
+            early: Vec::new(),
+            remote: VecDeque::new(),
+            last_barrier: 0,
+            ended_barriers: VecDeque::new(),
+        }
+    }
+
+    /// Whether more reads may be accepted.
+    pub fn has_capacity(&self) -> bool {
+        self.groups.len() < limits::GATEWAY_READ_GROUPS
+            && self.bytes < limits::GATEWAY_WAITING_BYTES
+    }
+
+    /// The number of pending groups, their bytes, and the number of followers' requests.
+    pub fn held(&self) -> (usize, usize, usize) {
+        (self.groups.len(), self.bytes, self.early.len() + self.remote.len())
+    }
+
+    /// Whether no client's read waits.
+    pub fn is_idle(&self) -> bool {
+        let has_none = self.groups.is_empty() && self.throttled.is_empty();
+        self.open_group.is_none() && self.deferred.is_none() && has_none
+    }
+
+    /// Whether [`DataPath::answer_reads`] has anything to look at.
+    #[inline]
+    pub fn has_pending(&self) -> bool {
+        !self.groups.is_empty() || !self.remote.is_empty() || self.is_cut_short
+    }
+
+    /// Whether reads are ready and only wait for the next turn.
+    pub fn is_cut_short(&self) -> bool {
+        self.is_cut_short
+    }
+
+    /// Adds a read to this turn's group.
+    pub fn push(&mut self, now: Instant, origin: Origin, command: &'static Spec, args: Args<'_>) {
+        let group = self.open_group.get_or_insert_with(|| Group::new(now, State::Fresh));
+        group.reads.push(origin, command, args, 0);
+    }
+
+    /// Makes this turn's group a read barrier, and returns its number.
+    pub fn begin_barrier(&mut self, now: Instant) -> u64 {
+        let group = self.open_group.get_or_insert_with(|| Group::new(now, State::Fresh));
+        if group.barrier == 0 {
+            self.last_barrier += 1;
+            group.barrier = self.last_barrier;
+        }
+        group.barrier
+    }
+
+    /// Takes the next barrier that has ended. Its outcome also applies to earlier ones.
+    pub fn take_ended_barrier(&mut self) -> Option<(u64, Barrier)> {
+        self.ended_barriers.pop_front()
+    }
+
+    #[inline]
+    pub fn has_ended_barrier(&self) -> bool {
+        !self.ended_barriers.is_empty()
+    }
+
+    /// Defers a read that only lacks budget in this turn.
+    pub fn defer(&mut self, now: Instant, origin: Origin, command: &'static Spec, args: Args<'_>) {
+        reached(Mark::ReadPutOff);
+        let group = self.deferred.get_or_insert_with(|| Group::new(now, DUE));
+        group.reads.push(origin, command, args, 0);
+    }
+
+    /// Queues this turn's groups. Deferred reads overtake unconfirmed groups, but not ready ones:
+    /// otherwise a stream of slow reads could starve all others.
+    pub fn end_turn(&mut self, last_applied: LogIndex) {
+        if let Some(group) = self.deferred.take() {
+            self.bytes += group.reads.bytes();
+            let is_ready = |group: &&Group| group.is_ready(last_applied);
+            let ready_count = self.groups.iter().take_while(is_ready).count();
+            self.groups.insert(ready_count, group);
+            self.is_cut_short = true;
+        }
+        if let Some(group) = self.open_group.take() {
+            self.bytes += group.reads.bytes();
+            self.groups.push_back(group);
+        }
+    }
+
+    /// Resumes a client's throttled reads, ahead of later ones, after its output has drained.
+    pub fn resume(&mut self, now: Instant, client: ClientId) {
+        if let Some(reads) = self.throttled.remove(&client) {
+            self.bytes += reads.bytes();
+            self.groups.push_front(Group { reads, ..Group::new(now, DUE) });
+            self.is_cut_short = true;
+        }
+    }
+
+    pub fn forget(&mut self, client: ClientId) {
+        self.throttled.remove(&client);
+    }
+
+    /// Whether a group still needs a read index request.
+    pub fn has_fresh(&self) -> bool {
+        self.groups.iter().any(|group| group.state == State::Fresh)
+    }
+
+    /// On the leader, assigns a heartbeat round to all fresh groups.
+    pub fn wait_for_round(&mut self, round: ReadRound, index: LogIndex) {
+        for group in self.groups.iter_mut().filter(|group| group.state == State::Fresh) {
+            group.state = State::Local { round, index };
+        }
+    }
+
+    /// On a follower, returns the ID of one read index request for all fresh groups.
+    pub fn ask(&mut self, now: Instant) -> ReadId {
+        let id = ReadId { boot: self.boot, number: self.next_number };
+        self.next_number += 1;
+        for group in self.groups.iter_mut().filter(|group| group.state == State::Fresh) {
+            group.state = State::Asked { id, at: now };
+            group.asked_from.get_or_insert(id);
+        }
+        id
+    }
+
+    /// Restarts the unconfirmed groups after a leader change or a reconnection. A group whose index
+    /// is not known to be committed restarts too, because that entry may never commit.
+    pub fn start_over(&mut self, commit_index: LogIndex) {
+        for group in &mut self.groups {
+            if matches!(group.state, State::Local { .. }) {
+                reached(Mark::StepDownWithReads);
+            }
+            if !matches!(group.state, State::Confirmed(index) if index <= commit_index) {
+                group.state = State::Fresh;
+                group.asked_from = None;
+            }
+        }
+    }
+
+    /// Restarts the groups whose request has had no response for `resend_after`.
+    pub fn ask_overdue_again(&mut self, now: Instant, resend_after: Duration) {
+        for group in &mut self.groups {
+            if let State::Asked { at, .. } = group.state
+                && now >= at.after(resend_after)
+            {
+                reached(Mark::ReadAskedAgain);
+                group.state = State::Fresh;
+            }
+        }
+    }
+
+    /// Handles the leader's response. Older groups arrived before the request was sent, so the
+    /// index is valid for them too.
+    pub fn answered(&mut self, id: ReadId, index: LogIndex) {
+        // Every request from a group's first one on was sent after its reads arrived.
+        let serves = |first: ReadId| first <= id || is_on(Mutation::AnswerServesLaterQuestion);
+        let is_asked = |group: &Group| {
+            let waits = matches!(group.state, State::Asked { .. } | State::Fresh);
+            waits && group.asked_from.is_some_and(serves)
+        };
+        let Some(newest) = self.groups.iter().rposition(is_asked) else {
+            reached(Mark::ReadAnswerLate);
+            return;
+        };
+        for group in self.groups.iter_mut().take(newest + 1) {
+            if !matches!(group.state, State::Confirmed(_)) {
+                group.state = State::Confirmed(index);
+            }
+        }
+    }
+
+    /// Confirms the rounds up to `round`: this node was still the leader when they began.
+    pub fn round_confirmed(&mut self, round: ReadRound) {
+        for group in &mut self.groups {
+            match group.state {
+                State::Local { round: waits_for, index } if waits_for <= round => {
+                    group.state = State::Confirmed(index);
+                }
+                State::Confirmed(_) => {}
+                State::Local { .. } | State::Fresh | State::Asked { .. } => break,
+            }
+        }
+    }
+
+    /// Answers the confirmed groups whose index is applied, oldest first, within the turn's budget.
+    pub fn release(
+        &mut self,
+        now: Instant,
+        last_applied: LogIndex,
+        context: &ReadContext<'_>,
+        responder: &mut Responder<'_>,
+        slowlog: &mut Slowlog,
+    ) {
+        self.is_cut_short = false;
+        let until = context.store.work().until(self.turn_work);
+        while let Some(front) = self.groups.front_mut() {
+            if !front.is_ready(last_applied) {
+                if matches!(front.state, State::Confirmed(_)) {
+                    reached(Mark::ReadAwaitsApply);
+                }
+                break;
+            }
+            let before = throttled_bytes(&self.throttled);
+            let (reads, throttled) = (&front.reads, Some(&mut self.throttled));
+            front.next = reads.release(front.next, 0, until, context, responder, throttled);
+            front.is_in_part |= throttled_bytes(&self.throttled) > before;
+            if front.reads.is_due(front.next, 0) {
+                reached(Mark::ReadsCutShort);
+                front.progressed = now;
+                self.is_cut_short = true;
+                break;
+            }
+            let group = self.groups.pop_front().expect("just seen");
+            self.bytes -= group.reads.bytes();
+            if let (barrier @ 1.., State::Confirmed(index)) = (group.barrier, group.state) {
+                self.ended_barriers.push_back((barrier, Barrier::Passed(index)));
+            }
+            let clients = &mut *responder.clients;
+            if !group.is_in_part {
+                let at = ClusterTime(context.store.unix_time(context.now));
+                group.reads.note_time(now.since(group.since), at, clients, slowlog);
+            }
+            note_done(&group.reads, clients);
+        }
+    }
+
+    /// When [`time_out`](Reads::time_out) is due.
+    pub fn deadline(&self, timeout: Duration) -> Instant {
+        let oldest = self.groups.iter().map(|group| group.progressed).min();
+        oldest.map_or(Instant::NEVER, |oldest| oldest.after(timeout))
+    }
+
+    /// When a read index is requested again.
+    pub fn resend_deadline(&self, resend_after: Duration) -> Instant {
+        let asks = self.groups.iter().filter_map(|group| match group.state {
+            State::Asked { at, .. } => Some(at.after(resend_after)),
+            _ => None,
+        });
+        asks.min().unwrap_or(Instant::NEVER)
+    }
+
+    /// Fails the groups that have made no progress for `timeout`.
+    pub fn time_out(
+        &mut self,
+        now: Instant,
+        timeout: Duration,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        let had_scheduled = clients.has_scheduled();
+        let is_over = |group: &Group| now >= group.progressed.after(timeout);
+        while let Some(place) = self.groups.iter().position(is_over) {
+            reached(Mark::ReadTimedOut);
+            let group = self.groups.remove(place).expect("just seen");
+            self.bytes -= group.reads.bytes();
+            if group.barrier > 0 {
+                self.ended_barriers.push_back((group.barrier, Barrier::Failed));
+            }
+            let reply: Reply = not_done(timeout);
+            for origin in group.reads.origins().skip(group.next) {
+                clients.answer(origin, reply.clone(), effects);
+            }
+            note_done(&group.reads, clients);
+        }
+        if !had_scheduled && clients.has_scheduled() {
+            reached(Mark::ParkedFreedByTimeOut);
+        }
+    }
+
+    /// A follower asks for a read index.
+    pub fn remote_asks(&mut self, from: ServerId, id: ReadId) {
+        // At the limit the request is dropped, and the follower's timer resends it.
+        if self.early.len() + self.remote.len() < limits::LEADER_READ_REQUESTS {
+            self.early.push((from, id));
+        }
+    }
+
+    /// Removes and returns the new requests of the followers that `holds` selects.
+    fn take_early(&mut self, holds: impl Fn(ServerId) -> bool) -> Vec<(ServerId, ReadId)> {
+        self.early.extract_if(.., |(from, _)| holds(*from)).collect()
+    }
+
+    /// Whether a follower's request has no round yet.
+    pub fn has_early(&self) -> bool {
+        !self.early.is_empty()
+    }
+
+    /// Assigns a round to the followers' new requests.
+    pub fn remote_wait_for_round(&mut self, round: ReadRound, index: LogIndex) {
+        let early = self.early.drain(..);
+        self.remote.extend(early.map(|(from, id)| RemoteRead { from, id, round, index }));
+    }
+
+    /// Removes and returns the followers' requests that the rounds up to `round` confirm.
+    pub fn remote_confirmed(&mut self, round: ReadRound) -> Vec<(ServerId, ReadId, LogIndex)> {
+        let count = self.remote.iter().take_while(|read| read.round <= round).count();
+        self.remote.drain(..count).map(|read| (read.from, read.id, read.index)).collect()
+    }
+
+    /// Drops the followers' requests after a change of leader or term. The followers ask again.
+    pub fn forget_remote(&mut self) {
+        if !self.early.is_empty() || !self.remote.is_empty() {
+            reached(Mark::RemoteReadsForgotten);
+        }
+        self.early.clear();
+        self.remote.clear();
+    }
+}
+
+impl DataPath {
+    /// Answers confirmed reads: this node's own and, on the leader, the followers' requests.
+    /// Groups whose read index is above `readable` keep waiting.
+    pub fn answer_reads(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        readable: LogIndex,
+        effects: &mut Vec<Effect>,
+    ) {
+        if backend.replica.raft().is_leader() {
+            let round = backend.replica.raft().confirmed_round();
+            self.reads.round_confirmed(round);
+            for (from, id, index) in self.reads.remote_confirmed(round) {
+                backend.members.send(
+                    &backend.replica,
+                    from,
+                    Message::ReadIndexResponse { id, index },
+                    effects,
+                );
+            }
+        }
+        if backend.snapshots.is_loading() || self.is_store_busy(backend) {
+            // The state machine is not in a consistent state.
+            return;
+        }
+        let context = backend.replica.read_context(now, &self.rng);
+        let mut responder = Responder {
+            clients: &mut backend.clients,
+            subscriptions: &mut backend.subscriptions,
+            listings: &mut self.listings,
+            long_read: &mut self.long_read,
+            slice_work: backend.config.limits.turn_work,
+            script_settings: *backend.replica.script_settings(),
+            effects,
+        };
+        let slowlog = backend.telemetry.slowlog();
+        self.reads.release(now, readable, &context, &mut responder, slowlog);
+    }
+
+    /// Requests a read index for the fresh groups. The leader starts a round instead.
+    pub fn ask_for_reads(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(leader) = backend.replica.raft().leader() else {
+            return;
+        };
+        if leader != backend.replica.id() {
+            if self.reads.has_fresh() && backend.replica.raft().has_link(leader) {
+                let id = self.reads.ask(now);
+                backend.members.send(&backend.replica, leader, Message::ReadIndex { id }, effects);
+            }
+            return;
+        }
+        if backend.replica.is_expiry_blocked(now) {
+            return;
+        }
+        if self.reads.has_early() {
+            self.answer_at_once(backend, now, effects);
+        }
+        if !self.reads.has_fresh() && !self.reads.has_early() {
+            return;
+        }
+        match backend.replica.raft_mut().request_read() {
+            Some((round, index)) => {
+                let index = index.max(backend.replica.expire_overdue(now));
+                self.reads.wait_for_round(round, index);
+                self.reads.remote_wait_for_round(round, index);
+            }
+            None => reached(Mark::EarlyRead),
+        }
+    }
+
+    /// Answers the followers' requests that need no round.
+    fn answer_at_once(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
+        let raft = backend.replica.raft();
+        let asked = self.reads.take_early(|from| raft.read_index_for(from).is_some());
+        for (from, id) in asked {
+            let committed = backend.replica.raft().read_index_for(from).expect("just seen");
+            let index = committed.max(backend.replica.expire_overdue(now));
+            backend.members.send(
+                &backend.replica,
+                from,
+                Message::ReadIndexResponse { id, index },
+                effects,
+            );
+        }
+    }
+}
+
+fn throttled_bytes(throttled: &ThrottledReads) -> usize {
+    throttled.values().map(HeldReads::bytes).sum()
+}
+
+fn note_done(reads: &HeldReads, clients: &mut Clients) {
+    for origin in reads.origins() {
+        clients.read_done(origin.client);
+    }
+}

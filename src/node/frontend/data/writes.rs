@@ -1,0 +1,362 @@
+//! Sends this node's batches to the leader, and answers their clients as they are applied.
+//!
+//! Every node applies every batch, so no reply travels between nodes.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::DataPath;
+use super::gateway::Pending;
+use super::pending_reads::Responder;
+use crate::kv::acl::ANONYMOUS;
+use crate::kv::commands::server::pubsub;
+use crate::kv::dispatch::logged::{self, Logged};
+use crate::kv::dispatch::{CommandArgs, Group, Spec};
+use crate::kv::engine::work::Until;
+use crate::kv::rng::Rng;
+use crate::kv::state::dedup::Verdict;
+use crate::kv::table::TABLE;
+use crate::node::backend::Backend;
+use crate::node::backend::health::Impairment;
+use crate::node::clients::Clients;
+use crate::node::clients::{Client, Login, Origin};
+use crate::node::effect::Effect;
+use crate::node::replica::{BatchObserver, Executed, Replica};
+use crate::node::replies::{not_executed, refusal};
+use crate::node::telemetry::latencies::{Latencies, Took};
+use crate::proto::batch::{ACL_CODE, Batch, BatchStatus};
+use crate::proto::message::{GatewayId, GrowthRefusal, Message};
+use crate::proto::snapshot::SnapshotHeader;
+use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::{Mark, reached};
+use crate::types::{ClusterTime, CommandSet, Identity, Instant, LogIndex, ServerId};
+
+/// A batch from this node's clients that is being applied.
+#[derive(Debug)]
+pub struct OwnBatch {
+    pending: Pending,
+    /// The next of its interleaved reads to answer.
+    next_read: usize,
+}
+
+/// Answers the commands of an [`OwnBatch`], and the reads between them, as the batch runs.
+struct Answering<'a> {
+    own: &'a mut OwnBatch,
+    responder: Responder<'a>,
+    latencies: &'a mut Latencies,
+    rng: &'a Rng,
+    now: Instant,
+    took: Took,
+    until: Until,
+}
+
+impl BatchObserver for Answering<'_> {
+    fn before(&mut self, replica: &Replica, position: usize) -> bool {
+        let OwnBatch { pending: Pending { reads, .. }, next_read } = self.own;
+        if !reads.is_due(*next_read, position) {
+            return true;
+        }
+        let context = replica.read_context(self.now, self.rng);
+        *next_read =
+            reads.release(*next_read, position, self.until, &context, &mut self.responder, None);
+        !reads.is_due(*next_read, position) && self.responder.long_read.is_none()
+    }
+
+    fn after(&mut self, replica: &Replica, executed: Executed<'_>) {
+        let Executed { position, command, before, mut reply } = executed;
+        let Responder { clients, subscriptions, effects, .. } = &mut self.responder;
+        let sent = logged::sent(command);
+        if !subscriptions.is_empty() {
+            let receivers = |is_sharded, channel: &[u8]| {
+                let mut steps = 0;
+                let count = subscriptions.audience(is_sharded).receivers(channel, &mut steps);
+                replica.store().work().add(steps);
+                count
+            };
+            pubsub::count_receivers(&TABLE, sent, &mut reply, &receivers);
+        }
+        // A batch that timed out has no origins left: its clients already received INDOUBT.
+        let Some(&origin) = self.own.pending.origins.get(position) else { return };
+        let trackers = subscriptions.trackers_mut();
+        if !trackers.is_empty() {
+            trackers.note_author(before, replica.store().revision(), origin.client);
+            if let Some(spec) = TABLE.by_code(sent.code) {
+                trackers.note_read(origin, spec, sent.args);
+            }
+        }
+        self.latencies.count(sent.code, self.took);
+        clients.answer(origin, reply, effects);
+    }
+}
+
+impl DataPath {
+    /// Adds a write to the open batch. It is wrapped with its database, protocol and user if its
+    /// result depends on them. `sent` is the client's own command, which `command` may wrap
+    /// already.
+    #[inline]
+    pub(super) fn push_scoped(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        origin: Origin,
+        (command, args): CommandArgs<'_>,
+        sent: &Spec,
+    ) {
+        let has_users = !backend.replica.store().users().is_empty();
+        let command_set = backend.replica.machine().command_set();
+        let needs_protocol = origin.scope.is_resp3
+            && sent.group != Group::String
+            && command_set >= CommandSet::THIRD;
+        // From command set 5 on, a logged write without a user counts as anonymous. A client that
+        // has logged in is therefore named even before any user exists, as some may when it is
+        // applied.
+        let client = backend.clients.get(origin.client);
+        let is_anonymous = client.is_none_or(|client| client.login == Login::Anonymous);
+        let checks_logins = command_set >= CommandSet::FIFTH;
+        let needs_user = has_users || checks_logins && !is_anonymous;
+        let is_script = if origin.scope.database == 0 && !needs_user && !needs_protocol {
+            self.gateway.push_write(now, origin, command, args)
+        } else {
+            let name = client.filter(|_| needs_user).map_or("", |client| client.user());
+            let user: Cow<'_, str> = match client.and_then(Client::unconfirmed_proof) {
+                _ if !checks_logins => name.into(),
+                _ if is_anonymous => ANONYMOUS.into(),
+                Some(proof) => proof.after_name(name).into(),
+                None => name.into(),
+            };
+            let (scope, inner) = (origin.scope, command.logged(args));
+            let wrapped = Logged::Scoped { scope, user: user.as_bytes(), inner }.encode(&TABLE);
+            self.gateway.push_write(now, origin, wrapped.spec, wrapped.args())
+        };
+        if is_script && let Some(client) = backend.clients.find(origin.client) {
+            client.scripts.sent();
+            self.has_filled_window = client.scripts.is_full();
+        }
+    }
+
+    /// Runs an admitted batch and answers this node's clients. Returns whether it finished.
+    pub fn apply_batch(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        batch: Batch<'_>,
+        position: &mut usize,
+        until: Until,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let Some(own) = &mut self.own_batch else {
+            return backend.replica.run_batch(batch, position, until, &mut ());
+        };
+        let slice_work =
+            if until == Until::UNLIMITED { u64::MAX } else { backend.config.limits.turn_work };
+        let mut answering = Answering {
+            took: Took::of(now.since(own.pending.since)),
+            own,
+            responder: Responder {
+                clients: &mut backend.clients,
+                subscriptions: &mut backend.subscriptions,
+                listings: &mut self.listings,
+                long_read: &mut self.long_read,
+                slice_work,
+                script_settings: *backend.replica.script_settings(),
+                effects,
+            },
+            latencies: &mut backend.telemetry.slowlog().latencies,
+            rng: &self.rng,
+            now,
+            until,
+        };
+        let is_finished = backend.replica.run_batch(batch, position, until, &mut answering);
+        if let Some(own) = self.own_batch.take_if(|_| is_finished) {
+            let index = backend.replica.machine().last_applied();
+            end_own(backend, now, index, batch, own.pending);
+        }
+        is_finished
+    }
+
+    /// When to resend the pending batches. A leader's own batches are already in its log, unless a
+    /// gap shows otherwise.
+    pub(super) fn resend_deadline(&self, backend: &Backend) -> Instant {
+        if backend.replica.raft().is_leader() && !self.gateway.has_seen_gap() {
+            return Instant::NEVER;
+        }
+        self.gateway.resend_deadline(backend.config.resend_after(), backend.config.raft.heartbeat)
+    }
+
+    /// Whether the open batch stays open for later turns.
+    ///
+    /// While the leader's last entry is being synced, another entry would queue after it on every
+    /// disk and cost each node a turn, so the commands that arrive meanwhile share one entry. The
+    /// wait ends when that entry is durable or committed, so neither a slow leader disk nor later
+    /// forwarded entries extend it.
+    pub(super) fn keeps_batch_open(&mut self, backend: &Backend) -> bool {
+        let arrived =
+            backend.replica.raft().durable_index().max(backend.replica.raft().commit_index());
+        let open_until = self.gateway.keep_open_until(backend.replica.raft().log().last_index());
+        let is_leader = backend.replica.raft().is_leader();
+        open_until.is_some_and(|last| is_leader && arrived < last || self.busy.holds_writes())
+    }
+
+    pub fn send_batches(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
+        if let Some(cause @ Impairment::ForeignPeers) = backend.health.holds_writes() {
+            // Waiting does not help: an operator must resolve this.
+            let (reply, clients) = (|| not_executed(cause), &mut backend.clients);
+            self.gateway.refuse_unsent(now, Duration::ZERO, reply, clients, effects);
+        }
+        let Some(leader) = backend.replica.leader_in_reach() else {
+            return;
+        };
+        for payload in self.gateway.take_resend(now) {
+            // The previous batch may have filled this node's log.
+            if backend.replica.leader_in_reach().is_none() {
+                return self.gateway.resend();
+            }
+            dispatch(backend, now, leader, payload, effects);
+        }
+        while backend.replica.leader_in_reach().is_some()
+            && !self.busy.holds_writes()
+            && backend.health.holds_writes().is_none()
+            && let Some(payload) = self.gateway.number_next(now)
+        {
+            backend.telemetry.tracer.enter("commit", now, self.gateway.newest_origins());
+            dispatch(backend, now, leader, payload, effects);
+        }
+    }
+
+    /// Deduplicates a committed batch. Returns whether its commands must run.
+    pub fn admit_batch(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        batch: Batch<'_>,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let is_own = self.gateway.is_own(batch.id);
+        match backend.replica.machine_mut().admit(batch.id) {
+            Verdict::Apply if is_own => {
+                let pending = self.gateway.applied(now, batch.id.seq);
+                backend.telemetry.tracer.enter("apply", now, &pending.origins);
+                begin_own(&mut backend.clients, batch, &pending, effects);
+                self.own_batch = Some(OwnBatch { pending, next_read: 0 });
+                true
+            }
+            Verdict::Apply => !(is_on(Mutation::LosesForeignWrite) && backend.replica.id().0 == 1),
+            Verdict::Gap if is_own => {
+                self.gateway.note_gap(now);
+                false
+            }
+            Verdict::Gap | Verdict::Duplicate | Verdict::Stranger => false,
+        }
+    }
+
+    /// Adopts this node's gateway id from a membership; see
+    /// [`Gateway::rename`](super::gateway::Gateway::rename).
+    pub fn rename_gateway(
+        &mut self,
+        backend: &mut Backend,
+        mut gateways: impl Iterator<Item = GatewayId>,
+        has_applied_all: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Identity { server, incarnation, .. } = backend.members.identity();
+        let own = gateways.find(|id| (id.server, id.incarnation) == (server, incarnation));
+        self.gateway.rename(own, has_applied_all, &mut backend.clients, effects);
+    }
+
+    /// Answers the pending batches that an installed snapshot already includes.
+    pub fn overtaken_by(
+        &mut self,
+        clients: &mut Clients,
+        header: &SnapshotHeader,
+        effects: &mut Vec<Effect>,
+    ) {
+        let own = self.gateway.id();
+        if let Some((_, epoch, seq)) = header.gateways.iter().find(|(id, ..)| Some(*id) == own) {
+            self.gateway.overtaken(*epoch, *seq, clients, effects);
+        }
+    }
+}
+
+/// Starts applying one of this node's batches. If the leader emptied it, its writes are refused
+/// now. Otherwise commands and interleaved reads are answered as the batch runs.
+fn begin_own(
+    clients: &mut Clients,
+    batch: Batch<'_>,
+    pending: &Pending,
+    effects: &mut Vec<Effect>,
+) {
+    if pending.is_given_up {
+        let is_whole = batch.standing == BatchStatus::Whole;
+        reached(if is_whole { Mark::GivenUpTookEffect } else { Mark::EmptiedTookEffect });
+    }
+    let refused = match batch.standing {
+        BatchStatus::Whole | BatchStatus::GivenUp => None,
+        BatchStatus::RefusedDisk => Some(GrowthRefusal::Disk),
+        BatchStatus::RefusedMemory => Some(GrowthRefusal::Memory),
+    };
+    if let Some(refused) = refused {
+        for origin in &pending.origins {
+            clients.answer(*origin, refusal(refused), effects);
+        }
+    }
+}
+
+/// Records the latency of a fully answered batch, and updates its clients.
+fn end_own(backend: &mut Backend, now: Instant, index: LogIndex, batch: Batch<'_>, own: Pending) {
+    let Pending { origins, reads, since, is_script, .. } = own;
+    if is_script
+        && let Some(client) = origins.first().and_then(|origin| backend.clients.find(origin.client))
+    {
+        client.scripts.answered(now);
+    }
+    let (took, estimate) = (now.since(since), backend.replica.unix_time(now));
+    note_slow_batch(backend, took, estimate, &batch, &origins);
+    let slowlog = backend.telemetry.slowlog();
+    reads.note_time(took, estimate, &mut backend.clients, slowlog);
+    for origin in origins.iter().copied().chain(reads.origins()) {
+        backend.clients.write_applied(origin.client, index);
+    }
+}
+
+/// Adds a batch's commands to the slow log if the batch was slow.
+fn note_slow_batch(
+    backend: &mut Backend,
+    took: Duration,
+    at: ClusterTime,
+    batch: &Batch<'_>,
+    origins: &[Origin],
+) {
+    let slowlog = backend.telemetry.slowlog();
+    if !slowlog.is_slow(took) {
+        return;
+    }
+    let passed = slowlog.note_all(at, took, origins.len());
+    for (command, origin) in batch.commands().zip(origins).skip(passed) {
+        let sent = logged::sent(command);
+        let Some(command) = TABLE.by_code(sent.code).filter(|_| sent.code != ACL_CODE) else {
+            continue;
+        };
+        slowlog.note(at, took, *origin, (command, sent.args), &mut backend.clients);
+    }
+}
+
+fn dispatch(
+    backend: &mut Backend,
+    now: Instant,
+    leader: ServerId,
+    payload: Bytes,
+    effects: &mut Vec<Effect>,
+) {
+    if leader == backend.replica.id() {
+        backend.replica.append_batch(now, payload);
+    } else {
+        backend.members.send(
+            &backend.replica,
+            leader,
+            Message::Forward { batch: payload },
+            effects,
+        );
+    }
+}

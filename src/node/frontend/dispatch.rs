@@ -1,0 +1,315 @@
+//! Checks one command and passes it to its handler.
+//!
+//! The order of the checks decides which error a client sees if several apply. First come those
+//! that Redis makes before it queues a command in a transaction, such as permissions and
+//! redirections. The command is then queued if a transaction is open. Otherwise it must pass the
+//! checks on this node's condition, such as loading and the memory limit. A data command then takes
+//! the [data path](super::data), and any other runs [locally](super::local).
+
+use super::gate::{Gate, gate};
+use super::local::NodeCall;
+use super::monitor::{show_invalid, show_monitors};
+use super::redirect::redirection;
+use super::resolved::Resolved;
+use super::transaction::{abort_transaction, queue_command, queue_invalid, refuse_in_transaction};
+use super::waiting::barrier::Reason;
+use super::waiting::{Cause, Waits};
+use super::{Frontend, access};
+use crate::kv::commands::data::mirror;
+use crate::kv::dispatch::{CommandArgs, Executor, Flags, ReadMode, Trait};
+use crate::kv::engine::work::Until;
+use crate::kv::error::CommandError;
+use crate::kv::table::TABLE;
+use crate::node::backend::Backend;
+use crate::node::clients::{Barrier, Clients, Origin};
+use crate::node::effect::Effect;
+use crate::node::replies::{left_behind, loading, refusal};
+use crate::proto::message::GrowthRefusal;
+use crate::proto::reply::Reply;
+use crate::testing::{Mark, reached};
+use crate::types::{ClientId, CommandSet, Instant};
+
+impl Frontend {
+    /// Routes one request, unless it must wait for a read barrier.
+    pub(super) fn route_request(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        id: ClientId,
+        request: &Resolved<'_>,
+        in_batch: bool,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Reason> {
+        if request.command().is_none() {
+            begin_request(backend, id);
+        }
+        match request {
+            Resolved::Command(command, args) => {
+                self.route_command(backend, now, id, (command, *args), in_batch, effects)?;
+            }
+            Resolved::InSession(mark, command, args) => {
+                if let Some(client) = backend.clients.find(id) {
+                    client.mark = Some(*mark);
+                }
+                let routed =
+                    self.route_command(backend, now, id, (command, *args), in_batch, effects);
+                if let Some(client) = backend.clients.find(id) {
+                    client.mark = None;
+                }
+                routed?;
+            }
+            Resolved::Invalid(error, args) => {
+                // As in Redis, a missing permission is reported before invalid arguments.
+                if !access::is_unprotected(backend)
+                    && let Ok(command) = TABLE.named(*args)
+                    && command.takes(args.len())
+                    && let Err(denied) = access::admit(
+                        backend,
+                        now,
+                        id,
+                        (command, *args),
+                        (ReadMode::Linearizable, self.was_admitted),
+                    )
+                {
+                    answer_now(&mut backend.clients, id, denied, effects);
+                    return Ok(());
+                }
+                backend.clients.stats.count_invalid(*args, error.is_found_early());
+                let is_queued =
+                    backend.clients.find(id).is_some_and(|c| c.block.queued().is_some());
+                let reply = queue_invalid(&mut backend.clients, id, error.clone(), *args);
+                answer_now(&mut backend.clients, id, reply, effects);
+                if !is_queued {
+                    show_invalid(backend, now, id, error, *args, effects);
+                }
+            }
+            Resolved::Refused(error) => {
+                // Like any other error at queueing time, this aborts the transaction.
+                if let Some(client) = backend.clients.find(id) {
+                    client.block.abort();
+                }
+                answer_now(
+                    &mut backend.clients,
+                    id,
+                    Reply::Error((*error).to_owned().into()),
+                    effects,
+                );
+            }
+            Resolved::Malformed(error) => {
+                if !error.is_empty() {
+                    answer_now(
+                        &mut backend.clients,
+                        id,
+                        Reply::Error((*error).to_owned().into()),
+                        effects,
+                    );
+                }
+                backend.clients.close(id, effects);
+            }
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn route_command(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        id: ClientId,
+        call: CommandArgs<'_>,
+        in_batch: bool,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Reason> {
+        match gate(&self.data, backend, id, call) {
+            Gate::Wait(reason) => return Err(reason),
+            Gate::Open { is_permitted } => {
+                begin_request(backend, id);
+                let refusal = backend.clients.get(id).and_then(|it| backend.growth_refusal_for(it));
+                self.dispatch(backend, now, (id, is_permitted, refusal), call, in_batch, effects);
+            }
+            Gate::Refuse(reply) => {
+                begin_request(backend, id);
+                let reply = refuse_in_transaction(&mut backend.clients, id, call.0, reply);
+                if let Some(origin) = backend.clients.open_command(id, Some(call.0)) {
+                    backend.clients.answer(origin, reply, effects);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a command that need not wait, and passes it to its handler.
+    pub(super) fn dispatch(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        (id, is_permitted, growth_refusal): (ClientId, bool, Option<GrowthRefusal>),
+        (command, args): CommandArgs<'_>,
+        in_batch: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        let loading_percent = backend.snapshots.loading_percent();
+        let Some(client) = backend.clients.find(id) else {
+            return;
+        };
+        if client.closing {
+            return;
+        }
+        client.profile.last_command = command.name;
+        let (read_mode, is_http) = (client.settings.read_mode, client.is_http);
+        let is_in_session = client.mark.is_some();
+        let Some(origin) = backend.clients.open_command(id, Some(command)) else {
+            return;
+        };
+        if (!is_permitted || !self.was_admitted)
+            && let Err(denied) =
+                access::admit(backend, now, id, (command, args), (read_mode, self.was_admitted))
+        {
+            return backend.clients.answer(origin, denied, effects);
+        }
+        if !command.has(Trait::WhileSubscribed)
+            && backend.subscriptions.listens_in_resp2(&mut backend.clients, id)
+        {
+            let error = CommandError::WhileSubscribed(command.name);
+            let reply = queue_invalid(&mut backend.clients, id, error, args);
+            return backend.clients.answer(origin, reply, effects);
+        }
+        if command.is_data() && backend.subscriptions.monitors().has(id) {
+            let reply =
+                queue_invalid(&mut backend.clients, id, CommandError::WhileMonitoring, args);
+            return backend.clients.answer(origin, reply, effects);
+        }
+        if let Some(elsewhere) = redirection(backend, id, command, args) {
+            let reply = queue_invalid(&mut backend.clients, id, elsewhere, args);
+            return backend.clients.answer(origin, reply, effects);
+        }
+        // The command set may be too old for this command. An HTTP read is exempt, because no
+        // transaction can take it into the log.
+        if let Some(early) = backend.replica.not_yet(command, args)
+            && (!is_http || command.is_write())
+        {
+            let reply = match command.fallback.and_then(|fallback| fallback(args)) {
+                Some(spec) => queue_command(backend, id, spec, args)
+                    .or_else(|| self.node_call(backend, now, id, effects).run(spec, args))
+                    .expect("a fallback replies at once"),
+                None => queue_invalid(&mut backend.clients, id, early, args),
+            };
+            return backend.clients.answer(origin, reply, effects);
+        }
+        if backend.replica.store().is_mirror() && mirror::is_refused(command, args) {
+            abort_transaction(&mut backend.clients, id);
+            return backend.clients.answer(origin, Reply::Error(mirror::REFUSAL.into()), effects);
+        }
+        if origin.scope.database > 0
+            && let Some(early) = backend.replica.requires(CommandSet::THIRD, "select")
+        {
+            return backend.clients.answer(origin, early.reply(), effects);
+        }
+        if let Some(queued) = queue_command(backend, id, command, args) {
+            backend.clients.answer(origin, queued, effects);
+            return;
+        }
+        if !command.has(Trait::KeepsCachingChoice) {
+            let oldest = backend.clients.find(id).map_or(0, |client| client.oldest());
+            backend.subscriptions.trackers_mut().note_command(origin, oldest);
+        }
+        if let Some(percent) = loading_percent.filter(|_| command.is_data()) {
+            return backend.clients.answer(origin, loading(percent), effects);
+        }
+        if command.is_data() && backend.replica.is_out_of_reach(read_mode, command.is_write()) {
+            return backend.clients.answer(origin, left_behind(), effects);
+        }
+        if let Some(refused) =
+            growth_refusal.filter(|_| command.is_data() && TABLE.grows(command, args))
+        {
+            reached(Mark::GrowthRefused);
+            return backend.clients.answer(origin, refusal(refused), effects);
+        }
+        // Invalid arguments are refused here instead of in the log. A command in a session must be
+        // logged anyway, so that it uses up its sequence number.
+        if command.version >= CommandSet::THIRD && !is_in_session {
+            let context = backend.replica.read_context(now, &self.data.rng);
+            let executor = Executor::for_read(&TABLE, &context, Until::UNLIMITED);
+            if let Some(error) = executor.precheck(command, args) {
+                backend.clients.answer(origin, error, effects);
+                return show_monitors(backend, now, id, command, args, effects);
+            }
+        }
+        if !command.is_data() {
+            let call = self.node_call(backend, now, id, effects);
+            let reply = NodeCall { origin: Some(origin), in_batch, ..call }.run(command, args);
+            if let Some(reply) = reply {
+                backend.replica.store().work().add(reply.held_bytes());
+                backend.clients.answer(origin, reply, effects);
+            }
+        } else if command.flags.contains(Flags::BLOCKING) {
+            self.route_blocking(backend, now, origin, (command, args), in_batch, effects);
+        } else {
+            self.data.route(backend, now, origin, (command, args), in_batch, effects);
+            let Waits { blocking, timers, .. } = &mut self.waits;
+            if !blocking.is_empty() {
+                let push = (origin.scope.database, (command, args));
+                blocking.hand_off(timers, &mut self.data, backend, now, push, effects);
+            }
+        }
+        // This comes last, so that a client does not see the command that ended its own MONITOR.
+        show_monitors(backend, now, id, command, args, effects);
+    }
+
+    fn route_blocking(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        origin: Origin,
+        command: CommandArgs<'_>,
+        in_batch: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Waits { blocking, timers, .. } = &mut self.waits;
+        if !blocking.begin(
+            timers,
+            &mut self.data,
+            backend,
+            now,
+            (origin, command, in_batch),
+            effects,
+        ) {
+            self.data.route(backend, now, origin, command, in_batch, effects);
+        } else if backend.clients.get(origin.client).is_some_and(|client| client.is_half_closed) {
+            self.waits.cancel(backend, origin.client, Cause::HalfClosed, effects);
+        }
+    }
+
+    /// The context for a local command that must reply at once.
+    fn node_call<'a>(
+        &'a mut self,
+        backend: &'a mut Backend,
+        now: Instant,
+        id: ClientId,
+        effects: &'a mut Vec<Effect>,
+    ) -> NodeCall<'a> {
+        let Frontend { data, waits, process, .. } = self;
+        NodeCall { data, waits, process, backend, now, id, origin: None, in_batch: false, effects }
+    }
+}
+
+/// Counts a request that is about to be routed. If a read barrier has covered it, that barrier now
+/// covers one request less.
+#[inline]
+fn begin_request(backend: &mut Backend, id: ClientId) {
+    backend.telemetry.count_command();
+    if let Some(client) = backend.clients.find(id)
+        && let Some((barrier, count)) = client.barrier
+    {
+        client.barrier = (count > 1).then(|| (barrier, count - 1));
+        client.barrier_index =
+            if let Barrier::Passed(index) = barrier { Some(index) } else { None };
+    }
+}
+
+fn answer_now(clients: &mut Clients, id: ClientId, reply: Reply, effects: &mut Vec<Effect>) {
+    let is_closing = clients.find(id).is_none_or(|client| client.closing);
+    if !is_closing && let Some(origin) = clients.open_slot(id) {
+        clients.answer(origin, reply, effects);
+    }
+}

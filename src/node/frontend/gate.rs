@@ -1,0 +1,141 @@
+//! Decides which commands must wait for a read barrier before they are routed.
+//!
+//! A data command that is permitted needs none, because the log or its read index orders it anyway.
+//! A command waits if this node would decide it on its local state, and an acknowledged change
+//! could alter that decision: a refusal for permissions, memory or the command set, a change of
+//! users or members, and a subscription. `waiting/barrier.rs` explains the mechanism.
+
+use super::access;
+use super::data::DataPath;
+use super::waiting::barrier::Reason;
+use crate::kv::dispatch::{Channels, CommandArgs, Flags, Spec, Trait};
+use crate::kv::table::TABLE;
+use crate::node::backend::Backend;
+use crate::node::clients::{Barrier, Client, Login};
+use crate::node::replica::Replica;
+use crate::node::replies::{loading, not_done};
+use crate::proto::batch::changes_users;
+use crate::proto::message::GrowthRefusal;
+use crate::proto::reply::Reply;
+use crate::testing::bugs::{Mutation, is_on};
+use crate::types::{ClientId, CommandSet, LogIndex};
+
+/// What to do with a command.
+pub enum Gate {
+    /// Route it. `is_permitted` means that it has passed the permission check.
+    Open {
+        is_permitted: bool,
+    },
+    Wait(Reason),
+    Refuse(Reply),
+}
+
+/// Decides whether a command must wait for a barrier.
+#[inline]
+pub fn gate(data: &DataPath, backend: &Backend, id: ClientId, call: CommandArgs<'_>) -> Gate {
+    let Some(client) = backend.clients.get(id).filter(|client| !client.closing) else {
+        return Gate::Open { is_permitted: false };
+    };
+    let is_permitted = client.login != Login::Rejected && access::is_unprotected(backend)
+        || access::check(backend, client, call).is_ok();
+    let is_usual = is_permitted
+        && call.0.is_data()
+        && backend.replica.has_newest_command_set()
+        && backend.growth_refusal().is_none();
+    match is_usual {
+        true => Gate::Open { is_permitted },
+        false => gate_unusual(data, backend, client, call, is_permitted),
+    }
+}
+
+#[inline(never)]
+fn gate_unusual(
+    data: &DataPath,
+    backend: &Backend,
+    client: &Client,
+    call @ (command, args): CommandArgs<'_>,
+    is_permitted: bool,
+) -> Gate {
+    let barrier = client.barrier.map(|(barrier, _)| barrier);
+    let has_passed = matches!(barrier, Some(Barrier::Passed(_)));
+    let is_exec = command.has(Trait::RunsTransaction);
+    let writes = command.is_write() || is_exec && client.block.writes();
+    // Earlier command sets cannot check an unconfirmed login in the log.
+    let needs_confirmation = writes
+        && client.is_unconfirmed()
+        && backend.replica.machine().command_set() < CommandSet::FIFTH;
+    let changes_cluster =
+        command.has(Trait::ChangesMembership) && !leads_with_current_users(&backend.replica);
+    let lacks_memory = || {
+        backend.growth_refusal_for(client) == Some(GrowthRefusal::Memory)
+            && !is_on(Mutation::OomIgnoresPipeline)
+            && (TABLE.grows(command, args) || is_exec && client.block.grows())
+    };
+    let reason = if !is_permitted || access::is_failing_login(backend, call) {
+        // HTTP requests log in one by one. If that login was rejected, an earlier request's barrier
+        // has not checked it again, so it needs its own.
+        (!has_passed || client.login == Login::Rejected && client.is_unconfirmed())
+            .then_some(Reason::Refusal)
+    } else if needs_confirmation || client.is_unconfirmed() && command.is_user_change(args) {
+        Some(Reason::Safety)
+    } else if command.flags.contains(Flags::ADMIN) && client.is_unconfirmed()
+        || changes_cluster && !has_passed
+    {
+        // These commands are not logged, so this is the only check of their permissions.
+        Some(Reason::Refusal)
+    } else if has_passed {
+        // The connection's own earlier writes may free memory.
+        (client.writing > 0 && lacks_memory()).then_some(Reason::Refusal)
+    } else if command.is_user_change(args) || depends_on_command_set(backend, client, call) {
+        Some(Reason::Safety)
+    } else if lacks_memory() {
+        Some(Reason::Refusal)
+    } else if subscribes(command) {
+        (!is_on(Mutation::SubscribesAtOnce)).then_some(Reason::Freshness)
+    } else {
+        command.has(Trait::ShowsUsers).then_some(Reason::Freshness)
+    };
+    let is_over = matches!(barrier, Some(Barrier::Abandoned | Barrier::Failed));
+    let percent = backend.snapshots.loading_percent();
+    match (reason, percent) {
+        (Some(Reason::Safety), Some(percent)) => Gate::Refuse(loading(percent)),
+        (Some(Reason::Safety), None) if barrier == Some(Barrier::Failed) => {
+            Gate::Refuse(not_done(backend.decision_timeout()))
+        }
+        (Some(Reason::Safety), None) => Gate::Wait(Reason::Safety),
+        (Some(reason), None) if !is_over && !reason.is_waived(data, backend) => Gate::Wait(reason),
+        _ => Gate::Open { is_permitted },
+    }
+}
+
+/// Whether this node leads and has applied every change of users in its log. If it has been deposed
+/// without knowing, it cannot commit a membership change either.
+fn leads_with_current_users(replica: &Replica) -> bool {
+    let log = replica.raft().log();
+    let mut unapplied = (replica.last_applied().0 + 1..=log.last_index().0).map(LogIndex);
+    replica.raft().is_leader()
+        && unapplied.all(|index| log.entry(index).is_some_and(|entry| !changes_users(entry)))
+}
+
+fn subscribes(command: &Spec) -> bool {
+    use Channels::{Subscribe, SubscribePattern, SubscribeShard};
+    matches!(command.channels, Some(Subscribe | SubscribePattern | SubscribeShard))
+}
+
+/// Whether a newer command set, which this node may not have applied yet, would change what happens
+/// to the command. A restarted node begins with the set of its snapshot, or with the first.
+fn depends_on_command_set(
+    backend: &Backend,
+    client: &Client,
+    (command, args): CommandArgs<'_>,
+) -> bool {
+    let (replica, in_force) = (&backend.replica, backend.replica.machine().command_set());
+    let is_exempt_read = client.is_http && !command.is_write();
+    let is_exec = command.has(Trait::RunsTransaction);
+    let is_in_transaction = client.block.queued().is_some() && (is_exec || command.is_data());
+    !replica.has_newest_command_set()
+        && (replica.not_yet(command, args).is_some() && !is_exempt_read
+            || client.settings.database > 0 && in_force < CommandSet::THIRD
+            || is_exec && client.block.absent_keys().next().is_some()
+            || is_in_transaction && in_force < replica.logged_command_set())
+}

@@ -1,0 +1,87 @@
+//! The commands that start, end and inspect subscriptions, watches, tracking and monitors.
+
+use super::{Handlers, NodeCall, now_or_later};
+use crate::kv::dispatch::Outcome;
+use crate::kv::error::CommandError;
+use crate::node::backend::Backend;
+use crate::node::frontend::waiting::{Waits, census};
+use crate::node::subscriptions::Kind::{self, Channel, Pattern};
+use crate::proto::args::Args;
+use crate::proto::reply::Reply;
+
+pub const HANDLERS: Handlers = &[
+    ("subscribe", |call, args| change(call, PLAIN, true, args)),
+    ("psubscribe", |call, args| change(call, PATTERNS, true, args)),
+    ("ssubscribe", |call, args| change(call, SHARDED, true, args)),
+    ("unsubscribe", |call, args| change(call, PLAIN, false, args)),
+    ("punsubscribe", |call, args| change(call, PATTERNS, false, args)),
+    ("sunsubscribe", |call, args| change(call, SHARDED, false, args)),
+    ("pubsub|channels", ask_all_nodes),
+    ("pubsub|shardchannels", ask_all_nodes),
+    ("pubsub|numsub", ask_all_nodes),
+    ("pubsub|shardnumsub", ask_all_nodes),
+    ("pubsub|numpat", |call, _| {
+        Ok(Reply::count(call.backend.subscriptions.subscribers().totals().1))
+    }),
+    ("kwatch", watch),
+    ("kunwatch", unwatch),
+    ("monitor", monitor),
+    ("client|tracking", track),
+    ("client|caching", choose_caching),
+    ("client|getredir", |call, _| {
+        Ok(Reply::Integer(call.backend.subscriptions.trackers().redirection(call.id)))
+    }),
+    ("client|trackinginfo", |call, _| {
+        Ok(call.backend.subscriptions.trackers().tracking_info(&call.backend.clients, call.id))
+    }),
+];
+
+/// What a command's arguments name, and whether those are shard channels.
+const PLAIN: (Kind, bool) = (Channel, false);
+const PATTERNS: (Kind, bool) = (Pattern, false);
+const SHARDED: (Kind, bool) = (Channel, true);
+
+fn change(call: &mut NodeCall<'_>, names: (Kind, bool), is_start: bool, args: Args<'_>) -> Outcome {
+    // In Redis the confirmations are pushes, which CLIENT REPLY does not suppress.
+    call.client().force_reply();
+    let Backend { subscriptions, replica, clients, .. } = &mut *call.backend;
+    Ok(subscriptions.change_subscriptions(replica, clients, call.id, names, is_start, args))
+}
+
+/// In a transaction, the reply covers only this node.
+fn ask_all_nodes(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    let Some(origin) = call.origin else {
+        return Ok(census::local(call.backend, args).ok_or(CommandError::Syntax)?.1);
+    };
+    let Waits { census, timers, .. } = &mut *call.waits;
+    now_or_later(census.begin(timers, call.backend, call.now, origin, args, call.effects))
+}
+
+fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    if let Some(refusal) = call.backend.unavailable_error() {
+        return Ok(refusal);
+    }
+    let database = call.client().settings.database;
+    let Backend { subscriptions, replica, .. } = &mut *call.backend;
+    Ok(subscriptions.begin_watch(replica, call.now, call.id, database, args))
+}
+
+fn unwatch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    let database = call.client().settings.database;
+    Ok(Reply::count(call.backend.subscriptions.end_watches(call.id, database, args)))
+}
+
+fn monitor(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
+    call.origin.ok_or(CommandError::MonitorInMulti)?;
+    Ok(call.backend.subscriptions.begin_monitor(call.id))
+}
+
+fn track(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    call.backend.subscriptions.track(&call.backend.clients, call.id, args)?;
+    Ok(Reply::OK)
+}
+
+fn choose_caching(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    call.backend.subscriptions.note_caching(call.id, args)?;
+    Ok(Reply::OK)
+}

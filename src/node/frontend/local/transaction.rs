@@ -1,0 +1,207 @@
+//! `MULTI`, `WATCH` and `EXEC`. `EXEC` turns the queued commands into one write or one read.
+//!
+//! For example, `WATCH a`, `MULTI`, `INCR a`, `PING`, `EXEC` becomes one command that holds the
+//! revision of `a`, the command `INCR a` and the reply `PONG`. Every node that applies it compares
+//! the revision, so all agree on whether the transaction runs.
+//!
+//! `WATCH` records local revisions. On a lagging node `EXEC` may abort needlessly, but never misses
+//! a change. For a missing key, `clients/absent_keys.rs` detects a creation up to the state that
+//! this node has applied, and `kv/state/creations.rs` from there to the transaction's entry.
+
+use super::{Handlers, LATER, NodeCall};
+use crate::kv::dispatch::Outcome;
+use crate::kv::dispatch::logged::{Composite, Effect, Logged, Watched};
+use crate::kv::error::CommandError;
+use crate::kv::table::TABLE;
+use crate::limits;
+use crate::node::backend::Backend;
+use crate::node::clients::transaction::{Block, Transaction, watched_bytes};
+use crate::node::frontend::access;
+use crate::node::frontend::monitor::{show_invalid, show_monitors};
+use crate::node::frontend::transaction::abort_because;
+use crate::node::frontend::waiting::Waits;
+use crate::node::replica::Replica;
+use crate::node::replies::{left_behind, loading, refusal};
+use crate::proto::args::Args;
+use crate::proto::message::GrowthRefusal;
+use crate::proto::reply::Reply;
+use crate::testing::bugs::{Mutation, is_on};
+use crate::types::{CommandSet, Revision};
+
+pub const HANDLERS: Handlers = &[
+    ("multi", multi),
+    ("exec", exec),
+    ("discard", discard),
+    ("watch", watch),
+    ("unwatch", unwatch),
+];
+
+fn multi(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
+    match &mut call.client().block.transaction {
+        Some(_) => return Err(CommandError::NestedMulti.into()),
+        none => *none = Some(Box::default()),
+    }
+    Ok(Reply::OK)
+}
+
+fn discard(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    call.client().block.queued().ok_or(CommandError::DiscardWithoutMulti)?;
+    unwatch(call, args)
+}
+
+fn unwatch(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
+    call.backend.clients.take_block(call.id);
+    Ok(Reply::OK)
+}
+
+fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    if call.client().block.transaction.is_some() {
+        return Err(CommandError::WatchInMulti.into());
+    }
+    if let Some(percent) = call.backend.snapshots.loading_percent() {
+        return Ok(loading(percent));
+    }
+    let (id, scope) = (call.id, call.client().scope());
+    let Backend { replica, clients, .. } = &mut *call.backend;
+    let store = replica.store();
+    for key in args.iter().skip(1) {
+        let key = &*store.within(scope, || store.locate(key));
+        let watched = clients.get(id).map(|client| &client.block.watched);
+        let is_new = watched.is_some_and(|watched| !watched.contains_key(key));
+        if is_new && watched.is_some_and(|watched| watched.len() >= limits::LOCAL_COMMAND_ARGS) {
+            return Err(CommandError::WatchTooWide.into());
+        }
+        if is_new && !clients.reserve_block(watched_bytes(key)) {
+            return Err(CommandError::TransactionsFull.into());
+        }
+        let revision = store.revision_of_stored(key);
+        if let Some(client) = clients.find(id).filter(|_| is_new) {
+            client.block.watched.insert(key.into(), revision);
+            if revision == Revision::ZERO {
+                clients.watch_absent(key, id);
+            }
+        }
+    }
+    Ok(Reply::OK)
+}
+
+fn exec(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
+    call.client().block.queued().ok_or(CommandError::ExecWithoutMulti)?;
+    let (origin, backend) = (call.slot()?, &mut *call.backend);
+    let refused = backend.clients.get(call.id).and_then(|it| backend.growth_refusal_for(it));
+    if !backend.snapshots.is_loading() {
+        backend.clients.check_absent_keys(backend.replica.store().history());
+    }
+    let mut block = backend.clients.take_block(call.id);
+    let transaction = block.transaction.take().expect("it was open");
+    match find_refusal(call, &transaction, refused) {
+        _ if transaction.is_aborted => return Err(CommandError::Aborted.into()),
+        Some(why) => return Ok(abort_because(&why)),
+        None => {}
+    }
+    // The queued local commands must reply at once.
+    call.origin = None;
+    let composite = build_composite(call, &transaction, &block);
+    call.backend.subscriptions.trackers_mut().note_exec(origin);
+    let whole = (TABLE.exec(transaction.effect), composite.args());
+    if composite.args().encoded().len() > limits::COMMAND_BYTES {
+        return Err(CommandError::TransactionTooLong.into());
+    }
+    call.data.route(call.backend, call.now, origin, whole, call.in_batch, call.effects);
+    // Under WATCH the pushes may not run, and a waiter that was handed off would lose its turn.
+    let Waits { blocking, timers, .. } = &mut *call.waits;
+    if !blocking.is_empty() && block.watched.is_empty() {
+        for push in transaction.valid_commands() {
+            let push = (origin.scope.database, push);
+            blocking.hand_off(timers, call.data, call.backend, call.now, push, call.effects);
+        }
+    }
+    LATER
+}
+
+/// Why this node cannot run a transaction now, although it has accepted each of its commands.
+fn find_refusal(
+    call: &mut NodeCall<'_>,
+    transaction: &Transaction,
+    growth_refusal: Option<GrowthRefusal>,
+) -> Option<Reply> {
+    let (read_mode, backend) = (call.client().settings.read_mode, &mut *call.backend);
+    if let Some(percent) = backend.snapshots.loading_percent().filter(|_| transaction.uses_store())
+    {
+        return Some(loading(percent));
+    }
+    if backend.replica.is_out_of_reach(read_mode, transaction.effect != Effect::Reads) {
+        return Some(left_behind());
+    }
+    if let Some(refused) = growth_refusal.filter(|_| transaction.effect == Effect::Grows) {
+        return Some(refusal(refused));
+    }
+    if access::is_unprotected(backend) {
+        return None;
+    }
+    // Permissions may have changed since the commands were queued.
+    let mut commands = transaction.valid_commands();
+    commands.find_map(|command| access::authorize(backend, call.now, call.id, command).err())
+}
+
+/// Encodes the transaction as one command. Local commands in it are executed now.
+fn build_composite(call: &mut NodeCall<'_>, transaction: &Transaction, block: &Block) -> Composite {
+    let mut composite = Composite::watching(requirements(&call.backend.replica, block));
+    let database = call.client().settings.database;
+    let until = call.backend.replica.store().work().until(limits::TRANSACTION_WORK);
+    let mut encoded = Vec::new();
+    for (command, args) in transaction.commands() {
+        match command {
+            Ok(spec) => show_monitors(call.backend, call.now, call.id, spec, args, call.effects),
+            Err(error) => show_invalid(call.backend, call.now, call.id, error, args, call.effects),
+        }
+        let scope = call.client().scope();
+        let reply = match command {
+            Err(error) => error.reply(),
+            Ok(spec) if spec.is_data() => {
+                let inner = spec.logged(args);
+                // A queued SELECT may have changed the database.
+                match scope.database == database {
+                    true => composite.push(inner),
+                    false => composite
+                        .push(Logged::Scoped { scope, user: b"", inner }.encode(&TABLE).logged()),
+                }
+                continue;
+            }
+            Ok(_) if call.backend.replica.store().work().is_over(until) => {
+                CommandError::TransactionTakesLong.reply()
+            }
+            Ok(spec) => call.run(spec, args).expect("no reply can come later without a slot"),
+        };
+        encoded.clear();
+        reply.encode(call.client().protocol, &mut encoded);
+        call.backend.replica.store().work().add(encoded.len());
+        composite.push_reply(&encoded);
+        if composite.args().encoded().len() > limits::COMMAND_BYTES {
+            // It is already too long, and further replies would only use memory.
+            break;
+        }
+    }
+    composite
+}
+
+/// What the transaction requires of each watched key. The watches on missing keys must have been
+/// checked against everything that this node has applied.
+fn requirements<'a>(
+    replica: &Replica,
+    block: &'a Block,
+) -> impl ExactSizeIterator<Item = (&'a [u8], Watched)> + use<'a> {
+    let checked = replica.store().committed_revision();
+    let log_knows_creations = replica.machine().command_set() >= CommandSet::FIFTH
+        && !is_on(Mutation::WatchMissesCreation);
+    block.watched.iter().map(move |(key, revision)| {
+        let required = match *revision {
+            // The abort must still be decided in the log, because a retried EXEC in a session may
+            // already have been executed.
+            _ if block.has_changed => Watched::Changed,
+            Revision::ZERO if log_knows_creations => Watched::MissingSince(checked),
+            revision => Watched::At(revision),
+        };
+        (&**key, required)
+    })
+}

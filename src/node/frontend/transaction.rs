@@ -1,0 +1,175 @@
+//! Queues the commands between `MULTI` and `EXEC`. `local/transaction.rs` runs them.
+//!
+//! As in Redis, an error that can be found without running a command, such as a wrong number of
+//! arguments, is reported at once and makes `EXEC` fail. Any other invalid command is queued, and
+//! its error becomes an element of `EXEC`'s reply.
+
+use crate::kv::dispatch::{Spec, Trait, logged};
+use crate::kv::error::CommandError;
+use crate::kv::table::TABLE;
+use crate::limits;
+use crate::node::backend::Backend;
+use crate::node::clients::transaction::Queued;
+use crate::node::clients::{Client, Clients};
+use crate::node::replies::{loading, refusal};
+use crate::proto::args::Args;
+use crate::proto::reply::Reply;
+use crate::types::ClientId;
+
+/// Queues a command if the client has an open transaction. Returns `None` if it has none, or if the
+/// command is never queued.
+#[inline]
+pub(super) fn queue_command(
+    backend: &mut Backend,
+    id: ClientId,
+    command: &'static Spec,
+    args: Args<'_>,
+) -> Option<Reply> {
+    backend.clients.get(id)?.block.transaction.as_ref()?;
+    queue_in_transaction(backend, id, command, args)
+}
+
+#[inline(never)]
+fn queue_in_transaction(
+    backend: &mut Backend,
+    id: ClientId,
+    command: &'static Spec,
+    args: Args<'_>,
+) -> Option<Reply> {
+    let refused =
+        backend.growth_refusal_for(backend.clients.get(id)?).filter(|_| TABLE.grows(command, args));
+    let loading_percent = backend.snapshots.loading_percent();
+    let queued = backend.clients.find(id)?.block.transaction.as_ref()?;
+    let queued_bytes = queued.arena.len();
+    // A watched key costs EXEC as much as an argument.
+    let queued_args = queued.args + backend.clients.get(id)?.block.watched.len();
+    if command.has(Trait::NeverQueued) {
+        return None;
+    }
+    let is_wide = queued_args + args.len() > limits::COMMAND_ARGS;
+    let too_early = backend.replica.refuses_many_args("multi").filter(|_| is_wide);
+    let problem = match (loading_percent, refused) {
+        (Some(percent), _) if command.is_data() => Some(loading(percent)),
+        (_, Some(refused)) => Some(refusal(refused)),
+        _ if command.has(Trait::NotInTransactions) || command.is_user_change(args) => {
+            Some(CommandError::NotInMulti.reply())
+        }
+        _ if queued_bytes + args.encoded().len() > limits::COMMAND_BYTES => {
+            Some(CommandError::TransactionTooLong.reply())
+        }
+        _ if queued_args + args.len() > limits::ARGS => {
+            Some(CommandError::TransactionTooWide.reply())
+        }
+        _ if too_early.is_some() => too_early.map(|error| error.reply()),
+        _ => reserve(&mut backend.clients, args.encoded().len()).err().map(|error| error.reply()),
+    };
+    let transaction = backend.clients.find(id)?.block.transaction.as_mut()?;
+    match problem {
+        Some(problem) => {
+            transaction.is_aborted = true;
+            Some(problem)
+        }
+        None => {
+            transaction.push(Ok(command), args);
+            Some(Reply::Simple("QUEUED"))
+        }
+    }
+}
+
+/// Reserves memory for one more queued command with `args_bytes` of arguments.
+fn reserve(clients: &mut Clients, args_bytes: usize) -> Result<(), CommandError> {
+    match clients.reserve_block(args_bytes + size_of::<Queued>()) {
+        true => Ok(()),
+        false => Err(CommandError::TransactionsFull),
+    }
+}
+
+/// Handles an invalid command, which is queued or aborts the transaction if one is open.
+pub(super) fn queue_invalid(
+    clients: &mut Clients,
+    id: ClientId,
+    error: CommandError,
+    args: Args<'_>,
+) -> Reply {
+    // As in Redis, an invalid EXEC aborts the transaction, even if none is open.
+    if error == CommandError::WrongArity("exec") {
+        clients.take_block(id);
+        return abort_because(&error.reply());
+    }
+    let is_open = clients.find(id).is_some_and(|c| c.block.transaction.is_some());
+    if !is_open {
+        return error.reply();
+    }
+    let refused = match error.is_found_early() {
+        true => Some(error.clone()),
+        false => reserve(clients, args.encoded().len()).err(),
+    };
+    let Some(transaction) = clients.find(id).and_then(|client| client.block.transaction.as_mut())
+    else {
+        return error.reply();
+    };
+    match refused {
+        Some(refused) => {
+            transaction.is_aborted = true;
+            refused.reply()
+        }
+        None => {
+            transaction.push(Err(error), args);
+            Reply::Simple("QUEUED")
+        }
+    }
+}
+
+/// Redis's error for a transaction that EXEC refuses as a whole.
+pub(super) fn abort_because(refused: &Reply) -> Reply {
+    let Reply::Error(reason) = refused else {
+        return CommandError::Aborted.reply();
+    };
+    let reason = reason.strip_prefix("ERR ").unwrap_or(reason);
+    Reply::Error(format!("EXECABORT Transaction discarded because of: {reason}").into())
+}
+
+/// Whether a run of commands uses the log: it has a write, or the EXEC of a transaction with one.
+pub fn has_write<'a>(client: &Client, commands: impl Iterator<Item = &'a Spec>) -> bool {
+    // Whether the open transaction has a write, or `None` outside a transaction.
+    let mut open = client.block.transaction.as_ref().map(|t| t.effect > logged::Effect::Reads);
+    for command in commands {
+        match &mut open {
+            None if command.is_write() => return true,
+            None => open = command.has(Trait::OpensTransaction).then_some(false),
+            Some(true) if command.has(Trait::RunsTransaction) => return true,
+            Some(_)
+                if command.has(Trait::RunsTransaction)
+                    || command.has(Trait::DiscardsTransaction) =>
+            {
+                open = None
+            }
+            Some(writes) => *writes |= command.is_write(),
+        }
+    }
+    false
+}
+
+/// The reply to a command that is refused with `error`, which also ends or aborts a transaction.
+pub(super) fn refuse_in_transaction(
+    clients: &mut Clients,
+    id: ClientId,
+    command: &Spec,
+    error: Reply,
+) -> Reply {
+    let is_open = clients.get(id).is_some_and(|client| client.block.transaction.is_some());
+    if is_open && command.has(Trait::RunsTransaction) {
+        clients.take_block(id);
+        return abort_because(&error);
+    }
+    abort_transaction(clients, id);
+    error
+}
+
+/// Makes an open transaction fail at `EXEC`, because one of its commands was refused.
+pub(super) fn abort_transaction(clients: &mut Clients, id: ClientId) {
+    if let Some(transaction) = clients.find(id).and_then(|client| client.block.transaction.as_mut())
+    {
+        transaction.is_aborted = true;
+    }
+}

@@ -1,0 +1,55 @@
+//! The queues whose elements are left to older waiters on other nodes. A timer limits each
+//! deferral.
+
+use std::collections::BTreeSet;
+
+use super::order::QueueId;
+use super::queue::Class;
+use super::waiter::Key;
+use crate::kv::state::collection::Kind;
+use crate::node::frontend::waiting::{Timer, Timers};
+use crate::types::Instant;
+
+/// A class of a key. The queue comes first, because announcements name only that.
+pub type Deferral = (QueueId, Key, Kind);
+
+#[derive(Debug, Default)]
+pub struct Deferrals(BTreeSet<Deferral>);
+
+fn class_of((queue, key, kind): Deferral) -> (Key, Class) {
+    (key, (kind, Some(queue)))
+}
+
+impl Deferrals {
+    /// Does not extend a deferral that has begun.
+    pub fn begin(&mut self, timers: &mut Timers, key: &Key, (kind, queue): Class, until: Instant) {
+        if let Some(deferral) = queue.map(|queue| (queue, key.clone(), kind))
+            && self.0.insert(deferral.clone())
+        {
+            timers.set(Timer::Deferral(deferral), until);
+        }
+    }
+
+    pub fn end(&mut self, timers: &mut Timers, key: &Key, (kind, queue): Class) {
+        if let Some(queue) = queue.filter(|_| !self.0.is_empty())
+            && let Some(deferral) = self.0.take(&(queue, key.clone(), kind))
+        {
+            timers.stop(&Timer::Deferral(deferral));
+        }
+    }
+
+    /// Ends a deferral whose timer has expired.
+    pub fn expire(&mut self, deferral: Deferral) -> (Key, Class) {
+        self.0.remove(&deferral);
+        class_of(deferral)
+    }
+
+    pub fn of(&self, queue: QueueId) -> impl Iterator<Item = (Key, Class)> {
+        let from_first = self.0.range((queue, Key::default(), Kind::Hash)..);
+        from_first.take_while(move |deferral| deferral.0 == queue).cloned().map(class_of)
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = (Key, Class)> {
+        self.0.iter().cloned().map(class_of)
+    }
+}

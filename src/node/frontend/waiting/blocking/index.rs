@@ -1,0 +1,256 @@
+//! All waiters of this node, indexed so that no event has to visit them all.
+//!
+//! The waiters of a key that compete for the same elements form a *class*, such as all `BLPOP`
+//! clients or one consumer group. A change of a key marks the classes that it concerns. At the end
+//! of the turn, only the first unserved waiter of each marked class is examined. The cost of an
+//! event therefore does not depend on the number of waiters that it leaves waiting.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::deferrals::{Deferral, Deferrals};
+use super::order::{QueueId, WaiterOrder};
+use super::queue::{Class, Queue};
+use super::waiter::{Key, Waiter};
+use crate::kv::commands::collections::blocking::Wakes;
+use crate::kv::state::collection::Kind;
+use crate::kv::state::history::{ChangeKind, History, Position};
+use crate::kv::state::store::Store;
+use crate::limits;
+use crate::node::backend::Backend;
+use crate::node::frontend::waiting::{Timer, Timers};
+use crate::types::{ClientId, Instant, LogIndex, ServerId};
+
+/// If the change history drops changes that were not seen yet, all waiters are examined again. With
+/// more waiters or keys than this, the node keeps a longer history instead.
+const RECHECKED: usize = 256;
+
+#[derive(Debug, Default)]
+pub struct Waiters {
+    pub(super) by_client: BTreeMap<ClientId, Waiter>,
+    pub(super) queues: BTreeMap<Key, Queue>,
+    /// The classes that must be examined. `None` stands for all classes of the key.
+    pub(super) marked: BTreeSet<(Key, Option<Class>)>,
+    /// The pops in flight that have a waker, by its entry.
+    woken: BTreeSet<(LogIndex, ClientId)>,
+    /// The number of waiters that are reported as blocked.
+    blocked: usize,
+    /// The changes before this position in the history have marked their classes.
+    pub(super) position: Position,
+    pub(super) last_ticket: u64,
+    pub(super) order: WaiterOrder,
+    /// The waiters that have joined their queues in this turn without an attempt.
+    pub(super) joined: Vec<ClientId>,
+    pub(super) deferrals: Deferrals,
+}
+
+impl Waiters {
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.by_client.is_empty()
+    }
+
+    pub fn blocked_count(&self) -> usize {
+        self.blocked
+    }
+
+    /// Whether it would be expensive to examine all waiters after changes were missed.
+    #[inline]
+    pub fn is_large(&self) -> bool {
+        self.by_client.len().max(self.queues.len()) > RECHECKED
+    }
+
+    pub fn clients(&self) -> impl Iterator<Item = ClientId> {
+        self.by_client.keys().copied()
+    }
+
+    pub fn is_endless(&self, id: ClientId) -> bool {
+        self.by_client.get(&id).is_some_and(|waiter| waiter.until == Instant::NEVER)
+    }
+
+    pub fn is_cancelled(&self, id: ClientId) -> bool {
+        self.by_client.get(&id).is_some_and(Waiter::is_cancelled)
+    }
+
+    pub fn is_handed_off(&self, id: ClientId) -> bool {
+        self.by_client.get(&id).is_some_and(|waiter| waiter.is_handed_off)
+    }
+
+    /// The highest read index for which reads may be answered. In Redis, a read after a push never
+    /// sees an element that a blocked client takes. So here it waits for the pops that the push has
+    /// woken on this node.
+    #[inline]
+    pub fn readable_through(&self, applied: LogIndex) -> LogIndex {
+        self.woken.first().map_or(applied, |(entry, _)| applied.min(entry.prev()))
+    }
+
+    /// Adds a waiter to the indexes, or removes it from them. Its queues must exist.
+    fn index(&mut self, id: ClientId, is_present: bool) {
+        let waiter = &self.by_client[&id];
+        if let Some(woken) = waiter.waker.map(|(entry, _)| (entry, id)) {
+            _ = if is_present { self.woken.insert(woken) } else { self.woken.remove(&woken) };
+        }
+        if waiter.is_blocked() {
+            self.blocked = if is_present { self.blocked + 1 } else { self.blocked - 1 };
+        }
+        for key in &waiter.keys {
+            let queue = self.queues.get_mut(key).expect("a waiter's keys have queues");
+            match is_present {
+                true => queue.insert(waiter.place(key), id, waiter.is_unserved()),
+                false => queue.remove(waiter.place(key)),
+            }
+        }
+    }
+
+    /// Every change of a waiter goes through here, which keeps the indexes and its timer correct.
+    pub(super) fn update(
+        &mut self,
+        timers: &mut Timers,
+        id: ClientId,
+        change: impl FnOnce(&mut Waiter),
+    ) {
+        self.index(id, false);
+        let waiter = self.by_client.get_mut(&id).expect("it was indexed");
+        change(waiter);
+        timers.set(Timer::Blocked(id), waiter.deadline());
+        self.index(id, true);
+    }
+
+    pub(super) fn mark_classes_of(&mut self, id: ClientId) {
+        let waiter = &self.by_client[&id];
+        self.marked.extend(waiter.keys.iter().map(|key| (key.clone(), Some(waiter.class(key)))));
+    }
+
+    pub(super) fn insert(&mut self, timers: &mut Timers, id: ClientId, waiter: Waiter) {
+        for key in &waiter.keys {
+            self.queues.entry(key.clone()).or_default();
+        }
+        timers.set(Timer::Blocked(id), waiter.deadline());
+        self.by_client.insert(id, waiter);
+        self.index(id, true);
+        self.mark_classes_of(id);
+    }
+
+    /// Forgets a waiter without answering it. Returns whether it existed.
+    pub fn remove(&mut self, timers: &mut Timers, id: ClientId) -> bool {
+        let Some(waiter) = self.by_client.get(&id) else { return false };
+        waiter.set_waiting(&mut self.order, false);
+        timers.stop(&Timer::Blocked(id));
+        self.index(id, false);
+        let waiter = self.by_client.remove(&id).expect("it was indexed");
+        for key in &waiter.keys {
+            let (queue, class) = (self.queues.get(key), waiter.class(key));
+            if queue.is_some_and(|queue| queue.waiters(class).next().is_some()) {
+                // An element that was counted for this waiter may serve the next one.
+                self.marked.insert((key.clone(), Some(class)));
+                continue;
+            }
+            self.deferrals.end(timers, key, class);
+            if queue.is_some_and(Queue::is_empty) {
+                self.queues.remove(key);
+            }
+        }
+        true
+    }
+
+    /// Marks the classes that the changes since the last call may have made servable.
+    pub(super) fn follow(&mut self, history: &History) {
+        if !history.has(self.position) {
+            return self.mark_all(history);
+        }
+        let mut cleared = BTreeSet::new();
+        while let Some((change, detail)) = history.next_detailed(&mut self.position) {
+            let key = (detail.database, change.key.to_vec());
+            let class = match change.kind {
+                ChangeKind::Cleared => {
+                    let one = detail.database..detail.database + 1;
+                    cleared.extend(if detail.is_special { one } else { 0..limits::DATABASES });
+                    continue;
+                }
+                ChangeKind::Deadline | ChangeKind::Message => continue,
+                _ if !self.queues.contains_key(&key) => continue,
+                ChangeKind::Set if detail.is_special => match Wakes::of(change.value) {
+                    Wakes::Nobody => continue,
+                    Wakes::Group(name) => {
+                        Some((Kind::Stream, Some(QueueId::new(key.0, &key.1, &name))))
+                    }
+                    Wakes::Anybody => None,
+                },
+                _ => None,
+            };
+            self.marked.insert((key, class));
+        }
+        for database in cleared {
+            let queues = self.queues.range((database, Vec::new())..(database + 1, Vec::new()));
+            self.marked.extend(queues.map(|(key, _)| (key.clone(), None)));
+        }
+    }
+
+    /// Marks all classes, because any key may have changed.
+    pub fn mark_all(&mut self, history: &History) {
+        self.position = history.end();
+        self.marked.extend(self.queues.keys().map(|key| (key.clone(), None)));
+    }
+
+    /// Takes the next key that was marked, with its classes that must be looked at.
+    pub(super) fn pop_marked(&mut self) -> Option<(Key, Vec<Class>)> {
+        let (key, class) = self.marked.pop_first()?;
+        let all = || self.queues.get(&key).into_iter().flat_map(Queue::unserved_classes).collect();
+        let classes = class.map_or_else(all, |class| vec![class]);
+        Some((key, classes))
+    }
+
+    /// The first unserved waiter of a class, if the key has an element for it. If that element is
+    /// left to an older waiter on another node, the class is deferred, at most until
+    /// `deferred_until`.
+    pub(super) fn next_servable(
+        &mut self,
+        timers: &mut Timers,
+        store: &Store,
+        (key, class): (&Key, Class),
+        own: ServerId,
+        deferred_until: Instant,
+    ) -> Option<ClientId> {
+        if let Some((id, claimed)) = self.queues.get(key).and_then(|it| it.first_unserved(class)) {
+            let waiter = &self.by_client[&id];
+            let unclaimed = waiter.available(store, key).saturating_sub(claimed);
+            let contested = class.1.filter(|_| !waiter.is_attempting);
+            let ahead = |queue| self.order.ahead_of(queue, waiter.arrival, own).count();
+            if unclaimed > contested.map_or(0, ahead) {
+                return Some(id);
+            } else if unclaimed > 0 {
+                self.deferrals.begin(timers, key, class, deferred_until);
+                return None;
+            }
+        }
+        self.deferrals.end(timers, key, class);
+        None
+    }
+
+    /// Whether a waiter on any node has found `key` empty, so that an attempt by a new one could
+    /// overtake it.
+    pub(super) fn is_contended(&self, key: &Key, kind: Kind, own: ServerId) -> bool {
+        let queue = QueueId::new(key.0, &key.1, b"");
+        self.order.ahead_of(queue, LogIndex(u64::MAX), own).next().is_some()
+            || self.queues.get(key).is_some_and(|waiters| {
+                let mut waiters = waiters.waiters((kind, Some(queue)));
+                let mut ends = waiters.next().into_iter().chain(waiters.next_back());
+                ends.any(|id| self.by_client[&id].is_blocked())
+            })
+    }
+
+    /// Stops leaving a queue's elements to other nodes, which have not taken them in time.
+    ///
+    /// A stream entry can be taken or deleted without marking its class, so the element may be
+    /// gone. The other nodes keep their place in that case, provided that the store is visible to
+    /// check it.
+    pub fn end_deferral(&mut self, backend: &Backend, deferral: Deferral) {
+        let (key, class) = self.deferrals.expire(deferral);
+        let newest = self.queues.get(&key).and_then(|queue| queue.waiters(class).next_back());
+        if let Some((waiter, queue)) = newest.map(|id| &self.by_client[&id]).zip(class.1)
+            && (!backend.has_visible_state() || waiter.available(backend.replica.store(), &key) > 0)
+        {
+            self.order.ignore_ahead_of(queue, waiter.arrival, backend.replica.id());
+        }
+        self.marked.insert((key, Some(class)));
+    }
+}

@@ -1,0 +1,349 @@
+//! Clients in `BLPOP` and the other blocking commands.
+//!
+//! A blocking command never waits in the log. Its client waits on its own node, as a *waiter*.
+//! Whenever a key can serve the waiter, the node makes an *attempt*: it sends the command down the
+//! usual path, where it runs without blocking. For example:
+//!
+//! 1. A worker sends `BLPOP jobs 5`. The key does not exist on this node, so the first attempt is
+//!    only a linearizable read, called a *probe*. It confirms that there is no element.
+//! 2. Another client pushes a job through any node. When this node applies that entry, it wakes the
+//!    first waiter of `jobs` and sends its `BLPOP` through the log.
+//! 3. If that pops an element, the worker gets it. If another client was faster, the result is
+//!    empty, and the waiter keeps its place in the queue.
+//!
+//! A timeout takes effect only between attempts, so a popped element always reaches the reply.
+//! Because of the probe, an idle worker writes nothing to the log, and an outage leaves none of its
+//! pops in doubt.
+//!
+//! [`index`] finds the waiter to wake, [`order`] keeps waiters on different nodes in order, and
+//! [`handoff`] saves a commit when the push comes through the same node.
+
+mod deferrals;
+mod handoff;
+mod index;
+mod order;
+mod queue;
+mod waiter;
+
+use std::time::Duration;
+
+pub use deferrals::Deferral;
+pub use index::Waiters;
+use order::ANNOUNCEMENT_BYTES;
+use waiter::{Key, Waiter, Waker};
+
+use super::Timers;
+use crate::kv::commands::collections::blocking::{Retry, Wanted, with_wait};
+use crate::kv::dispatch::CommandArgs;
+use crate::kv::dispatch::logged::Owned;
+use crate::node::backend::{Backend, notes};
+use crate::node::clients::{Clients, Event, Origin};
+use crate::node::effect::Effect;
+use crate::node::frontend::data::{DataPath, KEY_EXISTS, probe};
+use crate::node::replies::SILENCE;
+use crate::proto::reply::Reply;
+use crate::types::{ClientId, Instant, LogIndex, ServerId};
+
+/// A read after a push waits for a chain of at most this many blocked moves, each of which wakes
+/// the next. Without a limit, busy queues could delay it forever.
+const CHAINED_MOVES: u8 = 3;
+
+/// The size of the announcements in one note.
+const NOTE_BYTES: usize = 256 * ANNOUNCEMENT_BYTES;
+
+impl Waiters {
+    /// Blocks the client of a command and starts its first attempt. Returns `false` if the command
+    /// does not wait, so that the caller must route it like any other.
+    ///
+    /// A command in a session never waits, because it has one sequence number and therefore one
+    /// attempt.
+    pub fn begin(
+        &mut self,
+        timers: &mut Timers,
+        data: &mut DataPath,
+        backend: &mut Backend,
+        now: Instant,
+        (mut origin, sent @ (command, args), in_batch): (Origin, CommandArgs<'_>, bool),
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let id = origin.client;
+        let client = backend.clients.get(id).filter(|client| client.mark.is_none());
+        let wait = with_wait(command, args, |wait| {
+            let keys = wait.keys.iter().map(|key| (origin.scope.database, key.to_vec()));
+            (keys.collect::<Vec<Key>>(), wait.timeout_ms, wait.only_misses)
+        });
+        let Some((client, (keys, timeout_ms, only_misses))) = client.zip(wait) else {
+            return false;
+        };
+        let is_half_closed = client.is_half_closed;
+        origin.scope.may_block = true;
+        backend.clients.block(origin, Event::Data);
+        if self.is_empty() {
+            self.position = backend.replica.store().history().end();
+        }
+        // If others are waiting already, an attempt could take an element that is theirs.
+        let (wanted, own) = (Wanted::of(command, args), backend.replica.id());
+        let is_contended = |key: &Key| self.is_contended(key, wanted.kind, own);
+        let only_joins = keys.iter().all(is_contended) && only_misses && !is_half_closed;
+        self.last_ticket += 1;
+        let until = match timeout_ms {
+            0 => Instant::NEVER,
+            ms => now.after(Duration::from_millis(ms.min(1 << 40))),
+        };
+        let waiter = Waiter {
+            origin,
+            command: Owned::new(command, args.iter()),
+            wanted,
+            keys,
+            ticket: self.last_ticket,
+            arrival: backend.replica.last_applied(),
+            until,
+            timeout_reply: Reply::NilArray,
+            is_attempting: !only_joins,
+            is_handed_off: false,
+            has_missed: false,
+            waker: None,
+        };
+        self.insert(timers, id, waiter);
+        if only_joins {
+            self.joined.push(id);
+        } else if is_half_closed || !begin_probe(data, backend, now, origin, sent) {
+            data.route(backend, now, origin, sent, in_batch, effects);
+        }
+        true
+    }
+
+    /// Makes a waiter time out now with `reply`, unless an attempt that is in flight succeeds. The
+    /// reply [`SILENCE`] closes the connection. Returns whether the waiter exists.
+    pub(super) fn expire(&mut self, timers: &mut Timers, id: ClientId, reply: Reply) -> bool {
+        let exists = self.by_client.contains_key(&id);
+        if exists {
+            self.update(timers, id, |waiter| {
+                (waiter.until, waiter.timeout_reply, waiter.has_missed) =
+                    (Instant::ZERO, reply, true);
+            });
+        }
+        exists
+    }
+
+    /// Closes a waiter's connection, unless an attempt or an earlier reply is outstanding. Returns
+    /// whether it did.
+    pub(super) fn disconnect(
+        &mut self,
+        timers: &mut Timers,
+        clients: &mut Clients,
+        id: ClientId,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let is_oldest = |slot| clients.get(id).is_some_and(|client| client.oldest() == slot);
+        let waiter = self.by_client.get(&id);
+        let is_idle = waiter.is_some_and(|it| !it.is_attempting && is_oldest(it.origin.number()));
+        if is_idle {
+            self.remove(timers, id);
+            clients.cut_off(id, effects);
+        }
+        is_idle
+    }
+
+    /// Handles the results of this turn's attempts. Returns the waker for the waiters that this
+    /// turn's changes wake.
+    pub(super) fn finish_attempts(
+        &mut self,
+        timers: &mut Timers,
+        data: &mut DataPath,
+        backend: &mut Backend,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) -> Waker {
+        let mut waker = (backend.replica.last_applied().max(LogIndex(1)), 0);
+        for (id, reply) in std::mem::take(&mut backend.clients.attempts) {
+            let Some(waiter) = self.by_client.get(&id) else { continue };
+            // Only a move replies with a single element, and that element can wake another waiter.
+            if let (Some((entry, moves @ ..CHAINED_MOVES)), Reply::Bulk(_)) = (waiter.waker, &reply)
+            {
+                waker = waker.min((entry, moves + 1));
+            }
+            let is_refused = waiter.is_handed_off && handoff::is_refusal(&reply);
+            let is_empty = matches!(reply, Reply::Nil | Reply::NilArray)
+                || Retry::of(&reply).is_some()
+                || reply == KEY_EXISTS && waiter.is_cancelled();
+            if is_empty || is_refused {
+                self.resume_waiting(timers, id, &reply, is_refused);
+            } else if reply == KEY_EXISTS {
+                self.attempt(timers, data, backend, now, (id, false), effects);
+            } else {
+                self.answer(timers, &mut backend.clients, id, reply, effects);
+            }
+        }
+        waker
+    }
+
+    /// Returns a waiter to its queues after an attempt that took nothing.
+    fn resume_waiting(
+        &mut self,
+        timers: &mut Timers,
+        id: ClientId,
+        reply: &Reply,
+        is_refused: bool,
+    ) {
+        self.by_client[&id].set_waiting(&mut self.order, true);
+        self.update(timers, id, |waiter| {
+            // The attempt has replaced `$` in `XREAD` by the ID that it meant at that time.
+            if let Some(Retry(args)) = Retry::of(reply) {
+                waiter.command = Owned::new(waiter.command.spec, args.iter());
+                waiter.wanted = Wanted::of(waiter.command.spec, args);
+            }
+            (waiter.is_attempting, waiter.is_handed_off, waiter.waker) = (false, false, None);
+            waiter.has_missed |= !is_refused;
+        });
+        self.mark_classes_of(id);
+    }
+
+    /// Handles a waiter's timer. One that has made no attempt yet must make one first.
+    pub(super) fn time_out(
+        &mut self,
+        timers: &mut Timers,
+        data: &mut DataPath,
+        backend: &mut Backend,
+        now: Instant,
+        id: ClientId,
+        effects: &mut Vec<Effect>,
+    ) {
+        match &self.by_client[&id] {
+            Waiter { has_missed: true, timeout_reply, .. } => {
+                self.answer(timers, &mut backend.clients, id, timeout_reply.clone(), effects)
+            }
+            _ => self.attempt(timers, data, backend, now, (id, true), effects),
+        }
+    }
+
+    /// Wakes the waiters for which the keys have elements.
+    pub(super) fn serve(
+        &mut self,
+        timers: &mut Timers,
+        data: &mut DataPath,
+        backend: &mut Backend,
+        now: Instant,
+        waker: Waker,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.follow(backend.replica.store().history());
+        let (own, until) = (backend.replica.id(), now.after(2 * backend.config.raft.heartbeat));
+        while let Some((key, classes)) = self.pop_marked() {
+            for class in classes {
+                while let Some(id) =
+                    self.next_servable(timers, backend.replica.store(), (&key, class), own, until)
+                {
+                    self.update(timers, id, |waiter| {
+                        waiter.is_attempting = true;
+                        waiter.waker = waiter.command.spec.is_write().then_some(waker);
+                    });
+                    if !self.is_handed_off(id) {
+                        self.attempt(timers, data, backend, now, (id, false), effects);
+                    }
+                }
+            }
+        }
+    }
+
+    fn attempt(
+        &mut self,
+        timers: &mut Timers,
+        data: &mut DataPath,
+        backend: &mut Backend,
+        now: Instant,
+        (id, may_probe): (ClientId, bool),
+        effects: &mut Vec<Effect>,
+    ) {
+        if !self.by_client[&id].is_attempting {
+            self.update(timers, id, |waiter| waiter.is_attempting = true);
+        }
+        let Waiter { origin, command, .. } = &self.by_client[&id];
+        let (origin, sent) = (*origin, (command.spec, command.args()));
+        if !backend.clients.awaits(origin) {
+            self.remove(timers, id);
+        } else if !(may_probe && begin_probe(data, backend, now, origin, sent)) {
+            data.route(backend, now, origin, sent, false, effects);
+        }
+    }
+
+    fn answer(
+        &mut self,
+        timers: &mut Timers,
+        clients: &mut Clients,
+        id: ClientId,
+        reply: Reply,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.remove(timers, id);
+        if reply == SILENCE {
+            clients.close(id, effects);
+        }
+        clients.unblock(id, reply, effects);
+    }
+
+    /// Adds the waiters that have joined in this turn to the order across nodes. One that was
+    /// served at once is left out, so a queue with a backlog costs no announcements.
+    pub(super) fn register_joined(&mut self) {
+        let waiting = self.joined.drain(..).filter_map(|id| self.by_client.get(&id));
+        for waiter in waiting.filter(|waiter| !waiter.is_attempting) {
+            waiter.set_waiting(&mut self.order, true);
+        }
+    }
+
+    #[inline]
+    pub(super) fn has_announcements(&self) -> bool {
+        self.order.has_changes()
+    }
+
+    pub(super) fn announce_changes(&mut self, backend: &Backend, effects: &mut Vec<Effect>) {
+        let (changes, raft) = (self.order.take_changes(), backend.replica.raft());
+        for member in raft.membership().members().iter().filter(|it| raft.has_link(it.id)) {
+            announce(backend, member.id, &changes, effects);
+        }
+    }
+
+    pub fn peer_up(&self, backend: &Backend, peer: ServerId, effects: &mut Vec<Effect>) {
+        announce(backend, peer, &self.order.all(), effects);
+    }
+
+    pub fn peer_down(&mut self, peer: ServerId) {
+        self.order.forget(peer);
+        self.marked.extend(self.deferrals.all().map(|(key, class)| (key, Some(class))));
+    }
+
+    /// Handles a `waiters` note.
+    pub fn receive_announcements(&mut self, from: ServerId, announcements: &[u8]) {
+        self.order.receive(from, announcements, |queue| {
+            self.marked.extend(self.deferrals.of(queue).map(|(key, class)| (key, Some(class))))
+        });
+    }
+}
+
+/// Starts an attempt as a probe. Returns `false` if it must go through the log instead.
+fn begin_probe(
+    data: &mut DataPath,
+    backend: &mut Backend,
+    now: Instant,
+    origin: Origin,
+    (command, args): CommandArgs<'_>,
+) -> bool {
+    let store = backend.replica.store();
+    // A probe is not part of a batch, so it could overtake the client's earlier writes.
+    let client = backend.clients.find(origin.client).filter(|client| client.writing == 0);
+    let Some(client) = client.filter(|_| {
+        with_wait(command, args, |wait| wait.only_misses) == Some(true)
+            && store.within(origin.scope, || probe(store, command, args)) != KEY_EXISTS
+    }) else {
+        return false;
+    };
+    client.reading += 1;
+    data.reads.push(now, origin, command, args);
+    true
+}
+
+fn announce(backend: &Backend, peer: ServerId, announcements: &[u8], effects: &mut Vec<Effect>) {
+    for chunk in announcements.chunks(NOTE_BYTES) {
+        notes::send(backend, peer, &[b"waiters", chunk], effects);
+    }
+}

@@ -1,0 +1,92 @@
+//! One client in a blocking command.
+
+use super::order::{QueueId, WaiterOrder};
+use super::queue::{Class, Place};
+use crate::kv::commands::collections::blocking::Wanted;
+use crate::kv::dispatch::logged::Owned;
+use crate::kv::state::store::Store;
+use crate::node::clients::Origin;
+use crate::proto::reply::Reply;
+use crate::types::{Instant, LogIndex};
+
+/// A database and a key.
+pub type Key = (u8, Vec<u8>);
+
+/// What has woken a waiter: a log entry, and the number of blocked moves in between. A push wakes a
+/// `BLMOVE` with 0 moves, and the element that this moves wakes the next waiter with 1.
+pub type Waker = (LogIndex, u8);
+
+#[derive(Debug)]
+pub struct Waiter {
+    pub origin: Origin,
+    pub command: Owned,
+    pub wanted: Wanted,
+    pub keys: Vec<Key>,
+    /// Orders it among the waiters of this node.
+    pub ticket: u64,
+    /// The last entry that this node had applied when it arrived. This orders it among the waiters
+    /// of other nodes.
+    pub arrival: LogIndex,
+    /// Its timeout. A cancelled waiter has [`Instant::ZERO`].
+    pub until: Instant,
+    /// The reply when `until` has passed.
+    pub timeout_reply: Reply,
+    /// An attempt is in flight, so it can neither time out nor be woken.
+    pub is_attempting: bool,
+    /// Its attempt was placed after a push that had not been applied yet.
+    pub is_handed_off: bool,
+    /// An attempt has found nothing. Only then may it time out, or its nil could contradict a push
+    /// that was acknowledged before it arrived.
+    pub has_missed: bool,
+    /// Set while it has a pop in flight for an element that has been applied on this node.
+    pub waker: Option<Waker>,
+}
+
+impl Waiter {
+    /// The queue whose elements it takes, or `None` if it only reads, as `XREAD` does.
+    pub fn queue(&self, (database, key): &Key) -> Option<QueueId> {
+        let group = self.wanted.group.as_deref().unwrap_or_default();
+        self.command.spec.is_write().then(|| QueueId::new(*database, key, group))
+    }
+
+    /// Whether it is reported as blocked. It is not during its first attempt, which may succeed.
+    pub fn is_blocked(&self) -> bool {
+        self.has_missed || self.is_handed_off || !self.is_attempting
+    }
+
+    pub fn is_cancelled(&self) -> bool {
+        self.until == Instant::ZERO
+    }
+
+    /// When its timer expires.
+    pub fn deadline(&self) -> Instant {
+        if self.is_attempting { Instant::NEVER } else { self.until }
+    }
+
+    /// Whether a new element would wake it. That includes a pop that was handed off: waking it
+    /// sends no second attempt, but sets `waker`, which makes reads wait for the pop.
+    pub fn is_unserved(&self) -> bool {
+        !self.is_attempting
+            || self.is_handed_off && self.waker.is_none() && self.command.spec.is_write()
+    }
+
+    pub fn class(&self, key: &Key) -> Class {
+        (self.wanted.kind, self.queue(key))
+    }
+
+    pub fn place(&self, key: &Key) -> Place {
+        (self.class(key), self.wanted.position(&key.1), self.ticket)
+    }
+
+    /// How many elements `key` has for it.
+    pub fn available(&self, store: &Store, key: &Key) -> usize {
+        store.within(self.origin.scope, || self.wanted.available(store, &key.1))
+    }
+
+    /// Adds it to the order across nodes, or removes it.
+    pub fn set_waiting(&self, order: &mut WaiterOrder, is_waiting: bool) {
+        for queue in self.keys.iter().filter_map(|key| self.queue(key)) {
+            order.set_waiting(queue, self.arrival, self.ticket, is_waiting);
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Ends the wait of a blocked connection before its event or its timeout.
+//!
+//! A blocking command is never cancelled during an attempt, because the attempt may already have
+//! popped an element. Its timeout is moved to the present instead, and takes effect only if the
+//! attempt finds nothing.
+
+use super::Waits;
+use crate::node::backend::Backend;
+use crate::node::clients::{Client, Event};
+use crate::node::effect::Effect;
+use crate::node::replies::SILENCE;
+use crate::proto::reply::Reply;
+use crate::types::ClientId;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Cause {
+    /// The connection is gone.
+    Disconnected,
+    /// The client has closed its side. It may never read a reply, so nothing must be popped for it.
+    HalfClosed,
+    /// `CLIENT UNBLOCK`, with or without `ERROR`.
+    Unblocked { is_error: bool },
+    /// This node moves its clients to other nodes before it stops.
+    Draining,
+    /// This node is stopping.
+    Stopping,
+    /// This node has not been able to serve for a while, and would not see a new element.
+    Unavailable,
+}
+
+impl Waits {
+    /// Returns `false` if the connection is not blocked, or if this cause does not end its wait.
+    pub fn cancel(
+        &mut self,
+        backend: &mut Backend,
+        id: ClientId,
+        cause: Cause,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let Some(event) = backend.clients.get(id).and_then(Client::blocked_on) else {
+            return false;
+        };
+        let Waits { timers, blocking, progress, .. } = self;
+        let error = || Reply::Error("UNBLOCKED client unblocked via CLIENT UNBLOCK".into());
+        match (event, cause) {
+            (Event::Data, Cause::Disconnected) => blocking.remove(timers, id),
+            // A wait without a timeout has no reply for this case, so its connection is closed.
+            (Event::Data, Cause::HalfClosed) if blocking.is_endless(id) => {
+                blocking.expire(timers, id, SILENCE)
+            }
+            (Event::Data, Cause::HalfClosed) => blocking.expire(timers, id, Reply::NilArray),
+            // As in Redis, a client that a push is about to serve can no longer be unblocked.
+            (Event::Data, Cause::Unblocked { is_error }) => {
+                !blocking.is_handed_off(id)
+                    && blocking.expire(timers, id, if is_error { error() } else { Reply::NilArray })
+            }
+            (Event::Data, Cause::Draining | Cause::Stopping) if !blocking.is_endless(id) => {
+                !blocking.is_cancelled(id) && blocking.expire(timers, id, Reply::NilArray)
+            }
+            (Event::Data, Cause::Draining | Cause::Stopping | Cause::Unavailable) => {
+                blocking.disconnect(timers, &mut backend.clients, id, effects)
+            }
+            (_, Cause::Disconnected) => progress.remove(timers, id).is_some(),
+            (Event::Replicas, Cause::Unblocked { is_error }) => {
+                progress.end(timers, backend, id, is_error.then(error), effects);
+                true
+            }
+            (_, Cause::Stopping) => {
+                progress.end(timers, backend, id, None, effects);
+                true
+            }
+            (
+                _,
+                Cause::HalfClosed | Cause::Unblocked { .. } | Cause::Draining | Cause::Unavailable,
+            ) => false,
+        }
+    }
+
+    pub fn cancel_all(&mut self, backend: &mut Backend, cause: Cause, effects: &mut Vec<Effect>) {
+        for id in self.progress.clients().chain(self.blocking.clients()).collect::<Vec<_>>() {
+            self.cancel(backend, id, cause, effects);
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! Commands that wait for something other than their own batch or read index.
+//!
+//! Each connection has one [`State`](crate::node::clients::State), which says why its next command
+//! is not running. This module ends those waits, and ARCHITECTURE.md has a table of them. Parked
+//! commands may wait for a read [`barrier`] or the end of a [`pause`]. A blocked command waits for
+//! data ([`blocking`]), or for replicas, a snapshot or time ([`progress`]).
+//!
+//! Two kinds of command wait for other nodes without holding up their connection: `SCRIPT KILL`
+//! ([`script_kill`]) and `PUBSUB` ([`census`]).
+//!
+//! All their deadlines are in one table of [`Timer`]s, which [`Waits::advance`] fires once per
+//! turn. Everything that ends a wait early goes through [`cancel`].
+//!
+//! For example, a client pipelines `BLPOP jobs 5` and `GET a`. The first command makes the
+//! connection `Blocked(Data)`, so the second is parked. The attempt finds no element, which starts
+//! the timer. When that expires, `BLPOP` is answered with nil, the connection becomes `Scheduled`,
+//! and `GET a` is routed later in the same turn.
+
+pub mod barrier;
+mod blocking;
+mod cancel;
+pub mod census;
+mod pause;
+pub mod progress;
+mod script_kill;
+mod timers;
+
+use barrier::Barriers;
+use blocking::{Deferral, Waiters};
+pub use cancel::Cause;
+use census::Census;
+use pause::Pause;
+use progress::ProgressWaits;
+use script_kill::ScriptKills;
+use timers::TimerTable;
+
+use super::data::DataPath;
+use crate::node::backend::Backend;
+use crate::node::clients::Event;
+use crate::node::effect::Effect;
+use crate::types::{ClientId, Instant, ServerId};
+
+/// What happens when a deadline passes.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Timer {
+    /// This node stops leaving the elements of a queue to waiters on other nodes.
+    Deferral(Deferral),
+    /// The command that blocks this connection times out.
+    Blocked(ClientId),
+    /// `CLIENT PAUSE` ends.
+    Pause,
+    /// The leader has not repeated its request to hold writes back, so they are sent again.
+    LeaderBusy,
+    /// The leader has not answered the `SCRIPT KILL` with this number.
+    ScriptKill(u64),
+    /// The `PUBSUB` query with this number is answered without the peers that are still silent.
+    Census(u64),
+}
+
+pub type Timers = TimerTable<Timer>;
+
+/// The waiting commands of all connections, by what they wait for.
+#[derive(Debug)]
+pub struct Waits {
+    pub timers: Timers,
+    pub barriers: Barriers,
+    pub pause: Pause,
+    pub blocking: Waiters,
+    pub progress: ProgressWaits,
+    pub kills: ScriptKills,
+    pub census: Census,
+}
+
+impl Waits {
+    pub fn new(seed: u64) -> Waits {
+        Waits {
+            timers: Timers::default(),
+            barriers: Barriers::default(),
+            pause: Pause::default(),
+            blocking: Waiters::default(),
+            progress: ProgressWaits::default(),
+            kills: ScriptKills::default(),
+            census: Census::new(seed),
+        }
+    }
+
+    /// Whether no command that was routed waits here for its reply.
+    #[inline]
+    pub fn is_idle(&self) -> bool {
+        self.blocking.is_empty()
+            && self.progress.is_empty()
+            && self.kills.is_empty()
+            && self.census.is_empty()
+    }
+
+    /// `blocked_clients` in `INFO`.
+    pub fn blocked_count(&self) -> usize {
+        self.progress.len() + self.blocking.blocked_count()
+    }
+
+    /// When [`Waits::advance`] must run next, even if nothing else happens.
+    #[inline]
+    pub fn deadline(&self, is_stopping: bool) -> Instant {
+        match self.blocking.has_announcements() || is_stopping && !self.progress.is_empty() {
+            true => Instant::ZERO,
+            false => self.timers.next_deadline(),
+        }
+    }
+
+    /// Ends the waits that are over. It runs once per turn, after committed entries were applied.
+    #[inline]
+    pub fn advance(
+        &mut self,
+        data: &mut DataPath,
+        backend: &mut Backend,
+        now: Instant,
+        is_stopping: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        if !self.is_idle() || !self.timers.is_empty() || !backend.clients.attempts.is_empty() {
+            self.end_waits(data, backend, now, is_stopping, effects);
+        }
+        if self.blocking.has_announcements() {
+            self.blocking.announce_changes(backend, effects);
+        }
+    }
+
+    fn end_waits(
+        &mut self,
+        data: &mut DataPath,
+        backend: &mut Backend,
+        now: Instant,
+        is_stopping: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        // Finished attempts come before timeouts, so that a popped element reaches its client.
+        let waker = self.blocking.finish_attempts(&mut self.timers, data, backend, now, effects);
+        if is_stopping {
+            self.cancel_all(backend, Cause::Stopping, effects);
+        }
+        while let Some(timer) = self.timers.pop_expired(now) {
+            self.fire(timer, data, backend, now, effects);
+        }
+        self.progress.release_finished(&mut self.timers, backend, effects);
+        self.census.release_finished(&mut self.timers, backend, effects);
+        let may_pop = backend.has_visible_state() && !self.pause.holds(now, true);
+        if may_pop && !self.blocking.is_empty() {
+            self.blocking.serve(&mut self.timers, data, backend, now, waker, effects);
+        }
+        self.blocking.register_joined();
+    }
+
+    fn fire(
+        &mut self,
+        timer: Timer,
+        data: &mut DataPath,
+        backend: &mut Backend,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) {
+        let timers = &mut self.timers;
+        match timer {
+            Timer::Deferral(deferral) => self.blocking.end_deferral(backend, deferral),
+            Timer::Blocked(id) => match backend.clients.get(id).and_then(|it| it.blocked_on()) {
+                Some(Event::Data) => {
+                    self.blocking.time_out(timers, data, backend, now, id, effects)
+                }
+                _ => self.progress.end(timers, backend, id, None, effects),
+            },
+            Timer::Pause => self.pause.end(timers, backend),
+            Timer::LeaderBusy => data.busy.is_held_by_leader = false,
+            Timer::ScriptKill(number) => self.kills.time_out(timers, backend, number, effects),
+            Timer::Census(number) => self.census.answer(timers, backend, number, effects),
+        }
+    }
+
+    /// Handles a `busy` note. A request to hold writes back is valid for one election timeout.
+    pub fn leader_is_busy(
+        &mut self,
+        data: &mut DataPath,
+        backend: &Backend,
+        now: Instant,
+        from: ServerId,
+        holds_writes: bool,
+    ) {
+        if backend.replica.raft().leader() == Some(from) {
+            data.busy.leader_is_busy(now, holds_writes);
+            let until = now.after(backend.config.raft.election_timeout.1);
+            self.timers.set(Timer::LeaderBusy, if holds_writes { until } else { Instant::NEVER });
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! `CLIENT PAUSE`: parks all commands of this node's clients, or only their writes, for a while.
+
+use std::time::Duration;
+
+use super::{Timer, Timers};
+use crate::kv::commands::server::clients::Paused;
+use crate::limits;
+use crate::node::backend::Backend;
+use crate::node::frontend::client_list::charge_client_scan;
+use crate::types::Instant;
+
+/// The end and the mode of the current pause, if there is one.
+#[derive(Default, Debug)]
+pub struct Pause(Option<(Instant, Paused)>);
+
+impl Pause {
+    /// Pauses clients for `ms` milliseconds. It never shortens or narrows a current pause.
+    pub fn begin(&mut self, timers: &mut Timers, now: Instant, ms: u64, paused: Paused) {
+        let until = now.after(Duration::from_millis(ms.min(limits::PAUSE_MS_MAX)));
+        let (until, paused) = match self.0 {
+            Some((before, mode)) if before > now => (until.max(before), paused.max(mode)),
+            _ => (until, paused),
+        };
+        self.0 = Some((until, paused));
+        timers.set(Timer::Pause, until);
+    }
+
+    pub fn end(&mut self, timers: &mut Timers, backend: &mut Backend) {
+        self.0 = None;
+        timers.stop(&Timer::Pause);
+        charge_client_scan(backend);
+        backend.clients.end_pause();
+    }
+
+    /// Makes a current pause permanent, because the node is stopping.
+    pub fn make_permanent(&mut self, timers: &mut Timers, now: Instant) {
+        if let Some((until, _)) = self.0.as_mut().filter(|(until, _)| *until > now) {
+            *until = Instant::NEVER;
+            timers.stop(&Timer::Pause);
+        }
+    }
+
+    /// Whether commands must wait for the pause to end.
+    #[inline]
+    pub fn holds(&self, now: Instant, has_write: bool) -> bool {
+        self.0.is_some_and(|(until, mode)| now < until && (mode == Paused::All || has_write))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_is_never_shortened_or_narrowed() {
+        let now = Instant::ZERO;
+        let later = |ms| now.after(Duration::from_millis(ms));
+        let (mut pause, mut timers) = (Pause::default(), Timers::default());
+        assert_eq!(timers.next_deadline(), Instant::NEVER);
+        pause.begin(&mut timers, now, 100, Paused::All);
+        pause.begin(&mut timers, now, 50, Paused::Writes);
+        assert!(pause.holds(later(99), false), "a shorter, narrower one changes nothing");
+        assert!(!pause.holds(later(100), true));
+        assert_eq!(timers.next_deadline(), later(100));
+        pause.begin(&mut timers, later(100), 50, Paused::Writes);
+        assert!(pause.holds(later(120), true) && !pause.holds(later(120), false));
+    }
+}

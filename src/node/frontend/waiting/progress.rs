@@ -1,0 +1,210 @@
+//! Commands that wait for progress other than new data: `WAIT` and `WAITAOF` for replication,
+//! `SAVE` for a snapshot, and `DEBUG SLEEP` for time to pass.
+//!
+//! `WAIT 2 100` replies as soon as two other nodes have the connection's last write on disk, or
+//! after 100 ms with the number that have it by then. That number is exact on the leader. A
+//! follower knows only that a majority has a committed entry, so it reports that lower bound, and
+//! never waits without a timeout.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::{Timer, Timers};
+use crate::limits;
+use crate::node::backend::Backend;
+use crate::node::clients::{Event, Origin};
+use crate::node::effect::Effect;
+use crate::proto::reply::Reply;
+use crate::types::{ClientId, Instant, LogIndex};
+
+#[derive(Clone, Copy, Debug)]
+pub enum Goal {
+    /// `wanted` other nodes have `index`. `reply` formats the number that have it.
+    Replicas {
+        wanted: usize,
+        index: LogIndex,
+        reply: fn(usize) -> Reply,
+    },
+    /// A snapshot includes this entry.
+    Snapshot(LogIndex),
+    Time,
+}
+
+/// The blocked clients. The sets find those whose wait is over without visiting the others.
+#[derive(Default, Debug)]
+pub struct ProgressWaits {
+    goals: BTreeMap<ClientId, Goal>,
+    /// The clients in `WAIT`, by the number of replicas and the index that they wait for.
+    replicas: BTreeMap<usize, BTreeSet<(LogIndex, ClientId)>>,
+    /// The clients in `WAIT` without a timeout. They are answered if this node stops leading.
+    endless: BTreeSet<ClientId>,
+    saving: BTreeSet<ClientId>,
+}
+
+impl ProgressWaits {
+    pub fn len(&self) -> usize {
+        self.goals.len()
+    }
+
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.goals.is_empty()
+    }
+
+    pub(super) fn clients(&self) -> impl Iterator<Item = ClientId> {
+        self.goals.keys().copied()
+    }
+
+    /// `WAIT` and `WAITAOF`. Returns the reply if there is no need to wait. All earlier commands of
+    /// the connection must have been answered.
+    pub fn begin_wait(
+        &mut self,
+        timers: &mut Timers,
+        backend: &mut Backend,
+        now: Instant,
+        origin: Origin,
+        (wanted, timeout_ms): (usize, u64),
+        reply: fn(usize) -> Reply,
+    ) -> Option<Reply> {
+        let id = origin.client;
+        let index = last_write_of(backend, id);
+        let count = replicas_with(backend, index);
+        let is_full = self.len() >= limits::WAITING_CLIENTS;
+        if count >= wanted || is_full || timeout_ms == 0 && !backend.replica.raft().is_leader() {
+            return Some(reply(count));
+        }
+        match timeout_ms {
+            0 => _ = self.endless.insert(id),
+            ms => timers.set(Timer::Blocked(id), now.after(Duration::from_millis(ms))),
+        }
+        self.replicas.entry(wanted).or_default().insert((index, id));
+        self.goals.insert(id, Goal::Replicas { wanted, index, reply });
+        backend.clients.block(origin, Event::Replicas);
+        None
+    }
+
+    /// `SAVE`, whose snapshot has just been requested.
+    pub fn begin_save(&mut self, backend: &mut Backend, origin: Origin) {
+        let through = backend.replica.machine().snapshot_point().0.index;
+        self.saving.insert(origin.client);
+        self.goals.insert(origin.client, Goal::Snapshot(through));
+        backend.clients.block(origin, Event::Snapshot);
+    }
+
+    /// `DEBUG SLEEP`
+    pub fn begin_sleep(
+        &mut self,
+        timers: &mut Timers,
+        backend: &mut Backend,
+        origin: Origin,
+        until: Instant,
+    ) {
+        timers.set(Timer::Blocked(origin.client), until);
+        self.goals.insert(origin.client, Goal::Time);
+        backend.clients.block(origin, Event::Time);
+    }
+
+    /// Forgets a client without answering it.
+    pub(super) fn remove(&mut self, timers: &mut Timers, id: ClientId) -> Option<Goal> {
+        let goal = self.goals.remove(&id)?;
+        timers.stop(&Timer::Blocked(id));
+        self.endless.remove(&id);
+        self.saving.remove(&id);
+        if let Goal::Replicas { wanted, index, .. } = goal
+            && let Some(waiting) = self.replicas.get_mut(&wanted)
+            && waiting.remove(&(index, id))
+            && waiting.is_empty()
+        {
+            self.replicas.remove(&wanted);
+        }
+        Some(goal)
+    }
+
+    /// Answers a client with `error` if there is one, or else with the progress so far.
+    pub(super) fn end(
+        &mut self,
+        timers: &mut Timers,
+        backend: &mut Backend,
+        id: ClientId,
+        error: Option<Reply>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(goal) = self.remove(timers, id) else { return };
+        let reply = error.unwrap_or_else(|| match goal {
+            Goal::Replicas { index, reply, .. } => reply(replicas_with(backend, index)),
+            Goal::Snapshot(through) => save_reply(backend, through),
+            Goal::Time => Reply::OK,
+        });
+        backend.clients.unblock(id, reply, effects);
+    }
+
+    /// Answers the clients whose goals have been reached, or no longer can be.
+    pub(super) fn release_finished(
+        &mut self,
+        timers: &mut Timers,
+        backend: &mut Backend,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.is_empty() {
+            return;
+        }
+        let mut finished = BTreeSet::<ClientId>::new();
+        if !backend.replica.raft().is_leader() {
+            finished.extend(&self.endless);
+        }
+        if !backend.snapshots.is_snapshot_wanted() {
+            finished.extend(&self.saving);
+        }
+        // In descending order, the first N nodes all have the Nth index.
+        let mut replicated = replicated_indexes(backend);
+        replicated.sort_by(|a, b| b.cmp(a));
+        for (wanted, known) in (1..).zip(replicated) {
+            let waiting = self.replicas.get(&wanted).into_iter().flatten();
+            finished.extend(waiting.take_while(|(index, _)| *index <= known).map(|(_, id)| id));
+        }
+        finished.into_iter().for_each(|id| self.end(timers, backend, id, None, effects));
+    }
+}
+
+/// How many other nodes are known to have the client's last write on disk.
+pub fn replicas_now(backend: &mut Backend, client: ClientId) -> usize {
+    let index = last_write_of(backend, client);
+    replicas_with(backend, index)
+}
+
+fn save_reply(backend: &Backend, through: LogIndex) -> Reply {
+    let newest = backend.replica.raft().snapshot();
+    Reply::Error(match newest {
+        _ if backend.snapshots.is_snapshot_wanted() => {
+            "MISCONF this node is stopping; the snapshot was not completed".into()
+        }
+        Some((id, _)) if id.index >= through => return Reply::OK,
+        _ => "MISCONF the snapshot was aborted: the disk is full".into(),
+    })
+}
+
+/// The index that a WAIT waits for. If the connection has not written, the client may have written
+/// through a node that has since failed, so this is the end of the log. (A new leader does not know
+/// at once how much of its log is committed.)
+fn last_write_of(backend: &mut Backend, id: ClientId) -> LogIndex {
+    let last = backend.clients.find(id).map_or(LogIndex::ZERO, |client| client.last_write);
+    if last == LogIndex::ZERO { backend.replica.raft().log().last_index() } else { last }
+}
+
+/// How many nodes besides the leader are known to have the log up to `index` on disk.
+fn replicas_with(backend: &Backend, index: LogIndex) -> usize {
+    replicated_indexes(backend).into_iter().filter(|known| *known >= index).count()
+}
+
+/// The known durable log index of each node besides the leader.
+fn replicated_indexes(backend: &Backend) -> Vec<LogIndex> {
+    if backend.replica.raft().is_leader() {
+        return backend.replica.raft().match_indexes().into_values().collect();
+    }
+    // The entry is applied here, so it is committed and on a majority, whether or not this node
+    // votes. During a membership change only the leader knows of which voters.
+    let newest = backend.replica.raft().membership().voters().count();
+    let committed = backend.replica.raft().membership_at(backend.replica.last_applied());
+    let voters = committed.map_or(newest, |(_, known)| known.voters().count().min(newest));
+    vec![LogIndex(u64::MAX); voters / 2]
+}

@@ -1,0 +1,125 @@
+//! `SCRIPT KILL` stops the script on this node or, if there is none, the one on the leader.
+//!
+//! A follower sends the leader a `kill` note with a number, and the leader returns that number in a
+//! `killed` note. Notes may be lost, so the reply after a timeout is `INDOUBT`.
+
+use std::collections::BTreeMap;
+
+use super::{Timer, Timers};
+use crate::kv::error::CommandError;
+use crate::kv::script::Halt;
+use crate::node::backend::{Backend, notes};
+use crate::node::clients::Origin;
+use crate::node::effect::Effect;
+use crate::node::frontend::data::DataPath;
+use crate::proto::reply::Reply;
+use crate::types::{Instant, ServerId};
+
+/// The commands that wait for the leader's answer, by the number of their note.
+#[derive(Debug, Default)]
+pub struct ScriptKills {
+    asked: BTreeMap<u64, Origin>,
+}
+
+fn reply(has_killed: bool) -> Reply {
+    if has_killed { Reply::OK } else { CommandError::NotBusy.reply() }
+}
+
+fn kill_own_script(data: &DataPath, backend: &Backend) -> bool {
+    let runs_script = data.runs_script(backend);
+    if runs_script {
+        backend.replica.store().scripts.stop(Halt::Killed);
+    }
+    runs_script
+}
+
+impl ScriptKills {
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.asked.is_empty()
+    }
+
+    /// Returns the reply, unless that must come from the leader.
+    pub fn begin(
+        &mut self,
+        timers: &mut Timers,
+        data: &DataPath,
+        backend: &Backend,
+        now: Instant,
+        origin: Origin,
+        effects: &mut Vec<Effect>,
+    ) -> Option<Reply> {
+        let has_killed = kill_own_script(data, backend);
+        // A leader of an earlier release would not answer. One that sends `busy` notes does.
+        let would_answer = data.busy.holds_writes() || backend.replica.has_fourth_set();
+        let leader = backend.replica.raft().leader().filter(|id| *id != backend.replica.id());
+        let Some(leader) = leader.filter(|_| !has_killed && would_answer) else {
+            return Some(reply(has_killed));
+        };
+        // The number is unique across restarts too, so that a late answer matches no other command.
+        let next = self.asked.keys().next_back().map_or(0, |last| last + 1);
+        let number = next.max(backend.replica.estimate(now).0 << 16);
+        self.asked.insert(number, origin);
+        timers.set(Timer::ScriptKill(number), now.after(backend.config.client.request_timeout));
+        notes::send(backend, leader, &[b"kill", &number.to_le_bytes()], effects);
+        None
+    }
+
+    /// Handles a `kill` note.
+    pub fn requested(
+        &self,
+        data: &DataPath,
+        backend: &Backend,
+        from: ServerId,
+        number: &[u8],
+        effects: &mut Vec<Effect>,
+    ) {
+        let has_killed = kill_own_script(data, backend);
+        notes::send(backend, from, &[b"killed", number, &[u8::from(has_killed)]], effects);
+    }
+
+    /// Handles a `killed` note.
+    pub fn answered(
+        &mut self,
+        timers: &mut Timers,
+        backend: &mut Backend,
+        number: &[u8],
+        has_killed: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        let number = number.try_into().map_or(0, u64::from_le_bytes);
+        if let Some(origin) = self.remove(timers, number) {
+            backend.clients.answer(origin, reply(has_killed), effects);
+        }
+    }
+
+    pub(super) fn time_out(
+        &mut self,
+        timers: &mut Timers,
+        backend: &mut Backend,
+        number: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        let text = "INDOUBT the leader did not answer; its script may or may not have been killed";
+        if let Some(origin) = self.remove(timers, number) {
+            backend.clients.answer(origin, Reply::Error(text.into()), effects);
+        }
+    }
+
+    /// Answers every command now, because the node is about to exit.
+    pub fn time_out_all(
+        &mut self,
+        timers: &mut Timers,
+        backend: &mut Backend,
+        effects: &mut Vec<Effect>,
+    ) {
+        while let Some(&number) = self.asked.keys().next() {
+            self.time_out(timers, backend, number, effects);
+        }
+    }
+
+    fn remove(&mut self, timers: &mut Timers, number: u64) -> Option<Origin> {
+        timers.stop(&Timer::ScriptKill(number));
+        self.asked.remove(&number)
+    }
+}
