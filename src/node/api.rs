@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use super::Node;
 use super::backend::{Backend, notes};
 use super::effect::Effect;
 use super::frontend::{Cause, access, finish_reload};
+use super::membership::Verdict;
 use super::queues::Queue;
 use super::status::{Peer, PeersStamp, Status};
 use super::telemetry::Telemetry;
-use super::{Node, Verdict};
 use crate::config::Settings;
 use crate::config::settings::Changes;
 use crate::kv::acl;

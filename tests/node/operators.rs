@@ -64,7 +64,9 @@ fn wait_counts_the_nodes_that_have_the_write() {
     assert_eq!(replies, [ok(), Value::Integer(1), Value::Integer(1)]);
 
     // It never learns more, so WAIT does not block there forever.
-    assert_eq!(exchange(&mut cluster, other, &["WAIT 2 0"]), [Value::Integer(1)]);
+    for endless in ["WAIT 2 0", "WAIT 2 9223372036854775807"] {
+        assert_eq!(exchange(&mut cluster, other, &[endless]), [Value::Integer(1)], "{endless}");
+    }
 
     // 2. With one node down, WAIT 2 blocks until its timeout and holds back later commands.
     cluster.kill(follower);

@@ -12,7 +12,7 @@
 //!
 //! A command that needs Raft, other connections or a later reply is declared with
 //! [`Handler::Node`](super::Handler::Node), because `kv` knows nothing of these. Its properties are
-//! still declared here, and `node/frontend/local` has its handler.
+//! still declared in `kv/commands`, and `node/frontend/local` has its handler.
 
 use super::{Outcome, Table};
 use crate::config::Settings;

@@ -9,8 +9,7 @@
 //!
 //! Only this file changes the state. Routing looks for obstacles again, so scheduling a connection
 //! too early is harmless. ARCHITECTURE.md has the state diagram, with what ends each wait and when
-//! it times out. A connection that is cut off keeps its state until the driver reports that it is
-//! gone.
+//! it times out.
 //!
 //! Parked commands take memory. If the node causes the wait, it stops reading from sockets at a
 //! limit. If the client or an operator does, the wait may be long and must not delay other clients,
@@ -48,7 +47,8 @@ pub enum Obstacle {
     EarlierCommands,
     /// The connection has as many scripts in flight as it may; see [`super::script_window`].
     ScriptWindow,
-    /// This node must first apply a read index. That also covers this many parked commands.
+    /// This node must first apply a read index. The first `commands` parked commands arrived before
+    /// it was requested, so they need no barrier of their own.
     Barrier { commands: usize },
     /// `CLIENT PAUSE` or `DEBUG SLEEP` is in force.
     Pause,
@@ -131,8 +131,9 @@ impl Client {
             State::Blocked { .. } => {
                 format!("blocked in {}", self.profile.last_command.to_ascii_uppercase())
             }
+            State::Parked(Obstacle::Pause) => "blocked in CLIENT PAUSE".to_owned(),
             _ if self.is_behind => "not reading its replies".to_owned(),
-            _ => "blocked in CLIENT PAUSE".to_owned(),
+            _ => "waiting for earlier commands".to_owned(),
         }
     }
 }
@@ -218,6 +219,7 @@ impl Clients {
         let State::Blocked { command, .. } = client.state else {
             unreachable!("a wait ends only once");
         };
+        // Only earlier reads can still be in the way.
         client.state = match client.parked.requests.is_empty() {
             true => State::Ready,
             false => State::Parked(Obstacle::EarlierReads),

@@ -66,8 +66,9 @@ fn verify(backend: &Backend, name: &[u8], password: PasswordHash) -> Option<Logi
         .then(|| if is_anonymous { Login::Anonymous } else { Login::User(user.name.clone()) })
 }
 
-/// Checks the ways to read an HTTP token. One that logs in as a named user wins. Otherwise the last
-/// one decides, so `user:wrong` is refused although the default user accepts any password.
+/// An HTTP token can be `user:password` or the default user's password, so there are several
+/// candidates. One that logs in as a named user wins. Otherwise the last one decides, so
+/// `user:wrong` is refused although the default user accepts any password.
 fn verify_any(backend: &Backend, candidates: &[(Box<[u8]>, PasswordHash)]) -> Option<Login> {
     let mut logins = candidates.iter().map(|(name, password)| verify(backend, name, *password));
     let named = logins.clone().flatten().find(|login| *login != Login::Anonymous);

@@ -1,6 +1,6 @@
 //! Decides which commands must wait for a read barrier before they are routed.
 //!
-//! A data command that is permitted needs none, because the log or its read index orders it anyway.
+//! A permitted data command usually needs none, because the log or its read index orders it anyway.
 //! A command waits if this node would decide it on its local state, and an acknowledged change
 //! could alter that decision: a refusal for permissions, memory or the command set, a change of
 //! users or members, and a subscription. `waiting/barrier.rs` explains the mechanism.

@@ -4,7 +4,7 @@
 //!
 //! 1. [`pipeline`] keeps each connection's commands in order, and parks those that must wait.
 //! 2. [`dispatch`] checks a command and chooses its handler.
-//! 3. [`local`] answers the commands that need no log, such as `PING`, `INFO` and `MULTI`.
+//! 3. [`local`] runs the commands that are not data commands, such as `PING`, `INFO` and `MULTI`.
 //! 4. [`waiting`] holds the commands that wait for an event, such as `BLPOP`, with their timers.
 //! 5. [`data`] sends writes through the log and reads through a read index.
 //!
@@ -52,7 +52,7 @@ pub struct Frontend {
     pub process: ProcessControl,
     /// This turn's work budget for the commands that are answered while the store is hidden.
     hidden_store_until: Until,
-    /// Whether this node has ever known its cluster's state up to its own admission.
+    /// Whether this node has, since it started, applied the entry that made it a member.
     was_admitted: bool,
 }
 

@@ -1,12 +1,12 @@
 //! The path of data commands: writes through the log, and reads through a read index.
 //!
-//! A command that gets here has passed all checks and no longer depends on the state of its
-//! connection. It takes one of three ways:
+//! A command that gets here has passed all checks. It takes one of four ways:
 //!
 //! - A write joins the open batch of the [`gateway`], and is answered when this node applies that
 //!   batch ([`writes`]).
 //! - A read joins this turn's group, and is answered when this node has applied the group's read
 //!   index ([`reads`]).
+//! - A stale read, or a read under the leader's lease, is answered from the local state.
 //! - A read after an unapplied write of its connection waits beside the batch. In `SET a 1`,
 //!   `GET a`, `SET a 2`, the read is evaluated between the two writes while the batch is applied.
 //!   It needs no read index, and is not logged.

@@ -109,9 +109,9 @@ impl DataPath {
         let needs_protocol = origin.scope.is_resp3
             && sent.group != Group::String
             && command_set >= CommandSet::THIRD;
-        // From command set 5 on, a logged write without a user counts as anonymous. A client that
-        // has logged in is therefore named even before any user exists, as some may when it is
-        // applied.
+        // From command set 5 on, a logged write without a user counts as anonymous. Users may be
+        // created before this write is applied, so it names a logged-in client's user even if none
+        // exist yet.
         let client = backend.clients.get(origin.client);
         let is_anonymous = client.is_none_or(|client| client.login == Login::Anonymous);
         let checks_logins = command_set >= CommandSet::FIFTH;

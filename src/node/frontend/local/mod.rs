@@ -1,4 +1,5 @@
-//! Runs the commands that a node answers itself, without the log.
+//! Runs the commands that a node handles itself. Most need no log. A few, such as `EXEC` and
+//! `ACL SETUSER`, build a command for it.
 //!
 //! All of them are declared in `kv/commands`, with every property that affects their routing. Those
 //! that are declared as `Local` have their handler there too. The files here hold the handlers of

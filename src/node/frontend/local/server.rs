@@ -80,7 +80,8 @@ fn shut_down(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
 }
 
 fn kill_script(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
-    // No script runs beside a transaction.
+    // `EXEC` waits for a running script on this node, so inside a transaction there is none to
+    // kill.
     let origin = call.origin.ok_or(CommandError::NotBusy)?;
     let Waits { kills, timers, .. } = &mut *call.waits;
     now_or_later(kills.begin(timers, call.data, call.backend, call.now, origin, call.effects))

@@ -20,7 +20,7 @@ use crate::node::frontend::data::DataPath;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{ClientId, Instant};
 
-/// Why a command waits for a barrier, which determines what happens if there is none to be had.
+/// Why a command waits for a barrier. This decides what happens if no read index can be obtained.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reason {
     /// The local state decides whether it is refused. Without a quorum, or during a long script,
@@ -134,7 +134,8 @@ impl Barriers {
                 }
             }
         }
-        // Any other reason is waived only if this one is.
+        // `Refusal` is waived whenever another reason is, so one test tells whether any waiter can
+        // be released.
         if !self.is_empty() && Reason::Refusal.is_waived(data, backend) {
             for waiter in &mut self.0 {
                 if waiter.reason.take_if(|reason| reason.is_waived(data, backend)).is_some() {

@@ -1,8 +1,8 @@
 //! Ends the wait of a blocked connection before its event or its timeout.
 //!
-//! A blocking command is never cancelled during an attempt, because the attempt may already have
-//! popped an element. Its timeout is moved to the present instead, and takes effect only if the
-//! attempt finds nothing.
+//! An attempt in flight may already have popped an element. So unless the connection is gone,
+//! cancelling a blocking command only moves its timeout to the present, which takes effect if the
+//! attempt finds nothing. A connection is not closed during an attempt.
 
 use super::Waits;
 use crate::node::backend::Backend;

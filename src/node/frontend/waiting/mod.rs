@@ -8,13 +8,14 @@
 //! Two kinds of command wait for other nodes without holding up their connection: `SCRIPT KILL`
 //! ([`script_kill`]) and `PUBSUB` ([`census`]).
 //!
-//! All their deadlines are in one table of [`Timer`]s, which [`Waits::advance`] fires once per
-//! turn. Everything that ends a wait early goes through [`cancel`].
+//! A barrier times out with its read group. All other deadlines are in one table of [`Timer`]s,
+//! which [`Waits::advance`] fires once per turn. Whatever ends a blocked command early goes through
+//! [`cancel`].
 //!
 //! For example, a client pipelines `BLPOP jobs 5` and `GET a`. The first command makes the
-//! connection `Blocked(Data)`, so the second is parked. The attempt finds no element, which starts
-//! the timer. When that expires, `BLPOP` is answered with nil, the connection becomes `Scheduled`,
-//! and `GET a` is routed later in the same turn.
+//! connection `Blocked(Data)`, so the second is parked. The attempt finds no element. Five seconds
+//! after it was routed, `BLPOP` is answered with nil, the connection becomes `Scheduled`, and
+//! `GET a` is routed later in the same turn.
 
 pub mod barrier;
 mod blocking;
@@ -45,10 +46,10 @@ use crate::types::{ClientId, Instant, ServerId};
 pub enum Timer {
     /// This node stops leaving the elements of a queue to waiters on other nodes.
     Deferral(Deferral),
-    /// The command that blocks this connection times out.
-    Blocked(ClientId),
     /// `CLIENT PAUSE` ends.
     Pause,
+    /// The command that blocks this connection times out.
+    Blocked(ClientId),
     /// The leader has not repeated its request to hold writes back, so they are sent again.
     LeaderBusy,
     /// The leader has not answered the `SCRIPT KILL` with this number.

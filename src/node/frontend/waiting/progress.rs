@@ -70,12 +70,15 @@ impl ProgressWaits {
         let index = last_write_of(backend, id);
         let count = replicas_with(backend, index);
         let is_full = self.len() >= limits::WAITING_CLIENTS;
-        if count >= wanted || is_full || timeout_ms == 0 && !backend.replica.raft().is_leader() {
+        let until = now.after(Duration::from_millis(timeout_ms));
+        // A timeout beyond the range of the clock counts as none.
+        let is_endless = timeout_ms == 0 || until == Instant::NEVER;
+        if count >= wanted || is_full || is_endless && !backend.replica.raft().is_leader() {
             return Some(reply(count));
         }
-        match timeout_ms {
-            0 => _ = self.endless.insert(id),
-            ms => timers.set(Timer::Blocked(id), now.after(Duration::from_millis(ms))),
+        match is_endless {
+            true => _ = self.endless.insert(id),
+            false => timers.set(Timer::Blocked(id), until),
         }
         self.replicas.entry(wanted).or_default().insert((index, id));
         self.goals.insert(id, Goal::Replicas { wanted, index, reply });

@@ -149,6 +149,10 @@ impl Waiters {
                 self.queues.remove(key);
             }
         }
+        if self.by_client.is_empty() {
+            // Marks are consumed only while there are waiters.
+            self.marked.clear();
+        }
         true
     }
 

@@ -145,8 +145,9 @@ impl Waiters {
         is_idle
     }
 
-    /// Handles the results of this turn's attempts. Returns the waker for the waiters that this
-    /// turn's changes wake.
+    /// Handles the results of this turn's attempts. Returns the [`Waker`] that this turn's new
+    /// elements are attributed to: the last applied entry, or the earlier push whose element a move
+    /// has passed on.
     pub(super) fn finish_attempts(
         &mut self,
         timers: &mut Timers,
