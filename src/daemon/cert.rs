@@ -2,11 +2,11 @@
 //! the certificates of new members and clients.
 
 use std::collections::BTreeSet;
-use std::error::Error;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use anyhow::{Context as _, Result};
 use raftkv::config::NodeConfig;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
@@ -40,19 +40,19 @@ pub struct CertArguments {
     days: u16,
 }
 
-pub fn run(arguments: &CertArguments) -> Result<(), String> {
+pub fn run(arguments: &CertArguments) -> Result<()> {
     // Which member this machine is does not matter here.
     let settings = arguments.node.parse().or_else(|problem| {
         NodeArguments { id: Some(1), ..arguments.node.clone() }.parse().or(Err(problem))
     })?;
     let report = issue_all(arguments, &settings.cluster.nodes)
-        .map_err(|error| format!("{}: {error}", arguments.dir.display()))?;
+        .with_context(|| arguments.dir.display().to_string())?;
     println!("{report}Keep ca.key off the nodes; it is needed only to issue certificates.");
     Ok(())
 }
 
 /// Creates certificates and a random password, as `--secure` uses them.
-pub fn secure(dir: &Path, nodes: &[NodeConfig]) -> Result<(), String> {
+pub fn secure(dir: &Path, nodes: &[NodeConfig]) -> Result<()> {
     let arguments = CertArguments {
         node: NodeArguments::default(),
         dir: dir.into(),
@@ -60,10 +60,9 @@ pub fn secure(dir: &Path, nodes: &[NodeConfig]) -> Result<(), String> {
         san: Vec::new(),
         days: DAYS,
     };
-    issue_all(&arguments, nodes).map_err(|error| format!("{}: {error}", dir.display()))?;
+    issue_all(&arguments, nodes).with_context(|| dir.display().to_string())?;
     let mut password = [0; 16];
-    rand::TryRng::try_fill_bytes(&mut rand::rngs::SysRng, &mut password)
-        .map_err(|error| error.to_string())?;
+    rand::TryRng::try_fill_bytes(&mut rand::rngs::SysRng, &mut password)?;
     create_file(&dir.join("password"), &(hex::encode(password) + "\n"), 0o600)
 }
 
@@ -75,15 +74,14 @@ pub fn sections(id: u64) -> String {
     )
 }
 
-fn issue_all(arguments: &CertArguments, nodes: &[NodeConfig]) -> Result<String, Box<dyn Error>> {
+fn issue_all(arguments: &CertArguments, nodes: &[NodeConfig]) -> Result<String> {
     let CertArguments { dir, days, .. } = arguments;
     fs::create_dir_all(dir)?;
     let mut ca = CertificateParams::default();
     ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     ca.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let mut report = issue(dir, "ca", ca, CA_DAYS, None)?;
-    let read =
-        |name| fs::read_to_string(dir.join(name)).map_err(|error| format!("{name}: {error}"));
+    let read = |name: &'static str| fs::read_to_string(dir.join(name)).context(name);
     let issuer = Issuer::from_ca_cert_pem(&read("ca.pem")?, KeyPair::from_pem(&read("ca.key")?)?)?;
     for node in nodes {
         let hosts = [&node.peer, &node.client]
@@ -113,7 +111,7 @@ fn issue(
     mut params: CertificateParams,
     days: u16,
     issuer: Option<&Issuer<'_, KeyPair>>,
-) -> Result<String, Box<dyn Error>> {
+) -> Result<String> {
     let path = dir.join(format!("{name}.pem"));
     if path.exists() {
         return Ok(format!("kept    {}\n", path.display()));

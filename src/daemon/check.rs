@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use raftkv::config::{Config, Settings, SyncMode};
 
 use super::arguments::NodeArguments;
-use super::{USAGE, fail, journal};
+use super::{USAGE, fail_with, journal};
 
 /// Exits with 0 if the configuration is valid, or else with 2.
 pub fn check(arguments: &NodeArguments) -> ExitCode {
@@ -17,7 +17,7 @@ pub fn check(arguments: &NodeArguments) -> ExitCode {
             print!("{}", describe(&config));
             ExitCode::SUCCESS
         }
-        Err(problem) => fail(USAGE, &problem),
+        Err(problem) => fail_with(USAGE, &problem),
     }
 }
 

@@ -2,13 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context as _, Result, anyhow};
 use raftkv::config::{Settings, Sources};
 
 use super::arguments::NodeArguments;
 
 impl NodeArguments {
     /// The settings, without reading the files that they name.
-    pub fn parse(&self) -> Result<Settings, String> {
+    pub fn parse(&self) -> Result<Settings> {
         let mut sources = Sources::default();
         sources.set_memory_bytes(raftkv::event_loop::memory_limit_bytes());
         sources.hostname = std::env::var("RAFTKV_HOSTNAME")
@@ -20,12 +21,14 @@ impl NodeArguments {
                 eprintln!("raftkvd: warning: {} is not a setting, and is ignored", name.display());
             }
         }
-        self.members.iter().try_for_each(|members| sources.set("members", members))?;
+        if let Some(members) = &self.members {
+            sources.set("members", members).map_err(anyhow::Error::msg)?;
+        }
         for setting in &self.settings {
             let (key, value) = setting
                 .split_once('=')
-                .ok_or_else(|| format!("--set {setting}: expected KEY=VALUE"))?;
-            sources.set(key, value)?;
+                .with_context(|| format!("--set {setting}: expected KEY=VALUE"))?;
+            sources.set(key, value).map_err(anyhow::Error::msg)?;
         }
         let file =
             self.config.as_ref().map(|file| format!("{}: ", file.display())).unwrap_or_default();
@@ -34,7 +37,7 @@ impl NodeArguments {
             .as_ref()
             .map(std::fs::read_to_string)
             .transpose()
-            .map_err(|error| format!("{file}{error}"))?
+            .map_err(|error| anyhow!("{file}{error}"))?
             .unwrap_or_default();
         // `-c /dev/null` and an empty pipe are deliberate.
         if self.config.as_deref().is_some_and(Path::is_file) && is_blank(&text) {
@@ -48,14 +51,14 @@ impl NodeArguments {
             }
         }
         let mut settings = Settings::from_sources(&text, &self.overrides(), &sources)
-            .map_err(|error| format!("{file}{error}"))?;
+            .map_err(|error| anyhow!("{file}{error}"))?;
         expand_home(&mut settings.data_dir)?;
         settings.log.file.as_mut().map_or(Ok(()), expand_home)?;
         Ok(settings)
     }
 
     /// The settings with their passwords, and with certificates that load.
-    pub fn load(&self) -> Result<Settings, String> {
+    pub fn load(&self) -> Result<Settings> {
         let mut settings = self.parse()?;
         let has_client_password = ["RAFTKV_PASSWORD", "RAFTKV_PASSWORD_FILE"]
             .iter()
@@ -71,7 +74,8 @@ impl NodeArguments {
         raftkv::tls::load_secrets(
             &mut settings,
             self.config.as_deref().and_then(Path::parent).unwrap_or(Path::new("")),
-        )?;
+        )
+        .map_err(anyhow::Error::msg)?;
         Ok(settings)
     }
 }
@@ -81,12 +85,12 @@ fn is_blank(toml: &str) -> bool {
 }
 
 /// Release 0.1.0 took `~` literally, so a path that exists under that name stays in use.
-fn expand_home(path: &mut PathBuf) -> Result<(), String> {
+fn expand_home(path: &mut PathBuf) -> Result<()> {
     if let Ok(rest) = path.strip_prefix("~")
         && !path.exists()
     {
         *path = std::env::home_dir()
-            .ok_or_else(|| format!("{}: there is no home directory", path.display()))?
+            .with_context(|| format!("{}: there is no home directory", path.display()))?
             .join(rest);
     }
     Ok(())

@@ -1,30 +1,27 @@
 //! `raftkvd health`: a health check for images that contain no other program.
 
-use std::error::Error;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow};
 use raftkv::client::{Builder, Client, Connection, Wire};
 use raftkv::config::Settings;
 use raftkv::proto::reply_decoder::Value;
 
 use super::arguments::NodeArguments;
-use super::{FAULT, fail};
+use super::{FAULT, fail_with};
 
 pub const TIMEOUT: Duration = Duration::from_secs(2);
 
 pub fn run(arguments: &NodeArguments) -> ExitCode {
-    match arguments
-        .load()
-        .and_then(|settings| probe(&settings, Client::builder()).map_err(|error| error.to_string()))
-    {
+    match arguments.load().and_then(|settings| probe(&settings, Client::builder())) {
         Ok(_) => ExitCode::SUCCESS,
-        Err(problem) => fail(FAULT, &problem),
+        Err(problem) => fail_with(FAULT, &problem),
     }
 }
 
 /// Connects to the node if it is healthy.
-pub fn probe(settings: &Settings, mut builder: Builder) -> Result<Connection, Box<dyn Error>> {
+pub fn probe(settings: &Settings, mut builder: Builder) -> Result<Connection> {
     let mut address =
         settings.client_listen().0.replace("0.0.0.0:", "127.0.0.1:").replace("[::]", "[::1]");
     if let [ca, Some(cert), Some(key), _] = settings.client_files() {
@@ -33,7 +30,7 @@ pub fn probe(settings: &Settings, mut builder: Builder) -> Result<Connection, Bo
     }
     let mut connection = builder.into_parts()?.0.open(&address, Wire::Text, TIMEOUT)?;
     match connection.call(&["RAFT", "HEALTH"], TIMEOUT)? {
-        Value::Error(reason) => Err(reason.into()),
+        Value::Error(reason) => Err(anyhow!(reason)),
         _ => Ok(connection),
     }
 }

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::{Context as _, Result, bail};
 use raftkv::config::{NodeConfig, Settings};
 
 use super::arguments::NodeArguments;
@@ -30,7 +31,7 @@ pub struct InitArguments {
     secure: bool,
 }
 
-pub fn run(arguments: &InitArguments) -> Result<(), String> {
+pub fn run(arguments: &InitArguments) -> Result<()> {
     let hosts: Vec<_> = arguments.hosts.iter().map(|host| host.trim_matches(',')).collect();
     let settings = vec![format!("cluster.name={}", arguments.name)];
     let settings = NodeArguments {
@@ -43,10 +44,9 @@ pub fn run(arguments: &InitArguments) -> Result<(), String> {
     let nodes = &settings.cluster.nodes;
     let path = |node: &NodeConfig| arguments.dir.join(format!("node{}.toml", node.id));
     if let Some(existing) = nodes.iter().map(path).find(|path| path.exists()) {
-        return Err(format!("{} already exists; nothing was written", existing.display()));
+        bail!("{} already exists; nothing was written", existing.display());
     }
-    std::fs::create_dir_all(&arguments.dir)
-        .map_err(|error| format!("{}: {error}", arguments.dir.display()))?;
+    std::fs::create_dir_all(&arguments.dir).with_context(|| arguments.dir.display().to_string())?;
     if arguments.secure {
         cert::secure(&arguments.dir, nodes)?;
     }

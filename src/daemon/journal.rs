@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use anyhow::{Context as _, Result, anyhow};
 use log::LevelFilter;
 use raftkv::config::{Config, Settings};
 use signal_hook::consts::SIGHUP;
@@ -21,15 +22,15 @@ use super::log_queue::LogQueue;
 ///
 /// # Errors
 /// A one-line message that names the file that cannot be opened.
-pub fn start(config: &Settings) -> Result<(), String> {
+pub fn start(config: &Settings) -> Result<()> {
     let should_reopen = Arc::new(AtomicBool::new(false));
     let target = match &config.log.file {
         None => Target::Stderr,
         Some(path) if ["stdout", "-"].map(Path::new).contains(&path.as_path()) => Target::Stdout,
         Some(path) => {
-            let file = open(path).map_err(|error| open_error(path, &error))?;
+            let file = open(path).with_context(|| describe_log_file(path))?;
             signal_hook::flag::register(SIGHUP, should_reopen.clone())
-                .map_err(|error| format!("cannot handle SIGHUP: {error}"))?;
+                .context("cannot handle SIGHUP")?;
             Target::File { path: path.clone(), file }
         }
     };
@@ -45,7 +46,7 @@ pub fn start(config: &Settings) -> Result<(), String> {
         lines.start_line(time);
         let _lost = lines.write_all(line);
     })
-    .map_err(|error| format!("cannot start the logger thread: {error}"))?;
+    .context("cannot start the logger thread")?;
     // The time is written by `Lines`: the logger's own formats have no milliseconds.
     let format = ConfigBuilder::new()
         .set_time_level(LevelFilter::Off)
@@ -55,7 +56,7 @@ pub fn start(config: &Settings) -> Result<(), String> {
         .build();
     // The global level filters, because a reload can change it.
     WriteLogger::init(LevelFilter::Trace, format, queue)
-        .map_err(|_| "a logger is already installed".to_owned())?;
+        .map_err(|_| anyhow!("a logger is already installed"))?;
     log::set_max_level(config.log.level);
     Ok(())
 }
@@ -64,7 +65,7 @@ pub fn start(config: &Settings) -> Result<(), String> {
 ///
 /// # Errors
 /// As [`start`].
-pub fn check(config: &Config) -> Result<(), String> {
+pub fn check(config: &Config) -> Result<()> {
     let Some(path) = &config.log.file else {
         return Ok(());
     };
@@ -79,15 +80,15 @@ pub fn check(config: &Config) -> Result<(), String> {
         }
         found => found.map(drop),
     };
-    found.map_err(|error| open_error(path, &error))
+    found.with_context(|| describe_log_file(path))
 }
 
 fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).open(path)
 }
 
-fn open_error(path: &Path, error: &io::Error) -> String {
-    format!("log.file: {}: {error}", path.display())
+fn describe_log_file(path: &Path) -> String {
+    format!("log.file: {}", path.display())
 }
 
 enum Target {
@@ -125,7 +126,7 @@ impl Lines {
                 // The next line tries again.
                 self.should_reopen.store(true, Ordering::Relaxed);
                 if !std::mem::replace(&mut self.has_warned, true) {
-                    let what = open_error(path, &error);
+                    let what = format!("{}: {error}", describe_log_file(path));
                     let line = format!("{}{what}; still writing to the old file\n", self.prefix);
                     let _lost = file.write_all(line.as_bytes());
                     let _lost = io::stderr().write_all(line.as_bytes());

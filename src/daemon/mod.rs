@@ -21,8 +21,9 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
+use anyhow::{Context as _, Result};
 use raftkv::config::Config;
-use raftkv::storage;
+use raftkv::storage::{self, DiskError, StorageError};
 
 /// Exit code for a runtime failure: a held lock, corruption, a disk error or a failed assertion.
 pub const FAULT: u8 = 1;
@@ -35,16 +36,34 @@ pub fn fail(code: u8, problem: &str) -> ExitCode {
     ExitCode::from(code)
 }
 
+/// Like [`fail`], for an error with its causes.
+pub fn fail_with(code: u8, error: &anyhow::Error) -> ExitCode {
+    fail(code, &with_causes(error))
+}
+
+/// Formats an error as `context: cause`. Unlike `{error:#}`, this stops at a storage error, whose
+/// message already includes its causes.
+fn with_causes(error: &anyhow::Error) -> String {
+    let mut parts = Vec::new();
+    for cause in error.chain() {
+        parts.push(cause.to_string());
+        if cause.is::<StorageError>() || cause.is::<DiskError>() {
+            break;
+        }
+    }
+    parts.join(": ")
+}
+
 /// The exit code of a subcommand that writes files.
-pub fn finish(result: Result<(), String>) -> ExitCode {
-    result.map_or_else(|problem| fail(USAGE, &problem), |()| ExitCode::SUCCESS)
+pub fn finish(result: Result<()>) -> ExitCode {
+    result.map_or_else(|problem| fail_with(USAGE, &problem), |()| ExitCode::SUCCESS)
 }
 
 /// Creates a file that must not exist yet.
-fn create_file(path: &Path, contents: &str, mode: u32) -> Result<(), String> {
+fn create_file(path: &Path, contents: &str, mode: u32) -> Result<()> {
     let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
     file.and_then(|mut file| file.write_all(contents.as_bytes()))
-        .map_err(|error| format!("{}: {error}", path.display()))
+        .with_context(|| path.display().to_string())
 }
 
 /// The storage options for `config`. The data directory may be a symlink, as systemd creates for a
@@ -57,5 +76,23 @@ pub fn storage_options(config: &Config) -> storage::Options {
         has_others: config.cluster.nodes.len() > 1 || !config.join.is_empty(),
         sync: config.storage.sync,
         segment_bytes: config.storage.segment_bytes,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_cause_is_printed_once() {
+        let cause = || std::io::Error::other("no space");
+        let disk = || DiskError::new("write", Path::new("meta"), cause());
+        for (error, text) in [
+            (anyhow::Error::new(cause()), cause().to_string()),
+            (disk().into(), disk().to_string()),
+            (StorageError::Disk(disk()).into(), StorageError::Disk(disk()).to_string()),
+        ] {
+            assert_eq!(with_causes(&error.context("restore")), format!("restore: {text}"));
+        }
     }
 }

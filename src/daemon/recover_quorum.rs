@@ -9,6 +9,7 @@ use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
+use anyhow::{Result, anyhow};
 use raftkv::backup::location::Location;
 use raftkv::backup::snapshot;
 use raftkv::config::Config;
@@ -20,23 +21,25 @@ use raftkv::proto::snapshot::SnapshotHeader;
 use raftkv::raft::membership::{Member, Membership};
 use raftkv::storage::inspection::{self, Start};
 use raftkv::storage::restore::DirectoryBuilder;
-use raftkv::storage::{Storage, aside, shelf};
+use raftkv::storage::{Storage, StorageError, aside, shelf};
 
 use super::arguments::RecoverArguments;
 use super::snapshot::restore::{new_cluster, new_lineage};
 use super::snapshot::state;
-use super::{FAULT, USAGE, fail, storage_options};
+use super::{FAULT, USAGE, fail, fail_with, storage_options};
 
-/// Why recovery failed.
-enum Problem {
-    Usage(String),
-    Fault(String),
-}
-
-impl From<String> for Problem {
-    fn from(text: String) -> Problem {
-        Problem::Fault(text)
-    }
+/// Why recovery failed. The cases have different exit codes.
+#[derive(Debug, thiserror::Error)]
+enum RecoverError {
+    #[error(
+        "not confirmed: nothing was changed. Type the cluster's name at a terminal, or pass \
+         --yes-i-lost-the-majority-for-good"
+    )]
+    NotConfirmed,
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    #[error(transparent)]
+    Other(#[from] anyhow::Error),
 }
 
 /// Runs the subcommand. Exits with 0, 1 or 2.
@@ -46,49 +49,46 @@ pub fn recover_quorum(arguments: &RecoverArguments) -> ExitCode {
     }
     let config = match arguments.node.parse() {
         Ok(config) => config,
-        Err(problem) => return fail(USAGE, &problem),
+        Err(problem) => return fail_with(USAGE, &problem),
     };
     match recover(arguments, &config) {
         Ok(text) => {
             print!("{text}");
             ExitCode::SUCCESS
         }
-        Err(Problem::Usage(problem)) => fail(USAGE, &problem),
-        Err(Problem::Fault(problem)) => fail(FAULT, &problem),
+        Err(error @ RecoverError::NotConfirmed) => fail(USAGE, &error.to_string()),
+        Err(RecoverError::Storage(error)) => fail(FAULT, &error.to_string()),
+        Err(RecoverError::Other(error)) => fail_with(FAULT, &error),
     }
 }
 
-fn recover(arguments: &RecoverArguments, config: &Config) -> Result<String, Problem> {
-    let text = |error: &dyn std::fmt::Display| error.to_string();
+fn recover(arguments: &RecoverArguments, config: &Config) -> Result<String, RecoverError> {
     if !config.data_dir.join("meta").exists() {
-        let text = format!("{} is not a data directory: not found", config.data_dir.display());
-        return Err(Problem::Fault(text));
+        return Err(
+            anyhow!("{} is not a data directory: not found", config.data_dir.display()).into()
+        );
     }
     let options = storage_options(config);
-    let (storage, recovered) = Storage::open_to_rescue(&options).map_err(|error| text(&error))?;
+    let (storage, recovered) = Storage::open_to_rescue(&options)?;
     let membership = membership(&recovered);
     let Some(membership) = membership.filter(|membership| !membership.is_empty()) else {
-        storage.close().map_err(|error| text(&error))?;
+        storage.close()?;
         let text = "there is no data in this directory: nothing to recover";
-        return Err(Problem::Fault(
-            format!("{text}\n{}", describe_quarantined(config)).trim_end().to_owned(),
-        ));
+        let text = format!("{text}\n{}", describe_quarantined(config));
+        return Err(anyhow!("{}", text.trim_end()).into());
     };
     eprint!("{}{}", warning(config, &recovered, &membership), describe_quarantined(config));
     if !arguments.yes_i_lost_the_majority_for_good && !is_confirmed(&config.cluster.name)? {
-        storage.close().map_err(|error| text(&error))?;
-        let text = "not confirmed: nothing was changed. Type the cluster's name at a terminal, \
-                    or pass --yes-i-lost-the-majority-for-good";
-        return Err(Problem::Usage(text.to_owned()));
+        storage.close()?;
+        return Err(RecoverError::NotConfirmed);
     }
     let (header, mut machine) = load(config, &recovered)?;
     let lineage = new_lineage()?;
-    let begun =
-        DirectoryBuilder::begin_over(storage, &options, lineage).map_err(|error| text(&error))?;
+    let begun = DirectoryBuilder::begin_over(storage, &options, lineage)?;
     let (mut founding, quarantine_dir) = begun;
     let new = new_cluster(config, &founding);
     let revision = state::write(&mut founding, (new, &[]), &header, &mut machine)?;
-    founding.finish().map_err(|error| text(&error))?;
+    founding.finish()?;
     Ok(format!(
         "server {} is the only member of a new cluster \"{}\" (lineage {:016x}): {} records\n\
          revisions continue after {}\n\
@@ -194,19 +194,19 @@ fn contents(path: &Path) -> String {
     }
 }
 
-fn is_confirmed(name: &str) -> Result<bool, String> {
+fn is_confirmed(name: &str) -> Result<bool> {
     if !io::stdin().is_terminal() {
         return Ok(false);
     }
     eprint!("Type the cluster's name to continue: ");
-    io::stderr().flush().map_err(|error| error.to_string())?;
+    io::stderr().flush()?;
     let mut line = String::new();
-    io::stdin().read_line(&mut line).map_err(|error| error.to_string())?;
+    io::stdin().read_line(&mut line)?;
     Ok(line.trim_end_matches(['\r', '\n']) == name)
 }
 
 /// Loads the snapshot and applies every entry after it.
-fn load(config: &Config, recovered: &Recovered) -> Result<(SnapshotHeader, StateMachine), String> {
+fn load(config: &Config, recovered: &Recovered) -> Result<(SnapshotHeader, StateMachine)> {
     let mut machine = match &recovered.snapshot {
         Some((header, _)) => {
             let path = shelf::path(&config.data_dir.join("snap"), header.id);

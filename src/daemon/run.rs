@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use log::{info, warn};
 use raftkv::config::Settings;
 use raftkv::event_loop::{Ended, LoopError, Server};
@@ -27,16 +28,16 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag::register_conditional_shutdown;
 
 use super::arguments::{Arguments, NodeArguments};
-use super::{FAULT, USAGE, fail, journal, log_queue, storage_options};
+use super::{FAULT, USAGE, fail, fail_with, journal, log_queue, storage_options, with_causes};
 
 /// Runs a node until it is told to stop.
 pub fn run(arguments: &Arguments) -> ExitCode {
     let mut config = match arguments.node.load() {
         Ok(config) => config,
-        Err(problem) => return fail(USAGE, &problem),
+        Err(problem) => return fail_with(USAGE, &problem),
     };
     if let Err(problem) = journal::start(&config) {
-        return fail(USAGE, &problem);
+        return fail_with(USAGE, &problem);
     }
     exit_on_panic(config.log.file.is_some());
     allocator::keep_freed();
@@ -67,6 +68,7 @@ pub fn run(arguments: &Arguments) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(problem) => {
+            let problem = with_causes(&problem);
             log::error!("{problem}");
             log_queue::drain(config.log.file.is_some().then_some(problem));
             ExitCode::from(FAULT)
@@ -93,15 +95,13 @@ fn serve(
     config: &Settings,
     arguments: &NodeArguments,
     exit_on_signal: &AtomicBool,
-) -> Result<Ended, String> {
+) -> Result<Ended> {
     exit_on_signal.store(true, Ordering::Relaxed);
     if config.data_dir.is_file() {
-        return Err(format!("data_dir: {} is a file", config.data_dir.display()));
+        bail!("data_dir: {} is a file", config.data_dir.display());
     }
 
-    let seed = SysRng
-        .try_next_u64()
-        .map_err(|error| format!("system randomness is unavailable: {error}"))?;
+    let seed = SysRng.try_next_u64().context("system randomness is unavailable")?;
     wait_for_own_names(config);
     let server = Server::open(config, &storage_options(config), seed);
     // Ready means listening. Waiting for a quorum would block the first node of a cluster.
@@ -113,13 +113,13 @@ fn serve(
     // From here on, the event loop handles stop signals.
     exit_on_signal.store(false, Ordering::Relaxed);
     let arguments = arguments.clone();
-    let loader = Box::new(move || arguments.load());
+    let loader = Box::new(move || arguments.load().map_err(|error| with_causes(&error)));
     let ended = server.and_then(|server| {
         server.with_loader(loader).with_dropped_log_lines(log_queue::dropped_lines).run()
     });
-    let (ended, storage) = ended.map_err(|error| describe_loop_error(config, &error))?;
+    let (ended, storage) = ended.map_err(|error| anyhow!(describe_loop_error(config, &error)))?;
     exit_on_signal.store(true, Ordering::Relaxed);
-    close(storage).map_err(|error| error.to_string())?;
+    close(storage)?;
     if ended == Ended::Stopped {
         info!("stopped");
     }

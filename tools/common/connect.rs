@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
+use anyhow::Result;
 use clap::error::ErrorKind;
 use clap::{ArgAction, Args, Command};
 use raftkv::client::{Client, Connector};
@@ -84,7 +85,7 @@ impl ConnectArguments {
         endpoints
     }
 
-    pub fn resolve(&self) -> Result<(Connector, Vec<String>), String> {
+    pub fn resolve(&self) -> Result<(Connector, Vec<String>)> {
         let port = self.port.unwrap_or(7101);
         let endpoints = match (&self.url, self.host.clone().flatten(), self.port) {
             (Some(url), ..) => vec![url.clone()],
@@ -106,7 +107,8 @@ impl ConnectArguments {
         if let Some(password) = &self.password {
             builder = builder.password(password.as_str());
         } else if let Some(file) = &self.password_file {
-            builder = builder.password(raftkv::tls::read_password(file)?);
+            builder =
+                builder.password(raftkv::tls::read_password(file).map_err(anyhow::Error::msg)?);
         } else if let Some(password) =
             std::env::var_os("RAFTKV_PASSWORD").filter(|password| !password.is_empty())
         {
@@ -124,7 +126,7 @@ impl ConnectArguments {
         if let (Some(cert), Some(key)) = (&self.cert, &self.key) {
             builder = builder.client_certificate(cert, key);
         }
-        let (connector, options) = builder.into_parts().map_err(|error| error.to_string())?;
+        let (connector, options) = builder.into_parts()?;
         Ok((connector, options.endpoints))
     }
 }

@@ -13,6 +13,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use raftkv::client::{Connection, Wire};
 use raftkv::proto::reply_decoder::Value;
 use rustix::process::{Pid, Signal, kill_process};
@@ -118,51 +119,54 @@ impl Cluster {
             self.check_running()?;
             if Instant::now() > deadline {
                 let seconds = timeout.as_secs();
-                let message = format!("the cluster is not healthy after {seconds} s: {why}");
+                let message = format!("the cluster is not healthy after {seconds} s: {why:#}");
                 return Err(io::Error::new(io::ErrorKind::TimedOut, message));
             }
             thread::sleep(POLL_INTERVAL);
         }
     }
 
-    fn leader_if_healthy(&self) -> Result<usize, String> {
+    fn leader_if_healthy(&self) -> Result<usize> {
         let mut infos = Vec::new();
         for node in 0..NODES {
             infos.push(self.info(node)?);
         }
         let leaders: Vec<_> = (0..NODES).filter(|&node| infos[node].is_leader).collect();
         let [leader] = leaders[..] else {
-            return Err(format!("{} leaders", leaders.len()));
+            bail!("{} leaders", leaders.len());
         };
         let committed = infos.iter().map(|info| info.commit_index).max().unwrap_or_default();
         for (node, info) in infos.iter().enumerate() {
             if info.leader_id != leader as u64 + 1 {
-                return Err(format!("node {} follows {}", node + 1, info.leader_id));
+                bail!("node {} follows {}", node + 1, info.leader_id);
             }
             if info.applied_index < committed {
-                return Err(format!("node {} lags behind", node + 1));
+                bail!("node {} lags behind", node + 1);
             }
             match self.query(node, &["RAFT", "HEALTH"])? {
                 Value::Simple(text) if text == "OK" => {}
-                other => return Err(format!("node {}: {other:?}", node + 1)),
+                other => bail!("node {}: {other:?}", node + 1),
             }
         }
         Ok(leader)
     }
 
-    fn info(&self, node: usize) -> Result<Info, String> {
+    fn info(&self, node: usize) -> Result<Info> {
         let text = match self.query(node, &["INFO", "raft"])? {
             Value::Bulk(text) | Value::Text(text) => String::from_utf8_lossy(&text).into_owned(),
-            other => return Err(format!("node {}: INFO raft: {other:?}", node + 1)),
+            other => bail!("node {}: INFO raft: {other:?}", node + 1),
         };
         let fields: BTreeMap<_, _> =
             text.lines().filter_map(|line| line.trim_end().split_once(':')).collect();
         let field = |name: &str| {
-            fields.get(name).copied().ok_or(format!("node {}: no {name} in INFO raft", node + 1))
+            fields
+                .get(name)
+                .copied()
+                .with_context(|| format!("node {}: no {name} in INFO raft", node + 1))
         };
         let number = |name: &str| {
             let text = field(name)?;
-            text.parse().map_err(|_| format!("node {}: {name} is {text}", node + 1))
+            text.parse().map_err(|_| anyhow!("node {}: {name} is {text}", node + 1))
         };
         Ok(Info {
             is_leader: field("raft_role")? == "leader",
@@ -172,10 +176,10 @@ impl Cluster {
         })
     }
 
-    fn query(&self, node: usize, args: &[&str]) -> Result<Value, String> {
+    fn query(&self, node: usize, args: &[&str]) -> Result<Value> {
         Connection::open(&self.endpoints[node], Wire::Text, REPLY_TIMEOUT)
             .and_then(|mut connection| connection.call(args, REPLY_TIMEOUT))
-            .map_err(|error| format!("node {}: {error}", node + 1))
+            .with_context(|| format!("node {}", node + 1))
     }
 
     /// Fails immediately if a node exited on its own, instead of waiting for the timeout.

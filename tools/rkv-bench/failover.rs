@@ -15,6 +15,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, bail};
 use clap::Args;
 use raftkv::client::{Client, Connection, Options, Wire};
 use raftkv::proto::reply_decoder::Value;
@@ -172,7 +173,7 @@ fn run_round(
     drop(writes);
     *count = match writer.join() {
         Ok(counted) => counted.map_err(|error| {
-            io::Error::other(format!("a write through node {} failed: {error}", through + 1))
+            io::Error::other(format!("a write through node {} failed: {error:#}", through + 1))
         })?,
         Err(panic) => std::panic::resume_unwind(panic),
     };
@@ -217,28 +218,26 @@ impl Writer {
         Writer::InSession(Box::new(Client::new(options)))
     }
 
-    fn write(&mut self) -> Result<Value, String> {
+    fn write(&mut self) -> Result<Value> {
         let args = ["INCR", KEY];
         match self {
-            Writer::Stock(connection) => {
-                connection.call(&args, WRITE_TIMEOUT).map_err(|error| error.to_string())
-            }
-            Writer::InSession(client) => client.command(&args).map_err(|error| error.to_string()),
+            Writer::Stock(connection) => Ok(connection.call(&args, WRITE_TIMEOUT)?),
+            Writer::InSession(client) => Ok(client.command(&args)?),
         }
     }
 }
 
 /// Increments the counter, one write at a time, until the receiver is dropped. Returns the counter.
-fn write_loop(mut writer: Writer, mut count: i64, writes: &Sender<Write>) -> Result<i64, String> {
+fn write_loop(mut writer: Writer, mut count: i64, writes: &Sender<Write>) -> Result<i64> {
     loop {
         let sent = Instant::now();
         match writer.write()? {
             Value::Integer(number) if number == count + 1 => count = number,
             Value::Integer(number) => {
-                return Err(format!("the counter is {number} after {count}"));
+                bail!("the counter is {number} after {count}");
             }
-            Value::Error(text) => return Err(text),
-            other => return Err(format!("{other:?}")),
+            Value::Error(text) => bail!(text),
+            other => bail!("{other:?}"),
         }
         let acknowledged = Instant::now();
         if writes.send(Write { sent, acknowledged }).is_err() {

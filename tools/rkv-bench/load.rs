@@ -6,6 +6,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::thread;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use clap::Args;
 use raftkv::client::{Options, Wire};
 use raftkv::proto::reply_decoder::Value;
@@ -114,13 +115,11 @@ pub struct LoadArguments {
 /// The maximum number of connections with --sessions, where each uses a thread.
 const SESSION_CLIENTS: u32 = 1000;
 
-fn parse_exponent(text: &str) -> Result<f64, String> {
+fn parse_exponent(text: &str) -> anyhow::Result<f64> {
     let exponent: Option<f64> = text.parse().ok();
     let is_usable =
         |exponent: &f64| (0.0..=10.0).contains(exponent) && zipf(10, *exponent).is_some();
-    exponent
-        .filter(is_usable)
-        .ok_or_else(|| "expected a number from 0 to 10, such as 0.99".to_owned())
+    exponent.filter(is_usable).context("expected a number from 0 to 10, such as 0.99")
 }
 
 /// Runs the load and prints its result. Returns whether it completed without errors.

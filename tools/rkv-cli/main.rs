@@ -35,6 +35,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::{Context as _, bail};
 use clap::Parser;
 use raftkv::backup::location::Location;
 use raftkv::client::{Client, ClientError, Doubt, LinkError, Options, Wire};
@@ -206,17 +207,18 @@ impl Arguments {
     }
 
     /// Turns `-n` into `--count` or `--db`.
-    fn resolve_number(&mut self) -> Result<(), String> {
+    fn resolve_number(&mut self) -> anyhow::Result<()> {
         match self.number {
             None => {}
-            Some(0) if self.takes_count() => return Err("-n: expected a count of 1 or more".into()),
+            Some(0) if self.takes_count() => bail!("-n: expected a count of 1 or more"),
             Some(count) if self.takes_count() => self.count = Some(count),
             Some(number) => {
                 let database = u8::try_from(number).ok().filter(|it| *it < limits::DATABASES);
                 let last = limits::DATABASES - 1;
-                let database = database.ok_or(format!("-n: expected a database, 0 to {last}"))?;
+                let database =
+                    database.with_context(|| format!("-n: expected a database, 0 to {last}"))?;
                 if self.connect.db.replace(database).is_some_and(|other| other != database) {
-                    return Err("-n and --db name different databases".into());
+                    bail!("-n and --db name different databases");
                 }
             }
         }
@@ -224,11 +226,11 @@ impl Arguments {
     }
 }
 
-fn parse_seconds(text: &str) -> Result<Duration, String> {
+fn parse_seconds(text: &str) -> anyhow::Result<Duration> {
     let seconds: Option<f64> = text.parse().ok();
     let seconds = seconds.filter(|seconds| (0.01..=86_400.0).contains(seconds));
-    let refused = || "expected seconds, from 0.01 to 86400".to_owned();
-    seconds.map(Duration::from_secs_f64).ok_or_else(refused)
+
+    seconds.map(Duration::from_secs_f64).context("expected seconds, from 0.01 to 86400")
 }
 
 /// A command's result. The worst one becomes the exit code.

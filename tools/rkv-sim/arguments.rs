@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::path::PathBuf;
 
+use anyhow::{Context as _, Result};
 use clap::Parser;
 
 /// Runs the simulator: a whole cluster with all its faults in one thread, from one seed.
@@ -50,10 +51,10 @@ fn processors() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-fn range(text: &str) -> Result<Range<u64>, String> {
+fn range(text: &str) -> Result<Range<u64>> {
     let parsed = text.split_once("..").and_then(|(from, to)| {
         let (from, to): (u64, u64) = (from.parse().ok()?, to.parse().ok()?);
         (from < to).then_some(from..to)
     });
-    parsed.ok_or_else(|| format!("'{text}' is not a range of seeds, such as 0..100"))
+    parsed.with_context(|| format!("'{text}' is not a range of seeds, such as 0..100"))
 }

@@ -11,6 +11,7 @@ mod sweep;
 
 use std::process::ExitCode;
 
+use anyhow::{Context as _, Result, anyhow};
 use clap::Parser;
 use raftkv::sim::script::Script;
 use raftkv::sim::{Failure, Outcome, shrink, swarm};
@@ -39,7 +40,7 @@ fn main() -> ExitCode {
         (Some(path), _) => match read(path) {
             Ok(script) => script,
             Err(problem) => {
-                eprintln!("rkv-sim: {problem}");
+                eprintln!("rkv-sim: {problem:#}");
                 return ExitCode::from(2);
             }
         },
@@ -55,9 +56,9 @@ fn main() -> ExitCode {
     }
 }
 
-fn read(path: &std::path::Path) -> Result<Script, String> {
-    let text = std::fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()))?;
-    Script::parse(&text).map_err(|what| format!("{}: {what}", path.display()))
+fn read(path: &std::path::Path) -> Result<Script> {
+    let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
+    Script::parse(&text).map_err(|what| anyhow!("{}: {what}", path.display()))
 }
 
 /// Runs one script and prints its result, with the trace on failure or on request.

@@ -6,6 +6,7 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context as _, Result, bail};
 use raftkv::config::{Overrides, Settings};
 use raftkv::limits;
 
@@ -32,11 +33,11 @@ pub struct NodeFiles {
 ///
 /// # Errors
 /// A one-line message for the operator.
-pub fn prepare(arguments: &DemoArguments) -> Result<Vec<NodeFiles>, String> {
+pub fn prepare(arguments: &DemoArguments) -> Result<Vec<NodeFiles>> {
     std::fs::create_dir_all(&arguments.dir)
-        .map_err(|error| format!("--dir: {}: {error}", arguments.dir.display()))?;
+        .with_context(|| format!("--dir: {}", arguments.dir.display()))?;
     let dir = std::path::absolute(&arguments.dir)
-        .map_err(|error| format!("--dir: {}: {error}", arguments.dir.display()))?;
+        .with_context(|| format!("--dir: {}", arguments.dir.display()))?;
     if config_path(&dir, 1).exists() { resume(arguments, &dir) } else { create(arguments, &dir) }
 }
 
@@ -44,19 +45,18 @@ fn config_path(dir: &Path, id: u16) -> PathBuf {
     dir.join(format!("node{id}.toml"))
 }
 
-fn create(arguments: &DemoArguments, dir: &Path) -> Result<Vec<NodeFiles>, String> {
+fn create(arguments: &DemoArguments, dir: &Path) -> Result<Vec<NodeFiles>> {
     let nodes = arguments.nodes.unwrap_or(NODES);
     let base = arguments.base_port.unwrap_or(BASE_PORT);
     if nodes == 0 || usize::from(nodes) > limits::MEMBERS {
-        return Err(format!("--nodes: is {nodes}, expected 1 to {}", limits::MEMBERS));
+        bail!("--nodes: is {nodes}, expected 1 to {}", limits::MEMBERS);
     }
     let highest = u16::MAX - HTTP_OFFSET - nodes;
     if base > highest {
-        return Err(format!("--base-port: is {base}, expected at most {highest}"));
+        bail!("--base-port: is {base}, expected at most {highest}");
     }
     if arguments.secure {
-        let settings = Settings::parse(&text(dir, 1, nodes, base), &Overrides::default())
-            .map_err(|error| error.to_string())?;
+        let settings = Settings::parse(&text(dir, 1, nodes, base), &Overrides::default())?;
         cert::secure(dir, &settings.cluster.nodes)?;
     }
     // Node 1's file is written last, so its presence means that all the files exist.
@@ -68,7 +68,7 @@ fn create(arguments: &DemoArguments, dir: &Path) -> Result<Vec<NodeFiles>, Strin
             String::new()
         };
         std::fs::write(&path, text(dir, id, nodes, base) + &security)
-            .map_err(|error| format!("{}: {error}", path.display()))?;
+            .with_context(|| path.display().to_string())?;
     }
     read(dir)
 }
@@ -89,32 +89,32 @@ fn text(dir: &Path, id: u16, nodes: u16, base: u16) -> String {
     text + "\n[cluster]\nname = \"demo\"\n"
 }
 
-fn resume(arguments: &DemoArguments, dir: &Path) -> Result<Vec<NodeFiles>, String> {
+fn resume(arguments: &DemoArguments, dir: &Path) -> Result<Vec<NodeFiles>> {
     let nodes = read(dir)?;
     let held = nodes.len();
     let shown = arguments.dir.display();
     if arguments.nodes.is_some_and(|asked| usize::from(asked) != held) {
-        return Err(format!(
+        bail!(
             "--nodes: {shown} contains a demo with --nodes {held}; omit --nodes or use another \
              --dir"
-        ));
+        );
     }
     if arguments.secure && nodes[0].config.client_files().contains(&None) {
-        return Err(format!("--secure: {shown} contains a plaintext demo; use another --dir"));
+        bail!("--secure: {shown} contains a plaintext demo; use another --dir");
     }
     let first = nodes.first().map(|node| node.config.own().client.clone()).unwrap_or_default();
     let asked = arguments.base_port.map(|base| format!("127.0.0.1:{}", base.saturating_add(1)));
     if asked.is_some_and(|asked| asked != first) {
-        return Err(format!(
+        bail!(
             "--base-port: {shown} contains a demo whose node 1 is at {first}; omit --base-port or \
              use another --dir"
-        ));
+        );
     }
     Ok(nodes)
 }
 
 /// Reads the files of all nodes that node 1's file lists.
-fn read(dir: &Path) -> Result<Vec<NodeFiles>, String> {
+fn read(dir: &Path) -> Result<Vec<NodeFiles>> {
     let mut nodes = vec![read_one(dir, 1)?];
     let listed = nodes[0].config.cluster.nodes.len();
     for id in 2..=listed as u16 {
@@ -123,7 +123,7 @@ fn read(dir: &Path) -> Result<Vec<NodeFiles>, String> {
     Ok(nodes)
 }
 
-fn read_one(dir: &Path, id: u16) -> Result<NodeFiles, String> {
+fn read_one(dir: &Path, id: u16) -> Result<NodeFiles> {
     let file = config_path(dir, id);
     let data = dir.join(format!("node{id}"));
     // Override `data_dir`, because the demo may have been moved since the file was written.

@@ -10,12 +10,13 @@ use std::io::Write as _;
 use std::process::{ExitCode, ExitStatus};
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, bail};
 use raftkv::event_loop::ignores_hangup;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 use super::arguments::DemoArguments;
-use super::{FAULT, USAGE, fail};
+use super::{FAULT, USAGE, fail, fail_with};
 use nodes::DemoNode;
 
 /// The polling interval for child processes and signals.
@@ -27,10 +28,10 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 pub fn demo(arguments: &DemoArguments) -> ExitCode {
     let prepared = match files::prepare(arguments) {
         Ok(prepared) => prepared,
-        Err(problem) => return fail(USAGE, &problem),
+        Err(problem) => return fail_with(USAGE, &problem),
     };
     if let Err(problem) = nodes::check_ports(&prepared) {
-        return fail(FAULT, &problem);
+        return fail_with(FAULT, &problem);
     }
     let mut stop_signals = match StopSignals::listen() {
         Ok(stop_signals) => stop_signals,
@@ -43,7 +44,7 @@ pub fn demo(arguments: &DemoArguments) -> ExitCode {
             Ok(node) => running.push(node),
             Err(problem) => {
                 nodes::stop_all(&mut running, || false);
-                return fail(FAULT, &problem);
+                return fail_with(FAULT, &problem);
             }
         }
     }
@@ -55,7 +56,7 @@ pub fn demo(arguments: &DemoArguments) -> ExitCode {
     nodes::stop_all(&mut running, || stop_signals.received() > 1);
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(problem) => fail(FAULT, &problem),
+        Err(problem) => fail_with(FAULT, &problem),
     }
 }
 
@@ -82,11 +83,7 @@ impl StopSignals {
 
 /// Waits for a leader and prints it, then waits for a stop signal. Fails if a node exits before
 /// there is a leader, or if all nodes exit.
-fn watch(
-    running: &mut [DemoNode],
-    started: Instant,
-    stop_signals: &mut StopSignals,
-) -> Result<(), String> {
+fn watch(running: &mut [DemoNode], started: Instant, stop_signals: &mut StopSignals) -> Result<()> {
     let mut ready = false;
     let mut warn_at = started + LEADER_TIMEOUT;
     while stop_signals.received() == 0 {
@@ -98,7 +95,7 @@ fn watch(
             let id = node.files.config.id;
             if !ready {
                 let last = last_line(&node.files.log);
-                return Err(format!("node {id} {}: {last} ({log})", describe_exit(status)));
+                bail!("node {id} {}: {last} ({log})", describe_exit(status));
             }
             let file = node.files.file.display();
             let data = node.files.data.display();
@@ -108,7 +105,7 @@ fn watch(
             ));
         }
         if !running.iter().any(DemoNode::is_running) {
-            return Err("all nodes have exited".to_owned());
+            bail!("all nodes have exited");
         }
         if !ready && let Some(leader) = running.iter().find_map(DemoNode::leader) {
             ready = true;

@@ -10,6 +10,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, Result, bail};
 use raftkv::client::{Builder, Client};
 use raftkv::proto::reply_decoder::Value;
 use rustix::process::{Pid, Signal, kill_process};
@@ -33,7 +34,7 @@ pub struct DemoNode {
 ///
 /// # Errors
 /// A one-line message for the operator.
-pub fn check_ports(nodes: &[NodeFiles]) -> Result<(), String> {
+pub fn check_ports(nodes: &[NodeFiles]) -> Result<()> {
     for node in nodes {
         let (client, _) = node.config.client_listen();
         let (peer, _) = node.config.peer_listen();
@@ -45,7 +46,7 @@ pub fn check_ports(nodes: &[NodeFiles]) -> Result<(), String> {
                 let id = node.config.id;
                 let port = format!("{address}, the {what} port of node {id}: {error}");
                 let hint = "stop the process using it, or choose another --base-port and --dir";
-                return Err(format!("{port}; {hint}"));
+                bail!("{port}; {hint}");
             }
         }
     }
@@ -57,7 +58,7 @@ impl DemoNode {
     ///
     /// # Errors
     /// A one-line message for the operator.
-    pub fn start(files: NodeFiles) -> Result<DemoNode, String> {
+    pub fn start(files: NodeFiles) -> Result<DemoNode> {
         let start = || -> io::Result<Child> {
             let log = OpenOptions::new().create(true).append(true).open(&files.log)?;
             Command::new(std::env::current_exe()?)
@@ -74,10 +75,8 @@ impl DemoNode {
                 .process_group(0)
                 .spawn()
         };
-        match start() {
-            Ok(child) => Ok(DemoNode { files, child, has_exited: false }),
-            Err(error) => Err(format!("node {}: {error}", files.config.id)),
-        }
+        let child = start().with_context(|| format!("node {}", files.config.id))?;
+        Ok(DemoNode { files, child, has_exited: false })
     }
 
     /// Returns the exit status the first time that the process is found to have exited.

@@ -11,13 +11,14 @@ use std::io::{self, BufWriter, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
+use anyhow::{Context as _, Result, bail};
 use raftkv::config::Overrides;
 use raftkv::storage::inspection::{self, Report, Start};
 use raftkv::storage::{DiskError, StorageError, check_owner};
 use raftkv::types::ServerId;
 
 use super::arguments::{InspectArguments, VerifyArguments};
-use super::{FAULT, USAGE, fail, storage_options};
+use super::{FAULT, USAGE, fail, fail_with, storage_options};
 
 /// Verifies every byte and prints a line per file. Exits with 0, or with 1 and the first corrupt
 /// offset. Given a configuration, also checks that the directory belongs to that node.
@@ -36,7 +37,7 @@ pub fn verify(arguments: &VerifyArguments) -> ExitCode {
     });
     let options = match options.transpose() {
         Ok(config) => config.as_deref().map(storage_options),
-        Err(problem) => return fail(USAGE, &problem),
+        Err(problem) => return fail_with(USAGE, &problem),
     };
     let configured = options.as_ref().map(|options| &options.dir);
     let Some(dir) = dir.as_ref().or(configured) else {
@@ -44,14 +45,14 @@ pub fn verify(arguments: &VerifyArguments) -> ExitCode {
     };
     let report = match inspect_dir(dir) {
         Ok(report) => report,
-        Err(problem) => return fail(FAULT, &problem),
+        Err(problem) => return fail_with(FAULT, &problem),
     };
     let text = match arguments.json {
         true => json::verify(&report).to_string() + "\n",
         false => table::verify(&report),
     };
     if let Err(problem) = print(&text) {
-        return fail(FAULT, &problem);
+        return fail_with(FAULT, &problem);
     }
     if let Some((meta, options)) = report.meta.as_ref().zip(options.as_ref())
         && let Err(error) = check_owner(meta, options)
@@ -71,34 +72,31 @@ pub fn verify(arguments: &VerifyArguments) -> ExitCode {
 pub fn inspect(arguments: &InspectArguments) -> ExitCode {
     let report = match inspect_dir(&arguments.dir) {
         Ok(report) => report,
-        Err(problem) => return fail(FAULT, &problem),
+        Err(problem) => return fail_with(FAULT, &problem),
     };
     let text = match arguments.json {
         true => json::inspect(&report).to_string() + "\n",
         false => table::inspect(&report),
     };
     let printed = print(&text).and_then(|()| match arguments.log {
-        true => print_log(&report, arguments.json).map_err(|error| error.to_string()),
+        true => Ok(print_log(&report, arguments.json)?),
         false => Ok(()),
     });
     match printed {
         Ok(()) => ExitCode::SUCCESS,
-        Err(problem) => fail(FAULT, &problem),
+        Err(problem) => fail_with(FAULT, &problem),
     }
 }
 
 /// First checks that `dir` is a data directory, so that an unrelated one is not reported as
 /// corrupt.
-fn inspect_dir(dir: &Path) -> Result<Report, String> {
-    let found = dir.read_dir().map_err(|error| format!("{}: {error}", dir.display()))?;
+fn inspect_dir(dir: &Path) -> Result<Report> {
+    let found = dir.read_dir().with_context(|| dir.display().to_string())?;
     let is_ours = |name: &OsStr| ["meta", "log", "snap"].iter().any(|own| *own == name);
     if !found.flatten().any(|entry| is_ours(&entry.file_name())) {
-        return Err(format!(
-            "{} is not a data directory: it has no meta, log or snap",
-            dir.display()
-        ));
+        bail!("{} is not a data directory: it has no meta, log or snap", dir.display());
     }
-    inspection::inspect(dir).map_err(|error| error.to_string())
+    Ok(inspection::inspect(dir)?)
 }
 
 /// Prints a line per readable log record. The output is streamed, because a log can be long.
@@ -127,11 +125,11 @@ fn print_log(report: &Report, as_json: bool) -> Result<(), StorageError> {
     }
 }
 
-fn print(text: &str) -> Result<(), String> {
+fn print(text: &str) -> Result<()> {
     let mut out = io::stdout().lock();
     let written = out.write_all(text.as_bytes()).and_then(|()| out.flush());
     match written {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.to_string()),
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
         _ => Ok(()),
     }
 }

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use anyhow::{Context as _, Result, anyhow};
 use rand::TryRng as _;
 use rand::rngs::SysRng;
 
@@ -27,7 +28,7 @@ use raftkv::types::{Lineage, Revision, WallClock};
 
 use super::{awaiting, state};
 use crate::daemon::arguments::RestoreArguments;
-use crate::daemon::{FAULT, USAGE, fail, storage_options};
+use crate::daemon::{FAULT, USAGE, fail, fail_with, storage_options};
 
 /// Runs the subcommand. Exits with 0, 1 or 2.
 pub fn restore(arguments: &RestoreArguments) -> ExitCode {
@@ -49,7 +50,7 @@ pub fn restore(arguments: &RestoreArguments) -> ExitCode {
     };
     let config = match arguments.node.parse() {
         Ok(config) => config,
-        Err(problem) => return fail(USAGE, &problem),
+        Err(problem) => return fail_with(USAGE, &problem),
     };
     arguments.until.iter().for_each(|moment| eprintln!("{}", moment.explain()));
     let backup = match point {
@@ -61,7 +62,7 @@ pub fn restore(arguments: &RestoreArguments) -> ExitCode {
             print!("{text}");
             ExitCode::SUCCESS
         }
-        Err(problem) => fail(FAULT, &problem),
+        Err(problem) => fail_with(FAULT, &problem),
     }
 }
 
@@ -80,7 +81,7 @@ fn open_directory(
     location: &Location,
     point: Point,
     config: &Config,
-) -> Result<(Source, SnapshotHeader), String> {
+) -> Result<(Source, SnapshotHeader)> {
     let Restored { mut machine, header } = with_histories(location, |histories| {
         let history = only_lineage(histories)?;
         let restored = history.state_at(point)?;
@@ -94,7 +95,7 @@ fn open_directory(
 }
 
 /// The file is read twice, so standard input and a remote file are copied first.
-fn open_file(location: &Location, config: &Config) -> Result<(Source, SnapshotHeader), String> {
+fn open_file(location: &Location, config: &Config) -> Result<(Source, SnapshotHeader)> {
     let is_stdin = matches!(location, Location::Local(path) if path == Path::new("-"));
     let name = if is_stdin { "standard input".to_owned() } else { location.to_string() };
     let mut copy = None;
@@ -112,7 +113,7 @@ fn open_file(location: &Location, config: &Config) -> Result<(Source, SnapshotHe
     let path = copy.as_ref().map(|copy| format!("/proc/self/fd/{}", copy.as_raw_fd()));
     let local = path.map_or(location.clone(), |path| Location::Local(path.into()));
     let contents = snapshot::verify(&local, Some("verifying"))
-        .map_err(|error| error.message.replacen(&local.to_string(), &name, 1))?;
+        .map_err(|error| anyhow!(error.message.replacen(&local.to_string(), &name, 1)))?;
     warn(name_warning(&contents.header, None, &config.cluster.name));
     warn(contents.is_migrating.then_some(MIGRATION_WARNING));
     Ok((Source::File(local, copy), contents.header))
@@ -124,8 +125,8 @@ fn rewrite(
     (new, nodes): (NewCluster, &[NodeConfig]),
     header: &SnapshotHeader,
     file: &Location,
-) -> Result<(u64, Revision), String> {
-    let header = restored_header(header, &new).map_err(|error| error.to_string())?;
+) -> Result<(u64, Revision)> {
+    let header = restored_header(header, &new)?;
     let mut rewriter = SnapshotRewriter::new(new).with_members(nodes);
     for_each_chunk(file, Some("restoring"), |bytes| {
         let mut output = Vec::new();
@@ -134,8 +135,8 @@ fn rewrite(
         written.map_err(|error| Error { kind: ErrorKind::Unavailable, message: error.to_string() })
     })?;
     let mut output = Vec::new();
-    let (_, end) = rewriter.finish(&mut output).map_err(|error| error.to_string())?;
-    directory.write(header.id, output).map_err(|error| error.to_string())?;
+    let (_, end) = rewriter.finish(&mut output)?;
+    directory.write(header.id, output)?;
     Ok((end.records, header.revision))
 }
 
@@ -144,12 +145,11 @@ fn restore_into(
     (source, header): (Source, SnapshotHeader),
     is_cluster: bool,
     config: &Config,
-) -> Result<String, String> {
+) -> Result<String> {
     let nodes = if is_cluster { &config.cluster.nodes[..] } else { &[] };
     if let Some(first) = nodes.first().filter(|first| first.id != config.id) {
-        DirectoryBuilder::check_empty(&config.data_dir).map_err(|error| error.to_string())?;
-        awaiting::mark(&config.data_dir)
-            .map_err(|error| format!("{}: {error}", config.data_dir.display()))?;
+        DirectoryBuilder::check_empty(&config.data_dir)?;
+        awaiting::mark(&config.data_dir).with_context(|| config.data_dir.display().to_string())?;
         return Ok(format!(
             "the backup is valid, and {} is empty\n\
              restore on server {} too, then start all nodes: this one waits for the data from there\n",
@@ -159,8 +159,7 @@ fn restore_into(
     }
     let lineage = new_lineage()?;
     let options = storage_options(config);
-    let mut founding =
-        DirectoryBuilder::begin(&options, lineage).map_err(|error| error.to_string())?;
+    let mut founding = DirectoryBuilder::begin(&options, lineage)?;
     let new = (new_cluster(config, &founding), nodes);
     let (records, revision) = match source {
         Source::File(file, _copy) => rewrite(&mut founding, new, &header, &file)?,
@@ -169,7 +168,7 @@ fn restore_into(
             (machine.store().stored() as u64, revision)
         }
     };
-    founding.finish().map_err(|error| error.to_string())?;
+    founding.finish()?;
     let time = show_time(unix_ms_of(&header, header.clock));
     println!("the data is as of {time}, revision {}", header.revision);
     let (own, name) = (config.own(), &config.cluster.name);
@@ -209,10 +208,8 @@ fn unix_ms(time: SystemTime) -> u64 {
 ///
 /// # Errors
 /// System randomness is unavailable.
-pub fn new_lineage() -> Result<Lineage, String> {
-    let number = SysRng
-        .try_next_u64()
-        .map_err(|error| format!("system randomness is unavailable: {error}"))?;
+pub fn new_lineage() -> Result<Lineage> {
+    let number = SysRng.try_next_u64().context("system randomness is unavailable")?;
     Ok(Lineage(number.max(1)))
 }
 

@@ -1,5 +1,6 @@
 //! Writes a state machine outside a node as a new cluster's snapshot.
 
+use anyhow::Result;
 use raftkv::backup::progress::Progress;
 use raftkv::config::NodeConfig;
 use raftkv::kv::command_set::THIS;
@@ -14,13 +15,13 @@ use raftkv::storage::restore::DirectoryBuilder;
 use raftkv::types::{ClusterId, Revision};
 
 /// The header that a snapshot of `machine` would have. Fails for an unknown command set.
-pub fn header_of(machine: &mut StateMachine, cluster: ClusterId) -> Result<SnapshotHeader, String> {
+pub fn header_of(machine: &mut StateMachine, cluster: ClusterId) -> Result<SnapshotHeader> {
     let mut bytes = Vec::new();
     begin_snapshot_of(machine, cluster, &mut bytes);
     machine.abandon_snapshot();
     match SnapshotDecoder::new().decode(&mut &bytes[..]) {
         Ok(Some(SnapshotItem::Header(header))) if header.command_set > THIS.known => {
-            Err(RestoreError::CommandSet(header.command_set).to_string())
+            Err(RestoreError::CommandSet(header.command_set).into())
         }
         Ok(Some(SnapshotItem::Header(header))) => Ok(header),
         other => unreachable!("a snapshot begins with its header: {other:?}"),
@@ -34,8 +35,8 @@ pub fn write(
     (new, nodes): (NewCluster, &[NodeConfig]),
     header: &SnapshotHeader,
     machine: &mut StateMachine,
-) -> Result<Revision, String> {
-    let header_of_new = restored_header(header, &new).map_err(|error| error.to_string())?;
+) -> Result<Revision> {
+    let header_of_new = restored_header(header, &new)?;
     let (id, revision) = (header_of_new.id, header_of_new.revision);
     let mut rewriter = SnapshotRewriter::new(new).with_members(nodes);
     let (mut bytes, mut output) = (Vec::new(), Vec::new());
@@ -45,16 +46,16 @@ pub fn write(
     loop {
         let end = machine.snapshot_slice(limits::SNAPSHOT_SLICE_BYTES, &mut bytes);
         done += bytes.len() as u64;
-        rewriter.feed(&bytes, &mut output).map_err(|error| error.to_string())?;
+        rewriter.feed(&bytes, &mut output)?;
         bytes.clear();
-        directory.write(id, std::mem::take(&mut output)).map_err(|error| error.to_string())?;
+        directory.write(id, std::mem::take(&mut output))?;
         progress.at(done);
         if end.is_some() {
             break;
         }
     }
     progress.end();
-    rewriter.finish(&mut output).map_err(|error| error.to_string())?;
-    directory.write(id, output).map_err(|error| error.to_string())?;
+    rewriter.finish(&mut output)?;
+    directory.write(id, output)?;
     Ok(revision)
 }

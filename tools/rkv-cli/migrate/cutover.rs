@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, anyhow, bail};
 use raftkv::proto::reply_decoder::Value;
 
 use super::follow::check_source;
@@ -45,9 +46,10 @@ impl Progress {
         report: &Report,
     ) -> Result<bool> {
         if position.is_stopped {
-            return Err("the import has stopped, because its source has lost its keys; \
+            bail!(
+                "the import has stopped, because its source has lost its keys; \
                         `rkv-cli import --abort` keeps the copy, and --follow --force replaces it"
-                .into());
+            );
         }
         let source_id = current.replication_id()?;
         match position.replication_id.as_deref() {
@@ -75,16 +77,14 @@ impl Progress {
         self.latest.take_if(|(latest, _)| latest != position);
         let (_, since) = self.latest.get_or_insert_with(|| (position.clone(), Instant::now()));
         if since.elapsed() > TIMEOUT {
-            return Err(
-                "the import has not caught up, and is not advancing; is --follow running?".into()
-            );
+            bail!("the import has not caught up, and is not advancing; is --follow running?");
         }
         Ok(false)
     }
 
     fn fail_after(&mut self, limit: Duration, error: String) -> Result<bool> {
         let since = self.mismatched.get_or_insert_with(Instant::now);
-        if since.elapsed() < limit { Ok(false) } else { Err(error.into()) }
+        if since.elapsed() < limit { Ok(false) } else { Err(anyhow!(error)) }
     }
 }
 
@@ -95,25 +95,22 @@ pub fn finish(
     report: &mut Report,
 ) -> Result<String> {
     let mut source = check_source(remote)?;
-    Position::read(&mut cluster)?.ok_or(NO_IMPORT)?;
+    Position::read(&mut cluster)?.context(NO_IMPORT)?;
     if protects && LastImport::read(&mut cluster)?.is_none() {
-        return Err(
+        bail!(
             "--protect needs command set 5 (raftkv 0.4.0 on every node) and the permission \
                     +mirror. The import continues; finish it without --protect, or upgrade first"
-                .into(),
         );
     }
     let (started, mut target) = (Instant::now(), Status::read_current(&mut source)?);
     let (mut quiet_since, mut progress) = (Instant::now(), Progress::default());
     let mut last_behind = Instant::now();
     let position = loop {
-        let position = Position::read(&mut cluster)?.ok_or(NO_IMPORT)?;
+        let position = Position::read(&mut cluster)?.context(NO_IMPORT)?;
         let current = Status::read_current(&mut source)?;
         if current.write_marks() != target.write_marks() {
             if started.elapsed() > TIMEOUT {
-                return Err(
-                    "the source is still being written; stop its writers and try again".into()
-                );
+                bail!("the source is still being written; stop its writers and try again");
             }
             (target, quiet_since) = (current.clone(), Instant::now());
         }
@@ -154,7 +151,7 @@ fn end(cluster: &mut Server, position: &Position, protects: bool) -> Result<bool
 
 pub fn abort(mut cluster: Server) -> Result<String> {
     if cluster.0.command(&["MIRROR", "GET"])? == Value::Nil {
-        return Err(NO_IMPORT.into());
+        bail!(NO_IMPORT);
     }
     // An import never ends successfully at this position.
     cluster.0.command(&["MIRROR", "SET", &Position::default().encode()])?;

@@ -9,6 +9,7 @@ use std::fs::File;
 use std::io::{self, BufReader, IsTerminal as _, Seek as _};
 use std::path::Path;
 
+use anyhow::{anyhow, bail};
 use raftkv::client::Options;
 use raftkv::kv::rdb_export::{self, Exported};
 use raftkv::proto::rdb::file::Key;
@@ -61,10 +62,10 @@ impl Conflicts {
 }
 
 /// Ends an error that has stopped an import before its first write.
-fn unwritten(error: impl std::fmt::Display) -> String {
+fn unwritten(error: impl std::fmt::Display) -> anyhow::Error {
     let error = error.to_string();
     let separator = if error.contains('\n') { "\n" } else { "; " };
-    format!("{error}{separator}nothing was written")
+    anyhow!("{error}{separator}nothing was written")
 }
 
 pub fn import(
@@ -128,10 +129,10 @@ pub fn export(
 ) -> Result<String> {
     let wanted = Save { file: path.into(), force: replaces, stale: false };
     if wanted.is_stdout() && io::stdout().is_terminal() {
-        return Err("stdout is a terminal; redirect it or name a file".into());
+        bail!("stdout is a terminal; redirect it or name a file");
     }
     if !replaces && !wanted.is_stdout() && path.symlink_metadata().is_ok() {
-        return Err(format!("{} already exists; --replace overwrites it", path.display()).into());
+        bail!("{} already exists; --replace overwrites it", path.display());
     }
     // The temporary files are as large as the data, so they go where the result does.
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
@@ -141,9 +142,9 @@ pub fn export(
         parent.unwrap_or(".".as_ref()).into()
     };
     let temporary =
-        || tempfile::tempfile_in(&place).map_err(|error| format!("{}: {error}", place.display()));
+        || tempfile::tempfile_in(&place).map_err(|error| anyhow!("{}: {error}", place.display()));
     let (mut snapshot, mut scratch) = (temporary()?, temporary()?);
-    save::download(options, &mut snapshot)?;
+    save::download(options, &mut snapshot).map_err(anyhow::Error::msg)?;
     report.begin("converting".into(), 2 * snapshot.metadata()?.len(), true);
     let mut convert = |out: &mut dyn io::Write| {
         rdb_export::export(&mut snapshot, &mut scratch, out, |bytes| report.bar.inc(bytes))
@@ -151,10 +152,10 @@ pub fn export(
     let Exported { keys, libraries, leased_keys, users } = match wanted.is_stdout() {
         true => convert(&mut io::stdout().lock())?,
         false => {
-            let mut target = Target::begin(&wanted)?;
+            let mut target = Target::begin(&wanted).map_err(anyhow::Error::msg)?;
             let exported =
-                convert(&mut target.file).map_err(|it| format!("{}: {it}", path.display()))?;
-            target.finish().map(|()| exported)?
+                convert(&mut target.file).map_err(|it| anyhow!("{}: {it}", path.display()))?;
+            target.finish().map(|()| exported).map_err(anyhow::Error::msg)?
         }
     };
     if leased_keys > 0 {

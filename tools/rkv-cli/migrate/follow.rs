@@ -43,13 +43,13 @@ pub fn lost(error: impl std::fmt::Display) -> Lost {
     Lost(error.to_string())
 }
 
-fn lost_unless_forbidden(error: Box<dyn std::error::Error>) -> Box<dyn std::error::Error> {
+fn lost_unless_forbidden(error: anyhow::Error) -> anyhow::Error {
     if error.is::<Forbidden>() { error } else { lost(error).into() }
 }
 
 pub fn check_source(remote: &Remote) -> Result<Server> {
     if remote.database.is_some() {
-        return Err("a live import copies all databases; remove the /N from the URL".into());
+        anyhow::bail!("a live import copies all databases; remove the /N from the URL");
     }
     let mut source = remote.server();
     source.refuse_cluster().map(|()| source)
@@ -260,10 +260,9 @@ impl Follower<'_> {
             }
             None if !committed.as_ref().is_some_and(is_complete) => false,
             None if may_have_missed_abort => {
-                return Err(
+                anyhow::bail!(
                     "the import ended while this process was delayed, and the cluster does \
                             not report how; the copy is complete only if --finish succeeded"
-                        .into(),
                 );
             }
             None => true,

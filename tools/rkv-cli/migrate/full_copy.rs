@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::BufReader;
 
+use anyhow::{anyhow, bail};
+
 use super::Report;
 use super::extra::SourceKeys;
 use super::follow::lost;
@@ -28,19 +30,17 @@ impl Consent {
     pub fn check_start(self, cluster: &mut Server) -> Result<bool> {
         let is_protected = LastImport::read(cluster)?.is_some_and(|last| last.is_protected);
         if is_protected && !self.forces {
-            return Err(format!(
+            bail!(
                 "the cluster is protected since its cut-over, and has {}; to delete them and \
                  import again, use --follow --replace --force",
                 contents(cluster)?
-            )
-            .into());
+            );
         }
         if !self.replaces && !is_empty(cluster)? {
-            return Err(format!(
+            bail!(
                 "the cluster is not empty: it has {}; --replace deletes them",
                 contents(cluster)?
-            )
-            .into());
+            );
         }
         Ok(is_protected)
     }
@@ -85,7 +85,7 @@ pub fn receive(replica: &mut Replica, report: &mut Report) -> Result<Snapshot> {
     });
     let survey = survey.map_err(|error| match replica.failure() {
         Some(failure) => lost(failure).into(),
-        None => Box::<dyn std::error::Error>::from(format!("the source's snapshot: {error}")),
+        None => anyhow!("the source's snapshot: {error}"),
     })?;
     if size.is_none() {
         replica.skip_end_mark().map_err(lost)?;
@@ -162,12 +162,11 @@ fn stop_if_keys_are_lost(
     };
     writer.position = writer.committed.clone().map(|it| Position { is_stopped: true, ..it });
     writer.flush()?;
-    Err(format!(
+    Err(anyhow!(
         "{cause}. The import has stopped, and the cluster keeps its {}. To use them, run \
          `rkv-cli import --abort`. To delete them and copy the source again, use --follow --force",
         contents(&mut writer.cluster)?
-    )
-    .into())
+    ))
 }
 
 /// The number of the cluster's keys that the snapshot lacks, and of all its keys. A missing key that

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
+use anyhow::anyhow;
 use raftkv::limits;
 use raftkv::proto::rdb::file::{Ending, FileReader, Item, Key};
 use raftkv::proto::rdb::{self, Element, StreamId, Type};
@@ -45,7 +46,7 @@ fn located<T, R: Read>(
             _ => (key, DAMAGED),
         };
         let text = format!("at offset {}: {error}{advice}", at.offset());
-        key.map(|key| describe_key(key.database, &key.name, &text)).unwrap_or(text).into()
+        anyhow!(key.map(|key| describe_key(key.database, &key.name, &text)).unwrap_or(text))
     })
 }
 

@@ -28,6 +28,7 @@ mod writer;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use anyhow::anyhow;
 use clap::Parser;
 use indicatif::{ProgressBar, ProgressStyle};
 use raftkv::client::{Client, ClientError, Connector, Options, Wire};
@@ -217,7 +218,7 @@ pub fn run(options: &Options, command: &[Vec<u8>], selected: Option<u8>) -> Outc
     let is_import = command[0].eq_ignore_ascii_case(b"import");
     let checked = from_backup::select(&mut arguments, is_import, selected).and_then(|backup| {
         let problem = backup.is_none().then(|| usage_problem(&arguments, is_import, selected));
-        problem.flatten().map_or(Ok(backup), Err)
+        problem.flatten().map_or(Ok(backup), |problem| Err(anyhow!(problem)))
     });
     let mut report = Report::new();
     let result = match checked {

@@ -1,5 +1,6 @@
 //! The state of a live import, which the cluster stores through `MIRROR`.
 
+use anyhow::Context as _;
 use raftkv::client::ClientError;
 
 use super::server::{ByteStrings, Result, Server, byte_strings, flatten, info_field};
@@ -52,7 +53,7 @@ impl Position {
         };
         const FOREIGN: &str = "the cluster's mirror position was not set by rkv-cli; \
                                `rkv-cli import --abort` removes it";
-        Ok(Some(Position::decode(&text).ok_or(FOREIGN)?))
+        Ok(Some(Position::decode(&text).context(FOREIGN)?))
     }
 
     /// The start of a `TXN` that runs only at this position.
@@ -93,13 +94,6 @@ impl LastImport {
 }
 
 /// The cluster's position is no longer the one that this process wrote.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("another process has taken over the import, or has aborted it")]
 pub struct Superseded(pub Option<Position>);
-
-impl std::fmt::Display for Superseded {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str("another process has taken over the import, or has aborted it")
-    }
-}
-
-impl std::error::Error for Superseded {}

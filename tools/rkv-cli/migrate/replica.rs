@@ -12,6 +12,7 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, anyhow};
 use raftkv::client::{Connection, LinkError, Wire};
 use raftkv::proto::reply_decoder::Value;
 use rustix::fs::{FallocateFlags, fallocate};
@@ -32,21 +33,12 @@ const MARK_BYTES: usize = 40;
 const RELEASE_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The source does not let this client replicate.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the source forbids replication: {0}\nAllow PSYNC and REPLCONF for this user, or stop the \
+     writers and use `rkv-cli import URL` or `rkv-cli import dump.rdb`"
+)]
 pub struct Forbidden(String);
-
-impl std::fmt::Display for Forbidden {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(
-            out,
-            "the source forbids replication: {}\nAllow PSYNC and REPLCONF for this user, or stop \
-             the writers and use `rkv-cli import URL` or `rkv-cli import dump.rdb`",
-            self.0
-        )
-    }
-}
-
-impl std::error::Error for Forbidden {}
 
 #[derive(Default)]
 struct State {
@@ -81,16 +73,16 @@ impl Spool {
 
 /// The file into which a [`Replica`] receives.
 pub fn create_spool_file() -> Result<File> {
-    Ok(tempfile::tempfile().map_err(|error| in_tmpdir("create", &error))?)
+    tempfile::tempfile().map_err(|error| in_tmpdir("create", &error))
 }
 
-fn in_tmpdir(action: &str, error: &io::Error) -> String {
+fn in_tmpdir(action: &str, error: &io::Error) -> anyhow::Error {
     let directory = std::env::temp_dir();
     let cause = match error.kind() {
         io::ErrorKind::NotFound => "no such directory".to_owned(),
         _ => error.to_string(),
     };
-    format!("cannot {action} a temporary file in TMPDIR ({}): {cause}", directory.display())
+    anyhow!("cannot {action} a temporary file in TMPDIR ({}): {cause}", directory.display())
 }
 
 /// Runs until the connection fails or the spool has no reader.
@@ -209,7 +201,7 @@ impl Replica {
     /// reader of it.
     pub fn begin_snapshot(&mut self) -> Result<(Option<u64>, BufReader<Cursor>)> {
         let line = self.line()?;
-        let size = line.strip_prefix('$').ok_or_else(|| format!("the source sent {line}"))?;
+        let size = line.strip_prefix('$').with_context(|| format!("the source sent {line}"))?;
         let size = if size.starts_with("EOF:") { None } else { Some(size.parse()?) };
         Ok((
             size,
@@ -270,7 +262,7 @@ pub fn is_unready(error: &str) -> bool {
         .any(|code| error.contains(code))
 }
 
-fn refusal(error: &str) -> Box<dyn std::error::Error> {
+fn refusal(error: &str) -> anyhow::Error {
     let is_temporary = is_unready(error) || error.starts_with("ERR BGSAVE failed");
-    if is_temporary { error.into() } else { Forbidden(error.to_owned()).into() }
+    if is_temporary { anyhow!("{error}") } else { Forbidden(error.to_owned()).into() }
 }

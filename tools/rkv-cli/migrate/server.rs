@@ -3,11 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use anyhow::{Context as _, anyhow, bail};
 use raftkv::client::{Client, ClientError};
 use raftkv::limits;
 use raftkv::proto::reply_decoder::Value;
 
-pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+/// Errors are printed with `{error}`, which omits the cause after a `context`. A message that wraps
+/// another error therefore includes that error's text.
+pub type Result<T> = anyhow::Result<T>;
 pub type ByteStrings = Vec<Vec<u8>>;
 
 pub const PAGE: usize = 256;
@@ -97,10 +100,10 @@ impl Server {
         let info = self.info()?;
         match info_field(&info, "redis_mode").or(info_field(&info, "server_mode")) {
             Some("cluster") => {
-                Err("the source is one shard of a Redis Cluster, which is not supported".into())
+                Err(anyhow!("the source is one shard of a Redis Cluster, which is not supported"))
             }
             Some("sentinel") => {
-                Err("the source is a Sentinel, which has no data; use the primary's URL".into())
+                Err(anyhow!("the source is a Sentinel, which has no data; use the primary's URL"))
             }
             _ => Ok(()),
         }
@@ -133,7 +136,7 @@ impl Server {
     pub fn deadlines(&mut self, keys: &ByteStrings) -> Result<Vec<Result<(i64, u64)>>> {
         let number = |reply: Result<Value>| match reply? {
             Value::Integer(number) => Ok(number),
-            _ => Result::Err("unexpected reply about a TTL".into()),
+            _ => Err(anyhow!("unexpected reply about a TTL")),
         };
         let exact = keys.iter().map(|key| byte_strings(&[b"PEXPIRETIME", key]));
         let exact = self.pipeline(&exact.collect::<Vec<_>>())?;
@@ -177,7 +180,7 @@ impl Server {
             )?,
         )
         .into_iter();
-        *cursor = Some(page.next().ok_or("a scan returned no cursor")?);
+        *cursor = Some(page.next().context("a scan returned no cursor")?);
         Ok(Some(page.collect()))
     }
 
@@ -212,13 +215,11 @@ impl Server {
                     ),
                     b"stream" => super::stream::read(self, key)?,
                     other => {
-                        return Err(
-                            format!("the type {} is not supported", other.escape_ascii()).into()
-                        );
+                        bail!("the type {} is not supported", other.escape_ascii());
                     }
                 };
                 if commands.iter().flatten().any(|arg| arg.len() > limits::VALUE_BYTES) {
-                    return Err(format!("a value exceeds {} MiB", limits::VALUE_BYTES >> 20).into());
+                    bail!("a value exceeds {} MiB", limits::VALUE_BYTES >> 20);
                 }
                 Ok(Some(Item { commands, expires_ms, error_ms }))
             });

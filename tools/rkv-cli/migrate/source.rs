@@ -1,5 +1,7 @@
 //! What the source of a live import reports about its replication, in `INFO`.
 
+use anyhow::{Context as _, anyhow};
+
 use super::server::{Result, Server, info_field};
 
 #[derive(Clone)]
@@ -7,13 +9,13 @@ pub struct Status(String);
 
 impl Status {
     pub fn read(source: &mut Server) -> Result<Status> {
-        Ok(Status(source.info().map_err(|error| format!("the source: {error}"))?))
+        Ok(Status(source.info().map_err(|error| anyhow!("the source: {error}"))?))
     }
 
     /// Like [`Status::read`], but fails if the source is known to lack writes.
     pub fn read_current(source: &mut Server) -> Result<Status> {
         let status = Status::read(source)?;
-        status.doubt().map_or(Ok(status), |doubt| Err(doubt.into()))
+        status.doubt().map_or(Ok(status), |doubt| Err(anyhow!(doubt)))
     }
 
     /// Why the source may lack writes.
@@ -36,7 +38,7 @@ impl Status {
     }
 
     fn required(&self, name: &str) -> Result<&str> {
-        Ok(self.field(name).ok_or_else(|| format!("the source's INFO has no {name}"))?)
+        self.field(name).with_context(|| format!("the source's INFO has no {name}"))
     }
 
     fn has(&self, name: &str, value: &str) -> bool {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::bail;
 use raftkv::proto::reply_decoder::Value;
 
 use super::server::{ByteStrings, PAGE, Result, Server, byte_strings, flatten};
@@ -70,7 +71,7 @@ pub fn read(server: &mut Server, key: &[u8]) -> Result<Vec<ByteStrings>> {
         }));
         for row in rows(server, &[b"XPENDING", key, &name], &[b"+"])? {
             let [id, consumer, _, count] = &row[..] else {
-                return Err("unexpected reply to XPENDING".into());
+                bail!("unexpected reply to XPENDING");
             };
             groups.push(byte_strings(&[
                 b"XCLAIM",

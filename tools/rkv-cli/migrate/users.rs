@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use anyhow::{Context as _, anyhow, bail};
 use raftkv::client::ClientError;
 
 use super::acl_rules::Rules;
@@ -17,11 +18,11 @@ type Users = BTreeMap<String, Rules>;
 
 pub fn import(mut cluster: Server, arguments: &Arguments, report: &mut Report) -> Result<String> {
     let users = match arguments.file() {
-        Some(path) => read_file(path).map_err(|error| format!("{}: {error}", path.display())),
+        Some(path) => read_file(path).map_err(|error| anyhow!("{}: {error}", path.display())),
         None => list(&mut Remote::parse(arguments)?.server())
-            .map_err(|error| format!("cannot list the source's users: {error}")),
+            .map_err(|error| anyhow!("cannot list the source's users: {error}")),
     };
-    let users = users.map_err(|error| format!("{error}; no user was copied"))?;
+    let users = users.map_err(|error| anyhow!("{error}; no user was copied"))?;
     let own = String::from_utf8(flatten(cluster.0.command(&["ACL", "WHOAMI"])?).concat())?;
     let existing = list(&mut cluster)?;
     let (mut copied, mut unchanged) = (0, 0);
@@ -68,7 +69,7 @@ fn set(cluster: &mut Server, name: &str, rules: &Rules) -> Result<Option<String>
     match cluster.0.command(&command) {
         Ok(_) => Ok(None),
         Err(ClientError::Reply(reply)) => Ok(Some(reply.text)),
-        Err(error) => Err(format!("user \"{name}\": {error}").into()),
+        Err(error) => Err(anyhow!("user \"{name}\": {error}")),
     }
 }
 
@@ -79,7 +80,11 @@ fn list(server: &mut Server) -> Result<Users> {
 fn read_file(path: &Path) -> Result<Users> {
     let path = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
     let text = String::from_utf8(std::fs::read(path)?);
-    parse(&text.map_err(|_| "not an ACL file: it is not UTF-8 text (an RDB file has no users)")?)
+    parse(
+        &text.map_err(|_| {
+            anyhow!("not an ACL file: it is not UTF-8 text (an RDB file has no users)")
+        })?,
+    )
 }
 
 /// An error does not quote its line, which can contain passwords.
@@ -90,11 +95,11 @@ fn parse(text: &str) -> Result<Users> {
             [] => continue,
             [first, ..] if first.starts_with('#') => continue,
             ["user", name, ref rules @ ..] => (name, Rules::parse(rules)),
-            _ => return Err(format!("line {number} does not start with `user NAME`").into()),
+            _ => bail!("line {number} does not start with `user NAME`"),
         };
-        let rules = rules.ok_or(format!("line {number} has an unmatched parenthesis"))?;
+        let rules = rules.with_context(|| format!("line {number} has an unmatched parenthesis"))?;
         if users.insert(name.to_owned(), rules).is_some() {
-            return Err(format!("line {number} defines the user \"{name}\" again").into());
+            bail!("line {number} defines the user \"{name}\" again");
         }
     }
     Ok(users)

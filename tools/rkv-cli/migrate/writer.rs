@@ -181,7 +181,7 @@ impl<'a> Writer<'a> {
                     let mut all = Vec::new();
                     for result in results {
                         let Value::Array(parts) = result else {
-                            return Err(format!("unexpected reply to TXN: {result:?}").into());
+                            anyhow::bail!("unexpected reply to TXN: {result:?}");
                         };
                         match <[_; 2]>::try_from(parts) {
                             Ok([Value::Integer(1), Value::Array(replies)]) => all.extend(replies),
@@ -195,7 +195,7 @@ impl<'a> Writer<'a> {
             let is_permanent = matches!(&error, ClientError::Reply(reply) if !reply.is_retryable())
                 || matches!(error, ClientError::TooLarge { .. });
             if self.position.is_none() || is_permanent {
-                return Err(format!("the import is incomplete: {error}").into());
+                anyhow::bail!("the import is incomplete: {error}");
             }
             is_in_doubt |= !error.is_surely_not_done();
             if !std::mem::replace(&mut has_warned, true) {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::Read;
 
+use anyhow::bail;
 use raftkv::proto::rdb::file::{FileReader, Item, Key};
 
 use crate::migrate::describe_key;
@@ -42,7 +43,7 @@ impl Duplicates {
             {
                 let text = "the file has it twice; if the file was merged from others, import those \
                             separately, with --merge";
-                return Err(describe_key(key.database, &key.name, text).into());
+                bail!(describe_key(key.database, &key.name, text));
             }
         }
         Ok(())

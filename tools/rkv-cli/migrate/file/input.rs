@@ -8,6 +8,7 @@ use std::io::{self, BufRead, BufReader, IsTerminal as _, Read, Seek as _, SeekFr
 use std::os::fd::AsFd as _;
 use std::path::Path;
 
+use anyhow::{anyhow, bail};
 use flate2::read::MultiGzDecoder;
 use raftkv::proto::rdb::file::Ending;
 
@@ -75,7 +76,7 @@ pub fn name_of(path: &Path) -> String {
 /// The file, or a temporary copy if it is compressed with gzip or cannot be read twice.
 pub fn open(path: &Path) -> Result<File> {
     let name = name_of(path);
-    let unreadable = |error: io::Error| format!("cannot read {name}: {error}");
+    let unreadable = |error: io::Error| anyhow!("cannot read {name}: {error}");
     let file = match path == Path::new("-") {
         true => io::stdin().as_fd().try_clone_to_owned().map(File::from),
         false => File::open(path),
@@ -83,13 +84,11 @@ pub fn open(path: &Path) -> Result<File> {
     let mut file = file.map_err(unreadable)?;
     let kind = file.metadata().map_err(unreadable)?.file_type();
     if aof::is_directory_or_manifest(path) {
-        return Err(aof::refusal(path, "consists of append-only files (AOF)").into());
+        bail!(aof::refusal(path, "consists of append-only files (AOF)"));
     } else if kind.is_dir() {
-        return Err(
-            format!("{name} is a directory; name an RDB file or an AOF manifest in it").into()
-        );
+        bail!("{name} is a directory; name an RDB file or an AOF manifest in it");
     } else if file.is_terminal() {
-        return Err(format!("{name} is a terminal; redirect it or name a file").into());
+        bail!("{name} is a terminal; redirect it or name a file");
     } else if kind.is_file() {
         // Another program may have read from a redirected stdin.
         file.rewind().map_err(unreadable)?;
@@ -98,7 +97,7 @@ pub fn open(path: &Path) -> Result<File> {
     if identify(&head) == GZIP {
         let unreadable = |error: io::Error| match error.raw_os_error() {
             Some(_) => unreadable(error),
-            None => format!("{name} is a truncated or damaged gzip file ({error}); copy it again"),
+            None => anyhow!("{name} is a truncated or damaged gzip file ({error}); copy it again"),
         };
         let mut content = MultiGzDecoder::new(head.chain(file));
         let head = read_head(&mut content).map_err(unreadable)?;
@@ -125,13 +124,16 @@ fn check_head(head: &[u8], path: &Path, name: &str) -> Result<()> {
             head[..head.len().min(16)].escape_ascii()
         ),
     };
-    Err(reason.into())
+    Err(anyhow!(reason))
 }
 
-fn temporary_copy(mut input: impl Read, unreadable: impl Fn(io::Error) -> String) -> Result<File> {
+fn temporary_copy(
+    mut input: impl Read,
+    unreadable: impl Fn(io::Error) -> anyhow::Error,
+) -> Result<File> {
     let unwritable = |error: io::Error| {
         let directory = std::env::temp_dir();
-        format!("cannot write a temporary copy in TMPDIR ({}): {error}", directory.display())
+        anyhow!("cannot write a temporary copy in TMPDIR ({}): {error}", directory.display())
     };
     let (mut copy, mut buffer) = (tempfile::tempfile().map_err(unwritable)?, vec![0; BUFFER_BYTES]);
     loop {
@@ -164,17 +166,16 @@ pub fn check_end(mut file: &File, path: &Path, survey: &Survey, report: &Report)
         }
     } else if formats.any(|it| it == Format::Rdb) || identify(&head) == GZIP {
         let advice = "import each file separately, with --merge";
-        return Err(format!("{name} has a second file after offset {end}; {advice}").into());
+        bail!("{name} has a second file after offset {end}; {advice}");
     } else if survey.is_aof_base || has_commands {
         let what = format!("is an append-only file (AOF) with commands after offset {end}");
-        return Err(aof::refusal(path, &what).into());
+        bail!(aof::refusal(path, &what));
     } else if survey.ending == Ending::Bare {
         // One damaged byte can look like the end of such a file.
-        return Err(format!(
+        bail!(
             "{name} continues after its end at offset {end}, and has no checksum, so it is probably \
              damaged; to import that part all the same, cut it off with head -c {end}"
-        )
-        .into());
+        );
     } else {
         let count = file.metadata()?.len() - end;
         report.note(&format!(

@@ -1,5 +1,6 @@
 //! Compares keys of a backup with the cluster's.
 
+use anyhow::anyhow;
 use raftkv::client::ClientError;
 use raftkv::kv::command_set::THIS;
 use raftkv::kv::key_export::Key;
@@ -23,7 +24,7 @@ pub enum Found {
     Equal,
     Different,
     /// The cluster has refused to return it, with this error.
-    Unreadable(String),
+    Unreadable(anyhow::Error),
 }
 
 /// The parts of a payload from `DUMP`.
@@ -34,7 +35,7 @@ pub fn elements(payload: &[u8]) -> impl Iterator<Item = Result<Element>> {
     let mut decoder = Decoder::new(*tag, version, usize::MAX, THIS.known);
     let all = std::iter::from_fn(move || match &mut decoder {
         Ok(decoder) => decoder.next(&mut rest).map_err(Into::into).transpose(),
-        Err(error) => Some(Err(error.to_string().into())),
+        Err(error) => Some(Err(anyhow!("{error}"))),
     });
     all.filter(|element| !matches!(element, Ok(Element::Progress(_))))
 }
@@ -65,10 +66,10 @@ fn is_same(payloads: [&[u8]; 2], unix_ms: u64) -> Result<bool> {
 }
 
 /// The reply, or the text of an error reply. Any other error ends the import.
-fn reply_of(result: Result<Value>) -> Result<std::result::Result<Value, String>> {
+fn reply_of(result: Result<Value>) -> Result<Result<Value>> {
     match result {
         Err(error) if matches!(error.downcast_ref(), Some(ClientError::Reply(it)) if !it.is_retryable()) => {
-            Ok(Err(error.to_string()))
+            Ok(Err(error))
         }
         result => result.map(Ok),
     }

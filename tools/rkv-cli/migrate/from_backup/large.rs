@@ -7,6 +7,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use indicatif::ProgressDrawTarget;
 use raftkv::client::{Client, Options};
 use raftkv::kv::key_export::{self, Key};
@@ -56,7 +57,7 @@ pub fn write(
         // If this fails too, the TTL removes it.
         let _ = cluster.0.command(&["UNLINK", &temporary]);
     }
-    result.map_err(|error| format!("key \"{}\": {error}", key.name.escape_ascii()).into())
+    result.map_err(|error| anyhow!("key \"{}\": {error}", key.name.escape_ascii()))
 }
 
 fn renew(mut client: Client, database: u8, name: &str, stopped: mpsc::Receiver<()>) {
@@ -75,7 +76,7 @@ fn build(cluster: Server, database: u8, name: &str, payload: &[u8]) -> Result<()
     report.bar.set_draw_target(ProgressDrawTarget::hidden());
     let survey = Survey::take(&file[..], &mut report, |_, _| Ok(()))?;
     survey.load(&file[..], &mut Writer::new(cluster, &mut report), false)?;
-    if report.problems > 0 { Err("its temporary copy is incomplete".into()) } else { Ok(()) }
+    if report.problems > 0 { Err(anyhow!("its temporary copy is incomplete")) } else { Ok(()) }
 }
 
 /// Fails if the temporary key has lost elements, as it does in a `FLUSHALL`.
@@ -97,7 +98,7 @@ fn check_length(cluster: &mut Server, name: &str, payload: &[u8]) -> Result<()> 
     }
     match length {
         Value::Integer(length) if length >= expected => Ok(()),
-        _ => Err(format!("a client has deleted or changed its temporary copy {name}").into()),
+        _ => Err(anyhow!("a client has deleted or changed its temporary copy {name}")),
     }
 }
 
@@ -127,7 +128,7 @@ fn rename(cluster: &mut Server, temporary: &str, key: &Key<'_>, replaces: bool) 
         _ if last_deadline.is_some() && last_deadline <= Some(cluster_time_ms(cluster)?) => {
             Ok(Outcome::Expired)
         }
-        Some(Value::Error(error)) => Err(error.clone().into()),
-        _ => Err("a client has deleted its temporary copy".into()),
+        Some(Value::Error(error)) => Err(anyhow!("{error}")),
+        _ => Err(anyhow!("a client has deleted its temporary copy")),
     }
 }

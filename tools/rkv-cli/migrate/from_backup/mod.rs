@@ -11,6 +11,7 @@ mod source;
 
 use std::io::Write as _;
 
+use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use raftkv::backup::location::Location;
 use raftkv::backup::time::Moment;
@@ -71,14 +72,14 @@ pub fn select(
     arguments: &mut Arguments,
     is_import: bool,
     selected: Option<u8>,
-) -> std::result::Result<Option<Location>, String> {
+) -> Result<Option<Location>> {
     let (source, options) = (&arguments.url, &arguments.backup);
     let Some(location) =
         source::locate(source)?.filter(|it| is_import || matches!(it, Location::Remote(..)))
     else {
         let is_used = options.names_a_point() || options.pattern.is_some() || options.db.is_some();
         return match is_used || options.dry_run {
-            true => Err(format!(
+            true => Err(anyhow!(
                 "--until, --before-revision, --pattern, --db and --dry-run are for an import from a \
                  raftkv backup, and no such file or directory is at {}",
                 if source.contains("://") { "that URL" } else { source }
@@ -87,17 +88,13 @@ pub fn select(
         };
     };
     if !is_import {
-        return Err(
-            "export writes to Redis or a local file; `snapshot save` writes to s3://".into()
-        );
+        bail!("export writes to Redis or a local file; `snapshot save` writes to s3://");
     }
     if arguments.follow || arguments.finish || arguments.abort || arguments.users {
-        return Err(
-            "--follow, --finish, --abort and --users do not apply to a raftkv backup".into()
-        );
+        bail!("--follow, --finish, --abort and --users do not apply to a raftkv backup");
     }
     if selected.zip(options.db).is_some_and(|(first, second)| first != second) {
-        return Err("--db is given twice, with different databases".into());
+        bail!("--db is given twice, with different databases");
     }
     arguments.backup.db = options.db.or(selected);
     Ok(Some(location))
@@ -150,9 +147,10 @@ pub fn run(
     let databases = (0..limits::DATABASES).filter(|database| db.is_none_or(|db| db == *database));
     let total: usize = databases.clone().map(|database| import.keys(database).count()).sum();
     if total == 0 && arguments.prune && !dry_run && db.is_none() && import.pattern == b"*" {
-        return Err("the backup has no keys at that point, so --prune would delete all keys; \
+        bail!(
+            "the backup has no keys at that point, so --prune would delete all keys; \
                     nothing was changed. To do that, use FLUSHALL"
-            .into());
+        );
     }
     if total == 0 {
         import.report.note("warning: the backup has no matching key at that point");
@@ -162,7 +160,7 @@ pub fn run(
         import.database = database;
         import.run_database().map_err(|error| match *dry_run || arguments.verify {
             true => error,
-            false => format!("the import is incomplete, and can be repeated: {error}").into(),
+            false => anyhow!("the import is incomplete, and can be repeated: {error}"),
         })?;
     }
     let Counts { copied, unchanged, kept, expired, leased, deleted } = import.counts;
@@ -340,7 +338,7 @@ impl<'a> Import<'a> {
                 }
                 // A full or read-only cluster would refuse the other keys too.
                 _ => {
-                    return Err(describe_key(self.database.into(), name, &error.to_string()).into());
+                    bail!(describe_key(self.database.into(), name, &error.to_string()));
                 }
             }
         }
@@ -353,7 +351,7 @@ impl<'a> Import<'a> {
         loop {
             let scan = [b"SCAN", &cursor[..], b"MATCH", &self.pattern, b"COUNT", b"1000"];
             let mut names = flatten(self.cluster.0.command(&scan)?);
-            cursor = names.drain(..names.len().min(1)).next().ok_or("SCAN returned no cursor")?;
+            cursor = names.drain(..names.len().min(1)).next().context("SCAN returned no cursor")?;
             names.retain(|name| {
                 key_export::keys(store, database, name).next().is_none_or(|key| key.name != name)
             });
@@ -376,6 +374,6 @@ impl<'a> Import<'a> {
 fn cluster_time_ms(cluster: &mut Server) -> Result<u64> {
     let parts = flatten(cluster.0.command(&["TIME"])?);
     let number = |place: usize| str::from_utf8(parts.get(place)?).ok()?.parse::<u64>().ok();
-    let (seconds, micros) = number(0).zip(number(1)).ok_or("unexpected reply to TIME")?;
+    let (seconds, micros) = number(0).zip(number(1)).context("unexpected reply to TIME")?;
     Ok(seconds * 1000 + micros / 1000)
 }

@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 
+use anyhow::{Context as _, bail};
 use raftkv::backup::archive::Archive;
 use raftkv::backup::history::{Point, Restored, only_lineage, with_histories};
 use raftkv::backup::location::Location;
@@ -49,7 +50,7 @@ pub fn load(
 ) -> Result<StateMachine> {
     let info = cluster.info()?;
     let name =
-        info_field(&info, "raft_cluster").ok_or("the destination is not a raftkv cluster")?;
+        info_field(&info, "raft_cluster").context("the destination is not a raftkv cluster")?;
     let warn = |warning: String| report.note(&format!("warning: {warning}"));
     arguments.until.iter().for_each(|moment| report.note(&moment.explain()));
     let machine = if location.is_directory()? {
@@ -72,7 +73,7 @@ pub fn load(
         })?
     } else if arguments.names_a_point() {
         let rule = "--until and --before-revision need the directory of a continuous backup";
-        return Err(format!("{rule}, and {location} is not one").into());
+        bail!("{rule}, and {location} is not one");
     } else {
         let (header, machine) = snapshot::load(location, Some("loading"))?;
         name_warning(&header, None, name).into_iter().for_each(warn);
