@@ -126,7 +126,9 @@ fn shutdown_delivers_all_replies_to_a_client_that_keeps_sending() {
 /// When a terminal closes, both the shell and the kernel send SIGHUP to its jobs.
 #[test]
 fn repeated_sighup_shuts_down_cleanly_unless_ignored() {
-    let mut cluster = Cluster::start_with(Options { nodes: 1, ..Options::default() });
+    // If the tests run under `nohup`, the node would inherit an ignored SIGHUP.
+    let wrappers = vec![vec!["env".to_owned(), "--default-signal=HUP".to_owned()]];
+    let mut cluster = Cluster::start_with(Options { nodes: 1, wrappers, ..Options::default() });
     for _ in 0..3 {
         cluster.nodes[0].signal(Signal::HUP);
         std::thread::sleep(Duration::from_millis(1));
