@@ -401,3 +401,18 @@ def test_secure_demo_prints_commands_that_work(tmp_path, cleanup):
     run("sh", "-c", f"{curl} --fail")
     with pytest.raises(ReplyError, match="NOAUTH"):
         ping(base + 1, trusting(tmp_path / "demo/ca.pem"))
+
+
+def test_demo_has_the_client_settings_of_init_but_does_not_drain(tmp_path, cleanup):
+    base = wait_for("free ports", free_demo_base_port)
+    command = [BIN / "raftkvd", "demo", f"--dir={tmp_path}/demo", f"--base-port={base}"]
+    demo = cleanup.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL))
+    cleanup.callback(demo.terminate)
+    wait_for("the nodes", (tmp_path / "demo/node3.log").exists)
+    run(BIN / "raftkvd", "init", "--dir", tmp_path, HOST)
+
+    def client_settings(file):
+        return dict(re.findall(r"client\.(\w+) = (.*)", run(BIN / "raftkvd", "check", "-c", file)))
+
+    expected = client_settings(tmp_path / "node1.toml") | {"drain_ms": "0"}
+    assert client_settings(tmp_path / "demo/node1.toml") == expected

@@ -17,6 +17,9 @@ const NODES: u16 = 3;
 const BASE_PORT: u16 = 7100;
 const PEER_OFFSET: u16 = 100;
 const HTTP_OFFSET: u16 = 200;
+/// The settings that `init` writes, except `drain_ms`: the demo has no load balancer, and Ctrl-C
+/// should stop it at once.
+const CLIENT_SETTINGS: &str = "[client]\nalways_primary = true\nunavailable_error = \"loading\"\n";
 
 /// The configuration and paths of one demo node.
 pub struct NodeFiles {
@@ -86,7 +89,7 @@ fn text(dir: &Path, id: u16, nodes: u16, base: u16) -> String {
         )
         .expect("writing to a String cannot fail");
     }
-    text + "\n[cluster]\nname = \"demo\"\n"
+    text + "\n[cluster]\nname = \"demo\"\n\n" + CLIENT_SETTINGS
 }
 
 fn resume(arguments: &DemoArguments, dir: &Path) -> Result<Vec<NodeFiles>> {
