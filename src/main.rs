@@ -3,6 +3,10 @@
 //! Parses the command line and dispatches to `daemon`. See `raftkvd --help`.
 #![deny(unsafe_code)]
 
+#[macro_use]
+#[path = "../tools/common/output.rs"]
+mod output;
+
 mod daemon;
 #[path = "../tools/common/generate.rs"]
 mod generate;
@@ -20,6 +24,10 @@ use raftkv::storage::pages::StorePages;
 static ALLOCATOR: StorePages = StorePages;
 
 fn main() -> ExitCode {
+    output::exit_code(parse_and_run())
+}
+
+fn parse_and_run() -> ExitCode {
     let arguments = Arguments::parse();
     arguments.generate.run(Arguments::command());
     // Recovery keeps every log segment open until it has read them all.

@@ -7,6 +7,10 @@
 //! The load uses plain RESP, so it runs against any Redis-protocol server. The only other driver is
 //! `etcd`, enabled by the feature of that name.
 
+#[macro_use]
+#[path = "../common/output.rs"]
+mod output;
+
 mod cluster;
 mod compare;
 #[path = "../common/connect.rs"]
@@ -83,6 +87,10 @@ enum What {
 }
 
 fn main() -> ExitCode {
+    output::exit_code(parse_and_run())
+}
+
+fn parse_and_run() -> ExitCode {
     let mut arguments = Arguments::parse();
     arguments.generate.run(Arguments::command());
     arguments.load.connect = arguments.connect.install(Arguments::command());

@@ -7,6 +7,10 @@
 //! `latency`, `bigkeys`, `scan` and `pipe` implement the options of those names.
 //! `raftkv::client` decides which commands are safe to resend.
 
+#[macro_use]
+#[path = "../common/output.rs"]
+mod output;
+
 mod backup;
 mod bigkeys;
 #[path = "../common/connect.rs"]
@@ -411,6 +415,10 @@ fn run(arguments: Arguments, command: &[Vec<u8>], options: Options) -> io::Resul
 }
 
 fn main() -> ExitCode {
+    output::exit_code(parse_and_run())
+}
+
+fn parse_and_run() -> ExitCode {
     let mut arguments = Arguments::parse();
     arguments.generate.run(Arguments::command());
     if let Err(problem) = arguments.resolve_number() {

@@ -5,6 +5,10 @@
 //! under callgrind; on its own it only prints each benchmark's command count. Every run takes the
 //! same steps on every machine.
 
+#[macro_use]
+#[path = "../common/output.rs"]
+mod output;
+
 mod cluster;
 mod count;
 mod disk;
@@ -33,6 +37,10 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
+    output::exit_code(parse_and_run())
+}
+
+fn parse_and_run() -> ExitCode {
     let arguments = Arguments::parse();
     let only = &arguments.only;
     let is_wanted = |row: &Row| only.is_empty() || only.contains(&row.name());

@@ -4,6 +4,10 @@
 //! for success; 1 if a run failed, a fault was never injected or a mutation survived; 2 for bad
 //! usage.
 
+#[macro_use]
+#[path = "../common/output.rs"]
+mod output;
+
 mod arguments;
 mod marks;
 mod mutants;
@@ -22,6 +26,10 @@ use arguments::Arguments;
 const MUTANT_SEEDS: std::ops::Range<u64> = 0..2000;
 
 fn main() -> ExitCode {
+    output::exit_code(parse_and_run())
+}
+
+fn parse_and_run() -> ExitCode {
     let arguments = Arguments::parse();
     if arguments.mutants {
         let seeds = arguments.seeds.clone().unwrap_or(MUTANT_SEEDS);
