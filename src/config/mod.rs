@@ -11,6 +11,8 @@ mod notify;
 mod security;
 pub(crate) mod settings;
 mod sources;
+#[doc(hidden)]
+pub mod text;
 mod values;
 
 use std::path::PathBuf;

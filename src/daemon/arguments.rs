@@ -36,7 +36,7 @@ pub struct Arguments {
 #[derive(Args, Debug, Clone, Default)]
 pub struct NodeArguments {
     /// The configuration file; identical on all nodes except for `id` and `data_dir`
-    #[arg(short, long, value_name = "FILE", env = "RAFTKV_CONFIG")]
+    #[arg(short, long, value_name = "FILE", env = unless_empty("RAFTKV_CONFIG"))]
     pub config: Option<PathBuf>,
 
     /// This node's ID; overrides the file's `id`
@@ -59,6 +59,11 @@ pub struct NodeArguments {
     /// Any setting, such as listen.client=:7101; overrides RAFTKV_LISTEN_CLIENT and the file
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub settings: Vec<String>,
+}
+
+/// The name of an environment variable, unless it is empty and so counts as unset.
+fn unless_empty(name: &'static str) -> Option<&'static str> {
+    std::env::var_os(name).is_none_or(|value| !value.is_empty()).then_some(name)
 }
 
 impl NodeArguments {

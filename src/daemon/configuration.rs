@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, anyhow};
-use raftkv::config::{Settings, Sources};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use raftkv::config::{ConfigError, Settings, Sources, text};
 
 use super::arguments::NodeArguments;
 
@@ -13,7 +13,9 @@ impl NodeArguments {
         let mut sources = Sources::default();
         sources.set_memory_bytes(raftkv::event_loop::memory_limit_bytes());
         sources.hostname = std::env::var("RAFTKV_HOSTNAME")
-            .unwrap_or_else(|_| rustix::system::uname().nodename().to_string_lossy().into_owned());
+            .ok()
+            .filter(|name| !name.is_empty())
+            .unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
         for (name, value) in std::env::vars_os() {
             if sources.offer(&name.to_string_lossy(), &value.to_string_lossy())
                 && log::max_level() == log::LevelFilter::Off
@@ -32,13 +34,10 @@ impl NodeArguments {
         }
         let file =
             self.config.as_ref().map(|file| format!("{}: ", file.display())).unwrap_or_default();
-        let text = self
-            .config
-            .as_ref()
-            .map(std::fs::read_to_string)
-            .transpose()
-            .map_err(|error| anyhow!("{file}{error}"))?
-            .unwrap_or_default();
+        let text = match &self.config {
+            Some(path) => read_text(path).with_context(|| path.display().to_string())?,
+            None => String::new(),
+        };
         // `-c /dev/null` and an empty pipe are deliberate.
         if self.config.as_deref().is_some_and(Path::is_file) && is_blank(&text) {
             let warning = format!(
@@ -51,7 +50,7 @@ impl NodeArguments {
             }
         }
         let mut settings = Settings::from_sources(&text, &self.overrides(), &sources)
-            .map_err(|error| anyhow!("{file}{error}"))?;
+            .map_err(|error| anyhow!("{file}{error}{}", hint(&text, &error)))?;
         expand_home(&mut settings.data_dir)?;
         settings.log.file.as_mut().map_or(Ok(()), expand_home)?;
         Ok(settings)
@@ -62,7 +61,7 @@ impl NodeArguments {
         let mut settings = self.parse()?;
         let has_client_password = ["RAFTKV_PASSWORD", "RAFTKV_PASSWORD_FILE"]
             .iter()
-            .any(|name| std::env::var_os(name).is_some());
+            .any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
         if has_client_password
             && settings.client_files()[3].is_none()
             && log::max_level() == log::LevelFilter::Off
@@ -78,6 +77,27 @@ impl NodeArguments {
         .map_err(anyhow::Error::msg)?;
         Ok(settings)
     }
+}
+
+/// Reads a file in UTF-8. The error names another encoding, or the line of an invalid byte.
+pub fn read_text(path: &Path) -> Result<String> {
+    let bytes = std::fs::read(path)?;
+    ensure!(!text::is_utf16(&bytes), text::UTF16);
+    String::from_utf8(bytes).map_err(|error| {
+        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        let line = valid.split(|byte| *byte == b'\n').count();
+        anyhow!("line {line}: the text is not UTF-8; save it as UTF-8")
+    })
+}
+
+/// A suffix for `error` that names a cause on its line that an editor does not show.
+fn hint(toml: &str, error: &ConfigError) -> String {
+    let mut lines = toml.trim_start_matches('\u{feff}').lines();
+    let line = error.line.and_then(|number| lines.nth(number - 1)).unwrap_or_default();
+    if line.contains('\r') {
+        return "; the file has CR line ends, so save it with LF or CRLF".to_owned();
+    }
+    text::hidden_cause(line.as_bytes()).map(|cause| format!("; {cause}")).unwrap_or_default()
 }
 
 fn is_blank(toml: &str) -> bool {

@@ -1,7 +1,7 @@
 //! Loading certificates, keys and passwords. Every error names its file.
 
 use std::fmt::Display;
-use std::io;
+use std::io::{self, Write as _};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use x509_parser::parse_x509_certificate;
 
-use crate::config::{ClientCertificates, PasswordHash, Settings, TlsSettings};
+use crate::config::{ClientCertificates, PasswordHash, Settings, TlsSettings, text};
 
 fn named(path: &Path, problem: impl Display) -> String {
     format!("{}: {problem}", path.display())
@@ -35,11 +35,16 @@ pub fn read_password(path: &Path) -> Result<Vec<u8>, String> {
 }
 
 fn read_pem<T: PemObject>(path: &Path, what: &str) -> Result<Vec<T>, String> {
-    let items: Vec<T> = T::pem_slice_iter(&read(path)?)
+    let bytes = read(path)?;
+    let refuse = |problem: String| match text::hidden_cause(&bytes) {
+        Some(cause) => named(path, format!("{problem}; {cause}")),
+        None => named(path, problem),
+    };
+    let items: Vec<T> = T::pem_slice_iter(&bytes)
         .collect::<Result<_, _>>()
-        .map_err(|error| named(path, error))?;
+        .map_err(|error| refuse(error.to_string()))?;
     if items.is_empty() {
-        Err(named(path, format!("contains no {what} in PEM format")))
+        Err(refuse(format!("contains no {what} in PEM format")))
     } else {
         Ok(items)
     }
@@ -176,14 +181,11 @@ pub fn load_secrets(settings: &mut Settings, base: &Path) -> Result<(), String> 
 fn load_password(key: &str, file: Option<&str>) -> Result<Option<PasswordHash>, String> {
     let Some(file) = file else { return Ok(None) };
     let password = read_password(Path::new(file)).map_err(|problem| format!("{key}: {problem}"))?;
-    if password.trim_ascii() != password || password.contains(&b'\n') {
-        let warning = format!(
-            "{key}: {file}: the password starts or ends with whitespace, or has several lines; \
-             clients must send it exactly so"
-        );
+    if let Some(doubt) = text::password_doubt(&password) {
+        let warning = format!("{key}: {file}: {doubt}; clients must send exactly these bytes");
         // At start-up there is no logger yet.
         match log::max_level() {
-            log::LevelFilter::Off => eprintln!("raftkvd: warning: {warning}"),
+            log::LevelFilter::Off => drop(writeln!(io::stderr(), "raftkvd: warning: {warning}")),
             _ => log::warn!("{warning}"),
         }
     }

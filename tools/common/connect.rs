@@ -2,13 +2,36 @@
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use anyhow::Result;
 use clap::error::ErrorKind;
 use clap::{ArgAction, Args, Command};
-use raftkv::client::{Client, Connector};
+use raftkv::client::{Client, Connector, LinkError, Wire};
+use raftkv::config::text;
 
 static CONNECTOR: OnceLock<Connector> = OnceLock::new();
+
+/// What is unusual about the password file. It may be a pipe, so it cannot be read again.
+static PASSWORD_DOUBT: OnceLock<String> = OnceLock::new();
+
+/// How long [`explain_refused_password`] waits for each node.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// If the password file is unusual, tries to log in, and prints the likely cause of a refusal. A
+/// password that really ends in a space is accepted, and so gets no message.
+pub fn explain_refused_password(endpoints: &[String]) {
+    let Some(doubt) = PASSWORD_DOUBT.get() else { return };
+    for endpoint in endpoints {
+        match connector().open(endpoint, Wire::Text, LOGIN_TIMEOUT) {
+            Ok(_) => return,
+            Err(LinkError::Connect(error)) if error.to_string().starts_with("WRONGPASS") => {
+                return eprintln!("{}: the password was refused; {doubt}", env!("CARGO_BIN_NAME"));
+            }
+            Err(_) => {}
+        }
+    }
+}
 
 /// How this process connects to nodes.
 pub fn connector() -> &'static Connector {
@@ -107,8 +130,11 @@ impl ConnectArguments {
         if let Some(password) = &self.password {
             builder = builder.password(password.as_str());
         } else if let Some(file) = &self.password_file {
-            builder =
-                builder.password(raftkv::tls::read_password(file).map_err(anyhow::Error::msg)?);
+            let password = raftkv::tls::read_password(file).map_err(anyhow::Error::msg)?;
+            if let Some(doubt) = text::password_doubt(&password) {
+                PASSWORD_DOUBT.get_or_init(|| format!("{}: {doubt}", file.display()));
+            }
+            builder = builder.password(password);
         } else if let Some(password) =
             std::env::var_os("RAFTKV_PASSWORD").filter(|password| !password.is_empty())
         {

@@ -97,7 +97,10 @@ fn parse_and_run() -> ExitCode {
     let is_clean = match (arguments.what, arguments.compare.as_deref()) {
         (Some(What::Failover(arguments)), _) => failover::run(&arguments),
         (None, Some([first, second])) => compare::run(first, second),
-        (None, _) => load::run(&arguments.load),
+        (None, _) => {
+            connect::explain_refused_password(&arguments.load.connect);
+            load::run(&arguments.load)
+        }
     };
     match is_clean {
         Ok(true) => ExitCode::SUCCESS,

@@ -17,6 +17,7 @@ mod bigkeys;
 mod connect;
 #[path = "../common/generate.rs"]
 mod generate;
+mod input;
 mod latency;
 mod migrate;
 mod paint;
@@ -300,6 +301,11 @@ impl Session {
         };
         stdout.flush()?;
         drop(stdout);
+        if let Err(ClientError::Reply(reply)) = &result
+            && let Some(cause) = input::hidden_cause(&reply.text, args)
+        {
+            eprintln!("rkv-cli: {cause}");
+        }
         match raft::goal(args).filter(|_| outcome == Outcome::Done) {
             Some(goal) if matches!(self.output.style, Style::Typed | Style::Raw) => {
                 let is_reached = raft::follow(&mut self.client, &goal)?;
@@ -398,7 +404,7 @@ fn run(arguments: Arguments, command: &[Vec<u8>], options: Options) -> io::Resul
     } else if arguments.scan {
         scan::run(client, &arguments.pattern.map_or(b"*".into(), OsString::into_vec), output)
     } else if arguments.pipe {
-        pipe::run(client, output)
+        input::with_stdin(|stdin| pipe::run(client, stdin, output))
     } else if migrate::handles(command) {
         Ok(migrate::run(&options, command, arguments.connect.db))
     } else if backup::handles(command) {
@@ -410,7 +416,7 @@ fn run(arguments: Arguments, command: &[Vec<u8>], options: Options) -> io::Resul
     } else {
         // Best effort: if discovery fails, failover uses only the given endpoints.
         let _ = session.client.discover();
-        session.run_lines(io::stdin().lock())
+        input::with_stdin(|stdin| session.run_lines(stdin))
     }
 }
 
@@ -453,6 +459,7 @@ fn parse_and_run() -> ExitCode {
         }
         command.push(last);
     }
+    connect::explain_refused_password(&options.endpoints);
     if let Some(wanted) = save::parse(&command) {
         if arguments.connect.db.is_some_and(|database| database > 0) {
             eprintln!("rkv-cli: warning: a backup contains all databases");

@@ -67,7 +67,7 @@ impl Tally {
 }
 
 /// Sends every command from stdin. Any error reply makes the exit code nonzero.
-pub fn run(client: &mut Client, output: OutputFormat) -> io::Result<Outcome> {
+pub fn run(client: &mut Client, mut input: impl Read, output: OutputFormat) -> io::Result<Outcome> {
     // Best effort: if discovery fails, failover uses only the given endpoints.
     let _ = client.discover();
     let mut load = Load {
@@ -83,7 +83,7 @@ pub fn run(client: &mut Client, output: OutputFormat) -> io::Result<Outcome> {
         is_in_comment: false,
         bar: progress(),
     };
-    let ended = load.read(&mut io::stdin().lock(), has_more)?;
+    let ended = load.read(&mut input, has_more)?;
     let mut stdout = io::stdout();
     if let Some(bar) = &load.bar {
         bar.finish_and_clear();
@@ -234,7 +234,7 @@ impl Load<'_> {
                     Ok(_) => self.tally.replies += 1,
                     Err(ClientError::Reply(reply)) => {
                         self.tally.replies += 1;
-                        self.note_error(line, &reply.text);
+                        self.note_error(line, &crate::input::explain(&reply.text, &command));
                     }
                     Err(error @ ClientError::InDoubt(_)) => {
                         self.tally.in_doubt += 1;
