@@ -29,6 +29,10 @@ pub struct InitArguments {
     /// Also create certificates and a password, and turn them on
     #[arg(long)]
     secure: bool,
+
+    /// An additional name in every node's certificate, such as a load balancer's; can be repeated
+    #[arg(long, value_name = "NAME", value_delimiter = ',', requires = "secure")]
+    san: Vec<String>,
 }
 
 pub fn run(arguments: &InitArguments) -> Result<()> {
@@ -48,7 +52,7 @@ pub fn run(arguments: &InitArguments) -> Result<()> {
     }
     std::fs::create_dir_all(&arguments.dir).with_context(|| arguments.dir.display().to_string())?;
     if arguments.secure {
-        cert::secure(&arguments.dir, nodes)?;
+        cert::secure(&arguments.dir, nodes, &arguments.san)?;
     }
     for node in nodes {
         create_file(&path(node), &text(arguments, &settings, node.id.0), 0o644)?;

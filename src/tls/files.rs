@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 use std::io::{self, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::pki_types::pem::PemObject;
@@ -165,17 +165,20 @@ pub fn load_secrets(settings: &mut Settings, base: &Path) -> Result<(), String> 
     .into_iter()
     .flatten()
     {
-        if let Some((rest, home)) = file.strip_prefix("~/").zip(std::env::home_dir()) {
-            *file = home.join(rest).display().to_string();
-        }
-        if base.join(&file).exists() || !Path::new(file).exists() {
-            *file = base.join(&file).display().to_string();
-        }
+        *file = locate(base, file).display().to_string();
     }
     auth.password = load_password("auth.password_file", auth.password_file.as_deref())?;
     auth.recovery_password =
         load_password("auth.recovery_password_file", auth.recovery_password_file.as_deref())?;
     NodeTls::load(tls).map(drop).map_err(|problem| format!("tls: {problem}"))
+}
+
+/// Resolves a configured path: `~/` is the home directory, and a relative path is under `base` unless
+/// the file exists only in the working directory.
+pub fn locate(base: &Path, file: &str) -> PathBuf {
+    let in_home = file.strip_prefix("~/").zip(std::env::home_dir());
+    let file = in_home.map_or_else(|| file.into(), |(rest, home)| home.join(rest));
+    if base.join(&file).exists() || !file.exists() { base.join(file) } else { file }
 }
 
 fn load_password(key: &str, file: Option<&str>) -> Result<Option<PasswordHash>, String> {

@@ -5,5 +5,5 @@ mod transport;
 
 pub(crate) use files::provider;
 pub(crate) use files::{NodeTls, connector, is_server_certificate, is_valid_for, server_name};
-pub use files::{load_secrets, read_password};
+pub use files::{load_secrets, locate, read_password};
 pub use transport::Transport;

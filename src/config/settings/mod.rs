@@ -107,6 +107,12 @@ impl Settings {
         [ca, cert, key, self.auth.password_file.as_deref()]
     }
 
+    /// `tls.ca_file` and `tls.cert_file`, whichever ports use them.
+    #[doc(hidden)]
+    pub fn certificate_files(&self) -> [Option<&str>; 2] {
+        [self.tls.ca_file.as_deref(), self.tls.cert_file.as_deref()]
+    }
+
     /// Lowers the defaults that a node with `memory_bytes` could not afford.
     pub(super) fn fit_defaults(&mut self, memory_bytes: u64) {
         let spare = memory_bytes.saturating_sub(limits::MEMORY_OVERHEAD_BYTES);

@@ -60,7 +60,7 @@ fn create(arguments: &DemoArguments, dir: &Path) -> Result<Vec<NodeFiles>> {
     }
     if arguments.secure {
         let settings = Settings::parse(&text(dir, 1, nodes, base), &Overrides::default())?;
-        cert::secure(dir, &settings.cluster.nodes)?;
+        cert::secure(dir, &settings.cluster.nodes, &[])?;
     }
     // Node 1's file is written last, so its presence means that all the files exist.
     for id in (1..=nodes).rev() {

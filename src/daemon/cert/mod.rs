@@ -1,0 +1,234 @@
+//! `raftkvd cert`: a private CA and certificates.
+//!
+//! Existing files are kept, so running it again adds the certificates of new members and clients.
+//! There is one exception: after a successful run with `--san`, every member's certificate has that
+//! name. A certificate that lacks it is signed again, or the run fails.
+
+mod authority;
+mod certificate;
+mod names;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail};
+use raftkv::config::NodeConfig;
+
+use super::arguments::NodeArguments;
+use super::create_file;
+use authority::Authority;
+use certificate::{Certificate, node_files};
+use names::Names;
+
+const DAYS: u16 = 825;
+
+#[derive(clap::Args, Debug)]
+pub struct CertArguments {
+    #[command(flatten)]
+    node: NodeArguments,
+
+    /// Where to write ca.pem, nodeN.pem, client.pem and their keys
+    #[arg(long, alias = "out", default_value = "certs")]
+    dir: PathBuf,
+
+    /// The name of a client certificate; can be repeated
+    #[arg(long, value_name = "NAME", default_value = "client")]
+    client: Vec<String>,
+
+    /// An additional name for every node, such as a load balancer's; can be repeated. It is added
+    /// to existing certificates, and remembered in san.txt for later ones
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    san: Vec<String>,
+
+    /// How long node and client certificates are valid
+    #[arg(long, default_value_t = DAYS, value_parser = clap::value_parser!(u16).range(1..=3650))]
+    days: u16,
+}
+
+/// What a run does with one certificate file.
+enum Action {
+    Keep,
+    CreateForClient,
+    CreateForNode(Names),
+    /// Signs the old certificate's key again, with these names.
+    Reissue(Certificate, Names),
+}
+
+pub fn run(arguments: &CertArguments) -> Result<()> {
+    // Which member this machine is does not matter here.
+    let settings = arguments.node.parse().or_else(|problem| {
+        NodeArguments { id: Some(1), ..arguments.node.clone() }.parse().or(Err(problem))
+    })?;
+    let config = arguments.node.config.as_deref();
+    let base = config.and_then(Path::parent).unwrap_or(Path::new(""));
+    let [ca, installed] =
+        settings.certificate_files().map(|file| Some(raftkv::tls::locate(base, file?)));
+    let cas = ca.into_iter().chain([base.join("ca.pem"), "ca.pem".into()]);
+    let other_ca = cas.into_iter().find(|path| path.exists());
+    let report =
+        issue_all(arguments, &settings.cluster.nodes, installed.as_deref(), other_ca.as_deref())?;
+    println!("{report}Keep ca.key off the nodes; it is needed only to issue certificates.");
+    Ok(())
+}
+
+/// Creates certificates with the additional names `san` and a random password, for `--secure`.
+pub fn secure(dir: &Path, nodes: &[NodeConfig], san: &[String]) -> Result<()> {
+    let arguments = CertArguments {
+        node: NodeArguments::default(),
+        dir: dir.into(),
+        client: vec!["client".to_owned()],
+        san: san.to_vec(),
+        days: DAYS,
+    };
+    issue_all(&arguments, nodes, None, None)?;
+    let mut password = [0; 16];
+    rand::TryRng::try_fill_bytes(&mut rand::rngs::SysRng, &mut password)?;
+    create_file(&dir.join("password"), &(hex::encode(password) + "\n"), 0o600)
+}
+
+/// The configuration that uses the files of [`secure`].
+pub fn sections(id: u64) -> String {
+    format!(
+        "[tls]\ncert_file = \"node{id}.pem\"\nkey_file = \"node{id}.key\"\nca_file = \"ca.pem\"\n\n\
+         [auth]\npassword_file = \"password\"\n"
+    )
+}
+
+/// Returns a line for each certificate. `installed` is the certificate that the node uses, and
+/// `other_ca` is the CA file that the cluster appears to use.
+fn issue_all(
+    arguments: &CertArguments,
+    nodes: &[NodeConfig],
+    installed: Option<&Path>,
+    other_ca: Option<&Path>,
+) -> Result<String> {
+    let dir = &arguments.dir;
+    let requested = names::parse(arguments.san.iter().map(String::as_str)).context("--san")?;
+    let added = &requested | &names::added_earlier(dir, installed, nodes)?;
+    let mut plan = plan_nodes(dir, nodes, &requested, &added)?;
+    for name in &arguments.client {
+        let path = dir.join(format!("{name}.pem"));
+        let action = if path.exists() { Action::Keep } else { Action::CreateForClient };
+        plan.entry(path).or_insert(action);
+    }
+    std::fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
+    let ca_path = dir.join("ca.pem");
+    plan.remove(&ca_path);
+    let is_new = !ca_path.exists();
+    if is_new {
+        Authority::create(&ca_path)?;
+    }
+    let line = |verb: &str, path: &Path| format!("{verb:<7} {}\n", path.display());
+    let mut report = line(if is_new { "created" } else { "kept" }, &ca_path);
+    if is_new || plan.values().any(|action| !matches!(action, Action::Keep)) {
+        let ca = Authority::open(&ca_path, arguments.days)?;
+        warn_about_ca(&ca, other_ca);
+        execute(&plan, &ca, &requested)?;
+    }
+    names::record(dir, &added)?;
+    for (path, action) in &plan {
+        report += &match action {
+            Action::Keep => line("kept", path),
+            Action::CreateForClient => line("created", path),
+            Action::CreateForNode(all) => line("created", path) + &describe(all),
+            Action::Reissue(_, all) => line("updated", path) + &describe(all),
+        };
+    }
+    Ok(report)
+}
+
+fn describe(all: &Names) -> String {
+    format!("        for {}\n", names::join(all))
+}
+
+/// Decides about the certificates of the members, and of other nodes that have one in `dir`. Existing
+/// certificates must have the `requested` names, and new ones get all that were ever `added`.
+fn plan_nodes(
+    dir: &Path,
+    nodes: &[NodeConfig],
+    requested: &Names,
+    added: &Names,
+) -> Result<BTreeMap<PathBuf, Action>> {
+    let mut plan = BTreeMap::new();
+    for node in nodes {
+        let (path, own) = (dir.join(format!("node{}.pem", node.id)), names::of_node(node));
+        let action = match path.exists().then(|| Certificate::read(&path)) {
+            None => Action::CreateForNode(&own | added),
+            Some(Err(_)) if requested.is_empty() => Action::Keep,
+            Some(old) => {
+                let old = old?;
+                let missing = &own - &(&old.names() | added);
+                if old.is_generated_for_node() && !missing.is_empty() {
+                    let (path, missing) = (path.display(), names::join(&missing));
+                    warn(&format!(
+                        "{path} lacks {missing}; delete it and its key, and run this again"
+                    ));
+                }
+                plan_existing(old, requested, added)
+            }
+        };
+        plan.insert(path, action);
+    }
+    // Without a configuration, only the files show which nodes there are.
+    for path in node_files(dir).into_iter().filter(|_| !requested.is_empty()) {
+        if let Some(old) = Certificate::read(&path).ok().filter(|it| !it.names().is_empty()) {
+            plan.entry(path).or_insert_with(|| plan_existing(old, requested, added));
+        }
+    }
+    Ok(plan)
+}
+
+fn plan_existing(old: Certificate, requested: &Names, added: &Names) -> Action {
+    let present = old.names();
+    if requested.is_subset(&present) {
+        Action::Keep
+    } else {
+        Action::Reissue(old, &present | added)
+    }
+}
+
+/// Writes the certificates. Writes none if one that lacks a `requested` name cannot be replaced.
+fn execute(plan: &BTreeMap<PathBuf, Action>, ca: &Authority, requested: &Names) -> Result<()> {
+    for (path, action) in plan {
+        if let Action::Reissue(old, _) = action
+            && !ca.can_reissue(old)
+        {
+            bail!(
+                "{} lacks {}, and raftkvd cert did not issue it with {}; get a new certificate from \
+                 its own CA, or delete it and its key",
+                path.display(),
+                names::join(&(requested - &old.names())),
+                ca.path.with_extension("key").display()
+            );
+        }
+    }
+    plan.iter().try_for_each(|(path, action)| match action {
+        Action::Keep => Ok(()),
+        Action::CreateForClient => ca.issue(path, None),
+        Action::CreateForNode(all) => ca.issue(path, Some(all)),
+        Action::Reissue(old, all) => ca.reissue(path, old, all),
+    })
+}
+
+/// A second CA is only a warning, because replacing the CA creates one on purpose.
+fn warn_about_ca(ca: &Authority, other_ca: Option<&Path>) {
+    let own = ca.path.display();
+    if let Some(other) = other_ca
+        && Certificate::read_all(other).is_ok_and(|trusted| !trusted.contains(&ca.certificate))
+    {
+        warn(&format!(
+            "{own} is a second CA: nodes that trust {} will refuse its certificates. Unless you \
+             are replacing the CA, run this again with --dir naming the directory of the first \
+             ca.key",
+            other.display()
+        ));
+    }
+    if ca.expires_early() {
+        let end = ca.certificate.fields().validity().not_after;
+        warn(&format!("{own}: the CA expires on {end}, before the new certificates do"));
+    }
+}
+
+fn warn(text: &str) {
+    eprintln!("raftkvd: warning: {text}");
+}
