@@ -79,7 +79,7 @@ def test_name_is_added_to_existing_certificates_and_keys_are_kept(config):
     before = files()
     raftkvd("cert", *config, "--dir", ".", "--san", "lb.test")
     changed = {path.name for path, content in before.items() if content != path.read_bytes()}
-    assert changed == {"node1.pem", "node2.pem", "node3.pem"}
+    assert changed == {"node1.pem", "node2.pem", "node3.pem", "san.txt"}
     assert mode(Path("node2.pem")) == 0o640
     raftkvd("cert", *config, "--dir", ".", "--san", "other.test")
     for number in (1, 2, 3):
@@ -221,3 +221,10 @@ def test_running_node_serves_an_added_name(node, tmp_path):
         return "DNS:lb.test" in names(served)
 
     wait_for("the new certificate", has_name)
+
+
+def test_own_host_of_a_single_node_is_not_taken_for_an_added_name():
+    raftkvd("init", "--secure", HOSTS[0])
+    raftkvd("cert", "--dir", ".", "--client", "app")
+    raftkvd("cert", *HERE, "--members", ",".join(HOSTS))
+    assert names("node2.pem") == expected(2)

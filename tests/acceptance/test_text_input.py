@@ -125,7 +125,7 @@ def test_password_may_end_in_a_space(server):
 def test_bench_explains_a_refused_password(server, tmp_path):
     (tmp_path / "password").write_text(f"{PASSWORD} \n")
     login = ("-c", server.address, "--user", "app", "--password-file", "password")
-    code, output = run("rkv-bench", *login, "-n", 1, "--clients", 1, "--warm-up", 0)
+    code, output = run("rkv-bench", *login, "--seconds", 1, "--clients", 1, "--warm-up", 0)
     assert (code, "whitespace" in output) == (1, True), output
 
 

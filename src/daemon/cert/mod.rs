@@ -120,12 +120,17 @@ fn issue_all(
     }
     let line = |verb: &str, path: &Path| format!("{verb:<7} {}\n", path.display());
     let mut report = line(if is_new { "created" } else { "kept" }, &ca_path);
-    if is_new || plan.values().any(|action| !matches!(action, Action::Keep)) {
+    let needs_ca = is_new || plan.values().any(|action| !matches!(action, Action::Keep));
+    if needs_ca {
         let ca = Authority::open(&ca_path, arguments.days)?;
         warn_about_ca(&ca, other_ca);
         execute(&plan, &ca, &requested)?;
     }
-    names::record(dir, &added)?;
+    match names::record(dir, &added) {
+        // A run that changes nothing must work in a read-only directory.
+        Err(error) if !needs_ca => warn(&format!("cannot remember the added names: {error:#}")),
+        recorded => recorded?,
+    }
     for (path, action) in &plan {
         report += &match action {
             Action::Keep => line("kept", path),

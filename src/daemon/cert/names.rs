@@ -88,7 +88,8 @@ fn shared_by(files: &BTreeSet<PathBuf>) -> Names {
     shared
 }
 
-/// Adds `names` to the list in `dir`, and keeps the operator's edits.
+/// Adds `names` to the list in `dir`, and keeps the operator's edits. An empty list is written too, so
+/// that later runs need not infer the names.
 pub fn record(dir: &Path, names: &Names) -> Result<()> {
     let path = dir.join(LIST);
     let append = || -> Result<()> {
@@ -98,7 +99,7 @@ pub fn record(dir: &Path, names: &Names) -> Result<()> {
             false => (header.to_owned(), Names::new()),
         };
         let new: String = names.difference(&listed).map(|name| format!("{name}\n")).collect();
-        if !new.is_empty() {
+        if !new.is_empty() || !path.exists() {
             std::fs::write(&path, format!("{}\n{new}", text.trim_end()))?;
         }
         Ok(())
