@@ -2,17 +2,20 @@
 
 use std::path::{Path, PathBuf};
 
-use raftkv::config::{Settings, Sources};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use raftkv::config::{ConfigError, Settings, Sources, text};
 
 use super::arguments::NodeArguments;
 
 impl NodeArguments {
     /// The settings, without reading the files that they name.
-    pub fn parse(&self) -> Result<Settings, String> {
+    pub fn parse(&self) -> Result<Settings> {
         let mut sources = Sources::default();
         sources.set_memory_bytes(raftkv::event_loop::memory_limit_bytes());
         sources.hostname = std::env::var("RAFTKV_HOSTNAME")
-            .unwrap_or_else(|_| rustix::system::uname().nodename().to_string_lossy().into_owned());
+            .ok()
+            .filter(|name| !name.is_empty())
+            .unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
         for (name, value) in std::env::vars_os() {
             if sources.offer(&name.to_string_lossy(), &value.to_string_lossy())
                 && log::max_level() == log::LevelFilter::Off
@@ -20,22 +23,21 @@ impl NodeArguments {
                 eprintln!("raftkvd: warning: {} is not a setting, and is ignored", name.display());
             }
         }
-        self.members.iter().try_for_each(|members| sources.set("members", members))?;
+        if let Some(members) = &self.members {
+            sources.set("members", members).map_err(anyhow::Error::msg)?;
+        }
         for setting in &self.settings {
             let (key, value) = setting
                 .split_once('=')
-                .ok_or_else(|| format!("--set {setting}: expected KEY=VALUE"))?;
-            sources.set(key, value)?;
+                .with_context(|| format!("--set {setting}: expected KEY=VALUE"))?;
+            sources.set(key, value).map_err(anyhow::Error::msg)?;
         }
         let file =
             self.config.as_ref().map(|file| format!("{}: ", file.display())).unwrap_or_default();
-        let text = self
-            .config
-            .as_ref()
-            .map(std::fs::read_to_string)
-            .transpose()
-            .map_err(|error| format!("{file}{error}"))?
-            .unwrap_or_default();
+        let text = match &self.config {
+            Some(path) => read_text(path).with_context(|| path.display().to_string())?,
+            None => String::new(),
+        };
         // `-c /dev/null` and an empty pipe are deliberate.
         if self.config.as_deref().is_some_and(Path::is_file) && is_blank(&text) {
             let warning = format!(
@@ -48,18 +50,18 @@ impl NodeArguments {
             }
         }
         let mut settings = Settings::from_sources(&text, &self.overrides(), &sources)
-            .map_err(|error| format!("{file}{error}"))?;
+            .map_err(|error| anyhow!("{file}{error}{}", hint(&text, &error)))?;
         expand_home(&mut settings.data_dir)?;
         settings.log.file.as_mut().map_or(Ok(()), expand_home)?;
         Ok(settings)
     }
 
     /// The settings with their passwords, and with certificates that load.
-    pub fn load(&self) -> Result<Settings, String> {
+    pub fn load(&self) -> Result<Settings> {
         let mut settings = self.parse()?;
         let has_client_password = ["RAFTKV_PASSWORD", "RAFTKV_PASSWORD_FILE"]
             .iter()
-            .any(|name| std::env::var_os(name).is_some());
+            .any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
         if has_client_password
             && settings.client_files()[3].is_none()
             && log::max_level() == log::LevelFilter::Off
@@ -71,9 +73,31 @@ impl NodeArguments {
         raftkv::tls::load_secrets(
             &mut settings,
             self.config.as_deref().and_then(Path::parent).unwrap_or(Path::new("")),
-        )?;
+        )
+        .map_err(anyhow::Error::msg)?;
         Ok(settings)
     }
+}
+
+/// Reads a file in UTF-8. The error names another encoding, or the line of an invalid byte.
+pub fn read_text(path: &Path) -> Result<String> {
+    let bytes = std::fs::read(path)?;
+    ensure!(!text::is_utf16(&bytes), text::UTF16);
+    String::from_utf8(bytes).map_err(|error| {
+        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        let line = valid.split(|byte| *byte == b'\n').count();
+        anyhow!("line {line}: the text is not UTF-8; save it as UTF-8")
+    })
+}
+
+/// A suffix for `error` that names a cause on its line that an editor does not show.
+fn hint(toml: &str, error: &ConfigError) -> String {
+    let mut lines = toml.trim_start_matches('\u{feff}').lines();
+    let line = error.line.and_then(|number| lines.nth(number - 1)).unwrap_or_default();
+    if line.contains('\r') {
+        return "; the file has CR line ends, so save it with LF or CRLF".to_owned();
+    }
+    text::hidden_cause(line.as_bytes()).map(|cause| format!("; {cause}")).unwrap_or_default()
 }
 
 fn is_blank(toml: &str) -> bool {
@@ -81,12 +105,12 @@ fn is_blank(toml: &str) -> bool {
 }
 
 /// Release 0.1.0 took `~` literally, so a path that exists under that name stays in use.
-fn expand_home(path: &mut PathBuf) -> Result<(), String> {
+fn expand_home(path: &mut PathBuf) -> Result<()> {
     if let Ok(rest) = path.strip_prefix("~")
         && !path.exists()
     {
         *path = std::env::home_dir()
-            .ok_or_else(|| format!("{}: there is no home directory", path.display()))?
+            .with_context(|| format!("{}: there is no home directory", path.display()))?
             .join(rest);
     }
     Ok(())

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::{Context as _, Result, bail};
 use raftkv::config::{NodeConfig, Settings};
 
 use super::arguments::NodeArguments;
@@ -28,9 +29,13 @@ pub struct InitArguments {
     /// Also create certificates and a password, and turn them on
     #[arg(long)]
     secure: bool,
+
+    /// An additional name in every node's certificate, such as a load balancer's; can be repeated
+    #[arg(long, value_name = "NAME", value_delimiter = ',', requires = "secure")]
+    san: Vec<String>,
 }
 
-pub fn run(arguments: &InitArguments) -> Result<(), String> {
+pub fn run(arguments: &InitArguments) -> Result<()> {
     let hosts: Vec<_> = arguments.hosts.iter().map(|host| host.trim_matches(',')).collect();
     let settings = vec![format!("cluster.name={}", arguments.name)];
     let settings = NodeArguments {
@@ -43,12 +48,11 @@ pub fn run(arguments: &InitArguments) -> Result<(), String> {
     let nodes = &settings.cluster.nodes;
     let path = |node: &NodeConfig| arguments.dir.join(format!("node{}.toml", node.id));
     if let Some(existing) = nodes.iter().map(path).find(|path| path.exists()) {
-        return Err(format!("{} already exists; nothing was written", existing.display()));
+        bail!("{} already exists; nothing was written", existing.display());
     }
-    std::fs::create_dir_all(&arguments.dir)
-        .map_err(|error| format!("{}: {error}", arguments.dir.display()))?;
+    std::fs::create_dir_all(&arguments.dir).with_context(|| arguments.dir.display().to_string())?;
     if arguments.secure {
-        cert::secure(&arguments.dir, nodes)?;
+        cert::secure(&arguments.dir, nodes, &arguments.san)?;
     }
     for node in nodes {
         create_file(&path(node), &text(arguments, &settings, node.id.0), 0o644)?;

@@ -7,12 +7,17 @@
 //! `latency`, `bigkeys`, `scan` and `pipe` implement the options of those names.
 //! `raftkv::client` decides which commands are safe to resend.
 
+#[macro_use]
+#[path = "../common/output.rs"]
+mod output;
+
 mod backup;
 mod bigkeys;
 #[path = "../common/connect.rs"]
 mod connect;
 #[path = "../common/generate.rs"]
 mod generate;
+mod input;
 mod latency;
 mod migrate;
 mod paint;
@@ -35,6 +40,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::{Context as _, bail};
 use clap::Parser;
 use raftkv::backup::location::Location;
 use raftkv::client::{Client, ClientError, Doubt, LinkError, Options, Wire};
@@ -206,17 +212,18 @@ impl Arguments {
     }
 
     /// Turns `-n` into `--count` or `--db`.
-    fn resolve_number(&mut self) -> Result<(), String> {
+    fn resolve_number(&mut self) -> anyhow::Result<()> {
         match self.number {
             None => {}
-            Some(0) if self.takes_count() => return Err("-n: expected a count of 1 or more".into()),
+            Some(0) if self.takes_count() => bail!("-n: expected a count of 1 or more"),
             Some(count) if self.takes_count() => self.count = Some(count),
             Some(number) => {
                 let database = u8::try_from(number).ok().filter(|it| *it < limits::DATABASES);
                 let last = limits::DATABASES - 1;
-                let database = database.ok_or(format!("-n: expected a database, 0 to {last}"))?;
+                let database =
+                    database.with_context(|| format!("-n: expected a database, 0 to {last}"))?;
                 if self.connect.db.replace(database).is_some_and(|other| other != database) {
-                    return Err("-n and --db name different databases".into());
+                    bail!("-n and --db name different databases");
                 }
             }
         }
@@ -224,11 +231,11 @@ impl Arguments {
     }
 }
 
-fn parse_seconds(text: &str) -> Result<Duration, String> {
+fn parse_seconds(text: &str) -> anyhow::Result<Duration> {
     let seconds: Option<f64> = text.parse().ok();
     let seconds = seconds.filter(|seconds| (0.01..=86_400.0).contains(seconds));
-    let refused = || "expected seconds, from 0.01 to 86400".to_owned();
-    seconds.map(Duration::from_secs_f64).ok_or_else(refused)
+
+    seconds.map(Duration::from_secs_f64).context("expected seconds, from 0.01 to 86400")
 }
 
 /// A command's result. The worst one becomes the exit code.
@@ -294,6 +301,11 @@ impl Session {
         };
         stdout.flush()?;
         drop(stdout);
+        if let Err(ClientError::Reply(reply)) = &result
+            && let Some(cause) = input::hidden_cause(&reply.text, args)
+        {
+            eprintln!("rkv-cli: {cause}");
+        }
         match raft::goal(args).filter(|_| outcome == Outcome::Done) {
             Some(goal) if matches!(self.output.style, Style::Typed | Style::Raw) => {
                 let is_reached = raft::follow(&mut self.client, &goal)?;
@@ -392,7 +404,7 @@ fn run(arguments: Arguments, command: &[Vec<u8>], options: Options) -> io::Resul
     } else if arguments.scan {
         scan::run(client, &arguments.pattern.map_or(b"*".into(), OsString::into_vec), output)
     } else if arguments.pipe {
-        pipe::run(client, output)
+        input::with_stdin(|stdin| pipe::run(client, stdin, output))
     } else if migrate::handles(command) {
         Ok(migrate::run(&options, command, arguments.connect.db))
     } else if backup::handles(command) {
@@ -404,11 +416,15 @@ fn run(arguments: Arguments, command: &[Vec<u8>], options: Options) -> io::Resul
     } else {
         // Best effort: if discovery fails, failover uses only the given endpoints.
         let _ = session.client.discover();
-        session.run_lines(io::stdin().lock())
+        input::with_stdin(|stdin| session.run_lines(stdin))
     }
 }
 
 fn main() -> ExitCode {
+    output::exit_code(parse_and_run())
+}
+
+fn parse_and_run() -> ExitCode {
     let mut arguments = Arguments::parse();
     arguments.generate.run(Arguments::command());
     if let Err(problem) = arguments.resolve_number() {
@@ -443,6 +459,7 @@ fn main() -> ExitCode {
         }
         command.push(last);
     }
+    connect::explain_refused_password(&options.endpoints);
     if let Some(wanted) = save::parse(&command) {
         if arguments.connect.db.is_some_and(|database| database > 0) {
             eprintln!("rkv-cli: warning: a backup contains all databases");

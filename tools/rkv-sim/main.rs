@@ -4,6 +4,10 @@
 //! for success; 1 if a run failed, a fault was never injected or a mutation survived; 2 for bad
 //! usage.
 
+#[macro_use]
+#[path = "../common/output.rs"]
+mod output;
+
 mod arguments;
 mod marks;
 mod mutants;
@@ -11,6 +15,7 @@ mod sweep;
 
 use std::process::ExitCode;
 
+use anyhow::{Context as _, Result, anyhow};
 use clap::Parser;
 use raftkv::sim::script::Script;
 use raftkv::sim::{Failure, Outcome, shrink, swarm};
@@ -21,6 +26,10 @@ use arguments::Arguments;
 const MUTANT_SEEDS: std::ops::Range<u64> = 0..2000;
 
 fn main() -> ExitCode {
+    output::exit_code(parse_and_run())
+}
+
+fn parse_and_run() -> ExitCode {
     let arguments = Arguments::parse();
     if arguments.mutants {
         let seeds = arguments.seeds.clone().unwrap_or(MUTANT_SEEDS);
@@ -39,7 +48,7 @@ fn main() -> ExitCode {
         (Some(path), _) => match read(path) {
             Ok(script) => script,
             Err(problem) => {
-                eprintln!("rkv-sim: {problem}");
+                eprintln!("rkv-sim: {problem:#}");
                 return ExitCode::from(2);
             }
         },
@@ -55,9 +64,9 @@ fn main() -> ExitCode {
     }
 }
 
-fn read(path: &std::path::Path) -> Result<Script, String> {
-    let text = std::fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()))?;
-    Script::parse(&text).map_err(|what| format!("{}: {what}", path.display()))
+fn read(path: &std::path::Path) -> Result<Script> {
+    let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
+    Script::parse(&text).map_err(|what| anyhow!("{}: {what}", path.display()))
 }
 
 /// Runs one script and prints its result, with the trace on failure or on request.

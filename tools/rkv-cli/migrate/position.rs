@@ -5,6 +5,7 @@
 //! compares it for equality. Each group of writes requires the old position and stores the new one
 //! atomically, so the position always describes the data that the cluster has.
 
+use anyhow::Context as _;
 use raftkv::client::ClientError;
 
 use super::server::{ByteStrings, Result, Server, byte_strings, flatten, info_field};
@@ -57,7 +58,7 @@ impl Position {
         };
         const FOREIGN: &str = "the cluster's mirror position was not set by rkv-cli; \
                                `rkv-cli import --abort` removes it";
-        Ok(Some(Position::decode(&text).ok_or(FOREIGN)?))
+        Ok(Some(Position::decode(&text).context(FOREIGN)?))
     }
 
     /// The first arguments of a `TXN` that runs only if the cluster is at this position. With
@@ -103,13 +104,6 @@ impl LastImport {
 
 /// The error when the cluster's position is no longer the one that this process wrote. It holds the
 /// position that was found, or `None` if the import has ended.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("another process has taken over the import, or has aborted it")]
 pub struct Superseded(pub Option<Position>);
-
-impl std::fmt::Display for Superseded {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str("another process has taken over the import, or has aborted it")
-    }
-}
-
-impl std::error::Error for Superseded {}

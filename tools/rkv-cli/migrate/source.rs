@@ -4,6 +4,8 @@
 //! takes writes, or why it closed a connection. The import infers these from one `INFO` reply, or
 //! from the difference between two.
 
+use anyhow::{Context as _, anyhow};
+
 use super::server::{Result, Server, info_field};
 
 /// One reply to `INFO`.
@@ -12,13 +14,13 @@ pub struct Status(String);
 
 impl Status {
     pub fn read(source: &mut Server) -> Result<Status> {
-        Ok(Status(source.info().map_err(|error| format!("the source: {error}"))?))
+        Ok(Status(source.info().map_err(|error| anyhow!("the source: {error}"))?))
     }
 
     /// Like [`Status::read`], but fails if the source may lack writes; see [`Status::doubt`].
     pub fn read_current(source: &mut Server) -> Result<Status> {
         let status = Status::read(source)?;
-        status.doubt().map_or(Ok(status), |doubt| Err(doubt.into()))
+        status.doubt().map_or(Ok(status), |doubt| Err(anyhow!(doubt)))
     }
 
     /// A message if the source may lack acknowledged writes: it is failing over, is still loading,
@@ -42,7 +44,7 @@ impl Status {
     }
 
     fn required(&self, name: &str) -> Result<&str> {
-        Ok(self.field(name).ok_or_else(|| format!("the source's INFO has no {name}"))?)
+        self.field(name).with_context(|| format!("the source's INFO has no {name}"))
     }
 
     fn has(&self, name: &str, value: &str) -> bool {
