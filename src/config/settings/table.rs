@@ -226,7 +226,7 @@ pub(super) static TABLE: &[Setting] = &[
         drain,
         |time: &Duration| time.as_millis().to_string(),
         |value| Value::millis(value, 0..=600_000).map(Duration::from_millis),
-        "After SIGTERM or SIGINT, how long the node fails its health checks and [keeps serving](OPERATIONS.md#stop-a-node)."
+        "After SIGTERM or SIGINT, how long the node fails its health checks and [keeps serving](UPGRADE.md#stop-a-node)."
     ),
     Setting {
         key: Some(Key {
@@ -288,7 +288,7 @@ pub(super) static TABLE: &[Setting] = &[
             }),
         }),
         help: "The store size in bytes at which commands that add data get `OOM`. An explicit 0 \
-               means no limit. If it is not set, it is [derived](OPERATIONS.md#memory) from the \
+               means no limit. If it is not set, it is [derived](MEMORY.md) from the \
                RAM or cgroup limit of the smallest voter.",
     },
     Setting {
