@@ -47,12 +47,17 @@ fn reference_page_matches_the_table() {
             None => parameter.as_ref().unwrap().value(&defaults),
         };
         let default = if default.is_empty() { "\"\"" } else { &default };
+        // `defaults` knows no RAM size, so its memory limit is 0, which would read as "no limit".
+        let default = match key {
+            Some(key) if key.name == "limits.max_memory" => "derived from RAM".to_owned(),
+            _ => format!("`{default}`"),
+        };
         let key = key.as_ref().map_or(String::new(), |key| format!("`{}`", key.name));
         let parameter = parameter.as_ref().map_or(String::new(), |parameter| {
             let note = if parameter.assign.is_none() { " (read-only)" } else { "" };
             format!("`{}`{note}", parameter.name)
         });
-        format!("| {key} | {parameter} | `{default}` | {help} |\n")
+        format!("| {key} | {parameter} | {default} | {help} |\n")
     };
     let page = std::fs::read_to_string(PAGE).unwrap();
     let (before, rest) = page.split_once(HEAD).unwrap();
