@@ -116,6 +116,15 @@ def test_copies_functions(migrate, route):
     assert target.call("FCALL", "f", 0) == b"f"
 
 
+def test_warns_if_the_source_refuses_to_list_functions(migrate, route):
+    direction, source, _ = route
+    source.call("FUNCTION", "LOAD", LIBRARY.format("f"))
+    source.call("ACL", "SETUSER", "default", "-function")
+    assert "function libraries are left out" in migrate(direction)
+    if direction == "import":
+        assert "function libraries are left out" in migrate(direction, "--verify")
+
+
 def test_url_selects_one_database(migrate, route):
     direction, source, target = route
     for database in range(3):

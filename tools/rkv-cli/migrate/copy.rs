@@ -50,7 +50,7 @@ pub fn run(
         copied: 0,
         verified: 0,
     };
-    let libraries = run.source.libraries()?;
+    let libraries = run.source.libraries(run.report)?;
     copy_libraries(&mut run.target, libraries, replaces, run.report)?;
     for (database, keys) in databases.into_iter().filter(is_wanted) {
         run.database = database;
@@ -70,7 +70,7 @@ pub fn copy_libraries(
     replaces: bool,
     report: &mut Report,
 ) -> Result<()> {
-    let present = target.libraries()?;
+    let present = target.libraries(report)?;
     for source in sources.into_iter().filter(|source| !present.contains(source)) {
         let mut command = vec![b"FUNCTION".to_vec(), b"LOAD".to_vec()];
         command.extend(replaces.then(|| b"REPLACE".to_vec()));

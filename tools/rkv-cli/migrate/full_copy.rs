@@ -52,11 +52,12 @@ impl Consent {
 }
 
 fn is_empty(cluster: &mut Server) -> Result<bool> {
-    Ok(cluster.databases()?.is_empty() && cluster.libraries()?.is_empty())
+    Ok(cluster.databases()?.is_empty() && cluster.try_libraries()?.unwrap_or_default().is_empty())
 }
 
 fn contents(cluster: &mut Server) -> Result<String> {
-    let (databases, libraries) = (cluster.databases()?, cluster.libraries()?.len());
+    let (databases, libraries) =
+        (cluster.databases()?, cluster.try_libraries()?.unwrap_or_default().len());
     let keys: u64 = databases.iter().map(|(_, keys)| keys).sum();
     let each: Vec<_> = databases.iter().map(|(at, keys)| format!("db {at}: {keys}")).collect();
     let each = if each.is_empty() { String::new() } else { format!(" ({})", each.join(", ")) };

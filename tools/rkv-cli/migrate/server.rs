@@ -12,13 +12,15 @@ use std::collections::BTreeSet;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, anyhow, bail};
-use raftkv::client::{Client, ClientError};
+use raftkv::client::{Client, ClientError, ErrorReply};
 use raftkv::limits;
 use raftkv::proto::reply_decoder::Value;
 
+use super::Report;
+
 /// Errors are printed with `{error}`, which omits the cause after a `context`. A message that wraps
 /// another error therefore includes that error's text.
-pub type Result<T> = anyhow::Result<T>;
+pub type Result<T, E = anyhow::Error> = std::result::Result<T, E>;
 pub type ByteStrings = Vec<Vec<u8>>;
 
 /// The number of keys or elements that are requested at a time.
@@ -134,16 +136,29 @@ impl Server {
         Ok(self.info()?.lines().filter_map(parse).collect())
     }
 
-    /// The code of each function library. Any error reply, such as that of a server without
-    /// `FUNCTION`, counts as an empty list.
-    pub fn libraries(&mut self) -> Result<ByteStrings> {
-        match self.0.command(&["FUNCTION", "LIST", "WITHCODE"]) {
+    /// The code of each function library, or the error with which the server refuses to list them. A
+    /// server without `FUNCTION` has none.
+    pub fn try_libraries(&mut self) -> Result<Result<ByteStrings, ErrorReply>> {
+        Ok(match self.0.command(&["FUNCTION", "LIST", "WITHCODE"]) {
             Ok(Value::Array(all)) => {
                 Ok(all.into_iter().filter_map(|it| flatten(it).pop()).collect())
             }
+            Err(ClientError::Reply(reply)) if !reply.text.starts_with("ERR unknown") => Err(reply),
             Ok(_) | Err(ClientError::Reply(_)) => Ok(Vec::new()),
-            Err(error) => Err(error.into()),
-        }
+            Err(error) => return Err(error.into()),
+        })
+    }
+
+    /// The code of each function library. If the server refuses to list them, this warns and
+    /// returns none, so that a user who may only read keys can still copy those.
+    pub fn libraries(&mut self, report: &mut Report) -> Result<ByteStrings> {
+        Ok(self.try_libraries()?.unwrap_or_else(|ErrorReply { text }| {
+            report.note(&format!(
+                "warning: function libraries are left out, because {} refuses FUNCTION LIST: {text}",
+                self.0.endpoint()
+            ));
+            Vec::new()
+        }))
     }
 
     /// For each key, what `PEXPIRETIME` returns and the possible error of that in milliseconds.

@@ -96,9 +96,10 @@ impl Comparison<'_> {
     }
 
     fn compare_libraries(&mut self) -> Result<()> {
-        let before = self.source.libraries()?;
+        let before = self.source.libraries(self.report)?;
         self.catch_up()?;
-        let (copies, after) = (self.cluster.libraries()?, self.source.libraries()?);
+        let copies = self.cluster.libraries(self.report)?;
+        let after = self.source.try_libraries()?.unwrap_or_default();
         let missing = before.iter().filter(|it| after.contains(it) && !copies.contains(it));
         let extra = copies.iter().filter(|it| !before.contains(it) && !after.contains(it));
         let missing = missing.map(|library| (library, "cluster"));

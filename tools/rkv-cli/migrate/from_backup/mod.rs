@@ -196,7 +196,7 @@ fn import_libraries(
     if !arguments.backup.dry_run && !arguments.verify {
         return copy_libraries(cluster, sources, arguments.replace, report);
     }
-    let present = cluster.libraries()?;
+    let present = cluster.libraries(report)?;
     for source in sources.iter().filter(|source| !present.contains(source)) {
         let title = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
         let title = format!("the library \"{:.100}\"", String::from_utf8_lossy(title));
