@@ -2,10 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use raftkv::config::{ConfigError, Settings, Sources, text};
 
 use super::arguments::NodeArguments;
+
+const HOLD: &str = "RAFTKV_UPGRADE_HOLD";
 
 impl NodeArguments {
     /// The settings, without reading the files that they name.
@@ -17,9 +19,12 @@ impl NodeArguments {
             .filter(|name| !name.is_empty())
             .unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
         for (name, value) in std::env::vars_os() {
-            if sources.offer(&name.to_string_lossy(), &value.to_string_lossy())
-                && log::max_level() == log::LevelFilter::Off
-            {
+            let text = name.to_string_lossy();
+            // An upgrade that was meant to be held cannot be taken back.
+            let resembles_hold = text.starts_with("RAFTKV_") && text.contains("UPGRADE");
+            let is_misspelled =
+                sources.offer(&text, &value.to_string_lossy()) || resembles_hold && text != HOLD;
+            if is_misspelled && log::max_level() == log::LevelFilter::Off {
                 eprintln!("raftkvd: warning: {} is not a setting, and is ignored", name.display());
             }
         }
@@ -51,6 +56,7 @@ impl NodeArguments {
         }
         let mut settings = Settings::from_sources(&text, &self.overrides(), &sources)
             .map_err(|error| anyhow!("{file}{error}{}", hint(&text, &error)))?;
+        settings.holds_upgrade = holds_upgrade()?;
         expand_home(&mut settings.data_dir)?;
         settings.log.file.as_mut().map_or(Ok(()), expand_home)?;
         Ok(settings)
@@ -76,6 +82,15 @@ impl NodeArguments {
         )
         .map_err(anyhow::Error::msg)?;
         Ok(settings)
+    }
+}
+
+fn holds_upgrade() -> Result<bool> {
+    let value = std::env::var_os(HOLD).unwrap_or_default();
+    match value.to_string_lossy().trim().to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" | "1" => Ok(true),
+        "false" | "no" | "off" | "0" | "" => Ok(false),
+        _ => bail!("{HOLD} is {value:?}, expected true or false"),
     }
 }
 

@@ -112,6 +112,11 @@ impl Node {
         self.backend.update_memory_limit();
     }
 
+    /// Like `CONFIG SET upgrade-hold`.
+    pub(crate) fn set_upgrade_hold(&mut self, holds: bool) {
+        self.backend.config.holds_upgrade = holds;
+    }
+
     /// Whether commands wait for a long script, on this node or on the leader.
     pub(crate) fn is_blocked_by_script(&self) -> bool {
         self.frontend.data.busy.holds_writes() && !self.stopping.has_begun()

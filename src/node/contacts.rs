@@ -16,6 +16,7 @@ use crate::types::{Instant, ServerId};
 pub struct Alive {
     hears_receiver: bool,
     memory: Memory,
+    pub holds_upgrade: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,14 +30,16 @@ struct Memory {
 impl Alive {
     pub fn encode(self) -> Vec<u8> {
         let numbers = [self.memory.default_limit, self.memory.machine].map(u64::to_le_bytes);
-        [&[u8::from(self.hears_receiver)], numbers.as_flattened()].concat()
+        let [hears, holds] = [self.hears_receiver, self.holds_upgrade].map(|flag| [u8::from(flag)]);
+        [&hears, numbers.as_flattened(), &holds].concat()
     }
 
     /// Ignores trailing bytes, so that later releases can add fields.
     pub fn decode(bytes: &[u8]) -> Option<Alive> {
         let (hears, rest) = bytes.split_first()?;
         let [default_limit, machine] = rest.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
-        Some(Alive { hears_receiver: *hears == 1, memory: Memory { default_limit, machine } })
+        let memory = Memory { default_limit, machine };
+        Some(Alive { hears_receiver: *hears == 1, memory, holds_upgrade: rest.get(16) == Some(&1) })
     }
 }
 
@@ -154,7 +157,10 @@ impl Contacts {
                 std::mem::replace(&mut contact.reported_heard, hears_receiver) != hears_receiver;
             if (has_changed || now >= contact.next_note) && !raft.is_recovering() {
                 contact.next_note = now.after(silence(config) / 5);
-                due.push((*id, Alive { hears_receiver, memory }));
+                due.push((
+                    *id,
+                    Alive { hears_receiver, memory, holds_upgrade: config.holds_upgrade },
+                ));
             }
         }
         due

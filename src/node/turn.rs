@@ -87,7 +87,11 @@ impl Node {
         let is_over_quota = self.backend.enforce_memory_limit(now);
         self.backend.replica.raft_mut().set_disk_space(now, log_space, is_over_quota);
         // Before a handover, which refuses proposals.
-        self.backend.members.raise_command_set(&mut self.backend.replica, now);
+        self.backend.members.raise_command_set(
+            &self.backend.config,
+            &mut self.backend.replica,
+            now,
+        );
         if self.stopping.has_begun()
             || self.backend.snapshots.is_loading_full(&self.backend.replica)
         {

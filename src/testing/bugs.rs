@@ -225,6 +225,8 @@ mutations! {
         "A write is refused although a deletion that was pipelined before it frees memory.",
     LeaseCountsOutage = "lease-counts-outage":
         "A lease counts down during an outage.",
+    RaisesBeforeHoldIsKnown = "raises-before-hold-is-known":
+        "A leader activates a command set before a member has reported whether it holds the upgrade.",
 }
 
 #[cfg(feature = "testing")]

@@ -2,12 +2,14 @@
 
 import hashlib
 import random
+import subprocess
 import threading
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from harness import BIN, KIB, SMALL_LOG, Node, ReplyError, wait_for
+from harness import BIN, KIB, SMALL_LOG, TIMEOUT_S, Node, ReplyError, wait_for
 from keyspace import HOUR_MS, TYPES, add, dump, run, select
 from payloads import seal, string
 from test_differential import Generator
@@ -258,6 +260,133 @@ def test_rolling_upgrade_under_load(new_cluster, old_bin, cleanup):
     assert states[0] == states[1] == states[2]
     assert new_command_set == NEW_COMMAND_SET
     assert new_command_set > old_command_set, "the upgrade activated no new command set"
+
+
+HOLD = {"RAFTKV_UPGRADE_HOLD": "true"}
+
+
+def restart(cluster, node, binaries):
+    """Unlike `upgrade`, this does not expect the command set to rise."""
+    node.stop()
+    node.bin = binaries
+    node.start()
+    for each in cluster.nodes:
+        each.wait_healthy()
+
+
+def finalize(node):
+    command = [BIN / "rkv-cli", "-c", node.address, "raft", "finalize"]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    return result.returncode, result.stdout + result.stderr
+
+
+def command_sets(cluster):
+    return {node.info()["raft_command_set"] for node in cluster.nodes}
+
+
+@pytest.mark.slow
+def test_held_upgrade_is_taken_back_under_load(new_cluster, old_bin, cleanup):
+    cluster = new_cluster(3, SMALL_LOG, old_bin).start()
+    first, second, third = cluster.nodes
+    old_sets = command_sets(cluster)
+    load = Load(cluster)
+    cleanup.callback(load.stop)
+    load.advance()
+
+    for node in cluster.nodes:
+        node.env = HOLD
+        restart(cluster, node, BIN)
+    assert first.info()["raft_upgrade_held_by"] == "1,2,3"
+    # Every node gets a log and a snapshot that the new release has written.
+    for leader, follower in ((first, second), (third, first)):
+        leader.lead()
+        load.advance()
+        transfer_snapshot(leader, follower)
+    cluster.kill()
+    for node in cluster.nodes:
+        node.start()
+    load.advance()
+    assert command_sets(cluster) == old_sets
+
+    # The old release starts with the same file and the same environment.
+    for node in cluster.nodes:
+        restart(cluster, node, old_bin)
+        node.lead()
+        load.advance()
+    load.stop()
+    for node in cluster.nodes:
+        load.check(node)
+    states = [node.call("KRANGE", "", "", "VALUES")[1] for node in cluster.nodes]
+    assert states[0] == states[1] == states[2]
+    assert command_sets(cluster) == old_sets
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_holder_last", [False, True])
+def test_one_member_holds_an_upgrade_until_it_is_finalized(new_cluster, old_bin, is_holder_last):
+    cluster = new_cluster(3, SMALL_LOG, old_bin).start()
+    first, second, third = cluster.nodes
+    first.call("SET", "key", "value")
+    old_sets = command_sets(cluster)
+    holder = third if is_holder_last else second
+    holder.env = HOLD
+    restart(cluster, first, BIN)
+    restart(cluster, second, BIN)
+    first.lead()
+    code, output = finalize(first)
+    assert code == 1
+    assert "node 3 does not support command set" in output
+    assert "nothing was changed" in output
+
+    restart(cluster, third, BIN)
+    wait_for("the hold", lambda: first.info()["raft_upgrade_held_by"] == holder.id)
+    holder.kill()
+    code, output = finalize(first)
+    assert code == 1
+    assert f"node {holder.id}" in output
+    assert "nothing was changed" in output
+    holder.start()
+    holder.wait_healthy()
+    time.sleep(1)
+    assert command_sets(cluster) == old_sets
+
+    assert finalize(first) == (
+        0,
+        f"command set {NEW_COMMAND_SET} is active on every node; the upgrade is final\n",
+    )
+    assert command_sets(cluster) == {NEW_COMMAND_SET}
+    # The variable is still set, and must not keep the node out.
+    restart(cluster, holder, BIN)
+    assert holder.call("GET", "key") == b"value"
+    assert holder.info()["raft_upgrade_held_by"] == "-"
+    assert "already active" in finalize(holder)[1]
+
+
+@pytest.mark.slow
+def test_single_node_holds_its_upgrade(new_cluster, old_bin):
+    cluster = new_cluster(1, SMALL_LOG, old_bin).start()
+    (node,) = cluster.nodes
+    node.call("SET", "key", "old")
+    old_sets = command_sets(cluster)
+    node.env = HOLD
+    restart(cluster, node, BIN)
+    node.call("SET", "key", "new")
+    node.save()
+    restart(cluster, node, old_bin)
+    assert (node.call("GET", "key"), command_sets(cluster)) == (b"new", old_sets)
+
+
+def test_new_cluster_ignores_the_hold_and_an_invalid_value_is_refused(new_cluster):
+    (node,) = new_cluster(1).nodes
+    node.env = {"RAFTKV_UPGRADE_HOLD": "ture"}
+    node.start()
+    assert node.process.wait(TIMEOUT_S) == 2
+    assert "expected true or false" in node.log.read_text()
+    node.env = HOLD
+    node.start()
+    node.wait_healthy()
+    assert node.call("CONFIG", "GET", "upgrade-hold") == [b"upgrade-hold", b"yes"]
+    assert finalize(node) == (0, f"command set {NEW_COMMAND_SET} is already active on every node\n")
 
 
 @pytest.mark.slow

@@ -9,11 +9,16 @@ use bytes::Bytes;
 use raftkv::config::{Config, Overrides};
 use raftkv::kv::command_set::{self, Build, THIS};
 use raftkv::node::{Effect, Input, Node};
+use raftkv::proto::admin::{AdminId, encode_args};
+use raftkv::proto::args::{Args, push_arg};
 use raftkv::proto::entry::{Entry, EntryKind};
-use raftkv::proto::hello::Refusal;
+use raftkv::proto::hello::{Hello, Refusal};
+use raftkv::proto::message::{Envelope, Message, Packet};
+use raftkv::proto::snapshot::SnapshotHeader;
 use raftkv::raft::membership::Member;
 use raftkv::types::{
-    ClusterId, ClusterTime, CommandSet, Instant, LogIndex, ServerId, Term, WallClock,
+    Boot, ClusterId, ClusterTime, CommandSet, Instant, LogIndex, Revision, ServerId, SnapshotId,
+    Term, WallClock,
 };
 
 use super::fixtures::{self, config_text, membership_entry, recovered};
@@ -100,9 +105,78 @@ fn leader_activates_the_newest_command_set_that_an_older_member_supports() {
     for (second, known) in [(3, CommandSet(3)), (5, CommandSet(4)), (7, THIS.known)] {
         let hello = node(2, Build { known, newer: NEWER }, 2, None).hello_to(ServerId(1));
         leader.judge_hello(Instant(second * 1_000_000_000), &hello).unwrap();
+        if known == THIS.known {
+            receive_alive(&mut leader, &hello, second, false);
+        }
         run(&mut leader, second);
         assert_eq!(leader.machine().command_set(), known);
     }
+}
+
+/// Passes the leader an `alive` note from the sender of `hello`.
+fn receive_alive(leader: &mut Node, hello: &Hello, second: u64, holds_upgrade: bool) {
+    let mut args = Vec::new();
+    push_arg(&mut args, b"alive");
+    push_arg(&mut args, &[&[1][..], &[0; 16], &[u8::from(holds_upgrade)]].concat());
+    let (id, words) = (AdminId { boot: Boot::ZERO, number: 0 }, encode_args(Args::new(2, &args)));
+    let envelope = Envelope {
+        cluster: ClusterId::from_name(&hello.cluster),
+        from: hello.sender,
+        from_incarnation: hello.sender_incarnation,
+        to: ServerId(1),
+        to_incarnation: leader.status().incarnation,
+    };
+    let packet = Packet { envelope, message: Message::Admin { id, term: Term::ZERO, words } };
+    leader.handle(Instant(second * 1_000_000_000), Input::Receive { packet }, &mut Vec::new());
+}
+
+#[test]
+fn leader_upgrades_only_after_a_member_has_reported_that_it_holds_nothing() {
+    let mut leader = node(1, THIS, 2, Some(CommandSet(4)));
+    run(&mut leader, 1);
+    let hello = node(2, THIS, 2, Some(CommandSet(4))).hello_to(ServerId(1));
+    let held = CommandSet(4);
+    // Whether the member connects again, what it then reports, and the resulting version.
+    let steps = [
+        (true, None, held),
+        (false, Some(true), held),
+        (true, None, held),
+        (false, Some(false), THIS.known),
+    ];
+    for (second, (connects, holds, in_force)) in (3..).step_by(2).zip(steps) {
+        if connects {
+            leader.judge_hello(Instant(second * 1_000_000_000), &hello).unwrap();
+        }
+        holds.inspect(|holds| receive_alive(&mut leader, &hello, second, *holds));
+        run(&mut leader, second);
+        assert_eq!(leader.machine().command_set(), in_force, "after {second} s");
+    }
+}
+
+#[test]
+fn outdated_build_stops_before_it_loads_a_snapshot_of_a_newer_command_set() {
+    let config = Config::parse(&config_text(1), &Overrides::default()).unwrap();
+    let (cluster, newer) =
+        (ClusterId::from_name(&config.cluster.name), CommandSet(THIS.known.0 + 1));
+    let header = SnapshotHeader {
+        cluster,
+        id: SnapshotId { index: LogIndex(9), term: Term(1) },
+        membership_index: LogIndex(1),
+        membership: membership_entry([member(1)].into_iter(), 1).payload,
+        clock: ClusterTime(1),
+        revision: Revision(1),
+        digest: 0,
+        used_bytes: 0,
+        command_set: newer,
+        gateways: Vec::new(),
+    };
+    let mut recovered = recovered(cluster, 1, Vec::new());
+    (recovered.snapshot, recovered.hard_state.term) = (Some((header, 1000)), Term(1));
+    // Its sections may be unknown, so it must stop although no chunk has been read.
+    let effects = run(&mut Node::recover(&config, recovered, 1, Instant(1_000_000_000)), 1);
+    let is_end =
+        |it: &Effect| matches!(it, Effect::Outdated { in_force, .. } if *in_force == newer);
+    assert!(effects.iter().any(is_end), "{effects:?}");
 }
 
 #[test]

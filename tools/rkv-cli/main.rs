@@ -3,8 +3,8 @@
 //!
 //! This file parses the arguments and runs commands. `render`, `tables` and `paint` format replies,
 //! `stream` handles streaming commands, `raft` waits for membership changes, `save` and `backup`
-//! take backups, `migrate` imports and exports, and `prompt` is the interactive loop. `watch`, `stat`,
-//! `latency`, `bigkeys`, `scan` and `pipe` implement the options of those names.
+//! take backups, `migrate` imports and exports, and `prompt` is the interactive loop. `watch`,
+//! `stat`, `latency`, `bigkeys`, `scan` and `pipe` implement the options of those names.
 //! `raftkv::client` decides which commands are safe to resend.
 
 #[macro_use]
@@ -15,6 +15,7 @@ mod backup;
 mod bigkeys;
 #[path = "../common/connect.rs"]
 mod connect;
+mod finalize;
 #[path = "../common/generate.rs"]
 mod generate;
 mod input;
@@ -70,6 +71,7 @@ Examples:
   rkv-cli -c 10.0.0.1:7101,10.0.0.2:7101,10.0.0.3:7101 INCR visits
   rkv-cli RAFT NODES                     list the members and the leader
   rkv-cli RAFT ADD 4 10.0.0.4:7201 10.0.0.4:7101    add a member and wait until it votes
+  rkv-cli RAFT FINALIZE                  end the hold on an upgrade, and make it final
   rkv-cli snapshot save FILE             back up a running cluster; restore with
                                          raftkvd snapshot restore FILE. Without a majority, --stale
                                          saves the node's local state
@@ -409,6 +411,11 @@ fn run(arguments: Arguments, command: &[Vec<u8>], options: Options) -> io::Resul
         Ok(migrate::run(&options, command, arguments.connect.db))
     } else if backup::handles(command) {
         Ok(backup::run(&options, command, &arguments.connect))
+    } else if finalize::handles(command) {
+        match finalize::run(client, &options) {
+            Ok(text) => writeln!(io::stdout(), "{text}").map(|()| Outcome::Done),
+            Err(error) => writeln!(io::stderr(), "rkv-cli: {error}").map(|()| Outcome::Failed),
+        }
     } else if !command.is_empty() {
         session.run(command)
     } else if is_prompt {

@@ -56,9 +56,14 @@ pub struct Settings {
     pub(crate) drain: Duration,
     /// Redis clients get `LOADING` in place of `CLUSTERDOWN`.
     pub(crate) reports_loading: bool,
-    /// The data directory was prepared for a restore, so this node must not help bootstrap a cluster.
+    /// The data directory was prepared for a restore, so this node must not help bootstrap a
+    /// cluster.
     #[doc(hidden)]
     pub awaits_restore: bool,
+    /// This node keeps the cluster at its command set. It has no key in node.toml, because the
+    /// previous release would refuse such a file, and going back to that release is its purpose.
+    #[doc(hidden)]
+    pub holds_upgrade: bool,
 }
 
 impl Settings {
@@ -144,6 +149,7 @@ impl From<Config> for Settings {
             drain: Duration::ZERO,
             reports_loading: false,
             awaits_restore: false,
+            holds_upgrade: false,
             config,
             slowlog_threshold_us: 10_000,
             slowlog_max_len: limits::SLOWLOG_DEFAULT,

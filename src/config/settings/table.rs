@@ -514,6 +514,23 @@ pub(super) static TABLE: &[Setting] = &[
         }),
         help: "The `LATENCY` sampling threshold in milliseconds. 0 disables it.",
     },
+    Setting {
+        key: None,
+        parameter: Some(Parameter {
+            name: "upgrade-hold",
+            show: |s| if s.holds_upgrade { "yes" } else { "no" }.to_owned(),
+            assign: Some(|s, value| {
+                s.holds_upgrade = match &value.to_ascii_lowercase()[..] {
+                    b"yes" => true,
+                    b"no" => false,
+                    _ => return Err("argument must be 'yes' or 'no'"),
+                };
+                Ok(())
+            }),
+        }),
+        help: "Whether this node [holds an upgrade](UPGRADE.md#keep-the-way-back-open). It starts as \
+               `RAFTKV_UPGRADE_HOLD` says.",
+    },
     fixed("appendfsync", |_| "always".to_owned()),
     fixed("appendonly", |_| "yes".to_owned()),
     fixed("databases", |_| limits::DATABASES.to_string()),

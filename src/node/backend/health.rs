@@ -195,6 +195,7 @@ impl Backend {
         if let Some(note) = Alive::decode(note) {
             let was_deaf = self.contacts.is_deaf(from);
             self.contacts.receive(from, note);
+            self.members.note_hold(from, note.holds_upgrade);
             if self.contacts.is_deaf(from) != was_deaf {
                 self.health.check_soon();
             }

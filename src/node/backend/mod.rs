@@ -165,6 +165,7 @@ impl Backend {
                 command_set: self.replica.machine().command_set(),
                 known_command_set: self.replica.known_command_set(),
                 awaited_for_upgrade: self.members.awaited_for_upgrade(&self.replica),
+                holding_upgrade: self.members.holding_upgrade(&self.config, &self.replica),
                 lineage: self.members.lineage(),
                 cluster_time: self.replica.unix_time(now),
                 clock_skew_ms: self.replica.clock_skew_ms(now),

@@ -2,12 +2,18 @@
 //!
 //! Each node announces its newest version in the handshake. The leader raises the version in force
 //! to the newest that every member supports, and older nodes are refused from then on.
+//!
+//! That step cannot be taken back, so any one member can hold it. The handshake has no field for
+//! this, so a member reports its hold in its `alive` notes. After each handshake the leader
+//! therefore waits for such a note. A hold is remembered while its member is down. A new cluster
+//! ignores holds, because it has no earlier release to return to.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use super::Members;
+use crate::config::Settings;
 use crate::kv::versions;
 use crate::node::replica::Replica;
 use crate::proto::entry::EntryKind;
@@ -19,10 +25,18 @@ use crate::types::{CommandSet, Incarnation, Instant, LogIndex, ServerId, Term};
 /// The state of the version negotiation.
 #[derive(Default, Debug)]
 pub struct Versions {
-    /// Each peer's data directory and newest supported version, from its last handshake.
-    announced: BTreeMap<ServerId, (Incarnation, CommandSet)>,
+    announced: BTreeMap<ServerId, Announced>,
     /// The term and index of the entry with which this node, as leader, raised the version.
     raised: Option<(Term, LogIndex)>,
+}
+
+/// What a peer has reported in its last handshake, and since then.
+#[derive(Clone, Copy, Debug)]
+struct Announced {
+    incarnation: Incarnation,
+    newest: CommandSet,
+    /// `None` until its first `alive` note.
+    holds_upgrade: Option<bool>,
 }
 
 impl Members {
@@ -30,8 +44,34 @@ impl Members {
     pub(super) fn note_version(&mut self, hello: &Hello) {
         let known_peers = &self.known_peers;
         self.versions.announced.retain(|peer, _| known_peers.contains_key(peer));
-        let announced = (hello.sender_incarnation, hello.command_set);
+        let (incarnation, newest) = (hello.sender_incarnation, hello.command_set);
+        let announced = Announced { incarnation, newest, holds_upgrade: None };
         self.versions.announced.insert(hello.sender, announced);
+    }
+
+    /// Records whether a peer holds the upgrade.
+    pub fn note_hold(&mut self, peer: ServerId, holds_upgrade: bool) {
+        if let Some(announced) = self.versions.announced.get_mut(&peer) {
+            announced.holds_upgrade = Some(holds_upgrade);
+        }
+    }
+
+    /// The members that are known to keep the cluster from this node's newest version on purpose.
+    pub fn holding_upgrade(&self, config: &Settings, replica: &Replica) -> Vec<ServerId> {
+        let members = replica.raft().membership().members().iter().map(|member| member.id);
+        let holds = |id: &ServerId| self.holds_upgrade(config, replica, *id) == Some(true);
+        members.filter(|id| !replica.has_newest_command_set() && holds(id)).collect()
+    }
+
+    /// Whether a member holds the upgrade, or `None` if it has not reported that yet.
+    fn holds_upgrade(&self, config: &Settings, replica: &Replica, id: ServerId) -> Option<bool> {
+        if id == self.identity.server {
+            return Some(config.holds_upgrade);
+        }
+        let announced = self.versions.announced.get(&id)?;
+        // Releases before command set 5 have no hold, and the oldest ones send no notes.
+        let is_older = announced.newest < replica.known_command_set().min(CommandSet::FIFTH);
+        announced.holds_upgrade.or(is_older.then_some(false))
     }
 
     /// The members that have not announced support for this node's newest version.
@@ -44,17 +84,18 @@ impl Members {
 
     /// The newest version that a member is known to support.
     fn supported_by(&self, replica: &Replica, member: &Member) -> CommandSet {
-        let announced = match member.id == self.identity.server {
-            true => Some((self.identity.incarnation, replica.known_command_set())),
-            false => self.versions.announced.get(&member.id).copied(),
-        };
-        let current = announced.filter(|(incarnation, _)| *incarnation == member.incarnation);
-        current.map_or(CommandSet(0), |(_, known)| known)
+        if member.id == self.identity.server {
+            let is_admitted = self.identity.incarnation == member.incarnation;
+            return if is_admitted { replica.known_command_set() } else { CommandSet(0) };
+        }
+        let announced = self.versions.announced.get(&member.id);
+        let current = announced.filter(|announced| announced.incarnation == member.incarnation);
+        current.map_or(CommandSet(0), |announced| announced.newest)
     }
 
-    /// On the leader, raises the version in force to the newest that every member supports. A member
-    /// that is added meanwhile without that support is refused like any outdated node.
-    pub fn raise_command_set(&mut self, replica: &mut Replica, now: Instant) {
+    /// On the leader, raises the version in force to the newest that every member supports. A
+    /// member that is added meanwhile without that support is refused like any outdated node.
+    pub fn raise_command_set(&mut self, config: &Settings, replica: &mut Replica, now: Instant) {
         let known = replica.known_command_set();
         if replica.machine().command_set() >= known {
             return;
@@ -74,6 +115,14 @@ impl Members {
             return;
         }
         let members = raft.membership().members().iter();
+        let agrees = |member: &Member| match self.holds_upgrade(config, replica, member.id) {
+            Some(holds) => !holds,
+            None => is_on(Mutation::RaisesBeforeHoldIsKnown),
+        };
+        let is_agreed = members.clone().all(agrees) || is_on(Mutation::RaisesCommandSetAlone);
+        if !is_agreed && !is_new() {
+            return;
+        }
         let common = match is_on(Mutation::RaisesCommandSetAlone) {
             true => known,
             false => members.map(|it| self.supported_by(replica, it)).fold(known, CommandSet::min),

@@ -221,9 +221,10 @@ pub fn raft_section(metrics: &Metrics<'_>) -> String {
     let status = &metrics.status;
     let voters = metrics.members.iter().filter(|peer| peer.member.voter);
     let learners = metrics.members.iter().filter(|peer| peer.member.is_learner());
-    let awaited: Vec<_> =
-        metrics.raft.awaited_for_upgrade.iter().map(ServerId::to_string).collect();
-    let awaited = if awaited.is_empty() { "-".to_owned() } else { awaited.join(",") };
+    let list = |ids: &[ServerId]| match ids {
+        [] => "-".to_owned(),
+        _ => ids.iter().map(ServerId::to_string).collect::<Vec<_>>().join(","),
+    };
     lines(&[
         ("raft_role", status.role.name().to_owned()),
         ("raft_node_id", status.server.to_string()),
@@ -240,7 +241,8 @@ pub fn raft_section(metrics: &Metrics<'_>) -> String {
         ("raft_applied_index", status.last_applied.to_string()),
         ("raft_command_set", metrics.raft.command_set.to_string()),
         ("raft_command_set_known", metrics.raft.known_command_set.to_string()),
-        ("raft_command_set_awaits", awaited),
+        ("raft_command_set_awaits", list(&metrics.raft.awaited_for_upgrade)),
+        ("raft_upgrade_held_by", list(&metrics.raft.holding_upgrade)),
         ("raft_lineage", format!("{:016x}", metrics.raft.lineage.0)),
         ("raft_incarnation", status.incarnation.to_string()),
         ("raft_boot", metrics.identity.boot.to_string()),

@@ -100,6 +100,8 @@ pub struct RaftMetrics<'a> {
     pub known_command_set: CommandSet,
     /// Members that have not announced support for `known_command_set`.
     pub awaited_for_upgrade: Vec<ServerId>,
+    /// Members that keep the cluster from `known_command_set` on purpose.
+    pub holding_upgrade: Vec<ServerId>,
     pub lineage: Lineage,
     pub cluster_time: ClusterTime,
     /// This node's wall clock minus `cluster_time`.

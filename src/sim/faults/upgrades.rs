@@ -2,7 +2,8 @@
 //!
 //! Only one command set version exists so far, so two ordinary commands are treated as new. The
 //! *known-commands* invariant requires that a version activates only once every member supports it,
-//! and that its commands are not logged before then.
+//! and that its commands are not logged before then. In some runs one member holds the upgrade
+//! until the faults end, and no version may be activated while it does.
 //!
 //! A separate RNG derived from the seed keeps runs without these faults unchanged.
 
@@ -12,9 +13,10 @@ use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use crate::kv::versions::{Build, THIS};
+use crate::proto::entry::EntryKind;
 use crate::sim::script::{Fault, Kind, Script, Settings};
 use crate::sim::world::{Event, World};
-use crate::types::{CommandSet, ServerId};
+use crate::types::{CommandSet, LogIndex, ServerId};
 
 /// Makes this module's RNG independent of the others derived from the same seed.
 const SALT: u64 = 0x0bad_5eed_0b1d_5eed;
@@ -22,6 +24,9 @@ const SALT: u64 = 0x0bad_5eed_0b1d_5eed;
 /// One seed in this many runs two versions side by side.
 const UPGRADES_IN: u64 = 7;
 const UPGRADES_AT: u64 = 3;
+/// In one of this many such runs, a member holds the upgrade.
+const HOLDS_IN: u64 = 3;
+const HOLDS_AT: u64 = 2;
 
 /// The workload's commands that require the newer build.
 const NEWER: &[(&str, CommandSet)] = &[("append", CommandSet(2)), ("cas", CommandSet(2))];
@@ -80,6 +85,36 @@ fn is_never_upgraded(seed: u64, settings: &Settings, machine: u64) -> bool {
 }
 
 impl World {
+    /// Whether this machine holds the upgrade now, if it runs the newer build.
+    pub(crate) fn holds_upgrade(&self, id: ServerId) -> bool {
+        let (run, settings) = (self.script.seed / UPGRADES_IN, &self.script.settings);
+        let is_holder = run % HOLDS_IN == HOLDS_AT && id.0 == 1 + run / HOLDS_IN % settings.nodes;
+        settings.upgrades > 0
+            && is_holder
+            && !self.is_healing
+            && self.servers[&id].build.known == NEW.known
+    }
+
+    /// Checks a leader that has appended the entry for the newer version.
+    pub(crate) fn check_hold(&self, leader: ServerId) {
+        let raft = self.node(leader).expect("it has just had a turn").raft();
+        let kind = |index| raft.log().entry(LogIndex(index)).map(|entry| entry.kind);
+        let indexes = 1..=raft.log().last_index().0;
+        let Some(raised) = indexes.rev().find(|it| kind(*it) == Some(EntryKind::CommandSet)) else {
+            return;
+        };
+        // A cluster that has not taken a command yet ignores holds.
+        let is_new = (1..raised).all(|it| kind(it).is_some_and(|kind| kind != EntryKind::Batch));
+        let members =
+            raft.membership_at(LogIndex(raised)).into_iter().flat_map(|it| it.1.members());
+        for id in members.map(|member| member.id).filter(|id| self.servers.contains_key(id)) {
+            assert!(
+                is_new || !self.holds_upgrade(id),
+                "known-commands: n{leader} activates a version while n{id} holds the upgrade"
+            );
+        }
+    }
+
     /// Adds a spare with the old build, and slows all disks, while the leader's entry for the newer
     /// version is still uncommitted. A spare added any later would be refused in the handshake and
     /// never receive such a log.

@@ -30,6 +30,7 @@ const PART_BYTES: usize = 2048;
 impl World {
     /// Starts a node from its disk.
     pub fn start(&mut self, id: ServerId) {
+        let holds_upgrade = self.holds_upgrade(id);
         if self.sleeps_until > self.now {
             let pause = self.sleeps_until.since(self.now);
             return self.schedule(pause, Event::Start { server: id });
@@ -140,6 +141,7 @@ impl World {
                 .of_build(server.build);
         node.set_script_timer(scripts::SETTINGS.timer);
         node.set_part_bytes(PART_BYTES);
+        node.set_upgrade_hold(holds_upgrade);
         let limit = coordinators::memory_limit(self.script.seed, &self.script.settings);
         limit.filter(|_| !self.is_healing).inspect(|limit| node.set_max_memory(*limit));
         self.checkers.set_build(id, server.build);

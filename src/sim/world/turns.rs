@@ -123,6 +123,7 @@ impl World {
             *self.fault_counts.entry(name).or_default() += times;
         }
         if raises && !self.is_healing {
+            self.check_hold(id);
             self.add_outdated_spare(id);
         }
     }

@@ -1,0 +1,95 @@
+//! `RAFT FINALIZE`: ends the hold on an upgrade, and waits until the new command set is active.
+//!
+//! A hold is a setting of each node, so this tool changes it on every member that has one. It
+//! changes nothing unless every member runs the new release and can be reached. Otherwise the
+//! upgrade could become irreversible later, at a moment that the operator has not chosen.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use raftkv::client::{Client, Options};
+use raftkv::proto::reply_decoder::Value;
+
+use crate::connect::connector;
+
+const POLL_PAUSE: Duration = Duration::from_millis(50);
+
+pub fn handles(args: &[Vec<u8>]) -> bool {
+    matches!(args, [raft, name] if raft.eq_ignore_ascii_case(b"raft") && name.eq_ignore_ascii_case(b"finalize"))
+}
+
+/// A member's view of the upgrade, from `INFO raft`.
+struct Versions {
+    active: u64,
+    newest: u64,
+}
+
+fn text(client: &mut Client, command: &[&str]) -> Result<String> {
+    match client.command(command)? {
+        Value::Bulk(bytes) | Value::Text(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
+        other => bail!("unexpected reply to {}: {other:?}", command.join(" ")),
+    }
+}
+
+fn versions(id: &str, client: &mut Client) -> Result<Versions> {
+    let info = text(client, &["INFO", "raft"]).map_err(|error| anyhow!("node {id}: {error}"))?;
+    let fields: BTreeMap<_, _> = info.lines().filter_map(|line| line.split_once(':')).collect();
+    let is_right = fields.get("raft_node_id") == Some(&id);
+    ensure!(is_right, "{} is not node {id}, whose address it is", client.endpoint());
+    let number = |name| fields.get(name)?.parse().ok();
+    let both = number("raft_command_set").zip(number("raft_command_set_known"));
+    let (active, newest) = both.with_context(|| format!("node {id} reports no command set"))?;
+    Ok(Versions { active, newest })
+}
+
+/// A client for each member alone, by ID.
+fn members(client: &mut Client, options: &Options) -> Result<Vec<(String, Client)>> {
+    // A linearizable read first makes the node's list of members current.
+    client.command(&["DBSIZE"])?;
+    let member = |line: &str| {
+        let field = |name| line.split_whitespace().find_map(|field| field.strip_prefix(name));
+        let options = Options { endpoints: vec![field("client=")?.to_owned()], ..options.clone() };
+        Some((field("id=")?.to_owned(), connector().client(options)))
+    };
+    let members: Vec<_> = text(client, &["RAFT", "NODES"])?.lines().filter_map(member).collect();
+    ensure!(!members.is_empty(), "RAFT NODES lists no members");
+    Ok(members)
+}
+
+/// The newest command set, which every member must support, and whether all have activated it.
+fn survey(members: &mut [(String, Client)]) -> Result<(u64, bool)> {
+    let all = members.iter_mut().map(|(id, client)| Ok((versions(id, client)?, &*id)));
+    let all: Vec<_> = all.collect::<Result<_>>()?;
+    let newest = all.iter().map(|(versions, _)| versions.newest).max().unwrap_or_default();
+    if let Some((_, id)) = all.iter().find(|(versions, _)| versions.newest < newest) {
+        bail!("node {id} does not support command set {newest}; upgrade or remove it first");
+    }
+    Ok((newest, all.iter().all(|(versions, _)| versions.active == newest)))
+}
+
+/// Returns the line to print.
+pub fn run(client: &mut Client, options: &Options) -> Result<String> {
+    let unchanged = |error| anyhow!("{error}; nothing was changed");
+    let mut members = members(client, options).map_err(unchanged)?;
+    let (newest, is_active) = survey(&mut members).map_err(unchanged)?;
+    if is_active {
+        return Ok(format!("command set {newest} is already active on every node"));
+    }
+    let unfinished =
+        |error| anyhow!("{error}; the upgrade may still become final, so run RAFT FINALIZE again");
+    for (id, member) in &mut members {
+        let ended = member.command(&["CONFIG", "SET", "upgrade-hold", "no"]);
+        ended.map_err(|error| unfinished(anyhow!("node {id}: {error}")))?;
+    }
+    let deadline = Instant::now() + options.retry_timeout;
+    while !survey(&mut members).map_err(unfinished)?.1 {
+        if Instant::now() >= deadline {
+            return Err(unfinished(anyhow!(
+                "command set {newest} is not active on every node yet"
+            )));
+        }
+        std::thread::sleep(POLL_PAUSE);
+    }
+    Ok(format!("command set {newest} is active on every node; the upgrade is final"))
+}
