@@ -37,6 +37,8 @@ pub mod storage;
 pub mod backup;
 #[doc(hidden)]
 pub mod driver;
+#[doc(hidden)]
+pub mod failover;
 
 pub mod client;
 #[doc(hidden)]

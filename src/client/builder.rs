@@ -179,7 +179,7 @@ impl Connector {
     /// A client that connects through this connector.
     pub fn client(&self, options: Options) -> Client {
         let mut client = Client::new(options);
-        client.connector = self.clone();
+        client.setup.connector = self.clone();
         client
     }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::command::encode_command;
-use super::error::LinkError;
+use crate::failover::LinkError;
 use crate::proto::frame::{
     self, ClientTag, FLAG_IN_SESSION, FLAG_MORE, FrameDecoder, FrameKind, SessionMark, encode_frame,
 };
@@ -25,14 +25,6 @@ pub enum Wire {
     Frames,
     /// Plain RESP, which works with any Redis server.
     Text,
-}
-
-/// Whether `text` is of the form `host:port`.
-pub fn is_endpoint(text: &str) -> bool {
-    let Some((host, port)) = text.rsplit_once(':') else {
-        return false;
-    };
-    !host.is_empty() && port.parse().is_ok_and(|port: u16| port > 0)
 }
 
 /// The size of one socket read.

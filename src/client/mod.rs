@@ -8,25 +8,24 @@
 //! [`Options::sessions`] is off. A write is then resent only if it was definitely not executed, and
 //! an unknown outcome is returned as [`ClientError::InDoubt`].
 
-mod block;
 mod builder;
 mod command;
 mod connection;
-mod endpoints;
-mod error;
-mod failover;
-mod pipeline;
+mod driver;
+mod options;
 mod request;
-mod session;
+mod setup;
 mod typed;
 
 pub use builder::{BuildError, Builder, Connector};
-pub use command::{encode_command, is_repeatable};
-pub use connection::{Connection, Wire, is_endpoint};
-pub use error::{ClientError, Doubt, ErrorReply, LinkError};
-pub use failover::{Client, Options};
+pub use command::encode_command;
+pub use connection::{Connection, Wire};
+pub use driver::Client;
+pub use options::Options;
 pub use typed::{Change, Watch};
 
+#[doc(inline)]
+pub use crate::failover::{ClientError, Doubt, ErrorReply, LinkError, is_endpoint, is_repeatable};
 #[doc(inline)]
 pub use crate::proto::{
     frame::{FrameError, FrameKind, SessionMark},

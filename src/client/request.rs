@@ -1,23 +1,24 @@
-//! The unit of retry: a command, or a transaction from MULTI to EXEC.
+//! Sends the commands of one call to the client, and receives their replies.
 //!
-//! In a session only the EXEC has a number. MULTI and the queued commands are resent with it on
-//! each connection, and have no effect without it.
+//! A transaction is retried as a unit, and only its EXEC has a session number. MULTI and the queued
+//! commands are resent with it on each connection, and have no effect without it.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use super::block::Block;
-use super::command::{extra_timeout, is_repeatable};
+use super::command::extra_timeout;
 use super::connection::Connection;
-use super::error::{ClientError, ErrorReply, LinkError};
-use super::failover::{Client, check_size, encoded_bytes};
+use super::driver::Client;
+use crate::failover::{Block, ClientError, Command, ErrorReply, LinkError, overtaken};
 use crate::limits;
 use crate::proto::frame::SessionMark;
 use crate::proto::reply_decoder::Value;
 
-/// A command or a whole transaction.
+/// The commands of one call that have no result yet.
 #[derive(Debug)]
 pub(super) enum Request<'a, A> {
     Command(&'a [A]),
+    Pipeline(&'a [Vec<A>]),
     Transaction(&'a [Vec<A>]),
 }
 
@@ -30,41 +31,58 @@ impl<A> Clone for Request<'_, A> {
 
 impl<A> Copy for Request<'_, A> {}
 
-impl<A: AsRef<[u8]>> Request<'_, A> {
-    /// Whether it is safe to execute twice.
-    pub(super) fn is_repeatable(self) -> bool {
+impl<'a, A: AsRef<[u8]>> Request<'a, A> {
+    /// The command at `index`, or `None` for a transaction.
+    fn command(self, index: usize) -> Option<&'a [A]> {
         match self {
-            Request::Command(args) => is_repeatable(args),
-            Request::Transaction(commands) => commands.iter().all(|args| is_repeatable(args)),
+            Request::Command(args) => Some(args),
+            Request::Pipeline(commands) => Some(&commands[index]),
+            Request::Transaction(_) => None,
         }
     }
 
-    /// The extra reply timeout that it needs.
-    pub(super) fn extra_timeout(self) -> Duration {
+    /// Removes the oldest command, which has its result. Returns `None` for a transaction.
+    pub(super) fn pop_command(&mut self) -> Option<&'a [A]> {
+        let args = self.command(0);
+        if let Request::Pipeline(commands) = self {
+            *commands = &commands[1..];
+        }
+        args
+    }
+
+    /// The extra reply timeout of the command at `index`. No command blocks inside a transaction.
+    pub(super) fn extra_timeout(self, index: usize) -> Duration {
+        self.command(index).map_or(Duration::ZERO, extra_timeout)
+    }
+
+    /// For each command in `range`, whether it is a read of a key that a later one writes.
+    pub(super) fn overtaken(self, range: Range<usize>) -> Vec<bool> {
         match self {
-            Request::Command(args) => extra_timeout(args),
-            // No command blocks inside a transaction.
-            Request::Transaction(_) => Duration::ZERO,
+            Request::Pipeline(commands) => overtaken(&commands[range]),
+            _ => vec![false; range.len()],
         }
     }
 
-    /// Buffers it on the connection.
-    pub(super) fn queue(self, mark: Option<SessionMark>, connection: &mut Connection) {
-        match (self, mark) {
-            (Request::Command(args), None) => connection.queue(args),
-            (Request::Command(args), Some(mark)) => connection.queue_in_session(mark, args),
-            (Request::Transaction(commands), mark) => {
-                connection.queue(&["MULTI"]);
-                commands.iter().for_each(|args| connection.queue(args));
-                match mark {
-                    None => connection.queue(&["EXEC"]),
-                    Some(mark) => connection.queue_in_session(mark, &["EXEC"]),
-                }
-            }
+    /// Buffers the command at `index`, or the whole transaction, on the connection.
+    pub(super) fn queue(
+        self,
+        index: usize,
+        mark: Option<SessionMark>,
+        connection: &mut Connection,
+    ) {
+        if let Request::Transaction(commands) = self {
+            connection.queue(&["MULTI"]);
+            commands.iter().for_each(|args| connection.queue(args));
+        }
+        match (self.command(index), mark) {
+            (Some(args), None) => connection.queue(args),
+            (Some(args), Some(mark)) => connection.queue_in_session(mark, args),
+            (None, None) => connection.queue(&["EXEC"]),
+            (None, Some(mark)) => connection.queue_in_session(mark, &["EXEC"]),
         }
     }
 
-    /// Receives its reply. If a command could not be queued, that error is the transaction's reply,
+    /// Receives the next reply. If a command could not be queued, that error is the transaction's reply,
     /// because EXEC's own error does not name the cause.
     ///
     /// # Errors
@@ -94,6 +112,12 @@ fn ends_a_block(args: &[impl AsRef<[u8]>]) -> Option<&'static str> {
     names.into_iter().find(|name| first.eq_ignore_ascii_case(name.as_bytes()))
 }
 
+/// An upper bound for the command's length in RESP.
+fn encoded_bytes(args: &[impl AsRef<[u8]>]) -> usize {
+    // The framing of a bulk string, and the array header, each take at most 25 bytes.
+    25 + args.iter().map(|arg| arg.as_ref().len() + 25).sum::<usize>()
+}
+
 /// The error if the connection's state does not allow a transaction to start.
 fn state_error(block: Block) -> Option<ClientError> {
     let text = match block {
@@ -120,7 +144,7 @@ impl Client {
         &mut self,
         commands: &[Vec<impl AsRef<[u8]>>],
     ) -> Result<Value, ClientError> {
-        if let Some(error) = state_error(self.block) {
+        if let Some(error) = state_error(self.failover.block()) {
             return Err(error);
         }
         if commands.is_empty() {
@@ -130,11 +154,11 @@ impl Client {
             let text = format!("ERR {command} is not allowed in a transaction");
             return Err(ClientError::Reply(ErrorReply { text }));
         }
-        commands.iter().try_for_each(|args| check_size(args))?;
+        commands.iter().try_for_each(|args| Command::new(args).check_size())?;
         let bytes: usize = commands.iter().map(|args| encoded_bytes(args)).sum();
         if bytes > limits::COMMAND_BYTES {
             return Err(ClientError::TooLarge { bytes });
         }
-        self.request(Request::Transaction(commands), None)
+        self.execute(Command::transaction(commands), Request::Transaction(commands))
     }
 }

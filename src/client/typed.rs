@@ -1,8 +1,11 @@
 //! Typed forms of the common commands, and watches that survive failovers.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use super::{Client, ClientError, ErrorReply, Options, Wire};
+use super::connection::after;
+use super::setup::Setup;
+use super::{Client, ClientError, Connection, ErrorReply, LinkError, Options, Wire};
+use crate::failover::{Backoff, Endpoints, Next};
 use crate::limits;
 use crate::proto::reply_decoder::Value;
 use crate::types::Lineage;
@@ -53,11 +56,14 @@ impl Client {
         prefix: impl AsRef<[u8]>,
         after: Option<u64>,
     ) -> Result<Watch, ClientError> {
-        let mut client =
-            self.connector.client(Options { wire: Wire::Text, ..self.options.clone() });
-        client.database.clone_from(&self.database);
+        if self.endpoints().is_empty() {
+            return Err(ClientError::NoEndpoint);
+        }
         let mut watch = Watch {
-            client,
+            options: self.options.clone(),
+            setup: self.setup.clone(),
+            endpoints: Endpoints::new(self.endpoints().to_vec(), Backoff::CLIENT),
+            connection: None,
             prefix: prefix.as_ref().to_vec(),
             after,
             lineage: None,
@@ -89,51 +95,95 @@ pub struct Change {
 /// Yields each change once and in order, and moves to another node when one fails. It ends after
 /// an error, such as `COMPACTED`.
 pub struct Watch {
-    client: Client,
+    options: Options,
+    setup: Setup,
+    endpoints: Endpoints,
+    connection: Option<Connection>,
     prefix: Vec<u8>,
     after: Option<u64>,
     lineage: Option<Lineage>,
     has_failed: bool,
 }
 
+/// Why a node has not accepted a watch.
+enum Failure {
+    /// Another node may accept it.
+    Node(ClientError),
+    /// No node will.
+    Watch(ClientError),
+}
+
 impl Watch {
+    /// Subscribes on the first node that can continue the watch.
     fn subscribe(&mut self) -> Result<(), ClientError> {
-        let give_up = Instant::now() + self.client.options.retry_timeout;
+        let deadline = after(self.options.retry_timeout);
+        let time_left = || deadline.saturating_duration_since(Instant::now());
+        // The failures of this round: nodes that are unreachable, and the last that was not.
+        let (mut attempts, mut failure) = (Vec::new(), None);
+        self.endpoints.restart();
+        loop {
+            let endpoint = self.endpoints.target().to_owned();
+            match self.open(&endpoint) {
+                Err(error) => attempts.push((endpoint, error)),
+                Ok(connection) => {
+                    self.endpoints.reached();
+                    match self.subscribe_on(connection, endpoint) {
+                        Ok(()) => return Ok(()),
+                        Err(Failure::Node(error)) if !time_left().is_zero() => {
+                            failure = Some(error)
+                        }
+                        Err(Failure::Node(error) | Failure::Watch(error)) => return Err(error),
+                    }
+                }
+            }
+            match self.endpoints.failed(time_left()) {
+                Next::Connect => {}
+                Next::Pause(pause) => {
+                    (attempts, failure) = (Vec::new(), None);
+                    std::thread::sleep(pause);
+                }
+                Next::GiveUp => {
+                    return Err(failure.unwrap_or(ClientError::Unreachable { attempts }));
+                }
+            }
+        }
+    }
+
+    fn open(&self, endpoint: &str) -> Result<Connection, LinkError> {
+        let timeout = self.options.connect_timeout;
+        let mut connection = self.setup.connector.open(endpoint, Wire::Text, timeout)?;
+        self.setup.select(&mut connection, timeout).map(|()| connection)
+    }
+
+    fn subscribe_on(
+        &mut self,
+        mut connection: Connection,
+        endpoint: String,
+    ) -> Result<(), Failure> {
         let mut command = vec![b"KWATCH".to_vec(), self.prefix.clone()];
         command
             .extend(self.after.iter().flat_map(|after| ["FROM".into(), after.to_string().into()]));
-        loop {
-            self.client.connect_until(give_up)?;
-            let timeout = self.client.options.reply_timeout;
-            // Only the framed handshake names the history that revisions belong to.
-            let framed = self.client.connector.open(self.client.endpoint(), Wire::Frames, timeout);
-            let connection = self.client.connection.as_mut().expect("just connected");
-            let error = match framed
-                .and_then(|framed| Ok((framed.lineage, connection.call(&command, timeout)?)))
+        let timeout = self.options.reply_timeout;
+        // Only the framed handshake names the history that revisions belong to.
+        let framed = self.setup.connector.open(&endpoint, Wire::Frames, timeout);
+        match framed.and_then(|framed| Ok((framed.lineage, connection.call(&command, timeout)?))) {
+            Ok((lineage, Value::Integer(revision)))
+                if self.lineage.is_none_or(|own| own == lineage) =>
             {
-                Ok((lineage, Value::Integer(revision)))
-                    if self.lineage.is_none_or(|own| own == lineage) =>
-                {
-                    self.lineage = Some(lineage).filter(|lineage| *lineage != Lineage::ZERO);
-                    self.after = Some(revision as u64);
-                    return Ok(());
-                }
-                Ok((_, Value::Error(text))) => match (ErrorReply { text }) {
-                    reply if reply.is_retryable() => ClientError::Reply(reply),
-                    reply => return Err(ClientError::Reply(reply)),
-                },
-                Ok(_) => ClientError::Reply(ErrorReply {
-                    text: "ERR this server belongs to another cluster than the watch".to_owned(),
-                }),
-                Err(error) => ClientError::Unreachable {
-                    attempts: vec![(self.client.endpoint().to_owned(), error)],
-                },
-            };
-            if Instant::now() >= give_up {
-                return Err(error);
+                self.lineage = Some(lineage).filter(|lineage| *lineage != Lineage::ZERO);
+                (self.after, self.connection) = (Some(revision as u64), Some(connection));
+                Ok(())
             }
-            self.client.abandon();
-            std::thread::sleep(Duration::from_millis(50));
+            Ok((_, Value::Error(text))) => Err(match (ErrorReply { text }) {
+                reply if reply.is_retryable() => Failure::Node(ClientError::Reply(reply)),
+                reply => Failure::Watch(ClientError::Reply(reply)),
+            }),
+            Ok(_) => Err(Failure::Node(ClientError::Reply(ErrorReply {
+                text: "ERR this server belongs to another cluster than the watch".to_owned(),
+            }))),
+            Err(error) => {
+                Err(Failure::Node(ClientError::Unreachable { attempts: vec![(endpoint, error)] }))
+            }
         }
     }
 
@@ -141,7 +191,7 @@ impl Watch {
         loop {
             let silent_at = Instant::now() + 3 * limits::WATCH_MARK_INTERVAL;
             if let Some(Ok(Value::Array(message))) =
-                self.client.connection.as_mut().map(|connection| connection.receive(silent_at))
+                self.connection.as_mut().map(|connection| connection.receive(silent_at))
                 && let [_, _, Value::Bulk(event), Value::Integer(revision), ..] = &message[..]
                 && event != b"compacted"
             {
@@ -158,7 +208,8 @@ impl Watch {
                     });
                 }
             } else {
-                self.client.abandon();
+                self.connection = None;
+                self.endpoints.advance();
                 self.subscribe()?;
             }
         }

@@ -15,7 +15,7 @@ const LAYERS: [(&[&str], bool); 7] = [
     (&["proto", "config"], true),
     (&["raft", "kv", "sys", "tls"], false),
     (&["node", "storage"], false),
-    (&["driver", "backup"], false),
+    (&["driver", "backup", "failover"], false),
     (&["event_loop", "sim", "client"], false),
     (&["main", "daemon", "tools"], true),
 ];
@@ -26,7 +26,7 @@ const KV_ORDER: &str = "unsupported error glob engine rng state dispatch acl scr
                         compat";
 
 /// The modules that make decisions, and so must behave the same in the simulator.
-const PURE: [&str; 4] = ["raft", "kv", "node", "proto"];
+const PURE: [&str; 5] = ["raft", "kv", "node", "proto", "failover"];
 
 /// The modules of std that a pure module must not name, each with its exempt value types.
 const OUTSIDE: [(&str, &[&str]); 5] = [

@@ -337,7 +337,8 @@ fn is_shutdown(args: &[Vec<u8>]) -> bool {
 }
 
 /// `snapshot save FILE`
-fn run_save(wanted: Result<save::Save, String>, options: &Options) -> ExitCode {
+fn run_save(wanted: Result<save::Save, save::UsageError>, options: &Options) -> ExitCode {
+    let wanted = wanted.map_err(anyhow::Error::from);
     let wanted = wanted.and_then(|wanted| Ok((Location::parse(wanted.file.as_os_str())?, wanted)));
     let (problem, outcome) = match wanted {
         Err(usage) => (usage, Outcome::BadUsage),

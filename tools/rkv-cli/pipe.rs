@@ -1,16 +1,17 @@
 //! `--pipe`: bulk loading with pipelined commands from stdin.
 //!
 //! The input is RESP arrays or inline commands, as on a node's client port. Replies are only
-//! counted. If a connection breaks, commands that may have executed are counted as in doubt and not
-//! resent, and unsent commands go to the next node. Memory use is a few MiB.
+//! counted. If a connection breaks, the client resends what it safely can. Other commands that may
+//! have executed are counted as in doubt, and unsent ones go to the next node. Memory use is a few
+//! MiB.
 
 use std::io::{self, IsTerminal, Read, Write};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use raftkv::client::{Client, ClientError};
+use raftkv::failover::{BulkLoad, LoadEnd};
 use raftkv::proto::args::Args;
 use raftkv::proto::reply::Reply;
-use raftkv::proto::reply_decoder::Value;
 use raftkv::proto::resp::{Decoded, ProtocolError, RequestDecoder};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::fstat;
@@ -28,6 +29,15 @@ const CHUNK_BYTES: usize = 4 * 1024 * 1024;
 const SHOWN: u64 = 10;
 
 type Command = Vec<Vec<u8>>;
+
+/// Why the rest of the input cannot be read as commands.
+#[derive(Debug, thiserror::Error)]
+enum InputError {
+    #[error("line {line}: the input ends within a command")]
+    Truncated { line: usize },
+    #[error("line {line}: {}", problem(*error))]
+    Invalid { line: usize, error: ProtocolError },
+}
 
 /// Counts of the commands' outcomes.
 #[derive(Clone, Copy, Default, Debug)]
@@ -75,8 +85,7 @@ pub fn run(client: &mut Client, output: OutputFormat) -> io::Result<Outcome> {
         waiting: Vec::new(),
         waiting_bytes: 0,
         tally: Tally::default(),
-        is_aborted: false,
-        refused_attempts: 0,
+        bulk: BulkLoad::default(),
         lines: Vec::new(),
         line: 1,
         command_line: 1,
@@ -104,10 +113,8 @@ struct Load<'a> {
     waiting: Vec<Command>,
     waiting_bytes: usize,
     tally: Tally,
-    /// Every node is unreachable or refuses commands, so no more input is read.
-    is_aborted: bool,
-    /// Consecutive attempts in which nothing was executed because of retryable errors.
-    refused_attempts: u32,
+    /// Decides which commands are submitted again, and when no more input is read.
+    bulk: BulkLoad,
     bar: Option<ProgressBar>,
     /// The first line of each waiting command.
     lines: Vec<usize>,
@@ -124,7 +131,7 @@ impl Load<'_> {
         &mut self,
         input: &mut impl Read,
         has_more: impl Fn() -> bool,
-    ) -> io::Result<Result<(), String>> {
+    ) -> io::Result<Result<(), InputError>> {
         let mut decoder = RequestDecoder::new();
         let mut buffer = vec![0; READ_BYTES];
         let mut total = 0;
@@ -135,7 +142,7 @@ impl Load<'_> {
             if count == 0 {
                 break;
             }
-            if self.is_aborted {
+            if self.bulk.has_ended() {
                 return Ok(Ok(()));
             }
             total += count as u64;
@@ -156,8 +163,7 @@ impl Load<'_> {
             // The last line may lack a newline.
             let ended = self.decode_input(&mut decoder, b"\n", &mut at_boundary)?;
             self.send();
-            let is_cut =
-                || Err(format!("line {}: the input ends within a command", self.command_line));
+            let is_cut = || Err(InputError::Truncated { line: self.command_line });
             return Ok(ended.and_then(|()| if at_boundary { Ok(()) } else { is_cut() }));
         }
         self.send();
@@ -169,7 +175,7 @@ impl Load<'_> {
         decoder: &mut RequestDecoder,
         mut input: &[u8],
         at_boundary: &mut bool,
-    ) -> io::Result<Result<(), String>> {
+    ) -> io::Result<Result<(), InputError>> {
         let mut encoded = Vec::new();
         loop {
             encoded.clear();
@@ -199,7 +205,7 @@ impl Load<'_> {
                     self.note_error(self.command_line, "a command is too large");
                 }
                 Decoded::Closed(error) => {
-                    return Ok(Err(format!("line {}: {}", self.command_line, problem(error))));
+                    return Ok(Err(InputError::Invalid { line: self.command_line, error }));
                 }
             }
         }
@@ -226,11 +232,17 @@ impl Load<'_> {
         while !self.waiting.is_empty() {
             let commands = std::mem::take(&mut self.waiting);
             let results = self.client.pipeline(&commands);
-            self.note_refusals(&results);
+            if self.bulk.note(&results) == Some(LoadEnd::Refused) {
+                self.show("no node is accepting commands: the rest is not sent", 1);
+            }
             for ((command, result), line) in
                 commands.into_iter().zip(results).zip(std::mem::take(&mut self.lines))
             {
                 match result {
+                    _ if self.bulk.should_resubmit(&result) => {
+                        self.waiting.push(command);
+                        self.lines.push(line);
+                    }
                     Ok(_) => self.tally.replies += 1,
                     Err(ClientError::Reply(reply)) => {
                         self.tally.replies += 1;
@@ -240,33 +252,14 @@ impl Load<'_> {
                         self.tally.in_doubt += 1;
                         self.show(&format!("line {line}: {error}"), self.tally.in_doubt);
                     }
-                    Err(ClientError::NotSent) if !self.is_aborted => {
-                        self.waiting.push(command);
-                        self.lines.push(line);
-                    }
                     Err(ClientError::NotSent) => self.tally.not_sent += 1,
                     Err(error @ ClientError::Unreachable { .. }) => {
-                        self.is_aborted = true;
                         self.tally.not_sent += 1;
                         self.show(&error.to_string(), 1);
                     }
                     Err(error) => self.note_error(line, &error.to_string()),
                 }
             }
-        }
-    }
-
-    /// The client already tries other nodes on a retryable error. If the next attempt is refused
-    /// too, the problem is the cluster and not one command, so the load stops.
-    fn note_refusals(&mut self, results: &[Result<Value, ClientError>]) {
-        let is_retryable =
-            |it: &_| matches!(it, Err(ClientError::Reply(reply)) if reply.is_retryable());
-        let is_unsent = |it: &_| matches!(it, Err(ClientError::NotSent));
-        let is_refused = results.iter().any(is_retryable) && !results.iter().any(Result::is_ok)
-            || results.iter().all(is_unsent);
-        self.refused_attempts = if is_refused { self.refused_attempts + 1 } else { 0 };
-        if self.refused_attempts > 1 && !std::mem::replace(&mut self.is_aborted, true) {
-            self.show("no node is accepting commands: the rest is not sent", 1);
         }
     }
 

@@ -9,7 +9,9 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStringExt;
 use std::time::{Duration, Instant};
 
+use anyhow::bail;
 use raftkv::client::{ErrorReply, LinkError, Options, Wire};
+use raftkv::failover::{Backoff, Endpoints, Next};
 use raftkv::limits;
 use raftkv::proto::reply_decoder::Value;
 use serde_json::json;
@@ -57,25 +59,23 @@ enum End {
 
 /// Prints changes until the count is reached or the watch cannot continue.
 pub fn run(options: &Options, watch: Watch, output: OutputFormat) -> io::Result<Outcome> {
-    let mut endpoints = options.endpoints.clone();
     // Best effort: if discovery fails, failover uses only the given endpoints.
     let mut client = connector().client(options.clone());
-    if client.discover().is_ok() {
-        endpoints = client.endpoints().to_vec();
-    }
+    let _ = client.discover();
+    let endpoints = Endpoints::new(client.endpoints().to_vec(), Backoff::constant(PAUSE));
     drop(client);
     let mut watching = Watching {
         prefix: watch.prefix.into_vec(),
         position: watch.from,
         left: watch.count.unwrap_or(u64::MAX),
         output,
+        endpoints,
         was_connected: false,
         lineage: None,
     };
-    for attempt in 0.. {
-        let index = attempt % endpoints.len();
-        let endpoint = &endpoints[index];
-        let text = match watching.follow(endpoint, options)? {
+    loop {
+        let endpoint = watching.endpoints.target().to_owned();
+        let text = match watching.follow(&endpoint, options)? {
             End::Enough => return Ok(Outcome::Done),
             End::Lost(text) => text,
             End::Refused(text) => {
@@ -84,14 +84,12 @@ pub fn run(options: &Options, watch: Watch, output: OutputFormat) -> io::Result<
             }
         };
         writeln!(io::stderr(), "rkv-cli: {endpoint}: {text}{}", watching.resume_note())?;
-        if index + 1 == endpoints.len() {
-            if !watching.was_connected {
-                break;
-            }
-            std::thread::sleep(PAUSE);
+        match watching.endpoints.failed(Duration::MAX) {
+            Next::Connect => {}
+            Next::Pause(pause) => std::thread::sleep(pause),
+            Next::GiveUp => return Ok(Outcome::Failed),
         }
     }
-    Ok(Outcome::Failed)
 }
 
 struct Watching {
@@ -100,6 +98,8 @@ struct Watching {
     position: Option<u64>,
     left: u64,
     output: OutputFormat,
+    endpoints: Endpoints,
+    /// Whether a node has ever accepted the watch.
     was_connected: bool,
     /// The history that `position` refers to.
     lineage: Option<u64>,
@@ -140,6 +140,7 @@ impl Watching {
         }
         match connection.call(&parts, options.reply_timeout) {
             Ok(Value::Integer(revision)) => {
+                self.endpoints.reached();
                 self.was_connected = true;
                 self.lineage = self.lineage.or(lineage);
                 self.position.get_or_insert(revision.unsigned_abs());
@@ -180,9 +181,9 @@ impl Watching {
             self.show(&change)?;
             self.position = Some(change.revision);
             if change.event == "progress"
-                && let Err(text) = check_health(endpoint, options)
+                && let Err(error) = check_health(endpoint, options)
             {
-                return Ok(End::Lost(text));
+                return Ok(End::Lost(error.to_string()));
             }
         }
         Ok(End::Enough)
@@ -212,13 +213,11 @@ fn lineage_at(endpoint: &str, options: &Options) -> Result<Option<u64>, LinkErro
 }
 
 /// A node without a quorum just sends no changes, so its health is checked whenever it is idle.
-fn check_health(endpoint: &str, options: &Options) -> Result<(), String> {
-    let opened = connector().open(endpoint, Wire::Text, options.connect_timeout);
-    let mut connection = opened.map_err(|error| error.to_string())?;
-    match connection.call(&["RAFT", "HEALTH"], options.reply_timeout) {
-        Ok(Value::Error(text)) => Err(text),
-        Ok(_) => Ok(()),
-        Err(error) => Err(error.to_string()),
+fn check_health(endpoint: &str, options: &Options) -> anyhow::Result<()> {
+    let mut connection = connector().open(endpoint, Wire::Text, options.connect_timeout)?;
+    match connection.call(&["RAFT", "HEALTH"], options.reply_timeout)? {
+        Value::Error(text) => bail!(text),
+        _ => Ok(()),
     }
 }
 

@@ -101,7 +101,8 @@ impl Audit {
     fn needs_snapshot(&self) -> bool {
         let Some(finding) = &self.finding else { return false };
         finding.base.as_ref().is_none_or(|Base { file, log_bytes }| {
-            // On an idle cluster, a new snapshot is the old one.
+            // On an idle cluster, a new snapshot equals the old one and does not replace its file. The
+            // file's age would then make a snapshot due forever.
             let age = file.modified.elapsed().unwrap_or_default();
             let age = self.snapshots.stored_at.map_or(age, |at| at.elapsed());
             age >= self.backup.arguments.snapshot_every
@@ -109,7 +110,8 @@ impl Audit {
         })
     }
 
-    /// `position` must be older than the listing, which then has every entry up to there.
+    /// Audits the destination once. `position` must have been read before the destination is listed,
+    /// so that an intact listing has every entry up to that position.
     fn check(&mut self, position: Position) -> Result<()> {
         let (backup, name) = (Arc::clone(&self.backup), directory_name(self.lineage));
         let mut expected = position.synced;

@@ -2,16 +2,17 @@
 //!
 //! It is only a client, so it never holds up the cluster: if it falls too far behind, it reports a gap
 //! and starts again from a new snapshot. Each job has a thread, so that a slow disk, bucket or node
-//! delays only that job. The threads meet in [`status::Status`].
+//! delays only that job. The threads share [`status::Status`].
 //!
 //! | module | job |
 //! |---|---|
 //! | `record` | Reads the log from any node that is current, and appends it through `directory`. |
 //! | `upload` | Moves complete log files from the local spool to a bucket. |
 //! | `audit` | Checks what the destination can restore, has `snapshots` taken, and deletes old files. |
-//! | `report` | Tells the cluster what the audit has found, for the metrics. |
+//! | `report` | Sends the audit's findings to the cluster, for the metrics. |
 //!
-//! The reported age comes only from the audit. So whatever stops a restore, it also stops the age.
+//! Only the audit advances the time up to which the backup is reported as complete. Any fault that
+//! would prevent a restore therefore shows as a growing backup age.
 
 mod audit;
 mod directory;
@@ -60,7 +61,7 @@ struct Arguments {
     spool: Option<PathBuf>,
 }
 
-/// What all threads know.
+/// The settings and the state that all threads share.
 struct Backup {
     arguments: Arguments,
     options: Options,
@@ -90,7 +91,7 @@ pub fn run(options: &Options, command: &[Vec<u8>], connect: &ConnectArguments) -
         }
         Ok(destination) => match start(arguments, options, destination, connect) {
             Ok(()) => return Outcome::Done,
-            Err(problem) => (Outcome::Failed, problem),
+            Err(problem) => (Outcome::Failed, problem.to_string()),
         },
     };
     eprintln!("rkv-cli: {problem}");
@@ -102,12 +103,12 @@ fn start(
     options: &Options,
     destination: Location,
     connect: &ConnectArguments,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let local = match (&destination, &arguments.spool) {
         (Location::Local(path), _) | (_, Some(path)) => path.clone(),
         (Location::Remote(..), None) => upload::default_spool(&destination)?,
     };
-    // Only the framed protocol tells the cluster's lineage.
+    // Only the framed protocol reports the cluster's lineage.
     let options = Options { wire: Wire::Frames, sessions: false, ..options.clone() };
     let shared = Shared::new(connector().clone(), options.endpoints.clone())?;
     let backup = Arc::new(Backup { arguments, options, destination, local, shared });

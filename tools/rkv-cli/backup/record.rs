@@ -6,8 +6,10 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::{anyhow, bail};
 use raftkv::backup::archive::{Archive, directory_name};
 use raftkv::backup::{Error, ErrorKind};
+use raftkv::failover::{Backoff, Endpoints, Next};
 use raftkv::proto::entry::Entry;
 use raftkv::proto::log_archive;
 use raftkv::types::LogIndex;
@@ -22,14 +24,15 @@ use crate::connect::ConnectArguments;
 const POLL_PAUSE: Duration = Duration::from_millis(50);
 /// The pause while the node reads entries from its disk.
 const FETCH_PAUSE: Duration = Duration::from_millis(2);
-/// How long it may take for the one entry that the backup compares with its own.
+/// How long a node may take to deliver the entry that the backup compares with its own last entry.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause after a round in which every node has failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The pause after a refused login or a disk error.
 const LONG_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// A fixed password counts as wrong after this long. A node may briefly lag behind a change of users.
 const LOGIN_PATIENCE: Duration = Duration::from_secs(5);
-/// How long the log waits for the bucket's listing, if it can start without.
+/// How long recording waits for the bucket's listing, if the spool already has a position.
 const LIST_PATIENCE: Duration = Duration::from_millis(500);
 /// How long a member that has not answered gets to deliver an entry that the others no longer have.
 const GAP_PATIENCE: Duration = Duration::from_secs(10);
@@ -46,7 +49,7 @@ enum Stop {
     /// The directory or the bucket has failed.
     Storage(Error),
     /// Retrying cannot help.
-    Fatal(String),
+    Fatal(anyhow::Error),
 }
 
 impl From<Failure> for Stop {
@@ -74,7 +77,7 @@ struct Recorder<'a> {
 }
 
 /// Runs until the process is asked to stop, or must exit.
-pub fn run(backup: &Backup, lock: Lock, connect: &ConnectArguments) -> Result<(), String> {
+pub fn run(backup: &Backup, lock: Lock, connect: &ConnectArguments) -> anyhow::Result<()> {
     let problems = Problems::default();
     let mut recorder = Recorder {
         backup,
@@ -91,18 +94,20 @@ pub fn run(backup: &Backup, lock: Lock, connect: &ConnectArguments) -> Result<()
     }
     let sealed = recorder.directory.as_mut().map_or(Ok(()), Directory::seal);
     result?;
-    backup.shared.lock().fatal.clone().map_or(sealed.map_err(String::from), Err)
+    Ok(backup.shared.lock().fatal.clone().map_or(sealed, Err)?)
 }
 
 impl Recorder<'_> {
     /// Reads from each node in turn, for as long as it works. Returns the pause before the next round.
-    fn try_all_nodes(&mut self) -> Result<Duration, String> {
+    fn try_all_nodes(&mut self) -> anyhow::Result<Duration> {
         let next = |position: Option<Position>| position.map(|it| (it.lineage, it.next));
         let mut has_asked_all = self.backup.shared.lock().has_all_members;
-        let endpoints = self.backup.shared.lock().endpoints.clone();
+        let members = self.backup.shared.lock().endpoints.clone();
+        let mut endpoints = Endpoints::new(members, Backoff::constant(RETRY_PAUSE)).persistent();
         let before = next(self.backup.shared.lock().position);
-        let (mut is_compacted, mut pause) = (false, RETRY_PAUSE);
-        for endpoint in &endpoints {
+        let (mut is_compacted, mut pause) = (false, Duration::ZERO);
+        loop {
+            let endpoint = endpoints.target();
             let result = self.read_from(endpoint);
             self.backup.shared.lock().source = None;
             match result {
@@ -115,7 +120,13 @@ impl Recorder<'_> {
                     pause = pause.max(self.node_failed(format!("{endpoint}: {problem}"))?);
                 }
             }
+            if let Next::Pause(after_round) = endpoints.failed(Duration::MAX) {
+                pause = pause.max(after_round);
+                break;
+            }
         }
+        // The next entry is lost if the nodes that answered have compacted it, and either all members
+        // have answered or the others have had `GAP_PATIENCE` to return.
         let is_stuck = is_compacted && before == next(self.backup.shared.lock().position);
         self.stuck_since = is_stuck.then(|| self.stuck_since.unwrap_or_else(Instant::now));
         let is_lost = self
@@ -137,24 +148,25 @@ impl Recorder<'_> {
         Ok(if is_lost || is_compacted && !is_stuck { Duration::ZERO } else { pause })
     }
 
-    fn storage_failed(&mut self, error: &Error) -> Result<Duration, String> {
+    fn storage_failed(&mut self, error: &Error) -> anyhow::Result<Duration> {
         if error.kind == ErrorKind::Refused && self.backup.shared.lock().position.is_none() {
-            return Err(error.message.clone());
+            bail!(error.clone());
         }
         self.directory = None;
         self.problems.log(format!("cannot record the log, and will retry: {error}"));
         Ok(LONG_RETRY_PAUSE)
     }
 
-    fn node_failed(&mut self, problem: String) -> Result<Duration, String> {
+    /// Logs a node's failure. Returns the least pause that must follow this round.
+    fn node_failed(&mut self, problem: String) -> anyhow::Result<Duration> {
         let is_login = problem.contains("NOAUTH") || problem.contains("WRONGPASS");
         if !is_login && !problem.contains("NOPERM") {
             self.problems.log(problem);
-            return Ok(RETRY_PAUSE);
+            return Ok(Duration::ZERO);
         }
         // Retrying would look like a running backup that has never saved anything.
         if self.backup.shared.lock().position.is_none() {
-            return Err(problem);
+            bail!(problem);
         }
         let file = self.connect.password_file.as_ref().filter(|_| self.connect.password.is_none());
         let advice = match file.filter(|file| file.is_file() || !file.exists()) {
@@ -163,10 +175,10 @@ impl Recorder<'_> {
             None if self.refused_since.get_or_insert_with(Instant::now).elapsed()
                 > LOGIN_PATIENCE =>
             {
-                return Err(format!(
+                bail!(
                     "{problem}\nStart the backup again with the new password. With --password-file, \
                      it reads a new password by itself."
-                ));
+                );
             }
             None => "it exits unless the password becomes valid again".to_owned(),
         };
@@ -231,7 +243,7 @@ impl Recorder<'_> {
         self.open_directory(node.lineage().ok_or(Failure::Other("it has no cluster yet".into()))?)?;
         let directory = self.directory.as_mut().expect("it was just opened");
         if !has_same_history(&mut node, directory, first)? {
-            return Err(Stop::Fatal(format!(
+            return Err(Stop::Fatal(anyhow!(
                 "{} has entries that the cluster lacks, so the cluster was rolled back to copies of \
                  its disks. Move that directory away, and start the backup again",
                 destination.join(&directory_name(directory.lineage))
@@ -314,7 +326,7 @@ fn last_of(mut encoded: &[u8], mut next: LogIndex) -> Result<Option<Entry>, Fail
     Ok(last)
 }
 
-/// Whether the node's log continues the backup's, as far as that can be told. It does not if all nodes
+/// Whether the node's log continues the backup's, as far as the backup can check. It does not if all nodes
 /// were reverted to older copies of their disks, which keeps the lineage.
 fn has_same_history(node: &mut Node, directory: &Directory, now: Barrier) -> Result<bool, Failure> {
     if directory.position().is_some_and(|position| position.next.prev() > now.index) {

@@ -12,6 +12,7 @@ use raftkv::backup::location::Location;
 use raftkv::backup::snapshot::{self, MIGRATION_WARNING};
 use raftkv::backup::{Error, ErrorKind, Result};
 use raftkv::client::Options;
+use raftkv::failover::Backoff;
 use raftkv::types::LogIndex;
 
 use super::Backup;
@@ -31,7 +32,8 @@ pub struct Snapshots {
     job: Option<JoinHandle<Result<()>>>,
     /// The last entry of the destination's log, or `u64::MAX` if a new snapshot need not wait for it.
     log_end: Arc<AtomicU64>,
-    failures: u32,
+    /// The pauses after consecutive failures.
+    backoff: Backoff,
     next_attempt: Instant,
     /// When the last one was stored.
     pub stored_at: Option<Instant>,
@@ -45,13 +47,13 @@ impl Snapshots {
             lineage,
             job: None,
             log_end,
-            failures: 0,
+            backoff: Backoff::exponential(PAUSE, 2, LONGEST_PAUSE),
             next_attempt,
             stored_at: None,
         }
     }
 
-    /// Tells a running job how far the destination can restore, if it can.
+    /// Publishes to a running job the last entry that the destination can restore, if there is one.
     pub fn set_log_end(&self, end: Option<LogIndex>) {
         self.log_end.store(end.map_or(u64::MAX, |end| end.0), Ordering::Relaxed);
     }
@@ -61,10 +63,12 @@ impl Snapshots {
         let Some(job) = self.job.take_if(|job| job.is_finished()) else { return };
         let mut pause = PAUSE.min(self.backup.arguments.snapshot_every);
         match job.join().expect("the job does not panic") {
-            Ok(()) => (self.failures, self.stored_at) = (0, Some(Instant::now())),
+            Ok(()) => {
+                self.backoff.reset();
+                self.stored_at = Some(Instant::now());
+            }
             Err(error) => {
-                pause = LONGEST_PAUSE.min(PAUSE * 2_u32.pow(self.failures.min(10)));
-                self.failures += 1;
+                pause = self.backoff.next_pause();
                 self.backup.shared.note_failure(&error);
                 log(&format!("the snapshot failed, and will be retried in {pause:?}: {error}"));
             }
@@ -89,7 +93,8 @@ impl Snapshots {
     }
 }
 
-/// A job of an earlier lineage must not wait for an audit that will never come.
+/// Releases a job that waits for the log to reach its snapshot. After a change of lineage, no audit
+/// would update `log_end` any more.
 impl Drop for Snapshots {
     fn drop(&mut self) {
         self.set_log_end(None);
@@ -111,7 +116,7 @@ fn take(
     let options = Options { endpoints: vec![endpoint], ..backup.options.clone() };
     let connector = backup.shared.lock().connector.clone();
     let downloaded = save::download_quietly(&connector, &options, lineage, (&mut file, path))
-        .map_err(|message| Error { kind: ErrorKind::Unavailable, message })?;
+        .map_err(|error| Error { kind: ErrorKind::Unavailable, message: error.to_string() })?;
     // A snapshot that is stored before the log has reached it would look like the end of a gap.
     while log_end.load(Ordering::Relaxed) < downloaded.index.0 {
         let mut status = backup.shared.lock();

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
+use anyhow::anyhow;
 use raftkv::backup::{Error, ErrorKind};
 use raftkv::client::Connector;
 use raftkv::types::LogIndex;
@@ -12,7 +13,8 @@ use raftkv::types::LogIndex;
 /// How often a problem that persists is logged again.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
-/// An entry that follows every write that was acknowledged before a time.
+/// A log index and a time: every write that was acknowledged before the time is at or before the
+/// index. A backup that reaches the index is therefore complete up to that time.
 #[derive(Clone, Copy)]
 pub struct Barrier {
     pub index: LogIndex,
@@ -34,7 +36,7 @@ pub struct Position {
 
 #[derive(Default)]
 pub struct Status {
-    /// Has the credentials as they were last read from their files.
+    /// Connects with the credentials as they were last read from their files.
     pub connector: Connector,
     pub endpoints: Vec<String>,
     /// Whether `endpoints` has all members, and not only those of the command line.
@@ -56,7 +58,7 @@ pub struct Status {
     /// When the last gap was found.
     pub gap_ms: Option<i64>,
     /// Why the process must exit.
-    pub fatal: Option<String>,
+    pub fatal: Option<Error>,
 }
 
 pub struct Shared {
@@ -66,12 +68,12 @@ pub struct Shared {
 
 impl Shared {
     /// Also makes SIGTERM and SIGINT ask for a stop. A second signal ends the process.
-    pub fn new(connector: Connector, endpoints: Vec<String>) -> Result<Shared, String> {
+    pub fn new(connector: Connector, endpoints: Vec<String>) -> anyhow::Result<Shared> {
         let is_signalled = Arc::default();
         for signal in [signal_hook::consts::SIGTERM, signal_hook::consts::SIGINT] {
             signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(&is_signalled))
                 .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&is_signalled)))
-                .map_err(|error| format!("cannot handle signals: {error}"))?;
+                .map_err(|error| anyhow!("cannot handle signals: {error}"))?;
         }
         Ok(Shared {
             status: Status { connector, endpoints, ..Status::default() }.into(),
@@ -93,12 +95,12 @@ impl Shared {
         status.has_stored = true;
     }
 
-    /// A destination that refuses a request before any write has succeeded is misconfigured, so the process exits. Later
-    /// refusals are retried, because whoever changed the permissions can change them back.
+    /// A destination that refuses a request before any write has succeeded is misconfigured, so the
+    /// process exits. Later refusals are retried, because an operator can restore the permissions.
     pub fn note_failure(&self, error: &Error) {
         let mut status = self.lock();
         if error.kind == ErrorKind::Refused && !status.has_stored {
-            status.fatal = Some(error.message.clone());
+            status.fatal = Some(error.clone());
         }
     }
 }

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::{anyhow, bail};
 use raftkv::backup::archive::{Archive, LogFile};
 use raftkv::backup::location::Location;
 use raftkv::backup::{ErrorKind, Result};
@@ -26,7 +27,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 const DESTINATION: &str = "destination";
 
 /// A private directory in `TMPDIR` that is the same for each run with this destination.
-pub fn default_spool(destination: &Location) -> std::result::Result<PathBuf, String> {
+pub fn default_spool(destination: &Location) -> anyhow::Result<PathBuf> {
     let (user, mut hasher) = (rustix::process::geteuid().as_raw(), DefaultHasher::new());
     destination.to_string().hash(&mut hasher);
     let path = std::env::temp_dir().join(format!("raftkv-spool-{user}-{:016x}", hasher.finish()));
@@ -34,22 +35,22 @@ pub fn default_spool(destination: &Location) -> std::result::Result<PathBuf, Str
     let status = path.symlink_metadata().map_err(named(&path))?;
     match status.is_dir() && status.uid() == user {
         true => Ok(path),
-        false => Err(format!("{} belongs to another user; name a --spool", path.display())),
+        false => Err(anyhow!("{} belongs to another user; name a --spool", path.display())),
     }
 }
 
 /// Makes sure that the spool is new or is this destination's. Uploaded files are deleted from it, so it
 /// must never be a backup directory.
-pub fn claim_spool(backup: &Backup) -> std::result::Result<(), String> {
+pub fn claim_spool(backup: &Backup) -> anyhow::Result<()> {
     let (path, url) = (backup.local.join(DESTINATION), backup.destination.to_string());
     let spool = backup.local.display();
     match fs::read_to_string(&path).unwrap_or_default().trim() {
         "" if lineages(backup)?.is_empty() => mark_spool(backup)?,
         "" => {
-            return Err(format!("{spool} holds a backup; the spool needs a directory of its own"));
+            bail!("{spool} holds a backup; the spool needs a directory of its own");
         }
         other if other != url => {
-            return Err(format!("{spool} is the spool of {other}; name another"));
+            bail!("{spool} is the spool of {other}; name another");
         }
         _ => {}
     }
@@ -125,7 +126,7 @@ fn upload_all(backup: &Backup, problems: &mut Problems) -> Result<()> {
 }
 
 /// Waits for the last uploads. Fails if files remain.
-pub fn drain(backup: &Backup) -> std::result::Result<(), String> {
+pub fn drain(backup: &Backup) -> anyhow::Result<()> {
     let (mut waiting, mut progressed) = (usize::MAX, Instant::now());
     while progressed.elapsed() < DRAIN_TIMEOUT && backup.shared.lock().fatal.is_none() {
         match lineages(backup)?.iter().flat_map(complete_logs).count() {
@@ -134,7 +135,7 @@ pub fn drain(backup: &Backup) -> std::result::Result<(), String> {
             _ => std::thread::sleep(POLL_PAUSE),
         }
     }
-    Err(format!(
+    Err(anyhow!(
         "the end of the log has not reached {}; it stays in {}, and the next start uploads it",
         backup.destination,
         backup.local.display()

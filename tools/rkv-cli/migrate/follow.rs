@@ -1,12 +1,22 @@
 //! `--follow`: mirrors a Redis server, across lost connections, until the import is ended.
 //!
-//! The cluster stores the position in the source's command stream with each group of writes, so any
-//! process can resume, and `--finish` needs no other channel to this one.
+//! The follower connects to the source as a replica. It receives a snapshot, which it loads as a *full
+//! copy*, and then the stream of the source's writes. Each group of writes stores its *position* in
+//! the cluster: the source's replication ID and an offset in the stream (see `writer`).
+//!
+//! For example, the connection breaks when the cluster has position `(id, 500)`. The follower
+//! reconnects and asks the source to continue after offset 500. If the source's backlog still has
+//! those bytes, the stream resumes. Otherwise the source sends a new snapshot, and another full copy
+//! replaces the data. A new `--follow` process resumes in the same way, from the stored position.
+//!
+//! `--finish` and `--abort` run in another process, and remove the position. The follower reads the
+//! position four times a second, and ends when it is no longer the one that the follower wrote.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use raftkv::client::Options;
+use raftkv::failover::Backoff;
 
 use super::cutover::ABORT_NOTICE;
 use super::full_copy::{self, Consent, History};
@@ -21,23 +31,16 @@ use super::{Arguments, Remote, Report, translate};
 /// How often the lag is measured, and an idle follower looks for the cut-over.
 const TICK: Duration = Duration::from_millis(250);
 const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
-/// Each full copy makes the source fork, so the pause grows by this factor after each further one.
-const PAUSE_FACTOR: u32 = 4;
-const LONGEST_PAUSE: Duration = Duration::from_secs(300);
+/// The pauses after consecutive full copies that did not last. Each makes the source fork.
+const FULL_COPY_PAUSES: Backoff =
+    Backoff::exponential(RECONNECT_PAUSE, 4, Duration::from_secs(300));
 /// A full copy has succeeded once its command stream has lasted this long.
 const STABLE: Duration = Duration::from_secs(60);
 
 /// An error of the connection to the source, after which the import reconnects.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("no connection to the source: {0}")]
 pub struct Lost(String);
-
-impl std::fmt::Display for Lost {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(out, "no connection to the source: {}", self.0)
-    }
-}
-
-impl std::error::Error for Lost {}
 
 pub fn lost(error: impl std::fmt::Display) -> Lost {
     Lost(error.to_string())
@@ -60,15 +63,18 @@ struct Follower<'a> {
     /// An ordinary connection to the source.
     source: Server,
     writer: Writer<'a>,
-    /// The flags cover only the first connection, and not what happens to the source later.
+    /// What `--replace` and `--force` allow. They apply only to the first connection, because the
+    /// operator could not know what would happen to the source later.
     consent: Consent,
     /// The source's status before the last request to replicate.
     requested: Option<Status>,
-    /// Its status before the last request that led to a command stream.
+    /// The source's status before the last request that led to a command stream.
     followed: Option<Status>,
     was_connected: bool,
-    /// The full copies since the last stable command stream.
-    full_copies: u32,
+    /// Whether the current connection may have made the source fork for a full copy, and has not led
+    /// to a stable command stream yet.
+    is_copy_unproven: bool,
+    full_copy_pauses: Backoff,
     /// The last message about a lost connection, which is not repeated.
     warning: String,
     /// When the import was last known to be in progress.
@@ -101,7 +107,8 @@ pub fn run(
         requested: None,
         followed: None,
         was_connected: false,
-        full_copies: 0,
+        is_copy_unproven: false,
+        full_copy_pauses: FULL_COPY_PAUSES,
         warning: String::new(),
         confirmed: Instant::now(),
     };
@@ -115,7 +122,6 @@ pub fn run(
 impl Follower<'_> {
     fn follow_and_reconnect(&mut self) -> Result<Infallible> {
         loop {
-            let copies_before = self.full_copies;
             let Err(error) = self.follow();
             if !error.is::<Lost>() || !self.was_connected {
                 return Err(error);
@@ -123,9 +129,8 @@ impl Follower<'_> {
             self.writer.flush()?;
             let mut warning = error.to_string();
             let mut pause = RECONNECT_PAUSE;
-            if self.full_copies > copies_before {
-                let factor = PAUSE_FACTOR.saturating_pow(self.full_copies - 1);
-                pause = pause.saturating_mul(factor).min(LONGEST_PAUSE);
+            if std::mem::take(&mut self.is_copy_unproven) {
+                pause = self.full_copy_pauses.next_pause();
                 warning += &format!("; {}", self.cause_of_disconnect());
             }
             warning += &format!("; reconnecting in {} s", pause.as_secs_f64());
@@ -139,6 +144,12 @@ impl Follower<'_> {
                 self.check_position()?;
             }
         }
+    }
+
+    /// Records that the source works, so that the next reconnection needs no long pause.
+    fn reset_pauses(&mut self) {
+        self.is_copy_unproven = false;
+        self.full_copy_pauses.reset();
     }
 
     fn cause_of_disconnect(&mut self) -> &'static str {
@@ -164,9 +175,9 @@ impl Follower<'_> {
             Replica::connect(self.remote, file, after).map_err(lost_unless_forbidden)?;
         self.requested = status;
         let start = replica.start().map_err(lost_unless_forbidden);
-        // A source that is not ready says so. Any other failure may have come after a fork.
+        // A source that is not ready refuses before it forks. Any other failure may follow a fork.
         let is_unready = start.as_ref().is_err_and(|error| replica::is_unready(&error.to_string()));
-        self.full_copies += u32::from(!is_unready);
+        self.is_copy_unproven = !is_unready;
         let start = start?;
         self.was_connected = true;
         let position = match start {
@@ -183,7 +194,8 @@ impl Follower<'_> {
             }
             Start::Continue(id) if after.is_some() => {
                 self.writer.report.note(&format!("resuming at offset {}", old.offset));
-                (self.consent, self.full_copies) = Default::default();
+                self.consent = Consent::default();
+                self.reset_pauses();
                 Position { replication_id: id.or(old.replication_id), is_stopped: false, ..old }
             }
             Start::Continue(_) => return Err(lost("it sent no snapshot").into()),
@@ -193,6 +205,8 @@ impl Follower<'_> {
         self.apply_stream(replica, position)
     }
 
+    /// Applies the source's commands from `position` on. A group is sent as soon as the source is
+    /// idle, and at least once per `TICK`.
     fn apply_stream(&mut self, mut replica: Replica, position: Position) -> Result<Infallible> {
         let Position { mut offset, mut database, .. } = position;
         self.writer.position = Some(position);
@@ -209,7 +223,7 @@ impl Follower<'_> {
                 self.measure(offset, &mut lag)?;
                 measured = Instant::now();
                 if started.elapsed() >= STABLE {
-                    self.full_copies = 0;
+                    self.reset_pauses();
                 }
             }
             if is_idle && !replica.is_ready(TICK) {
@@ -223,20 +237,22 @@ impl Follower<'_> {
         }
     }
 
-    /// Shows the lag. A source that shuts down waits until its replicas have acknowledged its
-    /// offset. The importer never does, so it disconnects once the cluster has that offset.
+    /// Shows the lag. A source that shuts down waits until its replicas have acknowledged its last
+    /// offset. The follower never acknowledges that offset, so it disconnects instead as soon as the
+    /// cluster has reached it.
     fn measure(&mut self, offset: u64, lag: &mut Lag) -> std::result::Result<(), Lost> {
         let Ok(status) = Status::read(&mut self.source) else { return Ok(()) };
         let Ok(target) = status.offset() else { return Ok(()) };
         if status.is_shutting_down() && offset >= target {
-            self.full_copies = 0;
+            self.reset_pauses();
             return Err(lost("it is shutting down"));
         }
         lag.update(offset, target, self.writer.report);
         Ok(())
     }
 
-    /// Fails if the cluster is known to have another position than this process has written.
+    /// Fails if the cluster's position is not the one that this process has written. An unreachable
+    /// cluster is not a failure.
     fn check_position(&mut self) -> std::result::Result<(), Superseded> {
         let asked = Instant::now();
         match Position::read(&mut self.writer.cluster) {

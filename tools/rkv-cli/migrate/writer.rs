@@ -1,9 +1,25 @@
-//! Writes commands to the cluster in groups. Each group is one `TXN`, and is applied exactly once.
+//! Writes commands to the cluster in groups, each of which is applied atomically and exactly once.
+//!
+//! Commands collect in the *open group* until it has about 1 MiB or the caller flushes it. The group
+//! is then sent as one `TXN`, or as one `TXN` per database between MULTI and EXEC.
+//!
+//! A live import also stores its position in the source's command stream with each group, and makes
+//! the group conditional on the position that the previous group stored. With positions shortened to
+//! their offsets, two commands that advance the stream from 100 to 160 become:
+//!
+//! ```text
+//! TXN IF MIRROR 100 THEN 2 INCR a THEN 3 SET b 1 THEN 3 MIRROR SET 160
+//! ```
+//!
+//! The data and the position thus always agree, and a second copy of a group does nothing. So a live
+//! import can retry for as long as the cluster is down. If the condition fails and the cluster is at
+//! 160, an earlier copy was applied. At any other position, another process has taken over the import.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftkv::client::ClientError;
+use raftkv::failover::Backoff;
 use raftkv::proto::reply_decoder::Value;
 
 use super::Report;
@@ -13,7 +29,17 @@ use super::server::{ByteStrings, Result, Server, byte_strings};
 /// A group is sent once it has this size. Each argument counts as `ARG_BYTES` more.
 const GROUP_BYTES: usize = 1024 * 1024;
 const ARG_BYTES: usize = 16;
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// The pauses of a live import after the client has given up on a group.
+const RETRY_PAUSES: Backoff = Backoff::constant(Duration::from_millis(200));
+
+/// Why a group was not written.
+#[derive(Debug, thiserror::Error)]
+enum WriteError {
+    #[error("the import is incomplete: {0}")]
+    Failed(ClientError),
+    #[error("unexpected reply to TXN: {0:?}")]
+    UnexpectedReply(Value),
+}
 
 /// A database, and the arguments of a `TXN` in it.
 type Txn<'a> = (u64, Vec<&'a [u8]>);
@@ -21,18 +47,23 @@ type Txn<'a> = (u64, Vec<&'a [u8]>);
 pub struct Writer<'a> {
     pub cluster: Server,
     pub report: &'a mut Report,
-    /// For a live import: the position that the cluster has, and the one after the open group.
+    /// The position that a live import last stored in the cluster.
     pub committed: Option<Position>,
+    /// The position after the open group. `None` unless the import is live.
     pub position: Option<Position>,
+    /// The database of the commands that are added next.
     database: u64,
     /// The database of the connection, if it is known.
     selected: Option<u64>,
-    /// The open group's commands in `database`, and in the others. Those of different databases do
-    /// not affect each other, so their order is not kept.
+    /// The open group's commands for `database`.
     commands: Vec<ByteStrings>,
+    /// The open group's commands for other databases. Commands for different databases do not affect
+    /// each other, so the order between databases is not kept.
     others: BTreeMap<u64, Vec<ByteStrings>>,
-    /// Whether `commands` may affect other databases.
+    /// Whether `commands` has one that affects other databases, such as `SWAPDB`. The group must then
+    /// be sent before a command for another database is added.
     is_ordered: bool,
+    /// The size of the open group.
     bytes: usize,
 }
 
@@ -115,6 +146,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
+    /// Counts `bytes` towards the open group, after sending that group if it would become too large.
     fn reserve(&mut self, bytes: usize) -> Result<()> {
         if self.bytes > 0 && self.bytes + bytes > GROUP_BYTES {
             self.flush()?;
@@ -123,12 +155,15 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Sends the open group. In a live import it also stores the position, if that has changed.
+    /// Sends the open group. In a live import it also stores the position, if that has changed. The
+    /// position includes the number of problems, so a group with a failed command is followed by one
+    /// that only stores the new count.
     pub fn flush(&mut self) -> Result<()> {
         loop {
             let is_empty = self.commands.is_empty() && self.others.is_empty();
             if let Some(position) = &mut self.position {
                 position.problems = self.report.problems;
+                // A full copy has no stream offset yet, but each group needs a position of its own.
                 if position.replication_id.is_none() && !is_empty {
                     position.offset += 1;
                 }
@@ -172,16 +207,18 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Returns the replies of all commands. A live import retries until it knows that they have run.
+    /// Sends a group and returns the replies of all its commands. The client retries until its
+    /// timeout. A live import then sends the group again, which the position check makes safe.
     fn execute(&mut self, txns: &[Txn<'_>]) -> Result<Vec<Value>> {
         let (mut is_in_doubt, mut has_warned) = (false, false);
+        let mut pauses = RETRY_PAUSES;
         loop {
             let error = match self.send(txns) {
                 Ok(results) => {
                     let mut all = Vec::new();
                     for result in results {
                         let Value::Array(parts) = result else {
-                            return Err(format!("unexpected reply to TXN: {result:?}").into());
+                            return Err(WriteError::UnexpectedReply(result).into());
                         };
                         match <[_; 2]>::try_from(parts) {
                             Ok([Value::Integer(1), Value::Array(replies)]) => all.extend(replies),
@@ -195,13 +232,13 @@ impl<'a> Writer<'a> {
             let is_permanent = matches!(&error, ClientError::Reply(reply) if !reply.is_retryable())
                 || matches!(error, ClientError::TooLarge { .. });
             if self.position.is_none() || is_permanent {
-                return Err(format!("the import is incomplete: {error}").into());
+                return Err(WriteError::Failed(error).into());
             }
             is_in_doubt |= !error.is_surely_not_done();
             if !std::mem::replace(&mut has_warned, true) {
                 self.report.note(&format!("waiting for the cluster: {error}"));
             }
-            std::thread::sleep(RETRY_PAUSE);
+            std::thread::sleep(pauses.next_pause());
         }
     }
 
@@ -226,7 +263,8 @@ impl<'a> Writer<'a> {
         })
     }
 
-    /// The guard has failed, which is fine only if an earlier attempt has run.
+    /// Handles a group whose position check has failed. The import continues only if an earlier
+    /// attempt was in doubt and the cluster is now at the position after this group.
     fn explain_refusal(&mut self, is_in_doubt: bool) -> Result<Vec<Value>> {
         match Position::read(&mut self.cluster)? {
             found if is_in_doubt && found == self.position => {

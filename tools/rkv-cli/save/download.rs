@@ -10,15 +10,17 @@ use std::io::{self, IsTerminal, Seek as _, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, anyhow, bail};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use raftkv::backup::snapshot::Copier;
 use raftkv::client::{Connection, Connector, Options};
+use raftkv::failover::{Backoff, Endpoints, Next};
 use raftkv::limits;
 use raftkv::proto::reply_decoder::Value;
 use raftkv::proto::snapshot::SnapshotEnd;
 use raftkv::types::{LogIndex, SnapshotId, Term};
 
-use super::{Problem, named};
+use super::named;
 
 /// The number of chunk requests in flight.
 const CHUNKS_IN_FLIGHT: usize = 4;
@@ -52,10 +54,10 @@ pub fn download_quietly(
     options: &Options,
     lineage: u64,
     to: (&mut File, &Path),
-) -> Result<Downloaded, Problem> {
+) -> Result<Downloaded> {
     let mut node = Node::connect(connector, options)?;
     if node.connection.lineage() != Some(lineage) {
-        return Err(format!("{}: it belongs to another cluster now", node.endpoint));
+        bail!("{}: it belongs to another cluster now", node.endpoint);
     }
     node.is_quiet = true;
     node.download(false, Some(to))
@@ -65,11 +67,7 @@ pub fn download_quietly(
 type Destination<'a> = Option<(&'a mut File, &'a Path)>;
 
 /// Downloads the snapshot. Returns `None` if the node no longer has it.
-fn fetch(
-    node: &mut Node,
-    source: &Source,
-    to: &mut Destination<'_>,
-) -> Result<Option<Downloaded>, Problem> {
+fn fetch(node: &mut Node, source: &Source, to: &mut Destination<'_>) -> Result<Option<Downloaded>> {
     if let Some((file, name)) = to {
         file.set_len(0).and_then(|()| file.rewind()).map_err(|error| named(name, &error))?;
     }
@@ -92,27 +90,27 @@ fn fetch(
             return Ok(None);
         };
         copier.feed(&chunk, &mut output).map_err(|problem| {
-            format!("{}: the received snapshot is corrupt: {problem}", node.endpoint)
+            anyhow!("{}: the received snapshot is corrupt: {problem}", node.endpoint)
         })?;
         write(to, &mut output)?;
         done += length;
         progress.iter().for_each(|progress| progress.at(done));
     }
     let is_migrating = copier.is_migrating;
-    let end = copier.finish(&mut output).map_err(|error| format!("{}: {error}", node.endpoint))?;
+    let end = copier.finish(&mut output).map_err(|error| anyhow!("{}: {error}", node.endpoint))?;
     write(to, &mut output)?;
     progress.iter().for_each(Progress::end);
     Ok(Some(Downloaded { index: source.id.index, end, is_migrating }))
 }
 
 /// Writes `bytes` and clears them.
-fn write(to: &mut Destination<'_>, bytes: &mut Vec<u8>) -> Result<(), Problem> {
+fn write(to: &mut Destination<'_>, bytes: &mut Vec<u8>) -> Result<()> {
     match to {
         Some((file, name)) => file.write_all(bytes).map_err(|error| named(name, &error))?,
         None => io::stdout()
             .write_all(bytes)
             .and_then(|()| io::stdout().flush())
-            .map_err(|error| format!("stdout: {error}"))?,
+            .map_err(|error| anyhow!("stdout: {error}"))?,
     }
     bytes.clear();
     Ok(())
@@ -128,11 +126,7 @@ pub struct Node {
 
 impl Node {
     /// Downloads a snapshot. With `stale`, it need not be current.
-    pub fn download(
-        &mut self,
-        stale: bool,
-        mut to: Destination<'_>,
-    ) -> Result<Downloaded, Problem> {
+    pub fn download(&mut self, stale: bool, mut to: Destination<'_>) -> Result<Downloaded> {
         // Stdout cannot start again.
         for _ in 0..if to.is_some() { ATTEMPTS } else { 1 } {
             let source = self.snapshot(stale)?;
@@ -141,47 +135,46 @@ impl Node {
             }
         }
         let text = "snapshots are being replaced faster than they can be downloaded";
-        Err(format!("{}: {text}", self.endpoint))
+        Err(anyhow!("{}: {text}", self.endpoint))
     }
 
     /// Connects to the first reachable node.
-    pub fn connect(connector: &Connector, options: &Options) -> Result<Node, Problem> {
+    pub fn connect(connector: &Connector, options: &Options) -> Result<Node> {
         let (mut problems, timeout) = (Vec::new(), options.reply_timeout);
-        for endpoint in &options.endpoints {
-            match connector.open(endpoint, options.wire, timeout) {
+        let mut endpoints = Endpoints::new(options.endpoints.clone(), Backoff::CLIENT);
+        loop {
+            let endpoint = endpoints.target().to_owned();
+            match connector.open(&endpoint, options.wire, timeout) {
                 Ok(connection) => {
-                    return Ok(Node {
-                        endpoint: endpoint.clone(),
-                        connection,
-                        timeout,
-                        is_quiet: false,
-                    });
+                    return Ok(Node { endpoint, connection, timeout, is_quiet: false });
                 }
                 Err(error) => problems.push(format!("{endpoint}: {error}")),
             }
+            if endpoints.failed(Duration::ZERO) == Next::GiveUp {
+                bail!(problems.join("; "));
+            }
         }
-        Err(problems.join("; "))
     }
 
-    fn call(&mut self, words: &[&str]) -> Result<Value, Problem> {
+    fn call(&mut self, words: &[&str]) -> Result<Value> {
         let reply = self.connection.call(words, self.timeout);
         if let Ok(Value::Error(text)) = &reply
             && (text.starts_with("NOAUTH") || text.starts_with("NOPERM") && words[0] != "CLIENT")
         {
-            return Err(format!("{}: {text}", self.endpoint));
+            bail!("{}: {text}", self.endpoint);
         }
-        reply.map_err(|error| format!("{}: {error}", self.endpoint))
+        reply.map_err(|error| anyhow!("{}: {error}", self.endpoint))
     }
 
     /// A durable snapshot that includes everything that was acknowledged before.
-    fn snapshot(&mut self, stale: bool) -> Result<Source, Problem> {
+    fn snapshot(&mut self, stale: bool) -> Result<Source> {
         if !stale {
             // A linearizable read waits until the node has applied everything committed before it.
             // DBSIZE names no key, so it is never redirected to the leader.
             self.call(&["CLIENT", "READMODE", "linearizable"])?;
             if let Value::Error(text) = self.call(&["DBSIZE"])? {
                 let advice = "--stale saves this node's local state, which may lack recent writes";
-                return Err(format!("{}: {text} ({advice})", self.endpoint));
+                bail!("{}: {text} ({advice})", self.endpoint);
             }
         }
         let info = self.info()?;
@@ -215,47 +208,47 @@ impl Node {
                 let seconds = PROGRESS_TIMEOUT.as_secs();
                 let text =
                     "the node has not completed a snapshot; check its log and free disk space";
-                return Err(format!("{}: after {seconds} seconds, {text}", self.endpoint));
+                bail!("{}: after {seconds} seconds, {text}", self.endpoint);
             }
             std::thread::sleep(INTERVAL);
         }
     }
 
-    fn info(&mut self) -> Result<String, Problem> {
+    fn info(&mut self) -> Result<String> {
         match self.call(&["INFO", "raft"])? {
             Value::Bulk(text) | Value::Text(text) => Ok(String::from_utf8_lossy(&text).into()),
-            Value::Error(text) => Err(format!("{}: {text}", self.endpoint)),
-            _ => Err(format!("{}: not a raftkv server", self.endpoint)),
+            Value::Error(text) => Err(anyhow!("{}: {text}", self.endpoint)),
+            _ => Err(anyhow!("{}: not a raftkv server", self.endpoint)),
         }
     }
 
-    fn request_chunk(&mut self, id: SnapshotId, offset: u64, length: u64) -> Result<(), Problem> {
+    fn request_chunk(&mut self, id: SnapshotId, offset: u64, length: u64) -> Result<()> {
         let numbers = [id.index.0, id.term.0, offset, length].map(|number| number.to_string());
         let [index, term, offset, length] = &numbers;
         self.connection.queue(&["RAFT", "EXPORT", index, term, offset, length]);
         let sent = self.connection.flush(Instant::now() + self.timeout);
-        sent.map_err(|error| format!("{}: {error}", self.endpoint))
+        sent.map_err(|error| anyhow!("{}: {error}", self.endpoint))
     }
 
-    fn receive_chunk(&mut self, length: u64) -> Result<Option<Vec<u8>>, Problem> {
+    fn receive_chunk(&mut self, length: u64) -> Result<Option<Vec<u8>>> {
         let reply = self.connection.receive(Instant::now() + self.timeout);
-        match reply.map_err(|error| format!("{}: {error}", self.endpoint))? {
+        match reply.map_err(|error| anyhow!("{}: {error}", self.endpoint))? {
             Value::Bulk(chunk) if chunk.len() as u64 == length => Ok(Some(chunk)),
             Value::Nil => Ok(None),
-            Value::Error(text) => Err(format!("{}: {text}", self.endpoint)),
-            _ => Err(format!("{}: snapshot chunk has an unexpected length", self.endpoint)),
+            Value::Error(text) => Err(anyhow!("{}: {text}", self.endpoint)),
+            _ => Err(anyhow!("{}: snapshot chunk has an unexpected length", self.endpoint)),
         }
     }
 }
 
-fn value<'a>(info: &'a str, name: &str) -> Result<&'a str, Problem> {
+fn value<'a>(info: &'a str, name: &str) -> Result<&'a str> {
     let line = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    line.ok_or_else(|| format!("the node does not report {name}: it runs a different version"))
+    line.ok_or_else(|| anyhow!("the node does not report {name}: it runs a different version"))
 }
 
-fn number(info: &str, name: &str) -> Result<u64, Problem> {
+fn number(info: &str, name: &str) -> Result<u64> {
     let text = value(info, name)?;
-    text.trim().parse().map_err(|_| format!("the node reports {name}:{text}"))
+    text.trim().parse().map_err(|_| anyhow!("the node reports {name}:{text}"))
 }
 
 /// A progress bar on a terminal, or else a line per 10%.

@@ -12,6 +12,7 @@ use std::io::{self, IsTerminal};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use raftkv::backup::location::Location;
 use raftkv::backup::snapshot::MIGRATION_WARNING;
 use raftkv::client::Options;
@@ -38,58 +39,60 @@ impl Save {
     }
 }
 
+/// The arguments of `snapshot` are invalid.
+#[derive(PartialEq, Eq, Debug, thiserror::Error)]
+#[error("usage: rkv-cli snapshot save FILE [--force] [--stale]")]
+pub struct UsageError;
+
 /// Parses `snapshot save FILE [--force] [--stale]`. Returns `None` for any other command.
-pub fn parse(args: &[Vec<u8>]) -> Option<Result<Save, String>> {
+pub fn parse(args: &[Vec<u8>]) -> Option<Result<Save, UsageError>> {
     let is = |index: usize, word: &[u8]| {
         args.get(index).is_some_and(|arg: &Vec<u8>| arg.eq_ignore_ascii_case(word))
     };
     if !is(0, b"snapshot") {
         return None;
     }
-    let usage = "usage: rkv-cli snapshot save FILE [--force] [--stale]".to_owned();
     if !is(1, b"save") {
-        return Some(Err(usage));
+        return Some(Err(UsageError));
     }
     let mut save = Save { file: PathBuf::new(), force: false, stale: false };
     for arg in &args[2..] {
         match arg.as_slice() {
             b"--force" => save.force = true,
             b"--stale" => save.stale = true,
-            option if option.starts_with(b"--") => return Some(Err(usage)),
-            _ if !save.file.as_os_str().is_empty() => return Some(Err(usage)),
+            option if option.starts_with(b"--") => return Some(Err(UsageError)),
+            _ if !save.file.as_os_str().is_empty() => return Some(Err(UsageError)),
             name => save.file = PathBuf::from(OsString::from_vec(name.to_vec())),
         }
     }
     let has_file = !save.file.as_os_str().is_empty();
-    Some(if has_file { Ok(save) } else { Err(usage) })
+    Some(if has_file { Ok(save) } else { Err(UsageError) })
 }
 
-/// An error message.
-type Problem = String;
-
-fn named(path: &Path, error: &io::Error) -> Problem {
-    format!("{}: {error}", path.display())
+/// Errors are printed with `{error}`, so each message includes the text of its cause.
+fn named(path: &Path, error: &io::Error) -> anyhow::Error {
+    anyhow!("{}: {error}", path.display())
 }
 
 /// Takes a backup from the first reachable node. Returns a summary to print.
 ///
 /// # Errors
 /// A one-line message.
-pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<String, Problem> {
+pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<String> {
     let exists = format!("{location} already exists; --force overwrites it");
     let connect = || Node::connect(connector(), options);
     let Downloaded { index, end: SnapshotEnd { records, bytes }, is_migrating } = match location {
         _ if wanted.is_stdout() && io::stdout().is_terminal() => {
-            return Err("stdout is a terminal; redirect it or name a file".to_owned());
+            bail!("stdout is a terminal; redirect it or name a file");
         }
         _ if wanted.is_stdout() => connect()?.download(wanted.stale, None)?,
         _ if wanted.file.as_os_str().as_encoded_bytes().ends_with(b"/")
             || location.is_directory()? =>
         {
-            return Err(format!("{location} is a directory; add a file name, such as backup.rkv"));
+            bail!("{location} is a directory; add a file name, such as backup.rkv");
         }
         Location::Local(path) if !wanted.force && path.symlink_metadata().is_ok() => {
-            return Err(exists);
+            bail!(exists);
         }
         Location::Local(_) => {
             let (mut node, mut target) = (connect()?, Target::begin(wanted)?);
@@ -97,7 +100,7 @@ pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<Str
             target.finish().map(|()| saved)?
         }
         Location::Remote(bucket, key) if !wanted.force && bucket.exists(key)? => {
-            return Err(exists);
+            bail!(exists);
         }
         Location::Remote(bucket, key) => {
             let name =
@@ -105,7 +108,7 @@ pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<Str
             let mut file = tempfile::tempfile().map_err(|error| named(&name, &error))?;
             let saved = connect()?.download(wanted.stale, Some((&mut file, &name)))?;
             eprintln!("uploading {} bytes", saved.end.bytes);
-            bucket.upload(key, &file, wanted.force)?.then_some(saved).ok_or(exists)?
+            bucket.upload(key, &file, wanted.force)?.then_some(saved).context(exists)?
         }
     };
     if is_migrating {
@@ -115,7 +118,7 @@ pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<Str
 }
 
 /// Downloads a current snapshot into a temporary file.
-pub fn download(options: &Options, file: &mut File) -> Result<(), Problem> {
+pub fn download(options: &Options, file: &mut File) -> Result<()> {
     let to = Some((file, Path::new("the temporary file")));
     Node::connect(connector(), options)?.download(false, to).map(drop)
 }

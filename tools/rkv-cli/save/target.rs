@@ -5,11 +5,12 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, MetadataExt, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use anyhow::{Result, bail};
 use raftkv::proto::snapshot::{BLOCK_HEADER_BYTES, MAGIC};
 use rustix::fs::{CWD, FlockOperation, OFlags, RenameFlags, flock, renameat_with};
 use rustix::io::Errno;
 
-use super::{Problem, Save, named};
+use super::{Save, named};
 
 /// The output file, which has a temporary name until it is complete.
 pub struct Target {
@@ -21,7 +22,7 @@ pub struct Target {
 }
 
 impl Target {
-    pub fn begin(wanted: &Save) -> Result<Target, Problem> {
+    pub fn begin(wanted: &Save) -> Result<Target> {
         let path = wanted.file.clone();
         let mut name = path.as_os_str().to_owned();
         name.push(".tmp");
@@ -31,13 +32,13 @@ impl Target {
         options.custom_flags(OFlags::NOFOLLOW.bits() as i32);
         let file = options.open(&temporary).map_err(|error| named(&temporary, &error))?;
         if !try_lock(&file, &temporary).map_err(|error| named(&temporary, &error))? {
-            return Err(format!("{}: another backup is in progress", temporary.display()));
+            bail!("{}: another backup is in progress", temporary.display());
         }
         if !wanted.force && !is_leftover(&file).map_err(|error| named(&temporary, &error))? {
-            return Err(format!(
+            bail!(
                 "{} exists, and is not from an interrupted backup; --force overwrites it",
                 temporary.display()
-            ));
+            );
         }
         // A file system without modes refuses this, and the backup is still worth having.
         let _ = file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o600));
@@ -46,7 +47,7 @@ impl Target {
     }
 
     /// Syncs the file, renames it and syncs the directory.
-    pub fn finish(mut self) -> Result<(), Problem> {
+    pub fn finish(mut self) -> Result<()> {
         self.file.sync_all().map_err(|error| named(&self.temporary, &error))?;
         let flags = if self.force { RenameFlags::empty() } else { RenameFlags::NOREPLACE };
         let renamed = match renameat_with(CWD, &self.temporary, CWD, &self.path, flags) {

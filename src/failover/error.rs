@@ -8,7 +8,7 @@ use std::io;
 
 use crate::proto::frame::{FrameError, FrameKind};
 use crate::proto::hello::{HelloError, HelloRefused};
-use crate::proto::reply_decoder::ReplyError;
+use crate::proto::reply_decoder::{ReplyError, Value};
 
 /// Why a connection could not be made, or broke.
 #[derive(Debug)]
@@ -157,6 +157,14 @@ impl ClientError {
     pub fn is_surely_not_done(&self) -> bool {
         !matches!(self, ClientError::InDoubt(_))
     }
+}
+
+/// A command's reply, or why it has none.
+pub type Outcome = Result<Value, ClientError>;
+
+/// Whether a node refused the command for now, so that it may succeed later or on another node.
+pub(super) fn is_retryable(outcome: &Outcome) -> bool {
+    matches!(outcome, Err(ClientError::Reply(reply)) if reply.is_retryable())
 }
 
 impl fmt::Display for ClientError {

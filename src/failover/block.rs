@@ -4,26 +4,19 @@
 //! would ignore the watched keys. After a loss, no command is therefore sent until the caller ends
 //! the transaction or the watch.
 
+use super::command::Kind;
 use super::error::ClientError;
 use crate::proto::reply_decoder::Value;
 
 /// The client's view of its connection's MULTI and WATCH state.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Block {
+pub struct Block {
     /// Between MULTI and EXEC, where the server queues commands instead of executing them.
-    pub(super) is_open: bool,
+    pub is_open: bool,
     /// After a WATCH, which ties EXEC to this connection.
-    pub(super) is_watching: bool,
+    pub is_watching: bool,
     /// The connection was lost while a transaction or watch was active.
-    pub(super) is_lost: bool,
-}
-
-/// Commands that only affect their connection, so nothing of them survives it.
-const CONNECTION_ONLY: [&str; 5] = ["MULTI", "DISCARD", "WATCH", "UNWATCH", "RESET"];
-
-/// Whether `args` is the command `name`.
-pub(super) fn is_command(args: &[impl AsRef<[u8]>], name: &str) -> bool {
-    args.first().is_some_and(|arg| arg.as_ref().eq_ignore_ascii_case(name.as_bytes()))
+    pub is_lost: bool,
 }
 
 impl Block {
@@ -38,55 +31,57 @@ impl Block {
     }
 
     /// Updates the state after a command has finished, successfully if `is_done`.
-    pub(super) fn note(&mut self, args: &[impl AsRef<[u8]>], is_done: bool) {
-        // EXEC ends the transaction even if it fails.
-        if is_command(args, "EXEC")
-            || is_done && (is_command(args, "DISCARD") || is_command(args, "RESET"))
-        {
-            *self = Block::default();
-        } else if is_done && is_command(args, "MULTI") {
-            self.is_open = true;
-        } else if is_done && is_command(args, "WATCH") {
-            self.is_watching = true;
-        } else if is_done && is_command(args, "UNWATCH") && !self.is_open {
-            *self = Block::default();
+    pub(super) fn note(&mut self, kind: Kind, is_done: bool) {
+        match kind {
+            // EXEC ends the transaction even if it fails.
+            Kind::Exec => *self = Block::default(),
+            _ if !is_done => {}
+            Kind::Discard | Kind::Reset => *self = Block::default(),
+            Kind::Unwatch if !self.is_open => *self = Block::default(),
+            Kind::Multi => self.is_open = true,
+            Kind::Watch => self.is_watching = true,
+            _ => {}
         }
     }
 
     /// Whether a command definitely had no effect if its connection broke before the reply.
-    pub(super) fn dies_with_connection(self, args: &[impl AsRef<[u8]>]) -> bool {
-        let is_queued = self.is_open && !is_command(args, "EXEC");
-        is_queued || CONNECTION_ONLY.iter().any(|name| is_command(args, name))
+    pub(super) fn dies_with_connection(self, kind: Kind) -> bool {
+        match kind {
+            Kind::Multi | Kind::Discard | Kind::Watch | Kind::Unwatch | Kind::Reset => true,
+            Kind::Exec => false,
+            _ => self.is_open,
+        }
     }
 
     /// Answers a command locally after the transaction state was lost.
     ///
     /// # Errors
     /// [`ClientError::BlockLost`], unless the command only discards the lost state.
-    pub(super) fn answer(&mut self, args: &[impl AsRef<[u8]>]) -> Result<Value, ClientError> {
+    pub(super) fn answer(&mut self, kind: Kind) -> Result<Value, ClientError> {
         assert!(self.is_lost, "only a lost transaction is answered locally");
-        let text = match () {
-            () if is_command(args, "RESET") => "RESET",
-            () if is_command(args, "DISCARD") || is_command(args, "UNWATCH") && !self.is_open => {
-                "OK"
-            }
-            () => {
-                self.note(args, false);
-                return Err(ClientError::BlockLost);
-            }
+        let result = match kind {
+            Kind::Reset => Ok("RESET"),
+            Kind::Discard => Ok("OK"),
+            Kind::Unwatch if !self.is_open => Ok("OK"),
+            _ => Err(ClientError::BlockLost),
         };
-        self.note(args, true);
-        Ok(Value::Simple(text.to_owned()))
+        self.note(kind, result.is_ok());
+        result.map(|text| Value::Simple(text.to_owned()))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::failover::Command;
+
+    fn kind(name: &str) -> Kind {
+        Command::new(&[name]).kind
+    }
 
     fn block_after(lines: &[&str]) -> Block {
         let mut block = Block::default();
-        lines.iter().for_each(|line| block.note(&[line], true));
+        lines.iter().for_each(|line| block.note(kind(line), true));
         block
     }
 
@@ -100,22 +95,22 @@ mod tests {
         assert!(block_after(&["WATCH", "MULTI", "UNWATCH"]).is_watching, "it is queued");
         // A failed command ends nothing, except for EXEC.
         let mut block = block_after(&["MULTI"]);
-        block.note(&["DISCARD"], false);
+        block.note(kind("DISCARD"), false);
         assert!(block.is_open);
-        block.note(&["EXEC"], false);
+        block.note(kind("EXEC"), false);
         assert!(!block.is_open);
     }
 
     #[test]
     fn answer_refuses_commands_until_the_lost_block_ends() {
         let refused = |block: &mut Block, name: &str| {
-            matches!(block.answer(&[name]), Err(ClientError::BlockLost))
+            matches!(block.answer(kind(name)), Err(ClientError::BlockLost))
         };
         // 1. An UNWATCH after MULTI would only have been queued.
         let mut block = block_after(&["WATCH", "MULTI"]);
         block.lose();
         assert!(["SET", "MULTI", "UNWATCH", "WATCH"].iter().all(|name| refused(&mut block, name)));
-        assert_eq!(block.answer(&["DISCARD"]).unwrap(), Value::Simple("OK".to_owned()));
+        assert_eq!(block.answer(kind("DISCARD")).unwrap(), Value::Simple("OK".to_owned()));
         assert!(!block.is_lost);
         // 2. EXEC is refused too, and ends the transaction.
         let mut block = block_after(&["WATCH"]);

@@ -1,0 +1,256 @@
+//! The client as a blocking driver of [`Failover`], which makes all decisions about retries.
+
+use std::time::{Duration, Instant};
+
+use rand::TryRng;
+use rand::rngs::SysRng;
+
+use super::connection::{Connection, Wire, after};
+use super::options::Options;
+use super::request::Request;
+use super::setup::Setup;
+use crate::failover::{
+    Action, Backoff, ClientError, Command, Endpoints, Failover, LinkError, Outcome, Policy,
+};
+use crate::proto::reply_decoder::Value;
+use crate::types;
+
+/// The timeout for sending `SESSION CLOSE`.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// A client of a cluster. Connects when it is first used.
+#[derive(Debug)]
+pub struct Client {
+    /// The settings as they were given. `failover` has the endpoints that are known now.
+    pub(super) options: Options,
+    pub(super) setup: Setup,
+    pub(super) failover: Failover,
+    connection: Option<Connection>,
+    /// The token of the last `SESSION OPEN`.
+    token: String,
+    /// The origin of the times that `failover` is given.
+    created: Instant,
+}
+
+impl Client {
+    /// A client that connects when it is first used.
+    pub fn new(options: Options) -> Client {
+        let endpoints = Endpoints::new(options.endpoints.clone(), Backoff::CLIENT);
+        let uses_sessions = options.sessions && options.wire == Wire::Frames;
+        let policy = Policy { retry_timeout: options.retry_timeout, uses_sessions };
+        Client {
+            options,
+            setup: Setup::default(),
+            failover: Failover::new(endpoints, policy),
+            connection: None,
+            token: String::new(),
+            created: Instant::now(),
+        }
+    }
+
+    /// The number of times that a command was resent. The client only resends a command that was
+    /// not executed or is safe to repeat.
+    pub fn retries(&self) -> u64 {
+        self.failover.retries()
+    }
+
+    /// The selected database, and whether a transaction is open.
+    #[doc(hidden)]
+    pub fn state(&self) -> (u8, bool) {
+        (self.setup.database(), self.failover.block().is_open)
+    }
+
+    /// The current endpoint, or the next to try; empty if there is none.
+    pub fn endpoint(&self) -> &str {
+        self.failover.endpoints().current()
+    }
+
+    /// All known endpoints.
+    pub fn endpoints(&self) -> &[String] {
+        self.failover.endpoints().all()
+    }
+
+    /// Connects if not connected.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unreachable`] after one round over all endpoints.
+    pub fn connect(&mut self) -> Result<(), ClientError> {
+        self.drop_closed();
+        self.failover.connect(self.now());
+        self.drive(Request::<&str>::Pipeline(&[])).pop().map_or(Ok(()), |failure| failure.map(drop))
+    }
+
+    /// Adds the other members' addresses from `RAFT NODES` to the endpoints, so that a client with
+    /// one configured endpoint survives that node's failure. Returns the number of new endpoints.
+    pub fn discover(&mut self) -> Result<usize, ClientError> {
+        let nodes = match self.command(&["RAFT", "NODES"])? {
+            Value::Bulk(text) | Value::Text(text) => String::from_utf8_lossy(&text).into_owned(),
+            _ => return Ok(0),
+        };
+        let known = self.endpoints().len();
+        let addresses = nodes.split_whitespace().filter_map(|field| field.strip_prefix("client="));
+        for endpoint in addresses.filter(|address| address.contains(':')) {
+            self.failover.add_endpoint(endpoint);
+        }
+        Ok(self.endpoints().len() - known)
+    }
+
+    /// Sends one command and returns its reply, failing over to other nodes as needed.
+    ///
+    /// MULTI and WATCH belong to one connection, so after them a refused command is not retried on
+    /// another node. If that connection is lost, every command fails with
+    /// [`ClientError::BlockLost`] until DISCARD, UNWATCH or EXEC (which fails too). Use
+    /// [`transaction`](Client::transaction) for a transaction that is retried.
+    ///
+    /// # Errors
+    ///
+    /// Error replies other than `-INDOUBT` are returned as [`ClientError::Reply`]. [`ClientError`]
+    /// documents whether the command may have been executed.
+    pub fn command(&mut self, args: &[impl AsRef<[u8]>]) -> Result<Value, ClientError> {
+        let command = Command::new(args);
+        command.check_size()?;
+        self.execute(command, Request::Command(args))
+    }
+
+    /// Sends many commands without waiting for each reply, and returns one result per command, in
+    /// order.
+    ///
+    /// A command with a [retryable](super::ErrorReply::is_retryable) error moves to another node
+    /// only if no later write was executed, so that the order is preserved.
+    ///
+    /// If the connection breaks, unanswered reads and session writes are resent one at a time, and
+    /// each write is executed once. Other writes are in doubt, and so is a read whose keys a later
+    /// command writes.
+    ///
+    /// No write is sent after one that stays in doubt. Those already sent and unanswered are in
+    /// doubt too, and the rest fail with [`ClientError::NotSent`]. So does every session write
+    /// after one that a node refused. A refusal outside a session, which includes that of an EXEC,
+    /// does not stop the pipeline. For MULTI and WATCH see [`command`](Client::command).
+    pub fn pipeline(
+        &mut self,
+        commands: &[Vec<impl AsRef<[u8]>>],
+    ) -> Vec<Result<Value, ClientError>> {
+        self.drop_closed();
+        commands.iter().for_each(|args| self.failover.submit_pipelined(Command::new(args)));
+        self.drive(Request::Pipeline(commands))
+    }
+
+    /// Sends a request that has one result.
+    pub(super) fn execute<A: AsRef<[u8]>>(
+        &mut self,
+        command: Command,
+        request: Request<'_, A>,
+    ) -> Outcome {
+        self.drop_closed();
+        self.failover.submit(command);
+        self.drive(request).pop().expect("each command gets a result")
+    }
+
+    /// Executes the machine's actions until it is idle, and returns the results. `request` has the
+    /// commands that were submitted.
+    fn drive<A: AsRef<[u8]>>(&mut self, mut request: Request<'_, A>) -> Vec<Outcome> {
+        let mut results = Vec::new();
+        loop {
+            let Some(action) = self.failover.poll(self.now()) else {
+                let Some(index) = self.failover.awaited() else { return results };
+                self.receive(request, index);
+                continue;
+            };
+            match action {
+                Action::Connect(endpoint) => match self.open(&endpoint) {
+                    Ok(()) => self.failover.connected(),
+                    Err(error) => self.failover.connect_failed(error, self.now()),
+                },
+                Action::Close => self.connection = None,
+                Action::OpenSession { reuse_token } => self.open_session(reuse_token),
+                Action::Send { index, mark } => request.queue(index, mark, self.connection()),
+                Action::Deliver { result, is_queued } => {
+                    if let Some(args) = request.pop_command() {
+                        self.setup.note(args, is_queued, &result, &mut self.failover);
+                    }
+                    results.push(result);
+                    if self.failover.is_about_to_send() {
+                        self.drop_closed();
+                    }
+                }
+                Action::Wait(until) => {
+                    // This client is blocking by contract, so it may sleep.
+                    std::thread::sleep(until.since(self.now()));
+                    self.drop_closed();
+                }
+                Action::GiveUp(error) => results.push(Err(error)),
+            }
+        }
+    }
+
+    fn open(&mut self, endpoint: &str) -> Result<(), LinkError> {
+        let Options { wire, connect_timeout, .. } = self.options;
+        let mut connection = self.setup.connector.open(endpoint, wire, connect_timeout)?;
+        self.failover.check_lineage(connection.lineage)?;
+        self.setup.select(&mut connection, connect_timeout)?;
+        self.connection = Some(connection);
+        Ok(())
+    }
+
+    fn open_session(&mut self, reuse_token: bool) {
+        if !reuse_token {
+            self.token = new_token();
+        }
+        let token = self.token.clone();
+        let open = ["SESSION", "OPEN", &token];
+        self.connection().queue(&open);
+        self.receive(Request::Command(&open), 0);
+    }
+
+    /// Flushes the connection, waits for the reply to the command at `index`, and reports the reply
+    /// or the failure to the machine.
+    fn receive<A: AsRef<[u8]>>(&mut self, request: Request<'_, A>, index: usize) {
+        let timeout = self.options.reply_timeout.saturating_add(request.extra_timeout(index));
+        let (deadline, connection) = (after(timeout), self.connection());
+        let sent = if connection.queued_bytes() > 0 { connection.flush(deadline) } else { Ok(()) };
+        match sent.and_then(|()| request.receive(connection, deadline)) {
+            Ok(value) => self.failover.reply(value, self.now()),
+            Err(error) => {
+                self.connection = None;
+                self.failover.connection_lost(error, self.now(), |range| request.overtaken(range));
+            }
+        }
+    }
+
+    /// Drops an idle connection that the server has closed. A write that was sent on it would be in
+    /// doubt for no reason.
+    fn drop_closed(&mut self) {
+        if self.connection.take_if(|connection| connection.is_stale()).is_some() {
+            self.failover.connection_lost(LinkError::Closed, self.now(), |_| Vec::new());
+        }
+    }
+
+    fn connection(&mut self) -> &mut Connection {
+        self.connection.as_mut().expect("the machine connects before it sends")
+    }
+
+    fn now(&self) -> types::Instant {
+        types::Instant::ZERO.after(self.created.elapsed())
+    }
+}
+
+impl Drop for Client {
+    /// Closes the session without waiting for the reply. Otherwise it would linger for an hour.
+    fn drop(&mut self) {
+        if let (Some(session), Some(connection)) =
+            (self.failover.take_session(), &mut self.connection)
+        {
+            connection.queue(&["SESSION", "CLOSE", &session.id().to_string()]);
+            // If this fails, the session expires instead.
+            let _ = connection.flush(Instant::now() + CLOSE_TIMEOUT);
+        }
+    }
+}
+
+/// A unique token. Without system randomness it is the current time, which suffices unless two
+/// clients open a session in the same nanosecond.
+fn new_token() -> String {
+    let time = || std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_nanos() as u64);
+    format!("{:016x}", SysRng.try_next_u64().unwrap_or_else(|_| time()))
+}
