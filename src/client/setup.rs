@@ -50,7 +50,8 @@ impl Setup {
             || is_command(args, "EXEC") && !matches!(result, Ok(Value::Array(_)));
         if is_queued && is_aborted {
             self.database = self.database_at_multi.take();
-        } else if is_done && is_command(args, "MULTI") {
+        } else if !is_queued && is_command(args, "MULTI") {
+            // Even if its reply was lost, because the EXEC of the same pipeline restores this value.
             self.database_at_multi = self.database.clone();
         } else if is_done && is_command(args, "SELECT") {
             let chosen = args.get(1).map(|database| database.as_ref().to_vec());

@@ -6,7 +6,7 @@
 //! |---|---|---|---|
 //! | a value, or the command's own error | deliver | deliver | deliver |
 //! | a temporary refusal (`LOADING`) | retry | retry | resend |
-//! | another refusal (`OOM`) | deliver | deliver | resend |
+//! | another refusal (`OOM`, `NOPERM`) | deliver | deliver | resend |
 //! | the connection broke | repeat if repeatable, or in doubt | resend | resend |
 //! | `INDOUBT` | in doubt | resend | resend |
 //! | `SESSIONGAP` | deliver | renumber | renumber in a new session |
@@ -82,8 +82,7 @@ impl Pending {
             }
             // The node did not consult the session, so this reveals nothing about earlier copies.
             Answer::Refused(reply) if is_in_doubt => return Verdict::Resend(Some(reply)),
-            // A transaction's error comes from a command before its EXEC, so the same applies.
-            Answer::Error(reply) if is_in_doubt && self.command.is_transaction => {
+            Answer::Error(reply) if is_in_doubt && self.may_precede_session(&reply) => {
                 return Verdict::Resend(Some(reply));
             }
             Answer::Refused(reply) if reply.is_retryable() => return Verdict::Retry(reply),
@@ -115,8 +114,14 @@ impl Pending {
         Verdict::Deliver(answer.into_outcome())
     }
 
+    /// Whether an error may be the node's, and not the reply that the session has cached. A node
+    /// checks permissions and the mirror mode first, and queues a transaction's commands before EXEC.
+    fn may_precede_session(&self, reply: &ErrorReply) -> bool {
+        self.command.is_transaction || matches!(reply.code(), "NOPERM" | "READONLY")
+    }
+
     /// Whether a refusal may be the result of a script instead, which its session has counted.
-    fn may_be_script_error(&self, reply: &ErrorReply) -> bool {
+    pub(super) fn may_be_script_error(&self, reply: &ErrorReply) -> bool {
         self.command.kind == Kind::Script && matches!(reply.code(), "OOM" | "MISCONF")
     }
 

@@ -191,6 +191,12 @@ impl Pipeline {
                 Err(ClientError::NotSent)
             }
         };
+        // If the session has counted a failed script, the writes after it may have run.
+        if let (Err(ClientError::Reply(reply)), Some(_)) = (&result, pending.mark)
+            && pending.may_be_script_error(reply)
+        {
+            self.stop.get_or_insert(Stop::InDoubt);
+        }
         // A read that cannot be repeated does not hold back the writes after it.
         if !is_overtaken {
             self.note_result(&result, pending.mark.is_some());

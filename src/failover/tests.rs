@@ -35,12 +35,13 @@ enum Fate {
     Outage,
 }
 
-const FATES: [Fate; 13] = [
+const FATES: [Fate; 14] = [
     Fate::Answered,
     Fate::Fails("WRONGTYPE"),
     Fate::Refused("LOADING"),
     Fate::Refused("REDIRECT b:1"),
     Fate::Refused("OOM"),
+    Fate::Refused("NOPERM"),
     Fate::Lost { has_arrived: false },
     Fate::Lost { has_arrived: true },
     Fate::InDoubt { has_arrived: false },
@@ -377,4 +378,21 @@ fn session_is_not_used_on_another_cluster() {
     assert!(machine.check_lineage(other).is_err());
     machine.forget_session();
     machine.check_lineage(other).unwrap();
+}
+
+#[test]
+fn refusal_of_a_resent_write_does_not_show_that_it_never_ran() {
+    for refusal in ["NOPERM", "READONLY"] {
+        let mut world = World { fates: [Fate::Refused(refusal); 9].into(), ..World::default() };
+        assert_eq!(summary(&[world.command(&mut machine(true), "INCR a")]), "-");
+        world.fates.push_front(LOST);
+        assert_eq!(summary(&[world.command(&mut machine(true), "INCR a")]), "?", "{refusal}");
+    }
+}
+
+#[test]
+fn write_after_a_script_that_ran_out_of_memory_may_have_run() {
+    let (mut machine, world, results) =
+        run_pipeline(&["EVAL x 0", "INCR a"], &[Fate::Fails("OOM"), LOST], true);
+    world.check(&mut machine, &results, &[false, false], "the session has counted the script");
 }

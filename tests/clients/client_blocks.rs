@@ -193,3 +193,15 @@ fn pipeline_executes_nothing_from_a_lost_block() {
     assert!(results[2].is_ok());
     assert_eq!(second.received(), ["SESSION OPEN", "6/1/1 SET c 1"]);
 }
+
+#[test]
+fn selected_database_survives_a_pipelined_transaction_that_is_lost() {
+    let first = Server::start(|line| if line == "MULTI" { Action::Close } else { reply("+OK") });
+    let second = Server::start(healthy_node);
+    let mut client = client_of(&[&first, &second]);
+    send(&mut client, "SELECT 1").unwrap();
+    let results = client.pipeline(&lines(&["MULTI", "SET a 1", "EXEC"]));
+    assert!(results.iter().all(|it| matches!(it, Err(ClientError::InDoubt(_)))), "{results:?}");
+    send(&mut client, "GET a").unwrap();
+    assert_eq!(second.received(), ["SELECT 1", "GET a"]);
+}
