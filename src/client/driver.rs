@@ -12,6 +12,7 @@ use super::setup::Setup;
 use crate::failover::{
     Action, Backoff, ClientError, Command, Endpoints, Failover, LinkError, Outcome, Policy,
 };
+use crate::proto::frame::SessionMark;
 use crate::proto::reply_decoder::Value;
 use crate::types;
 
@@ -78,7 +79,9 @@ impl Client {
     pub fn connect(&mut self) -> Result<(), ClientError> {
         self.drop_closed();
         self.failover.connect(self.now());
-        self.drive(Request::<&str>::Pipeline(&[])).pop().map_or(Ok(()), |failure| failure.map(drop))
+        self.drive(Request::<&str>::Pipeline(&[]), |_| {})
+            .pop()
+            .map_or(Ok(()), |failure| failure.map(drop))
     }
 
     /// Adds the other members' addresses from `RAFT NODES` to the endpoints, so that a client with
@@ -133,7 +136,25 @@ impl Client {
     ) -> Vec<Result<Value, ClientError>> {
         self.drop_closed();
         commands.iter().for_each(|args| self.failover.submit_pipelined(Command::new(args)));
-        self.drive(Request::Pipeline(commands))
+        self.drive(Request::Pipeline(commands), |_| {})
+    }
+
+    /// Sends one write, or several as a transaction. While it is in doubt and the cluster is
+    /// unavailable, it is resent under its session number without a time limit. `on_overdue` gets the
+    /// reason after each retry timeout. A SELECT among `commands` does not survive a reconnection.
+    #[doc(hidden)]
+    pub fn write_persistently(
+        &mut self,
+        commands: &[Vec<impl AsRef<[u8]>>],
+        on_overdue: impl FnMut(&str),
+    ) -> Outcome {
+        let (command, request) = match commands {
+            [args] => (Command::new(args), Request::Command(args)),
+            _ => (Command::transaction(commands), Request::ConfirmedTransaction(commands)),
+        };
+        self.drop_closed();
+        self.failover.submit(command.persistent());
+        self.drive(request, on_overdue).pop().expect("each command gets a result")
     }
 
     /// Sends a request that has one result.
@@ -144,12 +165,16 @@ impl Client {
     ) -> Outcome {
         self.drop_closed();
         self.failover.submit(command);
-        self.drive(request).pop().expect("each command gets a result")
+        self.drive(request, |_| {}).pop().expect("each command gets a result")
     }
 
     /// Executes the machine's actions until it is idle, and returns the results. `request` has the
     /// commands that were submitted.
-    fn drive<A: AsRef<[u8]>>(&mut self, mut request: Request<'_, A>) -> Vec<Outcome> {
+    fn drive<A: AsRef<[u8]>>(
+        &mut self,
+        mut request: Request<'_, A>,
+        mut on_overdue: impl FnMut(&str),
+    ) -> Vec<Outcome> {
         let mut results = Vec::new();
         loop {
             let Some(action) = self.failover.poll(self.now()) else {
@@ -164,7 +189,7 @@ impl Client {
                 },
                 Action::Close => self.connection = None,
                 Action::OpenSession { reuse_token } => self.open_session(reuse_token),
-                Action::Send { index, mark } => request.queue(index, mark, self.connection()),
+                Action::Send { index, mark } => self.send(request, index, mark),
                 Action::Deliver { result, is_queued } => {
                     if let Some(args) = request.pop_command() {
                         self.setup.note(args, is_queued, &result, &mut self.failover);
@@ -179,6 +204,7 @@ impl Client {
                     std::thread::sleep(until.since(self.now()));
                     self.drop_closed();
                 }
+                Action::Overdue(reason) => on_overdue(&reason),
                 Action::GiveUp(error) => results.push(Err(error)),
             }
         }
@@ -203,13 +229,38 @@ impl Client {
         self.receive(Request::Command(&open), 0);
     }
 
+    fn send<A: AsRef<[u8]>>(
+        &mut self,
+        request: Request<'_, A>,
+        index: usize,
+        mark: Option<SessionMark>,
+    ) {
+        if let Request::ConfirmedTransaction(_) = request {
+            let timeout = self.options.reply_timeout;
+            let answer = self.connection().call(&["MULTI"], timeout);
+            if matches!(answer, Ok(Value::Error(_)) | Err(_)) {
+                return self.report(request, answer);
+            }
+        }
+        request.queue(index, mark, self.connection());
+    }
+
     /// Flushes the connection, waits for the reply to the command at `index`, and reports the reply
     /// or the failure to the machine.
     fn receive<A: AsRef<[u8]>>(&mut self, request: Request<'_, A>, index: usize) {
         let timeout = self.options.reply_timeout.saturating_add(request.extra_timeout(index));
         let (deadline, connection) = (after(timeout), self.connection());
         let sent = if connection.queued_bytes() > 0 { connection.flush(deadline) } else { Ok(()) };
-        match sent.and_then(|()| request.receive(connection, deadline)) {
+        let answer = sent.and_then(|()| request.receive(connection, deadline));
+        self.report(request, answer);
+    }
+
+    fn report<A: AsRef<[u8]>>(
+        &mut self,
+        request: Request<'_, A>,
+        answer: Result<Value, LinkError>,
+    ) {
+        match answer {
             Ok(value) => self.failover.reply(value, self.now()),
             Err(error) => {
                 self.connection = None;

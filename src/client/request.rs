@@ -20,6 +20,9 @@ pub(super) enum Request<'a, A> {
     Command(&'a [A]),
     Pipeline(&'a [Vec<A>]),
     Transaction(&'a [Vec<A>]),
+    /// A transaction whose commands are sent only after the node has accepted MULTI. That costs a
+    /// round trip, but they cannot run one by one on a node that refuses only the MULTI.
+    ConfirmedTransaction(&'a [Vec<A>]),
 }
 
 // Not derived, because that would require `A: Clone`.
@@ -37,7 +40,7 @@ impl<'a, A: AsRef<[u8]>> Request<'a, A> {
         match self {
             Request::Command(args) => Some(args),
             Request::Pipeline(commands) => Some(&commands[index]),
-            Request::Transaction(_) => None,
+            Request::Transaction(_) | Request::ConfirmedTransaction(_) => None,
         }
     }
 
@@ -70,8 +73,10 @@ impl<'a, A: AsRef<[u8]>> Request<'a, A> {
         mark: Option<SessionMark>,
         connection: &mut Connection,
     ) {
-        if let Request::Transaction(commands) = self {
+        if let Request::Transaction(_) = self {
             connection.queue(&["MULTI"]);
+        }
+        if let Request::Transaction(commands) | Request::ConfirmedTransaction(commands) = self {
             commands.iter().for_each(|args| connection.queue(args));
         }
         match (self.command(index), mark) {
@@ -92,11 +97,13 @@ impl<'a, A: AsRef<[u8]>> Request<'a, A> {
         connection: &mut Connection,
         deadline: Instant,
     ) -> Result<Value, LinkError> {
-        let Request::Transaction(commands) = self else {
-            return connection.receive(deadline);
+        let replies_before_exec = match self {
+            Request::Command(_) | Request::Pipeline(_) => 0,
+            Request::Transaction(commands) => 1 + commands.len(),
+            Request::ConfirmedTransaction(commands) => commands.len(),
         };
         let mut refused = None;
-        for _ in 0..=commands.len() {
+        for _ in 0..replies_before_exec {
             let reply = connection.receive(deadline)?;
             refused = refused.or(Some(reply).filter(|reply| matches!(reply, Value::Error(_))));
         }

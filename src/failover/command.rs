@@ -14,6 +14,8 @@ pub struct Command {
     pub(super) kind: Kind,
     /// Whether this is a whole transaction, which the driver sends from MULTI to EXEC.
     pub(super) is_transaction: bool,
+    /// Whether it is resent beyond the retry timeout while it is in doubt.
+    pub(super) is_persistent: bool,
     /// The length in RESP.
     pub(super) bytes: usize,
 }
@@ -54,12 +56,17 @@ impl Command {
         let header = |count: usize| 4 + count.checked_ilog10().unwrap_or(0) as usize;
         let lengths = args.iter().map(|arg| arg.as_ref().len());
         let bytes = header(args.len()) + lengths.map(|it| header(it) + it + 2).sum::<usize>();
-        Command { kind: kind_of(args), is_transaction: false, bytes }
+        Command { kind: kind_of(args), is_transaction: false, is_persistent: false, bytes }
     }
 
     /// Classifies a transaction, which is retried as a unit. It is numbered if it contains a write.
     pub fn transaction(commands: &[Vec<impl AsRef<[u8]>>]) -> Command {
-        let mut whole = Command { kind: Kind::Repeatable, is_transaction: true, bytes: 0 };
+        let mut whole = Command {
+            kind: Kind::Repeatable,
+            is_transaction: true,
+            is_persistent: false,
+            bytes: 0,
+        };
         for command in commands.iter().map(|args| Command::new(args)) {
             whole.bytes += command.bytes;
             if command.is_write() {
@@ -69,6 +76,14 @@ impl Command {
             }
         }
         whole
+    }
+
+    /// Keeps a write in doubt under its session number for as long as the cluster is unavailable, so
+    /// that it gets its cached reply in the end. [`Action::Overdue`](super::Action::Overdue) replaces
+    /// each timeout. A write that has definitely not run still fails at the timeout.
+    #[must_use]
+    pub fn persistent(self) -> Command {
+        Command { is_persistent: true, ..self }
     }
 
     /// Checks that a node would accept the command's size.

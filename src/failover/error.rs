@@ -124,6 +124,19 @@ pub enum Doubt {
     Server(String),
 }
 
+impl Doubt {
+    pub(super) fn message(&self) -> String {
+        match self {
+            Doubt::Link { endpoint, error } => {
+                format!(
+                    "INDOUBT the command may or may not have been executed ({endpoint}: {error})"
+                )
+            }
+            Doubt::Server(text) => text.clone(),
+        }
+    }
+}
+
 /// Why a command failed. Only after [`InDoubt`](ClientError::InDoubt) may it have been executed.
 #[derive(Debug)]
 pub enum ClientError {
@@ -196,13 +209,7 @@ impl fmt::Display for ClientError {
                  DISCARD or UNWATCH)"
             ),
             ClientError::Reply(reply) => write!(f, "{}", reply.text),
-            ClientError::InDoubt(Doubt::Link { endpoint, error }) => {
-                write!(
-                    f,
-                    "INDOUBT the command may or may not have been executed ({endpoint}: {error})"
-                )
-            }
-            ClientError::InDoubt(Doubt::Server(text)) => write!(f, "{text}"),
+            ClientError::InDoubt(doubt) => f.write_str(&doubt.message()),
         }
     }
 }

@@ -55,6 +55,9 @@ pub enum Action {
     },
     /// Poll again at this time.
     Wait(Instant),
+    /// A [persistent](Command::persistent) write is still in doubt after another retry timeout, for
+    /// this reason. The driver may report that.
+    Overdue(String),
     /// [`Failover::connect`] has failed.
     GiveUp(ClientError),
 }
@@ -159,7 +162,7 @@ impl Failover {
         assert!(self.is_idle(), "a queued command connects by itself");
         self.follow_redirection();
         if matches!(self.link, Link::Closed) {
-            self.dial(now);
+            self.dial(now, now);
         }
     }
 
@@ -214,7 +217,7 @@ impl Failover {
                     self.forget_session();
                 }
                 self.link = Link::Closed;
-                self.fail_to_connect(ClientError::Unreachable { attempts });
+                self.fail_to_connect(ClientError::Unreachable { attempts }, now);
             }
         }
     }
@@ -314,7 +317,7 @@ impl Failover {
                     self.state = State::Connecting;
                     return Some(Action::Connect(self.endpoints.target().to_owned()));
                 }
-                State::Ready if self.alone.is_some() => self.send_alone(),
+                State::Ready if self.alone.is_some() => self.send_alone(now),
                 State::Ready if self.pipeline.is_empty() => {
                     let (command, is_pipelined) = *self.unsent.front()?;
                     self.start(command, is_pipelined, now);
@@ -376,7 +379,7 @@ impl Failover {
         } else if let Err(error) = command.check_size() {
             Err(error)
         } else if is_pipelined && matches!(self.link, Link::Closed) {
-            return self.dial(now.after(self.policy.retry_timeout));
+            return self.dial(now.after(self.policy.retry_timeout), now);
         } else if is_pipelined && self.send_window() {
             return;
         } else {
@@ -430,7 +433,7 @@ impl Failover {
     }
 
     /// Sends the next copy of the command in `alone`, or first gets a connection or a session.
-    fn send_alone(&mut self) {
+    fn send_alone(&mut self, now: Instant) {
         self.follow_redirection();
         let Alone { pending, deadline, .. } = self.alone.as_ref().expect("the caller has checked");
         let (command, deadline) = (pending.command, *deadline);
@@ -442,7 +445,7 @@ impl Failover {
             return self.deliver(result, false);
         }
         if matches!(self.link, Link::Closed) {
-            return self.dial(deadline);
+            return self.dial(deadline, now);
         }
         let mark = if is_in_doubt {
             pending.mark
@@ -494,7 +497,7 @@ impl Failover {
         match alone.pending.judge(answer, &mut self.numbering) {
             Verdict::Deliver(result) => self.finish(result),
             Verdict::Renumber if now < alone.deadline => self.retries += 1,
-            Verdict::Renumber => self.give_up(ClientError::NotSent),
+            Verdict::Renumber => self.give_up(ClientError::NotSent, now),
             Verdict::Retry(reply) => self.retry_later(ClientError::Reply(reply), now),
             Verdict::Repeat(error) => self.retry_later(error, now),
             Verdict::Resend(refusal) => {
@@ -526,12 +529,25 @@ impl Failover {
                 self.retries += 1;
                 self.state = State::Paused { until: now.after(pause) };
             }
-            _ => self.give_up(error),
+            _ => self.give_up(error, now),
         }
     }
 
-    fn give_up(&mut self, error: ClientError) {
+    /// Ends the retries of the command in `alone`, unless it is persistent and waiting can settle it.
+    fn give_up(&mut self, error: ClientError, now: Instant) {
         let alone = self.alone.as_mut().expect("a command has just failed");
+        let Pending { command, mark, doubt, .. } = &alone.pending;
+        if let (true, Some(mark), Some(doubt)) = (command.is_persistent, mark, doubt)
+            // The session is gone if the nodes now belong to another cluster.
+            && self.numbering.next().is_some_and(|next| next.session == mark.session)
+            && !matches!(&error, ClientError::Reply(reply) if !reply.is_retryable())
+        {
+            self.actions.push_back(Action::Overdue(doubt.message()));
+            let until = now.after(alone.backoff.next_pause());
+            alone.deadline = until.after(self.policy.retry_timeout);
+            self.state = State::Paused { until };
+            return;
+        }
         let result = alone.pending.give_up(error, &mut self.numbering);
         self.finish(result);
     }
@@ -557,18 +573,18 @@ impl Failover {
     }
 
     /// Starts trying the endpoints: each at least once, and then again until `deadline`.
-    fn dial(&mut self, deadline: Instant) {
+    fn dial(&mut self, deadline: Instant, now: Instant) {
         if self.endpoints.all().is_empty() {
-            return self.fail_to_connect(ClientError::NoEndpoint);
+            return self.fail_to_connect(ClientError::NoEndpoint, now);
         }
         self.endpoints.restart();
         self.link = Link::Dialing { deadline, attempts: Vec::new() };
     }
 
     /// Fails whatever needed the connection.
-    fn fail_to_connect(&mut self, error: ClientError) {
+    fn fail_to_connect(&mut self, error: ClientError, now: Instant) {
         if self.alone.is_some() {
-            self.give_up(error);
+            self.give_up(error, now);
         } else if self.unsent.pop_front().is_some() {
             let result = Err(error);
             self.pipeline.note_result(&result, false);

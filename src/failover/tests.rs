@@ -162,6 +162,10 @@ impl World {
                     self.trace.push(format!("{:?}", until.since(self.now)));
                     self.now = until;
                 }
+                Some(Action::Overdue(_)) => {
+                    self.trace.push("overdue".to_owned());
+                    self.is_down = false;
+                }
                 Some(Action::GiveUp(error)) => panic!("no connection was asked for: {error}"),
                 None => match replies.pop_front() {
                     Some(Some(reply)) => machine.reply(reply, self.now),
@@ -236,6 +240,7 @@ fn command_runs_at_most_once_and_its_result_is_true_whatever_happens_to_it() {
     for (name, command, is_repeatable) in [
         ("read", single("GET a"), true),
         ("write", single("INCR a"), false),
+        ("persistent write", single("INCR a").persistent(), false),
         ("script", single("EVAL x 0"), false),
         ("blocking write", single("BLPOP a 0"), false),
         ("administration", single("RAFT REMOVE 1"), false),
@@ -321,6 +326,26 @@ fn command_is_resent_where_that_is_safe() {
         let mut world = World { fates: fates.to_vec().into(), ..World::default() };
         let outcome = world.command(&mut machine(true), line);
         assert_eq!((&*world.trace.join(" "), &*summary(&[outcome])), (trace, result), "{fates:?}");
+    }
+}
+
+#[test]
+fn persistent_write_gets_its_cached_reply_after_an_outage() {
+    let oom = Fate::Refused("OOM");
+    for (fates, result, is_overdue) in [
+        (&[Fate::Outage][..], "+", true),
+        (&[LOST, LOADING, LOADING, LOADING], "+", true),
+        // Waiting does not help here, or the write has definitely not run.
+        (&[LOST, oom, oom, oom], "?", false),
+        (&[LOADING; 4], "-", false),
+    ] {
+        let mut machine = machine(true);
+        let mut world = World { fates: fates.to_vec().into(), ..World::default() };
+        machine.submit(Command::new(&args("INCR a")).persistent());
+        let results = world.drive(&mut machine, &[args("INCR a")]);
+        let was_overdue = world.trace.iter().any(|it| it == "overdue");
+        assert_eq!((&*summary(&results), was_overdue), (result, is_overdue), "{fates:?}");
+        world.check(&mut machine, &results, &[false], "persistent");
     }
 }
 

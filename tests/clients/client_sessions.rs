@@ -365,6 +365,21 @@ fn transaction_with_a_lost_reply_is_resent_whole_with_the_same_number() {
 }
 
 #[test]
+fn persistent_transaction_keeps_its_number_beyond_the_retry_timeout() {
+    // The reply to EXEC is lost, and the restarted node refuses MULTI once.
+    let lines =
+        &[":5", "+OK", "+QUEUED", "+QUEUED", "", "-LOADING", "+OK", "+QUEUED", "+QUEUED", ":7"];
+    let server = Server::start_with_sessions(in_sequence(lines));
+    let options = Options::new(vec![server.endpoint.clone()]);
+    let mut client = Client::new(Options { retry_timeout: Duration::ZERO, ..options });
+    let (commands, mut timeouts) = ([vec!["INCR", "a"], vec!["INCR", "b"]], 0);
+    assert_eq!(number(client.write_persistently(&commands, |_| timeouts += 1)), 7);
+    assert_eq!(timeouts, 2);
+    let sent = ["MULTI", "INCR a", "INCR b", "5/1/1 EXEC"];
+    assert_eq!(server.received(), [&["SESSION OPEN"], &sent[..], &["MULTI"], &sent[..]].concat());
+}
+
+#[test]
 fn refused_transaction_reports_the_cause_and_the_next_corrects_its_number() {
     let (gap, aborted) = ("-SESSIONGAP 1 is the next", "-EXECABORT previous errors");
     let first = [":5", "+OK", "-ERR unknown command 'NOPE'", aborted];

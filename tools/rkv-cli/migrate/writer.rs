@@ -14,6 +14,9 @@
 //! The data and the position thus always agree, and a second copy of a group does nothing. So a live
 //! import can retry for as long as the cluster is down. If the condition fails and the cluster is at
 //! 160, an earlier copy was applied. At any other position, another process has taken over the import.
+//!
+//! The condition cannot recover the replies of that earlier copy, so a live import first resends a
+//! group under its session number, for as long as an outage lasts, and gets the cached replies.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -69,6 +72,12 @@ pub struct Writer<'a> {
 
 fn size(args: &[Vec<u8>]) -> usize {
     args.iter().map(|arg| ARG_BYTES + arg.len()).sum()
+}
+
+fn warn_once(report: &mut Report, has_warned: &mut bool, reason: impl std::fmt::Display) {
+    if !std::mem::replace(has_warned, true) {
+        report.note(&format!("waiting for the cluster: {reason}"));
+    }
 }
 
 impl<'a> Writer<'a> {
@@ -207,13 +216,13 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Sends a group and returns the replies of all its commands. The client retries until its
-    /// timeout. A live import then sends the group again, which the position check makes safe.
+    /// Sends a group and returns the replies of all its commands. If the client gives up, a live
+    /// import sends the group again, which the position check makes safe.
     fn execute(&mut self, txns: &[Txn<'_>]) -> Result<Vec<Value>> {
         let (mut is_in_doubt, mut has_warned) = (false, false);
         let mut pauses = RETRY_PAUSES;
         loop {
-            let error = match self.send(txns) {
+            let error = match self.send(txns, &mut has_warned) {
                 Ok(results) => {
                     let mut all = Vec::new();
                     for result in results {
@@ -235,30 +244,37 @@ impl<'a> Writer<'a> {
                 return Err(WriteError::Failed(error).into());
             }
             is_in_doubt |= !error.is_surely_not_done();
-            if !std::mem::replace(&mut has_warned, true) {
-                self.report.note(&format!("waiting for the cluster: {error}"));
-            }
+            warn_once(self.report, &mut has_warned, &error);
             std::thread::sleep(pauses.next_pause());
         }
     }
 
     /// Runs the transactions as one atomic write, and returns the reply of each.
-    fn send(&mut self, txns: &[Txn<'_>]) -> std::result::Result<Vec<Value>, ClientError> {
+    fn send(
+        &mut self,
+        txns: &[Txn<'_>],
+        has_warned: &mut bool,
+    ) -> std::result::Result<Vec<Value>, ClientError> {
+        let databases: Vec<_> = txns.iter().map(|(database, _)| database.to_string()).collect();
+        let mut commands = Vec::new();
         if let [(database, txn)] = txns {
-            return Ok(vec![self.cluster_in(*database)?.0.command(txn)?]);
-        }
-        let client = &mut self.cluster.0;
-        self.selected = None;
-        client.command(&["MULTI"])?;
-        for (database, txn) in txns {
-            let queued = client.command(&["SELECT", &database.to_string()]);
-            if let Err(error) = queued.and_then(|_| client.command(txn)) {
-                let _ = client.command(&["DISCARD"]);
-                return Err(error);
+            self.cluster_in(*database)?;
+            if self.position.is_none() {
+                return Ok(vec![self.cluster.0.command(txn)?]);
+            }
+            commands.push(txn.clone());
+        } else {
+            // Only a live import has groups that span databases.
+            self.selected = None;
+            for ((_, txn), database) in txns.iter().zip(&databases) {
+                commands.extend([vec![b"SELECT", database.as_bytes()], txn.clone()]);
             }
         }
-        Ok(match client.command(&["EXEC"])? {
-            Value::Array(replies) => replies.into_iter().skip(1).step_by(2).collect(),
+        let on_overdue = |reason: &str| warn_once(self.report, has_warned, reason);
+        Ok(match self.cluster.0.write_persistently(&commands, on_overdue)? {
+            Value::Array(replies) if txns.len() > 1 => {
+                replies.into_iter().skip(1).step_by(2).collect()
+            }
             other => vec![other],
         })
     }
