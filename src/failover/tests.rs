@@ -193,9 +193,9 @@ impl World {
         machine: &mut Failover,
         results: &[Outcome],
         is_repeatable: &[bool],
-        case: &str,
+        case: impl std::fmt::Debug,
     ) {
-        assert!(machine.is_idle() && results.len() == is_repeatable.len(), "{case}");
+        assert!(machine.is_idle() && results.len() == is_repeatable.len(), "{case:?}");
         // Later writes use the next numbers, which must neither get an old reply nor let a delayed
         // copy run.
         self.fates.clear();
@@ -204,7 +204,7 @@ impl World {
         if !machine.block().is_lost {
             for count in 0..2 {
                 let result = self.command(machine, "INCR later");
-                assert!(result.is_ok() && self.executed.len() == count + 1, "{case}: {result:?}");
+                assert!(result.is_ok() && self.executed.len() == count + 1, "{case:?}: {result:?}");
             }
         }
         self.executed.clear();
@@ -221,7 +221,7 @@ impl World {
                 (Err(_), []) => true,
                 _ => false,
             };
-            assert!(is_truthful, "{case}: {place} ran as {runs:?}: {result:?}\n{:?}", self.trace);
+            assert!(is_truthful, "{case:?}: {place} ran as {runs:?}: {result:?}\n{:?}", self.trace);
         }
     }
 }
@@ -255,8 +255,8 @@ fn command_runs_at_most_once_and_its_result_is_true_whatever_happens_to_it() {
             world.fates = fates.into();
             machine.submit(command);
             let results = world.drive(&mut machine, &[vec![name]]);
-            let case = format!("{name}, sessions {uses_sessions}, {fates:?}");
-            world.check(&mut machine, &results, &[is_repeatable], &case);
+            let case = (name, uses_sessions, fates);
+            world.check(&mut machine, &results, &[is_repeatable], case);
         }
     }
 }
@@ -283,8 +283,8 @@ fn pipelined_command_runs_at_most_once_and_its_result_is_true_whatever_happens_t
         let is_repeatable = pair.map(|line| line == "GET a");
         for (fates, uses_sessions) in sequences(&FATES).flat_map(|it| [(it, false), (it, true)]) {
             let (mut machine, world, results) = run_pipeline(&pair, &fates, uses_sessions);
-            let case = format!("{pair:?}, sessions {uses_sessions}, {fates:?}");
-            world.check(&mut machine, &results, &is_repeatable, &case);
+            let case = (pair, uses_sessions, fates);
+            world.check(&mut machine, &results, &is_repeatable, case);
         }
     }
 }
