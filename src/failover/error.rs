@@ -8,7 +8,7 @@ use std::io;
 
 use crate::proto::frame::{FrameError, FrameKind};
 use crate::proto::hello::{HelloError, HelloRefused};
-use crate::proto::reply_decoder::ReplyError;
+use crate::proto::reply_decoder::{ReplyError, Value};
 
 /// Why a connection could not be made, or broke.
 #[derive(Debug)]
@@ -124,6 +124,19 @@ pub enum Doubt {
     Server(String),
 }
 
+impl Doubt {
+    pub(super) fn message(&self) -> String {
+        match self {
+            Doubt::Link { endpoint, error } => {
+                format!(
+                    "INDOUBT the command may or may not have been executed ({endpoint}: {error})"
+                )
+            }
+            Doubt::Server(text) => text.clone(),
+        }
+    }
+}
+
 /// Why a command failed. Only after [`InDoubt`](ClientError::InDoubt) may it have been executed.
 #[derive(Debug)]
 pub enum ClientError {
@@ -159,6 +172,14 @@ impl ClientError {
     }
 }
 
+/// A command's reply, or why it has none.
+pub type Outcome = Result<Value, ClientError>;
+
+/// Whether a node refused the command for now, so that it may succeed later or on another node.
+pub(super) fn is_retryable(outcome: &Outcome) -> bool {
+    matches!(outcome, Err(ClientError::Reply(reply)) if reply.is_retryable())
+}
+
 impl fmt::Display for ClientError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -188,13 +209,7 @@ impl fmt::Display for ClientError {
                  DISCARD or UNWATCH)"
             ),
             ClientError::Reply(reply) => write!(f, "{}", reply.text),
-            ClientError::InDoubt(Doubt::Link { endpoint, error }) => {
-                write!(
-                    f,
-                    "INDOUBT the command may or may not have been executed ({endpoint}: {error})"
-                )
-            }
-            ClientError::InDoubt(Doubt::Server(text)) => write!(f, "{text}"),
+            ClientError::InDoubt(doubt) => f.write_str(&doubt.message()),
         }
     }
 }
