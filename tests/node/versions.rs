@@ -171,7 +171,7 @@ fn outdated_build_stops_before_it_loads_a_snapshot_of_a_newer_command_set() {
         gateways: Vec::new(),
     };
     let mut recovered = recovered(cluster, 1, Vec::new());
-    (recovered.snapshot, recovered.hard_state.term) = (Some((header, 1000)), Term(1));
+    (recovered.snapshot, recovered.hard_state.current_term) = (Some((header, 1000)), Term(1));
     // Its sections may be unknown, so it must stop although no chunk has been read.
     let effects = run(&mut Node::recover(&config, recovered, 1, Instant(1_000_000_000)), 1);
     let is_end =

@@ -154,7 +154,7 @@ pub fn export(
     let temporary =
         || tempfile::tempfile_in(&place).map_err(|error| anyhow!("{}: {error}", place.display()));
     let (mut snapshot, mut scratch) = (temporary()?, temporary()?);
-    save::download(options, &mut snapshot).map_err(anyhow::Error::msg)?;
+    save::download(options, &mut snapshot)?;
     report.begin("converting".into(), 2 * snapshot.metadata()?.len(), true);
     let mut convert = |out: &mut dyn io::Write| {
         rdb_export::export(&mut snapshot, &mut scratch, out, |bytes| report.bar.inc(bytes))
@@ -162,10 +162,10 @@ pub fn export(
     let Exported { keys, libraries, leased_keys, users } = match wanted.is_stdout() {
         true => convert(&mut io::stdout().lock())?,
         false => {
-            let mut target = Target::begin(&wanted).map_err(anyhow::Error::msg)?;
+            let mut target = Target::begin(&wanted)?;
             let exported =
                 convert(&mut target.file).map_err(|it| anyhow!("{}: {it}", path.display()))?;
-            target.finish().map(|()| exported).map_err(anyhow::Error::msg)?
+            target.finish().map(|()| exported)?
         }
     };
     if leased_keys > 0 {

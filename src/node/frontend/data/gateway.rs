@@ -163,6 +163,12 @@ impl Gateway {
             && oldest.is_none_or(|since| now.since(since) <= usual)
     }
 
+    /// Whether it has no batch at all.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.open.is_none() && self.waiting.is_empty() && self.pending.is_empty()
+    }
+
     /// Whether no client awaits an answer.
     pub fn is_idle(&self) -> bool {
         let is_decided = self.pending.iter().all(|pending| pending.is_given_up);

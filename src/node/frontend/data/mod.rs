@@ -212,9 +212,18 @@ impl DataPath {
         self.reads.is_cut_short() && !backend.snapshots.is_loading() || !self.listings.is_empty()
     }
 
+    /// Whether any batch or read group exists. On a follower without clients, none does.
+    #[inline]
+    fn has_timeouts(&self) -> bool {
+        !self.gateway.is_empty() || self.reads.has_pending()
+    }
+
     /// When the oldest batch or group times out, or something must be sent again.
     #[inline]
     pub fn deadline(&self, backend: &Backend) -> Instant {
+        if !self.has_timeouts() {
+            return Instant::NEVER;
+        }
         let timeout = backend.decision_timeout();
         let grace = self.busy.grace_until(&backend.config, timeout);
         let failure = self.gateway.deadline(timeout).min(self.reads.deadline(timeout)).max(grace);
@@ -232,6 +241,9 @@ impl DataPath {
         is_exiting: bool,
         effects: &mut Vec<Effect>,
     ) -> bool {
+        if !self.has_timeouts() {
+            return false;
+        }
         let timeout = if is_exiting { Duration::ZERO } else { backend.decision_timeout() };
         let may_fail = is_exiting || now >= self.busy.grace_until(&backend.config, timeout);
         if may_fail {
