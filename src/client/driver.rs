@@ -140,8 +140,9 @@ impl Client {
     }
 
     /// Sends one write, or several as a transaction. While it is in doubt and the cluster is
-    /// unavailable, it is resent under its session number without a time limit. `on_overdue` gets the
-    /// reason after each retry timeout. A SELECT among `commands` does not survive a reconnection.
+    /// unavailable, it is resent under its session number without a time limit. `on_overdue` gets
+    /// the reason after each retry timeout. A SELECT among `commands` does not survive a
+    /// reconnection.
     #[doc(hidden)]
     pub fn write_persistently(
         &mut self,
@@ -150,7 +151,7 @@ impl Client {
     ) -> Outcome {
         let (command, request) = match commands {
             [args] => (Command::new(args), Request::Command(args)),
-            _ => (Command::transaction(commands), Request::ConfirmedTransaction(commands)),
+            _ => (Command::transaction(commands), Request::Transaction(commands)),
         };
         self.drop_closed();
         self.failover.submit(command.persistent());
@@ -235,7 +236,7 @@ impl Client {
         index: usize,
         mark: Option<SessionMark>,
     ) {
-        if let Request::ConfirmedTransaction(_) = request {
+        if let Request::Transaction(_) = request {
             let timeout = self.options.reply_timeout;
             let answer = self.connection().call(&["MULTI"], timeout);
             if matches!(answer, Ok(Value::Error(_)) | Err(_)) {

@@ -1,7 +1,9 @@
 //! Sends the commands of one call to the client, and receives their replies.
 //!
 //! A transaction is retried as a unit, and only its EXEC has a session number. MULTI and the queued
-//! commands are resent with it on each connection, and have no effect without it.
+//! commands are resent with it on each connection, and have no effect without it. The commands are
+//! sent only after the node has accepted MULTI. That costs a round trip to the node, but they
+//! cannot run one by one on a node that refuses only the MULTI.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -20,9 +22,6 @@ pub(super) enum Request<'a, A> {
     Command(&'a [A]),
     Pipeline(&'a [Vec<A>]),
     Transaction(&'a [Vec<A>]),
-    /// A transaction whose commands are sent only after the node has accepted MULTI. That costs a
-    /// round trip, but they cannot run one by one on a node that refuses only the MULTI.
-    ConfirmedTransaction(&'a [Vec<A>]),
 }
 
 // Not derived, because that would require `A: Clone`.
@@ -40,7 +39,7 @@ impl<'a, A: AsRef<[u8]>> Request<'a, A> {
         match self {
             Request::Command(args) => Some(args),
             Request::Pipeline(commands) => Some(&commands[index]),
-            Request::Transaction(_) | Request::ConfirmedTransaction(_) => None,
+            Request::Transaction(_) => None,
         }
     }
 
@@ -66,17 +65,14 @@ impl<'a, A: AsRef<[u8]>> Request<'a, A> {
         }
     }
 
-    /// Buffers the command at `index`, or the whole transaction, on the connection.
+    /// Buffers the command at `index`, or the transaction after its MULTI, on the connection.
     pub(super) fn queue(
         self,
         index: usize,
         mark: Option<SessionMark>,
         connection: &mut Connection,
     ) {
-        if let Request::Transaction(_) = self {
-            connection.queue(&["MULTI"]);
-        }
-        if let Request::Transaction(commands) | Request::ConfirmedTransaction(commands) = self {
+        if let Request::Transaction(commands) = self {
             commands.iter().for_each(|args| connection.queue(args));
         }
         match (self.command(index), mark) {
@@ -87,8 +83,8 @@ impl<'a, A: AsRef<[u8]>> Request<'a, A> {
         }
     }
 
-    /// Receives the next reply. If a command could not be queued, that error is the transaction's reply,
-    /// because EXEC's own error does not name the cause.
+    /// Receives the next reply. If a command could not be queued, that error is the transaction's
+    /// reply, because EXEC's own error does not name the cause.
     ///
     /// # Errors
     /// The connection failed.
@@ -99,8 +95,7 @@ impl<'a, A: AsRef<[u8]>> Request<'a, A> {
     ) -> Result<Value, LinkError> {
         let replies_before_exec = match self {
             Request::Command(_) | Request::Pipeline(_) => 0,
-            Request::Transaction(commands) => 1 + commands.len(),
-            Request::ConfirmedTransaction(commands) => commands.len(),
+            Request::Transaction(commands) => commands.len(),
         };
         let mut refused = None;
         for _ in 0..replies_before_exec {

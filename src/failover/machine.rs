@@ -36,7 +36,8 @@ pub enum Action {
     Close,
     /// Send `SESSION OPEN` with a unique token, and pass on its reply like any other.
     OpenSession {
-        /// Use the previous token, which finds the session that the previous attempt may have opened.
+        /// Use the previous token, which finds the session that the previous attempt may have
+        /// opened.
         reuse_token: bool,
     },
     /// Send a command.
@@ -166,7 +167,8 @@ impl Failover {
         }
     }
 
-    /// Checks the lineage in a node's handshake. The driver calls this before it sends anything else.
+    /// Checks the lineage in a node's handshake. The driver calls this before it sends anything
+    /// else.
     ///
     /// # Errors
     /// The node must not be used, and the driver passes the error to
@@ -340,8 +342,8 @@ impl Failover {
         }
     }
 
-    /// Whether nothing is in flight and more commands will be sent. A driver that does not watch its
-    /// socket should now check that the connection is still open.
+    /// Whether nothing is in flight and more commands will be sent. A driver that does not watch
+    /// its socket should now check that the connection is still open.
     pub fn is_about_to_send(&self) -> bool {
         self.state == State::Ready && !self.is_idle() && !self.pipeline.is_stopped()
     }
@@ -372,6 +374,7 @@ impl Failover {
     /// Starts the oldest unsent command. All earlier ones have their results.
     fn start(&mut self, command: Command, is_pipelined: bool, now: Instant) {
         self.follow_redirection();
+        let is_queued = self.block.is_lost && self.block.is_open;
         let result = if self.block.is_lost {
             self.block.answer(command.kind)
         } else if self.pipeline.is_stopped() {
@@ -388,7 +391,7 @@ impl Failover {
             return self.begin_alone(Pending::new(command), false, now);
         };
         self.unsent.pop_front();
-        self.deliver(result, false);
+        self.deliver(result, is_queued);
     }
 
     /// Sends as many pipelined commands as one window takes. Returns whether it sent any.
@@ -441,8 +444,9 @@ impl Failover {
         // A command in doubt was sent before the transaction state was lost, and is not part of it.
         if self.block.is_lost && !is_in_doubt {
             self.alone = None;
+            let is_queued = self.block.is_open;
             let result = self.block.answer(command.kind);
-            return self.deliver(result, false);
+            return self.deliver(result, is_queued);
         }
         if matches!(self.link, Link::Closed) {
             return self.dial(deadline, now);
@@ -533,7 +537,8 @@ impl Failover {
         }
     }
 
-    /// Ends the retries of the command in `alone`, unless it is persistent and waiting can settle it.
+    /// Ends the retries of the command in `alone`, unless it is persistent and waiting can settle
+    /// it.
     fn give_up(&mut self, error: ClientError, now: Instant) {
         let alone = self.alone.as_mut().expect("a command has just failed");
         let Pending { command, mark, doubt, .. } = &alone.pending;

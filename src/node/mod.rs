@@ -115,6 +115,7 @@ impl Node {
         let wall_offset = recovered_wall_offset(&recovered, markers);
         let command_set = recovered_command_set(&recovered, markers);
         let auth = auth::Auth::new(&recovered, markers);
+        let saved_set = recovered.snapshot.as_ref().map(|(header, _)| header.command_set);
         let snapshot = recovered.snapshot.map(|(header, bytes)| snapshot_of(&header, bytes));
         let setup = Setup {
             id: identity.server,
@@ -130,6 +131,8 @@ impl Node {
         let mut replica = Replica::new(Raft::with_prefix(setup, prefix, now));
         replica.raft_mut().clock.recover_offset(wall_offset.0, wall_offset.1);
         replica.expect_command_set(command_set);
+        // A snapshot from a newer release may have sections that this one cannot load.
+        replica.note_in_force(saved_set.unwrap_or_default());
         snapshots.note_log_bytes(replica.raft().log().total_bytes() as u64);
         let mut members = Members::new(identity, recovered.lineage, recovered.known_peers);
         if let Some(reason) = recovered.recovering {

@@ -205,3 +205,29 @@ fn selected_database_survives_a_pipelined_transaction_that_is_lost() {
     send(&mut client, "GET a").unwrap();
     assert_eq!(second.received(), ["SELECT 1", "GET a"]);
 }
+
+#[test]
+fn database_selected_in_a_lost_transaction_is_not_kept() {
+    for end in ["DISCARD", "EXEC"] {
+        let first =
+            Server::start(|line| if line == "SET a 1" { Action::Close } else { reply("+OK") });
+        let second = Server::start(healthy_node);
+        let mut client = client_of(&[&first, &second]);
+        for line in ["SELECT 1", "MULTI", "SELECT 2", "SET a 1", end] {
+            let _ = send(&mut client, line);
+        }
+        send(&mut client, "GET a").unwrap();
+        assert_eq!(second.received(), ["SELECT 1", "GET a"], "{end}");
+    }
+}
+
+#[test]
+fn transaction_sends_no_command_to_a_node_that_refuses_its_multi() {
+    for refusal in ["-NOPERM no multi", "-LOADING the users are not loaded", "-NOAUTH log in"] {
+        let node = Server::start(move |line| reply(if line == "MULTI" { refusal } else { "+OK" }));
+        let result = client_of(&[&node]).transaction(&lines(&["INCR a", "INCR b"]));
+        assert!(matches!(result, Err(ClientError::Reply(_))), "{result:?}");
+        let received = node.received();
+        assert!(!received.is_empty() && received.iter().all(|it| it == "MULTI"), "{received:?}");
+    }
+}

@@ -87,12 +87,13 @@ fn is_never_upgraded(seed: u64, settings: &Settings, machine: u64) -> bool {
 impl World {
     /// Whether this machine holds the upgrade now, if it runs the newer build.
     pub(crate) fn holds_upgrade(&self, id: ServerId) -> bool {
-        let (run, settings) = (self.script.seed / UPGRADES_IN, &self.script.settings);
-        let is_holder = run % HOLDS_IN == HOLDS_AT && id.0 == 1 + run / HOLDS_IN % settings.nodes;
-        settings.upgrades > 0
-            && is_holder
-            && !self.is_healing
-            && self.servers[&id].build.known == NEW.known
+        let Script { seed, settings, faults, .. } = &self.script;
+        // The member that is upgraded last is the one whose hold the leader learns of latest.
+        let upgrades =
+            faults.iter().filter(|it| it.kind == Kind::Upgrade && it.a <= settings.nodes);
+        let holder = upgrades.max_by_key(|fault| fault.at_ms).map(|fault| ServerId(fault.a));
+        let has_hold = seed / UPGRADES_IN % HOLDS_IN == HOLDS_AT && !self.is_healing;
+        has_hold && holder == Some(id) && self.servers[&id].build.known == NEW.known
     }
 
     /// Checks a leader that has appended the entry for the newer version.

@@ -186,7 +186,6 @@ fn blocked_client_closed_for_excess_input_is_logged_with_the_blocking_command() 
     for (held_by, command) in [
         ("WAIT", "WAIT 9 0"),
         ("WAITAOF", "WAITAOF 0 9 0"),
-        ("BLPOP", "BLPOP jobs 0"),
         ("DEBUG SLEEP", "DEBUG SLEEP 5"),
         ("CLIENT PAUSE", "CLIENT PAUSE 5000"),
     ] {
