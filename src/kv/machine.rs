@@ -85,7 +85,7 @@ impl StateMachine {
 
     /// What the last flush emptied, if it has a later revision than `revision`.
     #[doc(hidden)]
-    pub fn flush_after(&self, revision: Revision) -> Option<Flushed> {
+    pub(crate) fn flush_after(&self, revision: Revision) -> Option<Flushed> {
         let (_, database) = self.store.last_flush.filter(|(at, _)| *at > revision)?;
         Some(database.map_or(Flushed::All, Flushed::Database))
     }
@@ -294,7 +294,7 @@ impl StateMachine {
     }
 
     /// Queues the memory of a state machine that was never used for lazy freeing.
-    pub fn free_lazily(&mut self, other: StateMachine) {
+    pub(crate) fn free_lazily(&mut self, other: StateMachine) {
         self.store.free_lazily(other.store);
     }
 
@@ -304,7 +304,7 @@ impl StateMachine {
     }
 
     /// Whether the lazy-free queue is so long that applying must pause until it shrinks.
-    pub fn is_lazy_free_full(&self) -> bool {
+    pub(crate) fn is_lazy_free_full(&self) -> bool {
         self.store.lazy_free().is_full()
     }
 

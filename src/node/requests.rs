@@ -132,7 +132,7 @@ impl Requests {
 
     /// Keeps requests until their [`cost`](Requests::cost) reaches `most`, and returns the rest.
     /// The first request is always kept.
-    pub fn split_off_excess(&mut self, most: usize) -> Requests {
+    pub(crate) fn split_off_excess(&mut self, most: usize) -> Requests {
         let mut rest = Requests::default();
         if self.cost() <= most {
             return rest;

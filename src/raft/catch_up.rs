@@ -279,7 +279,7 @@ impl Raft {
     }
 
     /// Resumes participation, because the cluster has admitted this node's data directory.
-    pub fn finish_recovery(&mut self) {
+    pub(crate) fn finish_recovery(&mut self) {
         self.recovering = false;
     }
 
@@ -293,7 +293,7 @@ impl Raft {
 
     /// The members that this node must be able to reach: those of the latest membership and, until
     /// that is committed, those of its predecessors. A removed leader keeps leading until then.
-    pub fn relevant_members(&self) -> Vec<&Member> {
+    pub(crate) fn relevant_members(&self) -> Vec<&Member> {
         let mut relevant: Vec<&Member> = Vec::new();
         for (index, membership) in self.memberships.iter().rev() {
             for member in membership.members() {

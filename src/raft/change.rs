@@ -232,7 +232,7 @@ impl Raft {
 
     /// Whether `id` could vote now, as far as this leader knows: it is connected with its admitted
     /// incarnation and has responded within an election timeout.
-    pub fn is_reachable(&self, now: Instant, id: ServerId) -> bool {
+    pub(crate) fn is_reachable(&self, now: Instant, id: ServerId) -> bool {
         if id == self.id {
             return true;
         }

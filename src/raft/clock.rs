@@ -100,7 +100,7 @@ impl ClusterClock {
     /// lags by more than clock drift explains is ignored, because it would extend the lives of
     /// keys. If it was right after all, later ones are accepted once enough time has passed for
     /// drift to explain the lag.
-    pub fn observe_leader(&mut self, now: Instant, term: Term, time: ClusterTime) {
+    pub(crate) fn observe_leader(&mut self, now: Instant, term: Term, time: ClusterTime) {
         match self.estimate(now) {
             Some(estimate) if term == self.term => {
                 let tolerance_ms = now.since(self.since).as_millis() as u64 / RATE_SHARE;

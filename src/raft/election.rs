@@ -94,7 +94,7 @@ impl Raft {
     /// A sole initial member can elect itself. If the cluster exists, this node bootstrapped it
     /// earlier and then lost its disk. It must not create a second cluster, even if other nodes
     /// fail while it catches up.
-    pub fn cancel_solo_bootstrap(&mut self, now: Instant) {
+    pub(crate) fn cancel_solo_bootstrap(&mut self, now: Instant) {
         if self.initial_members.len() != 1 {
             return;
         }
@@ -403,7 +403,7 @@ impl Raft {
 
     /// Checks that `peer` is alive with a pre-vote for term 0, which every node answers and
     /// refuses.
-    pub fn probe_liveness(&mut self, peer: ServerId) {
+    pub(crate) fn probe_liveness(&mut self, peer: ServerId) {
         assert!(!self.recovering, "fail-stop: a node that lost its disk sends nothing");
         let request = RequestVote {
             term: Term::ZERO,

@@ -226,7 +226,7 @@ impl Progress {
 
     /// The index after which the leader should retain entries for this follower. `None` unless it
     /// is catching up, from a snapshot (even one that has just started) or from the log.
-    pub fn retain_after(&self, now: Instant) -> Option<LogIndex> {
+    pub(crate) fn retain_after(&self, now: Instant) -> Option<LogIndex> {
         match &self.mode {
             Mode::Snapshot(sending) => {
                 (!sending.is_stalled(now)).then_some(sending.snapshot().index)
@@ -255,7 +255,7 @@ impl Progress {
     }
 
     /// The snapshot being sent, if any.
-    pub fn snapshot_in_flight(&self) -> Option<SnapshotId> {
+    pub(crate) fn snapshot_in_flight(&self) -> Option<SnapshotId> {
         match &self.mode {
             Mode::Snapshot(sending) => Some(sending.snapshot()),
             Mode::Probe { .. } | Mode::Replicate => None,

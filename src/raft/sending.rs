@@ -70,7 +70,7 @@ impl Sending {
 
     /// The offset and length of the next chunk, if one may be sent now. The length is 0 in a probe
     /// of a follower that has the whole file.
-    pub fn next_chunk(&mut self, now: Instant) -> Option<(u64, usize)> {
+    pub(crate) fn next_chunk(&mut self, now: Instant) -> Option<(u64, usize)> {
         match self.state {
             OffsetState::Asked { .. } => return None,
             OffsetState::Unknown => {
@@ -131,7 +131,7 @@ impl Sending {
 
     /// Probes a follower that has been silent for `timeout`. The timeout doubles each time, up to a
     /// limit; otherwise a slow link would carry nothing but probes, each a whole chunk.
-    pub fn check_timeout(&mut self, now: Instant, timeout: Duration) {
+    pub(crate) fn check_timeout(&mut self, now: Instant, timeout: Duration) {
         let timeout = timeout * 2_u32.pow(self.asks.min(limits::INSTALL_ASK_DOUBLINGS));
         if now.since(self.since) >= timeout {
             self.asks += 1;

@@ -406,7 +406,7 @@ impl Raft {
 
     /// Whether, within the last election timeout, this leader has heard from a majority or this
     /// follower has heard from its leader.
-    pub fn has_quorum_contact(&self, now: Instant) -> bool {
+    pub(crate) fn has_quorum_contact(&self, now: Instant) -> bool {
         let most = self.config.election_timeout.1;
         match &self.role {
             Role::Leader(leading) => self.membership().is_quorum(|id| {

@@ -287,7 +287,7 @@ impl Meta {
     ///
     /// # Errors
     /// As for [`Meta::replace`], including a full disk while syncing the directory.
-    pub fn replace_unless_full(
+    pub(crate) fn replace_unless_full(
         &self,
         disk: &mut dyn Disk,
         directory: &Path,

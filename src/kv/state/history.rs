@@ -287,7 +287,7 @@ impl History {
 
     /// The approximate memory used by changes after `position`, or by all changes if it was
     /// dropped.
-    pub fn bytes_after(&self, position: Position) -> usize {
+    pub(crate) fn bytes_after(&self, position: Position) -> usize {
         let passed = position.chunk.saturating_sub(self.first);
         let passed = usize::try_from(passed).unwrap_or(usize::MAX).min(self.chunks.len());
         self.chunks.range(passed..).map(|chunk| chunk.bytes.capacity()).sum()

@@ -228,7 +228,7 @@ pub fn unix_ms_of(header: &SnapshotHeader, time: ClusterTime) -> u64 {
 /// Like [`replay`], but calls `observe` with the number of commands that have run: first with 0, and
 /// then after each. A transaction or a script is one command. A break skips the rest of the entry.
 #[doc(hidden)]
-pub fn replay_commands(
+pub(crate) fn replay_commands(
     machine: &mut StateMachine,
     entry: &Entry,
     mut observe: impl FnMut(&StateMachine, usize) -> ControlFlow<()>,

@@ -88,7 +88,7 @@ impl Decoder {
     }
 
     /// The value's type.
-    pub fn value_type(&self) -> Type {
+    pub(crate) fn value_type(&self) -> Type {
         self.of
     }
 

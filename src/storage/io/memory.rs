@@ -81,7 +81,7 @@ impl MemoryDisk {
     }
 
     /// Simulates a crash: operations in flight never take effect.
-    pub fn forget_in_flight(&self) {
+    pub(crate) fn forget_in_flight(&self) {
         let mut state = self.0.borrow_mut();
         state.in_flight.clear();
         state.done.clear();
