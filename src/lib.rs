@@ -22,6 +22,8 @@ pub mod config;
 pub mod proto;
 
 #[doc(hidden)]
+pub mod diagnosis;
+#[doc(hidden)]
 pub mod kv;
 #[doc(hidden)]
 pub mod raft;

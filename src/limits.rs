@@ -415,6 +415,9 @@ pub const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often process metrics are sampled and a full disk is checked again.
 pub const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long the dashboard uses a peer's report. After that, the peer counts as not checked.
+pub const PEER_REPORT_LIFETIME: Duration = Duration::from_secs(3);
+
 /// Peers of one cluster, learners included.
 pub const MEMBERS: usize = 31;
 

@@ -359,6 +359,7 @@ impl Server {
             dropped_spans: self.exporter.as_ref().map_or(0, |exporter| exporter.dropped()),
         };
         self.node.share_progress(&mut self.effects);
+        self.node.share_report(self.now, &mut self.effects);
         pages::end_interval();
         self.trim_memory_when_idle();
         self.update_peers();

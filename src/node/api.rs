@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::Node;
 use super::backend::{Backend, notes};
 use super::effect::Effect;
-use super::frontend::{Cause, access, finish_reload};
+use super::frontend::{Cause, access, finish_reload, share_report};
 use super::membership::Verdict;
 use super::queues::Queue;
 use super::status::{Peer, PeersStamp, Status};
@@ -78,6 +78,10 @@ impl Node {
 
     pub(crate) fn share_progress(&self, effects: &mut Vec<Effect>) {
         notes::share_progress(&self.backend, effects);
+    }
+
+    pub(crate) fn share_report(&self, now: Instant, effects: &mut Vec<Effect>) {
+        share_report(&self.frontend.data, &self.backend, now, effects);
     }
 
     /// The driver promises to call [`Node::reload`] whenever [`Node::wants_reload`] is true.

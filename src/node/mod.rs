@@ -317,6 +317,7 @@ impl Node {
                 [b"alive", note] => backend.receive_alive(from, note),
                 [b"synced", term, index] => notes::receive_synced(backend, from, term, index),
                 [b"lags", lags] => notes::receive_progress(backend, from, lags),
+                [b"report", report] => backend.telemetry.peer_reports.receive(now, from, report),
                 ref note => self.frontend.receive_note(backend, now, from, note, effects),
             },
             Message::Admin { id, term, words } => {

@@ -72,16 +72,20 @@ def test_failover_and_unreachable_node(page, new_cluster):
     expect_text(page, "#health", "3 of 3 reachable")
     row = page.locator("#members tr", has_text=f"node {leader.id}")
     expect(row).to_contain_text("leader")
+    expect_text(page, "#status", "healthy 3 of 3 members ok; the cluster survives 1 more failure")
 
     leader.kill()
     expect(row).to_contain_text("unreachable", timeout=1000)
     expect_text(page, "#members", "leader")
     expect_text(page, "#events", re.compile(f"node [^{leader.id}] became leader"))
+    expect_text(page, "#status strong", "degraded")
+    expect_text(page, "#status", f"RAFT REPLACE {leader.id}")
     follower.call("SET", "survivor", 1)
     expect_keys(page, "survivor")
 
     follower.kill()
     expect_text(page, "#offline", "This node is unreachable")
+    expect(page.locator("#status")).to_be_hidden()
     follower.start()
     follower.wait_healthy()
     expect(page.locator("#offline")).to_be_hidden()
@@ -176,7 +180,7 @@ def test_large_revision_stays_exact(page, node):
 def test_charts_paging_and_search_on_a_narrow_screen(page, node):
     page.set_viewport_size({"width": 360, "height": 740})
     page.goto(node.url)
-    expect_text(page, "#summary", "Term")
+    expect_text(page, "#summary", "Keys")
     node.fill(51)
     for chart in ("#throughput", "#latency"):
         expect(page.locator(f"{chart} path").first).to_have_attribute("d", re.compile(r"^M\d"))

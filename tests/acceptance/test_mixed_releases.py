@@ -20,6 +20,7 @@ from harness import (
     wait_for,
 )
 from keyspace import HOUR_MS, block, populate, run, select
+from test_status import dashboard, eventually, status
 from test_upgrade import NEW_COMMAND_SET, Load, transfer_snapshot, upgrade
 from transfer import libraries, read_page
 
@@ -353,3 +354,24 @@ def test_bootstrap_activates_the_newest_common_command_set(new_cluster, old_bin,
             upgrade(cluster, node)
     assert [node.call("INCR", "counter") for node in cluster.nodes] == [4, 5, 6]
     assert {node.info()["raft_command_set"] for node in cluster.nodes} == {NEW_COMMAND_SET}
+
+
+@pytest.mark.slow
+def test_status_of_a_mixed_cluster(new_cluster, old_bin):
+    cluster = new_cluster(3, binaries=old_bin)
+    new, old, other = cluster.nodes
+    new.bin = BIN
+    cluster.start()
+    if old.info()["raft_command_set_known"] != 4:
+        pytest.skip("needs release 0.3.0")
+    for leader in (new, old):
+        leader.lead()
+        found = eventually(lambda: status([old]), "unknown", "settings")
+        assert [member["state"] for member in found["members"]] == ["ok"] * 3
+        assert [it["code"] for it in found["notes"]] == ["versions_differ", "upgrade_in_progress"]
+        eventually(lambda: dashboard(new), "unknown", *["no_report"] * 2)
+    # By now, the old node has received a note that it does not know.
+    wait_for("two reports", lambda: new.info()["uptime_in_seconds"] >= 3)
+    assert old.info()["raft_peer_rejects"] == old.info()["raft_malformed_batches"] == 0
+    other.kill()
+    eventually(lambda: status([old]), "degraded", "member_down", "settings")

@@ -13,7 +13,7 @@ use scan::{Found, paths, words};
 const LAYERS: [(&[&str], bool); 7] = [
     (&["types", "limits", "testing", "fiber"], true),
     (&["proto", "config"], true),
-    (&["raft", "kv", "sys", "tls"], false),
+    (&["raft", "kv", "diagnosis", "sys", "tls"], false),
     (&["node", "storage"], false),
     (&["driver", "backup"], false),
     (&["event_loop", "sim", "client"], false),
@@ -43,7 +43,7 @@ const ORDERS: [(&str, &str); 3] = [
 ];
 
 /// The modules that make decisions, and so must behave the same in the simulator.
-const PURE: [&str; 4] = ["raft", "kv", "node", "proto"];
+const PURE: [&str; 5] = ["raft", "kv", "diagnosis", "node", "proto"];
 
 /// The modules of std that a pure module must not name, each with its exempt value types.
 const OUTSIDE: [(&str, &[&str]); 5] = [

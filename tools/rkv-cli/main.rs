@@ -3,9 +3,9 @@
 //!
 //! This file parses the arguments and runs commands. `render`, `tables` and `paint` format replies,
 //! `stream` handles streaming commands, `raft` waits for membership changes, `save` and `backup`
-//! take backups, `migrate` imports and exports, and `prompt` is the interactive loop. `watch`, `stat`,
-//! `latency`, `bigkeys`, `scan` and `pipe` implement the options of those names.
-//! `raftkv::client` decides which commands are safe to resend.
+//! take backups, `migrate` imports and exports, `status` checks the cluster, and `prompt` is the
+//! interactive loop. `watch`, `stat`, `latency`, `bigkeys`, `scan` and `pipe` implement the options
+//! of those names. `raftkv::client` decides which commands are safe to resend.
 
 #[macro_use]
 #[path = "../common/output.rs"]
@@ -29,6 +29,7 @@ mod save;
 mod scan;
 mod shorthand;
 mod stat;
+mod status;
 mod stream;
 mod tables;
 mod watch;
@@ -68,6 +69,7 @@ Examples:
   rkv-cli SET greeting hello
   rkv-cli GET greeting
   rkv-cli -c 10.0.0.1:7101,10.0.0.2:7101,10.0.0.3:7101 INCR visits
+  rkv-cli status                         check the cluster; list its problems and their fixes
   rkv-cli RAFT NODES                     list the members and the leader
   rkv-cli RAFT ADD 4 10.0.0.4:7201 10.0.0.4:7101    add a member and wait until it votes
   rkv-cli snapshot save FILE             back up a running cluster; restore with
@@ -91,7 +93,8 @@ Replies are shown with their types on a terminal and raw otherwise. Colour is us
 terminal, and NO_COLOR turns it off.
 
 Exit code: 0 on success, 1 if a reply was an error, a write is in doubt or no node could be
-reached, 2 for bad usage.";
+reached, 2 for bad usage. status exits with 0 if the cluster is healthy, 3 if it is degraded, 4 if
+it is unavailable, and 1 if something could not be checked.";
 
 /// The command line.
 #[derive(Parser)]
@@ -190,10 +193,10 @@ struct Arguments {
     #[arg(long)]
     text: bool,
 
-    /// Seconds to wait for one reply
-    #[arg(long, value_name = "SECONDS", default_value_t = 7)]
+    /// Seconds to wait for one reply [default: 7, and 2 for status]
+    #[arg(long, value_name = "SECONDS")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=3600))]
-    timeout: u64,
+    timeout: Option<u64>,
 
     /// The command and its arguments
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
@@ -207,6 +210,24 @@ struct Arguments {
 }
 
 impl Arguments {
+    /// `status` has no arguments, so flags may also follow it.
+    fn parse_with_status_flags(mut line: Vec<OsString>) -> Arguments {
+        let parsed = Arguments::parse_from(&line);
+        let command: Vec<_> = parsed.command.iter().map(|arg| arg.as_encoded_bytes()).collect();
+        if !status::handles(&command) {
+            return parsed;
+        }
+        let start = line.len() - command.len();
+        line[start..].rotate_left(1);
+        let parsed = Arguments::parse_from(line);
+        let has_mode = parsed.takes_count() || parsed.bigkeys || parsed.scan || parsed.pipe;
+        if parsed.command.len() != 1 || has_mode || parsed.csv || parsed.last_from_stdin {
+            let usage = "status takes only --json, --color, --timeout and the connection flags";
+            Arguments::command().error(clap::error::ErrorKind::ArgumentConflict, usage).exit();
+        }
+        parsed
+    }
+
     fn takes_count(&self) -> bool {
         self.watch.is_some() || self.stat || self.latency
     }
@@ -245,6 +266,9 @@ enum Outcome {
     Failed = 1,
     BadUsage = 2,
 }
+
+/// How long to wait for one reply, unless `--timeout` is given.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// The minimum time left for retrying on other nodes after one node has timed out.
 const FAILOVER_MARGIN: Duration = Duration::from_secs(3);
@@ -425,14 +449,15 @@ fn main() -> ExitCode {
 }
 
 fn parse_and_run() -> ExitCode {
-    let mut arguments = Arguments::parse();
+    let mut arguments = Arguments::parse_with_status_flags(std::env::args_os().collect());
     arguments.generate.run(Arguments::command());
     if let Err(problem) = arguments.resolve_number() {
         Arguments::command().error(clap::error::ErrorKind::ValueValidation, problem).exit();
     }
     let mut options = Options::new(arguments.connect.install(Arguments::command()));
     options.wire = if arguments.text { Wire::Text } else { Wire::Frames };
-    options.reply_timeout = Duration::from_secs(arguments.timeout);
+    let timeout = arguments.timeout.map(Duration::from_secs);
+    options.reply_timeout = timeout.unwrap_or(REPLY_TIMEOUT);
     // Leave time to try other nodes after one times out.
     options.retry_timeout = options.retry_timeout.max(options.reply_timeout + FAILOVER_MARGIN);
     let command = std::mem::take(&mut arguments.command);
@@ -460,6 +485,10 @@ fn parse_and_run() -> ExitCode {
         command.push(last);
     }
     connect::explain_refused_password(&options.endpoints);
+    if status::handles(&command) {
+        let timeout = timeout.unwrap_or(status::TIMEOUT);
+        return status::run(&options.endpoints, timeout, output(&arguments));
+    }
     if let Some(wanted) = save::parse(&command) {
         if arguments.connect.db.is_some_and(|database| database > 0) {
             eprintln!("rkv-cli: warning: a backup contains all databases");

@@ -4,6 +4,7 @@ use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use raftkv::client::{Client, ClientError};
+pub use raftkv::diagnosis::size as human;
 use raftkv::proto::reply_decoder::Value;
 use serde_json::json;
 
@@ -174,19 +175,6 @@ fn line(sample: &Sample, rate: Option<f64>, output: OutputFormat) -> String {
         _ => output.paint.paint(Colour::Yellow, &text),
     };
     format!("{painted}\n")
-}
-
-/// Formats a byte count with a binary unit.
-pub fn human(bytes: u64) -> String {
-    let units = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let mut size = bytes as f64;
-    let mut unit = 0;
-    while size >= 1024.0 && unit + 1 < units.len() {
-        size /= 1024.0;
-        unit += 1;
-    }
-    let digits = usize::from(unit > 0);
-    format!("{size:.digits$} {}", units[unit])
 }
 
 #[cfg(test)]

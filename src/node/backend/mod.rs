@@ -117,10 +117,9 @@ impl Backend {
     /// Collects the metrics of all components. `blocked` is the frontend's count of blocked
     /// clients.
     pub fn metrics(&self, now: Instant, blocked: usize) -> Metrics<'_> {
-        let (raft, store) = (self.replica.raft(), self.replica.store());
-        let totals = store.totals();
-        let databases: Vec<_> = (0..limits::DATABASES)
-            .zip(totals.databases)
+        let store = self.replica.store();
+        let databases = (0..limits::DATABASES)
+            .zip(store.totals().databases)
             .map(|(database, (keys, expiring))| match keys == 0 || store.has_savepoint() {
                 true => (keys, expiring),
                 false => {
@@ -128,6 +127,22 @@ impl Backend {
                 }
             })
             .collect();
+        self.metrics_with(now, blocked, databases)
+    }
+
+    /// The metrics without key counts and blocked clients. It reads no keys, so it also works
+    /// while the store is hidden.
+    pub fn metrics_from_totals(&self, now: Instant) -> Metrics<'_> {
+        self.metrics_with(now, 0, Vec::new())
+    }
+
+    fn metrics_with(
+        &self,
+        now: Instant,
+        blocked: usize,
+        databases: Vec<(usize, usize)>,
+    ) -> Metrics<'_> {
+        let (raft, totals) = (self.replica.raft(), self.replica.store().totals());
         let (channels, patterns) = self.subscriptions.subscribers().totals();
         Metrics {
             config: &self.config,

@@ -32,6 +32,7 @@ use std::time::Duration;
 use data::DataPath;
 use local::ProcessControl;
 pub(super) use local::config::finish_reload;
+pub(super) use local::raft::share_report;
 pub(super) use waiting::Cause;
 use waiting::{Timer, Waits, barrier};
 

@@ -284,6 +284,10 @@ fn snapshot_state(metrics: &Metrics<'_>) -> String {
 
 /// `RAFT NODES`: a line for each member.
 pub fn nodes(metrics: &Metrics<'_>) -> Reply {
+    Reply::Text(Bytes::from(node_lines(metrics)))
+}
+
+pub fn node_lines(metrics: &Metrics<'_>) -> String {
     let last_index = metrics.status.last_log_index;
     let is_joint = metrics.raft.is_joint;
     let line = |peer: &MemberMetrics<'_>| {
@@ -314,7 +318,7 @@ pub fn nodes(metrics: &Metrics<'_>) -> Reply {
         )
     };
     let lines: Vec<String> = metrics.members.iter().map(line).collect();
-    Reply::Text(Bytes::from(lines.join("\r\n") + "\r\n"))
+    lines.join("\r\n") + "\r\n"
 }
 
 /// `ROLE`, as Redis has it.

@@ -5,6 +5,7 @@ mod families;
 pub mod info;
 pub mod latencies;
 pub mod metrics;
+mod peer_reports;
 pub mod report;
 pub mod slowlog;
 pub mod timings;
@@ -37,6 +38,7 @@ pub struct Telemetry {
     pub host: metrics::HostMetrics,
     /// Each member's lag in entries, as the leader last reported it.
     pub reported_lags: BTreeMap<ServerId, u64>,
+    pub peer_reports: peer_reports::PeerReports,
 }
 
 impl Telemetry {
@@ -51,6 +53,7 @@ impl Telemetry {
             tracer: tracer::Tracer::new(seed),
             host: Default::default(),
             reported_lags: BTreeMap::new(),
+            peer_reports: Default::default(),
             misdirected: 0,
             dropped_log_lines: 0,
             slowlog: Slowlog::default(),

@@ -4,13 +4,21 @@ use prometheus::{TextEncoder, proto};
 use serde_json::{Map, Value, json};
 
 use super::families::{self, Family, Sample};
+use super::info;
 use super::latencies::Histogram;
 use super::metrics::Metrics;
+use crate::diagnosis::{self, Diagnosis, Report};
 use crate::kv::commands::server::latency::bucket_end_us;
 use crate::kv::error::CommandError;
 use crate::proto::reply::Reply;
 
-pub fn render(metrics: &Metrics<'_>, name: &[u8]) -> Reply {
+/// `health` is the reply to `RAFT HEALTH`, and `diagnose` judges the cluster by this node's report.
+pub fn render(
+    metrics: &Metrics<'_>,
+    name: &[u8],
+    health: &Reply,
+    diagnose: impl FnOnce(Result<Report, String>) -> Diagnosis,
+) -> Reply {
     let document = match &name.to_ascii_lowercase()[..] {
         b"metrics" => {
             let families: Vec<_> = families::all(metrics)
@@ -26,7 +34,11 @@ pub fn render(metrics: &Metrics<'_>, name: &[u8]) -> Reply {
         }
         b"stats" => Value::Object(families::all(metrics).map(json_family).collect()),
         b"status" => status(metrics),
-        b"cluster" => cluster(metrics),
+        b"cluster" => cluster(metrics, &diagnose(node(metrics, health))),
+        b"node" => match node(metrics, health) {
+            Ok(report) => json!(report),
+            Err(problem) => return Reply::Error(format!("ERR no report: {problem}").into()),
+        },
         _ => return CommandError::Syntax.reply(),
     };
     Reply::Text(format!("{document}\n").into())
@@ -44,7 +56,28 @@ fn status(Metrics { status, .. }: &Metrics<'_>) -> Value {
     })
 }
 
-fn cluster(metrics: &Metrics<'_>) -> Value {
+/// This node's input to a diagnosis. It is built from the replies that `rkv-cli` requests from an
+/// older node, so that both kinds of node are judged alike.
+pub fn node(metrics: &Metrics<'_>, health: &Reply) -> Result<Report, String> {
+    let gauges = families::all(metrics).filter(|family| {
+        !family.name.ends_with("_total") && !family.name.ends_with("_duration_seconds")
+    });
+    let stats = Value::Object(gauges.map(json_family).collect());
+    let error = match health {
+        Reply::Error(text) => Some(text.to_string()),
+        _ => None,
+    };
+    let config = metrics.config;
+    let settings = config.effective_values().filter(|(key, _)| diagnosis::is_compared(key));
+    let settings = settings.map(|(key, value)| {
+        let is_derived = key == "limits.max_memory" && !config.has_explicit_max_memory;
+        (key.to_owned(), if is_derived { "unset".to_owned() } else { value })
+    });
+    Report::from_replies(&stats, &info::raft_section(metrics), &info::node_lines(metrics), error)
+        .map(|report| report.with_settings(settings.collect()))
+}
+
+fn cluster(metrics: &Metrics<'_>, diagnosis: &Diagnosis) -> Value {
     let members = metrics.members.iter().map(|peer| {
         let member = peer.member;
         json!({
@@ -64,6 +97,7 @@ fn cluster(metrics: &Metrics<'_>) -> Value {
         "term": metrics.status.current_term.0,
         "members": members.collect::<Value>(),
         "events": metrics.process.events.recent,
+        "status": diagnosis,
     })
 }
 

@@ -168,8 +168,6 @@ function plotGap() {
 /** @param {Record<string, any>} stats */
 function showSummary(stats) {
   const tiles = Object.entries({
-    Term: stats.term,
-    "Commit index": BigInt(stats.commit_index).toLocaleString(),
     Keys: stats.keys.toLocaleString(),
     Data: formatBytes(stats.memory_used_bytes),
     "Free disk": formatBytes(stats.disk_free_bytes),

@@ -13,16 +13,30 @@ import { byId, formatTime, html, render, setText } from "./dom.js";
  * @property {number | null} lag
  */
 
+/** @typedef {{message: string, action: string | null}} Finding */
+
+/**
+ * The server's diagnosis, which is what `rkv-cli status` prints.
+ * @typedef {object} Status
+ * @property {keyof typeof VERDICT_TONES} verdict
+ * @property {string} summary
+ * @property {Finding[]} problems
+ * @property {Finding[]} not_checked
+ * @property {Finding[]} notes
+ */
+
 /**
  * @typedef {object} Cluster
  * @property {string} id The serving node.
  * @property {string} name
  * @property {string | null} leader
  * @property {Member[]} members
+ * @property {Status} status
  * @property {{time_ms: number, kind: string, message: string}[]} events Newest first.
  */
 
 const POLL_MS = 250;
+const VERDICT_TONES = { healthy: "good", unknown: "warn", degraded: "warn", unavailable: "bad" };
 
 /** @param {AbortSignal} signal */
 export function startCluster(signal) {
@@ -30,11 +44,13 @@ export function startCluster(signal) {
 }
 
 /** @param {Cluster} cluster */
-function showCluster({ id, name, leader, members, events }) {
+function showCluster({ id, name, leader, members, events, status }) {
   document.title = `raftkv · node ${id}`;
   setText("identity", `${name} · node ${id}`);
   setText("offline", "");
   setText("cluster-error", "");
+
+  showStatus(status);
 
   const reachable = members.filter((member) => member.reachable);
   const availability = events.find((event) => event.kind === "availability");
@@ -52,12 +68,41 @@ function showCluster({ id, name, leader, members, events }) {
   render(byId("events"), events.map(eventRow));
 }
 
+/** @param {Status} status */
+function showStatus({ verdict, summary, problems, not_checked, notes }) {
+  const headline = html("strong", { class: VERDICT_TONES[verdict] }, verdict);
+  render(byId("status"), [
+    html("p", {}, headline, ` ${summary}`),
+    ...problems.map((finding) => findingRow("Problem", "bad", finding)),
+    ...not_checked.map((finding) => findingRow("Not checked", "warn", finding)),
+    ...notes.map((finding) => findingRow("Note", "muted", finding)),
+  ]);
+}
+
+/**
+ * @param {string} label
+ * @param {string} tone
+ * @param {Finding} finding Commands in its action are in backticks.
+ */
+function findingRow(label, tone, { message, action }) {
+  const parts = (action ?? "").split("`");
+  const advice = parts.map((part, index) => (index % 2 ? html("code", {}, part) : part));
+  return html(
+    "div",
+    {},
+    html("p", {}, html("span", { class: `badge ${tone}` }, label), ` ${message}`),
+    html("p", { class: "muted" }, ...advice),
+  );
+}
+
 /** @param {import("./api.js").ApiError} error */
 function showError({ status, message }) {
   const isOffline = status === 0;
   const warning = "This node is unreachable, so the data below is out of date. Retrying…";
   setText("offline", isOffline ? warning : "");
   setText("cluster-error", isOffline ? "" : message);
+  // An outdated verdict must not stay on the screen.
+  render(byId("status"), []);
   if (!isOffline) for (const id of ["members", "events"]) render(byId(id), []);
   showHealth(isOffline ? "Unreachable" : "", "bad");
 }

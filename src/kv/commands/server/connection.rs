@@ -218,9 +218,10 @@ const RAFT_SUBCOMMANDS: &[Spec] = &[
         .group(Group::Raft)
         .with(&[Flags::LOCAL])
         .doc(
-            "METRICS | STATS | STATUS | CLUSTER",
+            "METRICS | STATS | STATUS | CLUSTER | NODE",
             "Get this node's metrics or state",
-            "The body of the HTTP route `/metrics`, `/stats`, `/status` or `/cluster/info`.",
+            "The body of the HTTP route `/metrics`, `/stats`, `/status` or `/cluster/info`. \
+             `NODE` is the input of `rkv-cli status`.",
         )
         .own(),
     Spec::new("raft|snapshot", 2, Node)

@@ -18,7 +18,7 @@ mod client;
 mod cluster;
 pub(super) mod config;
 mod connection;
-mod raft;
+pub(super) mod raft;
 mod server;
 mod subscriptions;
 mod transaction;

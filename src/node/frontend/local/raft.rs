@@ -4,8 +4,10 @@ use bytes::Bytes;
 
 use super::{Handlers, LATER, NodeCall};
 use crate::kv::dispatch::Outcome;
-use crate::node::backend::Backend;
+use crate::limits;
 use crate::node::backend::health::Impairment;
+use crate::node::backend::{Backend, notes};
+use crate::node::effect::Effect;
 use crate::node::frontend::data::DataPath;
 use crate::node::replies::{DRAINING, left_behind, refusal};
 use crate::node::snapshots::log_export;
@@ -18,9 +20,7 @@ pub const HANDLERS: Handlers = &[
     ("raft|info", |call, _| Ok(Reply::Text(Bytes::from(info::raft_section(&call.metrics()))))),
     ("raft|nodes", |call, _| Ok(info::nodes(&call.metrics()))),
     ("raft|health", |call, _| Ok(health(call.data, call.backend, call.now))),
-    ("raft|report", |call, args| {
-        Ok(report::render(&call.metrics(), args.get(2).unwrap_or_default()))
-    }),
+    ("raft|report", render_report),
     ("raft|snapshot", |call, _| Ok(call.backend.snapshots.raft_snapshot())),
     ("raft|export", export_snapshot),
     ("raft|log", export_log),
@@ -31,6 +31,29 @@ pub const HANDLERS: Handlers = &[
     ("raft|move", send_to_leader),
     ("raft|transfer", send_to_leader),
 ];
+
+fn render_report(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    let (metrics, health) = (call.metrics(), health(call.data, call.backend, call.now));
+    let diagnose = |own| call.backend.telemetry.peer_reports.diagnose(call.now, &metrics, own);
+    Ok(report::render(&metrics, args.get(2).unwrap_or_default(), &health, diagnose))
+}
+
+/// Sends this node's report to the members that it can reach, for their dashboards.
+pub fn share_report(data: &DataPath, backend: &Backend, now: Instant, effects: &mut Vec<Effect>) {
+    let own = backend.replica.id();
+    let members = backend.replica.raft().membership().members().iter().map(|member| member.id);
+    let peers: Vec<_> = members.filter(|id| *id != own && backend.is_reachable(*id)).collect();
+    if peers.is_empty() || backend.replica.raft().is_recovering() {
+        return;
+    }
+    let metrics = backend.metrics_from_totals(now);
+    let Ok(report) = report::node(&metrics, &health(data, backend, now)) else { return };
+    let report = serde_json::to_vec(&report).expect("a report has only string keys");
+    // A peer closes the connection if a note, with its name and lengths, is too long.
+    if report.len() + 64 <= limits::ADMIN_BYTES {
+        peers.into_iter().for_each(|id| notes::send(backend, id, &[b"report", &report], effects));
+    }
+}
 
 fn send_to_leader(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let (origin, Backend { members, clients, .. }) = (call.slot()?, &mut *call.backend);

@@ -1,0 +1,216 @@
+//! The checks of resources, backups, settings and changes in progress.
+//!
+//! The thresholds are those of deploy/monitoring/alerts.yml.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::members::{Cluster, is_lack_of_space};
+use super::report::Report;
+use super::{Findings, duration, nodes, size};
+
+const DISK_MARGIN_BYTES: u64 = 256 << 20;
+const CLOCK_OFFSET_MS: u64 = 1000;
+const CERTIFICATE_SECONDS: u64 = 14 * 86_400;
+const BACKUP_AGE_SECONDS: u64 = 300;
+const BACKUP_GAP_SECONDS: u64 = 3600;
+
+/// Prefixes of the settings whose difference is a problem, because the cluster's behaviour would
+/// depend on which node leads. Other differences are notes.
+const MUST_AGREE: [&str; 4] =
+    ["raft.", "cluster.readmit", "limits.max_memory", "scripts.time_limit_ms"];
+
+pub(super) fn run(cluster: &Cluster<'_>, now_seconds: u64, found: &mut Findings) {
+    space(cluster, found);
+    for member in &cluster.evidence {
+        if let Ok(report) = member.report {
+            node(report, &member.listed.client, now_seconds, found);
+        }
+    }
+    backup(cluster.view, now_seconds, found);
+    settings(cluster, found);
+    upgrade(cluster, found);
+    changes(cluster, found);
+}
+
+fn is_near(used: u64, limit: u64) -> bool {
+    limit > 0 && u128::from(used) * 10 > u128::from(limit) * 9
+}
+
+/// Every node stores all data, so a lack of memory is reported once.
+fn space(cluster: &Cluster<'_>, found: &mut Findings) {
+    let add_memory = "delete keys (`rkv-cli --bigkeys` finds the largest), or add memory or raise \
+                      limits.max_memory on every node and run `rkv-cli CONFIG RELOAD` on each";
+    let refusal = cluster.reports().filter(|it| it.is_available).find_map(|it| {
+        Some((it.id, it.health_error.as_deref().filter(|error| is_lack_of_space(error))?))
+    });
+    let tight = cluster.reports().filter(|it| is_near(it.memory_used_bytes, it.memory_limit_bytes));
+    if let Some((id, error)) = refusal {
+        let action = match error.starts_with("OOM") {
+            true => add_memory,
+            false => "enlarge the full disks, or delete keys or unrelated files; `df` shows them",
+        };
+        let message = format!("node {id} refuses commands that add data: {error}");
+        found.problem("writes_refused", None, message, action.to_owned());
+    } else if let Some(report) = tight.min_by_key(|it| it.memory_limit_bytes) {
+        let (used, limit) = (size(report.memory_used_bytes), size(report.memory_limit_bytes));
+        let message = format!("the data takes {used} of the memory limit of {limit}");
+        found.problem("memory_low", None, message, add_memory.to_owned());
+    }
+}
+
+fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) {
+    let id = report.id;
+    let mut problem = |code, message: String, action: &str| {
+        found.problem(code, Some(id), message, action.to_owned());
+    };
+    let needed = report.memory_used_bytes.saturating_mul(2).saturating_add(DISK_MARGIN_BYTES);
+    let free = size(report.disk_free_bytes);
+    let add_disk = format!(
+        "enlarge the disk or delete unrelated files, then confirm with `rkv-cli -c {address} SAVE`"
+    );
+    if report.is_snapshot_failing {
+        let message = format!("node {id} has no disk space for a snapshot; {free} is free");
+        problem("snapshot_failing", message, &add_disk);
+    } else if report.disk_free_bytes < needed {
+        let message = format!("node {id} has {free} of free disk space; it needs {}", size(needed));
+        problem("disk_low", message, &add_disk);
+    }
+    if report.is_disk_stalled {
+        let message = format!("a disk write on node {id} does not complete");
+        problem("disk_stalled", message, "check its disk with `dmesg` and `iostat -x 1`");
+    }
+    if report.diverging_peers > 0 {
+        problem(
+            "diverged",
+            format!("the data of node {id} differs from that of a peer"),
+            "find the diverged node with `grep DIVERGENCE` in the logs, and back up another one \
+             with `rkv-cli snapshot save FILE`; then restart the diverged node and readmit it",
+        );
+    }
+    if is_near(report.clients, report.clients_limit) {
+        problem(
+            "clients_near_limit",
+            format!("node {id} has {} of at most {} clients", report.clients, report.clients_limit),
+            &format!(
+                "look for leaked connections with `rkv-cli -c {address} CLIENT LIST`, or raise \
+                 limits.max_clients"
+            ),
+        );
+    }
+    if report.clock_offset_ms.unsigned_abs() > CLOCK_OFFSET_MS {
+        let offset = report.clock_offset_ms;
+        let message = format!("the clock of node {id} is {offset:+} ms from the cluster's time");
+        problem("clock_offset", message, "turn on NTP there, as with `timedatectl set-ntp true`");
+    }
+    let soon = now_seconds.saturating_add(CERTIFICATE_SECONDS);
+    if let Some(expiry) = report.certificate_expiry.filter(|at| *at < soon) {
+        let when = match expiry.checked_sub(now_seconds) {
+            Some(left) => format!("expires in {}", duration(left)),
+            None => format!("expired {} ago", duration(now_seconds - expiry)),
+        };
+        problem(
+            "certificate_expiring",
+            format!("a certificate of node {id} {when}"),
+            &format!(
+                "replace its files; with raftkv's own CA, delete node{id}.pem and node{id}.key and \
+                 run `raftkvd cert -c FILE --dir DIR`"
+            ),
+        );
+    }
+}
+
+/// Uses only the best informed node, because one that is cut off misses the backup's reports.
+fn backup(view: &Report, now_seconds: u64, found: &mut Findings) {
+    if let Some(age) = view.backup_age_seconds.filter(|age| *age > BACKUP_AGE_SECONDS) {
+        found.problem(
+            "backup_stale",
+            None,
+            format!("the continuous backup is {} behind", duration(age)),
+            "read its log, and restart `rkv-cli backup DIR`; if it has ended for good, `rkv-cli \
+             RAFT BACKEDUP 0`"
+                .to_owned(),
+        );
+    }
+    let since_gap = view.backup_gap.map(|at| now_seconds.saturating_sub(at));
+    if let Some(ago) = since_gap.filter(|ago| *ago < BACKUP_GAP_SECONDS) {
+        found.problem(
+            "backup_gap",
+            None,
+            format!("{} ago, the backup found a period that it cannot restore", duration(ago)),
+            "read its log; `raftkvd snapshot inspect DIR` lists what can be restored".to_owned(),
+        );
+    }
+}
+
+/// `a on node 1; b on nodes 2, 3`, if the nodes have different values.
+fn difference<'a>(values: impl Iterator<Item = (u64, &'a String)>) -> Option<String> {
+    let mut holders = BTreeMap::<_, Vec<_>>::new();
+    values.for_each(|(id, value)| holders.entry(value).or_default().push(id));
+    let parts: Vec<_> = holders.iter().map(|(it, ids)| format!("{it} on {}", nodes(ids))).collect();
+    (parts.len() > 1).then(|| parts.join("; "))
+}
+
+fn settings(cluster: &Cluster<'_>, found: &mut Findings) {
+    let old: Vec<_> =
+        cluster.reports().filter(|it| it.settings.is_none()).map(|it| it.id).collect();
+    if !old.is_empty() && cluster.evidence.len() > 1 {
+        let message =
+            format!("the settings of {}: releases before 0.4.0 do not report them", nodes(&old));
+        found.skip("settings", None, message, "compare the configuration files");
+    }
+    let all = || cluster.reports().filter_map(|it| Some((it.id, it.settings.as_ref()?)));
+    for key in all().flat_map(|(_, settings)| settings.keys()).collect::<BTreeSet<_>>() {
+        let values = all().filter_map(|(id, settings)| Some((id, settings.get(key)?)));
+        let Some(values) = difference(values) else { continue };
+        let message = format!("{key} is {values}");
+        if MUST_AGREE.iter().any(|prefix| key.starts_with(prefix)) {
+            let apply = match key.starts_with("raft.") {
+                true => "restart the changed nodes one at a time",
+                false => "run `rkv-cli -c ADDRESS CONFIG RELOAD` on each",
+            };
+            let action = format!("set one value in every node's configuration file, and {apply}");
+            found.problem("setting_differs", None, message, action);
+        } else {
+            found.note("setting_differs", message, None);
+        }
+    }
+}
+
+fn upgrade(cluster: &Cluster<'_>, found: &mut Findings) {
+    if let Some(versions) = difference(cluster.reports().map(|it| (it.id, &it.version))) {
+        let action = "upgrade the remaining nodes one at a time".to_owned();
+        found.note("versions_differ", format!("the version is {versions}"), Some(action));
+    }
+    // An old leader does not know of a hold.
+    let holders: BTreeSet<_> = cluster.reports().flat_map(|it| &it.upgrade_held_by).collect();
+    let holders: Vec<_> = holders.into_iter().copied().collect();
+    let active = cluster.view.command_set;
+    let newest = cluster.reports().map(|it| it.known_command_set).max().unwrap_or(active);
+    if !holders.is_empty() {
+        let message = format!("the upgrade is held at command set {active} by {}", nodes(&holders));
+        let action = format!("to end the hold, {}", cluster.command("raft finalize"));
+        found.note("upgrade_held", message, Some(action));
+    } else if newest > active {
+        let message = format!(
+            "an upgrade is in progress: command set {newest} replaces {active} once every member \
+             supports it"
+        );
+        found.note("upgrade_in_progress", message, None);
+    }
+}
+
+fn changes(cluster: &Cluster<'_>, found: &mut Findings) {
+    if cluster.view.is_mirror {
+        found.note(
+            "migration_in_progress",
+            "a live migration is in progress, so only the importer can write".to_owned(),
+            Some(format!("to end it, {} or --abort", cluster.command("import URL --finish"))),
+        );
+    }
+    for member in &cluster.view.members {
+        if matches!(member.vote.as_str(), "joining" | "leaving") {
+            let message = format!("node {} is {} the voters", member.id, member.vote);
+            found.note("membership_change", message, None);
+        }
+    }
+}

@@ -1,0 +1,366 @@
+//! Matches reports to members, and decides the state of each member.
+
+use serde::Serialize;
+
+use super::report::{Listed, Report};
+use super::{ACCESS, Answer, Findings, Missing, nodes};
+
+/// A member that lacks more entries than this is catching up. The alert rule has the same value.
+const LAG_ENTRIES: u64 = 1000;
+
+/// Entries can be large, so a smaller lag counts too once it has lasted for this long.
+const LAG_MS: u64 = 1000;
+
+/// The state of a member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum State {
+    /// It serves commands and is up to date.
+    Ok,
+    /// It is far behind, loads a snapshot, or waits for its promotion.
+    CatchingUp,
+    /// It takes part in the cluster but fails its health check, as it does while it drains.
+    NotReady,
+    /// It cannot serve, for example because it has no leader or its disk is stalled.
+    Failing,
+    /// It answers, but the leader cannot reach it.
+    CutOff,
+    /// It has lost its data, and waits to be readmitted.
+    Recovering,
+    /// It gave no report, and the best informed node cannot reach it.
+    Down,
+    /// It does not answer, although the best informed node reaches it.
+    NoAnswer,
+    /// It is reachable, but gave no report.
+    NotChecked,
+}
+
+impl State {
+    /// Whether a voter in this state may still help to commit entries.
+    fn may_vote(self) -> bool {
+        !matches!(self, State::Failing | State::CutOff | State::Recovering | State::Down)
+    }
+}
+
+/// A member's row. A figure is `None` if it is unknown or does not apply.
+#[derive(Clone, Debug, Serialize)]
+#[allow(missing_docs, reason = "docs/MONITORING.md describes the fields")]
+pub struct Member {
+    pub id: u64,
+    pub address: String,
+    pub role: &'static str,
+    pub state: State,
+    pub version: Option<String>,
+    pub lag_entries: Option<u64>,
+    pub memory_used_bytes: Option<u64>,
+    pub memory_limit_bytes: Option<u64>,
+    pub disk_free_bytes: Option<u64>,
+    pub clock_offset_ms: Option<i64>,
+    pub certificate_expires_in_seconds: Option<i64>,
+}
+
+/// Everything that is known about one member.
+pub(super) struct Evidence<'a> {
+    pub listed: &'a Listed,
+    pub report: Result<&'a Report, Missing>,
+    state: State,
+    lag: Option<u64>,
+}
+
+pub(super) struct Cluster<'a> {
+    /// The report of the best informed node.
+    pub view: &'a Report,
+    pub evidence: Vec<Evidence<'a>>,
+    answers: &'a [Answer],
+}
+
+fn is_same_cluster(a: &Report, b: &Report) -> bool {
+    a.cluster == b.cluster && (a.lineage.is_none() || b.lineage.is_none() || a.lineage == b.lineage)
+}
+
+impl<'a> Cluster<'a> {
+    /// `None` if no node has reported.
+    pub fn new(answers: &'a [Answer]) -> Option<Cluster<'a>> {
+        let all = || answers.iter().filter_map(|answer| answer.report.as_ref().ok());
+        let first = all().find(|report| report.lineage.is_some()).or_else(|| all().next())?;
+        // A deposed leader may still claim its role, but it has an older term.
+        let view = all().filter(|report| is_same_cluster(first, report)).max_by_key(|report| {
+            let term = if report.is_available { report.term } else { 0 };
+            (report.is_available, term, report.role == "leader", report.commit_index)
+        })?;
+        let evidence = view.members.iter().map(|listed| Evidence::new(view, listed, answers));
+        Some(Cluster { view, evidence: evidence.collect(), answers })
+    }
+
+    /// The members' reports.
+    pub fn reports(&self) -> impl Iterator<Item = &'a Report> {
+        self.evidence.iter().filter_map(|member| member.report.as_ref().ok().copied())
+    }
+
+    /// An `rkv-cli` command line that reaches the best informed node.
+    pub fn command(&self, arguments: &str) -> String {
+        match self.view.member(self.view.id) {
+            Some(own) => format!("`rkv-cli -c {} {arguments}`", own.client),
+            None => format!("`rkv-cli {arguments}`"),
+        }
+    }
+
+    /// Whether a node can serve, and no majority is known to be lost. A leader still hears from
+    /// followers whose disks have failed, so its own report is not enough.
+    pub fn is_available(&self) -> bool {
+        self.reports().any(|it| it.is_available) && self.spare_voters(State::may_vote).is_some()
+    }
+
+    /// By how many the voters that `counts` accepts exceed a majority, or `None` if they are no
+    /// majority. During a membership change, both the old and the new voters need one (§4.3).
+    pub fn spare_voters(&self, counts: impl Fn(State) -> bool) -> Option<usize> {
+        let spare = |changing: &str| {
+            let votes = |it: &&Evidence<'_>| it.listed.vote == "yes" || it.listed.vote == changing;
+            let voters = || self.evidence.iter().filter(votes);
+            voters().filter(|it| counts(it.state)).count().checked_sub(voters().count() / 2 + 1)
+        };
+        Some(spare("joining")?.min(spare("leaving")?))
+    }
+
+    pub fn members(&self, now_seconds: u64) -> Vec<Member> {
+        let row = |Evidence { listed, report, state, lag }: &Evidence<'_>| {
+            let report = report.as_ref().ok();
+            let expiry = report.and_then(|it| it.certificate_expiry);
+            let leads = self.view.is_available && self.view.leader == Some(listed.id);
+            Member {
+                id: listed.id,
+                address: listed.client.clone(),
+                role: match listed.vote.as_str() {
+                    _ if leads => "leader",
+                    "no" => "learner",
+                    _ => "follower",
+                },
+                state: *state,
+                version: report.map(|it| it.version.clone()),
+                // In an idle cluster, the lag of a dead member stays 0.
+                lag_entries: lag.filter(|_| report.is_some() && listed.is_reachable),
+                memory_used_bytes: report.map(|it| it.memory_used_bytes),
+                memory_limit_bytes: report.map(|it| it.memory_limit_bytes).filter(|it| *it > 0),
+                disk_free_bytes: report.map(|it| it.disk_free_bytes),
+                clock_offset_ms: report.map(|it| it.clock_offset_ms),
+                certificate_expires_in_seconds: expiry
+                    .map(|at| at.wrapping_sub(now_seconds).cast_signed()),
+            }
+        };
+        self.evidence.iter().map(row).collect()
+    }
+
+    /// Finds the problems with members, with their links, and with the given addresses.
+    pub fn check(&self, found: &mut Findings) {
+        for member in &self.evidence {
+            self.check_member(member, found);
+        }
+        self.check_links(found);
+        for answer in self.answers.iter().filter(|answer| answer.is_given) {
+            self.check_given(answer, found);
+        }
+    }
+
+    fn check_member(&self, member: &Evidence<'_>, found: &mut Findings) {
+        let Listed { id, client, .. } = member.listed;
+        let (node, observer) = (Some(*id), self.view.id);
+        let cause = match &member.report {
+            Ok(report) => report.health_error.as_deref().unwrap_or("it cannot serve commands"),
+            Err(Missing::Silent(why) | Missing::Refused(why)) => why,
+        };
+        let recheck = format!("`rkv-cli -c {client} RAFT HEALTH`");
+        let (code, message, action) = match member.state {
+            State::Ok if member.lag.is_some() => return,
+            State::Ok => {
+                let message = format!("the lag of node {id} is unknown");
+                return found.skip("lag", node, message, "ask again once the leader answers");
+            }
+            State::NotChecked => {
+                let message = format!("node {id} gave no report: {cause}");
+                let action = if self.answers.iter().any(|it| it.address == *client) {
+                    ACCESS
+                } else {
+                    "run `rkv-cli status`, which asks each node directly"
+                };
+                return found.skip("no_report", node, message, action);
+            }
+            State::Down => {
+                let mut action =
+                    "start or restart it with `raftkvd -c FILE`, and check its network".to_owned();
+                // A membership change needs a majority.
+                if self.is_available() {
+                    let command = self.command(&match member.listed.vote.as_str() {
+                        "no" => format!("RAFT REMOVE {id}"),
+                        _ => format!("RAFT REPLACE {id} NEW_ID PEER_ADDRESS CLIENT_ADDRESS"),
+                    });
+                    action += &format!("; if it is lost for good, {command}");
+                }
+                ("member_down", format!("node {id} at {client} is down: {cause}"), action)
+            }
+            State::NoAnswer => (
+                "no_answer",
+                format!(
+                    "node {id} does not answer at {client}, although node {observer} reaches it: \
+                     {cause}"
+                ),
+                format!(
+                    "check its load and the firewall; if the address is wrong, {}",
+                    self.command(&format!("RAFT MOVE {id} PEER_ADDRESS CLIENT_ADDRESS"))
+                ),
+            ),
+            State::Recovering => (
+                "member_recovering",
+                format!("node {id} has lost its data, and does not vote"),
+                format!("check its disk, then {}", self.command(&format!("RAFT ADD {id}"))),
+            ),
+            State::CutOff => (
+                "member_cut_off",
+                format!("node {id} runs, but node {observer} cannot reach it"),
+                format!(
+                    "check the network to its peer address, which {} shows",
+                    self.command("RAFT NODES")
+                ),
+            ),
+            State::Failing | State::NotReady => (
+                "member_failing",
+                format!("node {id} fails its health check: {cause}"),
+                format!("read its log, and remove the cause until {recheck} succeeds"),
+            ),
+            State::CatchingUp => {
+                let snapshot = member.report.as_ref().map_or("", |it| &it.snapshot_state);
+                let progress = match member.lag {
+                    _ if is_installing(snapshot) => format!("its snapshot state is {snapshot}"),
+                    Some(lag) if lag > 0 => format!("it lacks {lag} entries"),
+                    _ => "it does not vote yet".to_owned(),
+                };
+                (
+                    "member_catching_up",
+                    format!("node {id} is catching up: {progress}"),
+                    format!(
+                        "wait, and stop no other node; `rkv-cli -c {client} RAFT INFO` shows its \
+                         progress"
+                    ),
+                )
+            }
+        };
+        found.problem(code, node, message, action);
+    }
+
+    /// Two followers that cannot reach each other cannot elect a leader together.
+    fn check_links(&self, found: &mut Findings) {
+        let is_unsuspected = |it: &&Evidence<'_>| matches!(it.state, State::Ok | State::NotChecked);
+        let working = || self.evidence.iter().filter(is_unsuspected);
+        for report in working().filter_map(|member| member.report.as_ref().ok()) {
+            let is_lost = |id: &u64| report.member(*id).is_some_and(|it| !it.is_reachable);
+            let lost: Vec<_> = working().map(|it| it.listed.id).filter(is_lost).collect();
+            if !lost.is_empty() {
+                found.problem(
+                    "link_down",
+                    Some(report.id),
+                    format!("node {} cannot reach {}", report.id, nodes(&lost)),
+                    format!(
+                        "check the network between their peer addresses, which {} shows",
+                        self.command("RAFT NODES")
+                    ),
+                );
+            }
+        }
+    }
+
+    /// Clients that use a given address need a member there, even if all members are healthy.
+    fn check_given(&self, Answer { address, report, .. }: &Answer, found: &mut Findings) {
+        let is_explained = |it: &Evidence<'_>| it.listed.client == *address && it.report.is_err();
+        if self.evidence.iter().any(is_explained) {
+            return;
+        }
+        let message = match report {
+            Err(Missing::Silent(why) | Missing::Refused(why)) => {
+                let message = format!("{address} gave no report: {why}");
+                return found.skip("no_report", None, message, "check the addresses given with -c");
+            }
+            Ok(report) if !is_same_cluster(self.view, report) => {
+                format!("node {} at {address} belongs to another cluster", report.id)
+            }
+            Ok(report) if self.view.member(report.id).is_none() => {
+                format!("node {} at {address} is not a member", report.id)
+            }
+            // A second process with a member's ID, such as one on an old copy of its data.
+            Ok(report) if !report.is_available && self.is_working(report.id) => {
+                format!("the process at {address} has the ID {}, and cannot serve", report.id)
+            }
+            Ok(_) => return,
+        };
+        let action =
+            format!("send clients only to the members that {} lists", self.command("RAFT NODES"));
+        found.problem("not_a_member", None, message, action);
+    }
+
+    fn is_working(&self, id: u64) -> bool {
+        self.evidence.iter().any(|member| member.listed.id == id && member.state == State::Ok)
+    }
+}
+
+fn is_installing(snapshot_state: &str) -> bool {
+    snapshot_state.starts_with("receiving") || snapshot_state.starts_with("loading")
+}
+
+/// Whether an error of `RAFT HEALTH` is about the cluster's free space, and not about the node.
+pub(super) fn is_lack_of_space(error: &str) -> bool {
+    error.starts_with("OOM") || error.starts_with("MISCONF")
+}
+
+impl<'a> Evidence<'a> {
+    fn new(view: &'a Report, listed: &'a Listed, answers: &'a [Answer]) -> Evidence<'a> {
+        let is_own = |report: &&Report| report.id == listed.id && is_same_cluster(view, report);
+        // A member may also have answered under another name, or through a proxy.
+        let direct = answers.iter().find(|answer| answer.address == listed.client);
+        let mut reports = direct.into_iter().chain(answers).flat_map(|answer| &answer.report);
+        let report = reports.find(is_own).ok_or_else(|| match direct.map(|it| &it.report) {
+            Some(Err(missing)) => missing.clone(),
+            Some(Ok(other)) if is_same_cluster(view, other) => {
+                Missing::Silent(format!("node {} answers at its address", other.id))
+            }
+            Some(Ok(_)) => Missing::Silent("a node of another cluster has its address".to_owned()),
+            None if listed.is_reachable => Missing::Refused(
+                "it has just started, is older than 0.4.0, or has a broken link".to_owned(),
+            ),
+            None => Missing::Silent(format!("node {} cannot reach it", view.id)),
+        });
+        let replication_lag = match view.leader {
+            _ if !view.is_available => None,
+            leader if leader == Some(listed.id) => Some(0),
+            _ => listed.lag,
+        };
+        let unapplied =
+            report.as_ref().map_or(0, |it| it.commit_index.saturating_sub(it.applied_index));
+        let lag = replication_lag.map(|lag| lag.saturating_add(unapplied));
+        Evidence { state: state(view, listed, &report, lag), listed, report, lag }
+    }
+}
+
+fn state(
+    view: &Report,
+    listed: &Listed,
+    report: &Result<&Report, Missing>,
+    lag: Option<u64>,
+) -> State {
+    let report = match report {
+        Ok(report) if report.role == "recovering" => return State::Recovering,
+        _ if listed.role == "recovering" => return State::Recovering,
+        Err(_) if !listed.is_reachable => return State::Down,
+        Err(Missing::Silent(_)) => return State::NoAnswer,
+        Err(Missing::Refused(_)) => return State::NotChecked,
+        Ok(report) => report,
+    };
+    let is_unready = report.health_error.as_deref().is_some_and(|it| !is_lack_of_space(it));
+    let allowed_lag = if report.staleness_ms > LAG_MS { 0 } else { LAG_ENTRIES };
+    match () {
+        () if !listed.is_reachable && view.is_available => State::CutOff,
+        () if is_installing(&report.snapshot_state) => State::CatchingUp,
+        () if !report.is_available => State::Failing,
+        () if lag.is_some_and(|lag| lag > allowed_lag) => State::CatchingUp,
+        () if listed.promote && listed.vote == "no" => State::CatchingUp,
+        () if is_unready => State::NotReady,
+        () => State::Ok,
+    }
+}

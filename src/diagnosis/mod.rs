@@ -1,0 +1,243 @@
+//! Decides whether a cluster is all right, for `rkv-cli status` and the dashboard.
+//!
+//! [`diagnose`] takes a [`Report`] from each node, or the reason why there is none. `rkv-cli` gets
+//! the reports from the client ports. For the dashboard, nodes send them to each other in notes.
+//!
+//! A healthy verdict needs evidence: every member has reported, and every check has had its data. A
+//! member's own report is not enough, because a node that is cut off notices that late. The
+//! membership, the links and the lags therefore come from the best informed node, which is normally
+//! the leader.
+
+mod checks;
+mod members;
+mod report;
+#[cfg(test)]
+mod tests;
+
+use serde::Serialize;
+
+pub use members::{Member, State};
+pub use report::{Report, is_compared};
+
+/// The result of asking one node.
+#[derive(Clone, Debug)]
+pub struct Answer {
+    /// The client address that was asked.
+    pub address: String,
+    /// Whether the user named this address. The others come from lists of members, which may be
+    /// outdated.
+    pub is_given: bool,
+    /// What the node reported.
+    pub report: Result<Report, Missing>,
+}
+
+/// Why a node has no report.
+#[derive(Clone, Debug)]
+pub enum Missing {
+    /// It did not answer. This counts against the node.
+    Silent(String),
+    /// It answered without a report, for example for lack of permission. It may be healthy.
+    Refused(String),
+}
+
+/// The overall result.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Verdict {
+    /// Everything was checked, and there is no problem.
+    Healthy,
+    /// No problem was found, but something could not be checked.
+    Unknown,
+    /// The cluster serves commands, and has a problem.
+    Degraded,
+    /// No node answers, or those that do have no working majority.
+    Unavailable,
+}
+
+/// A problem, a note or a check that was not made.
+#[derive(Clone, Debug, Serialize)]
+pub struct Finding {
+    /// A stable name for scripts.
+    pub code: &'static str,
+    /// The member that it concerns, if it concerns only one.
+    pub node: Option<u64>,
+    /// What was found.
+    pub message: String,
+    /// What to do about it.
+    pub action: Option<String>,
+}
+
+/// The state of a cluster. Its JSON form is a documented interface.
+#[derive(Clone, Debug, Serialize)]
+pub struct Diagnosis {
+    /// The overall result.
+    pub verdict: Verdict,
+    /// One sentence that explains the verdict.
+    pub summary: String,
+    /// The cluster's name.
+    pub cluster: Option<String>,
+    /// The leader's ID.
+    pub leader: Option<u64>,
+    /// How many more voters can fail. Only voters that are known to work count.
+    pub failures_tolerated: Option<usize>,
+    /// The age of the continuous backup, if one has reported.
+    pub backup_age_seconds: Option<u64>,
+    /// The members, by ID.
+    pub members: Vec<Member>,
+    /// What is wrong. Each has an action.
+    pub problems: Vec<Finding>,
+    /// What could not be checked.
+    pub not_checked: Vec<Finding>,
+    /// Information that does not affect the verdict.
+    pub notes: Vec<Finding>,
+}
+
+/// The findings so far.
+#[derive(Default)]
+struct Findings {
+    problems: Vec<Finding>,
+    not_checked: Vec<Finding>,
+    notes: Vec<Finding>,
+}
+
+impl Findings {
+    fn problem(&mut self, code: &'static str, node: Option<u64>, message: String, action: String) {
+        self.problems.push(Finding { code, node, message, action: Some(action) });
+    }
+
+    fn skip(&mut self, code: &'static str, node: Option<u64>, message: String, action: &str) {
+        self.not_checked.push(Finding { code, node, message, action: Some(action.to_owned()) });
+    }
+
+    fn note(&mut self, code: &'static str, message: String, action: Option<String>) {
+        self.notes.push(Finding { code, node: None, message, action });
+    }
+}
+
+const ACCESS: &str = "check the login and the TLS flags; the user needs +raft|report, and for nodes \
+                      before 0.4.0 also +raft|info and +raft|nodes";
+
+/// Judges the cluster of the first node that has reported. `now_seconds` is the Unix time.
+pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
+    let mut found = Findings::default();
+    let Some(cluster) = members::Cluster::new(answers) else { return without_reports(answers) };
+    let spare = cluster.spare_voters(|state| state == State::Ok);
+    let is_available = cluster.is_available();
+    if !is_available {
+        found.problem(
+            "no_quorum",
+            None,
+            "no node that answered is part of a working majority".to_owned(),
+            "start or reconnect the missing nodes; only if a majority is lost for good, run \
+             `raftkvd recover-quorum -c FILE` on one survivor"
+                .to_owned(),
+        );
+    }
+    cluster.check(&mut found);
+    checks::run(&cluster, now_seconds, &mut found);
+
+    let verdict = match () {
+        () if !is_available => Verdict::Unavailable,
+        () if !found.problems.is_empty() => Verdict::Degraded,
+        () if !found.not_checked.is_empty() => Verdict::Unknown,
+        () => Verdict::Healthy,
+    };
+    let members = cluster.members(now_seconds);
+    let working = members.iter().filter(|member| member.state == State::Ok).count();
+    let tolerated = is_available.then_some(spare.unwrap_or(0));
+    let is_exact = members.iter().all(|member| member.state != State::NotChecked);
+    let outlook = match (tolerated, is_exact) {
+        (None, _) => "the cluster cannot serve commands".to_owned(),
+        (Some(0), true) => "the cluster survives no further failure".to_owned(),
+        (Some(0), false) => "the cluster may survive no further failure".to_owned(),
+        (Some(spare), true) => format!("the cluster survives {}", count(spare, "more failure")),
+        (Some(spare), false) => {
+            format!("the cluster survives at least {}", count(spare, "more failure"))
+        }
+    };
+    let mut summary = format!("{working} of {} ok; {outlook}", count(members.len(), "member"));
+    if cluster.view.is_mirror {
+        summary += "; a migration blocks writes";
+    }
+    if verdict == Verdict::Unknown {
+        summary += "; not everything was checked";
+    }
+    Diagnosis {
+        verdict,
+        summary,
+        cluster: Some(cluster.view.cluster.clone()),
+        leader: cluster.view.leader.filter(|_| is_available),
+        failures_tolerated: tolerated,
+        backup_age_seconds: cluster.view.backup_age_seconds,
+        members,
+        problems: found.problems,
+        not_checked: found.not_checked,
+        notes: found.notes,
+    }
+}
+
+fn without_reports(answers: &[Answer]) -> Diagnosis {
+    let mut found = Findings::default();
+    for Answer { address, report, .. } in answers {
+        match report {
+            Ok(_) => {}
+            Err(Missing::Silent(why)) => found.problem(
+                "no_answer",
+                None,
+                format!("{address} does not answer: {why}"),
+                "start that node with `raftkvd -c FILE`, or ask the others with `rkv-cli -c \
+                 HOST:PORT,... status`"
+                    .to_owned(),
+            ),
+            Err(Missing::Refused(why)) => {
+                found.skip("no_report", None, format!("{address} gave no report: {why}"), ACCESS);
+            }
+        }
+    }
+    let (verdict, summary) = match found.not_checked.is_empty() {
+        true => (Verdict::Unavailable, "no node answers at the given addresses"),
+        false => (Verdict::Unknown, "no node gave a report, so nothing was checked"),
+    };
+    Diagnosis {
+        verdict,
+        summary: summary.to_owned(),
+        cluster: None,
+        leader: None,
+        failures_tolerated: None,
+        backup_age_seconds: None,
+        members: Vec::new(),
+        problems: found.problems,
+        not_checked: found.not_checked,
+        notes: found.notes,
+    }
+}
+
+fn count(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+/// `node 1` or `nodes 1, 2`.
+fn nodes(ids: &[u64]) -> String {
+    let list: Vec<_> = ids.iter().map(u64::to_string).collect();
+    format!("node{} {}", if ids.len() == 1 { "" } else { "s" }, list.join(", "))
+}
+
+/// Formats a duration in its largest unit that gives at least 2, rounded down.
+pub fn duration(seconds: u64) -> String {
+    let units = [(86_400, "days"), (3600, "h"), (60, "min")];
+    let (size, unit) = units.into_iter().find(|(size, _)| seconds >= 2 * size).unwrap_or((1, "s"));
+    format!("{} {unit}", seconds / size)
+}
+
+/// Formats a byte count with a binary unit.
+pub fn size(bytes: u64) -> String {
+    let units = ["B", "KiB", "MiB", "GiB", "TiB"];
+    let mut size = bytes as f64;
+    let mut unit = 0;
+    while size >= 1024.0 && unit + 1 < units.len() {
+        size /= 1024.0;
+        unit += 1;
+    }
+    let digits = usize::from(unit > 0);
+    format!("{size:.digits$} {}", units[unit])
+}

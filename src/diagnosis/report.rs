@@ -1,0 +1,161 @@
+//! What one node knows about itself and the other members.
+//!
+//! Nodes exchange this as JSON, also across releases, so a field that is added must be optional.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// One node's state at one moment.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Report {
+    pub(super) id: u64,
+    pub(super) cluster: String,
+    /// `None` while the data directory is empty.
+    pub(super) lineage: Option<String>,
+    pub(super) version: String,
+    pub(super) role: String,
+    pub(super) term: u64,
+    pub(super) leader: Option<u64>,
+    pub(super) commit_index: u64,
+    pub(super) applied_index: u64,
+    /// The time since the node last had every committed entry.
+    pub(super) staleness_ms: u64,
+    pub(super) is_available: bool,
+    /// The error of `RAFT HEALTH`.
+    pub(super) health_error: Option<String>,
+    pub(super) snapshot_state: String,
+    pub(super) is_snapshot_failing: bool,
+    pub(super) is_disk_stalled: bool,
+    pub(super) is_mirror: bool,
+    pub(super) diverging_peers: u64,
+    pub(super) memory_used_bytes: u64,
+    /// 0 means none.
+    pub(super) memory_limit_bytes: u64,
+    pub(super) disk_free_bytes: u64,
+    pub(super) clients: u64,
+    pub(super) clients_limit: u64,
+    pub(super) clock_offset_ms: i64,
+    /// A Unix time in seconds, as is `backup_gap`.
+    pub(super) certificate_expiry: Option<u64>,
+    pub(super) backup_gap: Option<u64>,
+    pub(super) backup_age_seconds: Option<u64>,
+    pub(super) command_set: u64,
+    pub(super) known_command_set: u64,
+    pub(super) upgrade_held_by: Vec<u64>,
+    pub(super) members: Vec<Listed>,
+    /// `None` if the node is too old to report them.
+    pub(super) settings: Option<BTreeMap<String, String>>,
+}
+
+/// A line of `RAFT NODES`, with the member's lag.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Listed {
+    pub id: u64,
+    pub role: String,
+    pub client: String,
+    pub vote: String,
+    pub promote: bool,
+    pub is_reachable: bool,
+    pub lag: Option<u64>,
+}
+
+/// Whether reports include a setting. Addresses, paths and URLs are left out: they differ by
+/// design, and reading a report needs no administrator's permission.
+pub fn is_compared(key: &str) -> bool {
+    let prefixes =
+        ["cluster.readmit", "raft.", "client.", "storage.", "limits.", "scripts.", "tls."];
+    prefixes.iter().any(|prefix| key.starts_with(prefix)) && !key.ends_with("_file")
+}
+
+impl Report {
+    /// Builds a report from the replies to `RAFT REPORT STATS`, `RAFT INFO` and `RAFT NODES`, and
+    /// the error of `RAFT HEALTH`. Nodes before 0.4.0 have these too.
+    ///
+    /// # Errors
+    /// A field is missing or invalid. No default replaces it, because that could hide a problem.
+    pub fn from_replies(
+        stats: &Value,
+        info: &str,
+        nodes: &str,
+        health_error: Option<String>,
+    ) -> Result<Report, String> {
+        let lacks = |name: &str| format!("its replies lack a valid {name}");
+        let info: BTreeMap<_, _> = info.lines().filter_map(|line| line.split_once(':')).collect();
+        let text = |name: &str| info.get(name).copied().ok_or_else(|| lacks(name));
+        let number = |name: &str| text(name)?.parse::<u64>().map_err(|_| lacks(name));
+        let metric = |name: &str| stats[name].as_u64().ok_or_else(|| lacks(name));
+        let listed = |line| Listed::parse(line, stats).ok_or_else(|| lacks("list of members"));
+        let held_by = text("raft_upgrade_held_by").unwrap_or_default().split(',');
+        Ok(Report {
+            id: number("raft_node_id")?,
+            cluster: text("raft_cluster")?.to_owned(),
+            lineage: Some(text("raft_lineage")?.to_owned())
+                .filter(|lineage| lineage.bytes().any(|digit| digit != b'0')),
+            version: (stats["build_info"].as_object())
+                .and_then(|versions| versions.keys().next().cloned())
+                .ok_or_else(|| lacks("build_info"))?,
+            role: text("raft_role")?.to_owned(),
+            term: number("raft_term")?,
+            leader: Some(number("raft_leader_id")?).filter(|id| *id != 0),
+            commit_index: number("raft_commit_index")?,
+            applied_index: number("raft_applied_index")?,
+            staleness_ms: number("raft_staleness_ms")?,
+            is_available: metric("available")? == 1,
+            health_error,
+            snapshot_state: text("raft_snapshot_state")?.to_owned(),
+            is_snapshot_failing: metric("snapshot_failing")? == 1,
+            is_disk_stalled: metric("disk_stalled")? == 1,
+            is_mirror: metric("mirror")? == 1,
+            diverging_peers: metric("diverging_peers")?,
+            memory_used_bytes: metric("memory_used_bytes")?,
+            memory_limit_bytes: metric("memory_limit_bytes")?,
+            disk_free_bytes: metric("disk_free_bytes")?,
+            clients: metric("clients")?,
+            clients_limit: metric("clients_limit")?,
+            clock_offset_ms: (text("raft_clock_skew_ms")?.parse())
+                .map_err(|_| lacks("raft_clock_skew_ms"))?,
+            certificate_expiry: metric("certificate_expiry_timestamp_seconds").ok(),
+            backup_gap: metric("backup_gap_timestamp_seconds").ok(),
+            backup_age_seconds: metric("backup_age_seconds").ok(),
+            command_set: number("raft_command_set")?,
+            known_command_set: number("raft_command_set_known")?,
+            upgrade_held_by: held_by.filter_map(|id| id.parse().ok()).collect(),
+            members: (nodes.lines().filter(|line| !line.is_empty()))
+                .map(listed)
+                .collect::<Result<_, _>>()?,
+            settings: None,
+        })
+    }
+
+    /// Adds the node's settings.
+    pub fn with_settings(self, settings: BTreeMap<String, String>) -> Report {
+        Report { settings: Some(settings), ..self }
+    }
+
+    /// The client addresses of the members that the node knows.
+    pub fn addresses(&self) -> impl Iterator<Item = &str> {
+        self.members.iter().map(|member| member.client.as_str())
+    }
+
+    pub(super) fn member(&self, id: u64) -> Option<&Listed> {
+        self.members.iter().find(|member| member.id == id)
+    }
+}
+
+impl Listed {
+    fn parse(line: &str, stats: &Value) -> Option<Listed> {
+        let fields: BTreeMap<_, _> = line.split(' ').filter_map(|it| it.split_once('=')).collect();
+        let field = |name| fields.get(name).copied();
+        Some(Listed {
+            id: field("id")?.parse().ok()?,
+            role: field("role")?.to_owned(),
+            client: field("client")?.to_owned(),
+            vote: field("vote")?.to_owned(),
+            promote: field("promote")? == "yes",
+            is_reachable: field("link")? == "up",
+            lag: stats["peer_lag_entries"][field("id")?].as_u64(),
+        })
+    }
+}

@@ -1,0 +1,367 @@
+use serde_json::json;
+
+use super::report::Listed;
+use super::*;
+
+const NOW: u64 = 1_800_000_000;
+const DAY: u64 = 86_400;
+const GIB: u64 = 1 << 30;
+
+/// The answers of a cluster that node 1 leads. Only node 1's address is given.
+struct Survey(Vec<Answer>);
+
+impl Survey {
+    /// A healthy cluster with one member for each `vote` value of `RAFT NODES`.
+    fn new(votes: &[&str]) -> Survey {
+        let listed = |(id, vote): (u64, &&str)| Listed {
+            id,
+            role: "follower".to_owned(),
+            client: format!("host{id}:7101"),
+            vote: (*vote).to_owned(),
+            promote: false,
+            is_reachable: true,
+            lag: Some(0),
+        };
+        let members: Vec<_> = (1..).zip(votes).map(listed).collect();
+        let answer = |member: &Listed| Answer {
+            address: member.client.clone(),
+            is_given: member.id == 1,
+            report: Ok(Report {
+                id: member.id,
+                lineage: Some("a".to_owned()),
+                version: "0.4.0".to_owned(),
+                role: if member.id == 1 { "leader" } else { "follower" }.to_owned(),
+                term: 5,
+                leader: Some(1),
+                commit_index: 5000,
+                applied_index: 5000,
+                is_available: true,
+                memory_limit_bytes: 10 * GIB,
+                disk_free_bytes: 100 * GIB,
+                clients_limit: 100,
+                command_set: 5,
+                known_command_set: 5,
+                members: members.clone(),
+                settings: Some([].into()),
+                ..Report::default()
+            }),
+        };
+        Survey(members.iter().map(answer).collect())
+    }
+
+    fn voters(count: usize) -> Survey {
+        Survey::new(&vec!["yes"; count])
+    }
+
+    fn with(mut self, id: usize, change: impl FnOnce(&mut Report)) -> Survey {
+        change(self.0[id - 1].report.as_mut().unwrap());
+        self
+    }
+
+    fn with_all(mut self, change: impl Fn(&mut Report)) -> Survey {
+        self.0.iter_mut().flat_map(|answer| &mut answer.report).for_each(change);
+        self
+    }
+
+    /// Changes how all nodes list a member.
+    fn listing(self, id: usize, change: impl Fn(&mut Listed)) -> Survey {
+        self.with_all(|report| change(&mut report.members[id - 1]))
+    }
+
+    fn silent(mut self, id: usize) -> Survey {
+        self.0[id - 1].report = Err(Missing::Silent("timed out".to_owned()));
+        self
+    }
+
+    fn refusing(mut self, id: usize) -> Survey {
+        self.0[id - 1].report = Err(Missing::Refused("NOPERM".to_owned()));
+        self
+    }
+
+    fn unreachable(self, id: usize) -> Survey {
+        self.listing(id, |member| member.is_reachable = false)
+    }
+
+    fn dead(self, id: usize) -> Survey {
+        self.silent(id).unreachable(id)
+    }
+
+    /// Adds a given address, at which a changed copy of node 2 answers.
+    fn also_given(mut self, change: impl FnOnce(&mut Report)) -> Survey {
+        self.0.push(Answer { address: "other:1".to_owned(), is_given: true, ..self.0[1].clone() });
+        let place = self.0.len();
+        self.with(place, change)
+    }
+
+    /// Checks the verdict and the codes of all findings, in the order in which they are shown.
+    #[track_caller]
+    fn is(&self, verdict: Verdict, codes: &[&str]) -> Diagnosis {
+        let found = diagnose(&self.0, NOW);
+        let all = found.problems.iter().chain(&found.not_checked).chain(&found.notes);
+        let actual: Vec<_> = all.map(|finding| finding.code).collect();
+        assert_eq!((found.verdict, &actual[..]), (verdict, codes), "{found:#?}");
+        found
+    }
+}
+
+fn lose_leader(report: &mut Report) {
+    (report.is_available, report.leader) = (false, None);
+    report.health_error = Some("CLUSTERDOWN this node knows no leader".to_owned());
+}
+
+#[test]
+fn healthy_cluster_tolerates_a_minority_of_its_voters() {
+    for (voters, tolerated) in [(1, 0), (2, 0), (3, 1), (4, 1), (5, 2)] {
+        let found = Survey::voters(voters).is(Verdict::Healthy, &[]);
+        assert_eq!((found.failures_tolerated, found.leader), (Some(tolerated), Some(1)));
+    }
+}
+
+#[test]
+fn dead_member_has_no_lag_and_uses_up_the_tolerance() {
+    let found = Survey::voters(3).dead(3).is(Verdict::Degraded, &["member_down"]);
+    assert_eq!(found.summary, "2 of 3 members ok; the cluster survives no further failure");
+    assert_eq!((found.members[2].state, found.members[2].lag_entries), (State::Down, None));
+    assert!(found.problems[0].action.as_ref().unwrap().contains("-c host1:7101 RAFT REPLACE 3"));
+    let found = Survey::voters(5).dead(3).is(Verdict::Degraded, &["member_down"]);
+    assert_eq!(found.failures_tolerated, Some(1));
+}
+
+#[test]
+fn learners_are_checked_but_do_not_count_as_voters() {
+    let survey = || Survey::new(&["yes", "yes", "yes", "no", "no"]);
+    assert_eq!(survey().is(Verdict::Healthy, &[]).failures_tolerated, Some(1));
+    let found = survey().dead(4).is(Verdict::Degraded, &["member_down"]);
+    assert_eq!((found.failures_tolerated, found.members[3].role), (Some(1), "learner"));
+    survey().dead(2).dead(3).is(Verdict::Unavailable, &["no_quorum", "member_down", "member_down"]);
+}
+
+#[test]
+fn joint_membership_needs_both_majorities() {
+    let survey = || Survey::new(&["yes", "yes", "leaving", "joining"]);
+    let notes = ["membership_change"; 2];
+    assert_eq!(survey().is(Verdict::Healthy, &notes).failures_tolerated, Some(1));
+    for id in [3, 4] {
+        assert_eq!(diagnose(&survey().dead(id).0, NOW).failures_tolerated, Some(0));
+        assert_eq!(diagnose(&survey().dead(id).dead(2).0, NOW).verdict, Verdict::Unavailable);
+    }
+}
+
+#[test]
+fn member_that_only_the_cluster_reaches_is_a_problem_but_no_outage() {
+    let found = Survey::voters(3).silent(2).silent(3).is(Verdict::Degraded, &["no_answer"; 2]);
+    assert_eq!(found.failures_tolerated, Some(0));
+}
+
+#[test]
+fn deposed_leader_does_not_hide_the_majority() {
+    let survey = Survey::voters(3).with_all(|report| {
+        if report.id > 1 {
+            (report.term, report.leader, report.members[0].is_reachable) = (6, Some(2), false);
+        }
+    });
+    let survey = survey.with(2, |report| report.role = "leader".to_owned());
+    let found = survey.is(Verdict::Degraded, &["member_cut_off"]);
+    assert_eq!((found.leader, found.members[0].lag_entries), (Some(2), None));
+}
+
+#[test]
+fn minority_that_is_all_that_answers_is_unavailable() {
+    let survey = Survey::voters(3).dead(2).dead(3).with(1, lose_leader);
+    let codes = ["no_quorum", "member_failing", "member_down", "member_down"];
+    let found = survey.is(Verdict::Unavailable, &codes);
+    assert_eq!((found.failures_tolerated, found.leader), (None, None));
+    assert!(!found.problems[2].action.as_ref().unwrap().contains("REPLACE"), "it needs a quorum");
+}
+
+#[test]
+fn leader_whose_followers_cannot_write_is_unavailable() {
+    let survey = Survey::voters(3).with_all(|report| report.is_available = report.id == 1);
+    survey.is(Verdict::Unavailable, &["no_quorum", "member_failing", "member_failing"]);
+}
+
+#[test]
+fn refusal_is_neither_health_nor_an_outage() {
+    Survey::voters(1).refusing(1).is(Verdict::Unknown, &["no_report"]);
+    Survey::voters(1).silent(1).is(Verdict::Unavailable, &["no_answer"]);
+    let found = Survey::voters(3).refusing(2).is(Verdict::Unknown, &["no_report"]);
+    assert!(found.summary.contains("may survive no further failure"), "{}", found.summary);
+    Survey::voters(3).refusing(2).unreachable(2).is(Verdict::Degraded, &["member_down"]);
+    Survey::voters(3).refusing(2).dead(3).is(Verdict::Degraded, &["member_down", "no_report"]);
+}
+
+/// The dashboard has no answer for a peer that has sent no report.
+#[test]
+fn member_that_was_not_asked_is_judged_by_its_links() {
+    let survey = || {
+        let mut survey = Survey::voters(3);
+        survey.0.pop();
+        survey
+    };
+    survey().is(Verdict::Unknown, &["no_report"]);
+    survey().unreachable(3).is(Verdict::Degraded, &["member_down"]);
+    let cut = survey().with(2, |report| report.members[2].is_reachable = false);
+    cut.is(Verdict::Degraded, &["link_down", "no_report"]);
+}
+
+#[test]
+fn member_that_catches_up_does_not_count() {
+    let three = || Survey::voters(3);
+    for survey in [
+        three().listing(3, |member| member.lag = Some(1001)),
+        three().listing(3, |it| it.lag = Some(1)).with(3, |report| report.staleness_ms = 1001),
+        three().with(3, |report| report.applied_index = 1),
+        three().with(3, |report| report.snapshot_state = "receiving,index=9,5%".to_owned()),
+        three().with(3, |report| report.snapshot_state = "loading,5%".to_owned()),
+        Survey::new(&["yes", "yes", "no"]).listing(3, |member| member.promote = true),
+    ] {
+        let found = survey.is(Verdict::Degraded, &["member_catching_up"]);
+        assert_eq!(found.failures_tolerated, Some(0));
+    }
+    three().listing(3, |member| member.lag = Some(1000)).is(Verdict::Healthy, &[]);
+    three().with(3, |report| report.staleness_ms = 1001).is(Verdict::Healthy, &[]);
+    three().listing(3, |member| member.lag = None).is(Verdict::Unknown, &["lag"]);
+}
+
+#[test]
+fn member_without_its_data_is_recovering() {
+    let blank = Survey::voters(3).with(3, |report| {
+        (report.role, report.lineage, report.members) = ("recovering".to_owned(), None, Vec::new());
+        lose_leader(report);
+    });
+    blank.is(Verdict::Degraded, &["member_recovering"]);
+    let listed = Survey::voters(3).dead(3).listing(3, |it| it.role = "recovering".to_owned());
+    listed.is(Verdict::Degraded, &["member_recovering"]);
+}
+
+#[test]
+fn wrong_node_at_a_members_address_does_not_stand_in_for_it() {
+    let changes: [fn(&mut Report); 3] =
+        [|it| it.id = 2, |it| it.lineage = Some("b".to_owned()), |it| it.cluster = "b".to_owned()];
+    for change in changes {
+        Survey::voters(3).with(3, change).unreachable(3).is(Verdict::Degraded, &["member_down"]);
+    }
+}
+
+#[test]
+fn given_address_must_lead_to_a_member() {
+    let given = |change: fn(&mut Report)| Survey::voters(3).also_given(change);
+    given(|_| {}).is(Verdict::Healthy, &[]);
+    given(|_| {}).silent(2).is(Verdict::Healthy, &[]);
+    given(|_| {}).silent(4).is(Verdict::Unknown, &["no_report"]);
+    given(|it| it.id = 9).is(Verdict::Degraded, &["not_a_member"]);
+    given(lose_leader).is(Verdict::Degraded, &["not_a_member"]);
+    given(|it| (it.lineage, it.term) = (Some("b".to_owned()), 99))
+        .is(Verdict::Degraded, &["not_a_member"]);
+}
+
+#[test]
+fn node_that_waits_to_join_is_unavailable() {
+    let survey = Survey::voters(1).with(1, lose_leader).with(1, |report| report.members.clear());
+    survey.is(Verdict::Unavailable, &["no_quorum", "not_a_member"]);
+}
+
+#[test]
+fn each_problem_of_a_node_degrades_the_cluster() {
+    type Change = fn(&mut Report);
+    let cases: [(&str, Change); 15] = [
+        ("member_failing", |it| it.health_error = Some("CLUSTERDOWN draining".to_owned())),
+        ("link_down", |it| it.members[2].is_reachable = false),
+        ("writes_refused", |it| it.health_error = Some("OOM".to_owned())),
+        ("writes_refused", |it| it.health_error = Some("MISCONF".to_owned())),
+        ("memory_low", |it| it.memory_used_bytes = 9 * GIB + 1),
+        ("disk_low", |it| (it.memory_used_bytes, it.disk_free_bytes) = (GIB, 2 * GIB)),
+        ("snapshot_failing", |it| it.is_snapshot_failing = true),
+        ("disk_stalled", |it| it.is_disk_stalled = true),
+        ("diverged", |it| it.diverging_peers = 1),
+        ("clients_near_limit", |it| it.clients = 91),
+        ("clock_offset", |it| it.clock_offset_ms = 1001),
+        ("clock_offset", |it| it.clock_offset_ms = i64::MIN),
+        ("certificate_expiring", |it| it.certificate_expiry = Some(NOW + 14 * DAY - 1)),
+        ("certificate_expiring", |it| it.certificate_expiry = Some(NOW)),
+        ("certificate_expiring", |it| it.certificate_expiry = Some(NOW - DAY)),
+    ];
+    for (code, change) in cases {
+        Survey::voters(3).with(2, change).is(Verdict::Degraded, &[code]);
+    }
+}
+
+#[test]
+fn values_at_the_thresholds_are_healthy() {
+    let survey = Survey::voters(3).with_all(|report| {
+        (report.memory_used_bytes, report.clients, report.clock_offset_ms) = (9 * GIB, 90, -1000);
+        report.disk_free_bytes = 18 * GIB + (256 << 20);
+        report.certificate_expiry = Some(NOW + 14 * DAY);
+        (report.backup_age_seconds, report.backup_gap) = (Some(300), Some(NOW - 3600));
+    });
+    survey.with(2, |report| report.memory_limit_bytes = 0).is(Verdict::Healthy, &[]);
+}
+
+#[test]
+fn backup_is_judged_by_the_best_informed_node() {
+    let stale = |report: &mut Report| report.backup_age_seconds = Some(301);
+    Survey::voters(3).with_all(stale).is(Verdict::Degraded, &["backup_stale"]);
+    Survey::voters(3).with(3, stale).unreachable(3).is(Verdict::Degraded, &["member_cut_off"]);
+    let gap = Survey::voters(3).with_all(|report| report.backup_gap = Some(NOW - 60));
+    gap.is(Verdict::Degraded, &["backup_gap"]);
+}
+
+#[test]
+fn only_some_differing_settings_are_problems() {
+    let differing = |key: &str| {
+        Survey::voters(3).with_all(|report| {
+            report.settings = Some([(key.to_owned(), (report.id / 3).to_string())].into());
+        })
+    };
+    let found = differing("raft.heartbeat_ms").is(Verdict::Degraded, &["setting_differs"]);
+    assert_eq!(found.problems[0].message, "raft.heartbeat_ms is 0 on nodes 1, 2; 1 on node 3");
+    differing("limits.max_clients").is(Verdict::Healthy, &["setting_differs"]);
+    assert!(is_compared("tls.peer"));
+    assert!(
+        !["tls.key_file", "tracing.endpoint", "auth.password_file"].into_iter().any(is_compared)
+    );
+}
+
+#[test]
+fn upgrades_and_migrations_are_notes() {
+    let upgrading = || Survey::voters(3).with_all(|report| report.command_set = 4);
+    let mixed = upgrading().with(1, |report| {
+        (report.version, report.known_command_set, report.settings) = ("0.3.0".to_owned(), 4, None);
+    });
+    mixed.is(Verdict::Unknown, &["settings", "versions_differ", "upgrade_in_progress"]);
+    let held = upgrading().with(2, |report| report.upgrade_held_by = vec![2, 3]);
+    let note = &held.is(Verdict::Healthy, &["upgrade_held"]).notes[0];
+    assert_eq!(note.message, "the upgrade is held at command set 4 by nodes 2, 3");
+    assert!(note.action.as_ref().unwrap().contains("raft finalize"));
+    let mirror = Survey::voters(3).with_all(|report| report.is_mirror = true);
+    let found = mirror.is(Verdict::Healthy, &["migration_in_progress"]);
+    assert!(found.summary.ends_with("a migration blocks writes"));
+}
+
+#[test]
+fn report_needs_every_field_except_the_optional_ones() {
+    let stats = json!({
+        "available": 1, "build_info": {"0.3.0": 1}, "snapshot_failing": 0, "disk_stalled": 0,
+        "mirror": 0, "diverging_peers": 0, "memory_used_bytes": 1, "memory_limit_bytes": 2,
+        "disk_free_bytes": 3, "clients": 1, "clients_limit": 9, "peer_lag_entries": {"2": 7},
+    });
+    let info = "raft_role:leader\r\nraft_node_id:1\r\nraft_cluster:c\r\nraft_term:2\r\n\
+                raft_leader_id:1\r\nraft_commit_index:9\r\nraft_applied_index:9\r\n\
+                raft_command_set:4\r\nraft_command_set_known:4\r\nraft_lineage:0000\r\n\
+                raft_clock_skew_ms:-3\r\nraft_snapshot_state:idle\r\nraft_staleness_ms:0\r\n";
+    let nodes =
+        "id=2 role=follower client=[::1]:2 link=down vote=yes promote=no caught_up=100%\r\n";
+    let parse = |info: &str| Report::from_replies(&stats, info, nodes, None);
+    let report = parse(info).unwrap();
+    assert_eq!((report.lineage, report.clock_offset_ms), (None, -3));
+    assert_eq!((report.members[0].is_reachable, report.members[0].lag), (false, Some(7)));
+    for (value, ids) in [("", &[][..]), ("1,3", &[1, 3])] {
+        let report = parse(&format!("{info}raft_upgrade_held_by:{value}\r\n")).unwrap();
+        assert_eq!(report.upgrade_held_by, ids);
+    }
+    for line in info.lines() {
+        assert!(parse(&info.replace(line, "")).is_err(), "{line}");
+    }
+    assert!(Report::from_replies(&json!({}), info, nodes, None).is_err());
+    assert!(Report::from_replies(&stats, info, "id=1", None).is_err());
+}

@@ -1,0 +1,45 @@
+//! The reports that members send each other once a second, so that any node's dashboard can judge
+//! the whole cluster. They are decoded only when a dashboard asks.
+
+use std::collections::BTreeMap;
+
+use super::metrics::Metrics;
+use crate::diagnosis::{Answer, Diagnosis, Missing, Report, diagnose};
+use crate::limits;
+use crate::types::{Instant, ServerId};
+
+/// Each member's last report as JSON, and when it arrived.
+#[derive(Debug, Default)]
+pub struct PeerReports(BTreeMap<ServerId, (Vec<u8>, Instant)>);
+
+fn is_fresh(now: Instant, arrived: Instant) -> bool {
+    now.since(arrived) < limits::PEER_REPORT_LIFETIME
+}
+
+impl PeerReports {
+    pub fn receive(&mut self, now: Instant, from: ServerId, report: &[u8]) {
+        self.0.retain(|_, (_, arrived)| is_fresh(now, *arrived));
+        self.0.insert(from, (report.to_vec(), now));
+    }
+
+    /// Judges the cluster by this node's report and those of the members that it can reach.
+    pub fn diagnose(
+        &self,
+        now: Instant,
+        metrics: &Metrics<'_>,
+        own: Result<Report, String>,
+    ) -> Diagnosis {
+        let answer = |address: &str, report, is_given| Answer {
+            address: address.to_owned(),
+            is_given,
+            report,
+        };
+        let peers = metrics.members.iter().filter(|peer| peer.is_reachable).filter_map(|peer| {
+            let (report, _) = self.0.get(&peer.member.id).filter(|(_, at)| is_fresh(now, *at))?;
+            Some(answer(&peer.member.client, Ok(serde_json::from_slice(report).ok()?), false))
+        });
+        let own = answer(&metrics.config.own().client, own.map_err(Missing::Refused), true);
+        let answers: Vec<_> = [own].into_iter().chain(peers).collect();
+        diagnose(&answers, metrics.raft.cluster_time.0 / 1000)
+    }
+}

@@ -1,0 +1,50 @@
+//! `status`: asks every member for its report, and prints the library's diagnosis of them.
+
+mod screen;
+mod survey;
+
+use std::process::ExitCode;
+use std::thread;
+use std::time::{Duration, SystemTime};
+
+use raftkv::diagnosis::{Answer, Diagnosis, Verdict, diagnose};
+
+use super::render::{OutputFormat, Style};
+
+/// How long each node has to answer, unless `--timeout` is given.
+pub const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An ordinary election ends within this time, and is not reported as an outage.
+const ELECTION: Duration = Duration::from_millis(700);
+
+pub fn handles(command: &[impl AsRef<[u8]>]) -> bool {
+    command.first().is_some_and(|name| name.as_ref().eq_ignore_ascii_case(b"status"))
+}
+
+pub fn run(endpoints: &[String], timeout: Duration, output: OutputFormat) -> ExitCode {
+    let mut answers = survey::ask_all(endpoints, timeout);
+    let mut diagnosis = judge(&answers);
+    // The first reports may be older than the others' discovery that a node hangs.
+    if matches!(diagnosis.verdict, Verdict::Degraded | Verdict::Unavailable) {
+        if diagnosis.verdict == Verdict::Unavailable && !diagnosis.members.is_empty() {
+            thread::sleep(ELECTION);
+        }
+        survey::refresh(&mut answers, timeout);
+        diagnosis = judge(&answers);
+    }
+    match output.style {
+        Style::Json => println!("{}", serde_json::json!(diagnosis)),
+        _ => print!("{}", screen::render(&diagnosis, output.paint)),
+    }
+    // 1 is the exit code of any failed command, and 2 that of bad usage.
+    ExitCode::from(match diagnosis.verdict {
+        Verdict::Healthy => 0,
+        Verdict::Unknown => 1,
+        Verdict::Degraded => 3,
+        Verdict::Unavailable => 4,
+    })
+}
+
+fn judge(answers: &[Answer]) -> Diagnosis {
+    diagnose(answers, SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs())
+}

@@ -1,0 +1,124 @@
+//! Asks nodes for their reports, all at once and within a deadline.
+//!
+//! Each node gets a thread that is never joined, because a name lookup has no timeout.
+
+use std::io::ErrorKind;
+use std::sync::mpsc::{self, Sender};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use raftkv::client::{LinkError, Value, Wire};
+use raftkv::diagnosis::{Answer, Missing, Report};
+use raftkv::limits;
+
+use crate::connect::connector;
+
+/// A report, with the position of its [`Answer`].
+type Arrival = (usize, Result<Report, Missing>);
+
+/// Asks the endpoints, and every member that one of the reports lists. A node is asked as soon as
+/// its address is known, so the timeouts of hung nodes overlap.
+pub fn ask_all(endpoints: &[String], timeout: Duration) -> Vec<Answer> {
+    let (sender, arrivals) = mpsc::channel();
+    let mut answers: Vec<Answer> = Vec::new();
+    let mut addresses = endpoints.to_vec();
+    let (mut deadline, mut arrived) = (Instant::now(), 0);
+    let latest = Instant::now() + 2 * timeout;
+    loop {
+        for address in addresses.drain(..) {
+            let is_given = endpoints.contains(&address);
+            let is_new = answers.iter().all(|answer| answer.address != address);
+            if is_new && answers.len() < endpoints.len() + limits::KNOWN_PEERS {
+                spawn(answers.len(), &address, timeout, &sender);
+                answers.push(Answer { address, is_given, report: Err(timed_out(timeout)) });
+                deadline = latest.min(Instant::now() + timeout);
+            }
+        }
+        if arrived == answers.len() {
+            return answers;
+        }
+        let Ok((place, report)) = arrivals.recv_timeout(until(deadline)) else { return answers };
+        addresses.extend(report.iter().flat_map(Report::addresses).map(str::to_owned));
+        answers[place].report = report;
+        arrived += 1;
+    }
+}
+
+/// Asks again the nodes that have reported.
+pub fn refresh(answers: &mut [Answer], timeout: Duration) {
+    let (sender, arrivals) = mpsc::channel();
+    for (place, answer) in answers.iter_mut().enumerate().filter(|(_, it)| it.report.is_ok()) {
+        spawn(place, &answer.address, timeout, &sender);
+        answer.report = Err(timed_out(timeout));
+    }
+    drop(sender);
+    let deadline = Instant::now() + timeout;
+    while let Ok((place, report)) = arrivals.recv_timeout(until(deadline)) {
+        answers[place].report = report;
+    }
+}
+
+fn until(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
+}
+
+fn timed_out(timeout: Duration) -> Missing {
+    Missing::Silent(format!("no reply within {} s", timeout.as_secs()))
+}
+
+fn spawn(place: usize, address: &str, timeout: Duration, sender: &Sender<Arrival>) {
+    let (address, sender) = (address.to_owned(), sender.clone());
+    thread::spawn(move || sender.send((place, ask(&address, timeout))));
+}
+
+fn ask(address: &str, timeout: Duration) -> Result<Report, Missing> {
+    let failed = |error| link_failure(error, timeout);
+    let mut connection = connector().open(address, Wire::Text, timeout).map_err(failed)?;
+    // The inner error is the node's error reply.
+    let mut raft = |args: &[&str]| {
+        Ok(match connection.call(&[&["RAFT"], args].concat(), timeout).map_err(failed)? {
+            Value::Bulk(text) | Value::Text(text) => {
+                Ok(String::from_utf8_lossy(&text).into_owned())
+            }
+            Value::Simple(text) => Ok(text),
+            Value::Error(text) => Err(text),
+            _ => Err("its reply is not text".to_owned()),
+        })
+    };
+    let invalid = |error| Missing::Refused(format!("its report is invalid: {error}"));
+    match raft(&["REPORT", "NODE"])? {
+        Ok(json) => serde_json::from_str(&json).map_err(invalid),
+        // Releases before 0.4.0 lack that report.
+        Err(error) if error == "ERR syntax error" => {
+            let stats = raft(&["REPORT", "STATS"])?.map_err(error_reply)?;
+            let stats = serde_json::from_str(&stats).map_err(invalid)?;
+            let info = raft(&["INFO"])?.map_err(error_reply)?;
+            let nodes = raft(&["NODES"])?.map_err(error_reply)?;
+            let health_error = raft(&["HEALTH"])?.err();
+            Report::from_replies(&stats, &info, &nodes, health_error).map_err(Missing::Refused)
+        }
+        Err(error) => Err(error_reply(error)),
+    }
+}
+
+/// An error counts against the node only if any other client would get it too.
+fn error_reply(text: String) -> Missing {
+    let outages = ["CLUSTERDOWN", "LOADING", "ERR max number of clients"];
+    match outages.iter().any(|prefix| text.starts_with(prefix)) {
+        true => Missing::Silent(text),
+        false => Missing::Refused(text),
+    }
+}
+
+fn link_failure(error: LinkError, timeout: Duration) -> Missing {
+    match &error {
+        LinkError::TimedOut => timed_out(timeout),
+        // A refused login.
+        LinkError::Connect(cause) if cause.kind() == ErrorKind::PermissionDenied => {
+            error_reply(cause.to_string())
+        }
+        LinkError::Resolve(_) | LinkError::Connect(_) => Missing::Silent(error.to_string()),
+        // Something listens there, but the TLS handshake failed or it speaks another protocol.
+        _ => Missing::Refused(error.to_string()),
+    }
+}
