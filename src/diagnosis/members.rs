@@ -231,7 +231,8 @@ impl<'a> Cluster<'a> {
                 let progress = match member.lag {
                     _ if is_installing(snapshot) => format!("its snapshot state is {snapshot}"),
                     Some(lag) if lag > 0 => format!("it lacks {lag} entries"),
-                    _ => "it does not vote yet".to_owned(),
+                    _ if member.listed.promote => "it does not vote yet".to_owned(),
+                    _ => "it has not applied all committed entries".to_owned(),
                 };
                 (
                     "member_catching_up",
@@ -359,6 +360,7 @@ fn state(
         () if is_installing(&report.snapshot_state) => State::CatchingUp,
         () if !report.is_available => State::Failing,
         () if lag.is_some_and(|lag| lag > allowed_lag) => State::CatchingUp,
+        () if report.applied_index < report.due_index => State::CatchingUp,
         () if listed.promote && listed.vote == "no" => State::CatchingUp,
         () if is_unready => State::NotReady,
         () => State::Ok,

@@ -90,6 +90,8 @@ pub struct Diagnosis {
     pub not_checked: Vec<Finding>,
     /// Information that does not affect the verdict.
     pub notes: Vec<Finding>,
+    #[serde(skip)]
+    commit_index: u64,
 }
 
 /// The findings so far.
@@ -170,6 +172,7 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
         failures_tolerated: tolerated,
         backup_age_seconds: cluster.view.backup_age_seconds,
         members,
+        commit_index: cluster.view.commit_index,
         problems: found.problems,
         not_checked: found.not_checked,
         notes: found.notes,
@@ -206,6 +209,7 @@ fn without_reports(answers: &[Answer]) -> Diagnosis {
         failures_tolerated: None,
         backup_age_seconds: None,
         members: Vec::new(),
+        commit_index: 0,
         problems: found.problems,
         not_checked: found.not_checked,
         notes: found.notes,

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::Diagnosis;
+
 /// One node's state at one moment.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Report {
@@ -22,6 +24,9 @@ pub struct Report {
     pub(super) applied_index: u64,
     /// The time since the node last had every committed entry.
     pub(super) staleness_ms: u64,
+    /// An index that was committed a while before this report. Only the asker knows it.
+    #[serde(skip)]
+    pub(super) due_index: u64,
     pub(super) is_available: bool,
     /// The error of `RAFT HEALTH`.
     pub(super) health_error: Option<String>,
@@ -102,6 +107,7 @@ impl Report {
             commit_index: number("raft_commit_index")?,
             applied_index: number("raft_applied_index")?,
             staleness_ms: number("raft_staleness_ms")?,
+            due_index: 0,
             is_available: metric("available")? == 1,
             health_error,
             snapshot_state: text("raft_snapshot_state")?.to_owned(),
@@ -132,6 +138,12 @@ impl Report {
     /// Adds the node's settings.
     pub fn with_settings(self, settings: BTreeMap<String, String>) -> Report {
         Report { settings: Some(settings), ..self }
+    }
+
+    /// Requires the node to have applied what was committed at the time of an earlier diagnosis.
+    /// That tells a node that works through a backlog from one that follows a busy leader.
+    pub fn require_progress(&mut self, earlier: &Diagnosis) {
+        self.due_index = earlier.commit_index;
     }
 
     /// The client addresses of the members that the node knows.

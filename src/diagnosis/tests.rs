@@ -224,6 +224,15 @@ fn member_that_catches_up_does_not_count() {
 }
 
 #[test]
+fn member_must_apply_what_was_committed_at_the_first_look() {
+    let earlier = Survey::voters(3).is(Verdict::Healthy, &[]);
+    let later = || Survey::voters(3).with_all(|report| report.require_progress(&earlier));
+    later().with(1, |report| report.commit_index += 9).is(Verdict::Healthy, &[]);
+    let behind = later().with(3, |report| report.applied_index -= 1);
+    behind.is(Verdict::Degraded, &["member_catching_up"]);
+}
+
+#[test]
 fn member_without_its_data_is_recovering() {
     let blank = Survey::voters(3).with(3, |report| {
         (report.role, report.lineage, report.members) = ("recovering".to_owned(), None, Vec::new());

@@ -369,7 +369,9 @@ def test_status_of_a_mixed_cluster(new_cluster, old_bin):
         found = eventually(lambda: status([old]), "unknown", "settings")
         assert [member["state"] for member in found["members"]] == ["ok"] * 3
         assert [it["code"] for it in found["notes"]] == ["versions_differ", "upgrade_in_progress"]
-        eventually(lambda: dashboard(new), "unknown", *["no_report"] * 2)
+        # Only a leader's report has the lag of the dashboard's own node.
+        lag = ["lag"] if leader is old else []
+        eventually(lambda: dashboard(new), "unknown", *lag, "no_report", "no_report")
     # By now, the old node has received a note that it does not know.
     wait_for("two reports", lambda: new.info()["uptime_in_seconds"] >= 3)
     assert old.info()["raft_peer_rejects"] == old.info()["raft_malformed_batches"] == 0

@@ -8,7 +8,7 @@ import time
 import pytest
 import requests
 from faults import Network
-from harness import BIN, TIMEOUT_S, Node, paused, wait_for
+from harness import BIN, LONG_REQUESTS, MIB, TIMEOUT_S, Node, paused, wait_for
 from security import CA, PASSWORD, install, issue, password_file, trusting
 
 EXIT_CODES = {"healthy": 0, "unknown": 1, "degraded": 3, "unavailable": 4}
@@ -174,3 +174,14 @@ def test_tls_certificates_and_differing_settings(new_cluster, tmp_path):
     other_ca = issue(tmp_path / "other.pem", None, CA)
     for flags in ((), ("--cacert", other_ca)):
         assert outline(status(asked, "-a", PASSWORD, *flags)) == ["unknown", "no_report"]
+
+
+@pytest.mark.slow
+def test_healthy_implies_that_earlier_writes_are_applied(new_cluster):
+    leader, _, behind = new_cluster(3, LONG_REQUESTS).start().leader_first()
+    with paused([behind]):
+        for number in range(150):
+            leader.call("SET", number, b"x" * MIB)
+    committed = leader.info()["raft_commit_index"]
+    eventually(lambda: status([leader]), "healthy")
+    assert behind.info()["raft_applied_index"] >= committed

@@ -14,8 +14,8 @@ use super::render::{OutputFormat, Style};
 /// How long each node has to answer, unless `--timeout` is given.
 pub const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An ordinary election ends within this time, and is not reported as an outage.
-const ELECTION: Duration = Duration::from_millis(700);
+/// An ordinary election or replication delay ends within this time, and is not reported.
+const SETTLE: Duration = Duration::from_millis(700);
 
 pub fn handles(command: &[impl AsRef<[u8]>]) -> bool {
     command.first().is_some_and(|name| name.as_ref().eq_ignore_ascii_case(b"status"))
@@ -24,12 +24,16 @@ pub fn handles(command: &[impl AsRef<[u8]>]) -> bool {
 pub fn run(endpoints: &[String], timeout: Duration, output: OutputFormat) -> ExitCode {
     let mut answers = survey::ask_all(endpoints, timeout);
     let mut diagnosis = judge(&answers);
-    // The first reports may be older than the others' discovery that a node hangs.
-    if matches!(diagnosis.verdict, Verdict::Degraded | Verdict::Unavailable) {
-        if diagnosis.verdict == Verdict::Unavailable && !diagnosis.members.is_empty() {
-            thread::sleep(ELECTION);
+    let has_lag = diagnosis.members.iter().any(|member| member.lag_entries > Some(0));
+    let must_settle = has_lag || diagnosis.verdict == Verdict::Unavailable;
+    // A second look also has the others' discovery that a node hangs.
+    if !diagnosis.members.is_empty() && (must_settle || diagnosis.verdict == Verdict::Degraded) {
+        if must_settle {
+            thread::sleep(SETTLE);
         }
         survey::refresh(&mut answers, timeout);
+        let reports = answers.iter_mut().flat_map(|answer| &mut answer.report);
+        reports.filter(|_| must_settle).for_each(|report| report.require_progress(&diagnosis));
         diagnosis = judge(&answers);
     }
     match output.style {

@@ -68,7 +68,10 @@ fn timed_out(timeout: Duration) -> Missing {
 
 fn spawn(place: usize, address: &str, timeout: Duration, sender: &Sender<Arrival>) {
     let (address, sender) = (address.to_owned(), sender.clone());
-    thread::spawn(move || sender.send((place, ask(&address, timeout))));
+    thread::spawn(move || {
+        // After the deadline, nobody receives it.
+        let _ = sender.send((place, ask(&address, timeout)));
+    });
 }
 
 fn ask(address: &str, timeout: Duration) -> Result<Report, Missing> {
