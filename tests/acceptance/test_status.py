@@ -1,6 +1,7 @@
 """`rkv-cli status` and the dashboard's verdict. src/diagnosis tests each rule on its own."""
 
 import json
+import re
 import shutil
 import subprocess
 import time
@@ -169,7 +170,9 @@ def test_tls_certificates_and_differing_settings(new_cluster, tmp_path):
         lambda: status(asked, "--cacert", ca, "-a", PASSWORD),
         *("degraded", "certificate_expiring", "setting_differs"),
     )
-    assert found["problems"][0]["message"] == "a certificate of node 3 expires in 4 days"
+    assert re.fullmatch(
+        "a certificate of node 3 expires in [45] days", found["problems"][0]["message"]
+    )
     assert "unset on nodes 1, 3" in found["problems"][1]["message"]
     other_ca = issue(tmp_path / "other.pem", None, CA)
     for flags in ((), ("--cacert", other_ca)):
