@@ -9,14 +9,16 @@ use std::time::Duration;
 
 use crate::config::Settings;
 use crate::raft::Raft;
-use crate::types::{Instant, ServerId};
+use crate::types::{Boot, Instant, ServerId};
 
 /// The contents of an `alive` note.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Alive {
     hears_receiver: bool,
     memory: Memory,
-    pub holds_upgrade: bool,
+    /// Whether the sender holds an upgrade, and which of its processes says so. Release 0.3.0 omits
+    /// it.
+    pub hold: Option<(bool, Boot)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -30,8 +32,12 @@ struct Memory {
 impl Alive {
     pub fn encode(self) -> Vec<u8> {
         let numbers = [self.memory.default_limit, self.memory.machine].map(u64::to_le_bytes);
-        let [hears, holds] = [self.hears_receiver, self.holds_upgrade].map(|flag| [u8::from(flag)]);
-        [&hears, numbers.as_flattened(), &holds].concat()
+        let mut bytes = [&[u8::from(self.hears_receiver)], numbers.as_flattened()].concat();
+        if let Some((holds, boot)) = self.hold {
+            bytes.push(u8::from(holds));
+            bytes.extend(boot.0.to_le_bytes());
+        }
+        bytes
     }
 
     /// Ignores trailing bytes, so that later releases can add fields.
@@ -39,7 +45,10 @@ impl Alive {
         let (hears, rest) = bytes.split_first()?;
         let [default_limit, machine] = rest.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
         let memory = Memory { default_limit, machine };
-        Some(Alive { hears_receiver: *hears == 1, memory, holds_upgrade: rest.get(16) == Some(&1) })
+        let hold = rest[16..].split_first().and_then(|(holds, boot)| {
+            Some((*holds == 1, Boot(u64::from_le_bytes(*boot.first_chunk()?))))
+        });
+        Some(Alive { hears_receiver: *hears == 1, memory, hold })
     }
 }
 
@@ -133,6 +142,7 @@ impl Contacts {
         &mut self,
         config: &Settings,
         raft: &Raft,
+        boot: Boot,
         now: Instant,
     ) -> Vec<(ServerId, Alive)> {
         let is_member = |id: ServerId| raft.membership().member(id).is_some();
@@ -159,7 +169,7 @@ impl Contacts {
                 contact.next_note = now.after(silence(config) / 5);
                 due.push((
                     *id,
-                    Alive { hears_receiver, memory, holds_upgrade: config.holds_upgrade },
+                    Alive { hears_receiver, memory, hold: Some((config.holds_upgrade, boot)) },
                 ));
             }
         }

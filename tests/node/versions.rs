@@ -117,7 +117,8 @@ fn leader_activates_the_newest_command_set_that_an_older_member_supports() {
 fn receive_alive(leader: &mut Node, hello: &Hello, second: u64, holds_upgrade: bool) {
     let mut args = Vec::new();
     push_arg(&mut args, b"alive");
-    push_arg(&mut args, &[&[1][..], &[0; 16], &[u8::from(holds_upgrade)]].concat());
+    let hold = [&[u8::from(holds_upgrade)][..], &hello.boot.0.to_le_bytes()].concat();
+    push_arg(&mut args, &[&[1][..], &[0; 16], &hold].concat());
     let (id, words) = (AdminId { boot: Boot::ZERO, number: 0 }, encode_args(Args::new(2, &args)));
     let envelope = Envelope {
         cluster: ClusterId::from_name(&hello.cluster),
@@ -147,6 +148,8 @@ fn leader_upgrades_only_after_a_member_has_reported_that_it_holds_nothing() {
         if connects {
             leader.judge_hello(Instant(second * 1_000_000_000), &hello).unwrap();
         }
+        let earlier_process = Hello { boot: Boot(hello.boot.0 - 1), ..hello.clone() };
+        receive_alive(&mut leader, &earlier_process, second, false);
         holds.inspect(|holds| receive_alive(&mut leader, &hello, second, *holds));
         run(&mut leader, second);
         assert_eq!(leader.machine().command_set(), in_force, "after {second} s");

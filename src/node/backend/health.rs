@@ -150,7 +150,8 @@ impl Backend {
     /// It needs no deadline: a heartbeat or an election timeout starts a turn often enough.
     pub fn check_health(&mut self, now: Instant, effects: &mut Vec<Effect>) -> bool {
         self.health.next_check = now.after(self.config.raft.heartbeat / 2);
-        for (peer, note) in self.contacts.check(&self.config, self.replica.raft(), now) {
+        let boot = self.members.identity().boot;
+        for (peer, note) in self.contacts.check(&self.config, self.replica.raft(), boot, now) {
             notes::send(self, peer, &[b"alive", &note.encode()], effects);
         }
         self.update_memory_limit();
@@ -195,7 +196,9 @@ impl Backend {
         if let Some(note) = Alive::decode(note) {
             let was_deaf = self.contacts.is_deaf(from);
             self.contacts.receive(from, note);
-            self.members.note_hold(from, note.holds_upgrade);
+            if let Some((holds, boot)) = note.hold {
+                self.members.note_hold(from, boot, holds);
+            }
             if self.contacts.is_deaf(from) != was_deaf {
                 self.health.check_soon();
             }

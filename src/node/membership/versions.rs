@@ -20,7 +20,7 @@ use crate::proto::entry::EntryKind;
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
 use crate::raft::membership::Member;
 use crate::testing::bugs::{Mutation, is_on};
-use crate::types::{CommandSet, Incarnation, Instant, LogIndex, ServerId, Term};
+use crate::types::{Boot, CommandSet, Incarnation, Instant, LogIndex, ServerId, Term};
 
 /// The state of the version negotiation.
 #[derive(Default, Debug)]
@@ -34,6 +34,7 @@ pub struct Versions {
 #[derive(Clone, Copy, Debug)]
 struct Announced {
     incarnation: Incarnation,
+    boot: Boot,
     newest: CommandSet,
     /// `None` until its first `alive` note.
     holds_upgrade: Option<bool>,
@@ -45,13 +46,15 @@ impl Members {
         let known_peers = &self.known_peers;
         self.versions.announced.retain(|peer, _| known_peers.contains_key(peer));
         let (incarnation, newest) = (hello.sender_incarnation, hello.command_set);
-        let announced = Announced { incarnation, newest, holds_upgrade: None };
+        let announced = Announced { incarnation, boot: hello.boot, newest, holds_upgrade: None };
         self.versions.announced.insert(hello.sender, announced);
     }
 
-    /// Records whether a peer holds the upgrade.
-    pub fn note_hold(&mut self, peer: ServerId, holds_upgrade: bool) {
-        if let Some(announced) = self.versions.announced.get_mut(&peer) {
+    /// Records whether a peer holds the upgrade. A note from its previous process can arrive after
+    /// the new one's handshake, and is ignored.
+    pub fn note_hold(&mut self, peer: ServerId, boot: Boot, holds_upgrade: bool) {
+        if let Some(announced) = self.versions.announced.get_mut(&peer).filter(|it| it.boot == boot)
+        {
             announced.holds_upgrade = Some(holds_upgrade);
         }
     }
