@@ -165,7 +165,7 @@ fn outdated_build_stops_before_it_loads_a_snapshot_of_a_newer_command_set() {
         cluster,
         id: SnapshotId { index: LogIndex(9), term: Term(1) },
         membership_index: LogIndex(1),
-        membership: membership_entry([member(1)].into_iter(), 1).payload,
+        membership: membership_entry([member(1)], 1).payload,
         clock: ClusterTime(1),
         revision: Revision(1),
         digest: 0,
