@@ -9,6 +9,9 @@ use crate::types::RequestSeq;
 const REFUSALS: [&str; 7] =
     ["CLUSTERDOWN", "LOADING", "OOM", "MISCONF", "REDIRECT", "MOVED", "NOAUTH"];
 
+const READ_OUT_OF_ORDER: &str =
+    "INDOUBT the read ran before an earlier write of its pipeline; send it again";
+
 /// The reply to one copy of a command, or the lack of a reply.
 #[derive(Debug)]
 pub(super) enum Answer {
@@ -26,6 +29,8 @@ pub(super) enum Answer {
     ReplyForgotten,
     /// Any other `-INDOUBT`: this copy may have been executed, or may still be.
     InDoubt(String),
+    /// This read has run before an earlier write of its pipeline, so its reply is not delivered.
+    Early { may_repeat: bool },
     /// The connection broke before the reply.
     Lost { endpoint: String, error: LinkError },
 }
@@ -60,6 +65,7 @@ impl Answer {
             Answer::SessionOver => Doubt::Server(SESSION_OVER.to_owned()),
             Answer::ReplyForgotten => Doubt::Server(REPLY_FORGOTTEN.to_owned()),
             Answer::InDoubt(text) => Doubt::Server(text),
+            Answer::Early { .. } => Doubt::Server(READ_OUT_OF_ORDER.to_owned()),
             Answer::Lost { endpoint, error } => Doubt::Link { endpoint, error },
         };
         Err(ClientError::InDoubt(doubt))

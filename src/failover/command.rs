@@ -16,6 +16,8 @@ pub struct Command {
     pub(super) is_transaction: bool,
     /// Whether it is resent beyond the retry timeout while it is in doubt.
     pub(super) is_persistent: bool,
+    /// Whether it changes the database or the user of the commands after it.
+    pub(super) changes_scope: bool,
     /// The length in RESP.
     pub(super) bytes: usize,
 }
@@ -56,7 +58,9 @@ impl Command {
         let header = |count: usize| 4 + count.checked_ilog10().unwrap_or(0) as usize;
         let lengths = args.iter().map(|arg| arg.as_ref().len());
         let bytes = header(args.len()) + lengths.map(|it| header(it) + it + 2).sum::<usize>();
-        Command { kind: kind_of(args), is_transaction: false, is_persistent: false, bytes }
+        let changes_scope = ["SELECT", "AUTH", "HELLO"].iter().any(|name| is_arg(args, 0, name));
+        let kind = kind_of(args);
+        Command { kind, is_transaction: false, is_persistent: false, changes_scope, bytes }
     }
 
     /// Classifies a transaction, which is retried as a unit. It is numbered if it contains a write.
@@ -65,6 +69,7 @@ impl Command {
             kind: Kind::Repeatable,
             is_transaction: true,
             is_persistent: false,
+            changes_scope: false,
             bytes: 0,
         };
         for command in commands.iter().map(|args| Command::new(args)) {
@@ -98,6 +103,12 @@ impl Command {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Whether it may be sent while an earlier write may still have to be resent. A later number
+    /// waits for that write, and a read can be repeated after it. Nothing else can.
+    pub(super) fn may_follow_number(self) -> bool {
+        self.is_write() || self.kind == Kind::Repeatable && !self.changes_scope
     }
 
     /// Whether a session can number the command.

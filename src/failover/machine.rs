@@ -486,7 +486,7 @@ impl Failover {
                 self.is_token_in_use = false;
                 return self.put_session(Session::new(SessionId(id.unsigned_abs())));
             }
-            Answer::Value(_) | Answer::Error(_) | Answer::Gap { .. } => {
+            Answer::Value(_) | Answer::Error(_) | Answer::Gap { .. } | Answer::Early { .. } => {
                 (self.is_token_in_use, self.lacks_sessions) = (false, true);
                 return;
             }

@@ -13,7 +13,7 @@
 //! | the session has ended | in doubt | renumber in a new session | in doubt |
 //! | the reply is no longer cached | in doubt | in doubt | in doubt |
 
-use super::answer::Answer;
+use super::answer::{Answer, is_refusal};
 use super::command::{Command, Kind};
 use super::error::{ClientError, Doubt, ErrorReply, Outcome};
 use super::session::Numbering;
@@ -60,6 +60,7 @@ impl Pending {
             (None, Answer::Lost { endpoint, error }) if self.may_repeat => {
                 Verdict::Repeat(ClientError::Unreachable { attempts: vec![(endpoint, error)] })
             }
+            (None, Answer::Early { may_repeat: true }) => Verdict::Repeat(ClientError::NotSent),
             (None, answer) => Verdict::Deliver(answer.into_outcome()),
         }
     }
@@ -105,7 +106,7 @@ impl Pending {
             Answer::Refused(ref reply) if self.may_be_script_error(reply) => {
                 numbering.maybe_used(mark);
             }
-            Answer::Refused(_) => {}
+            Answer::Refused(_) | Answer::Early { .. } => {}
             // An older node may have refused it without counting it.
             Answer::Error(_) => numbering.maybe_used(mark),
             Answer::Value(_) | Answer::ReplyForgotten => numbering.used(mark),
@@ -122,13 +123,20 @@ impl Pending {
 
     /// Whether a refusal may be the result of a script instead, which its session has counted.
     pub(super) fn may_be_script_error(&self, reply: &ErrorReply) -> bool {
-        self.command.kind == Kind::Script && matches!(reply.code(), "OOM" | "MISCONF")
+        self.command.kind == Kind::Script && is_refusal(reply)
     }
 
     /// The result of a command that is not sent again: `error`, unless a copy may have been
     /// executed. In that case the session is retired, so that the number is never reused.
     pub(super) fn give_up(&mut self, error: ClientError, numbering: &mut Numbering) -> Outcome {
-        let Some((doubt, mark)) = self.doubt.take().zip(self.mark) else { return Err(error) };
+        let Some(mark) = self.mark else { return Err(error) };
+        let Some(doubt) = self.doubt.take() else {
+            if self.command.kind == Kind::Script {
+                // The refusals may have been the script's own cached reply.
+                numbering.maybe_used(mark);
+            }
+            return Err(error);
+        };
         numbering.retire(mark);
         Err(ClientError::InDoubt(doubt))
     }

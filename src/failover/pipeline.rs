@@ -5,6 +5,7 @@
 //! more, where a resend would change the order in which the commands take effect:
 //!
 //! - A read is not repeated if a later write of its window may have changed its keys.
+//! - A read that was answered before an earlier write was resent is repeated, under the same rule.
 //! - A refused command moves to another node only if no later write was executed.
 //! - No write is sent after one that was refused in a session or stays in doubt.
 //!
@@ -108,9 +109,7 @@ impl Pipeline {
         } else if self.bytes + bytes > limits::CLIENT_PIPELINE_BYTES
             || self.window.len() >= limits::SESSION_REPLIES
             || command.check_size().is_err()
-            // A transaction has no number that would hold it back after a refused write, and resent
-            // commands must not land inside it.
-            || command.kind == Kind::Multi && self.has_numbers
+            || self.has_numbers && !command.may_follow_number()
         {
             return false;
         }
@@ -174,10 +173,12 @@ impl Pipeline {
             (Verdict::Retry(reply), _) => {
                 // A later command must not overtake this one by moving either.
                 self.is_pinned = true;
-                Err(ClientError::Reply(reply))
+                pending.give_up(ClientError::Reply(reply), numbering)
             }
             (Verdict::Repeat(_), _) if self.is_cut_off => Err(ClientError::NotSent),
-            (Verdict::Repeat(_), _) | (Verdict::Resend(_) | Verdict::Renumber, None) => {
+            (Verdict::Repeat(_), _) => return Some(Settled::SendAlone(pending)),
+            (Verdict::Resend(_) | Verdict::Renumber, None) => {
+                self.discard_early_reads();
                 return Some(Settled::SendAlone(pending));
             }
             (Verdict::Renumber, Some(_)) => Err(ClientError::NotSent),
@@ -202,6 +203,26 @@ impl Pipeline {
             self.note_result(&result, pending.mark.is_some());
         }
         Some(Settled::Deliver { result, is_queued })
+    }
+
+    /// Discards the replies of the reads that have run before a write that is now resent. Each is
+    /// repeated, or is in doubt if it could then see a later write.
+    fn discard_early_reads(&mut self) {
+        let mut has_later_write = false;
+        for sent in self.window.iter_mut().rev() {
+            match sent.answer {
+                Some(Answer::Value(_) | Answer::Error(_)) if sent.pending.may_repeat => {
+                    sent.is_overtaken = has_later_write;
+                    sent.answer = Some(Answer::Early { may_repeat: !has_later_write });
+                }
+                // A script's own error can look like a refusal.
+                Some(Answer::Refused(_)) => {
+                    has_later_write |= sent.pending.command.kind == Kind::Script;
+                }
+                Some(Answer::Gap { .. } | Answer::SessionOver) => {}
+                _ => has_later_write |= sent.pending.mark.is_some(),
+            }
+        }
     }
 
     /// Whether the rest of the window may be sent again: each command was refused or is repeatable.

@@ -421,3 +421,40 @@ fn write_after_a_script_that_ran_out_of_memory_may_have_run() {
         run_pipeline(&["EVAL x 0", "INCR a"], &[Fate::Fails("OOM"), LOST], true);
     world.check(&mut machine, &results, &[false, false], "the session has counted the script");
 }
+
+#[test]
+fn error_of_a_script_never_becomes_the_reply_of_a_later_write() {
+    for code in ["CLUSTERDOWN", "LOADING", "OOM", "MISCONF", "REDIRECT", "MOVED", "NOAUTH"] {
+        let script = "EVAL x 0";
+        for lines in [&[script][..], &[script, "INCR a"], &[script, "GET a"], &[script, script]] {
+            for next in FATES {
+                let (mut machine, world, results) =
+                    run_pipeline(lines, &[Fate::Fails(code), next], true);
+                // The first script claims not to have run, and a client cannot know better.
+                let is_exempt = |(place, line): (usize, &&str)| place == 0 || *line == "GET a";
+                let is_exempt: Vec<_> = lines.iter().enumerate().map(is_exempt).collect();
+                world.check(&mut machine, &results, &is_exempt, (code, lines, next));
+            }
+        }
+    }
+}
+
+#[test]
+fn command_never_overtakes_an_earlier_write_that_is_resent() {
+    let later = ["GET a", "SELECT 1", "AUTH b", "HELLO 3", "RESET", "BLPOP a 0", "WATCH a"];
+    for (line, fates) in later.iter().flat_map(|it| sequences(&FATES).map(move |all| (it, all))) {
+        let (_, world, results) = run_pipeline(&["INCR a", line, "INCR a"], &fates, true);
+        let Ok(reply) = &results[1] else { continue };
+        // The model's replies are positions in the order of execution.
+        let answered = world.executed.iter().position(|it| (it.0, &it.1) == (1, reply)).unwrap();
+        for (position, (place, _)) in world.executed.iter().enumerate() {
+            let is_in_order = match place {
+                0 => position < answered,
+                // A repeated SELECT or login restores the state that the later write ran in.
+                2 => position > answered || ["SELECT 1", "AUTH b", "HELLO 3"].contains(line),
+                _ => true,
+            };
+            assert!(is_in_order, "{line}, {fates:?}: {:?}\n{:?}", world.executed, world.trace);
+        }
+    }
+}
