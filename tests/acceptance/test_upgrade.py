@@ -328,6 +328,8 @@ def test_one_member_holds_an_upgrade_until_it_is_finalized(new_cluster, old_bin,
     first, second, third = cluster.nodes
     first.call("SET", "key", "value")
     old_sets = command_sets(cluster)
+    code, output = finalize(first)
+    assert (code, "node 1 does not support command set" in output) == (1, True), output
     holder = third if is_holder_last else second
     holder.env = HOLD
     restart(cluster, first, BIN)

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use raftkv::client::{Client, Options};
+use raftkv::kv::command_set::THIS;
 use raftkv::proto::reply_decoder::Value;
 
 use crate::connect::connector;
@@ -23,6 +24,8 @@ pub fn handles(args: &[Vec<u8>]) -> bool {
 struct Versions {
     active: u64,
     newest: u64,
+    /// The members that, in this one's view, do not support the newest command set.
+    awaited: Option<String>,
 }
 
 fn text(client: &mut Client, command: &[&str]) -> Result<String> {
@@ -40,7 +43,8 @@ fn versions(id: &str, client: &mut Client) -> Result<Versions> {
     let number = |name| fields.get(name)?.parse().ok();
     let both = number("raft_command_set").zip(number("raft_command_set_known"));
     let (active, newest) = both.with_context(|| format!("node {id} reports no command set"))?;
-    Ok(Versions { active, newest })
+    let awaited = fields.get("raft_command_set_awaits").filter(|list| **list != "-");
+    Ok(Versions { active, newest, awaited: awaited.map(|list| (*list).to_owned()) })
 }
 
 /// A client for each member alone, by ID.
@@ -61,11 +65,18 @@ fn members(client: &mut Client, options: &Options) -> Result<Vec<(String, Client
 fn survey(members: &mut [(String, Client)]) -> Result<(u64, bool)> {
     let all = members.iter_mut().map(|(id, client)| Ok((versions(id, client)?, &*id)));
     let all: Vec<_> = all.collect::<Result<_>>()?;
-    let newest = all.iter().map(|(versions, _)| versions.newest).max().unwrap_or_default();
+    // Without this tool's own version, a cluster of old nodes would look finalized.
+    let newest =
+        all.iter().map(|(versions, _)| versions.newest).fold(THIS.known.0.into(), u64::max);
     if let Some((_, id)) = all.iter().find(|(versions, _)| versions.newest < newest) {
         bail!("node {id} does not support command set {newest}; upgrade or remove it first");
     }
-    Ok((newest, all.iter().all(|(versions, _)| versions.active == newest)))
+    let inactive = all.iter().filter(|(versions, _)| versions.active < newest);
+    if let Some((list, id)) = inactive.clone().find_map(|(it, id)| Some((it.awaited.as_ref()?, id)))
+    {
+        bail!("node {id} has not heard that these members support command set {newest}: {list}");
+    }
+    Ok((newest, inactive.count() == 0))
 }
 
 /// Returns the line to print.
