@@ -6,6 +6,7 @@ x-node: &node
   pull_policy: never
   environment:
     RAFTKV_CONFIG: /etc/raftkv/node.toml
+    RAFTKV_UPGRADE_HOLD: ${RAFTKV_UPGRADE_HOLD:-false}
   restart: unless-stopped
   # client.drain_ms in compose.toml, up to 3 s to stop, and a margin.
   stop_grace_period: 30s
