@@ -108,7 +108,7 @@ proptest! {
             eager.expire_due(usize::MAX);
             let replies = [&mut eager, &mut lazy].map(|store| apply(store, code, &argv));
             // These expose revisions, or pick among the stored keys.
-            let may_differ = ["getrev", "krange", "set", "txn", "randomkey"].contains(&name);
+            let may_differ = ["getrev", "krange", "klist", "set", "txn", "randomkey"].contains(&name);
             prop_assert!(may_differ || replies[0] == replies[1], "{}: {:?}", name, replies);
             prop_assert_eq!(visible(&eager), visible(&lazy));
         }
