@@ -3,8 +3,8 @@
 use super::commands::collections;
 use super::commands::data::{
     bitfield, bits, compare, conditional, counters, describe, expiry, get_and_modify, hyperloglog,
-    keys, lcs, lease, mirror, object, range, rename, scan, scoped, session, strings, substrings,
-    swap, transaction, txn,
+    keys, lcs, lease, mirror, object, proxy, range, rename, scan, scoped, session, strings,
+    substrings, swap, transaction, txn,
 };
 use super::commands::server::{
     acl, cluster, connection, general, latency, monitor, pubsub, watches,
@@ -58,6 +58,7 @@ static NAMED: &[&[Spec]] = &[
     acl::COMMANDS,
     session::COMMANDS,
     mirror::COMMANDS,
+    proxy::COMMANDS,
 ];
 
 /// Commands that exist only in the log.

@@ -87,3 +87,8 @@ const _: () = assert!(TRACKED_FORGOTTEN_BYTES + KEY_BYTES < PUSH_LIMIT_BYTES);
 const _: () = assert!(HISTORY_IDLE_BYTES >= 2 * HISTORY_CHUNK_BYTES);
 const _: () = assert!(HISTORY_IDLE_BYTES <= HISTORY_BYTES);
 const _: () = assert!(BATCH_BYTES + 16 * HISTORY_CHUNK_BYTES <= HISTORY_BYTES);
+
+/// A proxy's idle subscriber is told its position this often, and whenever the history has grown by
+/// [`PROXY_MARK_BYTES`]. The position must still be in the history when the subscriber resumes.
+pub(crate) const PROXY_MARK_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const PROXY_MARK_BYTES: usize = HISTORY_BYTES / 16;

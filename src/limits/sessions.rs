@@ -32,6 +32,18 @@ pub const SESSION_REPLY_COST: usize = 16;
 /// The bytes of all sessions' replies. At the limit, the least recently used sessions are evicted.
 pub const SESSIONS_BYTES: usize = 16 * 1024 * 1024;
 
+/// The sessions that proxies pool. They do not expire, because a worker may wait in one for days
+/// without a write. At the limit, opening one evicts the least recently used.
+pub(crate) const POOLED_SESSIONS: usize = 100_000;
+
+/// [`SESSION_REPLY_BYTES`] for a pooled session: enough for the largest value.
+pub(crate) const POOLED_SESSION_REPLY_BYTES: usize = 16 * 1024 * 1024;
+
+/// The bytes of all pooled sessions' replies, which count towards the memory limit. At the limit,
+/// the least recently used sessions lose their replies. So does one that is idle for
+/// [`SESSION_IDLE_MS`].
+pub(crate) const POOLED_SESSIONS_BYTES: usize = 128 * 1024 * 1024;
+
 /// The expired sessions removed per entry. Clients cannot observe the delay.
 pub const EXPIRE_SESSIONS: usize = 256;
 
@@ -63,6 +75,8 @@ pub const LEASES_BYTES: usize = 24 * 1024 * 1024;
 const _: () = assert!(LEASES * 160 < LEASES_BYTES);
 const _: () = assert!(LEASES_BYTES + SNAPSHOT_BLOCK_BYTES < SNAPSHOT_RECORD_BYTES);
 const _: () = assert!(SESSION_REPLY_BYTES + SESSION_REPLY_COST <= SESSIONS_BYTES);
+const _: () = assert!(super::VALUE_BYTES + SNAPSHOT_BLOCK_BYTES <= POOLED_SESSION_REPLY_BYTES);
+const _: () = assert!(POOLED_SESSION_REPLY_BYTES + SNAPSHOT_BLOCK_BYTES <= SNAPSHOT_RECORD_BYTES);
 const _: () = assert!(SESSION_TOUCH_MS < SESSION_IDLE_MS);
 const _: () = assert!(SESSION_REPLY_BYTES + SNAPSHOT_BLOCK_BYTES <= SNAPSHOT_RECORD_BYTES);
 const _: () = assert!(KEY_BYTES + SNAPSHOT_BLOCK_BYTES <= SNAPSHOT_RECORD_BYTES);

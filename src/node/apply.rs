@@ -22,8 +22,8 @@ impl Node {
         else {
             return;
         };
-        let is_followed =
-            !self.backend.subscriptions.is_empty() || self.backend.clients.watches_absent_keys();
+        let is_followed = self.backend.subscriptions.needs_history()
+            || self.backend.clients.watches_absent_keys();
         let has_many_waiters = self.frontend.waits.blocking.is_large();
         self.backend.replica.machine_mut().bound_history(is_followed || has_many_waiters);
         while self.backend.replica.can_apply(&budget)

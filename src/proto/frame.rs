@@ -249,6 +249,13 @@ impl FrameDecoder {
         if self.handed_out { 0 } else { self.partial.len() }
     }
 
+    /// Frees the buffer of the frame that was returned last, for a caller with many idle decoders.
+    pub(crate) fn release(&mut self) {
+        if std::mem::take(&mut self.handed_out) {
+            self.partial = Vec::new();
+        }
+    }
+
     fn forget_handed_out(&mut self) {
         self.handed_out = false;
         self.partial.clear();

@@ -5,7 +5,8 @@
 //! - Disk formats: [`record`] and [`snapshot`], with [`snapshot_encoder`] and [`snapshot_decoder`].
 //! - Peer protocol: [`frame`], [`hello`] and [`peer_message`].
 //! - Client protocol: [`resp`], [`inline`] and [`integer`] for requests, [`reply_decoder`] for
-//!   replies, and [`kept_reply`] for the replies that sessions cache.
+//!   replies, [`kept_reply`] for the replies that sessions cache, and `proxy` for what a node tells
+//!   a proxy.
 //! - Redis's serialization format: [`rdb`].
 //!
 //! Every decoder is incremental and bounded: it never panics on untrusted bytes, and never
@@ -31,6 +32,7 @@ pub mod message;
 pub(crate) mod otlp;
 pub(crate) mod part;
 pub mod peer_message;
+pub(crate) mod proxy;
 #[doc(hidden)]
 pub mod rdb;
 pub mod record;

@@ -222,6 +222,11 @@ fn take_length(marker: u8, input: &mut &[u8]) -> Option<usize> {
 }
 
 impl RequestDecoder {
+    /// Frees its unused buffer space, for a caller with many idle decoders.
+    pub(crate) fn release(&mut self) {
+        self.pending.shrink_to_fit();
+    }
+
     /// A decoder at the start of a connection, or after its preface.
     pub fn new() -> RequestDecoder {
         RequestDecoder::default()

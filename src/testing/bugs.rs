@@ -227,6 +227,50 @@ mutations! {
         "A lease counts down during an outage.",
     RaisesBeforeHoldIsKnown = "raises-before-hold-is-known":
         "A leader activates a command set before a member has reported whether it holds the upgrade.",
+    AttemptLosesNumber = "attempt-loses-number":
+        "A woken pop from a proxy runs outside its session.",
+    ProxiedMultiMayFail = "proxied-multi-may-fail":
+        "A node runs the commands of a proxy's transaction one by one after refusing its MULTI.",
+    ResumesOnLaggingNode = "resumes-on-lagging-node":
+        "A subscriber resumes on a node that has not applied its last message.",
+    ProxyRepeatsOvertakenRead = "proxy-repeats-overtaken-read":
+        "A proxy repeats a read after a later write of its connection has run.",
+    ProxyForgetsMulti = "proxy-forgets-multi":
+        "A proxy sends the rest of a transaction to another node without its MULTI.",
+    ProxyForgetsAbort = "proxy-forgets-abort":
+        "A proxy repeats a transaction without the command that aborted it.",
+    ProxyForgetsDatabase = "proxy-forgets-database":
+        "A proxy does not repeat SELECT on another node.",
+    ProxyForgetsWatch = "proxy-forgets-watch":
+        "A proxy lets EXEC run although its WATCH was lost with a node.",
+    ProxyTrustsRefusal = "proxy-trusts-refusal":
+        "A proxy reports the refusal of a resent write whose first copy may have run.",
+    ProxySkipsSettling = "proxy-skips-settling":
+        "A proxy repeats a blocking pop without asking the log whether it has run.",
+    ProxyLeavesPopOfClosedClient = "proxy-leaves-pop-of-closed-client":
+        "A proxy leaves a closed client's pop waiting on a node that it cannot reach.",
+    ProxyRestartsTimeout = "proxy-restarts-timeout":
+        "A blocking command's timeout starts again on each node.",
+    ProxyForgetsStreamId = "proxy-forgets-stream-id":
+        "A proxy repeats XREAD with `$`, and skips entries.",
+    ProxyReusesDoubtfulSession = "proxy-reuses-doubtful-session":
+        "A session returns to a proxy's pool with an outcome unknown.",
+    ProxyResubscribesAtEnd = "proxy-resubscribes-at-end":
+        "A proxy subscribes again without resuming, and misses messages.",
+    ProxyForwardsEarlyMessages = "proxy-forwards-early-messages":
+        "A proxy forwards messages that arrive before its subscriber has resumed.",
+    ProxyRepeatsEvents = "proxy-repeats-events":
+        "A proxy resumes a watch from its start.",
+    ProxyKeepsCache = "proxy-keeps-cache":
+        "A proxy does not invalidate a client's cache when its node is lost.",
+    ProxyKeepsCachedRead = "proxy-keeps-cached-read":
+        "A proxy lets a client cache the repeated reply to a read.",
+    ProxyIgnoresFailedLogin = "proxy-ignores-failed-login":
+        "A proxy continues although the repeated login has failed.",
+    ProxyResendsForClosedClient = "proxy-resends-for-closed-client":
+        "A proxy sends a write after its client has timed out and left.",
+    ProxyReportsDoubtAsRefusal = "proxy-reports-doubt-as-refusal":
+        "A proxy answers LOADING for a write that may have run.",
 }
 
 #[cfg(feature = "testing")]

@@ -123,6 +123,8 @@ pub enum Trait {
     ShowsUsers,
     /// It is answered without a login, although Redis's `no_auth` flag is not shown for it.
     NeedsNoLogin,
+    /// It continues a connection from another node, so it waits until this node has caught up.
+    Resumes,
 }
 
 /// A part of the keyspace.

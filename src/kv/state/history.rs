@@ -2,6 +2,10 @@
 //!
 //! Every node derives the same changes from the log. The history is excluded from snapshots and the
 //! digest, and restarts after a snapshot is installed.
+//!
+//! A [`Position`] is valid only on one node. To resume on another, a subscriber has a [`Cursor`].
+//! Messages use no revision, so each is numbered by its log entry and its order in that entry. The
+//! number is stored in place of a deadline.
 
 use std::collections::VecDeque;
 
@@ -9,7 +13,8 @@ use byteorder::{ByteOrder, LittleEndian};
 
 use crate::limits;
 use crate::proto::batch::NEVER_LOGGED;
-use crate::types::{ClusterTime, Revision};
+use crate::proto::proxy::Cursor;
+use crate::types::{ClusterTime, LogIndex, Revision};
 
 /// What happened to a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -90,6 +95,8 @@ impl Position {
 struct Chunk {
     /// The newest change in it.
     last: Revision,
+    /// The last message number before the next chunk, or the highest possible one if there is none.
+    last_message: u64,
     bytes: Vec<u8>,
 }
 
@@ -104,6 +111,10 @@ pub struct History {
     max_bytes: usize,
     /// Changes up to this revision have been dropped.
     floor: Revision,
+    /// So have the messages of that revision up to this number.
+    message_floor: u64,
+    /// The next message has a higher number.
+    last_message: u64,
     /// The code of the running command.
     command: u16,
 }
@@ -114,6 +125,11 @@ const HEADER_BYTES: usize = 1 + 2 + 8 + 8 + 4 + 4;
 /// Means "no deadline", as in the store.
 const NO_DEADLINE: u64 = u64::MAX;
 
+/// The messages of the entry at `index` have numbers above this one.
+fn messages_before(index: LogIndex) -> u64 {
+    index.0 << 24
+}
+
 impl Default for History {
     fn default() -> History {
         History {
@@ -122,6 +138,8 @@ impl Default for History {
             bytes: 0,
             max_bytes: limits::HISTORY_BYTES,
             floor: Revision::ZERO,
+            message_floor: 0,
+            last_message: 0,
             command: 0,
         }
     }
@@ -131,6 +149,11 @@ impl History {
     /// Creates an empty history that starts after `revision`.
     pub(in crate::kv) fn starting_after(revision: Revision) -> History {
         History { floor: revision, ..History::default() }
+    }
+
+    /// Numbers the following messages as those of the entry at `index`.
+    pub(in crate::kv) fn begin_entry(&mut self, index: LogIndex) {
+        self.last_message = self.last_message.max(messages_before(index));
     }
 
     /// Attributes the following changes to this command.
@@ -149,7 +172,7 @@ impl History {
         self.first += self.chunks.len() as u64;
         self.chunks.clear();
         self.bytes = 0;
-        self.floor = revision;
+        (self.floor, self.message_floor) = (revision, self.last_message);
     }
 
     /// Appends a change, evicting the oldest ones if the history is over its limit.
@@ -177,6 +200,7 @@ impl History {
         let needed = HEADER_BYTES + key.len() + value.len();
         if needed > self.max_bytes && self.max_bytes < limits::HISTORY_BYTES {
             // There are no subscribers, and the next change would evict this one.
+            self.last_message += u64::from(kind == ChangeKind::Message);
             return self.forget(revision);
         }
         let fits = |chunk: &Chunk| chunk.bytes.len() + needed <= chunk.bytes.capacity();
@@ -185,11 +209,16 @@ impl History {
         }
         let command = if kind == ChangeKind::Expired { NEVER_LOGGED } else { self.command };
         let mut header = [0; HEADER_BYTES];
+        let mut deadline = deadline.map_or(NO_DEADLINE, |time| time.0);
+        if kind == ChangeKind::Message {
+            self.last_message += 1;
+            deadline = self.last_message;
+        }
         let stored_kind = if detail.is_new { CREATED } else { kind as u8 };
         header[0] = stored_kind | u8::from(detail.is_special) << 3 | detail.database << 4;
         LittleEndian::write_u16(&mut header[1..3], command);
         LittleEndian::write_u64(&mut header[3..11], revision.0);
-        LittleEndian::write_u64(&mut header[11..19], deadline.map_or(NO_DEADLINE, |time| time.0));
+        LittleEndian::write_u64(&mut header[11..19], deadline);
         LittleEndian::write_u32(&mut header[19..23], key.len() as u32);
         LittleEndian::write_u32(&mut header[23..27], value.len() as u32);
         let chunk = self.chunks.back_mut().expect("a chunk was added above if needed");
@@ -206,11 +235,14 @@ impl History {
     fn begin_chunk(&mut self, needed: usize) {
         let capacity = needed.max(limits::HISTORY_CHUNK_BYTES);
         let mut spare = None;
+        if let Some(newest) = self.chunks.back_mut() {
+            newest.last_message = self.last_message;
+        }
         while self.bytes + capacity > self.max_bytes
             && let Some(oldest) = self.chunks.pop_front()
         {
             self.first += 1;
-            self.floor = oldest.last;
+            (self.floor, self.message_floor) = (oldest.last, oldest.last_message);
             self.bytes -= oldest.bytes.capacity();
             spare = Some(oldest.bytes);
         }
@@ -219,7 +251,7 @@ impl History {
         bytes.clear();
         self.bytes += bytes.capacity();
         let last = self.chunks.back().map_or(self.floor, |chunk| chunk.last);
-        self.chunks.push_back(Chunk { last, bytes });
+        self.chunks.push_back(Chunk { last, last_message: u64::MAX, bytes });
     }
 
     /// Changes up to this revision have been dropped. A watch must start here or later.
@@ -262,6 +294,47 @@ impl History {
         Some(Position { chunk: self.first + index as u64, offset })
     }
 
+    /// The position that a cursor from any node stands for. Returns `None` if later changes or
+    /// messages have been dropped.
+    pub(crate) fn after_cursor(&self, cursor: Cursor) -> Option<Position> {
+        let is_passed = |revision, message| Cursor { revision, message } <= cursor;
+        if !is_passed(self.floor, self.message_floor) {
+            return None;
+        }
+        let index = self.chunks.partition_point(|chunk| is_passed(chunk.last, chunk.last_message));
+        let Some(chunk) = self.chunks.get(index) else { return Some(self.end()) };
+        let mut offset = 0;
+        while let Some((change, length)) = read(&chunk.bytes[offset..])
+            && is_passed(change.revision, message_number(&chunk.bytes[offset..]))
+        {
+            offset += length;
+        }
+        Some(Position { chunk: self.first + index as u64, offset })
+    }
+
+    /// The cursor at a position that is still in the history. `revision` is the store's, and
+    /// `next_entry` the first entry that is not completely applied.
+    pub(crate) fn cursor_at(
+        &self,
+        mut position: Position,
+        revision: Revision,
+        next_entry: LogIndex,
+    ) -> Cursor {
+        assert!(self.has(position), "a dropped position has no cursor");
+        match self.next(&mut position) {
+            None => {
+                Cursor { revision, message: self.last_message.max(messages_before(next_entry)) }
+            }
+            Some(change) if change.kind == ChangeKind::Message => {
+                let length = HEADER_BYTES + change.key.len() + change.value.len();
+                let chunk = &self.chunks[(position.chunk - self.first) as usize];
+                let number = message_number(&chunk.bytes[position.offset - length..]);
+                Cursor { revision: change.revision, message: number - 1 }
+            }
+            Some(change) => Cursor { revision: change.revision.prev(), message: u64::MAX },
+        }
+    }
+
     /// Returns the change after `position` and advances past it. Returns `None` at the end, or if
     /// the change was dropped; see [`has`](History::has).
     pub fn next(&self, position: &mut Position) -> Option<Change<'_>> {
@@ -299,19 +372,27 @@ impl History {
     }
 }
 
+/// The number of the first change in `bytes` if it is a message, or else 0.
+fn message_number(bytes: &[u8]) -> u64 {
+    let is_message = KINDS[usize::from(bytes[0] & 7)] == ChangeKind::Message;
+    if is_message { LittleEndian::read_u64(&bytes[11..19]) } else { 0 }
+}
+
 /// Decodes the first change in `bytes`, and returns it with its encoded length.
 fn read(bytes: &[u8]) -> Option<(Change<'_>, usize)> {
     let (header, rest) = bytes.split_at_checked(HEADER_BYTES)?;
     let deadline = LittleEndian::read_u64(&header[11..19]);
     let (key, rest) = rest.split_at(LittleEndian::read_u32(&header[19..23]) as usize);
     let value = &rest[..LittleEndian::read_u32(&header[23..27]) as usize];
+    let kind = KINDS[usize::from(header[0] & 7)];
+    let has_deadline = deadline != NO_DEADLINE && kind != ChangeKind::Message;
     let change = Change {
         revision: Revision(LittleEndian::read_u64(&header[3..11])),
-        kind: KINDS[usize::from(header[0] & 7)],
+        kind,
         command: LittleEndian::read_u16(&header[1..3]),
         key,
         value,
-        deadline: (deadline != NO_DEADLINE).then_some(ClusterTime(deadline)),
+        deadline: has_deadline.then_some(ClusterTime(deadline)),
     };
     Some((change, HEADER_BYTES + key.len() + value.len()))
 }
@@ -410,6 +491,46 @@ mod tests {
         history.push(ChangeKind::Deleted, Revision(3), b"large", b"", None);
         assert_eq!(history.floor(), Revision(2));
         assert_eq!(revisions_after(&history, history.after_revision(Revision(2)).unwrap()), [3]);
+    }
+
+    /// One node has applied the whole log and dropped its start. Another has started from a
+    /// snapshot. A cursor from the first must mean the same on the second, or be refused there.
+    #[test]
+    fn cursor_means_the_same_in_every_history_that_reaches_back_to_it() {
+        let apply = |history: &mut History, index: u64| {
+            history.begin_entry(LogIndex(index));
+            let (revision, value) = (Revision(index / 3), [index as u8; 9000]);
+            if index.is_multiple_of(3) {
+                history.push(ChangeKind::Set, revision, b"key", &value, None);
+            }
+            for number in 0..index % 4 {
+                history.push(ChangeKind::Message, revision, &[number as u8], &value, None);
+            }
+        };
+        let mut whole = History::default();
+        (1..=120).for_each(|index| apply(&mut whole, index));
+        for snapshot in 1..120 {
+            let mut later = History::default();
+            later.begin_entry(LogIndex(snapshot + 1));
+            later.forget(Revision(snapshot / 3));
+            later.bound(12 * limits::HISTORY_CHUNK_BYTES);
+            (snapshot + 1..=120).for_each(|index| apply(&mut later, index));
+            let rest = |history: &History, mut position| {
+                let changes = std::iter::from_fn(|| history.next(&mut position));
+                changes.map(|it| (it.kind, it.key.to_vec(), it.value[0])).collect::<Vec<_>>()
+            };
+            let kept = rest(&later, Position { chunk: later.first, offset: 0 }).len();
+            let mut position = Position::default();
+            loop {
+                let cursor = whole.cursor_at(position, Revision(40), LogIndex(121));
+                let expected = rest(&whole, position);
+                let found = later.after_cursor(cursor).map(|position| rest(&later, position));
+                assert_eq!(found, (expected.len() <= kept).then_some(expected), "{cursor:?}");
+                if whole.next(&mut position).is_none() {
+                    break;
+                }
+            }
+        }
     }
 
     #[test]

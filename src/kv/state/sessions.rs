@@ -2,6 +2,11 @@
 //!
 //! A session numbers its commands from 1, and each takes effect once, in order. The table is
 //! replicated and included in snapshots, so a client can retry on any node.
+//!
+//! A *pooled* session belongs to a proxy, and has limits of its own. Where an ordinary session would
+//! end, because it is idle or its replies use too much memory, a pooled one only loses its replies
+//! and becomes *dormant*. Its last number stays, so the proxy can still find out whether a blocking
+//! pop has run after days of waiting.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -44,18 +49,29 @@ pub(in crate::kv) struct Session {
     bytes: usize,
     /// The token that the client opened it with, if any. Cleared by the first command.
     token: Option<Box<[u8]>>,
+    is_dormant: bool,
 }
+
+/// Set in the time of last use with which a snapshot stores a dormant session.
+const DORMANT: u64 = 1 << 63;
+
+/// Sessions by the time of their last use, least recent first.
+type ByUse = BTreeSet<(ClusterTime, SessionId)>;
 
 /// All sessions.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Sessions {
     /// Shared copy-on-write with a snapshot in progress.
     table: BTreeMap<SessionId, Arc<Session>>,
-    /// Least recently used first.
-    by_use: BTreeSet<(ClusterTime, SessionId)>,
+    /// The ordinary sessions, the pooled ones that are not dormant, and the dormant ones.
+    by_use: ByUse,
+    pooled: ByUse,
+    dormant: ByUse,
     /// Sessions that have executed no command, by token.
     unused: BTreeMap<Box<[u8]>, SessionId>,
+    /// The size of the cached replies of ordinary sessions, and of pooled ones.
     bytes: usize,
+    pooled_bytes: usize,
     /// Changes with every command that took effect.
     folded: u64,
     /// Decides how replies are counted towards the limits.
@@ -68,6 +84,7 @@ struct Savepoint {
     /// The previous state of each session that has changed since the savepoint.
     changed: BTreeMap<SessionId, Option<Arc<Session>>>,
     bytes: usize,
+    pooled_bytes: usize,
     folded: u64,
 }
 
@@ -88,7 +105,24 @@ impl Sessions {
 
     /// The size of all cached replies in bytes.
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes + self.pooled_bytes
+    }
+
+    /// How many of the sessions are pooled, and the size of their cached replies.
+    pub(crate) fn pooled_totals(&self) -> (usize, usize) {
+        (self.pooled.len() + self.dormant.len(), self.pooled_bytes)
+    }
+
+    fn order_of(&mut self, id: SessionId, is_dormant: bool) -> &mut ByUse {
+        match (id.is_pooled(), is_dormant) {
+            (false, _) => &mut self.by_use,
+            (true, false) => &mut self.pooled,
+            (true, true) => &mut self.dormant,
+        }
+    }
+
+    fn bytes_of(&mut self, id: SessionId) -> &mut usize {
+        if id.is_pooled() { &mut self.pooled_bytes } else { &mut self.bytes }
     }
 
     /// A digest of the commands that took effect, or 0 if there has never been a session.
@@ -97,21 +131,21 @@ impl Sessions {
     }
 
     pub(in crate::kv) fn open_savepoint(&mut self) {
-        let (bytes, folded) = (self.bytes, self.folded);
-        self.savepoint = Some(Savepoint { changed: BTreeMap::new(), bytes, folded });
+        let Sessions { bytes, pooled_bytes, folded, .. } = *self;
+        self.savepoint = Some(Savepoint { changed: BTreeMap::new(), bytes, pooled_bytes, folded });
     }
 
     pub(in crate::kv) fn roll_back(&mut self) {
-        let Savepoint { changed, bytes, folded } =
+        let Savepoint { changed, bytes, pooled_bytes, folded } =
             self.savepoint.take().expect("a savepoint is open");
         // Close all of them first, because a token may have moved to another session.
         changed.keys().for_each(|id| _ = self.close(*id));
         for (id, session) in changed.into_iter().filter_map(|(id, old)| Some((id, old?))) {
             self.unused.extend(session.token.clone().map(|token| (token, id)));
-            self.by_use.insert((session.used, id));
+            self.order_of(id, session.is_dormant).insert((session.used, id));
             self.table.insert(id, session);
         }
-        (self.bytes, self.folded) = (bytes, folded);
+        (self.bytes, self.pooled_bytes, self.folded) = (bytes, pooled_bytes, folded);
     }
 
     /// Must precede every change of a session.
@@ -124,7 +158,7 @@ impl Sessions {
     /// The unused session with this token. A client reopens it if the first reply was lost.
     pub(in crate::kv) fn opened(&self, token: &[u8], now: ClusterTime) -> Option<SessionId> {
         let id = *self.unused.get(token)?;
-        self.table.get(&id).filter(|session| !session.is_expired(now)).map(|_| id)
+        self.table.get(&id).filter(|session| !session.is_expired(id, now)).map(|_| id)
     }
 
     /// Opens a session. `id` must never have been used.
@@ -133,8 +167,12 @@ impl Sessions {
             // The old session has expired, or its client is abandoning it.
             self.close(old);
         }
-        if self.table.len() >= limits::SESSIONS {
-            self.evict_oldest();
+        if self.is_full_for(id) {
+            let oldest = match id.is_pooled() {
+                true => self.dormant.first().or(self.pooled.first()),
+                false => self.by_use.first(),
+            };
+            self.close(oldest.expect("the limit is not 0").1);
         }
         self.remember(id);
         let mut session = Session::new(now, RequestSeq::ZERO);
@@ -142,8 +180,16 @@ impl Sessions {
         self.unused.extend(session.token.clone().map(|token| (token, id)));
         let before = self.table.insert(id, Arc::new(session));
         assert!(before.is_none(), "a session ID is a revision, so it is unique");
-        self.by_use.insert((now, id));
+        self.order_of(id, false).insert((now, id));
         self.folded = fold(self.folded, id.0);
+    }
+
+    /// Whether there are as many sessions of this one's kind as may exist.
+    fn is_full_for(&self, id: SessionId) -> bool {
+        match id.is_pooled() {
+            true => self.pooled_totals().0 >= limits::POOLED_SESSIONS,
+            false => self.by_use.len() >= limits::SESSIONS,
+        }
     }
 
     /// Closes a session. Returns `false` if it did not exist.
@@ -152,19 +198,34 @@ impl Sessions {
         let Some(session) = self.table.remove(&id) else {
             return false;
         };
-        self.by_use.remove(&(session.used, id));
+        self.order_of(id, session.is_dormant).remove(&(session.used, id));
         if let Some(token) = &session.token {
             self.unused.remove(token);
         }
-        self.bytes -= session.bytes;
+        *self.bytes_of(id) -= session.bytes;
         self.folded = fold(self.folded, id.0);
         true
     }
 
     /// Whether the session exists and has not run a command with this number.
     pub(in crate::kv) fn is_new(&self, mark: SessionMark, now: ClusterTime) -> bool {
-        let session = self.table.get(&mark.session).filter(|session| !session.is_expired(now));
+        let session = self.table.get(&mark.session).filter(|it| !it.is_expired(mark.session, now));
         session.is_some_and(|session| mark.number > session.last)
+    }
+
+    /// Drops the cached replies to the commands before `awaited`.
+    pub(in crate::kv) fn release(&mut self, id: SessionId, awaited: RequestSeq) {
+        self.remember(id);
+        let Some(session) = self.table.get_mut(&id) else { return };
+        let released = Arc::make_mut(session).release(awaited, self.command_set);
+        *self.bytes_of(id) -= released;
+    }
+
+    fn make_dormant(&mut self, (used, id): (ClusterTime, SessionId)) {
+        self.release(id, RequestSeq(u64::MAX));
+        Arc::make_mut(self.table.get_mut(&id).expect("it is listed by use")).is_dormant = true;
+        self.pooled.remove(&(used, id));
+        self.dormant.insert((used, id));
     }
 
     /// Decides whether a command takes effect, and drops replies that the client no longer awaits.
@@ -172,23 +233,24 @@ impl Sessions {
     pub(in crate::kv) fn admit(&mut self, mark: SessionMark, now: ClusterTime) -> Verdict {
         let SessionMark { session: id, number, awaited } = mark;
         self.remember(id);
-        let Some(session) = self.table.get_mut(&id).filter(|session| !session.is_expired(now))
+        let Some(session) = self.table.get_mut(&id).filter(|session| !session.is_expired(id, now))
         else {
             return Verdict::Over;
         };
         let session = Arc::make_mut(session);
-        if now.0 >= session.used.0.saturating_add(limits::SESSION_TOUCH_MS) {
-            self.by_use.remove(&(session.used, id));
+        let (order, bytes) = match id.is_pooled() {
+            true => (&mut self.pooled, &mut self.pooled_bytes),
+            false => (&mut self.by_use, &mut self.bytes),
+        };
+        if session.is_dormant || now.0 >= session.used.0.saturating_add(limits::SESSION_TOUCH_MS) {
+            match std::mem::take(&mut session.is_dormant) {
+                true => self.dormant.remove(&(session.used, id)),
+                false => order.remove(&(session.used, id)),
+            };
             session.used = now;
-            self.by_use.insert((now, id));
+            order.insert((now, id));
         }
-        while session.first_kept() < awaited.min(number)
-            && let Some(reply) = session.replies.pop_front()
-        {
-            let cost = cost(&reply, self.command_set);
-            session.bytes -= cost;
-            self.bytes -= cost;
-        }
+        *bytes -= session.release(awaited.min(number), self.command_set);
         if number > session.last.next() {
             reached(Mark::SessionGap);
             return Verdict::Gap(session.last.next());
@@ -217,13 +279,16 @@ impl Sessions {
         let before = session.bytes;
         let mut bytes = Vec::new();
         encode_reply(reply, &mut bytes);
-        session.push(bytes.into(), self.command_set);
-        self.bytes += session.bytes;
-        self.bytes -= before;
+        session.push(id, bytes.into(), self.command_set);
+        let (last, after) = (session.last, session.bytes);
+        let total = self.bytes_of(id);
+        *total = *total + after - before;
         // The digest excludes the reply: a later version may word it differently, and would then
         // appear to have diverged.
-        let last = session.last;
         self.folded = fold(self.folded, id.0 ^ last.0 << 32);
+        while self.pooled_bytes > limits::POOLED_SESSIONS_BYTES {
+            self.make_dormant(*self.pooled.first().expect("dormant sessions have no replies"));
+        }
         while self.bytes > limits::SESSIONS_BYTES {
             self.evict_oldest();
         }
@@ -232,10 +297,12 @@ impl Sessions {
     /// Recounts all cached replies under the rules of `set`.
     pub(in crate::kv) fn raise(&mut self, set: CommandSet) {
         self.command_set = set;
-        for session in self.table.values_mut().map(Arc::make_mut) {
+        // Pooled sessions exist only under command sets that count replies in the same way.
+        for (id, session) in self.table.iter_mut().filter(|(id, _)| !id.is_pooled()) {
+            let session = Arc::make_mut(session);
             self.bytes -= std::mem::take(&mut session.bytes);
             for reply in std::mem::take(&mut session.replies) {
-                session.push(reply, set);
+                session.push(*id, reply, set);
             }
             self.bytes += session.bytes;
         }
@@ -244,8 +311,14 @@ impl Sessions {
         }
     }
 
-    /// Removes a bounded number of expired sessions.
+    /// Removes a bounded number of expired sessions, and makes idle pooled ones dormant.
     pub(in crate::kv) fn expire(&mut self, now: ClusterTime) {
+        for _ in 0..limits::EXPIRE_SESSIONS {
+            match self.pooled.first() {
+                Some(oldest) if is_expired(oldest.0, now) => self.make_dormant(*oldest),
+                _ => break,
+            }
+        }
         for _ in 0..limits::EXPIRE_SESSIONS {
             match self.by_use.first() {
                 Some((used, id)) if is_expired(*used, now) => {
@@ -277,27 +350,30 @@ impl Sessions {
         self.folded = take_number(rest)?;
         while !rest.is_empty() {
             let id = SessionId(take_number(rest)?);
-            let (used, last) = (ClusterTime(take_number(rest)?), RequestSeq(take_number(rest)?));
-            let mut session = Session::new(used, last);
+            let (used, last) = (take_number(rest)?, RequestSeq(take_number(rest)?));
+            let is_dormant = id.is_pooled() && used & DORMANT != 0;
+            let used = ClusterTime(if is_dormant { used - DORMANT } else { used });
+            let mut session = Session { is_dormant, ..Session::new(used, last) };
             for _ in 0..take_number(rest)? {
                 let length = usize::try_from(take_number(rest)?).ok()?;
                 let bytes = rest.split_off(..length)?;
                 match last == RequestSeq::ZERO && session.token.is_none() {
                     true => session.token = Some(bytes.into()),
-                    false => session.push(bytes.into(), self.command_set),
+                    false => session.push(id, bytes.into(), self.command_set),
                 }
             }
             let is_valid = session.replies.len() as u64 <= last.0
                 && last.0 < u64::MAX
-                && self.table.len() < limits::SESSIONS
+                && !self.is_full_for(id)
+                && (!is_dormant || session.replies.is_empty())
                 && !self.table.contains_key(&id);
             if !is_valid {
                 return None;
             }
-            self.bytes += session.bytes;
+            *self.bytes_of(id) += session.bytes;
             self.unused.extend(session.token.clone().map(|token| (token, id)));
             self.table.insert(id, Arc::new(session));
-            self.by_use.insert((used, id));
+            self.order_of(id, is_dormant).insert((used, id));
         }
         Some(())
     }
@@ -305,11 +381,22 @@ impl Sessions {
 
 impl Session {
     fn new(used: ClusterTime, last: RequestSeq) -> Session {
-        Session { used, last, replies: VecDeque::new(), bytes: 0, token: None }
+        Session { used, last, replies: VecDeque::new(), bytes: 0, token: None, is_dormant: false }
     }
 
-    fn is_expired(&self, now: ClusterTime) -> bool {
-        is_expired(self.used, now)
+    fn is_expired(&self, id: SessionId, now: ClusterTime) -> bool {
+        !id.is_pooled() && is_expired(self.used, now)
+    }
+
+    /// Drops the replies to the commands before `awaited`, and returns their size.
+    fn release(&mut self, awaited: RequestSeq, set: CommandSet) -> usize {
+        let before = self.bytes;
+        while self.first_kept() < awaited
+            && let Some(reply) = self.replies.pop_front()
+        {
+            self.bytes -= cost(&reply, set);
+        }
+        before - self.bytes
     }
 
     /// The number of the first command with a cached reply, or of the next command if none has one.
@@ -317,13 +404,15 @@ impl Session {
         RequestSeq(self.last.0 + 1 - self.replies.len() as u64)
     }
 
-    fn push(&mut self, reply: Box<[u8]>, set: CommandSet) {
+    fn push(&mut self, id: SessionId, reply: Box<[u8]>, set: CommandSet) {
+        let most_bytes = match id.is_pooled() {
+            true => limits::POOLED_SESSION_REPLY_BYTES,
+            false => limits::SESSION_REPLY_BYTES,
+        };
         self.bytes += cost(&reply, set);
         self.replies.push_back(reply);
         // Evict from the front, so that the cache always covers the most recent commands.
-        while self.bytes > limits::SESSION_REPLY_BYTES
-            || self.replies.len() > limits::SESSION_REPLIES
-        {
+        while self.bytes > most_bytes || self.replies.len() > limits::SESSION_REPLIES {
             let evicted = self.replies.pop_front().expect("a cache over its limit is not empty");
             self.bytes -= cost(&evicted, set);
         }
@@ -335,6 +424,8 @@ impl Session {
 pub(in crate::kv) struct Relocation {
     table: Cursor<SessionId>,
     by_use: Cursor<(ClusterTime, SessionId)>,
+    pooled: Cursor<(ClusterTime, SessionId)>,
+    dormant: Cursor<(ClusterTime, SessionId)>,
     unused: Cursor<Box<[u8]>>,
 }
 
@@ -344,6 +435,8 @@ impl Sessions {
         at.table.relocate_map(&mut self.table, budget, |id, session| {
             (*id, Arc::new(Session::clone(session)), session.bytes)
         }) && at.by_use.relocate_set(&mut self.by_use, budget, |_| 0)
+            && at.pooled.relocate_set(&mut self.pooled, budget, |_| 0)
+            && at.dormant.relocate_set(&mut self.dormant, budget, |_| 0)
             && at.unused.relocate_map(&mut self.unused, budget, |token, id| (token.clone(), *id, 0))
     }
 }
@@ -352,7 +445,8 @@ impl Row for Session {
     fn encode(&self, id: u64, out: &mut Vec<u8>) {
         // A token is stored in place of the reply to command 0. Only an unused session has one.
         let kept = self.token.iter().chain(&self.replies);
-        for number in [id, self.used.0, self.last.0, kept.clone().count() as u64] {
+        let used = self.used.0 | if self.is_dormant { DORMANT } else { 0 };
+        for number in [id, used, self.last.0, kept.clone().count() as u64] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         for reply in kept {

@@ -145,6 +145,9 @@ impl Store {
 
     /// Moves to an entry's time, and expires keys, leases and sessions.
     pub(in crate::kv) fn begin_entry(&mut self, entry: &Entry, is_new_term: bool) {
+        if self.undo.is_none() {
+            self.history.begin_entry(entry.index);
+        }
         self.credit_leases(entry, is_new_term);
         self.advance_clock(entry.time);
         self.wall_offset.apply(entry);

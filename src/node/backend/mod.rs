@@ -146,6 +146,7 @@ impl Backend {
         let (channels, patterns) = self.subscriptions.subscribers().totals();
         Metrics {
             config: &self.config,
+            is_for_proxy: false,
             commands: &self.clients.stats,
             identity: self.members.identity(),
             status: self.status(),

@@ -32,6 +32,7 @@ use crate::kv::state::history::History;
 use crate::kv::state::scope::Scope;
 use crate::limits;
 use crate::proto::frame::SessionMark;
+use crate::proto::proxy::{EXECUTED, Note};
 use crate::proto::reply::{Protocol, Reply};
 use crate::types::{ClientId, Instant, LogIndex};
 
@@ -89,6 +90,10 @@ pub struct Client {
     /// Its unread output is over the backpressure threshold, so its reads wait.
     pub is_behind: bool,
     pub is_http: bool,
+    /// A proxy has opened it, so it gets [notes](crate::proto::proxy::Note) and no redirections.
+    pub is_proxied: bool,
+    /// How long its next blocking command has already waited on other nodes.
+    pub waited_ms: u64,
     pub login: Login,
     pub credentials: Option<Box<Credentials>>,
     /// The client has closed its side of the connection, and can still receive replies.
@@ -221,6 +226,8 @@ impl Clients {
             generation: id.generation,
             is_behind: false,
             is_http: false,
+            is_proxied: false,
+            waited_ms: 0,
             is_half_closed: false,
             scripts: ScriptWindow::default(),
             login: Login::Anonymous,
@@ -422,7 +429,7 @@ impl Clients {
             client.outbox.slots.get(origin.slot.checked_sub(client.outbox.first_slot)? as usize)
         });
         let command = if let Some(Slot::Command { command, .. }) = slot { *command } else { None };
-        self.stats.count_error(command, error);
+        self.stats.count_error(command, error.strip_prefix(EXECUTED).unwrap_or(error));
         if let Some(loading) = self.as_loading(origin.client, command, error) {
             *error = loading.into();
         }
@@ -477,6 +484,21 @@ impl Clients {
             client.outbox.slots.push_back(Slot::Push(bytes));
         }
         self.pushed_bytes += length;
+    }
+
+    /// Whether a proxy has opened this connection.
+    pub fn is_proxied(&self, id: ClientId) -> bool {
+        self.get(id).is_some_and(|client| client.is_proxied)
+    }
+
+    /// Sends a note to the client's proxy, if it has one, ahead of any outstanding replies.
+    pub fn notify_proxy(&mut self, id: ClientId, note: Note<'_>, effects: &mut Vec<Effect>) {
+        if let Some(client) = self.find(id).filter(|it| it.is_proxied && !it.outbox.is_cut_off) {
+            let bytes = Bytes::from(note.encode());
+            client.outbox.pushed_bytes += bytes.len();
+            self.pushed_bytes += bytes.len();
+            effects.push(Effect::Push { client: id, bytes });
+        }
     }
 
     /// Bytes of pushes that no socket has accepted yet.

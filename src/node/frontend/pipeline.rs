@@ -18,7 +18,7 @@ use super::{Frontend, access};
 use crate::kv::dispatch::{ReadMode, Trait};
 use crate::limits;
 use crate::node::backend::Backend;
-use crate::node::clients::{Client, Login, Obstacle, State};
+use crate::node::clients::{Client, Clients, Login, Obstacle, State};
 use crate::node::effect::Effect;
 use crate::node::requests::Requests;
 use crate::proto::message::GrowthRefusal;
@@ -166,7 +166,8 @@ impl Frontend {
         let Some(client) = backend.clients.find(id) else {
             return;
         };
-        let has_write = has_write(client, taken.filter_map(Resolved::command));
+        let has_write = client.is_proxied && taken.clone().any(Resolved::is_numbered_by_proxy)
+            || has_write(client, taken.filter_map(Resolved::command));
         client.burst.may_park_write |=
             has_write && !resolved.iter().any(|request| matches!(request, Resolved::InSession(..)));
         let is_paused = self.waits.pause.holds(now, has_write);
@@ -221,6 +222,9 @@ impl Frontend {
                 );
             } else {
                 skips_gate = false;
+                if request.has(Trait::OpensTransaction) {
+                    close_if_proxied_multi_failed(&mut backend.clients, id, effects);
+                }
             }
             if self.data.has_filled_window {
                 self.data.has_filled_window = false;
@@ -232,6 +236,15 @@ impl Frontend {
                 return;
             }
         }
+    }
+}
+
+/// A proxy numbers only the `EXEC` of a transaction. If `MULTI` is refused, the commands after it
+/// must therefore not run.
+fn close_if_proxied_multi_failed(clients: &mut Clients, id: ClientId, effects: &mut Vec<Effect>) {
+    let has_failed = clients.get(id).is_some_and(|it| it.is_proxied && it.block.queued().is_none());
+    if has_failed && !is_on(Mutation::ProxiedMultiMayFail) {
+        clients.close(id, effects);
     }
 }
 

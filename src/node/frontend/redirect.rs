@@ -26,7 +26,11 @@ pub fn redirection(
     let is_moved = backend.config.client.redirect == Redirect::Moved;
     let client = backend.clients.find(id)?;
     let reads_here = client.settings.read_mode == ReadMode::Stale && !command.is_write();
-    if reads_here || client.is_http || !(is_moved || client.settings.takes_redirects) {
+    if reads_here
+        || client.is_http
+        || client.is_proxied
+        || !(is_moved || client.settings.takes_redirects)
+    {
         return None;
     }
     let key = command.keys.of(args).next()?;

@@ -54,6 +54,12 @@ impl Resolved<'_> {
         self.command().is_some_and(|command| command.has(wanted))
     }
 
+    /// Whether a proxy has numbered it. It then goes through the log even if it only reads.
+    #[inline]
+    pub fn is_numbered_by_proxy(&self) -> bool {
+        matches!(self, Resolved::InSession(mark, ..) if mark.session.is_pooled())
+    }
+
     /// Whether it is a write that may make the store grow.
     pub fn grows(&self) -> bool {
         match self {

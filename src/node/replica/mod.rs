@@ -211,21 +211,28 @@ impl Replica {
         ReadContext { store: self.store(), now: self.estimate(now), luck, is_logged: false }
     }
 
-    pub fn queues(&self) -> [Queue; 9] {
+    pub fn queues(&self) -> [Queue; 11] {
         let (withheld, in_flight, in_flight_bytes) = self.raft.held();
         let store = self.store();
         let received_most = limits::SNAPSHOT_WINDOW_BYTES as usize + limits::SNAPSHOT_CHUNK_BYTES;
         // A single change that is larger than the whole history is kept alone.
         let history_most = limits::HISTORY_BYTES + limits::FRAME_BYTES;
         let in_flight_most = limits::PEER_WINDOW_BYTES + limits::FRAME_BYTES;
+        let (pooled, pooled_bytes) = store.sessions().pooled_totals();
         [
             queue("WITHHELD_MESSAGES", withheld, limits::WITHHELD_MESSAGES),
             queue("PEER_WINDOW_MESSAGES", in_flight, limits::PEER_WINDOW_MESSAGES),
             queue("PEER_WINDOW_BYTES", in_flight_bytes, in_flight_most),
             queue("SNAPSHOT_WINDOW_BYTES", self.raft.receiving_held(), received_most),
             queue("HISTORY_BYTES", store.history().bytes(), history_most),
-            queue("SESSIONS", store.sessions().len(), limits::SESSIONS),
-            queue("SESSIONS_BYTES", store.sessions().bytes(), limits::SESSIONS_BYTES),
+            queue("SESSIONS", store.sessions().len() - pooled, limits::SESSIONS),
+            queue(
+                "SESSIONS_BYTES",
+                store.sessions().bytes() - pooled_bytes,
+                limits::SESSIONS_BYTES,
+            ),
+            queue("POOLED_SESSIONS", pooled, limits::POOLED_SESSIONS),
+            queue("POOLED_SESSIONS_BYTES", pooled_bytes, limits::POOLED_SESSIONS_BYTES),
             queue("LEASES", store.leases().count(), limits::LEASES),
             queue("LEASES_BYTES", store.leases().bytes(), limits::LEASES_BYTES),
         ]

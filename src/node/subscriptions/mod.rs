@@ -5,12 +5,15 @@
 
 mod monitors;
 mod pubsub;
+mod resumption;
 mod tracking;
 mod watches;
 
 use monitors::Monitors;
 pub use pubsub::Kind;
 use pubsub::Subscribers;
+pub use resumption::Resumption;
+use resumption::{Cursors, Proxied};
 use tracking::Trackers;
 use watches::Watches;
 
@@ -40,7 +43,7 @@ pub struct Subscriptions {
     shard_subscribers: Subscribers,
     /// Client-side caching.
     trackers: Trackers,
-
+    proxied: Proxied,
     /// Clients that are shown all commands.
     monitors: Monitors,
     /// The changes before this position have been delivered.
@@ -71,6 +74,8 @@ impl Subscriptions {
         self.shard_subscribers.end_all(client);
         self.trackers.end(client);
         self.monitors.end(client);
+        self.proxied.listeners.remove(&client);
+        self.proxied.history_keepers.remove(&client);
     }
 
     /// Whether `user` could still start everything that this client listens to.
@@ -223,11 +228,11 @@ impl Subscriptions {
             } = self;
             let flags = config.client.notify_keyspace_events;
             if !subscribers.is_empty() {
-                subscribers.feed(history, *position, flags, clients, effects);
+                subscribers.feed(Cursors::of(replica), *position, flags, clients, effects);
             }
             if !shard_subscribers.is_empty() {
                 shard_subscribers.feed(
-                    history,
+                    Cursors::of(replica),
                     *position,
                     NotifyFlags::default(),
                     clients,
@@ -243,6 +248,9 @@ impl Subscriptions {
             if std::mem::replace(&mut self.was_up_to_date, is_up_to_date) && !is_up_to_date {
                 // Cached keys may change without this node noticing.
                 self.invalidate_caches(clients, effects);
+            }
+            if !self.proxied.listeners.is_empty() {
+                self.mark_positions(replica, clients, now, effects);
             }
         }
         self.position = history.end();
@@ -283,10 +291,11 @@ impl Subscriptions {
         &mut self,
         replica: &Replica,
         now: Instant,
-        id: ClientId,
+        (id, is_proxied): (ClientId, bool),
         database: u8,
         args: Args<'_>,
     ) -> Reply {
+        self.proxied.listeners.extend(is_proxied.then_some(id));
         let watch = match parse_watch(args) {
             Ok(watch) => watch,
             Err(error) => return error.reply(),

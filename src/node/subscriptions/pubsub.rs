@@ -2,6 +2,9 @@
 //!
 //! Messages travel through the log, so subscribers on all nodes see one order. Nothing is kept for
 //! absent subscribers, and delivery per turn is bounded.
+//!
+//! A proxy's subscriber gets each turn's messages in one push, together with the cursor after them.
+//! If its node fails, it can therefore continue on another: see [`super::resumption`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -9,6 +12,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::Subscriptions;
+use super::resumption::Cursors;
 use crate::config::NotifyFlags;
 use crate::kv::commands::data::swap;
 use crate::kv::commands::server::pubsub;
@@ -21,6 +25,7 @@ use crate::node::clients::Clients;
 use crate::node::effect::Effect;
 use crate::node::replica::Replica;
 use crate::proto::args::Args;
+use crate::proto::proxy::Note;
 use crate::proto::reply::{Protocol, Reply, push_bulk, push_count, push_nil, push_number};
 use crate::types::ClientId;
 
@@ -41,8 +46,20 @@ pub struct Subscribers {
     bytes: usize,
     /// Where to resume, if the last turn ran out of budget.
     left_at: Option<Position>,
+    /// The clients that have resumed, and the position up to which each has caught up.
+    resuming: BTreeMap<ClientId, Position>,
     /// These are shard channels, whose messages and confirmations start with `s`.
     is_sharded: bool,
+}
+
+/// One turn's delivery of messages.
+struct Delivery<'a> {
+    clients: &'a mut Clients,
+    effects: &'a mut Vec<Effect>,
+    /// Changes up to here are only for the clients that are resuming.
+    live: Position,
+    /// The messages for each client of a proxy.
+    proxied: BTreeMap<ClientId, Vec<u8>>,
 }
 
 /// One client's subscriptions.
@@ -206,6 +223,7 @@ impl Subscribers {
         let Some(subscriptions) = self.of_clients.remove(&client) else {
             return;
         };
+        self.resuming.remove(&client);
         for name in subscriptions.channels {
             self.leave(Kind::Channel, client, &name);
         }
@@ -236,7 +254,36 @@ impl Subscribers {
         if self.of_clients.is_empty() {
             // No subscriber is left for the undelivered messages.
             self.left_at = None;
+            self.resuming.clear();
         }
+    }
+
+    /// Moves the start of each of a client's subscriptions to the position that `start` returns for
+    /// its kind and name, and makes the client catch up from there.
+    pub(super) fn rewind<E>(
+        &mut self,
+        client: ClientId,
+        mut start: impl FnMut(Kind, &[u8]) -> Result<Position, E>,
+    ) -> Result<(), E> {
+        let Some(own) = self.of_clients.get(&client) else { return Ok(()) };
+        for (kind, names, all) in [
+            (Kind::Channel, &own.channels, &mut self.channels),
+            (Kind::Pattern, &own.patterns, &mut self.patterns),
+        ] {
+            for name in names {
+                let position = start(kind, name)?;
+                let listeners = all.get_mut(name).expect("each subscription is in both places");
+                listeners.insert(client, position);
+                let earliest = self.resuming.entry(client).or_insert(position);
+                *earliest = position.min(*earliest);
+            }
+        }
+        Ok(())
+    }
+
+    /// The position up to which a subscriber has its messages, after a [`Subscribers::feed`].
+    pub(super) fn position_of(&self, client: ClientId, history: &History) -> Position {
+        self.resuming.get(&client).copied().or(self.left_at).unwrap_or(history.end())
     }
 
     /// Subscribes from `end`, the current end of the history. Returns `false` at a limit.
@@ -297,9 +344,11 @@ impl Subscribers {
         after: Position,
         channel: &[u8],
         parts: &[&[u8]],
-        clients: &mut Clients,
-        effects: &mut Vec<Effect>,
+        delivery: &mut Delivery<'_>,
     ) -> usize {
+        let Delivery { clients, effects, live, proxied } = delivery;
+        let lacks_it =
+            |client| after > *live || self.resuming.get(client).is_some_and(|at| *at < after);
         let likely = self.likely_patterns(channel);
         let mut steps = likely.len() * limits::PATTERN_COST_BYTES;
         let mut cost = 0;
@@ -310,7 +359,9 @@ impl Subscribers {
         let by_pattern = matching.map(|(pattern, listeners)| (Some(pattern), listeners));
         for (pattern, listeners) in by_name.into_iter().chain(by_pattern) {
             let mut encoded: [Option<Bytes>; 2] = [None, None];
-            for (client, _) in listeners.iter().filter(|(_, since)| **since < after) {
+            for (client, _) in
+                listeners.iter().filter(|(id, since)| **since < after && lacks_it(*id))
+            {
                 let Some(protocol) = clients.protocol(*client) else { continue };
                 let encoded = &mut encoded[protocol as usize];
                 let bytes = encoded
@@ -319,13 +370,17 @@ impl Subscribers {
                     })
                     .clone();
                 cost += limits::WATCH_BYTES + bytes.len();
-                clients.push_or_cut(*client, bytes, effects);
+                match clients.is_proxied(*client) {
+                    true => proxied.entry(*client).or_default().extend_from_slice(&bytes),
+                    false => clients.push_or_cut(*client, bytes, effects),
+                }
             }
         }
         cost + steps
     }
 
-    /// Sends a channel's subscribers a message that is not in the history.
+    /// Sends a channel's subscribers a message that is not in the history. Clients of a proxy do
+    /// not get it.
     pub fn announce(
         &self,
         channel: &[u8],
@@ -333,18 +388,21 @@ impl Subscribers {
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) {
-        self.send_message(Position::END, channel, &[text.as_bytes()], clients, effects);
+        let (live, proxied) = (Position::default(), BTreeMap::new());
+        let delivery = &mut Delivery { clients, effects, live, proxied };
+        self.send_message(Position::END, channel, &[text.as_bytes()], delivery);
     }
 
     /// Whether messages are left for the next turn.
     pub fn has_more(&self) -> bool {
-        self.left_at.is_some()
+        self.left_at.is_some() || !self.resuming.is_empty()
     }
 
     /// Disconnects all subscribers after a snapshot was installed, because snapshots contain no
     /// messages. A disconnection is the only way for a subscriber to learn that it missed some.
     pub fn reset(&mut self, clients: &mut Clients, effects: &mut Vec<Effect>) {
         self.left_at = None;
+        self.resuming.clear();
         self.of_clients.keys().for_each(|client| clients.cut_off(*client, effects));
         let audiences = self.channels.values_mut().chain(self.patterns.values_mut());
         audiences.flat_map(Audience::values_mut).for_each(|since| *since = Position::default());
@@ -354,25 +412,43 @@ impl Subscribers {
     /// starts at `from`, or where an earlier turn stopped.
     pub fn feed(
         &mut self,
-        history: &History,
+        cursors: Cursors<'_>,
         from: Position,
         flags: NotifyFlags,
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) {
-        let mut position = self.left_at.take().unwrap_or(from);
-        if !history.has(position) {
-            // The history has dropped undelivered changes.
+        let (history, live) = (cursors.store.history(), self.left_at.take().unwrap_or(from));
+        // The history may have dropped undelivered changes.
+        self.resuming.retain(|client, position| {
+            if !history.has(*position) {
+                clients.cut_off(*client, effects);
+            }
+            history.has(*position)
+        });
+        if !history.has(live) {
+            self.resuming.clear();
             self.of_clients.keys().for_each(|client| clients.cut_off(*client, effects));
             return;
         }
+        let mut position = self.resuming.values().copied().fold(live, Position::min);
+        let mut delivery = Delivery { clients, effects, live, proxied: BTreeMap::new() };
         let mut cost = 0;
-        while let Some((change, detail)) = history.next_detailed(&mut position) {
-            cost += self.deliver_change(position, (&change, detail), flags, clients, effects);
-            if cost >= limits::PUBLISH_TURN_BYTES {
-                self.left_at = (position < history.end()).then_some(position);
-                return;
-            }
+        while cost < limits::PUBLISH_TURN_BYTES
+            && let Some((change, detail)) = history.next_detailed(&mut position)
+        {
+            cost += self.deliver_change(position, (&change, detail), flags, &mut delivery);
+        }
+        let is_cut_short = cost >= limits::PUBLISH_TURN_BYTES;
+        self.left_at = Some(position.max(live)).filter(|at| is_cut_short && *at < history.end());
+        self.resuming.retain(|_, at| {
+            *at = position.max(*at);
+            is_cut_short && *at < live
+        });
+        for (client, messages) in delivery.proxied {
+            let cursor = cursors.at(self.position_of(client, history));
+            let note = Note::Delivered { is_sharded: self.is_sharded, cursor };
+            clients.push_or_cut(client, [note.encode(), messages].concat().into(), effects);
         }
     }
 
@@ -382,11 +458,10 @@ impl Subscribers {
         after: Position,
         (change, detail): (&Change<'_>, Detail),
         flags: NotifyFlags,
-        clients: &mut Clients,
-        effects: &mut Vec<Effect>,
+        delivery: &mut Delivery<'_>,
     ) -> usize {
         if change.kind == ChangeKind::Message && detail.is_special == self.is_sharded {
-            return self.send_message(after, change.key, &[change.value], clients, effects);
+            return self.send_message(after, change.key, &[change.value], delivery);
         }
         // As in Redis, swapping databases emits no events.
         if change.command == swap::CODE {
@@ -413,13 +488,13 @@ impl Subscribers {
             if flags.contains(NotifyFlags::KEYSPACE) {
                 let channel =
                     [format!("__keyspace@{}__:", detail.database).as_bytes(), change.key].concat();
-                cost += self.send_message(after, &channel, &[event.as_bytes()], clients, effects);
+                cost += self.send_message(after, &channel, &[event.as_bytes()], delivery);
             }
             if flags.contains(NotifyFlags::KEYEVENT) {
                 let channel =
                     [format!("__keyevent@{}__:", detail.database).as_bytes(), event.as_bytes()]
                         .concat();
-                cost += self.send_message(after, &channel, &[change.key], clients, effects);
+                cost += self.send_message(after, &channel, &[change.key], delivery);
             }
         }
         cost
@@ -454,9 +529,18 @@ impl Subscriptions {
         let subscribers =
             if is_sharded { &mut self.shard_subscribers } else { &mut self.subscribers };
         subscribers.is_sharded = is_sharded;
-        match is_start {
-            true => subscribe(subscribers, kind, id, protocol, end, args),
-            false => unsubscribe(subscribers, kind, id, protocol, args),
+        if !is_start {
+            return unsubscribe(subscribers, kind, id, protocol, args);
+        }
+        match subscribe(subscribers, kind, id, protocol, end, args) {
+            Reply::Encoded(confirmations) if clients.is_proxied(id) => {
+                self.proxied.listeners.insert(id);
+                // If the start has been dropped already, the next delivery disconnects the client.
+                let cursor = history.has(end).then(|| Cursors::of(replica).at(end));
+                let note = Note::Subscribed(cursor.unwrap_or_default()).encode();
+                Reply::Encoded([&note[..], &confirmations].concat().into())
+            }
+            reply => reply,
         }
     }
 
@@ -541,6 +625,12 @@ fn confirm(out: &mut Vec<u8>, protocol: Protocol, label: &[u8], name: Option<&[u
 mod tests {
     use super::*;
     use crate::kv::state::store::Store;
+    use crate::types::LogIndex;
+
+    fn cursors(store: &Store) -> Cursors<'_> {
+        Cursors { store, next_entry: LogIndex(1) }
+    }
+
     const CHANNEL: &[u8] = b"__keyspace@0__:news";
 
     /// Without a budget, 300 messages to 3,000 subscribers block the loop for 160 ms.
@@ -560,7 +650,7 @@ mod tests {
             store.set(b"news", b"text", None);
         }
         let mut effects = Vec::new();
-        subscribers.feed(store.history(), start, flags, &mut clients, &mut effects);
+        subscribers.feed(cursors(&store), start, flags, &mut clients, &mut effects);
         let message = message(Protocol::Resp2, b"message", None, CHANNEL, &[b"set"]).len();
         let most = limits::PUBLISH_TURN_BYTES / (limits::WATCH_BYTES + message) + LISTENERS;
         assert!(effects.len() <= most, "{} pushes in one turn", effects.len());
@@ -571,13 +661,13 @@ mod tests {
         let late = clients.arrive_at(LISTENERS as u32);
         assert!(subscribers.begin(Kind::Channel, late, CHANNEL, end));
         while subscribers.has_more() {
-            subscribers.feed(store.history(), end, flags, &mut clients, &mut effects);
+            subscribers.feed(cursors(&store), end, flags, &mut clients, &mut effects);
         }
         assert_eq!(effects.len(), LISTENERS * MESSAGES);
 
         // 3. It receives all later messages.
         store.set(b"news", b"text", None);
-        subscribers.feed(store.history(), end, flags, &mut clients, &mut effects);
+        subscribers.feed(cursors(&store), end, flags, &mut clients, &mut effects);
         assert_eq!(effects.len(), LISTENERS * MESSAGES + LISTENERS + 1);
     }
 
@@ -592,7 +682,7 @@ mod tests {
             store.set(b"news", &[b'x'; limits::HISTORY_CHUNK_BYTES], None);
         }
         let mut effects = Vec::new();
-        subscribers.feed(store.history(), start, flags, &mut clients, &mut effects);
+        subscribers.feed(cursors(&store), start, flags, &mut clients, &mut effects);
         assert!(matches!(effects[..], [Effect::Close { .. }]), "{effects:?}");
     }
 

@@ -139,6 +139,12 @@ impl Watches {
         self.of_clients.get(&client).map_or(0, BTreeSet::len)
     }
 
+    /// Whether a client has watches, and each has received everything that was delivered.
+    pub fn are_live(&self, client: ClientId) -> bool {
+        let is_live = |prefix| self.groups[prefix].members[&client] == Pace::Live;
+        self.of_clients.get(&client).is_some_and(|prefixes| prefixes.iter().all(is_live))
+    }
+
     pub fn prefixes(&self, client: ClientId) -> impl Iterator<Item = &[u8]> {
         self.of_clients.get(&client).into_iter().flatten().map(|prefix| &prefix[1..])
     }

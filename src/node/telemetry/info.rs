@@ -118,7 +118,8 @@ fn section_body(metrics: &Metrics<'_>, section: &str) -> String {
             percentiles.iter().map(line).collect()
         }
         "cluster" => {
-            let is_moved = metrics.config.client.redirect == Redirect::Moved;
+            let is_moved =
+                metrics.config.client.redirect == Redirect::Moved && !metrics.is_for_proxy;
             lines(&[("cluster_enabled", u8::from(is_moved).to_string())])
         }
         _ => keyspace_section(metrics),
@@ -179,8 +180,12 @@ fn persistence_section(metrics: &Metrics<'_>) -> String {
     ])
 }
 
+fn appears_as_primary(metrics: &Metrics<'_>) -> bool {
+    metrics.is_leader() || metrics.config.always_primary || metrics.is_for_proxy
+}
+
 fn replication_section(metrics: &Metrics<'_>) -> String {
-    let leads = metrics.is_leader() || metrics.config.always_primary;
+    let leads = appears_as_primary(metrics);
     let mut text = lines(&[("role", if leads { "master" } else { "slave" }.to_owned())]);
     if leads {
         let mut followers: Vec<_> = metrics.followers().collect();
@@ -326,7 +331,7 @@ pub fn node_lines(metrics: &Metrics<'_>) -> String {
 /// `ROLE`, as Redis has it.
 pub fn role(metrics: &Metrics<'_>) -> Reply {
     let offset = Reply::Integer(metrics.store.offset.0 as i64);
-    if metrics.is_leader() || metrics.config.always_primary {
+    if appears_as_primary(metrics) {
         let replicas = metrics.followers().map(|(peer, match_index)| {
             let member = peer.member;
             let (host, port) = split_address(&member.client);

@@ -17,6 +17,8 @@ use crate::types::{ClusterTime, CommandSet, Identity, Lineage, LogIndex, Revisio
 #[derive(Debug)]
 pub struct Metrics<'a> {
     pub config: &'a Settings,
+    /// They are for a client of a proxy, which must see one standalone primary.
+    pub is_for_proxy: bool,
     pub identity: Identity,
     pub status: Status,
     pub process: ProcessMetrics<'a>,

@@ -16,6 +16,7 @@ pub mod lcs;
 pub mod lease;
 pub(crate) mod mirror;
 pub mod object;
+pub mod proxy;
 pub mod range;
 pub mod rename;
 pub mod scan;

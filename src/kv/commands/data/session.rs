@@ -3,6 +3,7 @@
 
 use byteorder::{ByteOrder, LittleEndian};
 
+use crate::kv::commands::collections::blocking::{Retry, with_wait};
 use crate::kv::dispatch::logged::{self, Logged};
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::scope::SESSION_OWNERS;
@@ -10,6 +11,7 @@ use crate::kv::state::sessions::Verdict;
 use crate::limits;
 use crate::proto::frame::SessionMark;
 use crate::proto::integer::parse_integer;
+use crate::proto::proxy::EXECUTED;
 use crate::types::{RequestSeq, Revision, SessionId};
 
 /// The error for an ended or unknown session. This attempt was not executed, so the outcome is in
@@ -117,20 +119,42 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     match verdict {
         Verdict::Next => {
             let is_nested = matches!(inner.code, logged::IN_SESSION | logged::IN_SESSION_GROWS);
-            let reply = match call.table.by_code(inner.code) {
-                Some(spec) if spec.is_write() && !is_nested => call.run_nested(spec, inner.args)?,
+            let is_pooled = mark.session.is_pooled();
+            let spec = call.table.by_code(inner.code).filter(|it| it.is_write() || is_pooled);
+            let reply = match spec {
+                Some(spec) if !is_nested => call.run_nested(spec, inner.args)?,
                 _ => CommandError::Syntax.reply(),
             };
+            // A blocking command keeps its number until one of its attempts takes something.
+            if is_pooled && spec.is_some_and(|spec| is_failed_attempt(spec, inner.args, &reply)) {
+                return Ok(reply);
+            }
             call.store_mut().sessions.keep(mark.session, &reply);
-            Ok(reply)
+            Ok(as_result(mark.session, reply))
         }
-        Verdict::Kept(reply) => Ok(reply),
+        Verdict::Kept(reply) => Ok(as_result(mark.session, reply)),
         Verdict::Forgotten => Err(REPLY_FORGOTTEN.into()),
         Verdict::Gap(RequestSeq(next)) => Err(format!(
             "{SESSION_GAP} {next} is the session's next number; the command was not executed"
         )
         .into()),
         Verdict::Over => Err(SESSION_OVER.into()),
+    }
+}
+
+/// Whether a command would have waited, and has found nothing or failed.
+fn is_failed_attempt(spec: &Spec, args: Args<'_>, reply: &Reply) -> bool {
+    let is_empty = matches!(reply, Reply::Nil | Reply::NilArray | Reply::Error(_));
+    (is_empty || Retry::of(reply).is_some()) && with_wait(spec, args, |_| ()).is_some()
+}
+
+/// Marks the error of a command that a pooled session has counted.
+fn as_result(session: SessionId, reply: Reply) -> Reply {
+    match reply {
+        Reply::Error(text) if session.is_pooled() => {
+            Reply::Error(format!("{EXECUTED}{text}").into())
+        }
+        reply => reply,
     }
 }
 
@@ -144,15 +168,21 @@ fn token_of(args: Args<'_>) -> Result<Option<&[u8]>, CommandError> {
 }
 
 fn open(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
-    let (token, user, store) = (token_of(args)?, call.user.clone(), call.store_mut());
+    let (token, store) = (token_of(args)?, call.store_mut());
     if let Some(id) = token.and_then(|token| store.sessions.opened(token, store.clock())) {
         return Ok(Reply::Integer(Revision(id.0).signed()));
     }
-    let revision = store.take_revision();
-    store.sessions.open(SessionId(revision.0), token, store.clock());
+    let id = SessionId(store.take_revision().0);
+    Ok(open_as(call, id, token))
+}
+
+/// Opens a session for the command's user, and returns its ID.
+pub(super) fn open_as(call: &mut Call<'_>, id: SessionId, token: Option<&[u8]>) -> Reply {
+    let (user, store) = (call.user.clone(), call.store_mut());
+    store.sessions.open(id, token, store.clock());
     // The session's cached replies are only for the user who opened it.
     if let Some(user) = user {
-        store.set_internal(SESSION_OWNERS, &revision.0.to_le_bytes(), Some(user.name.as_bytes()));
+        store.set_internal(SESSION_OWNERS, &id.0.to_le_bytes(), Some(user.name.as_bytes()));
         if store.count_in(SESSION_OWNERS).0 > 2 * store.sessions.len() {
             let ids = store.internals(SESSION_OWNERS, b"").map(|it| LittleEndian::read_u64(it.key));
             let ended: Vec<u64> =
@@ -160,7 +190,7 @@ fn open(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             ended.iter().for_each(|id| store.set_internal(SESSION_OWNERS, &id.to_le_bytes(), None));
         }
     }
-    Ok(Reply::Integer(revision.signed()))
+    Reply::Integer(Revision(id.0).signed())
 }
 
 fn close(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
@@ -185,7 +215,7 @@ pub fn parse_do(args: Args<'_>) -> Option<(SessionMark, Args<'_>)> {
     (args.len() > 5).then(|| (mark, args.skip(5)))
 }
 
-fn parse_id(args: Args<'_>) -> Result<SessionId, CommandError> {
+pub(super) fn parse_id(args: Args<'_>) -> Result<SessionId, CommandError> {
     let number = args.get(2).and_then(parse_integer).and_then(|id| u64::try_from(id).ok());
     number.map(SessionId).ok_or(CommandError::NotAnInteger)
 }

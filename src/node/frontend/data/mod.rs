@@ -42,7 +42,7 @@ use crate::kv::rng::Rng;
 use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::backend::Backend;
-use crate::node::clients::{Clients, Origin};
+use crate::node::clients::{Client, Clients, Origin};
 use crate::node::effect::Effect;
 use crate::node::replies::{loading, not_done, not_executed};
 use crate::testing::bugs::{Mutation, is_on};
@@ -132,7 +132,11 @@ impl DataPath {
         effects: &mut Vec<Effect>,
     ) {
         backend.telemetry.tracer.begin(now, origin, command);
-        if command.is_write() {
+        let is_numbered_by_proxy =
+            |client: &Client| client.mark.is_some_and(|it| it.session.is_pooled());
+        if command.is_write()
+            || backend.clients.get(origin.client).is_some_and(is_numbered_by_proxy)
+        {
             count_in_batch(&mut backend.clients, origin.client);
             match backend.clients.find(origin.client).and_then(|client| client.mark.take()) {
                 None => {

@@ -18,6 +18,7 @@ use crate::node::frontend::waiting::Cause;
 use crate::node::replies::SILENCE;
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
+use crate::proto::proxy::Note;
 use crate::proto::reply::{Reply, escape_echo};
 use crate::types::{ClientId, Instant};
 
@@ -94,6 +95,7 @@ fn kill(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
         }
     };
     for id in &selected {
+        backend.clients.notify_proxy(*id, Note::Killed, effects);
         match *id == own {
             true => backend.clients.close(*id, effects),
             false => backend.clients.cut_off(*id, effects),

@@ -44,9 +44,10 @@ fn hello(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     if let Err(refusal) = access::log_in(call.backend, call.now, call.id, credentials(args)) {
         return Ok(refusal);
     }
-    let config = &call.backend.config;
-    let leads = call.backend.role() == Role::Leader || config.always_primary;
-    let mode = if config.client.redirect == Redirect::Moved { "cluster" } else { "standalone" };
+    let (is_proxied, config) = (call.client().is_proxied, &call.backend.config);
+    let leads = call.backend.role() == Role::Leader || config.always_primary || is_proxied;
+    let is_cluster = config.client.redirect == Redirect::Moved && !is_proxied;
+    let mode = if is_cluster { "cluster" } else { "standalone" };
     let (client, wanted) = (call.client(), connection::hello(args)?);
     if let Some(name) = wanted.name {
         client.settings.name = String::from_utf8_lossy(name).into();

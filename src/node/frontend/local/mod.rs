@@ -18,6 +18,7 @@ mod client;
 mod cluster;
 pub(super) mod config;
 mod connection;
+mod proxy;
 pub(super) mod raft;
 mod server;
 mod subscriptions;
@@ -45,12 +46,13 @@ type RunOnNode = fn(&mut NodeCall<'_>, Args<'_>) -> Outcome;
 /// The handlers of one file, by command name.
 type Handlers = &'static [(&'static str, RunOnNode)];
 
-const FILES: [Handlers; 9] = [
+const FILES: [Handlers; 10] = [
     acl::HANDLERS,
     client::HANDLERS,
     cluster::HANDLERS,
     config::HANDLERS,
     connection::HANDLERS,
+    proxy::HANDLERS,
     raft::HANDLERS,
     server::HANDLERS,
     subscriptions::HANDLERS,
@@ -136,7 +138,8 @@ impl NodeCall<'_> {
     }
 
     fn metrics(&self) -> Metrics<'_> {
-        self.backend.metrics(self.now, self.waits.blocked_count())
+        let metrics = self.backend.metrics(self.now, self.waits.blocked_count());
+        Metrics { is_for_proxy: self.backend.clients.is_proxied(self.id), ..metrics }
     }
 }
 

@@ -73,7 +73,7 @@ fn export_log(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
 }
 
 /// `RAFT HEALTH`: whether this node can serve a linearizable write now.
-fn health(data: &DataPath, backend: &Backend, now: Instant) -> Reply {
+pub(super) fn health(data: &DataPath, backend: &Backend, now: Instant) -> Reply {
     let refused = |text: String| Reply::Error(text.into());
     if let Some(why) = backend.unavailable_error() {
         return why;

@@ -61,9 +61,9 @@ fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     if let Some(refusal) = call.backend.unavailable_error() {
         return Ok(refusal);
     }
-    let database = call.client().settings.database;
+    let (database, client) = (call.client().settings.database, (call.id, call.client().is_proxied));
     let Backend { subscriptions, replica, .. } = &mut *call.backend;
-    Ok(subscriptions.begin_watch(replica, call.now, call.id, database, args))
+    Ok(subscriptions.begin_watch(replica, call.now, client, database, args))
 }
 
 fn unwatch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {

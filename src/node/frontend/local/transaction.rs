@@ -110,7 +110,7 @@ fn exec(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     call.data.route(call.backend, call.now, origin, whole, call.in_batch, call.effects);
     // Under WATCH the pushes may not run, and a waiter that was handed off would lose its turn.
     let Waits { blocking, timers, .. } = &mut *call.waits;
-    if !blocking.is_empty() && block.watched.is_empty() {
+    if !blocking.is_empty() && block.watched.is_empty() && !block.has_changed {
         for push in transaction.valid_commands() {
             let push = (origin.scope.database, push);
             blocking.hand_off(timers, call.data, call.backend, call.now, push, call.effects);
@@ -146,7 +146,11 @@ fn find_refusal(
 
 /// Encodes the transaction as one command. Local commands in it are executed now.
 fn build_composite(call: &mut NodeCall<'_>, transaction: &Transaction, block: &Block) -> Composite {
-    let mut composite = Composite::watching(requirements(&call.backend.replica, block));
+    let mut composite = match block.has_changed && block.watched.is_empty() {
+        // The client's proxy has lost its watches with another node.
+        true => Composite::watching(std::iter::once((&b""[..], Watched::Changed))),
+        false => Composite::watching(requirements(&call.backend.replica, block)),
+    };
     let database = call.client().settings.database;
     let until = call.backend.replica.store().work().until(limits::TRANSACTION_WORK);
     let mut encoded = Vec::new();

@@ -88,12 +88,11 @@ impl Waiters {
         let key = (database, args.iter().nth(1).unwrap_or_default().to_vec());
         for id in self.next_in_line(&key, kind, count, backend.replica.id()) {
             let waiter = &self.by_client[&id];
-            let (origin, pop) = (waiter.origin, waiter.command.clone());
             // An earlier read of its connection must not be overtaken.
             let is_free = backend.clients.get(id).is_some_and(|client| client.reading == 0);
-            if waiter.until > now && is_free && backend.clients.awaits(origin) {
+            if waiter.until > now && is_free && backend.clients.awaits(waiter.origin) {
                 self.update(timers, id, |it| (it.is_attempting, it.is_handed_off) = (true, true));
-                data.route(backend, now, origin, (pop.spec, pop.args()), true, effects);
+                self.by_client[&id].route(data, backend, now, true, effects);
             }
         }
     }

@@ -37,10 +37,11 @@ use crate::kv::commands::collections::blocking::{Retry, Wanted, with_wait};
 use crate::kv::dispatch::CommandArgs;
 use crate::kv::dispatch::logged::Owned;
 use crate::node::backend::{Backend, notes};
-use crate::node::clients::{Clients, Event, Origin};
+use crate::node::clients::{Client, Clients, Event, Origin};
 use crate::node::effect::Effect;
 use crate::node::frontend::data::{DataPath, KEY_EXISTS, probe};
 use crate::node::replies::SILENCE;
+use crate::proto::proxy::Note;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant, LogIndex, ServerId};
 
@@ -55,8 +56,8 @@ impl Waiters {
     /// Blocks the client of a command and starts its first attempt. Returns `false` if the command
     /// does not wait, so that the caller must route it like any other.
     ///
-    /// A command in a session never waits, because it has one sequence number and therefore one
-    /// attempt.
+    /// A command in an ordinary session never waits, because its first attempt uses up its sequence
+    /// number. A pooled session counts only the attempt that succeeds.
     pub fn begin(
         &mut self,
         timers: &mut Timers,
@@ -67,7 +68,8 @@ impl Waiters {
         effects: &mut Vec<Effect>,
     ) -> bool {
         let id = origin.client;
-        let client = backend.clients.get(id).filter(|client| client.mark.is_none());
+        let may_wait = |client: &&mut Client| client.mark.is_none_or(|it| it.session.is_pooled());
+        let client = backend.clients.find(id).filter(may_wait);
         let wait = with_wait(command, args, |wait| {
             let keys = wait.keys.iter().map(|key| (origin.scope.database, key.to_vec()));
             (keys.collect::<Vec<Key>>(), wait.timeout_ms, wait.only_misses)
@@ -75,7 +77,8 @@ impl Waiters {
         let Some((client, (keys, timeout_ms, only_misses))) = client.zip(wait) else {
             return false;
         };
-        let is_half_closed = client.is_half_closed;
+        let (is_half_closed, mark) = (client.is_half_closed, client.mark);
+        let waited_ms = std::mem::take(&mut client.waited_ms);
         origin.scope.may_block = true;
         backend.clients.block(origin, Event::Data);
         if self.is_empty() {
@@ -88,10 +91,11 @@ impl Waiters {
         self.last_ticket += 1;
         let until = match timeout_ms {
             0 => Instant::NEVER,
-            ms => now.after(Duration::from_millis(ms.min(1 << 40))),
+            ms => now.after(Duration::from_millis(ms.min(1 << 40).saturating_sub(waited_ms))),
         };
         let waiter = Waiter {
             origin,
+            mark,
             command: Owned::new(command, args.iter()),
             wanted,
             keys,
@@ -169,6 +173,11 @@ impl Waiters {
                 || Retry::of(&reply).is_some()
                 || reply == KEY_EXISTS && waiter.is_cancelled();
             if is_empty || is_refused {
+                if let Some(Retry(args)) = Retry::of(&reply)
+                    && args != waiter.command.args()
+                {
+                    backend.clients.notify_proxy(id, Note::Rewritten(args), effects);
+                }
                 self.resume_waiting(timers, id, &reply, is_refused);
             } else if reply == KEY_EXISTS {
                 self.attempt(timers, data, backend, now, (id, false), effects);
@@ -259,12 +268,12 @@ impl Waiters {
         if !self.by_client[&id].is_attempting {
             self.update(timers, id, |waiter| waiter.is_attempting = true);
         }
-        let Waiter { origin, command, .. } = &self.by_client[&id];
+        let waiter @ Waiter { origin, command, .. } = &self.by_client[&id];
         let (origin, sent) = (*origin, (command.spec, command.args()));
         if !backend.clients.awaits(origin) {
             self.remove(timers, id);
         } else if !(may_probe && begin_probe(data, backend, now, origin, sent)) {
-            data.route(backend, now, origin, sent, false, effects);
+            waiter.route(data, backend, now, false, effects);
         }
     }
 

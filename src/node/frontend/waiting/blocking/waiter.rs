@@ -5,8 +5,13 @@ use super::queue::{Class, Place};
 use crate::kv::commands::collections::blocking::Wanted;
 use crate::kv::dispatch::logged::Owned;
 use crate::kv::state::store::Store;
+use crate::node::backend::Backend;
 use crate::node::clients::Origin;
+use crate::node::effect::Effect;
+use crate::node::frontend::data::DataPath;
+use crate::proto::frame::SessionMark;
 use crate::proto::reply::Reply;
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{Instant, LogIndex};
 
 /// A database and a key.
@@ -19,6 +24,8 @@ pub type Waker = (LogIndex, u8);
 #[derive(Debug)]
 pub struct Waiter {
     pub origin: Origin,
+    /// The session number of each of its attempts, if it comes from a proxy.
+    pub mark: Option<SessionMark>,
     pub command: Owned,
     pub wanted: Wanted,
     pub keys: Vec<Key>,
@@ -43,6 +50,22 @@ pub struct Waiter {
 }
 
 impl Waiter {
+    /// Sends an attempt down the data path.
+    pub fn route(
+        &self,
+        data: &mut DataPath,
+        backend: &mut Backend,
+        now: Instant,
+        in_batch: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        if let Some(client) = backend.clients.find(self.origin.client) {
+            client.mark = self.mark.filter(|_| !is_on(Mutation::AttemptLosesNumber));
+        }
+        let command = (self.command.spec, self.command.args());
+        data.route(backend, now, self.origin, command, in_batch, effects);
+    }
+
     /// The queue whose elements it takes, or `None` if it only reads, as `XREAD` does.
     pub fn queue(&self, (database, key): &Key) -> Option<QueueId> {
         let group = self.wanted.group.as_deref().unwrap_or_default();

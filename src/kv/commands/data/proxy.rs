@@ -1,0 +1,89 @@
+//! `PROXY`: the commands that `raftkvd proxy` sends on behalf of its clients.
+//!
+//! None of them interferes with the client's own commands: they are never queued in a transaction,
+//! are allowed while subscribed, and do not use up a `CLIENT CACHING`.
+
+use super::session::{open_as, parse_id};
+use crate::kv::dispatch::Handler;
+use crate::kv::dispatch::prelude::*;
+use crate::proto::integer::parse_integer;
+use crate::types::{RequestSeq, SessionId};
+
+pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("proxy", -2, Container)
+    .group(Group::Connection)
+    .subcommands(SUBCOMMANDS)
+    .doc("", "A container for the internal commands of raftkvd proxy", "")
+    .since("0.4.0")];
+
+const fn internal(name: &'static str, arity: i32, handler: Handler) -> Spec {
+    Spec::new(name, arity, handler)
+        .group(Group::Connection)
+        .with(&[Flags::NOSCRIPT, Flags::FAST])
+        .marked(Trait::Unrestricted)
+        .marked(Trait::NeverQueued)
+        .marked(Trait::WhileSubscribed)
+        .marked(Trait::KeepsCachingChoice)
+        .since("0.4.0")
+        .differs("Not in Redis. Only the proxy sends it.")
+}
+
+const SUBCOMMANDS: &[Spec] = &[
+    internal("proxy|status", 3, Node).marked(Trait::NeedsNoLogin).marked(Trait::IgnoresStore).doc(
+        "keep-history",
+        "Report whether a proxy can use this node",
+        "`ready`, `outdated` or the reason why the node cannot serve; whether it leads; its \
+             lineage; and the members' IDs and addresses, if the user may run `RAFT NODES`.",
+    ),
+    internal("proxy|attach", 2, Node).marked(Trait::NeedsNoLogin).marked(Trait::IgnoresStore).doc(
+        "",
+        "Declare that a proxy has opened this connection",
+        "The cluster's lineage.",
+    ),
+    internal("proxy|resume", -5, Node)
+        .marked(Trait::NeedsNoLogin)
+        .marked(Trait::Resumes)
+        .marked(Trait::ReadsRevisions)
+        .doc(
+            "lost-watch cursor shard-cursor [command name cursor ...]",
+            "Continue a connection that was lost on another node",
+            help::OK,
+        )
+        .errors("`COMPACTED ...` if the subscriber's next messages have been discarded"),
+    internal("proxy|waited", 3, Node).marked(Trait::NeedsNoLogin).marked(Trait::IgnoresStore).doc(
+        "milliseconds",
+        "Shorten the timeout of the next blocking command",
+        help::OK,
+    ),
+    internal("proxy|open", 2, Write(277, SET_5, open)).marked(Trait::ManagesSessions).doc(
+        "",
+        "Open a session for a proxy's pool",
+        "The session ID.",
+    ),
+    internal("proxy|settle", 3, Write(278, SET_5, settle)).marked(Trait::ManagesSessions).doc(
+        "error",
+        "Use up a session number, so that no other copy of its command can run",
+        "The cached reply if that command has run, or else the error.",
+    ),
+    internal("proxy|release", 4, Write(279, SET_5, release))
+        .marked(Trait::ManagesSessions)
+        .marked(Trait::NamesSession)
+        .doc("session awaited", "Discard the cached replies before a session number", help::OK),
+];
+
+fn open(call: &mut Call<'_>, _: Args<'_>) -> Outcome {
+    let id = SessionId::pooled(call.store_mut().take_revision());
+    Ok(open_as(call, id, None))
+}
+
+/// The session that wraps this command does the work: it runs it only if the number is unused.
+fn settle(_: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let text = String::from_utf8_lossy(args.get(2).unwrap_or_default());
+    Err(text.replace(['\r', '\n'], " ").into())
+}
+
+fn release(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let awaited = args.get(3).and_then(parse_integer).and_then(|it| u64::try_from(it).ok());
+    let awaited = RequestSeq(awaited.ok_or(CommandError::NotAnInteger)?);
+    call.store_mut().sessions.release(parse_id(args)?, awaited);
+    Ok(Reply::OK)
+}

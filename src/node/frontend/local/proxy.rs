@@ -1,0 +1,93 @@
+//! The `PROXY` commands that need no log: a node's status, and the start of a proxied connection.
+
+use super::raft::health;
+use super::{Handlers, NodeCall};
+use crate::kv::dispatch::Outcome;
+use crate::kv::error::CommandError;
+use crate::kv::table::TABLE;
+use crate::node::backend::Backend;
+use crate::node::frontend::access;
+use crate::node::replies::refusal;
+use crate::node::subscriptions::Resumption;
+use crate::proto::args::Args;
+use crate::proto::integer::parse_integer;
+use crate::proto::proxy::Cursor;
+use crate::proto::reply::Reply;
+use crate::types::CommandSet;
+
+pub const HANDLERS: Handlers = &[
+    ("proxy|status", status),
+    ("proxy|attach", attach),
+    ("proxy|resume", resume),
+    ("proxy|waited", shorten_wait),
+];
+
+fn is_set(args: Args<'_>, position: usize) -> bool {
+    args.get(position) == Some(b"1")
+}
+
+/// As for `/readyz`, a node that is only short of memory or disk space is ready.
+fn status(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    let backend = &mut *call.backend;
+    backend.subscriptions.keep_history_for(call.id, is_set(args, 2));
+    let verdict = health(call.data, backend, call.now);
+    let is_short_of_space = backend.growth_refusal().is_some_and(|why| verdict == refusal(why));
+    let state = match verdict {
+        Reply::Error(why) if !is_short_of_space => Reply::bulk(why.as_bytes()),
+        _ if backend.replica.machine().command_set() < CommandSet::FIFTH => Reply::Word("outdated"),
+        _ => Reply::Word("ready"),
+    };
+    let nodes = TABLE.find(b"raft|nodes").expect("it is declared");
+    let client = backend.clients.get(call.id);
+    let may_list =
+        client.is_some_and(|client| access::check(backend, client, (nodes, args)).is_ok());
+    let members = backend.replica.raft().membership().members().iter().filter(|_| may_list);
+    let members = members.map(|member| {
+        Reply::Array(vec![
+            Reply::Integer(member.id.0 as i64),
+            Reply::bulk(member.client.as_bytes()),
+        ])
+    });
+    Ok(Reply::Array(vec![
+        state,
+        Reply::Integer(backend.replica.raft().is_leader().into()),
+        Reply::Integer(backend.members.lineage().0.cast_signed()),
+        Reply::Array(members.collect()),
+    ]))
+}
+
+fn attach(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
+    call.client().is_proxied = true;
+    Ok(Reply::Integer(call.backend.members.lineage().0.cast_signed()))
+}
+
+fn shorten_wait(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    let waited_ms = args.get(2).and_then(parse_integer).and_then(|it| u64::try_from(it).ok());
+    call.client().waited_ms = waited_ms.ok_or(CommandError::NotAnInteger)?;
+    Ok(Reply::OK)
+}
+
+/// The proxy has repeated the connection's subscriptions, and this moves their start back.
+fn resume(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    if let Some(refusal) = call.backend.unavailable_error() {
+        return Ok(refusal);
+    }
+    let operands: Vec<_> = args.iter().skip(3).collect();
+    let cursor = |bytes: &[u8]| Cursor::decode(bytes).ok_or(CommandError::Syntax);
+    let (newer, []) = operands[2..].as_chunks() else { return Err(CommandError::Syntax.into()) };
+    let newer = newer.iter().map(|[command, name, start]| Ok(((*command, *name), cursor(start)?)));
+    let resumption = Resumption {
+        cursors: [cursor(operands[0])?, cursor(operands[1])?],
+        newer: newer.collect::<Result<_, CommandError>>()?,
+    };
+    // After the barrier, this covers every write that the client has had acknowledged. `WAIT`
+    // counts the replicas that have it.
+    let applied = call.backend.replica.last_applied();
+    let client = call.client();
+    client.last_write = applied;
+    if is_set(args, 2) {
+        client.block.watched_key_changed();
+    }
+    let Backend { subscriptions, replica, .. } = &mut *call.backend;
+    Ok(subscriptions.resume(replica, call.id, &resumption).err().unwrap_or(Reply::OK))
+}

@@ -1,0 +1,142 @@
+//! Lets a proxy's subscribers and watchers continue on another node without a gap.
+//!
+//! The proxy remembers a [`Cursor`] for each client: the point up to which that client has all its
+//! messages. It gets one with every push, and from time to time if there are no messages. After a
+//! failover it subscribes again and sends `PROXY RESUME` with the cursor. The new node then reads
+//! its own history from there.
+//!
+//! A node without subscribers keeps only a short history. A proxy that has subscribers therefore
+//! asks every node to keep the full one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Kind, Subscriptions};
+use crate::kv::state::history::Position;
+use crate::kv::state::store::Store;
+use crate::limits;
+use crate::node::clients::Clients;
+use crate::node::effect::Effect;
+use crate::node::replica::Replica;
+use crate::node::replies::not_executed;
+use crate::proto::proxy::{Cursor, Note};
+use crate::proto::reply::Reply;
+use crate::testing::bugs::{Mutation, is_on};
+use crate::types::{ClientId, Instant, LogIndex};
+
+/// What this node does for proxies.
+#[derive(Default, Debug)]
+pub(super) struct Proxied {
+    /// The clients of proxies that have subscribed or watched.
+    pub(super) listeners: BTreeSet<ClientId>,
+    /// The connections on which a proxy has asked for the full history.
+    pub(super) history_keepers: BTreeSet<ClientId>,
+    /// The end of the history when the listeners were last told their positions, and when.
+    marked: (Position, Instant),
+}
+
+/// Converts positions in a store's history to cursors.
+#[derive(Clone, Copy)]
+pub struct Cursors<'a> {
+    pub(super) store: &'a Store,
+    /// The first entry that is not completely applied.
+    pub(super) next_entry: LogIndex,
+}
+
+impl Cursors<'_> {
+    pub(super) fn of(replica: &Replica) -> Cursors<'_> {
+        let begun = replica.machine().last_applied();
+        let next_entry = if replica.is_mid_entry() { begun } else { begun.next() };
+        Cursors { store: replica.store(), next_entry }
+    }
+
+    pub(super) fn at(self, position: Position) -> Cursor {
+        self.store.history().cursor_at(position, self.store.revision(), self.next_entry)
+    }
+}
+
+/// Where a client's subscriptions continue.
+pub struct Resumption<'a> {
+    /// The cursor of its channels and patterns, and that of its shard channels.
+    pub cursors: [Cursor; 2],
+    /// The subscriptions that started after their cursor, by command and name.
+    pub newer: BTreeMap<(&'a [u8], &'a [u8]), Cursor>,
+}
+
+impl Subscriptions {
+    pub fn keep_history_for(&mut self, proxy: ClientId, is_wanted: bool) {
+        match is_wanted {
+            true => self.proxied.history_keepers.insert(proxy),
+            false => self.proxied.history_keepers.remove(&proxy),
+        };
+    }
+
+    /// Whether a client receives changes, or may resume here.
+    pub fn needs_history(&self) -> bool {
+        !self.is_empty() || !self.proxied.history_keepers.is_empty()
+    }
+
+    /// Makes a client's subscriptions continue from their cursors. The error is its reply.
+    pub fn resume(
+        &mut self,
+        replica: &Replica,
+        id: ClientId,
+        resumption: &Resumption<'_>,
+    ) -> Result<(), Reply> {
+        let history = replica.store().history();
+        let end = Cursors::of(replica).at(history.end());
+        let mut positions = BTreeMap::new();
+        let audiences = [&mut self.subscribers, &mut self.shard_subscribers];
+        for (is_sharded, subscribers) in [false, true].into_iter().zip(audiences) {
+            subscribers.rewind(id, |kind, name| {
+                let command: &[u8] = match kind {
+                    Kind::Pattern => b"psubscribe",
+                    Kind::Channel if is_sharded => b"ssubscribe",
+                    Kind::Channel => b"subscribe",
+                };
+                let shared = &resumption.cursors[usize::from(is_sharded)];
+                let cursor = *resumption.newer.get(&(command, name)).unwrap_or(shared);
+                if cursor > end && !is_on(Mutation::ResumesOnLaggingNode) {
+                    return Err(not_executed("this node is behind the subscriber"));
+                }
+                let position =
+                    positions.entry(cursor).or_insert_with(|| history.after_cursor(cursor));
+                position.ok_or(Reply::Error(
+                    "COMPACTED this node no longer has the subscriber's next messages".into(),
+                ))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Tells the listeners of proxies their positions, if that is due. It runs after a delivery.
+    pub(super) fn mark_positions(
+        &mut self,
+        replica: &Replica,
+        clients: &mut Clients,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) {
+        let (cursors, (position, time)) = (Cursors::of(replica), self.proxied.marked);
+        let history = cursors.store.history();
+        let is_due = now.since(time) >= limits::PROXY_MARK_INTERVAL && position != history.end()
+            || history.bytes_after(position) > limits::PROXY_MARK_BYTES
+                && position != history.end();
+        if !is_due {
+            return;
+        }
+        self.proxied.marked = (history.end(), now);
+        for id in self.proxied.listeners.iter().copied() {
+            let mut mark = |note: Note<'_>| clients.push_or_cut(id, note.encode().into(), effects);
+            for is_sharded in [false, true] {
+                let subscribers = self.audience(is_sharded);
+                let position = subscribers.position_of(id, history);
+                if subscribers.count(id) > 0 && history.has(position) {
+                    mark(Note::Delivered { is_sharded, cursor: cursors.at(position) });
+                }
+            }
+            if self.watches.are_live(id) {
+                mark(Note::Watched(cursors.store.revision()));
+            }
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! What a node and a proxy exchange besides commands and their replies.
+//!
+//! A proxy uses the framed protocol, and starts each connection with `PROXY ATTACH`. On such a
+//! connection, the payload of a reply or a push may start with a [`Note`], which the proxy removes
+//! before it forwards the rest. A note starts with `@`, which no RESP value does.
+
+use super::admin::{decode_args, encode_args};
+use super::args::Args;
+use crate::types::{Revision, SessionId};
+
+/// Precedes an error that a pooled session has counted and cached, such as `WRONGTYPE`. An error
+/// without it means that this copy of the command was not executed. A script cannot imitate a
+/// refusal, because its errors get the prefix too.
+pub const EXECUTED: &str = "EXECUTED ";
+
+/// The bit that distinguishes the IDs of pooled sessions. No revision is that high.
+const POOLED: u64 = 1 << 62;
+
+impl SessionId {
+    /// The ID of the pooled session that was opened at `revision`.
+    pub(crate) fn pooled(revision: Revision) -> SessionId {
+        SessionId(revision.0 | POOLED)
+    }
+
+    /// Whether a proxy has opened this session, with `PROXY OPEN`.
+    #[inline]
+    pub(crate) fn is_pooled(self) -> bool {
+        self.0 & POOLED != 0
+    }
+}
+
+/// A point in the sequence of changes and messages. It means the same on every node.
+///
+/// A change of a key is at its own revision, with the message number 0. A message shares the
+/// revision of the previous change, and has a number that grows with the index of its log entry.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub struct Cursor {
+    /// Changes up to this revision precede the cursor.
+    pub revision: Revision,
+    /// Messages of that revision up to this number precede it too.
+    pub message: u64,
+}
+
+impl Cursor {
+    /// Its form in a note or an argument.
+    pub fn encode(self) -> [u8; 16] {
+        (u128::from(self.revision.0) << 64 | u128::from(self.message)).to_be_bytes()
+    }
+
+    /// The inverse of [`Cursor::encode`].
+    pub fn decode(bytes: &[u8]) -> Option<Cursor> {
+        let number = u128::from_be_bytes(bytes.try_into().ok()?);
+        Some(Cursor { revision: Revision((number >> 64) as u64), message: number as u64 })
+    }
+}
+
+/// What a node tells a proxy about one client connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Note<'a> {
+    /// With the messages in this payload, the client has all of its messages up to the cursor.
+    /// Shard channels have a cursor of their own.
+    Delivered {
+        /// Whether this concerns the shard channels.
+        is_sharded: bool,
+        /// Where to resume.
+        cursor: Cursor,
+    },
+    /// The subscriptions that this reply confirms start at this cursor.
+    Subscribed(Cursor),
+    /// Each of the client's watches has all changes up to this revision.
+    Watched(Revision),
+    /// The blocked command waits with these arguments, in which `$` has become an ID.
+    Rewritten(Args<'a>),
+    /// `CLIENT KILL` closes this connection, so the proxy must not replace it.
+    Killed,
+}
+
+const MARKER: u8 = b'@';
+
+impl<'a> Note<'a> {
+    /// The marker, the kind (u8), the length of the body (u32, little-endian) and the body.
+    pub fn encode(self) -> Vec<u8> {
+        let (kind, body): (u8, &[u8]) = match self {
+            Note::Delivered { is_sharded, cursor } => (u8::from(is_sharded), &cursor.encode()),
+            Note::Subscribed(cursor) => (2, &cursor.encode()),
+            Note::Watched(revision) => (3, &revision.0.to_le_bytes()),
+            Note::Rewritten(args) => (4, &encode_args(args)),
+            Note::Killed => (5, &[]),
+        };
+        [&[MARKER, kind][..], &(body.len() as u32).to_le_bytes(), body].concat()
+    }
+
+    /// Splits a payload into its note, if it has one, and the rest. A note of an unknown kind is
+    /// skipped. Returns `None` if the note is malformed.
+    pub fn split(payload: &'a [u8]) -> Option<(Option<Note<'a>>, &'a [u8])> {
+        let [MARKER, rest @ ..] = payload else { return Some((None, payload)) };
+        let (&[kind, length @ ..], rest) = rest.split_first_chunk::<5>()?;
+        let (body, rest) = rest.split_at_checked(u32::from_le_bytes(length) as usize)?;
+        let note = match kind {
+            0 | 1 => Note::Delivered { is_sharded: kind == 1, cursor: Cursor::decode(body)? },
+            2 => Note::Subscribed(Cursor::decode(body)?),
+            3 => Note::Watched(Revision(u64::from_le_bytes(body.try_into().ok()?))),
+            4 => Note::Rewritten(decode_args(body)?),
+            5 => Note::Killed,
+            _ => return Some((None, rest)),
+        };
+        Some((Some(note), rest))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notes_round_trip_and_truncated_ones_are_rejected() {
+        let cursor = Cursor { revision: Revision(7), message: u64::MAX };
+        for note in [
+            Note::Delivered { is_sharded: false, cursor },
+            Note::Delivered { is_sharded: true, cursor },
+            Note::Subscribed(cursor),
+            Note::Watched(Revision(9)),
+            Note::Rewritten(Args::new(1, b"\x01\0\0\0a")),
+            Note::Killed,
+        ] {
+            let encoded = note.encode();
+            let payload = [&encoded[..], b"+OK\r\n"].concat();
+            assert_eq!(Note::split(&payload), Some((Some(note), &b"+OK\r\n"[..])));
+            assert!((1..encoded.len()).all(|length| Note::split(&encoded[..length]).is_none()));
+        }
+        assert_eq!(Note::split(b":1\r\n"), Some((None, &b":1\r\n"[..])));
+    }
+}
