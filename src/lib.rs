@@ -41,6 +41,8 @@ pub mod backup;
 pub mod driver;
 #[doc(hidden)]
 pub mod failover;
+#[doc(hidden)]
+pub mod proxy;
 
 pub mod client;
 #[doc(hidden)]

@@ -2,7 +2,7 @@
 //!
 //! Each limit documents what happens when it is reached. No other module hard-codes a limit. The
 //! submodules, re-exported here, hold the limits for notifications, free memory, peer connections,
-//! sessions and leases, and snapshots.
+//! the proxy, sessions and leases, and snapshots.
 
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ mod compat;
 mod listeners;
 mod memory;
 mod peers;
+mod proxy;
 mod sessions;
 mod snapshots;
 
@@ -17,6 +18,7 @@ pub use compat::*;
 pub use listeners::*;
 pub(crate) use memory::*;
 pub use peers::*;
+pub use proxy::*;
 pub use sessions::*;
 pub use snapshots::*;
 

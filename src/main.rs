@@ -39,6 +39,7 @@ fn parse_and_run() -> ExitCode {
         Some(Subcommands::Cert(cert)) => daemon::finish(daemon::cert::run(cert)),
         Some(Subcommands::Health(node)) => daemon::health::run(node),
         Some(Subcommands::Demo(demo)) => daemon::demo::demo(demo),
+        Some(Subcommands::Proxy(proxy)) => daemon::proxy::run(proxy),
         Some(Subcommands::Snapshot { command }) => match command {
             SnapshotSubcommands::Restore(restore) => snapshot::restore::restore(restore),
             SnapshotSubcommands::Inspect { file, last, json } => {

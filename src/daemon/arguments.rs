@@ -62,7 +62,7 @@ pub struct NodeArguments {
 }
 
 /// The name of an environment variable, unless it is empty and so counts as unset.
-fn unless_empty(name: &'static str) -> Option<&'static str> {
+pub fn unless_empty(name: &'static str) -> Option<&'static str> {
     std::env::var_os(name).is_none_or(|value| !value.is_empty()).then_some(name)
 }
 
@@ -81,6 +81,12 @@ pub enum Subcommands {
     /// Writes a configuration for each node into DIR, starts one process per node, and prints how
     /// to connect. Ctrl-C stops the nodes; the next run reuses their data.
     Demo(DemoArguments),
+
+    /// Give an application one local address on which it sees no node failures
+    ///
+    /// Runs beside the application and keeps nothing on disk. If a node fails, each connection
+    /// continues on another: every write takes effect once, and subscribers miss no message.
+    Proxy(Box<super::proxy::ProxyArguments>),
 
     /// Validate and print a configuration; exit code 2 if it is invalid
     Check(NodeArguments),

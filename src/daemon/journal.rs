@@ -35,10 +35,27 @@ pub fn start(config: &Settings) -> Result<()> {
         }
     };
     let prefix = format!("n{} ", config.id);
-    let mut lines = Lines { prefix, line: Vec::new(), target, should_reopen, has_warned: false };
-    let (is_json, id) = (config.logs_json(), config.id.0);
+    let lines = Lines { prefix, line: Vec::new(), target, should_reopen, has_warned: false };
+    install(lines, config.logs_json().then_some(config.id.0), config.log.level)
+}
+
+/// Starts logging to stderr, for `raftkvd proxy`.
+pub fn start_for_proxy(level: LevelFilter) -> Result<()> {
+    let (prefix, should_reopen) = ("proxy ".to_owned(), Arc::default());
+    let lines = Lines {
+        prefix,
+        line: Vec::new(),
+        target: Target::Stderr,
+        should_reopen,
+        has_warned: false,
+    };
+    install(lines, None, level)
+}
+
+/// `json_id` is the node's ID if lines are written as JSON.
+fn install(mut lines: Lines, json_id: Option<u64>, level: LevelFilter) -> Result<()> {
     let queue = LogQueue::start(move |time, line| {
-        if is_json {
+        if let Some(id) = json_id {
             lines.line = json_line(id, time, line).into_bytes();
             let _lost = lines.write_all(b"\n");
             return;
@@ -57,7 +74,7 @@ pub fn start(config: &Settings) -> Result<()> {
     // The global level filters, because a reload can change it.
     WriteLogger::init(LevelFilter::Trace, format, queue)
         .map_err(|_| anyhow!("a logger is already installed"))?;
-    log::set_max_level(config.log.level);
+    log::set_max_level(level);
     Ok(())
 }
 

@@ -12,6 +12,7 @@ pub mod init;
 pub mod inspect;
 mod journal;
 mod log_queue;
+pub mod proxy;
 pub mod recover_quorum;
 pub mod run;
 pub mod snapshot;

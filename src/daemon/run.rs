@@ -127,7 +127,7 @@ fn serve(
 }
 
 /// Sends `READY=1` to the service manager, if there is one. See sd_notify(3).
-fn notify_ready() -> std::io::Result<()> {
+pub fn notify_ready() -> std::io::Result<()> {
     let name = std::env::var_os("NOTIFY_SOCKET").unwrap_or_default();
     let address = match name.as_encoded_bytes() {
         [] => return Ok(()),
@@ -186,7 +186,7 @@ fn describe_loop_error(config: &Settings, error: &LoopError) -> String {
 }
 
 /// Exits immediately on a panic, because any further work would rest on a broken invariant.
-fn exit_on_panic(log_too: bool) {
+pub fn exit_on_panic(log_too: bool) {
     std::panic::set_hook(Box::new(move |panic| {
         let backtrace = std::backtrace::Backtrace::capture();
         if log_too {
@@ -198,7 +198,7 @@ fn exit_on_panic(log_too: bool) {
 }
 
 /// Requests SIGTERM when the parent exits. Returns false if the parent has already exited.
-fn exit_with_parent(parent: i32) -> bool {
+pub fn exit_with_parent(parent: i32) -> bool {
     let asked = set_parent_process_death_signal(Some(Signal::TERM));
     // Check the parent after the request, to catch one that exited before it took effect.
     asked.is_ok() && getppid().map(Pid::as_raw_pid) == Some(parent)

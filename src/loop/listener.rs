@@ -106,7 +106,7 @@ impl Listeners {
 }
 
 impl Listener {
-    fn bind(address: &str) -> Result<Listener, LoopError> {
+    pub(super) fn bind(address: &str) -> Result<Listener, LoopError> {
         let bound = bind_first(address);
         let listener = bound.and_then(|socket| {
             let address = socket.local_addr()?;

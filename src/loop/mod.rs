@@ -13,6 +13,7 @@ mod otlp;
 mod output;
 mod peer;
 mod peers;
+pub mod proxy;
 mod reload;
 mod security;
 mod snapshots;

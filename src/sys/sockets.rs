@@ -14,6 +14,8 @@ use crate::limits;
 const CLIENT_KEEPALIVE: Duration = Duration::from_secs(300);
 /// The keepalive interval for a client that has closed its sending side.
 const CLOSED_KEEPALIVE: Duration = Duration::from_secs(5);
+/// How long a proxy's connection to a node is idle before it is probed.
+const LINK_KEEPALIVE: Duration = Duration::from_secs(15);
 
 /// Disables Nagle's algorithm and enables keepalive.
 pub(crate) fn tune_client(stream: &TcpStream) {
@@ -44,4 +46,14 @@ pub(crate) fn tune_peer(stream: &TcpStream) {
     let _ = sockopt::set_socket_keepalive(stream, true);
     let _ = sockopt::set_tcp_keepidle(stream, limits::PEER_SILENCE);
     let _ = sockopt::set_tcp_keepintvl(stream, Duration::from_secs(1));
+}
+
+/// For a proxy's connection to a node. The probes keep an idle one alive in firewalls, and detect a
+/// connection that has died although its node still answers on others.
+pub(crate) fn tune_link(stream: &TcpStream) {
+    let _ = stream.set_nodelay(true);
+    let _ = sockopt::set_socket_keepalive(stream, true);
+    let _ = sockopt::set_tcp_keepidle(stream, LINK_KEEPALIVE);
+    let _ = sockopt::set_tcp_keepintvl(stream, Duration::from_secs(1));
+    let _ = sockopt::set_tcp_user_timeout(stream, 2 * LINK_KEEPALIVE.as_millis() as u32);
 }

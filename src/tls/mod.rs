@@ -4,6 +4,6 @@ mod files;
 mod transport;
 
 pub(crate) use files::provider;
-pub(crate) use files::{NodeTls, connector, is_server_certificate, is_valid_for, server_name};
-pub use files::{load_secrets, locate, read_password};
+pub(crate) use files::{NodeTls, is_server_certificate, is_valid_for, server_name};
+pub use files::{connector, load_secrets, locate, read_password};
 pub use transport::Transport;

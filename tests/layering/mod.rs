@@ -10,12 +10,13 @@ use scan::{Found, paths, words};
 
 /// The layers, lowest first. A module may import from itself and from lower layers, and within its
 /// own layer if that is marked `true`.
-const LAYERS: [(&[&str], bool); 7] = [
+const LAYERS: [(&[&str], bool); 8] = [
     (&["types", "limits", "testing", "fiber"], true),
     (&["proto", "config"], true),
     (&["raft", "kv", "diagnosis", "sys", "tls"], false),
     (&["node", "storage"], false),
     (&["driver", "backup", "failover"], false),
+    (&["proxy"], false),
     (&["event_loop", "sim", "client"], false),
     (&["main", "daemon", "tools"], true),
 ];
@@ -43,7 +44,7 @@ const ORDERS: [(&str, &str); 3] = [
 ];
 
 /// The modules that make decisions, and so must behave the same in the simulator.
-const PURE: [&str; 6] = ["raft", "kv", "diagnosis", "node", "proto", "failover"];
+const PURE: [&str; 7] = ["raft", "kv", "diagnosis", "node", "proto", "failover", "proxy"];
 
 /// The modules of std that a pure module must not name, each with its exempt value types.
 const OUTSIDE: [(&str, &[&str]); 5] = [

@@ -1,0 +1,62 @@
+//! Limits and intervals of `raftkvd proxy`.
+
+use std::time::Duration;
+
+use super::{COMMAND_BYTES, SESSION_REPLIES};
+
+/// A connection's commands in flight. Its session caches the replies to that many.
+pub(crate) const PROXY_WINDOW: usize = SESSION_REPLIES;
+
+/// A connection's decoded commands, and their size. Further input waits undecoded.
+pub(crate) const PROXY_QUEUE: usize = 2 * PROXY_WINDOW;
+pub(crate) const PROXY_QUEUE_BYTES: usize = COMMAND_BYTES;
+
+/// The memory that a decoded command takes besides its arguments.
+pub(crate) const PROXY_COMMAND_COST: usize = 128;
+
+/// The buffers of all connections. Beyond this, the proxy reads only from clients that must send
+/// more before they can make progress.
+pub(crate) const PROXY_BUFFERS_BYTES: usize = 48 * 1024 * 1024;
+
+/// The default for the most that those buffers may hold. At the limit, the connection with the
+/// largest ones is closed.
+pub const PROXY_BUFFERS_BYTES_MAX: usize = 512 * 1024 * 1024;
+
+/// While a client has this much unread output, the proxy does not read from its node.
+pub(crate) const PROXY_OUTPUT_BYTES: usize = 256 * 1024;
+
+/// A session that returns to the pool with this many bytes of cached replies releases them. Smaller
+/// ones stay until its next write, so that a short connection costs no extra log entry.
+pub(crate) const PROXY_RELEASE_BYTES: usize = 4 * 1024;
+
+/// How often each node is asked for its status. One that has just stopped being ready is asked more
+/// often, because that is usually an election.
+pub(crate) const PROXY_PROBE_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const PROXY_PROBE_INTERVAL_SHORT: Duration = Duration::from_millis(5);
+pub(crate) const PROXY_PROBE_HURRY: Duration = Duration::from_secs(1);
+
+/// Nodes whose round-trip times differ by less than this, plus a quarter, are equally near.
+pub(crate) const PROXY_NEAR: Duration = Duration::from_micros(500);
+
+/// A connection to a node is given up if its handshake or a status takes this long.
+pub(crate) const PROXY_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A connection to a node that has lasted this long did not fail for the reason that the previous
+/// one did.
+pub(crate) const PROXY_STABLE: Duration = Duration::from_secs(1);
+
+/// How long the proxy tries to cancel the blocking pop of a client that has left.
+pub(crate) const PROXY_SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A proxy that has only found nodes of an older release for this long exits. A new cluster needs a
+/// moment to activate its command set.
+pub(crate) const PROXY_OUTDATED_GRACE: Duration = Duration::from_secs(3);
+
+/// The reads from one socket in a turn, before the others get theirs.
+pub(crate) const PROXY_READS: usize = 16;
+
+/// A closed client's remaining output is dropped if it reads nothing for this long.
+pub(crate) const PROXY_LINGER: Duration = Duration::from_secs(10);
+
+/// Connections to the health check and the metrics. A further one replaces the oldest.
+pub(crate) const PROXY_HTTP_CLIENTS: usize = 64;

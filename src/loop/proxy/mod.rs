@@ -1,0 +1,338 @@
+//! The event loop of `raftkvd proxy`: one thread that owns all sockets, and one [`Proxy`].
+//!
+//! This module only does I/O. A socket's ID is its poll token. The effects of each read are executed
+//! and flushed before the next read, so that the proxy knows how much memory is in use when it
+//! decides whether to read more.
+
+mod http;
+mod listeners;
+mod socket;
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Http;
+pub use listeners::Address;
+use listeners::Listeners;
+use mio::{Events, Poll, Token};
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook_mio::v1_0::Signals;
+use socket::Socket;
+
+use super::names::Names;
+use crate::limits;
+use crate::proxy::{Effect, Proxy, Settings, SocketId};
+use crate::sys::clock::Clock;
+use crate::types::Instant;
+
+/// Tokens below [`SocketId::FIRST`]: the signals, the HTTP listener and its clients, and from
+/// [`LISTENERS`] on the listeners for clients.
+const SIGNALS: Token = Token(0);
+const HTTP: usize = 1;
+const LISTENERS: usize = HTTP + 1 + limits::PROXY_HTTP_CLIENTS;
+
+/// What the loop needs besides the proxy's [`Settings`].
+pub struct Options {
+    /// Where clients connect.
+    pub listen: Vec<Address>,
+    /// The address of the health check and the metrics.
+    pub http: Option<String>,
+    /// How to connect to the nodes, if they use TLS.
+    pub tls: Option<Arc<rustls::ClientConfig>>,
+    /// Further clients get an error.
+    pub max_clients: usize,
+}
+
+/// A running proxy.
+pub struct ProxyServer {
+    proxy: Proxy,
+    options: Options,
+    poll: Poll,
+    clock: Clock,
+    signals: Signals,
+    listeners: Listeners,
+    http: Option<Http>,
+    names: Names,
+    sockets: HashMap<SocketId, Socket>,
+    /// The sockets that may have input.
+    readable: VecDeque<SocketId>,
+    /// The sockets with output to write.
+    unflushed: Vec<SocketId>,
+    /// Clients that the proxy has closed, and when each is dropped.
+    lingering: BTreeSet<(Instant, SocketId)>,
+    effects: Vec<Effect>,
+    /// When a stop ends, even if commands are still unanswered.
+    stop_at: Instant,
+    timeout: Duration,
+    failure: Option<String>,
+}
+
+impl ProxyServer {
+    /// Binds the listeners.
+    pub fn open(settings: Settings, options: Options) -> io::Result<ProxyServer> {
+        let (poll, clock, mut names) = (Poll::new()?, Clock::start(), Names::default());
+        let mut signals = Signals::new([SIGTERM, SIGINT])?;
+        poll.registry().register(&mut signals, SIGNALS, mio::Interest::READABLE)?;
+        let listeners = Listeners::bind(&options.listen, poll.registry(), LISTENERS)?;
+        let http = options.http.as_ref().map(|address| Http::bind(address, poll.registry(), HTTP));
+        // A name that is still being looked up would be logged as a failed node.
+        let patience = clock.now().after(settings.node_timeout);
+        while settings.nodes.iter().filter(|it| names.address(it, clock.now()).is_none()).count()
+            > 0
+            && clock.now() < patience
+        {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Ok(ProxyServer {
+            timeout: settings.timeout,
+            proxy: Proxy::new(settings),
+            options,
+            poll,
+            clock,
+            signals,
+            listeners,
+            http: http.transpose()?,
+            names,
+            sockets: HashMap::new(),
+            readable: VecDeque::new(),
+            unflushed: Vec::new(),
+            lingering: BTreeSet::new(),
+            effects: Vec::new(),
+            stop_at: Instant::NEVER,
+            failure: None,
+        })
+    }
+
+    /// The bound addresses, for the log.
+    pub fn addresses(&self) -> String {
+        let http = self.http.as_ref().map(|http| format!(", HTTP on {}", http.address()));
+        format!("clients on {}{}", self.listeners.describe(), http.unwrap_or_default())
+    }
+
+    /// Serves clients until SIGTERM or SIGINT, and then until their commands are answered.
+    pub fn run(mut self) -> io::Result<()> {
+        let (mut events, mut buffer) =
+            (Events::with_capacity(1024), vec![0; limits::READ_SCRATCH_BYTES]);
+        while self.failure.is_none() {
+            let now = self.clock.now();
+            let has_input = self.readable.iter().any(|id| self.proxy.wants_input(*id));
+            let timeout = if has_input { Duration::ZERO } else { self.deadline().since(now) };
+            match self.poll.poll(&mut events, Some(timeout)) {
+                Err(error) if error.kind() == ErrorKind::Interrupted => continue,
+                polled => polled?,
+            }
+            let polled_at = self.clock.now();
+            events.iter().for_each(|event| self.note(event, polled_at));
+            self.execute(polled_at);
+            self.accept(polled_at);
+            for _ in 0..self.readable.len() {
+                let id = self.readable.pop_front().expect("it was counted");
+                self.read(id, &mut buffer);
+            }
+            // With a full list of events, a node's answer may not have been seen yet.
+            if events.iter().count() < events.capacity() {
+                self.proxy.tick(polled_at, self.clock.now());
+            }
+            self.drop_lingering(polled_at);
+            if self.stop_at != Instant::NEVER {
+                self.proxy.close_idle(polled_at);
+            }
+            self.execute(polled_at);
+            let has_output = self.lingering.iter().any(|(_, id)| self.sockets[id].backlog() > 0);
+            let is_drained = || self.proxy.clients() == 0 && !has_output;
+            if polled_at >= self.stop_at || self.stop_at != Instant::NEVER && is_drained() {
+                return Ok(());
+            }
+        }
+        Err(io::Error::other(self.failure.unwrap_or_default()))
+    }
+
+    fn deadline(&self) -> Instant {
+        let lingering = self.lingering.first().map_or(Instant::NEVER, |(time, _)| *time);
+        let http = self.http.as_ref().map_or(Instant::NEVER, Http::deadline);
+        [self.proxy.deadline(), self.listeners.deadline(), http, lingering]
+            .into_iter()
+            .fold(self.stop_at, Instant::min)
+    }
+
+    fn note(&mut self, event: &mio::event::Event, now: Instant) {
+        match event.token().0 {
+            0 if self.signals.pending().count() == 0 => {}
+            // A second signal does not wait.
+            0 if self.stop_at != Instant::NEVER => self.stop_at = now,
+            0 => {
+                log::info!("stopping once the clients' commands have been answered");
+                self.listeners.close();
+                self.stop_at = now.after(self.timeout + Duration::from_secs(1));
+            }
+            token @ HTTP..LISTENERS => {
+                let is_ready = self.proxy.is_ready() && self.stop_at == Instant::NEVER;
+                if let Some(http) = &mut self.http {
+                    http.on_event(token, is_ready, &self.proxy);
+                }
+            }
+            token if (token as u64) < SocketId::FIRST => self.listeners.on_event(token - LISTENERS),
+            token => {
+                let id = SocketId(token as u64);
+                let Some(socket) = self.sockets.get_mut(&id) else { return };
+                if socket.note(event) {
+                    self.readable.push_back(id);
+                }
+                if socket.wants_flush() {
+                    self.unflushed.push(id);
+                }
+            }
+        }
+    }
+
+    fn accept(&mut self, now: Instant) {
+        if let Some(http) = &mut self.http {
+            http.accept(self.poll.registry(), now);
+        }
+        self.listeners.accept(now, |mut socket| {
+            if self.proxy.clients() >= self.options.max_clients {
+                socket.append(b"-ERR max number of clients reached\r\n".to_vec());
+                let _best_effort = socket.flush();
+                return;
+            }
+            let id = self.proxy.accept();
+            match socket.register(self.poll.registry(), id) {
+                Ok(()) => _ = self.sockets.insert(id, socket),
+                Err(error) => self.proxy.lost(now, id, &error.to_string()),
+            }
+        });
+    }
+
+    /// Reads from one socket. If it may have more, it goes to the end of the list.
+    fn read(&mut self, id: SocketId, buffer: &mut [u8]) {
+        for _ in 0..limits::PROXY_READS {
+            let Some(socket) = self.sockets.get_mut(&id) else { return };
+            if !self.proxy.wants_input(id) {
+                break;
+            }
+            let (now, result) = (self.clock.now(), socket.read(buffer));
+            let has_more = socket.is_readable;
+            // TLS may have a handshake message to answer.
+            if socket.wants_flush() {
+                self.unflushed.push(id);
+            }
+            match result {
+                Ok(0) | Err(_) if socket.linger_until.is_some() => self.unflushed.push(id),
+                Ok(_) if socket.linger_until.is_some() => {}
+                Ok(0) => self.proxy.ended(now, id),
+                Ok(count) => {
+                    if let Some((name, address)) = socket.dialling.take() {
+                        self.names.reached(&name, address);
+                    }
+                    self.proxy.receive(now, id, &buffer[..count]);
+                }
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                Err(error) => self.fail(id, &error, now),
+            }
+            self.execute(now);
+            if !has_more {
+                return;
+            }
+        }
+        self.readable.push_back(id);
+    }
+
+    fn fail(&mut self, id: SocketId, error: &io::Error, now: Instant) {
+        self.remove(id);
+        self.proxy.lost(now, id, &error.to_string());
+    }
+
+    fn remove(&mut self, id: SocketId) {
+        let Some(socket) = self.sockets.remove(&id) else { return };
+        socket.linger_until.inspect(|until| _ = self.lingering.remove(&(*until, id)));
+        socket.dialling.inspect(|(name, _)| self.names.dial_failed(name));
+    }
+
+    /// Executes effects and writes output, until neither causes more of the other.
+    fn execute(&mut self, now: Instant) {
+        loop {
+            let mut effects = std::mem::take(&mut self.effects);
+            self.proxy.take_effects(&mut effects);
+            if effects.is_empty() && self.unflushed.is_empty() {
+                self.effects = effects;
+                return;
+            }
+            effects.drain(..).for_each(|effect| self.execute_one(effect, now));
+            self.effects = effects;
+            while let Some(id) = self.unflushed.pop() {
+                self.flush(id, now);
+            }
+        }
+    }
+
+    fn execute_one(&mut self, effect: Effect, now: Instant) {
+        match effect {
+            Effect::Connect(id, name) => {
+                let address = self
+                    .names
+                    .address(&name, now)
+                    .ok_or_else(|| io::Error::other("its name has no address"));
+                let socket = address
+                    .and_then(|address| Socket::dial(name, address, self.options.tls.as_ref()));
+                match socket.and_then(|mut it| it.register(self.poll.registry(), id).map(|()| it)) {
+                    Ok(socket) => _ = self.sockets.insert(id, socket),
+                    Err(error) => self.fail(id, &error, now),
+                }
+            }
+            Effect::Send(id, bytes) => self.change(id, |socket| socket.append(bytes)),
+            Effect::CloseWrite(id) => self.change(id, Socket::close_write),
+            Effect::Close(id) if id.is_client() => {
+                self.change(id, Socket::close_write);
+                self.linger(id, now);
+            }
+            Effect::Close(id) => {
+                let _best_effort = self.sockets.get_mut(&id).map(Socket::flush);
+                self.remove(id);
+            }
+            Effect::Log(level, text) => log::log!(level, "{text}"),
+            Effect::Exit(text) => self.failure = Some(text),
+        }
+    }
+
+    fn change(&mut self, id: SocketId, change: impl FnOnce(&mut Socket)) {
+        if let Some(socket) = self.sockets.get_mut(&id) {
+            change(socket);
+            self.unflushed.push(id);
+        }
+    }
+
+    fn flush(&mut self, id: SocketId, now: Instant) {
+        let Some(socket) = self.sockets.get_mut(&id) else { return };
+        let before = socket.reported_backlog;
+        if let Err(error) = socket.flush() {
+            return self.fail(id, &error, now);
+        }
+        socket.reported_backlog = socket.backlog();
+        match (socket.linger_until, socket.backlog()) {
+            (Some(_), 0) if socket.is_ended => self.remove(id),
+            (_, backlog) if backlog == before => {}
+            (Some(_), _) => self.linger(id, now),
+            (None, backlog) => self.proxy.set_backlog(now, id, backlog),
+        }
+    }
+
+    /// Keeps a closed client's socket until it has read its output and closed its own side. Closing
+    /// a socket with unread input would reset it, and the client could lose its last replies.
+    fn linger(&mut self, id: SocketId, now: Instant) {
+        let Some(socket) = self.sockets.get_mut(&id) else { return };
+        let until = now.after(limits::PROXY_LINGER);
+        socket
+            .linger_until
+            .replace(until)
+            .inspect(|before| _ = self.lingering.remove(&(*before, id)));
+        self.lingering.insert((until, id));
+    }
+
+    fn drop_lingering(&mut self, now: Instant) {
+        while let Some((_, id)) = self.lingering.first().filter(|(until, _)| *until <= now) {
+            self.remove(*id);
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! One of the proxy's sockets, with its unwritten output.
+
+use std::collections::VecDeque;
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{Shutdown, SocketAddr};
+use std::sync::Arc;
+
+use mio::net::{TcpStream, UnixStream};
+use mio::{Interest, Registry, Token};
+
+use crate::proxy::SocketId;
+use crate::sys::sockets::{tune_client, tune_link};
+use crate::tls::Transport;
+use crate::types::Instant;
+
+enum Stream {
+    Tcp(Transport),
+    Unix(UnixStream),
+}
+
+pub(super) struct Socket {
+    stream: Stream,
+    /// The output in chunks, so that a long reply is not copied again, and its memory is freed as
+    /// soon as it has been written.
+    output: VecDeque<Vec<u8>>,
+    /// How much of the first chunk has been written.
+    written: usize,
+    backlog: usize,
+    /// The backlog that the proxy knows of.
+    pub reported_backlog: usize,
+    /// The sending side is closed once the output has been written.
+    is_closing: bool,
+    is_writable: bool,
+    /// Whether a read may return something. The socket is then in the loop's list.
+    pub is_readable: bool,
+    /// The other side has closed, so a short read does not mean that nothing is left to report.
+    is_read_closed: bool,
+    /// The end of the input has been read.
+    pub is_ended: bool,
+    /// The node's name and address, until it has sent something.
+    pub dialling: Option<(String, SocketAddr)>,
+    /// When it is dropped, if the proxy has closed it.
+    pub linger_until: Option<Instant>,
+}
+
+impl Socket {
+    fn new(stream: Stream) -> Socket {
+        Socket {
+            stream,
+            output: VecDeque::new(),
+            written: 0,
+            backlog: 0,
+            reported_backlog: 0,
+            is_closing: false,
+            is_writable: true,
+            is_readable: false,
+            is_read_closed: false,
+            is_ended: false,
+            dialling: None,
+            linger_until: None,
+        }
+    }
+
+    pub fn tcp(stream: TcpStream) -> Socket {
+        tune_client(&stream);
+        Socket::new(Stream::Tcp(Transport::accepted(stream, None)))
+    }
+
+    pub fn unix(stream: UnixStream) -> Socket {
+        Socket::new(Stream::Unix(stream))
+    }
+
+    pub fn dial(
+        name: String,
+        address: SocketAddr,
+        tls: Option<&Arc<rustls::ClientConfig>>,
+    ) -> io::Result<Socket> {
+        let stream = TcpStream::connect(address)?;
+        tune_link(&stream);
+        let stream = Stream::Tcp(Transport::dialled(stream, tls, &name)?);
+        Ok(Socket { dialling: Some((name, address)), ..Socket::new(stream) })
+    }
+
+    pub fn register(&mut self, registry: &Registry, id: SocketId) -> io::Result<()> {
+        let (token, interest) = (Token(id.0 as usize), Interest::READABLE | Interest::WRITABLE);
+        match &mut self.stream {
+            Stream::Tcp(transport) => registry.register(&mut transport.socket, token, interest),
+            Stream::Unix(stream) => registry.register(stream, token, interest),
+        }
+    }
+
+    /// Records a poll event. Returns whether the socket has just become readable.
+    pub fn note(&mut self, event: &mio::event::Event) -> bool {
+        self.is_read_closed |= event.is_read_closed() || event.is_error();
+        self.is_writable |= event.is_writable() || event.is_write_closed() || event.is_error();
+        let has_input = (event.is_readable() || self.is_read_closed) && !self.is_ended;
+        has_input && !std::mem::replace(&mut self.is_readable, true)
+    }
+
+    pub fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let result = match &mut self.stream {
+            Stream::Tcp(transport) => transport.read(buffer),
+            Stream::Unix(stream) => stream.read(buffer),
+        };
+        (self.is_readable, self.is_ended) = match &result {
+            Ok(0) => (false, true),
+            Ok(count) => (*count == buffer.len() || self.is_read_closed, false),
+            Err(error) => (false, error.kind() != ErrorKind::WouldBlock),
+        };
+        result
+    }
+
+    pub fn append(&mut self, bytes: Vec<u8>) {
+        self.backlog += bytes.len();
+        self.output.push_back(bytes);
+    }
+
+    pub fn close_write(&mut self) {
+        self.is_closing = true;
+    }
+
+    pub fn backlog(&self) -> usize {
+        self.backlog
+    }
+
+    pub fn wants_flush(&self) -> bool {
+        let has_records = matches!(&self.stream, Stream::Tcp(transport) if transport.wants_write());
+        self.is_writable && (self.backlog > 0 || self.is_closing || has_records)
+    }
+
+    /// Writes as much as the kernel accepts.
+    pub fn flush(&mut self) -> io::Result<()> {
+        match self.is_writable.then(|| self.write_all()) {
+            Some(Err(error)) if error.kind() == ErrorKind::WouldBlock => self.is_writable = false,
+            Some(result) => return result,
+            None => {}
+        }
+        Ok(())
+    }
+
+    fn write_all(&mut self) -> io::Result<()> {
+        let stream: &mut dyn Write = match &mut self.stream {
+            Stream::Tcp(transport) => transport,
+            Stream::Unix(stream) => stream,
+        };
+        while let Some(chunk) = self.output.front() {
+            let count = stream.write(&chunk[self.written..])?;
+            (self.written, self.backlog) = (self.written + count, self.backlog - count);
+            if self.written == chunk.len() {
+                self.output.pop_front();
+                self.written = 0;
+            }
+        }
+        stream.flush()?;
+        match &mut self.stream {
+            _ if !std::mem::take(&mut self.is_closing) => Ok(()),
+            Stream::Tcp(transport) => transport.close_write(),
+            Stream::Unix(stream) => stream.shutdown(Shutdown::Write),
+        }
+    }
+}

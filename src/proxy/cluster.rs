@@ -1,0 +1,304 @@
+//! The known nodes: which of them are usable, and which one a connection gets.
+//!
+//! A new link goes to the nearest usable node, and to the leader on a tie. It stays there until the
+//! node fails. During an election every node is unavailable for a moment, and moving would gain
+//! nothing, so links leave such a node only once another has been ready for a while.
+//!
+//! The proxy serves one cluster at a time, identified by its lineage. Session IDs and cursors mean
+//! nothing in another.
+
+use log::Level;
+
+use super::Settings;
+use super::io::{Effect, Io, SocketId};
+use super::node::{Condition, Node, NodeReport, Status};
+use crate::failover::is_endpoint;
+use crate::limits;
+use crate::types::{CommandSet, Instant, Lineage};
+
+/// What connections must react to.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub(super) enum Change {
+    #[default]
+    None,
+    Nodes,
+    /// The nodes now belong to another cluster.
+    Lineage,
+}
+
+/// What a node is good for, from best to worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Usability {
+    Usable,
+    /// It cannot serve writes, but neither can any other node.
+    Reachable,
+    /// Its links should move to another node.
+    Replaced,
+    /// It does not answer, and neither does any other node.
+    Silent,
+}
+
+#[derive(Debug)]
+pub(super) struct Cluster {
+    nodes: Vec<Node>,
+    /// Each node's key and usability, as connections last saw them.
+    usability: Vec<(u64, Usability)>,
+    lineage: Option<Lineage>,
+    /// When a node was last usable.
+    usable_at: Instant,
+    change: Change,
+    has_explained_discovery: bool,
+}
+
+impl Cluster {
+    pub fn new(seeds: &[String], io: &mut Io) -> Cluster {
+        Cluster {
+            nodes: seeds.iter().map(|address| Node::new(io, address, true)).collect(),
+            usability: Vec::new(),
+            lineage: None,
+            usable_at: Instant::ZERO,
+            change: Change::None,
+            has_explained_discovery: false,
+        }
+    }
+
+    pub fn lineage(&self) -> Option<Lineage> {
+        self.lineage
+    }
+
+    pub fn take_change(&mut self) -> Change {
+        std::mem::take(&mut self.change)
+    }
+
+    pub fn usability(&self, key: u64) -> Usability {
+        let found = self.usability.iter().find(|(known, _)| *known == key);
+        found.map_or(Usability::Replaced, |(_, usability)| *usability)
+    }
+
+    pub fn usable_count(&self) -> usize {
+        self.usability.iter().filter(|(_, it)| *it == Usability::Usable).count()
+    }
+
+    /// The key and address of the best node that is not among `tried`. One that cannot serve writes
+    /// is chosen only if no node can, and `may_be_unavailable`.
+    pub fn choose(&self, tried: &[u64], may_be_unavailable: bool) -> Option<(u64, &str)> {
+        let accepts_any = may_be_unavailable && self.usable_count() == 0;
+        let wanted = if accepts_any { Usability::Reachable } else { Usability::Usable };
+        let candidates = self
+            .nodes
+            .iter()
+            .filter(|it| self.usability(it.key()) == wanted && !tried.contains(&it.key()));
+        let nearest = candidates.clone().filter_map(|node| node.round_trip).min()?;
+        let near = candidates
+            .filter(|it| it.round_trip <= Some(nearest + nearest / 4 + limits::PROXY_NEAR));
+        near.min_by_key(|node| !node.is_leader).map(|node| (node.key(), &*node.address))
+    }
+
+    pub fn deadline(&self, settings: &Settings) -> Instant {
+        self.nodes.iter().map(|node| node.deadline(settings)).min().unwrap_or(Instant::NEVER)
+    }
+
+    pub fn tick(
+        &mut self,
+        settings: &Settings,
+        io: &mut Io,
+        (read_at, now): (Instant, Instant),
+        keeps_history: bool,
+    ) {
+        if read_at >= self.deadline(settings) {
+            let due = self.nodes.iter_mut().filter(|node| read_at >= node.deadline(settings));
+            due.for_each(|node| node.tick(settings, io, now, keeps_history));
+            self.review(io, now);
+        }
+    }
+
+    pub fn lost(&mut self, io: &mut Io, now: Instant, socket: SocketId, cause: &str) {
+        if let Some(node) = self.nodes.iter_mut().find(|node| node.has_socket(socket)) {
+            node.lose(io, now, cause);
+            self.review(io, now);
+        }
+    }
+
+    pub fn receive(
+        &mut self,
+        settings: &Settings,
+        io: &mut Io,
+        now: Instant,
+        socket: SocketId,
+        bytes: &[u8],
+    ) {
+        let Some(place) = self.nodes.iter().position(|node| node.has_socket(socket)) else {
+            return;
+        };
+        let status = self.nodes[place].receive(io, now, bytes);
+        self.choose_lineage(settings, io, now);
+        match status {
+            Some(status) if self.is_usable(&self.nodes[place]) => {
+                self.usable_at = now;
+                self.discover(settings, io, place, &status);
+            }
+            Some(Status { asked_at, .. }) => {
+                let is_well_ahead = |node: &Node| {
+                    self.is_usable(node)
+                        && node.since.after(limits::PROXY_PROBE_INTERVAL) <= asked_at
+                };
+                self.nodes[place].is_left_behind = self.nodes.iter().any(is_well_ahead);
+            }
+            None => {}
+        }
+        self.review(io, now);
+    }
+
+    fn is_usable(&self, node: &Node) -> bool {
+        node.condition == Condition::Ready && Some(node.lineage) == self.lineage
+    }
+
+    /// Adopts the lineage of most ready nodes, at the start or when the cluster has been replaced.
+    ///
+    /// A restore or a quorum recovery replaces a cluster on purpose. A newly bootstrapped cluster may
+    /// be a single node that was started without `--join`, so it needs most of the addresses.
+    fn choose_lineage(&mut self, settings: &Settings, io: &mut Io, now: Instant) {
+        if self.nodes.iter().any(|node| self.is_usable(node)) {
+            return;
+        }
+        let ready = self.nodes.iter().filter(|node| node.condition == Condition::Ready);
+        let counted = ready.clone().map(|it| {
+            (ready.clone().filter(|other| other.lineage == it.lineage).count(), it.lineage)
+        });
+        let Some((count, lineage)) = counted.max() else { return };
+        let has_majority = 2 * count > self.nodes.len();
+        let is_due = match self.lineage {
+            None => has_majority || self.nodes.iter().all(|it| it.condition != Condition::Unknown),
+            Some(_) => {
+                now.since(self.usable_at) >= settings.timeout
+                    && (has_majority || !lineage.is_bootstrapped())
+            }
+        };
+        if is_due && self.lineage.replace(lineage).is_some() {
+            let text = "the nodes now belong to another cluster; closing the connections that have \
+                        state from the previous one";
+            io.log(Level::Warn, text.to_owned());
+            self.change = Change::Lineage;
+        }
+    }
+
+    /// Follows the membership that the usable node at `place` has reported.
+    fn discover(&mut self, settings: &Settings, io: &mut Io, place: usize, status: &Status) {
+        let node = &self.nodes[place];
+        if status.members.is_empty() {
+            if node.has_tried_login(settings)
+                && !std::mem::replace(&mut self.has_explained_discovery, true)
+            {
+                let cause =
+                    node.login_error.as_deref().unwrap_or("the proxy may not run RAFT NODES");
+                let text = format!(
+                    "cannot discover members, so only the nodes in --nodes are used; name a user \
+                     who may run RAFT NODES with --user and --password-file: {cause}"
+                );
+                io.log(Level::Warn, text);
+            }
+            return;
+        }
+        // Only the leader is sure to have the newest membership.
+        if node.is_leader {
+            self.nodes.retain_mut(|node| {
+                let is_kept =
+                    node.is_seed || status.members.iter().any(|(_, it)| *it == node.address);
+                if !is_kept {
+                    io.log(Level::Info, format!("node {} is no longer a member", node.address));
+                    node.disconnect(io);
+                }
+                is_kept
+            });
+        } else if self.nodes.iter().any(|node| node.is_leader && self.is_usable(node)) {
+            return;
+        }
+        for (id, address) in status.members.iter().filter(|(_, address)| is_endpoint(address)) {
+            // A node that answers under another name may not be reachable at the one it advertises.
+            let is_known = |node: &Node| {
+                node.address == *address
+                    || node.server == Some(*id)
+                        && node.answers()
+                        && Some(node.lineage) == self.lineage
+            };
+            if !self.nodes.iter().any(is_known) {
+                self.nodes.push(Node::new(io, address, false));
+            }
+        }
+    }
+
+    fn judge(&self, node: &Node) -> Usability {
+        let is_reachable = |node: &Node| node.answers() && Some(node.lineage) == self.lineage;
+        match node.condition {
+            _ if self.is_usable(node) => Usability::Usable,
+            Condition::Unavailable(_) if is_reachable(node) && !node.is_left_behind => {
+                Usability::Reachable
+            }
+            _ if node.answers() || self.nodes.iter().any(is_reachable) => Usability::Replaced,
+            _ => Usability::Silent,
+        }
+    }
+
+    /// Updates each node's usability, logs the changes, and exits if the cluster is too old.
+    fn review(&mut self, io: &mut Io, now: Instant) {
+        let usability: Vec<_> =
+            self.nodes.iter().map(|node| (node.key(), self.judge(node))).collect();
+        for (node, judged) in self.nodes.iter().zip(&usability) {
+            let was_logged = self.usability.contains(judged) && node.since != now;
+            if was_logged
+                || node.condition == Condition::Unknown
+                || judged.1 == Usability::Reachable
+            {
+                continue;
+            }
+            match self.problem(node) {
+                None => io.log(Level::Info, format!("node {} is ready", node.address)),
+                Some(problem) => {
+                    io.log(Level::Warn, format!("node {} is not used: {problem}", node.address))
+                }
+            }
+        }
+        if usability != self.usability {
+            (self.usability, self.change) = (usability, self.change.max(Change::Nodes));
+        }
+        let is_outdated = |node: &&Node| {
+            node.condition == Condition::Outdated
+                && now.since(node.since) >= limits::PROXY_OUTDATED_GRACE
+        };
+        if let (None, Some(node)) = (self.lineage, self.nodes.iter().find(is_outdated)) {
+            io.effects.push(Effect::Exit(format!("node {}: {}", node.address, outdated())));
+        }
+    }
+
+    fn problem(&self, node: &Node) -> Option<String> {
+        Some(match &node.condition {
+            _ if self.is_usable(node) => return None,
+            Condition::Unknown => "it has not answered yet".to_owned(),
+            Condition::Down(reason) | Condition::Unavailable(reason) => reason.clone(),
+            Condition::Outdated => outdated(),
+            Condition::Ready if self.lineage.is_none() => {
+                "other nodes have not answered yet".to_owned()
+            }
+            Condition::Ready => {
+                "it belongs to another cluster than the proxy has served".to_owned()
+            }
+        })
+    }
+
+    pub fn report(&self) -> Vec<NodeReport> {
+        let report = |node: &Node| NodeReport {
+            address: node.address.clone(),
+            problem: self.problem(node),
+            round_trip: node.round_trip.unwrap_or_default(),
+        };
+        self.nodes.iter().map(report).collect()
+    }
+}
+
+fn outdated() -> String {
+    format!(
+        "the proxy needs raftkv 0.4.0 or later on every member, with command set {} active; upgrade \
+         the cluster, and run `rkv-cli raft finalize` if the upgrade is held",
+        CommandSet::FIFTH.0
+    )
+}

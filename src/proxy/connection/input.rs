@@ -1,0 +1,96 @@
+//! Decodes a client's input into its queue of commands.
+
+use super::{Connection, Shared};
+use crate::limits;
+use crate::proto::reply::{Protocol, Reply};
+use crate::proto::resp::{Decoded, RequestDecoder};
+use crate::proxy::request::{Class, Command, Request};
+use crate::types::Instant;
+
+#[derive(Default, Debug)]
+pub(super) struct Input {
+    decoder: RequestDecoder,
+    /// What has arrived while the queue was full, in chunks. This takes less memory than commands.
+    undecoded: std::collections::VecDeque<Vec<u8>>,
+    undecoded_bytes: usize,
+    /// When the last bytes arrived.
+    arrived: Instant,
+    /// The client has closed its sending side.
+    pub is_ended: bool,
+    /// The queue ends with `QUIT` or a protocol error, after which nothing may run.
+    is_finished: bool,
+}
+
+impl Input {
+    pub fn bytes(&self) -> usize {
+        self.undecoded_bytes + self.decoder.held_bytes()
+    }
+
+    /// Whether the client sends faster than the cluster answers.
+    pub fn is_backed_up(&self) -> bool {
+        self.undecoded_bytes > limits::PROXY_OUTPUT_BYTES
+    }
+}
+
+fn encode(reply: Option<Reply>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    reply.inspect(|reply| reply.encode(Protocol::Resp2, &mut bytes));
+    bytes
+}
+
+impl Connection {
+    pub(super) fn receive_from_client(&mut self, shared: &mut Shared, bytes: &[u8]) {
+        self.input.arrived = shared.now;
+        let used = if self.input.undecoded.is_empty() { self.decode(shared, bytes) } else { 0 };
+        if used < bytes.len() {
+            self.input.undecoded_bytes += bytes.len() - used;
+            self.input.undecoded.push_back(bytes[used..].to_vec());
+        }
+    }
+
+    /// Decodes waiting input, as far as the queue has space.
+    pub(super) fn decode_more(&mut self, shared: &mut Shared) {
+        while self.queue.len() <= limits::PROXY_WINDOW
+            && let Some(mut chunk) = self.input.undecoded.pop_front()
+        {
+            let used = self.decode(shared, &chunk);
+            self.input.undecoded_bytes -= used;
+            if used < chunk.len() {
+                chunk.drain(..used);
+                return self.input.undecoded.push_front(chunk);
+            }
+        }
+    }
+
+    /// Returns how many of the bytes it has consumed.
+    fn decode(&mut self, shared: &mut Shared, bytes: &[u8]) -> usize {
+        let (mut used, now) = (0, self.input.arrived);
+        while used < bytes.len() && !self.input.is_finished {
+            if self.queue.len() >= limits::PROXY_QUEUE
+                || self.queue_bytes > limits::PROXY_QUEUE_BYTES
+            {
+                return used;
+            }
+            let mut args = Vec::new();
+            let (consumed, decoded) = self.input.decoder.decode(&bytes[used..], &mut args);
+            used += consumed;
+            let request = match decoded {
+                Decoded::Incomplete => break,
+                Decoded::Command { count } => Request::new(Command { count, bytes: args }, now),
+                Decoded::Refused(why) => {
+                    Request::refused(&encode(Some(self.input.decoder.explain(why))), now)
+                }
+                Decoded::Closed(error) => Request::fatal(&encode(error.reply()), now),
+            };
+            shared.counters.commands += 1;
+            self.input.is_finished = request.own_class == Class::Last;
+            self.queue_bytes += request.command.cost();
+            self.writes += usize::from(request.is_write());
+            self.queue.push_back(request);
+        }
+        if self.input.decoder.held_bytes() == 0 {
+            self.input.decoder.release();
+        }
+        bytes.len()
+    }
+}

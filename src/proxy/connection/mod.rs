@@ -1,0 +1,308 @@
+//! One client connection: its unanswered commands, and its link to a node.
+//!
+//! The connection keeps each command in `queue` until the client has its reply. Every failure is
+//! handled in the same way: the replies in flight are discarded, and the queue is sent again from
+//! its start. That is safe because of what [`send`] allows to be in flight together.
+//!
+//! ```text
+//!            a command arrives,         the set-up         a reply is delivered
+//!            or pushes are expected     has succeeded      +----+
+//!   no link -----------------------> set-up ---------> ready <--+
+//!      ^                                |                |
+//!      +--------------------------------+----------------+
+//!        the socket fails, the node cannot serve, or it has been replaced
+//! ```
+//!
+//! | file | job |
+//! |---|---|
+//! | `input` | Decodes the client's commands. |
+//! | `send` | Decides which commands may be sent, and numbers them. |
+//! | `receive` | Decides what each reply means. |
+//! | `failover` | Opens and replaces links, and ends the wait when no node can serve. |
+
+mod failover;
+mod input;
+mod receive;
+mod send;
+
+use std::collections::VecDeque;
+
+use input::Input;
+
+use super::cluster::Cluster;
+use super::io::{Effect, Io, SocketId};
+use super::pool::{Pool, Session};
+use super::request::{Class, Request};
+use super::setup::Setup;
+use super::wire::Wire;
+use super::{Counters, Settings};
+use crate::failover::Backoff;
+use crate::limits;
+use crate::types::Instant;
+
+/// What all connections use.
+pub(super) struct Shared {
+    pub settings: Settings,
+    pub io: Io,
+    pub cluster: Cluster,
+    pub pool: Pool,
+    pub counters: Counters,
+    pub now: Instant,
+}
+
+/// What the next reply on a link answers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Expected {
+    /// `PROXY ATTACH`.
+    Attach,
+    /// A repeated command that must succeed.
+    Setup,
+    /// A repeated command of the open transaction.
+    Queued,
+    /// `PROXY RESUME`, which ends the set-up of any link but the first.
+    Resume,
+    /// `PROXY OPEN`.
+    Session,
+    /// The oldest command of the queue.
+    Request,
+    /// A command that was sent after a refused one, and will be sent again.
+    Discarded,
+    /// A command of the proxy's own whose result does not matter.
+    Ignored,
+}
+
+/// The connection to a node.
+#[derive(Debug)]
+struct Link {
+    wire: Wire,
+    /// The node's key in the cluster.
+    node: u64,
+    since: Instant,
+    expected: VecDeque<Expected>,
+    /// Whether its set-up has succeeded.
+    is_ready: bool,
+    /// How many commands at the start of the queue are in flight.
+    sent: usize,
+    /// How many of those are reads without a number.
+    unnumbered_reads: usize,
+    /// How many replies of kind `Session` or `Discarded` must arrive before more is sent.
+    awaited: usize,
+    /// The class that `EXEC` would have after the commands in flight, if they open a transaction.
+    exec_class: Option<Class>,
+    /// The node may have a shortened timeout stored for the next blocking command.
+    has_shortened_wait: bool,
+    /// Its sending side is closed, so that the node cancels the blocked command.
+    is_half_closed: bool,
+    /// The node may still be in a transaction that has ended for the client.
+    is_tainted: bool,
+    /// Bytes of its output that the kernel has not accepted.
+    backlog: usize,
+}
+
+/// The attempts to get a working link.
+#[derive(Debug)]
+struct Retries {
+    /// The nodes that have failed in this round.
+    tried: Vec<u64>,
+    backoff: Backoff,
+    paused_until: Instant,
+    /// Since when the connection has needed a node and got no reply from one.
+    failing_since: Option<Instant>,
+    /// How many nodes in a row lacked the history for resuming.
+    compacted: usize,
+}
+
+impl Default for Retries {
+    fn default() -> Retries {
+        let (tried, backoff) = (Vec::new(), Backoff::CLIENT);
+        Retries { tried, backoff, paused_until: Instant::ZERO, failing_since: None, compacted: 0 }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Phase {
+    Open,
+    /// The client has left during a blocking pop, which must still be cancelled by this time.
+    Settling(Instant),
+    Over,
+}
+
+pub(super) struct Connection {
+    client: SocketId,
+    phase: Phase,
+    input: Input,
+    output: Vec<u8>,
+    /// Bytes of the client's output that the kernel has not accepted.
+    backlog: usize,
+    queue: VecDeque<Request>,
+    queue_bytes: usize,
+    /// How many commands of the queue are writes, and how many have a number.
+    writes: usize,
+    numbered: usize,
+    /// How many commands may be in flight. It drops to 1 after a refusal, because each refusal makes
+    /// the commands after it be sent again.
+    window: usize,
+    /// Whether a write has run since the queue was last empty.
+    has_written: bool,
+    setup: Setup,
+    session: Option<Session>,
+    link: Option<Link>,
+    /// The socket of the last link.
+    last_socket: SocketId,
+    /// Whether a link has been ready, so that the next must resume.
+    was_ready: bool,
+    /// Whether a link has failed since the last reply.
+    has_failed: bool,
+    retries: Retries,
+}
+
+impl Connection {
+    pub fn new(client: SocketId) -> Connection {
+        Connection {
+            client,
+            phase: Phase::Open,
+            input: Input::default(),
+            output: Vec::new(),
+            backlog: 0,
+            queue: VecDeque::new(),
+            queue_bytes: 0,
+            writes: 0,
+            numbered: 0,
+            window: limits::PROXY_WINDOW,
+            has_written: false,
+            setup: Setup::default(),
+            session: None,
+            link: None,
+            last_socket: client,
+            was_ready: false,
+            has_failed: false,
+            retries: Retries::default(),
+        }
+    }
+
+    pub fn is_over(&self) -> bool {
+        self.phase == Phase::Over
+    }
+
+    pub fn is_listening(&self) -> bool {
+        !self.setup.listening.is_empty()
+    }
+
+    /// The size of its buffers.
+    pub fn bytes(&self) -> usize {
+        let link = self.link.as_ref().map_or(0, |link| link.wire.bytes() + link.backlog);
+        self.input.bytes() + self.queue_bytes + self.setup.bytes() + self.backlog + link
+    }
+
+    /// The part of [`Connection::bytes`] that shrinks if the proxy stops reading for a while. A
+    /// client that does not read its replies must not hold up the others.
+    pub fn transient_bytes(&self) -> usize {
+        if self.backlog > 0 { 0 } else { self.bytes() - self.setup.bytes() }
+    }
+
+    /// Whether to read from one of its sockets. `is_short` means that buffers must not grow.
+    pub fn wants_input(&self, socket: SocketId, is_short: bool) -> bool {
+        if socket != self.client {
+            let limit = if is_short { 0 } else { limits::PROXY_OUTPUT_BYTES };
+            return self.backlog <= limit || self.link.as_ref().is_none_or(|link| !link.is_ready);
+        }
+        // A client may send a whole pipeline before it reads, and would wait for the proxy forever.
+        let must_send_more = self.backlog > 0 || self.queue.is_empty() && self.input.bytes() > 0;
+        // A blocked client must be noticed when it leaves.
+        let is_blocked = self.queue.len() == 1 && self.queue[0].class.blocks();
+        must_send_more || (!is_short || is_blocked) && !self.input.is_backed_up()
+    }
+
+    pub fn set_backlog(&mut self, socket: SocketId, bytes: usize) {
+        match &mut self.link {
+            _ if socket == self.client => self.backlog = bytes,
+            Some(link) if link.wire.socket == socket => link.backlog = bytes,
+            _ => {}
+        }
+    }
+
+    pub fn receive(&mut self, shared: &mut Shared, socket: SocketId, bytes: &[u8]) {
+        if socket != self.client {
+            self.receive_from_node(shared, socket, bytes);
+        } else if self.phase == Phase::Open {
+            self.receive_from_client(shared, bytes);
+        }
+    }
+
+    pub fn end_input(&mut self) {
+        self.input.is_ended = true;
+    }
+
+    pub fn lose_socket(&mut self, shared: &mut Shared, socket: SocketId) {
+        if socket == self.client {
+            self.close(shared);
+        } else if self.link.as_ref().is_some_and(|link| link.wire.socket == socket) {
+            self.lose_link(shared, true);
+        }
+    }
+
+    /// Does whatever has become possible or due, and hands the output to the driver.
+    pub fn advance(&mut self, shared: &mut Shared) {
+        if self.phase != Phase::Over {
+            self.decode_more(shared);
+            self.supervise(shared);
+            self.send_requests(shared);
+            self.return_session(shared);
+            self.answer_last(shared);
+            self.connect(shared);
+        }
+        shared.io.flush(self.client, &mut self.output);
+        if let Some(link) = &mut self.link {
+            link.wire.flush(&mut shared.io);
+        }
+    }
+
+    /// Closes the connection once nothing precedes its `QUIT`, protocol error or end of input.
+    fn answer_last(&mut self, shared: &mut Shared) {
+        if self.queue.front().is_some_and(|request| request.own_class == Class::Last) {
+            self.deliver(b"", Default::default());
+            self.close(shared);
+        } else if self.queue.is_empty() && self.input.is_ended {
+            self.close(shared);
+        }
+    }
+
+    pub fn close_if_idle(&mut self, shared: &mut Shared) {
+        match self.queue.front() {
+            None => self.close(shared),
+            // The node cancels it, and delivers an element that it has already popped.
+            Some(request) if request.class.blocks() => self.end_input(),
+            Some(_) => {}
+        }
+    }
+
+    /// Closes a connection for which the proxy cannot keep its promise.
+    pub fn give_up(&mut self, shared: &mut Shared, cause: &str) {
+        if self.phase == Phase::Open {
+            shared.counters.closed += 1;
+            shared.io.log(log::Level::Warn, format!("closing a client's connection: {cause}"));
+        }
+        self.close(shared);
+    }
+
+    /// Closes the client's socket. Nothing is sent for it any more, except to cancel a blocking pop:
+    /// a node that the proxy cannot reach might otherwise pop an element for nobody.
+    fn close(&mut self, shared: &mut Shared) {
+        if self.phase == Phase::Open {
+            shared.io.flush(self.client, &mut self.output);
+            shared.io.effects.push(Effect::Close(self.client));
+        }
+        self.drop_link(shared);
+        let pop = self.queue.pop_front().filter(|it| it.class == Class::Pop && it.is_in_doubt);
+        self.phase = match (self.phase, pop) {
+            (Phase::Open, Some(pop)) if failover::settles_for_closed_client() => {
+                self.setup.keep_only_login();
+                (self.input, self.backlog, self.retries) = Default::default();
+                (self.queue_bytes, self.writes, self.numbered) = (pop.command.cost(), 1, 1);
+                self.queue = [pop].into();
+                Phase::Settling(shared.now.after(limits::PROXY_SETTLE_TIMEOUT))
+            }
+            _ => Phase::Over,
+        };
+    }
+}

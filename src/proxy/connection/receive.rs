@@ -1,0 +1,346 @@
+//! Decides what each reply from a node means, and delivers the ones that are results.
+//!
+//! | reply to a numbered command | its only copy | an earlier copy is in doubt |
+//! |---|---|---|
+//! | a value, or an error that the session has counted | deliver | deliver |
+//! | the node cannot serve (`LOADING`, `INDOUBT`) | fail over | fail over |
+//! | a refusal (`OOM`, `NOPERM`) | deliver; later commands get new numbers | ask the log |
+//! | `SESSIONGAP` | renumber in another session | renumber in another session |
+//! | the session has been evicted | renumber in another session | `INDOUBT` |
+//! | the reply is no longer cached | | `INDOUBT` |
+//!
+//! A refusal reveals nothing about earlier copies, because the node has not consulted the session.
+//! To ask the log, the proxy sends `PROXY SETTLE` with the refusal under the same number. It gets
+//! the cached reply if a copy has run. Otherwise the refusal becomes the number's reply.
+//!
+//! Renumbering is safe because a session runs its numbers in order. If the oldest has not run,
+//! neither has any later one.
+
+use super::send::is_unnumbered_read;
+use super::{Connection, Expected, Link, Phase, Shared};
+use crate::limits;
+use crate::proto::proxy::{Cursor, Note};
+use crate::proxy::answer::{Answer, error, integer, is_nil};
+use crate::proxy::io::SocketId;
+use crate::proxy::pool::Session;
+use crate::proxy::request::{Class, Command};
+use crate::proxy::wire::Incoming;
+use crate::testing::bugs::{Mutation, is_on};
+use crate::types::{Lineage, SessionId};
+
+const UNSETTLED: &[u8] = b"-INDOUBT the node failed, and the cluster cannot tell any more whether the command was executed\r\n";
+
+impl Connection {
+    pub(super) fn receive_from_node(
+        &mut self,
+        shared: &mut Shared,
+        socket: SocketId,
+        mut bytes: &[u8],
+    ) {
+        while let Some(link) = self.link.as_mut().filter(|link| link.wire.socket == socket) {
+            let (is_push, payload) = match link.wire.receive(&mut bytes) {
+                Ok(None) => return,
+                Ok(Some(Incoming::Push(payload))) => (true, payload),
+                Ok(Some(Incoming::Reply(payload))) => (false, payload),
+                Err(_) => return self.lose_link(shared, false),
+            };
+            let expected = if is_push { None } else { link.expected.pop_front() };
+            match (Note::split(&payload), expected) {
+                (Some((note, push)), None) if is_push => self.handle_push(shared, note, push),
+                (Some((note, reply)), Some(expected)) => {
+                    self.handle_reply(shared, expected, note, reply)
+                }
+                _ => return self.lose_link(shared, false),
+            }
+        }
+    }
+
+    fn link(&mut self) -> &mut Link {
+        self.link.as_mut().expect("a message has just arrived on it")
+    }
+
+    fn handle_push(&mut self, shared: &mut Shared, note: Option<Note<'_>>, push: &[u8]) {
+        let (is_ready, is_blocked) = (self.link().is_ready, self.link().sent > 0);
+        match note {
+            // `PROXY RESUME` has not moved the subscriptions back yet, and will repeat these.
+            Some(Note::Delivered { .. })
+                if !is_ready && !is_on(Mutation::ProxyForwardsEarlyMessages) =>
+            {
+                return;
+            }
+            Some(Note::Delivered { is_sharded, cursor }) => {
+                self.setup.listening.messages_delivered(is_sharded, cursor)
+            }
+            Some(Note::Watched(revision)) if is_ready => {
+                self.setup.listening.changes_delivered(revision)
+            }
+            Some(Note::Rewritten(args)) if is_blocked && !is_on(Mutation::ProxyForgetsStreamId) => {
+                let old = std::mem::replace(&mut self.queue[0].command, Command::new(args.iter()));
+                self.queue_bytes = self.queue_bytes + self.queue[0].command.cost() - old.cost();
+            }
+            // The node still answers a client that has killed itself.
+            Some(Note::Killed) if is_blocked && self.queue[0].name() == "client|kill" => {
+                self.setup.forbid_resuming("it was killed");
+            }
+            Some(Note::Killed) => return self.close(shared),
+            Some(_) => {}
+            None => self.setup.listening.pushed(push),
+        }
+        self.output.extend_from_slice(push);
+    }
+
+    fn handle_reply(
+        &mut self,
+        shared: &mut Shared,
+        expected: Expected,
+        note: Option<Note<'_>>,
+        reply: &[u8],
+    ) {
+        let answer = Answer::of(reply);
+        match (expected, answer) {
+            (Expected::Request, _) => {
+                let start = if let Some(Note::Subscribed(start)) = note {
+                    start
+                } else {
+                    Cursor::default()
+                };
+                return self.handle_answer(shared, answer, reply, start);
+            }
+            (Expected::Ignored, _) => {}
+            (Expected::Discarded, _) => {
+                self.link().awaited -= 1;
+                // That copy may still reach the log, so its number must stay out of reach.
+                if answer == (Answer::Unavailable { is_in_doubt: true }) && self.numbered == 0 {
+                    self.session = None;
+                }
+            }
+            (_, Answer::Unavailable { .. }) => return self.lose_link(shared, false),
+            (Expected::Session, _) => {
+                self.link().awaited -= 1;
+                let sent = self.link().sent;
+                match integer(reply) {
+                    Some(id) => self.session = Some(Session::new(SessionId(id as u64))),
+                    // A user who may not write has no sessions. The node will say so itself.
+                    None => {
+                        self.queue.range_mut(sent..).take(1).for_each(|it| it.lacks_session = true)
+                    }
+                }
+            }
+            (Expected::Attach, _) => {
+                if integer(reply).map(|it| Lineage(it.cast_unsigned())) != shared.cluster.lineage()
+                {
+                    return self.lose_link(shared, false);
+                }
+            }
+            (Expected::Setup | Expected::Resume, Answer::Refused(text))
+                if !is_on(Mutation::ProxyIgnoresFailedLogin) =>
+            {
+                return self.fail_setup(shared, text);
+            }
+            (Expected::Setup | Expected::Resume | Expected::Queued, _) => {}
+        }
+        if !self.link().is_ready && self.link().expected.is_empty() {
+            self.finish_setup(shared);
+        }
+    }
+
+    /// Handles the reply to the oldest command.
+    fn handle_answer(
+        &mut self,
+        shared: &mut Shared,
+        answer: Answer<'_>,
+        reply: &[u8],
+        start: Cursor,
+    ) {
+        let (request, link) = (&mut self.queue[0], self.link.as_mut().expect("it has replied"));
+        let (class, was_in_doubt) = (request.class, request.is_in_doubt);
+        link.sent -= 1;
+        link.unnumbered_reads -= usize::from(is_unnumbered_read(request));
+        if let Answer::Refused(text) = answer {
+            // Without the permission for EXEC, the node's transaction stays open.
+            link.is_tainted |= request.name() == "exec" && text.starts_with(b"NO");
+        }
+        match answer {
+            Answer::Unavailable { is_in_doubt } if class != Class::Once => {
+                request.is_in_doubt |= is_in_doubt;
+                self.lose_link_after_head(shared);
+            }
+            Answer::Refused(_)
+                if request.name() == "multi" && self.setup.exec_class().is_none() =>
+            {
+                // The node has closed the link. It has run nothing after MULTI, unless an earlier
+                // node has.
+                if was_in_doubt && self.numbered > 0 {
+                    return self.give_up(shared, "MULTI was refused when it was sent again");
+                }
+                self.deliver(reply, start);
+                self.clear_numbers(true);
+                self.forget_sent();
+                self.lose_link(shared, false);
+            }
+            _ if request.number.is_none() => self.succeed(shared, reply, start),
+            Answer::Value if class == Class::Pop && is_nil(reply) => {
+                self.clear_numbers(false);
+                self.succeed(shared, reply, start);
+            }
+            Answer::Value => self.count_and_deliver(shared, reply),
+            // The number is used up, so the old node can no longer pop. It waits under the next.
+            Answer::Executed(_) if class == Class::Pop => {
+                self.count(0);
+                self.queue[0].is_in_doubt = false;
+                self.has_failed = false;
+                if self.phase != Phase::Open {
+                    self.return_session(shared);
+                    self.close(shared);
+                }
+            }
+            Answer::Executed(text) => self.count_and_deliver(shared, &error(text)),
+            Answer::Forgotten => {
+                shared.counters.in_doubt += 1;
+                self.count_and_deliver(shared, reply);
+            }
+            Answer::Refused(text)
+                if was_in_doubt
+                    && request.refusal.is_none()
+                    && class != Class::Pop
+                    && !is_on(Mutation::ProxyTrustsRefusal) =>
+            {
+                request.refusal = Some(text.into());
+                self.rewind(shared, 1, false);
+            }
+            Answer::Refused(_) | Answer::SessionOver
+                if was_in_doubt && !is_on(Mutation::ProxyTrustsRefusal) =>
+            {
+                shared.counters.in_doubt += 1;
+                self.session.iter_mut().for_each(|session| session.is_retired = true);
+                self.count_and_deliver(shared, UNSETTLED);
+            }
+            // A read is refused for memory only because it was in the log with writes.
+            Answer::Refused(text) if class != Class::Read || !is_growth_refusal(text) => {
+                self.succeed(shared, reply, start);
+                self.rewind(shared, 0, true);
+            }
+            Answer::Refused(_) => self.rewind(shared, 1, true),
+            Answer::Gap | Answer::SessionOver | Answer::Unavailable { .. } => {
+                self.session.iter_mut().for_each(|session| session.is_retired = true);
+                self.rewind(shared, 1, true);
+            }
+        }
+        if self.link.as_ref().is_some_and(|link| link.is_tainted)
+            && self.setup.exec_class().is_none()
+        {
+            self.lose_link(shared, false);
+        }
+    }
+
+    /// Records that the session has counted the oldest command.
+    fn count(&mut self, reply_bytes: usize) {
+        let session = self.session.as_mut().expect("a numbered command has a session");
+        let number = self.queue[0].number.take().expect("it has a number");
+        (session.awaited, self.numbered) = (number.next(), self.numbered - 1);
+        session.cached_bytes += reply_bytes;
+    }
+
+    fn count_and_deliver(&mut self, shared: &mut Shared, reply: &[u8]) {
+        self.count(reply.len());
+        self.has_written |= self.queue[0].class != Class::Read;
+        self.window = limits::PROXY_WINDOW.min(self.window + 1);
+        if self.phase != Phase::Open {
+            let text =
+                "a client left while a node failed, and the element that was popped for it is lost";
+            shared.io.log(log::Level::Warn, text.to_owned());
+        }
+        let is_cached = self.queue[0].is_in_doubt;
+        self.succeed(shared, reply, Cursor::default());
+        // The node tracks the keys from now on, but the cached reply may be older.
+        if is_cached && !is_on(Mutation::ProxyKeepsCachedRead) {
+            self.invalidate_cache();
+        }
+    }
+
+    /// Delivers a node's reply to the oldest command.
+    fn succeed(&mut self, shared: &mut Shared, reply: &[u8], start: Cursor) {
+        self.deliver(reply, start);
+        (self.has_failed, self.retries) = Default::default();
+        if self.phase != Phase::Open {
+            self.close(shared);
+        } else if self.link.as_ref().is_some_and(|link| link.is_half_closed) {
+            self.drop_link(shared);
+        }
+        if let Some(next) = self.queue.front_mut().filter(|next| next.own_class.blocks()) {
+            // As in Redis, its timeout starts when the commands before it have run.
+            next.since = shared.now;
+        }
+    }
+
+    /// Removes the oldest command, and passes its reply to the client.
+    pub(super) fn deliver(&mut self, reply: &[u8], start: Cursor) {
+        let mut request = self.queue.pop_front().expect("a command is answered");
+        self.queue_bytes -= request.command.cost();
+        self.writes -= usize::from(request.is_write());
+        self.numbered -= usize::from(request.number.is_some());
+        let own_reply = request.own_reply.take();
+        let reply = own_reply.as_deref().unwrap_or(reply);
+        if self.setup.record(request, reply, start) && self.phase == Phase::Open {
+            self.output.extend_from_slice(reply);
+        }
+        if self.queue.is_empty() && self.input.bytes() == 0 {
+            (self.has_written, self.window) = (false, limits::PROXY_WINDOW);
+            self.queue.shrink_to(4);
+        }
+    }
+
+    /// Discards the replies in flight, so that the queue is sent again from its start. The commands
+    /// in flight follow the first `skipped`. With `renumbers`, none in the queue can have run.
+    fn rewind(&mut self, shared: &mut Shared, skipped: usize, renumbers: bool) {
+        if !self.queue.is_empty() {
+            self.window = 1;
+        }
+        let Some(link) = &mut self.link else { return self.clear_numbers(false) };
+        let mut in_flight = self.queue.iter_mut().skip(skipped).take(link.sent);
+        // Any other command has changed the link, and only a new link undoes that.
+        let is_unchanged = in_flight.all(|request| {
+            request.is_in_doubt |= !renumbers;
+            matches!(request.class, Class::Free | Class::Read | Class::SlowRead | Class::Write)
+                && request.name() != "exec"
+        });
+        if !is_unchanged {
+            if renumbers {
+                self.clear_numbers(true);
+                self.forget_sent();
+            } else {
+                self.mark_in_doubt(skipped);
+            }
+            return self.lose_link(shared, false);
+        }
+        let discarded = link.expected.iter_mut().filter(|it| **it == Expected::Request);
+        discarded.for_each(|expected| *expected = Expected::Discarded);
+        link.awaited += link.sent;
+        link.exec_class = self.setup.exec_class();
+        self.forget_sent();
+        if renumbers {
+            self.clear_numbers(false);
+        }
+    }
+
+    /// Takes back all numbers, none of which has been used. If a copy may still be on its way to the
+    /// log, the session is dropped, so that its numbers stay out of that copy's reach.
+    pub(super) fn clear_numbers(&mut self, may_be_in_flight: bool) {
+        let mut is_reusable = !may_be_in_flight;
+        if self.numbered > 0 {
+            for request in self.queue.iter_mut().filter(|request| request.number.is_some()) {
+                is_reusable &= !request.is_in_doubt;
+                (request.number, request.is_in_doubt, request.refusal) = (None, false, None);
+            }
+        }
+        self.numbered = 0;
+        self.session.take_if(|it| {
+            (!is_reusable || it.is_retired) && !is_on(Mutation::ProxyReusesDoubtfulSession)
+        });
+        self.session.iter_mut().for_each(|session| session.next = session.awaited);
+    }
+}
+
+fn is_growth_refusal(text: &[u8]) -> bool {
+    text.starts_with(b"OOM ") || text.starts_with(b"MISCONF ")
+}

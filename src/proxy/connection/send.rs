@@ -1,0 +1,164 @@
+//! Decides which commands of the queue may be in flight together, and numbers them.
+//!
+//! Whatever is in flight may be sent again, and must then take effect in the same order. Numbers
+//! guarantee that among numbered commands. A read without a number could see a later write the
+//! second time: in `GET k`, `DEL k`, a repeated `GET` would return nil. A read is therefore numbered
+//! if a write is in the same queue. If it has already left without a number, the write waits for it.
+
+use super::{Connection, Expected, Link, Phase, Shared};
+use crate::limits;
+use crate::proto::frame::SessionMark;
+use crate::proxy::cluster::Usability;
+use crate::proxy::io::Effect;
+use crate::proxy::pool::Session;
+use crate::proxy::request::{Class, Request};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::types::Instant;
+
+/// The reply that uses up the number of a blocking pop which has taken nothing.
+const POP_CANCELLED: &[u8] = b"ERR the blocking command was cancelled";
+
+impl Connection {
+    pub(super) fn send_requests(&mut self, shared: &mut Shared) {
+        while self.send_next(shared).is_some() {}
+        // A client that has closed its side may never read an element, so none must be popped.
+        let is_blocked = self.queue.front().is_some_and(|request| request.class.blocks());
+        if let Some(link) = self.link.as_mut().filter(|link| link.sent > 0 && !link.is_half_closed)
+            && is_blocked
+            && self.input.is_ended
+        {
+            link.is_half_closed = true;
+            link.wire.flush(&mut shared.io);
+            shared.io.effects.push(Effect::CloseWrite(link.wire.socket));
+        }
+    }
+
+    /// Sends the first command that is not in flight. Returns `None` if there is none, or it must
+    /// wait.
+    fn send_next(&mut self, shared: &mut Shared) -> Option<()> {
+        let link =
+            self.link.as_mut().filter(|it| it.is_ready && it.awaited == 0 && !it.is_half_closed)?;
+        if link.sent > 0 && (link.sent >= self.window || self.queue[0].class.is_sent_alone()) {
+            return None;
+        }
+        let request = self.queue.get_mut(link.sent)?;
+        let (class, exec_class) = request.classify(link.exec_class, link.wire.is_newer);
+        if class == Class::Last || class.is_sent_alone() && link.sent > 0 {
+            return None;
+        }
+        let is_beside_write = self.numbered > 0 || self.writes > 0 && self.window > 1;
+        let needs_number = matches!(class, Class::Write | Class::Pop)
+            || request.number.is_some()
+            || class == Class::Read
+                && is_beside_write
+                && link.unnumbered_reads == 0
+                && !is_on(Mutation::ProxyRepeatsOvertakenRead);
+        if needs_number {
+            // Holding a write while its node cannot serve keeps it out of doubt.
+            let must_wait = link.unnumbered_reads > 0
+                && !is_on(Mutation::ProxyRepeatsOvertakenRead)
+                || shared.cluster.usability(link.node) != Usability::Usable;
+            if must_wait {
+                return None;
+            }
+            if request.number.is_none() {
+                self.session = self.session.take().or_else(|| shared.pool.take(self.setup.user()));
+                let Some(session) = &mut self.session else {
+                    link.wire.send_own(&[b"PROXY", b"OPEN"]);
+                    link.expected.push_back(Expected::Session);
+                    link.awaited += 1;
+                    return None;
+                };
+                if session.is_retired {
+                    return None;
+                }
+                if self.numbered == 0 && class != Class::Pop {
+                    // This command releases the session's earlier replies.
+                    session.cached_bytes = 0;
+                }
+                (request.number, session.next) = (Some(session.next), session.next.next());
+                self.numbered += 1;
+            }
+        }
+        shared.counters.resent += u64::from(request.is_in_doubt);
+        (request.class, link.exec_class) = (class, exec_class);
+        link.send(request, self.session.as_ref(), shared.now);
+        Some(())
+    }
+
+    /// Returns the session to the pool once no command has a number.
+    pub(super) fn return_session(&mut self, shared: &mut Shared) {
+        let is_draining = self.link.as_ref().is_some_and(|link| link.awaited > 0);
+        let Some(mut session) = self.session.take_if(|_| self.numbered == 0 && !is_draining) else {
+            return;
+        };
+        if session.is_retired && !is_on(Mutation::ProxyReusesDoubtfulSession) {
+            return self.send_requests(shared);
+        }
+        let link = self.link.as_mut().filter(|link| link.is_ready && !link.is_half_closed);
+        let is_blocked = self.queue.front().is_some_and(|request| request.class.blocks());
+        if let Some(link) =
+            link.filter(|_| session.cached_bytes >= limits::PROXY_RELEASE_BYTES && !is_blocked)
+        {
+            let [id, awaited] = [session.id.0, session.awaited.0].map(|it| it.to_string());
+            link.wire.send_own(&[b"PROXY", b"RELEASE", id.as_bytes(), awaited.as_bytes()]);
+            link.expected.push_back(Expected::Ignored);
+            session.cached_bytes = 0;
+        }
+        session.is_retired = false;
+        session.next = session.awaited;
+        shared.pool.put(self.setup.user(), session);
+    }
+
+    /// Whether the oldest command waits for a node that can serve writes.
+    pub(super) fn needs_majority(&self) -> bool {
+        let class = |request: &Request| request.classify(self.setup.exec_class(), false).0;
+        let writes =
+            |it: &Request| matches!(class(it), Class::Write | Class::Pop) || it.number.is_some();
+        self.phase != Phase::Open
+            || self.setup.expects_pushes()
+            || self.queue.front().is_some_and(writes)
+    }
+}
+
+impl Link {
+    fn send(&mut self, request: &Request, session: Option<&Session>, now: Instant) {
+        let mark = request.number.zip(session).map(|(number, session)| SessionMark {
+            session: session.id,
+            number,
+            awaited: session.awaited,
+        });
+        // A pop in doubt may have taken an element, or may still wait on its old node. Waiting again
+        // under the same number could time out without ever consulting the session.
+        let is_pop_in_doubt = request.class == Class::Pop && request.is_in_doubt;
+        let cancellation =
+            (is_pop_in_doubt && !is_on(Mutation::ProxySkipsSettling)).then_some(POP_CANCELLED);
+        if let Some(error) = cancellation.or(request.refusal.as_deref()) {
+            self.wire.send(mark, [&b"PROXY"[..], b"SETTLE", error].into_iter());
+        } else {
+            if request.class.blocks() {
+                self.shorten_wait(request, now);
+            }
+            self.wire.send(mark, request.command.args().iter());
+        }
+        self.expected.push_back(Expected::Request);
+        self.sent += 1;
+        self.unnumbered_reads += usize::from(is_unnumbered_read(request));
+    }
+
+    /// Tells the node how much of a blocking command's timeout has passed.
+    fn shorten_wait(&mut self, request: &Request, now: Instant) {
+        let waited = now.since(request.since);
+        let is_worth_it =
+            waited >= limits::PROXY_PROBE_INTERVAL_SHORT && !is_on(Mutation::ProxyRestartsTimeout);
+        if std::mem::replace(&mut self.has_shortened_wait, is_worth_it) || is_worth_it {
+            let waited_ms = if is_worth_it { waited.as_millis() } else { 0 };
+            self.wire.send_own(&[b"PROXY", b"WAITED", waited_ms.to_string().as_bytes()]);
+            self.expected.push_back(Expected::Ignored);
+        }
+    }
+}
+
+pub(super) fn is_unnumbered_read(request: &Request) -> bool {
+    matches!(request.class, Class::Read | Class::SlowRead) && request.number.is_none()
+}

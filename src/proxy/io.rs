@@ -1,0 +1,72 @@
+//! What the proxy asks its driver to do.
+
+/// Identifies a socket. An ID is not reused while events for its socket can still arrive.
+///
+/// The high bits are the socket's owner: a client connection or a node. The low bits count the
+/// owner's links, and are 0 for a client's own socket.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct SocketId(pub u64);
+
+const LINK_BITS: u32 = 16;
+const LINKS: u64 = (1 << LINK_BITS) - 1;
+
+impl SocketId {
+    /// Every ID is at least this, so a driver can use lower numbers for other things.
+    pub const FIRST: u64 = 1 << LINK_BITS;
+
+    pub(super) fn owner(self) -> u64 {
+        self.0 >> LINK_BITS
+    }
+
+    /// Whether a client has opened the socket.
+    pub fn is_client(self) -> bool {
+        self.0 & LINKS == 0
+    }
+
+    /// The ID of the owner's next link.
+    pub(super) fn next_link(self) -> SocketId {
+        SocketId(self.0 & !LINKS | ((self.0 & LINKS) % LINKS + 1))
+    }
+}
+
+/// An action for the driver.
+#[derive(Debug)]
+pub enum Effect {
+    /// Connect to a node. Output may follow at once. A failure is reported with `Proxy::lost`.
+    Connect(SocketId, String),
+    /// Append bytes to a socket's output.
+    Send(SocketId, Vec<u8>),
+    /// Close the sending side once the output has been written.
+    CloseWrite(SocketId),
+    /// Close a socket. A client first gets its remaining output.
+    Close(SocketId),
+    /// Log a line.
+    Log(log::Level, String),
+    /// Exit with this error.
+    Exit(String),
+}
+
+/// Collects effects and hands out socket IDs.
+#[derive(Default, Debug)]
+pub(super) struct Io {
+    pub effects: Vec<Effect>,
+    last_owner: u64,
+}
+
+impl Io {
+    pub fn new_owner(&mut self) -> SocketId {
+        self.last_owner += 1;
+        SocketId(self.last_owner << LINK_BITS)
+    }
+
+    /// Hands `output` to the driver, unless it is empty.
+    pub fn flush(&mut self, socket: SocketId, output: &mut Vec<u8>) {
+        if !output.is_empty() {
+            self.effects.push(Effect::Send(socket, std::mem::take(output)));
+        }
+    }
+
+    pub fn log(&mut self, level: log::Level, text: String) {
+        self.effects.push(Effect::Log(level, text));
+    }
+}

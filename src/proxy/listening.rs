@@ -1,0 +1,137 @@
+//! A connection's subscriptions and watches, and how far each has been delivered.
+//!
+//! Every push of messages comes with the cursor after it, and every event of a watch has its
+//! revision. A new link continues from there, so the client misses nothing and gets nothing twice.
+
+use std::collections::BTreeMap;
+
+use super::answer::{integer, values};
+use super::request::{Command, Request};
+use crate::proto::proxy::Cursor;
+use crate::proto::reply_decoder::Value;
+use crate::testing::bugs::{Mutation, is_on};
+use crate::types::Revision;
+
+const SUBSCRIBE: [&str; 3] = ["subscribe", "psubscribe", "ssubscribe"];
+const UNSUBSCRIBE: [&str; 3] = ["unsubscribe", "punsubscribe", "sunsubscribe"];
+const SHARDED: usize = 2;
+
+/// The most names in one repeated `SUBSCRIBE`.
+const NAMES: usize = 1024;
+
+#[derive(Default, Debug)]
+pub(super) struct Listening {
+    /// For each command in [`SUBSCRIBE`], its names and the cursor at which each started.
+    names: [BTreeMap<Vec<u8>, Cursor>; 3],
+    /// The client has all messages up to here. Shard channels have the second cursor.
+    delivered: [Cursor; 2],
+    /// Each watched prefix with its database, and the last revision that the client has got.
+    watches: BTreeMap<Vec<u8>, (u8, Revision)>,
+}
+
+impl Listening {
+    pub fn is_empty(&self) -> bool {
+        self.watches.is_empty() && self.names.iter().all(BTreeMap::is_empty)
+    }
+
+    /// Whether the client gets the invalidations of a connection that redirects them by client ID.
+    pub fn receives_invalidations(&self) -> bool {
+        self.names[0].contains_key(&b"__redis__:invalidate"[..])
+    }
+
+    /// Records a command that has succeeded. `start` is the cursor that came with its reply. Returns
+    /// `false` if the result cannot be repeated.
+    pub fn record(&mut self, request: &Request, reply: &[u8], start: Cursor, database: u8) -> bool {
+        let (name, operands) = (request.name(), request.command.args().skip(1));
+        if let Some(kind) = SUBSCRIBE.iter().position(|it| *it == name) {
+            operands.iter().for_each(|it| _ = self.names[kind].entry(it.to_vec()).or_insert(start));
+        } else if let Some(kind) = UNSUBSCRIBE.iter().position(|it| *it == name) {
+            operands.iter().for_each(|it| _ = self.names[kind].remove(it));
+            if operands.is_empty() {
+                self.names[kind].clear();
+            }
+        } else if name == "kwatch" {
+            let prefix = operands.get(0).unwrap_or_default().to_vec();
+            let revision = Revision(integer(reply).unwrap_or_default() as u64);
+            // An event does not name its database, so two watches of one prefix are ambiguous.
+            let before = self.watches.insert(prefix, (database, revision));
+            return before.is_none_or(|(other, _)| other == database);
+        } else if name == "kunwatch" {
+            let is_named = |prefix: &[u8]| operands.iter().any(|it| it == prefix);
+            self.watches.retain(|prefix, (own, _)| {
+                !operands.is_empty() && !(*own == database && is_named(prefix))
+            });
+        }
+        true
+    }
+
+    pub fn messages_delivered(&mut self, is_sharded: bool, cursor: Cursor) {
+        let delivered = &mut self.delivered[usize::from(is_sharded)];
+        *delivered = cursor.max(*delivered);
+    }
+
+    pub fn changes_delivered(&mut self, revision: Revision) {
+        self.watches.values_mut().for_each(|(_, last)| *last = revision.max(*last));
+    }
+
+    /// Records the events of watches among the pushes in `payload`.
+    pub fn pushed(&mut self, payload: &[u8]) {
+        if self.watches.is_empty() || is_on(Mutation::ProxyRepeatsEvents) {
+            return;
+        }
+        for value in values(payload) {
+            let (Value::Push(parts) | Value::Array(parts)) = value else { continue };
+            let [
+                Value::Bulk(label),
+                Value::Bulk(prefix),
+                Value::Bulk(event),
+                Value::Integer(revision),
+                ..,
+            ] = &parts[..]
+            else {
+                continue;
+            };
+            match self.watches.get_mut(prefix).filter(|_| label == b"kwatch") {
+                Some(_) if event == b"compacted" => _ = self.watches.remove(prefix),
+                Some((_, last)) => *last = Revision(*revision as u64).max(*last),
+                None => {}
+            }
+        }
+    }
+
+    /// The commands that repeat the watches and subscriptions on a link in `database`.
+    pub fn replay(&self, database: u8, commands: &mut Vec<Command>) {
+        let select = |database: u8| Command::new([b"SELECT", database.to_string().as_bytes()]);
+        for (prefix, (own, revision)) in &self.watches {
+            commands.extend((*own != database).then(|| select(*own)));
+            commands.push(Command::new([
+                b"KWATCH",
+                &prefix[..],
+                b"FROM",
+                revision.to_string().as_bytes(),
+            ]));
+            commands.extend((*own != database).then(|| select(database)));
+        }
+        for (command, names) in SUBSCRIBE.iter().zip(&self.names) {
+            let names: Vec<&[u8]> = names.keys().map(|name| &name[..]).collect();
+            let subscribe = |names: &[&[u8]]| {
+                Command::new([command.as_bytes()].into_iter().chain(names.iter().copied()))
+            };
+            commands.extend(names.chunks(NAMES).map(subscribe));
+        }
+    }
+
+    /// The `PROXY RESUME` that follows [`Listening::replay`].
+    pub fn resume(&self, has_lost_watch: bool) -> Command {
+        let mut args =
+            vec![b"PROXY".to_vec(), b"RESUME".to_vec(), vec![b'0' + u8::from(has_lost_watch)]];
+        args.extend(self.delivered.map(|cursor| cursor.encode().to_vec()));
+        for (kind, names) in self.names.iter().enumerate() {
+            let delivered = self.delivered[usize::from(kind == SHARDED)];
+            for (name, start) in names.iter().filter(|(_, start)| **start > delivered) {
+                args.extend([SUBSCRIBE[kind].into(), name.clone(), start.encode().to_vec()]);
+            }
+        }
+        Command::new(args.iter().map(|arg| &arg[..]))
+    }
+}

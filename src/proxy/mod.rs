@@ -1,0 +1,324 @@
+//! The proxy's decisions, without I/O: it gives each client a connection that outlasts any node.
+//!
+//! A stock Redis client cannot tell whether a write ran when its connection breaks. The proxy runs
+//! on the client's host, where connections do not break, and uses sessions for the part that
+//! crosses the network:
+//!
+//! ```text
+//! application --RESP, loopback--> proxy --frames, sessions--> any node
+//! ```
+//!
+//! Each client connection has one *link* to a node. The node does all the work: permissions,
+//! transactions, blocking and RESP3. The proxy numbers the writes, keeps each command until it is
+//! answered, and remembers what has set the connection up. When a link fails, it opens another,
+//! repeats the set-up, and sends the unanswered commands again in order. A write keeps its number,
+//! so the cluster runs it once and repeats its reply. For example:
+//!
+//! | the client sends | node 1 gets | node 2 gets, after node 1 has died |
+//! |---|---|---|
+//! | `SELECT 3` | `PROXY ATTACH`, `SELECT 3` | `PROXY ATTACH`, `SELECT 3`, `PROXY RESUME` |
+//! | `INCR n` | `INCR n` as number 7 of session 5 | `INCR n` as number 7 of session 5 |
+//!
+//! A driver owns the sockets and the clock. It reports what happens to each socket, calls
+//! [`Proxy::tick`] after it has read all of them, and executes the [`Effect`]s.
+//!
+//! | file | job |
+//! |---|---|
+//! | `io`, `wire` | The effects; the framed protocol towards a node. |
+//! | `node`, `cluster` | One node's health; the members, their lineage and the choice among them. |
+//! | `pool` | The sessions that no connection is using. |
+//! | `request`, `answer` | Classify commands and replies. |
+//! | `setup`, `listening` | What a new link must repeat: settings, subscriptions and watches. |
+//! | `connection` | One client: what may be sent, what each reply means, and failover. |
+
+mod answer;
+mod cluster;
+mod connection;
+mod io;
+mod listening;
+mod node;
+mod pool;
+mod request;
+mod setup;
+mod wire;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cluster::Cluster;
+use connection::{Connection, Shared};
+pub use io::{Effect, SocketId};
+pub use node::NodeReport;
+
+use crate::limits;
+use crate::types::Instant;
+
+/// What the operator chooses.
+#[derive(Clone)]
+pub struct Settings {
+    /// The client addresses of some members. The others are discovered.
+    pub nodes: Vec<String>,
+    /// The user name and password for discovering members. They are never used for a client.
+    pub login: Option<[Vec<u8>; 2]>,
+    /// How long a command is held while no node can serve it.
+    pub timeout: Duration,
+    /// How long a node may be silent before its clients move to another.
+    pub node_timeout: Duration,
+    /// The most that the buffers of all connections may hold.
+    pub max_buffer_bytes: usize,
+}
+
+impl Settings {
+    /// The defaults. The timeout is below the 5 s after which common libraries resend.
+    pub fn new(nodes: Vec<String>) -> Settings {
+        Settings {
+            nodes,
+            login: None,
+            timeout: Duration::from_secs(4),
+            node_timeout: Duration::from_millis(250),
+            max_buffer_bytes: limits::PROXY_BUFFERS_BYTES_MAX,
+        }
+    }
+}
+
+/// What has happened since the proxy started.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Counters {
+    /// Accepted client connections.
+    pub connections: u64,
+    /// Commands received.
+    pub commands: u64,
+    /// Connections that have continued on a new link.
+    pub failovers: u64,
+    /// Commands that were sent again after a failure.
+    pub resent: u64,
+    /// Commands that were answered `LOADING`, because no node could serve them in time.
+    pub timeouts: u64,
+    /// Commands that were answered `INDOUBT`.
+    pub in_doubt: u64,
+    /// Connections that the proxy has closed, because it could not keep its promise for them.
+    pub closed: u64,
+}
+
+/// The proxy's state, for its health check and metrics.
+#[derive(Debug)]
+pub struct Report {
+    /// The totals.
+    pub counters: Counters,
+    /// Open client connections.
+    pub clients: usize,
+    /// Bytes in the buffers of all connections.
+    pub buffer_bytes: usize,
+    /// Sessions that no connection is using.
+    pub idle_sessions: usize,
+    /// Every known node.
+    pub nodes: Vec<NodeReport>,
+}
+
+/// A connection, and what [`Proxy`] has recorded about it.
+struct Entry {
+    connection: Connection,
+    timer: Instant,
+    bytes: usize,
+    transient_bytes: usize,
+    is_listening: bool,
+}
+
+/// All client connections, and the cluster that serves them.
+pub struct Proxy {
+    shared: Shared,
+    connections: BTreeMap<u64, Box<Entry>>,
+    timers: BTreeSet<(Instant, u64)>,
+    buffer_bytes: usize,
+    transient_bytes: usize,
+    /// The connections with subscriptions or watches.
+    listeners: usize,
+}
+
+impl Proxy {
+    /// A proxy that starts to look for its nodes at the first tick.
+    pub fn new(settings: Settings) -> Proxy {
+        let mut io = io::Io::default();
+        let cluster = Cluster::new(&settings.nodes, &mut io);
+        let (pool, counters) = Default::default();
+        Proxy {
+            shared: Shared { settings, io, cluster, pool, counters, now: Instant::ZERO },
+            connections: BTreeMap::new(),
+            timers: BTreeSet::new(),
+            buffer_bytes: 0,
+            transient_bytes: 0,
+            listeners: 0,
+        }
+    }
+
+    /// A client has connected. Returns the ID of its socket.
+    pub fn accept(&mut self) -> SocketId {
+        let socket = self.shared.io.new_owner();
+        let connection = Connection::new(socket);
+        let entry = Entry {
+            connection,
+            timer: Instant::NEVER,
+            bytes: 0,
+            transient_bytes: 0,
+            is_listening: false,
+        };
+        self.connections.insert(socket.owner(), Box::new(entry));
+        self.shared.counters.connections += 1;
+        socket
+    }
+
+    /// Bytes have arrived on a socket.
+    pub fn receive(&mut self, now: Instant, socket: SocketId, bytes: &[u8]) {
+        self.shared.now = now;
+        if !self.update(socket.owner(), |it, shared| it.receive(shared, socket, bytes)) {
+            let Shared { settings, io, cluster, .. } = &mut self.shared;
+            cluster.receive(settings, io, now, socket, bytes);
+            self.follow_cluster();
+        }
+        self.enforce_buffer_limit();
+    }
+
+    /// The other side has closed its sending side of a socket. A client may still read replies.
+    pub fn ended(&mut self, now: Instant, socket: SocketId) {
+        self.shared.now = now;
+        match socket.is_client() {
+            true => _ = self.update(socket.owner(), |it, _| it.end_input()),
+            false => self.lost(now, socket, "the node closed the connection"),
+        }
+    }
+
+    /// A socket has failed, or could not be connected. The proxy will ask for it to be closed.
+    pub fn lost(&mut self, now: Instant, socket: SocketId, cause: &str) {
+        self.shared.now = now;
+        if !self.update(socket.owner(), |it, shared| it.lose_socket(shared, socket)) {
+            self.shared.cluster.lost(&mut self.shared.io, now, socket, cause);
+            self.follow_cluster();
+        }
+    }
+
+    /// Records how much of a socket's output the kernel has not accepted yet.
+    pub fn set_backlog(&mut self, now: Instant, socket: SocketId, bytes: usize) {
+        self.shared.now = now;
+        self.update(socket.owner(), |it, _| it.set_backlog(socket, bytes));
+    }
+
+    /// Whether the driver should read from a socket now.
+    pub fn wants_input(&self, socket: SocketId) -> bool {
+        let is_short = self.transient_bytes > limits::PROXY_BUFFERS_BYTES;
+        let entry = self.connections.get(&socket.owner());
+        entry.is_none_or(|entry| entry.connection.wants_input(socket, is_short))
+    }
+
+    /// Handles the timers that are due. All input that had arrived by `read_at` has been passed in.
+    /// A node's silence is measured up to then, or a stall of this process would count against it.
+    pub fn tick(&mut self, read_at: Instant, now: Instant) {
+        self.shared.now = now;
+        let Shared { settings, io, cluster, .. } = &mut self.shared;
+        cluster.tick(settings, io, (read_at, now), self.listeners > 0);
+        self.follow_cluster();
+        let due: Vec<_> = self.timers.range(..=(now, u64::MAX)).map(|(_, id)| *id).collect();
+        for id in due {
+            self.update(id, |_, _| {});
+        }
+    }
+
+    /// When [`Proxy::tick`] must be called next.
+    pub fn deadline(&self) -> Instant {
+        let first = self.timers.first().map_or(Instant::NEVER, |(time, _)| *time);
+        first.min(self.shared.cluster.deadline(&self.shared.settings))
+    }
+
+    /// Moves the effects so far to `effects`, which must be empty.
+    pub fn take_effects(&mut self, effects: &mut Vec<Effect>) {
+        assert!(effects.is_empty(), "effects are executed in order");
+        std::mem::swap(&mut self.shared.io.effects, effects);
+    }
+
+    /// Whether a node can serve writes.
+    pub fn is_ready(&self) -> bool {
+        self.shared.cluster.usable_count() > 0
+    }
+
+    /// The number of client connections.
+    pub fn clients(&self) -> usize {
+        self.connections.len()
+    }
+
+    /// Closes each connection that has no unanswered command except a blocked one. A driver that
+    /// stops calls this until [`Proxy::clients`] is 0.
+    pub fn close_idle(&mut self, now: Instant) {
+        self.shared.now = now;
+        self.update_all(|connection, shared| connection.close_if_idle(shared));
+    }
+
+    /// The current figures.
+    pub fn report(&self) -> Report {
+        Report {
+            counters: self.shared.counters,
+            clients: self.clients(),
+            buffer_bytes: self.buffer_bytes,
+            idle_sessions: self.shared.pool.len(),
+            nodes: self.shared.cluster.report(),
+        }
+    }
+
+    /// Applies an event to a connection and lets it proceed. Returns whether it exists.
+    fn update(&mut self, id: u64, event: impl FnOnce(&mut Connection, &mut Shared)) -> bool {
+        let Some(entry) = self.connections.get_mut(&id) else { return false };
+        let (connection, shared) = (&mut entry.connection, &mut self.shared);
+        event(connection, shared);
+        connection.advance(shared);
+        let is_over = connection.is_over();
+        let (timer, bytes, is_listening) = match is_over {
+            true => (Instant::NEVER, 0, false),
+            false => (connection.deadline(shared), connection.bytes(), connection.is_listening()),
+        };
+        if timer != entry.timer {
+            self.timers.remove(&(entry.timer, id));
+            self.timers.extend((timer != Instant::NEVER).then_some((timer, id)));
+        }
+        self.buffer_bytes = self.buffer_bytes + bytes - entry.bytes;
+        let transient_bytes = if is_over { 0 } else { connection.transient_bytes() };
+        self.transient_bytes += transient_bytes;
+        self.transient_bytes -= std::mem::replace(&mut entry.transient_bytes, transient_bytes);
+        self.listeners =
+            self.listeners + usize::from(is_listening) - usize::from(entry.is_listening);
+        (entry.timer, entry.bytes, entry.is_listening) = (timer, bytes, is_listening);
+        if is_over {
+            self.connections.remove(&id);
+        }
+        true
+    }
+
+    fn update_all(&mut self, event: impl Fn(&mut Connection, &mut Shared)) {
+        for id in self.connections.keys().copied().collect::<Vec<_>>() {
+            self.update(id, &event);
+        }
+    }
+
+    /// Lets every connection react if a node's condition, or the cluster's lineage, has changed.
+    fn follow_cluster(&mut self) {
+        match self.shared.cluster.take_change() {
+            cluster::Change::None => {}
+            cluster::Change::Nodes => self.update_all(|_, _| {}),
+            cluster::Change::Lineage => {
+                self.shared.pool.clear();
+                self.update_all(|connection, shared| connection.change_cluster(shared));
+            }
+        }
+    }
+
+    fn enforce_buffer_limit(&mut self) {
+        while self.buffer_bytes > self.shared.settings.max_buffer_bytes {
+            let largest = self.connections.iter().max_by_key(|(_, entry)| entry.bytes);
+            let id = *largest.expect("the bytes belong to connections").0;
+            let cause =
+                "all connections together hold more than --max-buffer, and it holds the most";
+            self.update(id, |connection, shared| connection.give_up(shared, cause));
+            if self.connections.contains_key(&id) {
+                // It stays until its blocking pop has been cancelled.
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,293 @@
+//! A client's command, and how it may be sent and resent.
+
+use crate::kv::commands::collections::blocking::with_wait;
+use crate::kv::commands::server::clients::{ReplyMode, reply_mode};
+use crate::kv::dispatch::{Flags, Group, Spec, Trait};
+use crate::kv::table::TABLE;
+use crate::limits;
+use crate::proto::args::{Args, push_arg};
+use crate::types::{Instant, RequestSeq};
+
+/// A command that owns its arguments.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Command {
+    pub count: u32,
+    pub bytes: Vec<u8>,
+}
+
+impl Command {
+    pub fn new<'a>(args: impl IntoIterator<Item = &'a [u8]>) -> Command {
+        let mut bytes = Vec::new();
+        let count = args.into_iter().map(|arg| push_arg(&mut bytes, arg)).count() as u32;
+        Command { count, bytes }
+    }
+
+    /// A command that every node refuses. Like any refusal, that aborts an open transaction.
+    pub fn invalid() -> Command {
+        Command::new([&b"PROXY"[..]])
+    }
+
+    pub fn args(&self) -> Args<'_> {
+        Args::new(self.count, &self.bytes)
+    }
+
+    pub fn cost(&self) -> usize {
+        self.bytes.len() + limits::PROXY_COMMAND_COST
+    }
+}
+
+/// How a command is sent, and what happens to it if its link fails.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Class {
+    /// It changes nothing and reads no data, like `PING`. It is simply sent again.
+    Free,
+    /// It changes only its link, like `SELECT` or a command that is queued after `MULTI`. A new link
+    /// starts from the state before it.
+    Stateful,
+    /// It reads data. If a write may follow before its reply, it is numbered too, so that a second
+    /// copy returns the first one's reply and cannot see that write.
+    Read,
+    /// A read that is too slow for the log, like `KEYS`. Later writes wait for its reply instead.
+    SlowRead,
+    /// It is numbered, and keeps its number when it is sent again.
+    Write,
+    /// A blocking write, like `BLPOP`. It is numbered and sent alone.
+    Pop,
+    /// It blocks but takes nothing, like `XREAD BLOCK` or `WAIT`. It is sent alone.
+    Wait,
+    /// What follows depends on its result, as with `AUTH`. It is sent alone, and can be repeated.
+    Alone,
+    /// It is neither repeatable nor numbered, like `CONFIG SET`. It is sent alone. If its link
+    /// fails, the client's connection is closed.
+    Once,
+    /// The proxy answers it and then closes the connection.
+    Last,
+}
+
+impl Class {
+    pub fn is_sent_alone(self) -> bool {
+        self >= Class::Pop
+    }
+
+    pub fn blocks(self) -> bool {
+        matches!(self, Class::Pop | Class::Wait)
+    }
+}
+
+/// The commands that change their connection and may be pipelined. `setup.rs` records them.
+const STATEFUL: [&str; 22] = [
+    "select",
+    "readonly",
+    "readwrite",
+    "client|readmode",
+    "client|setname",
+    "client|setinfo",
+    "client|no-evict",
+    "client|no-touch",
+    "client|tracking",
+    "client|caching",
+    "client|reply",
+    "multi",
+    "watch",
+    "unwatch",
+    "subscribe",
+    "psubscribe",
+    "ssubscribe",
+    "unsubscribe",
+    "punsubscribe",
+    "sunsubscribe",
+    "kwatch",
+    "kunwatch",
+];
+
+/// Administrative commands that only report something.
+const REPORTS: [&str; 6] =
+    ["config|get", "client|list", "role", "lastsave", "slowlog|get", "slowlog|len"];
+
+fn classify(spec: &Spec, args: Args<'_>) -> Class {
+    let blocks = spec.flags.contains(Flags::BLOCKING) && with_wait(spec, args, |_| ()).is_some();
+    match spec.name {
+        _ if spec.is_write() => {
+            if blocks {
+                Class::Pop
+            } else {
+                Class::Write
+            }
+        }
+        _ if blocks || spec.has(Trait::Waits) => Class::Wait,
+        _ if spec.has(Trait::ListsKeys) => Class::SlowRead,
+        _ if spec.is_data() => Class::Read,
+        "quit" => Class::Last,
+        "auth" | "hello" | "reset" | "discard" => Class::Alone,
+        "session|do" | "script|kill" | "function|kill" | "monitor" => Class::Once,
+        name if STATEFUL.contains(&name) => Class::Stateful,
+        name if REPORTS.contains(&name) => Class::Free,
+        _ if spec.flags.contains(Flags::ADMIN) || spec.group == Group::Raft => Class::Once,
+        _ => Class::Free,
+    }
+}
+
+/// A command that has not been answered yet.
+#[derive(Debug)]
+pub(super) struct Request {
+    pub command: Command,
+    /// `None` if the command is unknown or its arguments are invalid.
+    pub spec: Option<&'static Spec>,
+    /// Its class outside a transaction.
+    pub own_class: Class,
+    /// Its class when it was last sent.
+    pub class: Class,
+    /// The reply that the client gets in place of the node's.
+    pub own_reply: Option<Box<[u8]>>,
+    /// What `CLIENT REPLY` asks for. The proxy suppresses replies itself, so the node gets `ON`.
+    pub reply_mode: Option<ReplyMode>,
+    pub number: Option<RequestSeq>,
+    /// A copy was sent whose fate is unknown. While this is set, `number` does not change.
+    pub is_in_doubt: bool,
+    /// The refusal of a copy in doubt. The log is asked next whether an earlier copy has run.
+    pub refusal: Option<Box<[u8]>>,
+    /// The cluster has refused to open a session for it.
+    pub lacks_session: bool,
+    /// When it arrived. For a blocking command, when its timeout started.
+    pub since: Instant,
+}
+
+impl Request {
+    pub fn new(command: Command, now: Instant) -> Request {
+        let args = command.args();
+        if args.get(0).is_some_and(|name| name.eq_ignore_ascii_case(b"proxy")) {
+            return Request::refused(
+                b"-ERR only the proxy itself can send PROXY commands\r\n",
+                now,
+            );
+        }
+        let spec = TABLE.resolve(args).ok();
+        let class = spec.map_or(Class::Free, |spec| classify(spec, args));
+        let reply_mode =
+            spec.filter(|it| it.name == "client|reply").and_then(|_| reply_mode(args).ok());
+        let command = match reply_mode {
+            Some(_) => Command::new([&b"CLIENT"[..], b"REPLY", b"ON"]),
+            None => command,
+        };
+        let own_reply = (class == Class::Last).then(|| b"+OK\r\n"[..].into());
+        Request { spec, reply_mode, own_reply, ..Request::of_class(command, class, now) }
+    }
+
+    /// A command that the proxy refuses with `reply`.
+    pub fn refused(reply: &[u8], now: Instant) -> Request {
+        let own_reply = Some(reply.into());
+        Request { own_reply, ..Request::of_class(Command::invalid(), Class::Free, now) }
+    }
+
+    /// A protocol error, after which the connection is closed.
+    pub fn fatal(reply: &[u8], now: Instant) -> Request {
+        Request { own_class: Class::Last, ..Request::refused(reply, now) }
+    }
+
+    fn of_class(command: Command, class: Class, since: Instant) -> Request {
+        Request {
+            command,
+            spec: None,
+            own_class: class,
+            class,
+            own_reply: None,
+            reply_mode: None,
+            number: None,
+            is_in_doubt: false,
+            refusal: None,
+            lacks_session: false,
+            since,
+        }
+    }
+
+    /// The command's name as in `client|setname`, or empty if it is invalid.
+    pub fn name(&self) -> &'static str {
+        self.spec.map_or("", |spec| spec.name)
+    }
+
+    pub fn is_write(&self) -> bool {
+        matches!(self.own_class, Class::Write | Class::Pop)
+    }
+
+    /// Whether it ends an open transaction. As in Redis, an `EXEC` with arguments does too.
+    pub fn ends_transaction(&self) -> bool {
+        let is_exec = |name: &[u8]| name.eq_ignore_ascii_case(b"exec");
+        self.command.args().get(0).is_some_and(is_exec)
+            || matches!(self.name(), "discard" | "reset")
+    }
+
+    /// Its class if it is sent now, and the class that an `EXEC` after it would have. `exec` is that
+    /// class before it, or `None` outside a transaction.
+    ///
+    /// A node of a newer release may know a write that is an unknown command here.
+    pub fn classify(&self, exec: Option<Class>, is_node_newer: bool) -> (Class, Option<Class>) {
+        let is_unknown = self.spec.is_none() && self.own_reply.is_none() && is_node_newer;
+        let own = if is_unknown { Class::Once } else { self.own_class };
+        let (class, exec) = match exec {
+            None => (own, (self.name() == "multi").then_some(Class::Read)),
+            Some(exec) if self.name() == "exec" => (exec, None),
+            Some(_) if self.ends_transaction() => (Class::Alone, None),
+            Some(_) if own == Class::Last => (own, None),
+            Some(exec) => {
+                let needed = match own {
+                    Class::Write | Class::Pop => Class::Write,
+                    // A queued login changes the user, and so the session, of later commands.
+                    Class::Once | Class::Alone => Class::Once,
+                    _ => Class::Read,
+                };
+                (Class::Stateful, Some(exec.max(needed)))
+            }
+        };
+        match class {
+            Class::Read if self.lacks_session => (Class::SlowRead, exec),
+            Class::Write | Class::Pop if self.lacks_session => (Class::Once, exec),
+            class => (class, exec),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(line: &str) -> Request {
+        Request::new(Command::new(line.split(' ').map(str::as_bytes)), Instant::ZERO)
+    }
+
+    #[test]
+    fn commands_have_their_class() {
+        for (class, lines) in [
+            (Class::Free, "PING,INFO,CONFIG GET a,CLIENT ID,NOPE,GET,EXEC,PROXY OPEN,ACL WHOAMI"),
+            (Class::Stateful, "SELECT 1,CLIENT REPLY OFF,WATCH a,SUBSCRIBE a,KWATCH a"),
+            (Class::Read, "GET a,XREAD STREAMS a 0,DBSIZE"),
+            (Class::SlowRead, "KEYS *"),
+            (Class::Write, "SET a 1,PUBLISH a 1,FLUSHALL,XREADGROUP GROUP g c STREAMS a >"),
+            (Class::Pop, "BLPOP a 0,XREADGROUP GROUP g c BLOCK 0 STREAMS a >"),
+            (Class::Wait, "XREAD BLOCK 0 STREAMS a $,WAIT 1 0"),
+            (Class::Alone, "AUTH a,HELLO 3,RESET"),
+            (Class::Once, "SHUTDOWN,DEBUG SLEEP 1,RAFT REMOVE 1,ACL SETUSER a,ACL DELUSER a"),
+            (Class::Once, "CONFIG SET a b,CLIENT KILL ID 1,CLIENT UNBLOCK 1,CLIENT PAUSE 1,SAVE"),
+            (Class::Last, "QUIT"),
+        ] {
+            lines.split(',').for_each(|line| assert_eq!(request(line).class, class, "{line}"));
+        }
+        for name in STATEFUL.iter().chain(&REPORTS) {
+            assert!(TABLE.find(name.as_bytes()).is_some(), "{name} does not exist");
+        }
+    }
+
+    #[test]
+    fn exec_has_the_class_that_its_commands_need() {
+        for (queued, class) in [
+            ("GET a,PING,SELECT 1", Class::Read),
+            ("GET a,BLPOP a 0", Class::Write),
+            ("CONFIG SET a b,SET a 1", Class::Once),
+            ("AUTH a", Class::Once),
+        ] {
+            let lines = ["MULTI"].into_iter().chain(queued.split(','));
+            let exec = lines.fold(None, |exec, line| request(line).classify(exec, false).1);
+            assert_eq!(request("EXEC").classify(exec, false), (class, None), "{queued}");
+        }
+        assert_eq!(request("NOPE").classify(None, true).0, Class::Once);
+    }
+}

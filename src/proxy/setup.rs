@@ -1,0 +1,253 @@
+//! The state of a client's connection, as the replies so far have shown it to the client.
+//!
+//! A new link gets this state from repeated commands: the login, the settings, the subscriptions and
+//! an open transaction. Unanswered commands are not part of it. They are sent again afterwards.
+
+use std::collections::BTreeMap;
+
+use super::answer::{is_nil, values};
+use super::listening::Listening;
+use super::request::{Class, Command, Request};
+use crate::kv::commands::server::clients::ReplyMode;
+use crate::kv::commands::server::connection::hello;
+use crate::kv::dispatch::args::is;
+use crate::proto::integer::parse_integer;
+use crate::proto::proxy::Cursor;
+use crate::proto::reply::Protocol;
+use crate::proto::reply_decoder::Value;
+use crate::testing::bugs::{Mutation, is_on};
+
+/// The commands since `MULTI`.
+#[derive(Debug)]
+struct Transaction {
+    queued: Vec<Request>,
+    bytes: usize,
+    /// The class of its `EXEC`.
+    class: Class,
+    /// A command was refused, so `EXEC` must fail on any node.
+    is_aborted: bool,
+}
+
+#[derive(Default, Debug)]
+pub(super) struct Setup {
+    /// The user name and password of the last successful login.
+    login: Option<[Vec<u8>; 2]>,
+    pub is_resp3: bool,
+    database: u8,
+    /// The last command that has changed each of the simple settings.
+    settings: BTreeMap<&'static str, Command>,
+    /// Each `CLIENT TRACKING ON` since tracking was last off. They can add prefixes.
+    tracking: Vec<Command>,
+    /// Tracking sends its invalidations to a client ID, which is valid on one node only.
+    redirects_tracking: bool,
+    /// A `CLIENT CACHING` that the next command uses up.
+    caching: Option<Command>,
+    pub listening: Listening,
+    transaction: Option<Transaction>,
+    pub is_watching: bool,
+    is_silent: bool,
+    skips_next: bool,
+    /// Why a new link cannot get the same state, if there is a reason besides tracking.
+    obstacle: Option<&'static str>,
+}
+
+impl Setup {
+    /// The user whose sessions the connection can use.
+    pub fn user(&self) -> &[u8] {
+        self.login.as_ref().map_or(b"default", |[user, _]| user)
+    }
+
+    /// The class of `EXEC`, if a transaction is open.
+    pub fn exec_class(&self) -> Option<Class> {
+        self.transaction.as_ref().map(|transaction| transaction.class)
+    }
+
+    /// Whether the client caches keys, and relies on this connection for their invalidation.
+    pub fn has_cache(&self) -> bool {
+        !self.tracking.is_empty() || self.listening.receives_invalidations()
+    }
+
+    /// Whether the client expects pushes, and so needs a link even while it sends nothing.
+    pub fn expects_pushes(&self) -> bool {
+        !self.tracking.is_empty() || !self.listening.is_empty()
+    }
+
+    /// Why the connection must be closed if its link fails.
+    pub fn obstacle(&self) -> Option<&'static str> {
+        let redirects = self.redirects_tracking || self.listening.receives_invalidations();
+        self.obstacle.or(redirects.then_some("its tracking is redirected to a client ID"))
+    }
+
+    pub fn forbid_resuming(&mut self, reason: &'static str) {
+        self.obstacle = Some(reason);
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.transaction.as_ref().map_or(0, |transaction| transaction.bytes)
+    }
+
+    /// Forgets what only a connected client needs.
+    pub fn keep_only_login(&mut self) {
+        *self = Setup { login: self.login.take(), ..Setup::default() };
+    }
+
+    /// Records the reply to the oldest command, and returns whether the client gets it. `start` is
+    /// the cursor that came with it.
+    pub fn record(&mut self, request: Request, reply: &[u8], start: Cursor) -> bool {
+        let (name, is_done) = (request.name(), !reply.starts_with(b"-"));
+        let is_shown = !(self.is_silent | std::mem::take(&mut self.skips_next));
+        match &mut self.transaction {
+            Some(_) if request.ends_transaction() && name != "reset" => {
+                if is_done || name != "discard" {
+                    self.end_transaction(name == "exec" && is_done, reply);
+                }
+                is_shown
+            }
+            Some(transaction) if name != "reset" => {
+                if is_done {
+                    let (_, class) = request.classify(Some(transaction.class), false);
+                    transaction.class = class.unwrap_or(Class::Once);
+                    transaction.bytes += request.command.cost();
+                    transaction.queued.push(request);
+                } else if request.own_class != Class::Last {
+                    // As in Redis, these two are refused without aborting the transaction.
+                    let is_misplaced =
+                        reply.starts_with(b"-ERR ") && matches!(name, "multi" | "watch");
+                    transaction.is_aborted |= !is_misplaced && !is_on(Mutation::ProxyForgetsAbort);
+                }
+                is_shown
+            }
+            _ if request.own_class < Class::Stateful
+                || request.own_class == Class::Read
+                || request.is_write() =>
+            {
+                self.caching = None;
+                is_shown
+            }
+            _ => {
+                self.caching.take_if(|_| name != "multi");
+                // A WATCH that fails may already have watched its first keys.
+                self.is_watching |= name == "watch";
+                let is_forced = is_done && self.apply(&request, reply, start);
+                let is_suppressed =
+                    is_done && matches!(request.reply_mode, Some(ReplyMode::Off | ReplyMode::Skip));
+                (is_shown || is_forced) && !is_suppressed
+            }
+        }
+    }
+
+    fn end_transaction(&mut self, is_executed: bool, reply: &[u8]) {
+        let queued = self.transaction.take().map(|it| it.queued).unwrap_or_default();
+        (self.is_watching, self.caching) = (false, None);
+        let changes = |it: &Request| {
+            matches!(it.own_class, Class::Stateful | Class::Alone) && it.name() != "unwatch"
+        };
+        if !is_executed || !queued.iter().any(changes) {
+            return;
+        }
+        match values(reply).next().filter(|_| !is_nil(reply)) {
+            Some(Value::Array(results)) => {
+                let done = queued
+                    .iter()
+                    .zip(results)
+                    .filter(|(_, result)| !matches!(result, Value::Error(_)));
+                done.for_each(|(request, _)| _ = self.apply(request, b"", Cursor::default()));
+            }
+            _ => self.obstacle = Some("a transaction that changes its settings was aborted"),
+        }
+    }
+
+    /// Applies a command that has succeeded. Returns whether its reply is sent in any reply mode.
+    fn apply(&mut self, request: &Request, reply: &[u8], start: Cursor) -> bool {
+        let (args, command) = (request.command.args(), || request.command.clone());
+        let credentials = request.spec.and_then(|spec| spec.credentials?(args));
+        self.login = credentials.map(|pair| pair.map(<[u8]>::to_vec)).or(self.login.take());
+        match request.name() {
+            "hello" => {
+                let Ok(wanted) = hello(args) else { return false };
+                self.is_resp3 = wanted.protocol.map_or(self.is_resp3, |it| it == Protocol::Resp3);
+                // `HELLO` can set a name for a user who may not run `CLIENT SETNAME`.
+                let set_name = |name| Command::new([&b"HELLO"[..], b"2", b"SETNAME", name]);
+                self.settings.extend(wanted.name.map(|name| ("client|setname", set_name(name))));
+            }
+            "select" => self.database = args.get(1).and_then(parse_integer).unwrap_or(0) as u8,
+            "readonly" | "readwrite" | "client|readmode" => {
+                _ = self.settings.insert("mode", command())
+            }
+            name @ ("client|setname" | "client|no-evict" | "client|no-touch") => {
+                self.settings.insert(name, command());
+            }
+            "client|setinfo" => {
+                let is_name = args.get(2).is_some_and(|it| is(it, "lib-name"));
+                self.settings.insert(if is_name { "lib-name" } else { "lib-ver" }, command());
+            }
+            "client|tracking" if args.get(2).is_some_and(|it| is(it, "off")) => {
+                (self.tracking, self.redirects_tracking) = (Vec::new(), false);
+            }
+            "client|tracking" => {
+                self.redirects_tracking |= args.iter().any(|it| is(it, "redirect"));
+                if self.tracking.last() != Some(&request.command) {
+                    self.tracking.push(command());
+                }
+            }
+            "client|caching" => self.caching = Some(command()),
+            "client|reply" => {
+                match request.reply_mode {
+                    Some(ReplyMode::Off) => self.is_silent = true,
+                    Some(ReplyMode::Skip) => self.skips_next = true,
+                    _ => self.is_silent = false,
+                }
+                return true;
+            }
+            "multi" => {
+                let (queued, class) = (Vec::new(), Class::Read);
+                self.transaction = Some(Transaction { queued, bytes: 0, class, is_aborted: false });
+            }
+            "unwatch" => self.is_watching = false,
+            "monitor" => self.obstacle = Some("MONITOR shows the commands of one node"),
+            "reset" => {
+                let mut settings = std::mem::take(&mut self.settings);
+                settings
+                    .retain(|name, _| name.starts_with("lib-") || name.starts_with("client|no-"));
+                *self = Setup { settings, ..Setup::default() };
+                return true;
+            }
+            name => {
+                if !self.listening.record(request, reply, start, self.database) {
+                    self.obstacle = Some("it watches one prefix in two databases");
+                }
+                return name.ends_with("subscribe");
+            }
+        }
+        false
+    }
+
+    /// The commands that give a new link everything but the transaction. Each must succeed.
+    pub fn replay(&self) -> Vec<Command> {
+        let mut commands = Vec::new();
+        if let Some([user, password]) = &self.login {
+            commands.push(Command::new([&b"AUTH"[..], user, password]));
+        }
+        commands.extend(self.settings.values().cloned());
+        commands.extend(self.is_resp3.then(|| Command::new([&b"HELLO"[..], b"3"])));
+        if self.database > 0 && !is_on(Mutation::ProxyForgetsDatabase) {
+            commands.push(Command::new([b"SELECT", self.database.to_string().as_bytes()]));
+        }
+        commands.extend(self.tracking.iter().cloned());
+        self.listening.replay(self.database, &mut commands);
+        commands.extend(self.caching.clone());
+        if self.transaction.is_some() && !is_on(Mutation::ProxyForgetsMulti) {
+            commands.push(Command::new([&b"MULTI"[..]]));
+        }
+        commands
+    }
+
+    /// The commands to queue after [`Setup::replay`]. If one is refused, the node aborts `EXEC`.
+    pub fn queued(&self) -> impl Iterator<Item = &Command> {
+        self.transaction.iter().flat_map(|it| &it.queued).map(|request| &request.command)
+    }
+
+    pub fn is_aborted(&self) -> bool {
+        self.transaction.as_ref().is_some_and(|transaction| transaction.is_aborted)
+    }
+}

@@ -1,0 +1,112 @@
+//! One framed connection to a node: encodes commands and reassembles replies.
+
+use super::io::{Effect, Io, SocketId};
+use crate::kv::versions::THIS;
+use crate::proto::frame::{
+    ClientTag, FLAG_IN_SESSION, FLAG_MORE, FrameDecoder, FrameKind, PREFACE, SessionMark,
+    encode_frame,
+};
+use crate::proto::hello::{Hello, HelloRefused};
+use crate::proto::reply::{escape_echo, push_bulk, push_count};
+use crate::types::{RequestSeq, ServerId, SessionId};
+
+/// A complete message from the node, in RESP.
+pub(super) enum Incoming {
+    Reply(Vec<u8>),
+    Push(Vec<u8>),
+}
+
+#[derive(Debug)]
+pub(super) struct Wire {
+    pub socket: SocketId,
+    /// The node's ID, once its handshake has arrived.
+    pub server: Option<ServerId>,
+    /// Whether the node may know writes that this build does not.
+    pub is_newer: bool,
+    frames: FrameDecoder,
+    /// The first frames of a long reply.
+    partial: Vec<u8>,
+    output: Vec<u8>,
+}
+
+impl Wire {
+    /// Connects to a node. Commands can be sent at once.
+    pub fn open(io: &mut Io, socket: SocketId, address: &str) -> Wire {
+        io.effects.push(Effect::Connect(socket, address.to_owned()));
+        let mut output = PREFACE.to_vec();
+        encode_frame(FrameKind::Hello, 0, &mut output, |out| Hello::client().encode(out));
+        let (frames, partial) = Default::default();
+        Wire { socket, server: None, is_newer: false, frames, partial, output }
+    }
+
+    pub fn send<'a>(
+        &mut self,
+        mark: Option<SessionMark>,
+        args: impl Iterator<Item = &'a [u8]> + Clone,
+    ) {
+        let flags = if mark.is_some() { FLAG_IN_SESSION } else { 0 };
+        encode_frame(FrameKind::ClientRequest, flags, &mut self.output, |out| {
+            match mark {
+                Some(mark) => mark.encode(out),
+                // Replies come in order, so the tag only has to differ from that of a push.
+                None => ClientTag { session: SessionId::ZERO, sequence: RequestSeq(1) }.encode(out),
+            }
+            push_count(out, b'*', args.clone().count());
+            args.for_each(|arg| push_bulk(out, arg));
+        });
+    }
+
+    /// Sends a command of the proxy's own, outside any session.
+    pub fn send_own(&mut self, args: &[&[u8]]) {
+        self.send(None, args.iter().copied());
+    }
+
+    pub fn flush(&mut self, io: &mut Io) {
+        io.flush(self.socket, &mut self.output);
+    }
+
+    pub fn close(mut self, io: &mut Io) {
+        self.flush(io);
+        io.effects.push(Effect::Close(self.socket));
+    }
+
+    /// Bytes of an incomplete reply.
+    pub fn bytes(&self) -> usize {
+        self.partial.len() + self.frames.pending_bytes()
+    }
+
+    /// Consumes `input` until a message is complete. The error says why the node is unusable.
+    pub fn receive(&mut self, input: &mut &[u8]) -> Result<Option<Incoming>, String> {
+        // A node that has too many clients, or wants TLS, says so in plain text.
+        if let (None, 0, [b'-', text @ ..]) = (self.server, self.bytes(), *input) {
+            return Err(escape_echo(text.trim_ascii_end(), 200));
+        }
+        while let Some(frame) = self.frames.decode(input).map_err(|error| error.to_string())? {
+            match (frame.kind, self.server) {
+                (FrameKind::Hello, None) => {
+                    let hello = Hello::decode(frame.payload).map_err(|error| error.to_string())?;
+                    (self.server, self.is_newer) =
+                        (Some(hello.sender), hello.command_set > THIS.known);
+                }
+                (FrameKind::HelloRefused, None) => {
+                    let refused = HelloRefused::decode(frame.payload);
+                    return Err(refused.map_or_else(|error| error.to_string(), |it| it.text));
+                }
+                (FrameKind::ClientReply, Some(_)) => {
+                    let (tag, resp) =
+                        ClientTag::decode(frame.payload).map_err(|it| it.to_string())?;
+                    self.partial.extend_from_slice(resp);
+                    if frame.flags & FLAG_MORE == 0 {
+                        let is_push = tag.sequence == RequestSeq::ZERO;
+                        let kind = if is_push { Incoming::Push } else { Incoming::Reply };
+                        let message = kind(std::mem::take(&mut self.partial));
+                        self.frames.release();
+                        return Ok(Some(message));
+                    }
+                }
+                (kind, _) => return Err(format!("unexpected frame of kind {kind:?}")),
+            }
+        }
+        Ok(None)
+    }
+}
