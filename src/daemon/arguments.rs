@@ -78,8 +78,8 @@ impl NodeArguments {
 pub enum Subcommands {
     /// Run a local cluster for experiments
     ///
-    /// Writes a configuration for each node into DIR, starts one process per node, and prints how
-    /// to connect. Ctrl-C stops the nodes; the next run reuses their data.
+    /// Writes a configuration for each node into DIR, starts one process per node and a proxy, and
+    /// prints how to connect. Ctrl-C stops the nodes; the next run reuses their data.
     Demo(DemoArguments),
 
     /// Give an application one local address on which it sees no node failures
@@ -229,8 +229,8 @@ pub struct DemoArguments {
     #[arg(long, value_name = "DIR", default_value = "./raftkv-demo")]
     pub dir: PathBuf,
 
-    /// Node N serves clients on this port + N, peers on + 100 + N [default: 7100, or as
-    /// configured in DIR]
+    /// The proxy's port. Node N serves clients on this port + N, peers on + 100 + N [default: 7100,
+    /// or as configured in DIR]
     #[arg(long, value_name = "PORT")]
     pub base_port: Option<u16>,
 

@@ -14,7 +14,7 @@ impl SocketId {
     /// Every ID is at least this, so a driver can use lower numbers for other things.
     pub const FIRST: u64 = 1 << LINK_BITS;
 
-    pub(super) fn owner(self) -> u64 {
+    pub(crate) fn owner(self) -> u64 {
         self.0 >> LINK_BITS
     }
 

@@ -239,6 +239,12 @@ impl Proxy {
         self.shared.cluster.usable_count() > 0
     }
 
+    /// Whether the client connection that a socket belongs to still exists. It can outlast the
+    /// client's own socket.
+    pub fn has_connection(&self, socket: SocketId) -> bool {
+        self.connections.contains_key(&socket.owner())
+    }
+
     /// The number of client connections.
     pub fn clients(&self) -> usize {
         self.connections.len()

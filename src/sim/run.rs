@@ -75,6 +75,8 @@ pub const STRIKES: &[&str] = &[
     "outdated-stop",
     "peer-overflow",
     "peer-read-in-parts",
+    "proxy-cut",
+    "proxy-reset",
     "refused-start",
     "repeated-command",
     "request-done",
@@ -156,6 +158,7 @@ pub const INVARIANTS: &[&str] = &[
     "pubsub-lossless",
     "tracking-lossless",
     "users-current",
+    "proxy-hides",
 ];
 
 /// The reason that a run failed.
@@ -365,6 +368,7 @@ fn run_phases(world: &mut World) {
     check_expiry(world, Duration::from_millis(timeout_ms));
     converge(world, Duration::from_millis(timeout_ms));
     await_watchers(world, Duration::from_millis(timeout_ms));
+    world.check_applications(Duration::from_millis(timeout_ms));
     // 4. Every reply must be one that a single fault-free node could have given.
     world.recorder.check_linearizable(&world.checkers.replaced);
     only_copy::is_refused(world);

@@ -11,6 +11,7 @@ use super::faults::{
 };
 use super::script::{Fault, Kind, Script, Settings};
 use super::workload::{coordinators, misc_clients, watchers};
+use super::world::proxy;
 
 /// Makes this RNG independent of the world's, which uses the same seed.
 const SALT: u64 = 0x5eed_5eed_5eed_5eed;
@@ -98,7 +99,9 @@ pub fn script(seed: u64) -> Script {
         fault.c = settings.rough_disks * (fault.at_ms % 2);
     }
     faults.sort_by_key(|fault| fault.at_ms);
-    Script { seed, settings, faults }
+    let mut script = Script { seed, settings, faults };
+    proxy::configure(&mut script);
+    script
 }
 
 fn settings(random: &mut Xoshiro256PlusPlus) -> Settings {

@@ -5,6 +5,7 @@
 
 mod files;
 mod nodes;
+mod proxy;
 
 use std::io::Write as _;
 use std::process::{ExitCode, ExitStatus};
@@ -18,6 +19,7 @@ use signal_hook::iterator::Signals;
 use super::arguments::DemoArguments;
 use super::{FAULT, USAGE, fail, fail_with};
 use nodes::DemoNode;
+use proxy::DemoProxy;
 
 /// The polling interval for child processes and signals.
 const POLL: Duration = Duration::from_millis(20);
@@ -48,8 +50,18 @@ pub fn demo(arguments: &DemoArguments) -> ExitCode {
             }
         }
     }
+    let proxy = DemoProxy::start(&running);
     print_flushed(&introduction(&running, arguments));
+    print_flushed(&match &proxy {
+        Ok(DemoProxy { address, .. }) => {
+            format!(
+                "Connect any Redis library to the proxy, which hides the loss of a node: redis://{address}\n\n"
+            )
+        }
+        Err(error) => format!("No proxy was started: {error}\n\n"),
+    });
     let outcome = watch(&mut running, started, &mut stop_signals);
+    drop(proxy);
     if running.iter().any(DemoNode::is_running) {
         print_flushed("\nStopping the nodes.\n");
     }

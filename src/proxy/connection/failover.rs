@@ -102,10 +102,14 @@ impl Connection {
         }
         self.retries.failing_since.get_or_insert(now);
         // A client that has timed out and left will resend by itself.
-        let is_hopeless =
-            self.has_failed || shared.cluster.usable_count() == 0 && self.needs_majority();
-        let has_left =
-            self.input.is_ended && is_hopeless && !is_on(Mutation::ProxyResendsForClosedClient);
+        let has_left = self.input.is_ended
+            && (self.has_failed
+                || self
+                    .queue
+                    .iter()
+                    .any(|request| request.is_in_doubt && request.number.is_some())
+                || shared.cluster.usable_count() == 0 && self.needs_majority())
+            && !is_on(Mutation::ProxyResendsForClosedClient);
         if now >= self.final_deadline(shared) {
             self.give_up(shared, "it caches keys, and no node could serve it for 2.5 s");
         } else if has_left && !self.queue.is_empty() || now >= self.hold_deadline(shared) {
@@ -212,7 +216,7 @@ impl Connection {
             return self.give_up(shared, &format!("its node failed, and {cause}"));
         }
         if self.needs_link() {
-            self.has_failed |= is_broken && self.queue.iter().any(|request| request.is_in_doubt);
+            self.has_failed |= is_broken && was_ready && !self.queue.is_empty();
             self.retries.failing_since.get_or_insert(shared.now);
             self.retries.tried.push(node);
         }

@@ -1,7 +1,11 @@
 //! Decodes a client's input into its queue of commands.
 
+use std::collections::VecDeque;
+
 use super::{Connection, Shared};
 use crate::limits;
+use crate::proto::frame::{FrameKind, PREFACE, PREFACE_BYTE, encode_frame};
+use crate::proto::hello::{HelloRefused, Refusal};
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::resp::{Decoded, RequestDecoder};
 use crate::proxy::request::{Class, Command, Request};
@@ -11,7 +15,7 @@ use crate::types::Instant;
 pub(super) struct Input {
     decoder: RequestDecoder,
     /// What has arrived while the queue was full, in chunks. This takes less memory than commands.
-    undecoded: std::collections::VecDeque<Vec<u8>>,
+    undecoded: VecDeque<Vec<u8>>,
     undecoded_bytes: usize,
     /// When the last bytes arrived.
     arrived: Instant,
@@ -38,9 +42,22 @@ fn encode(reply: Option<Reply>) -> Vec<u8> {
     bytes
 }
 
+/// The handshake for `rkv-cli` and the Rust client, which have sessions of their own.
+fn refuse_frames() -> Vec<u8> {
+    let text = "this is raftkvd proxy, which speaks only RESP; connect to the nodes, or use --text";
+    let (refused, mut bytes) =
+        (HelloRefused { code: Refusal::Role, text: text.to_owned() }, PREFACE.to_vec());
+    encode_frame(FrameKind::HelloRefused, 0, &mut bytes, |out| refused.encode(out));
+    bytes
+}
+
 impl Connection {
     pub(super) fn receive_from_client(&mut self, shared: &mut Shared, bytes: &[u8]) {
-        self.input.arrived = shared.now;
+        let is_first = std::mem::replace(&mut self.input.arrived, shared.now) == Instant::ZERO;
+        if is_first && bytes.first() == Some(&PREFACE_BYTE) {
+            self.output = refuse_frames();
+            return self.close(shared);
+        }
         let used = if self.input.undecoded.is_empty() { self.decode(shared, bytes) } else { 0 };
         if used < bytes.len() {
             self.input.undecoded_bytes += bytes.len() - used;

@@ -11,6 +11,7 @@ use crate::sim::linearizability;
 use crate::sim::linearizability::{ClientId, Command, History, OperationId, STEPS};
 use crate::sim::workload::clients::CommandArgs;
 use crate::sim::world::BEGIN;
+use crate::sim::world::proxy::ANY_NODE;
 use crate::types::{Instant, ServerId};
 
 /// Converts to microseconds, the history's time unit.
@@ -411,7 +412,7 @@ impl Recorder {
             let is_replaced = |from: u64| {
                 let mut within =
                     replaced.iter().filter(|(_, at)| (from..=*at_us).contains(&us(*at)));
-                within.any(|(replaced, _)| replaced == server)
+                within.any(|(replaced, _)| replaced == server || *server == ANY_NODE)
             };
             let is_touched = |(key, from): &(Vec<u8>, u64)| {
                 self.history.may_be_written(key, *from, *at_us) || is_replaced(*from)

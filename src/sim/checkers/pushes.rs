@@ -74,6 +74,11 @@ impl PushCheck {
         }
     }
 
+    /// Whether a subscriber has received every committed message.
+    pub fn is_complete(&self, checkers: &Checkers) -> bool {
+        self.next.is_none_or(|(_, latest)| messages(checkers, latest).next().is_none())
+    }
+
     /// `is_current` is false if the node may have subscribed without a quorum.
     pub fn subscribed(&mut self, checkers: &Checkers, is_current: bool) {
         let earliest = if is_current { self.committed_messages } else { 0 };

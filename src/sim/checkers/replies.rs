@@ -26,6 +26,7 @@ use crate::proto::args::{Args, push_arg};
 use crate::proto::batch::BatchCommand;
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
+use crate::sim::world::proxy::ANY_NODE;
 use crate::types::{CommandSet, LogIndex, Revision, ServerId};
 
 /// Errors that say that a command was not run, or that its outcome is unknown.
@@ -94,6 +95,18 @@ impl Sent {
             self.evaluate(spec, store).is_some_and(|expected| self.agrees(got, &expected, store))
         })
     }
+}
+
+/// The reply to a read in `database`, for a workload that compares a store with what it was told.
+pub(crate) fn read(store: &Store, database: u8, line: &str) -> Value {
+    let (sent, luck) = (Sent::new(line), &Rng::new(0));
+    let context = ReadContext { store, now: store.clock(), luck, is_logged: false };
+    let executor = Executor::for_read(&TABLE, &context, Until::UNLIMITED);
+    let spec = sent.spec().expect("it is a valid data command");
+    let reply = store.within(Scope { database, ..Scope::default() }, || {
+        executor.run(spec, sent.args(), &mut None)
+    });
+    value_of(&reply.expect("the work budget is unlimited"))
 }
 
 fn value_of(reply: &Reply) -> Value {
@@ -298,7 +311,8 @@ impl ReplyCheck {
         let mut others = Vec::new();
         loop {
             let is_candidate = self.replay.next_command(log).is_some_and(|(server, command)| {
-                server == self.connection.server && is_same(logged::sent(command), &self.replay)
+                [server, ANY_NODE].contains(&self.connection.server)
+                    && is_same(logged::sent(command), &self.replay)
             });
             let Some(step) = self.replay.step(log) else {
                 panic!("reply-matches: {shown:.300} got {got:?}, but the log gives {others:?}");

@@ -19,6 +19,7 @@ use crate::proto::reply_decoder::{ReplyDecoder, Value};
 use crate::sim::checkers::history::{Operation, Recorder};
 use crate::sim::script::Settings;
 use crate::sim::world::network::StreamId;
+use crate::sim::world::proxy::is_proxied;
 use crate::types::{Instant, LogIndex, ServerId};
 
 /// A command's name and arguments.
@@ -214,7 +215,11 @@ impl Client {
             random,
         };
         let is_among_last = number as u64 + settings.sessions >= settings.clients;
-        if is_workload && is_among_last && client.behaviour == Behaviour::Plain {
+        if is_workload
+            && is_among_last
+            && client.behaviour == Behaviour::Plain
+            && !is_proxied(settings)
+        {
             client.session = Some(Session::default());
         }
         client

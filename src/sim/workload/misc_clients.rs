@@ -23,6 +23,7 @@ use crate::sim::script::Settings;
 use crate::sim::world::link::Port;
 use crate::sim::world::network::{Host, StreamId};
 use crate::sim::world::process::PendingInput;
+use crate::sim::world::proxy::ANY_NODE;
 use crate::sim::world::{Event, World};
 use crate::types::{CommandSet, Instant, ServerId};
 
@@ -325,8 +326,10 @@ impl World {
         match &mut visitor.coordinator {
             None => self.ledger.sent(&visitor.lines),
             Some(coordinator) => {
-                let (server, life) = (&self.servers[&visitor.server.0], visitor.server.1);
-                let process = server.process.as_ref().filter(|_| server.life == life);
+                let server = self.servers.get(&visitor.server.0);
+                let process = server
+                    .filter(|it| it.life == visitor.server.1)
+                    .and_then(|it| it.process.as_ref());
                 coordinator.pushes.sending(&self.checkers, process.map(|process| &process.node));
             }
         }
@@ -367,15 +370,19 @@ impl World {
         let visitor = &mut self.visitors[number];
         let server: ServerId = ids[visitor.random.random_range(0..ids.len())];
         let (here, there) = (Host::Visitor(number), Host::Server(server));
-        if self.node(server).is_none() || !self.network.passes(here, there) {
+        let (stream, server, life) = if self.proxy.is_some() {
+            (self.connect_to_proxy(here).0, ANY_NODE, 0)
+        } else if self.node(server).is_some() && self.network.passes(here, there) {
+            let stream = self.network.connect(here, there);
+            self.deliver(server, PendingInput::Accepted(stream, Port::Client));
+            (stream, server, self.servers[&server].life)
+        } else {
             return false;
-        }
-        let stream = self.network.connect(here, there);
-        self.deliver(server, PendingInput::Accepted(stream, Port::Client));
+        };
         let visitor = &mut self.visitors[number];
         visitor.stream = Some(stream);
         visitor.decoder = ReplyDecoder::new();
-        visitor.server = (server, self.servers[&server].life);
+        visitor.server = (server, life);
         visitor.replies.connected(server);
         visitor.coordinator.iter_mut().for_each(Coordinator::connected);
         true
@@ -447,7 +454,9 @@ impl World {
         *self.fault_counts.entry("too-long-refused").or_default() += u64::from(is_too_long);
         check_atomic(line, value);
         let (sent, now) = (visitor.sent, self.now);
-        let may_be_local = self.servers[&visitor.server.0].unavailable_at >= sent
+        let mut own =
+            self.servers.iter().filter(|(id, _)| [**id, ANY_NODE].contains(&visitor.server.0));
+        let may_be_local = own.any(|(_, server)| server.unavailable_at >= sent)
             || now.since(sent) >= coordinators::shortest_timeout(&self.script.settings);
         let limit = coordinators::memory_limit(self.script.seed, &self.script.settings);
         if let Some(limit) = limit.filter(|_| !may_be_local) {

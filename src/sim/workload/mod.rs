@@ -1,5 +1,6 @@
 //! Simulated clients and operators.
 
+pub(super) mod applications;
 pub(super) mod clients;
 pub(super) mod coordinators;
 pub(super) mod misc_clients;

@@ -11,6 +11,7 @@ use crate::node::Node;
 use crate::sim::world::link::Port;
 use crate::sim::world::network::{Host, StreamId};
 use crate::sim::world::process::PendingInput;
+use crate::sim::world::proxy::ANY_NODE;
 use crate::sim::world::{BEGIN, Event, World};
 use crate::types::{Instant, LogIndex, ServerId};
 
@@ -81,6 +82,9 @@ impl World {
 
     /// The last time at which a node's applied state was current, or now if it still is.
     fn state_of(&self, id: ServerId) -> Instant {
+        if id == ANY_NODE {
+            return self.ids().into_iter().map(|id| self.state_of(id)).fold(self.now, Instant::min);
+        }
         let outdated_at = |node: &Node| self.checkers.outdated_at(node.last_applied());
         // The value is irrelevant for a node that is down, since it sends no replies.
         self.node(id).and_then(outdated_at).unwrap_or(self.now)
@@ -173,6 +177,12 @@ impl World {
     }
 
     fn connect_client(&mut self, number: usize) -> bool {
+        if self.proxy.is_some() && self.clients[number].behaviour.listens() {
+            let (stream, _) = self.connect_to_proxy(Host::Client(number));
+            self.clients[number].server = ANY_NODE;
+            self.clients[number].connected(stream, ANY_NODE, &mut self.recorder);
+            return true;
+        }
         let nodes = self.script.settings.machines();
         // After healing, connect only to nodes that can answer.
         let healthy = if self.is_healing { self.healthy() } else { Vec::new() };

@@ -11,6 +11,7 @@ pub(super) mod link;
 pub(super) mod media;
 pub(super) mod network;
 pub(super) mod process;
+pub(super) mod proxy;
 pub(super) mod server;
 pub(super) mod sparse_file;
 #[cfg(test)]
@@ -26,6 +27,7 @@ use event_queue::EventQueue;
 use link::Port;
 use network::{Arrival, Host, Network, Plan, StreamId};
 use process::{DialTarget, PendingInput};
+use proxy::{ProxyEvent, ProxyHost};
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use server::{Server, client_address, peer_address};
@@ -37,6 +39,7 @@ use super::faults::targeted::ResponseLog;
 use super::faults::upgrades;
 use super::script::{Fault, Script};
 use super::story::Story;
+use super::workload::applications::Applications;
 use super::workload::clients::Client;
 use super::workload::misc_clients::Visitor;
 use super::workload::operators::Request;
@@ -138,6 +141,10 @@ pub(super) enum Event {
         watcher: usize,
         watch: u64,
     },
+    Proxy(ProxyEvent),
+    Application {
+        application: usize,
+    },
     /// An operator polls for the reply to a request.
     Operator {
         request: usize,
@@ -168,6 +175,8 @@ pub struct World {
     pub(super) clients: Vec<Client>,
     pub(super) watchers: Vec<Watcher>,
     pub(super) visitors: Vec<Visitor>,
+    pub(super) proxy: Option<ProxyHost>,
+    pub(super) applications: Option<Applications>,
     pub(super) recorder: Recorder,
     pub(super) clock_agreement: ClockAgreement,
     /// The operators' requests.
@@ -221,6 +230,8 @@ impl World {
             watchers: Watcher::all(script.seed, settings),
             ledger: Default::default(),
             visitors: Visitor::all(script.seed, settings),
+            proxy: None,
+            applications: None,
             requests: Vec::new(),
             recorder: Recorder::new(clocks::expiry_slack(script)),
             clock_agreement: ClockAgreement::new(script),
@@ -264,6 +275,9 @@ impl World {
         }
         for id in (1..=settings.nodes).map(ServerId) {
             world.start(id);
+        }
+        if proxy::is_proxied(settings) {
+            world.start_proxy();
         }
         world
     }
@@ -432,6 +446,8 @@ impl World {
             Event::VisitEnds { visitor, pipeline } => self.visit_ends(visitor, pipeline),
             Event::Watcher { watcher } => self.watcher_acts(watcher),
             Event::WatchEnds { watcher, watch } => self.watcher_moves_on(watcher, watch),
+            Event::Proxy(event) => self.handle_proxy_event(event),
+            Event::Application { application } => self.application_acts(application),
             Event::Operator { request } => self.poll_request(request),
             Event::Inject { fault } => {
                 if !self.is_healing {
@@ -463,6 +479,8 @@ impl World {
                 self.visitor_receives(visitor, stream, &bytes);
             }
             (Host::Visitor(visitor), Arrival::Closed) => self.visitor_loses(visitor, stream),
+            (Host::Proxy, what) => self.proxy_receives(stream, what),
+            (Host::Application(number), what) => self.application_receives(number, stream, what),
         }
     }
 

@@ -27,6 +27,8 @@ pub(crate) enum Host {
     Client(usize),
     Watcher(usize),
     Visitor(usize),
+    Proxy,
+    Application(usize),
 }
 
 /// What reaches an end of a connection.
@@ -74,6 +76,8 @@ pub(crate) struct Network {
     /// Clients that cannot send, and clients that cannot receive.
     pub send_blocked: BTreeSet<usize>,
     pub receive_blocked: BTreeSet<usize>,
+    /// Blocked (sender, receiver) pairs of the proxy and a node.
+    pub proxy_cuts: BTreeSet<(Host, Host)>,
     /// Rate limits towards clients, in bytes per second.
     pub slow_clients: BTreeMap<usize, u64>,
     /// Machines without power.
@@ -100,6 +104,7 @@ impl Network {
             cut: BTreeSet::new(),
             send_blocked: BTreeSet::new(),
             receive_blocked: BTreeSet::new(),
+            proxy_cuts: BTreeSet::new(),
             slow_clients: BTreeMap::new(),
             powered_off: BTreeSet::new(),
             misrouted: BTreeMap::new(),
@@ -161,7 +166,7 @@ impl Network {
             (Host::Server(from), Host::Server(to)) => self.cut.contains(&(from, to)),
             (Host::Client(client), _) => self.send_blocked.contains(&client),
             (_, Host::Client(client)) => self.receive_blocked.contains(&client),
-            _ => false,
+            pair => self.proxy_cuts.contains(&pair),
         };
         !is_powered_off(from) && !is_powered_off(to) && !is_cut
     }
@@ -434,6 +439,11 @@ impl Network {
     /// Resets a client's connections in the same way.
     pub fn reset_client(&mut self, now: Instant, client: usize) -> bool {
         self.reset_all(now, |hosts| hosts.contains(&Host::Client(client)))
+    }
+
+    /// Resets the proxy's connections to a node in the same way.
+    pub fn reset_proxy(&mut self, now: Instant, node: ServerId) -> bool {
+        self.reset_all(now, |hosts| *hosts == [Host::Proxy, Host::Server(node)])
     }
 
     fn reset_all(&mut self, now: Instant, is_meant: impl Fn(&[Host; 2]) -> bool) -> bool {

@@ -1,0 +1,477 @@
+//! What each application sends, and what its replies and pushes must be.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use rand::RngExt;
+use rand_xoshiro::Xoshiro256PlusPlus;
+
+use super::contains;
+use super::writer::Writer;
+use crate::proto::reply_decoder::Value;
+use crate::proxy::{Proxy, SocketId};
+use crate::sim::checkers::Checkers;
+use crate::sim::checkers::pushes::{CHANNEL, PushCheck};
+use crate::sim::checkers::replies::read;
+use crate::types::Instant;
+
+pub(super) struct Context<'a> {
+    pub checkers: &'a Checkers,
+    pub proxy: &'a Proxy,
+    pub random: &'a mut Xoshiro256PlusPlus,
+    pub now: Instant,
+    pub is_calm: bool,
+    /// When the proxy last opened a link for this application.
+    pub linked_at: Instant,
+}
+
+impl Context<'_> {
+    /// The reply that the committed state gives to a read in database 0.
+    fn read(&self, line: &str) -> Value {
+        read(self.checkers.committed_store(), 0, line)
+    }
+
+    fn list(&self, line: &str) -> Vec<Value> {
+        if let Value::Array(items) = self.read(line) { items } else { Vec::new() }
+    }
+
+    /// `lines`, with this probability.
+    pub fn sometimes(&mut self, probability: f64, lines: &[&str]) -> Vec<String> {
+        let is_chosen = self.random.random_bool(probability);
+        lines.iter().filter(|_| is_chosen).map(|line| (*line).to_owned()).collect()
+    }
+}
+
+pub(super) trait Role {
+    /// The commands that start a connection.
+    fn connected(&mut self, context: &mut Context<'_>, socket: SocketId) -> Vec<String>;
+
+    /// Its next commands, once all earlier ones are answered.
+    fn next(&mut self, _: &mut Context<'_>) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// What the director sends for it.
+    fn direct(&mut self, _: &mut Context<'_>) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Checks a reply. Returns whether to keep the connection.
+    fn answered(&mut self, context: &mut Context<'_>, sent: (&str, Instant), value: &Value)
+    -> bool;
+
+    fn pushed(&mut self, _: &mut Context<'_>, parts: &[Value]) {
+        panic!("pubsub-lossless: unexpected push {parts:?}");
+    }
+
+    /// Whether it gives up after waiting this long for a reply.
+    fn leaves(&mut self, _: &mut Context<'_>, _: Duration) -> bool {
+        false
+    }
+
+    fn disconnected(&mut self, _unanswered: &[String]) {}
+
+    /// Whether the proxy may close its connection for this reason, even in a calm run.
+    fn excuses(&self, _reason: &str) -> bool {
+        false
+    }
+
+    /// Bytes from its node have reached the proxy.
+    fn reached_proxy(&mut self, _: &mut Context<'_>, _: &[u8]) {}
+
+    /// The proxy sends these bytes to a node. Returns whether they repeat one of its writes.
+    fn was_sent(&mut self, _: &[u8]) -> bool {
+        false
+    }
+
+    /// The final check, which is repeated until it passes or the time is up.
+    fn check(
+        &mut self,
+        _: &mut Context<'_>,
+        _is_connected: bool,
+        _unanswered: usize,
+    ) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+pub(super) fn all() -> Vec<Box<dyn Role>> {
+    vec![
+        Box::new(Writer::new(0, true)),
+        Box::new(Writer::new(1, false)),
+        Box::<Worker>::default(),
+        Box::new(Sleeper),
+        Box::<StreamReader>::default(),
+        Box::<Subscriber>::default(),
+        Box::<Watcher>::default(),
+        Box::<Cache>::default(),
+        Box::<Optimist>::default(),
+    ]
+}
+
+pub(super) fn is_error(value: &Value) -> bool {
+    matches!(value, Value::Error(_))
+}
+
+fn number(value: &Value) -> i64 {
+    match value {
+        Value::Bulk(bytes) => String::from_utf8_lossy(bytes).parse().expect("it is a counter"),
+        _ => 0,
+    }
+}
+
+fn lines(lines: &[&str]) -> Vec<String> {
+    lines.iter().map(|line| (*line).to_owned()).collect()
+}
+
+/// Pops jobs from a queue of its own, which changes with each connection.
+#[derive(Default)]
+struct Worker {
+    /// The socket of each connection so far.
+    sockets: Vec<SocketId>,
+    /// How many jobs the current connection has received.
+    received: usize,
+    jobs: u64,
+    /// The queues of the connections that the proxy has finished with, to which one more job is pushed.
+    finished: usize,
+}
+
+impl Role for Worker {
+    fn connected(&mut self, _: &mut Context<'_>, socket: SocketId) -> Vec<String> {
+        self.sockets.push(socket);
+        self.received = 0;
+        lines(&["HELLO 3"])
+    }
+
+    fn next(&mut self, context: &mut Context<'_>) -> Vec<String> {
+        let timeout = ["0", "0", "0.05"][context.random.random_range(0..3)];
+        vec![format!("BLPOP p:queue{} {timeout}", self.sockets.len())]
+    }
+
+    /// Every job is also recorded in a list that nobody pops.
+    fn direct(&mut self, context: &mut Context<'_>) -> Vec<String> {
+        let (queue, record) = match self.sockets.get(self.finished) {
+            Some(socket) if !context.proxy.has_connection(*socket) => {
+                self.finished += 1;
+                (self.finished, "p:late")
+            }
+            _ => (self.sockets.len(), "p:pushed"),
+        };
+        self.jobs += 1;
+        let push = format!(
+            "TXN THEN 3 RPUSH p:queue{queue} {0} THEN 3 RPUSH {record}{queue} {0}",
+            self.jobs
+        );
+        // Half of the time there are no jobs, so that the worker is blocked when a fault strikes.
+        let is_busy = context.now.0 / 400_000_000 % 2 == 0;
+        context.sometimes(
+            if record == "p:late" { 1.0 } else { 0.2 * f64::from(u8::from(is_busy)) },
+            &[&push],
+        )
+    }
+
+    fn answered(&mut self, context: &mut Context<'_>, _: (&str, Instant), value: &Value) -> bool {
+        if let Value::Array(parts) = value {
+            let expected =
+                context.read(&format!("LINDEX p:pushed{} {}", self.sockets.len(), self.received));
+            assert_eq!(parts[1], expected, "exactly-once: a job was lost or popped twice");
+            self.received += 1;
+        }
+        !is_error(value)
+    }
+
+    fn leaves(&mut self, context: &mut Context<'_>, _: Duration) -> bool {
+        context.random.random_bool(0.02)
+    }
+
+    fn check(
+        &mut self,
+        context: &mut Context<'_>,
+        is_connected: bool,
+        unanswered: usize,
+    ) -> Result<(), String> {
+        for queue in 1..=self.finished {
+            let [late, left] =
+                ["p:late", "p:queue"].map(|key| context.list(&format!("LRANGE {key}{queue} 0 -1")));
+            assert!(
+                late.iter().all(|job| left.contains(job)),
+                "exactly-once: a job was popped for a client that had left"
+            );
+        }
+        let [pushed, left] = ["p:pushed", "p:queue"]
+            .map(|key| context.list(&format!("LRANGE {key}{} 0 -1", self.sockets.len())).len());
+        match !is_connected || self.received + left == pushed && (unanswered == 0 || left == 0) {
+            true => Ok(()),
+            false => Err(format!(
+                "exactly-once: of {pushed} jobs, {} arrived and {left} wait",
+                self.received
+            )),
+        }
+    }
+}
+
+/// Waits for a key that never exists.
+struct Sleeper;
+
+impl Role for Sleeper {
+    fn connected(&mut self, _: &mut Context<'_>, _: SocketId) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn next(&mut self, _: &mut Context<'_>) -> Vec<String> {
+        lines(&["BLPOP p:never 2"])
+    }
+
+    fn answered(
+        &mut self,
+        context: &mut Context<'_>,
+        (_, sent): (&str, Instant),
+        value: &Value,
+    ) -> bool {
+        let (waited, due) = (context.now.since(sent), sent.after(Duration::from_secs(2)));
+        // A node's clock can be a tenth too fast.
+        assert!(
+            is_error(value) || waited >= Duration::from_millis(1800),
+            "proxy-hides: BLPOP ended after {waited:?}"
+        );
+        // A cut that is shorter than the node timeout delays a reply without a failover.
+        let latest = due.max(context.linked_at).after(Duration::from_millis(600));
+        assert!(
+            !context.is_calm || context.now <= latest,
+            "proxy-hides: BLPOP took {waited:?} for a timeout of 2 s"
+        );
+        true
+    }
+}
+
+/// Waits for the next entry of a stream, with `$`.
+#[derive(Default)]
+struct StreamReader {
+    /// The stream's length when the proxy learned what `$` stands for.
+    length: Option<usize>,
+}
+
+impl Role for StreamReader {
+    fn connected(&mut self, _: &mut Context<'_>, _: SocketId) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn next(&mut self, _: &mut Context<'_>) -> Vec<String> {
+        self.length = None;
+        lines(&["XREAD COUNT 1 BLOCK 0 STREAMS p:stream $"])
+    }
+
+    fn direct(&mut self, context: &mut Context<'_>) -> Vec<String> {
+        context.sometimes(0.05, &["XADD p:stream * f v"])
+    }
+
+    fn reached_proxy(&mut self, context: &mut Context<'_>, bytes: &[u8]) {
+        // A note is followed by the command's name, which no reply contains.
+        if contains(bytes, b"p:stream") && contains(bytes, b"@\x04") && bytes.ends_with(b"-0") {
+            self.length.get_or_insert(context.list("XRANGE p:stream - +").len());
+        }
+    }
+
+    fn answered(&mut self, context: &mut Context<'_>, _: (&str, Instant), value: &Value) -> bool {
+        let entries = context.list("XRANGE p:stream - +");
+        let stream = |entry: &Value| {
+            Value::Array(vec![Value::Bulk(b"p:stream".to_vec()), Value::Array(vec![entry.clone()])])
+        };
+        let position = entries.iter().position(|entry| *value == Value::Array(vec![stream(entry)]));
+        let is_in_time =
+            position.is_some_and(|position| self.length.is_none_or(|length| position <= length));
+        assert!(is_error(value) || is_in_time, "exactly-once: XREAD skipped an entry: {value:?}");
+        true
+    }
+}
+
+#[derive(Default)]
+struct Subscriber {
+    pushes: PushCheck,
+    messages: u64,
+}
+
+impl Role for Subscriber {
+    fn connected(&mut self, context: &mut Context<'_>, _: SocketId) -> Vec<String> {
+        self.pushes = PushCheck::default();
+        self.pushes.sending(context.checkers, None);
+        vec!["HELLO 3".to_owned(), format!("SUBSCRIBE {CHANNEL}")]
+    }
+
+    fn direct(&mut self, _: &mut Context<'_>) -> Vec<String> {
+        self.messages += 1;
+        vec![format!("PUBLISH {CHANNEL} p{}", self.messages)]
+    }
+
+    fn answered(&mut self, context: &mut Context<'_>, _: (&str, Instant), value: &Value) -> bool {
+        if matches!(value, Value::Push(_)) {
+            self.pushes.subscribed(context.checkers, context.is_calm);
+        }
+        !is_error(value)
+    }
+
+    fn pushed(&mut self, context: &mut Context<'_>, parts: &[Value]) {
+        self.pushes.pushed(context.checkers, parts);
+    }
+
+    fn check(
+        &mut self,
+        context: &mut Context<'_>,
+        is_connected: bool,
+        _: usize,
+    ) -> Result<(), String> {
+        let is_complete = !is_connected || self.pushes.is_complete(context.checkers);
+        is_complete.then_some(()).ok_or("pubsub-lossless: the last messages are missing".to_owned())
+    }
+}
+
+/// Watches a counter, whose values must arrive one after the other.
+#[derive(Default)]
+struct Watcher {
+    last: Option<i64>,
+}
+
+impl Role for Watcher {
+    fn connected(&mut self, _: &mut Context<'_>, _: SocketId) -> Vec<String> {
+        self.last = None;
+        lines(&["HELLO 3", "KWATCH p:watched"])
+    }
+
+    fn direct(&mut self, context: &mut Context<'_>) -> Vec<String> {
+        context.sometimes(0.3, &["INCR p:watched"])
+    }
+
+    fn answered(&mut self, _: &mut Context<'_>, _: (&str, Instant), value: &Value) -> bool {
+        !is_error(value)
+    }
+
+    fn pushed(&mut self, _: &mut Context<'_>, parts: &[Value]) {
+        match parts {
+            [_, _, _, _, _, value] => {
+                let before = self.last.replace(number(value));
+                assert!(
+                    before.is_none_or(|it| it + 1 == number(value)),
+                    "watch-lossless: {value:?} after {before:?}"
+                );
+            }
+            [_, _, Value::Bulk(event), _] if event == b"compacted" => self.last = None,
+            _ => {}
+        }
+    }
+
+    fn check(
+        &mut self,
+        context: &mut Context<'_>,
+        is_connected: bool,
+        _: usize,
+    ) -> Result<(), String> {
+        let is_complete = !is_connected
+            || self.last.is_none_or(|it| it == number(&context.read("GET p:watched")));
+        is_complete.then_some(()).ok_or("watch-lossless: the last changes are missing".to_owned())
+    }
+}
+
+/// Caches keys, each of which the director changes soon after it was read.
+#[derive(Default)]
+struct Cache {
+    cached: BTreeMap<String, Value>,
+    keys: u64,
+    /// When the cache was first seen to be outdated.
+    stale_since: Option<Instant>,
+}
+
+impl Cache {
+    fn stale_key(&self, context: &Context<'_>) -> Option<&String> {
+        self.cached
+            .iter()
+            .find(|(key, value)| context.read(&format!("GET {key}")) != **value)
+            .map(|(key, _)| key)
+    }
+}
+
+impl Role for Cache {
+    fn connected(&mut self, _: &mut Context<'_>, _: SocketId) -> Vec<String> {
+        lines(&["HELLO 3", "CLIENT TRACKING ON"])
+    }
+
+    /// With the write, the read gets a number and a cached reply.
+    fn next(&mut self, context: &mut Context<'_>) -> Vec<String> {
+        self.keys += 1;
+        [vec![format!("GET p:cached{}", self.keys)], context.sometimes(0.5, &["DEL p:nothing"])]
+            .concat()
+    }
+
+    fn direct(&mut self, context: &mut Context<'_>) -> Vec<String> {
+        let since = self.stale_key(context).map(|_| self.stale_since.unwrap_or(context.now));
+        self.stale_since = since;
+        let is_overdue =
+            since.is_some_and(|since| context.now.since(since) > Duration::from_millis(700));
+        assert!(!(context.is_calm && is_overdue), "tracking-lossless: a cache stays stale");
+        context.sometimes(0.3, &[&format!("SET p:cached{} 1 NX", self.keys)])
+    }
+
+    fn answered(&mut self, _: &mut Context<'_>, (line, _): (&str, Instant), value: &Value) -> bool {
+        if let Some(key) = line.strip_prefix("GET ").filter(|_| !is_error(value)) {
+            self.cached.insert(key.to_owned(), value.clone());
+        }
+        !is_error(value)
+    }
+
+    fn pushed(&mut self, _: &mut Context<'_>, parts: &[Value]) {
+        self.stale_since = None;
+        match &parts[1] {
+            Value::Array(keys) => {
+                self.cached.retain(|key, _| !keys.contains(&Value::Bulk(key.clone().into())))
+            }
+            _ => self.cached.clear(),
+        }
+    }
+
+    fn disconnected(&mut self, _: &[String]) {
+        self.cached.clear();
+    }
+
+    fn check(&mut self, context: &mut Context<'_>, _: bool, _: usize) -> Result<(), String> {
+        self.stale_key(context)
+            .map_or(Ok(()), |key| Err(format!("tracking-lossless: {key} stays stale")))
+    }
+}
+
+/// Increments a counter under `WATCH`, while the director does so without.
+#[derive(Default)]
+struct Optimist {
+    seen: Option<i64>,
+}
+
+impl Role for Optimist {
+    fn connected(&mut self, _: &mut Context<'_>, _: SocketId) -> Vec<String> {
+        self.seen = None;
+        Vec::new()
+    }
+
+    fn next(&mut self, _: &mut Context<'_>) -> Vec<String> {
+        match self.seen {
+            None => lines(&["WATCH p:shared", "GET p:shared"]),
+            Some(_) => lines(&["MULTI", "INCR p:shared", "EXEC"]),
+        }
+    }
+
+    fn direct(&mut self, context: &mut Context<'_>) -> Vec<String> {
+        context.sometimes(0.1, &["INCR p:shared"])
+    }
+
+    fn answered(&mut self, _: &mut Context<'_>, (line, _): (&str, Instant), value: &Value) -> bool {
+        if line.starts_with("GET") {
+            self.seen = Some(number(value));
+        } else if let (Some(seen), Value::Array(replies)) =
+            (self.seen.take_if(|_| line == "EXEC"), value)
+        {
+            assert_eq!(
+                replies[0],
+                Value::Integer(seen + 1),
+                "watch-aborts: EXEC ran after a change"
+            );
+        }
+        !is_error(value)
+    }
+}
