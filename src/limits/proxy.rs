@@ -38,8 +38,12 @@ pub(crate) const PROXY_PROBE_HURRY: Duration = Duration::from_secs(1);
 /// Nodes whose round-trip times differ by less than this, plus a quarter, are equally near.
 pub(crate) const PROXY_NEAR: Duration = Duration::from_micros(500);
 
-/// A connection to a node is given up if its handshake or a status takes this long.
+/// The control connection to a silent node is replaced after this long.
 pub(crate) const PROXY_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A client's link is given up if its handshake takes this long, although its node answers probes.
+/// That node may be accepting thousands of links at once.
+pub(crate) const PROXY_LINK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection to a node that has lasted this long did not fail for the reason that the previous
 /// one did.

@@ -75,6 +75,11 @@ impl Cluster {
         found.map_or(Usability::Replaced, |(_, usability)| *usability)
     }
 
+    /// Records that a node has sent something to a client.
+    pub fn heard_from(&mut self, key: u64, now: Instant) {
+        self.nodes.iter_mut().filter(|node| node.key() == key).for_each(|node| node.heard_at = now);
+    }
+
     pub fn usable_count(&self) -> usize {
         self.usability.iter().filter(|(_, it)| *it == Usability::Usable).count()
     }
@@ -245,10 +250,9 @@ impl Cluster {
             self.nodes.iter().map(|node| (node.key(), self.judge(node))).collect();
         for (node, judged) in self.nodes.iter().zip(&usability) {
             let was_logged = self.usability.contains(judged) && node.since != now;
-            if was_logged
-                || node.condition == Condition::Unknown
-                || judged.1 == Usability::Reachable
-            {
+            let is_undecided = node.condition == Condition::Unknown
+                || node.condition == Condition::Ready && self.lineage.is_none();
+            if was_logged || is_undecided || judged.1 == Usability::Reachable {
                 continue;
             }
             match self.problem(node) {

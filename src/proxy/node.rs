@@ -54,6 +54,9 @@ pub(super) struct Node {
     pub condition: Condition,
     /// When its condition last changed.
     pub since: Instant,
+    /// When it last sent something to a client. An overloaded node reads its probes late, but as
+    /// long as it answers clients, moving them would only add load.
+    pub heard_at: Instant,
     pub lineage: Lineage,
     pub is_leader: bool,
     pub round_trip: Option<Duration>,
@@ -77,6 +80,7 @@ impl Node {
             server: None,
             condition: Condition::Unknown,
             since: Instant::ZERO,
+            heard_at: Instant::ZERO,
             lineage: Lineage::ZERO,
             is_leader: false,
             round_trip: None,
@@ -109,7 +113,7 @@ impl Node {
             (Some((asked_at, _)), Condition::Down(_)) => {
                 asked_at.after(limits::PROXY_CONNECT_TIMEOUT.max(self.patience(settings)))
             }
-            (Some((asked_at, _)), _) => asked_at.after(self.patience(settings)),
+            (Some((asked_at, _)), _) => asked_at.max(self.heard_at).after(self.patience(settings)),
         }
     }
 

@@ -235,6 +235,8 @@ mutations! {
         "A subscriber resumes on a node that has not applied its last message.",
     ProxyRepeatsOvertakenRead = "proxy-repeats-overtaken-read":
         "A proxy repeats a read after a later write of its connection has run.",
+    ProxyNumbersAfterWatch = "proxy-numbers-after-watch":
+        "A proxy repeats a WATCH, and returns the older cached reply to a read after it.",
     ProxyForgetsMulti = "proxy-forgets-multi":
         "A proxy sends the rest of a transaction to another node without its MULTI.",
     ProxyForgetsAbort = "proxy-forgets-abort":

@@ -125,6 +125,8 @@ pub enum Trait {
     NeedsNoLogin,
     /// It continues a connection from another node, so it waits until this node has caught up.
     Resumes,
+    /// A proxy checks the node with it, so `CLIENT PAUSE` does not hold it.
+    Probes,
 }
 
 /// A part of the keyspace.

@@ -170,7 +170,8 @@ impl Frontend {
             || has_write(client, taken.filter_map(Resolved::command));
         client.burst.may_park_write |=
             has_write && !resolved.iter().any(|request| matches!(request, Resolved::InSession(..)));
-        let is_paused = self.waits.pause.holds(now, has_write);
+        let is_paused = self.waits.pause.holds(now, has_write)
+            && !resolved.iter().all(|it| it.has(Trait::Probes));
         let obstacle = find_obstacle(client, &resolved[0], has_write, is_paused);
         if obstacle.is_some() || client.state() != State::Ready {
             let obstacle = obstacle.unwrap_or(Obstacle::EarlierReads);

@@ -59,7 +59,11 @@ impl Connection {
         };
         let keeps_waiting =
             oldest.own_class.blocks() && self.setup.exec_class().is_none() && !self.input.is_ended;
-        match keeps_waiting || self.is_served(shared) {
+        // A usable node that is slow to set a link up is only busy.
+        let is_usable = |link: &Link| {
+            shared.cluster.usability(link.node) == Usability::Usable && !link.is_half_closed
+        };
+        match keeps_waiting || self.link.as_ref().is_some_and(is_usable) {
             true => Instant::NEVER,
             false => since.max(oldest.since).after(shared.settings.timeout),
         }
@@ -78,8 +82,12 @@ impl Connection {
 
     /// Leaves a node that has failed, and acts on the deadlines that have passed.
     pub(super) fn supervise(&mut self, shared: &mut Shared) {
+        if matches!(self.phase, Phase::Settling(until) if shared.now >= until) {
+            return self.close(shared);
+        }
         if self.is_served(shared) {
-            self.retries.failing_since.take_if(|_| self.queue.is_empty());
+            let is_waiting = self.queue.front().is_none_or(|oldest| oldest.class.blocks());
+            self.retries.failing_since.take_if(|_| is_waiting);
             return;
         }
         let now = shared.now;
@@ -155,7 +163,7 @@ impl Connection {
             expected,
             is_ready: false,
             sent: 0,
-            unnumbered_reads: 0,
+            observers: 0,
             awaited: 0,
             exec_class: self.setup.exec_class(),
             has_shortened_wait: false,
@@ -169,7 +177,7 @@ impl Connection {
         self.link.iter_mut().for_each(|link| link.is_ready = true);
         self.retries.compacted = 0;
         if std::mem::replace(&mut self.was_ready, true) {
-            shared.counters.failovers += 1;
+            shared.counters.failovers += u64::from(self.phase == Phase::Open);
             self.invalidate_cache();
         }
     }
@@ -246,7 +254,7 @@ impl Connection {
     }
 
     pub(super) fn forget_sent(&mut self) {
-        self.link.iter_mut().for_each(|link| (link.sent, link.unnumbered_reads) = (0, 0));
+        self.link.iter_mut().for_each(|link| (link.sent, link.observers) = (0, 0));
     }
 
     /// Answers the whole queue with an error, because no node has served it in time.
@@ -321,7 +329,7 @@ impl Link {
     /// A set-up may wait for an election, but the node must at least have greeted the proxy.
     fn handshake_deadline(&self) -> Instant {
         match self.wire.server {
-            None => self.since.after(limits::PROXY_CONNECT_TIMEOUT),
+            None => self.since.after(limits::PROXY_LINK_TIMEOUT),
             Some(_) => Instant::NEVER,
         }
     }

@@ -83,8 +83,8 @@ struct Link {
     is_ready: bool,
     /// How many commands at the start of the queue are in flight.
     sent: usize,
-    /// How many of those are reads without a number.
-    unnumbered_reads: usize,
+    /// How many of those observe the data without a number.
+    observers: usize,
     /// How many replies of kind `Session` or `Discarded` must arrive before more is sent.
     awaited: usize,
     /// The class that `EXEC` would have after the commands in flight, if they open a transaction.
@@ -194,10 +194,18 @@ impl Connection {
         self.input.bytes() + self.queue_bytes + self.setup.bytes() + self.backlog + link
     }
 
-    /// The part of [`Connection::bytes`] that shrinks if the proxy stops reading for a while. A
-    /// client that does not read its replies must not hold up the others.
+    /// How much it counts towards the limit at which the proxy stops reading for a while.
+    ///
+    /// Only bytes that drain by themselves count in full. A client that is blocked, or does not read
+    /// its replies, must not hold up the others. An incomplete command usually ends soon but may
+    /// stall, so it counts a fifth.
     pub fn transient_bytes(&self) -> usize {
-        if self.backlog > 0 { 0 } else { self.bytes() - self.setup.bytes() }
+        match self.queue.front() {
+            _ if self.backlog > 0 => 0,
+            None => self.input.bytes() / 5,
+            Some(oldest) if oldest.class.blocks() => 0,
+            Some(_) => self.bytes() - self.setup.bytes(),
+        }
     }
 
     /// Whether to read from one of its sockets. `is_short` means that buffers must not grow.
@@ -223,6 +231,7 @@ impl Connection {
 
     pub fn receive(&mut self, shared: &mut Shared, socket: SocketId, bytes: &[u8]) {
         if socket != self.client {
+            self.link.iter().for_each(|link| shared.cluster.heard_from(link.node, shared.now));
             self.receive_from_node(shared, socket, bytes);
         } else if self.phase == Phase::Open {
             self.receive_from_client(shared, bytes);

@@ -16,10 +16,10 @@
 //! Renumbering is safe because a session runs its numbers in order. If the oldest has not run,
 //! neither has any later one.
 
-use super::send::is_unnumbered_read;
+use super::send::holds_back_numbers;
 use super::{Connection, Expected, Link, Phase, Shared};
 use crate::limits;
-use crate::proto::proxy::{Cursor, Note};
+use crate::proto::proxy::{CANCELLED, Cursor, Note};
 use crate::proxy::answer::{Answer, error, integer, is_nil};
 use crate::proxy::io::SocketId;
 use crate::proxy::pool::Session;
@@ -154,8 +154,9 @@ impl Connection {
     ) {
         let (request, link) = (&mut self.queue[0], self.link.as_mut().expect("it has replied"));
         let (class, was_in_doubt) = (request.class, request.is_in_doubt);
+        let is_retired = self.session.as_ref().is_some_and(|session| session.is_retired);
         link.sent -= 1;
-        link.unnumbered_reads -= usize::from(is_unnumbered_read(request));
+        link.observers -= usize::from(holds_back_numbers(request));
         if let Answer::Refused(text) = answer {
             // Without the permission for EXEC, the node's transaction stays open.
             link.is_tainted |= request.name() == "exec" && text.starts_with(b"NO");
@@ -164,6 +165,22 @@ impl Connection {
             Answer::Unavailable { is_in_doubt } if class != Class::Once => {
                 request.is_in_doubt |= is_in_doubt;
                 self.lose_link_after_head(shared);
+            }
+            Answer::Refused(text) if text == CANCELLED.as_bytes() && link.is_half_closed => {
+                self.clear_numbers(false);
+                self.return_session(shared);
+                self.close(shared);
+            }
+            // The transaction may have run on an earlier node, which had queued this command. If it
+            // has not, this refusal makes EXEC fail.
+            Answer::Refused(text)
+                if was_in_doubt
+                    && self.numbered > 0
+                    && self.setup.exec_class().is_some()
+                    && class == Class::Stateful
+                    && !text.starts_with(b"ERR ") =>
+            {
+                self.succeed(shared, b"+QUEUED\r\n", start);
             }
             Answer::Refused(_)
                 if request.name() == "multi" && self.setup.exec_class().is_none() =>
@@ -208,8 +225,11 @@ impl Connection {
                 request.refusal = Some(text.into());
                 self.rewind(shared, 1, false);
             }
-            Answer::Refused(_) | Answer::SessionOver
-                if was_in_doubt && !is_on(Mutation::ProxyTrustsRefusal) =>
+            // A gap proves nothing if it is the number of a command whose outcome is unknown.
+            Answer::Refused(_) | Answer::SessionOver | Answer::Gap
+                if was_in_doubt
+                    && (answer != Answer::Gap || is_retired)
+                    && !is_on(Mutation::ProxyTrustsRefusal) =>
             {
                 shared.counters.in_doubt += 1;
                 self.session.iter_mut().for_each(|session| session.is_retired = true);
@@ -297,6 +317,8 @@ impl Connection {
             self.window = 1;
         }
         let Some(link) = &mut self.link else { return self.clear_numbers(false) };
+        // The node has ended the transaction of an EXEC that must be sent again.
+        let needs_transaction = renumbers && skipped == 1 && self.queue[0].name() == "exec";
         let mut in_flight = self.queue.iter_mut().skip(skipped).take(link.sent);
         // Any other command has changed the link, and only a new link undoes that.
         let is_unchanged = in_flight.all(|request| {
@@ -304,7 +326,7 @@ impl Connection {
             matches!(request.class, Class::Free | Class::Read | Class::SlowRead | Class::Write)
                 && request.name() != "exec"
         });
-        if !is_unchanged {
+        if !is_unchanged || needs_transaction {
             if renumbers {
                 self.clear_numbers(true);
                 self.forget_sent();

@@ -4,6 +4,8 @@
 //! guarantee that among numbered commands. A read without a number could see a later write the
 //! second time: in `GET k`, `DEL k`, a repeated `GET` would return nil. A read is therefore numbered
 //! if a write is in the same queue. If it has already left without a number, the write waits for it.
+//! Numbered commands also wait for an unanswered `WATCH` or `SUBSCRIBE`, which would start later the
+//! second time.
 
 use super::{Connection, Expected, Link, Phase, Shared};
 use crate::limits;
@@ -51,12 +53,11 @@ impl Connection {
             || request.number.is_some()
             || class == Class::Read
                 && is_beside_write
-                && link.unnumbered_reads == 0
+                && link.observers == 0
                 && !is_on(Mutation::ProxyRepeatsOvertakenRead);
         if needs_number {
             // Holding a write while its node cannot serve keeps it out of doubt.
-            let must_wait = link.unnumbered_reads > 0
-                && !is_on(Mutation::ProxyRepeatsOvertakenRead)
+            let must_wait = link.observers > 0 && !is_on(Mutation::ProxyRepeatsOvertakenRead)
                 || shared.cluster.usability(link.node) != Usability::Usable;
             if must_wait {
                 return None;
@@ -143,7 +144,7 @@ impl Link {
         }
         self.expected.push_back(Expected::Request);
         self.sent += 1;
-        self.unnumbered_reads += usize::from(is_unnumbered_read(request));
+        self.observers += usize::from(holds_back_numbers(request));
     }
 
     /// Tells the node how much of a blocking command's timeout has passed.
@@ -159,6 +160,15 @@ impl Link {
     }
 }
 
-pub(super) fn is_unnumbered_read(request: &Request) -> bool {
-    matches!(request.class, Class::Read | Class::SlowRead) && request.number.is_none()
+/// Whether a command in flight observes the data without a number. A second copy would then observe
+/// a later state than the cached replies of the commands after it.
+pub(super) fn holds_back_numbers(request: &Request) -> bool {
+    match request.class {
+        Class::Read | Class::SlowRead => request.number.is_none(),
+        Class::Stateful => {
+            matches!(request.name(), "watch" | "kwatch" | "subscribe" | "psubscribe" | "ssubscribe")
+                && !is_on(Mutation::ProxyNumbersAfterWatch)
+        }
+        _ => false,
+    }
 }

@@ -11,7 +11,7 @@ use crate::sim::linearizability;
 use crate::sim::linearizability::{ClientId, Command, History, OperationId, STEPS};
 use crate::sim::workload::clients::CommandArgs;
 use crate::sim::world::BEGIN;
-use crate::sim::world::proxy::ANY_NODE;
+use crate::sim::world::proxy::{ANY_NODE, is_timeout};
 use crate::types::{Instant, ServerId};
 
 /// Converts to microseconds, the history's time unit.
@@ -239,8 +239,11 @@ impl Recorder {
         if let Some(kept) = &mut self.kept {
             kept.push((operation.connection, value.clone()));
         }
-        // If MULTI failed, the following commands would execute outside a transaction.
-        let is_begun = operation.args[0] != b"MULTI" || *value == Value::Simple("OK".to_owned());
+        // If MULTI failed, the following commands would execute outside a transaction. A proxy that
+        // times out must fail them too, which `note_transaction` checks.
+        let is_begun = operation.args[0] != b"MULTI"
+            || *value == Value::Simple("OK".to_owned())
+            || is_timeout(value);
         assert!(is_begun, "linearizable: MULTI failed: {value:?}");
         self.note_transaction(&operation, now, value);
         let outcome = match value {

@@ -24,6 +24,7 @@ use crate::kv::table::TABLE;
 use crate::kv::versions::THIS;
 use crate::proto::args::{Args, push_arg};
 use crate::proto::batch::BatchCommand;
+use crate::proto::proxy::EXECUTED;
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
 use crate::sim::world::proxy::ANY_NODE;
@@ -111,7 +112,11 @@ pub(crate) fn read(store: &Store, database: u8, line: &str) -> Value {
 
 fn value_of(reply: &Reply) -> Value {
     let mut encoded = Vec::new();
-    reply.encode(Protocol::Resp3, &mut encoded);
+    match reply {
+        // A proxy removes this prefix.
+        Reply::Error(text) => return Value::Error(text.trim_start_matches(EXECUTED).to_owned()),
+        _ => reply.encode(Protocol::Resp3, &mut encoded),
+    }
     let value = ReplyDecoder::new().decode(&mut &encoded[..]);
     value.ok().flatten().expect("a reply is valid RESP")
 }

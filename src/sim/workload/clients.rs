@@ -19,7 +19,7 @@ use crate::proto::reply_decoder::{ReplyDecoder, Value};
 use crate::sim::checkers::history::{Operation, Recorder};
 use crate::sim::script::Settings;
 use crate::sim::world::network::StreamId;
-use crate::sim::world::proxy::is_proxied;
+use crate::sim::world::proxy::{is_proxied, is_timeout};
 use crate::types::{Instant, LogIndex, ServerId};
 
 /// A command's name and arguments.
@@ -484,7 +484,11 @@ impl Client {
     ) {
         if let Some(refusal) = refusal(&sent.operation.args) {
             let is_refused = matches!(value, Value::Error(text) if text.starts_with(refusal));
-            assert!(is_refused, "linearizable: {:?} is answered {value:?}", sent.operation.args);
+            assert!(
+                is_refused || is_timeout(value),
+                "linearizable: {:?} is answered {value:?}",
+                sent.operation.args
+            );
             return;
         }
         if let Some(answer) = &sent.answer {

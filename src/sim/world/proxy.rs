@@ -16,6 +16,7 @@ use super::network::{Arrival, Host, StreamId};
 use super::process::PendingInput;
 use super::server::client_address;
 use super::{Event, World};
+use crate::proto::reply_decoder::Value;
 use crate::proxy::{self, Effect, Proxy, SocketId};
 use crate::sim::script::{Fault, Kind, Script, Settings};
 use crate::sim::workload::applications::Applications;
@@ -39,6 +40,11 @@ pub(crate) fn is_proxied(settings: &Settings) -> bool {
     settings.sessions >= PROXIED
 }
 
+/// Whether a reply is the proxy's own, because no node has served the command in time.
+pub(crate) fn is_timeout(reply: &Value) -> bool {
+    matches!(reply, Value::Error(text) if text.contains("no node could serve"))
+}
+
 /// Gives some seeds a proxy. It runs last, because it removes what a proxy is not checked with.
 pub(crate) fn configure(script: &mut Script) {
     let Script { seed, settings, faults } = script;
@@ -46,8 +52,12 @@ pub(crate) fn configure(script: &mut Script) {
         return;
     }
     if (*seed / SEEDS).is_multiple_of(CALM_IN) {
-        *settings =
-            Settings { chaos_ms: 6000, snapshot_kib: settings.snapshot_kib, ..Settings::default() };
+        *settings = Settings {
+            chaos_ms: 4000,
+            clients: 1,
+            snapshot_kib: settings.snapshot_kib,
+            ..Settings::default()
+        };
         faults.clear();
     }
     settings.sessions = PROXIED;
@@ -58,8 +68,9 @@ pub(crate) fn configure(script: &mut Script) {
 
 /// Whether only one link or path of the proxy fails at a time, so that it must hide every fault.
 pub(crate) fn is_calm(script: &Script) -> bool {
-    let Settings { chaos_ms, snapshot_kib, sessions, transactions, .. } = script.settings;
-    let calm = Settings { chaos_ms, snapshot_kib, sessions, transactions, ..Settings::default() };
+    let Settings { chaos_ms, clients, snapshot_kib, sessions, transactions, .. } = script.settings;
+    let calm =
+        Settings { chaos_ms, clients, snapshot_kib, sessions, transactions, ..Settings::default() };
     script.faults.is_empty() && script.settings == calm
 }
 

@@ -28,12 +28,16 @@ const fn internal(name: &'static str, arity: i32, handler: Handler) -> Spec {
 }
 
 const SUBCOMMANDS: &[Spec] = &[
-    internal("proxy|status", 3, Node).marked(Trait::NeedsNoLogin).marked(Trait::IgnoresStore).doc(
-        "keep-history",
-        "Report whether a proxy can use this node",
-        "`ready`, `outdated` or the reason why the node cannot serve; whether it leads; its \
+    internal("proxy|status", 3, Node)
+        .marked(Trait::Probes)
+        .marked(Trait::NeedsNoLogin)
+        .marked(Trait::IgnoresStore)
+        .doc(
+            "keep-history",
+            "Report whether a proxy can use this node",
+            "`ready`, `outdated` or the reason why the node cannot serve; whether it leads; its \
              lineage; and the members' IDs and addresses, if the user may run `RAFT NODES`.",
-    ),
+        ),
     internal("proxy|attach", 2, Node).marked(Trait::NeedsNoLogin).marked(Trait::IgnoresStore).doc(
         "",
         "Declare that a proxy has opened this connection",

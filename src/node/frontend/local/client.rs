@@ -76,6 +76,8 @@ fn kill(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let is_selected = |(id, client): &(ClientId, &Client)| {
         (kill.includes_self || *id != own)
             && !client.is_cut_off()
+            // A proxy would take the loss of its probes for the failure of this node.
+            && (client.profile.last_command != "proxy|status" || kill.id.is_some() || address.is_some())
             && now.since(client.profile.since).as_secs() >= min_age_s as u64
             && user.is_none_or(|user| user == client.user().as_bytes())
             && kill.kind.is_none_or(|kind| kind == kind_of(backend, *id))

@@ -48,7 +48,13 @@ pub const HANDLERS: Handlers = &[
 ];
 
 /// In a transaction, it replies with the current count instead of waiting.
-fn wait(call: &mut NodeCall<'_>, request: (usize, u64), reply: fn(usize) -> Reply) -> Outcome {
+fn wait(
+    call: &mut NodeCall<'_>,
+    (replicas, ms): (usize, u64),
+    reply: fn(usize) -> Reply,
+) -> Outcome {
+    let waited_ms = std::mem::take(&mut call.client().waited_ms);
+    let request = (replicas, ms.saturating_sub(waited_ms).max(ms.min(1)));
     let Some(origin) = call.origin else { return Ok(reply(replicas_now(call.backend, call.id))) };
     let Waits { progress, timers, .. } = &mut *call.waits;
     now_or_later(progress.begin_wait(timers, call.backend, call.now, origin, request, reply))

@@ -9,6 +9,7 @@ use crate::node::backend::Backend;
 use crate::node::clients::{Client, Event};
 use crate::node::effect::Effect;
 use crate::node::replies::SILENCE;
+use crate::proto::proxy::CANCELLED;
 use crate::proto::reply::Reply;
 use crate::types::ClientId;
 
@@ -42,11 +43,14 @@ impl Waits {
         };
         let Waits { timers, blocking, progress, .. } = self;
         let error = || Reply::Error("UNBLOCKED client unblocked via CLIENT UNBLOCK".into());
+        // A proxy continues the wait on another node, so it must not end early.
+        let is_proxied = backend.clients.is_proxied(id);
         match (event, cause) {
             (Event::Data, Cause::Disconnected) => blocking.remove(timers, id),
             // A wait without a timeout has no reply for this case, so its connection is closed.
             (Event::Data, Cause::HalfClosed) if blocking.is_endless(id) => {
-                blocking.expire(timers, id, SILENCE)
+                let reply = if is_proxied { Reply::Error(CANCELLED.into()) } else { SILENCE };
+                blocking.expire(timers, id, reply)
             }
             (Event::Data, Cause::HalfClosed) => blocking.expire(timers, id, Reply::NilArray),
             // As in Redis, a client that a push is about to serve can no longer be unblocked.
@@ -54,7 +58,9 @@ impl Waits {
                 !blocking.is_handed_off(id)
                     && blocking.expire(timers, id, if is_error { error() } else { Reply::NilArray })
             }
-            (Event::Data, Cause::Draining | Cause::Stopping) if !blocking.is_endless(id) => {
+            (Event::Data, Cause::Draining | Cause::Stopping)
+                if !blocking.is_endless(id) && !is_proxied =>
+            {
                 !blocking.is_cancelled(id) && blocking.expire(timers, id, Reply::NilArray)
             }
             (Event::Data, Cause::Draining | Cause::Stopping | Cause::Unavailable) => {

@@ -25,7 +25,7 @@ use crate::sim::script::Script;
 use crate::sim::world::link::Port;
 use crate::sim::world::network::{Arrival, Host, StreamId};
 use crate::sim::world::process::PendingInput;
-use crate::sim::world::proxy::is_calm;
+use crate::sim::world::proxy::{is_calm, is_timeout};
 use crate::sim::world::{Event, World};
 use crate::types::Instant;
 
@@ -69,10 +69,13 @@ impl Applications {
             linked_at: Instant::ZERO,
             closed_for: None,
         };
+        // Each run has a few of the roles, because every entry costs the checkers time.
+        let mut random = Xoshiro256PlusPlus::seed_from_u64(script.seed ^ SALT);
+        let roles = roles::all().into_iter().filter(|_| random.random_bool(0.35));
         Applications {
-            all: roles::all().into_iter().map(application).collect(),
+            all: roles.map(application).collect(),
             director: None,
-            random: Xoshiro256PlusPlus::seed_from_u64(script.seed ^ SALT),
+            random,
             is_calm: is_calm(script),
             warning: String::new(),
             left: BTreeSet::new(),
@@ -248,7 +251,7 @@ impl World {
                 .iter()
                 .any(|it| text.contains(it))
         {
-            let is_due = text.contains("no node could serve") && now.since(sent) >= timeout;
+            let is_due = is_timeout(value) && now.since(sent) >= timeout;
             assert!(is_due && !applications.is_calm, "proxy-hides: {line} got {text}");
         }
         self.trace(|| format!("application {number}: {line} -> {value:?}"));

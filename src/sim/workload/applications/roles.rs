@@ -449,9 +449,13 @@ impl Role for Optimist {
         Vec::new()
     }
 
-    fn next(&mut self, _: &mut Context<'_>) -> Vec<String> {
+    fn next(&mut self, context: &mut Context<'_>) -> Vec<String> {
         match self.seen {
-            None => lines(&["WATCH p:shared", "GET p:shared"]),
+            None => [
+                lines(&["WATCH p:shared", "GET p:shared"]),
+                context.sometimes(0.5, &["DEL p:nothing"]),
+            ]
+            .concat(),
             Some(_) => lines(&["MULTI", "INCR p:shared", "EXEC"]),
         }
     }
