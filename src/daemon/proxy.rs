@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Error, Result, bail, ensure};
+use anyhow::{Error, Result, anyhow, bail, ensure};
 use clap::Args;
 use log::{LevelFilter, info, warn};
 use raftkv::event_loop::proxy::{Address, Options, ProxyServer};
@@ -122,7 +122,7 @@ fn node_address(text: &str) -> Result<String> {
         host if !host.contains(':') || host.ends_with(']') => format!("{host}:7101"),
         address => address.to_owned(),
     };
-    if !is_endpoint(&address) || address.contains(['/', '@', ' ']) {
+    if !is_endpoint(&address) || address.contains(['/', '@', ' ', '=']) {
         // The text is not shown, because a URL may contain a password.
         bail!("--nodes: expected HOST or HOST:PORT for each node, separated by commas");
     }
@@ -138,9 +138,7 @@ impl ProxyArguments {
         let password = self.password_file.as_deref().map(raftkv::tls::read_password);
         let user = self.user.clone().unwrap_or_else(|| "default".to_owned());
         let settings = Settings {
-            login: password
-                .transpose()
-                .map_err(Error::msg)?
+            login: password.transpose().map_err(|error| anyhow!("--password-file: {error}"))?
                 .map(|password| [user.into(), password]),
             timeout: self.timeout,
             node_timeout: self.node_timeout,
@@ -150,7 +148,7 @@ impl ProxyArguments {
         let listen = self.listen.iter().map(|text| match text.strip_prefix("unix:") {
             Some(path) => Ok(Address::Unix(path.into(), self.socket_mode)),
             None if text.contains('/') => Ok(Address::Unix(text.into(), self.socket_mode)),
-            None => tcp_address("--listen", text).map(Address::Tcp),
+            None => tcp_address("--listen", text).map(Address::Tcp).map_err(|error| anyhow!("{error}, or a path such as ./raftkv.sock")),
         });
         let own = self.shared_cert.as_deref().zip(self.key.as_deref()).map(<[_; 2]>::from);
         let has_tls = self.tls || self.cacert.is_some() || own.is_some();
@@ -158,7 +156,7 @@ impl ProxyArguments {
         let options = Options {
             listen: listen.collect::<Result<_>>()?,
             http: self.http.as_deref().map(|text| tcp_address("--http", text)).transpose()?,
-            tls: tls.transpose().map_err(Error::msg)?,
+            tls: tls.transpose().map_err(|error| anyhow!("TLS: {error}"))?,
             max_clients: self.max_clients as usize,
         };
         let is_own = |node: &&String| {

@@ -11,12 +11,21 @@ pub(crate) const PROXY_WINDOW: usize = SESSION_REPLIES;
 pub(crate) const PROXY_QUEUE: usize = 2 * PROXY_WINDOW;
 pub(crate) const PROXY_QUEUE_BYTES: usize = COMMAND_BYTES;
 
+/// The reads after a connection's last write that are numbered with it.
+pub(crate) const PROXY_TRAILING_READS: usize = 16;
+
+/// A node's refusal of links is logged at most this often.
+pub(crate) const PROXY_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The memory that a decoded command takes besides its arguments.
 pub(crate) const PROXY_COMMAND_COST: usize = 128;
 
 /// The buffers of all connections. Beyond this, the proxy reads only from clients that must send
 /// more before they can make progress.
 pub(crate) const PROXY_BUFFERS_BYTES: usize = 48 * 1024 * 1024;
+
+/// An incomplete command stops counting towards that limit after this long without input.
+pub(crate) const PROXY_STALL: Duration = Duration::from_millis(200);
 
 /// The default for the most that those buffers may hold. At the limit, the connection with the
 /// largest ones is closed.

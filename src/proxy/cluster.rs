@@ -80,6 +80,14 @@ impl Cluster {
         self.nodes.iter_mut().filter(|node| node.key() == key).for_each(|node| node.heard_at = now);
     }
 
+    /// Logs why a node has refused a client's link, for example because it has too many clients.
+    pub fn refused(&mut self, io: &mut Io, now: Instant, key: u64, cause: &str) {
+        if let Some(node) = self.nodes.iter_mut().find(|it| it.key() == key && now >= it.quiet_until) {
+            node.quiet_until = now.after(limits::PROXY_LOG_INTERVAL);
+            io.log(Level::Warn, format!("node {} has refused a connection: {cause}", node.address));
+        }
+    }
+
     pub fn usable_count(&self) -> usize {
         self.usability.iter().filter(|(_, it)| *it == Usability::Usable).count()
     }
@@ -206,11 +214,14 @@ impl Cluster {
         }
         // Only the leader is sure to have the newest membership.
         if node.is_leader {
+            let seeds = self.nodes.iter().filter(|node| node.is_seed && self.is_usable(node));
+            let seeds: Vec<_> = seeds.filter_map(|node| node.server).collect();
             self.nodes.retain_mut(|node| {
-                let is_kept =
-                    node.is_seed || status.members.iter().any(|(_, it)| *it == node.address);
+                let member = status.members.iter().find(|(_, address)| *address == node.address);
+                let is_duplicate = |id| !node.answers() && seeds.contains(id);
+                let is_kept = node.is_seed || member.is_some_and(|(id, _)| !is_duplicate(id));
                 if !is_kept {
-                    io.log(Level::Info, format!("node {} is no longer a member", node.address));
+                    io.log(Level::Info, format!("the address {} is no longer needed", node.address));
                     node.disconnect(io);
                 }
                 is_kept

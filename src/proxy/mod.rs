@@ -284,7 +284,7 @@ impl Proxy {
             self.timers.extend((timer != Instant::NEVER).then_some((timer, id)));
         }
         self.buffer_bytes = self.buffer_bytes + bytes - entry.bytes;
-        let transient_bytes = if is_over { 0 } else { connection.transient_bytes() };
+        let transient_bytes = if is_over { 0 } else { connection.transient_bytes(shared.now) };
         self.transient_bytes += transient_bytes;
         self.transient_bytes -= std::mem::replace(&mut entry.transient_bytes, transient_bytes);
         self.listeners =

@@ -57,6 +57,8 @@ pub(super) struct Node {
     /// When it last sent something to a client. An overloaded node reads its probes late, but as
     /// long as it answers clients, moving them would only add load.
     pub heard_at: Instant,
+    /// When its next refusal of a link may be logged.
+    pub quiet_until: Instant,
     pub lineage: Lineage,
     pub is_leader: bool,
     pub round_trip: Option<Duration>,
@@ -81,6 +83,7 @@ impl Node {
             condition: Condition::Unknown,
             since: Instant::ZERO,
             heard_at: Instant::ZERO,
+            quiet_until: Instant::ZERO,
             lineage: Lineage::ZERO,
             is_leader: false,
             round_trip: None,
@@ -129,7 +132,7 @@ impl Node {
                 Condition::Down(_) => self.disconnect(io),
                 _ => {
                     let silence = format!("no answer for {} ms", now.since(asked_at).as_millis());
-                    self.set_condition(Condition::Down(silence), now);
+                    self.set_down(&silence, now);
                 }
             }
             return;
@@ -215,7 +218,13 @@ impl Node {
 
     pub fn lose(&mut self, io: &mut Io, now: Instant, cause: &str) {
         self.disconnect(io);
-        self.set_condition(Condition::Down(cause.to_owned()), now);
+        self.set_down(cause, now);
+    }
+
+    fn set_down(&mut self, cause: &str, now: Instant) {
+        let is_mystery = self.server.is_none() && !cause.contains("refused") && !cause.contains("no address");
+        let hint = if is_mystery { "; is this a node's client port, and do both sides agree on TLS?" } else { "" };
+        self.set_condition(Condition::Down(format!("{cause}{hint}")), now);
     }
 
     pub fn disconnect(&mut self, io: &mut Io) {

@@ -146,6 +146,8 @@ pub(super) struct Request {
     pub is_in_doubt: bool,
     /// The refusal of a copy in doubt. The log is asked next whether an earlier copy has run.
     pub refusal: Option<Box<[u8]>>,
+    /// It is a script whose error may have been its own. In a session, the node marks such an error.
+    pub wants_number: bool,
     /// The cluster has refused to open a session for it.
     pub lacks_session: bool,
     /// When it arrived. For a blocking command, when its timeout started.
@@ -160,6 +162,10 @@ impl Request {
                 b"-ERR only the proxy itself can send PROXY commands\r\n",
                 now,
             );
+        }
+        // Its answers would send the client past the proxy.
+        if args.get(0).is_some_and(|name| name.eq_ignore_ascii_case(b"sentinel")) {
+            return Request::refused(b"-ERR this is raftkvd proxy; connect to it as to a standalone server, without Sentinel\r\n", now);
         }
         let spec = TABLE.resolve(args).ok();
         let class = spec.map_or(Class::Free, |spec| classify(spec, args));
@@ -195,6 +201,7 @@ impl Request {
             number: None,
             is_in_doubt: false,
             refusal: None,
+            wants_number: false,
             lacks_session: false,
             since,
         }

@@ -160,21 +160,22 @@ impl Setup {
     /// Applies a command that has succeeded. Returns whether its reply is sent in any reply mode.
     fn apply(&mut self, request: &Request, reply: &[u8], start: Cursor) -> bool {
         let (args, command) = (request.command.args(), || request.command.clone());
+        // `HELLO` sets a name even for a user who may not run `CLIENT SETNAME`.
+        let set_name = |name| Command::new([&b"HELLO"[..], b"2", b"SETNAME", name]);
         let credentials = request.spec.and_then(|spec| spec.credentials?(args));
         self.login = credentials.map(|pair| pair.map(<[u8]>::to_vec)).or(self.login.take());
         match request.name() {
             "hello" => {
                 let Ok(wanted) = hello(args) else { return false };
                 self.is_resp3 = wanted.protocol.map_or(self.is_resp3, |it| it == Protocol::Resp3);
-                // `HELLO` can set a name for a user who may not run `CLIENT SETNAME`.
-                let set_name = |name| Command::new([&b"HELLO"[..], b"2", b"SETNAME", name]);
                 self.settings.extend(wanted.name.map(|name| ("client|setname", set_name(name))));
             }
             "select" => self.database = args.get(1).and_then(parse_integer).unwrap_or(0) as u8,
             "readonly" | "readwrite" | "client|readmode" => {
                 _ = self.settings.insert("mode", command())
             }
-            name @ ("client|setname" | "client|no-evict" | "client|no-touch") => {
+            "client|setname" => self.settings.extend(args.get(2).map(|name| ("client|setname", set_name(name)))),
+            name @ ("client|no-evict" | "client|no-touch") => {
                 self.settings.insert(name, command());
             }
             "client|setinfo" => {

@@ -37,6 +37,9 @@ pub(super) struct Listeners(Vec<Bound>);
 /// Replaces the file that a killed proxy has left, but no other file and no socket in use.
 fn bind_unix(path: &Path, mode: u32) -> io::Result<UnixListener> {
     let is_socket = fs::symlink_metadata(path).is_ok_and(|it| it.file_type().is_socket());
+    if !is_socket && path.exists() {
+        return Err(io::Error::other("it exists and is not a socket"));
+    }
     let is_refused = |error: io::Error| error.kind() == ErrorKind::ConnectionRefused;
     if is_socket && std::os::unix::net::UnixStream::connect(path).is_err_and(is_refused) {
         fs::remove_file(path)?;

@@ -49,7 +49,8 @@ impl Connection {
             Some(link) => link.handshake_deadline(),
             None => Instant::NEVER,
         };
-        next_attempt.min(self.hold_deadline(shared)).min(self.final_deadline(shared))
+        let stall = Some(self.input.stalls_at()).filter(|at| *at > shared.now).unwrap_or(Instant::NEVER);
+        next_attempt.min(stall).min(self.hold_deadline(shared)).min(self.final_deadline(shared))
     }
 
     /// When the oldest command has been held for too long.
@@ -85,6 +86,9 @@ impl Connection {
         if matches!(self.phase, Phase::Settling(until) if shared.now >= until) {
             return self.close(shared);
         }
+        if self.has_left(shared) {
+            return self.fail_queue(shared);
+        }
         if self.is_served(shared) {
             let is_waiting = self.queue.front().is_none_or(|oldest| oldest.class.blocks());
             self.retries.failing_since.take_if(|_| is_waiting);
@@ -109,20 +113,22 @@ impl Connection {
             return;
         }
         self.retries.failing_since.get_or_insert(now);
-        // A client that has timed out and left will resend by itself.
-        let has_left = self.input.is_ended
-            && (self.has_failed
-                || self
-                    .queue
-                    .iter()
-                    .any(|request| request.is_in_doubt && request.number.is_some())
-                || shared.cluster.usable_count() == 0 && self.needs_majority())
-            && !is_on(Mutation::ProxyResendsForClosedClient);
         if now >= self.final_deadline(shared) {
             self.give_up(shared, "it caches keys, and no node could serve it for 2.5 s");
-        } else if has_left && !self.queue.is_empty() || now >= self.hold_deadline(shared) {
+        } else if self.has_left(shared) || now >= self.hold_deadline(shared) {
             self.fail_queue(shared);
         }
+    }
+
+    /// Whether the client has closed its side, and its commands would have to be held or resent. It
+    /// has probably timed out, and will resend them by itself.
+    fn has_left(&self, shared: &Shared) -> bool {
+        if !self.input.is_ended || self.queue.is_empty() || is_on(Mutation::ProxyResendsForClosedClient) {
+            return false;
+        }
+        let mut unsent = self.queue.iter().skip(self.link.as_ref().map_or(0, |link| link.sent));
+        let is_held = self.has_failed || shared.cluster.usable_count() == 0 && self.needs_majority();
+        unsent.any(|request| request.is_in_doubt && request.number.is_some()) || is_held && !self.is_served(shared)
     }
 
     /// Opens a link if one is needed and a node is available.
@@ -164,6 +170,8 @@ impl Connection {
             is_ready: false,
             sent: 0,
             observers: 0,
+            sent_writes: 0,
+            reads_since_write: 0,
             awaited: 0,
             exec_class: self.setup.exec_class(),
             has_shortened_wait: false,
@@ -254,7 +262,7 @@ impl Connection {
     }
 
     pub(super) fn forget_sent(&mut self) {
-        self.link.iter_mut().for_each(|link| (link.sent, link.observers) = (0, 0));
+        self.link.iter_mut().for_each(|link| (link.sent, link.observers, link.sent_writes) = (0, 0, 0));
     }
 
     /// Answers the whole queue with an error, because no node has served it in time.

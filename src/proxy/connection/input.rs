@@ -30,6 +30,11 @@ impl Input {
         self.undecoded_bytes + self.decoder.held_bytes()
     }
 
+    /// When an incomplete command counts as stalled, unless more of it arrives.
+    pub fn stalls_at(&self) -> Instant {
+        if self.bytes() > 0 { self.arrived.after(limits::PROXY_STALL) } else { Instant::NEVER }
+    }
+
     /// Whether the client sends faster than the cluster answers.
     pub fn is_backed_up(&self) -> bool {
         self.undecoded_bytes > limits::PROXY_OUTPUT_BYTES

@@ -85,6 +85,10 @@ struct Link {
     sent: usize,
     /// How many of those observe the data without a number.
     observers: usize,
+    /// How many of them are writes.
+    sent_writes: usize,
+    /// The reads that were sent since the last write.
+    reads_since_write: usize,
     /// How many replies of kind `Session` or `Discarded` must arrive before more is sent.
     awaited: usize,
     /// The class that `EXEC` would have after the commands in flight, if they open a transaction.
@@ -196,13 +200,13 @@ impl Connection {
 
     /// How much it counts towards the limit at which the proxy stops reading for a while.
     ///
-    /// Only bytes that drain by themselves count in full. A client that is blocked, or does not read
-    /// its replies, must not hold up the others. An incomplete command usually ends soon but may
-    /// stall, so it counts a fifth.
-    pub fn transient_bytes(&self) -> usize {
+    /// Only bytes that drain by themselves count. A client that is blocked, or does not read
+    /// its replies, must not hold up the others. Nor must one that stalls in the middle of a command.
+    pub fn transient_bytes(&self, now: Instant) -> usize {
         match self.queue.front() {
             _ if self.backlog > 0 => 0,
-            None => self.input.bytes() / 5,
+            None if self.input.stalls_at() <= now => 0,
+ None => self.input.bytes(),
             Some(oldest) if oldest.class.blocks() => 0,
             Some(_) => self.bytes() - self.setup.bytes(),
         }

@@ -18,6 +18,7 @@
 
 use super::send::holds_back_numbers;
 use super::{Connection, Expected, Link, Phase, Shared};
+use crate::kv::dispatch::Trait;
 use crate::limits;
 use crate::proto::proxy::{CANCELLED, Cursor, Note};
 use crate::proxy::answer::{Answer, error, integer, is_nil};
@@ -42,7 +43,10 @@ impl Connection {
                 Ok(None) => return,
                 Ok(Some(Incoming::Push(payload))) => (true, payload),
                 Ok(Some(Incoming::Reply(payload))) => (false, payload),
-                Err(_) => return self.lose_link(shared, false),
+                Err(cause) => {
+                    shared.cluster.refused(&mut shared.io, shared.now, link.node, &cause);
+                    return self.lose_link(shared, false);
+                }
             };
             let expected = if is_push { None } else { link.expected.pop_front() };
             match (Note::split(&payload), expected) {
@@ -156,6 +160,7 @@ impl Connection {
         let (class, was_in_doubt) = (request.class, request.is_in_doubt);
         let is_retired = self.session.as_ref().is_some_and(|session| session.is_retired);
         link.sent -= 1;
+        link.sent_writes -= usize::from(request.is_write());
         link.observers -= usize::from(holds_back_numbers(request));
         if let Answer::Refused(text) = answer {
             // Without the permission for EXEC, the node's transaction stays open.
@@ -164,6 +169,7 @@ impl Connection {
         match answer {
             Answer::Unavailable { is_in_doubt } if class != Class::Once => {
                 request.is_in_doubt |= is_in_doubt;
+                request.wants_number = request.spec.is_some_and(|it| it.has(Trait::RunsScript));
                 self.lose_link_after_head(shared);
             }
             Answer::Refused(text) if text == CANCELLED.as_bytes() && link.is_half_closed => {

@@ -48,7 +48,11 @@ impl Connection {
         if class == Class::Last || class.is_sent_alone() && link.sent > 0 {
             return None;
         }
-        let is_beside_write = self.numbered > 0 || self.writes > 0 && self.window > 1;
+        // A few reads after a write are numbered too, so that the client's next write need not wait.
+        // Many would push the write's reply out of the session's cache.
+        let is_beside_write = self.writes > link.sent_writes && self.window > 1
+            || self.numbered > 0 && link.reads_since_write < limits::PROXY_TRAILING_READS;
+        let is_beside_write = is_beside_write || request.wants_number;
         let needs_number = matches!(class, Class::Write | Class::Pop)
             || request.number.is_some()
             || class == Class::Read
@@ -144,6 +148,8 @@ impl Link {
         }
         self.expected.push_back(Expected::Request);
         self.sent += 1;
+        self.sent_writes += usize::from(request.is_write());
+        self.reads_since_write = if request.is_write() { 0 } else { self.reads_since_write + usize::from(request.class == Class::Read) };
         self.observers += usize::from(holds_back_numbers(request));
     }
 

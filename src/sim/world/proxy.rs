@@ -79,6 +79,8 @@ pub(crate) struct ProxyHost {
     pub timeout: Duration,
     streams: BTreeMap<SocketId, StreamId>,
     sockets: BTreeMap<StreamId, SocketId>,
+    /// The output of the sockets whose node has not been reached yet.
+    dialling: BTreeMap<SocketId, Vec<u8>>,
     /// The node that the proxy has last opened a client's link to.
     busiest: ServerId,
     tick_at: Instant,
@@ -90,6 +92,7 @@ pub(crate) enum ProxyEvent {
     Tick,
     Fault,
     Restore,
+    Dial(SocketId, String),
     Refused(SocketId),
 }
 
@@ -101,14 +104,12 @@ impl World {
         if !is_calm(&self.script) && random.random_bool(0.7) {
             settings.timeout = Duration::from_millis(random.random_range(100..600));
         }
-        let (streams, sockets, timeout) = (BTreeMap::new(), BTreeMap::new(), settings.timeout);
+        let ((streams, sockets, dialling), timeout) = (Default::default(), settings.timeout);
         let (busiest, tick_at) = (ServerId(1), self.now);
         self.proxy = Some(ProxyHost {
             proxy: Proxy::new(settings),
             timeout,
-            streams,
-            sockets,
-            busiest,
+            streams, sockets, dialling, busiest,
             tick_at,
             random,
         });
@@ -152,6 +153,8 @@ impl World {
                 self.proxy_host().tick_at = Instant::NEVER;
                 self.proxy_host().proxy.tick(now, now);
             }
+            ProxyEvent::Dial(socket, address) if self.proxy_host().dialling.contains_key(&socket) => self.connect_proxy(socket, &address),
+            ProxyEvent::Dial(..) => {}
             ProxyEvent::Refused(socket) => self.proxy_host().proxy.lost(now, socket, "refused"),
             ProxyEvent::Fault if self.is_healing => {}
             ProxyEvent::Fault => self.disrupt_proxy(),
@@ -202,6 +205,7 @@ impl World {
                     self.schedule(Duration::ZERO, Event::Proxy(ProxyEvent::Refused(socket)))
                 }
                 Effect::Close(socket) => {
+                    self.proxy_host().dialling.remove(&socket);
                     let Some(stream) = self.proxy_host().streams.remove(&socket) else { continue };
                     self.proxy_host().sockets.remove(&stream);
                     self.network.close(now, stream, usize::from(socket.is_client()));
@@ -228,8 +232,12 @@ impl World {
         let id = ServerId(host.and_then(|id| id.parse().ok()).expect("it is a simulated address"));
         let (here, there) = (Host::Proxy, Host::Server(id));
         if !self.network.passes(here, there) || !self.network.passes(there, here) {
-            return;
+            // The kernel repeats its SYN. Output waits for the connection.
+            self.proxy_host().dialling.entry(socket).or_default();
+            let again = ProxyEvent::Dial(socket, address.to_owned());
+            return self.schedule(Duration::from_secs(1), Event::Proxy(again));
         }
+        let output = self.proxy_host().dialling.remove(&socket);
         if self.node(id).is_none() {
             let delay = self.network.draw_delay();
             return self.schedule(delay, Event::Proxy(ProxyEvent::Refused(socket)));
@@ -242,12 +250,16 @@ impl World {
         if host.proxy.has_connection(socket) {
             host.busiest = id;
         }
+        output.into_iter().for_each(|output| self.send_from_proxy(socket, output.into()));
     }
 
     /// Some sends to a node are split, and their second part is late.
     fn send_from_proxy(&mut self, socket: SocketId, mut bytes: Bytes) {
         let now = self.now;
-        let ProxyHost { streams, random, .. } = self.proxy_host();
+        let ProxyHost { streams, dialling, random, .. } = self.proxy_host();
+        if let Some(output) = dialling.get_mut(&socket) {
+            return output.extend_from_slice(&bytes);
+        }
         let Some(stream) = streams.get(&socket).copied() else { return };
         if !socket.is_client() && random.random_bool(0.3) {
             let first = bytes.split_to(random.random_range(0..bytes.len()));
