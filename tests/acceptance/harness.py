@@ -137,6 +137,8 @@ class Node:
         self.credentials: Command = ()
         self.port, self.peer_port = cluster.reserve_port(), cluster.reserve_port()
         self.http_port = cluster.reserve_port()
+        # The client address in the membership, if that is not `address`.
+        self.advertised: str | None = None
         self.data = cluster.root / f"node{node_id}"
         self.log = cluster.root / f"node{node_id}.log"
         self.process: subprocess.Popen[bytes]
@@ -165,8 +167,8 @@ class Node:
         settings = {"id": self.id, "data_dir": str(self.data), **self.settings}
         lines = [f"{key} = {json.dumps(value)}\n" for key, value in settings.items()]
         members = ", ".join(
-            f'{{ id = {node.id}, peer = "{node.peer_address}", client = "{node.address}", '
-            f'http = "{node.http_address}" }}'
+            f'{{ id = {node.id}, peer = "{node.peer_address}", '
+            f'client = "{node.advertised or node.address}", http = "{node.http_address}" }}'
             for node in self.members
         )
         path = self.log.with_suffix(".toml")

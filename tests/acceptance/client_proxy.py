@@ -1,0 +1,163 @@
+"""Runs `raftkvd proxy` for a cluster, and relays its links to the nodes so that they can be cut.
+
+cluster = new_cluster(3)
+links = Links(cluster)
+proxy = Proxy(cluster.start()).start()
+with proxy.connect() as client, links.cut([links.busiest()]):
+    client.call("INCR", "n")
+"""
+
+import os
+import socket
+import subprocess
+import threading
+from collections import Counter
+from contextlib import contextmanager, suppress
+
+import requests
+from faults import spawn
+from harness import HOST, KIB, TIMEOUT_S, Connection, wait_for
+
+REQUESTS, REPLIES = "requests", "replies"
+
+
+class Proxy:
+    """One proxy process, which the cluster kills on exit. `options` go to its command line.
+
+    `seeds` are the nodes in --nodes, by default all of them.
+    """
+
+    def __init__(self, cluster, *options, seeds=None):
+        self.cluster, self.options, self.seeds = cluster, options, seeds or cluster.nodes
+        self.env = {}
+        self.port, self.http_port = cluster.reserve_port(), cluster.reserve_port()
+        self.address = f"{HOST}:{self.port}"
+        self.http_address = f"{HOST}:{self.http_port}"
+        self.log = cluster.root / f"proxy{self.port}.log"
+
+    def start(self, wait=True):
+        nodes = ",".join(node.advertised or node.address for node in self.seeds)
+        addresses = ["--nodes", nodes, "--listen", self.address, "--http", self.http_address]
+        with self.log.open("ab") as log:
+            self.process = subprocess.Popen(
+                [self.cluster.bin / "raftkvd", "proxy", *addresses, *map(str, self.options)],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env=os.environ | self.env,
+            )
+        self.cluster.callback(self.process.wait)
+        self.cluster.callback(self.process.kill)
+        if wait:
+            self.wait_ready()
+        return self
+
+    def stop(self):
+        self.process.terminate()
+        assert self.process.wait(TIMEOUT_S) == 0, "the proxy did not exit cleanly"
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+    def get(self, path):
+        assert self.process.poll() is None, f"the proxy exited: {self.log.read_text()[-400:]}"
+        return requests.get(f"http://{self.http_address}{path}", timeout=TIMEOUT_S)
+
+    def wait_ready(self):
+        wait_for("the proxy to be ready", lambda: self.get("/readyz").ok)
+
+    def metrics(self):
+        """Return the samples by name and labels, without the prefix `raftkv_proxy_`."""
+        lines = self.get("/metrics").text.splitlines()
+        samples = (line.rsplit(" ", 1) for line in lines if line and not line.startswith("#"))
+        return {name.removeprefix("raftkv_proxy_"): float(value) for name, value in samples}
+
+    def failovers(self):
+        return int(self.metrics()["failovers_total"])
+
+    def connect(self, *credentials):
+        connection = self.cluster.enter_context(Connection())
+        connection.connect((HOST, self.port))
+        if credentials:
+            connection.call("AUTH", *credentials)
+        return connection
+
+    def call(self, *command):
+        with self.connect() as connection:
+            return connection.call(*command)
+
+    def pipeline(self, *commands):
+        with self.connect() as connection:
+            return connection.pipeline(*commands)
+
+
+class Links:
+    """Relays the connections from proxies to the nodes. Create it before the nodes start.
+
+    Each node advertises its relay's address, so a proxy cannot discover a way around a cut. Peer
+    traffic and `Node.connect` do not use the relay. A cut link holds bytes and closes back until
+    it heals, as TCP does when packets are dropped.
+    """
+
+    def __init__(self, cluster):
+        self._nodes = cluster.nodes
+        self._cuts = set()
+        self._open = Counter()
+        self._changed = threading.Condition()
+        for node in cluster.nodes:
+            port = cluster.reserve_port()
+            node.advertised = f"{HOST}:{port}"
+            node.settings["listen.client"] = node.address
+            listener = cluster.enter_context(socket.create_server((HOST, port), backlog=1024))
+            cluster.callback(listener.shutdown, socket.SHUT_RDWR)
+            spawn(self._accept, listener, node)
+
+    def busiest(self):
+        """Return the node with the most connections. A proxy has one to each for health checks."""
+        return max(self._nodes, key=self._open.__getitem__)
+
+    @contextmanager
+    def cut(self, nodes, directions=(REQUESTS, REPLIES)):
+        """Deliver nothing in these directions between the proxies and these nodes."""
+        cuts = {(node, direction) for node in nodes for direction in directions}
+        with self._changed:
+            self._cuts |= cuts
+        try:
+            yield
+        finally:
+            with self._changed:
+                self._cuts -= cuts
+                self._changed.notify_all()
+
+    def _accept(self, listener, node):
+        with suppress(OSError):
+            while True:
+                spawn(self._relay, listener.accept()[0], node)
+
+    def _relay(self, near, node):
+        with near, suppress(OSError), socket.create_connection((HOST, node.port)) as far:
+            with self._changed:
+                self._open[node] += 1
+            back = threading.Thread(
+                target=self._copy, args=(far, near, (node, REPLIES)), daemon=True
+            )
+            back.start()
+            self._copy(near, far, (node, REQUESTS))
+            with self._changed:
+                self._open[node] -= 1
+            back.join()
+
+    def _copy(self, source, sink, link):
+        with suppress(OSError):
+            sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while data := source.recv(64 * KIB):
+                self._wait_until_open(link)
+                sink.sendall(data)
+        self._wait_until_open(link)
+        with suppress(OSError):
+            sink.shutdown(socket.SHUT_RDWR)
+
+    def _wait_until_open(self, link):
+        with self._changed:
+            self._changed.wait_for(lambda: link not in self._cuts)
