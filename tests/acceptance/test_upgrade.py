@@ -9,6 +9,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from client_proxy import Proxy
 from harness import BIN, KIB, SMALL_LOG, TIMEOUT_S, Node, ReplyError, wait_for
 from keyspace import HOUR_MS, TYPES, add, dump, run, select
 from payloads import seal, string
@@ -458,6 +459,20 @@ def test_command_set_4_is_refused_until_all_nodes_are_upgraded(new_cluster, old_
     assert run(third, *commands) == [b"library", 1, [1], 1, "OK", "OK"]
     assert dump(first) == dump(second) == dump(third)
     assert [node.info()["raft_diverging_peers"] for node in cluster.nodes] == [0, 0, 0]
+
+
+@pytest.mark.slow
+def test_proxy_refuses_to_start_until_the_cluster_is_upgraded(new_cluster, old_bin):
+    cluster = new_cluster(3, None, old_bin).start()
+    if cluster.nodes[0].info()["raft_command_set"] >= 5:
+        pytest.skip("the previous release already supports the proxy")
+    cluster.bin = BIN
+    for node in cluster.nodes:
+        proxy = Proxy(cluster).start(wait=False)
+        assert proxy.process.wait(TIMEOUT_S) == 1
+        assert "needs raftkv 0.4.0 or later" in proxy.log.read_text().splitlines()[-1]
+        restart(cluster, node, BIN)
+    assert Proxy(cluster).start().call("INCR", "n") == 1
 
 
 @pytest.fixture
