@@ -488,7 +488,7 @@ def test_subscriber_is_closed_if_the_history_is_too_short(scene):
         for _ in range(40):
             wait_for("a write", lambda: scene.other.call("SET", "filler", b"x" * 2 * MIB))
     scene.assert_closed()
-    assert "COMPACTED" in scene.proxy.log.read_text()
+    wait_for("the cause in the log", lambda: "COMPACTED" in scene.proxy.log.read_text(), 5)
 
 
 def test_cache_is_invalidated_at_once_and_tracking_continues(scene):
