@@ -18,6 +18,7 @@ from typing import TypeVar
 import loads
 import measures
 import operations
+import proxies
 import servers
 from ratios import RATE, Row
 from relay import ROUND_TRIP_MS, RaftkvDistant
@@ -40,6 +41,12 @@ HEADLINE = [
 # The leader's CPU time per command, as a multiple of a single Valkey's.
 CPU_TARGETS = {"SET, 50 clients": 1.0, "SET, pipeline 16": 0.8, "GET, pipeline 16": 0.8, "SET 1 KiB, pipeline 16": 1.0}
 BASIC = {"SET, 50 clients": "-w set", "GET, 50 clients": "-w get"}
+# Name, rkv-bench flags, and whether the throughput is reported.
+PROXY_LOADS = [
+    ("SET, 50 clients", "-w set", True),
+    ("SET, 1 client", "-w set --clients 1", False),
+    ("GET and SET, 1 connection, pipeline 50", "-w mixed --clients 1 -P 50", True),
+]
 PIPELINED = {"SET, pipeline 16": "-w set -P 16", "GET, pipeline 16": "-w get -P 16"}
 
 
@@ -338,7 +345,94 @@ def large(run: Run) -> Iterator[Row]:
             yield run.compare(f"{keys:,} keys, {name}", cases)
 
 
-GROUPS = (headline, followers, http, tls, script, distant, zones, faults, collections, commands, copies, memory, large)
+def proxy_faults(run: Run) -> Iterator[Row]:
+    for name, fault, limit in [
+        ("Longest delay, the client's node is killed", operations.kill, 50),
+        ("Longest delay, the client's node hangs", operations.pause, 500),
+    ]:
+        if run.options.only in name:
+            server = run.start(proxies.RaftkvProxied, 0)
+            delay = partial(proxies.longest_delay, server, fault)
+            delays = [measures.attempt(server, name, delay) for _ in range(run.options.rounds)]
+            samples = {"proxy": [value for value in delays if value is not None]}
+            yield Row(name, "ms", samples, note="that node is the leader", limit=limit)
+            run.cleanup.close()
+
+
+def proxy_speed(run: Run) -> Iterator[Row]:
+    """The proxy prefers the leader and HAProxy does not, so a third route separates that effect."""
+    rows = [row for row in PROXY_LOADS if run.options.only in row[0]]
+    shared = f"GET and SET, 1 connection, {proxies.SHARED_RATE:,}/s, p50"
+    if not rows and run.options.only not in shared:
+        return
+    keys, seconds = max(1, run.options.keys // 10), max(1, 2 * run.options.seconds // 3)
+    server, routes = run.start(proxies.RaftkvBalanced, keys), ["proxy", "HAProxy", "HAProxy to the leader"]
+
+    def sample(latency: Row, route: str, flags: str) -> float:
+        rate, median = proxies.rate_and_median(server, route, flags, keys, seconds)
+        latency.samples[route].append(median)
+        return rate
+
+    def sample_shared(route: str) -> float:
+        return proxies.median_of_shared(server.address(route), keys, seconds)
+
+    note = f"{seconds} s per run; {keys:,} keys"
+    for name, flags, has_throughput in rows:
+        latency = Row(f"{name}, p50", "ms", {route: [] for route in routes}, "HAProxy", 1.15)
+        cases: Cases = {route: (server, partial(sample, latency, route, flags)) for route in routes}
+        throughput = run.compare(name, cases, "HAProxy", 0.9)
+        throughput.note = latency.note = note
+        yield from [throughput, latency] if has_throughput else [latency]
+    if run.options.only in shared:
+        cases = {route: (server, partial(sample_shared, route)) for route in routes}
+        latency = run.compare(shared, cases, "HAProxy", 1.15, "ms")
+        latency.note = note
+        yield latency
+
+
+def proxy_zones(run: Run) -> Iterator[Row]:
+    """The round trips of a write are the latency that the relay adds, divided by one round trip."""
+    if run.options.only in (name := "SET beside a follower, distant nodes"):
+        distant, local = run.start(proxies.RaftkvZoned, 0), run.start(proxies.RaftkvProxied, 0)
+        seconds, plain = max(1, run.options.seconds // 3), f"SET bench:__rand_int__ {loads.VALUE}"
+        cases: Cases = {
+            "distant": (distant, partial(distant.median_write, seconds)),
+            "local": (local, lambda: loads.median_beside(local, plain, [], seconds, local.proxy)),
+        }
+        far, near = run.compare(name, cases, unit="ms").samples.values()
+        yield Row(f"{name}, p50", "ms", {"proxy": far}, note=f"{ROUND_TRIP_MS} ms round trip; {seconds} s per run")
+        # After a failed run, the remaining samples no longer pair up.
+        pairs = zip(far, near, strict=True) if len(far) == len(near) else []
+        trips = [(one - other) / ROUND_TRIP_MS for one, other in pairs]
+        yield Row(name, "round trips", {"proxy": trips}, note="one round trip, with the relay's overhead", limit=1.5)
+
+
+def proxy_connections(run: Run) -> Iterator[Row]:
+    if run.options.only in (name := "Extra log entries of a new connection with one write"):
+        server = run.start(proxies.RaftkvProxied, 0)
+        entries = partial(proxies.entries_per_connection, server)
+        extra = measures.attempt(server, name, lambda: entries(server.proxy) - entries(server.leader()))
+        note = f"mean of {proxies.SHORT_CONNECTIONS} connections, against direct ones"
+        yield Row(name, "entries", {"proxy": [] if extra is None else [extra]}, note=note, limit=0)
+        run.cleanup.close()
+    if run.options.only in (name := f"{run.options.connections:,} connections with jobs through a node's death"):
+        server = run.start(proxies.RaftkvProxied, 0)
+        result = measures.attempt(server, name, partial(proxies.jobs_through_a_death, server, run.options.connections))
+        errors, peaks = ([result[0].total()], [result[1]]) if result else ([], [])
+        note = "; ".join(f"{count}: {kind}" for kind, count in result[0].most_common(5)) if result else ""
+        yield Row(name, "errors", {"proxy": errors}, note=note, limit=0)
+        yield Row(f"{name}, the proxy's peak RSS", "MiB", {"proxy": peaks}, note="one run", limit=200)
+
+
+def proxy(run: Run) -> Iterator[Row]:
+    for part in (proxy_faults, proxy_speed, proxy_zones, proxy_connections):
+        yield from part(run)
+        run.cleanup.close()
+
+
+GROUPS = (
+    headline, followers, http, tls, script, distant, zones, faults, proxy, collections, commands, copies, memory, large
+)
 ALL = {group.__name__: group for group in GROUPS}
 
 
@@ -346,7 +440,9 @@ def missing(group: str) -> str | None:
     """Return the reason why a group cannot run here, if any."""
     if group == "http" and not shutil.which("wrk"):
         return "no wrk (Debian: wrk)"
-    if group in ("distant", "zones", "faults") and not shutil.which("cc"):
+    if group == "proxy" and not shutil.which("haproxy"):
+        return "no haproxy on PATH (Debian: haproxy, in /usr/sbin)"
+    if group in ("distant", "zones", "faults", "proxy") and not shutil.which("cc"):
         return "no cc to compile the relay (Debian: build-essential)"
     if group in ("script", "distant", "collections", "commands", "memory") and not shutil.which("valkey-benchmark"):
         return "no valkey-benchmark 9.1 or later (conda-forge: valkey-server)"

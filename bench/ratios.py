@@ -18,6 +18,8 @@ class Row:
     note: str = ""
     # Summed over the first column's runs: completed during a run, and completed after it.
     snapshots: list[int] = field(default_factory=list)
+    # An absolute target: the most that any sample of the first column may be.
+    limit: float | None = None
 
     def ratios(self, column: str) -> list[float]:
         ours, theirs = next(iter(self.samples.values())), self.samples.get(column, [])
@@ -40,6 +42,8 @@ class Row:
         return f"{text}, **{median(ratios):.2f}x**{spread}"
 
     def verdict(self) -> str:
+        if self.limit is not None and (values := next(iter(self.samples.values()))):
+            return f"≤ {self.limit:g}: {'met' if max(values) <= self.limit else 'missed'}"
         if not self.target or (ratio := self.ratio(self.baseline)) is None:
             return ""
         sign, met = ("≥", ratio >= self.target) if self.unit == RATE else ("≤", ratio <= self.target)

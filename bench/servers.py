@@ -123,7 +123,7 @@ class Server:
         process = subprocess.Popen(self.commands[number], stdout=log, stderr=log, cwd=self.folder)
         self.processes[number:] = [process] + self.processes[number + 1 :]
 
-    def end(self, number, how=signal.SIGKILL):
+    def end(self, number: int, how: int = signal.SIGKILL) -> None:
         self.processes[number].send_signal(how)
         self.processes[number].wait()
 
@@ -150,7 +150,7 @@ class Server:
             if process.poll() is not None:
                 raise Failed(f"process {number + 1} ended with {process.returncode}")
 
-    def leader(self):
+    def leader(self) -> str:
         return self.endpoints[0]
 
     def write(self, endpoint, timeout):
@@ -187,18 +187,18 @@ class Cluster(Server):
         """Whether this node leads now."""
         return "raft_role:leader" in (ask(endpoint, "INFO", "raft") or "")
 
-    def position(self):
+    def position(self) -> int:
         """Which one leads, as soon as one does."""
         leaders = lambda: [one for one in enumerate(self.endpoints) if self.leads(one[1])]
         return wait_for(f"a leader of {self.name}", leaders, LOAD_SECONDS)[0][0]
 
-    def leader(self):
+    def leader(self) -> str:
         return self.endpoints[self.position()]
 
-    def survivor(self):
+    def survivor(self) -> str:
         return self.endpoints[(self.position() + 1) % 3]
 
-    def wait_until_whole(self):
+    def wait_until_whole(self) -> None:
         """Until a write through any node is acknowledged."""
         for endpoint in self.endpoints:
             wait_for(f"{endpoint} writes", lambda: self.write(endpoint, 2), LOAD_SECONDS)
