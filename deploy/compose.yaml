@@ -1,6 +1,6 @@
-# Three nodes without TLS or a password, published on loopback only.
-# Clients use ports 7101 to 7103 and HTTP 7301 to 7303. PORT_PREFIX replaces the leading 7;
-# if you set it, put the same ports in compose.toml.
+# Three nodes and a proxy without TLS or a password, published on loopback only.
+# The proxy has port 7100, and the nodes 7101 to 7103. Their HTTP ports are 7300 to 7303.
+# PORT_PREFIX replaces the leading 7; if you set it, put the same ports in compose.toml.
 x-node: &node
   image: ${RAFTKV_IMAGE:-raftkv}
   pull_policy: never
@@ -35,6 +35,18 @@ services:
     hostname: node3
     ports: ["127.0.0.1:${PORT_PREFIX:-7}103:7101", "127.0.0.1:${PORT_PREFIX:-7}303:7301"]
     volumes: ["node3:/data", *config]
+  # Hides node failures from Redis clients. Other containers on this host use redis://proxy:6379.
+  proxy:
+    <<: *node
+    depends_on: [node1]
+    command: [proxy]
+    environment:
+      RAFTKV_PROXY_NODES: node1,node2,node3
+      RAFTKV_PROXY_LISTEN: 0.0.0.0:6379
+      RAFTKV_PROXY_HTTP: 0.0.0.0:7300
+    ports: ["127.0.0.1:${PORT_PREFIX:-7}100:6379", "127.0.0.1:${PORT_PREFIX:-7}300:7300"]
+    # The image's health check is for a node.
+    healthcheck: {disable: true}
   # Continuous backup. Start it with: docker compose --profile backup up -d
   backup:
     <<: *node

@@ -44,8 +44,8 @@ install_deb() (
   as_root dpkg --path-include='/usr/share/*' -i "target/packages/raftkv_$version"-*.deb
   ls /usr/share/{man/man1/raftkvd.1.gz,bash-completion/completions/rkv-cli}
   as_root runuser -u raftkv -- /usr/bin/raftkvd check -c /etc/raftkv/node.toml >/dev/null
-  ls /etc/default/raftkv-backup
-  for unit in raftkv.service raftkv-backup.service; do
+  ls /etc/default/raftkv-{backup,proxy}
+  for unit in raftkv.service raftkv-backup.service raftkv-proxy.service; do
     systemd-analyze verify --man=no "$unit"
     systemd-analyze security --offline=yes --threshold=20 "$unit" | tail -n 1
     [ ! -L "/etc/systemd/system/multi-user.target.wants/$unit" ]
