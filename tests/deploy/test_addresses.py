@@ -50,6 +50,7 @@ def compose_environment(service: dict[str, Any]) -> dict[str, str]:
 
 def test_compose_sentinel_names_the_published_port_of_the_leader(tmp_path: Path) -> None:
     text = (DEPLOY / "compose.yaml").read_text().replace("${PORT_PREFIX:-7}", "7")
+    text = text.replace("${RAFTKV_UPGRADE_HOLD:-false}", '"false"')
     services = yaml.safe_load(text)["services"]
     del services["backup"], services["proxy"]
 
