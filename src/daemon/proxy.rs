@@ -138,7 +138,9 @@ impl ProxyArguments {
         let password = self.password_file.as_deref().map(raftkv::tls::read_password);
         let user = self.user.clone().unwrap_or_else(|| "default".to_owned());
         let settings = Settings {
-            login: password.transpose().map_err(|error| anyhow!("--password-file: {error}"))?
+            login: password
+                .transpose()
+                .map_err(|error| anyhow!("--password-file: {error}"))?
                 .map(|password| [user.into(), password]),
             timeout: self.timeout,
             node_timeout: self.node_timeout,
@@ -148,7 +150,9 @@ impl ProxyArguments {
         let listen = self.listen.iter().map(|text| match text.strip_prefix("unix:") {
             Some(path) => Ok(Address::Unix(path.into(), self.socket_mode)),
             None if text.contains('/') => Ok(Address::Unix(text.into(), self.socket_mode)),
-            None => tcp_address("--listen", text).map(Address::Tcp).map_err(|error| anyhow!("{error}, or a path such as ./raftkv.sock")),
+            None => tcp_address("--listen", text)
+                .map(Address::Tcp)
+                .map_err(|error| anyhow!("{error}, or a path such as ./raftkv.sock")),
         });
         let own = self.shared_cert.as_deref().zip(self.key.as_deref()).map(<[_; 2]>::from);
         let has_tls = self.tls || self.cacert.is_some() || own.is_some();

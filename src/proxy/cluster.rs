@@ -82,7 +82,9 @@ impl Cluster {
 
     /// Logs why a node has refused a client's link, for example because it has too many clients.
     pub fn refused(&mut self, io: &mut Io, now: Instant, key: u64, cause: &str) {
-        if let Some(node) = self.nodes.iter_mut().find(|it| it.key() == key && now >= it.quiet_until) {
+        if let Some(node) =
+            self.nodes.iter_mut().find(|it| it.key() == key && now >= it.quiet_until)
+        {
             node.quiet_until = now.after(limits::PROXY_LOG_INTERVAL);
             io.log(Level::Warn, format!("node {} has refused a connection: {cause}", node.address));
         }
@@ -221,7 +223,10 @@ impl Cluster {
                 let is_duplicate = |id| !node.answers() && seeds.contains(id);
                 let is_kept = node.is_seed || member.is_some_and(|(id, _)| !is_duplicate(id));
                 if !is_kept {
-                    io.log(Level::Info, format!("the address {} is no longer needed", node.address));
+                    io.log(
+                        Level::Info,
+                        format!("the address {} is no longer needed", node.address),
+                    );
                     node.disconnect(io);
                 }
                 is_kept

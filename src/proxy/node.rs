@@ -222,8 +222,13 @@ impl Node {
     }
 
     fn set_down(&mut self, cause: &str, now: Instant) {
-        let is_mystery = self.server.is_none() && !cause.contains("refused") && !cause.contains("no address");
-        let hint = if is_mystery { "; is this a node's client port, and do both sides agree on TLS?" } else { "" };
+        let is_mystery =
+            self.server.is_none() && !cause.contains("refused") && !cause.contains("no address");
+        let hint = if is_mystery {
+            "; is this a node's client port, and do both sides agree on TLS?"
+        } else {
+            ""
+        };
         self.set_condition(Condition::Down(format!("{cause}{hint}")), now);
     }
 

@@ -174,7 +174,9 @@ impl Setup {
             "readonly" | "readwrite" | "client|readmode" => {
                 _ = self.settings.insert("mode", command())
             }
-            "client|setname" => self.settings.extend(args.get(2).map(|name| ("client|setname", set_name(name)))),
+            "client|setname" => {
+                self.settings.extend(args.get(2).map(|name| ("client|setname", set_name(name))))
+            }
             name @ ("client|no-evict" | "client|no-touch") => {
                 self.settings.insert(name, command());
             }

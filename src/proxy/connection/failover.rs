@@ -49,7 +49,8 @@ impl Connection {
             Some(link) => link.handshake_deadline(),
             None => Instant::NEVER,
         };
-        let stall = Some(self.input.stalls_at()).filter(|at| *at > shared.now).unwrap_or(Instant::NEVER);
+        let stall =
+            Some(self.input.stalls_at()).filter(|at| *at > shared.now).unwrap_or(Instant::NEVER);
         next_attempt.min(stall).min(self.hold_deadline(shared)).min(self.final_deadline(shared))
     }
 
@@ -123,12 +124,17 @@ impl Connection {
     /// Whether the client has closed its side, and its commands would have to be held or resent. It
     /// has probably timed out, and will resend them by itself.
     fn has_left(&self, shared: &Shared) -> bool {
-        if !self.input.is_ended || self.queue.is_empty() || is_on(Mutation::ProxyResendsForClosedClient) {
+        if !self.input.is_ended
+            || self.queue.is_empty()
+            || is_on(Mutation::ProxyResendsForClosedClient)
+        {
             return false;
         }
         let mut unsent = self.queue.iter().skip(self.link.as_ref().map_or(0, |link| link.sent));
-        let is_held = self.has_failed || shared.cluster.usable_count() == 0 && self.needs_majority();
-        unsent.any(|request| request.is_in_doubt && request.number.is_some()) || is_held && !self.is_served(shared)
+        let is_held =
+            self.has_failed || shared.cluster.usable_count() == 0 && self.needs_majority();
+        unsent.any(|request| request.is_in_doubt && request.number.is_some())
+            || is_held && !self.is_served(shared)
     }
 
     /// Opens a link if one is needed and a node is available.
@@ -215,26 +221,32 @@ impl Connection {
         self.lose_link(shared, false);
     }
 
-    /// Gives up the link. `is_broken` means that it has failed without a reply saying so.
+    /// Gives up a link that has failed. `is_broken` means that no reply has said so.
     pub(super) fn lose_link(&mut self, shared: &mut Shared, is_broken: bool) {
         let Some(link) = &self.link else { return };
-        let (node, was_ready, is_tied) = (link.node, link.is_ready, self.is_tied_to_link());
-        if is_broken && was_ready && shared.now.since(link.since) >= limits::PROXY_STABLE {
+        let node = link.node;
+        if is_broken && link.is_ready && shared.now.since(link.since) >= limits::PROXY_STABLE {
             let failing_since = self.retries.failing_since.filter(|_| !self.is_served(shared));
             self.retries = Retries { failing_since, ..Retries::default() };
         }
-        if was_ready {
+        self.replace_link(shared);
+        if self.needs_link() {
+            self.has_failed |= !self.queue.is_empty();
+            self.retries.failing_since.get_or_insert(shared.now);
+            self.retries.tried.push(node);
+        }
+    }
+
+    /// Closes the link so that another is set up, unless the client would notice that.
+    pub(super) fn replace_link(&mut self, shared: &mut Shared) {
+        let is_tied = self.link.is_some() && self.is_tied_to_link();
+        if self.link.as_ref().is_some_and(|link| link.is_ready) {
             self.invalidate_cache();
         }
         self.drop_link(shared);
         if is_tied {
             let cause = self.setup.obstacle().unwrap_or("an administrative command was unanswered");
-            return self.give_up(shared, &format!("its node failed, and {cause}"));
-        }
-        if self.needs_link() {
-            self.has_failed |= is_broken && was_ready && !self.queue.is_empty();
-            self.retries.failing_since.get_or_insert(shared.now);
-            self.retries.tried.push(node);
+            self.give_up(shared, &format!("its node failed, and {cause}"));
         }
     }
 
@@ -262,7 +274,9 @@ impl Connection {
     }
 
     pub(super) fn forget_sent(&mut self) {
-        self.link.iter_mut().for_each(|link| (link.sent, link.observers, link.sent_writes) = (0, 0, 0));
+        self.link
+            .iter_mut()
+            .for_each(|link| (link.sent, link.observers, link.sent_writes) = (0, 0, 0));
     }
 
     /// Answers the whole queue with an error, because no node has served it in time.

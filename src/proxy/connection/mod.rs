@@ -206,7 +206,7 @@ impl Connection {
         match self.queue.front() {
             _ if self.backlog > 0 => 0,
             None if self.input.stalls_at() <= now => 0,
- None => self.input.bytes(),
+            None => self.input.bytes(),
             Some(oldest) if oldest.class.blocks() => 0,
             Some(_) => self.bytes() - self.setup.bytes(),
         }

@@ -199,7 +199,7 @@ impl Connection {
                 self.deliver(reply, start);
                 self.clear_numbers(true);
                 self.forget_sent();
-                self.lose_link(shared, false);
+                self.replace_link(shared);
             }
             _ if request.number.is_none() => self.succeed(shared, reply, start),
             Answer::Value if class == Class::Pop && is_nil(reply) => {
@@ -255,7 +255,7 @@ impl Connection {
         if self.link.as_ref().is_some_and(|link| link.is_tainted)
             && self.setup.exec_class().is_none()
         {
-            self.lose_link(shared, false);
+            self.replace_link(shared);
         }
     }
 
@@ -339,7 +339,7 @@ impl Connection {
             } else {
                 self.mark_in_doubt(skipped);
             }
-            return self.lose_link(shared, false);
+            return self.replace_link(shared);
         }
         let discarded = link.expected.iter_mut().filter(|it| **it == Expected::Request);
         discarded.for_each(|expected| *expected = Expected::Discarded);

@@ -149,7 +149,11 @@ impl Link {
         self.expected.push_back(Expected::Request);
         self.sent += 1;
         self.sent_writes += usize::from(request.is_write());
-        self.reads_since_write = if request.is_write() { 0 } else { self.reads_since_write + usize::from(request.class == Class::Read) };
+        self.reads_since_write = if request.is_write() {
+            0
+        } else {
+            self.reads_since_write + usize::from(request.class == Class::Read)
+        };
         self.observers += usize::from(holds_back_numbers(request));
     }
 

@@ -109,7 +109,10 @@ impl World {
         self.proxy = Some(ProxyHost {
             proxy: Proxy::new(settings),
             timeout,
-            streams, sockets, dialling, busiest,
+            streams,
+            sockets,
+            dialling,
+            busiest,
             tick_at,
             random,
         });
@@ -153,7 +156,11 @@ impl World {
                 self.proxy_host().tick_at = Instant::NEVER;
                 self.proxy_host().proxy.tick(now, now);
             }
-            ProxyEvent::Dial(socket, address) if self.proxy_host().dialling.contains_key(&socket) => self.connect_proxy(socket, &address),
+            ProxyEvent::Dial(socket, address)
+                if self.proxy_host().dialling.contains_key(&socket) =>
+            {
+                self.connect_proxy(socket, &address)
+            }
             ProxyEvent::Dial(..) => {}
             ProxyEvent::Refused(socket) => self.proxy_host().proxy.lost(now, socket, "refused"),
             ProxyEvent::Fault if self.is_healing => {}
