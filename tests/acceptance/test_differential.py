@@ -2,7 +2,8 @@
 
 differential_scenarios.txt adds fixed scenarios for connection state and server commands.
 REDIS_SERVER names a Redis 7.4 binary, and REDIS8_SERVER one of 8.4 or later.
-DIFFERENTIAL_SEEDS=FIRST:END selects other seeds.
+DIFFERENTIAL_SEEDS=FIRST:END selects other seeds. Each test has a slow variant that sends the same
+commands through `raftkvd proxy`; `-k proxy` selects those.
 """
 
 import itertools
@@ -13,6 +14,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from client_proxy import Proxy
 from harness import HOST, LONG_REQUESTS, Connection, encode
 from reference import start_reference
 
@@ -258,8 +260,9 @@ def first_difference(ours, theirs):
 
 
 class Servers:
-    def __init__(self, node, redis_port):
-        self.node, self.redis_port = node, redis_port
+    def __init__(self, node, redis_port, proxy=None):
+        self.node, self.redis_port, self.proxy = node, redis_port, proxy
+        self.port = (proxy or node).port
 
     def differences(self, commands, protocol, script_share=0.0):
         requests, positions, rng = [["HELLO", protocol]], [], random.Random(0)
@@ -275,7 +278,7 @@ class Servers:
             else:
                 requests.append(command)
             positions.append((len(requests) - 1, in_multi))
-        replies = [self.send(port, requests) for port in (self.node.port, self.redis_port)]
+        replies = [self.send(port, requests) for port in (self.port, self.redis_port)]
         for (command, is_mutated), (at, in_multi) in zip(commands, positions, strict=True):
             ours, theirs = (
                 normalize(command, r[1] if in_multi and isinstance(r, list) else r, is_mutated)
@@ -295,7 +298,7 @@ class Servers:
                 [stack.enter_context(TypedConnection()) for _ in range(2)] for _ in range(2)
             )
             for connection, port in zip(
-                first + second, [self.node.port, self.redis_port] * 2, strict=True
+                first + second, [self.port, self.redis_port] * 2, strict=True
             ):
                 connection.connect((HOST, port))
                 connection.pipeline(["HELLO", protocol], ["FLUSHALL"], ["FUNCTION", "FLUSH"])
@@ -344,14 +347,23 @@ class Servers:
         self.node.kill()
         self.node.start()
         self.node.wait_healthy()
+        if self.proxy:
+            self.proxy.wait_ready()
+
+
+@pytest.fixture(params=["direct", pytest.param("proxy", marks=pytest.mark.slow)])
+def route(request):
+    return request.param
 
 
 @pytest.fixture
-def servers(request, new_node, new_cluster):
+def servers(request, route, new_node, new_cluster):
     variable = getattr(request, "param", "REDIS_SERVER")
     port = start_reference(new_cluster(0), variable, "--enable-debug-command", "local").port
     settings = {"scripts.time_limit_ms": 10_000, "client.debug_commands": True}
-    return Servers(new_node(LONG_REQUESTS | settings), port)
+    node = new_node(LONG_REQUESTS | settings)
+    proxy = Proxy(new_cluster(0), seeds=[node]).start() if route == "proxy" else None
+    return Servers(node, port, proxy)
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
@@ -434,7 +446,7 @@ def test_string_encodings(servers, topic):
 
 
 def test_hyperloglog_values_move_in_both_directions(servers):
-    ports = (servers.node.port, servers.redis_port)
+    ports = (servers.port, servers.redis_port)
     sizes = [0, 1, 100, 1500, 2000, 100_000]
     fill = [["PFADD", size, *(f"element {n}" for n in range(size))] for size in sizes]
     servers.compare([(command, False) for command in fill], 2)
@@ -455,7 +467,7 @@ def test_commands_have_the_metadata_that_clients_route_by(servers):
         flags = {"movablekeys", "pubsub", "blocking", "readonly"}
         return {info[0]: (info[1], flags & set(info[2]), *info[3:6]) for info in commands}
 
-    ours, theirs = routing(servers.node.port), routing(servers.redis_port)
+    ours, theirs = routing(servers.port), routing(servers.redis_port)
     # GETKEYS has the arity of Redis 7.0. The script cache and the libraries are part of the store.
     exempt = {b"command|getkeys", b"script|exists", b"function|dump", b"function|list"}
     shared = ours.keys() & theirs.keys() - exempt
