@@ -204,7 +204,8 @@ async function main() {
   await Promise.all(producers);
   const deadline = performance.now() + DRAIN_MS;
   for (const [name, numbers] of seen) {
-    while (!numbers.includes(ledger.sent[name] - 1) && performance.now() < deadline) await sleep(20);
+    const last = ledger.sent[name] - 1;
+    while (!numbers.includes(last) && performance.now() < deadline) await sleep(20);
   }
   process.stdout.write(`${JSON.stringify(ledger)}\n`, () => process.exit(0));
 }
