@@ -155,8 +155,9 @@ class Links:
                 self._wait_until_open(link)
                 sink.sendall(data)
         self._wait_until_open(link)
+        # Only this direction ends, because a node still answers on a half-closed link.
         with suppress(OSError):
-            sink.shutdown(socket.SHUT_RDWR)
+            sink.shutdown(socket.SHUT_WR)
 
     def _wait_until_open(self, link):
         with self._changed:
