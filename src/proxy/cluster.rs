@@ -152,7 +152,12 @@ impl Cluster {
                 self.usable_at = now;
                 self.discover(settings, io, place, &status);
             }
-            Some(Status { asked_at, .. }) => {
+            Some(status @ Status { asked_at, .. }) => {
+                // The last known member may have been removed, and know its successors.
+                let is_own = Some(self.nodes[place].lineage) == self.lineage;
+                if is_own && self.usable_count() == 0 && !status.members.is_empty() {
+                    self.discover(settings, io, place, &status);
+                }
                 let is_well_ahead = |node: &Node| {
                     self.is_usable(node)
                         && node.since.after(limits::PROXY_PROBE_INTERVAL) <= asked_at
@@ -197,7 +202,7 @@ impl Cluster {
         }
     }
 
-    /// Follows the membership that the usable node at `place` has reported.
+    /// Follows the membership that the node at `place` has reported.
     fn discover(&mut self, settings: &Settings, io: &mut Io, place: usize, status: &Status) {
         let node = &self.nodes[place];
         if status.members.is_empty() {
@@ -215,7 +220,7 @@ impl Cluster {
             return;
         }
         // Only the leader is sure to have the newest membership.
-        if node.is_leader {
+        if node.is_leader && self.is_usable(node) {
             let seeds = self.nodes.iter().filter(|node| node.is_seed && self.is_usable(node));
             let seeds: Vec<_> = seeds.filter_map(|node| node.server).collect();
             self.nodes.retain_mut(|node| {

@@ -57,7 +57,7 @@ fn log_codes_are_stable() {
                       267 function|list, 268 function|dump, 269 function|store, \
                       270 mirror|set, 271 mirror|end, 272 mirror|get, 273 xsetpending, \
                       274 raft|backedup";
-    let fifth_set = "275 mirror|protect, 276 mirror|result";
+    let fifth_set = "275 mirror|protect, 276 mirror|result, 277 proxy|open, 278 proxy|settle, 279 proxy|release";
     let third_set = third_set.join(", ");
     assert_eq!(codes.join(", "), format!("{expected}, {third_set}, {fourth_set}, {fifth_set}"));
 }

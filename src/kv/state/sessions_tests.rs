@@ -229,3 +229,78 @@ fn eviction_does_not_depend_on_the_wording_of_errors() {
     assert_ne!(cached(CommandSet::FIRST, 60), cached(CommandSet::FIRST, 70));
     assert_eq!(cached(CommandSet::SECOND, 60), cached(CommandSet::SECOND, 70));
 }
+
+fn pooled(number: u64) -> SessionId {
+    SessionId::pooled(crate::types::Revision(number))
+}
+
+/// Runs or repeats a command whose reply has `bytes` bytes, and returns the verdict.
+fn run_pooled(
+    sessions: &mut Sessions,
+    id: SessionId,
+    number: u64,
+    bytes: usize,
+    at: u64,
+) -> Verdict {
+    let mark = SessionMark { session: id, number: RequestSeq(number), awaited: RequestSeq(1) };
+    let verdict = sessions.admit(mark, ClusterTime(at));
+    if verdict == Verdict::Next {
+        sessions.keep(id, &Reply::bulk(&vec![b'x'; bytes]));
+    }
+    verdict
+}
+
+fn restored(sessions: &Sessions) -> Sessions {
+    let mut copy = Sessions::default();
+    sessions.captured().for_each(|section| copy.restore(&section).unwrap());
+    copy
+}
+
+#[test]
+fn idle_pooled_session_loses_its_replies_but_keeps_its_number() {
+    let (mut sessions, id, late) = (Sessions::default(), pooled(1), 100 * limits::SESSION_IDLE_MS);
+    sessions.open(id, None, ClusterTime(0));
+    run_pooled(&mut sessions, id, 1, 10, 0);
+    let before = sessions.clone();
+    sessions.open_savepoint();
+    sessions.expire(ClusterTime(late));
+    sessions.roll_back();
+    assert_eq!(sessions, before);
+
+    sessions.expire(ClusterTime(late));
+    assert_eq!(sessions.pooled_totals(), (1, 0));
+    assert_eq!(restored(&sessions), sessions);
+    assert_eq!(run_pooled(&mut sessions, id, 1, 10, late), Verdict::Forgotten);
+    assert_eq!(run_pooled(&mut sessions, id, 2, 10, late), Verdict::Next);
+    assert_eq!(restored(&sessions), sessions);
+}
+
+#[test]
+fn pooled_sessions_keep_the_largest_value_within_a_budget_of_their_own() {
+    let mut sessions = Sessions::default();
+    sessions.open(SessionId(1), None, ClusterTime(0));
+    run_pooled(&mut sessions, SessionId(1), 1, 10, 0);
+    let count = (limits::POOLED_SESSIONS_BYTES / limits::VALUE_BYTES) as u64 + 1;
+    for number in 2..2 + count {
+        sessions.open(pooled(number), None, ClusterTime(number));
+        run_pooled(&mut sessions, pooled(number), 1, limits::VALUE_BYTES, number);
+        assert!(sessions.pooled_totals().1 <= limits::POOLED_SESSIONS_BYTES);
+    }
+    let mut repeat = |id| run_pooled(&mut sessions, id, 1, 0, 100);
+    assert_eq!(repeat(pooled(2)), Verdict::Forgotten);
+    assert!(matches!(repeat(pooled(1 + count)), Verdict::Kept(_)));
+    assert!(matches!(repeat(SessionId(1)), Verdict::Kept(_)));
+}
+
+#[test]
+fn pooled_sessions_evict_only_each_other() {
+    let (mut sessions, count) = (Sessions::default(), limits::POOLED_SESSIONS as u64);
+    sessions.open(SessionId(1), None, ClusterTime(0));
+    (2..count + 3).for_each(|number| sessions.open(pooled(number), None, ClusterTime(number)));
+    assert_eq!(sessions.pooled_totals().0, limits::POOLED_SESSIONS);
+    assert_eq!(
+        [SessionId(1), pooled(2), pooled(3)].map(|id| sessions.contains(id)),
+        [true, false, true]
+    );
+    assert_eq!(restored(&sessions), sessions);
+}
