@@ -25,12 +25,18 @@ from security import PASSWORD, mode, password_file, reload, run
 
 APP = ("app", "app-s3cret")
 TENANT = "+@all -@admin ~app:* &app:*"
-OPEN_COMMANDS = {"auth", "hello", "quit", "reset", "raft|health"}
+# A proxy sends these before its client has logged in. They are tested separately below.
+OPEN_PROXY_COMMANDS = {"proxy|attach", "proxy|resume", "proxy|status", "proxy|waited"}
+# A proxy sends these before its client has logged in. They have a test of their own.
+OPEN_PROXY_COMMANDS = {"proxy|attach", "proxy|resume", "proxy|status", "proxy|waited"}
+OPEN_COMMANDS = {"auth", "hello", "quit", "reset", "raft|health"} | OPEN_PROXY_COMMANDS | OPEN_PROXY_COMMANDS
 OPEN_ROUTES = {"/", "/openapi.json", "/health", "/livez", "/readyz"}
 REPORT_ROUTES = {"/status", "/cluster/info", "/stats", "/metrics"}
 # Commands in @read or @write that reveal and change no key.
 KEYLESS = {"dbsize", "kunwatch", "lease|grant", "lease|list", "session|open", "session|close"}
 KEYLESS |= {"mirror|get", "mirror|result", "raft|backedup"}
+KEYLESS |= {"proxy|open", "proxy|release", "proxy|settle"}
+KEYLESS |= {"proxy|open", "proxy|release", "proxy|settle"}
 # Arguments that cannot be derived from COMMAND. Lease 1 holds the key `other`.
 ARGUMENTS = {
     "bitfield": "1 SET u8 0 1",
@@ -155,6 +161,21 @@ def test_every_command_needs_a_login(follower):
     commands += [["HELLO", "3"], ["COMMAND"]]
     assert not_refused(follower.connect_anonymously, commands, "NOAUTH") == {}
     assert follower.connect_anonymously().call("RAFT", "HEALTH") == "OK"
+
+
+def test_proxy_commands_without_a_login_reveal_no_data_and_grant_nothing(follower):
+    start = bytes(16)
+    with follower.connect_anonymously() as connection:
+        state, is_leader, lineage, members = connection.call("PROXY", "STATUS", 1)
+        assert (state, is_leader, members) == (b"ready", 0, [])
+        assert connection.call("PROXY", "ATTACH") == lineage
+        assert connection.call("PROXY", "WAITED", 1) == "OK"
+        assert connection.call("PROXY", "RESUME", 0, start, start, "subscribe", "c", start) == "OK"
+        follower.call("PUBLISH", "c", "private")
+        # A message would arrive in place of these replies.
+        commands = ["GET other", "SUBSCRIBE c", "PROXY OPEN"]
+        assert [outcome(connection, command) for command in commands] == ["NOAUTH"] * 3
+    assert len(follower.call("PROXY", "STATUS", 0)[3]) == 3
 
 
 def test_every_command_needs_its_permission(follower):

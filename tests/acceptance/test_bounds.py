@@ -313,6 +313,7 @@ CONSTANT_SIZE = """
     lease|attach lease|grant lease|keepalive lease|revoke session|close session|open
     script|exists script|flush script|load
     mirror|end mirror|get mirror|protect mirror|result mirror|set raft|backedup xsetpending
+    proxy|open proxy|release proxy|settle
 """
 # The size of their replies has a fixed limit.
 FIXED_LIMIT = "lease|list lease|ttl"

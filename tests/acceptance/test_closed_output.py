@@ -3,12 +3,14 @@
 import os
 import re
 import shlex
+import socket
 import subprocess
 
 import pytest
-from harness import BIN, TIMEOUT_S, Cluster
+from harness import BIN, TIMEOUT_S, Cluster, wait_for
 
-# Each command succeeds and prints something. `health` prints only errors, and `demo` never ends.
+# Each command succeeds and prints something. `health` prints only errors. `demo` and `proxy` never
+# end.
 COMMANDS = [
     "raftkvd --help",
     "raftkvd check",
@@ -81,6 +83,23 @@ def test_closed_pipe_does_not_change_the_exit_code(prepared, tmp_path, closed_pi
     assert done.returncode == 0
 
 
+def test_proxy_serves_although_the_pipe_is_closed(prepared, tmp_path, closed_pipe):
+    path = tmp_path / "proxy.sock"
+    command = [BIN / "raftkvd", "proxy", "--nodes", prepared["address"], "--listen", path]
+    with (
+        subprocess.Popen(command, stdout=closed_pipe, stderr=closed_pipe) as proxy,
+        socket.socket(socket.AF_UNIX) as client,
+    ):
+        try:
+            client.settimeout(TIMEOUT_S)
+            wait_for("the proxy's socket", lambda: client.connect_ex(str(path)) == 0)
+            client.sendall(b"EXISTS k\r\n")
+            assert client.recv(100) == b":1\r\n"
+        finally:
+            proxy.terminate()
+    assert proxy.returncode == 0
+
+
 def test_init_writes_every_file_although_the_pipe_is_closed(tmp_path, closed_pipe):
     run("raftkvd init a.test b.test c.test", {}, tmp_path, stdout=closed_pipe)
     assert len(list(tmp_path.glob("node?.toml"))) == 3
@@ -122,4 +141,4 @@ def test_every_subcommand_of_raftkvd_is_covered():
     usage = subprocess.check_output([BIN / "raftkvd", "-h"], text=True)
     listed = re.findall(r"(?m)^  (\S+)", usage.split("Commands:")[1].split("Options:")[0])
     covered = {command.split()[1] for command in COMMANDS if command.startswith("raftkvd")}
-    assert set(listed) - covered == {"demo", "health"}
+    assert set(listed) - covered == {"demo", "health", "proxy"}

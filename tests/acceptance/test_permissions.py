@@ -376,10 +376,12 @@ OWN_CATEGORIES = {
     "@keyspace @slow": "lease|help",
     "@read @slow": "kwatch kunwatch",
     "@write @slow @transaction": "txn",
-    "@write @fast": "session|open session|close",
+    "@write @fast": "session|open session|close proxy|open proxy|release proxy|settle",
+    "@fast @connection": "proxy|attach proxy|resume proxy|status proxy|waited",
     "@slow @connection": "client|capa client|readmode session|do session|help",
     "@write @stream @slow": "xsetpending",
-    "@slow": "lease mirror raft sentinel session raft|health raft|info raft|nodes raft|report",
+    "@slow": """lease mirror proxy raft sentinel session
+        raft|health raft|info raft|nodes raft|report""",
     "@admin @slow @dangerous": """config|reload raft|add raft|export raft|log raft|move
         raft|promote raft|remove raft|replace raft|snapshot raft|transfer
         raft|backedup mirror|end mirror|get mirror|protect mirror|result mirror|set""",
@@ -393,6 +395,8 @@ CATEGORIES_OF = {
 }
 # Stands for the permission to run any command that is replicated as a write.
 ANY_WRITE = "any-write"
+# Any 16 bytes are a position in the sequence of messages.
+CURSOR = "0" * 16
 
 
 class Case(NamedTuple):
@@ -457,6 +461,14 @@ OWN_COMMANDS = [
     Case("SESSION DO 999999999 1 1 SET k v", CHANGES, "W", "set"),
     Case("SESSION DO 999999999 1 1 GET k", VALUES, "R", "get"),
     Case("SESSION HELP", NOTHING),
+    Case("PROXY OPEN", SESSIONS, needs=ANY_WRITE),
+    Case("PROXY RELEASE 999999999 1", SESSIONS, needs=ANY_WRITE),
+    Case("PROXY SETTLE unused", SESSIONS, needs=ANY_WRITE),
+    # It lists the members only for a user who may run RAFT NODES.
+    Case("PROXY STATUS 0", NOTHING, needs=""),
+    Case("PROXY WAITED 0", NOTHING, needs=""),
+    Case(f"PROXY RESUME 0 {CURSOR} {CURSOR}", NOTHING, needs=""),
+    Case("PROXY ATTACH", NOTHING, needs=""),
     Case("CLIENT CAPA unknown", NOTHING),
     Case("CLIENT READMODE linearizable", NOTHING),
     Case("RAFT HEALTH", NOTHING, needs=""),
@@ -737,9 +749,19 @@ def test_user_without_commands_cannot_append_to_the_log(new_node):
         for line, reply in zip(lines, replies, strict=True)
         if not isinstance(reply, ReplyError)
     ]
-    assert {*accepted} == {"raft health"}
+    open_to_all = {"raft health", "proxy attach", "proxy resume", "proxy status", "proxy waited"}
+    assert {" ".join(line.split()[:2]) for line in accepted} == open_to_all
     assert node.info()["raft_commit_index"] == before
     assert node.call("SESSION", "DO", session, 1, 1, "SET", "k", "v") == "OK"
+
+
+def test_writer_cannot_discard_the_replies_of_another_users_pooled_session(node):
+    session = node.call("PROXY", "OPEN")
+    write = ("SESSION", "DO", session, 1, 1, "INCR", "pooled")
+    first = node.call(*write)
+    for context in CONTEXTS:
+        execute(node, f"+@all -@admin {EVERYTHING}", context, [f"PROXY RELEASE {session} 2"])
+    assert node.call(*write) == first
 
 
 def test_writer_cannot_close_the_session_of_another_user(node):
