@@ -19,6 +19,7 @@ from harness import (
     Node,
     ReplyError,
     encode,
+    paused,
     wait_for,
 )
 from security import PASSWORD, mode, password_file, reload, run
@@ -520,20 +521,29 @@ def test_joining_node_fails_closed(new_node, new_cluster, settings):
     assert joiner.call("GET", "other") == b"theirs"
 
 
-@pytest.mark.slow
 def test_member_that_lost_its_disk_fails_closed(new_cluster):
-    leader, _, node = new_cluster(3).start().leader_first()
+    leader, follower, node = new_cluster(3).start().leader_first()
     leader.call("SET", "other", "theirs")
     leader.fill(10_000)
     protect(leader)
     node.kill()
     shutil.rmtree(node.data)
-    node.start()
-    wait_for("the client port", lambda: anonymous_read(node))
+    # Until it reaches a peer, the node cannot tell a protected cluster from a new, open one.
+    with paused([leader, follower]):
+        node.start()
+        early = [wait_for("the client port", node.connect) for _ in range(3)]
+        early[0].call("KWATCH", "other")
+        early[1].call("MONITOR")
+        early[2].call("HELLO", 3)
+        early[2].call("CLIENT", "TRACKING", "ON", "BCAST")
+    wait_for("the refusal", lambda: outcome(node.connect(), "GET probe") == "CLUSTERDOWN")
+    anonymous_read(node)
     for command in ("KWATCH other", f"RAFT ADD {node.id}"):
         assert outcome(node.connect(), command) != "OK", command
     wait_for("admission", lambda: leader.call("RAFT", "ADD", node.id))
     check_protected(node)
+    received = [connection.recv(4096) for connection in early]
+    assert [data for data in received if b"other" in data] == []
 
 
 def test_passwords_are_never_stored_or_shown(new_node):

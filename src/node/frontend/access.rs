@@ -299,20 +299,6 @@ fn is_refused_while_joining(
     (command, _): CommandArgs<'_>,
     read_mode: ReadMode,
 ) -> bool {
-    let raft = backend.replica.raft();
-    let own = || {
-        backend
-            .replica
-            .member(raft.id())
-            .filter(|member| member.incarnation == backend.members.identity().incarnation)
-    };
-    let is_joining = || {
-        own().is_none_or(|member| {
-            member.admitted > LogIndex(1)
-                && member.admitted > backend.replica.last_applied()
-                && raft.leader().is_some()
-        })
-    };
     let is_immediate = match command.code {
         NEVER_LOGGED => {
             command.flags.contains(Flags::ADMIN)
@@ -321,8 +307,36 @@ fn is_refused_while_joining(
         _ => read_mode == ReadMode::Stale,
     };
     let listens = command.group == Group::PubSub || command.has(Trait::Listens);
-    (is_immediate || listens)
-        && !backend.snapshots.is_loading()
+    (is_immediate || listens) && is_joining(backend)
+}
+
+/// Whether this node knows that it has yet to reach the entry that admits it to a cluster.
+fn is_joining(backend: &Backend) -> bool {
+    let raft = backend.replica.raft();
+    let incarnation = backend.members.identity().incarnation;
+    let own = backend.replica.member(raft.id()).filter(|it| it.incarnation == incarnation);
+    !backend.snapshots.is_loading()
         && (!backend.config.join.is_empty() || raft.leader().is_some() || raft.is_recovering())
-        && is_joining()
+        && own.is_none_or(|member| {
+            member.admitted > LogIndex(1)
+                && member.admitted > backend.replica.last_applied()
+                && raft.leader().is_some()
+        })
+}
+
+/// Closes the connections that started to listen before this node knew that it is joining.
+///
+/// A member that has lost its disk looks like a new, open node until it reaches a peer. A watch
+/// from that time would receive the replayed log, up to the entry that protects the cluster.
+pub(super) fn cut_off_early_listeners(backend: &mut Backend, effects: &mut Vec<Effect>) {
+    let subscriptions = &backend.subscriptions;
+    if subscriptions.is_empty() && !subscriptions.has_monitors() || !is_joining(backend) {
+        return;
+    }
+    let listens = |id: &ClientId| subscriptions.has(*id) || subscriptions.trackers().has(*id);
+    let ids: Vec<_> = backend.clients.iter_with_ids().map(|(id, _)| id).filter(listens).collect();
+    for id in ids {
+        backend.subscriptions.leave(id);
+        backend.clients.cut_off(id, effects);
+    }
 }

@@ -148,7 +148,10 @@ impl Frontend {
             }
             access::enforce(backend, effects);
         }
-        self.was_admitted |= gateway.id().is_some();
+        if !self.was_admitted {
+            access::cut_off_early_listeners(backend, effects);
+            self.was_admitted = gateway.id().is_some();
+        }
     }
 
     /// Handles a note from a peer, unless it is not about client commands.

@@ -42,6 +42,11 @@ impl Monitors {
 }
 
 impl Subscriptions {
+    /// Whether any client has sent `MONITOR`.
+    pub fn has_monitors(&self) -> bool {
+        !self.monitors.is_empty()
+    }
+
     /// MONITOR. As in Redis, a repeated MONITOR gets no reply.
     pub fn begin_monitor(&mut self, id: ClientId) -> Reply {
         let monitors = &mut self.monitors.clients;
