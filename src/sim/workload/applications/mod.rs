@@ -54,7 +54,8 @@ pub(crate) struct Applications {
     is_calm: bool,
     /// The proxy's last warning.
     warning: String,
-    /// The connections whose client has left, and those whose current link has broken.
+    /// The connections whose client has left, and those that have not written since their link broke
+    /// or was replaced.
     left: BTreeSet<u64>,
     broken: BTreeSet<u64>,
 }
@@ -284,6 +285,7 @@ impl World {
         match effect {
             Effect::Log(_, text) => applications.warning.clone_from(text),
             Effect::Connect(socket, _) => {
+                applications.broken.insert(socket.owner());
                 applications.owner_of(*socket).into_iter().for_each(|it| it.linked_at = now)
             }
             Effect::Close(socket) if socket.is_client() => {

@@ -134,11 +134,30 @@ struct Worker {
     jobs: u64,
     /// The queues of the connections that the proxy has finished with, to which one more job is pushed.
     finished: usize,
+    /// Whether the current connection gets no further job, and stays open, while a popped job is on
+    /// its way. Otherwise the next job could hide that the proxy has overlooked one.
+    awaits_each_job: bool,
+}
+
+impl Worker {
+    /// The numbers of jobs that were pushed for the current connection, and that are still queued.
+    fn counts(&self, context: &Context<'_>) -> [usize; 2] {
+        ["p:pushed", "p:queue"]
+            .map(|key| context.list(&format!("LRANGE {key}{} 0 -1", self.sockets.len())).len())
+    }
+
+    fn is_awaiting_job(&self, context: &Context<'_>) -> bool {
+        self.awaits_each_job && {
+            let [pushed, left] = self.counts(context);
+            self.received + left < pushed
+        }
+    }
 }
 
 impl Role for Worker {
-    fn connected(&mut self, _: &mut Context<'_>, socket: SocketId) -> Vec<String> {
+    fn connected(&mut self, context: &mut Context<'_>, socket: SocketId) -> Vec<String> {
         self.sockets.push(socket);
+        self.awaits_each_job = context.random.random_bool(0.5);
         self.received = 0;
         lines(&["HELLO 3"])
     }
@@ -163,7 +182,7 @@ impl Role for Worker {
             self.jobs
         );
         // Half of the time there are no jobs, so that the worker is blocked when a fault strikes.
-        let is_busy = context.now.0 / 400_000_000 % 2 == 0;
+        let is_busy = context.now.0 / 400_000_000 % 2 == 0 && !self.is_awaiting_job(context);
         context.sometimes(
             if record == "p:late" { 1.0 } else { 0.2 * f64::from(u8::from(is_busy)) },
             &[&push],
@@ -181,7 +200,7 @@ impl Role for Worker {
     }
 
     fn leaves(&mut self, context: &mut Context<'_>, _: Duration) -> bool {
-        context.random.random_bool(0.02)
+        context.random.random_bool(0.02) && !self.is_awaiting_job(context)
     }
 
     fn check(
@@ -198,8 +217,7 @@ impl Role for Worker {
                 "exactly-once: a job was popped for a client that had left"
             );
         }
-        let [pushed, left] = ["p:pushed", "p:queue"]
-            .map(|key| context.list(&format!("LRANGE {key}{} 0 -1", self.sockets.len())).len());
+        let [pushed, left] = self.counts(context);
         match !is_connected || self.received + left == pushed && (unanswered == 0 || left == 0) {
             true => Ok(()),
             false => Err(format!(
