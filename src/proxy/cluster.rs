@@ -12,6 +12,7 @@ use log::Level;
 use super::Settings;
 use super::io::{Effect, Io, SocketId};
 use super::node::{Condition, Node, NodeReport, Status};
+use super::wire::Wire;
 use crate::failover::is_endpoint;
 use crate::limits;
 use crate::types::{CommandSet, Instant, Lineage};
@@ -73,6 +74,11 @@ impl Cluster {
     pub fn usability(&self, key: u64) -> Usability {
         let found = self.usability.iter().find(|(known, _)| *known == key);
         found.map_or(Usability::Replaced, |(_, usability)| *usability)
+    }
+
+    /// Whether a link that was opened at `since` leads to a process that no longer exists.
+    pub fn has_restarted(&self, key: u64, link: &Wire, since: Instant) -> bool {
+        self.nodes.iter().any(|node| node.key() == key && node.has_restarted(link, since))
     }
 
     /// Records that a node has sent something to a client.

@@ -11,7 +11,7 @@ use super::io::{Io, SocketId};
 use super::wire::{Incoming, Wire};
 use crate::limits;
 use crate::proto::reply_decoder::Value;
-use crate::types::{Instant, Lineage, ServerId};
+use crate::types::{Instant, Lineage, Nonce, ServerId};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Condition {
@@ -51,6 +51,8 @@ pub(super) struct Node {
     /// Whether the operator has named it. Otherwise it is forgotten when it leaves the cluster.
     pub is_seed: bool,
     pub server: Option<ServerId>,
+    /// The process that has last answered a probe, and when it first did.
+    process: Option<(Nonce, Instant)>,
     pub condition: Condition,
     /// When its condition last changed.
     pub since: Instant,
@@ -80,6 +82,7 @@ impl Node {
             address: address.to_owned(),
             is_seed,
             server: None,
+            process: None,
             condition: Condition::Unknown,
             since: Instant::ZERO,
             heard_at: Instant::ZERO,
@@ -104,6 +107,13 @@ impl Node {
 
     pub fn has_socket(&self, socket: SocketId) -> bool {
         self.wire.as_ref().is_some_and(|wire| wire.socket == socket)
+    }
+
+    /// Whether another process has replaced the one that a link opened at `since` has reached. A
+    /// host that loses power closes no connection, and an idle link would never notice.
+    pub fn has_restarted(&self, link: &Wire, since: Instant) -> bool {
+        let processes = self.process.zip(link.nonce);
+        processes.is_some_and(|((nonce, seen_at), reached)| nonce != reached && since <= seen_at)
     }
 
     pub fn answers(&self) -> bool {
@@ -165,6 +175,9 @@ impl Node {
                 }
             };
             self.server = wire.server;
+            if wire.nonce != self.process.map(|(nonce, _)| nonce) {
+                self.process = wire.nonce.map(|nonce| (nonce, now));
+            }
             if !is_login {
                 self.asked = None;
                 return self.read_status(now, asked_at, reply);

@@ -8,7 +8,7 @@ use crate::proto::frame::{
 };
 use crate::proto::hello::{Hello, HelloRefused};
 use crate::proto::reply::{escape_echo, push_bulk, push_count};
-use crate::types::{RequestSeq, ServerId, SessionId};
+use crate::types::{Nonce, RequestSeq, ServerId, SessionId};
 
 /// A complete message from the node, in RESP.
 pub(super) enum Incoming {
@@ -21,6 +21,8 @@ pub(super) struct Wire {
     pub socket: SocketId,
     /// The node's ID, once its handshake has arrived.
     pub server: Option<ServerId>,
+    /// Identifies the node's process, once its handshake has arrived.
+    pub nonce: Option<Nonce>,
     /// Whether the node may know writes that this build does not.
     pub is_newer: bool,
     frames: FrameDecoder,
@@ -36,7 +38,7 @@ impl Wire {
         let mut output = PREFACE.to_vec();
         encode_frame(FrameKind::Hello, 0, &mut output, |out| Hello::client().encode(out));
         let (frames, partial) = Default::default();
-        Wire { socket, server: None, is_newer: false, frames, partial, output }
+        Wire { socket, server: None, nonce: None, is_newer: false, frames, partial, output }
     }
 
     pub fn send<'a>(
@@ -85,8 +87,8 @@ impl Wire {
             match (frame.kind, self.server) {
                 (FrameKind::Hello, None) => {
                     let hello = Hello::decode(frame.payload).map_err(|error| error.to_string())?;
-                    (self.server, self.is_newer) =
-                        (Some(hello.sender), hello.command_set > THIS.known);
+                    (self.server, self.nonce) = (Some(hello.sender), Some(hello.nonce));
+                    self.is_newer = hello.command_set > THIS.known;
                 }
                 (FrameKind::HelloRefused, None) => {
                     let refused = HelloRefused::decode(frame.payload);

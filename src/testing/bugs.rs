@@ -271,6 +271,8 @@ mutations! {
         "A proxy continues although the repeated login has failed.",
     ProxyResendsForClosedClient = "proxy-resends-for-closed-client":
         "A proxy sends a write after its client has timed out and left.",
+    ProxyOverlooksRestart = "proxy-overlooks-restart":
+        "A proxy keeps waiting on a link to a node that has lost power and restarted.",
     ProxyReportsDoubtAsRefusal = "proxy-reports-doubt-as-refusal":
         "A proxy answers LOADING for a write that may have run.",
 }

@@ -105,6 +105,7 @@ class Links:
         self._cuts = set()
         self._open = Counter()
         self._changed = threading.Condition()
+        self._reboots = 0
         for node in cluster.nodes:
             port = cluster.reserve_port()
             node.advertised = f"{HOST}:{port}"
@@ -130,6 +131,10 @@ class Links:
                 self._cuts -= cuts
                 self._changed.notify_all()
 
+    def forget_connections(self):
+        """As after a power loss, the open connections stay silent until the proxy sends on them."""
+        self._reboots += 1
+
     def _accept(self, listener, node):
         with suppress(OSError):
             while True:
@@ -149,12 +154,18 @@ class Links:
             back.join()
 
     def _copy(self, source, sink, link):
+        reboots = self._reboots
         with suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while data := source.recv(64 * KIB):
                 self._wait_until_open(link)
+                if reboots != self._reboots:
+                    source.shutdown(socket.SHUT_RDWR)
+                    break
                 sink.sendall(data)
         self._wait_until_open(link)
+        if reboots != self._reboots:
+            return
         # Only this direction ends, because a node still answers on a half-closed link.
         with suppress(OSError):
             sink.shutdown(socket.SHUT_WR)

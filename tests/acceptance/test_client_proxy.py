@@ -643,6 +643,26 @@ def test_node_that_stops_does_not_end_a_wait_or_fail_a_write(own_scene, drain_ms
 
 
 @pytest.mark.slow
+def test_waiting_clients_are_served_after_a_reboot_that_closes_no_connection(new_cluster):
+    cluster = new_cluster(1)
+    links = Links(cluster)
+    (node,) = cluster.start().nodes
+    proxy = Proxy(cluster).start()
+    worker, subscriber = proxy.connect(), proxy.connect()
+    subscriber.call("SUBSCRIBE", "news")
+    worker.sendall(encode(("BLPOP", "jobs", 0)))
+    wait_for("the worker to block", lambda: blocked_on([node]))
+    with links.cut([node]):
+        wait_for("the proxy to notice", lambda: ready_nodes(proxy) == 0)
+        links.forget_connections()
+        node.kill()
+        node.start()
+        node.wait_healthy()
+    node.pipeline(("RPUSH", "jobs", "job"), ("PUBLISH", "news", "back"))
+    assert worker.read() == [b"jobs", b"job"]
+    assert subscriber.read() == [b"message", b"news", b"back"]
+
+
 def test_connection_outlasts_the_replacement_of_every_node(new_cluster):
     cluster = new_cluster(1).start()
     (old,) = cluster.nodes

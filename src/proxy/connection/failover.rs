@@ -87,6 +87,10 @@ impl Connection {
         if matches!(self.phase, Phase::Settling(until) if shared.now >= until) {
             return self.close(shared);
         }
+        let is_dead = |it: &Link| shared.cluster.has_restarted(it.node, &it.wire, it.since);
+        if self.link.as_ref().is_some_and(is_dead) && !is_on(Mutation::ProxyOverlooksRestart) {
+            self.lose_link(shared, true);
+        }
         if self.has_left(shared) {
             return self.fail_queue(shared);
         }
