@@ -322,8 +322,8 @@ impl CommandSet {
     /// Script outcomes in parts, and a cache in which `EVAL` never evicts a loaded script.
     pub(crate) const FOURTH: CommandSet = CommandSet(4);
     /// `WATCH` of missing keys and the rights of anonymous writes are decided in the log, script
-    /// outcomes are tied to the digest, and leaders log the lag of the cluster clock. `RESTORE` accepts
-    /// more encodings, and the results of imports and the gaps in backups are recorded.
+    /// outcomes are tied to the digest, and leaders log the lag of the cluster clock. `RESTORE`
+    /// accepts more encodings, and the results of imports and the gaps in backups are recorded.
     pub(crate) const FIFTH: CommandSet = CommandSet(5);
 }
 

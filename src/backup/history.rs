@@ -1,8 +1,9 @@
 //! Rebuilds the state at a point of a continuous backup.
 //!
-//! A point needs an intact snapshot from before it, and every entry from there to the point. The newest
-//! such snapshot is used. A damaged file is skipped if other files make up for it, and the result is
-//! then exactly the same. Otherwise the restore fails; it never settles for an earlier point.
+//! A point needs an intact snapshot from before it, and every entry from there to the point. The
+//! newest such snapshot is used. A damaged file is skipped if other files make up for it, and the
+//! result is then exactly the same. Otherwise the restore fails; it never settles for an earlier
+//! point.
 //!
 //! A running backup may rename its open log file or delete old files at any time. The open file is
 //! therefore read together with the listing, and if another file disappears, the work starts again.
@@ -63,8 +64,8 @@ pub struct History {
     damage: RefCell<BTreeSet<String>>,
 }
 
-/// Runs `operation` on the lineages in a backup directory, oldest first, or on the one that `location`
-/// itself holds. It runs again with a new listing if a file disappears meanwhile.
+/// Runs `operation` on the lineages in a backup directory, oldest first, or on the one that
+/// `location` itself holds. It runs again with a new listing if a file disappears meanwhile.
 pub fn with_histories<T>(
     location: &Location,
     mut operation: impl FnMut(&[History]) -> Result<T>,
@@ -260,7 +261,8 @@ impl History {
         file: &SnapshotFile,
         point: Point,
     ) -> Result<std::result::Result<StateMachine, LogIndex>> {
-        // An entry, and how many of its commands precede the revision; `None` if its expiries do not.
+        // An entry, and how many of its commands precede the revision; `None` if its expiries do
+        // not.
         let mut stop = None;
         let (machine, is_passed) = self.replay(file, Some("loading"), |machine, entry| {
             if matches!(point, Point::Until(ms) if machine.unix_ms(entry.time) > ms) {

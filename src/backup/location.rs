@@ -180,8 +180,8 @@ impl Location {
     }
 }
 
-/// A file that is renamed while the directory is read can appear under neither name, which would look
-/// like a gap in the log. So the names must be the same before and after their sizes are read.
+/// A file that is renamed while the directory is read can appear under neither name, which would
+/// look like a gap in the log. So the names must be the same before and after their sizes are read.
 fn list_local(path: &Path) -> io::Result<Listing> {
     let names = || -> io::Result<Vec<_>> {
         let names = fs::read_dir(path)?.map(|entry| Ok(entry?.file_name()));

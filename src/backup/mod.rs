@@ -1,10 +1,10 @@
 //! Finds, verifies and reads backups, in a directory or in object storage.
 //!
-//! `raftkvd snapshot` and `rkv-cli` share this code, so that they agree on what a backup can restore.
-//! A running node does not use it.
+//! `raftkvd snapshot` and `rkv-cli` share this code, so that they agree on what a backup can
+//! restore. A running node does not use it.
 //!
-//! A single backup is one [`snapshot`] file. A continuous backup has an [`archive`] of snapshots and
-//! log files for each cluster lineage, which [`history`] replays to a point in [`time`]. A
+//! A single backup is one [`snapshot`] file. A continuous backup has an [`archive`] of snapshots
+//! and log files for each cluster lineage, which [`history`] replays to a point in [`time`]. A
 //! [`location`] is a path or an `s3://` URL.
 
 pub mod archive;

@@ -1,7 +1,7 @@
 //! Finds the periods that a continuous backup can restore, and the flushes in them.
 //!
-//! Every snapshot and every needed log file is read with the code that a restore uses, so a point that
-//! is listed here can be restored, and no other.
+//! Every snapshot and every needed log file is read with the code that a restore uses, so a point
+//! that is listed here can be restored, and no other.
 
 use std::fmt;
 use std::ops::ControlFlow::{Break, Continue};
@@ -107,7 +107,8 @@ impl History {
                     continue;
                 }
             }
-            // Only a replay gives the last entry's time, because the log corrects the clock's offset.
+            // Only a replay gives the last entry's time, because the log corrects the clock's
+            // offset.
             let (machine, _) = self.replay(file, None, |machine, entry| {
                 replay_commands(machine, entry, |_, _| Continue(()))
             })?;

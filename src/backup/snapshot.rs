@@ -1,4 +1,5 @@
-//! A snapshot file as a backup: verifying it, loading it, and the name of the cluster that it is from.
+//! A snapshot file as a backup: verifying it, loading it, and the name of the cluster that it is
+//! from.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -135,8 +136,9 @@ pub fn load(
 
 /// A warning if a backup is known to be from a cluster that is not called `name`.
 ///
-/// A backup without a name has a digest of the name and the lineage. That settles the question if the
-/// lineage is known, as it is for a continuous backup and for a cluster that was never restored.
+/// A backup without a name has a digest of the name and the lineage. That settles the question if
+/// the lineage is known, as it is for a continuous backup and for a cluster that was never
+/// restored.
 pub fn name_warning(header: &SnapshotHeader, lineage: Option<u64>, name: &str) -> Option<String> {
     if let Some(own) = header.cluster_name() {
         return (own != name)
@@ -148,8 +150,9 @@ pub fn name_warning(header: &SnapshotHeader, lineage: Option<u64>, name: &str) -
         .then(|| format!("this is a backup of a cluster whose name is not \"{name}\""))
 }
 
-/// Turns a node's snapshot into a backup while it is downloaded: verifies it, and adds the cluster's
-/// name. Under a command set before 5 it changes nothing, so that release 0.3.0 reads the result.
+/// Turns a node's snapshot into a backup while it is downloaded: verifies it, and adds the
+/// cluster's name. Under a command set before 5 it changes nothing, so that release 0.3.0 reads the
+/// result.
 #[derive(Debug)]
 pub struct Copier {
     expected: SnapshotId,

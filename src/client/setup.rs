@@ -13,7 +13,8 @@ pub(super) struct Setup {
     pub(super) connector: Connector,
     /// The database chosen with SELECT, unless it is the default.
     database: Option<Vec<u8>>,
-    /// The value of `database` at the last MULTI, which is restored if the transaction does not run.
+    /// The value of `database` at the last MULTI, which is restored if the transaction does not
+    /// run.
     database_at_multi: Option<Vec<u8>>,
 }
 
@@ -51,7 +52,8 @@ impl Setup {
         if is_queued && is_aborted {
             self.database = self.database_at_multi.take();
         } else if !is_queued && is_command(args, "MULTI") {
-            // Even if its reply was lost, because the EXEC of the same pipeline restores this value.
+            // Even if its reply was lost, because the EXEC of the same pipeline restores this
+            // value.
             self.database_at_multi = self.database.clone();
         } else if is_done && is_command(args, "SELECT") {
             let chosen = args.get(1).map(|database| database.as_ref().to_vec());

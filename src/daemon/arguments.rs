@@ -135,8 +135,8 @@ pub enum SnapshotSubcommands {
     /// Verify a backup and summarize its contents
     ///
     /// For the directory of a continuous backup, lists the periods that can be restored, the gaps
-    /// between them, the damaged files, and the recent FLUSHALL and FLUSHDB commands. The exit code is
-    /// 1 if damage prevents a restore of the latest state.
+    /// between them, the damaged files, and the recent FLUSHALL and FLUSHDB commands. The exit code
+    /// is 1 if damage prevents a restore of the latest state.
     Inspect {
         /// The backup: a file, the directory of a continuous backup, or an s3:// URL of either
         file: PathBuf,
@@ -154,8 +154,8 @@ pub enum SnapshotSubcommands {
 
 #[derive(Args, Debug)]
 pub struct RestoreArguments {
-    /// The backup: a file, - for standard input, the directory of a continuous backup, or an s3:// URL
-    /// of either
+    /// The backup: a file, - for standard input, the directory of a continuous backup, or an s3://
+    /// URL of either
     pub file: PathBuf,
 
     /// From a directory: restore the state at this time, such as 2026-01-31T14:05:00+01:00, seconds
@@ -167,8 +167,8 @@ pub struct RestoreArguments {
     #[arg(long, value_name = "REVISION", conflicts_with = "until")]
     pub before_revision: Option<u64>,
 
-    /// Form one cluster of all nodes in the configuration. The node with the lowest id gets the data,
-    /// and the others copy it when they start; the same command is safe on every node
+    /// Form one cluster of all nodes in the configuration. The node with the lowest id gets the
+    /// data, and the others copy it when they start; the same command is safe on every node
     #[arg(long)]
     pub cluster: bool,
 

@@ -215,6 +215,7 @@ fn load(config: &Config, recovered: &Recovered) -> Result<(SnapshotHeader, State
         None => StateMachine::default(),
     };
     recovered.entries.iter().for_each(|entry| replay(&mut machine, entry));
-    // This refuses an unknown command set before any file moves, so a newer build can still recover.
+    // This refuses an unknown command set before any file moves, so a newer build can still
+    // recover.
     Ok((state::header_of(&mut machine, recovered.identity.cluster)?, machine))
 }

@@ -34,7 +34,8 @@ impl Backoff {
         pause.min(self.longest)
     }
 
-    /// Like [`next_pause`](Backoff::next_pause), but `None` if no time would be left for an attempt.
+    /// Like [`next_pause`](Backoff::next_pause), but `None` if no time would be left for an
+    /// attempt.
     pub fn next_pause_within(&mut self, time_left: Duration) -> Option<Duration> {
         Some(self.next_pause()).filter(|pause| *pause < time_left)
     }

@@ -83,9 +83,9 @@ impl Command {
         whole
     }
 
-    /// Keeps a write in doubt under its session number for as long as the cluster is unavailable, so
-    /// that it gets its cached reply in the end. [`Action::Overdue`](super::Action::Overdue) replaces
-    /// each timeout. A write that has definitely not run still fails at the timeout.
+    /// Keeps a write in doubt under its session number for as long as the cluster is unavailable,
+    /// so that it gets its cached reply in the end. [`Action::Overdue`](super::Action::Overdue)
+    /// replaces each timeout. A write that has definitely not run still fails at the timeout.
     #[must_use]
     pub fn persistent(self) -> Command {
         Command { is_persistent: true, ..self }

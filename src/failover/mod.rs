@@ -10,10 +10,10 @@
 //!
 //! # Driving the machine
 //!
-//! A [`Failover`] stands for one connection and its queue of commands. The *driver* owns the socket,
-//! the clock, the timeouts for connecting and for a reply, and the bytes of the commands. It reports
-//! each event, and then executes what [`Failover::poll`] returns. Nothing blocks, so one thread
-//! can drive many machines. `Client` is a blocking driver. Here node `a` dies under a write:
+//! A [`Failover`] stands for one connection and its queue of commands. The *driver* owns the
+//! socket, the clock, the timeouts for connecting and for a reply, and the bytes of the commands.
+//! It reports each event, and then executes what [`Failover::poll`] returns. Nothing blocks, so one
+//! thread can drive many machines. `Client` is a blocking driver. Here node `a` dies under a write:
 //!
 //! | the driver calls | `poll` then returns |
 //! |---|---|

@@ -116,7 +116,8 @@ impl Pending {
     }
 
     /// Whether an error may be the node's, and not the reply that the session has cached. A node
-    /// checks permissions and the mirror mode first, and queues a transaction's commands before EXEC.
+    /// checks permissions and the mirror mode first, and queues a transaction's commands before
+    /// EXEC.
     fn may_precede_session(&self, reply: &ErrorReply) -> bool {
         self.command.is_transaction || matches!(reply.code(), "NOPERM" | "READONLY")
     }

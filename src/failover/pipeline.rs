@@ -154,8 +154,8 @@ impl Pipeline {
         }
         let Sent { mut pending, answer, is_queued, is_overtaken } = self.window.pop_front()?;
         let verdict = match (answer?, pending.mark) {
-            // The expected number may be out of date, since earlier commands have been resent. After
-            // a refusal it is known: it is the number of the refused command.
+            // The expected number may be out of date, since earlier commands have been resent.
+            // After a refusal it is known: it is the number of the refused command.
             (Answer::Gap { .. }, Some(mark)) => {
                 if self.stop != Some(Stop::Refused) {
                     numbering.maybe_used(mark);
@@ -185,8 +185,8 @@ impl Pipeline {
             (Verdict::Resend(_), Some(Stop::InDoubt)) => {
                 pending.give_up(ClientError::NotSent, numbering)
             }
-            // The write may still be in flight, but it cannot run before the refused number has been
-            // used. Retiring the session makes sure that this never happens.
+            // The write may still be in flight, but it cannot run before the refused number has
+            // been used. Retiring the session makes sure that this never happens.
             (Verdict::Resend(_), Some(Stop::Refused)) => {
                 pending.mark.into_iter().for_each(|mark| numbering.retire(mark));
                 Err(ClientError::NotSent)

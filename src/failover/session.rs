@@ -30,8 +30,8 @@ impl Session {
     }
 }
 
-/// The session that a connection uses, if any. A change for a mark of an earlier session is ignored,
-/// because a pipeline can have replies left from a session that has been replaced.
+/// The session that a connection uses, if any. A change for a mark of an earlier session is
+/// ignored, because a pipeline can have replies left from a session that has been replaced.
 #[derive(Default, Debug)]
 pub(super) struct Numbering {
     pub(super) session: Option<Session>,

@@ -51,8 +51,8 @@ impl<'a> Key<'a> {
         (!self.record.is_collection()).then_some(self.record.value)
     }
 
-    /// When it is gone at the latest: at its own deadline, or at the last of a hash in which every field
-    /// has one.
+    /// When it is gone at the latest: at its own deadline, or at the last of a hash in which every
+    /// field has one.
     pub fn last_deadline_ms(&self) -> Option<u64> {
         let tree = self.record.is_collection().then(|| Collection::decode(self.record.value));
         let tree =

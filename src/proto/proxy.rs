@@ -13,8 +13,8 @@ use crate::types::{Revision, SessionId};
 /// refusal, because its errors get the prefix too.
 pub const EXECUTED: &str = "EXECUTED ";
 
-/// The reply to a blocking command that has taken nothing, and ends because its proxy has closed the
-/// sending side.
+/// The reply to a blocking command that has taken nothing, and ends because its proxy has closed
+/// the sending side.
 pub const CANCELLED: &str = "UNBLOCKED the client has closed its connection";
 
 /// The bit that distinguishes the IDs of pooled sessions. No revision is that high.

@@ -91,8 +91,8 @@ pub(super) const FOOTER_BYTES: usize = 16;
 const HEADER_PREFIX_BYTES: usize = 84;
 const GATEWAY_BYTES: usize = 40;
 
-/// The gateway rows that hold a backup's cluster name have this server, which no member can be. Each
-/// has its number as the incarnation, and then this many bytes of the name.
+/// The gateway rows that hold a backup's cluster name have this server, which no member can be.
+/// Each has its number as the incarnation, and then this many bytes of the name.
 const NAME_ROWS: ServerId = ServerId(u64::MAX);
 const NAME_ROW_BYTES: usize = 24;
 

@@ -181,8 +181,8 @@ impl Cluster {
 
     /// Adopts the lineage of most ready nodes, at the start or when the cluster has been replaced.
     ///
-    /// A restore or a quorum recovery replaces a cluster on purpose. A newly bootstrapped cluster may
-    /// be a single node that was started without `--join`, so it needs most of the addresses.
+    /// A restore or a quorum recovery replaces a cluster on purpose. A newly bootstrapped cluster
+    /// may be a single node that was started without `--join`, so it needs most of the addresses.
     fn choose_lineage(&mut self, settings: &Settings, io: &mut Io, now: Instant) {
         if self.nodes.iter().any(|node| self.is_usable(node)) {
             return;

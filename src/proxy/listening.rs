@@ -39,8 +39,8 @@ impl Listening {
         self.names[0].contains_key(&b"__redis__:invalidate"[..])
     }
 
-    /// Records a command that has succeeded. `start` is the cursor that came with its reply. Returns
-    /// `false` if the result cannot be repeated.
+    /// Records a command that has succeeded. `start` is the cursor that came with its reply.
+    /// Returns `false` if the result cannot be repeated.
     pub fn record(&mut self, request: &Request, reply: &[u8], start: Cursor, database: u8) -> bool {
         let (name, operands) = (request.name(), request.command.args().skip(1));
         if let Some(kind) = SUBSCRIBE.iter().position(|it| *it == name) {

@@ -41,8 +41,8 @@ impl Command {
 pub(super) enum Class {
     /// It changes nothing and reads no data, like `PING`. It is simply sent again.
     Free,
-    /// It changes only its link, like `SELECT` or a command that is queued after `MULTI`. A new link
-    /// starts from the state before it.
+    /// It changes only its link, like `SELECT` or a command that is queued after `MULTI`. A new
+    /// link starts from the state before it.
     Stateful,
     /// It reads data. If a write may follow before its reply, it is numbered too, so that a second
     /// copy returns the first one's reply and cannot see that write.
@@ -146,7 +146,8 @@ pub(super) struct Request {
     pub is_in_doubt: bool,
     /// The refusal of a copy in doubt. The log is asked next whether an earlier copy has run.
     pub refusal: Option<Box<[u8]>>,
-    /// It is a script whose error may have been its own. In a session, the node marks such an error.
+    /// It is a script whose error may have been its own. In a session, the node marks such an
+    /// error.
     pub wants_number: bool,
     /// The cluster has refused to open a session for it.
     pub lacks_session: bool,
@@ -223,8 +224,8 @@ impl Request {
             || matches!(self.name(), "discard" | "reset")
     }
 
-    /// Its class if it is sent now, and the class that an `EXEC` after it would have. `exec` is that
-    /// class before it, or `None` outside a transaction.
+    /// Its class if it is sent now, and the class that an `EXEC` after it would have. `exec` is
+    /// that class before it, or `None` outside a transaction.
     ///
     /// A node of a newer release may know a write that is an unknown command here.
     pub fn classify(&self, exec: Option<Class>, is_node_newer: bool) -> (Class, Option<Class>) {

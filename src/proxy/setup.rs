@@ -1,7 +1,7 @@
 //! The state of a client's connection, as the replies so far have shown it to the client.
 //!
-//! A new link gets this state from repeated commands: the login, the settings, the subscriptions and
-//! an open transaction. Unanswered commands are not part of it. They are sent again afterwards.
+//! A new link gets this state from repeated commands: the login, the settings, the subscriptions
+//! and an open transaction. Unanswered commands are not part of it. They are sent again afterwards.
 
 use std::collections::BTreeMap;
 

@@ -8,8 +8,8 @@
 //! Delayed messages make the clock lag, which only extends TTLs. It must never jump ahead. Each
 //! leader's clock is therefore a continuation of the clock that stamped its last entry, and only
 //! estimates from that entry's term count. For example, the leader of term 2 may lag five seconds
-//! behind that of term 1. If the leader of term 3 used an estimate from term 1, a TTL that started in
-//! term 2 would end five seconds early.
+//! behind that of term 1. If the leader of term 3 used an estimate from term 1, a TTL that started
+//! in term 2 would end five seconds early.
 
 use std::time::Duration;
 
@@ -188,11 +188,13 @@ impl ClusterClock {
         }
     }
 
-    /// A time that the clock of the entry at `index` and `term` has reached, if this node knows one.
+    /// A time that the clock of the entry at `index` and `term` has reached, if this node knows
+    /// one.
     ///
     /// Every TTL in the log started by that entry's time, so drift after it is within each TTL's
     /// tolerance. Drift before it is not: a node that was cut off for a day may be seconds ahead.
-    /// The part of an estimate that may precede the entry is therefore reduced by the largest drift.
+    /// The part of an estimate that may precede the entry is therefore reduced by the largest
+    /// drift.
     fn continuation(&self, now: Instant, index: LogIndex, term: Term) -> Option<ClusterTime> {
         let elapsed_ms = |since| now.since(since).as_millis() as u64;
         let entry = Some(self.last_entry).filter(|(own, _)| (own.index, own.term) == (index, term));
@@ -210,8 +212,8 @@ impl ClusterClock {
         estimates.max().or(entry.map(|(entry, since)| entry.time.plus_ms(elapsed_ms(since))))
     }
 
-    /// The time in a vote for a candidate whose log ends at `index` and `term`. It is `None` if this
-    /// node has just started, and zero if it knows nothing of that term's clock.
+    /// The time in a vote for a candidate whose log ends at `index` and `term`. It is `None` if
+    /// this node has just started, and zero if it knows nothing of that term's clock.
     pub(super) fn time_for_vote(
         &self,
         now: Instant,
@@ -246,8 +248,8 @@ impl ClusterClock {
     }
 
     /// Sets the clock when a node becomes leader, if all estimates are from the term of its last
-    /// entry. `voted` is the highest estimate among its votes, `walls` are the wall clocks of voters
-    /// without one, and `logged` is the time of that entry.
+    /// entry. `voted` is the highest estimate among its votes, `walls` are the wall clocks of
+    /// voters without one, and `logged` is the time of that entry.
     pub fn lead(
         &mut self,
         now: Instant,
@@ -258,8 +260,8 @@ impl ClusterClock {
         self.resume(now, self.estimate(now).max(voted), walls, logged);
     }
 
-    /// Continues from `known`, but not from before `logged`. If nothing is known, the lower median of
-    /// the wall clocks is used: one fast clock must not expire keys irreversibly.
+    /// Continues from `known`, but not from before `logged`. If nothing is known, the lower median
+    /// of the wall clocks is used: one fast clock must not expire keys irreversibly.
     fn resume(
         &mut self,
         now: Instant,

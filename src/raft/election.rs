@@ -436,8 +436,8 @@ impl Raft {
         LastEntry { index: log.last_index(), term: log.last_term(), time: log.last_time() }
     }
 
-    /// Builds a vote response. It carries a cluster time or, if this node has just started, the wall
-    /// clock. The candidate uses them only in a granted vote.
+    /// Builds a vote response. It carries a cluster time or, if this node has just started, the
+    /// wall clock. The candidate uses them only in a granted vote.
     pub(super) fn vote(&self, now: Instant, term: Term, pre_vote: bool, granted: bool) -> Message {
         let cluster_time = match granted && !pre_vote {
             true => self.clock.time_for_vote(now, self.candidate_log),

@@ -125,8 +125,8 @@ settings! {
     odd_pc = 0,
     /// The percentage of abandoned pipelines that are resent on a new connection.
     repeat_pc = 0,
-    /// How many of the last clients send their writes in a session. From 100 on, all clients connect
-    /// to a proxy instead, which provides the sessions.
+    /// How many of the last clients send their writes in a session. From 100 on, all clients
+    /// connect to a proxy instead, which provides the sessions.
     sessions = 0,
     /// Whether nodes start with an older build that lacks some commands.
     upgrades = 0,

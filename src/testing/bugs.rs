@@ -231,8 +231,6 @@ mutations! {
         "A woken pop from a proxy runs outside its session.",
     ProxiedMultiMayFail = "proxied-multi-may-fail":
         "A node runs the commands of a proxy's transaction one by one after refusing its MULTI.",
-    ResumesOnLaggingNode = "resumes-on-lagging-node":
-        "A subscriber resumes on a node that has not applied its last message.",
     ProxyRepeatsOvertakenRead = "proxy-repeats-overtaken-read":
         "A proxy repeats a read after a later write of its connection has run.",
     ProxyNumbersAfterWatch = "proxy-numbers-after-watch":

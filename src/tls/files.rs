@@ -173,8 +173,8 @@ pub fn load_secrets(settings: &mut Settings, base: &Path) -> Result<(), String> 
     NodeTls::load(tls).map(drop).map_err(|problem| format!("tls: {problem}"))
 }
 
-/// Resolves a configured path: `~/` is the home directory, and a relative path is under `base` unless
-/// the file exists only in the working directory.
+/// Resolves a configured path: `~/` is the home directory, and a relative path is under `base`
+/// unless the file exists only in the working directory.
 pub fn locate(base: &Path, file: &str) -> PathBuf {
     let in_home = file.strip_prefix("~/").zip(std::env::home_dir());
     let file = in_home.map_or_else(|| file.into(), |(rest, home)| home.join(rest));

@@ -15,7 +15,8 @@ use super::exactly_once::support::World;
 
 /// A third of the shortest election timeout.
 const LONGEST_TURN: Duration = Duration::from_millis(50);
-/// For each MiB of a case's data. A stopped script may finish a pass over it, and its heap is freed.
+/// For each MiB of a case's data. A stopped script may finish a pass over it, and its heap is
+/// freed.
 const LONGEST_STOP: Duration = Duration::from_millis(30);
 /// How long a case runs before it is stopped, for each MiB.
 const RUN_TIME: Duration = Duration::from_millis(4);

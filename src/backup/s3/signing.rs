@@ -1,8 +1,8 @@
 //! The endpoint, region and credentials from the standard `AWS_*` variables and files.
 //!
-//! `reqsign` loads and refreshes the credentials, and signs. Its functions are `async`, but they wait
-//! only for the file reads and HTTP requests that this file supplies. Those block, so every future is
-//! ready when it is first polled and no runtime is needed.
+//! `reqsign` loads and refreshes the credentials, and signs. Its functions are `async`, but they
+//! wait only for the file reads and HTTP requests that this file supplies. Those block, so every
+//! future is ready when it is first polled and no runtime is needed.
 
 use std::error::Error as _;
 use std::task::{Poll, Waker};

@@ -15,8 +15,8 @@ use crate::backup::{Error, ErrorKind, Result};
 const PART_BYTES: u64 = 8 * 1024 * 1024;
 /// S3's limit.
 const PARTS: u64 = 10_000;
-/// The header that stores a random ID with the object. When a reply is lost, the ID shows whether an
-/// existing object is the one that this upload wrote.
+/// The header that stores a random ID with the object. When a reply is lost, the ID shows whether
+/// an existing object is the one that this upload wrote.
 const UPLOAD_ID: &str = "x-amz-meta-raftkv-upload";
 
 #[derive(Deserialize)]
@@ -94,7 +94,8 @@ impl Bucket {
                 result => result,
             },
             Ok(_) => Ok(true),
-            // An attempt whose reply was lost has completed the upload, so the server has forgotten it.
+            // An attempt whose reply was lost has completed the upload, so the server has forgotten
+            // it.
             Err(error) if error.kind == ErrorKind::Missing && is_stored() == Ok(true) => Ok(true),
             Err(error) => Err(error.clone()),
         }

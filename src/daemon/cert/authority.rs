@@ -64,7 +64,8 @@ impl Authority {
         left.is_none_or(|left| left.whole_days() + 1 < i64::from(self.days))
     }
 
-    /// Whether `certificate` is a node's from this CA, so that [`Authority::reissue`] loses nothing.
+    /// Whether `certificate` is a node's from this CA, so that [`Authority::reissue`] loses
+    /// nothing.
     pub fn can_reissue(&self, certificate: &Certificate) -> bool {
         certificate.is_generated_for_node()
             && certificate.fields().issuer().as_raw()
@@ -76,8 +77,8 @@ impl Authority {
         create_pair(path, |key| self.sign(path, names, key))
     }
 
-    /// Replaces a node's certificate with one for the same key. Only one file changes, and it changes
-    /// atomically, so a running node never reads a certificate and a key that do not match.
+    /// Replaces a node's certificate with one for the same key. Only one file changes, and it
+    /// changes atomically, so a running node never reads a certificate and a key that do not match.
     pub fn reissue(&self, path: &Path, old: &Certificate, names: &Names) -> Result<()> {
         let key = SubjectPublicKeyInfo::from_der(old.fields().public_key().raw)?;
         let pem = self.sign(path, Some(names), &key)?;

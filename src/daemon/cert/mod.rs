@@ -146,8 +146,9 @@ fn describe(all: &Names) -> String {
     format!("        for {}\n", names::join(all))
 }
 
-/// Decides about the certificates of the members, and of other nodes that have one in `dir`. Existing
-/// certificates must have the `requested` names, and new ones get all that were ever `added`.
+/// Decides about the certificates of the members, and of other nodes that have one in `dir`.
+/// Existing certificates must have the `requested` names, and new ones get all that were ever
+/// `added`.
 fn plan_nodes(
     dir: &Path,
     nodes: &[NodeConfig],

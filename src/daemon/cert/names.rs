@@ -1,8 +1,8 @@
 //! The names in node certificates: each node's own hosts, and those that `--san` adds to all.
 //!
-//! A certificate is rotated by deleting it, so the added names are also listed in `san.txt`. Releases
-//! up to 0.3.0 did not write that file. Without it, the added names are those that all remaining node
-//! certificates share, apart from the members' own hosts.
+//! A certificate is rotated by deleting it, so the added names are also listed in `san.txt`.
+//! Releases up to 0.3.0 did not write that file. Without it, the added names are those that all
+//! remaining node certificates share, apart from the members' own hosts.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -28,7 +28,8 @@ pub fn canonical(name: &str) -> String {
     }
 }
 
-/// Parses names as an operator types them. Skips empty ones, and refuses any that no client can match.
+/// Parses names as an operator types them. Skips empty ones, and refuses any that no client can
+/// match.
 pub fn parse<'a>(typed: impl IntoIterator<Item = &'a str>) -> Result<Names> {
     let parse_one = |typed: &str| {
         let name = canonical(typed);
@@ -88,8 +89,8 @@ fn shared_by(files: &BTreeSet<PathBuf>) -> Names {
     shared
 }
 
-/// Adds `names` to the list in `dir`, and keeps the operator's edits. An empty list is written too, so
-/// that later runs need not infer the names.
+/// Adds `names` to the list in `dir`, and keeps the operator's edits. An empty list is written too,
+/// so that later runs need not infer the names.
 pub fn record(dir: &Path, names: &Names) -> Result<()> {
     let path = dir.join(LIST);
     let append = || -> Result<()> {

@@ -30,7 +30,8 @@ pub fn mark(directory: &Path) -> io::Result<()> {
     File::open(existing)?.sync_all()
 }
 
-/// Whether a starting node still waits for the restored data. Removes the mark once that has arrived.
+/// Whether a starting node still waits for the restored data. Removes the mark once that has
+/// arrived.
 pub fn check(directory: &Path) -> bool {
     let mark = directory.join(AWAITS_RESTORE);
     if !mark.exists() {

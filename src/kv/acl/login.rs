@@ -1,9 +1,10 @@
 //! Checks a login again in the state in which its command runs.
 //!
 //! A node accepts a login on its own state. That state may lack an acknowledged change, such as the
-//! removal of that password, or the first password of the default user. Until the node has confirmed
-//! the login, each command therefore carries the [`Proof`] on which the login was accepted. A read is
-//! checked when it is evaluated. From command set 5 on, a write is checked at its position in the log.
+//! removal of that password, or the first password of the default user. Until the node has
+//! confirmed the login, each command therefore carries the [`Proof`] on which the login was
+//! accepted. A read is checked when it is evaluated. From command set 5 on, a write is checked at
+//! its position in the log.
 //!
 //! An anonymous client is never confirmed. Its proof is that the default user has no password.
 
@@ -53,8 +54,8 @@ impl Proof {
             }
     }
 
-    /// A user's name with this proof, as the log carries them. Only the recovery user's name contains
-    /// a space, and that user never has a proof.
+    /// A user's name with this proof, as the log carries them. Only the recovery user's name
+    /// contains a space, and that user never has a proof.
     pub fn after_name(self, name: &str) -> String {
         match self {
             Proof::NoPassword => format!("{name} "),
@@ -88,8 +89,8 @@ pub(in crate::kv) fn logged_user<'a>(
     if user.is_none_or(|user| proof.holds_for(user)) { Ok(user) } else { Err(refusal) }
 }
 
-/// Checks a logged command that names no user as an anonymous one, in a store that has users. Returns
-/// the user that it runs as, or `None` if the command carries its own.
+/// Checks a logged command that names no user as an anonymous one, in a store that has users.
+/// Returns the user that it runs as, or `None` if the command carries its own.
 #[inline(never)]
 pub(in crate::kv) fn check_unnamed(
     table: &'static Table,

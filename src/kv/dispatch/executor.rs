@@ -186,8 +186,8 @@ impl<'a> Executor<'a> {
         if self.is_precheck { Err(Stop::Pause) } else { Ok(()) }
     }
 
-    /// Runs one slice of a command. Returns its reply if it has ended; otherwise the next slice must
-    /// pass the same command and `resume`.
+    /// Runs one slice of a command. Returns its reply if it has ended; otherwise the next slice
+    /// must pass the same command and `resume`.
     #[inline]
     pub fn run(self, spec: &'static Spec, args: Args<'_>, resume: &mut Resume) -> Option<Reply> {
         let mut call = Call::new(self, spec);

@@ -1,4 +1,5 @@
-//! Drives a command that runs Lua: in a trial or as a read it runs, and from the log it is replayed.
+//! Drives a command that runs Lua: in a trial or as a read it runs, and from the log it is
+//! replayed.
 
 use super::Timer;
 use super::cache::Change;

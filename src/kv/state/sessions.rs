@@ -3,10 +3,10 @@
 //! A session numbers its commands from 1, and each takes effect once, in order. The table is
 //! replicated and included in snapshots, so a client can retry on any node.
 //!
-//! A *pooled* session belongs to a proxy, and has limits of its own. Where an ordinary session would
-//! end, because it is idle or its replies use too much memory, a pooled one only loses its replies
-//! and becomes *dormant*. Its last number stays, so the proxy can still find out whether a blocking
-//! pop has run after days of waiting.
+//! A *pooled* session belongs to a proxy, and has limits of its own. Where an ordinary session
+//! would end, because it is idle or its replies use too much memory, a pooled one only loses its
+//! replies and becomes *dormant*. Its last number stays, so the proxy can still find out whether a
+//! blocking pop has run after days of waiting.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -25,8 +25,8 @@ impl StateMachine {
     }
 
     /// Runs the scripts in `command` and rolls them back. Returns their effects, or the error of a
-    /// script that exceeded a limit. `lacks_memory` means that the leader has reached a memory limit
-    /// that it has not logged yet.
+    /// script that exceeded a limit. `lacks_memory` means that the leader has reached a memory
+    /// limit that it has not logged yet.
     pub(crate) fn rerun(
         &mut self,
         mut command: BatchCommand<'_>,

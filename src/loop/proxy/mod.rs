@@ -1,8 +1,8 @@
 //! The event loop of `raftkvd proxy`: one thread that owns all sockets, and one [`Proxy`].
 //!
-//! This module only does I/O. A socket's ID is its poll token. The effects of each read are executed
-//! and flushed before the next read, so that the proxy knows how much memory is in use when it
-//! decides whether to read more.
+//! This module only does I/O. A socket's ID is its poll token. The effects of each read are
+//! executed and flushed before the next read, so that the proxy knows how much memory is in use
+//! when it decides whether to read more.
 
 mod http;
 mod listeners;

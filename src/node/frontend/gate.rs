@@ -93,8 +93,7 @@ fn gate_unusual(
     } else if subscribes(command) {
         (!is_on(Mutation::SubscribesAtOnce)).then_some(Reason::Freshness)
     } else {
-        let resumes = command.has(Trait::Resumes) && !is_on(Mutation::ResumesOnLaggingNode);
-        (command.has(Trait::ShowsUsers) || resumes).then_some(Reason::Freshness)
+        (command.has(Trait::ShowsUsers) || command.has(Trait::Resumes)).then_some(Reason::Freshness)
     };
     let is_over = matches!(barrier, Some(Barrier::Abandoned | Barrier::Failed));
     let percent = backend.snapshots.loading_percent();

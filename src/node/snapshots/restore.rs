@@ -225,8 +225,9 @@ pub fn unix_ms_of(header: &SnapshotHeader, time: ClusterTime) -> u64 {
     time.0.saturating_add_signed(header.cluster_record().wall_offset.ms.saturating_neg())
 }
 
-/// Like [`replay`], but calls `observe` with the number of commands that have run: first with 0, and
-/// then after each. A transaction or a script is one command. A break skips the rest of the entry.
+/// Like [`replay`], but calls `observe` with the number of commands that have run: first with 0,
+/// and then after each. A transaction or a script is one command. A break skips the rest of the
+/// entry.
 #[doc(hidden)]
 pub(crate) fn replay_commands(
     machine: &mut StateMachine,

@@ -20,7 +20,6 @@ use crate::node::replica::Replica;
 use crate::node::replies::not_executed;
 use crate::proto::proxy::{Cursor, Note};
 use crate::proto::reply::Reply;
-use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{ClientId, Instant, LogIndex};
 
 /// What this node does for proxies.
@@ -95,7 +94,7 @@ impl Subscriptions {
                 };
                 let shared = &resumption.cursors[usize::from(is_sharded)];
                 let cursor = *resumption.newer.get(&(command, name)).unwrap_or(shared);
-                if cursor > end && !is_on(Mutation::ResumesOnLaggingNode) {
+                if cursor > end {
                     return Err(not_executed("this node is behind the subscriber"));
                 }
                 let position =

@@ -43,7 +43,8 @@ pub struct Decoder {
 
 impl Decoder {
     /// Starts a value with this tag, in this version of the format. No string in it may exceed
-    /// `max_bytes`, which bounds the decoder's memory. It accepts the encodings of command set `set`.
+    /// `max_bytes`, which bounds the decoder's memory. It accepts the encodings of command set
+    /// `set`.
     pub fn new(tag: u8, version: u16, max_bytes: usize, set: CommandSet) -> Result<Decoder> {
         let is_valkey = version >= FIRST_VALKEY_VERSION;
         let (of, packing) = match tag {

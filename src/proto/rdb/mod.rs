@@ -1,8 +1,8 @@
 //! Redis's serialization format, as in `DUMP` payloads and RDB files.
 //!
 //! The decoder reads what Redis up to 8.8 and Valkey write for strings, lists, sets, sorted sets,
-//! hashes and streams. It yields one element at a time, so its memory does not depend on the size of
-//! a collection. The encoder writes the oldest form that can hold a value.
+//! hashes and streams. It yields one element at a time, so its memory does not depend on the size
+//! of a collection. The encoder writes the oldest form that can hold a value.
 //!
 //! `RESTORE` decodes its payload when a log entry is applied, and every release must get the same
 //! result. The decoder therefore takes a command set, and each new encoding needs a new set.
@@ -166,7 +166,8 @@ pub enum Error {
     TooLarge,
     /// It has this tag, which belongs to a module or to a type that raftkv does not have.
     Unsupported(u8),
-    /// This key of a file has an unknown tag. Values have no length, so the next key cannot be found.
+    /// This key of a file has an unknown tag. Values have no length, so the next key cannot be
+    /// found.
     UnknownType(Box<file::Key>, u8),
     /// The input failed.
     Io(io::Error),

@@ -1,4 +1,5 @@
-//! Skips the parts of a file that raftkv cannot store. They have no overall length, so each is parsed.
+//! Skips the parts of a file that raftkv cannot store. They have no overall length, so each is
+//! parsed.
 
 use std::io::Read;
 

@@ -285,8 +285,8 @@ impl Connection {
 
     /// Answers the whole queue with an error, because no node has served it in time.
     ///
-    /// Some libraries resend a whole pipeline after `LOADING`. As on a node, every command therefore
-    /// gets `INDOUBT` if any write in the pipeline may have run.
+    /// Some libraries resend a whole pipeline after `LOADING`. As on a node, every command
+    /// therefore gets `INDOUBT` if any write in the pipeline may have run.
     fn fail_queue(&mut self, shared: &mut Shared) {
         if self
             .link

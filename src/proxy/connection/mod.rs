@@ -143,8 +143,8 @@ pub(super) struct Connection {
     /// How many commands of the queue are writes, and how many have a number.
     writes: usize,
     numbered: usize,
-    /// How many commands may be in flight. It drops to 1 after a refusal, because each refusal makes
-    /// the commands after it be sent again.
+    /// How many commands may be in flight. It drops to 1 after a refusal, because each refusal
+    /// makes the commands after it be sent again.
     window: usize,
     /// Whether a write has run since the queue was last empty.
     has_written: bool,
@@ -200,8 +200,8 @@ impl Connection {
 
     /// How much it counts towards the limit at which the proxy stops reading for a while.
     ///
-    /// Only bytes that drain by themselves count. A client that is blocked, or does not read
-    /// its replies, must not hold up the others. Nor must one that stalls in the middle of a command.
+    /// Only bytes that drain by themselves count. A client that is blocked, or does not read its
+    /// replies, must not hold up the others. Nor must one that stalls in the middle of a command.
     pub fn transient_bytes(&self, now: Instant) -> usize {
         match self.queue.front() {
             _ if self.backlog > 0 => 0,
@@ -298,8 +298,8 @@ impl Connection {
         self.close(shared);
     }
 
-    /// Closes the client's socket. Nothing is sent for it any more, except to cancel a blocking pop:
-    /// a node that the proxy cannot reach might otherwise pop an element for nobody.
+    /// Closes the client's socket. Nothing is sent for it any more, except to cancel a blocking
+    /// pop: a node that the proxy cannot reach might otherwise pop an element for nobody.
     fn close(&mut self, shared: &mut Shared) {
         if self.phase == Phase::Open {
             shared.io.flush(self.client, &mut self.output);

@@ -351,8 +351,8 @@ impl Connection {
         }
     }
 
-    /// Takes back all numbers, none of which has been used. If a copy may still be on its way to the
-    /// log, the session is dropped, so that its numbers stay out of that copy's reach.
+    /// Takes back all numbers, none of which has been used. If a copy may still be on its way to
+    /// the log, the session is dropped, so that its numbers stay out of that copy's reach.
     pub(super) fn clear_numbers(&mut self, may_be_in_flight: bool) {
         let mut is_reusable = !may_be_in_flight;
         if self.numbered > 0 {

@@ -2,10 +2,10 @@
 //!
 //! Whatever is in flight may be sent again, and must then take effect in the same order. Numbers
 //! guarantee that among numbered commands. A read without a number could see a later write the
-//! second time: in `GET k`, `DEL k`, a repeated `GET` would return nil. A read is therefore numbered
-//! if a write is in the same queue. If it has already left without a number, the write waits for it.
-//! Numbered commands also wait for an unanswered `WATCH` or `SUBSCRIBE`, which would start later the
-//! second time.
+//! second time: in `GET k`, `DEL k`, a repeated `GET` would return nil. A read is therefore
+//! numbered if a write is in the same queue. If it has already left without a number, the write
+//! waits for it. Numbered commands also wait for an unanswered `WATCH` or `SUBSCRIBE`, which would
+//! start later the second time.
 
 use super::{Connection, Expected, Link, Phase, Shared};
 use crate::limits;
@@ -48,8 +48,8 @@ impl Connection {
         if class == Class::Last || class.is_sent_alone() && link.sent > 0 {
             return None;
         }
-        // A few reads after a write are numbered too, so that the client's next write need not wait.
-        // Many would push the write's reply out of the session's cache.
+        // A few reads after a write are numbered too, so that the client's next write need not
+        // wait. Many would push the write's reply out of the session's cache.
         let is_beside_write = self.writes > link.sent_writes && self.window > 1
             || self.numbered > 0 && link.reads_since_write < limits::PROXY_TRAILING_READS;
         let is_beside_write = is_beside_write || request.wants_number;
@@ -133,8 +133,8 @@ impl Link {
             number,
             awaited: session.awaited,
         });
-        // A pop in doubt may have taken an element, or may still wait on its old node. Waiting again
-        // under the same number could time out without ever consulting the session.
+        // A pop in doubt may have taken an element, or may still wait on its old node. Waiting
+        // again under the same number could time out without ever consulting the session.
         let is_pop_in_doubt = request.class == Class::Pop && request.is_in_doubt;
         let cancellation =
             (is_pop_in_doubt && !is_on(Mutation::ProxySkipsSettling)).then_some(POP_CANCELLED);

@@ -1,10 +1,10 @@
 //! *reply-matches*: every reply equals what a fresh state machine gives for the committed commands.
 //!
 //! Each client has a [`Replay`] of its own. When it sends a pipeline, the replay moves past the
-//! entries that are committed by then. For each reply it moves on to the first position that explains
-//! it: a logged write with the same arguments and result, or a state in which a read gives that
-//! result. If the committed log has none, the reply is wrong, stale or out of order. The earliest
-//! position leaves the most freedom to later commands, so a correct history always passes.
+//! entries that are committed by then. For each reply it moves on to the first position that
+//! explains it: a logged write with the same arguments and result, or a state in which a read gives
+//! that result. If the committed log has none, the reply is wrong, stale or out of order. The
+//! earliest position leaves the most freedom to later commands, so a correct history always passes.
 //!
 //! *watch-aborts* uses the same positions: no watched key is written between `WATCH` and an `EXEC`
 //! that runs.

@@ -59,6 +59,21 @@ pub(crate) fn configure(script: &mut Script) {
             ..Settings::default()
         };
         faults.clear();
+    } else if *seed / SEEDS % 5 == 2 {
+        // The run ends with links that nothing has closed, to nodes that have restarted.
+        let before_end = |ms, kind, a| Fault {
+            at_ms: settings.chaos_ms.saturating_sub(ms),
+            kind,
+            a,
+            b: 0,
+            c: 0,
+        };
+        faults.retain(|fault| fault.at_ms + 1000 < settings.chaos_ms);
+        faults.extend([
+            before_end(1000, Kind::Heal, 0),
+            before_end(1000, Kind::Start, 0),
+            before_end(500, Kind::PowerLossAll, 0),
+        ]);
     }
     settings.sessions = PROXIED;
     settings.transactions = 25 * u64::from(*seed / SEEDS % 4 == 1 && settings.visitors == 0);

@@ -1,9 +1,9 @@
 //! Checks again and again what the destination can restore, and acts on the answer.
 //!
-//! An audit lists the destination, and finds the *base*: the newest intact snapshot. It then follows
-//! the log from there. Each of those files is read once to verify it, and again if its size or time
-//! changes. If the log reaches all that has been recorded, the backup is complete up to the newest
-//! barrier in it. Otherwise there is a gap, and a new snapshot becomes the next base.
+//! An audit lists the destination, and finds the *base*: the newest intact snapshot. It then
+//! follows the log from there. Each of those files is read once to verify it, and again if its size
+//! or time changes. If the log reaches all that has been recorded, the backup is complete up to the
+//! newest barrier in it. Otherwise there is a gap, and a new snapshot becomes the next base.
 //!
 //! That one rule covers a deleted directory, a lifecycle rule in the bucket, a truncated file and a
 //! log that the nodes have compacted. Retention deletes only what precedes a verified snapshot.
@@ -101,8 +101,8 @@ impl Audit {
     fn needs_snapshot(&self) -> bool {
         let Some(finding) = &self.finding else { return false };
         finding.base.as_ref().is_none_or(|Base { file, log_bytes }| {
-            // On an idle cluster, a new snapshot equals the old one and does not replace its file. The
-            // file's age would then make a snapshot due forever.
+            // On an idle cluster, a new snapshot equals the old one and does not replace its file.
+            // The file's age would then make a snapshot due forever.
             let age = file.modified.elapsed().unwrap_or_default();
             let age = self.snapshots.stored_at.map_or(age, |at| at.elapsed());
             age >= self.backup.arguments.snapshot_every
@@ -110,8 +110,8 @@ impl Audit {
         })
     }
 
-    /// Audits the destination once. `position` must have been read before the destination is listed,
-    /// so that an intact listing has every entry up to that position.
+    /// Audits the destination once. `position` must have been read before the destination is
+    /// listed, so that an intact listing has every entry up to that position.
     fn check(&mut self, position: Position) -> Result<()> {
         let (backup, name) = (Arc::clone(&self.backup), directory_name(self.lineage));
         let mut expected = position.synced;

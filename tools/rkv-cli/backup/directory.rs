@@ -1,7 +1,8 @@
-//! Appends the log of one lineage to files in a local directory. `raftkv::backup::archive` describes
-//! the files.
+//! Appends the log of one lineage to files in a local directory. `raftkv::backup::archive`
+//! describes the files.
 //!
-//! After any error, the caller drops the [`Directory`] and opens it again, which cuts off a torn write.
+//! After any error, the caller drops the [`Directory`] and opens it again, which cuts off a torn
+//! write.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -126,8 +127,8 @@ impl Directory {
         Ok(directory)
     }
 
-    /// Moves the position to the end of `archive`, unless it is further already. If the last log file
-    /// is damaged, the position is its start, because the nodes may still have its entries.
+    /// Moves the position to the end of `archive`, unless it is further already. If the last log
+    /// file is damaged, the position is its start, because the nodes may still have its entries.
     pub fn continue_after(&mut self, archive: &Archive) -> Result<()> {
         let Some(end) = archive.end().filter(|end| Some(end.next()) >= self.next) else {
             return self.mark_position();

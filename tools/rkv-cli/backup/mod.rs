@@ -1,8 +1,8 @@
 //! `rkv-cli backup DIR|URL`: keeps snapshots and the committed log, until it is stopped.
 //!
-//! It is only a client, so it never holds up the cluster: if it falls too far behind, it reports a gap
-//! and starts again from a new snapshot. Each job has a thread, so that a slow disk, bucket or node
-//! delays only that job. The threads share [`status::Status`].
+//! It is only a client, so it never holds up the cluster: if it falls too far behind, it reports a
+//! gap and starts again from a new snapshot. Each job has a thread, so that a slow disk, bucket or
+//! node delays only that job. The threads share [`status::Status`].
 //!
 //! | module | job |
 //! |---|---|
@@ -39,8 +39,8 @@ use status::Shared;
 /// Keep snapshots and the committed log, for restores to any point in time
 #[derive(Parser)]
 struct Arguments {
-    /// A directory, or s3://BUCKET/PREFIX with the AWS_* variables. Only files that end in .tmp ever
-    /// change
+    /// A directory, or s3://BUCKET/PREFIX with the AWS_* variables. Only files that end in .tmp
+    /// ever change
     #[arg(value_name = "DIR|URL")]
     destination: PathBuf,
 

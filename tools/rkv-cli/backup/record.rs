@@ -2,7 +2,8 @@
 //!
 //! It reads from any node that can confirm with a quorum that it is current, and moves on when that
 //! one fails. Failures of the cluster and the disk are logged and retried. It gives up only where
-//! waiting cannot help: a password that it cannot read again, or a cluster whose history has changed.
+//! waiting cannot help: a password that it cannot read again, or a cluster whose history has
+//! changed.
 
 use std::time::{Duration, Instant};
 
@@ -30,7 +31,8 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The pause after a refused login or a disk error.
 const LONG_RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// A fixed password counts as wrong after this long. A node may briefly lag behind a change of users.
+/// A fixed password counts as wrong after this long. A node may briefly lag behind a change of
+/// users.
 const LOGIN_PATIENCE: Duration = Duration::from_secs(5);
 /// How long recording waits for the bucket's listing, if the spool already has a position.
 const LIST_PATIENCE: Duration = Duration::from_millis(500);
@@ -98,7 +100,8 @@ pub fn run(backup: &Backup, lock: Lock, connect: &ConnectArguments) -> anyhow::R
 }
 
 impl Recorder<'_> {
-    /// Reads from each node in turn, for as long as it works. Returns the pause before the next round.
+    /// Reads from each node in turn, for as long as it works. Returns the pause before the next
+    /// round.
     fn try_all_nodes(&mut self) -> anyhow::Result<Duration> {
         let next = |position: Option<Position>| position.map(|it| (it.lineage, it.next));
         let mut has_asked_all = self.backup.shared.lock().has_all_members;
@@ -125,8 +128,8 @@ impl Recorder<'_> {
                 break;
             }
         }
-        // The next entry is lost if the nodes that answered have compacted it, and either all members
-        // have answered or the others have had `GAP_PATIENCE` to return.
+        // The next entry is lost if the nodes that answered have compacted it, and either all
+        // members have answered or the others have had `GAP_PATIENCE` to return.
         let is_stuck = is_compacted && before == next(self.backup.shared.lock().position);
         self.stuck_since = is_stuck.then(|| self.stuck_since.unwrap_or_else(Instant::now));
         let is_lost = self
@@ -293,8 +296,8 @@ impl Recorder<'_> {
     }
 }
 
-/// Moves past entries that no node has any more. That is a gap, unless another process has put them in
-/// the bucket.
+/// Moves past entries that no node has any more. That is a gap, unless another process has put them
+/// in the bucket.
 fn skip_missing(backup: &Backup, directory: &mut Directory) -> Result<(), Error> {
     let next = |directory: &Directory| directory.position().map(|position| position.next);
     let (before, location) =
@@ -326,8 +329,8 @@ fn last_of(mut encoded: &[u8], mut next: LogIndex) -> Result<Option<Entry>, Fail
     Ok(last)
 }
 
-/// Whether the node's log continues the backup's, as far as the backup can check. It does not if all nodes
-/// were reverted to older copies of their disks, which keeps the lineage.
+/// Whether the node's log continues the backup's, as far as the backup can check. It does not if
+/// all nodes were reverted to older copies of their disks, which keeps the lineage.
 fn has_same_history(node: &mut Node, directory: &Directory, now: Barrier) -> Result<bool, Failure> {
     if directory.position().is_some_and(|position| position.next.prev() > now.index) {
         return Ok(false);

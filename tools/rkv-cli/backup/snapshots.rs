@@ -30,7 +30,8 @@ pub struct Snapshots {
     backup: Arc<Backup>,
     lineage: u64,
     job: Option<JoinHandle<Result<()>>>,
-    /// The last entry of the destination's log, or `u64::MAX` if a new snapshot need not wait for it.
+    /// The last entry of the destination's log, or `u64::MAX` if a new snapshot need not wait for
+    /// it.
     log_end: Arc<AtomicU64>,
     /// The pauses after consecutive failures.
     backoff: Backoff,

@@ -48,8 +48,8 @@ pub struct Status {
     pub barriers: VecDeque<Barrier>,
     /// The open log file should be completed at once, because a snapshot waits for its upload.
     pub wants_seal: bool,
-    /// The sizes of the files, by their location, that this process has verified and stored since the
-    /// last audit. The audit need not read them back.
+    /// The sizes of the files, by their location, that this process has verified and stored since
+    /// the last audit. The audit need not read them back.
     pub stored: BTreeMap<String, u64>,
     /// Whether this process has ever stored a file in the destination.
     pub has_stored: bool,

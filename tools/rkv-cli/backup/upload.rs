@@ -1,7 +1,7 @@
 //! Moves complete log files from the spool to the bucket, oldest first.
 //!
-//! The spool is a local backup directory that holds only what is not uploaded yet. It lets the log be
-//! recorded while the bucket is down, and a restarted process continues from it.
+//! The spool is a local backup directory that holds only what is not uploaded yet. It lets the log
+//! be recorded while the bucket is down, and a restarted process continues from it.
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -39,8 +39,8 @@ pub fn default_spool(destination: &Location) -> anyhow::Result<PathBuf> {
     }
 }
 
-/// Makes sure that the spool is new or is this destination's. Uploaded files are deleted from it, so it
-/// must never be a backup directory.
+/// Makes sure that the spool is new or is this destination's. Uploaded files are deleted from it,
+/// so it must never be a backup directory.
 pub fn claim_spool(backup: &Backup) -> anyhow::Result<()> {
     let (path, url) = (backup.local.join(DESTINATION), backup.destination.to_string());
     let spool = backup.local.display();
@@ -102,7 +102,8 @@ fn upload_all(backup: &Backup, problems: &mut Problems) -> Result<()> {
         archives => archives?,
     };
     if !backup.local.join(DESTINATION).exists() {
-        // The spool was deleted. A full disk must not stop the uploads, so the next pass tries again.
+        // The spool was deleted. A full disk must not stop the uploads, so the next pass tries
+        // again.
         let _ = mark_spool(backup);
     }
     for archive in &archives {

@@ -1,13 +1,15 @@
 //! `--follow`: mirrors a Redis server, across lost connections, until the import is ended.
 //!
-//! The follower connects to the source as a replica. It receives a snapshot, which it loads as a *full
-//! copy*, and then the stream of the source's writes. Each group of writes stores its *position* in
-//! the cluster: the source's replication ID and an offset in the stream (see `writer`).
+//! The follower connects to the source as a replica. It receives a snapshot, which it loads as a
+//! *full copy*, and then the stream of the source's writes. Each group of writes stores its
+//! *position* in the cluster: the source's replication ID and an offset in the stream (see
+//! `writer`).
 //!
 //! For example, the connection breaks when the cluster has position `(id, 500)`. The follower
 //! reconnects and asks the source to continue after offset 500. If the source's backlog still has
-//! those bytes, the stream resumes. Otherwise the source sends a new snapshot, and another full copy
-//! replaces the data. A new `--follow` process resumes in the same way, from the stored position.
+//! those bytes, the stream resumes. Otherwise the source sends a new snapshot, and another full
+//! copy replaces the data. A new `--follow` process resumes in the same way, from the stored
+//! position.
 //!
 //! `--finish` and `--abort` run in another process, and remove the position. The follower reads the
 //! position four times a second, and ends when it is no longer the one that the follower wrote.
@@ -71,8 +73,8 @@ struct Follower<'a> {
     /// The source's status before the last request that led to a command stream.
     followed: Option<Status>,
     was_connected: bool,
-    /// Whether the current connection may have made the source fork for a full copy, and has not led
-    /// to a stable command stream yet.
+    /// Whether the current connection may have made the source fork for a full copy, and has not
+    /// led to a stable command stream yet.
     is_copy_unproven: bool,
     full_copy_pauses: Backoff,
     /// The last message about a lost connection, which is not repeated.
@@ -238,8 +240,8 @@ impl Follower<'_> {
     }
 
     /// Shows the lag. A source that shuts down waits until its replicas have acknowledged its last
-    /// offset. The follower never acknowledges that offset, so it disconnects instead as soon as the
-    /// cluster has reached it.
+    /// offset. The follower never acknowledges that offset, so it disconnects instead as soon as
+    /// the cluster has reached it.
     fn measure(&mut self, offset: u64, lag: &mut Lag) -> std::result::Result<(), Lost> {
         let Ok(status) = Status::read(&mut self.source) else { return Ok(()) };
         let Ok(target) = status.offset() else { return Ok(()) };

@@ -75,8 +75,8 @@ use source::Status;
 #[derive(Parser)]
 struct Arguments {
     /// An RDB file (- for stdin or stdout), or a Redis server as redis://user:password@host:port; a
-    /// final /N copies only that database. Import also reads a raftkv backup: a file, a directory or
-    /// an s3:// URL
+    /// final /N copies only that database. Import also reads a raftkv backup: a file, a directory
+    /// or an s3:// URL
     #[arg(value_name = "FILE|URL", required_unless_present = "abort")]
     #[arg(default_value = "", hide_default_value = true)]
     url: String,

@@ -136,8 +136,8 @@ impl Server {
         Ok(self.info()?.lines().filter_map(parse).collect())
     }
 
-    /// The code of each function library, or the error with which the server refuses to list them. A
-    /// server without `FUNCTION` has none.
+    /// The code of each function library, or the error with which the server refuses to list them.
+    /// A server without `FUNCTION` has none.
     pub fn try_libraries(&mut self) -> Result<Result<ByteStrings, ErrorReply>> {
         Ok(match self.0.command(&["FUNCTION", "LIST", "WITHCODE"]) {
             Ok(Value::Array(all)) => {

@@ -26,7 +26,8 @@ use super::{Remote, Report, describe_key};
 /// The number of times that a suspect is compared. It is high enough that a key which alternates
 /// between two values, such as a lock, is unlikely to differ every time by chance.
 const ROUNDS: usize = 8;
-/// A key is a problem if it differs in this many rounds during which the source's value is constant.
+/// A key is a problem if it differs in this many rounds during which the source's value is
+/// constant.
 const CONSTANT_ROUNDS: usize = 6;
 
 type Reading = Result<Option<Item>>;

@@ -1,19 +1,20 @@
 //! Writes commands to the cluster in groups, each of which is applied atomically and exactly once.
 //!
-//! Commands collect in the *open group* until it has about 1 MiB or the caller flushes it. The group
-//! is then sent as one `TXN`, or as one `TXN` per database between MULTI and EXEC.
+//! Commands collect in the *open group* until it has about 1 MiB or the caller flushes it. The
+//! group is then sent as one `TXN`, or as one `TXN` per database between MULTI and EXEC.
 //!
 //! A live import also stores its position in the source's command stream with each group, and makes
-//! the group conditional on the position that the previous group stored. With positions shortened to
-//! their offsets, two commands that advance the stream from 100 to 160 become:
+//! the group conditional on the position that the previous group stored. With positions shortened
+//! to their offsets, two commands that advance the stream from 100 to 160 become:
 //!
 //! ```text
 //! TXN IF MIRROR 100 THEN 2 INCR a THEN 3 SET b 1 THEN 3 MIRROR SET 160
 //! ```
 //!
-//! The data and the position thus always agree, and a second copy of a group does nothing. So a live
-//! import can retry for as long as the cluster is down. If the condition fails and the cluster is at
-//! 160, an earlier copy was applied. At any other position, another process has taken over the import.
+//! The data and the position thus always agree, and a second copy of a group does nothing. So a
+//! live import can retry for as long as the cluster is down. If the condition fails and the cluster
+//! is at 160, an earlier copy was applied. At any other position, another process has taken over
+//! the import.
 //!
 //! The condition cannot recover the replies of that earlier copy, so a live import first resends a
 //! group under its session number, for as long as an outage lasts, and gets the cached replies.
@@ -60,11 +61,11 @@ pub struct Writer<'a> {
     selected: Option<u64>,
     /// The open group's commands for `database`.
     commands: Vec<ByteStrings>,
-    /// The open group's commands for other databases. Commands for different databases do not affect
-    /// each other, so the order between databases is not kept.
+    /// The open group's commands for other databases. Commands for different databases do not
+    /// affect each other, so the order between databases is not kept.
     others: BTreeMap<u64, Vec<ByteStrings>>,
-    /// Whether `commands` has one that affects other databases, such as `SWAPDB`. The group must then
-    /// be sent before a command for another database is added.
+    /// Whether `commands` has one that affects other databases, such as `SWAPDB`. The group must
+    /// then be sent before a command for another database is added.
     is_ordered: bool,
     /// The size of the open group.
     bytes: usize,
@@ -155,7 +156,8 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Counts `bytes` towards the open group, after sending that group if it would become too large.
+    /// Counts `bytes` towards the open group, after sending that group if it would become too
+    /// large.
     fn reserve(&mut self, bytes: usize) -> Result<()> {
         if self.bytes > 0 && self.bytes + bytes > GROUP_BYTES {
             self.flush()?;
@@ -165,8 +167,8 @@ impl<'a> Writer<'a> {
     }
 
     /// Sends the open group. In a live import it also stores the position, if that has changed. The
-    /// position includes the number of problems, so a group with a failed command is followed by one
-    /// that only stores the new count.
+    /// position includes the number of problems, so a group with a failed command is followed by
+    /// one that only stores the new count.
     pub fn flush(&mut self) -> Result<()> {
         loop {
             let is_empty = self.commands.is_empty() && self.others.is_empty();

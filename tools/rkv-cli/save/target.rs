@@ -67,8 +67,8 @@ impl Target {
     }
 }
 
-/// Whether an interrupted run can have left the file: it has no data yet, or it starts like a snapshot
-/// or an RDB file.
+/// Whether an interrupted run can have left the file: it has no data yet, or it starts like a
+/// snapshot or an RDB file.
 fn is_leftover(file: &File) -> io::Result<bool> {
     let mut start = [0; BLOCK_HEADER_BYTES + MAGIC.len()];
     let _count = file.read_at(&mut start, 0)?;

@@ -4,9 +4,9 @@
 //! same `TXN` as each group of writes, under `IF MIRROR`, so a group is applied exactly once. While
 //! a position is set, keys and fields expire only when the source deletes them.
 //!
-//! From command set 5, two records outlast an import. Its last position lets a follower that was not
-//! running at the end distinguish a cut-over from an abort. The protection keeps another import from
-//! starting. It is part of `IF MIRROR`, because an import's first `TXN` also deletes all keys.
+//! From command set 5, two records outlast an import. Its last position lets a follower that was
+//! not running at the end distinguish a cut-over from an abort. The protection keeps another import
+//! from starting. It is part of `IF MIRROR`, because an import's first `TXN` also deletes all keys.
 
 use crate::kv::dispatch::clauses::{self, Clause};
 use crate::kv::dispatch::logged;

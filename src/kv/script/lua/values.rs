@@ -19,8 +19,8 @@ pub fn tagged(lua: &Lua, tag: &str, value: impl IntoLua) -> mlua::Result<Value> 
     lua.create_table_from([(tag, value)]).map(Value::Table)
 }
 
-/// Visits the entries of a table. `Table::for_each` cannot be nested deeply, because each call takes
-/// one of Lua's 200 levels of C calls.
+/// Visits the entries of a table. `Table::for_each` cannot be nested deeply, because each call
+/// takes one of Lua's 200 levels of C calls.
 pub fn for_each(
     table: &Table,
     mut visit: impl FnMut(Value, Value) -> mlua::Result<()>,

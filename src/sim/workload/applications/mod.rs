@@ -5,8 +5,8 @@
 //! changes the rights of one of them. Its own replies are ignored, because the checks compare with
 //! the committed state.
 //!
-//! *proxy-hides*: an application gets `LOADING` or `INDOUBT` only after the proxy's timeout, and in a
-//! calm run never. Its connection is closed only for a reason that the manual lists.
+//! *proxy-hides*: an application gets `LOADING` or `INDOUBT` only after the proxy's timeout, and in
+//! a calm run never. Its connection is closed only for a reason that the manual lists.
 
 mod roles;
 mod writer;
@@ -54,10 +54,12 @@ pub(crate) struct Applications {
     is_calm: bool,
     /// The proxy's last warning.
     warning: String,
-    /// The connections whose client has left, and those that have not written since their link broke
-    /// or was replaced.
+    /// The connections whose client has left, and those that have not written since their link
+    /// broke or fell silent.
     left: BTreeSet<u64>,
     broken: BTreeSet<u64>,
+    /// The connection that has last received bytes from a node, and when.
+    last_heard: (u64, Instant),
 }
 
 impl Applications {
@@ -81,6 +83,7 @@ impl Applications {
             warning: String::new(),
             left: BTreeSet::new(),
             broken: BTreeSet::new(),
+            last_heard: (0, Instant::ZERO),
         }
     }
 
@@ -263,11 +266,12 @@ impl World {
 
     /// Shows the applications' checks what reaches the proxy.
     pub(crate) fn observe_proxy_input(&mut self, socket: SocketId, what: &Arrival) {
-        let applications = self.applications();
+        let (now, applications) = (self.now, self.applications());
         match what {
             Arrival::Closed if socket.is_client() => _ = applications.left.insert(socket.owner()),
             Arrival::Closed => _ = applications.broken.insert(socket.owner()),
             Arrival::Bytes(bytes) if !socket.is_client() => {
+                applications.last_heard = (socket.owner(), now);
                 let is_own = |it: &Application| {
                     it.connection.is_some_and(|(_, own)| own.owner() == socket.owner())
                 };
@@ -285,7 +289,11 @@ impl World {
         match effect {
             Effect::Log(_, text) => applications.warning.clone_from(text),
             Effect::Connect(socket, _) => {
-                applications.broken.insert(socket.owner());
+                // A link is also replaced after a refused transaction. Nothing is in doubt then,
+                // and a client that has only closed its sending side still expects its writes.
+                if applications.last_heard != (socket.owner(), now) {
+                    applications.broken.insert(socket.owner());
+                }
                 applications.owner_of(*socket).into_iter().for_each(|it| it.linked_at = now)
             }
             Effect::Close(socket) if socket.is_client() => {

@@ -132,7 +132,8 @@ struct Worker {
     /// How many jobs the current connection has received.
     received: usize,
     jobs: u64,
-    /// The queues of the connections that the proxy has finished with, to which one more job is pushed.
+    /// The queues of the connections that the proxy has finished with, to which one more job is
+    /// pushed.
     finished: usize,
     /// Whether the current connection gets no further job, and stays open, while a popped job is on
     /// its way. Otherwise the next job could hide that the proxy has overlooked one.
@@ -259,6 +260,10 @@ impl Role for Sleeper {
             "proxy-hides: BLPOP took {waited:?} for a timeout of 2 s"
         );
         true
+    }
+
+    fn check(&mut self, _: &mut Context<'_>, _: bool, unanswered: usize) -> Result<(), String> {
+        (unanswered == 0).then_some(()).ok_or("proxy-hides: BLPOP never times out".to_owned())
     }
 }
 

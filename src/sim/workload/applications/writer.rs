@@ -1,9 +1,9 @@
 //! An application that appends to a key of its own, and so knows what every reply must be.
 //!
-//! It sends pipelines of reads, writes and transactions, some of which span several pipelines or are
-//! aborted. It works in database 5, and may log in as a user whose rights and password the director
-//! keeps changing. After an unknown outcome it moves on to a new key, and the old one must end up
-//! between what was acknowledged and what may have run.
+//! It sends pipelines of reads, writes and transactions, some of which span several pipelines or
+//! are aborted. It works in database 5, and may log in as a user whose rights and password the
+//! director keeps changing. After an unknown outcome it moves on to a new key, and the old one must
+//! end up between what was acknowledged and what may have run.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

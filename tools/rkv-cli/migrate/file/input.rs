@@ -1,7 +1,8 @@
 //! Opens the input of an import, and makes sure that it is exactly one RDB file.
 //!
-//! An RDB file marks its own end, so its reader never sees what follows. That can be harmless, or it
-//! can be the larger part of the data, as in an append-only file (AOF) that starts with a snapshot.
+//! An RDB file marks its own end, so its reader never sees what follows. That can be harmless, or
+//! it can be the larger part of the data, as in an append-only file (AOF) that starts with a
+//! snapshot.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, IsTerminal as _, Read, Seek as _, SeekFrom, Write as _};

@@ -43,8 +43,8 @@ const WRITE_BYTES: usize = 1024 * 1024;
 #[derive(Args)]
 #[command(next_help_heading = "From a raftkv backup")]
 pub struct BackupArguments {
-    /// Take the keys as they were at this time, such as 2026-01-31T14:05:00+01:00, seconds since 1970
-    /// or "10m ago". A time without a zone is UTC
+    /// Take the keys as they were at this time, such as 2026-01-31T14:05:00+01:00, seconds since
+    /// 1970 or "10m ago". A time without a zone is UTC
     #[arg(long, value_name = "TIME")]
     until: Option<Moment>,
 
