@@ -59,7 +59,7 @@ impl Listening {
         } else if name == "kunwatch" {
             let is_named = |prefix: &[u8]| operands.iter().any(|it| it == prefix);
             self.watches.retain(|prefix, (own, _)| {
-                !operands.is_empty() && !(*own == database && is_named(prefix))
+                !(operands.is_empty() || *own == database && is_named(prefix))
             });
         }
         true

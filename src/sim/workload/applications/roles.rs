@@ -183,7 +183,8 @@ impl Role for Worker {
             self.jobs
         );
         // Half of the time there are no jobs, so that the worker is blocked when a fault strikes.
-        let is_busy = context.now.0 / 400_000_000 % 2 == 0 && !self.is_awaiting_job(context);
+        let is_busy =
+            (context.now.0 / 400_000_000).is_multiple_of(2) && !self.is_awaiting_job(context);
         context.sometimes(
             if record == "p:late" { 1.0 } else { 0.2 * f64::from(u8::from(is_busy)) },
             &[&push],
