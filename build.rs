@@ -84,6 +84,15 @@ mod lua {
                L->hookcount = is_stopped ? 1 : L->basehookcount;\n\
              }\n$0",
         ),
+        // Grows the stack for src/fiber/native.rs, whose callers bound their own depth.
+        (
+            "lapi.c",
+            "LUA_API void lua_xmove (",
+            "void raftkv_reserve (lua_State *L, int size) {\n\
+               luaD_checkstack(L, size);\n\
+               if (L->ci->top < L->top + size) L->ci->top = L->top + size;\n\
+             }\n$0",
+        ),
         // A script may fill its stack, but the hook needs some more. The only other thread is the
         // one on which mlua keeps the values that Rust holds, such as each level of a JSON value.
         (

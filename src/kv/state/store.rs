@@ -493,27 +493,46 @@ impl Store {
     #[inline(always)]
     fn put_key(&mut self, key: &[u8], value: &[u8], deadline: ClusterTime, flag: u64) -> bool {
         let is_new = self.put(key, value, deadline, flag);
-        if is_new && self.command_set >= CommandSet::FIFTH {
-            self.creations.push(self.revision, key, self.undo.is_some());
+        if is_new {
+            self.note_creation(key);
         }
         is_new
+    }
+
+    #[inline(always)]
+    fn note_creation(&mut self, key: &[u8]) {
+        if self.command_set >= CommandSet::FIFTH {
+            self.creations.push(self.revision, key, self.undo.is_some());
+        }
     }
 
     /// Writes a record under its stored key, at a new revision that is tagged with `flag`. Returns
     /// whether the key was missing or expired.
     #[inline(always)]
     fn put(&mut self, key: &[u8], value: &[u8], deadline: ClusterTime, flag: u64) -> bool {
-        self.remember(key);
-        let next = self.revision.next();
-        let record = RecordRef { key, value, revision: Revision(next.0 | flag), deadline };
-        match self.records.find_indexed(key).map_or_else(|| self.records.insert(record), Err) {
-            Ok(()) => {
-                self.revision = next;
-                self.count_new(record);
-                true
-            }
-            Err(handle) => self.replace(handle, record),
-        }
+        let record = self.next_record(key, value, deadline, flag);
+        self.insert(record).map_or_else(|handle| self.replace(handle, record), |()| true)
+    }
+
+    #[inline(always)]
+    fn next_record<'a>(
+        &self,
+        key: &'a [u8],
+        value: &'a [u8],
+        deadline: ClusterTime,
+        flag: u64,
+    ) -> RecordRef<'a> {
+        RecordRef { key, value, revision: Revision(self.revision.next().0 | flag), deadline }
+    }
+
+    /// Inserts a record at the next revision. If its key has one, returns that and changes nothing.
+    #[inline(always)]
+    fn insert(&mut self, record: RecordRef<'_>) -> Result<(), Handle> {
+        self.records.find_indexed(record.key).map_or_else(|| self.records.insert(record), Err)?;
+        self.remember_absence(record.key);
+        self.revision = self.revision.next();
+        self.count_new(record);
+        Ok(())
     }
 
     /// Replaces the value and deadline of the record at `handle`. The record gets the next
@@ -521,6 +540,7 @@ impl Store {
     #[inline]
     fn replace(&mut self, handle: Handle, record: RecordRef<'_>) -> bool {
         let RecordRef { key, value, deadline, .. } = record;
+        self.remember(handle);
         if self.counts.collections > 0 || record.is_collection() {
             self.replace_root(handle, Some(record));
         }
@@ -562,7 +582,6 @@ impl Store {
     /// length. Uses one revision.
     pub fn append(&mut self, key: &[u8], tail: &[u8]) -> usize {
         let (name, key) = (key, &*self.locate(key));
-        self.remember(key);
         let Some(handle) = self.seek_live(key) else {
             self.set(name, tail, None);
             return tail.len();
@@ -586,7 +605,6 @@ impl Store {
     /// setting the whole value, but it is faster for large values.
     pub fn patch(&mut self, key: &[u8], offset: usize, patch: &[u8]) -> usize {
         let (name, key) = (key, &*self.locate(key));
-        self.remember(key);
         let handle = self.seek_live(key);
         let length_before = handle.map_or(0, |handle| self.records.at(handle).value.len());
         let length = length_before.max(offset + patch.len());
@@ -624,7 +642,6 @@ impl Store {
     /// key. Returns `false` and changes nothing if the key does not exist.
     pub fn set_deadline(&mut self, key: &[u8], deadline: Option<ClusterTime>) -> bool {
         let (name, key) = (key, &*self.locate(key));
-        self.remember(key);
         let Some(handle) = self.seek_live(key) else {
             return false;
         };
@@ -738,9 +755,11 @@ impl Store {
         record.deadline > self.expiry_clock() && !self.leases.is_dead(record.key, self.clock)
     }
 
-    /// Finds the record of a live key that is about to change.
+    /// Finds the record of a live key that is about to change, and saves it for a rollback.
     fn seek_live(&mut self, key: &[u8]) -> Option<Handle> {
-        self.records.seek(key).filter(|handle| self.is_alive(self.records.at(*handle)))
+        let handle = self.records.seek(key).filter(|it| self.is_alive(self.records.at(*it)))?;
+        self.remember(handle);
+        Some(handle)
     }
 
     /// Removes a record, live or expired, without using a revision.
@@ -752,8 +771,8 @@ impl Store {
 
     /// Like `remove`, but leaves the key in `deadlines`. Returns its deadline.
     fn remove_record(&mut self, key: &[u8]) -> Option<ClusterTime> {
-        self.remember(key);
         let handle = self.records.unlink(key)?;
+        self.remember(handle);
         self.count_key(key, -1, 0);
         if self.counts.collections > 0 {
             self.replace_root(handle, None);

@@ -3,7 +3,9 @@
 
 use mlua::Lua;
 
+use super::builder::build;
 use super::run::{Event, Shared};
+use crate::fiber::native::{Arguments, Native, Raise, Stack};
 use crate::kv::script::Halt;
 
 /// Calls of [`tick`] that take about as long as the instructions between two hooks.
@@ -11,16 +13,32 @@ const TICKS_PER_STEP: u32 = 16;
 
 /// Reports that the script has advanced.
 pub fn step() -> mlua::Result<()> {
-    let shared = Shared::current();
+    step_for(&Shared::current())
+}
+
+fn step_for(shared: &Shared) -> mlua::Result<()> {
     shared.report(Event::Step);
     shared.check()
 }
 
+/// The instruction hook.
+pub struct Hook;
+
+impl Native for Hook {
+    fn run(lua: &Lua, _: Arguments<'_>, stack: &mut Stack) -> Result<(), Raise> {
+        build(lua, stack, |builder| step_for(builder.shared))
+    }
+}
+
 /// For each element of a loop in Rust.
 pub fn tick() -> mlua::Result<()> {
-    let shared = Shared::current();
+    tick_for(&Shared::current())
+}
+
+#[inline]
+pub fn tick_for(shared: &Shared) -> mlua::Result<()> {
     shared.ticks.update(|ticks| ticks.wrapping_add(1));
-    if shared.ticks.get().is_multiple_of(TICKS_PER_STEP) { step() } else { shared.check() }
+    if shared.ticks.get().is_multiple_of(TICKS_PER_STEP) { step_for(shared) } else { shared.check() }
 }
 
 /// Also checks a buffer that is built outside Lua's heap.
@@ -35,8 +53,8 @@ pub fn exceed(limit: Halt) -> mlua::Error {
 }
 
 /// Lua 5.1 does not collect when an allocation fails, so this collects before the limit is near.
-pub fn collect_if_needed(lua: &Lua) -> mlua::Result<()> {
-    let shared = Shared::current();
+#[inline]
+pub fn check_heap(shared: &Shared, lua: &Lua) -> mlua::Result<()> {
     if lua.used_memory() > shared.collect_at.get() {
         let live = collect(lua);
         let free = shared.heap_limit.get().checked_sub(live).ok_or_else(|| exceed(Halt::Memory))?;
@@ -45,7 +63,7 @@ pub fn collect_if_needed(lua: &Lua) -> mlua::Result<()> {
     Ok(())
 }
 
-/// Runs a conversion that checks the heap itself, through [`collect_if_needed`]. While allocations
+/// Runs a conversion that checks the heap itself, through [`check_heap`]. While allocations
 /// can fail, mlua wraps each operation in a protected call, which costs more than the operation.
 pub fn without_allocation_limit<T>(
     lua: &Lua,
@@ -54,7 +72,7 @@ pub fn without_allocation_limit<T>(
     let limit = lua.set_memory_limit(0)?;
     let result = convert();
     lua.set_memory_limit(limit)?;
-    result.and_then(|value| collect_if_needed(lua).map(|()| value))
+    result.and_then(|value| check_heap(&Shared::current(), lua).map(|()| value))
 }
 
 /// Returns the size of the heap afterwards.

@@ -1,77 +1,93 @@
-//! `redis.call` and its relatives: Lua values to a command, and the reply back.
+//! The functions through which a script gets its arguments and runs commands.
 
-use mlua::{Lua, MultiValue, Result, Table, Value};
+use mlua::{Lua, Result};
 
+use super::builder::build;
 use super::run::Shared;
 use super::{budget, fail, values};
+use crate::fiber::native::{Argument, Arguments, Native, Raise, Stack};
 use crate::kv::dispatch::format_double;
 use crate::kv::script::Halt;
 use crate::kv::script::host::Request;
-use crate::proto::args::push_arg;
+use crate::proto::args::{Args, push_arg};
 use crate::proto::reply::Reply;
 
-/// The arguments of a call.
-pub enum Words {
-    Few(MultiValue),
-    Many(Table, u32),
+type Outcome = std::result::Result<(), Raise>;
+
+/// Returns the lists of the script's keys and of its other arguments, once.
+pub struct TakeArguments;
+
+impl Native for TakeArguments {
+    fn run(lua: &Lua, _: Arguments<'_>, stack: &mut Stack) -> Outcome {
+        build(lua, stack, |builder| {
+            let (keys, count, encoded) = builder.shared.arguments.take();
+            let mut args = Args::new(count, &encoded).iter();
+            [keys, count as usize - keys].into_iter().try_for_each(|count| {
+                builder.push_list(count, |builder, _| {
+                    builder.push_string(args.next().unwrap_or_default());
+                    Ok(())
+                })
+            })
+        })
+    }
 }
 
-/// Returns the reply, and whether it is an error. For `OK` it returns two nils, because Lua builds
-/// that table faster.
-pub fn call(lua: &Lua, words: Words) -> Result<(Value, Option<bool>)> {
-    let shared = Shared::current();
-    let reply = match encode(&shared, words)? {
-        Ok(request) => shared.call(request)?,
-        Err(error) => Reply::Error(error.into()),
-    };
-    if reply == Reply::OK {
-        return Ok((Value::Nil, None));
+/// `redis.call` if it raises a command's error, and `redis.pcall` if it returns it.
+pub struct Call<const RAISES: bool>;
+
+impl<const RAISES: bool> Native for Call<RAISES> {
+    fn run(lua: &Lua, arguments: Arguments<'_>, stack: &mut Stack) -> Outcome {
+        let is_error = build(lua, stack, |builder| {
+            let reply = match encode(builder.shared, arguments)? {
+                Ok(request) => builder.shared.call(request)?,
+                Err(error) => Reply::Error(error.into()),
+            };
+            builder.push_reply(&reply).map(|()| matches!(reply, Reply::Error(_)))
+        })?;
+        if RAISES && is_error { Err(Raise) } else { Ok(()) }
     }
-    let value = budget::without_allocation_limit(lua, || {
-        values::from_reply(lua, &reply, shared.is_resp3.get())
-    })?;
-    Ok((value, Some(matches!(reply, Reply::Error(_)))))
 }
 
 /// `redis.acl_check_cmd`.
-pub fn is_permitted(_: &Lua, (table, count): (Table, u32)) -> Result<bool> {
-    let shared = Shared::current();
-    let request = encode(&shared, Words::Many(table, count))?.or_else(fail)?;
-    match shared.call(Request { is_dry_run: true, ..request })? {
-        Reply::Error(error) => fail(error),
-        reply => Ok(reply == Reply::Integer(1)),
+pub struct IsPermitted;
+
+impl Native for IsPermitted {
+    fn run(lua: &Lua, arguments: Arguments<'_>, stack: &mut Stack) -> Outcome {
+        build(lua, stack, |builder| {
+            let request = encode(builder.shared, arguments)?.or_else(fail)?;
+            match builder.shared.call(Request { is_dry_run: true, ..request })? {
+                Reply::Error(error) => return fail(error),
+                reply => builder.push_boolean(reply == Reply::Integer(1)),
+            }
+            Ok(())
+        })
     }
 }
 
-fn encode(shared: &Shared, mut words: Words) -> Result<std::result::Result<Request, &'static str>> {
-    let count = match &words {
-        Words::Few(values) => values.len() as u32,
-        Words::Many(_, count) => *count,
-    };
+fn encode(
+    shared: &Shared,
+    arguments: Arguments<'_>,
+) -> Result<std::result::Result<Request, &'static str>> {
+    let count = arguments.iter().len() as u32;
     if count == 0 {
         return Ok(Err("ERR Please specify at least one argument for this redis lib call"));
     }
-    let mut encoded = Vec::with_capacity(128);
-    for index in 1..=count {
-        let word = match &mut words {
-            Words::Few(values) => values.pop_front().unwrap_or_default(),
-            Words::Many(table, _) => table.raw_get(index)?,
-        };
-        match (&word, values::number(&word)) {
-            (Value::String(text), _) => {
+    let mut encoded = Vec::with_capacity(256);
+    for argument in arguments.iter() {
+        match argument {
+            Argument::String(text) => {
                 // As in `push_arg`, but with pauses.
-                let text = text.as_bytes();
                 encoded.extend((text.len() as u32).to_le_bytes());
-                values::extend(&mut encoded, &text)?;
+                values::extend(&mut encoded, text)?;
             }
-            (_, Some(number)) => push_arg(&mut encoded, format_double(number).as_bytes()),
+            Argument::Number(number) => push_arg(&mut encoded, format_double(number).as_bytes()),
             _ => return Ok(Err("ERR Lua redis lib command arguments must be strings or integers")),
         }
         if encoded.len() > shared.budget_bytes.get() {
             return Err(budget::exceed(Halt::Effects));
         }
         if encoded.len() > 64 * 1024 {
-            budget::tick()?;
+            budget::tick_for(shared)?;
         }
     }
     Ok(Ok(Request { count, encoded, is_resp3: shared.is_resp3.get(), is_dry_run: false }))

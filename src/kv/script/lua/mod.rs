@@ -2,6 +2,7 @@
 
 mod binary;
 mod budget;
+mod builder;
 mod calls;
 mod json;
 mod msgpack;
@@ -11,9 +12,8 @@ mod values;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use calls::{Words, call, is_permitted};
 use mlua::chunk::ChunkMode;
-use mlua::{Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState};
+use mlua::{Function, Lua, LuaOptions, LuaString, StdLib, Table, Value};
 use run::Shared;
 pub use run::{Event, Run, Ticket};
 
@@ -21,12 +21,12 @@ use super::Halt;
 use super::cache::SHA1;
 use super::host::{Role, Script};
 use super::shebang;
+use crate::fiber::native;
 use crate::kv::rng::Rng;
-use crate::proto::args::Args;
 use crate::proto::reply::{Reply, escape_echo};
 
 const SOURCE_BYTES: usize = 1024 * 1024;
-const HOOK_INSTRUCTIONS: u32 = 256;
+const HOOK_INSTRUCTIONS: u16 = 256;
 const COMPILED_BYTES: usize = 16 * 1024 * 1024;
 /// Garbage that may stay after a script.
 const GARBAGE_BYTES: usize = 1024 * 1024;
@@ -78,16 +78,7 @@ fn fail<T>(message: impl std::fmt::Display) -> mlua::Result<T> {
 
 /// For loops in Rust that allocate Lua values.
 fn enforce_limits(lua: &Lua) -> mlua::Result<()> {
-    budget::tick().and_then(|()| budget::collect_if_needed(lua))
-}
-
-/// Sets the hook, and restarts its instruction count.
-fn start_hook(lua: &Lua) -> mlua::Result<()> {
-    lua.set_hook(HookTriggers::new().every_nth_instruction(HOOK_INSTRUCTIONS), |lua, _| {
-        budget::step()?;
-        budget::collect_if_needed(lua)?;
-        Ok(VmState::Continue)
-    })
+    budget::tick().and_then(|()| budget::check_heap(&Shared::current(), lua))
 }
 
 fn message(error: &mlua::Error) -> String {
@@ -118,12 +109,10 @@ fn compile(lua: &Lua, source: &[u8], globals: Table, is_library: bool) -> mlua::
 /// The functions that sandbox.lua builds on.
 fn natives(lua: &Lua) -> mlua::Result<Table> {
     let native = lua.create_table_from([
-        ("call", lua.create_function(|lua, words| call(lua, Words::Few(words)))?),
-        (
-            "call_with_table",
-            lua.create_function(|lua, (table, count)| call(lua, Words::Many(table, count)))?,
-        ),
-        ("is_permitted", lua.create_function(is_permitted)?),
+        ("take_arguments", native::function::<calls::TakeArguments>(lua)?),
+        ("call", native::function::<calls::Call<true>>(lua)?),
+        ("pcall", native::function::<calls::Call<false>>(lua)?),
+        ("is_permitted", native::function::<calls::IsPermitted>(lua)?),
         (
             "set_resp3",
             lua.create_function(|_, is_resp3| {
@@ -134,7 +123,8 @@ fn natives(lua: &Lua) -> mlua::Result<Table> {
         ("json_encode", lua.create_function(json::encode)?),
         ("json_decode", lua.create_function(json::decode)?),
         ("msgpack_encode", lua.create_function(msgpack::encode)?),
-        ("msgpack_decode", lua.create_function(msgpack::decode)?),
+        ("msgpack_decode", native::function::<msgpack::Decode<false>>(lua)?),
+        ("msgpack_decode_some", native::function::<msgpack::Decode<true>>(lua)?),
         (
             "sha1",
             lua.create_function(|_, text: LuaString| {
@@ -255,7 +245,7 @@ impl Interpreter {
     }
 
     /// Runs on a fiber.
-    fn execute(&mut self, job: Job) -> Result<Reply, String> {
+    fn execute(&mut self, mut job: Job) -> Result<Reply, String> {
         let shared = Shared::current();
         // An abandoned script leaves its garbage to the next one.
         self.release_garbage();
@@ -263,7 +253,7 @@ impl Interpreter {
             let (used, limit) = (self.lua.used_memory(), shared.memory_bytes.get());
             shared.heap_limit.set(used + limit);
             shared.collect_at.set(used + limit / 4);
-            let result = self.call(&job, function);
+            let result = self.call(&mut job, function);
             self.lua.set_memory_limit(0).expect("the allocator is mlua's");
             result.unwrap_or_else(|e| values::error(format!("ERR {}", message(&e)).as_bytes()))
         });
@@ -303,31 +293,21 @@ impl Interpreter {
         Ok(function)
     }
 
-    fn call(&mut self, job: &Job, function: Function) -> mlua::Result<Reply> {
-        let Some((keys, count, encoded)) = &job.arguments else {
+    fn call(&mut self, job: &mut Job, function: Function) -> mlua::Result<Reply> {
+        let Some(arguments) = job.arguments.take() else {
             return Ok(Reply::bulk(job.digest.as_bytes()));
         };
-        let mut words = Args::new(*count, encoded).iter();
-        let [keys, argv] = [*keys, *count as usize - keys].map(|count| {
-            let table = self.lua.create_table_with_capacity(count, 0)?;
-            for (index, word) in (1..=count).zip(&mut words) {
-                enforce_limits(&self.lua)?;
-                table.raw_seti(index, self.lua.create_string(word)?)?;
-            }
-            mlua::Result::Ok(table)
-        });
         if !std::mem::replace(&mut self.has_hook, true) || job.counts_steps {
-            start_hook(&self.lua)?;
+            native::set_hook::<budget::Hook>(&self.thread, HOOK_INSTRUCTIONS);
         }
         let shared = Shared::current();
+        shared.arguments.set(arguments);
+        let name = self.lua.create_string(job.callee.as_deref().unwrap_or(job.digest.as_bytes()))?;
         self.lua.set_memory_limit(shared.heap_limit.get())?;
         let result: Value = match &job.callee {
-            _ if job.is_loading => function.call(argv?)?,
-            Some(name) => {
-                let name = self.lua.create_string(name)?;
-                self.sandbox.run_function.call((function, keys?, argv?, name))?
-            }
-            None => self.sandbox.run_script.call((function, keys?, argv?, job.digest.as_str()))?,
+            _ if job.is_loading => function.call(())?,
+            Some(_) => self.sandbox.run_function.call((function, name))?,
+            None => self.sandbox.run_script.call((function, name))?,
         };
         self.lua.set_memory_limit(0)?;
         if job.is_loading {

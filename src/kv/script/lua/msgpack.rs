@@ -1,10 +1,15 @@
 //! `cmsgpack`.
 
+use std::borrow::Cow;
+
 use byteorder::{BigEndian, ByteOrder as _};
 use mlua::{ExternalResult as _, Lua, LuaString, MultiValue, Result, Value};
 use rmp::{Marker, encode as write};
 
+use super::builder::{Builder, build};
 use super::{STACK_VALUES, budget, fail, values};
+use crate::fiber::native::{Argument, Arguments, Native, Raise, Stack};
+use crate::kv::dispatch::format_double;
 
 /// Deeper tables are encoded as nil, which also ends cycles.
 const ENCODE_DEPTH: usize = 16;
@@ -44,31 +49,58 @@ fn push(out: &mut Vec<u8>, value: &Value, depth: usize) -> Result<()> {
     }
 }
 
-/// Returns the offset after the values, or -1 at the end, and then the values.
-pub fn decode(
-    lua: &Lua,
-    (bytes, limit, offset): (LuaString, Option<usize>, Option<usize>),
-) -> Result<(f64, MultiValue)> {
-    let (bytes, mut items) = (bytes.as_bytes(), MultiValue::new());
-    let Some(mut rest) = bytes.get(offset.unwrap_or(0)..) else {
-        return fail("Start offset greater than input length.");
-    };
-    while !rest.is_empty() && Some(items.len()) != limit {
-        if items.len() == STACK_VALUES {
-            return fail("too many return values at once; use unpack_one or unpack_limit instead.");
-        }
-        items.push_back(take(lua, &mut rest, 0)?);
+/// Returns the values in a string. With `IN_PART`, the arguments also give the most values and the
+/// offset to start at, and the first result is the offset after the values, or -1 at the end.
+pub struct Decode<const IN_PART: bool>;
+
+impl<const IN_PART: bool> Native for Decode<IN_PART> {
+    fn run(
+        lua: &Lua,
+        arguments: Arguments<'_>,
+        stack: &mut Stack,
+    ) -> std::result::Result<(), Raise> {
+        let size = |position| match arguments.get(position) {
+            _ if !IN_PART => Ok(None),
+            Argument::Nil => Ok(None),
+            Argument::Number(number) if number >= 0.0 => Ok(Some(number as usize)),
+            _ => fail("Invalid request to unpack with a negative offset or limit."),
+        };
+        build(lua, stack, |builder| {
+            let bytes = match arguments.get(0) {
+                Argument::String(bytes) => Cow::Borrowed(bytes),
+                Argument::Number(number) => format_double(number).into_bytes().into(),
+                _ => return fail("bad argument #1 to 'unpack' (string expected)"),
+            };
+            let (limit, offset) = (size(1)?, size(2)?);
+            let Some(mut rest) = bytes.get(offset.unwrap_or(0)..) else {
+                return fail("Start offset greater than input length.");
+            };
+            while !rest.is_empty() && Some(builder.count()) != limit {
+                if builder.count() == STACK_VALUES {
+                    return fail(
+                        "too many return values at once; use unpack_one or unpack_limit instead.",
+                    );
+                }
+                take(builder, &mut rest, 0)?;
+            }
+            if IN_PART {
+                let end = bytes.len() - rest.len();
+                builder.push_number(if rest.is_empty() { -1.0 } else { end as f64 });
+                builder.make_first();
+            }
+            Ok(())
+        })
     }
-    Ok((if rest.is_empty() { -1.0 } else { (bytes.len() - rest.len()) as f64 }, items))
 }
 
 fn bytes<'a>(rest: &mut &'a [u8], count: usize) -> Result<&'a [u8]> {
     rest.split_off(..count).map_or_else(|| fail("Missing bytes in input."), Ok)
 }
 
-fn take(lua: &Lua, rest: &mut &[u8], depth: usize) -> Result<Value> {
+/// Pushes the next value.
+fn take(builder: &mut Builder<'_>, rest: &mut &[u8], depth: usize) -> Result<()> {
     use Marker::*;
-    super::enforce_limits(lua)?;
+    builder.enforce_limits()?;
     let marker = Marker::from_u8(bytes(rest, 1)?[0]);
     let width = match marker {
         U8 | I8 | Str8 | Bin8 => 1,
@@ -82,32 +114,34 @@ fn take(lua: &Lua, rest: &mut &[u8], depth: usize) -> Result<Value> {
         FixPos(size) | FixStr(size) | FixArray(size) | FixMap(size) => size.into(),
         _ => field.iter().fold(0, |size, byte| size << 8 | u64::from(*byte)),
     };
-    Ok(match marker {
-        Null => Value::Nil,
-        True | False => Value::Boolean(marker == True),
-        FixPos(_) | U8 | U16 | U32 | U64 => Value::Number(size as f64),
-        FixNeg(number) => Value::Number(number.into()),
-        I8 | I16 | I32 | I64 => Value::Number(BigEndian::read_int(field, width) as f64),
-        F32 => Value::Number(BigEndian::read_f32(field).into()),
-        F64 => Value::Number(BigEndian::read_f64(field)),
+    match marker {
+        Null => builder.push_nil(),
+        True | False => builder.push_boolean(marker == True),
+        FixPos(_) | U8 | U16 | U32 | U64 => builder.push_number(size as f64),
+        FixNeg(number) => builder.push_number(number.into()),
+        I8 | I16 | I32 | I64 => builder.push_number(BigEndian::read_int(field, width) as f64),
+        F32 => builder.push_number(BigEndian::read_f32(field).into()),
+        F64 => builder.push_number(BigEndian::read_f64(field)),
         FixStr(_) | Str8 | Str16 | Str32 | Bin8 | Bin16 | Bin32 => {
-            Value::String(lua.create_string(bytes(rest, size as usize)?)?)
+            builder.push_string(bytes(rest, size as usize)?)
         }
         FixArray(_) | Array16 | Array32 | FixMap(_) | Map16 | Map32 => {
             if depth == STACK_VALUES {
                 return fail("stack overflow (the input is nested too deeply)");
             }
-            let table = lua.create_table()?;
-            for index in 1..=size {
-                let key = if matches!(marker, FixMap(_) | Map16 | Map32) {
-                    take(lua, rest, depth + 1)?
+            // A table that grows as in Redis also has Redis's length and order of keys.
+            builder.push_table(0, 0);
+            for index in 1..=size as usize {
+                take(builder, rest, depth + 1)?;
+                if matches!(marker, FixMap(_) | Map16 | Map32) {
+                    take(builder, rest, depth + 1)?;
+                    builder.set_entry().or_else(fail)?;
                 } else {
-                    Value::Number(index as f64)
-                };
-                table.raw_set(key, take(lua, rest, depth + 1)?)?;
+                    builder.set_item(index);
+                }
             }
-            Value::Table(table)
         }
         _ => return fail("Bad data format in input."),
-    })
+    }
+    Ok(())
 }

@@ -38,6 +38,8 @@ pub(super) struct Shared {
     /// Nobody waits for the result, so the run must end without further work.
     pub is_abandoned: Cell<bool>,
     pub ticks: Cell<u32>,
+    /// The number of keys, the number of all arguments, and their encoding, until Lua takes them.
+    pub arguments: Cell<(usize, u32, Vec<u8>)>,
     /// For `os.clock`.
     pub time: Cell<Duration>,
     /// The limit on what this script allocates.
@@ -71,6 +73,7 @@ impl Shared {
         fiber::suspend();
     }
 
+    #[inline]
     pub fn check(&self) -> mlua::Result<()> {
         if self.is_stopped.get() { fail("the script was stopped") } else { Ok(()) }
     }

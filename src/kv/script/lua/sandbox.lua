@@ -117,8 +117,6 @@ math.randomseed = native.seed
 
 -- Redis's libraries -----------------------------------------------------------------------------
 
-local call, call_with_table = native.call, native.call_with_table
-
 local redis = {
   LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
   REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
@@ -129,24 +127,7 @@ local function check(holds, message)
   if not holds then error({ err = "ERR " .. message }) end
 end
 
--- Rust can hold only some thousand Lua values at once, so long commands are passed in a table.
-local function caller(raises)
-  return function(...)
-    local reply, is_error
-    if select("#", ...) > 256 then
-      reply, is_error = call_with_table({ ... }, select("#", ...))
-    else
-      reply, is_error = call(...)
-    end
-    if is_error == nil then return { ok = "OK" } end
-    if is_error and raises then error(reply) end
-    return reply
-  end
-end
-
-redis.call, redis.pcall = caller(true), caller(false)
-
-function redis.acl_check_cmd(...) return native.is_permitted({ ... }, select("#", ...)) end
+redis.call, redis.pcall, redis.acl_check_cmd = native.call, native.pcall, native.is_permitted
 
 function redis.status_reply(text)
   return type(text) == "string" and { ok = text } or { err = "ERR wrong number or type of arguments" }
@@ -241,16 +222,14 @@ end
 
 local cjson, reset_cjson = new_cjson()
 
-local cmsgpack = { pack = native.msgpack_encode }
-
-function cmsgpack.unpack(bytes) return select(2, native.msgpack_decode(bytes)) end
+local cmsgpack = { pack = native.msgpack_encode, unpack = native.msgpack_decode }
 
 function cmsgpack.unpack_limit(bytes, limit, offset)
   if limit == 0 and (offset or 0) == 0 then return cmsgpack.unpack(bytes) end
-  return native.msgpack_decode(bytes, limit, offset)
+  return native.msgpack_decode_some(bytes, limit and limit + 0, offset and offset + 0)
 end
 
-function cmsgpack.unpack_one(bytes, offset) return native.msgpack_decode(bytes, 1, offset) end
+function cmsgpack.unpack_one(bytes, offset) return cmsgpack.unpack_limit(bytes, 1, offset) end
 
 for name, library in pairs({
   bit = native.bit, cjson = cjson, cmsgpack = cmsgpack, math = math, redis = redis, server = redis,
@@ -300,8 +279,10 @@ local function run(body, name, chunk)
   return { err = describe(result) .. " script: " .. name .. ", on " .. chunk .. (line or 1) .. "." }
 end
 
-local function run_script(script, keys, argv, digest)
-  globals.KEYS, globals.ARGV = keys, argv
+local take_arguments = native.take_arguments
+
+local function run_script(script, digest)
+  globals.KEYS, globals.ARGV = take_arguments()
   return run(script, digest, "@user_script:")
 end
 
@@ -330,7 +311,8 @@ local function run_top_level(library, on_register)
   library_globals.__index, register = globals, nil
 end
 
-local function run_function(library, keys, argv, name)
+local function run_function(library, name)
+  local keys, argv = take_arguments()
   globals.KEYS, globals.ARGV = nil, nil
   return run(function()
     run_top_level(library, function(first, callback)
@@ -390,8 +372,8 @@ local function find_functions(library)
 end
 
 -- Returns a list with the functions of each library, or an error's text.
-local function load_libraries(sources)
-  local libraries = {}
+local function load_libraries()
+  local libraries, _, sources = {}, take_arguments()
   for index, source in ipairs(sources) do
     local ok, result = pcall(native.compile, source, library_environment, true)
     if not ok then return "ERR Error compiling function: " .. caught(result) end

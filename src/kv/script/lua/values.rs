@@ -1,8 +1,8 @@
-//! Redis's conversions between replies and Lua values.
+//! Redis's conversion of a script's result to a reply, and helpers that read Lua values.
 
-use mlua::{IntoLua, Lua, Table, Value};
+use mlua::{Table, Value};
 
-use super::{budget, fail};
+use super::budget;
 use crate::kv::dispatch::Output;
 use crate::kv::script::Halt;
 use crate::proto::reply::{Protocol, Reply, push_count};
@@ -13,10 +13,6 @@ const ERROR_BYTES: usize = 1024 * 1024;
 
 pub fn number(value: &Value) -> Option<f64> {
     value.as_number().or(value.as_integer().map(|integer| integer as f64))
-}
-
-pub fn tagged(lua: &Lua, tag: &str, value: impl IntoLua) -> mlua::Result<Value> {
-    lua.create_table_from([(tag, value)]).map(Value::Table)
 }
 
 /// Visits the entries of a table. `Table::for_each` cannot be nested deeply, because each call
@@ -43,75 +39,6 @@ pub fn shape(table: &Table) -> mlua::Result<(Option<usize>, usize)> {
 
 pub fn error(text: &[u8]) -> Reply {
     Reply::Error(String::from_utf8_lossy(text).trim_end_matches(['\r', '\n']).to_owned().into())
-}
-
-pub fn from_reply(lua: &Lua, reply: &Reply, is_resp3: bool) -> mlua::Result<Value> {
-    match reply {
-        Reply::Integer(number) => Ok(Value::Number(*number as f64)),
-        Reply::Bulk(bytes) => lua.create_string(bytes).map(Value::String),
-        Reply::Simple(text) => tagged(lua, "ok", *text),
-        Reply::Encoded(bytes) => take(lua, &mut &bytes[..], is_resp3),
-        Reply::Items { count, encoded } => {
-            let mut rest = &encoded[..];
-            list(lua, *count, |_| take(lua, &mut rest, is_resp3))
-        }
-        Reply::Array(items) => list(lua, items.len(), |at| from_reply(lua, &items[at], is_resp3)),
-        _ => {
-            let mut encoded = Vec::new();
-            reply.encode(if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 }, &mut encoded);
-            take(lua, &mut &encoded[..], is_resp3)
-        }
-    }
-}
-
-fn list(
-    lua: &Lua,
-    count: usize,
-    mut item: impl FnMut(usize) -> mlua::Result<Value>,
-) -> mlua::Result<Value> {
-    let table = lua.create_table_with_capacity(count, 0)?;
-    for at in 0..count {
-        super::enforce_limits(lua)?;
-        table.raw_seti(at + 1, item(at)?)?;
-    }
-    Ok(Value::Table(table))
-}
-
-/// Converts the next RESP value of a reply that this server encoded, without an intermediate copy.
-fn take(lua: &Lua, rest: &mut &[u8], is_resp3: bool) -> mlua::Result<Value> {
-    let line =
-        rest.iter().position(|byte| *byte == b'\r').and_then(|end| rest.split_off(..end + 2));
-    let Some([marker, text @ .., _, _]) = line else { return fail("malformed reply") };
-    let number =
-        || str::from_utf8(text).ok().and_then(|text| text.parse().ok()).unwrap_or(f64::NAN);
-    match marker {
-        b'_' | b'$' | b'*' if matches!(text, b"" | b"-1") => {
-            Ok(if is_resp3 { Value::Nil } else { Value::Boolean(false) })
-        }
-        b'+' => tagged(lua, "ok", lua.create_string(text)?),
-        b'-' => tagged(lua, "err", lua.create_string(text)?),
-        b'(' => tagged(lua, "big_number", lua.create_string(text)?),
-        b',' => tagged(lua, "double", number()),
-        b':' => Ok(Value::Number(number())),
-        b'#' => Ok(Value::Boolean(text == b"t")),
-        b'$' | b'=' => match (marker, rest.split_off(..number() as usize + 2)) {
-            (b'=', Some([_, _, _, b':', bytes @ .., _, _])) | (_, Some([bytes @ .., _, _])) => {
-                lua.create_string(bytes).map(Value::String)
-            }
-            _ => fail("malformed reply"),
-        },
-        b'%' | b'~' => {
-            let (table, is_map) = (lua.create_table()?, *marker == b'%');
-            for _ in 0..number() as usize {
-                super::enforce_limits(lua)?;
-                let key = take(lua, rest, is_resp3)?;
-                let value = if is_map { take(lua, rest, is_resp3)? } else { Value::Boolean(true) };
-                table.raw_set(key, value)?;
-            }
-            tagged(lua, if is_map { "map" } else { "set" }, table)
-        }
-        _ => list(lua, number() as usize, |_| take(lua, rest, is_resp3)),
-    }
 }
 
 /// Converts the result of sandbox.lua's `load_libraries`: an error, or a list of lists in which

@@ -59,7 +59,7 @@ impl Store {
 
     /// Has the effect of `put_page` with some of the page's bytes replaced.
     pub(in crate::kv) fn patch_page(&mut self, page: Page, offset: usize, patch: &[u8]) {
-        self.remember(&page.key.0);
+        self.remember(page.handle);
         let (record, next) = (self.records.at(page.handle), self.revision.next());
         self.work.touch(record.value.len());
         if !self.is_captured(record) && self.records.patch(page.handle, offset, patch, next) {

@@ -16,6 +16,9 @@ use crate::kv::state::history::{ChangeKind, Detail};
 use crate::kv::state::scope::{GARBAGE, PAGES};
 use crate::types::ClusterTime;
 
+/// No keyspace event has a longer name.
+const EVENT_BYTES: usize = 31;
+
 /// The layout of the header that starts a root.
 ///
 /// The first byte is the tag: the collection's kind, plus `HAS_PAGES` if it has pages. Only in that
@@ -92,12 +95,19 @@ impl Store {
     ) {
         self.work.touch(root.len());
         let stored = &*self.locate(key);
-        let kept = self.find(stored).filter(|_| replace.is_none()).map(|record| record.deadline);
-        let deadline = kept.or(replace.flatten()).unwrap_or(NEVER);
         if let Some(next) = RootHeader::expiring(root).next {
             self.index_fields(stored, next);
         }
-        self.is_root_new = self.put_key(stored, root, deadline, COLLECTION);
+        let record = self.next_record(stored, root, replace.flatten().unwrap_or(NEVER), COLLECTION);
+        let mut kept = None;
+        self.is_root_new = self.insert(record).err().is_none_or(|handle| {
+            let old = self.records.at(handle);
+            kept = (replace.is_none() && self.is_alive(old)).then_some(old.deadline);
+            self.replace(handle, RecordRef { deadline: kept.unwrap_or(record.deadline), ..record })
+        });
+        if self.is_root_new {
+            self.note_creation(stored);
+        }
         if kept.is_none() {
             self.leases.detach(stored);
         }
@@ -108,13 +118,9 @@ impl Store {
     pub(in crate::kv) fn log_event(&mut self, key: &[u8], class: u8, event: &str) {
         let is_new = std::mem::take(&mut self.is_root_new);
         let detail = Detail { database: self.scope().database, is_special: true, is_new };
-        self.log_detailed(
-            ChangeKind::Set,
-            detail,
-            key,
-            &[&[class], event.as_bytes()].concat(),
-            None,
-        );
+        let mut value = [class; 1 + EVENT_BYTES];
+        value[1..=event.len()].copy_from_slice(event.as_bytes());
+        self.log_detailed(ChangeKind::Set, detail, key, &value[..=event.len()], None);
     }
 
     /// Keeps the pages of a root that was deleted and written again under another key.

@@ -8,6 +8,7 @@ use super::Store;
 use super::spaces::Counts;
 use crate::kv::engine::record::{NEVER, Record, RecordRef, untagged};
 use crate::kv::engine::records::Records;
+use crate::kv::engine::slab::Handle;
 use crate::kv::engine::work::Until;
 use crate::kv::state::capture::Capture;
 use crate::limits;
@@ -140,7 +141,10 @@ impl Store {
             self.deadlines.remove(&(deadline, key.clone()));
             self.records.holes().note_freed(key.len());
         }
-        let Some(record) = record else { return drop(self.records.remove(&key)) };
+        let Some(record) = record else {
+            let unlinked = self.records.unlink(&key);
+            return unlinked.into_iter().for_each(|handle| self.records.free(handle));
+        };
         match handle {
             Some(handle) => self.records.overwrite(handle, record.with_key(&key)),
             None => self.records.insert(record.with_key(&key)).expect("the key is absent"),
@@ -153,9 +157,17 @@ impl Store {
 
     /// Saves a record if a savepoint is open. Must precede every change of a record.
     #[inline]
-    pub(super) fn remember(&mut self, key: &[u8]) {
+    pub(super) fn remember(&mut self, handle: Handle) {
         if let Some(savepoint) = &mut self.undo {
-            savepoint.save(&self.records, key);
+            savepoint.save(self.records.at(handle));
+        }
+    }
+
+    /// Records that a key had no record, if a savepoint is open. Must accompany every insertion.
+    #[inline]
+    pub(super) fn remember_absence(&mut self, key: &[u8]) {
+        if let Some(savepoint) = &mut self.undo {
+            savepoint.steps.push(Undo::Record(key.into(), None));
         }
     }
 
@@ -204,13 +216,12 @@ impl Store {
 }
 
 impl Savepoint {
-    /// Adds the key's current record to the undo log. Every change gives a record a new revision,
+    /// Adds a record to the undo log. Every change gives a record a new revision,
     /// so a record newer than the savepoint has been saved already.
     #[inline(never)]
-    fn save(&mut self, records: &Records, key: &[u8]) {
-        let record = records.get(key);
-        if record.is_none_or(|record| untagged(record.revision) <= self.totals.revision) {
-            self.steps.push(Undo::Record(key.into(), record.map(RecordRef::to_record)));
+    fn save(&mut self, record: RecordRef<'_>) {
+        if untagged(record.revision) <= self.totals.revision {
+            self.steps.push(Undo::Record(record.key.into(), Some(record.to_record())));
         }
     }
 }
