@@ -82,7 +82,7 @@ fn topology(text: &str, file: &File, overrides: &Overrides) -> Result<Config, Co
     Ok(Config {
         id,
         data_dir: checker.data_dir(file.data_dir.as_ref(), overrides)?,
-        join: join_addresses(&nodes, id, overrides)?,
+        join: checker.join(file, &nodes, id, overrides)?,
         cluster: ClusterConfig { name: "main".to_owned(), nodes, readmit: Readmit::default() },
         listen,
         raft: RaftConfig::default(),
@@ -98,26 +98,39 @@ fn missing(key: &str, problem: &str) -> ConfigError {
     ConfigError::at("", None, key, problem)
 }
 
-/// Validates the `--join` list, which must hold other nodes' peer addresses.
-fn join_addresses(
-    nodes: &[NodeConfig],
-    id: ServerId,
-    overrides: &Overrides,
-) -> Result<Vec<String>, ConfigError> {
-    let own = nodes.iter().find(|node| node.id == id).map(|node| &node.peer);
-    for address in &overrides.join {
-        if let Some(problem) = address::problem(address) {
-            return Err(missing("--join", &problem));
-        }
-        if own.is_some_and(|own| own.eq_ignore_ascii_case(address)) {
-            let problem = format!("{address} is this node itself, expected members of a cluster");
-            return Err(missing("--join", &problem));
-        }
-    }
-    Ok(overrides.join.clone())
-}
-
 impl Checker<'_> {
+    /// Validates `--join`, or else the file's `join`. Both must hold other nodes' peer addresses.
+    fn join(
+        self,
+        file: &File,
+        nodes: &[NodeConfig],
+        id: ServerId,
+        overrides: &Overrides,
+    ) -> Result<Vec<String>, ConfigError> {
+        let own = nodes.iter().find(|node| node.id == id).map(|node| &node.peer);
+        let problem = |address: &String| {
+            address::problem(address).or_else(|| {
+                let is_own = own.is_some_and(|own| own.eq_ignore_ascii_case(address));
+                is_own.then(|| {
+                    format!("{address} is this node itself, expected members of a cluster")
+                })
+            })
+        };
+        let Some(listed) = file.join.as_ref().filter(|_| overrides.join.is_empty()) else {
+            let problem = overrides.join.iter().find_map(problem);
+            return problem.map_or(Ok(overrides.join.clone()), |it| Err(missing("--join", &it)));
+        };
+        if listed.get_ref().is_empty() {
+            let problem = "is empty, expected the peer addresses of some members";
+            return Err(self.error_at(listed.span(), "join", problem));
+        }
+        let check = |address: &Spanned<String>| match problem(address.get_ref()) {
+            Some(problem) => Err(self.error_at(address.span(), "join", &problem)),
+            None => Ok(address.get_ref().clone()),
+        };
+        listed.get_ref().iter().map(check).collect()
+    }
+
     fn error_at(self, span: Range<usize>, key: &str, problem: &str) -> ConfigError {
         ConfigError::at(self.text, Some(span), key, problem)
     }

@@ -18,6 +18,7 @@ use super::ConfigError;
 pub(super) struct File {
     pub id: Option<Spanned<Number>>,
     pub data_dir: Option<Spanned<String>>,
+    pub join: Option<Spanned<Vec<Spanned<String>>>>,
     pub cluster: ClusterTable,
     pub listen: ListenTable,
 }
@@ -193,7 +194,7 @@ pub(super) fn values<'a>(
     known: &[&'static str],
 ) -> Result<BTreeMap<String, Value<'a>>, ConfigError> {
     let split = || known.iter().filter_map(|key| key.split_once('.'));
-    let mut sections = vec!["id", "data_dir", "cluster", "listen"];
+    let mut sections = vec!["id", "data_dir", "join", "cluster", "listen"];
     sections.extend(split().map(|(section, _)| section).filter(|section| *section != "cluster"));
     sections.dedup();
     let mut values = BTreeMap::new();

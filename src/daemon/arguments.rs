@@ -92,6 +92,11 @@ pub enum Subcommands {
     Check(NodeArguments),
     /// Write a commented configuration for each of a list of hosts
     Init(super::init::InitArguments),
+    /// Write the configuration and certificate of a node that will join a cluster
+    ///
+    /// Copies the settings in a member's file to nodeN.toml beside it. That file makes the node join
+    /// the members, and never form a cluster of its own. Prints the commands that start and add it.
+    AddNode(super::add_node::AddNodeArguments),
     /// Create a CA, and certificates for the configured members and for clients
     Cert(super::cert::CertArguments),
     /// Exit with 0 if the configured node on this machine can serve a write

@@ -2,6 +2,7 @@
 //!
 //! Every subcommand exits with 0, [`FAULT`] or [`USAGE`].
 
+pub mod add_node;
 pub mod arguments;
 pub mod cert;
 pub mod check;

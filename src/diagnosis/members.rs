@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::report::{Listed, Report};
+use super::report::{Listed, Report, explain_found};
 use super::{ACCESS, Answer, Findings, Missing, nodes};
 
 /// A member that lacks more entries than this is catching up. The alert rule has the same value.
@@ -169,6 +169,17 @@ impl<'a> Cluster<'a> {
             Err(Missing::Silent(why) | Missing::Refused(why)) => why,
         };
         let recheck = format!("`rkv-cli -c {client} RAFT HEALTH`");
+        if let Some(claimant) = member.report.as_ref().ok().and_then(|it| it.claimed_by) {
+            let message = format!(
+                "node {id} is a cluster of its own, but node {claimant} of another cluster counts \
+                 it as a member"
+            );
+            let action = format!(
+                "if it was meant to join, stop it, move its data directory away, and start it with \
+                 --join; otherwise run `RAFT REMOVE {id}` on the other cluster"
+            );
+            found.problem("cluster_mismatch", node, message, action);
+        }
         let (code, message, action) = match member.state {
             State::Ok if member.lag.is_some() => return,
             State::Ok => {
@@ -183,6 +194,10 @@ impl<'a> Cluster<'a> {
                     "run `rkv-cli status`, which asks each node directly"
                 };
                 return found.skip("no_report", node, message, action);
+            }
+            _ if member.listed.found.is_some() => {
+                let [cause, action] = explain_found(member.listed.found.as_deref().unwrap_or(""));
+                ("cluster_mismatch", format!("node {id} is missing: {cause}"), action.to_owned())
             }
             State::Down => {
                 let mut action =

@@ -17,7 +17,7 @@ mod tests;
 use serde::Serialize;
 
 pub use members::{Member, State};
-pub use report::{Report, is_compared};
+pub use report::{Report, explain_found, is_compared};
 
 /// The result of asking one node.
 #[derive(Clone, Debug)]

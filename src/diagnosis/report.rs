@@ -49,6 +49,7 @@ pub struct Report {
     pub(super) command_set: u64,
     pub(super) known_command_set: u64,
     pub(super) upgrade_held_by: Vec<u64>,
+    pub(super) claimed_by: Option<u64>,
     pub(super) members: Vec<Listed>,
     /// `None` if the node is too old to report them.
     pub(super) settings: Option<BTreeMap<String, String>>,
@@ -64,6 +65,27 @@ pub(super) struct Listed {
     pub promote: bool,
     pub is_reachable: bool,
     pub lag: Option<u64>,
+    /// What answers at its peer address instead of it.
+    pub found: Option<String>,
+}
+
+/// Explains the field `found` of a line of `RAFT NODES`: what is wrong, and how to fix it.
+pub fn explain_found(found: &str) -> [&'static str; 2] {
+    match found {
+        "other_cluster" => [
+            "the node at its peer address belongs to another cluster",
+            "check the address; if that node was started without `join`, stop it, move its data \
+             directory away, and start it with --join",
+        ],
+        "other_cluster_name" => [
+            "the node at its peer address has another cluster.name",
+            "check the address, and that node's configuration",
+        ],
+        _ => [
+            "the node at its peer address has another ID",
+            "check the address, and that node's configuration",
+        ],
+    }
 }
 
 /// Whether reports include a setting. Addresses, paths and URLs are left out: they differ by
@@ -128,6 +150,7 @@ impl Report {
             command_set: number("raft_command_set")?,
             known_command_set: number("raft_command_set_known")?,
             upgrade_held_by: held_by.filter_map(|id| id.parse().ok()).collect(),
+            claimed_by: number("raft_claimed_by").ok(),
             members: (nodes.lines().filter(|line| !line.is_empty()))
                 .map(listed)
                 .collect::<Result<_, _>>()?,
@@ -168,6 +191,7 @@ impl Listed {
             promote: field("promote")? == "yes",
             is_reachable: field("link")? == "up",
             lag: stats["peer_lag_entries"][field("id")?].as_u64(),
+            found: field("found").map(str::to_owned),
         })
     }
 }

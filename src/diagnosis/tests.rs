@@ -21,6 +21,7 @@ impl Survey {
             promote: false,
             is_reachable: true,
             lag: Some(0),
+            found: None,
         };
         let members: Vec<_> = (1..).zip(votes).map(listed).collect();
         let answer = |member: &Listed| Answer {
@@ -250,6 +251,14 @@ fn wrong_node_at_a_members_address_does_not_stand_in_for_it() {
     for change in changes {
         Survey::voters(3).with(3, change).unreachable(3).is(Verdict::Degraded, &["member_down"]);
     }
+}
+
+#[test]
+fn cluster_mismatch_is_reported_on_both_sides() {
+    let found = |it: &mut Listed| it.found = Some("other_cluster".to_owned());
+    Survey::voters(3).dead(3).listing(3, found).is(Verdict::Degraded, &["cluster_mismatch"]);
+    let claimed = Survey::voters(1).with(1, |report| report.claimed_by = Some(2));
+    claimed.is(Verdict::Degraded, &["cluster_mismatch"]);
 }
 
 #[test]

@@ -136,7 +136,7 @@ const MISTAKES: &[(&str, &str)] = &[
     // Unknown keys, duplicate keys and wrong types.
     (
         "hartbeat = 1\n",
-        "line 1: hartbeat: is an unknown key, expected one of `id`, `data_dir`, `cluster`, \
+        "line 1: hartbeat: is an unknown key, expected one of `id`, `data_dir`, `join`, `cluster`, \
          `listen`, `raft`, `client`, `storage`, `limits`, `log`, `scripts`, `discovery`, `tls`, `auth`, `http`, `tracing`",
     ),
     (

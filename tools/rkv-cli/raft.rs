@@ -7,6 +7,7 @@ use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use raftkv::client::{Client, Wire};
+use raftkv::diagnosis::explain_found;
 use raftkv::proto::reply_decoder::Value;
 
 use crate::connect::connector;
@@ -133,6 +134,9 @@ fn state(nodes: &str, goal: &Goal) -> (String, bool) {
         let fields = line.split_whitespace().filter_map(|field| field.split_once('='));
         fields.into_iter().find(|(key, _)| *key == name).map_or("-", |(_, value)| value)
     };
+    if field("found") != "-" && !matches!(goal, Goal::Removed(_)) {
+        return (format!("server {id}: {}", explain_found(field("found")).join("; ")), false);
+    }
     let caught_up = field("caught_up");
     let (text, is_done) = match (field("vote"), field("met"), goal) {
         ("yes", _, Goal::Voter(_)) => ("voter".to_owned(), true),
@@ -174,6 +178,7 @@ mod tests {
         let nodes = |fields: &str| format!("id=1 role=leader vote=yes\r\nid=4 {fields}\r\n");
         let steps = [
             ("role=learner vote=no met=no caught_up=-", "waiting for its first handshake", false),
+            ("role=learner vote=no met=no caught_up=- found=other_cluster", "with --join", false),
             ("role=learner vote=no met=yes caught_up=37%", "catching up 37%", false),
             ("role=follower vote=joining met=yes caught_up=100%", "becoming a voter", false),
             ("role=follower vote=yes met=yes caught_up=100%", "voter", true),

@@ -11,7 +11,7 @@ mod names;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use raftkv::config::NodeConfig;
 
 use super::arguments::NodeArguments;
@@ -55,10 +55,7 @@ enum Action {
 }
 
 pub fn run(arguments: &CertArguments) -> Result<()> {
-    // Which member this machine is does not matter here.
-    let settings = arguments.node.parse().or_else(|problem| {
-        NodeArguments { id: Some(1), ..arguments.node.clone() }.parse().or(Err(problem))
-    })?;
+    let settings = arguments.node.parse_as_any_member()?;
     let config = arguments.node.config.as_deref();
     let base = config.and_then(Path::parent).unwrap_or(Path::new(""));
     let [ca, installed] =
@@ -84,6 +81,58 @@ pub fn secure(dir: &Path, nodes: &[NodeConfig], san: &[String]) -> Result<()> {
     let mut password = [0; 16];
     rand::TryRng::try_fill_bytes(&mut rand::rngs::SysRng, &mut password)?;
     create_file(&dir.join("password"), &(hex::encode(password) + "\n"), 0o600)
+}
+
+/// The TLS files of a node that will join a cluster.
+pub struct NodeFiles<'a> {
+    /// The CAs that the members trust.
+    pub ca: &'a Path,
+    /// A member's certificate.
+    pub installed: &'a Path,
+    pub own: &'a Path,
+    pub key: &'a Path,
+}
+
+/// Issues a new node's certificate unless it has one, and returns a verb that says which. It never
+/// creates a CA, because the members would not trust that.
+pub fn issue_for_new_node(
+    files: &NodeFiles<'_>,
+    ca_dir: Option<&Path>,
+    members: &[NodeConfig],
+    node: &NodeConfig,
+) -> Result<&'static str> {
+    let (own, names) = (files.own.display(), names::of_node(node));
+    if files.own.exists() {
+        let old = Certificate::read(files.own)?;
+        let missing = &names - &old.names();
+        if old.is_generated_for_node() && !missing.is_empty() {
+            bail!(
+                "{own} lacks {}; delete it and its key, and run this again",
+                names::join(&missing)
+            );
+        }
+        ensure!(files.key.exists(), "{own} exists, but its key {} does not", files.key.display());
+        return Ok("kept");
+    }
+    let path = ca_dir.map_or(files.ca.to_owned(), |dir| dir.join("ca.pem"));
+    ensure!(
+        path.with_extension("key").exists() && files.key == files.own.with_extension("key"),
+        "cannot issue {own} and {} without {} beside the CA's certificate; name its directory with \
+         --ca-dir, or get both files from your own CA first",
+        files.key.display(),
+        path.with_extension("key").display()
+    );
+    let ca = Authority::open(&path, DAYS)?;
+    ensure!(
+        Certificate::read_all(files.ca)?.contains(&ca.certificate),
+        "the members do not trust {}: it is not in {}",
+        path.display(),
+        files.ca.display()
+    );
+    warn_about_ca(&ca, None);
+    let dir = path.with_file_name(".");
+    let added = names::added_earlier(&dir, Some(files.installed), members)?;
+    ca.issue(files.own, Some(&(&names | &added))).map(|()| "created")
 }
 
 /// The configuration that uses the files of [`secure`].

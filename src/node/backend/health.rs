@@ -11,6 +11,7 @@ use super::notes;
 use crate::limits;
 use crate::node::contacts::Alive;
 use crate::node::effect::Effect;
+use crate::node::membership::STRAY;
 use crate::node::status::Role;
 use crate::types::{Instant, LogIndex, ServerId};
 
@@ -21,6 +22,8 @@ pub enum Impairment {
     Inactive,
     Removed,
     ForeignPeers,
+    /// It has bootstrapped alone and has no data, and another cluster has added it.
+    Claimed,
     NoLeader,
     NoQuorum(ServerId),
     /// It receives this leader's messages, but the leader does not receive this node's.
@@ -46,6 +49,7 @@ impl fmt::Display for Impairment {
             Impairment::ForeignPeers => {
                 f.write_str("this node's configured peers belong to another cluster")
             }
+            Impairment::Claimed => write!(f, "another cluster has added this node, which {STRAY}"),
             Impairment::NoLeader => f.write_str("this node knows no leader"),
             Impairment::NoQuorum(leader) => write!(
                 f,
@@ -111,6 +115,9 @@ impl Backend {
         }
         if self.members.is_among_foreign_peers(&self.config, &self.replica, now) {
             return Some(Impairment::ForeignPeers);
+        }
+        if self.members.is_claimed_and_unused(&self.replica, now) {
+            return Some(Impairment::Claimed);
         }
         let Some(leader) = raft.leader() else { return Some(Impairment::NoLeader) };
         let (marker, due) = self.health.lag_marker;

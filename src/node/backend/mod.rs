@@ -53,6 +53,9 @@ impl Backend {
         if self.role() == Role::Removed {
             return refused("CLUSTERDOWN this node was removed from the cluster".to_owned());
         }
+        if let Some(cause @ health::Impairment::Claimed) = self.health.holds_writes() {
+            return refused(format!("CLUSTERDOWN {cause}"));
+        }
         self.snapshots.loading_percent().map(loading)
     }
 
@@ -194,6 +197,7 @@ impl Backend {
                 is_available: self.impairment(now).is_none() && !self.snapshots.is_loading(),
                 is_disk_stalled: raft.is_disk_stalled(now),
                 recovering_reason: self.members.recovering_reason(),
+                claimed_by: self.members.claimed_by(&self.replica, now),
             },
             members: self.member_metrics(now),
             snapshots: self.snapshots.metrics(&self.config, &self.replica),
@@ -213,6 +217,7 @@ impl Backend {
                 is_connected: is_self || raft.has_link(id),
                 is_reachable: self.is_reachable(id),
                 is_recovering: is_self && raft.is_recovering() || is_stray,
+                wrong_node: self.members.wrong_node(now, id).filter(|_| !raft.has_link(id)),
                 match_index: if is_self {
                     Some(raft.durable_index())
                 } else {

@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 
 use super::Members;
 use crate::config::{NodeConfig, Settings};
+use crate::limits;
 use crate::node::notices::Notices;
 use crate::node::replica::Replica;
 use crate::node::status::{Peer, PeersStamp};
+use crate::proto::hello::Refusal;
 use crate::proto::message::{Envelope, Message};
 use crate::raft::membership::Member;
 use crate::testing::bugs::{Mutation, is_on};
@@ -36,6 +38,8 @@ pub struct Admission {
     /// Peers that were sent a liveness probe because a newer process claims their data directory,
     /// and when.
     pub liveness_probes: BTreeMap<ServerId, Instant>,
+    /// The peers whose address has recently led to the wrong node, with the cause and the time.
+    wrong_nodes: BTreeMap<ServerId, (&'static str, Instant)>,
     /// Whether its configured addresses have been compared with those in the membership.
     has_checked_addresses: bool,
 }
@@ -44,8 +48,27 @@ impl Admission {
     /// Records a completed handshake with `peer`.
     pub fn note_connected(&mut self, peer: ServerId) {
         self.liveness_probes.remove(&peer);
+        self.wrong_nodes.remove(&peer);
         self.has_logged_refusal = false;
         self.in_use_since = None;
+    }
+
+    /// Records that the node at `peer`'s address has refused a handshake.
+    pub fn note_refusal(&mut self, now: Instant, peer: ServerId, refusal: Refusal) {
+        self.wrong_nodes.retain(|_, (_, at)| now.since(*at) < limits::STRAY_LAPSE);
+        let cause = match refusal {
+            Refusal::Lineage => "other_cluster",
+            Refusal::Cluster => "other_cluster_name",
+            Refusal::Receiver => "other_id",
+            _ => return,
+        };
+        self.wrong_nodes.insert(peer, (cause, now));
+    }
+
+    /// Why the node at `peer`'s address is not that member, if this node has just found that out.
+    pub fn wrong_node(&self, now: Instant, peer: ServerId) -> Option<&'static str> {
+        let (cause, at) = self.wrong_nodes.get(&peer)?;
+        (now.since(*at) < limits::STRAY_LAPSE).then_some(cause)
     }
 }
 

@@ -332,6 +332,9 @@ impl Members {
         peer: Option<ServerId>,
         refused: &HelloRefused,
     ) {
+        if let Some(peer) = peer {
+            self.admission.note_refusal(now, peer, refused.code);
+        }
         match (refused.code, peer) {
             (Refusal::OldCopy, _) => {
                 self.admission.is_old_copy = true;
@@ -352,7 +355,7 @@ impl Members {
                     self.log_refusal(config, replica, notices, peer, refused);
                 }
             }
-            (Refusal::Lineage, _) => self.note_mismatch(notices, now, peer, &refused.text),
+            (Refusal::Lineage, _) => self.note_mismatch(replica, notices, now, peer, &refused.text),
             // A probe for foreign clusters has found none.
             (_, None) if !replica.is_blank() => {}
             (Refusal::LostDisk | Refusal::Sender | Refusal::CommandSet, _) | (_, None) => {

@@ -12,10 +12,14 @@ use crate::limits;
 use crate::node::notices::{CLUSTER_MISMATCH, Notices};
 use crate::node::replica::Replica;
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
-use crate::types::{ClusterId, Instant, Lineage, ServerId};
+use crate::types::{ClusterId, Instant, Lineage, Revision, ServerId};
 
 /// Starts the text of a refusal between two nodes that both have no data.
 const BOTH_BLANK: &str = "neither server";
+
+/// What is wrong with a node that was added to a cluster and refuses it, and how to fix that.
+pub const STRAY: &str = "has formed a cluster of its own, probably because it was started without \
+                         `join`; stop it, move its data directory away, and start it with --join";
 
 /// This node's lineage, and the mismatches that it has seen.
 #[derive(Debug)]
@@ -25,12 +29,14 @@ pub struct LineageState {
     foreign_nodes: BTreeSet<ServerId>,
     /// When a configured peer or a dialled node last turned out to belong to another cluster.
     mismatch_seen: Option<Instant>,
+    /// The node of another cluster that has last dialled this one as its member, and when.
+    claimed: Option<(ServerId, Instant)>,
 }
 
 impl LineageState {
     /// Starts with the lineage stored in the data directory.
     pub fn new(lineage: Lineage) -> LineageState {
-        LineageState { lineage, foreign_nodes: BTreeSet::new(), mismatch_seen: None }
+        LineageState { lineage, foreign_nodes: BTreeSet::new(), mismatch_seen: None, claimed: None }
     }
 }
 
@@ -55,13 +61,35 @@ impl Members {
             {
                 self.lineage_state.mismatch_seen = Some(now);
             }
-            self.log_mismatch(
-                notices,
-                hello.sender,
-                format!("{CLUSTER_MISMATCH}: refused a server: {text}"),
-            );
+            let mut notice = format!("{CLUSTER_MISMATCH}: refused a server: {text}");
+            if hello.receiver == self.identity.server && self.has_bootstrapped_alone(replica) {
+                self.lineage_state.claimed = Some((hello.sender, now));
+                notice += &format!("; this node {STRAY}");
+            }
+            self.log_mismatch(notices, hello.sender, notice);
         }
         Err(HelloRefused { code: Refusal::Lineage, text })
+    }
+
+    fn has_bootstrapped_alone(&self, replica: &Replica) -> bool {
+        matches!(replica.raft().membership().members(), [only] if only.id == replica.id())
+            && !self.lineage_state.lineage.is_restored()
+    }
+
+    /// The node of another cluster that counts this one as its member, although this one has
+    /// bootstrapped a cluster alone. That happens if a new node is started without `join`.
+    pub fn claimed_by(&self, replica: &Replica, now: Instant) -> Option<ServerId> {
+        let (claimant, at) = self.lineage_state.claimed?;
+        (now.since(at) < limits::STRAY_LAPSE && self.has_bootstrapped_alone(replica))
+            .then_some(claimant)
+    }
+
+    /// Whether this node must not serve, because it was meant to join another cluster. One that has
+    /// ever taken a write may be a real cluster whose address was mistyped, so it keeps serving.
+    pub fn is_claimed_and_unused(&self, replica: &Replica, now: Instant) -> bool {
+        self.claimed_by(replica, now).is_some()
+            && replica.store().committed_revision() == Revision::ZERO
+            && replica.last_applied() >= replica.raft().commit_index()
     }
 
     fn may_share_history(&self, replica: &Replica, hello: &Hello) -> bool {
@@ -110,6 +138,7 @@ impl Members {
     /// A node that this one dialled belongs to another cluster.
     pub(super) fn note_mismatch(
         &mut self,
+        replica: &Replica,
         notices: &mut Notices,
         now: Instant,
         peer: Option<ServerId>,
@@ -121,11 +150,12 @@ impl Members {
             return;
         }
         self.lineage_state.mismatch_seen = Some(now);
-        self.log_mismatch(
-            notices,
-            peer.unwrap_or(ServerId::ZERO),
-            format!("{CLUSTER_MISMATCH}: refused by a peer: {text}"),
-        );
+        let mut notice = format!("{CLUSTER_MISMATCH}: refused by a peer: {text}");
+        if let Some(new) = peer.and_then(|id| replica.member(id)).filter(|it| !it.has_incarnation())
+        {
+            notice += &format!("; if its address is right, server {} {STRAY}", new.id);
+        }
+        self.log_mismatch(notices, peer.unwrap_or(ServerId::ZERO), notice);
     }
 
     /// Whether configured peers belong to another cluster, and this node is not with the majority

@@ -7,6 +7,8 @@ mod handshake;
 mod lineage;
 mod versions;
 
+pub(super) use lineage::STRAY;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -73,6 +75,11 @@ impl Members {
     /// Whether `peer` was recently seen on a data directory other than the admitted one.
     pub fn is_stray(&self, now: Instant, peer: ServerId) -> bool {
         self.requested.is_stray(now, peer)
+    }
+
+    /// Why the node at a member's address is not that member, as `RAFT NODES` shows it.
+    pub fn wrong_node(&self, now: Instant, peer: ServerId) -> Option<&'static str> {
+        self.admission.wrong_node(now, peer)
     }
 
     /// A handshake with `peer` has completed.

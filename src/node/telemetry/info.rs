@@ -249,6 +249,7 @@ pub fn raft_section(metrics: &Metrics<'_>) -> String {
         ("raft_command_set_awaits", list(&metrics.raft.awaited_for_upgrade)),
         ("raft_upgrade_held_by", list(&metrics.raft.holding_upgrade)),
         ("raft_lineage", format!("{:016x}", metrics.raft.lineage.0)),
+        ("raft_claimed_by", list(metrics.raft.claimed_by.as_slice())),
         ("raft_incarnation", status.incarnation.to_string()),
         ("raft_boot", metrics.identity.boot.to_string()),
         ("raft_revision", metrics.store.revision.to_string()),
@@ -313,10 +314,11 @@ pub fn node_lines(metrics: &Metrics<'_>) -> String {
         let match_index = match_index.as_ref().map_or("-".to_owned(), LogIndex::to_string);
 
         let contact = contact.map_or("-".to_owned(), |ago| ago.as_millis().to_string());
+        let found = peer.wrong_node.map(|cause| format!(" found={cause}")).unwrap_or_default();
         let http = if member.http.is_empty() { "-" } else { &member.http };
         format!(
             "id={id} role={role} peer={} client={} http={http} match={match_index} link={} \
-                 vote={vote} promote={} met={} caught_up={percent} contact_ms={contact}",
+                 vote={vote} promote={} met={} caught_up={percent} contact_ms={contact}{found}",
             member.peer,
             member.client,
             if peer.is_reachable { "up" } else { "down" },

@@ -116,6 +116,8 @@ pub struct RaftMetrics<'a> {
     pub has_quorum: bool,
     pub is_available: bool,
     pub recovering_reason: Option<&'a str>,
+    /// A node of another cluster that counts this lone node as its member.
+    pub claimed_by: Option<ServerId>,
     pub log_bytes: usize,
 }
 
@@ -127,6 +129,8 @@ pub struct MemberMetrics<'a> {
     pub is_reachable: bool,
     /// Whether it runs on a data directory that has not been admitted.
     pub is_recovering: bool,
+    /// Why the node at its address is not this member.
+    pub wrong_node: Option<&'static str>,
     /// Known for this node, and on the leader for every member.
     pub match_index: Option<LogIndex>,
     pub last_contact: Option<Duration>,

@@ -38,7 +38,11 @@ pub fn tick() -> mlua::Result<()> {
 #[inline]
 pub fn tick_for(shared: &Shared) -> mlua::Result<()> {
     shared.ticks.update(|ticks| ticks.wrapping_add(1));
-    if shared.ticks.get().is_multiple_of(TICKS_PER_STEP) { step_for(shared) } else { shared.check() }
+    if shared.ticks.get().is_multiple_of(TICKS_PER_STEP) {
+        step_for(shared)
+    } else {
+        shared.check()
+    }
 }
 
 /// Also checks a buffer that is built outside Lua's heap.

@@ -106,7 +106,8 @@ impl Builder<'_> {
             _ => {
                 let is_resp3 = self.shared.is_resp3.get();
                 let mut encoded = Vec::new();
-                reply.encode(if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 }, &mut encoded);
+                reply
+                    .encode(if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 }, &mut encoded);
                 self.push_encoded(&mut &encoded[..])?;
             }
         }
@@ -155,7 +156,11 @@ impl Builder<'_> {
         for _ in 0..count {
             self.enforce_limits()?;
             self.push_encoded(rest)?;
-            if is_map { self.push_encoded(rest)? } else { self.push_boolean(true) }
+            if is_map {
+                self.push_encoded(rest)?
+            } else {
+                self.push_boolean(true)
+            }
             self.set_entry().or_else(fail)?;
         }
         Ok(())

@@ -302,7 +302,8 @@ impl Interpreter {
         }
         let shared = Shared::current();
         shared.arguments.set(arguments);
-        let name = self.lua.create_string(job.callee.as_deref().unwrap_or(job.digest.as_bytes()))?;
+        let name =
+            self.lua.create_string(job.callee.as_deref().unwrap_or(job.digest.as_bytes()))?;
         self.lua.set_memory_limit(shared.heap_limit.get())?;
         let result: Value = match &job.callee {
             _ if job.is_loading => function.call(())?,

@@ -200,7 +200,9 @@ impl DataPath {
     }
 
     pub fn send_batches(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
-        if let Some(cause @ Impairment::ForeignPeers) = backend.health.holds_writes() {
+        if let Some(cause @ (Impairment::ForeignPeers | Impairment::Claimed)) =
+            backend.health.holds_writes()
+        {
             // Waiting does not help: an operator must resolve this.
             let (reply, clients) = (|| not_executed(cause), &mut backend.clients);
             self.gateway.refuse_unsent(now, Duration::ZERO, reply, clients, effects);
