@@ -128,18 +128,18 @@ impl Conversation {
     }
 
     /// Appends the reply to the oldest unanswered command.
-    pub(crate) fn answer(&mut self, protocol: Protocol, reply: &Reply, output: &mut Vec<u8>) {
+    pub(crate) fn answer(&mut self, protocol: Protocol, reply: Reply, output: &mut Vec<u8>) {
         assert!(self.awaited > 0, "the node answers each command once");
         self.awaited -= 1;
         if let Wire::Http(session) = &mut self.wire {
-            return session.answer(reply, output);
+            return session.answer(&reply, output);
         }
         let Wire::Framed(framed) = &mut self.wire else {
-            reply.encode(protocol, output);
+            reply.encode_and_free(protocol, output);
             return;
         };
         let tag = framed.tags.pop_front().expect("each framed request queued its tag");
-        encode_client_reply(tag, output, |out| reply.encode(protocol, out));
+        encode_client_reply(tag, output, |out| reply.encode_and_free(protocol, out));
     }
 
     /// Appends complete push messages. Their frame has sequence number 0, which no request uses.
@@ -438,8 +438,8 @@ mod tests {
 
         let mut output = Vec::new();
         let pong = Reply::Simple("PONG");
-        conversation.answer(Protocol::Resp2, &pong, &mut output);
-        conversation.answer(Protocol::Resp2, &Reply::Integer(4), &mut output);
+        conversation.answer(Protocol::Resp2, pong.clone(), &mut output);
+        conversation.answer(Protocol::Resp2, Reply::Integer(4), &mut output);
         assert_eq!(conversation.awaited(), 0);
 
         let mut expected = Vec::new();
@@ -457,9 +457,9 @@ mod tests {
         assert_eq!(requests.len(), 2);
         let (mut output, mut expected) = (Vec::new(), Vec::new());
         let silence = Reply::Encoded(bytes::Bytes::new());
-        conversation.answer(Protocol::Resp2, &silence, &mut output);
+        conversation.answer(Protocol::Resp2, silence.clone(), &mut output);
         assert_eq!((output.len(), conversation.awaited()), (0, 1));
-        conversation.answer(Protocol::Resp2, &Reply::Integer(4), &mut output);
+        conversation.answer(Protocol::Resp2, Reply::Integer(4), &mut output);
         encode_client_reply(tag(2), &mut expected, |out| out.extend_from_slice(b":4\r\n"));
         assert_eq!(output, expected);
     }
@@ -481,7 +481,7 @@ mod tests {
         assert_eq!(flow, Flow::Open);
         assert!(matches!(requests.get(0), Some((_, Request::InSession(it, _))) if it == mark));
         let (mut output, mut expected) = (Vec::new(), Vec::new());
-        conversation.answer(Protocol::Resp2, &Reply::Integer(4), &mut output);
+        conversation.answer(Protocol::Resp2, Reply::Integer(4), &mut output);
         encode_client_reply(mark.tag(), &mut expected, |out| out.extend_from_slice(b":4\r\n"));
         assert_eq!(output, expected);
         // An unknown flag, and session marks with a zero ID or sequence number.

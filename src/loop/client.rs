@@ -38,7 +38,7 @@ const UNTRUSTED_READ_BYTES: usize = 8 * 1024;
 const UNTRUSTED_TIMEOUT: Duration = Duration::from_secs(10);
 const TOO_MUCH_UNTRUSTED: Invalid =
     Invalid(401, "unauthorized", "an unauthenticated connection may buffer at most 64 KiB");
-static REPLY_DROPPED: Reply = Reply::Error(Cow::Borrowed(
+const REPLY_DROPPED: Reply = Reply::Error(Cow::Borrowed(
     "ERR reply dropped: more than 64 MiB of replies are unread; the command was executed",
 ));
 const _: () = assert!(limits::CLIENT_OUTPUT_BYTES == 64 << 20, "REPLY_DROPPED names it");
@@ -431,7 +431,7 @@ impl Client {
         &mut self,
         now: Instant,
         protocol: Protocol,
-        reply: &Reply,
+        reply: Reply,
         shared: &mut Shared,
     ) {
         if self.phase >= Phase::Closing {
@@ -441,7 +441,7 @@ impl Client {
         // the client resend them.
         let is_dropped = self.output.pending_bytes() > limits::CLIENT_OUTPUT_BYTES
             && reply.held_bytes() > SMALL_REPLY_BYTES;
-        let reply = if is_dropped { &REPLY_DROPPED } else { reply };
+        let reply = if is_dropped { REPLY_DROPPED } else { reply };
         let output = self.output.buffer(&mut shared.spares);
         self.conversation.answer(protocol, reply, output);
         self.update_http_state(None, now);

@@ -301,7 +301,7 @@ impl Clients {
     }
 
     /// Answers a client's oldest unanswered command, unless the client is gone.
-    pub(super) fn reply(&mut self, id: ClientId, protocol: Protocol, reply: &Reply, now: Instant) {
+    pub(super) fn reply(&mut self, id: ClientId, protocol: Protocol, reply: Reply, now: Instant) {
         let pause_bytes = self.pause_bytes();
         if let Some(client) = lookup(&mut self.slots, id) {
             client.reply(now, protocol, reply, &mut self.shared);

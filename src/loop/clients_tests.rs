@@ -80,7 +80,7 @@ impl Bench {
     }
 
     fn answer(&mut self, id: ClientId, reply: Reply) {
-        self.clients.reply(id, Protocol::Resp2, &reply, Instant::ZERO);
+        self.clients.reply(id, Protocol::Resp2, reply, Instant::ZERO);
         self.flush();
     }
 
@@ -188,7 +188,7 @@ fn closing_client_does_not_time_out_while_it_reads() {
     assert_eq!(bench.commands(2).len(), 2);
     let reply = Reply::Bulk(vec![b'x'; limits::VALUE_BYTES].into());
     for _ in 0..2 {
-        bench.clients.reply(id, Protocol::Resp2, &reply, Instant::ZERO);
+        bench.clients.reply(id, Protocol::Resp2, reply.clone(), Instant::ZERO);
     }
     bench.clients.close(id, bench.now);
     bench.flush();
@@ -213,7 +213,7 @@ fn closing_client_does_not_time_out_while_it_reads() {
     let (mut outer, id) = (outer, id.unwrap());
     outer.write_all(b"GET a\r\nQUIT\r\n").unwrap();
     assert_eq!(bench.commands(2).len(), 2);
-    bench.clients.reply(id, Protocol::Resp2, &reply, Instant::ZERO);
+    bench.clients.reply(id, Protocol::Resp2, reply.clone(), Instant::ZERO);
     bench.clients.close(id, bench.now);
     bench.flush();
     bench.gone();
@@ -273,7 +273,7 @@ fn replies_go_out_before_pushes_and_each_turn_pushes_to_some() {
     for (_, id) in &watchers {
         bench.clients.push(id.unwrap(), b"+told\r\n", bench.now);
     }
-    bench.clients.reply(asker_id.unwrap(), Protocol::Resp2, &Reply::Simple("PONG"), Instant::ZERO);
+    bench.clients.reply(asker_id.unwrap(), Protocol::Resp2, Reply::Simple("PONG"), Instant::ZERO);
     bench.clients.push(asker_id.unwrap(), b"+and told\r\n", bench.now);
     bench.flush();
     let mut answer = [0; 18];
@@ -311,7 +311,7 @@ fn each_turn_flushes_a_bounded_number_of_clients_in_order() {
     }
     assert_eq!(bench.commands(most + 1).len(), most + 1);
     for (_, id) in &clients {
-        bench.clients.reply(id.unwrap(), Protocol::Resp2, &Reply::Simple("PONG"), Instant::ZERO);
+        bench.clients.reply(id.unwrap(), Protocol::Resp2, Reply::Simple("PONG"), Instant::ZERO);
     }
     bench.clients.close(closed_id.unwrap(), bench.now);
 

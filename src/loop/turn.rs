@@ -444,7 +444,7 @@ impl Server {
                 }
                 Effect::Send { packet } => self.peers.send(&packet, self.now),
                 Effect::Reply { client, protocol, reply } => {
-                    self.clients.reply(client, protocol, &reply, self.now);
+                    self.clients.reply(client, protocol, reply, self.now);
                     self.clients.enforce_budget(self.now);
                 }
                 Effect::Push { client, bytes } => self.clients.push(client, &bytes, self.now),

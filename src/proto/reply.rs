@@ -125,6 +125,15 @@ impl Reply {
         }
     }
 
+    /// Like [`encode`](Reply::encode), but frees each element of an array once it is copied. The
+    /// large replies of a transaction then do not all exist twice.
+    #[inline]
+    pub(crate) fn encode_and_free(self, protocol: Protocol, out: &mut Vec<u8>) {
+        let Reply::Array(replies) = self else { return self.encode(protocol, out) };
+        push_count(out, b'*', replies.len());
+        replies.into_iter().for_each(|reply| reply.encode_and_free(protocol, out));
+    }
+
     /// Roughly how many bytes [`encode`](Reply::encode) would write: what a held reply counts
     /// towards its client's output bound.
     pub fn size_hint(&self) -> usize {

@@ -245,7 +245,7 @@ impl Conversation {
             return true;
         }
         assert!(self.codec.awaited() > 0, "exactly-once: the core answers each command once");
-        self.codec.answer(protocol, reply, &mut self.out);
+        self.codec.answer(protocol, reply.clone(), &mut self.out);
         let is_within = self.out.len() <= limits::CLIENT_OUTPUT_BYTES;
         if !is_within {
             self.out = Vec::new();
