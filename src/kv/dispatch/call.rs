@@ -240,6 +240,11 @@ impl<'s> Call<'s> {
         ensure(self.job.reserved_bytes <= allowance, OUT_OF_MEMORY)
     }
 
+    /// Undoes a [`Call::reserve`].
+    pub fn release(&mut self, key_bytes: usize) {
+        self.job.reserved_bytes -= (key_bytes + MAP_ENTRY_BYTES) as u64;
+    }
+
     pub fn wrong_arity(&self) -> Stop {
         CommandError::WrongArity(self.spec.name).into()
     }

@@ -14,9 +14,14 @@ use super::fields::Expiring;
 use super::store::{Page, PageKey, RootHeader, Store};
 use crate::limits;
 use crate::proto::varint;
+use crate::types::CommandSet;
 
 /// A node larger than this is split, if it has enough entries.
 const NODE_BYTES: usize = 768;
+/// From command set 5, a larger entry is never in the root, which every command copies.
+const ROOT_ENTRY_BYTES: usize = 8 * 1024;
+/// A [`Run`] ends once it has this size.
+const RUN_BYTES: usize = 4 * 1024;
 /// Pages are padded to a multiple of this, so that most writes stay in their slot.
 const PADDING_BYTES: usize = 64;
 /// The size of the page number that starts a child reference. A child reference is the value of an
@@ -119,9 +124,17 @@ fn push_child(node: &mut Vec<u8>, bound: &[u8], number: u64, count: usize) {
     push_entry(node, (bound, &reference.to_le_bytes()[..CHILD_BYTES]));
 }
 
-/// Compares two keys. Most comparisons end within a few bytes, where a loop beats `memcmp`.
-#[inline]
-fn is_less(left: &[u8], right: &[u8]) -> bool {
+/// Compares two keys. Most comparisons end within a few words, where a loop beats `memcmp`.
+#[inline(always)]
+fn is_less(mut left: &[u8], mut right: &[u8]) -> bool {
+    while let (Some((first, left_rest)), Some((second, right_rest))) =
+        (left.split_first_chunk(), right.split_first_chunk())
+    {
+        if first != second {
+            return u64::from_be_bytes(*first) < u64::from_be_bytes(*second);
+        }
+        (left, right) = (left_rest, right_rest);
+    }
     left.iter()
         .zip(right)
         .find(|(left, right)| left != right)
@@ -139,23 +152,12 @@ impl At<'_> {
     /// Finds the entry that holds this position. Returns the node's entries from that one on, and
     /// the number of elements before it. A rank becomes relative to that entry.
     fn find<'n>(&mut self, node: &'n [u8], height: u8) -> (Entries<'n>, usize) {
-        let (mut found, mut rest, mut before) = (Entries(node), Entries(node), 0);
-        let mut current = rest.next();
-        while let Some((key, value)) = current {
-            let after = rest;
-            current = rest.next();
-            let count = if height == 0 { 1 } else { child(value).1 };
-            let is_later = match (*self, height, current) {
-                (_, 1.., None) => false,
-                (At::Rank(rank), ..) => before + count <= rank,
-                (At::Key(wanted), 0, _) => is_less(key, wanted),
-                (At::Key(wanted), _, Some((bound, _))) => !is_less(wanted, bound),
-            };
-            if !is_later {
-                break;
-            }
-            (found, before) = (after, before + count);
-        }
+        let (found, before) = match (*self, height) {
+            (At::Key(wanted), 0) => find_in_leaf(node, |key, _| is_less(key, wanted)),
+            (At::Rank(rank), 0) => find_in_leaf(node, |_, before| before < rank),
+            (At::Key(wanted), _) => find_child(node, |bound, _| !is_less(wanted, bound)),
+            (At::Rank(rank), _) => find_child(node, |_, before| before <= rank),
+        };
         if let At::Rank(rank) = self {
             *rank -= before;
         }
@@ -163,18 +165,90 @@ impl At<'_> {
     }
 }
 
-/// Removes up to `remove` entries of one leaf and inserts one in their place.
+/// Skips entries while `is_earlier` holds for their key and the number of entries before them.
+#[inline(always)]
+fn find_in_leaf(node: &[u8], is_earlier: impl Fn(&[u8], usize) -> bool) -> (Entries<'_>, usize) {
+    let (mut found, mut rest, mut before) = (Entries(node), Entries(node), 0);
+    while rest.next().is_some_and(|(key, _)| is_earlier(key, before)) {
+        (found, before) = (rest, before + 1);
+    }
+    (found, before)
+}
+
+/// Finds the last child for whose bound, and number of elements before it, `is_reached` holds. The
+/// first child counts as reached.
+#[inline(always)]
+fn find_child(node: &[u8], is_reached: impl Fn(&[u8], usize) -> bool) -> (Entries<'_>, usize) {
+    let (mut found, mut rest, mut before) = (Entries(node), Entries(node), 0);
+    let mut through = rest.next().map_or(0, |(_, value)| child(value).1);
+    loop {
+        let next = rest;
+        match rest.next() {
+            Some((bound, value)) if is_reached(bound, through) => {
+                (found, before) = (next, through);
+                through += child(value).1;
+            }
+            _ => return (found, before),
+        }
+    }
+}
+
+/// Consecutive entries that one edit inserts, which costs little more than inserting one.
+#[derive(Default)]
+pub struct Run {
+    encoded: Vec<u8>,
+    count: usize,
+}
+
+impl Run {
+    fn single(entry: Pair<'_>) -> Run {
+        let mut encoded = Vec::with_capacity(LENGTHS_CAPACITY + entry.0.len() + entry.1.len());
+        push_entry(&mut encoded, entry);
+        Run { encoded, count: 1 }
+    }
+
+    /// Takes the first few of `entries`, and reverses their order if `is_reverse`. Before command
+    /// set 5 it takes one, because the layout of pages is replicated state.
+    pub fn of<'a>(
+        store: &Store,
+        mut entries: impl Iterator<Item = Pair<'a>>,
+        is_reverse: bool,
+    ) -> Run {
+        let limit = if store.command_set() >= CommandSet::FIFTH { RUN_BYTES } else { 1 };
+        let (mut taken, mut bytes) = (Vec::new(), 0);
+        while bytes < limit
+            && let Some(entry) = entries.next()
+        {
+            bytes += 2 + entry.0.len() + entry.1.len();
+            taken.push(entry);
+        }
+        if is_reverse {
+            taken.reverse();
+        }
+        store.work().add(taken.len() * limits::PASSED_WORK);
+        let mut encoded = Vec::with_capacity(LENGTHS_CAPACITY + bytes);
+        taken.iter().for_each(|entry| push_entry(&mut encoded, *entry));
+        Run { encoded, count: taken.len() }
+    }
+
+    /// The number of entries.
+    pub fn count(&self) -> usize {
+        self.count
+    }
+}
+
+/// Removes up to `remove` entries of one leaf and inserts others in their place.
 struct Edit<'a> {
     at: At<'a>,
     remove: usize,
-    insert: Option<Pair<'a>>,
+    insert: Run,
     removed: usize,
 }
 
 impl Edit<'_> {
     /// The element count of a subtree after this edit, given its count before.
     fn adjust(&self, count: usize) -> usize {
-        count + usize::from(self.insert.is_some()) - self.removed
+        count + self.insert.count - self.removed
     }
 }
 
@@ -207,6 +281,15 @@ fn spliced(node: &[u8], old: Range<usize>, new: &[u8]) -> Vec<u8> {
         copy.extend_from_slice(part);
     }
     copy
+}
+
+/// Like [`spliced`], but in place.
+fn splice(node: &mut Vec<u8>, old: Range<usize>, new: &[u8]) {
+    let (length, end) = (node.len(), old.start + new.len());
+    node.resize(length.max(length + new.len() - old.len()), 0);
+    node.copy_within(old.end..length, end);
+    node[old.start..end].copy_from_slice(new);
+    node.truncate(length + new.len() - old.len());
 }
 
 /// An opened collection. Edits write pages at once, so a changed root must be stored too.
@@ -242,7 +325,7 @@ impl Collection {
             id,
             height,
             count,
-            root: rest.to_vec(),
+            root: spliced(rest, 0..0, b""),
             expiring: RootHeader::expiring(root),
             ..Collection::new(Kind::of_root(root))
         }
@@ -344,22 +427,27 @@ impl Collection {
 
     /// Inserts or replaces an entry. Returns whether the key is new.
     pub fn put(&mut self, store: &mut Store, key: &[u8], value: &[u8]) -> bool {
-        self.edit(store, At::Key(key), 1, Some((key, value))) == 0
+        self.edit(store, At::Key(key), 1, Run::single((key, value))) == 0
     }
 
     /// Removes an entry. Returns whether it existed.
     pub fn remove(&mut self, store: &mut Store, key: &[u8]) -> bool {
-        self.edit(store, At::Key(key), 1, None) == 1
+        self.edit(store, At::Key(key), 1, Run::default()) == 1
     }
 
     /// Inserts an entry at `rank`. For lists, and for appending a key greater than all others.
     pub fn insert_at(&mut self, store: &mut Store, rank: usize, entry: Pair<'_>) {
-        self.edit(store, At::Rank(rank), 0, Some(entry));
+        self.insert_run(store, rank, Run::single(entry));
+    }
+
+    /// Like [`Collection::insert_at`], for several entries.
+    pub fn insert_run(&mut self, store: &mut Store, rank: usize, run: Run) {
+        self.edit(store, At::Rank(rank), 0, run);
     }
 
     /// Removes up to `count` entries, but none beyond one leaf, and returns their number.
     pub fn remove_at(&mut self, store: &mut Store, rank: usize, count: usize) -> usize {
-        self.edit(store, At::Rank(rank), count, None)
+        self.edit(store, At::Rank(rank), count, Run::default())
     }
 
     /// Applies an [`Edit`], then adds a level while the root is oversized and removes one while it
@@ -369,7 +457,7 @@ impl Collection {
         store: &mut Store,
         at: At<'_>,
         remove: usize,
-        insert: Option<Pair<'_>>,
+        insert: Run,
     ) -> usize {
         let mut edit = Edit { at, remove, insert, removed: 0 };
         let change = self.edit_node(store, None, self.height, &mut edit);
@@ -377,11 +465,13 @@ impl Collection {
         match change {
             Change::None => {}
             Change::Count(at, count) => root[at..][..COUNT_BYTES].copy_from_slice(&count),
-            Change::Entries(old, new) => root = spliced(&root, old, &new),
+            Change::Entries(old, new) => splice(&mut root, old, &new),
         }
-        self.is_changed |= edit.removed > 0 || insert.is_some();
+        self.is_changed |= edit.removed > 0 || edit.insert.count > 0;
         self.count = edit.adjust(self.count);
-        while is_oversized(&root, self.height) {
+        let root_limit =
+            if store.command_set() >= CommandSet::FIFTH { ROOT_ENTRY_BYTES } else { usize::MAX };
+        while is_oversized(&root, self.height) || self.height == 0 && root.len() > root_limit {
             if self.id == 0 {
                 self.id = store.take_revision().0;
             }
@@ -390,7 +480,11 @@ impl Collection {
         }
         while self.height > 0 && Entries(&root).nth(1).is_none() {
             if let Some((number, _)) = Entries(&root).next().map(|(_, value)| child(value)) {
-                root = self.page(store, number).to_vec();
+                let only = self.page(store, number);
+                if self.height == 1 && only.len() > root_limit {
+                    break;
+                }
+                root = only.to_vec();
                 store.remove_page(PageKey::new(self.id, number));
             }
             self.height -= 1;
@@ -417,7 +511,6 @@ impl Collection {
         let node = self.node(store, page);
         let (mut rest, _) = edit.at.find(node, height);
         let start = node.len() - rest.0.len();
-        let mut new = Vec::new();
         if height == 0 {
             if let At::Key(key) = edit.at
                 && { rest }.next().is_none_or(|(found, _)| found != key)
@@ -425,15 +518,12 @@ impl Collection {
                 edit.remove = 0;
             }
             edit.removed = rest.by_ref().take(edit.remove).count();
-            if let Some(entry) = edit.insert {
-                new.reserve(LENGTHS_CAPACITY + entry.0.len() + entry.1.len());
-                push_entry(&mut new, entry);
-            }
+            let new = std::mem::take(&mut edit.insert.encoded);
             let old = start..node.len() - rest.0.len();
             return if node[old.clone()] == new { Change::None } else { Change::Entries(old, new) };
         }
         let (number, count) = child(rest.next().expect("no inner node is empty").1);
-        let entry = start..node.len() - rest.0.len();
+        let (entry, mut new) = (start..node.len() - rest.0.len(), Vec::new());
         let below = store.find_page(PageKey::new(self.id, number));
         match self.edit_node(store, Some(below), height - 1, edit) {
             Change::None => return Change::None,
@@ -505,6 +595,40 @@ fn is_oversized(node: &[u8], height: u8) -> bool {
 mod tests {
     use super::*;
     use crate::kv::rng::Rng;
+
+    #[test]
+    fn runs_and_huge_elements_match_a_list_and_keep_the_root_small() {
+        let (store, rng) = (&mut Store::new(), Rng::new(1));
+        store.raise(CommandSet::FIFTH);
+        let (mut list, mut model) = (Collection::new(Kind::List), Vec::<Vec<u8>>::new());
+        let below = |bound: usize| rng.draw() as usize % bound;
+        for step in 0..3000_usize {
+            let rank = below(model.len() + 1);
+            if step % 1000 < 100 || model.is_empty() {
+                let size = [1, 30, 900, 3 * ROOT_ENTRY_BYTES][below(4)];
+                let values = (0..1 + below(40_000 / size)).map(|at| vec![at as u8; below(size)]);
+                let (mut values, is_reverse): (Vec<_>, _) = (values.collect(), step % 2 == 0);
+                let run = Run::of(store, values.iter().map(|it| (&b""[..], &it[..])), is_reverse);
+                values.truncate(run.count());
+                if is_reverse {
+                    values.reverse();
+                }
+                list.insert_run(store, rank, run);
+                model.splice(rank..rank, values);
+            } else {
+                let rank = rank.min(model.len() - 1);
+                model.drain(rank..rank + list.remove_at(store, rank, 1 + below(400)));
+            }
+            assert!(list.encode().len() <= ROOT_ENTRY_BYTES + ROOT_PREFIX_CAPACITY);
+            list = Collection::decode(&list.encode());
+            if step % 50 == 0 {
+                let values = list.iter(store, 0..list.count(), false).map(|(_, value)| value);
+                assert!(values.eq(model.iter().map(|value| &value[..])));
+            }
+        }
+        while list.remove_at(store, 0, 99) > 0 {}
+        assert_eq!((list.count(), store.stored()), (0, 0));
+    }
 
     #[test]
     fn matches_an_ordered_map_and_frees_its_pages() {

@@ -6,8 +6,8 @@ use super::syntax::{self, choice, first_non_empty, timeout_ms};
 use super::{blocking, length};
 use crate::kv::dispatch::Wait;
 use crate::kv::dispatch::prelude::*;
-use crate::kv::state::collection::Collection;
 use crate::kv::state::collection::Kind::List;
+use crate::kv::state::collection::{Collection, Run};
 use crate::kv::state::store::Store;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
@@ -200,9 +200,13 @@ fn push_existing(call: &mut Call<'_>, args: Args<'_>, end: End) -> Outcome {
 }
 
 fn push_all(call: &mut Call<'_>, list: &mut Open<'_>, elements: ArgSlice<'_>, end: End) -> Outcome {
-    call.change_each(list, elements, |store, list, element| {
-        put(store, list, end, element);
-        true
+    call.steps(list, 0..elements.len(), |call, list, at| {
+        let entries = elements[at..].iter().map(|element| (&b""[..], *element));
+        let run = Run::of(call.store(), entries, end == Left);
+        call.job.left.start += run.count() - 1;
+        let rank = if end == Right { list.count() } else { 0 };
+        list.insert_run(call.store_mut(), rank, run);
+        Ok(())
     })?;
     call.save(list, end.push_event());
     Ok(Reply::count(list.count()))

@@ -6,10 +6,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::{elements, members, peek, sorted_set};
 use crate::kv::dispatch::prelude::*;
-use crate::kv::dispatch::{Job, args::float};
-use crate::kv::state::collection::Kind;
+use crate::kv::dispatch::args::float;
+use crate::kv::state::collection::{Kind, Pair};
 use crate::kv::state::store::Store;
 use crate::limits;
+
+/// The size of the elements that one search of the source reads.
+const READ_AHEAD_BYTES: usize = 4096;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("sort", -2, Write(210, SET_3, sort))
@@ -141,12 +144,13 @@ fn insert(call: &mut Call<'_>, weight: Box<[u8]>, rank: usize) -> Outcome<()> {
 }
 
 /// Removes the next element in sorted order, and returns its rank.
-fn take_next(job: &mut Job, is_descending: bool) -> Option<usize> {
-    let all = job.state::<ByWeight>();
+fn take_next(call: &mut Call<'_>, is_descending: bool) -> Option<usize> {
+    let all = call.job.state::<ByWeight>();
     let mut ranks = if is_descending { all.last_entry() } else { all.first_entry() }?;
     let rank = if is_descending { ranks.get_mut().pop_back() } else { ranks.get_mut().pop_front() };
     if ranks.get().is_empty() {
-        ranks.remove();
+        let (weight, _) = ranks.remove_entry();
+        call.release(weight.len());
     }
     rank
 }
@@ -163,11 +167,11 @@ fn sort(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     if source.kind == Kind::Set && options.by.is_some_and(|pattern| !pattern.contains(&b'*')) {
         (options.by, options.is_alpha) = (None, true);
     }
-    let element = |store: &Store, rank| {
-        match (source.kind, source.at(store, rank)) {
-            (Kind::List, (_, value)) => value,
-            (Kind::Set, (key, _)) => members::name(key),
-            (_, (key, _)) => sorted_set::split(key).0,
+    let element = |(key, value): Pair<'_>| {
+        match source.kind {
+            Kind::List => value,
+            Kind::Set => members::name(key),
+            _ => sorted_set::split(key).0,
         }
         .to_vec()
     };
@@ -178,22 +182,40 @@ fn sort(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     if options.gets.is_empty() {
         options.gets.push(b"#");
     }
-    // One step per element sorts it. Then one step per element and pattern outputs a value.
-    let (gets, last) = (options.gets.len(), ranks.end + ranks.len() * options.gets.len());
+    // Only the elements up to the end of the LIMIT are kept. Under an older command set all are,
+    // because every node must reach the memory limit at the same point.
+    let is_bounded = call.store().command_set() >= SET_5;
+    let kept = if is_bounded { wanted.end.min(ranks.len()) } else { ranks.len() };
+    // One step per element sorts it. Then one step per kept element and pattern outputs a value.
+    let (gets, last) = (options.gets.len(), ranks.end + kept * options.gets.len());
+    let mut ahead = VecDeque::new();
     call.steps(&mut target, ranks.start..last, |call, target, step| {
         if step < ranks.end {
-            let weight = sort_key(call.store(), &options, &element(call.store(), step))?;
-            return insert(call, weight, step);
+            if ahead.is_empty() {
+                let mut bytes = 0;
+                let next = source.iter(call.store(), step..ranks.end, false).map(element);
+                ahead.extend(next.take_while(|element| {
+                    let is_within = bytes < READ_AHEAD_BYTES;
+                    bytes += 8 + element.len();
+                    is_within
+                }));
+            }
+            let element = ahead.pop_front().expect("one was read");
+            insert(call, sort_key(call.store(), &options, &element)?, step)?;
+            if step - ranks.start >= kept {
+                take_next(call, !options.is_descending);
+            }
+            return Ok(());
         }
         let (position, get) = ((step - ranks.end) / gets, (step - ranks.end) % gets);
         if get == 0 {
-            call.job.total = take_next(&mut call.job, options.is_descending).expect("one per rank");
+            call.job.total = take_next(call, options.is_descending).expect("one per rank");
         }
         if !wanted.contains(&position) {
             call.job.left.start += gets - 1;
             return Ok(());
         }
-        let element = element(call.store(), call.job.total);
+        let element = element(source.at(call.store(), call.job.total));
         let value = look_up(call.store(), options.gets[get], &element).map(Cow::into_owned);
         match options.destination {
             Some(_) => {

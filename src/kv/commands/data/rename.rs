@@ -4,7 +4,7 @@
 
 use crate::config::NotifyFlags;
 use crate::kv::dispatch::prelude::*;
-use crate::kv::state::collection::{GENERIC_EVENT, Kind};
+use crate::kv::state::collection::{GENERIC_EVENT, Kind, Run};
 use crate::kv::state::scope::Scope;
 use crate::kv::state::store::Store;
 use crate::limits;
@@ -234,8 +234,10 @@ fn copy_any(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     if let Some(kind) = store.root(from).map(Kind::of_root) {
         let (source, mut target) = (call.open(from, kind)?, call.create(to, kind));
         call.steps(&mut target, 0..source.count(), |call, target, rank| {
-            let [key, value] = <[_; 2]>::from(source.at(call.store(), rank)).map(<[u8]>::to_vec);
-            target.insert_at(call.store_mut(), rank, (&key, &value));
+            let entries = source.iter(call.store(), rank..source.count(), false);
+            let run = Run::of(call.store(), entries, false);
+            call.job.left.start += run.count() - 1;
+            target.insert_run(call.store_mut(), rank, run);
             Ok(())
         })?;
         target.expiring = source.expiring;

@@ -66,10 +66,12 @@ impl Options {
 
     fn trim(&self, call: &mut Call<'_>, stream: &mut Open<'_>) -> Outcome<usize> {
         let from = |first| layout::entries(call.store(), stream, first, Id::MAX).len();
+        let length = || layout::length(call.store(), stream);
         let surplus = match self.keep {
             None => 0,
-            Some(Keep::Newest(count)) => from(0).saturating_sub(count),
-            Some(Keep::From(id)) => from(0) - from(id),
+            Some(Keep::Newest(count)) if stream.count() <= count => 0,
+            Some(Keep::Newest(count)) => length().saturating_sub(count),
+            Some(Keep::From(id)) => length() - from(id),
         };
         let removed =
             call.remove_runs(stream, 0..surplus.min(self.limit.unwrap_or(usize::MAX)), |_| {

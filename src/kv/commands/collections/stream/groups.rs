@@ -82,6 +82,13 @@ pub fn delete_consumer(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         |store: &Store, stream: &Collection| group.pending(store, stream, Some(args[3]), ALL);
     let steps = pending(call.store(), &stream);
     let count = call.steps(&mut stream, steps, |call, stream, _| {
+        // The order of edits decides the layout of pages, which is replicated state.
+        if call.store().command_set() >= SET_5 {
+            let ended = group.end_some_deliveries(call.store_mut(), stream, args[3]);
+            call.job.total += ended;
+            call.job.left.start += ended - 1;
+            return Ok(());
+        }
         let (id, _) = group.pending_at(call.store(), stream, pending(call.store(), stream).start);
         call.job.total += usize::from(group.set_delivery(call.store_mut(), stream, id, None));
         Ok(())

@@ -115,6 +115,11 @@ pub fn entries(store: &Store, stream: &Collection, first: Id, last: Id) -> Range
     id_range(store, stream, &[ENTRY], first, last)
 }
 
+/// The number of entries.
+pub fn length(store: &Store, stream: &Collection) -> usize {
+    stream.seek(store, &[GROUP]).0.saturating_sub(FIRST_ENTRY_RANK)
+}
+
 /// The ranks of the entries with higher IDs.
 pub fn entries_after(store: &Store, stream: &Collection, id: Id) -> Range<usize> {
     id.checked_add(1).map_or(0..0, |first| entries(store, stream, first, Id::MAX))
@@ -341,6 +346,34 @@ impl Group {
     pub fn pending_at(&self, store: &Store, stream: &Collection, rank: usize) -> (Id, Delivery) {
         let id = id_of(stream.at(store, rank).0);
         (id, self.delivery(store, stream, id).expect("a pending ID has a delivery"))
+    }
+
+    /// Ends some of the oldest deliveries to a consumer that has any, and returns their number.
+    pub fn end_some_deliveries(
+        &self,
+        store: &mut Store,
+        stream: &mut Collection,
+        consumer: &[u8],
+    ) -> usize {
+        const WINDOW: usize = 256;
+        let own = self.pending(store, stream, Some(consumer), ALL);
+        let ids = stream.iter(store, own.clone(), false).map(|(key, _)| id_of(key));
+        let ids: Vec<_> = ids.take(WINDOW).collect();
+        let remove_all = |store: &mut Store, stream: &mut Collection, rank| {
+            let mut left = ids.len();
+            while left > 0 {
+                left -= stream.remove_at(store, rank, left);
+            }
+        };
+        remove_all(store, stream, own.start);
+        let spanned = self.pending(store, stream, None, [ids[0], ids[ids.len() - 1]]);
+        if spanned.len() == ids.len() {
+            remove_all(store, stream, spanned.start);
+        } else {
+            let prefix = self.pending_prefix(None);
+            ids.iter().for_each(|id| _ = stream.remove(store, &with_id(&prefix, *id)));
+        }
+        ids.len()
     }
 
     /// Replaces or ends a delivery, and returns whether there was one.
