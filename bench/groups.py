@@ -20,6 +20,7 @@ import measures
 import operations
 import proxies
 import servers
+from queues import LIBRARIES, rate_and_cpu, time_and_cpu_of_move
 from ratios import RATE, Row
 from relay import ROUND_TRIP_MS, RaftkvDistant
 from servers import Etcd, Raftkv, Server, Valkey, ValkeyReplicated
@@ -58,6 +59,7 @@ class Run:
     options: Namespace
     kinds: list[type[Server]]
     failed: dict[str, list[str]]
+    skipped: dict[str, str]
     cleanup: ExitStack
 
     def start(self, kind: type[S], keys: int) -> S:
@@ -110,6 +112,60 @@ def noting_cpu(row: Row, server: Server, load: Callable[[Server], float], second
     rate, used = loads.leader_cpu(server, partial(load, server))
     row.samples.setdefault(server.name, []).append(used / (1000 * rate * seconds))
     return rate
+
+
+def on_leader_and_follower(
+    run: Run, name: str, unit: str, load: Callable[[Server, str], tuple[float, float]], targets: tuple[float, float]
+) -> Iterator[Row]:
+    """Compare both routes with the same runs of Valkey, on fresh servers.
+
+    `load` takes a server and an endpoint, and returns a figure in `unit` and the leader's CPU time per job.
+    `targets` apply to those two, with the clients on the leader.
+    """
+    cluster = run.start(Raftkv, 0)
+    routes: dict[str, tuple[Server, Callable[[], str]]] = {
+        "on the leader": (cluster, cluster.leader),
+        "on a follower": (cluster, cluster.survivor),
+        **{valkey.name: (valkey, valkey.leader) for valkey in run.start_available([Valkey], 0)},
+    }
+    cpu: dict[str, list[float]] = {label: [] for label in routes}
+
+    def sample(label: str) -> float:
+        server, endpoint = routes[label]
+        figure, used = load(server, endpoint())
+        cpu[label].append(used)
+        return figure
+
+    def columns(samples: dict[str, list[float]], route: str) -> dict[str, list[float]]:
+        return {routes[label][0].name: samples[label] for label in (route, Valkey.name) if label in samples}
+
+    cases: Cases = {label: (server, partial(sample, label)) for label, (server, _) in routes.items()}
+    measured = run.compare(name, cases, unit=unit)
+    run.cleanup.close()
+    leader, follower, *_ = routes
+    samples, snapshots = measured.samples, measured.snapshots
+    yield Row(f"{name}, {leader}", unit, columns(samples, leader), Valkey.name, targets[0], snapshots=snapshots)
+    yield Row(f"{name}, {follower}", unit, columns(samples, follower))
+    yield Row(f"{name}, {leader}, leader's CPU per job", "µs", columns(cpu, leader), Valkey.name, targets[1])
+    yield Row(f"{name}, {follower}, leader's CPU per job", "µs", columns(cpu, follower))
+
+
+def queues(run: Run) -> Iterator[Row]:
+    for library in LIBRARIES:
+        jobs = max(1, round(library.share * run.options.jobs))
+        if run.options.only not in (name := f"{library.name}, {jobs:,} jobs"):
+            continue
+        if not (version := library.version()):
+            run.skipped[name] = f"{library.interpreter} cannot load {library.name} ({library.installation})"
+            measures.say(f"SKIPPED {name}: {run.skipped[name]}")
+            continue
+        targets = library.rate_target, library.cpu_target
+        for row in on_leader_and_follower(run, name, RATE, partial(rate_and_cpu, library, jobs), targets):
+            row.note = f"{library.name} {version}; no prefilled keys"
+            yield row
+    jobs = 5 * run.options.jobs
+    if run.options.only in (name := f"One script that moves {jobs:,} jobs"):
+        yield from on_leader_and_follower(run, name, "ms", partial(time_and_cpu_of_move, jobs), (2.5, 0))
 
 
 def headline(run: Run) -> Iterator[Row]:
@@ -431,7 +487,8 @@ def proxy(run: Run) -> Iterator[Row]:
 
 
 GROUPS = (
-    headline, followers, http, tls, script, distant, zones, faults, proxy, collections, commands, copies, memory, large
+    queues, headline, followers, http, tls, script, distant, zones, faults, proxy, collections, commands, copies,
+    memory, large,
 )
 ALL = {group.__name__: group for group in GROUPS}
 

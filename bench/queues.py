@@ -1,0 +1,163 @@
+"""Loads from unmodified job queue libraries, and one script that moves a large backlog.
+
+Each library has a driver in drivers/, which takes a port on 127.0.0.1 and a number of jobs. The driver
+enqueues all jobs, then starts one worker and waits until the queue is empty. It prints the duration
+of both phases as JSON, without the time that its processes take to start and stop. Unless every job
+ran exactly once, it exits with an error instead.
+"""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import loads
+from proxies import port_of
+from servers import Failed, Server, ask
+
+HERE = Path(__file__).resolve().parent
+ENVIRONMENT = {"NODE_PATH": str(HERE.parent / "target/ci-node/node_modules"), **os.environ}
+ERROR_LINES = 20
+
+DELAY_JOBS = """
+for job = 1, tonumber(ARGV[1]) do redis.call('ZADD', KEYS[1], job, job) end
+return redis.call('ZCARD', KEYS[1])
+"""
+# These are the writes of BullMQ's promoteJobs: one event per job, then the move in large batches.
+MOVE_JOBS = """
+local jobs = redis.call('ZRANGEBYSCORE', KEYS[1], 0, '+inf')
+for _, job in ipairs(jobs) do
+  redis.call('XADD', KEYS[3], 'MAXLEN', '~', 10000, '*', 'event', 'waiting', 'jobId', job, 'prev', 'delayed')
+end
+for first = 1, #jobs, 7000 do
+  local last = math.min(first + 6999, #jobs)
+  redis.call('ZREM', KEYS[1], unpack(jobs, first, last))
+  redis.call('LPUSH', KEYS[2], unpack(jobs, first, last))
+end
+return #jobs
+"""
+COUNT_MISPLACED = """
+local misplaced = 0
+for index, job in ipairs(redis.call('LRANGE', KEYS[1], 0, -1)) do
+  if tonumber(job) ~= ARGV[1] - index + 1 then misplaced = misplaced + 1 end
+end
+return misplaced
+"""
+
+
+@dataclass(frozen=True)
+class Library:
+    name: str
+    interpreter: str
+    driver: str
+    # The interpreter's arguments that load the library and print its version.
+    probe: tuple[str, str]
+    installation: str
+    # Slower libraries run this fraction of --jobs, so that all runs take a similar time.
+    share: float
+    # Multiples of Valkey's figures, with the clients on the leader.
+    rate_target: float = 0
+    cpu_target: float = 0
+
+    def version(self) -> str | None:
+        """The installed version, or None if the library cannot be loaded."""
+        try:
+            return run_program([self.interpreter, *self.probe]).strip()
+        except (Failed, FileNotFoundError):
+            return None
+
+
+LIBRARIES = [
+    Library(
+        "BullMQ",
+        "node",
+        "bullmq_jobs.js",
+        ("-p", "require('ioredis'); require('bullmq'); require('bullmq/package.json').version"),
+        "npm install --prefix target/ci-node bullmq ioredis, or set NODE_PATH",
+        share=1,
+        rate_target=0.6,
+        cpu_target=1.5,
+    ),
+    Library(
+        "Celery",
+        sys.executable,
+        "celery_jobs.py",
+        ("-c", "import celery, redis; print(celery.__version__)"),
+        "pip install celery redis",
+        share=0.1,
+    ),
+    Library(
+        "Sidekiq",
+        "ruby",
+        "sidekiq_jobs.rb",
+        ("-e", "require 'sidekiq'; puts Sidekiq::VERSION"),
+        "Debian: ruby-sidekiq",
+        share=0.5,
+    ),
+]
+
+
+def run_program(command: list[str]) -> str:
+    """Return a program's output. Its worker processes are killed with it, even after a timeout."""
+    # Files, because an orphaned worker would keep a pipe open.
+    with tempfile.TemporaryFile("w+") as output, tempfile.TemporaryFile("w+") as errors:
+        process = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=output, stderr=errors, env=ENVIRONMENT, start_new_session=True
+        )
+        try:
+            process.wait(loads.TIMEOUT_SECONDS)
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+        output.seek(0)
+        errors.seek(0)
+        if process.returncode:
+            raise Failed(f"{command[0]} exited with {process.returncode}: {''.join(errors.readlines()[-ERROR_LINES:])}")
+        return output.read()
+
+
+def clear(server: Server) -> None:
+    if (reply := ask(server.leader(), "FLUSHALL", "SYNC", timeout=30)) != "+OK":
+        raise Failed(f"FLUSHALL: {reply}")
+    server.settle()
+
+
+def rate_and_cpu(library: Library, jobs: int, server: Server, endpoint: str) -> tuple[float, float]:
+    """Return thousands of jobs per second over both phases, and the leader's CPU time per job in µs."""
+
+    def drive() -> float:
+        driver = str(HERE / "drivers" / library.driver)
+        report = json.loads(run_program([library.interpreter, driver, str(port_of(endpoint)), str(jobs)]))
+        return float(report["enqueue_seconds"] + report["drain_seconds"])
+
+    clear(server)
+    seconds, cpu = loads.leader_cpu(server, drive)
+    return jobs / seconds / 1000, cpu / jobs
+
+
+def time_and_cpu_of_move(jobs: int, server: Server, endpoint: str) -> tuple[float, float]:
+    """Return the latency in ms of one script that moves all jobs, and the leader's CPU time per job in µs."""
+
+    def move() -> float:
+        sent = time.monotonic()
+        reply = ask(endpoint, "EVAL", MOVE_JOBS, "3", "delayed", "wait", "events", timeout=loads.TIMEOUT_SECONDS)
+        if reply != f":{jobs}":
+            raise Failed(f"the script returned {reply} instead of moving {jobs} jobs")
+        return 1000 * (time.monotonic() - sent)
+
+    clear(server)
+    loads.integer(server, "EVAL", DELAY_JOBS, "1", "delayed", str(jobs))
+    server.settle()
+    result, cpu = loads.leader_cpu(server, move)
+    loads.expect(server, "ZCARD delayed", 0)
+    loads.expect(server, "LLEN wait", jobs)
+    if misplaced := loads.integer(server, "EVAL", COUNT_MISPLACED, "1", "wait", str(jobs)):
+        raise Failed(f"{misplaced} of {jobs} moved jobs are out of order")
+    return result, cpu / jobs
