@@ -6,6 +6,7 @@
 //! an entry's key is a lower bound for its child, and its value is the child's number and count.
 //! Empty nodes are removed; nodes vary in size, so sparse ones need no merging.
 
+use std::cell::Cell;
 use std::ops::Range;
 
 use byteorder::{ByteOrder as _, LittleEndian};
@@ -207,16 +208,14 @@ impl Run {
         Run { encoded, count: 1 }
     }
 
-    /// Takes the first few of `entries`, and reverses their order if `is_reverse`. Before command
-    /// set 5 it takes one, because the layout of pages is replicated state.
+    /// Takes the first few of `entries`, and reverses their order if `is_reverse`.
     pub fn of<'a>(
         store: &Store,
         mut entries: impl Iterator<Item = Pair<'a>>,
         is_reverse: bool,
     ) -> Run {
-        let limit = if store.command_set() >= CommandSet::FIFTH { RUN_BYTES } else { 1 };
         let (mut taken, mut bytes) = (Vec::new(), 0);
-        while bytes < limit
+        while bytes < Run::limit(store)
             && let Some(entry) = entries.next()
         {
             bytes += 2 + entry.0.len() + entry.1.len();
@@ -229,6 +228,18 @@ impl Run {
         let mut encoded = Vec::with_capacity(LENGTHS_CAPACITY + bytes);
         taken.iter().for_each(|entry| push_entry(&mut encoded, *entry));
         Run { encoded, count: taken.len() }
+    }
+
+    /// Appends an entry, and returns whether the run is now as long as [`Run::of`] would make it.
+    pub fn push(&mut self, store: &Store, entry: Pair<'_>) -> bool {
+        push_entry(&mut self.encoded, entry);
+        self.count += 1;
+        self.encoded.len() >= Run::limit(store)
+    }
+
+    /// Before command set 5 a run has one entry, because the layout of pages is replicated state.
+    fn limit(store: &Store) -> usize {
+        if store.command_set() >= CommandSet::FIFTH { RUN_BYTES } else { 1 }
     }
 
     /// The number of entries.
@@ -292,6 +303,15 @@ fn splice(node: &mut Vec<u8>, old: Range<usize>, new: &[u8]) {
     node.truncate(length + new.len() - old.len());
 }
 
+/// The position of an entry in its leaf.
+#[derive(Debug, Clone, Copy)]
+struct Place {
+    /// The leaf's page number, or `None` for the root.
+    page: Option<u64>,
+    offset: usize,
+    rank: usize,
+}
+
 /// An opened collection. Edits write pages at once, so a changed root must be stored too.
 #[derive(Debug, Clone)]
 pub struct Collection {
@@ -304,13 +324,25 @@ pub struct Collection {
     height: u8,
     count: usize,
     root: Vec<u8>,
+    /// The entry that was read last, unless an edit has followed. A loop that reads in order
+    /// continues from it, and so searches the tree once per leaf.
+    last_read: Cell<Option<Place>>,
 }
 
 impl Collection {
     /// Creates an empty collection.
     pub fn new(kind: Kind) -> Collection {
-        let (expiring, root) = (Expiring::default(), Vec::new());
-        Collection { kind, is_changed: false, expiring, id: 0, height: 0, count: 0, root }
+        let (expiring, root, last_read) = Default::default();
+        Collection {
+            kind,
+            is_changed: false,
+            expiring,
+            id: 0,
+            height: 0,
+            count: 0,
+            root,
+            last_read,
+        }
     }
 
     /// Opens a collection from its stored root. [`RootHeader`] describes the layout.
@@ -371,21 +403,36 @@ impl Collection {
         node_in(store, store.find_page(PageKey::new(self.id, number)))
     }
 
-    /// The leaf that holds a position, and the rank of its first entry.
-    fn leaf<'a>(&'a self, store: &'a Store, at: &mut At<'_>) -> (&'a [u8], usize) {
+    /// The leaf that holds a position, and the place of its first entry.
+    fn leaf<'a>(&'a self, store: &'a Store, at: &mut At<'_>) -> (&'a [u8], Place) {
         store.work().add(limits::LOOKUP_WORK);
-        (1..=self.height).rev().fold((&self.root[..], 0), |(node, rank), height| {
+        let root = (&self.root[..], Place { page: None, offset: 0, rank: 0 });
+        (1..=self.height).rev().fold(root, |(node, place), height| {
             let (mut found, before) = at.find(node, height);
-            (
-                self.page(store, child(found.next().expect("no inner node is empty").1).0),
-                rank + before,
-            )
+            let (number, _) = child(found.next().expect("no inner node is empty").1);
+            let place = Place { page: Some(number), rank: place.rank + before, ..place };
+            (self.page(store, number), place)
+        })
+    }
+
+    /// The entries from `place` to the end of its leaf, each with its own place.
+    fn entries_from<'a>(
+        &'a self,
+        store: &'a Store,
+        mut place: Place,
+    ) -> impl Iterator<Item = (Place, Pair<'a>)> {
+        let leaf = place.page.map_or(&self.root[..], |number| self.page(store, number));
+        let mut rest = Entries(&leaf[place.offset..]);
+        std::iter::from_fn(move || {
+            let entry = rest.next()?;
+            let next = Place { offset: leaf.len() - rest.0.len(), rank: place.rank + 1, ..place };
+            Some((std::mem::replace(&mut place, next), entry))
         })
     }
 
     /// The number of smaller keys, and the value of `key`.
     pub fn seek<'a>(&'a self, store: &'a Store, key: &[u8]) -> (usize, Option<&'a [u8]>) {
-        let (leaf, rank) = self.leaf(store, &mut At::Key(key));
+        let (leaf, Place { rank, .. }) = self.leaf(store, &mut At::Key(key));
         let (mut found, before) = At::Key(key).find(leaf, 0);
         (rank + before, found.next().filter(|(found, _)| *found == key).map(|(_, value)| value))
     }
@@ -395,11 +442,32 @@ impl Collection {
         self.seek(store, key).1
     }
 
+    /// Like [`Collection::get`], but faster if the key closely follows the one that was read last.
+    pub fn get_onward<'a>(&'a self, store: &'a Store, key: &[u8]) -> Option<&'a [u8]> {
+        // It returns `None` unless the rest of the leaf has entries on both sides of the key.
+        let scan = |start| {
+            for (number, (place, (found, value))) in self.entries_from(store, start).enumerate() {
+                if is_less(key, found) {
+                    return (number > 0).then_some(None);
+                }
+                self.last_read.set(Some(place));
+                if found == key {
+                    return Some(Some(value));
+                }
+            }
+            None
+        };
+        let search = || scan(self.leaf(store, &mut At::Key(key)).1).flatten();
+        self.last_read.get().and_then(scan).unwrap_or_else(search)
+    }
+
     /// The entry at `rank`, which must be below the count.
     pub fn at<'a>(&'a self, store: &'a Store, rank: usize) -> Pair<'a> {
-        let mut at = At::Rank(rank);
-        let (leaf, _) = self.leaf(store, &mut at);
-        let (key, value) = at.find(leaf, 0).0.next().expect("the rank is below the count");
+        let scan = |start: Place| self.entries_from(store, start).nth(rank - start.rank);
+        let near = self.last_read.get().filter(|last| (last.rank..=last.rank + 1).contains(&rank));
+        let found = near.and_then(scan).or_else(|| scan(self.leaf(store, &mut At::Rank(rank)).1));
+        let (place, (key, value)) = found.expect("the rank is below the count");
+        self.last_read.set(Some(place));
         store.work().add(key.len() + value.len());
         (key, value)
     }
@@ -416,7 +484,7 @@ impl Collection {
             let rank = if is_reverse { ranks.next_back() } else { ranks.next() }?;
             if !(first..first + entries.len()).contains(&rank) {
                 let leaf;
-                (leaf, first) = self.leaf(store, &mut At::Rank(rank));
+                (leaf, Place { rank: first, .. }) = self.leaf(store, &mut At::Rank(rank));
                 entries.clear();
                 entries.extend(Entries(leaf));
                 store.work().add(leaf.len() + entries.len() * limits::PASSED_WORK);
@@ -450,15 +518,18 @@ impl Collection {
         self.edit(store, At::Rank(rank), count, Run::default())
     }
 
+    /// Removes `count` entries from `rank` on, which must exist.
+    pub fn remove_all_at(&mut self, store: &mut Store, rank: usize, mut count: usize) {
+        assert!(rank + count <= self.count, "the entries exist");
+        while count > 0 {
+            count -= self.remove_at(store, rank, count);
+        }
+    }
+
     /// Applies an [`Edit`], then adds a level while the root is oversized and removes one while it
     /// has at most one child. Returns the number of entries removed.
-    fn edit(
-        &mut self,
-        store: &mut Store,
-        at: At<'_>,
-        remove: usize,
-        insert: Run,
-    ) -> usize {
+    fn edit(&mut self, store: &mut Store, at: At<'_>, remove: usize, insert: Run) -> usize {
+        self.last_read.set(None);
         let mut edit = Edit { at, remove, insert, removed: 0 };
         let change = self.edit_node(store, None, self.height, &mut edit);
         let mut root = std::mem::take(&mut self.root);
@@ -651,6 +722,15 @@ mod tests {
             }
             if step % 500 == 0 {
                 tree = Collection::decode(&tree.encode());
+                for (rank, (key, value)) in model.iter().enumerate() {
+                    assert_eq!(tree.at(store, rank), (&key[..], &value[..]));
+                }
+                // Mostly ascending, with keys that are present, absent and out of order.
+                for key in model.keys().step_by(1 + step as usize / 500 % 7) {
+                    for key in [&key[..key.len() - 1], key, &[key, &b"x"[..]].concat()] {
+                        assert_eq!(tree.get_onward(store, key), model.get(key).map(|it| &it[..]));
+                    }
+                }
                 assert_eq!(tree.seek(store, &key).0, model.range(..key).count());
                 assert!(
                     tree.iter(store, 0..tree.count(), true)

@@ -387,7 +387,7 @@ impl<'a> Plan<'a> {
         let (key, value) = self.sets[self.sources[source].set].at(call.store(), rank);
         let own = number(self.sources[source].weigh(value));
         let score_in = |other: &Source| {
-            self.sets[other.set].get(call.store(), key).map(|value| other.weigh(value))
+            self.sets[other.set].get_onward(call.store(), key).map(|value| other.weigh(value))
         };
         let mut later = self.sources[source + 1..].iter().map(score_in);
         let score = match self.operation {

@@ -222,8 +222,18 @@ fn pop_first(
     let Some(mut list) = first_non_empty(call, keys, List)? else { return Ok(None) };
     let steps = 0..count.min(list.count());
     call.steps(&mut list, steps, |call, list, _| {
-        let element = take(call.store_mut(), list, end);
-        call.job.out.bulk(&element);
+        // The order of edits decides the layout of pages, which is replicated state.
+        let window = if call.store().command_set() >= SET_5 { 64 } else { 1 };
+        let most = window.min(call.job.left.len() + 1);
+        let (mut taken, (store, out)) = (0, call.io());
+        while taken < most && (taken == 0 || !out.is_full()) {
+            let rank = if end == Right { list.count() - 1 - taken } else { taken };
+            out.bulk(list.at(store, rank).1);
+            taken += 1;
+        }
+        let first = if end == Right { list.count() - taken } else { 0 };
+        list.remove_all_at(call.store_mut(), first, taken);
+        call.job.left.start += taken - 1;
         call.stop_if(call.job.out.is_full());
         Ok(())
     })?;

@@ -5,14 +5,11 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 
 use super::{elements, members, peek, sorted_set};
-use crate::kv::dispatch::prelude::*;
 use crate::kv::dispatch::args::float;
+use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::{Kind, Pair};
 use crate::kv::state::store::Store;
 use crate::limits;
-
-/// The size of the elements that one search of the source reads.
-const READ_AHEAD_BYTES: usize = 4096;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("sort", -2, Write(210, SET_3, sort))
@@ -188,19 +185,9 @@ fn sort(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let kept = if is_bounded { wanted.end.min(ranks.len()) } else { ranks.len() };
     // One step per element sorts it. Then one step per kept element and pattern outputs a value.
     let (gets, last) = (options.gets.len(), ranks.end + kept * options.gets.len());
-    let mut ahead = VecDeque::new();
     call.steps(&mut target, ranks.start..last, |call, target, step| {
         if step < ranks.end {
-            if ahead.is_empty() {
-                let mut bytes = 0;
-                let next = source.iter(call.store(), step..ranks.end, false).map(element);
-                ahead.extend(next.take_while(|element| {
-                    let is_within = bytes < READ_AHEAD_BYTES;
-                    bytes += 8 + element.len();
-                    is_within
-                }));
-            }
-            let element = ahead.pop_front().expect("one was read");
+            let element = element(source.at(call.store(), step));
             insert(call, sort_key(call.store(), &options, &element)?, step)?;
             if step - ranks.start >= kept {
                 take_next(call, !options.is_descending);

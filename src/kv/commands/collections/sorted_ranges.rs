@@ -210,6 +210,15 @@ impl Query {
 /// A binary search that ignores scores, so it works whenever the members are in the order of names.
 fn cut_by_name(store: &Store, set: &Collection, name: &[u8], is_after: bool) -> usize {
     let (mut low, mut high) = (members::count(set), set.count());
+    let ordinal = |rank| sorted_set::ordinal(split(set.at(store, rank).0).1);
+    // If all scores are equal, as they should be, the tree is in the order of names too.
+    if high - low > 16
+        && let first = ordinal(low)
+        && first == ordinal(high - 1)
+    {
+        let (rank, found) = set.seek(store, &sorted_set::ordered_key(first, name));
+        return rank + usize::from(is_after && found.is_some());
+    }
     while low < high {
         let middle = low.midpoint(high);
         let (member, _) = split(set.at(store, middle).0);
@@ -275,9 +284,10 @@ fn remove(call: &mut Call<'_>, args: Args<'_>, by: By) -> Outcome {
     let size = members::count(&set);
     let removed =
         call.steps(&mut set, entries.start - size..entries.end - size, |call, set, _| {
-            let rank = call.job.first;
-            sorted_set::take(call.store_mut(), set, rank);
-            call.job.total += 1;
+            let (rank, most) = (call.job.first, call.job.left.len() + 1);
+            let removed = sorted_set::remove_some(call.store_mut(), set, rank, most);
+            call.job.total += removed;
+            call.job.left.start += removed - 1;
             Ok(())
         })?;
     call.save(&set, call.spec.name);

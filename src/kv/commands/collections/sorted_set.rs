@@ -212,6 +212,28 @@ pub(super) fn take(store: &mut Store, set: &mut Collection, rank: usize) -> Vec<
     key
 }
 
+/// Removes at least one and at most `most` members from `rank` on, and returns their number.
+pub(super) fn remove_some(
+    store: &mut Store,
+    set: &mut Collection,
+    rank: usize,
+    most: usize,
+) -> usize {
+    // The order of edits decides the layout of pages, which is replicated state.
+    if store.command_set() < SET_5 {
+        take(store, set, rank);
+        return 1;
+    }
+    let (first, mut keys, mut bytes) = (members::count(set) + rank, Vec::new(), 0);
+    while keys.len() < most && bytes < 4096 {
+        keys.push(members::key(split(set.at(store, first + keys.len()).0).0));
+        bytes += 16 + keys[keys.len() - 1].len();
+    }
+    set.remove_all_at(store, first, keys.len());
+    keys.iter().for_each(|key| _ = set.remove(store, key));
+    keys.len()
+}
+
 fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let args = &call.operands(args)?[..];
     add_members(call, args)

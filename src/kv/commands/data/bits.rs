@@ -212,7 +212,9 @@ fn bitpos(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let Some(units) = clamp(first, last, length) else { return Ok(Reply::Integer(-1)) };
     let bits = units.start() * unit_bits..(units.end() + 1) * unit_bits;
     // Only the first byte can have a wanted bit before the range.
-    let candidates = value.iter().enumerate().take(bits.end.div_ceil(8)).skip(bits.start / 8);
+    let (first, value) = (bits.start / 8, &value[..bits.end.div_ceil(8)]);
+    let plain = value[first..].as_chunks().0.iter().take_while(|chunk| **chunk == [skipped; 64]);
+    let candidates = value.iter().enumerate().skip(first + 64 * plain.count());
     let found = candidates.filter(|(_, byte)| **byte != skipped).find_map(|(at, byte)| {
         (8 * at..8 * at + 8).find(|bit| bits.contains(bit) && (byte ^ skipped) & place(*bit).1 != 0)
     });

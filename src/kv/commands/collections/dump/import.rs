@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use crate::kv::commands::collections::stream::layout::{self, Delivery, Extent, Group, Id, Meta};
 use crate::kv::commands::collections::{members, sorted_set};
 use crate::kv::dispatch::prelude::*;
-use crate::kv::state::collection::{Collection, Kind};
+use crate::kv::state::collection::{Collection, Kind, Run};
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::rdb::{Decoder, Element, Error, Type, tag};
@@ -26,6 +26,8 @@ pub struct Importer {
     /// How much of the payload has been read.
     offset: usize,
     value: Value,
+    /// The last elements of a list, which are not in `value` yet.
+    tail: Run,
     stream: StreamProgress,
 }
 
@@ -72,7 +74,7 @@ impl Importer {
         };
         let stream =
             StreamProgress { is_first_format: body[0] == tag::STREAM_1, ..Default::default() };
-        Ok(Importer { decoder, offset: 1, value, stream })
+        Ok(Importer { decoder, offset: 1, value, tail: Run::default(), stream })
     }
 
     /// Adds the next element, and returns whether there was one. A failure leaves nothing behind.
@@ -94,6 +96,24 @@ impl Importer {
         let element = self.decoder.next(&mut rest)?;
         self.offset = body.len() - rest.len();
         store.work().add(limits::PASSED_WORK);
+        if let Value::Collection(list) = &mut self.value
+            && list.kind == Kind::List
+        {
+            let is_due = match &element {
+                Some(Element::Bytes(bytes)) => {
+                    check_size(bytes)?;
+                    store.work().add(bytes.len());
+                    self.tail.push(store, (b"", bytes))
+                }
+                other => other.is_none() && self.tail.count() > 0,
+            };
+            if is_due {
+                list.insert_run(store, list.count(), std::mem::take(&mut self.tail));
+            }
+            if matches!(element, Some(Element::Bytes(_))) {
+                return Ok(true);
+            }
+        }
         match (element, &mut self.value) {
             (None, value) => {
                 let is_empty = matches!(value, Value::Collection(tree) if tree.count() == 0);
@@ -142,11 +162,7 @@ fn add(store: &mut Store, tree: &mut Collection, element: Element) -> Outcome<bo
             tree.set_field_deadline(store, &key, deadline);
             Ok(is_new)
         }
-        _ if tree.kind == Kind::Set => Ok(tree.put(store, &members::key(name), b"")),
-        _ => {
-            tree.insert_at(store, tree.count(), (b"", name));
-            Ok(true)
-        }
+        _ => Ok(tree.put(store, &members::key(name), b"")),
     }
 }
 

@@ -359,16 +359,10 @@ impl Group {
         let own = self.pending(store, stream, Some(consumer), ALL);
         let ids = stream.iter(store, own.clone(), false).map(|(key, _)| id_of(key));
         let ids: Vec<_> = ids.take(WINDOW).collect();
-        let remove_all = |store: &mut Store, stream: &mut Collection, rank| {
-            let mut left = ids.len();
-            while left > 0 {
-                left -= stream.remove_at(store, rank, left);
-            }
-        };
-        remove_all(store, stream, own.start);
+        stream.remove_all_at(store, own.start, ids.len());
         let spanned = self.pending(store, stream, None, [ids[0], ids[ids.len() - 1]]);
         if spanned.len() == ids.len() {
-            remove_all(store, stream, spanned.start);
+            stream.remove_all_at(store, spanned.start, ids.len());
         } else {
             let prefix = self.pending_prefix(None);
             ids.iter().for_each(|id| _ = stream.remove(store, &with_id(&prefix, *id)));

@@ -115,7 +115,15 @@ impl Sketch {
         {
             std::mem::swap(self, &mut other);
         }
-        other.visit(|index, value| _ = self.raise(index, value));
+        let (Sketch::Dense(own), Sketch::Dense(other)) = (&mut *self, &other) else {
+            return other.visit(|index, value| _ = self.raise(index, value));
+        };
+        for (own, other) in own.as_chunks_mut().0.iter_mut().zip(other.as_chunks().0) {
+            let (left, right) = (unpack(*own), unpack(*other));
+            let larger =
+                (0..4).map(|at| u32::from(left[at].max(right[at])) << (6 * at)).sum::<u32>();
+            own.copy_from_slice(&larger.to_le_bytes()[..3]);
+        }
     }
 
     fn raise(&mut self, index: usize, value: u8) -> bool {
@@ -150,13 +158,10 @@ impl Sketch {
             Sketch::Sparse(registers) => {
                 registers.iter().for_each(|(index, value)| visit(usize::from(*index), *value))
             }
-            Sketch::Dense(body) => (0..REGISTERS).for_each(|index| {
-                let (at, shift) = dense_place(index);
-                let value = u16::from_le_bytes([body[at], body[at + 1]]) >> shift & REGISTER_MASK;
-                if value > 0 {
-                    visit(index, value as u8);
-                }
-            }),
+            Sketch::Dense(body) => {
+                let values = body.as_chunks().0.iter().flat_map(|bytes| unpack(*bytes));
+                values.enumerate().filter(|it| it.1 > 0).for_each(|(at, value)| visit(at, value))
+            }
         }
     }
 
@@ -173,6 +178,12 @@ impl Sketch {
         let alpha = 0.5 / std::f64::consts::LN_2;
         (alpha * m * m / (sum + m * sigma(histogram[0] / m))).round() as i64
     }
+}
+
+/// The four dense registers in three bytes.
+fn unpack([low, middle, high]: [u8; 3]) -> [u8; 4] {
+    let bits = u32::from_le_bytes([low, middle, high, 0]);
+    [0, 6, 12, 18].map(|shift| (bits >> shift) as u8 & REGISTER_MASK as u8)
 }
 
 /// The byte in which a dense register starts, and its lowest bit there.
