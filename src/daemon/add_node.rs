@@ -61,6 +61,11 @@ pub fn run(arguments: &AddNodeArguments) -> Result<()> {
     ensure!(!path.exists(), "{} already exists; nothing was written", path.display());
     let node = parse_node(id, &arguments.host)?;
     let shares_host = members.iter().any(|it| host_of(&it.peer) == host_of(&node.peer));
+    let addresses = |it: &NodeConfig| [it.peer.to_lowercase(), it.client.to_lowercase()];
+    let takes_address = members.iter().any(|it| {
+        Some(it.id.0) == arguments.replace
+            && addresses(it).iter().any(|address| addresses(&node).contains(address))
+    });
     if let Some(old) = arguments.replace {
         if !members.iter().any(|it| it.id.0 == old) {
             warn(&format!("{} does not list node {old}; check its ID", source.display()));
@@ -105,7 +110,13 @@ pub fn run(arguments: &AddNodeArguments) -> Result<()> {
     let passwords = file.get("auth").and_then(Value::as_table).into_iter().flatten();
     let passwords = passwords.filter(|(key, _)| key.ends_with("_file"));
     needed.extend(passwords.filter_map(|(_, file)| file.as_str()).map(locate));
-    print_steps(arguments, &needed, &members, &node);
+    let change = match arguments.replace {
+        // Two members cannot have one address, even for the time of a RAFT REPLACE.
+        Some(old) if takes_address => vec![format!("REMOVE {old}"), "ADD".to_owned()],
+        Some(old) => vec![format!("REPLACE {old}")],
+        None => vec!["ADD".to_owned()],
+    };
+    print_steps(change, &needed, &members, &node);
     Ok(())
 }
 
@@ -170,8 +181,9 @@ fn own_path(path: &str, member: u64, id: u64, shares_host: bool) -> String {
     }
 }
 
+/// The last of the `RAFT` subcommands in `change` takes the new node's ID and addresses.
 fn print_steps(
-    arguments: &AddNodeArguments,
+    mut change: Vec<String>,
     files: &[PathBuf],
     members: &[NodeConfig],
     NodeConfig { id, peer, client, http }: &NodeConfig,
@@ -183,9 +195,9 @@ fn print_steps(
         config = Path::new(config).file_name().unwrap_or(config);
     }
     let endpoints: Vec<_> = members.iter().map(|member| member.client.as_str()).collect();
-    let change = arguments.replace.map_or("ADD".to_owned(), |old| format!("REPLACE {old}"));
     let http = http.as_ref().map(|http| format!(" {http}")).unwrap_or_default();
+    change.last_mut().into_iter().for_each(|it| *it += &format!(" {id} {peer} {client}{http}"));
     println!("Start the node, and then add it:");
     println!("  raftkvd -c {}", config.display());
-    println!("  rkv-cli -c {} RAFT {change} {id} {peer} {client}{http}", endpoints.join(","));
+    change.iter().for_each(|it| println!("  rkv-cli -c {} RAFT {it}", endpoints.join(",")));
 }

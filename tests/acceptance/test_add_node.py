@@ -25,9 +25,9 @@ def address_of(node):
 
 
 def printed(output, program):
-    """The arguments of the printed command line for this program."""
+    """The printed command lines for this program."""
     lines = map(shlex.split, output.splitlines())
-    return next([BIN / program, *line[1:]] for line in lines if line[0] == program)
+    return [[BIN / program, *line[1:]] for line in lines if line[0] == program]
 
 
 def start(node, command, cleanup):
@@ -81,8 +81,8 @@ def test_printed_commands_add_a_node_to_a_secure_cluster(new_cluster, cleanup):
     first.call("SET", "k", "v")
 
     output = add_node(root / "node1.toml", address_of(second))
-    start(second, printed(output, "raftkvd"), cleanup)
-    cli, *arguments = printed(output, "rkv-cli")
+    start(second, *printed(output, "raftkvd"), cleanup)
+    ((cli, *arguments),) = printed(output, "rkv-cli")
     run(
         cli,
         "--cacert",
@@ -112,15 +112,16 @@ def test_replacement_joins_and_never_bootstraps(
             dead.http_port,
         )
     output = add_node(first.write_config(), address_of(new), "--replace", 3)
-    start(new, printed(output, "raftkvd"), cleanup)
-    run(*printed(output, "rkv-cli"))
+    start(new, *printed(output, "raftkvd"), cleanup)
+    for command in printed(output, "rkv-cli"):
+        run(*command)
     wait_for("the new voters", lambda: first.voters() == {1, 2, 4})
     assert new.call("GET", "k") == b"v"
 
     for node in first, second, new:
         node.kill()
     shutil.rmtree(new.data)
-    start(new, printed(output, "raftkvd"), cleanup)
+    start(new, *printed(output, "raftkvd"), cleanup)
     time.sleep(2 * BOOTSTRAP_S)
     assert (new.info()["raft_term"], code_of(new, "RAFT", "HEALTH")) == (
         0,

@@ -53,10 +53,14 @@ impl Backend {
         if self.role() == Role::Removed {
             return refused("CLUSTERDOWN this node was removed from the cluster".to_owned());
         }
-        if let Some(cause @ health::Impairment::Claimed) = self.health.holds_writes() {
-            return refused(format!("CLUSTERDOWN {cause}"));
-        }
-        self.snapshots.loading_percent().map(loading)
+        self.claim_refusal().or_else(|| self.snapshots.loading_percent().map(loading))
+    }
+
+    /// The error for data commands while this node is empty and another cluster has added it.
+    #[inline]
+    pub fn claim_refusal(&self) -> Option<Reply> {
+        let cause = self.health.holds_writes().filter(|it| *it == health::Impairment::Claimed)?;
+        Some(Reply::Error(format!("CLUSTERDOWN {cause}").into()))
     }
 
     pub fn role(&self) -> Role {

@@ -200,6 +200,10 @@ impl Frontend {
             abort_transaction(&mut backend.clients, id);
             return backend.clients.answer(origin, Reply::Error(mirror::REFUSAL.into()), effects);
         }
+        if let Some(refusal) = backend.claim_refusal().filter(|_| command.is_data()) {
+            abort_transaction(&mut backend.clients, id);
+            return backend.clients.answer(origin, refusal, effects);
+        }
         if origin.scope.database > 0
             && let Some(early) = backend.replica.requires(CommandSet::THIRD, "select")
         {
