@@ -47,7 +47,7 @@ pub fn run(arguments: &AddNodeArguments) -> Result<()> {
     let member = member.parse_as_any_member()?;
     let mut file: Table = read_text(source)?.trim_start_matches('\u{feff}').parse()?;
     ensure!(
-        !file.get("discovery").is_some_and(|it| it.get("dns").is_some()),
+        file.get("discovery").is_none_or(|it| it.get("dns").is_none()),
         "{} discovers its members by DNS; start the next host with the same file instead",
         source.display()
     );

@@ -94,8 +94,9 @@ pub enum Subcommands {
     Init(super::init::InitArguments),
     /// Write the configuration and certificate of a node that will join a cluster
     ///
-    /// Copies the settings in a member's file to nodeN.toml beside it. That file makes the node join
-    /// the members, and never form a cluster of its own. Prints the commands that start and add it.
+    /// Copies the settings in a member's file to nodeN.toml beside it. That file makes the node
+    /// join the members, and never form a cluster of its own. Prints the commands that start and
+    /// add it.
     AddNode(super::add_node::AddNodeArguments),
     /// Create a CA, and certificates for the configured members and for clients
     Cert(super::cert::CertArguments),

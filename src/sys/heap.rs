@@ -144,7 +144,8 @@ impl Heap {
             // SAFETY: `give_slot` wrote this link, and the slot has been free since.
             span.freed = unsafe { ptr::with_exposed_provenance::<u16>(address).read() };
         }
-        // A slot that Lua's collector has freed has usually left the cache by the time it is reused.
+        // A slot that Lua's collector has freed has usually left the cache by the time it is
+        // reused.
         let next = usize::from(if span.freed == NO_SLOT { span.fresh } else { span.freed });
         let next = self.runs.address(class.current) + next * SLOT_ALIGNMENT;
         branches::prefetch_write_data::<u8, 0>(ptr::without_provenance(next));

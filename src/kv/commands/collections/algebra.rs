@@ -358,8 +358,8 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Takes the lowest member of all sets, and returns it with its score if it is in the result. All
-    /// sets keep their members in the same order.
+    /// Takes the lowest member of all sets, and returns it with its score if it is in the result.
+    /// All sets keep their members in the same order.
     fn merge_next(&self, call: &mut Call<'_>, positions: &[Vec<usize>]) -> Option<(Vec<u8>, f64)> {
         let (key, ..) = call.job.state::<Progress>().cursors.first()?.clone();
         let mut scores = Vec::new();
