@@ -84,6 +84,23 @@ mod lua {
                L->hookcount = is_stopped ? 1 : L->basehookcount;\n\
              }\n$0",
         ),
+        // Any allocation can run a finalizer, which fails at the limit of nested calls. That error
+        // must not reach the Rust function that has allocated. Only mlua's values have finalizers.
+        (
+            "lgc.c",
+            "static void GCTM (",
+            "static void finalize (lua_State *L, void *unused) {\n\
+               L->nCcalls = 0;\n\
+               luaD_call(L, L->top-2, 0);\n\
+             }\n$0",
+        ),
+        (
+            "lgc.c",
+            "luaD_call(L, L->top - 2, 0);",
+            "{ unsigned short depth = L->nCcalls;\n\
+               if (luaD_pcall(L, finalize, NULL, savestack(L, L->top - 2), 0)) L->top--;\n\
+               L->nCcalls = depth; }",
+        ),
         // Grows the stack for src/fiber/native.rs, whose callers bound their own depth.
         (
             "lapi.c",

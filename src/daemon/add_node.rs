@@ -5,11 +5,12 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use raftkv::config::{NodeConfig, Overrides, Settings, Sources};
+use raftkv::types::ServerId;
 use toml::{Table, Value};
 
-use super::arguments::{NodeArguments, unless_empty};
+use super::arguments::unless_empty;
 use super::configuration::read_text;
 use super::{cert, create_file};
 
@@ -43,41 +44,31 @@ pub struct AddNodeArguments {
 pub fn run(arguments: &AddNodeArguments) -> Result<()> {
     let source = &arguments.config;
     let base = source.parent().unwrap_or(Path::new(""));
-    let member = NodeArguments { config: Some(source.clone()), ..NodeArguments::default() };
-    let member = member.parse_as_any_member()?;
-    let mut file: Table = read_text(source)?.trim_start_matches('\u{feff}').parse()?;
-    ensure!(
-        file.get("discovery").is_none_or(|it| it.get("dns").is_none()),
-        "{} discovers its members by DNS; start the next host with the same file instead",
-        source.display()
-    );
-    let mut members = member.cluster.nodes.clone();
-    let path_of = |id: u64| base.join(format!("node{id}.toml"));
-    let highest = members.iter().map(|node| node.id.0).max().unwrap_or(0);
-    let unused = || (highest + 1..).find(|id| !path_of(*id).exists());
-    let id = arguments.id.map(i64::cast_unsigned).or_else(unused).context("no ID is free")?;
-    let path = path_of(id);
-    ensure!(!members.iter().any(|it| it.id.0 == id), "--id {id}: a member has that ID");
-    ensure!(!path.exists(), "{} already exists; nothing was written", path.display());
-    let node = parse_node(id, &arguments.host)?;
-    let shares_host = members.iter().any(|it| host_of(&it.peer) == host_of(&node.peer));
-    let addresses = |it: &NodeConfig| [it.peer.to_lowercase(), it.client.to_lowercase()];
-    let takes_address = members.iter().any(|it| {
-        Some(it.id.0) == arguments.replace
-            && addresses(it).iter().any(|address| addresses(&node).contains(address))
-    });
-    if let Some(old) = arguments.replace {
-        if !members.iter().any(|it| it.id.0 == old) {
-            warn(&format!("{} does not list node {old}; check its ID", source.display()));
-        }
-        // A lone member must admit its own successor.
-        members.retain(|it| it.id.0 != old || member.cluster.nodes.len() == 1);
+    let (mut file, member) = read_member(source).with_context(|| source.display().to_string())?;
+    let listed = &member.cluster.nodes;
+    let node = choose_node(arguments, base, listed)?;
+    let (id, path) = (node.id.0, file_of(base, node.id.0));
+    let replaced = listed.iter().find(|it| Some(it.id.0) == arguments.replace);
+    if let (Some(old), None) = (arguments.replace, replaced) {
+        warn(&format!("{} does not list node {old}; check its ID", source.display()));
+    }
+    // The new node joins through the other members, or through the old node if there are none.
+    let stays = |it: &&NodeConfig| Some(*it) != replaced || listed.len() == 1;
+    let members: Vec<_> = listed.iter().filter(stays).cloned().collect();
+    if let Some(other) = members.iter().find(|it| shares_address(it, &node)) {
+        bail!("{}: node {} has that address; choose other ports", arguments.host, other.id);
     }
     describe_topology(&mut file, &members, &node);
-    let own_path = |path: &str| own_path(path, member.id.0, id, shares_host);
-    let data_dir = file.get("data_dir").and_then(Value::as_str).unwrap_or("./raftkv-data");
-    let data_dir = arguments.data_dir.clone().unwrap_or_else(|| own_path(data_dir));
-    file.insert("data_dir".into(), data_dir.into());
+    let shares_host = listed.iter().any(|it| host_of(&it.peer) == host_of(&node.peer));
+    let own_path = |path: &str| own_path(path, listed, id, shares_host);
+    let data_dir = member.data_dir.display().to_string();
+    let own_dir = arguments.data_dir.clone().unwrap_or_else(|| own_path(&data_dir));
+    ensure!(!own_dir.is_empty(), "--data-dir is empty, expected a directory");
+    ensure!(
+        !shares_host || Path::new(&own_dir) != member.data_dir,
+        "--data-dir {own_dir}: a member on that host uses this directory"
+    );
+    file.insert("data_dir".into(), own_dir.into());
     edit(&mut file, "log", "file", own_path);
     for (key, extension) in [("cert_file", "pem"), ("key_file", "key")] {
         let name = format!("node{id}.{extension}");
@@ -86,15 +77,11 @@ pub fn run(arguments: &AddNodeArguments) -> Result<()> {
         });
     }
 
-    let text = format!(
-        "# `raftkvd check -c FILE` validates this file and prints every setting.\n\
-         # Keep `join`: it stops this node from forming a cluster of its own.\n{file}"
-    );
-    let settings = Settings::from_sources(&text, &Overrides::default(), &Sources::default());
-    let settings =
-        settings.map_err(|error| anyhow::anyhow!("{}: {}", arguments.host, error.problem))?;
+    // The passwords need not be on this machine.
+    let mut checked = file.clone();
+    checked.remove("auth");
+    let mut settings = parse(&checked, id, &Sources::default())?;
     let locate = |file: &str| raftkv::tls::locate(base, file);
-    let mut needed = vec![path.clone()];
     if let ([Some(ca), Some(own)], [_, Some(installed)]) =
         (settings.certificate_files().map(|it| it.map(locate)), member.certificate_files())
     {
@@ -102,21 +89,24 @@ pub fn run(arguments: &AddNodeArguments) -> Result<()> {
         let files =
             cert::NodeFiles { ca: &ca, installed: &locate(installed), own: &own, key: &key };
         let verb = cert::issue_for_new_node(&files, arguments.ca_dir.as_deref(), &members, &node)?;
+        raftkv::tls::load_secrets(&mut settings, base).map_err(anyhow::Error::msg)?;
         println!("{verb} {}", own.display());
-        needed.extend([own, key, ca]);
     }
+    let text = format!(
+        "# `raftkvd check -c FILE` validates this file and prints every setting.\n\
+         # Keep `join`: it stops this node from forming a cluster of its own.\n{file}"
+    );
     create_file(&path, &text, 0o644)?;
     println!("created {} for {}", path.display(), node.client);
-    let passwords = file.get("auth").and_then(Value::as_table).into_iter().flatten();
-    let passwords = passwords.filter(|(key, _)| key.ends_with("_file"));
-    needed.extend(passwords.filter_map(|(_, file)| file.as_str()).map(locate));
     let change = match arguments.replace {
         // Two members cannot have one address, even for the time of a RAFT REPLACE.
-        Some(old) if takes_address => vec![format!("REMOVE {old}"), "ADD".to_owned()],
+        Some(old) if replaced.is_some_and(|it| shares_address(it, &node)) => {
+            vec![format!("REMOVE {old}"), "ADD".to_owned()]
+        }
         Some(old) => vec![format!("REPLACE {old}")],
         None => vec!["ADD".to_owned()],
     };
-    print_steps(change, &needed, &members, &node);
+    print_steps(change, (&path, &file), &members, &node);
     Ok(())
 }
 
@@ -124,17 +114,77 @@ fn warn(text: &str) {
     eprintln!("raftkvd: warning: {text}");
 }
 
-fn parse_node(id: u64, host: &str) -> Result<NodeConfig> {
-    let members = Some(format!("{id}={host}"));
-    let arguments = NodeArguments { id: Some(id), members, ..NodeArguments::default() };
-    match &arguments.parse()?.cluster.nodes[..] {
-        [node] => Ok(node.clone()),
-        _ => bail!("{host}: expected one host; add one node at a time"),
-    }
+fn file_of(base: &Path, id: u64) -> PathBuf {
+    base.join(format!("node{id}.toml"))
 }
 
-fn host_of(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host)
+/// The settings of node `id`. The environment of this command must not affect another host's file.
+fn parse(file: &Table, id: u64, sources: &Sources) -> Result<Settings> {
+    let overrides = Overrides { id: Some(ServerId(id)), ..Overrides::default() };
+    Settings::from_sources(&file.to_string(), &overrides, sources)
+        .map_err(|error| anyhow!("{}: {}", error.key, error.problem))
+}
+
+/// A configuration file, and its settings as those of the first node that it lists.
+fn read_member(path: &Path) -> Result<(Table, Settings)> {
+    let file: Table = read_text(path)?.trim_start_matches('\u{feff}').parse()?;
+    ensure!(
+        file.get("discovery").is_none_or(|it| it.get("dns").is_none()),
+        "its members are discovered by DNS; start the next host with the same file instead"
+    );
+    let first = file.get("cluster").and_then(|it| it.get("node")?.get(0)?.get("id")?.as_integer());
+    let first = first.context("it lists no members; add a [[cluster.node]] table for each")?;
+    let settings = parse(&file, first.cast_unsigned(), &Sources::default())?;
+    Ok((file, settings))
+}
+
+/// The new node's ID and addresses. Earlier runs have left files with the next IDs in `base`.
+fn choose_node(
+    arguments: &AddNodeArguments,
+    base: &Path,
+    members: &[NodeConfig],
+) -> Result<NodeConfig> {
+    let next = members.iter().map(|node| node.id.0).max().unwrap_or(0) + 1;
+    let prepared: Vec<_> = (next..).take_while(|id| file_of(base, *id).exists()).collect();
+    let id = arguments.id.map_or(next + prepared.len() as u64, i64::cast_unsigned);
+    ensure!(!members.iter().any(|it| it.id.0 == id), "--id {id}: a member has that ID");
+    ensure!(arguments.replace != Some(id), "--replace {id}: the new node needs another ID");
+    let path = file_of(base, id);
+    ensure!(!path.exists(), "{} already exists; nothing was written", path.display());
+
+    let (host, mut sources) = (&arguments.host, Sources::default());
+    sources.set("members", &format!("{id}={host}")).map_err(anyhow::Error::msg)?;
+    let parsed = parse(&Table::new(), id, &sources).map(|settings| settings.cluster.nodes);
+    let Ok([node]) = parsed.as_deref() else {
+        bail!(
+            "{host}: expected one HOST[:PEER_PORT:CLIENT_PORT[:HTTP_PORT]] at which the members can \
+             reach the node, with three different ports; write an IPv6 address in brackets"
+        );
+    };
+    for other in prepared.into_iter().filter(|other| arguments.replace != Some(*other)) {
+        let path = file_of(base, other);
+        let nodes = read_member(&path).map(|(_, it)| it.cluster.nodes).unwrap_or_default();
+        ensure!(
+            !nodes.iter().any(|it| it.id.0 == other && shares_address(it, node)),
+            "{} is already for {host}; use that file, or delete it if node {other} is gone",
+            path.display()
+        );
+    }
+    Ok(node.clone())
+}
+
+/// The host of an address. All names of this machine's loopback interface give `localhost`.
+fn host_of(address: &str) -> String {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).to_lowercase();
+    if ["127.0.0.1", "[::1]"].contains(&&*host) { "localhost".to_owned() } else { host }
+}
+
+fn shares_address(left: &NodeConfig, right: &NodeConfig) -> bool {
+    let addresses = |NodeConfig { peer, client, http, .. }: &NodeConfig| {
+        let split = |it: &String| (host_of(it), it.rsplit(':').next().map(str::to_owned));
+        [peer, client].into_iter().chain(http).map(split).collect::<Vec<_>>()
+    };
+    addresses(left).iter().any(|address| addresses(right).contains(address))
 }
 
 /// Replaces the keys that say who the node is and where it listens.
@@ -156,7 +206,7 @@ fn describe_topology(file: &mut Table, members: &[NodeConfig], node: &NodeConfig
     let own = table(node);
     file.get_mut("listen").and_then(Value::as_table_mut).into_iter().for_each(|listen| {
         listen.retain(|key, address| {
-            let host = host_of(address.as_str().unwrap_or_default()).to_owned();
+            let host = host_of(address.as_str().unwrap_or_default());
             let port = own.get(key).and_then(|it| Some(it.as_str()?.rsplit_once(':')?.1));
             *address = format!("{host}:{}", port.unwrap_or_default()).into();
             port.is_some() && ["", "0.0.0.0", "[::]"].contains(&&*host)
@@ -171,33 +221,48 @@ fn edit(file: &mut Table, section: &str, key: &str, change: impl FnOnce(&str) ->
 }
 
 /// The new node's version of a member's path. On a shared host it always differs.
-fn own_path(path: &str, member: u64, id: u64, shares_host: bool) -> String {
+fn own_path(path: &str, members: &[NodeConfig], id: u64, shares_host: bool) -> String {
     let path = path.trim_end_matches('/');
     let is_whole = |rest: &str| !rest.starts_with(|next: char| next.is_ascii_digit());
-    match path.rsplit_once(&format!("node{member}")).filter(|(_, rest)| is_whole(rest)) {
+    let split = |member: &NodeConfig| {
+        path.rsplit_once(&format!("node{}", member.id)).filter(|(_, rest)| is_whole(rest))
+    };
+    match members.iter().find_map(split) {
         Some((start, rest)) => format!("{start}node{id}{rest}"),
         None if shares_host => format!("{path}-node{id}"),
         None => path.to_owned(),
     }
 }
 
+/// Quotes a word for a shell, if it needs that.
+fn quoted(word: &str) -> String {
+    match word.chars().all(|it| it.is_alphanumeric() || "/._-:,".contains(it)) {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
+}
+
 /// The last of the `RAFT` subcommands in `change` takes the new node's ID and addresses.
 fn print_steps(
     mut change: Vec<String>,
-    files: &[PathBuf],
+    (mut path, file): (&Path, &Table),
     members: &[NodeConfig],
     NodeConfig { id, peer, client, http }: &NodeConfig,
 ) {
-    let mut config = files[0].as_os_str();
-    if !["127.0.0.1", "localhost", "[::1]"].contains(&host_of(peer)) {
-        let files: Vec<_> = files.iter().map(|file| file.display().to_string()).collect();
-        println!("Copy to {}: {}", host_of(peer), files.join(" "));
-        config = Path::new(config).file_name().unwrap_or(config);
+    if host_of(peer) != "localhost" {
+        path = path.file_name().map_or(path, Path::new);
+        let sections = ["tls", "auth"].into_iter().filter_map(|name| file.get(name)?.as_table());
+        let named = sections.flatten().filter(|(key, _)| key.ends_with("_file"));
+        let names = path.to_str().into_iter().chain(named.filter_map(|(_, it)| it.as_str()));
+        let names: Vec<_> = names.map(quoted).collect();
+        println!("Copy to {}, with the same relative paths: {}", host_of(peer), names.join(" "));
     }
     let endpoints: Vec<_> = members.iter().map(|member| member.client.as_str()).collect();
-    let http = http.as_ref().map(|http| format!(" {http}")).unwrap_or_default();
-    change.last_mut().into_iter().for_each(|it| *it += &format!(" {id} {peer} {client}{http}"));
+    let addresses: Vec<_> = [peer, client].into_iter().chain(http).map(|it| quoted(it)).collect();
+    change.last_mut().into_iter().for_each(|it| *it += &format!(" {id} {}", addresses.join(" ")));
     println!("Start the node, and then add it:");
-    println!("  raftkvd -c {}", config.display());
-    change.iter().for_each(|it| println!("  rkv-cli -c {} RAFT {it}", endpoints.join(",")));
+    println!("  raftkvd -c {}", quoted(&path.display().to_string()));
+    change
+        .iter()
+        .for_each(|it| println!("  rkv-cli -c {} RAFT {it}", quoted(&endpoints.join(","))));
 }

@@ -62,12 +62,6 @@ impl NodeArguments {
         Ok(settings)
     }
 
-    /// Like [`NodeArguments::parse`], for a command that does not depend on which member this is.
-    pub fn parse_as_any_member(&self) -> Result<Settings> {
-        let as_first = || NodeArguments { id: Some(1), ..self.clone() }.parse();
-        self.parse().or_else(|problem| as_first().or(Err(problem)))
-    }
-
     /// The settings with their passwords, and with certificates that load.
     pub fn load(&self) -> Result<Settings> {
         let mut settings = self.parse()?;

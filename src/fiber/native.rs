@@ -5,9 +5,9 @@
 //! against [`Stack`] instead.
 //!
 //! A Lua error is a `longjmp`, which must not cross a Rust frame that owns anything. No method here
-//! raises one: the allocation limit is lifted while a function runs, and the stack grows without
-//! Lua's limit of 8,000 values. The function must check the heap's size itself. Its own error is
-//! raised after it has returned.
+//! raises one: the allocation limit is lifted while a function runs, the stack grows without Lua's
+//! limit of 8,000 values, and build.rs makes the collector catch the errors of finalizers. The
+//! function must check the heap's size itself. Its own error is raised after it has returned.
 
 use std::ffi::c_int;
 use std::marker::PhantomData;

@@ -37,16 +37,7 @@ def start(node, command, cleanup):
 
 
 def init(directory, *flags):
-    run(
-        BIN / "raftkvd",
-        "init",
-        "--dir",
-        directory,
-        *flags,
-        "a.test",
-        "b.test",
-        "c.test",
-    )
+    run(BIN / "raftkvd", "init", "--dir", directory, *flags, "a.test", "b.test", "c.test")
     return directory / "node2.toml"
 
 
@@ -63,16 +54,7 @@ def test_printed_commands_add_a_node_to_a_secure_cluster(new_cluster, cleanup):
     cluster = new_cluster(0)
     first, second = Node(cluster, 1), Node(cluster, 2)
     root, raftkvd = cluster.root, BIN / "raftkvd"
-    run(
-        raftkvd,
-        "init",
-        "--secure",
-        "--dir",
-        root,
-        "--data-dir",
-        root,
-        address_of(first),
-    )
+    run(raftkvd, "init", "--secure", "--dir", root, "--data-dir", root, address_of(first))
     for node in first, second:
         node.tls = trusting(root / "ca.pem")
         node.credentials = [(root / "password").read_text().strip()]
@@ -83,34 +65,21 @@ def test_printed_commands_add_a_node_to_a_secure_cluster(new_cluster, cleanup):
     output = add_node(root / "node1.toml", address_of(second))
     start(second, *printed(output, "raftkvd"), cleanup)
     ((cli, *arguments),) = printed(output, "rkv-cli")
-    run(
-        cli,
-        "--cacert",
-        root / "ca.pem",
-        "--password-file",
-        root / "password",
-        *arguments,
-    )
+    run(cli, "--cacert", root / "ca.pem", "--password-file", root / "password", *arguments)
     assert first.voters() == {1, 2}
     assert second.call("GET", "k") == b"v"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("takes_the_address", [False, True])
-def test_replacement_joins_and_never_bootstraps(
-    new_cluster, cleanup, takes_the_address
-):
+def test_replacement_joins_and_never_bootstraps(new_cluster, cleanup, takes_the_address):
     cluster = new_cluster(3).start()
     first, second, dead = cluster.nodes
     first.call("SET", "k", "v")
     dead.kill()
     new = Node(cluster, 4)
     if takes_the_address:
-        new.port, new.peer_port, new.http_port = (
-            dead.port,
-            dead.peer_port,
-            dead.http_port,
-        )
+        new.port, new.peer_port, new.http_port = (dead.port, dead.peer_port, dead.http_port)
     output = add_node(first.write_config(), address_of(new), "--replace", 3)
     start(new, *printed(output, "raftkvd"), cleanup)
     for command in printed(output, "rkv-cli"):
@@ -123,10 +92,7 @@ def test_replacement_joins_and_never_bootstraps(
     shutil.rmtree(new.data)
     start(new, *printed(output, "raftkvd"), cleanup)
     time.sleep(2 * BOOTSTRAP_S)
-    assert (new.info()["raft_term"], code_of(new, "RAFT", "HEALTH")) == (
-        0,
-        "CLUSTERDOWN",
-    )
+    assert (new.info()["raft_term"], code_of(new, "RAFT", "HEALTH")) == (0, "CLUSTERDOWN")
 
 
 def test_file_has_the_members_settings_and_the_new_nodes_paths(tmp_path):
@@ -146,24 +112,27 @@ def test_file_has_the_members_settings_and_the_new_nodes_paths(tmp_path):
         "log": {"file": "/var/log/node4.log"},
         "tls": old["tls"] | {"cert_file": "node4.pem", "key_file": "node4.key"},
     }
-    copied = output.split("Copy to d.test: ")[1].splitlines()[0].split()
-    names = ["node4.toml", "node4.pem", "node4.key", "ca.pem", "password"]
-    assert copied == [str(tmp_path / name) for name in names]
+    copied = (
+        output.split("Copy to d.test, with the same relative paths: ")[1].splitlines()[0].split()
+    )
+    assert copied == ["node4.toml", "ca.pem", "node4.pem", "node4.key", "password"]
     for host in "d.test", "lb.test":
         check = ("-CAfile", tmp_path / "ca.pem", "-verify_hostname", host)
         run("openssl", "verify", *check, tmp_path / "node4.pem")
     run(BIN / "raftkvd", "check", "-c", tmp_path / "node4.toml")
-    assert "RAFT ADD 5 e.test:7201 e.test:7101 e.test:7301" in add_node(
-        member, "e.test"
-    )
+    assert "RAFT ADD 5 e.test:7201 e.test:7101 e.test:7301" in add_node(member, "e.test")
 
 
 @pytest.mark.parametrize(
     ("arguments", "error"),
     [
-        ("a.test", "is already node 1's peer address"),
-        ("d.test:7201", "expected [ID=]HOST"),
-        ("d.test,e.test", "one node at a time"),
+        ("a.test", "node 1 has that address"),
+        ("d.test:7201", "expected one HOST"),
+        ("d.test,e.test", "expected one HOST"),
+        ("::1", "in brackets"),
+        ("d.test --id 9 --replace 9", "another ID"),
+        ("d.test --data-dir=", "--data-dir is empty"),
+        ("b.test:1:2 --data-dir /var/lib/raftkv/node2/", "uses this directory"),
         ("d.test --id 3", "a member has that ID"),
         ("d.test", "--ca-dir"),
         ("d.test --ca-dir {other}", "the members do not trust"),
@@ -173,10 +142,43 @@ def test_mistake_writes_nothing(tmp_path, arguments, error):
     member, other = (init(tmp_path / name, "--secure") for name in ("own", "other"))
     (member.parent / "ca.key").unlink()
     before = set(tmp_path.rglob("*"))
-    assert error in add_node(
-        member, *arguments.format(other=other.parent).split(), code=2
-    )
+    assert error in add_node(member, *arguments.format(other=other.parent).split(), code=2)
     assert set(tmp_path.rglob("*")) == before
+
+
+def test_second_run_for_the_same_host_is_refused(tmp_path):
+    member = init(tmp_path)
+    add_node(member, "d.test")
+    assert "node4.toml is already for D.test" in add_node(member, "D.test", code=2)
+
+
+@pytest.mark.parametrize("foreign", [["pem", "key"], ["key"]])
+def test_existing_certificate_that_cannot_work_is_refused(tmp_path, foreign):
+    member, other = (init(tmp_path / name, "--secure") for name in ("own", "other"))
+    for config in member, other:
+        add_node(config, "d.test")
+    own = member.with_name("node4.toml")
+    own.unlink()
+    assert "kept" in add_node(member, "d.test")
+    own.unlink()
+    for extension in foreign:
+        shutil.copy(other.with_name(f"node4.{extension}"), member.parent)
+    assert "node4." in add_node(member, "d.test", code=2)
+    assert not own.exists()
+
+
+def test_loopback_names_are_one_host_and_the_environment_is_ignored(tmp_path, monkeypatch):
+    member = tmp_path / "my cluster" / "node.toml"
+    member.parent.mkdir()
+    member.write_text("")
+    assert "lists no members" in add_node(member, "d.test", code=2)
+    member.write_text('cluster.node = [{ id = 1, peer = "127.0.0.1:1", client = "127.0.0.1:2" }]')
+    monkeypatch.setenv("RAFTKV_MEMBERS", "elsewhere.test")
+    assert "node 1 has that address" in add_node(member, "localhost:1:2", code=2)
+    ((_, _, path),) = printed(add_node(member, "localhost:3:4"), "raftkvd")
+    new = read(member.with_name("node2.toml"))
+    assert path == str(member.with_name("node2.toml"))
+    assert (new["join"], new["data_dir"]) == (["127.0.0.1:1"], "./raftkv-data-node2")
 
 
 def test_ca_key_can_be_elsewhere(tmp_path):
@@ -187,14 +189,10 @@ def test_ca_key_can_be_elsewhere(tmp_path):
     run("openssl", "verify", "-CAfile", vault / "ca.pem", member.parent / "node4.pem")
 
 
-@pytest.mark.parametrize(
-    "join", ["[]", '["nowhere"]', '["127.0.0.1:7201"]', '"a.test:7201"']
-)
+@pytest.mark.parametrize("join", ["[]", '["nowhere"]', '["127.0.0.1:7201"]', '"a.test:7201"'])
 def test_invalid_join_is_refused_with_its_line(tmp_path, join):
     (tmp_path / "node.toml").write_text(f"\njoin = {join}\n")
-    assert "line 2: join: " in run(
-        BIN / "raftkvd", "check", "-c", tmp_path / "node.toml", code=2
-    )
+    assert "line 2: join: " in run(BIN / "raftkvd", "check", "-c", tmp_path / "node.toml", code=2)
 
 
 def add_lone_node(member, new_cluster, prepare=lambda node: None):
@@ -205,8 +203,7 @@ def add_lone_node(member, new_cluster, prepare=lambda node: None):
     prepare(lone)
     member.call("RAFT", "ADD", 4, lone.peer_address, lone.address)
     wait_for(
-        "both logs",
-        lambda: all("cluster mismatch" in it.log.read_text() for it in (member, lone)),
+        "both logs", lambda: all("cluster mismatch" in it.log.read_text() for it in (member, lone))
     )
     return lone
 
@@ -214,9 +211,7 @@ def add_lone_node(member, new_cluster, prepare=lambda node: None):
 def test_unused_node_that_bootstrapped_alone_stops_serving(node, new_cluster, cleanup):
     lone = add_lone_node(node, new_cluster)
     wait_for("the refusal", lambda: code_of(lone, "RAFT", "HEALTH") == "CLUSTERDOWN")
-    assert [code_of(lone, *line.split()) for line in ("SET k v", "GET k")] == [
-        "CLUSTERDOWN"
-    ] * 2
+    assert [code_of(lone, *line.split()) for line in ("SET k v", "GET k")] == ["CLUSTERDOWN"] * 2
     for side in node, lone:
         assert "started without `join`" in side.log.read_text()
         assert "cluster_mismatch" in [it["code"] for it in status([side])["problems"]]
@@ -232,9 +227,7 @@ def test_unused_node_that_bootstrapped_alone_stops_serving(node, new_cluster, cl
         lone.peer_address,
         lone.address,
     ]
-    cli = cleanup.enter_context(
-        subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
-    )
+    cli = cleanup.enter_context(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
     cleanup.callback(cli.kill)
     assert "belongs to another cluster" in cli.stderr.readline()
     lone.kill()
@@ -258,12 +251,8 @@ def test_unused_node_refuses_for_as_long_as_it_is_listed(node, new_cluster):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "history", ["write", "deleted write", "restart", "restore", "recovery"]
-)
-def test_mistyped_address_does_not_stop_a_real_cluster(
-    node, new_cluster, tmp_path, history
-):
+@pytest.mark.parametrize("history", ["write", "deleted write", "restart", "restore", "recovery"])
+def test_mistyped_address_does_not_stop_a_real_cluster(node, new_cluster, tmp_path, history):
     def prepare(lone):
         if history in ("restore", "recovery"):
             lone.back_up(tmp_path / "backup")
@@ -286,10 +275,29 @@ def test_mistyped_address_does_not_stop_a_real_cluster(
 
     lone = add_lone_node(node, new_cluster, prepare)
     time.sleep(0.5)
-    assert [code_of(lone, *line.split()) for line in ("RAFT HEALTH", "SET k v")] == [
-        "OK"
-    ] * 2
+    assert [code_of(lone, *line.split()) for line in ("RAFT HEALTH", "SET k v")] == ["OK"] * 2
     eventually(lambda: status([node]), "degraded", "cluster_mismatch")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_node_with_data_is_not_taken_for_unused_while_it_restarts(node, new_cluster, has_snapshot):
+    def prepare(lone):
+        lone.fill(20_000)
+        if has_snapshot:
+            lone.save()
+
+    def is_healthy():
+        (reply,) = lone.pipeline(["RAFT", "HEALTH"])
+        replies.add(str(reply))
+        return reply == "OK"
+
+    lone, replies = add_lone_node(node, new_cluster, prepare), set()
+    for _ in range(4):
+        lone.kill()
+        lone.start()
+        wait_for("its restart", is_healthy)
+    assert [reply for reply in replies if "another cluster" in reply] == []
 
 
 @pytest.mark.slow
@@ -298,22 +306,16 @@ def test_mistyped_address_does_not_stop_an_unused_cluster_of_three(node, new_clu
     node.call("RAFT", "ADD", 3, other.peer_address, other.address)
     wait_for("the mismatch", lambda: "cluster mismatch" in other.log.read_text())
     time.sleep(0.5)
-    assert [code_of(other, *line.split()) for line in ("RAFT HEALTH", "SET k v")] == [
-        "OK"
-    ] * 2
+    assert [code_of(other, *line.split()) for line in ("RAFT HEALTH", "SET k v")] == ["OK"] * 2
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("own_id", "name", "found"),
-    [(5, "main", "other_id"), (4, "other", "other_cluster_name")],
+    ("own_id", "name", "found"), [(5, "main", "other_id"), (4, "other", "other_cluster_name")]
 )
 def test_member_list_names_the_wrong_node(node, new_cluster, own_id, name, found):
     wrong = Node(new_cluster(0), own_id)
     wrong.settings["cluster.name"] = name
     wrong.start("--join", node.peer_address)
     node.call("RAFT", "ADD", 4, wrong.peer_address, wrong.address)
-    wait_for(
-        found,
-        lambda: node.call("RAFT", "NODES").split()[-1] == f"found={found}".encode(),
-    )
+    wait_for(found, lambda: node.call("RAFT", "NODES").split()[-1] == f"found={found}".encode())

@@ -2,6 +2,7 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 from harness import KIB, LONG_REQUESTS, MIB, SLOW_SCRIPTS, ReplyError, encode, wait_for
@@ -292,3 +293,35 @@ def test_script_reads_and_returns_more_than_a_client_may(node):
 def test_deeply_recursive_pattern_is_an_error(node):
     with pytest.raises(ReplyError, match="too complex"):
         node.call("EVAL", "return ('a'):rep(1e6):find(('a?'):rep(1e6))", 0)
+
+
+# A finalizer fails at the limit of nested calls. Its error must not escape from a function that has
+# lifted the memory limit. The errors of cjson are garbage with finalizers.
+FINALIZERS_AT_DEPTH = (
+    """
+local packed = string.rep('\\145\\161a', 2000)
+local function nest(depth)
+  if depth > 0 then return string.gsub('a', 'a', function() nest(depth - 1) end) end
+  for _ = 1, 30 do cmsgpack.unpack(packed) end
+end
+for _ = 1, 200 do pcall(cjson.decode, 'x') end
+pcall(nest, tonumber(ARGV[1]))
+local s = string.rep('x', 8 * 2 ^ 20)
+return #(s"""
+    + " .. s" * 40
+    + ")"
+)
+
+
+def test_memory_limit_holds_after_finalizers_at_the_deepest_call(new_node):
+    node = new_node(SMALL)
+    for depth in range(192, 199):
+        with pytest.raises(ReplyError, match=MEMORY):
+            node.call("EVAL", FINALIZERS_AT_DEPTH, 0, depth)
+    status = Path(f"/proc/{node.process.pid}/status").read_text()
+    assert int(status.split("VmHWM:")[1].split()[0]) * KIB < 200 * MIB
+
+
+def test_msgpack_converts_its_arguments_as_redis_does(node):
+    script = "return {select('#', cmsgpack.unpack(0.1 + 0.2)), cmsgpack.unpack_one('ab', '1')}"
+    assert node.call("EVAL", script, 0) == [3, -1, ord("b")]

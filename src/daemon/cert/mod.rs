@@ -55,7 +55,10 @@ enum Action {
 }
 
 pub fn run(arguments: &CertArguments) -> Result<()> {
-    let settings = arguments.node.parse_as_any_member()?;
+    // Which member this machine is does not matter here.
+    let settings = arguments.node.parse().or_else(|problem| {
+        NodeArguments { id: Some(1), ..arguments.node.clone() }.parse().or(Err(problem))
+    })?;
     let config = arguments.node.config.as_deref();
     let base = config.and_then(Path::parent).unwrap_or(Path::new(""));
     let [ca, installed] =
@@ -93,7 +96,7 @@ pub struct NodeFiles<'a> {
     pub key: &'a Path,
 }
 
-/// Issues a new node's certificate unless it has one, and returns a verb that says which. It never
+/// Issues a new node's certificate unless it has one, and returns "created" or "kept". It never
 /// creates a CA, because the members would not trust that.
 pub fn issue_for_new_node(
     files: &NodeFiles<'_>,
@@ -111,7 +114,13 @@ pub fn issue_for_new_node(
                 names::join(&missing)
             );
         }
-        ensure!(files.key.exists(), "{own} exists, but its key {} does not", files.key.display());
+        let (chain, trusted) =
+            (Certificate::read_all(files.own)?, Certificate::read_all(files.ca)?);
+        let is_issuer = |ca: &Certificate| {
+            chain.iter().any(|it| it.fields().issuer().as_raw() == ca.fields().subject().as_raw())
+        };
+        let ca = files.ca.display();
+        ensure!(trusted.iter().any(is_issuer), "{own} exists, but no CA in {ca} has issued it");
         return Ok("kept");
     }
     let path = ca_dir.map_or(files.ca.to_owned(), |dir| dir.join("ca.pem"));

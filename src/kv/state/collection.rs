@@ -19,7 +19,7 @@ use crate::types::CommandSet;
 
 /// A node larger than this is split, if it has enough entries.
 const NODE_BYTES: usize = 768;
-/// From command set 5, a larger entry is never in the root, which every command copies.
+/// From command set 5, a root that is a leaf is never larger, because every command copies the root.
 const ROOT_ENTRY_BYTES: usize = 8 * 1024;
 /// A [`Run`] ends once it has this size.
 const RUN_BYTES: usize = 4 * 1024;
@@ -444,9 +444,11 @@ impl Collection {
 
     /// Like [`Collection::get`], but faster if the key closely follows the one that was read last.
     pub fn get_onward<'a>(&'a self, store: &'a Store, key: &[u8]) -> Option<&'a [u8]> {
-        // It returns `None` unless the rest of the leaf has entries on both sides of the key.
+        // The scan returns the result of the lookup if the entries from `start` on decide it: one has
+        // the key, or the key lies between two. Otherwise the key may be in another leaf.
         let scan = |start| {
             for (number, (place, (found, value))) in self.entries_from(store, start).enumerate() {
+                store.work().add(limits::PASSED_WORK);
                 if is_less(key, found) {
                     return (number > 0).then_some(None);
                 }
@@ -457,6 +459,7 @@ impl Collection {
             }
             None
         };
+        store.work().add(limits::LOOKUP_WORK / 2);
         let search = || scan(self.leaf(store, &mut At::Key(key)).1).flatten();
         self.last_read.get().and_then(scan).unwrap_or_else(search)
     }
@@ -599,6 +602,9 @@ impl Collection {
         match self.edit_node(store, Some(below), height - 1, edit) {
             Change::None => return Change::None,
             Change::Count(at, count) => store.patch_page(below, at, &count),
+            Change::Entries(old, entry) if height == 1 && old.len() == entry.len() => {
+                store.patch_page(below, old.start, &entry)
+            }
             Change::Entries(old, entries) => {
                 let changed = spliced(node_in(store, below), old, &entries);
                 if changed.is_empty() {

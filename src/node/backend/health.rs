@@ -49,7 +49,9 @@ impl fmt::Display for Impairment {
             Impairment::ForeignPeers => {
                 f.write_str("this node's configured peers belong to another cluster")
             }
-            Impairment::Claimed => write!(f, "another cluster has added this node, which {STRAY}"),
+            Impairment::Claimed => {
+                write!(f, "another cluster has added this node, but this node {STRAY}")
+            }
             Impairment::NoLeader => f.write_str("this node knows no leader"),
             Impairment::NoQuorum(leader) => write!(
                 f,
@@ -116,7 +118,7 @@ impl Backend {
         if self.members.is_among_foreign_peers(&self.config, &self.replica, now) {
             return Some(Impairment::ForeignPeers);
         }
-        if self.members.is_claimed_and_unused(&self.replica, now) {
+        if self.members.is_claimed_and_unused(&self.replica, now) && !self.snapshots.is_loading() {
             return Some(Impairment::Claimed);
         }
         let Some(leader) = raft.leader() else { return Some(Impairment::NoLeader) };

@@ -64,7 +64,7 @@ impl Members {
             let mut notice = format!("{CLUSTER_MISMATCH}: refused a server: {text}");
             if hello.receiver == self.identity.server && self.has_bootstrapped_alone(replica) {
                 self.lineage_state.claimed = Some((hello.sender, now));
-                notice += &format!("; this node {STRAY}");
+                notice += &format!("; if it was meant to join that cluster, this node {STRAY}");
             }
             self.log_mismatch(notices, hello.sender, notice);
         }
@@ -87,9 +87,12 @@ impl Members {
     /// Whether this node must not serve, because it was meant to join another cluster. One that has
     /// ever taken a write may be a real cluster whose address was mistyped, so it keeps serving.
     pub fn is_claimed_and_unused(&self, replica: &Replica, now: Instant) -> bool {
+        // After a restart, the store shows all earlier writes once an entry of this term is applied.
+        let raft = replica.raft();
         self.claimed_by(replica, now).is_some()
+            && raft.is_leader()
+            && raft.log().term_at(replica.last_applied()) == Some(raft.current_term())
             && replica.store().committed_revision() == Revision::ZERO
-            && replica.last_applied() >= replica.raft().commit_index()
     }
 
     fn may_share_history(&self, replica: &Replica, hello: &Hello) -> bool {

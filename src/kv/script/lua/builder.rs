@@ -48,7 +48,7 @@ pub fn build<T>(
 }
 
 impl Builder<'_> {
-    /// For each element of a loop that allocates.
+    /// Checks the script's time and memory. A loop that allocates calls this for each element.
     #[inline]
     pub fn enforce_limits(&self) -> Result<()> {
         budget::tick_for(self.shared).and_then(|()| budget::check_heap(self.shared, self.lua))

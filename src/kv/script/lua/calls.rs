@@ -32,7 +32,8 @@ impl Native for TakeArguments {
     }
 }
 
-/// `redis.call` if it raises a command's error, and `redis.pcall` if it returns it.
+/// With `RAISES`, this is `redis.call`, which raises a command's error. Otherwise it is
+/// `redis.pcall`, which returns the error.
 pub struct Call<const RAISES: bool>;
 
 impl<const RAISES: bool> Native for Call<RAISES> {

@@ -226,7 +226,8 @@ local cmsgpack = { pack = native.msgpack_encode, unpack = native.msgpack_decode 
 
 function cmsgpack.unpack_limit(bytes, limit, offset)
   if limit == 0 and (offset or 0) == 0 then return cmsgpack.unpack(bytes) end
-  return native.msgpack_decode_some(bytes, limit and limit + 0, offset and offset + 0)
+  return native.msgpack_decode_some(bytes, limit and tonumber(limit) or limit,
+    offset and tonumber(offset) or offset)
 end
 
 function cmsgpack.unpack_one(bytes, offset) return cmsgpack.unpack_limit(bytes, 1, offset) end

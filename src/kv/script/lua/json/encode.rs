@@ -128,7 +128,7 @@ impl Encoder {
 }
 
 /// C's `%.{precision}g`, for a finite number.
-fn format_general(number: f64, precision: usize) -> String {
+pub fn format_general(number: f64, precision: usize) -> String {
     if number.fract() == 0.0 && number != 0.0 && number.abs() < 10_f64.powi(precision as i32) {
         return (number as i64).to_string();
     }

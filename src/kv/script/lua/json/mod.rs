@@ -5,7 +5,7 @@ mod decode;
 mod encode;
 
 pub use decode::decode;
-pub use encode::encode;
+pub use encode::{encode, format_general};
 use mlua::{FromLua, Result, Table};
 
 const DEFAULT_DEPTH: usize = 1000;
