@@ -12,7 +12,7 @@ use crate::limits;
 use crate::node::notices::{CLUSTER_MISMATCH, Notices};
 use crate::node::replica::Replica;
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
-use crate::types::{ClusterId, Instant, Lineage, Revision, ServerId};
+use crate::types::{ClusterId, Instant, Lineage, LogIndex, Revision, ServerId};
 
 /// Starts the text of a refusal between two nodes that both have no data.
 const BOTH_BLANK: &str = "neither server";
@@ -71,8 +71,10 @@ impl Members {
         Err(HelloRefused { code: Refusal::Lineage, text })
     }
 
+    /// A cluster that has shrunk to one node does not count: its old members may still dial it.
     fn has_bootstrapped_alone(&self, replica: &Replica) -> bool {
         matches!(replica.raft().membership().members(), [only] if only.id == replica.id())
+            && replica.raft().membership_index() == LogIndex(1)
             && !self.lineage_state.lineage.is_restored()
     }
 
@@ -87,7 +89,8 @@ impl Members {
     /// Whether this node must not serve, because it was meant to join another cluster. One that has
     /// ever taken a write may be a real cluster whose address was mistyped, so it keeps serving.
     pub fn is_claimed_and_unused(&self, replica: &Replica, now: Instant) -> bool {
-        // After a restart, the store shows all earlier writes once an entry of this term is applied.
+        // After a restart, the store shows all earlier writes once an entry of this term is
+        // applied.
         let raft = replica.raft();
         self.claimed_by(replica, now).is_some()
             && raft.is_leader()
