@@ -125,7 +125,7 @@ fn parse(file: &Table, id: u64, sources: &Sources) -> Result<Settings> {
         .map_err(|error| anyhow!("{}: {}", error.key, error.problem))
 }
 
-/// A configuration file, and its settings as those of the first node that it lists.
+/// A configuration file and its settings. Without an `id`, they are those of the first listed node.
 fn read_member(path: &Path) -> Result<(Table, Settings)> {
     let file: Table = read_text(path)?.trim_start_matches('\u{feff}').parse()?;
     ensure!(
@@ -134,7 +134,8 @@ fn read_member(path: &Path) -> Result<(Table, Settings)> {
     );
     let first = file.get("cluster").and_then(|it| it.get("node")?.get(0)?.get("id")?.as_integer());
     let first = first.context("it lists no members; add a [[cluster.node]] table for each")?;
-    let settings = parse(&file, first.cast_unsigned(), &Sources::default())?;
+    let id = file.get("id").and_then(Value::as_integer).unwrap_or(first);
+    let settings = parse(&file, id.cast_unsigned(), &Sources::default())?;
     Ok((file, settings))
 }
 
@@ -154,7 +155,7 @@ fn choose_node(
 
     let (host, mut sources) = (&arguments.host, Sources::default());
     sources.set("members", &format!("{id}={host}")).map_err(anyhow::Error::msg)?;
-    let parsed = parse(&Table::new(), id, &sources).map(|settings| settings.cluster.nodes);
+    let parsed = parse(&Table::new(), id, &sources).map(|it| it.cluster.nodes.clone());
     let Ok([node]) = parsed.as_deref() else {
         bail!(
             "{host}: expected one HOST[:PEER_PORT:CLIENT_PORT[:HTTP_PORT]] at which the members can \
@@ -163,7 +164,7 @@ fn choose_node(
     };
     for other in prepared.into_iter().filter(|other| arguments.replace != Some(*other)) {
         let path = file_of(base, other);
-        let nodes = read_member(&path).map(|(_, it)| it.cluster.nodes).unwrap_or_default();
+        let nodes = read_member(&path).map(|(_, it)| it.cluster.nodes.clone()).unwrap_or_default();
         ensure!(
             !nodes.iter().any(|it| it.id.0 == other && shares_address(it, node)),
             "{} is already for {host}; use that file, or delete it if node {other} is gone",

@@ -150,6 +150,7 @@ def test_second_run_for_the_same_host_is_refused(tmp_path):
     member = init(tmp_path)
     add_node(member, "d.test")
     assert "node4.toml is already for D.test" in add_node(member, "D.test", code=2)
+    assert "RAFT ADD 5 e.test" in add_node(tmp_path / "node4.toml", "e.test")
 
 
 @pytest.mark.parametrize("foreign", [["pem", "key"], ["key"]])
@@ -301,8 +302,13 @@ def test_node_with_data_is_not_taken_for_unused_while_it_restarts(node, new_clus
 
 
 @pytest.mark.slow
-def test_mistyped_address_does_not_stop_an_unused_cluster_of_three(node, new_cluster):
+@pytest.mark.parametrize("removed", [[], [1, 2]])
+def test_mistyped_address_does_not_stop_an_unused_cluster_of_three(node, new_cluster, removed):
     other = new_cluster(3).start().nodes[2]
+    other.lead()
+    for old in removed:
+        wait_for("the removal", lambda old=old: other.call("RAFT", "REMOVE", old))
+    wait_for("the voters", lambda: other.voters() == {1, 2, 3} - {*removed})
     node.call("RAFT", "ADD", 3, other.peer_address, other.address)
     wait_for("the mismatch", lambda: "cluster mismatch" in other.log.read_text())
     time.sleep(0.5)

@@ -19,7 +19,8 @@ use crate::types::CommandSet;
 
 /// A node larger than this is split, if it has enough entries.
 const NODE_BYTES: usize = 768;
-/// From command set 5, a root that is a leaf is never larger, because every command copies the root.
+/// From command set 5, a root that is a leaf is never larger, because every command copies the
+/// root.
 const ROOT_ENTRY_BYTES: usize = 8 * 1024;
 /// A [`Run`] ends once it has this size.
 const RUN_BYTES: usize = 4 * 1024;
@@ -444,8 +445,8 @@ impl Collection {
 
     /// Like [`Collection::get`], but faster if the key closely follows the one that was read last.
     pub fn get_onward<'a>(&'a self, store: &'a Store, key: &[u8]) -> Option<&'a [u8]> {
-        // The scan returns the result of the lookup if the entries from `start` on decide it: one has
-        // the key, or the key lies between two. Otherwise the key may be in another leaf.
+        // The scan returns the result of the lookup if the entries from `start` on decide it: one
+        // has the key, or the key lies between two. Otherwise the key may be in another leaf.
         let scan = |start| {
             for (number, (place, (found, value))) in self.entries_from(store, start).enumerate() {
                 store.work().add(limits::PASSED_WORK);
