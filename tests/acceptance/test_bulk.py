@@ -27,6 +27,7 @@ def transact(node, form, commands):
     return reply if isinstance(reply, ReplyError) else reply[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["MULTI", "TXN"])
 @pytest.mark.parametrize(
     ("size", "middle"),

@@ -66,6 +66,7 @@ def log_in(page, password):
     page.press("#password", "Enter")
 
 
+@pytest.mark.slow
 def test_failover_and_unreachable_node(page, new_cluster):
     leader, follower, _ = new_cluster(3).start().leader_first()
     page.goto(follower.url)
@@ -142,6 +143,7 @@ def test_editing_is_compare_and_swap_and_keeps_ttl(page, node):
     expect_keys(page)
 
 
+@pytest.mark.slow
 def test_markup_and_binary_data_round_trip(page, node):
     cases = {
         "<script>": (b"<script>", b'</textarea><img src=x>{"revision":1}'),
@@ -241,6 +243,7 @@ def test_collections_can_be_viewed_and_deleted(page, node):
     assert node.call("EXISTS", "hash") == 0
 
 
+@pytest.mark.slow
 def test_login_and_logout(page, node):
     password = "pä:ss"
     node.call("CONFIG", "SET", "requirepass", password)

@@ -52,6 +52,7 @@ def is_unhealthy(node):
     return isinstance(node.pipeline(["RAFT", "HEALTH"])[0], ReplyError)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("origin", "longer_log"), [("new", "b"), ("upgraded", "a")])
 def test_node_of_another_cluster_takes_a_dead_nodes_address(
     new_cluster, request, origin, longer_log
@@ -158,6 +159,7 @@ def test_node_whose_peers_belong_to_other_clusters_is_unhealthy(new_cluster, bac
     )
 
 
+@pytest.mark.slow
 def test_watch_does_not_resume_on_another_cluster(new_cluster, cleanup):
     own, foreign = (new_cluster(1).start().nodes[0] for _ in range(2))
     for number in range(50):

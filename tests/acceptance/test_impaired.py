@@ -410,6 +410,7 @@ def send(node, *command):
     return connection
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("role", "command"),
     [(LEADER, "EVAL"), pytest.param(FOLLOWER, "EVAL_RO", marks=pytest.mark.slow)],
@@ -486,6 +487,7 @@ def view(node):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "roles", [[0], [1], [1, 2], [0, 1]], ids=["leader", "follower", "followers", "leader-follower"]
 )
@@ -520,6 +522,7 @@ def test_paused_members_show_as_unreachable(trio, roles):
     check_events(earlier)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old_writes", "new_writes"), [(0, 100), (100, 1)], ids=["higher", "lower"]
 )

@@ -176,6 +176,7 @@ def test_large_script_takes_effect_once_when_the_leader_is_killed(cluster):
     check_moved(nodes, jobs, reply)
 
 
+@pytest.mark.slow
 @on_each_role
 def test_other_clients_are_served_between_pipelined_scripts(nodes, role):
     count, spins = 2000, round(spins_per_second(nodes[LEADER]) / 1000)
@@ -245,6 +246,7 @@ def test_loaded_script_stays_protected_after_a_snapshot(node):
     assert node.call("EVALSHA", digest, 1, "n") == 2
 
 
+@pytest.mark.slow
 @on_each_role
 def test_idle_workers_on_all_nodes_share_the_jobs(nodes, role):
     workers = [block(node, "BRPOP jobs 0") for node in nodes]
@@ -291,6 +293,7 @@ def huge_transaction(node, digest):
     return node.pipeline(["MULTI"], *[["EVALSHA", digest, 1, "n"]] * 120_000, ["EXEC"])[-1]
 
 
+@pytest.mark.slow
 @on_each_role
 def test_huge_transaction_of_scripts_at_max_memory_is_refused(new_cluster, role):
     nodes = new_cluster(3, {"limits.max_memory": 64 * KIB}).start().leader_first()
@@ -463,6 +466,7 @@ def check_verdicts(connections, timeout_s):
 
 
 # The second value equals the default, but is still an explicit choice.
+@pytest.mark.slow
 @pytest.mark.parametrize("timeout_ms", [1000, 2500])
 def test_configured_request_timeout_is_honoured_behind_a_script(new_cluster, timeout_ms):
     settings = {"client.request_timeout_ms": timeout_ms, "scripts.time_limit_ms": 20_000}
@@ -473,6 +477,7 @@ def test_configured_request_timeout_is_honoured_behind_a_script(new_cluster, tim
         check_verdicts([running, *writers], timeout_ms / 1000)
 
 
+@pytest.mark.slow
 @on_each_role
 def test_lost_majority_gives_its_verdict_in_time_behind_a_script(new_cluster, role):
     # The limit is raised so that the end of the script cannot be what ends the wait.

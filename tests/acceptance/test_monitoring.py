@@ -60,6 +60,7 @@ def query(cluster, tmp_path, cleanup):
     return lambda expr: get(f"http://{address}/api/v1/query", query=expr).json()["data"]["result"]
 
 
+@pytest.mark.slow
 @needs_prometheus
 @pytest.mark.parametrize(
     "command",

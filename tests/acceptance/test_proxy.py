@@ -63,6 +63,7 @@ def start_nginx(new_cluster, cleanup):
     return start
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("directive", "entry"),
     [

@@ -50,6 +50,7 @@ def restored_revision(backup, *flags):
     return int(AS_OF.search(backup.try_restore(*flags)[1])[2])
 
 
+@pytest.mark.slow
 def test_every_spelling_of_a_time_restores_the_same_state(copy, recorded, monkeypatch):
     text, revision = recorded[1][2]
     moment = datetime.fromisoformat(text)

@@ -14,6 +14,7 @@ KEY = "a-key-long-enough-for-the-requests-to-fill-the-socket-buffers"
 VALUE = b"v" * KIB
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("commands", "replies", "count"),
     [

@@ -213,6 +213,7 @@ def test_many_endless_loops_cause_no_election(new_cluster, command, in_multi):
         assert all(TIME in str(reply) for reply in replies)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["linearizable", "stale"])
 def test_endless_read_and_write_scripts_take_turns(new_cluster, mode):
     nodes = new_cluster(3, {"scripts.time_limit_ms": 300}).start().leader_first()

@@ -17,6 +17,7 @@ def lease_ttl(node, lease):
     return node.call("LEASE", "TTL", lease)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["transfer", "leader-kill", "majority-pause", "full-restart"])
 def test_idle_lease_is_credited_exactly_the_outage(new_cluster, event):
     cluster = new_cluster(3).start()
@@ -88,6 +89,7 @@ def test_relative_ttl_survives_one_wrong_clock(new_cluster, wrong_clock, moment,
         assert 500 < correct.call("TTL", "earlier") <= 600
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3])
 def test_absolute_times_follow_corrected_clocks(new_cluster, wrong_clock, size):
     cluster = new_cluster(size)

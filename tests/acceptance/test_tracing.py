@@ -135,6 +135,7 @@ def traced(new_node, collector):
     return new_node(tracing(collector.socket, 0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("status", [429, 502, 503, 504, None])
 def test_transient_failure_is_retried(traced, collector, status):
     collector.responses = iter([(status, {}, b"")])
@@ -146,6 +147,7 @@ def test_transient_failure_is_retried(traced, collector, status):
     assert "dropping spans" not in traced.log.read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", [str, lambda s: formatdate(time.time() + s + 1, usegmt=True)])
 def test_retry_after_is_honored_across_a_reload(traced, collector, form):
     collector.responses = ((503, {"Retry-After": form(s)}, b"") for s in [2])
