@@ -5,6 +5,7 @@ RAFTKV_OLD_BIN is the directory of an earlier release's binaries, for the upgrad
 RAFTKV_FROM_SNAPSHOT=1 makes new nodes save a snapshot and restart before a test uses them.
 """
 
+import functools
 import itertools
 import os
 import shutil
@@ -15,6 +16,7 @@ from pathlib import Path
 import pytest
 from backups import Backup
 from harness import BIN, FROM_SNAPSHOT, LONG_REQUESTS, SLOW_SCRIPTS, Cluster
+from reference import REFERENCES, start_reference
 
 
 @pytest.fixture
@@ -67,6 +69,24 @@ def new_node(new_cluster, bootstrapped_data):
 @pytest.fixture
 def node(new_node):
     return new_node()
+
+
+@pytest.fixture(scope="module")
+def shared_node(tmp_path_factory, bootstrapped_data):
+    """One node for all tests of a module that do not depend on its history."""
+    with Cluster(tmp_path_factory.mktemp("shared") / "cluster", 1) as cluster:
+        (node,) = cluster.nodes
+        subprocess.check_call(["cp", "-a", "--sparse=always", bootstrapped_data, node.data])
+        node.start()
+        node.wait_healthy()
+        yield node
+
+
+@pytest.fixture(scope="module")
+def references(tmp_path_factory):
+    """A function from a name in REFERENCES to a server that the tests of a module share."""
+    with Cluster(tmp_path_factory.mktemp("references") / "cluster", 0) as owner:
+        yield functools.cache(lambda name: start_reference(owner, REFERENCES[name]))
 
 
 @pytest.fixture

@@ -6,6 +6,8 @@ import subprocess
 import pytest
 from harness import HOST, Node, wait_for
 
+REFERENCES = {"redis-7": "REDIS_SERVER", "redis-8": "REDIS8_SERVER", "valkey": "VALKEY_SERVER"}
+
 
 def start_reference(owner, variable, *options):
     """Return a Node whose port is served by the binary that the environment variable names."""
