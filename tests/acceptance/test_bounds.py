@@ -246,6 +246,8 @@ MEMORY = [
     *each("hash", "HGETALL k", "HKEYS k", "HVALS k", "HSCAN k 0", "HRANDFIELD k 16 WITHVALUES"),
     Case("one-field", "HGET k f"),
     *once("one-field", "HMGET k f@100", "HRANDFIELD k -100 WITHVALUES"),
+    *once("one-field", "HGETEX k FIELDS 100 f@100", "HGETEX k EX 9999 FIELDS 100 f@100"),
+    *consuming("one-field", "HGETDEL t FIELDS 1 f"),
     *each("expiring", "COPY k {}", "HGETALL k", "DUMP k"),
     # Sets
     *each("set", "SMEMBERS k", "SSCAN k 0", "SUNION k", "SINTER k", "SDIFF k"),
@@ -310,6 +312,7 @@ CONSTANT_SIZE = """
     zadd zcard zcount zincrby zlexcount zrank zrem zremrangebylex zremrangebyrank zremrangebyscore
     zrevrank zscore
     xack xadd xdel xgroup|createconsumer xgroup|delconsumer xgroup|destroy xlen xsetid xtrim
+    hsetex increx xackdel xcfgset xdelex xidmprecord xnack
     lease|attach lease|grant lease|keepalive lease|revoke session|close session|open
     script|exists script|flush script|load
     mirror|end mirror|get mirror|protect mirror|result mirror|set raft|backedup xsetpending
@@ -516,6 +519,9 @@ SCALING = {
     "HEXPIRE-pipelined": (5000, nothing, expiring_hash),
     "HEXPIRE-past": (5000, expiring_hash, single("HEXPIRE k 0", with_fields)),
     "HPERSIST": (5000, expiring_hash, single("HPERSIST k", with_fields)),
+    "HGETDEL": (10_000, a_hash, single("HGETDEL k", with_fields)),
+    "HGETEX": (10_000, a_hash, single("HGETEX k EX 9999", with_fields)),
+    "HSETEX": (10_000, nothing, single("HSETEX k EX 9999 FIELDS {}", fields)),
     "HTTL": (5000, expiring_hash, single("HTTL k", with_fields)),
     "HLEN-expiring": (5000, expiring_hash, many("HLEN k")),
     "COPY-expiring": (5000, expiring_hash, single("COPY k t")),
@@ -565,6 +571,11 @@ SCALING = {
     "SINTER-repeated-key": (200, a_set, single("SINTER", lambda n: ["k"] * n)),
     "XACK": (30_000, pending, single("XACK k g", ids)),
     "XDEL": (30_000, a_stream, single("XDEL k", ids)),
+    "XDELEX": (10_000, pending, single("XDELEX k DELREF IDS {}", ids)),
+    "XACKDEL": (10_000, pending, single("XACKDEL k g ACKED IDS {}", ids)),
+    "XNACK": (10_000, pending, single("XNACK k g FAIL IDS {}", ids)),
+    "XREADGROUP-CLAIM": (10_000, pending, single("XREADGROUP GROUP g d CLAIM 0 STREAMS k >")),
+    "XTRIM-DELREF": (10_000, pending, single("XTRIM k MAXLEN 0 DELREF")),
     "XCLAIM": (10_000, pending, single("XCLAIM k g other 0", ids, "JUSTID")),
     "XAUTOCLAIM": (10_000, pending, single("XAUTOCLAIM k g other 0 0 COUNT {} JUSTID")),
     "XREADGROUP": (10_000, a_stream, single("XREADGROUP GROUP g c STREAMS k >")),

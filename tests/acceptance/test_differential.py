@@ -537,3 +537,16 @@ def test_conditional_commands(servers):
         rng = Generator(f"{seed}:")
         servers.compare([rng.command("conditional") for _ in range(800)], 2 + seed % 2, 0.1)
     servers.compare_contents()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("servers", ["REDIS8_SERVER"], indirect=True)
+@pytest.mark.parametrize("topic", ["hash", "string", "zset", "stream"])
+def test_newer_commands(servers, topic):
+    for seed in SEEDS:
+        rng = Generator(f"{seed}:")
+        servers.compare([rng.command(f"newer-{topic}") for _ in range(800)], 2 + seed % 2, 0.1)
+    # XINFO STREAM has more fields in Redis 8.
+    if topic != "stream":
+        servers.restart()
+        servers.compare_contents()

@@ -1,4 +1,4 @@
-"""Every form of every write command passes through `--follow`, or is listed as a problem."""
+"""Every form of every write command passes through `--follow`."""
 
 import itertools
 import re
@@ -34,14 +34,6 @@ OTHER_GROUPS = {"array", "module", "cluster"}
 SKIPPED = {"migrate", "trimslots", "pfdebug"}
 # They have no keys, and are tested one at a time.
 GLOBAL = {"flushall", "flushdb", "swapdb"}
-# The only commands and options that may be listed as problems.
-UNSUPPORTED = {
-    REDIS_7: "",
-    REDIS_8: """xackdel xcfgset xdelex xidmprecord xnack xadd:DELREF xadd:ACKED xadd:IDMP
-        xadd:IDMPAUTO xtrim:DELREF xtrim:ACKED bitop:DIFF bitop:DIFF1 bitop:ANDOR bitop:ONE
-        zinterstore:COUNT zunionstore:COUNT""",
-    VALKEY: "geosearchstore:BYPOLYGON",
-}
 
 
 class Case:
@@ -143,8 +135,8 @@ def check_global(migration, name, all_forms):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("server", UNSUPPORTED)
-def test_every_write_command_ends_equal_or_is_listed(new_migration, node, server):
+@pytest.mark.parametrize("server", [REDIS_7, REDIS_8, VALKEY])
+def test_every_write_command_ends_equal(new_migration, node, server):
     # Small nodes let an approximate trim remove something from a short stream.
     migration = new_migration(node, server, "--stream-node-max-entries", "2")
     source = migration.source
@@ -165,10 +157,7 @@ def test_every_write_command_ends_equal_or_is_listed(new_migration, node, server
         total, listed, wrong = total + result[0], listed + result[1], wrong + result[2]
     print(f"{total} cases, {len(listed)} listed as problems")
     assert not wrong, wrong[:3]
-    unsupported = set(UNSUPPORTED[server].split())
-    names = [{name, *(f"{name}:{word}" for word in rest)} for name, *rest in listed]
-    assert [form for form, it in zip(listed, names, strict=True) if not it & unsupported] == []
-    assert unsupported <= set().union(*names)
+    assert not listed, listed[:3]
 
 
 def test_approximate_trims_with_a_limit(new_migration, node):
