@@ -1,0 +1,187 @@
+"""What dashboards and debugging tools read: INFO, CONFIG GET, MODULE LIST, MONITOR and ACL LOG."""
+
+import re
+import time
+
+import pytest
+from harness import KIB, MIB, ReplyError
+
+INTEGER, DECIMAL, SIZE = r"\d+", r"\d+\.\d\d", r"\d+B|\d+\.\d\d[KMG]"
+FIELDS = {
+    "used_memory_peak": ("memory", INTEGER),
+    "used_memory_peak_human": ("memory", SIZE),
+    "mem_fragmentation_ratio": ("memory", DECIMAL),
+    "instantaneous_ops_per_sec": ("stats", INTEGER),
+    "instantaneous_input_kbps": ("stats", DECIMAL),
+    "instantaneous_output_kbps": ("stats", DECIMAL),
+}
+RATES = [name for name in FIELDS if name.startswith("instantaneous")]
+LIBRARY = """#!lua name=tools
+redis.register_function('write', function(keys) return redis.call('SET', keys[1], 'v') end)
+redis.register_function{function_name='read', flags={'no-writes'},
+  callback=function(keys) return redis.call('GET', keys[1]) end}
+"""
+
+
+@pytest.mark.parametrize("name", FIELDS)
+def test_info_field_has_the_section_and_format_of_redis(trio, name):
+    section, pattern = FIELDS[name]
+    for arguments in [(), (section,)]:
+        text = trio[1].call("INFO", *arguments).decode()
+        assert re.search(rf"^{name}:({pattern})\r$", text, re.MULTILINE)
+
+
+def test_memory_fields_agree(trio):
+    info = trio[0].info()
+    assert info["used_memory_peak"] >= info["used_memory"]
+    human = info["used_memory_peak_human"]
+    unit = KIB ** "BKMG".index(human[-1])
+    assert float(human[:-1]) == pytest.approx(info["used_memory_peak"] / unit, abs=0.011)
+    assert float(info["mem_fragmentation_ratio"]) > 0
+
+
+@pytest.mark.slow
+def test_the_peak_includes_memory_that_was_freed_before_anyone_asked(node):
+    before = node.info()["used_memory"]
+    node.fill(64, b"v" * MIB)
+    node.call("FLUSHALL")
+    assert node.info()["used_memory_peak"] >= before + 48 * MIB
+
+
+@pytest.mark.slow
+def test_rates_follow_the_load_and_return_to_zero(node):
+    with node.connect() as client:
+        client.call("SET", "k", b"v" * 4 * KIB)
+        start, calls = time.monotonic(), 0
+        while (elapsed := time.monotonic() - start) < 3:
+            client.pipeline(*[("GET", "k"), ("EXISTS", b"k" * KIB)] * 5)
+            calls += 10
+            time.sleep(0.01)
+    info, rate = node.info(), calls / elapsed
+    for name, expected in zip(RATES, [rate, rate / 2, rate * 2], strict=True):
+        assert expected / 2 < float(info[name]) < expected * 2, name
+    time.sleep(3)
+    info = node.info()
+    assert all(float(info[name]) < 10 for name in RATES)
+
+
+def test_module_list_is_empty(trio):
+    assert trio[1].call("MODULE", "LIST") == []
+    assert trio[1].pipeline(("MULTI",), ("module", "list"), ("EXEC",))[-1] == [[]]
+    with pytest.raises(ReplyError):
+        trio[1].call("MODULE", "LIST", "extra")
+
+
+def max_memory(node):
+    return int(node.call("CONFIG", "GET", "maxmemory")[1]), node.info()["maxmemory"]
+
+
+def test_config_get_maxmemory_equals_info(trio):
+    for node in trio:
+        configured, reported = max_memory(node)
+        assert configured == reported
+
+
+def test_config_get_maxmemory_equals_info_after_config_set(node):
+    for limit in (100 * MIB, 0):
+        node.call("CONFIG", "SET", "maxmemory", limit)
+        assert max_memory(node) == (limit, limit)
+
+
+def test_an_eviction_policy_is_refused_with_the_reason(trio):
+    for policy in ("allkeys-lru", "volatile-ttl"):
+        with pytest.raises(ReplyError, match="never evicts"):
+            trio[0].call("CONFIG", "SET", "maxmemory-policy", policy)
+    assert trio[0].call("CONFIG", "SET", "maxmemory-policy", "noeviction") == "OK"
+
+
+def monitored(node, client, *commands):
+    """Send the commands, and return (database, source, arguments) for each line of the monitor."""
+    with node.connect() as monitor:
+        monitor.call("MONITOR")
+        client.pipeline(*commands)
+        node.call("ECHO", "end of test")
+        lines = []
+        while "end of test" not in (line := monitor.read()):
+            database, source, rest = re.fullmatch(r"\d+\.\d{6} \[(\d+) (\S+)\] (.*)", line).groups()
+            lines.append((int(database), source, re.findall(r'"((?:[^"\\]|\\.)*)"', rest)))
+        return lines
+
+
+def script_calls(lines):
+    return [(database, *arguments) for database, source, arguments in lines if source == "lua"]
+
+
+def test_monitor_shows_the_calls_of_a_script_once_after_the_script(trio):
+    script = "redis.call('set', KEYS[1], ARGV[1]) redis.pcall('INCR', 'k') redis.call('get', 'k')"
+    lines = monitored(trio[0], trio[0], ("EVAL", script, 1, "k", b'a"\n\xff'))
+    assert [arguments[0] for _, _, arguments in lines] == ["EVAL", "set", "INCR", "get"]
+    assert script_calls(lines) == [
+        (0, "set", "k", r"a\"\n\xff"),
+        (0, "INCR", "k"),
+        (0, "get", "k"),
+    ]
+
+
+def test_monitor_keeps_pipelined_scripts_with_their_calls(trio):
+    scripts = [("EVAL", "return redis.call('INCR', KEYS[1])", 1, key) for key in "ab"]
+    lines = monitored(trio[0], trio[0], *scripts)
+    shown = [(arguments[0], arguments[-1]) for _, _, arguments in lines]
+    assert shown == [("EVAL", "a"), ("INCR", "a"), ("EVAL", "b"), ("INCR", "b")]
+
+
+def test_monitor_shows_the_database_of_each_call(trio):
+    script = "redis.call('GET', 'a') redis.call('SELECT', 5) redis.call('GET', 'b')"
+    calls = script_calls(monitored(trio[0], trio[0], ("SELECT", 3), ("EVAL", script, 0)))
+    assert [call for call in calls if call[1] == "GET"] == [(3, "GET", "a"), (5, "GET", "b")]
+
+
+def test_monitor_shows_calls_in_a_transaction_and_before_an_error(trio):
+    failing = ("EVAL", "redis.call('GET', 'a') error('stop')", 0)
+    queued = ("EVAL", "return redis.call('INCR', 'b')", 0)
+    lines = monitored(trio[0], trio[0], failing, ("MULTI",), queued, ("EXEC",))
+    assert script_calls(lines) == [(0, "GET", "a"), (0, "INCR", "b")]
+
+
+def test_monitor_shows_calls_on_the_node_that_ran_the_script(trio):
+    leader, follower, _ = trio
+    leader.call("FUNCTION", "LOAD", "REPLACE", LIBRARY)
+    sha = leader.call("SCRIPT", "LOAD", "return redis.call('INCR', 'n')")
+    commands = [
+        ("EVALSHA", sha, 0),
+        ("FCALL", "write", 1, "w"),
+        ("EVAL_RO", "return redis.call('GET', 'e')", 0),
+        ("FCALL_RO", "read", 1, "r"),
+    ]
+    on_leader = script_calls(monitored(leader, follower, *commands))
+    assert on_leader == [(0, "INCR", "n"), (0, "SET", "w", "v")]
+    on_follower = script_calls(monitored(follower, follower, *commands))
+    assert on_follower == [(0, "GET", "e"), (0, "GET", "r")]
+
+
+def acl_log(node):
+    entries = (dict(zip(e[::2], e[1::2], strict=True)) for e in node.call("ACL", "LOG"))
+    names = (b"context", b"reason", b"object", b"username", b"count")
+    return [tuple(entry[name] for name in names) for entry in entries]
+
+
+@pytest.mark.parametrize(
+    ("command", "call", "reason", "denied"),
+    [
+        ("EVAL", "redis.call('INCR', 'app:n')", b"command", b"incr"),
+        ("EVAL", "redis.pcall('SET', 'secret', 1)", b"key", b"secret"),
+        ("EVAL", "redis.call('PUBLISH', 'news', 1)", b"channel", b"news"),
+        ("EVAL_RO", "redis.call('GET', 'secret')", b"key", b"secret"),
+    ],
+)
+def test_acl_log_records_a_denial_inside_a_script(trio, command, call, reason, denied):
+    leader, follower, _ = trio
+    leader.call("ACL", "SETUSER", "app", "reset", "on", ">pw", "~app:*", "+@all", "-incr")
+    for node in trio:
+        # The read makes the node apply the user first.
+        node.pipeline(("GET", "k"), ("ACL", "LOG", "RESET"))
+    with follower.connect("app", "pw") as client:
+        client.pipeline((command, call, 0), (command, call, 0))
+    runner = follower if command == "EVAL_RO" else leader
+    assert acl_log(runner) == [(b"lua", reason, denied, b"app", 2)]
+    assert all(acl_log(node) == [] for node in trio if node is not runner)
