@@ -82,6 +82,7 @@ def test_config_get_maxmemory_equals_info(trio):
         assert configured == reported
 
 
+@pytest.mark.slow
 def test_config_get_maxmemory_equals_info_after_config_set(node):
     for limit in (100 * MIB, 0):
         node.call("CONFIG", "SET", "maxmemory", limit)

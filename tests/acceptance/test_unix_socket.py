@@ -77,6 +77,7 @@ def test_client_list_monitor_and_client_kill(listening, path):
             client.read()
 
 
+@pytest.mark.slow
 def test_there_is_no_socket_by_default(node):
     assert node.call("CONFIG", "GET", "unixsocket") == [b"unixsocket", b""]
 
@@ -90,6 +91,7 @@ def test_a_relative_path_with_permissions(new_node):
     assert not path.exists()
 
 
+@pytest.mark.slow
 def test_a_stale_socket_is_replaced(new_node, path):
     with socket.socket(socket.AF_UNIX) as stale:
         stale.bind(str(path))
@@ -97,6 +99,7 @@ def test_a_stale_socket_is_replaced(new_node, path):
     assert call(path, "PING") == "PONG"
 
 
+@pytest.mark.slow
 def test_the_socket_of_another_node_is_left_alone(listening, refusal, path):
     assert str(path) in refusal(path)
     assert call(path, "PING") == "PONG"
