@@ -59,7 +59,8 @@ impl Client {
 }
 
 impl Builder {
-    /// Adds a node: `host`, `host:port` or `redis[s]://[user:password@]host[:port][/database]`. The
+    /// Adds a node: `host`, `host:port`, `unix://PATH` or
+    /// `redis[s]://[user:password@]host[:port][/database]`. The
     /// default port is 7101. A URL's settings apply to all nodes, and its credentials win.
     pub fn endpoint(mut self, endpoint: impl Into<String>) -> Builder {
         self.endpoints.push(endpoint.into());
@@ -129,6 +130,9 @@ impl Builder {
     }
 
     fn parse(&mut self, endpoint: &str) -> Result<String, BuildError> {
+        if super::connection::socket_path(endpoint).is_some() {
+            return Ok(endpoint.to_owned());
+        }
         let (scheme, rest) = endpoint.split_once("://").unwrap_or(("redis", endpoint));
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
         let invalid =
@@ -136,7 +140,7 @@ impl Builder {
         match scheme {
             "redis" | "valkey" => {}
             "rediss" | "valkeys" => self.has_tls = true,
-            _ => return Err(invalid("a redis:// or rediss:// URL")),
+            _ => return Err(invalid("a redis://, rediss:// or unix:// URL")),
         }
         let (user, password) = login.split_once(':').unwrap_or(("", login));
         for (field, text) in [(&mut self.user, user), (&mut self.password, password)] {

@@ -5,6 +5,8 @@
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -29,6 +31,11 @@ pub enum Wire {
 
 /// The size of one socket read.
 const READ_BYTES: usize = 64 * 1024;
+
+/// The path in an endpoint of the form `unix://PATH`.
+pub(super) fn socket_path(endpoint: &str) -> Option<&str> {
+    endpoint.strip_prefix("unix://").filter(|path| !path.is_empty())
+}
 
 /// A connection to one node. It must not be used after an error.
 #[derive(Debug)]
@@ -57,8 +64,8 @@ impl Connection {
         Some(self.lineage.0).filter(|lineage| *lineage != 0)
     }
 
-    /// Connects to `host:port` and, with [`Wire::Frames`], performs the handshake. `timeout` covers
-    /// both and starts after name resolution.
+    /// Connects to `host:port` or `unix://PATH` and, with [`Wire::Frames`], performs the handshake.
+    /// `timeout` covers both and starts after name resolution.
     pub fn open(endpoint: &str, wire: Wire, timeout: Duration) -> Result<Connection, LinkError> {
         Connection::open_with(endpoint, wire, timeout, None)
     }
@@ -69,6 +76,11 @@ impl Connection {
         timeout: Duration,
         tls: Option<&Arc<rustls::ClientConfig>>,
     ) -> Result<Connection, LinkError> {
+        if let Some(path) = socket_path(endpoint) {
+            // Nothing after the connect depends on the address family. A node has no TLS here.
+            let stream = UnixStream::connect(path).map_err(LinkError::Connect)?;
+            return Connection::greet(OwnedFd::from(stream).into(), None, wire, after(timeout));
+        }
         let session = |config| {
             rustls::ClientConnection::new(Arc::clone(config), crate::tls::server_name(endpoint)?)
                 .map_err(io::Error::other)
@@ -81,7 +93,10 @@ impl Connection {
             // An unresponsive address must not use up the time of the remaining ones.
             let share = remaining(deadline)? / (addresses.len() - place) as u32;
             match TcpStream::connect_timeout(address, share.max(Duration::from_millis(1))) {
-                Ok(stream) => return Connection::greet(stream, tls, wire, deadline),
+                Ok(stream) => {
+                    stream.set_nodelay(true).map_err(LinkError::Io)?;
+                    return Connection::greet(stream, tls, wire, deadline);
+                }
                 Err(failure) => error = failure,
             }
         }
@@ -94,7 +109,6 @@ impl Connection {
         wire: Wire,
         deadline: Instant,
     ) -> Result<Connection, LinkError> {
-        stream.set_nodelay(true).map_err(LinkError::Io)?;
         while let Some(tls) = tls.as_mut().filter(|tls| tls.is_handshaking()) {
             stream.set_read_timeout(Some(remaining(deadline)?)).map_err(LinkError::Io)?;
             tls.complete_io(&mut stream).map(drop).or_else(retry_or_fail)?;

@@ -70,6 +70,7 @@ pub fn run(arguments: &AddNodeArguments) -> Result<()> {
     );
     file.insert("data_dir".into(), own_dir.into());
     edit(&mut file, "log", "file", own_path);
+    edit(&mut file, "client", "unix_socket", own_path);
     for (key, extension) in [("cert_file", "pem"), ("key_file", "key")] {
         let name = format!("node{id}.{extension}");
         edit(&mut file, "tls", key, |old| {

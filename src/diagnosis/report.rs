@@ -93,7 +93,9 @@ pub fn explain_found(found: &str) -> [&'static str; 2] {
 pub fn is_compared(key: &str) -> bool {
     let prefixes =
         ["cluster.readmit", "raft.", "client.", "storage.", "limits.", "scripts.", "tls."];
-    prefixes.iter().any(|prefix| key.starts_with(prefix)) && !key.ends_with("_file")
+    prefixes.iter().any(|prefix| key.starts_with(prefix))
+        && !key.ends_with("_file")
+        && key != "client.unix_socket"
 }
 
 impl Report {

@@ -2,9 +2,9 @@
 
 use super::commands::collections;
 use super::commands::data::{
-    bitfield, bits, compare, conditional, counters, describe, expiry, get_and_modify, hyperloglog,
-    keys, lcs, lease, mirror, object, proxy, range, rename, scan, scoped, session, strings,
-    substrings, swap, transaction, txn,
+    bitfield, bits, bounded_counter, compare, conditional, counters, describe, expiry,
+    get_and_modify, hyperloglog, keys, lcs, lease, mirror, object, proxy, range, rename, scan,
+    scoped, session, strings, substrings, swap, transaction, txn,
 };
 use super::commands::server::{
     acl, cluster, connection, general, latency, monitor, pubsub, watches,
@@ -22,6 +22,7 @@ static NAMED: &[&[Spec]] = &[
     hyperloglog::COMMANDS,
     lcs::COMMANDS,
     counters::COMMANDS,
+    bounded_counter::COMMANDS,
     compare::COMMANDS,
     keys::COMMANDS,
     rename::COMMANDS,
@@ -32,6 +33,7 @@ static NAMED: &[&[Spec]] = &[
     script::functions::COMMANDS,
     collections::hash::COMMANDS,
     collections::field_expiry::COMMANDS,
+    collections::field_access::COMMANDS,
     collections::list::COMMANDS,
     collections::set::COMMANDS,
     collections::sorted_set::COMMANDS,

@@ -2,10 +2,10 @@
 
 /// The commands and subcommands of Redis 7.4 that are not in the table.
 const NAMES: &str = "\
-    asking bgrewriteaof failover lolwut migrate module pfdebug pfselftest psync replconf \
+    asking bgrewriteaof failover lolwut migrate pfdebug pfselftest psync replconf \
     replicaof restore-asking slaveof sync acl|load latency|graph script|debug \
-    memory|malloc-stats memory|purge sentinel|failover module|help \
-    module|list module|load module|loadex module|unload cluster|addslots cluster|addslotsrange \
+    memory|malloc-stats memory|purge sentinel|failover \
+    module|load module|loadex module|unload cluster|addslots cluster|addslotsrange \
     cluster|bumpepoch cluster|count-failure-reports cluster|countkeysinslot cluster|delslots \
     cluster|delslotsrange cluster|failover cluster|flushslots cluster|forget \
     cluster|getkeysinslot cluster|links cluster|meet cluster|myshardid cluster|replicas \
@@ -20,7 +20,6 @@ pub(super) fn names() -> impl Iterator<Item = &'static str> {
 /// What to append to the error for an unknown command; empty if there is nothing to explain.
 pub(super) fn hint(name: &str) -> &'static str {
     match name.to_ascii_lowercase().as_str() {
-        "module" => "; raftkv does not support modules",
         "migrate" => "; raftkv does not support it: use DUMP and RESTORE, or rkv-cli import",
         name if names().any(|known| known == name) => "; raftkv does not support it",
         _ => "",

@@ -160,7 +160,7 @@ impl Clients {
         registry: &Registry,
         now: Instant,
     ) -> Option<(ClientId, ClientInfo)> {
-        let local_address = stream.local_addr().ok()?;
+        let local_address = if port == Port::Unix { address } else { stream.local_addr().ok()? };
         let mut conversation = match port {
             Port::Http => Conversation::over_http(local_address.ip().to_canonical().is_loopback()),
             _ => Conversation::default(),
@@ -185,7 +185,7 @@ impl Clients {
             slot: u32::try_from(slot).expect("max_clients is far below 2^32"),
             generation: self.accepted as u32,
         };
-        let tls = self.tls.as_ref().map(|tls| {
+        let tls = self.tls.as_ref().filter(|_| port != Port::Unix).map(|tls| {
             (
                 &tls.for_clients,
                 if port == Port::Http { tls.settings.http } else { tls.settings.client },

@@ -12,8 +12,10 @@ use mio::{Interest, Registry, Token};
 use rustix::io::Errno;
 
 use super::LoopError;
+use super::unix_socket::UnixSocket;
 use crate::config::{Config, Settings};
 use crate::limits;
+use crate::node::ClientInfo;
 use crate::types::Instant;
 
 /// The listening sockets of a node, bound before anything else is touched.
@@ -22,6 +24,7 @@ pub struct Listeners {
     pub(super) client: Listener,
     pub(super) peer: Listener,
     pub(super) http: Option<Listener>,
+    pub(super) unix: Option<Listener>,
 }
 
 /// What a listener serves. The number is its poll token.
@@ -30,13 +33,29 @@ pub(super) enum Port {
     Peer,
     Client,
     Http,
+    Unix,
+}
+
+#[derive(Debug)]
+enum Socket {
+    Tcp(TcpListener),
+    Unix(UnixSocket),
+}
+
+impl Socket {
+    fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        match self {
+            Socket::Tcp(listener) => listener.accept(),
+            Socket::Unix(socket) => Ok((socket.accept()?, ClientInfo::UNIX)),
+        }
+    }
 }
 
 /// One listening socket.
 #[derive(Debug)]
 pub(super) struct Listener {
     /// `None` once closed.
-    socket: Option<TcpListener>,
+    socket: Option<Socket>,
     address: SocketAddr,
     /// A spare descriptor, released when descriptors run out so that a waiting connection can be
     /// accepted and closed. Otherwise that connection would block the queue indefinitely.
@@ -56,8 +75,12 @@ impl Listeners {
         let own = own.expect("the configuration checked that the list holds this node");
         let client = config.listen.client.as_ref().unwrap_or(&own.client);
         let peer = config.listen.peer.as_ref().unwrap_or(&own.peer);
-        let listeners =
-            Listeners { client: Listener::bind(client)?, peer: Listener::bind(peer)?, http: None };
+        let listeners = Listeners {
+            client: Listener::bind(client)?,
+            peer: Listener::bind(peer)?,
+            http: None,
+            unix: None,
+        };
         for (key, configured, listener) in
             [("client", client, &listeners.client), ("peer", peer, &listeners.peer)]
         {
@@ -90,18 +113,26 @@ impl Listeners {
         Ok(self)
     }
 
+    /// Adds the Unix socket, if the settings have one.
+    pub(super) fn with_unix_socket(mut self, settings: &Settings) -> Result<Listeners, LoopError> {
+        let Some(path) = &settings.unix_socket else { return Ok(self) };
+        let socket = UnixSocket::bind(path.as_ref(), settings.unix_socket_mode);
+        let listener = socket.and_then(|it| Listener::new(Socket::Unix(it), ClientInfo::UNIX));
+        let address = format!("{path} (client.unix_socket)");
+        self.unix = Some(listener.map_err(|error| LoopError::Bind { address, error })?);
+        Ok(self)
+    }
+
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (Port, &mut Listener)> {
         [(Port::Peer, &mut self.peer), (Port::Client, &mut self.client)]
             .into_iter()
             .chain(self.http.as_mut().map(|listener| (Port::Http, listener)))
+            .chain(self.unix.as_mut().map(|listener| (Port::Unix, listener)))
     }
 
     pub(super) fn deadline(&self) -> Instant {
-        self.http
-            .as_ref()
-            .map_or(Instant::NEVER, Listener::deadline)
-            .min(self.client.deadline())
-            .min(self.peer.deadline())
+        let optional = self.http.iter().chain(&self.unix).map(Listener::deadline);
+        optional.fold(self.client.deadline().min(self.peer.deadline()), Instant::min)
     }
 }
 
@@ -110,16 +141,20 @@ impl Listener {
         let bound = bind_first(address);
         let listener = bound.and_then(|socket| {
             let address = socket.local_addr()?;
-            Ok(Listener {
-                socket: Some(socket),
-                address,
-                reserve: Some(File::open("/dev/null")?),
-                ready: true,
-                resume_at: Instant::ZERO,
-                failure_logged: false,
-            })
+            Listener::new(Socket::Tcp(socket), address)
         });
         listener.map_err(|error| LoopError::Bind { address: address.to_owned(), error })
+    }
+
+    fn new(socket: Socket, address: SocketAddr) -> io::Result<Listener> {
+        Ok(Listener {
+            socket: Some(socket),
+            address,
+            reserve: Some(File::open("/dev/null")?),
+            ready: true,
+            resume_at: Instant::ZERO,
+            failure_logged: false,
+        })
     }
 
     /// The bound address.
@@ -128,8 +163,10 @@ impl Listener {
     }
 
     pub(super) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
-        let socket = self.socket.as_mut().expect("it is registered before it can be closed");
-        registry.register(socket, token, Interest::READABLE)
+        match self.socket.as_mut().expect("it is registered before it can be closed") {
+            Socket::Tcp(listener) => registry.register(listener, token, Interest::READABLE),
+            Socket::Unix(it) => registry.register(&mut it.listener, token, Interest::READABLE),
+        }
     }
 
     /// Stops accepting connections.

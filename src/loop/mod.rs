@@ -18,6 +18,7 @@ mod reload;
 mod security;
 mod snapshots;
 mod turn;
+mod unix_socket;
 
 use std::error::Error;
 use std::os::fd::AsRawFd;
@@ -46,8 +47,8 @@ pub use crate::sys::process::ignores_hangup;
 pub use crate::sys::process::memory_limit_bytes;
 use crate::types::{DiskSpace, Instant, LogSpace, ServerId, Term};
 
-const STORAGE: Token = Token(3);
-const SIGNALS: Token = Token(4);
+const STORAGE: Token = Token(4);
+const SIGNALS: Token = Token(5);
 /// The first token of the bounded range for peer connections.
 const FIRST_PEER: usize = 16;
 /// Client connections use all tokens from here on.
@@ -288,7 +289,8 @@ impl Server {
         seed: u64,
     ) -> Result<Server, LoopError> {
         // Bind first: a port in use must not cost a recovery or create a data directory.
-        let listeners = Listeners::bind(settings)?.with_http(settings)?;
+        let listeners =
+            Listeners::bind(settings)?.with_http(settings)?.with_unix_socket(settings)?;
         let (mut storage, recovered) = Storage::open_streaming(None, options)?;
         let clock = Clock::start();
         let node =
@@ -347,6 +349,9 @@ impl Server {
         );
         if let Some(http) = &self.listeners.http {
             log::info!("serving HTTP address={}", http.address());
+        }
+        if let Some(path) = &self.node.settings().unix_socket {
+            log::info!("serving clients on a Unix socket path={path:?}");
         }
     }
 

@@ -120,7 +120,8 @@ impl Server {
         for event in &self.events {
             match event.token() {
                 Token(port) if port < STORAGE.0 => {
-                    if let Some((_, listener)) = self.listeners.iter_mut().nth(port) {
+                    let mut all = self.listeners.iter_mut();
+                    if let Some((_, listener)) = all.find(|(it, _)| *it as usize == port) {
                         listener.on_event();
                     }
                 }
@@ -222,8 +223,8 @@ impl Server {
         self.drain = None;
         self.stop_deadline = Some(self.now.after(limits::STOP_TIMEOUT));
         self.listeners.client.close();
-        if let Some(http) = &mut self.listeners.http {
-            http.close();
+        for listener in self.listeners.http.iter_mut().chain(&mut self.listeners.unix) {
+            listener.close();
         }
         self.handle(Input::Stop);
     }
@@ -355,6 +356,9 @@ impl Server {
         self.node.telemetry().host = HostMetrics {
             certificate_expiry: self.clients.tls.as_ref().map(|tls| tls.expiry),
             disk_free_bytes: self.storage.free_bytes(),
+            peak_resident_bytes: process::peak_resident_bytes(),
+            system_bytes: process::ram_bytes(),
+            unused_heap_bytes: pages::unused_bytes(),
             peers: self.peers.traffic(),
             dropped_spans: self.exporter.as_ref().map_or(0, |exporter| exporter.dropped()),
         };

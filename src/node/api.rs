@@ -116,6 +116,23 @@ impl Node {
         self.backend.update_memory_limit();
     }
 
+    /// Like a reload that sets `client.cluster_view`.
+    pub(crate) fn enable_cluster_view(&mut self) {
+        self.backend.config.cluster_view = true;
+    }
+
+    pub(crate) fn is_reachable(&self, member: ServerId) -> bool {
+        self.backend.replica.member(member).is_some() && self.backend.is_reachable(member)
+    }
+
+    /// The IDs of this node's own clients, each with whether it subscribes to `channel`.
+    pub(crate) fn own_clients(&self, channel: &[u8]) -> Vec<(u64, bool)> {
+        let Backend { clients, subscriptions, .. } = &self.backend;
+        let subscribes = |id| subscriptions.subscribers().all_of(id).any(|(_, it)| it == channel);
+        let open = clients.iter_with_ids().filter(|(_, client)| !client.is_cut_off());
+        open.map(|(id, client)| (client.info.id, subscribes(id))).collect()
+    }
+
     /// Like `CONFIG SET upgrade-hold`.
     pub(crate) fn set_upgrade_hold(&mut self, holds: bool) {
         self.backend.config.holds_upgrade = holds;

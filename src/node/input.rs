@@ -3,7 +3,7 @@
 //! There is no input for a disk error, which ends the process, or for malformed bytes, which the
 //! decoders reject.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -136,12 +136,17 @@ pub enum Input {
 /// A client's connection, for `CLIENT LIST`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClientInfo {
-    /// The number that `CLIENT ID` returns, from 1 in each process.
+    /// The connection's number, from 1 in each process. `CLIENT ID` combines it with the node's ID.
     pub id: u64,
     /// The client's address.
     pub address: SocketAddr,
     /// The address it connected to.
     pub local_address: SocketAddr,
+}
+
+impl ClientInfo {
+    /// Both addresses of a connection to the Unix socket. No TCP connection has port 0.
+    pub(crate) const UNIX: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 }
 
 /// Process statistics that the driver measures, for `INFO`.

@@ -207,10 +207,12 @@ impl Node {
                 self.backend.contacts.peer_up(now, peer);
                 self.send_checkpoint(peer, effects);
                 self.frontend.waits.blocking.peer_up(&self.backend, peer, effects);
+                notes::restart_audience(&mut self.backend, peer, effects);
             }
             Input::PeerDown { peer } => {
                 self.backend.replica.raft_mut().peer_down(now, peer);
                 self.frontend.waits.blocking.peer_down(peer);
+                self.backend.subscriptions.peers.forget(peer);
                 self.backend.contacts.peer_down(peer);
                 self.backend.health.check_soon();
             }
@@ -219,7 +221,12 @@ impl Node {
                 self.backend.heard_from(now, peer);
                 self.backend.replica.raft_mut().receive_part(now, peer);
             }
-            Input::ClientArrived { client, info } => self.backend.clients.arrive(now, client, info),
+            Input::ClientArrived { client, info } => {
+                let raft = self.backend.replica.raft();
+                let members = raft.membership().members().iter().map(|member| member.id);
+                let id = clients::numbers::client_id(raft.id(), members, info.id);
+                self.backend.clients.arrive(now, client, ClientInfo { id, ..info });
+            }
             Input::Requests { batch } => {
                 self.frontend.handle_requests(&mut self.backend, now, &batch, effects)
             }
@@ -271,7 +278,8 @@ impl Node {
             }
             Input::LogRoom { room: space } => self.backend.replica.set_disk_space(space),
             Input::Observed { facts } => {
-                self.backend.telemetry.observe(facts);
+                self.backend.telemetry.observe(now, facts);
+                notes::confirm_audience(&mut self.backend, effects);
                 self.backend.members.check_own_addresses(
                     &self.backend.config,
                     &self.backend.replica,
@@ -319,6 +327,10 @@ impl Node {
             Message::Admin { term: Term::ZERO, words, .. } => match notes::parse(&words)[..] {
                 [b"alive", note] => backend.receive_alive(from, note),
                 [b"synced", term, index] => notes::receive_synced(backend, from, term, index),
+                [b"audience", number, counts] => {
+                    notes::receive_audience(backend, from, number, counts, effects)
+                }
+                [b"audience-lost"] => notes::restart_audience(backend, from, effects),
                 [b"lags", lags] => notes::receive_progress(backend, from, lags),
                 [b"report", report] => backend.telemetry.peer_reports.receive(now, from, report),
                 ref note => self.frontend.receive_note(backend, now, from, note, effects),

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::Node;
 use super::backend::notes;
 use super::effect::Effect;
+use super::frontend::report_scripts;
 use crate::raft::Action;
 use crate::types::{DiskSpace, Instant, SnapshotReader};
 
@@ -135,6 +136,8 @@ impl Node {
             self.frontend.data.refuse_long_reads(&mut self.backend.clients, effects);
         }
         self.publish_changes(now, effects);
+        report_scripts(&mut self.backend, now, effects);
+        notes::announce_audience(&mut self.backend, effects);
         self.backend.clients.prevent_resends(effects);
         self.backend.clients.end_turn();
         self.backend.observe_turn(now, effects);

@@ -8,7 +8,7 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 use std::time::Duration;
 
-use super::checkers::clocks;
+use super::checkers::{clocks, pushes};
 use super::faults::{only_copy, partial_healing};
 use super::script::{Kind, Script};
 use super::story::Story;
@@ -19,7 +19,7 @@ use super::workload::watchers::Watcher;
 use super::world::{BEGIN, World};
 use crate::limits;
 use crate::proto::reply_decoder::Value;
-use crate::types::{Instant, LogIndex, ServerId};
+use crate::types::{CommandSet, Instant, LogIndex, ServerId};
 
 /// The factor by which a slow snapshot transfer may extend the *convergence* timeout.
 const LONGEST_CONVERGENCE: u32 = 8;
@@ -159,6 +159,7 @@ pub const INVARIANTS: &[&str] = &[
     "tracking-lossless",
     "users-current",
     "proxy-hides",
+    "cluster-view",
 ];
 
 /// The reason that a run failed.
@@ -371,7 +372,52 @@ fn run_phases(world: &mut World) {
     world.check_applications(Duration::from_millis(timeout_ms));
     // 4. Every reply must be one that a single fault-free node could have given.
     world.recorder.check_linearizable(&world.checkers.replaced);
+    check_cluster_view(world, Duration::from_millis(timeout_ms));
     only_copy::is_refused(world);
+}
+
+/// *cluster-view*: after any faults, a client of one node soon gets answers about all nodes.
+/// `PUBLISH` counts every subscriber, and `CLIENT LIST` has every client once, under its own ID.
+fn check_cluster_view(world: &mut World, timeout: Duration) {
+    let healthy = world.healthy();
+    let asked = healthy[world.script.seed as usize % healthy.len()];
+    let Some(node) = world.node_mut(asked) else { return };
+    // In a run with users, the client would have to log in.
+    if node.machine().command_set() < CommandSet::FIFTH || node.requires_auth() {
+        return;
+    }
+    node.enable_cluster_view();
+    let deadline = world.now.after(timeout + 3 * limits::OBSERVE_INTERVAL);
+    for channel in [pushes::CHANNEL, "news"] {
+        let commands = [vec!["PUBLISH", channel, "last"], vec!["CLIENT", "LIST"]]
+            .map(|words| words.into_iter().map(Vec::from).collect());
+        loop {
+            let replies = ask(world, asked, &commands, timeout, &mut |_| {});
+            let nodes = world.ids().into_iter().filter_map(|id| world.node(id));
+            let node = world.node(asked).expect("it has just answered");
+            let reachable = nodes.filter(|it| node.is_reachable(it.status().server));
+            let mut clients: Vec<_> =
+                reachable.flat_map(|it| it.own_clients(channel.as_bytes())).collect();
+            clients.sort_unstable();
+            let subscribers = clients.iter().filter(|(_, subscribes)| *subscribes).count();
+            let expected: Vec<_> = clients.iter().map(|(id, _)| format!("id={id}")).collect();
+            if let [Value::Integer(count), Value::Bulk(lines)] = &replies[..]
+                && *count as usize == subscribers
+                && String::from_utf8_lossy(lines)
+                    .lines()
+                    .filter_map(|line| line.split(' ').next())
+                    .eq(&expected)
+                && expected.windows(2).all(|pair| pair[0] != pair[1])
+            {
+                break;
+            }
+            assert!(
+                world.now < deadline,
+                "cluster-view: n{asked} answers {replies:?} for {clients:?}"
+            );
+            world.run_for(Duration::from_millis(100));
+        }
+    }
 }
 
 /// Waits up to `timeout` for all nodes to converge. Progress in a snapshot transfer restarts the

@@ -67,6 +67,11 @@ pub(crate) fn end_interval() {
     with_heap(|heap| heap.runs.end_interval());
 }
 
+/// The size of the heap's free pages that have not been returned to the operating system.
+pub(crate) fn unused_bytes() -> u64 {
+    with_heap(|heap| heap.runs.resident_free_bytes() as u64).unwrap_or(0)
+}
+
 /// Takes back what other threads have freed, and releases a slice of the scheduled pages. Returns
 /// whether any are left.
 pub(crate) fn release_slice() -> bool {

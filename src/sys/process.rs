@@ -16,6 +16,13 @@ pub(crate) fn resident_bytes() -> u64 {
     pages.unwrap_or(0) * rustix::param::page_size() as u64
 }
 
+/// The highest resident memory so far, in bytes.
+pub(crate) fn peak_resident_bytes() -> u64 {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let field = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
+    field.and_then(|kib| kib.trim().parse::<u64>().ok()).unwrap_or(0) * 1024
+}
+
 /// The memory that this process may use: the machine's, or less under a cgroup limit.
 pub fn memory_limit_bytes() -> u64 {
     ram_bytes().min(own_cgroup_limit())
@@ -28,7 +35,7 @@ pub(crate) fn shared_memory_id() -> Option<u64> {
     (own_cgroup_limit() >= ram_bytes()).then(|| xxhash_rust::xxh3::xxh3_64(&boot))
 }
 
-pub(super) fn ram_bytes() -> u64 {
+pub(crate) fn ram_bytes() -> u64 {
     let machine = rustix::system::sysinfo();
     #[allow(clippy::useless_conversion, reason = "c_ulong has 32 bits on some targets")]
     u64::from(machine.totalram).saturating_mul(machine.mem_unit.into())

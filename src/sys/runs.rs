@@ -76,6 +76,11 @@ impl Runs {
         self.resident.pages + self.released.pages
     }
 
+    /// The size of the free pages that may be in memory.
+    pub fn resident_free_bytes(&self) -> usize {
+        self.resident.pages as usize * PAGE_BYTES
+    }
+
     /// Takes a run, preferably one that is in memory. `None` if the range or the system is full.
     pub fn take(&mut self, pages: u32) -> Option<Taken> {
         if let Some(page) = self.resident.best_fit(pages) {

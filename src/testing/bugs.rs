@@ -273,6 +273,10 @@ mutations! {
         "A proxy keeps waiting on a link to a node that has lost power and restarted.",
     ProxyReportsDoubtAsRefusal = "proxy-reports-doubt-as-refusal":
         "A proxy answers LOADING for a write that may have run.",
+    KeepsSubscriberCounts = "keeps-subscriber-counts":
+        "PUBLISH still counts the last subscriber of a channel that has left another node.",
+    CensusSkipsPeers = "census-skips-peers":
+        "CLIENT LIST leaves out the answers of the other nodes.",
 }
 
 #[cfg(feature = "testing")]

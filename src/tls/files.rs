@@ -152,9 +152,13 @@ impl NodeTls {
 }
 
 /// Reads the password files and checks the certificates. A relative path is looked up in `base`,
-/// the directory of the configuration file, and then in the working directory.
+/// the directory of the configuration file, and then in the working directory. That of the Unix
+/// socket is always under `base`.
 pub fn load_secrets(settings: &mut Settings, base: &Path) -> Result<(), String> {
-    let Settings { tls, auth, .. } = settings;
+    let Settings { tls, auth, unix_socket, .. } = settings;
+    if let Some(path) = unix_socket {
+        *path = base.join(&path).display().to_string();
+    }
     for file in [
         &mut tls.cert_file,
         &mut tls.key_file,

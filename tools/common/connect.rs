@@ -58,6 +58,10 @@ pub struct ConnectArguments {
     #[arg(short, long, conflicts_with_all = ["host", "port"])]
     url: Option<String>,
 
+    /// One node's Unix socket
+    #[arg(short = 's', long, value_name = "PATH", conflicts_with_all = ["host", "port", "url"])]
+    socket: Option<String>,
+
     /// The user name
     #[arg(long, env = "RAFTKV_USER")]
     user: Option<String>,
@@ -110,17 +114,19 @@ impl ConnectArguments {
 
     pub fn resolve(&self) -> Result<(Connector, Vec<String>)> {
         let port = self.port.unwrap_or(7101);
-        let endpoints = match (&self.url, self.host.clone().flatten(), self.port) {
-            (Some(url), ..) => vec![url.clone()],
-            (_, Some(host), _) if host.parse::<std::net::Ipv6Addr>().is_ok() => {
-                vec![format!("[{host}]:{port}")]
-            }
-            (_, Some(host), None) => vec![host],
-            (_, host, Some(_)) => {
-                vec![format!("{}:{port}", host.as_deref().unwrap_or("127.0.0.1"))]
-            }
-            (None, None, None) => self.connect.clone(),
-        };
+        let socket = self.socket.as_ref().map(|path| format!("unix://{path}"));
+        let endpoints =
+            match (socket.as_ref().or(self.url.as_ref()), self.host.clone().flatten(), self.port) {
+                (Some(url), ..) => vec![url.clone()],
+                (_, Some(host), _) if host.parse::<std::net::Ipv6Addr>().is_ok() => {
+                    vec![format!("[{host}]:{port}")]
+                }
+                (_, Some(host), None) => vec![host],
+                (_, host, Some(_)) => {
+                    vec![format!("{}:{port}", host.as_deref().unwrap_or("127.0.0.1"))]
+                }
+                (None, None, None) => self.connect.clone(),
+            };
         let mut builder = endpoints
             .into_iter()
             .fold(Client::builder(), |builder, endpoint| builder.endpoint(endpoint));

@@ -215,6 +215,41 @@ pub(super) static TABLE: &[Setting] = &[
         "Followers also report `master` in `INFO`, `ROLE` and `HELLO`."
     ),
     key!(
+        "client.cluster_view",
+        cluster_view,
+        bool::to_string,
+        Value::parse,
+        "`CLIENT LIST`, `CLIENT KILL`, `CLIENT UNBLOCK` and the count of `PUBLISH` [cover all nodes](COMPATIBILITY.md#clients-of-other-nodes), as they always do through the proxy."
+    ),
+    Setting {
+        parameter: Some(Parameter {
+            name: "unixsocket",
+            show: |s| s.unix_socket.clone().unwrap_or_default(),
+            assign: None,
+        }),
+        ..key!(
+            "client.unix_socket",
+            unix_socket,
+            optional,
+            non_empty,
+            "The path of a Unix socket that serves clients like the client port, but never with TLS."
+        )
+    },
+    Setting {
+        parameter: Some(Parameter {
+            name: "unixsocketperm",
+            show: |s| format!("{:o}", s.unix_socket_mode),
+            assign: None,
+        }),
+        ..key!(
+            "client.unix_socket_permissions",
+            unix_socket_mode,
+            |mode: &u32| quoted(format!("{mode:o}")),
+            file_mode,
+            "The socket's mode, as a string of octal digits. A client needs write permission."
+        )
+    },
+    key!(
         "client.unavailable_error",
         reports_loading,
         |value: &bool| name_of(UNAVAILABLE, *value),
@@ -552,7 +587,19 @@ pub(super) static TABLE: &[Setting] = &[
     fixed("zset-max-listpack-value", |_| "64".to_owned()),
     fixed("zset-max-ziplist-entries", |_| "128".to_owned()),
     fixed("zset-max-ziplist-value", |_| "64".to_owned()),
-    fixed("maxmemory-policy", |_| "noeviction".to_owned()),
+    Setting {
+        key: None,
+        parameter: Some(Parameter {
+            name: "maxmemory-policy",
+            show: |_| "noeviction".to_owned(),
+            assign: Some(|_, value| match value.eq_ignore_ascii_case(b"noeviction") {
+                true => Ok(()),
+                false => Err("raftkv never evicts keys, because a store for locks and queues \
+                              must not drop any; give cached keys a TTL"),
+            }),
+        }),
+        help: "Only `noeviction` is accepted: a store for locks and queues must not drop keys.",
+    },
     fixed("proto-max-bulk-len", |_| limits::VALUE_BYTES.to_string()),
     fixed("save", |_| String::new()),
 ];
@@ -610,6 +657,13 @@ fn optional(text: &Option<String>) -> String {
 
 fn non_empty(value: Value<'_>) -> Result<Option<String>, String> {
     Ok(Some(value.parse::<String>()?).filter(|text| !text.is_empty()))
+}
+
+fn file_mode(value: Value<'_>) -> Result<u32, String> {
+    let text = value.parse::<String>().ok();
+    let mode = text.and_then(|text| u32::from_str_radix(&text, 8).ok());
+    let expected = "expected octal digits in quotes, such as \"660\"";
+    mode.filter(|mode| *mode <= 0o777).ok_or_else(|| expected.to_owned())
 }
 
 fn endpoint(value: Value<'_>) -> Result<Option<String>, String> {

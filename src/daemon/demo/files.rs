@@ -19,7 +19,8 @@ const PEER_OFFSET: u16 = 100;
 const HTTP_OFFSET: u16 = 200;
 /// The settings that `init` writes, except `drain_ms`: the demo has no load balancer, and Ctrl-C
 /// should stop it at once.
-const CLIENT_SETTINGS: &str = "[client]\nalways_primary = true\nunavailable_error = \"loading\"\n";
+const CLIENT_SETTINGS: &str =
+    "[client]\nalways_primary = true\ncluster_view = true\nunavailable_error = \"loading\"\n";
 
 /// The configuration and paths of one demo node.
 pub struct NodeFiles {

@@ -296,9 +296,22 @@ impl<'s> Call<'s> {
     /// Stores a changed collection, or deletes an empty one, and emits the keyspace event
     /// `event` unless that is empty.
     pub fn save(&mut self, open: &Open<'_>, event: &str) {
+        self.write_back(open, event, true);
+    }
+
+    /// [`Call::save`] for a change of a stream that, as in Redis, does not abort a `WATCH`.
+    pub fn save_unwatched(&mut self, stream: &Open<'_>, event: &str) {
+        self.write_back(stream, event, false);
+    }
+
+    fn write_back(&mut self, open: &Open<'_>, event: &str, is_watched: bool) {
         let Open { key, tree, is_new } = open;
         if tree.is_changed {
-            self.store_mut().set_root(key, &tree.encode(), is_new.then_some(None));
+            let mut root = tree.encode();
+            if !is_watched {
+                self.store().hide_from_watch(key, &mut root);
+            }
+            self.store_mut().set_root(key, &root, is_new.then_some(None));
             if !event.is_empty() {
                 self.store_mut().log_event(key, tree.kind.event_class(), event);
             }

@@ -31,6 +31,8 @@ pub struct LocalCall<'a> {
     /// This node's copy, which may lack acknowledged writes.
     pub store: &'a Store,
     pub config: &'a Settings,
+    /// The limit in force, which can be lower than this node's own.
+    pub memory_limit: u64,
     pub connection: &'a mut ConnectionSettings,
     /// The number that `CLIENT ID` returns.
     pub client_id: u64,

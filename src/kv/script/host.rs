@@ -10,7 +10,7 @@ use crate::kv::acl::{self, Denial};
 use crate::kv::dispatch::{Executor, Flags, Resume, Spec, Trait, logged};
 use crate::kv::error::CommandError;
 use crate::kv::state::scope::Scope;
-use crate::kv::state::scripts::Usage;
+use crate::kv::state::scripts::{Activity, Usage};
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::args::Args;
@@ -23,6 +23,9 @@ const FULL_DISK_GROWTH_BYTES: usize = 16 * 1024;
 
 /// A larger write is recorded in chunks of this size, over several turns if necessary.
 const COPY_BYTES: usize = 1024 * 1024;
+
+/// A line of `MONITOR` is at least this much longer than the encoded arguments of a short command.
+const MONITOR_LINE_BYTES: usize = 24;
 
 /// What a run does with its code.
 #[derive(Clone, Copy)]
@@ -82,6 +85,9 @@ pub struct Host {
     /// The command's script time at which loading libraries fails.
     load_deadline: Option<Duration>,
     pub writes: Vec<u8>,
+    /// It is reported when the script ends, so a run that is abandoned and repeated shows once.
+    activity: Vec<Activity>,
+    activity_bytes: usize,
 }
 
 impl Host {
@@ -102,6 +108,8 @@ impl Host {
             budget_bytes,
             load_deadline,
             writes: Vec::new(),
+            activity: Vec::new(),
+            activity_bytes: 0,
         }
     }
 
@@ -144,6 +152,7 @@ impl Host {
                 Event::Call(request) => self.begin_call(executor, &run, request),
                 Event::Done(result) => {
                     charge(executor, 0);
+                    executor.store().scripts.activity.borrow_mut().append(&mut self.activity);
                     if self.writes.len() + result.as_ref().map_or(0, Reply::held_bytes)
                         > self.budget_bytes
                     {
@@ -176,6 +185,10 @@ impl Host {
             Ok(command) => command,
             Err(refusal) => return run.answer(refusal),
         };
+        if executor.store().scripts.is_monitored() {
+            let call = Activity::Call(self.scope.database, request.count, request.encoded.clone());
+            self.report(call, request.encoded.len());
+        }
         if !command.is_data() {
             return run.answer(self.local(executor, command, args));
         }
@@ -187,6 +200,14 @@ impl Host {
             self.unrecorded = request.encoded.len();
         }
         self.call = Some((command, request, None));
+    }
+
+    /// Beyond the limit, every monitor is disconnected for the output that it has already.
+    fn report(&mut self, activity: Activity, bytes: usize) {
+        if self.activity_bytes <= 2 * limits::PUSH_LIMIT_BYTES {
+            self.activity_bytes += bytes + MONITOR_LINE_BYTES;
+            self.activity.push(activity);
+        }
     }
 
     /// Continues the command that the script waits for. Returns whether none is left.
@@ -227,7 +248,7 @@ impl Host {
         executor.user.as_ref().map_or(Ok(()), |user| context.check(user, command, args))
     }
 
-    fn admit(&self, executor: &Executor<'_>, args: Args<'_>) -> Result<&'static Spec, Reply> {
+    fn admit(&mut self, executor: &Executor<'_>, args: Args<'_>) -> Result<&'static Spec, Reply> {
         let error = |text: &'static str| Reply::Error(text.into());
         let command = executor
             .table
@@ -256,7 +277,12 @@ impl Host {
         if needed > in_force {
             return Err(CommandError::NotYet { name: command.name, needed, in_force }.reply());
         }
-        self.permit(executor, command, args).map_err(|denial| denial.reply())?;
+        if let (Err(denial), Some(user)) = (self.permit(executor, command, args), &executor.user) {
+            let (reply, Denial { reason, object }) = (denial.reply(), denial);
+            let bytes = object.len();
+            self.report(Activity::Denied { user: user.name.clone(), reason, object }, bytes);
+            return Err(reply);
+        }
         if self.flags.is_read_only && command.is_write() {
             return Err(error("ERR Write commands are not allowed from read-only scripts."));
         }

@@ -11,7 +11,8 @@ use std::ops::Range;
 
 use byteorder::{ByteOrder as _, LittleEndian};
 
-use super::fields::Expiring;
+use super::fields::{Expiring, is_member_key};
+use super::order::Order;
 use super::store::{Page, PageKey, RootHeader, Store};
 use crate::limits;
 use crate::proto::varint;
@@ -255,6 +256,8 @@ struct Edit<'a> {
     remove: usize,
     insert: Run,
     removed: usize,
+    /// The number of entries before the position, in the nodes that have been searched.
+    rank: usize,
 }
 
 impl Edit<'_> {
@@ -320,6 +323,7 @@ pub struct Collection {
     pub is_changed: bool,
     /// The deadlines of a hash's fields.
     pub expiring: Expiring,
+    pub order: Order,
     /// The prefix of its pages' keys; 0 until it has pages.
     id: u64,
     height: u8,
@@ -338,6 +342,7 @@ impl Collection {
             kind,
             is_changed: false,
             expiring,
+            order: Order::None,
             id: 0,
             height: 0,
             count: 0,
@@ -354,12 +359,15 @@ impl Collection {
         };
         let mut rest = &root[RootHeader::bytes(root)..];
         let count = varint::take(&mut rest).expect("a root has a count");
+        let expiring = RootHeader::expiring(root);
+        let order = Order::decode(root[RootHeader::TAG], count - 2 * expiring.fields, &mut rest);
         Collection {
             id,
             height,
             count,
             root: spliced(rest, 0..0, b""),
-            expiring: RootHeader::expiring(root),
+            expiring,
+            order,
             ..Collection::new(Kind::of_root(root))
         }
     }
@@ -371,7 +379,8 @@ impl Collection {
 
     /// Encodes the root, to be stored as the value of the collection's key.
     pub fn encode(&self) -> Vec<u8> {
-        let mut root = Vec::with_capacity(ROOT_PREFIX_CAPACITY + self.root.len());
+        let mut root =
+            Vec::with_capacity(ROOT_PREFIX_CAPACITY + self.order.bytes() + self.root.len());
         root.push(self.kind as u8);
         if self.id != 0 {
             root[RootHeader::TAG] |= RootHeader::HAS_PAGES;
@@ -383,8 +392,38 @@ impl Collection {
             root.extend([next.0, self.expiring.fields as u64].map(u64::to_le_bytes).as_flattened());
         }
         varint::push(&mut root, self.count);
+        self.order.encode(&mut root);
         root.extend_from_slice(&self.root);
         root
+    }
+
+    /// Copies the first page from the number `next` on to `copy`, which starts as a clone of this
+    /// collection, and advances `next`. Returns `true` once no page is left.
+    pub fn copy_page(&self, store: &mut Store, copy: &mut Collection, next: &mut u64) -> bool {
+        if self.id == 0 {
+            return true;
+        }
+        if copy.id == self.id {
+            copy.id = store.take_revision().0;
+        }
+        let Some(number) = store.copy_page_from(PageKey::new(self.id, *next), copy.id) else {
+            return true;
+        };
+        store.sweep_pages(SWEEP_PER_PAGE);
+        *next = number + 1;
+        false
+    }
+
+    /// The ranks of the members in Redis's order, if the collection has one.
+    pub fn ordered_ranks(&self, store: &Store) -> Option<Vec<u16>> {
+        self.order.ranks(self.iter(store, 0..self.stored_fields(), false))
+    }
+
+    /// The entries at [`Collection::ordered_ranks`].
+    pub fn ordered_members<'a>(&'a self, store: &'a Store) -> Option<Vec<Pair<'a>>> {
+        let ranks = self.ordered_ranks(store)?;
+        let members: Vec<_> = self.iter(store, 0..ranks.len(), false).collect();
+        Some(ranks.into_iter().map(|rank| members[usize::from(rank)]).collect())
     }
 
     /// Frees the pages of a new collection that will not be stored.
@@ -499,12 +538,23 @@ impl Collection {
 
     /// Inserts or replaces an entry. Returns whether the key is new.
     pub fn put(&mut self, store: &mut Store, key: &[u8], value: &[u8]) -> bool {
-        self.edit(store, At::Key(key), 1, Run::single((key, value))) == 0
+        if self.count == 0 && self.order == Order::None && store.command_set() >= CommandSet::FIFTH
+        {
+            self.order = Order::new(self.kind);
+        }
+        let (rank, removed) = self.edit(store, At::Key(key), 1, Run::single((key, value)));
+        if !matches!(self.order, Order::None) && is_member_key(key) {
+            let (order, count) = (std::mem::take(&mut self.order), self.stored_fields());
+            let members = (count, self.iter(store, 0..count, false));
+            let new_rank = (removed == 0).then_some(rank);
+            self.order = order.after_put(self.kind, (key, value), new_rank, members);
+        }
+        removed == 0
     }
 
     /// Removes an entry. Returns whether it existed.
     pub fn remove(&mut self, store: &mut Store, key: &[u8]) -> bool {
-        self.edit(store, At::Key(key), 1, Run::default()) == 1
+        self.edit(store, At::Key(key), 1, Run::default()).1 == 1
     }
 
     /// Inserts an entry at `rank`. For lists, and for appending a key greater than all others.
@@ -514,12 +564,13 @@ impl Collection {
 
     /// Like [`Collection::insert_at`], for several entries.
     pub fn insert_run(&mut self, store: &mut Store, rank: usize, run: Run) {
+        self.order = Order::None;
         self.edit(store, At::Rank(rank), 0, run);
     }
 
     /// Removes up to `count` entries, but none beyond one leaf, and returns their number.
     pub fn remove_at(&mut self, store: &mut Store, rank: usize, count: usize) -> usize {
-        self.edit(store, At::Rank(rank), count, Run::default())
+        self.edit(store, At::Rank(rank), count, Run::default()).1
     }
 
     /// Removes `count` entries from `rank` on, which must exist.
@@ -531,10 +582,16 @@ impl Collection {
     }
 
     /// Applies an [`Edit`], then adds a level while the root is oversized and removes one while it
-    /// has at most one child. Returns the number of entries removed.
-    fn edit(&mut self, store: &mut Store, at: At<'_>, remove: usize, insert: Run) -> usize {
+    /// has at most one child. Returns the rank of the edit, and the number of entries removed.
+    fn edit(
+        &mut self,
+        store: &mut Store,
+        at: At<'_>,
+        remove: usize,
+        insert: Run,
+    ) -> (usize, usize) {
         self.last_read.set(None);
-        let mut edit = Edit { at, remove, insert, removed: 0 };
+        let mut edit = Edit { at, remove, insert, removed: 0, rank: 0 };
         let change = self.edit_node(store, None, self.height, &mut edit);
         let mut root = std::mem::take(&mut self.root);
         match change {
@@ -565,7 +622,10 @@ impl Collection {
             self.height -= 1;
         }
         self.root = root;
-        edit.removed
+        if edit.insert.count == 0 {
+            self.order.remove(edit.rank, edit.removed);
+        }
+        (edit.rank, edit.removed)
     }
 
     /// The node in `page`, or the root for `None`.
@@ -584,7 +644,8 @@ impl Collection {
     ) -> Change {
         store.work().add(limits::LOOKUP_WORK);
         let node = self.node(store, page);
-        let (mut rest, _) = edit.at.find(node, height);
+        let (mut rest, before) = edit.at.find(node, height);
+        edit.rank += before;
         let start = node.len() - rest.0.len();
         if height == 0 {
             if let At::Key(key) = edit.at

@@ -14,6 +14,7 @@
 use byteorder::{BigEndian, ByteOrder as _};
 
 use super::collection::Collection;
+use super::order::Order;
 use super::store::Store;
 use crate::types::ClusterTime;
 
@@ -28,6 +29,11 @@ pub struct Expiring {
     pub fields: usize,
     /// The soonest deadline, if there is one.
     pub next: Option<ClusterTime>,
+}
+
+/// Whether an entry of a hash or a set is that of a member, and not of a deadline.
+pub(super) fn is_member_key(key: &[u8]) -> bool {
+    key.first().is_some_and(|first| *first < BY_FIELD)
 }
 
 fn by_field(key: &[u8]) -> Vec<u8> {
@@ -108,6 +114,12 @@ impl Collection {
         }
         self.expiring.next = (self.expiring.fields > 0)
             .then(|| ClusterTime(BigEndian::read_u64(&self.at(store, self.soonest_rank()).0[1..])));
+        if self.order != Order::None {
+            // Redis lists the fields with deadlines first, from the soonest.
+            let sooner = |new| self.seek(store, &by_deadline(new, b"")).0 - self.soonest_rank();
+            let (rank, position) = (self.seek(store, key).0, new.map_or(usize::MAX, sooner));
+            self.order.place(rank, position);
+        }
         old
     }
 

@@ -198,8 +198,7 @@ impl History {
         deadline: Option<ClusterTime>,
     ) {
         let needed = HEADER_BYTES + key.len() + value.len();
-        if needed > self.max_bytes && self.max_bytes < limits::HISTORY_BYTES {
-            // There are no subscribers, and the next change would evict this one.
+        if !self.would_keep(needed) {
             self.last_message += u64::from(kind == ChangeKind::Message);
             return self.forget(revision);
         }
@@ -228,6 +227,13 @@ impl History {
         chunk.bytes.extend_from_slice(&header);
         chunk.bytes.extend_from_slice(key);
         chunk.bytes.extend_from_slice(value);
+    }
+
+    /// Whether a change of this size is recorded. It is not if there are no subscribers, and the
+    /// next change would evict it.
+    #[inline]
+    pub(in crate::kv) fn would_keep(&self, bytes: usize) -> bool {
+        bytes <= self.max_bytes || self.max_bytes >= limits::HISTORY_BYTES
     }
 
     /// Starts a chunk with space for `needed` bytes. It reuses an evicted chunk's memory if the

@@ -12,6 +12,7 @@ pub(crate) mod fields;
 pub(crate) mod functions;
 pub mod history;
 pub mod leases;
+pub(crate) mod order;
 pub(crate) mod scope;
 pub(crate) mod scripts;
 pub(super) mod sections;

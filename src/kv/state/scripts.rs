@@ -1,7 +1,8 @@
 //! What running scripts need besides the replicated state: limits, usage and recorded outcomes.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
@@ -34,6 +35,17 @@ pub enum Timer {
 pub struct ScriptSettings {
     pub limits: Limits,
     pub timer: Timer,
+    /// Whether a client of this node is in `MONITOR`.
+    pub is_monitored: bool,
+}
+
+/// What a script has done that the node which ran it reports.
+#[derive(Debug, Clone)]
+pub enum Activity {
+    /// A call, for `MONITOR`: its database, and the number and the encoding of its arguments.
+    Call(u8, u32, Vec<u8>),
+    /// A call that the user may not make, for `ACL LOG`.
+    Denied { user: Arc<str>, reason: &'static str, object: String },
 }
 
 impl Default for ScriptSettings {
@@ -45,6 +57,7 @@ impl Default for ScriptSettings {
                 effects_bytes: limits::SCRIPT_EFFECTS_BYTES,
             },
             timer: Timer::Steps(Duration::from_micros(1)),
+            is_monitored: false,
         }
     }
 }
@@ -101,6 +114,8 @@ pub struct Environment {
     pub base: u64,
     /// When `EVAL` last added a script to the cache. Only a hint, so it is not replicated.
     pub last_cached: Revision,
+    /// That of the scripts which have ended in this turn.
+    pub activity: RefCell<Vec<Activity>>,
 }
 
 impl Environment {
@@ -122,6 +137,10 @@ impl Environment {
 
     pub fn timer(&self) -> Timer {
         self.settings.get().timer
+    }
+
+    pub fn is_monitored(&self) -> bool {
+        self.settings.get().is_monitored
     }
 
     /// Whether the last command that began has started a script.

@@ -379,6 +379,12 @@ impl Store {
         Some(item)
     }
 
+    /// Like `get`, for a command that uses only a small part of the value, or none. Under command
+    /// set 1 all of it counts as work, because the result of a transaction depends on that count.
+    pub(in crate::kv) fn get_part(&self, key: &[u8]) -> Option<Item<'_>> {
+        if self.command_set == CommandSet::FIRST { self.get(key) } else { self.peek(key) }
+    }
+
     /// Like `get`, but does not count the value's bytes as work.
     #[inline]
     fn peek(&self, key: &[u8]) -> Option<Item<'_>> {
@@ -612,7 +618,10 @@ impl Store {
         if let Some(handle) = handle.filter(|handle| !self.is_captured(self.records.at(*handle)))
             && self.records.patch(handle, offset, patch, next)
         {
-            self.work.touch(length);
+            // The undo log and the history can each take a copy of the whole value.
+            let is_copied = self.undo.is_some() || self.history.would_keep(length);
+            let is_whole = is_copied || self.command_set == CommandSet::FIRST;
+            self.work.touch(if is_whole { length } else { length - length_before + patch.len() });
             self.revision = next;
             self.leases.detach(key);
             self.content_bytes += length - length_before;

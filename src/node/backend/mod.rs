@@ -23,7 +23,7 @@ use crate::limits;
 use crate::node::effect::Effect;
 use crate::proto::reply::Reply;
 use crate::raft::RoleName;
-use crate::types::Instant;
+use crate::types::{ClientId, Instant};
 
 /// The components that serve requests. Each keeps its own state private.
 #[derive(Debug)]
@@ -61,6 +61,11 @@ impl Backend {
     pub fn claim_refusal(&self) -> Option<Reply> {
         let cause = self.health.holds_writes().filter(|it| *it == health::Impairment::Claimed)?;
         Some(Reply::Error(format!("CLUSTERDOWN {cause}").into()))
+    }
+
+    /// Whether this client's commands about clients and subscribers cover all nodes.
+    pub fn has_cluster_view(&self, id: ClientId) -> bool {
+        self.config.cluster_view || self.clients.is_proxied(id)
     }
 
     pub fn role(&self) -> Role {
@@ -175,6 +180,7 @@ impl Backend {
                 backup_time_ms: self.replica.store().backup_time(),
                 backup_gap_ms: self.replica.store().backup_gap_time(),
                 used_bytes: totals.used_bytes as u64,
+                reclaimable_bytes: self.replica.store().reclaimable_bytes() as u64,
                 limit_bytes: self.memory_limit(),
                 sessions: totals.sessions,
                 session_bytes: totals.session_bytes,

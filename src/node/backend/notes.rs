@@ -5,6 +5,7 @@
 
 use super::Backend;
 use crate::node::effect::Effect;
+use crate::node::subscriptions::Announcement;
 use crate::proto::admin::{AdminId, decode_args, encode_args};
 use crate::proto::args::{Args, push_arg};
 use crate::proto::message::Message;
@@ -47,6 +48,45 @@ pub fn announce_synced(backend: &mut Backend, now: Instant, effects: &mut Vec<Ef
 pub fn receive_synced(backend: &mut Backend, from: ServerId, term: &[u8], index: &[u8]) {
     if let [Ok(term), Ok(index)] = [term, index].map(|it| it.try_into().map(u64::from_le_bytes)) {
         backend.replica.raft_mut().receive_announcement(from, Term(term), LogIndex(index));
+    }
+}
+
+fn send_audience(backend: &Backend, notes: Vec<Announcement>, effects: &mut Vec<Effect>) {
+    for (peer, number, counts) in notes {
+        send(backend, peer, &[b"audience", &number.to_le_bytes(), &counts], effects);
+    }
+}
+
+/// Sends the peers this turn's changes of subscriber counts; see `subscriptions/peers.rs`.
+#[inline]
+pub fn announce_audience(backend: &mut Backend, effects: &mut Vec<Effect>) {
+    let notes = backend.subscriptions.announce_changes();
+    if !notes.is_empty() {
+        send_audience(backend, notes, effects);
+    }
+}
+
+pub fn restart_audience(backend: &mut Backend, peer: ServerId, effects: &mut Vec<Effect>) {
+    let notes = backend.subscriptions.announce_all(peer);
+    send_audience(backend, notes, effects);
+}
+
+pub fn confirm_audience(backend: &mut Backend, effects: &mut Vec<Effect>) {
+    let notes = backend.subscriptions.peers.confirm();
+    send_audience(backend, notes, effects);
+}
+
+pub fn receive_audience(
+    backend: &mut Backend,
+    from: ServerId,
+    number: &[u8],
+    counts: &[u8],
+    effects: &mut Vec<Effect>,
+) {
+    if let Ok(number) = number.try_into().map(u64::from_le_bytes)
+        && backend.subscriptions.peers.receive(from, number, counts)
+    {
+        send(backend, from, &[b"audience-lost"], effects);
     }
 }
 

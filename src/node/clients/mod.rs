@@ -5,6 +5,7 @@
 
 mod absent_keys;
 mod login;
+pub mod numbers;
 mod retries;
 mod script_window;
 mod state;
@@ -13,6 +14,7 @@ pub mod transaction;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
 
 use absent_keys::AbsentKeys;
 use bytes::Bytes;
@@ -187,11 +189,30 @@ pub struct Clients {
     pub logins: BTreeSet<ClientId>,
     /// See [`Clients::as_loading`].
     reports_loading: bool,
+    /// The path of the Unix socket. It has no spaces, which separate the fields of `CLIENT LIST`.
+    unix_socket: String,
 }
 
 impl Clients {
     pub fn new(config: &Settings) -> Clients {
-        Clients { reports_loading: config.reports_loading, ..Clients::default() }
+        let unix_socket = config.unix_socket.clone().unwrap_or_default().replace(' ', "-");
+        Clients { reports_loading: config.reports_loading, unix_socket, ..Clients::default() }
+    }
+
+    /// One of a connection's addresses, as `CLIENT LIST` shows it.
+    pub fn show_address(&self, address: SocketAddr) -> String {
+        match address {
+            ClientInfo::UNIX => format!("{}:0", self.unix_socket),
+            _ => address.to_string(),
+        }
+    }
+
+    /// A client's address, as `MONITOR` shows it.
+    pub fn show_source(&self, client: &Client) -> String {
+        match client.info.address {
+            ClientInfo::UNIX => format!("unix:{}", self.unix_socket),
+            address => address.to_string(),
+        }
     }
 
     pub fn configure(&mut self, config: &Settings) {

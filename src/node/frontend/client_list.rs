@@ -4,6 +4,7 @@ use crate::kv::commands::server::clients::ClientKind;
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::Client;
+use crate::node::input::ClientInfo;
 use crate::proto::reply::Protocol;
 use crate::types::{ClientId, Instant};
 
@@ -41,6 +42,7 @@ pub fn client_line(backend: &Backend, id: ClientId, client: &Client, now: Instan
         ('t', listeners.trackers().has(id)),
         ('R', listeners.trackers().is_redirect_broken(&backend.clients, id)),
         ('B', listeners.trackers().broadcasts(id)),
+        ('U', client.info.address == ClientInfo::UNIX),
     ];
     flags.extend(letters.iter().filter(|(_, is_so)| *is_so).map(|(letter, _)| letter));
     if flags.is_empty() {
@@ -53,8 +55,8 @@ pub fn client_line(backend: &Backend, id: ClientId, client: &Client, now: Instan
              cmd={} user={user} redir={} \
              resp={} lib-name={} lib-ver={}\n",
         client.info.id,
-        client.info.address,
-        client.info.local_address,
+        backend.clients.show_address(client.info.address),
+        backend.clients.show_address(client.info.local_address),
         client.settings.name,
         now.since(client.profile.since).as_secs(),
         now.since(client.profile.active).as_secs(),
@@ -63,6 +65,17 @@ pub fn client_line(backend: &Backend, id: ClientId, client: &Client, now: Instan
         version_number(client.protocol),
         client.settings.library_name,
         client.settings.library_version,
+    )
+}
+
+/// The line of a script in `ACL LOG`. The script's client may be on another node, so only its user
+/// is known.
+pub fn script_line(user: &str) -> String {
+    format!(
+        "id=0 addr=?:0 laddr=?:0 fd=-1 name= age=0 idle=0 flags=N db=0 sub=0 psub=0 ssub=0 \
+         multi=-1 watch=0 qbuf=0 qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 \
+         tot-mem=0 events=r cmd=eval user={} redir=-1 resp=2 lib-name= lib-ver=",
+        user.replace(' ', "-")
     )
 }
 

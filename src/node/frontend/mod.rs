@@ -33,6 +33,7 @@ use data::DataPath;
 use local::ProcessControl;
 pub(super) use local::config::finish_reload;
 pub(super) use local::raft::share_report;
+pub(super) use monitor::report_scripts;
 pub(super) use waiting::Cause;
 use waiting::{Timer, Waits, barrier};
 
@@ -172,7 +173,13 @@ impl Frontend {
             }
             [b"waiters", changes] => waits.blocking.receive_announcements(from, changes),
             [b"census", &[flags], chunk] => {
-                waits.census.receive(backend, from, flags, chunk, effects)
+                if let Some(query) = waits.census.receive(&mut waits.timers, from, flags, chunk)
+                    && let Some(reply) = query
+                        .args()
+                        .and_then(|args| local::answer_peer(waits, backend, now, args, effects))
+                {
+                    query.answer(backend, from, reply, effects);
+                }
             }
             _ => {}
         }

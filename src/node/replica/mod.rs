@@ -186,6 +186,10 @@ impl Replica {
         self.script_settings.timer = timer;
     }
 
+    pub fn set_monitored(&mut self, is_monitored: bool) {
+        self.script_settings.is_monitored = is_monitored;
+    }
+
     pub fn script_settings(&self) -> &ScriptSettings {
         &self.script_settings
     }

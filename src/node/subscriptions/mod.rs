@@ -4,12 +4,16 @@
 //! turn, so no client is notified of a change before the reply that it invalidates.
 
 mod monitors;
+mod patterns;
+mod peers;
 mod pubsub;
 mod resumption;
 mod tracking;
 mod watches;
 
 use monitors::Monitors;
+pub use peers::Announcement;
+use peers::PeerCounts;
 pub use pubsub::Kind;
 use pubsub::Subscribers;
 pub use resumption::Resumption;
@@ -31,7 +35,7 @@ use crate::kv::table::TABLE;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
-use crate::types::{ClientId, Instant, LogIndex, Revision};
+use crate::types::{ClientId, Instant, LogIndex, Revision, ServerId};
 
 /// All clients that receive pushes, and the progress of delivery.
 #[derive(Default, Debug)]
@@ -41,6 +45,7 @@ pub struct Subscriptions {
     /// Subscriptions to channels.
     subscribers: Subscribers,
     shard_subscribers: Subscribers,
+    pub peers: PeerCounts,
     /// Client-side caching.
     trackers: Trackers,
     proxied: Proxied,
@@ -131,6 +136,23 @@ impl Subscriptions {
 
     pub fn audience(&self, is_sharded: bool) -> &Subscribers {
         if is_sharded { &self.shard_subscribers } else { &self.subscribers }
+    }
+
+    /// The notes with the subscriber counts that have changed in this turn.
+    #[inline]
+    pub fn announce_changes(&mut self) -> Vec<Announcement> {
+        let both = [&mut self.subscribers, &mut self.shard_subscribers];
+        if !both.iter().any(|it| it.has_changed_counts()) {
+            return Vec::new();
+        }
+        self.peers.announce(None, both.into_iter().flat_map(Subscribers::take_changed_counts))
+    }
+
+    /// The notes with all counts, for a peer that has none.
+    pub fn announce_all(&mut self, to: ServerId) -> Vec<Announcement> {
+        self.peers.restart(to);
+        let counts = self.subscribers.all_counts().chain(self.shard_subscribers.all_counts());
+        self.peers.announce(Some(to), counts)
     }
 
     pub fn monitors(&self) -> &Monitors {

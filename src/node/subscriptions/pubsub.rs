@@ -7,11 +7,12 @@
 //! If its node fails, it can therefore continue on another: see [`super::resumption`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 
 use bytes::Bytes;
 
 use super::Subscriptions;
+use super::patterns::Patterns;
+use super::peers::Count;
 use super::resumption::Cursors;
 use crate::config::NotifyFlags;
 use crate::kv::commands::data::swap;
@@ -39,9 +40,9 @@ type Audience = BTreeMap<ClientId, Position>;
 #[derive(Default, Debug)]
 pub struct Subscribers {
     channels: BTreeMap<Name, Audience>,
-    patterns: BTreeMap<Name, Audience>,
-    /// The number of patterns whose first wildcard is at each offset.
-    wildcards_at: BTreeMap<usize, usize>,
+    patterns: Patterns<Audience>,
+    /// The channels and patterns whose counts the other nodes have yet to be sent.
+    changed: BTreeSet<(Kind, Name)>,
     of_clients: BTreeMap<ClientId, ClientChannels>,
     bytes: usize,
     /// Where to resume, if the last turn ran out of budget.
@@ -70,7 +71,7 @@ struct ClientChannels {
 }
 
 /// Channels, or patterns of channels.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Kind {
     Channel,
     Pattern,
@@ -90,14 +91,6 @@ impl Kind {
             Kind::Pattern => b"punsubscribe",
         }
     }
-}
-
-/// The bytes that end a pattern's literal prefix.
-const WILDCARDS: [u8; 4] = *b"*?[\\";
-
-/// The offset of the first wildcard, or the pattern's length if it has none.
-fn wildcard_at(pattern: &[u8]) -> usize {
-    pattern.iter().position(|byte| WILDCARDS.contains(byte)).unwrap_or(pattern.len())
 }
 
 fn name_bytes(name: &[u8]) -> usize {
@@ -191,31 +184,52 @@ impl Subscribers {
     /// matching to `steps`.
     pub fn receivers(&self, channel: &[u8], steps: &mut usize) -> usize {
         let by_name = self.channels.get(channel).map_or(0, Audience::len);
-        let likely = self.likely_patterns(channel).into_iter();
+        let likely = self.patterns.likely(channel).into_iter();
         let matching = likely.filter(|(pattern, _)| glob::matches_counted(pattern, channel, steps));
         by_name + matching.map(|(_, listeners)| listeners.len()).sum::<usize>()
     }
 
-    /// The patterns whose literal prefix matches `channel`, in sorted order. A turn with a thousand
-    /// PUBLISH commands cannot compare each with thousands of patterns.
-    fn likely_patterns(&self, channel: &[u8]) -> Vec<(&[u8], &Audience)> {
-        let mut likely = Vec::new();
-        for at in self.wildcards_at.keys().take_while(|at| **at <= channel.len()) {
-            for wildcard in WILDCARDS {
-                let start = [&channel[..*at], &[wildcard]].concat();
-                let from = (Bound::Included(&start[..]), Bound::Unbounded);
-                let after = self.patterns.range::<[u8], _>(from);
-                let same = after.take_while(|(pattern, _)| pattern.starts_with(&start));
-                likely.extend(same.map(|(pattern, listeners)| (&**pattern, listeners)));
+    /// The number of subscribers of a channel or a pattern, for the other nodes.
+    fn count_of(&self, kind: Kind, name: &[u8]) -> Count {
+        match kind {
+            Kind::Channel => Count::of_channel(
+                self.is_sharded,
+                name,
+                self.channels.get(name).map_or(0, Audience::len),
+            ),
+            Kind::Pattern => {
+                Count::of_pattern(name, self.patterns.get(name).map_or(0, Audience::len))
             }
         }
-        if wildcard_at(channel) == channel.len()
-            && let Some((pattern, listeners)) = self.patterns.get_key_value(channel)
-        {
-            likely.push((pattern, listeners));
+    }
+
+    pub(super) fn all_counts(&self) -> impl Iterator<Item = Count> {
+        let channels = self.channels.keys().map(|name| self.count_of(Kind::Channel, name));
+        channels.chain(self.patterns.keys().map(|name| self.count_of(Kind::Pattern, name)))
+    }
+
+    #[inline]
+    pub(super) fn has_changed_counts(&self) -> bool {
+        !self.changed.is_empty()
+    }
+
+    /// The counts that have changed since the last call.
+    pub(super) fn take_changed_counts(&mut self) -> Vec<Count> {
+        let changed = std::mem::take(&mut self.changed);
+        changed.iter().map(|(kind, name)| self.count_of(*kind, name)).collect()
+    }
+
+    pub fn patterns(&self) -> impl Iterator<Item = &[u8]> {
+        self.patterns.keys().map(|pattern| &**pattern)
+    }
+
+    /// The subscribers of a channel or a pattern, which is added if it has none.
+    fn listeners(&mut self, kind: Kind, name: &[u8]) -> &mut Audience {
+        self.changed.insert((kind, name.into()));
+        match kind {
+            Kind::Channel => self.channels.entry(name.into()).or_default(),
+            Kind::Pattern => self.patterns.entry(name),
         }
-        likely.sort_unstable_by_key(|(pattern, _)| *pattern);
-        likely
     }
 
     /// Ends all subscriptions of a client.
@@ -233,22 +247,12 @@ impl Subscribers {
     }
 
     fn leave(&mut self, kind: Kind, client: ClientId, name: &[u8]) {
-        let all = match kind {
-            Kind::Channel => &mut self.channels,
-            Kind::Pattern => &mut self.patterns,
-        };
-        let listeners = all.get_mut(name).expect("each subscription is in both places");
-        listeners.remove(&client);
-        if listeners.is_empty() {
-            all.remove(name);
-            if kind == Kind::Pattern {
-                let at = wildcard_at(name);
-                let count = self.wildcards_at.get_mut(&at).expect("each pattern was counted");
-                *count -= 1;
-                if *count == 0 {
-                    self.wildcards_at.remove(&at);
-                }
-            }
+        let listeners = self.listeners(kind, name);
+        listeners.remove(&client).expect("each subscription is in both places");
+        match kind {
+            _ if !listeners.is_empty() => {}
+            Kind::Channel => _ = self.channels.remove(name),
+            Kind::Pattern => self.patterns.remove(name),
         }
         self.bytes -= name_bytes(name);
         if self.of_clients.is_empty() {
@@ -265,15 +269,10 @@ impl Subscribers {
         client: ClientId,
         mut start: impl FnMut(Kind, &[u8]) -> Result<Position, E>,
     ) -> Result<(), E> {
-        let Some(own) = self.of_clients.get(&client) else { return Ok(()) };
-        for (kind, names, all) in [
-            (Kind::Channel, &own.channels, &mut self.channels),
-            (Kind::Pattern, &own.patterns, &mut self.patterns),
-        ] {
-            for name in names {
-                let position = start(kind, name)?;
-                let listeners = all.get_mut(name).expect("each subscription is in both places");
-                listeners.insert(client, position);
+        for kind in [Kind::Channel, Kind::Pattern] {
+            for name in self.names(kind, client) {
+                let position = start(kind, &name)?;
+                self.listeners(kind, &name).insert(client, position);
                 let earliest = self.resuming.entry(client).or_insert(position);
                 *earliest = position.min(*earliest);
             }
@@ -295,16 +294,12 @@ impl Subscribers {
             return false;
         }
         let own = self.of_clients.entry(client).or_default();
-        let (own, all) = match kind {
-            Kind::Channel => (&mut own.channels, &mut self.channels),
-            Kind::Pattern => (&mut own.patterns, &mut self.patterns),
+        let own = match kind {
+            Kind::Channel => &mut own.channels,
+            Kind::Pattern => &mut own.patterns,
         };
         if own.insert(name.into()) {
-            let listeners = all.entry(name.into()).or_default();
-            if kind == Kind::Pattern && listeners.is_empty() {
-                *self.wildcards_at.entry(wildcard_at(name)).or_default() += 1;
-            }
-            listeners.insert(client, end);
+            self.listeners(kind, name).insert(client, end);
             self.bytes += name_bytes(name);
         }
         true
@@ -349,7 +344,7 @@ impl Subscribers {
         let Delivery { clients, effects, live, proxied } = delivery;
         let lacks_it =
             |client| after > *live || self.resuming.get(client).is_some_and(|at| *at < after);
-        let likely = self.likely_patterns(channel);
+        let likely = self.patterns.likely(channel);
         let mut steps = likely.len() * limits::PATTERN_COST_BYTES;
         let mut cost = 0;
         let by_name = self.channels.get(channel).map(|listeners| (None, listeners));
@@ -684,32 +679,6 @@ mod tests {
         let mut effects = Vec::new();
         subscribers.feed(cursors(&store), start, flags, &mut clients, &mut effects);
         assert!(matches!(effects[..], [Effect::Close { .. }]), "{effects:?}");
-    }
-
-    #[test]
-    fn likely_patterns_are_few_and_all_that_match_in_their_order() {
-        let mut subscribers = Subscribers::default();
-        let client = ClientId { slot: 0, generation: 1 };
-        let patterns = [
-            "", "*", "**", "?ews", "[mn]ews", "\\news", "n*", "ne?s", "news", "news*", "news.*",
-            "other*", "newt*", "news*s",
-        ];
-        for pattern in patterns {
-            let pattern = pattern.as_bytes();
-            assert!(subscribers.begin(Kind::Pattern, client, pattern, Position::default()));
-        }
-        for channel in ["", "n", "news", "news.a", "news*", "news*s", "other", "\\news", "x"] {
-            let channel = channel.as_bytes();
-            let is_match = |pattern: &&[u8]| glob::matches(pattern, channel);
-            let all = subscribers.patterns.keys().map(|pattern| &**pattern).filter(is_match);
-            let likely =
-                subscribers.likely_patterns(channel).into_iter().map(|(pattern, _)| pattern);
-            assert!(all.eq(likely.filter(is_match)), "{channel:?}");
-        }
-        let likely = subscribers.likely_patterns(b"other");
-        assert_eq!(likely.len(), 6, "five with a leading wildcard, and other*: {likely:?}");
-        subscribers.end_all(client);
-        assert!(subscribers.wildcards_at.is_empty());
     }
 
     /// Without a limit, 200 PUBLISH commands against 100,000 patterns block the loop for 1.9 s.

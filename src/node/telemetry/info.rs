@@ -85,16 +85,36 @@ fn section_body(metrics: &Metrics<'_>, section: &str) -> String {
             ("client_session_bytes", metrics.store.session_bytes.to_string()),
         ]),
         "memory" => {
-            let used = metrics.store.used_bytes;
+            let (used, host) = (metrics.store.used_bytes, metrics.process.host);
+            let peak = host.peak_resident_bytes.max(facts.resident_bytes);
+            // Free pages that were never touched are not resident, and the data always is.
+            let unused = host.unused_heap_bytes + metrics.store.reclaimable_bytes;
+            let needed = facts
+                .resident_bytes
+                .saturating_sub(unused)
+                .max(used)
+                .clamp(1, facts.resident_bytes.max(1));
             lines(&[
                 ("used_memory", facts.resident_bytes.to_string()),
                 ("used_memory_human", human(facts.resident_bytes)),
                 ("used_memory_rss", facts.resident_bytes.to_string()),
                 ("used_memory_rss_human", human(facts.resident_bytes)),
+                ("used_memory_peak", peak.to_string()),
+                ("used_memory_peak_human", human(peak)),
                 ("used_memory_dataset", used.to_string()),
+                ("total_system_memory", host.system_bytes.to_string()),
+                ("total_system_memory_human", human(host.system_bytes)),
                 ("maxmemory", metrics.store.limit_bytes.to_string()),
                 ("maxmemory_human", human(metrics.store.limit_bytes)),
                 ("maxmemory_policy", "noeviction".to_owned()),
+                (
+                    "mem_fragmentation_ratio",
+                    format!("{:.2}", facts.resident_bytes as f64 / needed as f64),
+                ),
+                (
+                    "mem_fragmentation_bytes",
+                    facts.resident_bytes.saturating_sub(needed).to_string(),
+                ),
             ])
         }
         "persistence" => persistence_section(metrics),
@@ -129,11 +149,15 @@ fn section_body(metrics: &Metrics<'_>, section: &str) -> String {
 fn stats_section(metrics: &Metrics<'_>) -> String {
     let facts = &metrics.process.facts;
     let ClientMetrics { channels, patterns, .. } = metrics.clients;
+    let [commands, input, output] = metrics.process.rates;
     lines(&[
         ("total_connections_received", facts.connections_accepted.to_string()),
         ("total_commands_processed", metrics.process.commands.to_string()),
+        ("instantaneous_ops_per_sec", format!("{commands:.0}")),
         ("total_net_input_bytes", facts.client_input_bytes.to_string()),
         ("total_net_output_bytes", facts.client_output_bytes.to_string()),
+        ("instantaneous_input_kbps", format!("{:.2}", input / 1024.0)),
+        ("instantaneous_output_kbps", format!("{:.2}", output / 1024.0)),
         ("log_lines_dropped", metrics.process.dropped_log_lines.to_string()),
         ("rejected_connections", facts.connections_refused.to_string()),
         ("expired_keys", metrics.store.expired.to_string()),

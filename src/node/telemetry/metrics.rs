@@ -36,6 +36,8 @@ pub struct ProcessMetrics<'a> {
     /// Client traffic counters start at the last CONFIG RESETSTAT.
     pub facts: Facts,
     pub commands: u64,
+    /// Commands, input bytes and output bytes per second, between the last two measurements.
+    pub rates: [f64; 3],
     pub misdirected: u64,
     pub dropped_log_lines: u64,
     pub latencies: &'a Latencies,
@@ -48,6 +50,11 @@ pub struct ProcessMetrics<'a> {
 #[derive(Debug, Default)]
 pub struct HostMetrics {
     pub disk_free_bytes: u64,
+    pub peak_resident_bytes: u64,
+    /// The machine's RAM.
+    pub system_bytes: u64,
+    /// Free memory that the allocator has not returned to the operating system.
+    pub unused_heap_bytes: u64,
     pub peers: BTreeMap<ServerId, PeerTraffic>,
     pub dropped_spans: u64,
     /// The earliest expiry of the certificate chain, in Unix seconds.
@@ -73,6 +80,8 @@ pub struct ClientMetrics {
 
 #[derive(Debug)]
 pub struct StoreMetrics {
+    /// Free memory between the records.
+    pub reclaimable_bytes: u64,
     pub keys: usize,
     pub expiring: usize,
     pub used_bytes: u64,

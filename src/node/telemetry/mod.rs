@@ -29,6 +29,9 @@ pub struct Telemetry {
     /// The driver's counters at the last CONFIG RESETSTAT.
     baseline: Facts,
     commands: u64,
+    /// When the last facts arrived, and the number of commands then.
+    observed: (Instant, u64),
+    rates: [f64; 3],
     misdirected: u64,
     dropped_log_lines: u64,
     slowlog: Slowlog,
@@ -48,6 +51,8 @@ impl Telemetry {
             facts: Facts::default(),
             baseline: Facts::default(),
             commands: 0,
+            observed: (now, 0),
+            rates: [0.0; 3],
             events: Default::default(),
             timings: Default::default(),
             tracer: tracer::Tracer::new(seed),
@@ -72,7 +77,15 @@ impl Telemetry {
     }
 
     /// Stores the driver's latest process statistics.
-    pub fn observe(&mut self, facts: Facts) {
+    pub fn observe(&mut self, now: Instant, facts: Facts) {
+        let (then, commands) = std::mem::replace(&mut self.observed, (now, self.commands));
+        let seconds = now.since(then).as_secs_f64().max(0.001);
+        self.rates = [
+            (commands, self.commands),
+            (self.facts.client_input_bytes, facts.client_input_bytes),
+            (self.facts.client_output_bytes, facts.client_output_bytes),
+        ]
+        .map(|(before, after)| after.saturating_sub(before) as f64 / seconds);
         let longest_turn = self.facts.longest_turn.max(facts.longest_turn);
         self.facts = Facts { longest_turn, ..facts };
     }
@@ -100,7 +113,7 @@ impl Telemetry {
 
     /// `CONFIG RESETSTAT`
     pub fn reset_stats(&mut self) {
-        self.commands = 0;
+        (self.commands, self.observed.1, self.rates) = (0, 0, [0.0; 3]);
         self.slowlog.latencies.reset();
         self.facts.longest_turn = Duration::ZERO;
         self.baseline = self.facts.clone();
@@ -121,6 +134,7 @@ impl Telemetry {
             uptime: now.since(self.started),
             facts,
             commands: self.commands,
+            rates: self.rates,
             misdirected: self.misdirected,
             dropped_log_lines: self.dropped_log_lines,
             latencies: &self.slowlog.latencies,

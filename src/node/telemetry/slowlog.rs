@@ -100,9 +100,9 @@ impl Slowlog {
         (command, args): (&Spec, Args<'_>),
         clients: &mut Clients,
     ) {
-        let client = clients.find(origin.client);
+        let client = clients.get(origin.client);
         let client =
-            client.map(|client| (client.info.address.to_string(), client.settings.name.clone()));
+            client.map(|it| (clients.show_address(it.info.address), it.settings.name.clone()));
         let (address, name) = client.unwrap_or_default();
         let id = self.next_id;
         self.next_id += 1;

@@ -1,8 +1,8 @@
 //! *script-state*: a script sees exactly the state to which its writes are applied.
 //!
-//! Nodes replay the outcome that the leader logged, so they agree with each other even if the leader
-//! ran the script on a wrong state. The reference store therefore runs each committed script again,
-//! with the configured limits, and must get the same reply and the same writes.
+//! Nodes replay the outcome that the leader logged, so they agree with each other even if the
+//! leader ran the script on a wrong state. The reference store therefore runs each committed script
+//! again, with the configured limits, and must get the same reply and the same writes.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use crate::limits;
 use crate::proto::batch::BatchCommand;
 use crate::proto::reply::Reply;
 
-/// The settings of every simulated node. Scripts are slow, so that a cheap one takes many turns. The
-/// limits differ from the defaults, so that a node that loses them is noticed.
+/// The settings of every simulated node. Scripts are slow, so that a cheap one takes many turns.
+/// The limits differ from the defaults, so that a node that loses them is noticed.
 pub(crate) const SETTINGS: ScriptSettings = ScriptSettings {
     limits: Limits {
         time: Duration::from_secs(10),
@@ -24,10 +24,11 @@ pub(crate) const SETTINGS: ScriptSettings = ScriptSettings {
         effects_bytes: limits::SCRIPT_EFFECTS_BYTES,
     },
     timer: Timer::Steps(Duration::from_micros(500)),
+    is_monitored: false,
 };
 
-/// Whether an error says that the leader or an operator stopped a script, which the log's state does
-/// not determine.
+/// Whether an error says that the leader or an operator stopped a script, which the log's state
+/// does not determine.
 pub(super) fn is_interruption(error: &str) -> bool {
     error.starts_with("OOM") || error.starts_with("MISCONF") || error.contains("Script killed")
 }

@@ -1,15 +1,17 @@
 //! Turns the commands of a source's replication stream into writes to the cluster.
 //!
 //! A source sends most commands as its client did, and they are passed on unchanged. A few newer
-//! commands and options that raftkv lacks are rewritten as older ones with exactly the same effect:
-//! for example, `HGETDEL key FIELDS 1 f` becomes `HDEL key f`.
+//! commands and options are rewritten as older ones with exactly the same effect, which a cluster
+//! accepts before it is upgraded too: for example, `HGETDEL key FIELDS 1 f` becomes `HDEL key f`.
 //!
 //! Each command is first checked against raftkv's command table, because one invalid command would
 //! make the cluster refuse its whole group. Such a command is skipped and reported as a problem.
 
 use raftkv::kv::command::{self, NEVER_LOGGED};
+use raftkv::kv::command_set::THIS;
 use raftkv::limits;
 use raftkv::proto::args::{Args, push_arg};
+use raftkv::proto::batch::BatchCommand;
 
 use super::server::{ByteStrings, Result, byte_strings};
 use super::writer::Writer;
@@ -28,9 +30,13 @@ pub fn apply(command: ByteStrings, database: &mut u64, writer: &mut Writer<'_>) 
         // cut-over.
         (b"ping" | b"replconf" | b"multi" | b"exec" | b"publish" | b"spublish", _) => return Ok(()),
         (b"hsetex", _) => set_fields(&command).unwrap_or_else(|| vec![command]),
-        (b"xadd" | b"xtrim", _) => vec![without_trim_limit(command)],
+        (b"xadd" | b"xtrim", _) => match without_trim_limit(command) {
+            // A source sends an ID of `*` only for a duplicate, which has added nothing.
+            (_, true) => return Ok(()),
+            (command, false) => vec![command],
+        },
         (b"hpexpireat", _) => vec![with_condition_first(command)],
-        (b"hgetdel", [_, key, word, _, fields @ ..]) if is(word, "fields") => {
+        (b"hgetdel", [_, key, _, _, fields @ ..]) => {
             vec![[&byte_strings(&[b"HDEL", key]), fields].concat()]
         }
         (b"restore-asking", [_, rest @ ..]) => vec![[&byte_strings(&[b"RESTORE"]), rest].concat()],
@@ -42,7 +48,7 @@ pub fn apply(command: ByteStrings, database: &mut u64, writer: &mut Writer<'_>) 
         writer.report.key_problem(own, b"*", "not copied: no such database");
         return Ok(());
     }
-    if let Some(problem) = commands.iter().find_map(|command| obstacle(command)) {
+    if let Some(problem) = commands.iter().find_map(|command| obstacle(command, writer)) {
         writer.report.command_problem(own, &commands[0], &format!("was not applied: {problem}"));
         return Ok(());
     }
@@ -54,7 +60,7 @@ pub fn apply(command: ByteStrings, database: &mut u64, writer: &mut Writer<'_>) 
 }
 
 /// The reason, if any, for which the cluster would refuse a whole group that contains this command.
-fn obstacle(command: &[Vec<u8>]) -> Option<String> {
+fn obstacle(command: &[Vec<u8>], writer: &mut Writer<'_>) -> Option<String> {
     let mut encoded = Vec::new();
     command.iter().for_each(|arg| push_arg(&mut encoded, arg));
     let is_too_large = encoded.len() > limits::COMMAND_BYTES - limits::KEY_BYTES
@@ -63,10 +69,16 @@ fn obstacle(command: &[Vec<u8>]) -> Option<String> {
     if is_too_large {
         return Some("it exceeds the size limits".into());
     }
-    match command::resolve(Args::new(command.len() as u32, &encoded)) {
-        Ok(found) => (found.code == NEVER_LOGGED).then(|| "it is not a data command".into()),
-        Err(error) => Some(error.message().into_owned()),
-    }
+    let args = Args::new(command.len() as u32, &encoded);
+    let code = match command::resolve(args) {
+        Ok(found) if found.code == NEVER_LOGGED => return Some("it is not a data command".into()),
+        Ok(found) => found.code,
+        Err(error) => return Some(error.message().into_owned()),
+    };
+    // A live import needs command set 4.
+    let needed = THIS.needed_in_log(BatchCommand { code, args })?.0;
+    (needed > 4 && writer.command_set() < needed)
+        .then(|| format!("it needs command set {needed}; upgrade every node of the cluster"))
 }
 
 fn is(arg: &[u8], word: &str) -> bool {
@@ -75,12 +87,14 @@ fn is(arg: &[u8], word: &str) -> bool {
 
 /// Removes `LIMIT` and `KEEPREF` from `XADD` or `XTRIM`. A source replicates an approximate trim as
 /// the exact trim that it performed, but leaves `LIMIT` in the command, where only its replicas
-/// accept it. `KEEPREF`, from Redis 8, only states the default.
-fn without_trim_limit(mut command: ByteStrings) -> ByteStrings {
+/// accept it. `KEEPREF`, from Redis 8, only states the default. Also returns whether the ID is `*`.
+fn without_trim_limit(mut command: ByteStrings) -> (ByteStrings, bool) {
     let mut at = 2;
     while let [option, rest @ ..] = command.get(at..).unwrap_or_default() {
         match (&option.to_ascii_lowercase()[..], rest) {
-            (b"nomkstream", _) => at += 1,
+            (b"nomkstream" | b"delref" | b"acked", _) => at += 1,
+            (b"idmpauto", _) => at += 2,
+            (b"idmp", _) => at += 3,
             (b"maxlen" | b"minid", [sign, ..]) if sign == b"=" => at += 3,
             (b"maxlen" | b"minid", _) => at += 2,
             (b"limit", [_, ..]) => drop(command.drain(at..at + 2)),
@@ -88,11 +102,12 @@ fn without_trim_limit(mut command: ByteStrings) -> ByteStrings {
             _ => break,
         }
     }
-    command
+    let is_automatic = command.get(at).is_some_and(|id| id == b"*");
+    (command, is_automatic)
 }
 
 /// Moves a condition such as `NX` from the end of `HPEXPIREAT` to its place before `FIELDS`. Redis
-/// 8 accepts both orders, and raftkv only the second.
+/// 8 accepts both orders, and command set 4 only the second.
 fn with_condition_first(mut command: ByteStrings) -> ByteStrings {
     if let [_, _, _, word, count, rest @ ..] = &command[..]
         && is(word, "fields")

@@ -69,6 +69,8 @@ pub struct Writer<'a> {
     is_ordered: bool,
     /// The size of the open group.
     bytes: usize,
+    /// The cluster's command set, when it was last read.
+    command_set: u32,
 }
 
 fn size(args: &[Vec<u8>]) -> usize {
@@ -95,7 +97,19 @@ impl<'a> Writer<'a> {
             others: BTreeMap::new(),
             is_ordered: false,
             bytes: 0,
+            command_set: 0,
         }
+    }
+
+    /// The cluster's command set. It counts as the newest if the user may not read it.
+    pub fn command_set(&mut self) -> u32 {
+        let newest = raftkv::kv::command_set::THIS.known.0;
+        if self.command_set < newest {
+            let info = self.cluster.info().unwrap_or_default();
+            let active = super::server::info_field(&info, "raft_command_set");
+            self.command_set = active.and_then(|it| it.parse().ok()).unwrap_or(newest);
+        }
+        self.command_set
     }
 
     /// Sets the database of the following commands.

@@ -1,5 +1,6 @@
 //! Unions, intersections and differences of sets and sorted sets.
 
+use std::cell::OnceCell;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,9 +10,11 @@ use Operation::{Difference, Intersection, Union};
 use super::{members, sorted_ranges, sorted_set};
 use crate::kv::dispatch::args::float;
 use crate::kv::dispatch::prelude::*;
-use crate::kv::state::collection::Kind;
 use crate::kv::state::collection::Kind::{Set, SortedSet};
+use crate::kv::state::collection::{Collection, Kind, Run};
+use crate::kv::state::order::Order;
 use crate::limits;
+use crate::proto::integer::parse_integer;
 use crate::types::CommandSet;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
@@ -81,8 +84,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .of(SortedSet)
         .targets(counted_keys::<1, false>)
         .marked(Trait::MovableKeys)
+        .newer_form(SET_5, aggregates_counts)
         .doc(
-            "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX] \
+            "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX|COUNT] \
              [WITHSCORES]",
             "Get the union of sorted sets",
             "An array.",
@@ -98,9 +102,10 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .targets(stored_sorted_sets)
     .expansion(|_| Expansion::Copy)
     .marked(Trait::MovableKeys)
+    .newer_form(SET_5, aggregates_counts)
     .doc(
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE \
-             SUM|MIN|MAX]",
+             SUM|MIN|MAX|COUNT]",
         "Store the union of sorted sets",
         "The number stored.",
     ),
@@ -112,8 +117,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .of(SortedSet)
     .targets(counted_keys::<1, false>)
     .marked(Trait::MovableKeys)
+    .newer_form(SET_5, aggregates_counts)
     .doc(
-        "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX] \
+        "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX|COUNT] \
              [WITHSCORES]",
         "Get the intersection of sorted sets",
         "An array.",
@@ -129,9 +135,10 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .targets(stored_sorted_sets)
     .expansion(|_| Expansion::Copy)
     .marked(Trait::MovableKeys)
+    .newer_form(SET_5, aggregates_counts)
     .doc(
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE \
-             SUM|MIN|MAX]",
+             SUM|MIN|MAX|COUNT]",
         "Store the intersection of sorted sets",
         "The number stored.",
     ),
@@ -179,6 +186,17 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     ),
 ];
 
+/// Whether the options include `AGGREGATE COUNT`. Keys with those names do not count.
+fn aggregates_counts(args: Args<'_>) -> bool {
+    let stores = args.get(0).is_some_and(|name| name.len() > "zunion".len());
+    let at = 1 + usize::from(stores);
+    let keys = args.get(at).and_then(parse_integer).unwrap_or(0).max(0) as usize;
+    let options = || args.iter().skip(at + 1).skip(keys);
+    options()
+        .zip(options().skip(1))
+        .any(|(name, value)| is(name, "aggregate") && is(value, "count"))
+}
+
 fn stored_sets<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
     for (at, key) in args.iter().enumerate().skip(1) {
         visit(Target::Key(key), if at == 1 { Access::Write } else { Access::Read });
@@ -190,12 +208,20 @@ fn stored_sorted_sets<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
     counted_keys::<2, false>(args, visit);
 }
 
+/// Whether the sets are so small that their union can have an order.
+fn is_small(sets: &[Open<'_>]) -> bool {
+    sets.iter().all(|set| set.count() == 0 || set.order != Order::None)
+        && sets.len() <= ORDERED_INPUTS
+}
+
 fn number(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
 
 /// From this many inputs on, merging them can beat looking each member up in all the others.
 const MERGED_INPUTS: usize = 4;
+/// Up to this many small sets are not merged, because a merge loses their order.
+const ORDERED_INPUTS: usize = 16;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Operation {
@@ -218,6 +244,30 @@ struct Progress {
     cursors: BTreeSet<(Vec<u8>, usize, usize)>,
     /// The ordered keys of a sorted result that is to be returned.
     sorted: BTreeSet<Vec<u8>>,
+    /// The last members of a stored set, which are not in it yet.
+    tail: Run,
+}
+
+/// Appends [`Progress::tail`] to the result.
+fn flush_tail(call: &mut Call<'_>, target: &mut Collection) {
+    let tail = std::mem::take(&mut call.job.state::<Progress>().tail);
+    if tail.count() > 0 {
+        target.insert_run(call.store_mut(), target.count(), tail);
+    }
+}
+
+/// Adds a member to a stored set. If it `is_last` in the order of keys, it can join a run.
+fn store_member(call: &mut Call<'_>, target: &mut Collection, key: &[u8], is_last: bool) {
+    let store = call.executor.store();
+    if is_last && target.order == Order::None && target.count() > 0 && store.command_set() >= SET_5
+    {
+        if call.job.state::<Progress>().tail.push(store, (key, b"")) {
+            flush_tail(call, target);
+        }
+    } else {
+        flush_tail(call, target);
+        target.put(call.store_mut(), key, b"");
+    }
 }
 
 /// One key of the command. A key can be given several times.
@@ -225,11 +275,14 @@ struct Source {
     /// An index into [`Plan::sets`].
     set: usize,
     weight: f64,
+    /// With `AGGREGATE COUNT`, every member has the score 1, as in a plain set.
+    ignores_scores: bool,
 }
 
 impl Source {
     fn weigh(&self, value: &[u8]) -> f64 {
-        self.weight * if value.is_empty() { 1.0 } else { sorted_set::decode(value) }
+        self.weight
+            * if value.is_empty() || self.ignores_scores { 1.0 } else { sorted_set::decode(value) }
     }
 }
 
@@ -237,6 +290,9 @@ struct Plan<'a> {
     operation: Operation,
     /// Each key is opened once, because that copies its root.
     sets: Vec<Open<'a>>,
+    /// For each of the sets that has an order, its ranks in that order. They are read in it, so
+    /// that the result has Redis's order.
+    listings: Vec<OnceCell<Option<Vec<u16>>>>,
     /// In the order in which their scores are aggregated.
     sources: Vec<Source>,
     aggregate: fn(f64, f64) -> f64,
@@ -284,10 +340,18 @@ impl<'a> Plan<'a> {
                     *place.insert(sets.len() - 1)
                 }
             };
-            sources.push(Source { set, weight: 1.0 });
+            sources.push(Source { set, weight: 1.0, ignores_scores: false });
         }
-        let mut plan =
-            Plan { operation, sets, sources, aggregate: SUM, with_scores: false, limit: 0 };
+        let listings = vec![OnceCell::new(); sets.len()];
+        let mut plan = Plan {
+            operation,
+            sets,
+            listings,
+            sources,
+            aggregate: SUM,
+            with_scores: false,
+            limit: 0,
+        };
         let is_difference = operation == Difference;
         let is_weighted = delivery != Counted && !is_difference;
         while let Some(option) = rest.split_off_first() {
@@ -299,8 +363,11 @@ impl<'a> Plan<'a> {
                     }
                 }
                 b"aggregate" if is_weighted => {
-                    plan.aggregate = match &operand(&mut rest)?.to_ascii_lowercase()[..] {
+                    let name = operand(&mut rest)?.to_ascii_lowercase();
+                    plan.sources.iter_mut().for_each(|it| it.ignores_scores = name == b"count");
+                    plan.aggregate = match &name[..] {
                         b"sum" => SUM,
+                        b"count" if call.store().command_set() >= SET_5 => SUM,
                         b"min" => f64::min,
                         b"max" => f64::max,
                         _ => return Err(SYNTAX),
@@ -314,7 +381,9 @@ impl<'a> Plan<'a> {
             }
         }
         let Plan { sets, sources, .. } = &mut plan;
-        if !is_difference {
+        // Redis unites plain sets in the order of the arguments, which a small result shows.
+        let keeps_order = kind == Set && operation == Union && is_small(sets);
+        if !is_difference && !keeps_order {
             sources.sort_by_key(|source| members::count(&sets[source.set]));
         }
         // Leave out the sources that cannot change the result.
@@ -338,6 +407,7 @@ impl<'a> Plan<'a> {
     fn merged(&self, call: &Call<'_>) -> Option<Vec<Vec<usize>>> {
         let total: usize = self.sources.iter().map(|source| self.count(source)).sum();
         let is_cheaper = self.sources.len() >= MERGED_INPUTS
+            && (total == 0 || !is_small(&self.sets))
             && match self.operation {
                 Intersection => false,
                 Difference => 4 * total < self.count(&self.sources[0]) * self.sources.len(),
@@ -381,9 +451,15 @@ impl<'a> Plan<'a> {
         Some((key, score))
     }
 
-    /// The member at `rank` of a source with its final score, unless it is not in the result or an
-    /// earlier source of a union has contributed it.
-    fn evaluate(&self, call: &Call<'_>, source: usize, rank: usize) -> Option<(Vec<u8>, f64)> {
+    fn listing(&self, call: &Call<'_>, source: usize) -> Option<&[u16]> {
+        let set = self.sources[source].set;
+        self.listings[set].get_or_init(|| self.sets[set].ordered_ranks(call.store())).as_deref()
+    }
+
+    /// The member at `position` of a source with its final score, unless it is not in the result or
+    /// an earlier source of a union has contributed it.
+    fn evaluate(&self, call: &Call<'_>, source: usize, position: usize) -> Option<(Vec<u8>, f64)> {
+        let rank = self.listing(call, source).map_or(position, |ranks| ranks[position].into());
         let (key, value) = self.sets[self.sources[source].set].at(call.store(), rank);
         let own = number(self.sources[source].weigh(value));
         let score_in = |other: &Source| {
@@ -425,9 +501,12 @@ fn combine(
         used.for_each(|set| plan.advance_cursor(call, set, 0));
     }
     let (mut target, inputs) = (call.create(args[0], kind), starts[starts.len() - 1]);
+    let is_numeric = |source: &Source| plan.sets[source.set].order == Order::Numeric;
+    let sorts_integers = operation == Union && plan.sources.iter().all(is_numeric);
     // The steps after the inputs output a sorted result.
     let count = call.steps(&mut target, 0..usize::MAX, |call, target, step| {
         if step >= inputs {
+            flush_tail(call, target);
             let next = call.job.state::<Progress>().sorted.pop_first();
             call.stop_if(next.is_none());
             next.inspect(|key| {
@@ -435,11 +514,12 @@ fn combine(
             });
             return Ok(call.job.out.check_size()?);
         }
-        let next = match &merged {
-            Some(positions) => plan.merge_next(call, positions),
+        let (next, is_last) = match &merged {
+            Some(positions) => (plan.merge_next(call, positions), true),
             None => {
                 let source = starts.partition_point(|start| *start <= step) - 1;
-                plan.evaluate(call, source, step - starts[source])
+                let is_last = source == 0 && plan.listing(call, source).is_none();
+                (plan.evaluate(call, source, step - starts[source]), is_last)
             }
         };
         if merged.is_some() && call.job.state::<Progress>().cursors.is_empty() {
@@ -452,7 +532,13 @@ fn combine(
         call.job.total += 1;
         match (kind, stores) {
             _ if counts => call.stop_if(call.job.total == plan.limit),
-            (Set, true) => _ = target.put(call.store_mut(), &key, b""),
+            (Set, true) => store_member(call, target, &key, is_last),
+            (Set, false) if sorts_integers => {
+                let value = parse_integer(member).expect("the set has only integers");
+                call.reserve(member.len())?;
+                let ordered = sorted_set::ordered_key(value.abs_diff(i64::MIN), member);
+                call.job.state::<Progress>().sorted.insert(ordered);
+            }
             (Set, false) => call.job.out.bulk(member),
             (_, true) => sorted_set::put(call.store_mut(), target, member, None, score),
             (_, false) => {

@@ -1,6 +1,7 @@
 //! What a blocking command waits for.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 pub use super::stream::layout::Id as StreamId;
 use super::stream::layout::{self, Group};
@@ -89,6 +90,8 @@ pub struct Wanted {
     pub group: Option<Vec<u8>>,
     /// For `XREAD`, the ID after which each stream is read.
     positions: BTreeMap<Vec<u8>, StreamId>,
+    /// Set if time alone can make it servable, so that it must make attempts at this interval.
+    pub poll_interval: Option<Duration>,
 }
 
 impl Wanted {
@@ -96,11 +99,16 @@ impl Wanted {
     pub fn of(spec: &Spec, args: Args<'_>) -> Wanted {
         let kind = spec.kind.expect("it belongs to a type");
         if kind != Kind::Stream {
-            return Wanted { kind, group: None, positions: BTreeMap::new() };
+            return Wanted { kind, group: None, positions: BTreeMap::new(), poll_interval: None };
         }
         let words: Vec<_> = args.iter().skip(1).collect();
         let request = Request::parse(&words, spec.is_write()).unwrap_or_default();
-        Wanted { kind, group: request.group().map(Vec::from), positions: request.positions() }
+        Wanted {
+            kind,
+            group: request.group().map(Vec::from),
+            positions: request.positions(),
+            poll_interval: request.poll_interval(),
+        }
     }
 
     /// The ID after which `XREAD` reads `key`. It is 0 for the other commands.
@@ -108,8 +116,8 @@ impl Wanted {
         self.positions.get(key).filter(|_| self.group.is_none()).copied().unwrap_or(0)
     }
 
-    /// How many clients with this need `key` could serve now. A missing group wakes all of them, with
-    /// an error.
+    /// How many clients with this need `key` could serve now. A missing group wakes all of them,
+    /// with an error.
     pub fn available(&self, store: &Store, key: &[u8]) -> usize {
         let tree = peek(store, key).filter(|tree| tree.kind == self.kind);
         let tree = tree.unwrap_or(Collection::new(self.kind));

@@ -5,6 +5,7 @@ use crate::kv::commands::data::expiry::Unit::{self, Milliseconds, Seconds};
 use crate::kv::dispatch::Handler;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Kind::Hash;
+use crate::proto::integer::parse_integer;
 use crate::types::ClusterTime;
 use Since::{Epoch, Now};
 
@@ -18,7 +19,9 @@ const fn declare(name: &'static str, arity: i32, handler: Handler, keys: Keys) -
 }
 
 const fn setter(name: &'static str, handler: Handler) -> Spec {
-    declare(name, -6, handler, Keys::CHANGES).with(&[Flags::DENYOOM])
+    declare(name, -6, handler, Keys::CHANGES)
+        .with(&[Flags::DENYOOM])
+        .newer_form(SET_5, ends_with_condition)
 }
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
@@ -77,7 +80,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
 
 /// The latest Unix time in milliseconds that Redis accepts for a field.
 const LATEST_MS: i64 = (1 << 46) - 1;
-const BAD_COUNT: &str = "ERR Number of fields must be a positive integer";
+const CONDITIONS: [&str; 4] = ["nx", "xx", "gt", "lt"];
+pub(super) const BAD_COUNT: &str = "ERR Number of fields must be a positive integer";
 
 const NO_FIELD: i64 = -2;
 const NO_TTL: i64 = -1;
@@ -87,13 +91,13 @@ const DELETED: i64 = 2;
 
 /// What a time counts from.
 #[derive(Clone, Copy, PartialEq)]
-enum Since {
+pub(super) enum Since {
     Now,
     Epoch,
 }
 
 /// Parses `FIELDS numfields field...`.
-fn fields<'a>(args: ArgSlice<'a>, bad_count: &'static str) -> Outcome<ArgSlice<'a>> {
+pub(super) fn fields<'a>(args: ArgSlice<'a>, bad_count: &'static str) -> Outcome<ArgSlice<'a>> {
     ensure(
         is(args[0], "fields"),
         "ERR Mandatory argument FIELDS is missing or not at the right position",
@@ -103,6 +107,29 @@ fn fields<'a>(args: ArgSlice<'a>, bad_count: &'static str) -> Outcome<ArgSlice<'
         "ERR The `numfields` parameter must match the number of arguments",
     )?;
     Ok(&args[2..])
+}
+
+/// Whether the condition of `HEXPIRE` follows the fields, which Redis 8 accepts.
+fn ends_with_condition(args: Args<'_>) -> bool {
+    let count = args.get(4).and_then(parse_integer);
+    args.get(3).is_some_and(|word| is(word, "fields"))
+        && count == Some(args.len() as i64 - 6)
+        && args.iter().last().is_some_and(|last| CONDITIONS.iter().any(|name| is(last, name)))
+}
+
+/// Parses the time at which fields expire.
+pub(super) fn deadline(
+    call: &Call<'_>,
+    time: &[u8],
+    unit: Unit,
+    since: Since,
+) -> Outcome<ClusterTime> {
+    let time = integer(time)?;
+    ensure(time >= 0, "ERR invalid expire time, must be >= 0")?;
+    let start = if since == Now { call.unix_ms() as i64 } else { 0 };
+    let unix_ms = time.saturating_mul(if unit == Seconds { 1000 } else { 1 }).saturating_add(start);
+    ensure(unix_ms <= LATEST_MS, CommandError::InvalidExpire(call.spec.name))?;
+    Ok(ClusterTime(call.store().cluster_time(unix_ms).max(0) as u64))
 }
 
 /// Outputs what `visit` returns for the key and the deadline of each field that exists.
@@ -125,17 +152,15 @@ fn each_field(
 }
 
 fn expire(call: &mut Call<'_>, args: Args<'_>, unit: Unit, since: Since) -> Outcome {
-    let args = &call.operands(args)?[..];
+    let is_reordered = call.store().command_set() >= SET_5 && ends_with_condition(args);
+    let mut args = call.operands(args)?;
+    if is_reordered {
+        args[2..].rotate_right(1);
+    }
     // As in Redis, a wrong type is reported before invalid arguments.
     let mut hash = call.open(args[0], Hash)?;
-    let time = integer(args[1])?;
-    ensure(time >= 0, "ERR invalid expire time, must be >= 0")?;
-    let start = if since == Now { call.unix_ms() as i64 } else { 0 };
-    let unix_ms = time.saturating_mul(if unit == Seconds { 1000 } else { 1 }).saturating_add(start);
-    ensure(unix_ms <= LATEST_MS, CommandError::InvalidExpire(call.spec.name))?;
-    let new = ClusterTime(call.store().cluster_time(unix_ms).max(0) as u64);
-
-    let condition = ["nx", "xx", "gt", "lt"].into_iter().find(|name| is(args[2], name));
+    let new = deadline(call, args[1], unit, since)?;
+    let condition = CONDITIONS.into_iter().find(|name| is(args[2], name));
     let names = fields(
         &args[2 + usize::from(condition.is_some())..],
         "ERR Parameter `numFields` should be greater than 0",

@@ -1,7 +1,7 @@
 //! Hashes. A field is an entry of the collection, under the entry key that `members::key` gives it.
 //!
-//! A declaration starts with the name and the arity, which is a minimum if negative. Its handler has
-//! the command's code in the log and the version of the command set that introduced it.
+//! A declaration starts with the name and the arity, which is a minimum if negative. Its handler
+//! has the command's code in the log and the version of the command set that introduced it.
 
 use super::{length, members};
 use crate::kv::commands::data::decimal::Decimal;
@@ -59,7 +59,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("hgetall", 2, Read(129, SET_3, |call, args| all(call, args, Part::Both)))
         .of(Hash)
         .keys(Keys::READS)
-        .doc("key", "Get all fields and values", "A map, not in insertion order."),
+        .doc("key", "Get all fields and values", "A map."),
     Spec::new("hkeys", 2, Read(130, SET_3, |call, args| all(call, args, Part::Fields)))
         .of(Hash)
         .keys(Keys::READS)

@@ -333,6 +333,8 @@ fn trim(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     call.remove_runs(&mut list, 0..length - kept.len(), |job| {
         if job.total < kept.start { (0, kept.start - job.total) } else { (kept.len(), usize::MAX) }
     })?;
+    // As in Redis, it counts as a change even if it removes nothing.
+    list.is_changed |= length > 0 && call.store().command_set() >= SET_5;
     call.save(&list, "ltrim");
     Ok(Reply::OK)
 }

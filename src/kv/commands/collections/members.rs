@@ -10,11 +10,14 @@ use crate::kv::dispatch::Output;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::glob;
 use crate::kv::state::collection::{Collection, Kind, Pair};
+pub use crate::kv::state::order::name;
+use crate::kv::state::order::{self, ELEMENT_BYTES};
+use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::integer::parse_integer;
 
-/// Collections up to this size are scanned in one call and listed in sorted order.
-const SMALL: usize = 128;
+/// A collection up to this size that has no [`Order`](order::Order) is listed sorted by name.
+const SMALL: usize = order::MEMBERS;
 
 /// The top bit stays clear, so that a sorted set's ordered keys come after all member keys.
 const HASH_BITS: u32 = 31;
@@ -23,11 +26,6 @@ const HASH_BITS: u32 = 31;
 pub fn key(name: &[u8]) -> Vec<u8> {
     let hash = xxhash_rust::xxh3::xxh3_64(name) as u32 >> (u32::BITS - HASH_BITS);
     [&hash.to_be_bytes(), name].concat()
-}
-
-/// The name in an entry key.
-pub fn name(key: &[u8]) -> &[u8] {
-    &key[size_of::<u32>()..]
 }
 
 /// The number of members, including a hash's expired fields. A sorted set has two entries for each.
@@ -77,13 +75,42 @@ pub fn remove(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
     Ok(Reply::count(removed))
 }
 
+/// The live members of a small collection, in the order in which they are listed.
+fn small_listing<'a>(store: &'a Store, tree: &'a Collection) -> Option<Vec<Pair<'a>>> {
+    let mut entries = tree.ordered_members(store).or_else(|| {
+        let members = (count(tree) <= SMALL).then(|| tree.iter(store, 0..count(tree), false))?;
+        let mut entries: Vec<_> = members.collect();
+        match tree.kind {
+            Kind::SortedSet => entries.sort_unstable_by_key(|(key, score)| (*score, name(key))),
+            _ => entries.sort_by_cached_key(|(key, _)| (parse_integer(name(key)), name(key))),
+        }
+        Some(entries)
+    })?;
+    entries.retain(|(key, _)| !tree.is_expired(store, key));
+    Some(entries)
+}
+
+/// The listing of a collection that Redis would store as one array, and so scan in one call.
+pub fn compact_listing<'a>(store: &'a Store, tree: &'a Collection) -> Option<Vec<Pair<'a>>> {
+    let is_short = |(key, value): &Pair<'_>| name(key).len().max(value.len()) <= ELEMENT_BYTES;
+    small_listing(store, tree).filter(|entries| entries.iter().all(is_short))
+}
+
 /// Outputs all names and values.
 pub fn list(
     call: &mut Call<'_>,
     tree: &Collection,
     visit: impl Fn(&mut Output, Pair<'_>),
 ) -> Outcome<()> {
-    if count(tree) > SMALL && tree.has_expired_fields(call.store()) {
+    let (store, out) = call.io();
+    if let Some(entries) = small_listing(store, tree) {
+        for (key, value) in entries {
+            visit(out, (name(key), value));
+            out.check_size()?;
+        }
+        return Ok(());
+    }
+    if tree.has_expired_fields(store) {
         let each = call.each(0..count(tree), |call, rank| {
             let (store, out) = call.io();
             let (key, value) = tree.at(store, rank);
@@ -94,23 +121,14 @@ pub fn list(
         });
         return each.map(drop);
     }
-    if count(tree) > SMALL {
-        return call.emit(tree, 0..count(tree), false, |job, _, (key, value)| {
-            visit(&mut job.out, (name(key), value))
-        });
-    }
-    let (store, out) = call.io();
-    let mut entries: Vec<_> = tree
-        .iter(store, 0..count(tree), false)
-        .filter(|(key, _)| !tree.is_expired(store, key))
-        .map(|(key, value)| (parse_integer(name(key)), name(key), value))
-        .collect();
-    entries.sort_unstable();
-    for (_, name, value) in entries {
-        visit(out, (name, value));
-        out.check_size()?;
-    }
-    Ok(())
+    call.emit(tree, 0..count(tree), false, |job, _, (key, value)| {
+        visit(&mut job.out, (name(key), value))
+    })
+}
+
+/// Whether a scan has the option `NOSCORES`. Every other option has one operand.
+pub fn omits_scores(args: Args<'_>) -> bool {
+    args.iter().skip(3).step_by(2).any(|option| is(option, "noscores"))
 }
 
 /// `HSCAN`, `SSCAN` and `ZSCAN`. A page never ends between two members with the same hash.
@@ -126,28 +144,41 @@ pub fn scan(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
             b"match" => pattern = operand(&mut rest)?,
             b"count" => limit = integer(operand(&mut rest)?)?,
             b"novalues" if kind == Kind::Hash => with_values = false,
+            b"noscores" if kind == Kind::SortedSet && call.store().command_set() >= SET_5 => {
+                with_values = false
+            }
             _ => return Err(SYNTAX),
         }
         ensure(limit > 0, SYNTAX)?;
     }
     glob::check([pattern].into_iter())?;
-    let limit = if count(&tree) <= SMALL { SMALL } else { limits::SCAN_KEYS.min(limit as usize) };
     let (store, out) = call.io();
-    let start = tree.seek(store, &(cursor.min(1 << HASH_BITS) as u32).to_be_bytes()).0;
+    // A session keeps the reply of a logged scan, so it may change only with the command set.
+    let is_like_redis = store.command_set() >= SET_5;
+    let is_one_page = !is_like_redis && count(&tree) <= SMALL;
+    let limit = if is_one_page { SMALL } else { limits::SCAN_KEYS.min(limit as usize) };
     let (mut next, mut previous, mut steps) = (0, 0, 0);
-    for (seen, (key, found)) in tree.iter(store, start..count(&tree), false).enumerate() {
-        let hash = byteorder::BigEndian::read_u32(key);
-        if std::mem::replace(&mut previous, hash) != hash
-            && (seen >= limit || out.is_full() || steps > limits::MATCH_STEPS)
-        {
-            next = hash;
-            break;
-        }
-        if glob::matches_counted(pattern, name(key), &mut steps) && !tree.is_expired(store, key) {
+    let visit = |out: &mut Output, steps: &mut usize, (key, found): Pair<'_>| {
+        if glob::matches_counted(pattern, name(key), steps) && !tree.is_expired(store, key) {
             out.bulk(name(key));
             if with_values {
                 out.push(&value(&Output::default(), kind, Some(found)));
             }
+        }
+    };
+    if let Some(entries) = is_like_redis.then(|| compact_listing(store, &tree)).flatten() {
+        entries.into_iter().for_each(|entry| visit(out, &mut steps, entry));
+    } else {
+        let start = tree.seek(store, &(cursor.min(1 << HASH_BITS) as u32).to_be_bytes()).0;
+        for (seen, entry) in tree.iter(store, start..count(&tree), false).enumerate() {
+            let hash = byteorder::BigEndian::read_u32(entry.0);
+            if std::mem::replace(&mut previous, hash) != hash
+                && (seen >= limit || out.is_full() || steps > limits::MATCH_STEPS)
+            {
+                next = hash;
+                break;
+            }
+            visit(out, &mut steps, entry);
         }
     }
     store.work().add(steps);
@@ -161,6 +192,13 @@ struct Picking {
     live: Vec<usize>,
     /// A Fisher-Yates shuffle that stores only the positions it has changed.
     swaps: BTreeMap<usize, usize>,
+}
+
+fn push_pick(out: &mut Output, kind: Kind, (key, found): Pair<'_>, with_value: bool) {
+    match with_value {
+        true => out.pair(name(key), &value(out, kind, Some(found)), out.is_resp3),
+        false => out.bulk(name(key)),
+    }
 }
 
 /// `key [count [WITH...]]`. A negative count allows repetitions.
@@ -179,6 +217,19 @@ pub fn random(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
     let expired = tree.expired_fields(call.store());
     let (size, listed) = (count(&tree) - expired, if expired > 0 { count(&tree) } else { 0 });
     let picks = if wanted < 0 && size > 0 { -wanted as usize } else { size.min(wanted as usize) };
+    let (store, out) = call.io();
+    if store.command_set() >= SET_5
+        && args.len() > 1
+        && wanted >= size as i64
+        && let Some(mut entries) = compact_listing(store, &tree)
+    {
+        // Redis returns a whole sorted set from the highest score.
+        if kind == Kind::SortedSet {
+            entries.reverse();
+        }
+        entries.into_iter().for_each(|entry| push_pick(out, kind, entry, args.len() == 3));
+        return Ok(out.array());
+    }
     call.steps(&mut tree, 0..listed + picks, |call, tree, step| {
         let Some(step) = step.checked_sub(listed) else {
             if !tree.is_expired(call.store(), tree.at(call.store(), step).0) {
@@ -198,12 +249,7 @@ pub fn random(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
         };
         let rank = if expired > 0 { call.job.state::<Picking>().live[position] } else { position };
         let (store, out) = call.io();
-        let (key, found) = tree.at(store, rank);
-        if args.len() == 3 {
-            out.pair(name(key), &value(out, kind, Some(found)), out.is_resp3)
-        } else {
-            out.bulk(name(key))
-        }
+        push_pick(out, kind, tree.at(store, rank), args.len() == 3);
         Ok(out.check_size()?)
     })?;
     Ok(if args.len() == 1 { call.job.out.single() } else { call.job.out.array() })

@@ -3,6 +3,7 @@
 pub(in crate::kv) mod algebra;
 pub(crate) mod blocking;
 pub(in crate::kv) mod dump;
+pub(in crate::kv) mod field_access;
 pub(in crate::kv) mod field_expiry;
 pub(in crate::kv) mod geo;
 pub(in crate::kv) mod hash;
@@ -18,6 +19,7 @@ mod syntax;
 use crate::kv::dispatch::format_double;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::{Collection, Kind};
+use crate::kv::state::order::Order;
 use crate::kv::state::store::Store;
 
 const PREVIEW_ROWS: usize = 100;
@@ -53,10 +55,17 @@ pub(in crate::kv) fn type_name(store: &Store, key: &[u8]) -> &'static str {
 /// The closest Redis encoding.
 pub(in crate::kv) fn encoding(store: &Store, key: &[u8]) -> Option<&'static str> {
     let tree = peek(store, key)?;
+    let is_compact = match tree.kind {
+        _ if store.command_set() < SET_5 => elements(store, &tree).len() <= 128,
+        Kind::List | Kind::Stream => tree.count() <= 128,
+        Kind::Hash | Kind::Set => tree.order != Order::None,
+        Kind::SortedSet => members::compact_listing(store, &tree).is_some(),
+    };
     Some(match tree.kind {
         Kind::Stream => "stream",
-        Kind::Hash if tree.expiring.fields > 0 && tree.stored_fields() <= 128 => "listpackex",
-        _ if elements(store, &tree).len() <= 128 => "listpack",
+        Kind::Set if tree.order == Order::Numeric => "intset",
+        Kind::Hash if is_compact && tree.expiring.fields > 0 => "listpackex",
+        _ if is_compact => "listpack",
         Kind::List => "quicklist",
         Kind::SortedSet => "skiplist",
         Kind::Hash | Kind::Set => "hashtable",

@@ -92,6 +92,13 @@ fn pop(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let args = &call.operands(args)?[..];
     let (count, mut set) = (pop_count(&args[1..])?, call.open(args[0], Set)?);
     let steps = 0..count.unwrap_or(1).min(set.count());
+    let takes_all = steps.end == set.count() && !call.job.is_resumed;
+    let (store, out) = call.io();
+    if let Some(members) = takes_all.then(|| set.ordered_members(store)).flatten() {
+        members.into_iter().for_each(|(key, _)| out.bulk(members::name(key)));
+        set.remove_all_at(call.store_mut(), 0, steps.end);
+    }
+    let steps = 0..steps.end.min(set.count());
     call.steps(&mut set, steps, |call, set, _| {
         let rank = call.random_below(set.count());
         let (store, out) = call.io();

@@ -3,6 +3,7 @@
 use std::ops::{Range, RangeInclusive};
 
 use crate::config::NotifyFlags;
+use crate::kv::dispatch::WRONG_TYPE;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::Store;
 use crate::limits;
@@ -173,10 +174,12 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     call.require_store()?;
     let (store, out) = call.io();
     store.work().add(operations.len() * limits::PASSED_WORK + span.len());
-    let stored = string_at(store, args[0])?.unwrap_or_default();
+    ensure(store.root(args[0]).is_none(), WRONG_TYPE)?;
+    let stored = store.get_part(args[0]).map_or(&b""[..], |item| item.value);
     let before = &stored[span.start.min(stored.len())..span.end.min(stored.len())];
     let mut edited = before.to_vec();
     edited.resize(span.len(), 0);
+    let mut has_changed = false;
     for (field, action) in operations {
         let old = field.read(|at| match span.contains(&at) {
             true => edited[at - span.start],
@@ -199,11 +202,13 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             Overflow::Fail => Some(wanted).filter(|wanted| values.contains(wanted)),
         };
         out.push(&new.map_or(Reply::Nil, |new| {
+            has_changed |= new != old;
             field.write(&mut edited[bytes.start - span.start..bytes.end - span.start], new);
             Reply::Integer(if let Action::Set(..) = action { old } else { new } as i64)
         }));
     }
-    if edited != before {
+    // As in Redis, a change counts even if a later operation undoes it.
+    if edited != before || has_changed && store.command_set() >= SET_5 {
         call.store_mut().patch(args[0], span.start, &edited);
     }
     Ok(call.job.out.array())

@@ -76,8 +76,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .accepts_any_type(|_| true)
         .marked(Trait::ParsesFirst)
         .expansion(|_| Expansion::Copy)
+        .newer_form(SET_5, |args| args.get(1).is_some_and(compares_sources))
         .doc(
-            "AND|OR|XOR|NOT destination key [key ...]",
+            "AND|OR|XOR|NOT|DIFF|DIFF1|ANDOR|ONE destination key [key ...]",
             "Store the bitwise combination of strings",
             "The length of the result, which is that of the longest source.",
         )
@@ -114,16 +115,18 @@ fn setbit(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let (offset, is_set) = parse_setbit(args)?;
     let key = args.get(1).unwrap_or_default();
     let (byte, mask) = place(offset);
-    let value = store.get(key).map_or(&b""[..], |item| item.value);
+    let value = store.get_part(key).map_or(&b""[..], |item| item.value);
     let before = value.get(byte).copied().unwrap_or(0);
     let after = if is_set { before | mask } else { before & !mask };
-    store.patch(key, byte, &[after]);
+    if value.get(byte) != Some(&after) || store.command_set() < SET_5 {
+        store.patch(key, byte, &[after]);
+    }
     Ok(Reply::Integer(i64::from(before & mask != 0)))
 }
 
 fn getbit(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let (byte, mask) = place(bit_offset(args)?);
-    let item = call.store().get(args.get(1).unwrap_or_default());
+    let item = call.store().get_part(args.get(1).unwrap_or_default());
     let is_set = item.and_then(|item| item.value.get(byte)).is_some_and(|byte| byte & mask != 0);
     Ok(Reply::Integer(i64::from(is_set)))
 }
@@ -222,6 +225,20 @@ fn bitpos(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     Ok(found.or(after_value).map_or(Reply::Integer(-1), Reply::count))
 }
 
+/// Whether an operation of `BITOP` is one of those that need two intermediate results.
+fn compares_sources(name: &[u8]) -> bool {
+    ["diff", "diff1", "andor", "one"].iter().any(|known| is(name, known))
+}
+
+/// The intermediate results of `BITOP`.
+#[derive(Default)]
+struct Bits {
+    result: Vec<u8>,
+    /// For `ONE`, the bits that several sources have. For the others that compare sources, the
+    /// bits of the sources after the first.
+    others: Vec<u8>,
+}
+
 /// A shorter source counts as padded with zeros.
 fn bitop(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     fn combine(result: &mut [u8], source: &[u8], operator: impl Fn(u8, u8) -> u8) {
@@ -231,7 +248,14 @@ fn bitop(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     }
     let args = &call.operands(args)?[..];
     let (name, destination, sources) = (args[0].to_ascii_lowercase(), args[1], &args[2..]);
-    ensure(matches!(&name[..], b"and" | b"or" | b"xor" | b"not"), SYNTAX)?;
+    let compares = compares_sources(&name) && call.store().command_set() >= SET_5;
+    ensure(compares || matches!(&name[..], b"and" | b"or" | b"xor" | b"not"), SYNTAX)?;
+    if compares && name != b"one" && sources.len() < 2 {
+        let name = name.escape_ascii().to_string().to_uppercase();
+        return Err(
+            format!("ERR BITOP {name} must be called with at least two source keys.").into()
+        );
+    }
     let is_unary = name == b"not";
     ensure(
         !is_unary || sources.len() == 1,
@@ -242,19 +266,34 @@ fn bitop(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         let source = string_at(store, sources[at])?.unwrap_or_default();
         // After an AND, the result is zero beyond the previous source's length.
         let live = std::mem::replace(&mut call.job.total, source.len()).max(source.len());
-        let result = call.job.state::<Vec<u8>>();
+        let Bits { result, others } = call.job.state();
         result.resize(result.len().max(source.len()), 0);
+        others.resize(if compares { result.len() } else { 0 }, 0);
         store.work().add(live);
         let own = &mut result[..source.len()];
         match &name[..] {
             b"not" => combine(own, source, |_, other| !other),
             b"and" if at > 0 => combine(&mut result[..live], source, |own, other| own & other),
             b"xor" => combine(own, source, |own, other| own ^ other),
+            b"one" => {
+                for ((seen, repeated), bits) in own.iter_mut().zip(others).zip(source) {
+                    (*seen, *repeated) = (*seen | bits, *repeated | *seen & bits);
+                }
+            }
+            _ if compares && at > 0 => {
+                combine(&mut others[..source.len()], source, |own, other| own | other)
+            }
             _ => combine(own, source, |own, other| own | other),
         }
         Ok(())
     })?;
-    let result: Vec<u8> = std::mem::take(call.job.state());
+    let Bits { mut result, others } = std::mem::take(call.job.state());
+    match &name[..] {
+        b"diff" | b"one" => combine(&mut result, &others, |own, other| own & !other),
+        b"diff1" => combine(&mut result, &others, |own, other| !own & other),
+        b"andor" => combine(&mut result, &others, |own, other| own & other),
+        _ => {}
+    }
     if result.is_empty() {
         call.store_mut().delete(destination);
     } else {

@@ -7,6 +7,9 @@ use crate::config::NotifyFlags;
 use crate::kv::dispatch::prelude::*;
 use crate::proto::integer::{parse_integer, push_integer};
 
+/// The code of INCRBYFLOAT in the log.
+pub(super) const INCRBYFLOAT: u16 = 58;
+
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("incr", 2, Write(9, SET_1, |call, args| add(call, args, 1)))
         .group(Group::String)
@@ -56,7 +59,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "The new value.",
         )
         .errors("`ERR value is not an integer or out of range`, `ERR decrement would overflow`"),
-    Spec::new("incrbyfloat", 3, Write(58, SET_1, incrbyfloat))
+    Spec::new("incrbyfloat", 3, Write(INCRBYFLOAT, SET_1, incrbyfloat))
         .check(|args| addend(args).map(drop))
         .group(Group::String)
         .with(&[Flags::DENYOOM, Flags::FAST])

@@ -275,7 +275,7 @@ fn expire_at(call: &mut Call<'_>, args: Args<'_>, unit: Unit, command: &'static 
 fn expire(call: &mut Call<'_>, args: Args<'_>, when: i64, conditions: Conditions) -> Outcome {
     let store = call.store_mut();
     let key = args.get(1).unwrap_or_default();
-    let Some(item) = store.get(key) else {
+    let Some(item) = store.get_part(key) else {
         return Ok(Reply::Integer(0));
     };
     if !conditions.hold(item.deadline, when) {
@@ -289,7 +289,7 @@ fn expire(call: &mut Call<'_>, args: Args<'_>, when: i64, conditions: Conditions
 
 fn time_to_live(call: &mut Call<'_>, args: Args<'_>, shown: fn(u64) -> u64) -> Outcome {
     let key = args.get(1).unwrap_or_default();
-    let Some(item) = call.store().get(key) else {
+    let Some(item) = call.store().get_part(key) else {
         return Ok(Reply::Integer(-2));
     };
     let Some(deadline) = item.deadline else {
@@ -300,7 +300,7 @@ fn time_to_live(call: &mut Call<'_>, args: Args<'_>, shown: fn(u64) -> u64) -> O
 }
 
 fn expire_time(call: &mut Call<'_>, args: Args<'_>, shown: fn(u64) -> u64) -> Outcome {
-    let item = call.store().get(args.get(1).unwrap_or_default());
+    let item = call.store().get_part(args.get(1).unwrap_or_default());
     Ok(Reply::Integer(match item.map(|item| item.deadline) {
         None => -2,
         Some(None) => -1,
@@ -313,7 +313,7 @@ fn expire_time(call: &mut Call<'_>, args: Args<'_>, shown: fn(u64) -> u64) -> Ou
 fn persist(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let store = call.store_mut();
     let key = args.get(1).ok_or(CommandError::WrongArity("persist"))?;
-    let expires = store.get(key).is_some_and(|item| item.deadline.is_some());
+    let expires = store.get_part(key).is_some_and(|item| item.deadline.is_some());
     let done = expires && store.set_deadline(key, None);
     Ok(Reply::Integer(i64::from(done)))
 }

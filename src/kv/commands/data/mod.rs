@@ -2,6 +2,7 @@
 
 pub(crate) mod bitfield;
 pub mod bits;
+pub mod bounded_counter;
 mod chunked;
 pub mod compare;
 pub(crate) mod conditional;

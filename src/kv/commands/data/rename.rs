@@ -4,7 +4,7 @@
 
 use crate::config::NotifyFlags;
 use crate::kv::dispatch::prelude::*;
-use crate::kv::state::collection::{GENERIC_EVENT, Kind, Run};
+use crate::kv::state::collection::{Collection, GENERIC_EVENT, Kind};
 use crate::kv::state::scope::Scope;
 use crate::kv::state::store::Store;
 use crate::limits;
@@ -212,6 +212,31 @@ fn move_key(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     Ok(Reply::Integer(1))
 }
 
+/// Copies a collection page by page. Before command set 5 it is built entry by entry instead,
+/// because the layout of pages is replicated state.
+fn copy_collection(call: &mut Call<'_>, source: &Collection) -> Outcome<Open<'static>> {
+    let mut copy = call.create(b"", source.kind);
+    if call.store().command_set() < SET_5 {
+        call.steps(&mut copy, 0..source.count(), |call, copy, rank| {
+            let (key, value) = source.at(call.store(), rank);
+            let (key, value) = (key.to_vec(), value.to_vec());
+            copy.insert_at(call.store_mut(), rank, (&key, &value));
+            Ok(())
+        })?;
+        copy.expiring = source.expiring;
+        return Ok(copy);
+    }
+    if !call.job.is_resumed {
+        *copy = source.clone();
+    }
+    call.steps(&mut copy, 0..usize::MAX, |call, copy, _| {
+        let is_done = source.copy_page(call.executor.store_mut(), copy, call.job.state());
+        call.stop_if(is_done);
+        Ok(())
+    })?;
+    Ok(copy)
+}
+
 /// `COPY` from command set 3 on, with databases and collections.
 fn copy_any(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let args = &call.operands(args)?[..];
@@ -232,16 +257,8 @@ fn copy_any(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     lease.map_or(Ok(()), |lease| store.within(scope, || store.may_attach(to, lease)))?;
     let mut root = None;
     if let Some(kind) = store.root(from).map(Kind::of_root) {
-        let (source, mut target) = (call.open(from, kind)?, call.create(to, kind));
-        call.steps(&mut target, 0..source.count(), |call, target, rank| {
-            let entries = source.iter(call.store(), rank..source.count(), false);
-            let run = Run::of(call.store(), entries, false);
-            call.job.left.start += run.count() - 1;
-            target.insert_run(call.store_mut(), rank, run);
-            Ok(())
-        })?;
-        target.expiring = source.expiring;
-        root = Some(target.encode());
+        let source = call.open(from, kind)?;
+        root = Some(copy_collection(call, &source)?.encode());
     }
     let store = call.store_mut();
     let outer = store.enter(scope);

@@ -77,11 +77,13 @@ fn parse_range(args: Args<'_>) -> Result<(i64, i64), CommandError> {
 
 fn getrange(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let (start, end) = parse_range(args)?;
-    let value = call.store().get(args.get(1).unwrap_or_default()).map_or(&b""[..], |i| i.value);
-    Ok(match clamp(start, end, value.len()) {
-        Some(range) => Reply::bulk(&value[range]),
-        None => Reply::bulk(b""),
-    })
+    let store = call.store();
+    let value = store.get_part(args.get(1).unwrap_or_default()).map_or(&b""[..], |it| it.value);
+    let part = clamp(start, end, value.len()).map_or(&b""[..], |range| &value[range]);
+    if store.command_set() > SET_1 {
+        store.work().add(part.len());
+    }
+    Ok(Reply::bulk(part))
 }
 
 /// Parses the offset and data of SETRANGE. Rejects a write that would end past the maximum value
@@ -99,7 +101,7 @@ fn setrange(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let store = call.store_mut();
     let (offset, patch) = parse_patch(args)?;
     let key = args.get(1).unwrap_or_default();
-    let length = store.get(key).map_or(0, |item| item.value.len());
+    let length = store.get_part(key).map_or(0, |item| item.value.len());
     if patch.is_empty() {
         return Ok(Reply::count(length));
     }

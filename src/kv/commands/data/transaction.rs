@@ -72,7 +72,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "`ERR WATCH inside MULTI is not allowed`, `ERR a client can watch at most 65536 keys`",
         )
         .differs(
-            "Keys are watched by revision: setting a key to its current value counts as a change.",
+            "On a node that lags behind the leader, EXEC can abort because of a change from just \
+             before WATCH. See [the other differences](COMPATIBILITY.md#watch).",
         ),
     Spec::new("unwatch", 1, Node)
         .group(Group::Transactions)
@@ -128,7 +129,7 @@ fn check_watched<'a>(store: &Store, args: Args<'a>) -> Option<(bool, Args<'a>)> 
             }
             Watched::Changed => Revision(u64::MAX),
         };
-        holds &= store.revision_of_stored(key) == revision && !store.has_expired_fields(key);
+        holds &= store.watched_revision(key) == revision && !store.has_expired_fields(key);
         holds &= !is_on(Mutation::ExecDiscardsAtWill) || !revision.0.is_multiple_of(3);
     })?;
     missing.sort_unstable();

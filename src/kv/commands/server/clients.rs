@@ -1,6 +1,7 @@
 //! Declarations and parsers for CLIENT LIST, KILL, PAUSE, REPLY, UNBLOCK and related subcommands.
 //!
-//! They follow Redis 7, affect only the receiving node's clients and never enter the log.
+//! They follow Redis 7 and never enter the log. LIST, KILL and UNBLOCK can also reach the clients
+//! of other nodes.
 
 use std::collections::BTreeSet;
 
@@ -9,13 +10,14 @@ use crate::kv::dispatch::prelude::*;
 use crate::limits;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::escape_echo;
+use crate::types::ServerId;
 
 pub(in crate::kv) const LIST: Spec = Spec::new("client|list", -2, Node)
     .check(|args| list(args).map(drop))
     .group(Group::Connection)
     .with(&[Flags::LOCAL, Flags::ADMIN])
     .doc(
-        "[TYPE normal | master | replica | pubsub] [ID client-id ...]",
+        "[TYPE normal | master | replica | pubsub] [ID client-id ...] [NODE id | SELF | ALL]",
         "Get the list of client connections",
         "A line for each connection.",
     )
@@ -23,7 +25,7 @@ pub(in crate::kv) const LIST: Spec = Spec::new("client|list", -2, Node)
     .since("2.4.0")
     .tips(&["nondeterministic_output"])
     .errors("`ERR Unknown client type '...'`, `ERR Invalid client ID`")
-    .differs("Lists this node's clients, with only the fields that apply to raftkv.");
+    .differs("Covers this node or [all nodes](COMPATIBILITY.md#clients-of-other-nodes). The fields about buffers are 0.");
 
 pub(in crate::kv) const KILL: Spec = Spec::new("client|kill", -3, Node)
     .check(|args| kill(args).map(drop))
@@ -31,7 +33,7 @@ pub(in crate::kv) const KILL: Spec = Spec::new("client|kill", -3, Node)
     .with(&[Flags::LOCAL, Flags::ADMIN])
     .doc(
         "ip:port | [ID client-id] [TYPE type] [USER username] [ADDR ip:port] [LADDR ip:port] \
-         [SKIPME yes | no] [MAXAGE seconds]",
+         [SKIPME yes | no] [MAXAGE seconds] [NODE id | SELF | ALL]",
         "Kill the connection of a client",
         "`OK` for the address form, otherwise the number of connections closed.",
     )
@@ -40,7 +42,7 @@ pub(in crate::kv) const KILL: Spec = Spec::new("client|kill", -3, Node)
     .errors(
         "`ERR No such client`, `ERR No such user '...'`, `ERR client-id should be greater than 0`",
     )
-    .differs("Affects only this node's clients. A write already sent may still be applied.");
+    .differs("Covers the same nodes as CLIENT LIST. A write already sent may still be applied.");
 
 pub(in crate::kv) const PAUSE: Spec = Spec::new("client|pause", -3, Node)
     .marked(Trait::DelaysLater)
@@ -92,7 +94,7 @@ pub(in crate::kv) const UNBLOCK: Spec = Spec::new("client|unblock", -3, Node)
     .complexity("O(log N) where N is the number of client connections")
     .since("5.0.0")
     .errors("`ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR`")
-    .differs("Affects only this node's clients.");
+    .differs("Covers the same nodes as CLIENT LIST.");
 
 pub(in crate::kv) const NO_EVICT: Spec = Spec::new("client|no-evict", 3, Local(do_nothing))
     .check(check_switch)
@@ -190,6 +192,30 @@ fn kind(word: &[u8]) -> Result<ClientKind, CommandError> {
     }
 }
 
+/// The nodes whose clients a command covers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Nodes {
+    Own,
+    All,
+    One(ServerId),
+}
+
+/// Splits the final filter `NODE` from CLIENT LIST or KILL.
+pub(crate) fn split_nodes(args: Args<'_>) -> Result<(Args<'_>, Option<Nodes>), CommandError> {
+    let at = args.len().saturating_sub(2).max(2);
+    let (Some(name), Some(value)) = (args.get(at), args.get(at + 1)) else {
+        return Ok((args, None));
+    };
+    let nodes = match parse_integer(value) {
+        _ if !is(name, "node") => return Ok((args, None)),
+        _ if is(value, "self") => Nodes::Own,
+        _ if is(value, "all") => Nodes::All,
+        Some(id @ 1..) => Nodes::One(ServerId(id as u64)),
+        _ => return Err(CommandError::Syntax),
+    };
+    Ok((args.first(at).expect("it has more arguments"), Some(nodes)))
+}
+
 /// The filter of CLIENT LIST.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum List {
@@ -206,6 +232,7 @@ pub enum List {
 /// # Errors
 /// Fails on an unknown filter or an invalid filter value.
 pub fn list(args: Args<'_>) -> Result<List, CommandError> {
+    let (args, _) = split_nodes(args)?;
     match (args.len(), args.get(2), args.get(3)) {
         (2, ..) => Ok(List::All),
         (4, Some(word), Some(name)) if is(word, "type") => kind(name).map(List::Kind),
@@ -241,6 +268,7 @@ pub struct Kill<'a> {
 /// # Errors
 /// Fails on an unknown filter or an invalid filter value.
 pub fn kill(args: Args<'_>) -> Result<Kill<'_>, CommandError> {
+    let (args, _) = split_nodes(args)?;
     if args.len() == 3 {
         let address = args.get(2);
         return Ok(Kill { is_old_form: true, address, includes_self: true, ..Kill::default() });

@@ -30,7 +30,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .errors("`ERR the request is longer than 8192 bytes`")
         .differs(
             "Of Redis's parameters, only the few that clients and test harnesses request are \
-             supported.",
+             supported. `maxmemory` is the limit in force, as in INFO.",
         ),
     Spec::new("config|set", -4, Node)
         .marked(Trait::AwaitsEarlier)
@@ -97,7 +97,11 @@ fn get(call: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
     };
     let asked = settings::parameters().into_iter().filter(|parameter| is_asked(parameter.name));
     let pair = |parameter: &Parameter| {
-        (Reply::Word(parameter.name), Reply::Bulk(parameter.value(call.config).into()))
+        let value = match parameter.name {
+            "maxmemory" => call.memory_limit.to_string(),
+            _ => parameter.value(call.config),
+        };
+        (Reply::Word(parameter.name), Reply::Bulk(value.into()))
     };
     let reply = Reply::Map(asked.map(pair).collect());
     call.store.work().add(steps);

@@ -156,6 +156,16 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "Requires `client.debug_commands`. SLEEP blocks this node's clients, but Raft keeps \
              running. SET-ACTIVE-EXPIRE has no effect because the log drives expiry.",
         ),
+    Spec::new("module", -2, Container)
+        .group(Group::Server)
+        .subcommands(&[Spec::new("module|list", 2, Local(|_, _| Ok(Reply::Array(Vec::new()))))
+            .group(Group::Server)
+            .with(&[Flags::ADMIN, Flags::NOSCRIPT])
+            .doc("", "List the loaded modules", "An empty array.")
+            .since("4.0.0")
+            .differs("raftkv does not support modules.")])
+        .doc("", "A container for module commands", "")
+        .since("4.0.0"),
     Spec::new("slowlog", -2, Container)
         .group(Group::Server)
         .subcommands(SLOWLOG_SUBCOMMANDS)

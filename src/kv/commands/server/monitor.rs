@@ -3,7 +3,6 @@
 //! Lines match Redis 7 exactly: time, client and quoted arguments. Credentials are never shown.
 
 use std::io::Write as _;
-use std::net::SocketAddr;
 
 use crate::kv::dispatch::prelude::*;
 use crate::types::ClusterTime;
@@ -23,7 +22,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("monitor", 1, Node)
     .differs(
         "Shows commands from this node's clients when they are accepted, before the outcome is \
              known. Queued commands therefore appear at EXEC even if WATCH aborts the transaction. \
-             A monitor with 8 MiB of unread output is disconnected.",
+             The calls of a script appear on the node that ran it, which is the leader unless it is \
+             read-only. A monitor with 8 MiB of unread output is disconnected.",
     )];
 
 /// Whether monitors see this command. Admin commands are hidden because they may contain secrets.
@@ -35,13 +35,13 @@ pub fn is_shown(command: &Spec) -> bool {
 pub fn line(
     database: u8,
     at: ClusterTime,
-    address: SocketAddr,
+    source: impl std::fmt::Display,
     command: &Spec,
     args: Args<'_>,
 ) -> Vec<u8> {
     let mut out = Vec::with_capacity(64 + args.encoded().len());
     let (seconds, us) = (at.0 / 1000, at.0 % 1000 * 1000);
-    write!(out, "+{seconds}.{us:06} [{database} {address}]").expect("writing to a Vec cannot fail");
+    write!(out, "+{seconds}.{us:06} [{database} {source}]").expect("writing to a Vec cannot fail");
     let mut secrets = Secrets::of(command);
     for word in args.iter() {
         out.push(b' ');
@@ -118,7 +118,7 @@ mod tests {
         }
         let args = Args::new(words.len() as u32, &encoded);
         let command = TABLE.lookup(words[0]).expect("the command exists");
-        let address = SocketAddr::from(([127, 0, 0, 1], 5000));
+        let address = std::net::SocketAddr::from(([127, 0, 0, 1], 5000));
         let line = line(0, ClusterTime(1_700_000_000_042), address, command, args);
         String::from_utf8(line).expect("the line is ASCII")
     }

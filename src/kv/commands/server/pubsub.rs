@@ -90,7 +90,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .doc(
             "channel message",
             "Post a message to a channel",
-            "The number of subscribers on this node that receive the message.",
+            "The number of subscribers that receive the message: on this node, or on \
+             [all reachable nodes](COMPATIBILITY.md#clients-of-other-nodes).",
         )
         .complexity(
             "O(N+M) where N is the number of clients subscribed to the receiving channel and M is \
@@ -135,7 +136,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .doc(
             "shardchannel message",
             "Post a message to a shard channel",
-            "The number of receivers on this node.",
+            "The number of receivers, as for PUBLISH.",
         ),
     Spec::new("pubsub", -2, Container)
         .group(Group::PubSub)
@@ -185,11 +186,11 @@ const PUBSUB_SUBCOMMANDS: &[Spec] = &[
         .with(&[Flags::LOCAL, Flags::PUBSUB])
         .doc("", "Get the number of unique subscribed patterns", "The number of patterns.")
         .since("2.8.0")
-        .differs(help::PER_NODE),
+        .differs("Covers the nodes that the count of PUBLISH does."),
 ];
 
 /// Only gives the message its position in the change history. The publisher's node later fills in
-/// the number of its own receivers; receivers on other nodes are not counted.
+/// the number of receivers.
 fn publish(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let store = call.store_mut();
     if store.command_set() >= CommandSet::FOURTH

@@ -94,7 +94,6 @@ impl Store {
     }
 
     /// The memory that compaction would free between the records, at most.
-    #[cfg(feature = "testing")]
     #[doc(hidden)]
     pub fn reclaimable_bytes(&self) -> usize {
         self.records.surplus_bytes() + self.records.hole_bytes()

@@ -51,6 +51,17 @@ impl Store {
         self.put(&key.0, value, NEVER, 0);
     }
 
+    /// Copies the first page at or after `start` to the collection `target`, and returns its
+    /// number. Returns `None` if the collection of `start` has no further page.
+    pub(in crate::kv) fn copy_page_from(&mut self, start: PageKey, target: u64) -> Option<u64> {
+        let page = self.records.iter_from(&start.0).next()?;
+        let number = page.key.strip_prefix(&start.0[..NUMBER_OFFSET])?;
+        let number = u64::from_be_bytes(number.try_into().expect("a page number has eight bytes"));
+        let value = page.value.to_vec();
+        self.put_page(PageKey::new(target, number), &value);
+        Some(number)
+    }
+
     /// Removes a page without using a revision.
     pub(in crate::kv) fn remove_page(&mut self, key: PageKey) {
         self.work.touch(0);

@@ -9,12 +9,12 @@ use byteorder::{ByteOrder as _, LittleEndian};
 
 use super::Store;
 use super::pages::ID_BYTES;
-use crate::kv::engine::record::{COLLECTION, NEVER, RecordRef};
+use crate::kv::engine::record::{COLLECTION, NEVER, RecordRef, untagged};
 use crate::kv::engine::slab::Handle;
 use crate::kv::state::fields::Expiring;
 use crate::kv::state::history::{ChangeKind, Detail};
 use crate::kv::state::scope::{GARBAGE, PAGES};
-use crate::types::ClusterTime;
+use crate::types::{ClusterTime, CommandSet, Revision};
 
 /// No keyspace event has a longer name.
 const EVENT_BYTES: usize = 31;
@@ -24,35 +24,45 @@ const EVENT_BYTES: usize = 31;
 /// The first byte is the tag: the collection's kind, plus `HAS_PAGES` if it has pages. Only in that
 /// case, the collection's ID (little-endian) and the tree's height follow. The ID is the prefix of
 /// its pages' keys. With `HAS_DEADLINES`, a hash's soonest field deadline and its number of
-/// deadlines follow, both little-endian. After the header come the entry count, as a varint, and
-/// the root node.
+/// deadlines follow, both little-endian. With `HAS_WATCHED`, two revisions follow; see
+/// [`Store::watched_revision`]. After the header come the entry count, as a varint, the positions
+/// of the members if the tag has `HAS_POSITIONS`, and the root node.
 pub(in crate::kv) struct RootHeader;
 
 impl RootHeader {
     pub const HAS_PAGES: u8 = 0x80;
     pub const HAS_DEADLINES: u8 = 0x40;
-    pub const KIND: u8 = 0x3f;
+    pub const HAS_POSITIONS: u8 = 0x20;
+    pub const IS_NUMERIC: u8 = 0x10;
+    pub const HAS_WATCHED: u8 = 0x08;
+    pub const KIND: u8 = 0x07;
     pub const TAG: usize = 0;
     pub const ID: Range<usize> = 1..1 + ID_BYTES;
     pub const HEIGHT: usize = Self::ID.end;
-    const DEADLINES_BYTES: usize = 2 * size_of::<u64>();
+    /// The size of the deadlines, and of the revisions. No root has both.
+    const PAIR_BYTES: usize = 2 * size_of::<u64>();
 
     /// The size of this root's header.
     #[inline]
     pub fn bytes(root: &[u8]) -> usize {
         let has = |flag: u8| root[Self::TAG] & flag != 0;
         let last = if has(Self::HAS_PAGES) { Self::HEIGHT } else { Self::TAG };
-        last + 1 + if has(Self::HAS_DEADLINES) { Self::DEADLINES_BYTES } else { 0 }
+        last + 1 + if has(Self::HAS_DEADLINES | Self::HAS_WATCHED) { Self::PAIR_BYTES } else { 0 }
+    }
+
+    /// The two numbers that end the header, if the tag has `flag`.
+    #[inline]
+    fn pair(root: &[u8], flag: u8) -> Option<[u64; 2]> {
+        let start = (root[Self::TAG] & flag != 0).then(|| Self::bytes(root) - Self::PAIR_BYTES)?;
+        Some([start, start + size_of::<u64>()].map(|at| LittleEndian::read_u64(&root[at..])))
     }
 
     /// The summary of a hash's field deadlines.
     #[inline]
     pub fn expiring(root: &[u8]) -> Expiring {
-        if root[Self::TAG] & Self::HAS_DEADLINES == 0 {
-            return Expiring::default();
-        }
-        let both = LittleEndian::read_u128(&root[Self::bytes(root) - Self::DEADLINES_BYTES..]);
-        Expiring { next: Some(ClusterTime(both as u64)), fields: (both >> u64::BITS) as usize }
+        Self::pair(root, Self::HAS_DEADLINES).map_or(Expiring::default(), |[next, fields]| {
+            Expiring { next: Some(ClusterTime(next)), fields: fields as usize }
+        })
     }
 }
 
@@ -110,6 +120,33 @@ impl Store {
         }
         if kept.is_none() {
             self.leases.detach(stored);
+        }
+    }
+
+    /// The revision that `WATCH` compares for a stored key, or 0 if the key does not exist.
+    ///
+    /// As in Redis, a change to a stream's consumer groups does not abort a transaction, although
+    /// it takes a revision. Such a change leaves the earlier revision in the root, together with
+    /// its own. Any later write gives the record another revision, and so invalidates that pair
+    /// even if it keeps the root's bytes.
+    pub(crate) fn watched_revision(&self, stored: &[u8]) -> Revision {
+        self.work.touch(0);
+        let Some(record) = self.find(stored) else { return Revision::ZERO };
+        let root = Some(record.value).filter(|_| record.is_collection());
+        match root.and_then(|root| RootHeader::pair(root, RootHeader::HAS_WATCHED)) {
+            Some([watched, own]) if own == untagged(record.revision).0 => Revision(watched),
+            _ => untagged(record.revision),
+        }
+    }
+
+    /// Marks a stream's new root, which must be written next, as no change for `WATCH`.
+    pub(in crate::kv) fn hide_from_watch(&self, key: &[u8], root: &mut Vec<u8>) {
+        let watched = self.watched_revision(&self.locate(key));
+        if self.command_set >= CommandSet::FIFTH && watched != Revision::ZERO {
+            let pair = [watched.0, self.revision.next().0].map(u64::to_le_bytes);
+            let end = RootHeader::bytes(root);
+            root.splice(end..end, pair.as_flattened().iter().copied());
+            root[RootHeader::TAG] |= RootHeader::HAS_WATCHED;
         }
     }
 

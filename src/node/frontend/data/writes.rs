@@ -13,7 +13,7 @@ use super::pending_reads::Responder;
 use crate::kv::acl::ANONYMOUS;
 use crate::kv::commands::server::pubsub;
 use crate::kv::dispatch::logged::{self, Logged};
-use crate::kv::dispatch::{CommandArgs, Group, Spec};
+use crate::kv::dispatch::{CommandArgs, Group, Spec, Trait};
 use crate::kv::engine::work::Until;
 use crate::kv::rng::Rng;
 use crate::kv::state::dedup::Verdict;
@@ -22,6 +22,7 @@ use crate::node::backend::Backend;
 use crate::node::backend::health::Impairment;
 use crate::node::clients::Clients;
 use crate::node::clients::{Client, Login, Origin};
+use crate::node::contacts::Contacts;
 use crate::node::effect::Effect;
 use crate::node::replica::{BatchObserver, Executed, Replica};
 use crate::node::replies::{not_executed, refusal};
@@ -50,6 +51,10 @@ struct Answering<'a> {
     now: Instant,
     took: Took,
     until: Until,
+    /// Whether any node has subscribers, which the reply to `PUBLISH` counts.
+    has_subscribers: bool,
+    cluster_view: bool,
+    contacts: &'a Contacts,
 }
 
 impl BatchObserver for Answering<'_> {
@@ -68,17 +73,25 @@ impl BatchObserver for Answering<'_> {
         let Executed { position, command, before, mut reply } = executed;
         let Responder { clients, subscriptions, effects, .. } = &mut self.responder;
         let sent = logged::sent(command);
-        if !subscriptions.is_empty() {
+        // A batch that timed out has no origins left: its clients already received INDOUBT.
+        let Some(&origin) = self.own.pending.origins.get(position) else { return };
+        if self.has_subscribers {
             let receivers = |is_sharded, channel: &[u8]| {
                 let mut steps = 0;
-                let count = subscriptions.audience(is_sharded).receivers(channel, &mut steps);
+                let mut count = subscriptions.audience(is_sharded).receivers(channel, &mut steps);
+                if self.cluster_view || clients.is_proxied(origin.client) {
+                    let is_reachable = |peer| self.contacts.is_reachable(peer);
+                    count += subscriptions.peers.receivers(
+                        is_reachable,
+                        (is_sharded, channel),
+                        &mut steps,
+                    );
+                }
                 replica.store().work().add(steps);
                 count
             };
             pubsub::count_receivers(&TABLE, sent, &mut reply, &receivers);
         }
-        // A batch that timed out has no origins left: its clients already received INDOUBT.
-        let Some(&origin) = self.own.pending.origins.get(position) else { return };
         let trackers = subscriptions.trackers_mut();
         if !trackers.is_empty() {
             trackers.note_author(before, replica.store().revision(), origin.client);
@@ -107,7 +120,7 @@ impl DataPath {
         let has_users = !backend.replica.store().users().is_empty();
         let command_set = backend.replica.machine().command_set();
         let needs_protocol = origin.scope.is_resp3
-            && sent.group != Group::String
+            && (sent.group != Group::String || sent.has(Trait::RepliesWithFloats))
             && command_set >= CommandSet::THIRD;
         // From command set 5 on, a logged write without a user counts as anonymous. Users may be
         // created before this write is applied, so it names a logged-in client's user even if none
@@ -153,6 +166,10 @@ impl DataPath {
             if until == Until::UNLIMITED { u64::MAX } else { backend.config.limits.turn_work };
         let mut answering = Answering {
             took: Took::of(now.since(own.pending.since)),
+            has_subscribers: !backend.subscriptions.is_empty()
+                || !backend.subscriptions.peers.is_empty(),
+            cluster_view: backend.config.cluster_view,
+            contacts: &backend.contacts,
             own,
             responder: Responder {
                 clients: &mut backend.clients,

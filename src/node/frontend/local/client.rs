@@ -1,7 +1,7 @@
-//! The `CLIENT` subcommands that inspect or control this node's connections.
+//! The `CLIENT` subcommands that inspect or control this node's connections. `cluster_view.rs` runs
+//! `CLIENT LIST` and `CLIENT KILL` on several nodes.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 
 use bytes::Bytes;
 
@@ -13,8 +13,8 @@ use crate::kv::error::CommandError;
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::Client;
+use crate::node::effect::Effect;
 use crate::node::frontend::client_list::{charge_client_scan, client_line, kind_of};
-use crate::node::frontend::waiting::Cause;
 use crate::node::replies::SILENCE;
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
@@ -23,17 +23,14 @@ use crate::proto::reply::{Reply, escape_echo};
 use crate::types::{ClientId, Instant};
 
 pub const HANDLERS: Handlers = &[
-    ("client|list", |call, args| Ok(client_list(call.backend, call.now, &clients::list(args)?))),
     ("client|info", info),
-    ("client|kill", kill),
     ("client|pause", pause),
     ("client|unpause", unpause),
     ("client|reply", set_reply_mode),
-    ("client|unblock", unblock),
 ];
 
 /// `CLIENT LIST`, in the order of arrival.
-fn client_list(backend: &Backend, now: Instant, list: &List) -> Reply {
+pub fn list(backend: &Backend, now: Instant, list: &List) -> Reply {
     charge_client_scan(backend);
     let wanted: BTreeSet<u64> = match list {
         List::Ids(ids) => ids.iter().copied().collect(),
@@ -58,31 +55,44 @@ fn info(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     Ok(Reply::Text(Bytes::from(line.unwrap_or_default())))
 }
 
-/// `CLIENT KILL`: disconnects the matching clients without answering their pending commands. The
-/// caller gets its reply before it is closed.
-fn kill(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
-    let kill = clients::kill(args)?;
-    let (backend, now, own, effects) = (&mut *call.backend, call.now, call.id, &mut *call.effects);
-    let (address, local) = (kill.address.map(shown), kill.local_address.map(shown));
-    // The released `Kill` has no fields for these two.
-    let filter = |name: &str| {
-        let filters = args.iter().zip(args.iter().skip(1)).step_by(2);
-        filters.filter(|(filter, _)| is(filter, name)).last().map(|(_, value)| value)
-    };
-    let (user, min_age_s) = (filter("user"), filter("maxage").and_then(parse_integer).unwrap_or(0));
-    if let Some(user) = user.filter(|user| backend.replica.store().users().get(user).is_none()) {
-        return Err(CommandError::NoSuchUser(escape_echo(user, limits::ECHO_BYTES)).into());
+/// The value of a filter of `CLIENT KILL` that the released `Kill` has no field for.
+fn filter<'a>(args: Args<'a>, name: &str) -> Option<&'a [u8]> {
+    let filters = args.iter().zip(args.iter().skip(1)).step_by(2);
+    filters.filter(|(filter, _)| is(filter, name)).last().map(|(_, value)| value)
+}
+
+/// Fails if `CLIENT KILL` names a user that does not exist.
+pub fn check_killed_user(backend: &Backend, args: Args<'_>) -> Result<(), CommandError> {
+    match filter(args, "user").filter(|user| backend.replica.store().users().get(user).is_none()) {
+        Some(user) => Err(CommandError::NoSuchUser(escape_echo(user, limits::ECHO_BYTES))),
+        None => Ok(()),
     }
+}
+
+/// `CLIENT KILL`: disconnects the matching clients without answering their pending commands, and
+/// returns their number. The `caller` gets its reply before it is closed.
+pub fn kill(
+    backend: &mut Backend,
+    now: Instant,
+    caller: Option<ClientId>,
+    args: Args<'_>,
+    effects: &mut Vec<Effect>,
+) -> Result<usize, CommandError> {
+    let (kill, user) = (clients::kill(args)?, filter(args, "user"));
+    let (address, local) = (kill.address, kill.local_address);
+    let min_age_s = filter(args, "maxage").and_then(parse_integer).unwrap_or(0);
+    let is_shown_as =
+        |text: &[u8], address| text == backend.clients.show_address(address).as_bytes();
     let is_selected = |(id, client): &(ClientId, &Client)| {
-        (kill.includes_self || *id != own)
+        (kill.includes_self || Some(*id) != caller)
             && !client.is_cut_off()
             // A proxy would take the loss of its probes for the failure of this node.
             && (client.profile.last_command != "proxy|status" || kill.id.is_some() || address.is_some())
             && now.since(client.profile.since).as_secs() >= min_age_s as u64
             && user.is_none_or(|user| user == client.user().as_bytes())
             && kill.kind.is_none_or(|kind| kind == kind_of(backend, *id))
-            && address.is_none_or(|address| address == Some(client.info.address))
-            && local.is_none_or(|address| address == Some(client.info.local_address))
+            && address.is_none_or(|text| is_shown_as(text, client.info.address))
+            && local.is_none_or(|text| is_shown_as(text, client.info.local_address))
     };
     // Avoid a scan: thousands of clients may be killed by ID, one command each.
     let named = |number| {
@@ -98,22 +108,12 @@ fn kill(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     };
     for id in &selected {
         backend.clients.notify_proxy(*id, Note::Killed, effects);
-        match *id == own {
+        match Some(*id) == caller {
             true => backend.clients.close(*id, effects),
             false => backend.clients.cut_off(*id, effects),
         }
     }
-    match (kill.is_old_form, selected.len()) {
-        (true, 0) => Err(CommandError::NoSuchClient.into()),
-        (true, _) => Ok(Reply::OK),
-        (false, count) => Ok(Reply::count(count)),
-    }
-}
-
-/// Parses an address only if it is spelled as CLIENT LIST shows it.
-fn shown(bytes: &[u8]) -> Option<SocketAddr> {
-    let text = std::str::from_utf8(bytes).ok()?;
-    text.parse().ok().filter(|address: &SocketAddr| address.to_string() == text)
+    Ok(selected.len())
 }
 
 fn pause(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
@@ -125,14 +125,6 @@ fn pause(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
 fn unpause(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     call.waits.pause.end(&mut call.waits.timers, call.backend);
     Ok(Reply::OK)
-}
-
-fn unblock(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
-    let (number, is_error) = clients::unblock(args)?;
-    let was_blocked = call.backend.clients.find_by_number(number as u64).is_some_and(|id| {
-        call.waits.cancel(call.backend, id, Cause::Unblocked { is_error }, call.effects)
-    });
-    Ok(Reply::Integer(was_blocked.into()))
 }
 
 fn set_reply_mode(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {

@@ -16,6 +16,7 @@
 mod acl;
 mod client;
 mod cluster;
+mod cluster_view;
 pub(super) mod config;
 mod connection;
 mod proxy;
@@ -26,6 +27,8 @@ mod transaction;
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
+
+pub(super) use cluster_view::answer_peer;
 
 use super::data::DataPath;
 use super::waiting::Waits;
@@ -46,10 +49,11 @@ type RunOnNode = fn(&mut NodeCall<'_>, Args<'_>) -> Outcome;
 /// The handlers of one file, by command name.
 type Handlers = &'static [(&'static str, RunOnNode)];
 
-const FILES: [Handlers; 10] = [
+const FILES: [Handlers; 11] = [
     acl::HANDLERS,
     client::HANDLERS,
     cluster::HANDLERS,
+    cluster_view::HANDLERS,
     config::HANDLERS,
     connection::HANDLERS,
     proxy::HANDLERS,
@@ -114,12 +118,14 @@ impl NodeCall<'_> {
     }
 
     fn local_call(&mut self) -> LocalCall<'_> {
+        let memory_limit = self.backend.memory_limit();
         let Backend { replica, config, clients, .. } = &mut *self.backend;
         let client = clients.find(self.id).expect("a client leaves only between commands");
         LocalCall {
             table: &TABLE,
             store: replica.store(),
             config,
+            memory_limit,
             connection: &mut client.settings,
             client_id: client.info.id,
             user: client.login.user(),

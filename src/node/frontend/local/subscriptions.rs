@@ -1,10 +1,9 @@
 //! The commands that start, end and inspect subscriptions, watches, tracking and monitors.
 
-use super::{Handlers, NodeCall, now_or_later};
+use super::{Handlers, NodeCall};
 use crate::kv::dispatch::Outcome;
 use crate::kv::error::CommandError;
 use crate::node::backend::Backend;
-use crate::node::frontend::waiting::{Waits, census};
 use crate::node::subscriptions::Kind::{self, Channel, Pattern};
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
@@ -16,13 +15,6 @@ pub const HANDLERS: Handlers = &[
     ("unsubscribe", |call, args| change(call, PLAIN, false, args)),
     ("punsubscribe", |call, args| change(call, PATTERNS, false, args)),
     ("sunsubscribe", |call, args| change(call, SHARDED, false, args)),
-    ("pubsub|channels", ask_all_nodes),
-    ("pubsub|shardchannels", ask_all_nodes),
-    ("pubsub|numsub", ask_all_nodes),
-    ("pubsub|shardnumsub", ask_all_nodes),
-    ("pubsub|numpat", |call, _| {
-        Ok(Reply::count(call.backend.subscriptions.subscribers().totals().1))
-    }),
     ("kwatch", watch),
     ("kunwatch", unwatch),
     ("monitor", monitor),
@@ -48,15 +40,6 @@ fn change(call: &mut NodeCall<'_>, names: (Kind, bool), is_start: bool, args: Ar
     Ok(subscriptions.change_subscriptions(replica, clients, call.id, names, is_start, args))
 }
 
-/// In a transaction, the reply covers only this node.
-fn ask_all_nodes(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
-    let Some(origin) = call.origin else {
-        return Ok(census::local(call.backend, args).ok_or(CommandError::Syntax)?.1);
-    };
-    let Waits { census, timers, .. } = &mut *call.waits;
-    now_or_later(census.begin(timers, call.backend, call.now, origin, args, call.effects))
-}
-
 fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     if let Some(refusal) = call.backend.unavailable_error() {
         return Ok(refusal);
@@ -73,6 +56,7 @@ fn unwatch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
 
 fn monitor(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     call.origin.ok_or(CommandError::MonitorInMulti)?;
+    call.backend.replica.set_monitored(true);
     Ok(call.backend.subscriptions.begin_monitor(call.id))
 }
 

@@ -74,7 +74,7 @@ fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
         if is_new && !clients.reserve_block(watched_bytes(key)) {
             return Err(CommandError::TransactionsFull.into());
         }
-        let revision = store.revision_of_stored(key);
+        let revision = store.watched_revision(key);
         if let Some(client) = clients.find(id).filter(|_| is_new) {
             client.block.watched.insert(key.into(), revision);
             if revision == Revision::ZERO {

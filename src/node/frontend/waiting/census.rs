@@ -1,44 +1,79 @@
-//! `PUBSUB CHANNELS` and `NUMSUB` for the whole cluster: the node asks its connected peers and
-//! merges their replies with its own. A peer that does not answer in time is left out.
+//! Commands that cover the clients of the whole cluster, such as `CLIENT LIST` and `PUBSUB NUMSUB`.
+//!
+//! The node sends the command to its reachable peers, each of which runs it on its own clients, and
+//! merges their replies with its own. A peer that does not answer in time is left out. Permissions
+//! are checked only by the node that received the command.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
+
 use super::{Timer, Timers};
-use crate::kv::table::TABLE;
+use crate::kv::error::CommandError;
 use crate::limits;
 use crate::node::backend::{Backend, notes};
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
 use crate::proto::admin::{decode_args, encode_args};
 use crate::proto::args::Args;
+use crate::proto::integer::parse_integer;
 use crate::proto::kept_reply::{decode_reply, encode_reply, stable_size};
 use crate::proto::reply::Reply;
-use crate::types::{CommandSet, Instant, ServerId};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::types::{Instant, ServerId};
 
 /// A message is split into notes of this size, which carry these flags.
 const CHUNK_BYTES: usize = limits::ADMIN_BYTES - 64;
 const FIRST: u8 = 1;
 const LAST: u8 = 2;
 const IS_ANSWER: u8 = 4;
-/// Raft shares the connection, so larger replies are refused.
-const MESSAGE_BYTES: usize = 4 * 1024 * 1024;
-const TOO_LARGE: &str = "ERR the channels of one node exceed 4 MiB; ask for fewer";
+/// Raft shares the connection, so larger messages are refused. This is about 50,000 clients.
+const MESSAGE_BYTES: usize = 16 * 1024 * 1024;
+/// The most that release 0.3.0 accepts as a question.
+const QUESTION_BYTES: usize = 4 * 1024 * 1024;
+const TOO_LARGE: &str = "ERR the request or one node's reply is too large; ask for less";
 
-#[derive(Debug)]
-struct Query {
-    origin: Origin,
-    /// Whether it is `NUMSUB`, whose counts are added. Lists of channels are united.
-    is_count: bool,
-    reply: Reply,
-    awaited: Vec<ServerId>,
+/// How the replies of several nodes become one.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Merge {
+    /// Lists of channels are united.
+    Names,
+    /// Numbers are added, also inside arrays.
+    Sum,
+    /// Like `Sum`, but the reply says only whether any client was found.
+    Found,
+    /// The lines of `CLIENT LIST` are joined.
+    Lines,
 }
+
+/// A command that has been answered in part.
+#[derive(Debug)]
+pub struct Tally {
+    pub merge: Merge,
+    pub reply: Reply,
+    pub awaited: Vec<ServerId>,
+    /// The reply if a node does not answer, unless such a node is left out.
+    pub if_silent: Option<Reply>,
+}
+
+/// A peer's command, after its number.
+pub struct Question(Vec<u8>);
 
 #[derive(Debug)]
 pub struct Census {
-    queries: BTreeMap<u64, Query>,
+    queries: BTreeMap<u64, (Origin, Tally)>,
     /// Starts at random, so that an answer to an earlier process matches nothing.
     next_id: u64,
     incoming: BTreeMap<ServerId, Vec<u8>>,
+}
+
+pub fn is_reachable(backend: &Backend, peer: ServerId) -> bool {
+    backend.replica.raft().has_link(peer) && backend.contacts.is_reachable(peer)
+}
+
+pub fn reachable_peers(backend: &Backend) -> Vec<ServerId> {
+    let members = backend.replica.raft().membership().members().iter().map(|member| member.id);
+    members.filter(|id| is_reachable(backend, *id)).collect()
 }
 
 impl Census {
@@ -51,87 +86,74 @@ impl Census {
         self.queries.is_empty()
     }
 
-    /// Asks the peers. Returns the reply if there is none to ask.
+    /// Asks the awaited peers. Returns the reply if there is none to ask.
     pub fn begin(
         &mut self,
         timers: &mut Timers,
         backend: &Backend,
         now: Instant,
-        origin: Origin,
-        args: Args<'_>,
+        (origin, args): (Origin, Args<'_>),
+        tally: Tally,
         effects: &mut Vec<Effect>,
     ) -> Option<Reply> {
-        let (is_count, reply) = local(backend, args).expect("the caller checked the command");
-        let raft = backend.replica.raft();
-        let members = raft.membership().members().iter().map(|member| member.id);
-        let awaited: Vec<_> = members.filter(|id| raft.has_link(*id)).collect();
-        if awaited.is_empty() || backend.replica.machine().command_set() < CommandSet::THIRD {
-            return Some(reply);
+        if tally.awaited.is_empty() {
+            return Some(tally.finish());
         }
-        backend.replica.store().work().add(reply.held_bytes());
-        if args.encoded().len() > MESSAGE_BYTES {
+        backend.replica.store().work().add(tally.reply.held_bytes());
+        if args.encoded().len() > QUESTION_BYTES {
             return Some(Reply::Error(TOO_LARGE.into()));
         }
         self.next_id += 1;
         let id = self.next_id;
         let message = [&id.to_le_bytes()[..], &encode_args(args)].concat();
-        awaited.iter().for_each(|peer| send(backend, *peer, 0, &message, effects));
+        tally.awaited.iter().for_each(|peer| send(backend, *peer, 0, &message, effects));
         timers.set(Timer::Census(id), now.after(2 * backend.config.raft.election_timeout.1));
-        self.queries.insert(id, Query { origin, is_count, reply, awaited });
+        self.queries.insert(id, (origin, tally));
         None
     }
 
-    /// Handles a `census` note, which is a chunk of a query or of an answer.
+    /// Handles a `census` note, which is a chunk of a question or of an answer. Returns a question
+    /// once it is complete.
     pub fn receive(
         &mut self,
-        backend: &Backend,
+        timers: &mut Timers,
         from: ServerId,
         flags: u8,
         chunk: &[u8],
-        effects: &mut Vec<Effect>,
-    ) {
+    ) -> Option<Question> {
         let earlier = self
             .incoming
             .remove(&from)
-            .filter(|earlier| flags & FIRST == 0 && earlier.len() <= MESSAGE_BYTES);
+            .filter(|earlier| flags & FIRST == 0 && earlier.len() <= 2 * MESSAGE_BYTES);
         let mut message = earlier.unwrap_or_default();
         message.extend_from_slice(chunk);
         if flags & LAST == 0 {
             self.incoming.insert(from, message);
-            return;
+            return None;
         }
-        let Some((id, body)) = message.split_first_chunk() else { return };
-        if flags & IS_ANSWER != 0 {
-            if let Some((query, reply)) =
-                self.queries.get_mut(&u64::from_le_bytes(*id)).zip(decode_reply(body))
-                && query.awaited.contains(&from)
-            {
-                query.awaited.retain(|peer| *peer != from);
-                query.merge(reply);
-            }
-        } else if let Some((_, reply)) = decode_args(body).and_then(|args| local(backend, args)) {
-            let mut answer = id.to_vec();
-            encode_reply(
-                &if stable_size(&reply) > MESSAGE_BYTES {
-                    Reply::Error(TOO_LARGE.into())
-                } else {
-                    reply
-                },
-                &mut answer,
-            );
-            send(backend, from, IS_ANSWER, &answer, effects);
+        let (id, body) = message.split_first_chunk()?;
+        if flags & IS_ANSWER == 0 {
+            return Some(Question(message));
         }
+        let id = u64::from_le_bytes(*id);
+        let ((_, tally), reply) = self.queries.get_mut(&id).zip(decode_reply(body))?;
+        tally.awaited.remove(tally.awaited.iter().position(|peer| *peer == from)?);
+        tally.add(reply);
+        if tally.awaited.is_empty() {
+            timers.set(Timer::Census(id), Instant::ZERO);
+        }
+        None
     }
 
-    /// Answers the oldest queries, as long as no connected peer still owes them an answer.
+    /// Answers the oldest queries, as long as no reachable peer still owes them an answer.
     pub(super) fn release_finished(
         &mut self,
         timers: &mut Timers,
         backend: &mut Backend,
         effects: &mut Vec<Effect>,
     ) {
-        while let Some((&id, oldest)) = self.queries.first_key_value()
-            && !oldest.awaited.iter().any(|peer| backend.replica.raft().has_link(*peer))
+        while let Some((&id, (_, oldest))) = self.queries.first_key_value()
+            && !oldest.awaited.iter().any(|peer| is_reachable(backend, *peer))
         {
             self.answer(timers, backend, id, effects);
         }
@@ -146,27 +168,23 @@ impl Census {
         effects: &mut Vec<Effect>,
     ) {
         timers.stop(&Timer::Census(id));
-        if let Some(Query { origin, reply, .. }) = self.queries.remove(&id) {
-            backend.clients.answer(origin, reply, effects);
+        if let Some((origin, tally)) = self.queries.remove(&id) {
+            backend.clients.answer(origin, tally.finish(), effects);
         }
     }
 }
 
-/// Whether the command counts subscribers, and this node's own reply. The arguments may come from a
-/// peer, so they may name any command.
-pub fn local(backend: &Backend, args: Args<'_>) -> Option<(bool, Reply)> {
-    let (is_count, is_sharded) = match TABLE.resolve(args).ok()?.name {
-        "pubsub|channels" => (false, false),
-        "pubsub|shardchannels" => (false, true),
-        "pubsub|numsub" => (true, false),
-        "pubsub|shardnumsub" => (true, true),
-        _ => return None,
-    };
-    let audience = backend.subscriptions.audience(is_sharded);
-    Some(match is_count {
-        true => (true, audience.count_subscribers(args)),
-        false => (false, audience.list_channels(args, backend.replica.store())),
-    })
+impl Question {
+    pub fn args(&self) -> Option<Args<'_>> {
+        decode_args(&self.0[size_of::<u64>()..])
+    }
+
+    pub fn answer(&self, backend: &Backend, to: ServerId, reply: Reply, effects: &mut Vec<Effect>) {
+        let mut answer = self.0[..size_of::<u64>()].to_vec();
+        let fits = stable_size(&reply) <= MESSAGE_BYTES;
+        encode_reply(&if fits { reply } else { Reply::Error(TOO_LARGE.into()) }, &mut answer);
+        send(backend, to, IS_ANSWER, &answer, effects);
+    }
 }
 
 fn send(backend: &Backend, to: ServerId, kind: u8, message: &[u8], effects: &mut Vec<Effect>) {
@@ -178,17 +196,34 @@ fn send(backend: &Backend, to: ServerId, kind: u8, message: &[u8], effects: &mut
     }
 }
 
-impl Query {
-    fn merge(&mut self, other: Reply) {
+fn add_numbers(own: &mut Reply, other: Reply) {
+    match (own, other) {
+        (Reply::Integer(sum), Reply::Integer(count)) => *sum = sum.saturating_add(count),
+        (Reply::Array(own), Reply::Array(other)) => {
+            own.iter_mut().zip(other).for_each(|(own, other)| add_numbers(own, other))
+        }
+        _ => {}
+    }
+}
+
+/// Joins two replies to `CLIENT LIST` in the order of the IDs that start their lines.
+fn join_lines(own: &[u8], other: &[u8]) -> Bytes {
+    let both = [own, other].map(|text| text.split_inclusive(|byte| *byte == b'\n'));
+    let mut lines: Vec<_> = both.into_iter().flatten().collect();
+    lines.sort_by_cached_key(|line| {
+        line.split(|byte| b"= ".contains(byte)).nth(1).and_then(parse_integer)
+    });
+    lines.concat().into()
+}
+
+impl Tally {
+    fn add(&mut self, other: Reply) {
         match (&mut self.reply, other) {
-            (Reply::Array(own), Reply::Array(other)) if self.is_count => {
-                for pair in own.iter_mut().zip(other) {
-                    if let (Reply::Integer(sum), Reply::Integer(count)) = pair {
-                        *sum = sum.saturating_add(count);
-                    }
-                }
-            }
-            (Reply::Array(own), Reply::Array(other)) => {
+            (Reply::Error(_), _) => {}
+            (_, error @ Reply::Error(_)) => self.reply = error,
+            (Reply::Text(_), _) if is_on(Mutation::CensusSkipsPeers) => {}
+            (Reply::Text(own), Reply::Text(other)) => *own = join_lines(own, &other),
+            (Reply::Array(own), Reply::Array(other)) if self.merge == Merge::Names => {
                 let names: BTreeSet<_> = own
                     .drain(..)
                     .chain(other)
@@ -196,8 +231,16 @@ impl Query {
                     .collect();
                 own.extend(names.into_iter().map(Reply::Bulk));
             }
-            (Reply::Array(_), error) => self.reply = error,
-            _ => {}
+            (own, other) => add_numbers(own, other),
+        }
+    }
+
+    pub fn finish(self) -> Reply {
+        match (self.if_silent.filter(|_| !self.awaited.is_empty()), self.merge, self.reply) {
+            (Some(error), ..) => error,
+            (_, Merge::Found, Reply::Integer(0)) => CommandError::NoSuchClient.reply(),
+            (_, Merge::Found, Reply::Integer(_)) => Reply::OK,
+            (.., reply) => reply,
         }
     }
 }

@@ -66,8 +66,19 @@ impl Exporter {
                 self.counted(Part::Groups, Group::all(store, tree), out);
             }
             Part::ConsumerCount => {
-                let consumers = group_at(ranks.start).consumers(store, tree);
-                self.counted(Part::Consumers(ranks.start), consumers, out);
+                let group = group_at(ranks.start);
+                let (consumers, released) =
+                    (group.consumers(store, tree), group.released(store, tree));
+                // Released entries are written as those of a consumer without a name.
+                let needs_stand_in =
+                    !released.is_empty() && tree.get(store, &group.consumer_key(b"")).is_none();
+                push_length(out, (consumers.len() + usize::from(needs_stand_in)) as u64);
+                self.schedule(Part::Consumers(ranks.start), consumers);
+                if needs_stand_in {
+                    push_string(out, b"");
+                    out.extend(layout::STAND_IN_TIMES.map(i64::to_le_bytes).as_flattened());
+                    self.counted(Part::Owned, released, out);
+                }
             }
             Part::Elements => {
                 let count = push_elements(store, tree, ranks.clone(), out);
@@ -90,7 +101,7 @@ impl Exporter {
                 let rank = self.split_off(part, ranks, 1).start;
                 let (id, delivery) = group_at(group).pending_at(store, tree, rank);
                 out.extend(id.to_be_bytes());
-                out.extend(delivery.time.to_le_bytes());
+                out.extend(delivery.shown_time().to_le_bytes());
                 push_length(out, delivery.count as u64);
             }
             Part::Consumers(group) => {
@@ -98,7 +109,11 @@ impl Exporter {
                 let (name, times) = group.consumer(tree.at(store, rank));
                 push_string(out, name);
                 out.extend(times.map(i64::to_le_bytes).as_flattened());
-                self.counted(Part::Owned, group.pending(store, tree, Some(name), ALL), out);
+                let owned = group.pending(store, tree, Some(name), ALL);
+                let released = if name.is_empty() { group.released(store, tree) } else { 0..0 };
+                push_length(out, (owned.len() + released.len()) as u64);
+                self.schedule(Part::Owned, released);
+                self.schedule(Part::Owned, owned);
             }
             Part::Owned => {
                 let rank = self.split_off(part, ranks, 1).start;
@@ -150,8 +165,15 @@ fn push_elements(
     ranks: Range<usize>,
     out: &mut Vec<u8>,
 ) -> usize {
-    let (end, mut count) = (out.len() + PART_BYTES, 0);
-    for (key, value) in tree.iter(store, ranks, false).take(PART_ELEMENTS) {
+    // A collection that has an order is small enough for one part.
+    let (entries, end) = match tree.ordered_members(store) {
+        Some(members) => (members, usize::MAX),
+        None => {
+            (tree.iter(store, ranks, false).take(PART_ELEMENTS).collect(), out.len() + PART_BYTES)
+        }
+    };
+    let mut count = 0;
+    for (key, value) in entries {
         count += 1;
         match tree.kind {
             Kind::Hash if tree.is_expired(store, key) => {}

@@ -8,6 +8,7 @@ use crate::kv::commands::collections::stream::layout::{self, Delivery, Extent, G
 use crate::kv::commands::collections::{members, sorted_set};
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::{Collection, Kind, Run};
+use crate::kv::state::order::Order;
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::rdb::{Decoder, Element, Error, Type, tag};
@@ -67,6 +68,12 @@ impl Importer {
         let value = match decoder.value_type() {
             Type::String => Value::String(Vec::new()),
             Type::List => collection(Kind::List),
+            // Integers in a listpack are not sorted.
+            Type::Set if body[0] == tag::SET_LISTPACK && set >= CommandSet::FIFTH => {
+                let mut tree = Collection::new(Kind::Set);
+                tree.order = Order::Positions(Vec::new());
+                Value::Collection(tree)
+            }
             Type::Set => collection(Kind::Set),
             Type::SortedSet => collection(Kind::SortedSet),
             Type::Hash => collection(Kind::Hash),
@@ -194,13 +201,13 @@ impl StreamProgress {
             }
             (Element::Consumer(name, seen, active), Some(group)) => {
                 layout::check_name(&name)?;
-                group.put_consumer(store, stream, &name, [seen, active]);
+                group.import_consumer(store, stream, &name, [seen, active]);
                 self.consumer = name;
                 true
             }
             (Element::Owned(id), Some(group)) => {
                 let (time, count) = self.unowned.remove(&id).ok_or(BAD_FORMAT)?;
-                let delivery = Delivery { time, count, consumer: self.consumer.clone() };
+                let delivery = Delivery::imported(store, time, count, &self.consumer);
                 group.set_delivery(store, stream, id, Some(delivery));
                 true
             }

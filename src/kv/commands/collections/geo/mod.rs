@@ -1,6 +1,7 @@
 //! Geospatial indexes: sorted sets whose scores encode positions.
 
 mod point;
+mod polygon;
 mod search;
 
 use point::Point;
@@ -100,10 +101,12 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     declare("geosearch", -7, Read(259, SET_4, |call, args| search(call, args, Form::General)))
         .since("6.2.0")
         .differs(UNSORTED)
+        .newer_form(SET_5, search::has_polygon)
         .doc(
             "key [FROMMEMBER member | FROMLONLAT longitude latitude] [BYRADIUS radius unit | BYBOX \
-             width height unit] [ASC|DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]",
-            "Find the members in a circle or a box",
+             width height unit | BYPOLYGON count longitude latitude ...] [ASC|DESC] [COUNT count \
+             [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]",
+            "Find the members in a circle, a box or a polygon",
             MATCHES,
         ),
     declare("geosearchstore", -8, Write(260, SET_4, |call, args| search(call, args, Form::Stored)))
@@ -111,10 +114,12 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .keys(Keys::two(&["OW", "update"], &["RO", "access"]))
         .expansion(|_| Expansion::Copy)
         .since("6.2.0")
+        .newer_form(SET_5, search::has_polygon)
         .doc(
             "destination source [FROMMEMBER member | FROMLONLAT longitude latitude] [BYRADIUS \
-             radius unit | BYBOX width height unit] [ASC|DESC] [COUNT count [ANY]] [STOREDIST]",
-            "Store the members in a circle or a box",
+             radius unit | BYBOX width height unit | BYPOLYGON count longitude latitude ...] \
+             [ASC|DESC] [COUNT count [ANY]] [STOREDIST]",
+            "Store the members in a circle, a box or a polygon",
             "The number stored.",
         ),
 ];

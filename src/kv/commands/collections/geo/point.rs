@@ -8,6 +8,8 @@ use std::ops::Range;
 
 use libm::{asin, cos, sin};
 
+use super::polygon::Polygon;
+
 /// The radius of the Earth that Redis uses.
 const EARTH_METERS: f64 = 6_372_797.560_856;
 const MAX_LONGITUDE: f64 = 180.0;
@@ -103,17 +105,19 @@ impl Point {
 }
 
 /// The area around a point that a search covers, in meters.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub enum Shape {
     Circle { radius: f64 },
     Box { width: f64, height: f64 },
+    Polygon(Polygon),
 }
 
 impl Shape {
     /// The distance from `center` to `point`, if that is inside. A box's width is measured at the
     /// point's latitude.
-    pub fn distance_within(self, center: Point, point: Point) -> Option<f64> {
-        match self {
+    pub fn distance_within(&self, center: Point, point: Point) -> Option<f64> {
+        match *self {
+            Shape::Polygon(ref polygon) => polygon.contains(point).then(|| center.meters_to(point)),
             Shape::Circle { radius } => Some(center.meters_to(point)).filter(|it| *it <= radius),
             Shape::Box { width, height } => {
                 let is_inside = point.meters_north_or_south(center) <= height / 2.0
@@ -125,13 +129,14 @@ impl Shape {
     }
 
     /// How many degrees it reaches east and north of `center`.
-    fn reach(self, center: Point) -> (f64, f64) {
+    fn reach(&self, center: Point) -> (f64, f64) {
         let latitude = radians(center.latitude).abs();
         // The angle whose sine is that of `angle` over `scale`; `None` if there is none.
         let widened = |angle: f64, scale: f64| {
             (angle < FRAC_PI_2 && sin(angle) < scale).then(|| asin(sin(angle) / scale))
         };
-        let (east, north) = match self {
+        let (east, north) = match *self {
+            Shape::Polygon(ref polygon) => return polygon.reach(center),
             Shape::Circle { radius } => {
                 (widened(radius / EARTH_METERS, cos(latitude)), radius / EARTH_METERS)
             }
@@ -145,7 +150,7 @@ impl Shape {
     }
 
     /// Disjoint ranges of scores that include all of it. That of the center is first.
-    pub fn cover(self, center: Point) -> Vec<Range<u64>> {
+    pub fn cover(&self, center: Point) -> Vec<Range<u64>> {
         let (east, north) = self.reach(center);
         // One more cell on each side absorbs rounding. Longitudes wrap around.
         let span = |middle: f64, reach: f64, max| {

@@ -5,6 +5,7 @@ use std::collections::BinaryHeap;
 use std::ops::Range;
 
 use super::point::{Point, Shape};
+use super::polygon::Polygon;
 use super::{parse_point, parse_unit, position, show_distance, show_point};
 use crate::kv::commands::collections::sorted_set::{self, ordered_key, ordinal, split};
 use crate::kv::dispatch::args::float;
@@ -48,6 +49,8 @@ struct Query<'a> {
     takes_any: bool,
     destination: Option<&'a [u8]>,
     stores_distance: bool,
+    /// Whether the command set has `BYPOLYGON`.
+    knows_polygons: bool,
 }
 
 fn parse_circle(radius: &[u8], unit: &[u8]) -> Outcome<(Shape, f64)> {
@@ -65,8 +68,10 @@ fn parse_box(width: &[u8], height: &[u8], unit: &[u8]) -> Outcome<(Shape, f64)> 
 
 impl<'a> Query<'a> {
     /// `args` follow the command's name.
-    fn parse(form: Form, may_store: bool, args: ArgSlice<'a>) -> Outcome<Query<'a>> {
-        let mut query = Query::default();
+    fn parse(call: &Call<'_>, form: Form, args: ArgSlice<'a>) -> Outcome<Query<'a>> {
+        let (may_store, knows_polygons) =
+            (call.spec.is_write(), call.store().command_set() >= SET_5);
+        let mut query = Query { knows_polygons, ..Query::default() };
         let mut rest = match (form, args) {
             (Form::AroundPoint, [_, longitude, latitude, radius, unit, rest @ ..]) => {
                 query.center = Some(Center::Point(parse_point(longitude, latitude)?));
@@ -102,7 +107,7 @@ impl<'a> Query<'a> {
         rest: ArgSlice<'a>,
     ) -> Outcome<usize> {
         let is_general = matches!(form, Form::General | Form::Stored);
-        match (option, rest, self.center, self.shape) {
+        match (option, rest, self.center, &self.shape) {
             (b"withdist", ..) => self.with_distance = true,
             (b"withhash", ..) => self.with_hash = true,
             (b"withcoord", ..) => self.with_position = true,
@@ -119,6 +124,14 @@ impl<'a> Query<'a> {
                 return Ok(1);
             }
             _ if !is_general => return Err(SYNTAX),
+            (.., Some((Shape::Polygon(_), _))) => return Err(SYNTAX),
+            (b"bypolygon", [_, _, ..], None, None) if self.knows_polygons => {
+                let polygon = Polygon::parse(rest)?;
+                let operands = 1 + 2 * polygon.vertices();
+                self.center = Some(Center::Point(polygon.center()));
+                self.shape = Some((Shape::Polygon(polygon), 1.0));
+                return Ok(operands);
+            }
             (b"frommember", [member, ..], None | Some(Center::Member(_)), _) => {
                 self.center = Some(Center::Member(member));
                 return Ok(1);
@@ -145,7 +158,7 @@ impl<'a> Query<'a> {
     }
 
     /// The center, the shape and the unit, if the options fit together.
-    fn validate(&self, form: Form, name: &[u8]) -> Outcome<(Center<'a>, Shape, f64)> {
+    fn validate(&self, form: Form, name: &[u8]) -> Outcome<(Center<'a>, &Shape, f64)> {
         if self.destination.is_some() && self.details() > 0 {
             let what =
                 if form == Form::Stored { "GEOSEARCHSTORE" } else { "STORE option in GEORADIUS" };
@@ -157,12 +170,12 @@ impl<'a> Query<'a> {
             format!("ERR exactly one of {options} can be specified for {name}")
         };
         let center = self.center.ok_or_else(|| missing("FROMMEMBER or FROMLONLAT"))?;
-        let (shape, unit) = self.shape.ok_or_else(|| missing("BYRADIUS and BYBOX"))?;
+        let (shape, unit) = self.shape.as_ref().ok_or_else(|| missing("BYRADIUS and BYBOX"))?;
         ensure(
             !self.takes_any || self.count.is_some(),
             "ERR the ANY argument requires COUNT argument",
         )?;
-        Ok((center, shape, unit))
+        Ok((center, shape, *unit))
     }
 
     /// A number that orders a match at this distance, which was found after `earlier` others.
@@ -173,6 +186,13 @@ impl<'a> Query<'a> {
             _ => meters.to_bits(),
         }
     }
+}
+
+/// Whether `GEOSEARCH` or `GEOSEARCHSTORE` has the option `BYPOLYGON`, and no member of that name.
+pub fn has_polygon(args: Args<'_>) -> bool {
+    let is_stored = args.get(0).is_some_and(|name| is(name, "geosearchstore"));
+    let options = || args.iter().skip(2 + usize::from(is_stored));
+    options().any(|word| is(word, "bypolygon")) && !options().any(|word| is(word, "frommember"))
 }
 
 /// The keys of a form that has the option `STORE`.
@@ -204,7 +224,7 @@ fn scan(
     call: &mut Call<'_>,
     set: &Open<'_>,
     query: &Query<'_>,
-    (center, shape): (Point, Shape),
+    (center, shape): (Point, &Shape),
 ) -> Outcome<usize> {
     let (store, limit) = (call.executor.store(), query.count.unwrap_or(usize::MAX));
     let is_resumed = call.job.is_resumed;
@@ -226,7 +246,9 @@ fn scan(
                 }
             }
             ranks.start += 1;
-            store.work().add(DISTANCE_WORK);
+            store.work().add(
+                DISTANCE_WORK + if let Shape::Polygon(it) = shape { it.vertices() } else { 0 },
+            );
             ensure(!call.executor.is_spent(), Stop::Pause)?;
         }
         unscanned.pop();
@@ -242,7 +264,7 @@ fn scan(
 pub fn search(call: &mut Call<'_>, args: Args<'_>, form: Form) -> Outcome {
     let (name, args) = (args.get(0).unwrap_or_default(), &call.operands(args)?[..]);
     let set = call.open(args[usize::from(form == Form::Stored)], SortedSet)?;
-    let query = Query::parse(form, call.spec.is_write(), args)?;
+    let query = Query::parse(call, form, args)?;
     let (center, shape, unit) = query.validate(form, name)?;
     let center = match center {
         Center::Point(point) => point,

@@ -1,8 +1,14 @@
-//! Adding, reading and removing the entries of a stream.
+//! Adding, reading and trimming the entries of a stream.
 
-use super::layout::{self, Extent, Id, Meta, entry_key, parse_bound, parse_id, show, show_entry};
+use super::deletion::References;
+use super::layout::{
+    self, Extent, Group, Id, Meta, entry_key, id_of, parse_bound, parse_id, show, show_entry,
+};
+use super::producers::Token;
 use crate::kv::dispatch::prelude::*;
+use crate::kv::state::collection::Collection;
 use crate::kv::state::collection::Kind::Stream;
+use crate::kv::state::store::Store;
 
 /// How many entries a trim with `~` removes at most, unless it has a LIMIT.
 const APPROXIMATE_LIMIT: usize = 10_000;
@@ -18,20 +24,43 @@ struct Options {
     keep: Option<Keep>,
     limit: Option<usize>,
     must_exist: bool,
+    references: Option<References>,
+    /// With `IDMPAUTO`, its name is still empty.
+    token: Option<Token>,
+}
+
+/// Whether `XADD` or `XTRIM` has an option of command set 5.
+pub fn has_newer_option(args: Args<'_>) -> bool {
+    let mut words = args.iter().skip(2);
+    while let Some(option) = words.next() {
+        if ["maxlen", "minid", "limit"].iter().any(|name| is(option, name)) {
+            words.find(|word| !matches!(word, [b'~' | b'=']));
+        } else if !is(option, "nomkstream") {
+            return References::parse(option).is_some()
+                || is(option, "idmp")
+                || is(option, "idmpauto");
+        }
+    }
+    false
 }
 
 impl Options {
     /// Leaves `rest` at the first word that is no option.
-    fn parse(rest: &mut ArgSlice<'_>) -> Outcome<Options> {
+    fn parse(call: &Call<'_>, rest: &mut ArgSlice<'_>) -> Outcome<Options> {
         const BOTH: &str =
             "ERR syntax error, MAXLEN and MINID options at the same time are not compatible";
         const NO_STRATEGY: &str =
             "ERR syntax error, LIMIT cannot be used without specifying a trimming strategy";
         let (mut options, mut is_approximate) = (Options::default(), false);
-        while let [option, tail @ ..] = *rest
-            && !tail.is_empty()
-            && ["maxlen", "minid", "limit", "nomkstream"].iter().any(|name| is(option, name))
-        {
+        while let [option, tail @ ..] = *rest {
+            if tail.is_empty()
+                || !["maxlen", "minid", "limit", "nomkstream"].iter().any(|name| is(option, name))
+            {
+                match call.store().command_set() >= SET_5 && options.parse_newer(rest)? {
+                    true => continue,
+                    false => break,
+                }
+            }
             *rest = tail;
             if is(option, "nomkstream") {
                 options.must_exist = true;
@@ -64,6 +93,31 @@ impl Options {
         Ok(options)
     }
 
+    /// Takes an option of command set 5, and returns whether there was one.
+    fn parse_newer(&mut self, rest: &mut ArgSlice<'_>) -> Outcome<bool> {
+        let (option, producer, name, tail) = match **rest {
+            [option, producer, name, ref tail @ ..] if is(option, "idmp") => {
+                ("IDMP", producer, Some(name), tail)
+            }
+            [option, producer, ref tail @ ..] if is(option, "idmpauto") => {
+                ("IDMPAUTO", producer, None, tail)
+            }
+            [option, ..] if self.references.is_none() => {
+                self.references = References::parse(option);
+                *rest = &rest[usize::from(self.references.is_some())..];
+                return Ok(self.references.is_some());
+            }
+            _ => return Ok(false),
+        };
+        let empty = |what| format!("ERR syntax error, {option} requires a non-empty {what} ID");
+        ensure(self.token.is_none(), "ERR syntax error, IDMP/IDMPAUTO specified multiple times")?;
+        ensure(!producer.is_empty(), empty("producer"))?;
+        ensure(name.is_none_or(|name| !name.is_empty()), empty("idempotent"))?;
+        let token = Token { producer: producer.to_vec(), name: name.unwrap_or_default().to_vec() };
+        *rest = tail;
+        self.token.insert(token).check().and(Ok(true))
+    }
+
     fn trim(&self, call: &mut Call<'_>, stream: &mut Open<'_>) -> Outcome<usize> {
         let from = |first| layout::entries(call.store(), stream, first, Id::MAX).len();
         let length = || layout::length(call.store(), stream);
@@ -73,26 +127,58 @@ impl Options {
             Some(Keep::Newest(count)) => length().saturating_sub(count),
             Some(Keep::From(id)) => length() - from(id),
         };
-        let removed =
-            call.remove_runs(stream, 0..surplus.min(self.limit.unwrap_or(usize::MAX)), |_| {
-                (layout::FIRST_ENTRY_RANK, usize::MAX)
-            })?;
+        let most = surplus.min(self.limit.unwrap_or(usize::MAX));
+        let removed = match self.references.unwrap_or_default() {
+            References::Keep => {
+                call.remove_runs(stream, 0..most, |_| (layout::FIRST_ENTRY_RANK, usize::MAX))?
+            }
+            references => {
+                // An entry that is skipped leaves a later one to be removed, but not under MINID.
+                let examined = match self.keep {
+                    Some(Keep::Newest(_)) if most > 0 => length(),
+                    _ => surplus,
+                };
+                let most = *call.job.state::<Option<usize>>().get_or_insert(most);
+                call.steps(stream, 0..examined, |call, stream, seen| {
+                    let rank = layout::FIRST_ENTRY_RANK + seen - call.job.total;
+                    let id = id_of(stream.at(call.store(), rank).0);
+                    if references.resolve(call.store_mut(), stream, id) {
+                        call.job.total += stream.remove_at(call.store_mut(), rank, 1);
+                    } else {
+                        call.stop_if(is_undelivered(call.store(), stream, id));
+                    }
+                    call.stop_if(call.job.total == most);
+                    Ok(())
+                })?
+            }
+        };
         call.save(stream, "xtrim");
         Ok(removed)
     }
+}
+
+/// Whether some group has yet to read this entry, and so all later ones too.
+fn is_undelivered(store: &Store, stream: &Collection, id: Id) -> bool {
+    Group::all(store, stream).any(|rank| Group::decode(stream.at(store, rank)).last < id)
 }
 
 /// `XADD`. It adds the entry in its first slice, and may pause while it trims.
 pub fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let args = &call.operands(args)?[..];
     let mut rest = &args[1..];
-    let options = Options::parse(&mut rest)?;
+    let mut options = Options::parse(call, &mut rest)?;
+    let is_automatic = rest.first().is_none_or(|id| *id == b"*");
     // The lowest and the highest acceptable ID.
     let [low, high] = match rest.split_off_first().copied().unwrap_or(b"*") {
         b"*" => [layout::id(call.unix_ms(), 0), Id::MAX],
         [ms @ .., b'-', b'*'] if !ms.contains(&b'-') => [parse_id(ms, 0)?, parse_id(ms, u64::MAX)?],
         id => [parse_id(id, 0)?; 2],
     };
+    // A migration's source replicates the command with the ID that it has chosen.
+    ensure(
+        options.token.is_none() || is_automatic || call.store().is_mirror(),
+        "ERR syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs",
+    )?;
     if rest.is_empty() || !rest.len().is_multiple_of(2) {
         return Err(call.wrong_arity());
     }
@@ -103,6 +189,15 @@ pub fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     }
     let mut meta = Meta::of(call.store(), &stream);
     if !call.job.is_resumed {
+        if let Some(token) = &mut options.token {
+            if token.name.is_empty() {
+                token.name = Token::name_of(rest);
+            }
+            if is_automatic && let Some(id) = token.count_duplicate(call.store_mut(), &mut stream) {
+                call.save_unwatched(&stream, "");
+                return Ok(show(id));
+            }
+        }
         let next = meta
             .last
             .checked_add(1)
@@ -114,6 +209,9 @@ pub fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         (meta.last, meta.added) = (next.max(low), meta.added.saturating_add(1));
         meta.put(call.store_mut(), &mut stream);
         stream.put(call.store_mut(), &entry_key(meta.last), &layout::pack(rest));
+        if let Some(token) = &options.token {
+            token.record(call.store_mut(), &mut stream, meta.last);
+        }
         call.save(&stream, "xadd");
         stream.is_changed = false;
     }
@@ -125,8 +223,12 @@ pub fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
 pub fn trim(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let args = &call.operands(args)?[..];
     let mut rest = &args[1..];
-    let options = Options::parse(&mut rest)?;
-    ensure(rest.is_empty() && !options.must_exist, SYNTAX)?;
+    let options = Options::parse(call, &mut rest)?;
+    ensure(rest.is_empty() && !options.must_exist && options.token.is_none(), SYNTAX)?;
+    ensure(
+        options.keep.is_some(),
+        "ERR syntax error, XTRIM must be called with a trimming strategy",
+    )?;
     let mut stream = call.open(args[0], Stream)?;
     options.trim(call, &mut stream).map(Reply::count)
 }
@@ -138,25 +240,6 @@ pub fn check_ids(call: &Call<'_>, words: ArgSlice<'_>) -> Outcome<()> {
     } else {
         words.iter().try_for_each(|word| parse_id(word, 0).map(drop))
     }
-}
-
-/// `XDEL`
-pub fn delete(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
-    let args = &call.operands(args)?[..];
-    let mut stream = call.open(args[0], Stream)?;
-    if stream.count() > 0 {
-        check_ids(call, &args[1..])?;
-    }
-    let deleted = call.change_each(&mut stream, &args[1..], |store, stream, word| {
-        let (id, meta) = (parse_id(word, 0).unwrap_or(0), Meta::of(store, stream));
-        let existed = stream.remove(store, &entry_key(id));
-        if existed {
-            Meta { max_deleted: meta.max_deleted.max(id), ..meta }.put(store, stream);
-        }
-        existed
-    })?;
-    call.save(&stream, "xdel");
-    Ok(Reply::count(deleted))
 }
 
 /// `XRANGE` and `XREVRANGE`.
@@ -216,6 +299,6 @@ pub fn set_id(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let max_deleted = if max_deleted == 0 { meta.max_deleted } else { max_deleted };
     Meta { last, max_deleted, added: added.unwrap_or(meta.added) }
         .put(call.store_mut(), &mut stream);
-    call.save(&stream, "xsetid");
+    call.save_unwatched(&stream, "xsetid");
     Ok(Reply::OK)
 }

@@ -99,6 +99,7 @@ pub fn stream(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         ("entries-added", Reply::Integer(extent.meta.added)),
         ("recorded-first-entry-id", show(extent.first)),
     ];
+    fields.extend(super::producers::describe(store, stream));
     if let Some(limit) = limit {
         let full = Full { store, stream, limit, used: Default::default() };
         fields.push((
@@ -150,11 +151,16 @@ impl Full<'_> {
                 [show(id)]
                     .into_iter()
                     .chain(owner)
-                    .chain([delivery.time, delivery.count].map(Reply::Integer))
+                    .chain([delivery.shown_time(), delivery.count].map(Reply::Integer))
                     .collect(),
             ))
         })?;
-        Ok(vec![("pel-count", Reply::count(ranks.len())), ("pending", items)])
+        let mut fields = vec![("pel-count", Reply::count(ranks.len())), ("pending", items)];
+        // Redis 7.4 lacks this field, so it appears only if it says something.
+        if let (None, released @ 1..) = (consumer, group.released(self.store, self.stream).len()) {
+            fields.insert(1, ("nacked-count", Reply::count(released)));
+        }
+        Ok(fields)
     }
 
     fn group(&self, extent: &Extent, group: &Group) -> Outcome {

@@ -10,6 +10,8 @@
 //! | `IN_GROUP`, group, `CONSUMER`, consumer | when it was last seen and last active |
 //! | `IN_GROUP`, group, `DELIVERY`, ID | time, count, consumer |
 //! | `IN_GROUP`, group, `BY_CONSUMER`, consumer, ID | nothing: it indexes a consumer's deliveries |
+//! | `IN_GROUP`, group, `RELEASED`, ID | nothing: it indexes the deliveries without a consumer |
+//! | `PRODUCERS`, ... | see `producers.rs` |
 
 use std::ops::Range;
 
@@ -26,10 +28,12 @@ const META: u8 = 0;
 const ENTRY: u8 = 1;
 const GROUP: u8 = 2;
 const IN_GROUP: u8 = 3;
+pub(super) const PRODUCERS: u8 = 4;
 
 const CONSUMER: u8 = 0;
 const DELIVERY: u8 = 1;
 const BY_CONSUMER: u8 = 2;
+const RELEASED: u8 = 3;
 
 const ID_BYTES: usize = size_of::<Id>();
 const NUMBER_BYTES: usize = size_of::<i64>();
@@ -213,6 +217,41 @@ pub struct Delivery {
     pub consumer: Vec<u8>,
 }
 
+impl Delivery {
+    /// An entry that `XNACK` has released belongs to no consumer. Its time is negative, and orders
+    /// it among the others that were released.
+    pub fn released(store: &mut Store, count: i64) -> Delivery {
+        let time = i64::MIN + store.take_revision().signed();
+        Delivery { time, count, consumer: Vec::new() }
+    }
+
+    /// A delivery from a payload or an import. Neither can express a released entry, so there it
+    /// has the time 0 and a consumer without a name.
+    pub fn imported(store: &mut Store, time: i64, count: i64, consumer: &[u8]) -> Delivery {
+        match time == 0 && consumer.is_empty() && store.command_set() >= SET_5 {
+            true => Delivery::released(store, count),
+            false => Delivery { time, count, consumer: consumer.to_vec() },
+        }
+    }
+
+    pub fn is_released(&self) -> bool {
+        self.time < 0
+    }
+
+    /// The time as Redis reports it.
+    pub fn shown_time(&self) -> i64 {
+        self.time.max(0)
+    }
+
+    /// Whether it has been idle for `min_idle` milliseconds. A released entry always has.
+    pub fn is_idle(&self, now: i64, min_idle: i64) -> bool {
+        self.is_released() || (now - self.time).max(0) >= min_idle
+    }
+}
+
+/// The times of the consumer that stands for the released entries in a payload or an import.
+pub const STAND_IN_TIMES: [i64; 2] = [0, -1];
+
 /// A consumer group. `last` is the last ID delivered to it.
 pub struct Group {
     pub name: Vec<u8>,
@@ -266,7 +305,7 @@ impl Group {
 
     /// The ranks of its consumers and deliveries.
     pub fn contents(&self, store: &Store, stream: &Collection) -> Range<usize> {
-        self.before(store, stream, BY_CONSUMER + 1)
+        self.before(store, stream, RELEASED + 1)
     }
 
     fn before(&self, store: &Store, stream: &Collection, section: u8) -> Range<usize> {
@@ -313,6 +352,24 @@ impl Group {
         times: [i64; 2],
     ) -> bool {
         stream.put(store, &self.consumer_key(consumer), times.map(i64::to_be_bytes).as_flattened())
+    }
+
+    /// Like [`Group::put_consumer`], but leaves out the stand-in for the released entries.
+    pub fn import_consumer(
+        &self,
+        store: &mut Store,
+        stream: &mut Collection,
+        consumer: &[u8],
+        times: [i64; 2],
+    ) {
+        if !consumer.is_empty() || times != STAND_IN_TIMES || store.command_set() < SET_5 {
+            self.put_consumer(store, stream, consumer, times);
+        }
+    }
+
+    /// Ranks whose keys end in the IDs of the released entries.
+    pub fn released(&self, store: &Store, stream: &Collection) -> Range<usize> {
+        id_range(store, stream, &self.inner(RELEASED, b""), 0, Id::MAX)
     }
 
     fn pending_prefix(&self, consumer: Option<&[u8]>) -> Vec<u8> {
@@ -378,19 +435,23 @@ impl Group {
         id: Id,
         new: Option<Delivery>,
     ) -> bool {
-        let key = |consumer: Option<&[u8]>| with_id(&self.pending_prefix(consumer), id);
+        let key = with_id(&self.pending_prefix(None), id);
+        let index_key = |delivery: &Delivery| match delivery.is_released() {
+            true => with_id(&self.inner(RELEASED, b""), id),
+            false => with_id(&self.pending_prefix(Some(&delivery.consumer)), id),
+        };
         let existed = self
             .delivery(store, stream, id)
-            .is_some_and(|old| stream.remove(store, &key(Some(&old.consumer))));
-        if let Some(Delivery { time, count, consumer }) = new {
+            .is_some_and(|old| stream.remove(store, &index_key(&old)));
+        if let Some(new @ Delivery { time, count, consumer }) = &new {
             stream.put(
                 store,
-                &key(None),
-                &[&time.to_be_bytes()[..], &count.to_be_bytes(), &consumer].concat(),
+                &key,
+                &[&time.to_be_bytes()[..], &count.to_be_bytes(), consumer].concat(),
             );
-            stream.put(store, &key(Some(&consumer)), b"");
+            stream.put(store, &index_key(new), b"");
         } else {
-            stream.remove(store, &key(None));
+            stream.remove(store, &key);
         }
         existed
     }

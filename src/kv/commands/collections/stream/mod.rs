@@ -1,10 +1,12 @@
 //! Streams and consumer groups.
 
+mod deletion;
 mod entries;
 mod groups;
 mod info;
 pub(super) mod layout;
 mod pending;
+mod producers;
 pub(super) mod reading;
 
 use super::length;
@@ -17,26 +19,84 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .marked(Trait::Pushes)
         .with(&[Flags::DENYOOM, Flags::FAST])
         .keys(Keys::CHANGES)
+        .newer_form(SET_5, entries::has_newer_option)
         .doc(
-            "key [NOMKSTREAM] [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value [field \
-             value ...]",
+            "key [NOMKSTREAM] [KEEPREF|DELREF|ACKED] [IDMP producer idempotent-id | IDMPAUTO \
+             producer] [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value [field value \
+             ...]",
             "Append an entry",
             "Its ID, or nil.",
         ),
     Spec::new("xtrim", -4, Write(213, SET_3, entries::trim))
         .of(Stream)
         .keys(Keys::REMOVES)
+        .newer_form(SET_5, entries::has_newer_option)
         .doc(
-            "key MAXLEN|MINID [=|~] threshold [LIMIT count]",
+            "key MAXLEN|MINID [=|~] threshold [LIMIT count] [KEEPREF|DELREF|ACKED]",
             "Remove the oldest entries",
             "The number removed.",
         )
         .differs("`~` trims exactly, up to its LIMIT."),
-    Spec::new("xdel", -3, Write(214, SET_3, entries::delete))
+    Spec::new("xdel", -3, Write(214, SET_3, deletion::delete))
         .of(Stream)
         .with(&[Flags::FAST])
         .keys(Keys::REMOVES)
         .doc("key id [id ...]", "Delete entries", "The number deleted."),
+    Spec::new(
+        "xdelex",
+        -5,
+        Write(284, SET_5, |call, args| deletion::delete_each(call, args, false)),
+    )
+    .of(Stream)
+    .with(&[Flags::FAST])
+    .keys(Keys::REMOVES)
+    .since("8.2.0")
+    .doc(
+        "key [KEEPREF|DELREF|ACKED] IDS numids id [id ...]",
+        "Delete entries, with or without their pending entries",
+        "Per ID: 1 if deleted, -1 if missing, or 2 if a group has yet to acknowledge it.",
+    ),
+    Spec::new(
+        "xackdel",
+        -6,
+        Write(285, SET_5, |call, args| deletion::delete_each(call, args, true)),
+    )
+    .of(Stream)
+    .with(&[Flags::FAST])
+    .keys(Keys::one(&["RW", "update", "delete"]))
+    .since("8.2.0")
+    .doc(
+        "key group [KEEPREF|DELREF|ACKED] IDS numids id [id ...]",
+        "Acknowledge entries and delete them",
+        "Per ID: 1 if deleted, -1 if not pending, or 2 if another group has yet to acknowledge it.",
+    ),
+    Spec::new("xnack", -7, Write(286, SET_5, pending::release))
+        .of(Stream)
+        .with(&[Flags::FAST])
+        .keys(Keys::CHANGES)
+        .expansion(expansion)
+        .since("8.8.0")
+        .doc(
+            "key group SILENT|FAIL|FATAL IDS numids id [id ...] [RETRYCOUNT count] [FORCE]",
+            "Release pending entries, so that any consumer can claim them at once",
+            "The number released.",
+        ),
+    Spec::new("xcfgset", -2, Write(287, SET_5, producers::configure))
+        .of(Stream)
+        .with(&[Flags::FAST])
+        .keys(Keys::CHANGES)
+        .since("8.6.0")
+        .doc(
+            "key [IDMP-DURATION seconds] [IDMP-MAXSIZE count]",
+            "Set how long, and how many per producer, a stream remembers idempotent IDs",
+            help::OK,
+        ),
+    Spec::new("xidmprecord", 5, Write(288, SET_5, producers::record))
+        .of(Stream)
+        .with(&[Flags::DENYOOM, Flags::FAST])
+        .keys(Keys::CHANGES)
+        .since("8.6.2")
+        .doc("key producer idempotent-id id", "Record an idempotent ID for an entry", help::OK),
     Spec::new("xlen", 2, Read(215, SET_3, |call, args| length(call, args, Stream)))
         .of(Stream)
         .with(&[Flags::FAST])
@@ -75,11 +135,16 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .expansion(expansion)
         .blocks(|args| reading::wait(args, true))
         .marked(Trait::MovableKeys)
+        .newer_form(SET_5, reading::claims)
         .doc(
-            "GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key ...] \
-             id [id ...]",
+            "GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle] [NOACK] \
+             STREAMS key [key ...] id [id ...]",
             "Read entries as a consumer",
             "Entries per stream, or nil.",
+        )
+        .differs(
+            "CLAIM examines all of the group's pending entries. While blocked, it looks for idle \
+             ones every quarter of min-idle, but between 0.1 and 1 s apart.",
         ),
     Spec::new("xsetpending", -6, Write(273, SET_4, pending::set))
         .of(Stream)

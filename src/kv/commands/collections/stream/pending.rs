@@ -22,8 +22,53 @@ pub fn acknowledge(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let count = call.change_each(&mut stream, &args[2..], |store, stream, word| {
         group.set_delivery(store, stream, parse_id(word, 0).unwrap_or(0), None)
     })?;
-    call.save(&stream, "");
+    call.save_unwatched(&stream, "");
     Ok(Reply::count(count))
+}
+
+/// `XNACK`
+pub fn release(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let args = &call.operands(args)?[..];
+    let (mut stream, group) = open_group(call, args[0], args[1])?;
+    let next_count: fn(i64) -> i64 = match &args[2].to_ascii_lowercase()[..] {
+        b"silent" => |count| (count - 1).max(0),
+        b"fail" => |count| count,
+        b"fatal" => |_| i64::MAX,
+        _ => return Err("ERR mode must be SILENT, FAIL, or FATAL".into()),
+    };
+    let (mut ids, mut retry_count, mut is_forced, mut rest) = (None, None, false, &args[3..]);
+    while let Some(option) = rest.split_off_first() {
+        match &option.to_ascii_lowercase()[..] {
+            b"force" => is_forced = true,
+            b"ids" if !rest.is_empty() => {
+                let count =
+                    at_least(operand(&mut rest)?, 1, "ERR numids must be a positive integer")?;
+                ids =
+                    Some(rest.split_off(..count).ok_or("ERR number of IDs doesn't match numids")?);
+            }
+            b"retrycount" if !rest.is_empty() => {
+                let count = *retry_count.insert(integer(operand(&mut rest)?)?);
+                ensure(count >= 0, "ERR Invalid RETRYCOUNT value, must be >= 0")?;
+            }
+            _ => {
+                let shown = escape_echo(option, limits::ECHO_BYTES);
+                return Err(format!("ERR Unrecognized XNACK option '{shown}'").into());
+            }
+        }
+    }
+    let ids = ids.ok_or("ERR syntax error, expected IDS keyword")?;
+    super::entries::check_ids(call, ids)?;
+    let released = call.change_each(&mut stream, ids, |store, stream, word| {
+        let id = parse_id(word, 0).unwrap_or(0);
+        let forced = || stream.get(store, &entry_key(id)).filter(|_| is_forced).map(|_| 0);
+        let old = group.delivery(store, stream, id).map(|old| old.count).or_else(forced);
+        let Some(old) = old else { return false };
+        let delivery = Delivery::released(store, retry_count.unwrap_or(next_count(old)));
+        group.set_delivery(store, stream, id, Some(delivery));
+        true
+    })?;
+    call.save_unwatched(&stream, "");
+    Ok(Reply::count(released))
 }
 
 /// `XSETPENDING`. Unlike `XCLAIM`, it accepts entries that have been deleted.
@@ -43,12 +88,12 @@ pub fn set(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let (mut stream, group) = open_group(call, args[0], args[1])?;
     call.steps(&mut stream, 0..triples.len(), |call, stream, at| {
         let (id, time, count) = parse(triples[at])?;
-        let delivery = Delivery { time, count, consumer: consumer.to_vec() };
+        let delivery = Delivery::imported(call.store_mut(), time, count, consumer);
         group.set_delivery(call.store_mut(), stream, id, Some(delivery));
         Ok(())
     })?;
-    group.put_consumer(call.store_mut(), &mut stream, consumer, times);
-    call.save(&stream, "");
+    group.import_consumer(call.store_mut(), &mut stream, consumer, times);
+    call.save_unwatched(&stream, "");
     Ok(Reply::OK)
 }
 
@@ -91,8 +136,9 @@ pub fn list(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     };
     call.steps(&mut stream, ranks, |call, stream, rank| {
         let (id, delivery) = group.pending_at(call.store(), stream, rank);
-        let idle = (call.unix_ms() as i64 - delivery.time).max(0);
-        if idle >= min_idle {
+        let now = call.unix_ms() as i64;
+        if delivery.is_idle(now, min_idle) {
+            let idle = if delivery.is_released() { -1 } else { (now - delivery.time).max(0) };
             call.job.out.push(&Reply::Array(vec![
                 show(id),
                 Reply::bulk(&delivery.consumer),
@@ -139,7 +185,7 @@ impl<'a> Claim<'a> {
             return;
         };
         let count = match group.delivery(store, stream, id) {
-            Some(old) if (now - old.time).max(0) >= self.min_idle => old.count,
+            Some(old) if old.is_idle(now, self.min_idle) => old.count,
             None if self.is_forced => 1,
             _ => return,
         };
@@ -158,7 +204,7 @@ impl<'a> Claim<'a> {
 
     fn finish(&self, call: &mut Call<'_>, stream: &mut Open<'_>, group: &Group) -> Reply {
         let is_new = group.touch(call, stream, self.consumer, call.job.out.count > 0);
-        call.save(stream, if is_new { "xgroup-createconsumer" } else { "" });
+        call.save_unwatched(stream, if is_new { "xgroup-createconsumer" } else { "" });
         call.job.out.array()
     }
 }

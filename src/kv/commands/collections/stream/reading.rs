@@ -1,9 +1,10 @@
 //! `XREAD` and `XREADGROUP`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::layout::{
-    self, Delivery, Extent, Group, Id, Meta, entry_key, id_of, open_group, parse_id, show,
+    self, ALL, Delivery, Extent, Group, Id, Meta, entry_key, id_of, open_group, parse_id, show,
     show_entry,
 };
 use crate::kv::commands::collections::blocking::Retry;
@@ -14,9 +15,12 @@ use crate::kv::state::collection::Pair;
 use crate::limits;
 use crate::proto::args::push_arg;
 use crate::proto::integer::parse_integer;
+use crate::types::CommandSet;
 
 /// The entries of one step.
 const STEP_ENTRIES: usize = 64;
+/// `CLAIM` takes at most this many entries, which is more than fit in a reply.
+const CLAIMED_ENTRIES: usize = 1024 * 1024;
 
 /// The arguments of either command.
 #[derive(Default)]
@@ -26,13 +30,23 @@ pub struct Request<'a> {
     count: usize,
     block_ms: Option<u64>,
     skips_ack: bool,
+    /// `CLAIM`: pending entries that have been idle for this long come before the new ones.
+    min_idle: Option<i64>,
     keys: ArgSlice<'a>,
     ids: ArgSlice<'a>,
 }
 
 impl<'a> Request<'a> {
     /// Parses the arguments after the name; `has_group` is for `XREADGROUP`.
-    pub fn parse(mut rest: ArgSlice<'a>, has_group: bool) -> Outcome<Request<'a>> {
+    pub fn parse(rest: ArgSlice<'a>, has_group: bool) -> Outcome<Request<'a>> {
+        Request::parse_under(SET_5, rest, has_group)
+    }
+
+    fn parse_under(
+        set: CommandSet,
+        mut rest: ArgSlice<'a>,
+        has_group: bool,
+    ) -> Outcome<Request<'a>> {
         let mut request = Request::default();
         loop {
             match &operand(&mut rest)?.to_ascii_lowercase()[..] {
@@ -47,6 +61,15 @@ impl<'a> Request<'a> {
                     request.reader = Some((operand(&mut rest)?, operand(&mut rest)?))
                 }
                 b"noack" if has_group => request.skips_ack = true,
+                b"claim" if set >= SET_5 && !rest.is_empty() => {
+                    const NO_GROUP: &str = "ERR The CLAIM option is only supported by \
+                                            XREADGROUP. You called XREAD instead.";
+                    ensure(has_group, NO_GROUP)?;
+                    let ms = parse_integer(operand(&mut rest)?)
+                        .ok_or("ERR min-idle-time is not an integer or out of range")?;
+                    ensure(ms >= 0, "ERR min-idle-time must be a positive integer")?;
+                    request.min_idle = Some(ms);
+                }
                 _ => return Err(SYNTAX),
             }
         }
@@ -104,8 +127,54 @@ impl<'a> Request<'a> {
         self.reader.map(|(group, _)| group)
     }
 
+    /// How often a blocked client looks for entries that have become idle. No change of the stream
+    /// announces those.
+    pub fn poll_interval(&self) -> Option<Duration> {
+        self.min_idle.map(|ms| Duration::from_millis((ms as u64 / 4).clamp(100, 1000)))
+    }
+
+    /// Does some more of `CLAIM` for one stream, and returns whether that is done. It first finds
+    /// the entries that have been idle for longest, and then outputs and takes them.
+    fn claim(&self, call: &mut Call<'_>, at: usize, min_idle: i64) -> Outcome<bool> {
+        let (mut stream, Some(group), _) = self.open(call, at)? else { return Ok(true) };
+        let (store, now) = (call.executor.store(), call.unix_ms() as i64);
+        let Claims { examined, idle, .. } = call.job.state();
+        let pending = group.pending(store, &stream, None, ALL);
+        if *examined < pending.len() {
+            for rank in pending.skip(*examined).take(STEP_ENTRIES) {
+                *examined += 1;
+                let (id, delivery) = group.pending_at(store, &stream, rank);
+                if delivery.is_idle(now, min_idle) && stream.get(store, &entry_key(id)).is_some() {
+                    idle.insert((delivery.time, id));
+                    (idle.len() > self.count.min(CLAIMED_ENTRIES)).then(|| idle.pop_last());
+                }
+            }
+            return Ok(false);
+        }
+        for _ in 0..STEP_ENTRIES {
+            let next = call.job.state::<Claims>().idle.pop_first();
+            let Some((_, id)) = next.filter(|_| !call.job.out.is_full()) else { break };
+            let (key, (store, out)) = (entry_key(id), call.io());
+            let old = group.delivery(store, &stream, id).expect("it was pending");
+            let entry = (&key[..], stream.get(store, &key).expect("it existed"));
+            out.push(&show_claimed(entry, (now - old.shown_time()).max(0), old.count));
+            let consumer = self.reader.unwrap_or_default().1.to_vec();
+            let new = Delivery { time: now, count: old.count.saturating_add(1), consumer };
+            group.set_delivery(call.store_mut(), &mut stream, id, Some(new));
+        }
+        call.save_unwatched(&stream, "");
+        Ok(call.job.out.is_full() || call.job.state::<Claims>().idle.is_empty())
+    }
+
     /// Outputs some more entries of one stream, and returns whether that stream is done.
     fn step(&self, call: &mut Call<'_>, at: usize) -> Outcome<bool> {
+        let min_idle = self.min_idle.filter(|_| self.ids[at] == b">");
+        if let Some(min_idle) = min_idle
+            && !call.job.state::<Claims>().is_done
+        {
+            call.job.state::<Claims>().is_done = self.claim(call, at, min_idle)?;
+            return Ok(false);
+        }
         let (mut stream, group, after) = self.open(call, at)?;
         let (done, now) = (call.job.out.count, call.unix_ms() as i64);
         let wanted = STEP_ENTRIES.min(self.count - done);
@@ -129,7 +198,10 @@ impl<'a> Request<'a> {
             };
             out.push(&value.map_or_else(
                 || Reply::Array(vec![show(id), Reply::NilArray]),
-                |value| show_entry((key, value)),
+                |value| match min_idle {
+                    Some(_) => show_claimed((key, value), 0, 0),
+                    None => show_entry((key, value)),
+                },
             ));
             delivered.extend(value.and(Some(id)));
             if out.is_full() {
@@ -165,10 +237,38 @@ impl<'a> Request<'a> {
             group.put(call.store_mut(), &mut stream);
             let has_joined =
                 group.touch(call, &mut stream, consumer, is_new && call.job.out.count > 0);
-            call.save(&stream, if has_joined { "xgroup-createconsumer" } else { "" });
+            call.save_unwatched(&stream, if has_joined { "xgroup-createconsumer" } else { "" });
         }
         Ok(call.job.out.count - done < STEP_ENTRIES || call.job.out.is_full())
     }
+}
+
+/// The progress of `CLAIM` in one stream.
+#[derive(Default)]
+struct Claims {
+    /// How many of the group's pending entries have been examined.
+    examined: usize,
+    /// The delivery times and IDs of those to claim.
+    idle: BTreeSet<(i64, Id)>,
+    is_done: bool,
+}
+
+/// An entry as `[ID, fields, idle time, earlier deliveries]`.
+fn show_claimed((key, value): Pair<'_>, idle_ms: i64, deliveries: i64) -> Reply {
+    let fields = Reply::Array(layout::fields(value).collect());
+    Reply::Array(vec![
+        show(id_of(key)),
+        fields,
+        Reply::Integer(idle_ms),
+        Reply::Integer(deliveries),
+    ])
+}
+
+/// Whether `XREADGROUP` has the option `CLAIM`.
+pub fn claims(args: Args<'_>) -> bool {
+    let words = || args.iter().skip(1).collect::<Vec<_>>();
+    args.iter().any(|word| is(word, "claim"))
+        && Request::parse(&words(), true).is_ok_and(|request| request.min_idle.is_some())
 }
 
 /// The streams that a request with `BLOCK` waits for.
@@ -190,7 +290,7 @@ pub fn targets<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
 /// One attempt, which does not wait.
 pub fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let args = &call.operands(args)?[..];
-    let request = Request::parse(args, call.spec.is_write())?;
+    let request = Request::parse_under(call.store().command_set(), args, call.spec.is_write())?;
     let streams = 0..request.keys.len();
     if !call.job.is_resumed {
         streams.clone().try_for_each(|at| request.open(call, at).map(drop))?;
@@ -199,7 +299,12 @@ pub fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     call.each(streams.clone(), |call, at| {
         if !request.step(call, at)? {
             call.job.left.start = at;
-        } else if call.job.out.count > 0 || request.reader.is_some() && request.ids[at] != b">" {
+            return Ok(());
+        }
+        if request.min_idle.is_some() {
+            *call.job.state() = Claims::default();
+        }
+        if call.job.out.count > 0 || request.reader.is_some() && request.ids[at] != b">" {
             let entries = call.job.out.array();
             call.job.total += entries.held_bytes();
             call.job.parts().extend([Reply::bulk(request.keys[at]), entries]);

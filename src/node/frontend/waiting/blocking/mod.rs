@@ -97,6 +97,7 @@ impl Waiters {
             origin,
             mark,
             command: Owned::new(command, args.iter()),
+            poll_at: next_poll(&wanted, now),
             wanted,
             keys,
             ticket: self.last_ticket,
@@ -220,6 +221,10 @@ impl Waiters {
         effects: &mut Vec<Effect>,
     ) {
         match &self.by_client[&id] {
+            Waiter { until, .. } if now < *until => {
+                self.update(timers, id, |waiter| waiter.poll_at = next_poll(&waiter.wanted, now));
+                self.attempt(timers, data, backend, now, (id, false), effects)
+            }
             Waiter { has_missed: true, timeout_reply, .. } => {
                 self.answer(timers, &mut backend.clients, id, timeout_reply.clone(), effects)
             }
@@ -328,6 +333,10 @@ impl Waiters {
             self.marked.extend(self.deferrals.of(queue).map(|(key, class)| (key, Some(class))))
         });
     }
+}
+
+fn next_poll(wanted: &Wanted, now: Instant) -> Instant {
+    wanted.poll_interval.map_or(Instant::NEVER, |interval| now.after(interval))
 }
 
 /// Starts an attempt as a probe. Returns `false` if it must go through the log instead.

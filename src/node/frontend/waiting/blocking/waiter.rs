@@ -36,6 +36,8 @@ pub struct Waiter {
     pub arrival: LogIndex,
     /// Its timeout. A cancelled waiter has [`Instant::ZERO`].
     pub until: Instant,
+    /// When it makes an attempt without being woken; see [`Wanted::poll_interval`].
+    pub poll_at: Instant,
     /// The reply when `until` has passed.
     pub timeout_reply: Reply,
     /// An attempt is in flight, so it can neither time out nor be woken.
@@ -83,7 +85,7 @@ impl Waiter {
 
     /// When its timer expires.
     pub fn deadline(&self) -> Instant {
-        if self.is_attempting { Instant::NEVER } else { self.until }
+        if self.is_attempting { Instant::NEVER } else { self.until.min(self.poll_at) }
     }
 
     /// Whether a new element would wake it. That includes a pop that was handed off: waking it

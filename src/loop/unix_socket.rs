@@ -1,0 +1,70 @@
+//! Creates and removes the Unix socket for clients.
+//!
+//! Once a socket is connected, reading, writing, polling and closing it do not depend on its
+//! address family. Connections from this socket are therefore kept as `TcpStream`s, which saves a
+//! dispatch on every read and write. Only TCP's options and addresses do not apply to them.
+
+use std::fs::{self, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use mio::net::{TcpStream, UnixListener, UnixStream};
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
+
+use crate::limits;
+
+/// A listening Unix socket. Dropping it removes its file.
+#[derive(Debug)]
+pub(super) struct UnixSocket {
+    pub listener: UnixListener,
+    path: PathBuf,
+    inode: u64,
+}
+
+impl UnixSocket {
+    pub fn bind(path: &Path, mode: u32) -> io::Result<UnixSocket> {
+        let too_long = |_| io::Error::other("the path of a socket has at most 107 bytes");
+        let address = SocketAddrUnix::new(path).map_err(too_long)?;
+        remove_stale(path)?;
+        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+        let socket =
+            rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+        rustix::net::bind(&socket, &address)?;
+        let (path, inode) = (path.to_owned(), fs::metadata(path)?.ino());
+        let socket = UnixSocket { listener: socket.into(), path, inode };
+        // No client can connect before `listen`, so none gets in under the default permissions.
+        fs::set_permissions(&socket.path, Permissions::from_mode(mode))?;
+        rustix::net::listen(&socket.listener, limits::LISTEN_BACKLOG)?;
+        Ok(socket)
+    }
+
+    pub fn accept(&self) -> io::Result<TcpStream> {
+        self.listener.accept().map(|(stream, _)| OwnedFd::from(stream).into())
+    }
+}
+
+impl Drop for UnixSocket {
+    fn drop(&mut self) {
+        // Another process may have replaced the file.
+        if fs::symlink_metadata(&self.path).is_ok_and(|file| file.ino() == self.inode) {
+            let _best_effort = fs::remove_file(&self.path);
+        }
+    }
+}
+
+/// Removes a socket that a killed process has left. Any other file is an error.
+fn remove_stale(path: &Path) -> io::Result<()> {
+    let Ok(file) = fs::symlink_metadata(path) else { return Ok(()) };
+    if !file.file_type().is_socket() {
+        return Err(io::Error::other("the file exists and is not a socket"));
+    }
+    match UnixStream::connect(path) {
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => fs::remove_file(path),
+        Err(error) if error.kind() != ErrorKind::WouldBlock => Err(error),
+        _ => {
+            Err(io::Error::new(ErrorKind::AddrInUse, "it is in use: another process listens on it"))
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! The commands about clients and subscribers, which can cover other nodes too.
+//!
+//! Each node runs such a command on its own clients, and `waiting/census.rs` merges the replies. In
+//! a transaction the reply is needed at once, so it covers only this node.
+
+use std::collections::BTreeSet;
+
+use super::{Handlers, NodeCall, client, now_or_later};
+use crate::kv::commands::server::clients::{self, Nodes};
+use crate::kv::dispatch::Outcome;
+use crate::kv::error::CommandError;
+use crate::kv::table::TABLE;
+use crate::node::backend::Backend;
+use crate::node::effect::Effect;
+use crate::node::frontend::waiting::census::{self, Merge, Tally};
+use crate::node::frontend::waiting::{Cause, Waits};
+use crate::proto::args::Args;
+use crate::proto::reply::Reply;
+use crate::types::{ClientId, CommandSet, Instant};
+
+pub const HANDLERS: Handlers = &[
+    ("client|list", |call, args| ask_about_clients(call, args, Merge::Lines)),
+    ("client|kill", |call, args| {
+        client::check_killed_user(call.backend, args)?;
+        let merge = if clients::kill(args)?.is_old_form { Merge::Found } else { Merge::Sum };
+        ask_about_clients(call, args, merge)
+    }),
+    ("client|unblock", |call, args| ask_about_clients(call, args, Merge::Sum)),
+    ("pubsub|channels", |call, args| ask_about_channels(call, args, Merge::Names)),
+    ("pubsub|shardchannels", |call, args| ask_about_channels(call, args, Merge::Names)),
+    ("pubsub|numsub", |call, args| ask_about_channels(call, args, Merge::Sum)),
+    ("pubsub|shardnumsub", |call, args| ask_about_channels(call, args, Merge::Sum)),
+    ("pubsub|numpat", count_patterns),
+];
+
+/// This node's part of the reply to a command that a peer has received.
+pub fn answer_peer(
+    waits: &mut Waits,
+    backend: &mut Backend,
+    now: Instant,
+    args: Args<'_>,
+    effects: &mut Vec<Effect>,
+) -> Option<Reply> {
+    run_here(waits, backend, now, None, args, effects)
+}
+
+/// Runs a command on this node's clients. The arguments may come from a peer, so they may name any
+/// command. `caller` is the client that has sent it, if that is on this node.
+fn run_here(
+    waits: &mut Waits,
+    backend: &mut Backend,
+    now: Instant,
+    caller: Option<ClientId>,
+    args: Args<'_>,
+    effects: &mut Vec<Effect>,
+) -> Option<Reply> {
+    let name = TABLE.resolve(args).ok()?.name;
+    let audience = backend.subscriptions.audience(name.contains("shard"));
+    Some(match name {
+        "pubsub|channels" | "pubsub|shardchannels" => {
+            audience.list_channels(args, backend.replica.store())
+        }
+        "pubsub|numsub" | "pubsub|shardnumsub" => audience.count_subscribers(args),
+        "client|list" => client::list(backend, now, &clients::list(args).ok()?),
+        "client|kill" => Reply::count(client::kill(backend, now, caller, args, effects).ok()?),
+        "client|unblock" => {
+            let (number, is_error) = clients::unblock(args).ok()?;
+            let id = backend.clients.find_by_number(number as u64);
+            let cause = Cause::Unblocked { is_error };
+            Reply::count(id.is_some_and(|id| waits.cancel(backend, id, cause, effects)).into())
+        }
+        _ => return None,
+    })
+}
+
+fn own_tally(call: &mut NodeCall<'_>, args: Args<'_>, merge: Merge) -> Outcome<Tally> {
+    let reply = run_here(call.waits, call.backend, call.now, Some(call.id), args, call.effects);
+    let reply = reply.ok_or(CommandError::Syntax)?;
+    Ok(Tally { merge, reply, awaited: Vec::new(), if_silent: None })
+}
+
+fn ask_peers(call: &mut NodeCall<'_>, args: Args<'_>, tally: Tally) -> Outcome {
+    let Some(origin) = call.origin else { return Ok(tally.finish()) };
+    let Waits { census, timers, .. } = &mut *call.waits;
+    now_or_later(census.begin(timers, call.backend, call.now, (origin, args), tally, call.effects))
+}
+
+fn ask_about_channels(call: &mut NodeCall<'_>, args: Args<'_>, merge: Merge) -> Outcome {
+    let mut tally = own_tally(call, args, merge)?;
+    if call.backend.replica.machine().command_set() >= CommandSet::THIRD {
+        tally.awaited = census::reachable_peers(call.backend);
+    }
+    ask_peers(call, args, tally)
+}
+
+/// A node of an earlier release would not answer, so other nodes are asked from command set 5.
+fn ask_about_clients(call: &mut NodeCall<'_>, args: Args<'_>, merge: Merge) -> Outcome {
+    let backend = &*call.backend;
+    let too_early = backend.replica.requires(CommandSet::FIFTH, "the NODE filter");
+    let nodes = match clients::split_nodes(args)?.1 {
+        None if backend.has_cluster_view(call.id) && too_early.is_none() => Nodes::All,
+        None | Some(Nodes::Own) => Nodes::Own,
+        Some(Nodes::One(id)) if id == backend.replica.id() => Nodes::Own,
+        Some(_) if call.origin.is_none() => return Err(CommandError::NotInMulti.into()),
+        Some(nodes) => too_early.map_or(Ok(nodes), Err)?,
+    };
+    let tally = match nodes {
+        Nodes::Own => own_tally(call, args, merge)?,
+        Nodes::All => {
+            Tally { awaited: census::reachable_peers(backend), ..own_tally(call, args, merge)? }
+        }
+        Nodes::One(id) if backend.replica.member(id).is_none() => {
+            return Err(format!("ERR node {id} is not a member of this cluster").into());
+        }
+        Nodes::One(id) if !census::is_reachable(backend, id) => {
+            return Err(format!("ERR node {id} is unreachable from this node").into());
+        }
+        Nodes::One(id) => {
+            let (reply, error) = match merge {
+                Merge::Lines => {
+                    (Reply::Text(Default::default()), format!("ERR node {id} did not answer"))
+                }
+                _ => (
+                    Reply::Integer(0),
+                    format!("INDOUBT node {id} did not answer; it may still kill its clients"),
+                ),
+            };
+            Tally { merge, reply, awaited: vec![id], if_silent: Some(Reply::Error(error.into())) }
+        }
+    };
+    ask_peers(call, args, tally)
+}
+
+fn count_patterns(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
+    let (backend, subscriptions) = (&*call.backend, &call.backend.subscriptions);
+    let includes = |peer| backend.has_cluster_view(call.id) && backend.contacts.is_reachable(peer);
+    let all = subscriptions.subscribers().patterns().chain(subscriptions.peers.patterns(includes));
+    let distinct: BTreeSet<_> = all.collect();
+    backend.replica.store().work().add(distinct.len() * crate::limits::PASSED_WORK);
+    Ok(Reply::count(distinct.len()))
+}

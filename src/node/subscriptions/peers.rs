@@ -1,0 +1,193 @@
+//! The numbers of subscribers on the other nodes, which `PUBLISH` adds to this node's.
+//!
+//! Asking for them would cost every `PUBLISH` a round trip. Each node instead sends its peers the
+//! counts that have changed, in the turn that confirms the subscriptions and ahead of those
+//! confirmations. A count is therefore out of date for no longer than a message takes between two
+//! nodes. Delivery does not depend on it, because messages go through the log.
+//!
+//! The notes to a peer are numbered, and number 0 starts over. A node ignores notes from a peer
+//! that it has not admitted yet, so it may miss some. It then drops that peer's counts. Once a
+//! second each node sends an empty note, and a receiver that finds a gap there asks it to start
+//! over.
+
+use std::collections::BTreeMap;
+
+use super::patterns::Patterns;
+use crate::kv::glob;
+use crate::limits;
+use crate::proto::varint::{pack, unpack};
+use crate::testing::bugs::{Mutation, is_on};
+use crate::types::ServerId;
+
+/// A note ends once it has this size. One more pattern still fits in a message.
+const NOTE_BYTES: usize = limits::ADMIN_BYTES / 2;
+const _: () = assert!(NOTE_BYTES + 2 * limits::PATTERN_BYTES < limits::ADMIN_BYTES);
+
+const CHANNEL: u8 = 0;
+const PATTERN: u8 = 1;
+
+/// A count as it is sent: the number of subscribers (`u32`), and then [`CHANNEL`] and the hash of
+/// a name (`u64`), or [`PATTERN`] and a pattern.
+pub struct Count(Vec<u8>);
+
+fn hash(is_sharded: bool, channel: &[u8]) -> [u8; 8] {
+    xxhash_rust::xxh3::xxh3_64_with_seed(channel, is_sharded.into()).to_le_bytes()
+}
+
+impl Count {
+    pub fn of_channel(is_sharded: bool, name: &[u8], subscribers: usize) -> Count {
+        Count(
+            [&(subscribers as u32).to_le_bytes()[..], &[CHANNEL], &hash(is_sharded, name)].concat(),
+        )
+    }
+
+    pub fn of_pattern(pattern: &[u8], subscribers: usize) -> Count {
+        Count([&(subscribers as u32).to_le_bytes()[..], &[PATTERN], pattern].concat())
+    }
+}
+
+/// A note's receiver, its number and its counts.
+pub type Announcement = (ServerId, u64, Vec<u8>);
+
+/// One peer's counts.
+#[derive(Default, Debug)]
+struct Counts {
+    /// The number of the note that must come next.
+    next: u64,
+    channels: BTreeMap<[u8; 8], u32>,
+    patterns: Patterns<u32>,
+}
+
+#[derive(Default, Debug)]
+pub struct PeerCounts {
+    received: BTreeMap<ServerId, Counts>,
+    /// The number of the next note to each connected peer.
+    sent: BTreeMap<ServerId, u64>,
+}
+
+impl PeerCounts {
+    /// The notes that send `counts` to one peer, or to all.
+    pub(super) fn announce(
+        &mut self,
+        to: Option<ServerId>,
+        counts: impl IntoIterator<Item = Count>,
+    ) -> Vec<Announcement> {
+        let mut notes = Vec::<Vec<u8>>::new();
+        for Count(count) in counts {
+            match notes.last_mut().filter(|note| note.len() < NOTE_BYTES) {
+                Some(note) => note.extend(pack([count])),
+                None => notes.push(pack([count])),
+            }
+        }
+        let mut announcements = Vec::new();
+        for (peer, next) in self.sent.iter_mut().filter(|(it, _)| to.is_none_or(|to| to == **it)) {
+            announcements.extend((*next..).zip(&notes).map(|(at, note)| (*peer, at, note.clone())));
+            *next += notes.len() as u64;
+        }
+        announcements
+    }
+
+    /// Makes the next note to `peer` number 0.
+    pub(super) fn restart(&mut self, peer: ServerId) {
+        self.sent.insert(peer, 0);
+    }
+
+    /// The empty notes that let the peers notice a gap.
+    pub fn confirm(&mut self) -> Vec<Announcement> {
+        let started = self.sent.iter_mut().filter(|(_, next)| **next > 0);
+        started
+            .map(|(peer, next)| (*peer, std::mem::replace(next, *next + 1), Vec::new()))
+            .collect()
+    }
+
+    /// Takes a note. Returns whether to ask its sender to start over.
+    pub fn receive(&mut self, from: ServerId, number: u64, note: &[u8]) -> bool {
+        if number == 0 {
+            self.received.insert(from, Counts::default());
+        }
+        let Some(counts) = self.received.get_mut(&from).filter(|it| it.next == number) else {
+            self.received.remove(&from);
+            return note.is_empty();
+        };
+        counts.next += 1;
+        for (count, subject) in unpack(note).filter_map(<[u8]>::split_first_chunk) {
+            match (u32::from_le_bytes(*count), subject, subject.last_chunk()) {
+                (0, ..) if is_on(Mutation::KeepsSubscriberCounts) => {}
+                (0, [CHANNEL, ..], Some(hash)) => _ = counts.channels.remove(hash),
+                (count, [CHANNEL, ..], Some(hash)) => _ = counts.channels.insert(*hash, count),
+                (0, [PATTERN, pattern @ ..], _) => counts.patterns.remove(pattern),
+                (count, [PATTERN, pattern @ ..], _) => *counts.patterns.entry(pattern) = count,
+                _ => {}
+            }
+        }
+        false
+    }
+
+    /// The connection to `peer` has closed.
+    pub fn forget(&mut self, peer: ServerId) {
+        self.received.remove(&peer);
+        self.sent.remove(&peer);
+    }
+
+    fn of(&self, includes: impl Fn(ServerId) -> bool) -> impl Iterator<Item = &Counts> {
+        self.received.iter().filter(move |(peer, _)| includes(**peer)).map(|(_, counts)| counts)
+    }
+
+    /// How many deliveries a message makes on the peers that `includes` accepts. Adds the cost of
+    /// pattern matching to `steps`.
+    pub fn receivers(
+        &self,
+        includes: impl Fn(ServerId) -> bool,
+        (is_sharded, channel): (bool, &[u8]),
+        steps: &mut usize,
+    ) -> usize {
+        let mut total = 0;
+        for Counts { channels, patterns, .. } in self.of(includes) {
+            total += channels.get(&hash(is_sharded, channel)).copied().unwrap_or(0) as usize;
+            for (pattern, count) in patterns.likely(channel).into_iter().filter(|_| !is_sharded) {
+                total +=
+                    usize::from(glob::matches_counted(pattern, channel, steps)) * *count as usize;
+            }
+        }
+        total
+    }
+
+    /// The patterns of the peers that `includes` accepts.
+    pub fn patterns(&self, includes: impl Fn(ServerId) -> bool) -> impl Iterator<Item = &[u8]> {
+        self.of(includes).flat_map(|counts| counts.patterns.keys().map(|pattern| &**pattern))
+    }
+
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.received.values().all(|it| it.channels.is_empty() && it.patterns.is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missed_note_drops_the_counts_until_the_sender_starts_over() {
+        let (mut sender, mut receiver) = (PeerCounts::default(), PeerCounts::default());
+        let peer = ServerId(2);
+        let counts = || {
+            let channels =
+                (0..1000).map(|it| Count::of_channel(false, format!("c{it}").as_bytes(), 2));
+            channels.chain([Count::of_pattern(b"c9*", 3), Count::of_channel(true, b"c999", 7)])
+        };
+        let mut deliver = |notes: Vec<Announcement>| {
+            let asks =
+                notes.iter().filter(|(_, at, note)| receiver.receive(peer, *at, note)).count();
+            (receiver.receivers(|_| true, (false, b"c999"), &mut 0), asks)
+        };
+        sender.restart(peer);
+        assert_eq!(deliver(sender.announce(None, counts())), (5, 0));
+        assert_eq!(deliver(sender.announce(None, [Count::of_pattern(b"c9*", 0)])), (2, 0));
+        assert_eq!(deliver(sender.confirm()), (2, 0));
+        let _lost = sender.announce(None, [Count::of_pattern(b"c9*", 3)]);
+        assert_eq!(deliver(sender.confirm()), (0, 1));
+        sender.restart(peer);
+        assert_eq!(deliver(sender.announce(Some(peer), counts())), (5, 0));
+    }
+}
