@@ -284,12 +284,11 @@ def test_new_encodings_are_accepted_only_from_command_set_5(new_cluster):
 
 
 @pytest.mark.parametrize("server", [REDIS_8])
-def test_entries_released_by_xnack_belong_to_a_nameless_consumer(ours, theirs):
+def test_entries_released_by_xnack_stay_released(ours, theirs):
     ours.call("RESTORE", "k", 0, create(theirs, RELEASED))
-    found = contents(ours)
-    nameless = next(g for g in found["groups"] if g["name"] == b"g")["consumers"].pop(0)
-    assert (nameless["name"], nameless["pending"]) == (b"", [[b"1-0", 0, 1], [b"3-0", 0, 1]])
-    assert found == contents(theirs)
+    assert contents(ours) == contents(theirs)
+    ours.call("RESTORE", "k", 0, ours.call("DUMP", "k"), "REPLACE")
+    assert contents(ours) == contents(theirs)
     claim = ["XAUTOCLAIM", "k", "g", "ann", HOUR_MS, 0, "JUSTID"]
     assert ours.call(*claim) == theirs.call(*claim) == [b"0-0", [b"1-0", b"3-0"], []]
 

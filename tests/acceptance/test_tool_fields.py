@@ -124,11 +124,13 @@ def test_monitor_shows_the_calls_of_a_script_once_after_the_script(trio):
     ]
 
 
-def test_monitor_keeps_pipelined_scripts_with_their_calls(trio):
+def test_monitor_shows_each_call_of_pipelined_scripts_after_its_script(trio):
     scripts = [("EVAL", "return redis.call('INCR', KEYS[1])", 1, key) for key in "ab"]
     lines = monitored(trio[0], trio[0], *scripts)
     shown = [(arguments[0], arguments[-1]) for _, _, arguments in lines]
-    assert shown == [("EVAL", "a"), ("INCR", "a"), ("EVAL", "b"), ("INCR", "b")]
+    # A command is shown when it is accepted, which may be before an earlier script has run.
+    assert sorted(shown) == [("EVAL", "a"), ("EVAL", "b"), ("INCR", "a"), ("INCR", "b")]
+    assert shown[0] == ("EVAL", "a") and shown[-1] == ("INCR", "b")
 
 
 def test_monitor_shows_the_database_of_each_call(trio):

@@ -5,6 +5,7 @@ from fixed_keys import load_scenarios, report, run_groups
 from harness import ReplyError, encode
 from reference import REFERENCES
 
+GROWS = "the value grows although every write fails, and a new value has a new revision"
 # Write commands without cases.
 EXEMPT = {
     "only raftkv has them": "cad cas kdel lease|attach lease|revoke txn xsetpending",
@@ -15,6 +16,10 @@ EXEMPT = {
 # Cases that differ on purpose, with the reason.
 DIFFERENT = {
     "PFCOUNT hll": "PFCOUNT is a read, and does not cache its estimate in the value",
+    "SET none text PXAT 1": "the key never exists, so KWATCH has no change to report",
+    "BITFIELD s OVERFLOW FAIL INCRBY u8 800 999": GROWS,
+    "BITFIELD none OVERFLOW FAIL INCRBY u8 0 999": GROWS,
+    "BITFIELD none OVERFLOW FAIL INCRBY u8 800 999": GROWS,
 }
 # The number of cases that run together. Each of their keys needs a connection.
 BATCH = 100

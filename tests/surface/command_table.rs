@@ -57,7 +57,9 @@ fn log_codes_are_stable() {
                       267 function|list, 268 function|dump, 269 function|store, \
                       270 mirror|set, 271 mirror|end, 272 mirror|get, 273 xsetpending, \
                       274 raft|backedup";
-    let fifth_set = "275 mirror|protect, 276 mirror|result, 277 proxy|open, 278 proxy|settle, 279 proxy|release";
+    let fifth_set = "275 mirror|protect, 276 mirror|result, 277 proxy|open, 278 proxy|settle, \
+                     279 proxy|release, 280 hgetdel, 281 hgetex, 282 hsetex, 283 increx, \
+                     284 xdelex, 285 xackdel, 286 xnack, 287 xcfgset, 288 xidmprecord";
     let third_set = third_set.join(", ");
     assert_eq!(codes.join(", "), format!("{expected}, {third_set}, {fourth_set}, {fifth_set}"));
 }

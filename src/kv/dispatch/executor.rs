@@ -50,6 +50,9 @@ pub struct Executor<'a> {
     pub user: Option<Arc<User>>,
     /// Raises the limit on the size of a reply, for a script's reads.
     pub extra_reply_bytes: usize,
+    /// A running script has made the call. It is not set when the script's writes are replayed, so
+    /// it may affect only the reply.
+    pub is_in_script: bool,
     /// See [`Executor::precheck`].
     is_precheck: bool,
 }
@@ -67,6 +70,7 @@ impl<'a> Executor<'a> {
             until,
             user: None,
             extra_reply_bytes: 0,
+            is_in_script: false,
             is_precheck: false,
         }
     }
@@ -84,6 +88,7 @@ impl<'a> Executor<'a> {
             until,
             user: None,
             extra_reply_bytes: 0,
+            is_in_script: false,
             is_precheck: false,
         }
     }

@@ -50,6 +50,9 @@ pub struct ConnectionSettings {
     pub read_mode: ReadMode,
     /// `CLIENT CAPA redirect`: the client follows redirections to the leader.
     pub takes_redirects: bool,
+    /// `CLIENT NO-EVICT` and `CLIENT NO-TOUCH`, which only show in `CLIENT LIST`.
+    pub is_no_evict: bool,
+    pub is_no_touch: bool,
     /// `CLIENT SETNAME`
     pub name: String,
     /// `CLIENT SETINFO LIB-NAME`

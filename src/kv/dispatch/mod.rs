@@ -44,7 +44,7 @@ mod signature;
 mod spec;
 mod table;
 
-pub use call::{Call, Open, Outcome, Resume, SYNTAX, Stop, WRONG_TYPE};
+pub use call::{Call, Job, Open, Outcome, Resume, SYNTAX, Stop, WRONG_TYPE};
 pub use executor::{Executor, ReadContext, prefetch_keys, string_at};
 pub use local::{ConnectionSettings, LocalCall, ReadMode, RunLocal, do_nothing, list_subcommands};
 pub use output::{Output, format_double};

@@ -109,6 +109,8 @@ fn shown(name: &[u8]) -> String {
     escape_echo(name, limits::ECHO_BYTES)
 }
 
+const NO_FUNCTION: &str = "ERR Function not found";
+
 /// The arguments of `FCALL`.
 struct FunctionCall<'a> {
     name: &'a [u8],
@@ -118,16 +120,24 @@ struct FunctionCall<'a> {
 
 fn call_function(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let (name, keys) = args.get(1).zip(args.get(2)).ok_or_else(|| call.wrong_arity())?;
-    let keys = integer(keys).or(Err("ERR Bad number of keys provided"))?;
-    let (arguments, is_read_only) = (commands::arguments(args, keys)?, !call.spec.is_write());
-    drive::run(call, &FunctionCall { name, is_read_only, arguments })
+    let keys = integer(keys).or(Err("ERR Bad number of keys provided".into()));
+    let arguments = keys.and_then(|keys| commands::arguments(args, keys));
+    // As in Redis, a missing function is reported first.
+    if arguments.is_err() && call.store().command_set() >= SET_5 {
+        call.require_store()?;
+        call.store().function(name).ok_or(NO_FUNCTION)?;
+    }
+    drive::run(
+        call,
+        &FunctionCall { name, is_read_only: !call.spec.is_write(), arguments: arguments? },
+    )
 }
 
 impl Invocation for FunctionCall<'_> {
     fn prepare<'a>(&'a self, store: &'a Store, _: &'a str) -> Result<Prepared<'a>, Reply> {
         let error = |text: &'static str| Reply::Error(text.into());
         store.work().add(self.name.len() + 8 * limits::LOOKUP_WORK);
-        let function = store.function(self.name).ok_or(error("ERR Function not found"))?;
+        let function = store.function(self.name).ok_or(error(NO_FUNCTION))?;
         let names = str::from_utf8(function.flags).unwrap_or_default();
         let mut flags = shebang::Flags::default();
         flags.declare(names).map_err(drive::brief_error)?;

@@ -7,6 +7,8 @@ use super::lua::{Event, Run, Ticket};
 use super::outcome::push_write_head;
 use super::{Halt, Timer, shebang};
 use crate::kv::acl::{self, Denial};
+use crate::kv::commands::server::connection::REDIS_VERSION;
+use crate::kv::dispatch::args::is;
 use crate::kv::dispatch::{Executor, Flags, Resume, Spec, Trait, logged};
 use crate::kv::error::CommandError;
 use crate::kv::state::scope::Scope;
@@ -228,7 +230,9 @@ impl Host {
             executor.extra_reply_bytes = executor.store().scripts.limits().memory_bytes;
         }
         let outer = executor.store().enter(self.scope);
-        let reply = executor.nested().run(spec, Args::new(request.count, &request.encoded), resume);
+        let mut nested = executor.nested();
+        nested.is_in_script = true;
+        let reply = nested.run(spec, Args::new(request.count, &request.encoded), resume);
         executor.store().enter(outer);
         executor.extra_reply_bytes = 0;
         let Some(reply) = reply else { return false };
@@ -318,6 +322,7 @@ impl Host {
                         .into(),
                 )
             }
+            ("info", _) => Reply::Text(constant_info(args).into()),
             ("select", number) => {
                 self.scope.database = number.and_then(parse_integer).unwrap_or(0) as u8;
                 Reply::OK
@@ -325,6 +330,23 @@ impl Host {
             (_, message) => message.map_or(Reply::Simple("PONG"), Reply::bulk),
         }
     }
+}
+
+/// The fields of `INFO` that are the same on every node, with which scripts detect features.
+fn constant_info(args: Args<'_>) -> String {
+    let sections = [
+        (
+            "server",
+            format!("# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\n"),
+        ),
+        ("cluster", "# Cluster\r\ncluster_enabled:0\r\n".to_owned()),
+    ];
+    let is_asked = |name| {
+        let names = [name, "all", "everything", "default"];
+        args.len() == 1 || args.iter().skip(1).any(|arg| names.iter().any(|name| is(arg, name)))
+    };
+    let asked = sections.into_iter().filter(|(name, _)| is_asked(name));
+    asked.map(|(_, text)| text).collect::<Vec<_>>().join("\r\n")
 }
 
 /// Counts time against the turn's work budget and the command's time limit.

@@ -543,7 +543,7 @@ impl Collection {
             self.order = Order::new(self.kind);
         }
         let (rank, removed) = self.edit(store, At::Key(key), 1, Run::single((key, value)));
-        if !matches!(self.order, Order::None) && is_member_key(key) {
+        if self.order.is_kept() && is_member_key(key) {
             let (order, count) = (std::mem::take(&mut self.order), self.stored_fields());
             let members = (count, self.iter(store, 0..count, false));
             let new_rank = (removed == 0).then_some(rank);
@@ -564,7 +564,7 @@ impl Collection {
 
     /// Like [`Collection::insert_at`], for several entries.
     pub fn insert_run(&mut self, store: &mut Store, rank: usize, run: Run) {
-        self.order = Order::None;
+        debug_assert!(!self.order.is_kept(), "only `put` maintains an order");
         self.edit(store, At::Rank(rank), 0, run);
     }
 

@@ -14,7 +14,6 @@
 use byteorder::{BigEndian, ByteOrder as _};
 
 use super::collection::Collection;
-use super::order::Order;
 use super::store::Store;
 use crate::types::ClusterTime;
 
@@ -114,7 +113,7 @@ impl Collection {
         }
         self.expiring.next = (self.expiring.fields > 0)
             .then(|| ClusterTime(BigEndian::read_u64(&self.at(store, self.soonest_rank()).0[1..])));
-        if self.order != Order::None {
+        if self.order.is_kept() {
             // Redis lists the fields with deadlines first, from the soonest.
             let sooner = |new| self.seek(store, &by_deadline(new, b"")).0 - self.soonest_rank();
             let (rank, position) = (self.seek(store, key).0, new.map_or(usize::MAX, sooner));

@@ -6,8 +6,7 @@
 //! default limits, its root also has each member's position in the listing. That costs one byte per
 //! member, or two above 256 members, and lookups do not use it.
 //!
-//! As in Redis, a collection that has exceeded a limit never gets its order back. Collections from
-//! before command set 5 have none.
+//! As in Redis, a collection that has exceeded a limit never gets its order back.
 
 use super::collection::{Kind, Pair};
 use super::store::RootHeader;
@@ -20,10 +19,19 @@ pub const MEMBERS: usize = 128;
 /// The limit on a name or a value: `hash-max-listpack-value` and its equivalents.
 pub const ELEMENT_BYTES: usize = 64;
 
+/// The values of [`RootHeader::ORDER`].
+const NUMERIC: u8 = 0x10;
+const POSITIONS: u8 = 0x20;
+const OUTGROWN: u8 = 0x30;
+
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub enum Order {
+    /// Another type, or a collection from before command set 5. While it is small, it is listed
+    /// sorted by name.
     #[default]
     None,
+    /// It has exceeded a limit, and is listed in the order of its tree.
+    Outgrown,
     /// A set of integers.
     Numeric,
     /// The position in the listing of the member at each rank.
@@ -64,11 +72,20 @@ impl Order {
         }
     }
 
+    /// Whether the collection is listed in Redis's order.
+    #[inline]
+    pub fn is_kept(&self) -> bool {
+        matches!(self, Order::Numeric | Order::Positions(_))
+    }
+
     /// Takes the order from the front of `rest`, for a root with this tag and number of members.
     #[inline]
     pub fn decode(tag: u8, members: usize, rest: &mut &[u8]) -> Order {
-        if tag & RootHeader::HAS_POSITIONS == 0 {
-            return if tag & RootHeader::IS_NUMERIC == 0 { Order::None } else { Order::Numeric };
+        match tag & RootHeader::ORDER {
+            POSITIONS => {}
+            NUMERIC => return Order::Numeric,
+            OUTGROWN => return Order::Outgrown,
+            _ => return Order::None,
         }
         let bytes;
         (bytes, *rest) = rest.split_at(members << usize::from(is_wide(members)));
@@ -88,9 +105,10 @@ impl Order {
     pub fn encode(&self, root: &mut Vec<u8>) {
         match self {
             Order::None => {}
-            Order::Numeric => root[RootHeader::TAG] |= RootHeader::IS_NUMERIC,
+            Order::Outgrown => root[RootHeader::TAG] |= OUTGROWN,
+            Order::Numeric => root[RootHeader::TAG] |= NUMERIC,
             Order::Positions(positions) => {
-                root[RootHeader::TAG] |= RootHeader::HAS_POSITIONS;
+                root[RootHeader::TAG] |= POSITIONS;
                 match is_wide(positions.len()) {
                     true => root.extend(positions.iter().flat_map(|it| it.to_le_bytes())),
                     false => root.extend(positions.iter().map(|it| *it as u8)),
@@ -102,7 +120,7 @@ impl Order {
     /// The ranks of the `members` in the order of the listing.
     pub fn ranks<'a>(&self, members: impl Iterator<Item = Pair<'a>>) -> Option<Vec<u16>> {
         match self {
-            Order::None => None,
+            Order::None | Order::Outgrown => None,
             Order::Numeric => Some(sort_numerically(members)),
             Order::Positions(positions) => Some(inverse(positions)),
         }
@@ -121,7 +139,7 @@ impl Order {
         let fits = |count| count <= limit && name(key).len().max(value.len()) <= ELEMENT_BYTES;
         match (self, new_rank) {
             (Order::Numeric, _) if parse_integer(name(key)).is_some() => {
-                if count <= FIELDS_OR_INTEGERS { Order::Numeric } else { Order::None }
+                if count <= FIELDS_OR_INTEGERS { Order::Numeric } else { Order::Outgrown }
             }
             (Order::Numeric, _) if fits(count) => {
                 Order::Positions(inverse(&sort_numerically(members)))
@@ -132,7 +150,7 @@ impl Order {
                 }
                 Order::Positions(positions)
             }
-            _ => Order::None,
+            _ => Order::Outgrown,
         }
     }
 

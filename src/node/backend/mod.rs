@@ -173,6 +173,7 @@ impl Backend {
             store: StoreMetrics {
                 keys: databases.iter().map(|(keys, _)| keys).sum(),
                 databases,
+                expiring_hashes: totals.expiring_hashes,
                 expiring: totals.expiring,
                 expired: totals.expired.saturating_sub(self.clients.stats.expired_baseline),
                 leases: totals.leases,

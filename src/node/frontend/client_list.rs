@@ -43,6 +43,8 @@ pub fn client_line(backend: &Backend, id: ClientId, client: &Client, now: Instan
         ('R', listeners.trackers().is_redirect_broken(&backend.clients, id)),
         ('B', listeners.trackers().broadcasts(id)),
         ('U', client.info.address == ClientInfo::UNIX),
+        ('e', client.settings.is_no_evict),
+        ('T', client.settings.is_no_touch),
     ];
     flags.extend(letters.iter().filter(|(_, is_so)| *is_so).map(|(letter, _)| letter));
     if flags.is_empty() {

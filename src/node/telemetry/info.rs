@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::metrics::{ClientMetrics, MemberMetrics, Metrics};
 use crate::config::Redirect;
+pub(crate) use crate::kv::commands::server::connection::REDIS_VERSION;
 use crate::node::clients::stats::Calls;
 use crate::node::replies::split_address;
 use crate::proto::args::Args;
@@ -32,9 +33,6 @@ const SECTIONS: [&str; 13] = [
 
 /// Shown only on request, or with `all`, because it grows with the commands in use.
 const LATENCIES: &str = "latencystats";
-
-/// The version of Redis that this server answers like.
-pub const REDIS_VERSION: &str = "7.4.0";
 
 /// `INFO [section ...]`
 pub fn render(metrics: &Metrics<'_>, args: Args<'_>) -> Reply {
@@ -241,8 +239,11 @@ fn replication_section(metrics: &Metrics<'_>) -> String {
 
 fn keyspace_section(metrics: &Metrics<'_>) -> String {
     let used = metrics.store.databases.iter().enumerate().filter(|(_, (keys, _))| *keys > 0);
-    used.map(|(db, (keys, expires))| format!("db{db}:keys={keys},expires={expires},avg_ttl=0\r\n"))
-        .collect()
+    let line = |(db, (keys, expires))| {
+        let hashes = metrics.store.expiring_hashes[db];
+        format!("db{db}:keys={keys},expires={expires},avg_ttl=0,subexpiry={hashes}\r\n")
+    };
+    used.map(|(db, counts)| line((db, *counts))).collect()
 }
 
 /// `INFO raft` and `RAFT INFO`.

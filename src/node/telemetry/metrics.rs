@@ -101,6 +101,8 @@ pub struct StoreMetrics {
     pub backup_gap_ms: Option<u64>,
     /// Keys and keys with a TTL, per database.
     pub databases: Vec<(usize, usize)>,
+    /// The hashes with field TTLs in each database.
+    pub expiring_hashes: [usize; crate::limits::DATABASES as usize],
 }
 
 #[derive(Debug)]

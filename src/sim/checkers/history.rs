@@ -56,8 +56,8 @@ enum Outcome {
 
 /// Keys with deadlines and the journal are checked separately.
 fn is_modelled(args: &CommandArgs) -> bool {
-    let is_of_the_connection = matches!(&args[0][..], b"HELLO" | b"CLIENT");
-    !is_of_the_connection
+    let has_no_key = matches!(&args[0][..], b"HELLO" | b"CLIENT" | b"PUBLISH");
+    !has_no_key
         && args[1..].iter().all(|arg| arg != JOURNAL)
         && args.get(1).is_some_and(|key| !key.starts_with(b"x"))
 }

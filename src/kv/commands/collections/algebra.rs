@@ -8,10 +8,11 @@ use Delivery::{Counted, Returned, Stored};
 use Operation::{Difference, Intersection, Union};
 
 use super::{members, sorted_ranges, sorted_set};
+use crate::kv::dispatch::Job;
 use crate::kv::dispatch::args::float;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Kind::{Set, SortedSet};
-use crate::kv::state::collection::{Collection, Kind, Run};
+use crate::kv::state::collection::{Collection, Kind, Pair, Run};
 use crate::kv::state::order::Order;
 use crate::limits;
 use crate::proto::integer::parse_integer;
@@ -210,8 +211,7 @@ fn stored_sorted_sets<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
 
 /// Whether the sets are so small that their union can have an order.
 fn is_small(sets: &[Open<'_>]) -> bool {
-    sets.iter().all(|set| set.count() == 0 || set.order != Order::None)
-        && sets.len() <= ORDERED_INPUTS
+    sets.iter().all(|set| set.count() == 0 || set.order.is_kept()) && sets.len() <= ORDERED_INPUTS
 }
 
 fn number(score: f64) -> f64 {
@@ -248,6 +248,18 @@ struct Progress {
     tail: Run,
 }
 
+/// Outputs the next member of a small set. Integers wait in `sorted` until another member comes.
+fn output_ordered(job: &mut Job, member: &[u8]) {
+    let has_begun = job.out.count > 0;
+    let Progress { sorted, .. } = job.state();
+    if let Some(value) = parse_integer(member).filter(|_| !has_begun) {
+        sorted.insert(sorted_set::ordered_key(value.abs_diff(i64::MIN), member));
+        return;
+    }
+    std::mem::take(sorted).iter().for_each(|key| job.out.bulk(sorted_set::split(key).0));
+    job.out.bulk(member);
+}
+
 /// Appends [`Progress::tail`] to the result.
 fn flush_tail(call: &mut Call<'_>, target: &mut Collection) {
     let tail = std::mem::take(&mut call.job.state::<Progress>().tail);
@@ -259,8 +271,7 @@ fn flush_tail(call: &mut Call<'_>, target: &mut Collection) {
 /// Adds a member to a stored set. If it `is_last` in the order of keys, it can join a run.
 fn store_member(call: &mut Call<'_>, target: &mut Collection, key: &[u8], is_last: bool) {
     let store = call.executor.store();
-    if is_last && target.order == Order::None && target.count() > 0 && store.command_set() >= SET_5
-    {
+    if is_last && target.order == Order::Outgrown {
         if call.job.state::<Progress>().tail.push(store, (key, b"")) {
             flush_tail(call, target);
         }
@@ -501,8 +512,15 @@ fn combine(
         used.for_each(|set| plan.advance_cursor(call, set, 0));
     }
     let (mut target, inputs) = (call.create(args[0], kind), starts[starts.len() - 1]);
-    let is_numeric = |source: &Source| plan.sets[source.set].order == Order::Numeric;
-    let sorts_integers = operation == Union && plan.sources.iter().all(is_numeric);
+    // Redis builds a union or a difference as a new set, which sorts its leading integers. A stored
+    // intersection has the order of the smallest set, unless only integers remain.
+    let sorts_integers = operation != Intersection && is_small(&plan.sets);
+    let first_order = plan.sources.first().map(|source| &plan.sets[source.set].order);
+    let copies_order = (kind, operation, stores) == (Set, Intersection, true)
+        && matches!(first_order, Some(Order::Positions(_)));
+    if copies_order && !call.job.is_resumed {
+        target.order = Order::Positions(Vec::new());
+    }
     // The steps after the inputs output a sorted result.
     let count = call.steps(&mut target, 0..usize::MAX, |call, target, step| {
         if step >= inputs {
@@ -533,12 +551,7 @@ fn combine(
         match (kind, stores) {
             _ if counts => call.stop_if(call.job.total == plan.limit),
             (Set, true) => store_member(call, target, &key, is_last),
-            (Set, false) if sorts_integers => {
-                let value = parse_integer(member).expect("the set has only integers");
-                call.reserve(member.len())?;
-                let ordered = sorted_set::ordered_key(value.abs_diff(i64::MIN), member);
-                call.job.state::<Progress>().sorted.insert(ordered);
-            }
+            (Set, false) if sorts_integers => output_ordered(&mut call.job, member),
             (Set, false) => call.job.out.bulk(member),
             (_, true) => sorted_set::put(call.store_mut(), target, member, None, score),
             (_, false) => {
@@ -551,6 +564,10 @@ fn combine(
         }
         Ok(call.job.out.check_size()?)
     })?;
+    let is_integer = |(key, _): Pair<'_>| parse_integer(members::name(key)).is_some();
+    if copies_order && target.iter(call.store(), 0..count, false).all(is_integer) {
+        target.order = Order::Numeric;
+    }
     if stores {
         call.save(&target, call.spec.name);
     }

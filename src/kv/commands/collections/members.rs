@@ -11,12 +11,12 @@ use crate::kv::dispatch::prelude::*;
 use crate::kv::glob;
 use crate::kv::state::collection::{Collection, Kind, Pair};
 pub use crate::kv::state::order::name;
-use crate::kv::state::order::{self, ELEMENT_BYTES};
+use crate::kv::state::order::{self, ELEMENT_BYTES, Order};
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::integer::parse_integer;
 
-/// A collection up to this size that has no [`Order`](order::Order) is listed sorted by name.
+/// A collection up to this size that has no [`Order`] is listed sorted by name.
 const SMALL: usize = order::MEMBERS;
 
 /// The top bit stays clear, so that a sorted set's ordered keys come after all member keys.
@@ -78,7 +78,8 @@ pub fn remove(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
 /// The live members of a small collection, in the order in which they are listed.
 fn small_listing<'a>(store: &'a Store, tree: &'a Collection) -> Option<Vec<Pair<'a>>> {
     let mut entries = tree.ordered_members(store).or_else(|| {
-        let members = (count(tree) <= SMALL).then(|| tree.iter(store, 0..count(tree), false))?;
+        let is_sorted = count(tree) <= SMALL && tree.order == Order::None;
+        let members = is_sorted.then(|| tree.iter(store, 0..count(tree), false))?;
         let mut entries: Vec<_> = members.collect();
         match tree.kind {
             Kind::SortedSet => entries.sort_unstable_by_key(|(key, score)| (*score, name(key))),
@@ -212,6 +213,11 @@ pub fn random(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
                 && is(args[2], if kind == Kind::Hash { "withvalues" } else { "withscores" }),
         SYNTAX,
     )?;
+    if call.store().command_set() >= SET_5 {
+        const RANGE: &str = "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807";
+        ensure(wanted > i64::MIN, RANGE)?;
+        ensure(args.len() < 3 || wanted <= i64::MAX / 2, "ERR value is out of range")?;
+    }
     ensure(wanted > -i64::MAX / 2, "ERR value is out of range")?;
     let mut tree = call.open(args[0], kind)?;
     let expired = tree.expired_fields(call.store());

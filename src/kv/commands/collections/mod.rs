@@ -58,7 +58,7 @@ pub(in crate::kv) fn encoding(store: &Store, key: &[u8]) -> Option<&'static str>
     let is_compact = match tree.kind {
         _ if store.command_set() < SET_5 => elements(store, &tree).len() <= 128,
         Kind::List | Kind::Stream => tree.count() <= 128,
-        Kind::Hash | Kind::Set => tree.order != Order::None,
+        Kind::Hash | Kind::Set => tree.order.is_kept(),
         Kind::SortedSet => members::compact_listing(store, &tree).is_some(),
     };
     Some(match tree.kind {

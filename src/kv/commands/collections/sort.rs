@@ -160,9 +160,16 @@ fn sort(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         .open(args[0], Kind::List)
         .or_else(|_| call.open(args[0], Kind::Set))
         .or_else(|_| call.open(args[0], Kind::SortedSet))?;
-    // A set has no order of its own to keep.
+    // As in Redis, a set keeps its own order only in a reply to a client.
+    let mut listing = None;
     if source.kind == Kind::Set && options.by.is_some_and(|pattern| !pattern.contains(&b'*')) {
-        (options.by, options.is_alpha) = (None, true);
+        if options.destination.is_none() && !call.is_in_script {
+            listing = source.ordered_ranks(call.store());
+        }
+        match listing {
+            Some(_) => options.is_descending = false,
+            None => (options.by, options.is_alpha) = (None, true),
+        }
     }
     let element = |(key, value): Pair<'_>| {
         match source.kind {
@@ -187,8 +194,9 @@ fn sort(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let (gets, last) = (options.gets.len(), ranks.end + kept * options.gets.len());
     call.steps(&mut target, ranks.start..last, |call, target, step| {
         if step < ranks.end {
-            let element = element(source.at(call.store(), step));
-            insert(call, sort_key(call.store(), &options, &element)?, step)?;
+            let rank = listing.as_ref().map_or(step, |ranks| ranks[step].into());
+            let element = element(source.at(call.store(), rank));
+            insert(call, sort_key(call.store(), &options, &element)?, rank)?;
             if step - ranks.start >= kept {
                 take_next(call, !options.is_descending);
             }

@@ -96,27 +96,31 @@ pub(in crate::kv) const UNBLOCK: Spec = Spec::new("client|unblock", -3, Node)
     .errors("`ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR`")
     .differs("Covers the same nodes as CLIENT LIST.");
 
-pub(in crate::kv) const NO_EVICT: Spec = Spec::new("client|no-evict", 3, Local(do_nothing))
-    .check(check_switch)
-    .group(Group::Connection)
-    .with(&[Flags::LOCAL, Flags::ADMIN])
-    .doc("ON | OFF", "Set client eviction mode for the current connection; has no effect", help::OK)
-    .since("7.0.0")
-    .errors("`ERR syntax error`")
-    .differs("Nothing is evicted.");
+pub(in crate::kv) const NO_EVICT: Spec = Spec::new(
+    "client|no-evict",
+    3,
+    Local(|call, args| switch(&mut call.connection.is_no_evict, args)),
+)
+.check(check_switch)
+.group(Group::Connection)
+.with(&[Flags::LOCAL, Flags::ADMIN])
+.doc("ON | OFF", "Set client eviction mode for the current connection; has no effect", help::OK)
+.since("7.0.0")
+.errors("`ERR syntax error`")
+.differs("Nothing is evicted.");
 
-pub(in crate::kv) const NO_TOUCH: Spec = Spec::new("client|no-touch", 3, Local(do_nothing))
-    .check(check_switch)
-    .group(Group::Connection)
-    .with(&[Flags::LOCAL])
-    .doc(
-        "ON | OFF",
-        "Set whether this connection updates key access times; has no effect",
-        help::OK,
-    )
-    .since("7.2.0")
-    .errors("`ERR syntax error`")
-    .differs("Access times are not tracked.");
+pub(in crate::kv) const NO_TOUCH: Spec = Spec::new(
+    "client|no-touch",
+    3,
+    Local(|call, args| switch(&mut call.connection.is_no_touch, args)),
+)
+.check(check_switch)
+.group(Group::Connection)
+.with(&[Flags::LOCAL])
+.doc("ON | OFF", "Set whether this connection updates key access times; has no effect", help::OK)
+.since("7.2.0")
+.errors("`ERR syntax error`")
+.differs("Access times are not tracked.");
 
 pub(in crate::kv) const GETREDIR: Spec = Spec::new("client|getredir", 2, Node)
     .group(Group::Connection)
@@ -161,6 +165,11 @@ fn declare_capabilities(call: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
 /// Whether CLIENT CAPA includes `redirect`. Unknown capabilities are ignored, as in Valkey.
 pub fn redirects(args: Args<'_>) -> bool {
     args.iter().skip(2).any(|word| is(word, "redirect"))
+}
+
+fn switch(flag: &mut bool, args: Args<'_>) -> Outcome {
+    *flag = args.get(2).is_some_and(|word| is(word, "on"));
+    Ok(Reply::OK)
 }
 
 fn check_switch(args: Args<'_>) -> Result<(), CommandError> {
@@ -286,12 +295,8 @@ pub fn kill(args: Args<'_>) -> Result<Kill<'_>, CommandError> {
             kill.address = Some(value);
         } else if is(filter, "laddr") {
             kill.local_address = Some(value);
-        } else if is(filter, "user") {
-            // The node applies this filter, because it knows the users.
-        } else if is(filter, "maxage") {
-            parse_integer(value)
-                .filter(|seconds| *seconds > 0)
-                .ok_or(CommandError::NotAnInteger)?;
+        } else if is(filter, "user") || is(filter, "maxage") {
+            // The node checks and applies these, because `Kill` has no fields for them.
         } else if is(filter, "skipme") && is(value, "yes") {
             kill.includes_self = false;
         } else if is(filter, "skipme") && is(value, "no") {

@@ -10,6 +10,9 @@ use crate::limits;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::{Protocol, escape_echo};
 
+/// The version of Redis that this server answers like.
+pub(crate) const REDIS_VERSION: &str = "7.4.0";
+
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("ping", -1, Node)
         .marked(Trait::WhileSubscribed)
@@ -65,6 +68,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .doc("", "A container for client connection commands", "")
         .since("2.4.0"),
     Spec::new("info", -1, Node)
+        .marked(Trait::InScripts)
         .marked(Trait::ShowsTotals)
         .group(Group::Server)
         .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_DANGEROUS])

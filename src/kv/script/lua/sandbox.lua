@@ -152,7 +152,9 @@ function redis.log(level, ...)
   native.log(level, concat(words, " "))
 end
 
-function redis.setresp(version)
+function redis.setresp(...)
+  check(select("#", ...) == 1, "redis.setresp() requires one argument.")
+  local version = ...
   check(version == 2 or version == 3, "RESP version must be 2 or 3.")
   native.set_resp3(version == 3)
 end

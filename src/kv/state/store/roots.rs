@@ -26,14 +26,13 @@ const EVENT_BYTES: usize = 31;
 /// its pages' keys. With `HAS_DEADLINES`, a hash's soonest field deadline and its number of
 /// deadlines follow, both little-endian. With `HAS_WATCHED`, two revisions follow; see
 /// [`Store::watched_revision`]. After the header come the entry count, as a varint, the positions
-/// of the members if the tag has `HAS_POSITIONS`, and the root node.
+/// of the members if the `ORDER` bits say so, and the root node.
 pub(in crate::kv) struct RootHeader;
 
 impl RootHeader {
     pub const HAS_PAGES: u8 = 0x80;
     pub const HAS_DEADLINES: u8 = 0x40;
-    pub const HAS_POSITIONS: u8 = 0x20;
-    pub const IS_NUMERIC: u8 = 0x10;
+    pub const ORDER: u8 = 0x30;
     pub const HAS_WATCHED: u8 = 0x08;
     pub const KIND: u8 = 0x07;
     pub const TAG: usize = 0;
@@ -167,11 +166,23 @@ impl Store {
         }
     }
 
+    pub(super) fn count_new_root(&mut self, root: RecordRef<'_>) {
+        self.counts.collections += 1;
+        if next_of(root).is_some() {
+            self.counts.expiring_hashes[usize::from(self.split(root.key).0)] += 1;
+        }
+    }
+
     /// Accounts for replacing or removing the record at `handle`: discards its orphaned pages, and
     /// its place among the field deadlines.
     pub(super) fn replace_root(&mut self, handle: Handle, new: Option<RecordRef<'_>>) {
+        if let Some(root) = new.filter(|new| new.is_collection()) {
+            self.count_new_root(root);
+        }
         let old = self.records.at(handle);
-        self.counts.collections += usize::from(new.is_some_and(RecordRef::is_collection));
+        if next_of(old).is_some() {
+            self.counts.expiring_hashes[usize::from(self.split(old.key).0)] -= 1;
+        }
         self.counts.collections -= usize::from(old.is_collection());
         let pages = pages_of(old).filter(|pages| Some(*pages) != new.and_then(pages_of));
         if let Some(next) = next_of(old).filter(|next| Some(*next) != new.and_then(next_of)) {

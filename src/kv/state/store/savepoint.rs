@@ -33,6 +33,7 @@ enum Undo {
 pub(crate) struct Totals {
     /// Keys and keys with a TTL per database, including expired ones.
     pub databases: [(usize, usize); limits::DATABASES as usize],
+    pub expiring_hashes: [usize; limits::DATABASES as usize],
     pub expiring: usize,
     pub expired: u64,
     pub leases: usize,
@@ -78,6 +79,7 @@ impl Store {
     pub(crate) fn totals(&self) -> Totals {
         self.undo.as_ref().map(|savepoint| savepoint.totals).unwrap_or_else(|| Totals {
             databases: std::array::from_fn(|database| self.count_in(database as u8)),
+            expiring_hashes: self.counts.expiring_hashes,
             expiring: self.expiring(),
             expired: self.expired,
             leases: self.leases.count(),

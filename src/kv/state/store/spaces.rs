@@ -18,6 +18,8 @@ pub(super) struct Counts {
     /// Keys and keys with a TTL per space. Those of database 0 are the remainder.
     spaces: [(usize, usize); scope::SPACES],
     pub collections: usize,
+    /// The hashes with field deadlines in each database.
+    pub expiring_hashes: [usize; limits::DATABASES as usize],
 }
 
 /// Keys removed for a migration, with their records and leases.
@@ -110,7 +112,9 @@ impl Store {
     #[inline]
     pub(super) fn count_new(&mut self, record: RecordRef<'_>) {
         self.content_bytes += record.key.len() + record.value.len();
-        self.counts.collections += usize::from(record.is_collection());
+        if record.is_collection() {
+            self.count_new_root(record);
+        }
         self.count_key(record.key, 1, 0);
         self.move_deadline(record.key, NEVER, record.deadline);
     }

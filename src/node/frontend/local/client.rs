@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::{Handlers, NodeCall};
 use crate::kv::commands::server::clients::{self, List, ReplyMode};
 use crate::kv::dispatch::Outcome;
-use crate::kv::dispatch::args::is;
+use crate::kv::dispatch::args::{ensure, is};
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::node::backend::Backend;
@@ -61,10 +61,15 @@ fn filter<'a>(args: Args<'a>, name: &str) -> Option<&'a [u8]> {
     filters.filter(|(filter, _)| is(filter, name)).last().map(|(_, value)| value)
 }
 
-/// Fails if `CLIENT KILL` names a user that does not exist.
-pub fn check_killed_user(backend: &Backend, args: Args<'_>) -> Result<(), CommandError> {
+/// Checks the filters of `CLIENT KILL` that its parser leaves to the node.
+pub fn check_filters(backend: &Backend, args: Args<'_>) -> Outcome<()> {
+    if let Some(seconds) = filter(args, "maxage") {
+        let seconds =
+            parse_integer(seconds).ok_or("ERR maxage is not an integer or out of range")?;
+        ensure(seconds > 0, "ERR maxage should be greater than 0")?;
+    }
     match filter(args, "user").filter(|user| backend.replica.store().users().get(user).is_none()) {
-        Some(user) => Err(CommandError::NoSuchUser(escape_echo(user, limits::ECHO_BYTES))),
+        Some(user) => Err(CommandError::NoSuchUser(escape_echo(user, limits::ECHO_BYTES)).into()),
         None => Ok(()),
     }
 }

@@ -21,7 +21,7 @@ use crate::types::{ClientId, CommandSet, Instant};
 pub const HANDLERS: Handlers = &[
     ("client|list", |call, args| ask_about_clients(call, args, Merge::Lines)),
     ("client|kill", |call, args| {
-        client::check_killed_user(call.backend, args)?;
+        client::check_filters(call.backend, args)?;
         let merge = if clients::kill(args)?.is_old_form { Merge::Found } else { Merge::Sum };
         ask_about_clients(call, args, merge)
     }),

@@ -76,7 +76,7 @@ fn reset(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     let settings = &mut client.settings;
     settings.name.clear();
     (settings.database, settings.read_mode) = (0, ReadMode::Linearizable);
-    settings.takes_redirects = false;
+    (settings.takes_redirects, settings.is_no_evict, settings.is_no_touch) = (false, false, false);
     client.enable_replies();
     client.retag_last_slot();
     Ok(Reply::Simple("RESET"))

@@ -6,7 +6,7 @@
 //! data ([`blocking`]), or for replicas, a snapshot or time ([`progress`]).
 //!
 //! Two kinds of command wait for other nodes without holding up their connection: `SCRIPT KILL`
-//! ([`script_kill`]) and `PUBSUB` ([`census`]).
+//! ([`script_kill`]) and those that cover all nodes, such as `CLIENT LIST` ([`census`]).
 //!
 //! A barrier times out with its read group. All other deadlines are in one table of [`Timer`]s,
 //! which [`Waits::advance`] fires once per turn. Whatever ends a blocked command early goes through
@@ -54,7 +54,7 @@ pub enum Timer {
     LeaderBusy,
     /// The leader has not answered the `SCRIPT KILL` with this number.
     ScriptKill(u64),
-    /// The `PUBSUB` query with this number is answered without the peers that are still silent.
+    /// The query with this number is answered without the peers that are still silent.
     Census(u64),
 }
 

@@ -39,6 +39,8 @@ struct StreamProgress {
     is_first_format: bool,
     group: Option<Group>,
     consumer: Vec<u8>,
+    /// When that consumer was last seen and last active.
+    times: [i64; 2],
     /// The group's pending entries that have no consumer yet, with their delivery times and counts.
     unowned: BTreeMap<Id, (i64, i64)>,
 }
@@ -167,6 +169,10 @@ fn add(store: &mut Store, tree: &mut Collection, element: Element) -> Outcome<bo
             let is_new = tree.put(store, &key, value);
             let deadline = unix_ms.map(|ms| ClusterTime(store.cluster_time(ms).max(0) as u64));
             tree.set_field_deadline(store, &key, deadline);
+            // The payload has the fields in their order already.
+            if deadline.is_some() && tree.order.is_kept() {
+                tree.order.place(tree.seek(store, &key).0, usize::MAX);
+            }
             Ok(is_new)
         }
         _ => Ok(tree.put(store, &members::key(name), b"")),
@@ -202,12 +208,12 @@ impl StreamProgress {
             (Element::Consumer(name, seen, active), Some(group)) => {
                 layout::check_name(&name)?;
                 group.import_consumer(store, stream, &name, [seen, active]);
-                self.consumer = name;
+                (self.consumer, self.times) = (name, [seen, active]);
                 true
             }
             (Element::Owned(id), Some(group)) => {
                 let (time, count) = self.unowned.remove(&id).ok_or(BAD_FORMAT)?;
-                let delivery = Delivery::imported(store, time, count, &self.consumer);
+                let delivery = Delivery::imported(store, time, count, (&self.consumer, self.times));
                 group.set_delivery(store, stream, id, Some(delivery));
                 true
             }

@@ -14,6 +14,8 @@ use crate::kv::state::collection::Kind::SortedSet;
 use crate::limits;
 use crate::proto::reply::escape_echo;
 
+const NO_MEMBER: &str = "ERR could not decode requested zset member";
+
 /// The work of one distance.
 const DISTANCE_WORK: usize = 128;
 
@@ -49,8 +51,8 @@ struct Query<'a> {
     takes_any: bool,
     destination: Option<&'a [u8]>,
     stores_distance: bool,
-    /// Whether the command set has `BYPOLYGON`.
-    knows_polygons: bool,
+    /// Whether command set 5 is in force.
+    is_newer: bool,
 }
 
 fn parse_circle(radius: &[u8], unit: &[u8]) -> Outcome<(Shape, f64)> {
@@ -68,10 +70,14 @@ fn parse_box(width: &[u8], height: &[u8], unit: &[u8]) -> Outcome<(Shape, f64)> 
 
 impl<'a> Query<'a> {
     /// `args` follow the command's name.
-    fn parse(call: &Call<'_>, form: Form, args: ArgSlice<'a>) -> Outcome<Query<'a>> {
-        let (may_store, knows_polygons) =
-            (call.spec.is_write(), call.store().command_set() >= SET_5);
-        let mut query = Query { knows_polygons, ..Query::default() };
+    fn parse(
+        call: &Call<'_>,
+        set: &Open<'_>,
+        form: Form,
+        args: ArgSlice<'a>,
+    ) -> Outcome<Query<'a>> {
+        let (may_store, is_newer) = (call.spec.is_write(), call.store().command_set() >= SET_5);
+        let mut query = Query { is_newer, ..Query::default() };
         let mut rest = match (form, args) {
             (Form::AroundPoint, [_, longitude, latitude, radius, unit, rest @ ..]) => {
                 query.center = Some(Center::Point(parse_point(longitude, latitude)?));
@@ -92,6 +98,10 @@ impl<'a> Query<'a> {
         };
         while let Some(option) = rest.split_off_first() {
             let taken = query.parse_option(form, may_store, &option.to_ascii_lowercase(), rest)?;
+            // Redis looks the member up here, so this error precedes those of later options.
+            if is_newer && is(option, "frommember") && set.count() > 0 {
+                position(call, set, rest[0]).ok_or(NO_MEMBER)?;
+            }
             rest = &rest[taken..];
         }
         let is_short = query.destination.is_none_or(|key| key.len() <= limits::KEY_BYTES);
@@ -125,7 +135,7 @@ impl<'a> Query<'a> {
             }
             _ if !is_general => return Err(SYNTAX),
             (.., Some((Shape::Polygon(_), _))) => return Err(SYNTAX),
-            (b"bypolygon", [_, _, ..], None, None) if self.knows_polygons => {
+            (b"bypolygon", [_, _, ..], None, None) if self.is_newer => {
                 let polygon = Polygon::parse(rest)?;
                 let operands = 1 + 2 * polygon.vertices();
                 self.center = Some(Center::Point(polygon.center()));
@@ -264,14 +274,12 @@ fn scan(
 pub fn search(call: &mut Call<'_>, args: Args<'_>, form: Form) -> Outcome {
     let (name, args) = (args.get(0).unwrap_or_default(), &call.operands(args)?[..]);
     let set = call.open(args[usize::from(form == Form::Stored)], SortedSet)?;
-    let query = Query::parse(call, form, args)?;
+    let query = Query::parse(call, &set, form, args)?;
     let (center, shape, unit) = query.validate(form, name)?;
     let center = match center {
         Center::Point(point) => point,
         Center::Member(_) if set.count() == 0 => Point::of_score(0.0),
-        Center::Member(member) => {
-            position(call, &set, member).ok_or("ERR could not decode requested zset member")?
-        }
+        Center::Member(member) => position(call, &set, member).ok_or(NO_MEMBER)?,
     };
     let count = scan(call, &set, &query, (center, shape))?;
     let mut target = call.create(query.destination.unwrap_or_default(), SortedSet);

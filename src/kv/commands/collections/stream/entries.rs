@@ -81,7 +81,13 @@ impl Options {
                 });
             }
         }
-        ensure(options.limit.is_none() || options.keep.is_some(), NO_STRATEGY)?;
+        let is_newer = call.store().command_set() >= SET_5;
+        let has_limit = options.limit.is_some_and(|limit| limit > 0 || !is_newer);
+        ensure(!has_limit || options.keep.is_some(), NO_STRATEGY)?;
+        ensure(
+            options.keep.is_some() || call.spec.name != "xtrim" || !rest.is_empty() || !is_newer,
+            "ERR syntax error, XTRIM must be called with a trimming strategy",
+        )?;
         ensure(
             options.limit.is_none() || is_approximate,
             "ERR syntax error, LIMIT cannot be used without the special ~ option",
@@ -225,10 +231,7 @@ pub fn trim(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let mut rest = &args[1..];
     let options = Options::parse(call, &mut rest)?;
     ensure(rest.is_empty() && !options.must_exist && options.token.is_none(), SYNTAX)?;
-    ensure(
-        options.keep.is_some(),
-        "ERR syntax error, XTRIM must be called with a trimming strategy",
-    )?;
+
     let mut stream = call.open(args[0], Stream)?;
     options.trim(call, &mut stream).map(Reply::count)
 }

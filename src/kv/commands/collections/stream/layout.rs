@@ -226,9 +226,15 @@ impl Delivery {
     }
 
     /// A delivery from a payload or an import. Neither can express a released entry, so there it
-    /// has the time 0 and a consumer without a name.
-    pub fn imported(store: &mut Store, time: i64, count: i64, consumer: &[u8]) -> Delivery {
-        match time == 0 && consumer.is_empty() && store.command_set() >= SET_5 {
+    /// has the time 0 and a consumer without a name. `times` are those of that consumer.
+    pub fn imported(
+        store: &mut Store,
+        time: i64,
+        count: i64,
+        (consumer, times): (&[u8], [i64; 2]),
+    ) -> Delivery {
+        let is_released = consumer.is_empty() && (time == 0 || times == STAND_IN_TIMES);
+        match is_released && store.command_set() >= SET_5 {
             true => Delivery::released(store, count),
             false => Delivery { time, count, consumer: consumer.to_vec() },
         }

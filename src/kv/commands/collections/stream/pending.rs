@@ -88,7 +88,7 @@ pub fn set(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let (mut stream, group) = open_group(call, args[0], args[1])?;
     call.steps(&mut stream, 0..triples.len(), |call, stream, at| {
         let (id, time, count) = parse(triples[at])?;
-        let delivery = Delivery::imported(call.store_mut(), time, count, consumer);
+        let delivery = Delivery::imported(call.store_mut(), time, count, (consumer, times));
         group.set_delivery(call.store_mut(), stream, id, Some(delivery));
         Ok(())
     })?;

@@ -6,17 +6,18 @@
 //! | key | value |
 //! |---|---|
 //! | `STATE` | the fields of [`State`] |
-//! | `BY_NAME`, producer, idempotent ID | the entry's ID |
-//! | `BY_PRODUCER`, producer, entry ID, idempotent ID | nothing: it finds a producer's oldest |
-//! | `BY_AGE`, entry ID, producer, idempotent ID | nothing: it finds the oldest of all |
+//! | `BY_NAME`, producer, idempotent ID | the time, the entry's ID |
+//! | `BY_PRODUCER`, producer, time, idempotent ID | nothing: it finds a producer's oldest |
+//! | `BY_AGE`, time, producer, idempotent ID | nothing: it finds the oldest of all |
 //!
-//! An ID expires by the time in its entry's ID. Later `XADD` commands remove the expired ones.
+//! The time at which an ID was recorded has the form of an entry ID, and is usually that of its
+//! entry. Later `XADD` commands remove the expired ones.
 
 use std::ops::Range;
 
 use byteorder::{BigEndian, ByteOrder as _};
 
-use super::layout::{Id, PRODUCERS, entry_key, id_of, pack, parse_id, unpack};
+use super::layout::{self, Id, PRODUCERS, entry_key, id_of, pack, parse_id, unpack};
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Collection;
 use crate::kv::state::collection::Kind::Stream;
@@ -58,8 +59,9 @@ impl State {
         stream.put(store, &STATE, numbers.map(i64::to_be_bytes).as_flattened());
     }
 
-    fn has_expired(&self, store: &Store, id: Id) -> bool {
-        (id >> u64::BITS) + self.duration_s as u128 * 1000 <= store.unix_time(store.clock()).into()
+    fn has_expired(&self, store: &Store, time: Id) -> bool {
+        (time >> u64::BITS) + self.duration_s as u128 * 1000
+            <= store.unix_time(store.clock()).into()
     }
 }
 
@@ -91,13 +93,13 @@ impl Token {
         [&BY_PRODUCER[..], &pack([&self.producer])].concat()
     }
 
-    /// Its keys in `BY_NAME`, `BY_PRODUCER` and `BY_AGE`, if it has added the entry `id`.
-    fn keys(&self, id: Id) -> [Vec<u8>; 3] {
-        let (both, id) = (pack([&self.producer, &self.name]), id.to_be_bytes());
+    /// Its keys in `BY_NAME`, `BY_PRODUCER` and `BY_AGE`, if it was recorded at `time`.
+    fn keys(&self, time: Id) -> [Vec<u8>; 3] {
+        let (both, time) = (pack([&self.producer, &self.name]), time.to_be_bytes());
         [
             [&BY_NAME[..], &both].concat(),
-            [&self.own_prefix()[..], &id, &self.name].concat(),
-            [&BY_AGE[..], &id, &both].concat(),
+            [&self.own_prefix()[..], &time, &self.name].concat(),
+            [&BY_AGE[..], &time, &both].concat(),
         ]
     }
 
@@ -109,13 +111,15 @@ impl Token {
         stream.seek(store, &self.own_prefix()).0..stream.seek(store, &end).0
     }
 
-    fn entry(&self, store: &Store, stream: &Collection) -> Option<Id> {
-        stream.get(store, &self.keys(0)[0]).map(id_of)
+    /// When it was recorded, and the entry that it has added.
+    fn find(&self, store: &Store, stream: &Collection) -> Option<(Id, Id)> {
+        let value = stream.get(store, &self.keys(0)[0])?;
+        Some((id_of(&value[..size_of::<Id>()]), id_of(value)))
     }
 
     fn forget(&self, store: &mut Store, stream: &mut Collection, state: &mut State) {
-        if let Some(id) = self.entry(store, stream) {
-            self.keys(id).iter().for_each(|key| _ = stream.remove(store, key));
+        if let Some((time, _)) = self.find(store, stream) {
+            self.keys(time).iter().for_each(|key| _ = stream.remove(store, key));
             state.producers -= i64::from(self.siblings(store, stream).is_empty());
         }
     }
@@ -123,7 +127,8 @@ impl Token {
     /// If it has added an entry, counts a duplicate and returns that entry's ID.
     pub fn count_duplicate(&self, store: &mut Store, stream: &mut Collection) -> Option<Id> {
         let state = State::of(store, stream)?;
-        let id = self.entry(store, stream).filter(|id| !state.has_expired(store, *id))?;
+        let (_, id) =
+            self.find(store, stream).filter(|(time, _)| !state.has_expired(store, *time))?;
         State { duplicates: state.duplicates + 1, ..state }.put(store, stream);
         Some(id)
     }
@@ -137,8 +142,8 @@ impl Token {
             let Some(key) = oldest.map(|rank| &stream.at(store, rank).0[BY_AGE.len()..]) else {
                 break;
             };
-            let (entry, both) = key.split_at(size_of::<Id>());
-            if !state.has_expired(store, id_of(entry)) {
+            let (time, both) = key.split_at(size_of::<Id>());
+            if !state.has_expired(store, id_of(time)) {
                 break;
             }
             let mut both = unpack(both).map(Vec::from);
@@ -153,8 +158,9 @@ impl Token {
             Token { producer: self.producer.clone(), name }.forget(store, stream, &mut state);
         }
         state.producers += i64::from(self.siblings(store, stream).is_empty());
-        let [by_name, by_producer, by_age] = self.keys(id);
-        stream.put(store, &by_name, &id.to_be_bytes());
+        let time = id.max(layout::id(store.unix_time(store.clock()), 0));
+        let [by_name, by_producer, by_age] = self.keys(time);
+        stream.put(store, &by_name, [time, id].map(Id::to_be_bytes).as_flattened());
         stream.put(store, &by_producer, b"");
         stream.put(store, &by_age, b"");
         State { added: state.added + 1, ..state }.put(store, stream);
@@ -220,9 +226,9 @@ pub fn record(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let token = Token { producer: args[1].to_vec(), name: args[2].to_vec() };
     token.check()?;
     ensure(stream.get(call.store(), &entry_key(id)).is_some(), "ERR No such message in stream")?;
-    match token.entry(call.store(), &stream) {
+    match token.find(call.store(), &stream) {
         None => token.record(call.store_mut(), &mut stream, id),
-        Some(known) => ensure(
+        Some((_, known)) => ensure(
             known == id,
             "ERR IID already exists for this producer with a different stream ID",
         )?,
