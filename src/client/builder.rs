@@ -129,9 +129,25 @@ impl Builder {
         ))
     }
 
+    /// Parses `unix:///path`, with an optional `?db=N` as in redis-py.
+    fn parse_socket(&mut self, endpoint: &str) -> Result<String, BuildError> {
+        let invalid = || {
+            BuildError(format!("invalid endpoint {endpoint:?}: expected unix:///path[?db=number]"))
+        };
+        match endpoint.split_once('?') {
+            _ if endpoint.starts_with('/') => Err(invalid()),
+            None => Ok(endpoint.to_owned()),
+            Some((socket, query)) => {
+                let database = query.strip_prefix("db=").and_then(|number| number.parse().ok());
+                self.database.get_or_insert(database.ok_or_else(invalid)?);
+                Ok(socket.to_owned())
+            }
+        }
+    }
+
     fn parse(&mut self, endpoint: &str) -> Result<String, BuildError> {
-        if super::connection::socket_path(endpoint).is_some() {
-            return Ok(endpoint.to_owned());
+        if super::connection::socket_path(endpoint).is_some() || endpoint.starts_with('/') {
+            return self.parse_socket(endpoint);
         }
         let (scheme, rest) = endpoint.split_once("://").unwrap_or(("redis", endpoint));
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));

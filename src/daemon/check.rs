@@ -2,6 +2,7 @@
 //! binding a port.
 
 use std::fmt::Write as _;
+use std::path::Path;
 use std::process::ExitCode;
 
 use raftkv::config::{Config, Settings, SyncMode};
@@ -35,6 +36,17 @@ fn describe(config: &Settings) -> String {
     line("peers", format!("{peer} ({peer_key})"));
     if let Some(http) = config.http_listen() {
         line("http", http.to_owned());
+    }
+    if let Some(socket) = config.unix_socket() {
+        line("socket", socket.to_owned());
+        // This is no error, because systemd creates a runtime directory only at the start.
+        let is_missing = |dir: &&Path| !dir.join(".").exists() && *dir != config.data_dir;
+        if let Some(dir) = Path::new(socket).parent().filter(is_missing) {
+            line(
+                "warning",
+                format!("{} does not exist; the node needs it to start", dir.display()),
+            );
+        }
     }
     if !config.join.is_empty() {
         line("join", config.join.join(", "));

@@ -289,9 +289,10 @@ impl Server {
         seed: u64,
     ) -> Result<Server, LoopError> {
         // Bind first: a port in use must not cost a recovery or create a data directory.
-        let listeners =
-            Listeners::bind(settings)?.with_http(settings)?.with_unix_socket(settings)?;
+        let listeners = Listeners::bind(settings)?.with_http(settings)?;
         let (mut storage, recovered) = Storage::open_streaming(None, options)?;
+        // The socket may be in the data directory, which exists only now.
+        let listeners = listeners.with_unix_socket(settings)?;
         let clock = Clock::start();
         let node =
             Node::with_prefix(settings, recovered, Some(storage.take_prefix()), seed, clock.now());

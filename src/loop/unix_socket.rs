@@ -25,8 +25,7 @@ pub(super) struct UnixSocket {
 
 impl UnixSocket {
     pub fn bind(path: &Path, mode: u32) -> io::Result<UnixSocket> {
-        let too_long = |_| io::Error::other("the path of a socket has at most 107 bytes");
-        let address = SocketAddrUnix::new(path).map_err(too_long)?;
+        let address = SocketAddrUnix::new(path)?;
         remove_stale(path)?;
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let socket =

@@ -151,13 +151,21 @@ impl NodeTls {
     }
 }
 
+/// The longest path of a Unix socket on Linux.
+const SOCKET_PATH_BYTES: usize = 107;
+
 /// Reads the password files and checks the certificates. A relative path is looked up in `base`,
 /// the directory of the configuration file, and then in the working directory. That of the Unix
 /// socket is always under `base`.
 pub fn load_secrets(settings: &mut Settings, base: &Path) -> Result<(), String> {
     let Settings { tls, auth, unix_socket, .. } = settings;
     if let Some(path) = unix_socket {
-        *path = base.join(&path).display().to_string();
+        *path = base.join(expand_home(path)).display().to_string();
+        if path.len() > SOCKET_PATH_BYTES {
+            return Err(format!(
+                "client.unix_socket: {path} has more than {SOCKET_PATH_BYTES} bytes"
+            ));
+        }
     }
     for file in [
         &mut tls.cert_file,
@@ -177,11 +185,15 @@ pub fn load_secrets(settings: &mut Settings, base: &Path) -> Result<(), String> 
     NodeTls::load(tls).map(drop).map_err(|problem| format!("tls: {problem}"))
 }
 
+fn expand_home(file: &str) -> PathBuf {
+    let in_home = file.strip_prefix("~/").zip(std::env::home_dir());
+    in_home.map_or_else(|| file.into(), |(rest, home)| home.join(rest))
+}
+
 /// Resolves a configured path: `~/` is the home directory, and a relative path is under `base`
 /// unless the file exists only in the working directory.
 pub fn locate(base: &Path, file: &str) -> PathBuf {
-    let in_home = file.strip_prefix("~/").zip(std::env::home_dir());
-    let file = in_home.map_or_else(|| file.into(), |(rest, home)| home.join(rest));
+    let file = expand_home(file);
     if base.join(&file).exists() || !file.exists() { base.join(file) } else { file }
 }
 

@@ -381,3 +381,28 @@ def test_answers_cover_one_node_until_every_node_is_upgraded(new_cluster, old_bi
     cluster.wait_ready()
     assert listed(first, clients) == clients
     await_count(first, "news", 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("connections", [1, 100], ids=["pipelined", "concurrent"])
+def test_many_listings_are_complete_and_cause_no_election(new_cluster, connect, connections):
+    leader, follower, _ = new_cluster(3, VIEW).start().leader_first()
+    for _ in range(500):
+        connect(leader, ("CLIENT", "SETNAME", "n" * 2000))
+    askers = [connect(follower) for _ in range(connections)]
+    term = leader.info()["raft_term"]
+    for asker in askers:
+        asker.sendall(encode(("CLIENT", "LIST")) * (100 // connections))
+    replies = [asker.read() for asker in askers for _ in range(100 // connections)]
+    assert [reply.count(b"name=nnn") for reply in replies] == [500] * 100
+    assert leader.info()["raft_term"] == term
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", [("KILL", "ID"), ("UNBLOCK",)], ids=["kill", "unblock"])
+def test_a_client_of_a_silent_node_is_not_reported_as_missing(new_cluster, connect, command):
+    _, asker, silent = new_cluster(3, VIEW).start().leader_first()
+    client, asker = connect(silent, ("SET", "k", 1)), connect(asker)
+    assert listed(asker, [client]) == [client]
+    with paused([silent]), pytest.raises(ReplyError, match=r"^INDOUBT"):
+        asker.call("CLIENT", *command, client.id)

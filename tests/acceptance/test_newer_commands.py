@@ -4,11 +4,12 @@ The scenarios are in newer_commands.txt. Their replies, keyspace events and resu
 equal. Where both servers have a command, Redis is the reference.
 """
 
+import time
 from collections import defaultdict
 
 import pytest
 from fixed_keys import load_scenarios, report, run_groups
-from harness import HOST
+from harness import HOST, encode, wait_for
 from test_differential import TypedConnection, normalize
 
 SERVERS = ["redis-8", "valkey"]
@@ -110,6 +111,9 @@ def differences_in(scenarios, ours, theirs):
 @pytest.mark.parametrize("server", SERVERS)
 def test_scenarios(shared_node, references, server, context, protocol):
     scenarios = load_scenarios("newer_commands.txt", server)
+    if context == "script":
+        # Lua rounds this reply to 2^63, and C leaves its conversion to an integer undefined.
+        scenarios = [it for it in scenarios if f"BYINT {2**63 - 1} SATURATE" not in it.text]
     report(compare([shared_node, references(server)], scenarios, context, protocol))
 
 
@@ -142,3 +146,25 @@ def test_metadata(shared_node, references):
     servers = [shared_node, references("redis-8")]
     found = {name: [metadata(server, name) for server in servers] for name in NAMES.split()}
     report([f"{name}: raftkv {a}, Redis {b}" for name, (a, b) in found.items() if a != b])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_paused", [False, True], ids=["nothing-pending", "paused"])
+def test_a_blocked_claim_writes_only_when_it_may_find_something(node, is_paused):
+    node.call("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM")
+    if is_paused:
+        node.call("XADD", "s", "1-1", "f", "v")
+        node.call("XREADGROUP", "GROUP", "g", "other", "STREAMS", "s", ">")
+    with node.connect() as client:
+        client.sendall(encode("XREADGROUP GROUP g c CLAIM 800 BLOCK 0 STREAMS s >".split()))
+        wait_for("the client to block", lambda: node.info()["blocked_clients"] == 1)
+        if is_paused:
+            node.call("CLIENT", "PAUSE", 60_000, "WRITE")
+        time.sleep(0.1)
+        index = node.info()["raft_commit_index"]
+        time.sleep(1.2)
+        assert node.info()["raft_commit_index"] == index
+        node.call("CLIENT", "UNPAUSE")
+        if not is_paused:
+            node.call("XADD", "s", "1-1", "f", "v")
+        assert client.read()[0][1][0][0] == b"1-1"

@@ -174,6 +174,7 @@ LARGE = {
     "hash-513": [hset("k", shuffled(512)), hset("k", ["last"])],
     "hash-long-name": [hset("k", shuffled(100)), hset("k", ["n" * 65])],
     "hash-long-value": [hset("k", shuffled(100)), ("HSET", "k", 1, "v" * 65)],
+    "hash-ttl-again": [hset("k", WORDS), expire("k", 0, "fig", "a"), expire("k", 0, "fig")],
     "hash-ttls-513": [hset("k", shuffled(512)), expire("k", 0, 1), hset("k", ["last"])],
     "hash-shrunk": [hset("k", shuffled(513)), ("HDEL", "k", *range(400))],
     "set-129": [("SADD", "k", *shuffled(128, "m")), ("SADD", "k", "last")],
@@ -300,7 +301,7 @@ def test_order_survives_replay_snapshots_and_a_snapshot_transfer(new_cluster, re
     compare(leader, redis, random_commands(0, "hash-ttls", 50))
     lagging.start()
     cluster.wait_ready()
-    lagging.assert_has_snapshot()
+    wait_for("the snapshot transfer", lambda: lagging.info()["raft_snapshot_index"])
     checks = read_all_small() + [read for key in KEYS for read in hash_reads(key)]
     compare(lagging, redis, checks)
     cluster.kill()

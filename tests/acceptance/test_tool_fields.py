@@ -4,7 +4,7 @@ import re
 import time
 
 import pytest
-from harness import KIB, MIB, ReplyError
+from harness import KIB, MIB, ReplyError, wait_for
 
 INTEGER, DECIMAL, SIZE = r"\d+", r"\d+\.\d\d", r"\d+B|\d+\.\d\d[KMG]"
 FIELDS = {
@@ -45,7 +45,7 @@ def test_the_peak_includes_memory_that_was_freed_before_anyone_asked(node):
     before = node.info()["used_memory"]
     node.fill(64, b"v" * MIB)
     node.call("FLUSHALL")
-    assert node.info()["used_memory_peak"] >= before + 48 * MIB
+    wait_for("the peak", lambda: node.info()["used_memory_peak"] >= before + 48 * MIB)
 
 
 @pytest.mark.slow

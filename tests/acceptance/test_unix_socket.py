@@ -118,6 +118,39 @@ def test_an_unusable_path_stops_the_start(refusal, tmp_path, name):
     assert not any(entry.is_socket() for entry in tmp_path.iterdir())
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "code", "text"),
+    [("missing/kv.sock", 0, "missing does not exist"), ("s" * 108, 2, "107 bytes")],
+    ids=["no-directory", "too-long"],
+)
+def test_check_reports_an_unusable_path(new_cluster, name, code, text):
+    (node,) = new_cluster(1, {"client.unix_socket": name}).nodes
+    assert text in run(BIN / "raftkvd", "check", "-c", node.write_config(), code=code)
+
+
+@pytest.mark.slow
+def test_a_path_in_the_home_directory(new_node, monkeypatch, path):
+    monkeypatch.setenv("HOME", str(path.parent))
+    new_node({"client.unix_socket": f"~/{path.name}"})
+    assert call(path, "PING") == "PONG"
+
+
+@pytest.mark.slow
+def test_a_path_in_a_data_directory_that_does_not_exist_yet(new_node):
+    node = new_node({"client.unix_socket": "node1/kv.sock"})
+    assert call(node.data / "kv.sock", "PING") == "PONG"
+
+
+@pytest.mark.slow
+def test_the_cli_takes_the_database_from_a_socket_url(listening, path):
+    run(BIN / "rkv-cli", "-u", f"unix://{path}?db=2", "SET", "k", "v")
+    with listening.connect() as client:
+        assert client.pipeline(("SELECT", 2), ("GET", "k")) == ["OK", b"v"]
+    assert "?db=" in run(BIN / "rkv-cli", "-u", f"unix://{path}?other=2", "PING", code=2)
+    assert "unix://" in run(BIN / "rkv-cli", "-c", path, "PING", code=2)
+
+
 @pytest.mark.parametrize("permissions", ["rw", "680", "77777"])
 def test_invalid_permissions_stop_the_start(refusal, path, permissions):
     log = refusal(path, {"client.unix_socket_permissions": permissions})

@@ -94,6 +94,11 @@ impl Settings {
         keys().map(|key| (key.name, (key.show)(self)))
     }
 
+    /// The path of the Unix socket for clients.
+    pub fn unix_socket(&self) -> Option<&str> {
+        self.unix_socket.as_deref()
+    }
+
     /// The address of the HTTP listener.
     pub fn http_listen(&self) -> Option<&str> {
         self.listen

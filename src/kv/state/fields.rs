@@ -98,6 +98,9 @@ impl Collection {
     ) -> Option<ClusterTime> {
         let old = self.field_deadline(store, key);
         if old == new {
+            if new.is_some() {
+                self.place_by_deadline(store, key, new);
+            }
             return old;
         }
         if let Some(old) = old {
@@ -113,13 +116,17 @@ impl Collection {
         }
         self.expiring.next = (self.expiring.fields > 0)
             .then(|| ClusterTime(BigEndian::read_u64(&self.at(store, self.soonest_rank()).0[1..])));
+        self.place_by_deadline(store, key, new);
+        old
+    }
+
+    /// Redis lists the fields with deadlines first, from the soonest.
+    fn place_by_deadline(&mut self, store: &Store, key: &[u8], deadline: Option<ClusterTime>) {
         if self.order.is_kept() {
-            // Redis lists the fields with deadlines first, from the soonest.
-            let sooner = |new| self.seek(store, &by_deadline(new, b"")).0 - self.soonest_rank();
-            let (rank, position) = (self.seek(store, key).0, new.map_or(usize::MAX, sooner));
+            let sooner = |time| self.seek(store, &by_deadline(time, b"")).0 - self.soonest_rank();
+            let (rank, position) = (self.seek(store, key).0, deadline.map_or(usize::MAX, sooner));
             self.order.place(rank, position);
         }
-        old
     }
 
     /// Clears the deadline of a field, and returns whether the field had expired.

@@ -116,6 +116,15 @@ impl Wanted {
         self.positions.get(key).filter(|_| self.group.is_none()).copied().unwrap_or(0)
     }
 
+    /// Whether its group has a pending entry in the stream `key`.
+    pub fn has_pending(&self, store: &Store, key: &[u8]) -> bool {
+        let stream = peek(store, key).filter(|tree| tree.kind == Kind::Stream);
+        stream.zip(self.group.as_ref()).is_some_and(|(stream, name)| {
+            Group::find(store, &stream, name)
+                .is_some_and(|group| !group.pending(store, &stream, None, layout::ALL).is_empty())
+        })
+    }
+
     /// How many clients with this need `key` could serve now. A missing group wakes all of them,
     /// with an error.
     pub fn available(&self, store: &Store, key: &[u8]) -> usize {

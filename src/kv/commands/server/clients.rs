@@ -14,6 +14,7 @@ use crate::types::ServerId;
 
 pub(in crate::kv) const LIST: Spec = Spec::new("client|list", -2, Node)
     .check(|args| list(args).map(drop))
+    .marked(Trait::AwaitsEarlier)
     .group(Group::Connection)
     .with(&[Flags::LOCAL, Flags::ADMIN])
     .doc(

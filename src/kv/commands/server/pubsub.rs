@@ -147,6 +147,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
 
 const PUBSUB_SUBCOMMANDS: &[Spec] = &[
     Spec::new("pubsub|channels", -2, Node)
+        .marked(Trait::AwaitsEarlier)
         .check(|args| match args.len() <= 3 {
             true => glob::check(args.iter().skip(2)),
             false => Err(CommandError::subcommand_syntax(args, "PUBSUB")),

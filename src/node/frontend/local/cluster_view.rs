@@ -28,8 +28,8 @@ pub const HANDLERS: Handlers = &[
     ("client|unblock", |call, args| ask_about_clients(call, args, Merge::Sum)),
     ("pubsub|channels", |call, args| ask_about_channels(call, args, Merge::Names)),
     ("pubsub|shardchannels", |call, args| ask_about_channels(call, args, Merge::Names)),
-    ("pubsub|numsub", |call, args| ask_about_channels(call, args, Merge::Sum)),
-    ("pubsub|shardnumsub", |call, args| ask_about_channels(call, args, Merge::Sum)),
+    ("pubsub|numsub", |call, args| ask_about_channels(call, args, Merge::Counts)),
+    ("pubsub|shardnumsub", |call, args| ask_about_channels(call, args, Merge::Counts)),
     ("pubsub|numpat", count_patterns),
 ];
 
@@ -80,7 +80,9 @@ fn own_tally(call: &mut NodeCall<'_>, args: Args<'_>, merge: Merge) -> Outcome<T
 }
 
 fn ask_peers(call: &mut NodeCall<'_>, args: Args<'_>, tally: Tally) -> Outcome {
-    let Some(origin) = call.origin else { return Ok(tally.finish()) };
+    let Some(origin) = call.origin else {
+        return Ok(Tally { if_silent: None, ..tally }.finish());
+    };
     let Waits { census, timers, .. } = &mut *call.waits;
     now_or_later(census.begin(timers, call.backend, call.now, (origin, args), tally, call.effects))
 }
@@ -106,9 +108,11 @@ fn ask_about_clients(call: &mut NodeCall<'_>, args: Args<'_>, merge: Merge) -> O
     };
     let tally = match nodes {
         Nodes::Own => own_tally(call, args, merge)?,
-        Nodes::All => {
-            Tally { awaited: census::reachable_peers(backend), ..own_tally(call, args, merge)? }
-        }
+        Nodes::All => Tally {
+            awaited: census::reachable_peers(backend),
+            if_silent: (merge != Merge::Lines).then(|| in_doubt("a node")),
+            ..own_tally(call, args, merge)?
+        },
         Nodes::One(id) if backend.replica.member(id).is_none() => {
             return Err(format!("ERR node {id} is not a member of this cluster").into());
         }
@@ -117,18 +121,20 @@ fn ask_about_clients(call: &mut NodeCall<'_>, args: Args<'_>, merge: Merge) -> O
         }
         Nodes::One(id) => {
             let (reply, error) = match merge {
-                Merge::Lines => {
-                    (Reply::Text(Default::default()), format!("ERR node {id} did not answer"))
-                }
-                _ => (
-                    Reply::Integer(0),
-                    format!("INDOUBT node {id} did not answer; it may still kill its clients"),
+                Merge::Lines => (
+                    Reply::Text(Default::default()),
+                    Reply::Error(format!("ERR node {id} did not answer").into()),
                 ),
+                _ => (Reply::Integer(0), in_doubt(&format!("node {id}"))),
             };
-            Tally { merge, reply, awaited: vec![id], if_silent: Some(Reply::Error(error.into())) }
+            Tally { merge, reply, awaited: vec![id], if_silent: Some(error) }
         }
     };
     ask_peers(call, args, tally)
+}
+
+fn in_doubt(node: &str) -> Reply {
+    Reply::Error(format!("INDOUBT {node} did not answer; it may still run the command").into())
 }
 
 fn count_patterns(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {

@@ -3,8 +3,11 @@
 //! The node sends the command to its reachable peers, each of which runs it on its own clients, and
 //! merges their replies with its own. A peer that does not answer in time is left out. Permissions
 //! are checked only by the node that received the command.
+//!
+//! A peer answers at once, outside its work budget. So after a command that goes through all of a
+//! peer's clients or channels, the next one is sent only when the answers have arrived.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
@@ -38,7 +41,9 @@ const TOO_LARGE: &str = "ERR the request or one node's reply is too large; ask f
 pub enum Merge {
     /// Lists of channels are united.
     Names,
-    /// Numbers are added, also inside arrays.
+    /// The numbers inside arrays are added. The work depends only on the size of the command.
+    Counts,
+    /// The numbers of affected clients are added.
     Sum,
     /// Like `Sum`, but the reply says only whether any client was found.
     Found,
@@ -52,7 +57,7 @@ pub struct Tally {
     pub merge: Merge,
     pub reply: Reply,
     pub awaited: Vec<ServerId>,
-    /// The reply if a node does not answer, unless such a node is left out.
+    /// The reply if a node does not answer and the others have found nothing.
     pub if_silent: Option<Reply>,
 }
 
@@ -62,6 +67,10 @@ pub struct Question(Vec<u8>);
 #[derive(Debug)]
 pub struct Census {
     queries: BTreeMap<u64, (Origin, Tally)>,
+    /// The questions that wait for `scan` to be answered, with the numbers of their queries.
+    unsent: VecDeque<(u64, Vec<u8>)>,
+    /// The query that the peers answer by going through all their clients or channels.
+    scan: Option<u64>,
     /// Starts at random, so that an answer to an earlier process matches nothing.
     next_id: u64,
     incoming: BTreeMap<ServerId, Vec<u8>>,
@@ -78,7 +87,13 @@ pub fn reachable_peers(backend: &Backend) -> Vec<ServerId> {
 
 impl Census {
     pub fn new(seed: u64) -> Census {
-        Census { queries: BTreeMap::new(), next_id: seed / 2, incoming: BTreeMap::new() }
+        Census {
+            queries: BTreeMap::new(),
+            unsent: VecDeque::new(),
+            scan: None,
+            next_id: seed / 2,
+            incoming: BTreeMap::new(),
+        }
     }
 
     #[inline]
@@ -105,11 +120,28 @@ impl Census {
         }
         self.next_id += 1;
         let id = self.next_id;
-        let message = [&id.to_le_bytes()[..], &encode_args(args)].concat();
-        tally.awaited.iter().for_each(|peer| send(backend, *peer, 0, &message, effects));
-        timers.set(Timer::Census(id), now.after(2 * backend.config.raft.election_timeout.1));
+        self.unsent.push_back((id, [&id.to_le_bytes()[..], &encode_args(args)].concat()));
         self.queries.insert(id, (origin, tally));
+        self.ask(timers, backend, now, effects);
         None
+    }
+
+    /// Sends the waiting questions in order, up to the first that makes the peers scan.
+    pub(super) fn ask(
+        &mut self,
+        timers: &mut Timers,
+        backend: &Backend,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) {
+        while self.scan.is_none()
+            && let Some((id, message)) = self.unsent.pop_front()
+        {
+            let Some((_, tally)) = self.queries.get(&id) else { continue };
+            tally.awaited.iter().for_each(|peer| send(backend, *peer, 0, &message, effects));
+            timers.set(Timer::Census(id), now.after(2 * backend.config.raft.election_timeout.1));
+            self.scan = (tally.merge != Merge::Counts).then_some(id);
+        }
     }
 
     /// Handles a `census` note, which is a chunk of a question or of an answer. Returns a question
@@ -168,6 +200,7 @@ impl Census {
         effects: &mut Vec<Effect>,
     ) {
         timers.stop(&Timer::Census(id));
+        self.scan.take_if(|scan| *scan == id);
         if let Some((origin, tally)) = self.queries.remove(&id) {
             backend.clients.answer(origin, tally.finish(), effects);
         }
@@ -236,7 +269,12 @@ impl Tally {
     }
 
     pub fn finish(self) -> Reply {
-        match (self.if_silent.filter(|_| !self.awaited.is_empty()), self.merge, self.reply) {
+        let has_found = matches!(self.reply, Reply::Integer(1..));
+        match (
+            self.if_silent.filter(|_| !self.awaited.is_empty() && !has_found),
+            self.merge,
+            self.reply,
+        ) {
             (Some(error), ..) => error,
             (_, Merge::Found, Reply::Integer(0)) => CommandError::NoSuchClient.reply(),
             (_, Merge::Found, Reply::Integer(_)) => Reply::OK,

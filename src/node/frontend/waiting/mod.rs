@@ -144,6 +144,7 @@ impl Waits {
         }
         self.progress.release_finished(&mut self.timers, backend, effects);
         self.census.release_finished(&mut self.timers, backend, effects);
+        self.census.ask(&mut self.timers, backend, now, effects);
         let may_pop = backend.has_visible_state() && !self.pause.holds(now, true);
         if may_pop && !self.blocking.is_empty() {
             self.blocking.serve(&mut self.timers, data, backend, now, waker, effects);
@@ -164,7 +165,8 @@ impl Waits {
             Timer::Deferral(deferral) => self.blocking.end_deferral(backend, deferral),
             Timer::Blocked(id) => match backend.clients.get(id).and_then(|it| it.blocked_on()) {
                 Some(Event::Data) => {
-                    self.blocking.time_out(timers, data, backend, now, id, effects)
+                    let may_write = backend.has_visible_state() && !self.pause.holds(now, true);
+                    self.blocking.time_out(timers, data, backend, now, (id, may_write), effects)
                 }
                 _ => self.progress.end(timers, backend, id, None, effects),
             },

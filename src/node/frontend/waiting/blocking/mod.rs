@@ -217,13 +217,16 @@ impl Waiters {
         data: &mut DataPath,
         backend: &mut Backend,
         now: Instant,
-        id: ClientId,
+        (id, may_write): (ClientId, bool),
         effects: &mut Vec<Effect>,
     ) {
         match &self.by_client[&id] {
-            Waiter { until, .. } if now < *until => {
+            waiter if now < waiter.until => {
+                let may_claim = may_write && waiter.has_pending(backend.replica.store());
                 self.update(timers, id, |waiter| waiter.poll_at = next_poll(&waiter.wanted, now));
-                self.attempt(timers, data, backend, now, (id, false), effects)
+                if may_claim {
+                    self.attempt(timers, data, backend, now, (id, false), effects)
+                }
             }
             Waiter { has_missed: true, timeout_reply, .. } => {
                 self.answer(timers, &mut backend.clients, id, timeout_reply.clone(), effects)

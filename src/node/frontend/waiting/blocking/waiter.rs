@@ -103,6 +103,12 @@ impl Waiter {
         (self.class(key), self.wanted.position(&key.1), self.ticket)
     }
 
+    /// Whether its group has a pending entry in any of its streams.
+    pub fn has_pending(&self, store: &Store) -> bool {
+        let in_any = || self.keys.iter().any(|key| self.wanted.has_pending(store, &key.1));
+        store.within(self.origin.scope, in_any)
+    }
+
     /// How many elements `key` has for it.
     pub fn available(&self, store: &Store, key: &Key) -> usize {
         store.within(self.origin.scope, || self.wanted.available(store, &key.1))
