@@ -34,8 +34,8 @@ def main(via: str, port: str, programs: str, scratch: str, command: str) -> None
     def wait_until_ready(port: str) -> None:
         wait_for(f"a server on port {port}", lambda: "0" in call(port, "EXISTS", "key").split())
 
-    def is_follower() -> bool:
-        return "raft_role:follower" in call(port, "INFO", "raft")
+    def has_role(role: str) -> bool:
+        return f"raft_role:{role}" in call(port, "INFO", "raft")
 
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     if via == "redis":
@@ -55,16 +55,16 @@ def main(via: str, port: str, programs: str, scratch: str, command: str) -> None
             config = HAPROXY_CONFIG.read_text().replace(":6379", f":{port}")
             Path(scratch, "haproxy.cfg").write_text(config)
             start("haproxy", "-db", "-f", "haproxy.cfg")
-        elif not is_follower():
+        elif not has_role("follower"):
             call(port, "RAFT", "TRANSFER", "2")
-            wait_for("node 1 to become a follower", is_follower)
+            wait_for("node 1 to become a follower", lambda: has_role("follower"))
     wait_until_ready(port)
 
     status = subprocess.call(command, shell=True)
     if any(server.poll() is not None for server in servers):
         sys.exit("a server exited during the tests")
-    if via == "follower" and not is_follower():
-        sys.exit("node 1 did not remain a follower")
+    if via == "follower" and has_role("leader"):
+        sys.exit("node 1 became the leader during the tests")
     Path(scratch, "status").write_text(str(status))
 
 

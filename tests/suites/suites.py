@@ -75,8 +75,8 @@ SUITES = {
         source="fakeredis==2.42.0",
         packages="redis==8.2.1 valkey==6.1.1 lupa==2.6 pytest==9.1.1 pytest-timeout==2.4.0"
         " pytest-asyncio==1.4.0 pytest-mock==3.15.1",
-        # The other files test modules, other servers, random commands, or fakeredis itself.
-        files=r"test/(test_keyspace.*|test_(mixins|async)/test_.*)(?<!__)\.py",
+        # The other files test modules, other servers or versions, random commands, or fakeredis.
+        files=r"test/(test_keyspace|test_mixins/test_|test_async/test_)\w+\.py",
         command=f"{PYTEST} -m real",
         min_passed=1,
         port=6390,
@@ -86,7 +86,7 @@ SUITES = {
         packages="ava@5.3.1 ava-spec@1.1.1 redis@3.1.2 p-finally@2.0.1 promise-callbacks@3.8.2"
         " sinon@22.1.0 @sinonjs/fake-timers@15.0.0 sandboxed-module@2.0.4 semver@7.8.5",
         files=r"test/(delay|job|queue)-test\.js",
-        command="ava {file} --timeout=30s --tap >{report}",
+        command="ava {file} --serial --timeout=30s --tap >{report}",
         min_passed=1,
     ),
     "arq": Suite(
