@@ -28,16 +28,18 @@ SUITES = {
     "rq": Suite(
         source="rq==3.1.0",
         packages="redis==8.2.1 pytest==9.1.1 pytest-timeout==2.4.0 psutil==7.0.0",
+        # On a busy machine a stopping worker waits out this poll interval, on Redis too.
+        build="sed -i s/sleep_time=60/sleep_time=0.2/ rq/worker/base.py",
         files=r"tests/test_\w+\.py",
         command=f"RUN_SLOW_TESTS_TOO=1 {PYTEST}",
-        min_passed=1,
+        min_passed=600,
     ),
     "kombu": Suite(
         source="kombu==5.7.0",
         packages="redis==8.2.1 pytest==9.1.1 pytest-timeout==2.4.0",
         files=r"t/integration/test_redis\w*\.py",
         command=PYTEST,
-        min_passed=1,
+        min_passed=120,
     ),
     "nodebb": Suite(
         source="NodeBB/NodeBB@ab329b3b4c4d4cc9717b2938908649382cca2b39",
@@ -45,7 +47,7 @@ SUITES = {
         " lodash@4.18.1 lru-cache@11.5.2 chalk@4.1.2 validator@13.15.35",
         files=r"test/database\.js",
         command=MOCHA,
-        min_passed=1,
+        min_passed=290,
     ),
     "bullmq": Suite(
         source="taskforcesh/bullmq@352d3c72bf2bc5ec851630a4cdcba7d44c313ed0",
@@ -59,7 +61,7 @@ SUITES = {
         # The files of its default configuration.
         files=r"tests/(?!adapter-|bun-|node-redis|cluster\.|connection\.|sandboxed)[^/]+\.test\.ts",
         command="vitest run {file} --reporter=default --reporter=junit --outputFile={report}",
-        min_passed=1,
+        min_passed=780,
     ),
     "bull": Suite(
         source="OptimalBits/bull@18004a0ecbf813540867e302ff8adf3fcebb699f",
@@ -69,7 +71,7 @@ SUITES = {
         build="node generateRawScripts.js && node commandTransform.js rawScripts lib/scripts",
         files=r"test/test_.+\.js",
         command=MOCHA,
-        min_passed=1,
+        min_passed=275,
     ),
     "fakeredis": Suite(
         source="fakeredis==2.42.0",
@@ -78,7 +80,7 @@ SUITES = {
         # The other files test modules, other servers or versions, random commands, or fakeredis.
         files=r"test/(test_keyspace|test_mixins/test_|test_async/test_)\w+\.py",
         command=f"{PYTEST} -m real",
-        min_passed=1,
+        min_passed=2000,
         port=6390,
     ),
     "bee-queue": Suite(
@@ -87,7 +89,7 @@ SUITES = {
         " sinon@22.1.0 @sinonjs/fake-timers@15.0.0 sandboxed-module@2.0.4 semver@7.8.5",
         files=r"test/(delay|job|queue)-test\.js",
         command="ava {file} --serial --timeout=30s --tap >{report}",
-        min_passed=1,
+        min_passed=120,
     ),
     "arq": Suite(
         source="arq==0.28.0",
@@ -96,6 +98,6 @@ SUITES = {
         " watchfiles==1.1.1",
         files=r"tests/test_\w+\.py",
         command=PYTEST,
-        min_passed=1,
+        min_passed=165,
     ),
 }
