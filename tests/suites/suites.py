@@ -32,7 +32,7 @@ SUITES = {
         build="sed -i s/sleep_time=60/sleep_time=0.2/ rq/worker/base.py",
         files=r"tests/test_\w+\.py",
         command=f"RUN_SLOW_TESTS_TOO=1 {PYTEST}",
-        min_passed=600,
+        min_passed=780,
     ),
     "kombu": Suite(
         source="kombu==5.7.0",
