@@ -79,7 +79,9 @@ SUITES = {
         " pytest-asyncio==1.4.0 pytest-mock==3.15.1",
         # The other files test modules, other servers or versions, random commands, or fakeredis.
         files=r"test/(test_keyspace|test_mixins/test_|test_async/test_)\w+\.py",
-        command=f"{PYTEST} -m real",
+        # The deselected test disables its own user, which closes its connection on raftkv by design
+        # (docs/SECURITY.md). It then cannot enable the user again, so the later tests would fail.
+        command=f"{PYTEST} -m real --deselect 'test/test_mixins/test_acl_commands.py::test_auth['",
         min_passed=2000,
         port=6390,
     ),
