@@ -102,6 +102,7 @@ pub fn run(arguments: &AddNodeArguments) -> Result<()> {
     let change = match arguments.replace {
         // Two members cannot have one address, even for the time of a RAFT REPLACE.
         Some(old) if replaced.is_some_and(|it| shares_address(it, &node)) => {
+            println!("Stop node {old} first, because the new node takes its address.");
             vec![format!("REMOVE {old}"), "ADD".to_owned()]
         }
         Some(old) => vec![format!("REPLACE {old}")],

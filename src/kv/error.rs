@@ -261,8 +261,8 @@ impl CommandError {
             }
             CommandError::NotYet { name, needed, in_force } => format!(
                 "CLUSTERDOWN '{name}' needs command set {needed}, but {in_force} is active on \
-                 this node: it is lagging, or not all nodes support {needed} yet (INFO raft: \
-                 raft_command_set_awaits)"
+                 this node: it is lagging, or an upgrade is unfinished or held (see rkv-cli \
+                 status, or INFO raft: raft_command_set_awaits)"
             )
             .into(),
             CommandError::UnknownSubcommand { name, command } => {

@@ -45,3 +45,6 @@ pub mod snapshot_encoder;
 mod snapshot_order;
 pub(crate) mod stored_log;
 pub(crate) mod varint;
+
+/// The version of Redis that this server answers like.
+pub(crate) const REDIS_VERSION: &str = "7.4.0";

@@ -81,6 +81,7 @@ def test_replacement_joins_and_never_bootstraps(new_cluster, cleanup, takes_the_
     if takes_the_address:
         new.port, new.peer_port, new.http_port = (dead.port, dead.peer_port, dead.http_port)
     output = add_node(first.write_config(), address_of(new), "--replace", 3)
+    assert ("Stop node 3 first" in output) == takes_the_address
     start(new, *printed(output, "raftkvd"), cleanup)
     for command in printed(output, "rkv-cli"):
         run(*command)

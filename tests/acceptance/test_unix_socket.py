@@ -58,7 +58,7 @@ def test_the_socket_serves_clients(listening, path):
         client.call("SUBSCRIBE", "news")
         assert listening.call("PUBLISH", "news", "hello") == 1
         assert client.read() == [b"message", b"news", b"hello"]
-    assert run(BIN / "rkv-cli", "--socket", path, "INCR", "n").split()[-1] == "1"
+    assert run(BIN / "rkv-cli", "-s", path, "INCR", "n").split()[-1] == "1"
     assert listening.call("GET", "n") == b"1"
 
 

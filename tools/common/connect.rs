@@ -59,7 +59,7 @@ pub struct ConnectArguments {
     url: Option<String>,
 
     /// One node's Unix socket
-    #[arg(short = 's', long, value_name = "PATH", conflicts_with_all = ["host", "port", "url"])]
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["host", "port", "url"])]
     socket: Option<String>,
 
     /// The user name

@@ -101,7 +101,7 @@ it is unavailable, and 1 if something could not be checked.";
 /// The command line.
 #[derive(Parser)]
 #[command(name = "rkv-cli", version, about = "A client for raftkv", long_about = LONG_ABOUT)]
-#[command(after_help = AFTER_HELP)]
+#[command(after_help = AFTER_HELP, mut_arg("socket", |it| it.short('s')))]
 struct Arguments {
     /// Stream changes to keys with this prefix, with their revisions, across failovers
     #[arg(long, value_name = "PREFIX", group = "mode")]

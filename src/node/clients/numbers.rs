@@ -12,7 +12,7 @@ const FIXED: u64 = 1 << 12;
 /// The ID of connection `count` on the node `own`. `members` are the cluster's nodes.
 pub fn client_id(own: ServerId, members: impl Iterator<Item = ServerId>, count: u64) -> u64 {
     let prefix = if own.0 <= FIXED { own.0.saturating_sub(1) } else { shared_prefix(own, members) };
-    prefix << COUNT_BITS | count % (1 << COUNT_BITS)
+    (prefix << COUNT_BITS) | (count % (1 << COUNT_BITS))
 }
 
 /// A prefix that follows from the node's ID, or the next one that no member with a lower ID has.

@@ -7,9 +7,9 @@ use bytes::Bytes;
 
 use super::metrics::{ClientMetrics, MemberMetrics, Metrics};
 use crate::config::Redirect;
-pub(crate) use crate::kv::commands::server::connection::REDIS_VERSION;
 use crate::node::clients::stats::Calls;
 use crate::node::replies::split_address;
+use crate::proto::REDIS_VERSION;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::types::{Incarnation, LogIndex, ServerId, SnapshotId};

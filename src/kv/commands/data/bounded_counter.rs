@@ -68,7 +68,7 @@ impl<'a> Options<'a> {
                 }
                 _ => return Err(SYNTAX),
             };
-            ensure(!is_repeated && !(options.keeps_ttl && options.persists()), SYNTAX)?;
+            ensure(!(is_repeated || options.keeps_ttl && options.persists()), SYNTAX)?;
         }
         Ok(options)
     }

@@ -10,9 +10,6 @@ use crate::limits;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::{Protocol, escape_echo};
 
-/// The version of Redis that this server answers like.
-pub(crate) const REDIS_VERSION: &str = "7.4.0";
-
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("ping", -1, Node)
         .marked(Trait::WhileSubscribed)

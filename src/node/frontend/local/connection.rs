@@ -10,7 +10,7 @@ use crate::node::clients::Login;
 use crate::node::frontend::access;
 use crate::node::frontend::client_list::version_number;
 use crate::node::status::Role;
-use crate::node::telemetry::info::REDIS_VERSION;
+use crate::proto::REDIS_VERSION;
 use crate::proto::args::Args;
 use crate::proto::reply::{Protocol, Reply};
 
