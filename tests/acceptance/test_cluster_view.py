@@ -365,7 +365,7 @@ def test_many_subscriptions_and_clients(new_cluster, connect):
 
 
 @pytest.mark.slow
-def test_answers_cover_one_node_until_every_node_is_upgraded(new_cluster, old_bin, connect):
+def test_client_list_covers_one_node_until_every_node_is_upgraded(new_cluster, old_bin, connect):
     cluster = new_cluster(3, VIEW)
     first, second, old = cluster.nodes
     old.bin, old.settings = old_bin, {}
@@ -374,7 +374,8 @@ def test_answers_cover_one_node_until_every_node_is_upgraded(new_cluster, old_bi
         pytest.skip("needs a release before command set 5")
     clients = [connect(node, ("SUBSCRIBE", "news")) for node in (first, second)]
     assert listed(first, clients) == clients[:1]
-    assert first.call("PUBLISH", "news", "m") == 1
+    # Upgraded nodes already count the subscribers of each other.
+    await_count(first, "news", 2)
     old.stop()
     old.bin = BIN
     old.start()

@@ -156,7 +156,8 @@ def test_a_blocked_claim_writes_only_when_it_may_find_something(node, is_paused)
         node.call("XADD", "s", "1-1", "f", "v")
         node.call("XREADGROUP", "GROUP", "g", "other", "STREAMS", "s", ">")
     with node.connect() as client:
-        client.sendall(encode("XREADGROUP GROUP g c CLAIM 800 BLOCK 0 STREAMS s >".split()))
+        options = ("CLAIM", 800, "BLOCK", 0)
+        client.sendall(encode(("XREADGROUP", "GROUP", "g", "c", *options, "STREAMS", "s", ">")))
         wait_for("the client to block", lambda: node.info()["blocked_clients"] == 1)
         if is_paused:
             node.call("CLIENT", "PAUSE", 60_000, "WRITE")
