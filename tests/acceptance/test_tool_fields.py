@@ -188,3 +188,16 @@ def test_acl_log_records_a_denial_inside_a_script(trio, command, call, reason, d
     runner = follower if command == "EVAL_RO" else leader
     assert acl_log(runner) == [(b"lua", reason, denied, b"app", 2)]
     assert all(acl_log(node) == [] for node in trio if node is not runner)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["HSET a f v", "GET b", "PUBLISH news m"])
+def test_a_denial_has_the_wording_of_redis(node, references, command):
+    replies = []
+    for server in (node, references("redis-8")):
+        with server.connect() as client:
+            client.call("ACL", "SETUSER", "app", "on", ">secret", "+get", "+publish", "~a")
+            client.call("AUTH", "app", "secret")
+            replies.append(str(client.pipeline(command.split())[0]))
+    assert replies[0] == replies[1]
+    assert replies[0].startswith("NOPERM")

@@ -109,7 +109,7 @@ pub(in crate::kv) fn check_unnamed(
     let user = logged_user(store, ANONYMOUS.as_bytes())?;
     if let Some(spec) = table.by_code(command.code).filter(|_| !is_resumed) {
         let context = Context { table, store, scope: Scope::default() };
-        context.check_enabled(user, spec, command.args).map_err(|denial| denial.reply())?;
+        context.check_enabled(user, spec, command.args).map_err(|denial| denial.logged_reply())?;
     }
     Ok(user.cloned())
 }

@@ -37,7 +37,19 @@ pub struct Denial {
 }
 
 impl Denial {
-    pub fn reply(&self) -> Reply {
+    /// The wording of Redis 7.
+    pub fn reply(&self, user: &str) -> Reply {
+        let text = match self.reason {
+            "command" => {
+                format!("User {user} has no permissions to run the '{}' command", self.object)
+            }
+            kind => format!("No permissions to access a {kind}"),
+        };
+        Reply::Error(format!("NOPERM {text}").into())
+    }
+
+    /// The wording of Redis 6, for replies that every release must compute alike from the log.
+    pub fn logged_reply(&self) -> Reply {
         Reply::Error(self.message().into())
     }
 

@@ -282,7 +282,7 @@ impl Host {
             return Err(CommandError::NotYet { name: command.name, needed, in_force }.reply());
         }
         if let (Err(denial), Some(user)) = (self.permit(executor, command, args), &executor.user) {
-            let (reply, Denial { reason, object }) = (denial.reply(), denial);
+            let (reply, Denial { reason, object }) = (denial.logged_reply(), denial);
             let bytes = object.len();
             self.report(Activity::Denied { user: user.name.clone(), reason, object }, bytes);
             return Err(reply);

@@ -230,7 +230,7 @@ pub(super) fn authorize(
     let Some(client) = backend.clients.get(id) else { return Ok(()) };
     let Err(denial) = check(backend, client, call) else { return Ok(()) };
     let Some(denial) = denial else { return Err(unauthenticated(backend, client)) };
-    let reply = denial.reply();
+    let reply = denial.reply(&escape_echo(client.user().as_bytes(), limits::ECHO_BYTES));
     log_denial(backend, now, id, None, denial);
     Err(reply)
 }

@@ -191,7 +191,7 @@ impl Responder<'_> {
             }
             let checker = acl::Context { table: &TABLE, store, scope: origin.scope };
             if let Err(denial) = checker.check_enabled(user, command, args) {
-                return self.clients.answer(origin, denial.reply(), self.effects);
+                return self.clients.answer(origin, denial.logged_reply(), self.effects);
             }
         }
         // The only writes that take the path of reads are the probes of blocking commands.
