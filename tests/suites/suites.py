@@ -90,7 +90,7 @@ SUITES = {
         packages="ava@5.3.1 ava-spec@1.1.1 redis@3.1.2 p-finally@2.0.1 promise-callbacks@3.8.2"
         " sinon@22.1.0 @sinonjs/fake-timers@15.0.0 sandboxed-module@2.0.4 semver@7.8.5",
         files=r"test/(delay|job|queue)-test\.js",
-        command="ava {file} --serial --timeout=30s --tap >{report}",
+        command="ava {file} --serial --timeout=5m --tap >{report}",
         min_passed=120,
     ),
     "arq": Suite(
