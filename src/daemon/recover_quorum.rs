@@ -95,7 +95,7 @@ fn recover(arguments: &RecoverArguments, config: &Config) -> Result<String, Reco
          the old files are in {}\n\
          start it; then, for each additional server, with an empty data directory:\n  \
          raftkvd -c node.toml --id N --join {}\n  \
-         rkv-cli -c {} RAFT ADD N peer-address client-address\n",
+         rkv-cli -c {} RAFT ADD N peer-address client-address [http-address]\n",
         config.id,
         config.cluster.name,
         lineage.0,

@@ -39,8 +39,9 @@ def sorting(rng):
         for limit in (0, 10), (0, 0), (700, 50), (SIZE - 1, 5), (SIZE, 1), (2990, -1):
             for alpha in [], ["ALPHA"]:
                 yield ["SORT", "k", "LIMIT", *limit, order, *alpha, "GET", "#", "GET", "none:*"]
-        yield ["SORT", "k", "LIMIT", 3, 400, order, "STORE", "sorted"]
-        yield ["LRANGE", "sorted", 0, -1]
+        for limit in (3, 400), (0, -1), (7, SIZE - 20):
+            yield ["SORT", "k", "LIMIT", *limit, order, "STORE", "sorted"]
+            yield ["LRANGE", "sorted", 0, -1]
 
 
 def sorted_sets(rng):

@@ -27,6 +27,9 @@ const ROOT_ENTRY_BYTES: usize = 8 * 1024;
 const RUN_BYTES: usize = 4 * 1024;
 /// Pages are padded to a multiple of this, so that most writes stay in their slot.
 const PADDING_BYTES: usize = 64;
+/// From command set 5, the leaves at the ends of a large collection can have this much padding. A
+/// queue edits them all the time, and a page that changes its size must move.
+const END_PADDING_BYTES: usize = u8::MAX as usize;
 /// The size of the page number that starts a child reference. A child reference is the value of an
 /// inner node's entry: the child's page number, then the number of elements under it, both
 /// little-endian. The count ends the entry, so it can be patched in place.
@@ -282,16 +285,30 @@ fn node_in(store: &Store, page: Page) -> &[u8] {
     &bytes[..bytes.len() - usize::from(bytes[bytes.len() - 1])]
 }
 
-/// Pads a node and stores it as a page.
-fn write_page(store: &mut Store, key: PageKey, mut node: Vec<u8>) {
-    let padding = PADDING_BYTES - node.len() % PADDING_BYTES;
-    node.resize(node.len() + padding, padding as u8);
-    store.put_page(key, &node);
+/// The usual size of the page for a node of this size.
+fn page_size(node_bytes: usize) -> usize {
+    (node_bytes + 1).next_multiple_of(PADDING_BYTES)
+}
+
+/// The size of the page for a leaf at the end of a collection, whose page has `stored_bytes` now.
+fn end_page_size(node_bytes: usize, stored_bytes: usize) -> usize {
+    match stored_bytes.saturating_sub(node_bytes) {
+        0 => node_bytes + END_PADDING_BYTES,
+        1..=END_PADDING_BYTES => stored_bytes,
+        _ => page_size(node_bytes),
+    }
+}
+
+/// Pads a node to a page of this size.
+fn padded(mut node: Vec<u8>, size: usize) -> Vec<u8> {
+    let padding = u8::try_from(size - node.len()).expect("the padding's length fits a byte");
+    node.resize(size, padding);
+    node
 }
 
 /// A copy of `node` with `old` replaced, and with capacity for padding.
 fn spliced(node: &[u8], old: Range<usize>, new: &[u8]) -> Vec<u8> {
-    let mut copy = Vec::with_capacity(node.len() - old.len() + new.len() + PADDING_BYTES);
+    let mut copy = Vec::with_capacity(node.len() - old.len() + new.len() + END_PADDING_BYTES);
     for part in [&node[..old.start], new, &node[old.end..]] {
         copy.extend_from_slice(part);
     }
@@ -552,6 +569,12 @@ impl Collection {
         removed == 0
     }
 
+    /// Inserts an entry with a new key into a stream, and returns its rank.
+    pub fn insert(&mut self, store: &mut Store, entry: Pair<'_>) -> usize {
+        debug_assert!(!self.order.is_kept(), "only `put` maintains an order");
+        self.edit(store, At::Key(entry.0), 1, Run::single(entry)).0
+    }
+
     /// Removes an entry. Returns whether it existed.
     pub fn remove(&mut self, store: &mut Store, key: &[u8]) -> bool {
         self.edit(store, At::Key(key), 1, Run::default()).1 == 1
@@ -679,7 +702,15 @@ impl Collection {
                     self.write_split(store, changed, height - 1, (&bound, Some(number)), &mut new);
                     return Change::Entries(entry, new);
                 }
-                write_page(store, below.key, changed);
+                let stored_bytes = store.page_bytes(below).len();
+                let size = match height == 1 && self.is_at_an_end(store, edit) {
+                    true => end_page_size(changed.len(), stored_bytes),
+                    false => page_size(changed.len()),
+                };
+                match size == stored_bytes {
+                    true => store.patch_page(below, 0, &padded(changed, size)),
+                    false => store.put_page(below.key, &padded(changed, size)),
+                }
             }
         }
         if edit.adjust(count) == count {
@@ -688,6 +719,14 @@ impl Collection {
         let mut bytes = [0; COUNT_BYTES];
         LittleEndian::write_u48(&mut bytes, edit.adjust(count) as u64);
         Change::Count(entry.end - COUNT_BYTES, bytes)
+    }
+
+    /// Whether [`END_PADDING_BYTES`] applies to the leaf of an edit. A stream's oldest entry has
+    /// rank 1.
+    fn is_at_an_end(&self, store: &Store, edit: &Edit<'_>) -> bool {
+        self.height > 1
+            && (edit.rank <= 1 || edit.rank + edit.removed == self.count)
+            && store.command_set() >= CommandSet::FIFTH
     }
 
     /// Writes a node as pages that fit, and appends their entries to `parent`.
@@ -709,7 +748,8 @@ impl Collection {
                 number,
                 Entries(&node).map(|(_, value)| if height == 0 { 1 } else { child(value).1 }).sum(),
             );
-            return write_page(store, PageKey::new(self.id, number), node);
+            let size = page_size(node.len());
+            return store.put_page(PageKey::new(self.id, number), &padded(node, size));
         }
         let mut rest = Entries(&node);
         let (last, _) = rest.nth(rest.count() / 2 - 1).expect("it has several entries");
@@ -767,6 +807,36 @@ mod tests {
         }
         while list.remove_at(store, 0, 99) > 0 {}
         assert_eq!((list.count(), store.stored()), (0, 0));
+    }
+
+    #[test]
+    fn a_queue_matches_its_model_and_pads_only_the_pages_at_its_ends() {
+        let used_bytes = [CommandSet::FOURTH, CommandSet::FIFTH].map(|set| {
+            let (store, rng) = (&mut Store::new(), Rng::new(1));
+            store.raise(set);
+            let mut queue = Collection::new(Kind::List);
+            let mut model = std::collections::VecDeque::new();
+            for step in 0..30_000 {
+                let value = vec![step as u8; rng.draw() as usize % 300];
+                match rng.draw() % 6 {
+                    0 if model.pop_front().is_some() => _ = queue.remove_at(store, 0, 1),
+                    1 if model.pop_back().is_some() => _ = queue.remove_at(store, model.len(), 1),
+                    2 | 3 => {
+                        queue.insert_at(store, 0, (b"", &value));
+                        model.push_front(value);
+                    }
+                    _ => {
+                        queue.insert_at(store, model.len(), (b"", &value));
+                        model.push_back(value);
+                    }
+                }
+            }
+            assert!(queue.height > 1);
+            let values = queue.iter(store, 0..queue.count(), false).map(|(_, value)| value);
+            assert!(values.eq(model.iter().map(|value| &value[..])));
+            store.used_bytes()
+        });
+        assert!(used_bytes[1] < used_bytes[0] + used_bytes[0] / 50, "{used_bytes:?}");
     }
 
     #[test]

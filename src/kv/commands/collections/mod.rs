@@ -76,7 +76,10 @@ pub(in crate::kv) fn encoding(store: &Store, key: &[u8]) -> Option<&'static str>
 pub(in crate::kv) fn estimated_bytes(store: &Store, key: &[u8]) -> usize {
     const SAMPLES: usize = 16;
     let Some(tree) = peek(store, key) else { return 0 };
-    let samples = (0..SAMPLES).map(|sample| tree.at(store, sample * tree.count() / SAMPLES));
+    // Adjacent entries need one search. An older command set must give the result that it gave.
+    let adjacent = if store.command_set() >= SET_5 && tree.count() > 256 { 4 } else { 1 };
+    let rank = |sample| (sample - sample % adjacent) * tree.count() / SAMPLES + sample % adjacent;
+    let samples = (0..SAMPLES).map(|sample| tree.at(store, rank(sample)));
     samples.map(|(key, value)| 2 + key.len() + value.len()).sum::<usize>() * tree.count() / SAMPLES
 }
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use super::{elements, members, peek, sorted_set};
 use crate::kv::dispatch::args::float;
 use crate::kv::dispatch::prelude::*;
-use crate::kv::state::collection::{Kind, Pair};
+use crate::kv::state::collection::{Kind, Pair, Run};
 use crate::kv::state::store::Store;
 use crate::limits;
 
@@ -208,6 +208,18 @@ fn sort(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         }
         if !wanted.contains(&position) {
             call.job.left.start += gets - 1;
+            return Ok(());
+        }
+        if is_bounded && options.destination.is_some() && options.gets == [b"#"] {
+            // The steps of the elements that fit the same run are taken now.
+            let (mut run, mut rank) = (Run::default(), call.job.total);
+            while !run.push(call.store(), (b"", &element(source.at(call.store(), rank))))
+                && call.job.left.next().is_some()
+            {
+                rank = take_next(call, options.is_descending).expect("one per rank");
+            }
+            let end = target.count();
+            target.insert_run(call.store_mut(), end, run);
             return Ok(());
         }
         let element = element(source.at(call.store(), call.job.total));

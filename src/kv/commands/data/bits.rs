@@ -182,12 +182,19 @@ fn bitcount(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
 }
 
 fn ones(bytes: &[u8]) -> usize {
-    // Count eight bytes at a time, because a value can be 8 MiB.
-    let (words, rest) = bytes.as_chunks();
-    let in_words: u64 =
-        words.iter().map(|word| u64::from(u64::from_ne_bytes(*word).count_ones())).sum();
-    let in_rest: u32 = rest.iter().map(|byte| byte.count_ones()).sum();
-    in_words as usize + in_rest as usize
+    // A value can be 8 MiB, and the build cannot assume an instruction that counts bits. So three
+    // words are first added bit by bit, which leaves two to count.
+    let (words, _) = bytes.as_chunks();
+    let (first, rest) = words.split_at(words.len() / 3);
+    let (second, third) = rest.split_at(first.len());
+    let triples = first.iter().zip(second).zip(third).map(|((first, second), third)| {
+        let [first, second, third] = [first, second, third].map(|word| u64::from_ne_bytes(*word));
+        let carries = first & second | (first ^ second) & third;
+        u64::from((first ^ second ^ third).count_ones()) + 2 * u64::from(carries.count_ones())
+    });
+    let rest = &bytes[3 * size_of_val(first)..];
+    triples.sum::<u64>() as usize
+        + rest.iter().map(|byte| byte.count_ones() as usize).sum::<usize>()
 }
 
 fn bitpos(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
@@ -326,6 +333,12 @@ mod tests {
                 clamp(start, end, value.len() * 8).into_iter().flatten().map(bit).sum();
             let counted = run_for_test(&mut store, &format!("BITCOUNT k {start} {end} BIT"));
             prop_assert_eq!(counted, Reply::Integer(expected));
+        }
+
+        #[test]
+        fn ones_matches_a_count_of_each_byte(value in prop::collection::vec(any::<u8>(), 0..200)) {
+            let expected: u32 = value.iter().map(|byte| byte.count_ones()).sum();
+            prop_assert_eq!(ones(&value), expected as usize);
         }
     }
 }

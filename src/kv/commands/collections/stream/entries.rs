@@ -124,9 +124,15 @@ impl Options {
         self.token.insert(token).check().and(Ok(true))
     }
 
-    fn trim(&self, call: &mut Call<'_>, stream: &mut Open<'_>) -> Outcome<usize> {
+    /// `known` is the stream's length, if the caller has it.
+    fn trim(
+        &self,
+        call: &mut Call<'_>,
+        stream: &mut Open<'_>,
+        known: Option<usize>,
+    ) -> Outcome<usize> {
         let from = |first| layout::entries(call.store(), stream, first, Id::MAX).len();
-        let length = || layout::length(call.store(), stream);
+        let length = || known.unwrap_or_else(|| layout::length(call.store(), stream));
         let surplus = match self.keep {
             None => 0,
             Some(Keep::Newest(count)) if stream.count() <= count => 0,
@@ -193,7 +199,7 @@ pub fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     if options.must_exist && stream.count() == 0 {
         return Ok(Reply::Nil);
     }
-    let mut meta = Meta::of(call.store(), &stream);
+    let (mut meta, mut length) = (Meta::of(call.store(), &stream), None);
     if !call.job.is_resumed {
         if let Some(token) = &mut options.token {
             if token.name.is_empty() {
@@ -214,14 +220,15 @@ pub fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         )?;
         (meta.last, meta.added) = (next.max(low), meta.added.saturating_add(1));
         meta.put(call.store_mut(), &mut stream);
-        stream.put(call.store_mut(), &entry_key(meta.last), &layout::pack(rest));
+        let rank = stream.insert(call.store_mut(), (&entry_key(meta.last), &layout::pack(rest)));
+        length = Some(rank + 1 - layout::FIRST_ENTRY_RANK);
         if let Some(token) = &options.token {
             token.record(call.store_mut(), &mut stream, meta.last);
         }
         call.save(&stream, "xadd");
         stream.is_changed = false;
     }
-    options.trim(call, &mut stream)?;
+    options.trim(call, &mut stream, length)?;
     Ok(show(meta.last))
 }
 
@@ -233,7 +240,7 @@ pub fn trim(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     ensure(rest.is_empty() && !options.must_exist && options.token.is_none(), SYNTAX)?;
 
     let mut stream = call.open(args[0], Stream)?;
-    options.trim(call, &mut stream).map(Reply::count)
+    options.trim(call, &mut stream, None).map(Reply::count)
 }
 
 /// Validates IDs before a loop that must not fail halfway.
