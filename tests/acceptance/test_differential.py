@@ -390,6 +390,7 @@ def test_small_collections(servers):
     servers.compare_contents()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", TYPES)
 def test_large_collections(servers, topic):
     for seed in SEEDS:

@@ -389,6 +389,7 @@ def test_endless_script_causes_no_election_and_fails_no_health_check(nodes, comm
         assert all(node.call("INCR", "n") for node in nodes)
 
 
+@slow
 @on_each_role
 def test_node_full_of_waiting_writes_still_answers_health_checks_and_script_kill(nodes, role):
     sets = [["SET", "key", b"x" * MIB]] * 40

@@ -132,7 +132,7 @@ def cases(places, quick):
 
 @pytest.mark.parametrize(
     ("place", "how"),
-    cases(["oldest", "middle", "newest"], [("oldest", "empty"), ("newest", "truncated")]),
+    cases(["oldest", "middle", "newest"], [("newest", "truncated")]),
 )
 def test_damaged_snapshot_is_skipped(copy, recorded, place, how):
     latest = restored_revision(copy)

@@ -172,6 +172,7 @@ def test_large_body_in_the_first_https_request(follower, ca):
     assert requests.get(url, **options).content == value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", KEY_COMMANDS)
 def test_openssl_chain(node, ca, tmp_path, key):
     intermediate = issue(tmp_path / "intermediate.pem", ca, CA)
