@@ -215,7 +215,7 @@ def script(run: Run) -> Iterator[Row]:
     if run.options.only in (name := "Rate-limit script, one key, all nodes"):
         running = run.start_available([Raftkv, Valkey], run.options.keys)
         cases: Cases = {one.name: (one, partial(loads.rate_limit, one, run.options.seconds)) for one in running}
-        yield run.compare(name, cases, Valkey.name, 0.5)
+        yield run.compare(name, cases, Valkey.name, 0.7)
 
 
 def distant(run: Run) -> Iterator[Row]:
@@ -232,7 +232,7 @@ def distant(run: Run) -> Iterator[Row]:
         ("Script beside 8 callers of SET", partial(beside, limit, [plain] * 8), busy, 1.25),
         ("Script beside 8 callers of scripts", partial(beside, limit, [limit] * 8), busy, 1.25),
         ("SET beside 8 callers of scripts", partial(beside, plain, [limit] * 8), busy, 1.25),
-        ("Rate-limit script, 200 clients", partial(many, limit), partial(many, plain), 1.3),
+        ("Rate-limit script, 200 clients", partial(many, limit), partial(many, plain), 1.25),
     ]:
         if run.options.only in name:
             cases: Cases = {"measured": (server, measured), "only SETs": (server, baseline)}
