@@ -67,7 +67,7 @@ pub fn announce_audience(backend: &mut Backend, effects: &mut Vec<Effect>) {
 }
 
 pub fn restart_audience(backend: &mut Backend, peer: ServerId, effects: &mut Vec<Effect>) {
-    let notes = backend.subscriptions.announce_all(peer);
+    let notes = backend.subscriptions.announce_all(peer, backend.members.identity().boot.0);
     send_audience(backend, notes, effects);
 }
 

@@ -149,8 +149,8 @@ impl Subscriptions {
     }
 
     /// The notes with all counts, for a peer that has none.
-    pub fn announce_all(&mut self, to: ServerId) -> Vec<Announcement> {
-        self.peers.restart(to);
+    pub fn announce_all(&mut self, to: ServerId, boot: u64) -> Vec<Announcement> {
+        self.peers.restart(to, boot);
         let counts = self.subscribers.all_counts().chain(self.shard_subscribers.all_counts());
         self.peers.announce(Some(to), counts)
     }

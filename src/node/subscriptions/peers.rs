@@ -5,10 +5,13 @@
 //! confirmations. A count is therefore out of date for no longer than a message takes between two
 //! nodes. Delivery does not depend on it, because messages go through the log.
 //!
-//! The notes to a peer are numbered, and number 0 starts over. A node ignores notes from a peer
-//! that it has not admitted yet, so it may miss some. It then drops that peer's counts. Once a
-//! second each node sends an empty note, and a receiver that finds a gap there asks it to start
-//! over.
+//! The notes to a peer are numbered in series, and the first note of a series starts over. A node
+//! ignores notes from a peer that it has not admitted yet, so it may miss some. It then drops that
+//! peer's counts. Once a second each node that has begun a series sends an empty note, and a
+//! receiver that finds a gap there asks for a new series.
+//!
+//! A late copy of an old note cannot leave wrong counts for long. Its series differs from the
+//! sender's current one, which shows as a gap, and counts expire if no note confirms them.
 
 use std::collections::BTreeMap;
 
@@ -22,6 +25,13 @@ use crate::types::ServerId;
 /// A note ends once it has this size. One more pattern still fits in a message.
 const NOTE_BYTES: usize = limits::ADMIN_BYTES / 2;
 const _: () = assert!(NOTE_BYTES + 2 * limits::PATTERN_BYTES < limits::ADMIN_BYTES);
+
+/// The low bits of a note's number count the notes of its series, and the others name the series.
+const POSITION_BITS: u32 = 44;
+/// How many series a process can begin before it reuses the names of the node's next start.
+const SERIES_PER_BOOT: u64 = 1024;
+/// A peer's counts expire after this many calls of [`PeerCounts::confirm`] without a note from it.
+const UNCONFIRMED_ROUNDS: u8 = 5;
 
 const CHANNEL: u8 = 0;
 const PATTERN: u8 = 1;
@@ -49,11 +59,16 @@ impl Count {
 /// A note's receiver, its number and its counts.
 pub type Announcement = (ServerId, u64, Vec<u8>);
 
+fn starts_series(number: u64) -> bool {
+    number.trailing_zeros() >= POSITION_BITS
+}
+
 /// One peer's counts.
 #[derive(Default, Debug)]
 struct Counts {
     /// The number of the note that must come next.
     next: u64,
+    unconfirmed_rounds: u8,
     channels: BTreeMap<[u8; 8], u32>,
     patterns: Patterns<u32>,
 }
@@ -63,6 +78,8 @@ pub struct PeerCounts {
     received: BTreeMap<ServerId, Counts>,
     /// The number of the next note to each connected peer.
     sent: BTreeMap<ServerId, u64>,
+    /// The number of series that this process has begun.
+    series: u64,
 }
 
 impl PeerCounts {
@@ -87,14 +104,21 @@ impl PeerCounts {
         announcements
     }
 
-    /// Makes the next note to `peer` number 0.
-    pub(super) fn restart(&mut self, peer: ServerId) {
-        self.sent.insert(peer, 0);
+    /// Makes the next note to `peer` the first of a series. `boot` counts this node's starts.
+    pub(super) fn restart(&mut self, peer: ServerId, boot: u64) {
+        self.series += 1;
+        let series = boot.wrapping_mul(SERIES_PER_BOOT).wrapping_add(self.series);
+        self.sent.insert(peer, series << POSITION_BITS);
     }
 
-    /// The empty notes that let the peers notice a gap.
+    /// Drops the counts that have expired, and returns the empty notes that let the peers notice a
+    /// gap. It is called once a second.
     pub fn confirm(&mut self) -> Vec<Announcement> {
-        let started = self.sent.iter_mut().filter(|(_, next)| **next > 0);
+        self.received.retain(|_, counts| {
+            counts.unconfirmed_rounds += 1;
+            counts.unconfirmed_rounds < UNCONFIRMED_ROUNDS
+        });
+        let started = self.sent.iter_mut().filter(|(_, next)| !starts_series(**next));
         started
             .map(|(peer, next)| (*peer, std::mem::replace(next, *next + 1), Vec::new()))
             .collect()
@@ -102,14 +126,14 @@ impl PeerCounts {
 
     /// Takes a note. Returns whether to ask its sender to start over.
     pub fn receive(&mut self, from: ServerId, number: u64, note: &[u8]) -> bool {
-        if number == 0 {
-            self.received.insert(from, Counts::default());
+        if starts_series(number) {
+            self.received.insert(from, Counts { next: number, ..Counts::default() });
         }
         let Some(counts) = self.received.get_mut(&from).filter(|it| it.next == number) else {
             self.received.remove(&from);
             return note.is_empty();
         };
-        counts.next += 1;
+        (counts.next, counts.unconfirmed_rounds) = (number.wrapping_add(1), 0);
         for (count, subject) in unpack(note).filter_map(<[u8]>::split_first_chunk) {
             match (u32::from_le_bytes(*count), subject, subject.last_chunk()) {
                 (0, ..) if is_on(Mutation::KeepsSubscriberCounts) => {}
@@ -181,13 +205,44 @@ mod tests {
                 notes.iter().filter(|(_, at, note)| receiver.receive(peer, *at, note)).count();
             (receiver.receivers(|_| true, (false, b"c999"), &mut 0), asks)
         };
-        sender.restart(peer);
+        sender.restart(peer, 1);
         assert_eq!(deliver(sender.announce(None, counts())), (5, 0));
         assert_eq!(deliver(sender.announce(None, [Count::of_pattern(b"c9*", 0)])), (2, 0));
         assert_eq!(deliver(sender.confirm()), (2, 0));
         let _lost = sender.announce(None, [Count::of_pattern(b"c9*", 3)]);
         assert_eq!(deliver(sender.confirm()), (0, 1));
-        sender.restart(peer);
+        sender.restart(peer, 1);
         assert_eq!(deliver(sender.announce(Some(peer), counts())), (5, 0));
+    }
+
+    #[test]
+    fn a_late_copy_of_an_old_note_leaves_no_wrong_count() {
+        let (peer, counts) = (ServerId(2), |count| [Count::of_channel(false, b"c", count)]);
+        for has_restarted in [false, true] {
+            for current in [0, 3] {
+                let (mut sender, mut receiver) = (PeerCounts::default(), PeerCounts::default());
+                let announce_all = |sender: &mut PeerCounts, count| {
+                    sender.restart(peer, 1 + u64::from(has_restarted && count == current));
+                    sender.announce(Some(peer), counts(count).into_iter().filter(|_| count > 0))
+                };
+                let old = announce_all(&mut sender, 7);
+                if has_restarted {
+                    sender = PeerCounts::default();
+                }
+                let mut notes = [announce_all(&mut sender, current), old].concat();
+                for round in 0..3 * UNCONFIRMED_ROUNDS {
+                    while !notes.is_empty() {
+                        let (_, number, note) = notes.remove(0);
+                        if receiver.receive(peer, number, &note) {
+                            notes.extend(announce_all(&mut sender, current));
+                        }
+                    }
+                    let count = receiver.receivers(|_| true, (false, b"c"), &mut 0);
+                    assert!(count == current || round < UNCONFIRMED_ROUNDS, "{count} in {round}");
+                    receiver.confirm();
+                    notes = sender.confirm();
+                }
+            }
+        }
     }
 }
