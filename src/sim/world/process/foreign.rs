@@ -2,16 +2,25 @@
 
 use super::Process;
 use crate::proto::hello::{Hello, Refusal};
-use crate::types::{Incarnation, Lineage, LogIndex, ServerId};
+use crate::types::{Incarnation, Lineage, LogIndex, Revision, ServerId};
 
 /// One process in this many shares its address with a member of the other cluster.
 const FOREIGN_IN: u64 = 4;
 
 impl Process {
     /// The other cluster's leader has readmitted this node and dials it. It must be refused.
+    ///
+    /// A node that has always been alone and has no data stops serving while it is dialled, so it
+    /// is dialled only once. Every other node must keep serving however long that lasts.
     pub(super) fn meet_foreign_cluster(&mut self) {
         let own = self.node.hello_to(ServerId::ZERO);
         if own.lineage == Lineage::ZERO || own.is_blank || !own.nonce.0.is_multiple_of(FOREIGN_IN) {
+            return;
+        }
+        let is_unused = self.node.raft().membership().members().len() == 1
+            && self.node.raft().membership_index() == LogIndex(1)
+            && self.node.machine().store().committed_revision() == Revision::ZERO;
+        if std::mem::replace(&mut self.has_met_foreign_cluster, true) && is_unused {
             return;
         }
         let hello = Hello {

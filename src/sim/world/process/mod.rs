@@ -150,6 +150,7 @@ pub(crate) struct Process {
     next_client: StreamId,
     /// Protocol errors are expected, because the script lets the network lose hellos.
     loses_hellos: bool,
+    has_met_foreign_cluster: bool,
     /// The faults and events counted in this turn.
     pub fault_counts: Vec<(&'static str, u64)>,
 }
@@ -204,6 +205,7 @@ impl Process {
             is_old_copy: false,
             next_client: StreamId(0),
             loses_hellos,
+            has_met_foreign_cluster: false,
             fault_counts: Vec::new(),
         };
         process.update_dials(now);
