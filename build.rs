@@ -21,6 +21,9 @@ mod lua {
         ("lstring.c", "for (l1=l; l1>=step; l1-=step)", "$0 RAFTKV_PAUSE_AT(l1),"),
         // A small heap would be collected after every few scripts.
         ("lgc.c", "(g->estimate/100) * g->gcpause", "$0 + 256 * 1024"),
+        // Signed overflows, which are undefined, for the least and the greatest `int` as a key.
+        ("ltable.c", "cast(unsigned int, key-1)", "cast(unsigned int, key) - 1"),
+        ("lbaselib.c", "i++;  /* next value */", "i = (int)(i + 1u);"),
         // Loops of the runtime that take long on a large heap. They cannot be abandoned.
         ("lstring.c", "GCObject *p = tb->hash[i];", "$0 RAFTKV_PAUSE();"),
         ("lstring.c", "for (i=0; i<newsize; i++)", "$0 RAFTKV_PAUSE_AT(i),"),
