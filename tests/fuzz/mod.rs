@@ -1,11 +1,16 @@
 //! Replays the fuzz targets' committed corpora and tests their checks.
 
+mod backup_archive;
 mod corpus;
 mod frame_decoder;
 mod http_request;
+mod mutation;
 mod node_input;
 mod peer_message;
+mod proxy;
+mod rdb_file;
 mod resp_decoder;
 mod restore_payload;
+mod scripts;
 mod snapshot_reader;
 mod wal_record;
