@@ -6,6 +6,7 @@
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
 
+mod cpu;
 #[cfg(feature = "lua")]
 mod fiber;
 #[doc(hidden)]

@@ -148,7 +148,7 @@ impl Heap {
         // reused.
         let next = usize::from(if span.freed == NO_SLOT { span.fresh } else { span.freed });
         let next = self.runs.address(class.current) + next * SLOT_ALIGNMENT;
-        branches::prefetch_write_data::<u8, 0>(ptr::without_provenance(next));
+        crate::cpu::prefetch_line(ptr::without_provenance(next));
         span.used += 1;
         if span.used == class.slots {
             class.current = NO_SPAN;

@@ -11,7 +11,7 @@ use scan::{Found, paths, words};
 /// The layers, lowest first. A module may import from itself and from lower layers, and within its
 /// own layer if that is marked `true`.
 const LAYERS: [(&[&str], bool); 8] = [
-    (&["types", "limits", "testing", "fiber"], true),
+    (&["types", "limits", "testing", "fiber", "cpu"], true),
     (&["proto", "config"], true),
     (&["raft", "kv", "diagnosis", "sys", "tls"], false),
     (&["node", "storage"], false),
@@ -196,7 +196,7 @@ fn check_purity(source: &Source) -> Vec<String> {
 }
 
 fn check_unsafe(source: &Source) -> Vec<String> {
-    let interfaces = ["src/storage/io/", "src/sys/", "src/fiber/"];
+    let interfaces = ["src/storage/io/", "src/sys/", "src/fiber/", "src/cpu.rs"];
     if interfaces.iter().any(|folder| source.path.starts_with(folder)) {
         return Vec::new();
     }

@@ -16,9 +16,6 @@ use crate::kv::state::history::{ChangeKind, Detail};
 use crate::kv::state::scope::{GARBAGE, PAGES};
 use crate::types::{ClusterTime, CommandSet, Revision};
 
-/// No keyspace event has a longer name.
-const EVENT_BYTES: usize = 31;
-
 /// The layout of the header that starts a root.
 ///
 /// The first byte is the tag: the collection's kind, plus `HAS_PAGES` if it has pages. Only in that
@@ -154,9 +151,9 @@ impl Store {
     pub(in crate::kv) fn log_event(&mut self, key: &[u8], class: u8, event: &str) {
         let is_new = std::mem::take(&mut self.is_root_new);
         let detail = Detail { database: self.scope().database, is_special: true, is_new };
-        let mut value = [class; 1 + EVENT_BYTES];
-        value[1..=event.len()].copy_from_slice(event.as_bytes());
-        self.log_detailed(ChangeKind::Set, detail, key, &value[..=event.len()], None);
+        // An event can have any length, because it may carry the name of a consumer group.
+        let value = [&[class], event.as_bytes()].concat();
+        self.log_detailed(ChangeKind::Set, detail, key, &value, None);
     }
 
     /// Keeps the pages of a root that was deleted and written again under another key.
