@@ -20,6 +20,7 @@ macro_rules! fields {
 // Declared after the macros, which it uses.
 mod added_in_0_2_0;
 mod added_in_0_3_0;
+mod added_in_0_4_0;
 
 const _: () = {
     use raftkv::limits::{
