@@ -22,6 +22,16 @@ def program(name):
     return path
 
 
+def aws_variables(url):
+    """The variables that make the tools use only this store."""
+    return {
+        "AWS_ENDPOINT_URL": url,
+        "AWS_ACCESS_KEY_ID": KEY,
+        "AWS_SECRET_ACCESS_KEY": SECRET,
+        "AWS_EC2_METADATA_DISABLED": "true",
+    }
+
+
 class Store:
     """A server of the given kind with one empty bucket. `owner` is a `Cluster`."""
 

@@ -16,7 +16,8 @@ import pytest
 from backups import AS_OF, Backup, metric, now
 from harness import BIN, HOST, MIB, SMALL_LOG, Cluster, paused, wait_for
 from keyspace import dump, populate
-from object_store import BUCKET, KEY, SECRET, Proxy, Server, Store, error
+from object_store import BUCKET, KEY, SECRET, Proxy, Server, Store, aws_variables, error
+from recordings import FIXTURES, assert_replies
 from transfer import Background, assert_equal, cli, execute, text_of, writing
 
 NUMBERS = itertools.count()
@@ -61,16 +62,16 @@ def remote(new_cluster, store, monkeypatch):
         if name.startswith("AWS_") or name.upper().endswith("_PROXY"):
             monkeypatch.delenv(name)
     monkeypatch.chdir(backup.owner.root)
-    for name, value in {
-        "AWS_ENDPOINT_URL": backup.proxy.url,
-        "AWS_ACCESS_KEY_ID": KEY,
-        "AWS_SECRET_ACCESS_KEY": SECRET,
-        "AWS_EC2_METADATA_DISABLED": "true",
-        "HOME": backup.owner.root,
-        "TMPDIR": backup.owner.root,
-    }.items():
+    directories = {"HOME": backup.owner.root, "TMPDIR": backup.owner.root}
+    for name, value in (aws_variables(backup.proxy.url) | directories).items():
         monkeypatch.setenv(name, str(value))
     return backup
+
+
+def test_objects_of_release_0_4_0_are_restored(remote):
+    remote.store.client("copy", remote.prefix, source=FIXTURES / "v5/s3")
+    assert len(remote.describe()["restorable"]) == 1
+    assert_replies(remote.restore(), FIXTURES / "v5/s3.expected")
 
 
 def test_continuous_backup_is_inspected_restored_and_imported(remote, node):

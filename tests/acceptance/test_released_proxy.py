@@ -1,0 +1,65 @@
+"""A node answers the recorded frames of release 0.4.0's proxy as a node of that release did."""
+
+import re
+import socket
+from collections import defaultdict
+
+from frames import HELLO, PREFACE, Frame
+from recordings import FIXTURES
+
+# A push has neither a session nor a sequence number.
+PUSH = bytes(16)
+# Nodes report the progress of idle subscribers and watches on a timer.
+PROGRESS = re.compile(rb"\0{16}@([\0\x01]\x10\0{3}.{16}|\x03\x08\0{3}.{8})", re.DOTALL)
+# A cursor's revision is the same in every run, but its message number depends on the log index.
+CURSOR = re.compile(rb"(.{16}@[\0-\x02]\x10\0{3}.{8}).{8}", re.DOTALL)
+# The lineage, the node's address and a client's ID.
+VARYING = re.compile(rb":-576\d{16}|\$\d+\r\n127\.0\.0\.1:\d+|\nid\r\n:\d+")
+
+
+class Link:
+    """Keeps replies and pushes apart, because the order between them is not defined."""
+
+    def __init__(self, node):
+        self.connection, self.received = node.connect(), {False: [], True: []}
+        self.connection.sendall(PREFACE)
+
+    def counterpart(self, recorded):
+        if recorded.kind == HELLO:
+            assert self.connection.input.read(len(PREFACE)) == PREFACE
+        queue = self.received[recorded.payload.startswith(PUSH)]
+        while not queue:
+            frame = Frame.read(self.connection.input)
+            if not PROGRESS.fullmatch(frame.payload):
+                self.received[frame.payload.startswith(PUSH)].append(frame)
+        return queue.pop(0)
+
+
+def masked(frame):
+    if frame.kind == HELLO:
+        # The fields between the sender and the cluster's name describe one run of one build.
+        return frame._replace(payload=frame.payload[:11] + frame.payload[72:])
+    return frame._replace(payload=VARYING.sub(b"?", CURSOR.sub(rb"\1", frame.payload)))
+
+
+def test_node_answers_the_proxy_of_release_0_4_0(node):
+    links, cursors = defaultdict(lambda: Link(node)), {}
+    lines = (FIXTURES / "v5/proxy.transcript").read_text().splitlines()
+    for number, line in enumerate(lines, 1):
+        name, direction, text = line.split(" ", 2)
+        link = links[name]
+        if text == "end":
+            link.connection.shutdown(socket.SHUT_WR)
+            continue
+        recorded = Frame.parse(text)
+        if direction == ">":
+            payload = re.sub(
+                rb"(?s)(?<=\$16\r\n).{16}", lambda it: cursors.get(it[0], it[0]), recorded.payload
+            )
+            link.connection.sendall(recorded._replace(payload=payload).encode())
+        elif not PROGRESS.fullmatch(recorded.payload):
+            frame = link.counterpart(recorded)
+            assert masked(frame) == masked(recorded), f"line {number}"
+            if note := CURSOR.match(recorded.payload):
+                cursors[note[0][-16:]] = frame.payload[: note.end()][-16:]
+    assert node.call("GET", "visits") == b"3"
