@@ -384,7 +384,7 @@ def test_unprotected_port_warns_unless_it_is_loopback(node):
 def free_demo_base_port():
     base = 10_000 + int.from_bytes(os.urandom(2)) % 20_000
     with ExitStack() as held:
-        for port in (base + offset + node for offset in (0, 100, 200) for node in (1, 2, 3)):
+        for port in (base + offset + node for offset in (0, 100, 200) for node in range(4)):
             held.enter_context(socket.socket()).bind((HOST, port))
     return base
 
