@@ -1,0 +1,49 @@
+//! Runs realistic commands on a node. Every node applies a committed command, so one that panics
+//! stops the whole cluster.
+//!
+//! The input selects commands from `commands/grammar.txt`. The node must not panic, must answer
+//! each command in valid RESP, and must reach the same contents as a replay of its log, both from
+//! the start and from a snapshot.
+//!
+//! With `RAFTKV_TRACE=1`, each command is printed before it runs, and its reply as a comment. That
+//! output is a valid case for `commands/cases.txt`.
+
+#[path = "commands/choices.rs"]
+mod choices;
+#[path = "commands/clients.rs"]
+mod clients;
+#[path = "commands/generator.rs"]
+mod generator;
+#[path = "commands/grammar.rs"]
+mod grammar;
+#[path = "commands/replay.rs"]
+mod replay;
+#[path = "commands/server.rs"]
+mod server;
+
+use clients::{Clients, Observer};
+use generator::Generator;
+
+/// Separates the steps of an input, so that a mutation of one step leaves the others unchanged.
+pub const SEPARATOR: u8 = 0xff;
+
+/// Bounds the time that one input takes.
+const STEPS: usize = 500;
+
+/// The first part of `data` selects the node's settings and the names in use. Each later part
+/// selects one step.
+pub fn check(data: &[u8], observer: Observer<'_>) {
+    run("<setup>", data, observer);
+}
+
+/// Like [`check`], but starts with `template`, which is in the syntax of the grammar.
+pub fn run(template: &str, data: &[u8], observer: Observer<'_>) {
+    let mut parts = data.split(|byte| *byte == SEPARATOR);
+    let first = parts.next().unwrap_or_default();
+    let mut clients = Clients::new(observer);
+    let mut generator = Generator::new(first, &mut clients);
+    generator.run(&grammar::parse(template), first);
+    let step = grammar::parse(".on main ; <step>");
+    parts.filter(|part| !part.is_empty()).take(STEPS).for_each(|part| generator.run(&step, part));
+    replay::check(&clients.finish());
+}
