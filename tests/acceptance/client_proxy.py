@@ -24,12 +24,12 @@ REQUESTS, REPLIES = "requests", "replies"
 class Proxy:
     """One proxy process, which the cluster kills on exit. `options` go to its command line.
 
-    `seeds` are the nodes in --nodes, by default all of them.
+    `seeds` are the nodes in --nodes, by default all of them. `binaries` default to the cluster's.
     """
 
-    def __init__(self, cluster, *options, seeds=None):
+    def __init__(self, cluster, *options, seeds=None, binaries=None):
         self.cluster, self.options, self.seeds = cluster, options, seeds or cluster.nodes
-        self.env = {}
+        self.bin, self.env = binaries or cluster.bin, {}
         self.port, self.http_port = cluster.reserve_port(), cluster.reserve_port()
         self.address = f"{HOST}:{self.port}"
         self.http_address = f"{HOST}:{self.http_port}"
@@ -40,7 +40,7 @@ class Proxy:
         addresses = ["--nodes", nodes, "--listen", self.address, "--http", self.http_address]
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
-                [self.cluster.bin / "raftkvd", "proxy", *addresses, *map(str, self.options)],
+                [self.bin / "raftkvd", "proxy", *addresses, *map(str, self.options)],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

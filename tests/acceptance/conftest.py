@@ -120,6 +120,15 @@ def old_bin():
     return Path(os.environ["RAFTKV_OLD_BIN"]).resolve()
 
 
+@pytest.fixture
+def new_command_set(new_node):
+    """The newest command set of the build under test."""
+    node = new_node()
+    known = node.info()["raft_command_set_known"]
+    node.kill()
+    return known
+
+
 @pytest.fixture(scope="module")
 def module_cluster(tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("module") / "cluster", 3, SLOW_SCRIPTS) as cluster:

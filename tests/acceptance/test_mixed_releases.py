@@ -9,6 +9,8 @@ import time
 
 import pytest
 from backups import Backup
+from client_proxy import Proxy
+from consumers import consuming
 from harness import (
     BIN,
     KIB,
@@ -21,7 +23,7 @@ from harness import (
 )
 from keyspace import HOUR_MS, block, populate, run, select
 from test_status import dashboard, eventually, status
-from test_upgrade import NEW_COMMAND_SET, Load, transfer_snapshot, upgrade
+from test_upgrade import HOLD, Load, release_of, restart, transfer_snapshot, upgrade
 from transfer import libraries, read_page
 
 pytestmark = pytest.mark.slow
@@ -139,10 +141,23 @@ def use_messages(gateway, other, name):
         assert waiter.read()[1] == b"job"
 
 
+def use_groups(gateway, other, name):
+    """The group has the longest name with which release 0.4.0 survives XGROUP DESTROY."""
+    key, group = f"{name}:jobs", "invoices"
+    run(gateway, ["XADD", key, 1, "job", 1], ["XGROUP", "CREATE", key, group, "$"])
+    read = f"XREADGROUP GROUP {group} worker-eu-west-1 BLOCK 0 STREAMS {key} >"
+    with block(other, read) as waiter:
+        gateway.call("XGROUP", "SETID", key, group, 0)
+        assert waiter.read() == [[key.encode(), [[b"1-0", [b"job", b"1"]]]]]
+    with block(other, read) as waiter:
+        gateway.call("XGROUP", "DESTROY", key, group)
+        assert waiter.read().code == "NOGROUP"
+
+
 def use_features(cluster, name):
     """Use each feature through every node, and observe it through the next."""
     for gateway, other in itertools.pairwise([*cluster.nodes, cluster.nodes[0]]):
-        for use in (use_watches, use_scripts, use_deadlines, use_users, use_messages):
+        for use in (use_watches, use_scripts, use_deadlines, use_users, use_messages, use_groups):
             use(gateway, other, f"{name}:{gateway.id}")
 
 
@@ -192,9 +207,10 @@ def assert_state(node, expected):
 
 def assert_no_faults(nodes):
     """The counters start again with each process, but the log covers all of them."""
+    common = min(node.info()["raft_command_set_known"] for node in nodes)
     for node in nodes:
         info = node.info()
-        assert info["raft_command_set"] == 4
+        assert info["raft_command_set"] == common
         assert {name: info[name] for name in FAULT_COUNTERS} == dict.fromkeys(FAULT_COUNTERS, 0)
         assert not list(node.data.glob("damaged-*")) + list(node.data.glob("snap/*.damaged"))
         for line in node.log.read_text().splitlines():
@@ -244,13 +260,13 @@ def copy_without_later_snapshots(backup, binaries):
     return copy
 
 
-def test_release_0_3_0_reads_all_that_is_sent_and_stored_under_command_set_4(
-    new_cluster, old_bin, cleanup
+def test_old_release_reads_all_that_is_sent_and_stored_under_its_command_set(
+    new_cluster, old_bin, new_command_set, cleanup
 ):
     cluster = new_cluster(3, SETTINGS, old_bin).start()
     *upgraded, old = cluster.nodes
-    if old.info()["raft_command_set_known"] != 4:
-        pytest.skip("needs release 0.3.0")
+    if old.info()["raft_command_set_known"] < 4:
+        pytest.skip("needs release 0.3.0 or later")
     for node in upgraded:
         upgrade(cluster, node)
     populate(upgraded[0])
@@ -328,11 +344,13 @@ def test_release_0_3_0_reads_all_that_is_sent_and_stored_under_command_set_4(
         assert_state(node, expected)
     use_features(cluster, "returned")
     assert_no_faults(cluster.nodes)
-    assert known == [NEW_COMMAND_SET] * 2
+    assert known == [new_command_set] * 2
 
 
 @pytest.mark.parametrize("builds", ["new-old-old", "new-new-old", "old-new-new", "old-old-new"])
-def test_bootstrap_activates_the_newest_common_command_set(new_cluster, old_bin, builds):
+def test_bootstrap_activates_the_newest_common_command_set(
+    new_cluster, old_bin, new_command_set, builds
+):
     """The first node leads throughout, so that no other build can raise the command set."""
     cluster = new_cluster(3)
     leader, *followers = cluster.nodes
@@ -353,11 +371,69 @@ def test_bootstrap_activates_the_newest_common_command_set(new_cluster, old_bin,
             node.settings.pop("raft.election_timeout_ms", None)
             upgrade(cluster, node)
     assert [node.call("INCR", "counter") for node in cluster.nodes] == [4, 5, 6]
-    assert {node.info()["raft_command_set"] for node in cluster.nodes} == {NEW_COMMAND_SET}
+    assert {node.info()["raft_command_set"] for node in cluster.nodes} == {new_command_set}
 
 
-@pytest.mark.slow
-def test_status_of_a_mixed_cluster(new_cluster, old_bin):
+@pytest.mark.parametrize("build", ["old", "new"])
+def test_proxy_hides_an_upgrade_and_the_way_back(new_cluster, old_bin, build):
+    cluster = new_cluster(3, SETTINGS, old_bin).start()
+    if cluster.nodes[0].info()["raft_command_set"] < 5:
+        pytest.skip("this release has no proxy")
+    proxy = Proxy(cluster, binaries=old_bin if build == "old" else BIN).start()
+    with consuming(proxy.connect) as advance:
+        # The last upgrade activates any new command set.
+        for binaries, env in ((BIN, HOLD), (old_bin, HOLD), (BIN, {})):
+            for node in cluster.nodes:
+                node.env = env
+                restart(cluster, node, binaries)
+                advance()
+            failovers = proxy.failovers()
+            for node in cluster.nodes:
+                node.kill()
+                advance()
+                node.start()
+                node.wait_healthy()
+            assert proxy.failovers() > failovers
+    cluster.wait_ready()
+    assert_no_faults(cluster.nodes)
+
+
+def test_node_of_0_4_0_that_crashes_in_a_mixed_cluster_is_upgraded(new_cluster, old_bin):
+    if release_of(old_bin) != "0.4.0":
+        pytest.skip("needs release 0.4.0")
+    cluster = new_cluster(3, LONG_REQUESTS)
+    new, _, old = cluster.nodes
+    old.bin = old_bin
+    cluster.start()
+    new.call("XGROUP", "CREATE", "jobs", "consumers", "$", "MKSTREAM")
+    assert new.call("XGROUP", "DESTROY", "jobs", "consumers") == 1
+    assert old.process.wait(TIMEOUT_S) != 0
+    # The old release never applies an entry that a snapshot covers.
+    for binaries in (BIN, old_bin):
+        old.bin, old.env = binaries, HOLD
+        old.start()
+        old.wait_healthy()
+        assert old.call("XINFO", "GROUPS", "jobs") == []
+        old.save()
+        old.stop()
+
+
+def test_status_of_a_mixed_cluster(new_cluster, old_bin, new_command_set):
+    cluster = new_cluster(3, binaries=old_bin)
+    new, old, _ = cluster.nodes
+    new.bin = BIN
+    cluster.start()
+    active = old.info()["raft_command_set"]
+    if active < 5:
+        pytest.skip("needs release 0.4.0 or later")
+    notes = ["versions_differ"] + ["upgrade_in_progress"] * (active < new_command_set)
+    for leader in (new, old):
+        leader.lead()
+        for probe in (lambda: status([old]), lambda: dashboard(new), lambda: dashboard(old)):
+            assert [it["code"] for it in eventually(probe, "healthy")["notes"]] == notes
+
+
+def test_status_of_members_that_cannot_report_their_settings(new_cluster, old_bin):
     cluster = new_cluster(3, binaries=old_bin)
     new, old, other = cluster.nodes
     new.bin = BIN

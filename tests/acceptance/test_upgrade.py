@@ -15,8 +15,6 @@ from keyspace import HOUR_MS, TYPES, add, dump, run, select
 from payloads import seal, string
 from test_differential import Generator
 
-# The newest command set of the build under test.
-NEW_COMMAND_SET = 5
 INCR = "return redis.call('INCR', KEYS[1])"
 # Replicas agree on the last value only if they apply the same recorded effects.
 COUNT = """
@@ -155,6 +153,18 @@ class Load:
         wait_for("short TTLs and leases to expire", lambda: not node.call("KEYS", "short:*"))
 
 
+def release_of(binaries):
+    return subprocess.check_output([binaries / "raftkvd", "--version"], text=True).split()[1]
+
+
+def crashes_release_0_4_0(command):
+    """See "Upgrade from 0.4.0" in docs/UPGRADE.md."""
+    match command:
+        case ["XGROUP", "DESTROY" | "SETID" as action, _, group, *_]:
+            return len(str(group).encode()) >= {"DESTROY": 9, "SETID": 10}[action]
+    return False
+
+
 def upgrade(cluster, node):
     node.stop()
     node.bin = BIN
@@ -199,7 +209,12 @@ def test_both_builds_apply_collections_and_permissions_alike(new_cluster, old_bi
     commands = [command for topic in ("set", "zset", "list") for command in generator.fill(topic)]
     for topic in ["set", "zset", "sort", "stream"] * 500:
         commands.append(generator.command(topic)[0])
+    if old.info()["raft_command_set"] >= 5:
+        for topic in ["newer-hash", "newer-string", "newer-zset", "newer-stream"] * 200:
+            commands.append(generator.command(topic)[0])
     commands = [command for command in commands if not command[0].startswith("BZ")]
+    if release_of(old_bin) == "0.4.0":
+        commands = [command for command in commands if not crashes_release_0_4_0(command)]
     many = [f"k{kind}{number}" for kind in "sz" for number in (1, 2, 1)]
     commands += [["SUNIONSTORE", "u", *many[:3] * 2], ["ZUNIONSTORE", "zu", len(many), *many]]
     commands += [["TXN", "THEN", 3, "SET", "k", 1], ["PUBLISH", "+switch-master", "forged"]]
@@ -212,7 +227,7 @@ def test_both_builds_apply_collections_and_permissions_alike(new_cluster, old_bi
 
 
 @pytest.mark.slow
-def test_rolling_upgrade_under_load(new_cluster, old_bin, cleanup):
+def test_rolling_upgrade_under_load(new_cluster, old_bin, new_command_set, cleanup):
     cluster = new_cluster(3, SMALL_LOG, old_bin).start()
     first, second, third = cluster.nodes
     old_command_set = first.info()["raft_command_set"]
@@ -231,7 +246,6 @@ def test_rolling_upgrade_under_load(new_cluster, old_bin, cleanup):
         assert {node.info()["raft_command_set"] for node in cluster.nodes} == {old_command_set}
 
     upgrade(cluster, third)
-    new_command_set = third.info()["raft_command_set_known"]
     assert {node.info()["raft_command_set"] for node in cluster.nodes} == {new_command_set}
     check_oversized_transaction(cluster, third)
     load.advance()
@@ -259,8 +273,6 @@ def test_rolling_upgrade_under_load(new_cluster, old_bin, cleanup):
         assert info["raft_diverging_peers"] == 0
     states = [node.call("KRANGE", "", "", "VALUES")[1] for node in cluster.nodes]
     assert states[0] == states[1] == states[2]
-    assert new_command_set == NEW_COMMAND_SET
-    assert new_command_set > old_command_set, "the upgrade activated no new command set"
 
 
 HOLD = {"RAFTKV_UPGRADE_HOLD": "true"}
@@ -286,7 +298,7 @@ def command_sets(cluster):
 
 
 @pytest.mark.slow
-def test_held_upgrade_is_taken_back_under_load(new_cluster, old_bin, cleanup):
+def test_upgrade_is_taken_back_under_load(new_cluster, old_bin, new_command_set, cleanup):
     cluster = new_cluster(3, SMALL_LOG, old_bin).start()
     first, second, third = cluster.nodes
     old_sets = command_sets(cluster)
@@ -294,10 +306,12 @@ def test_held_upgrade_is_taken_back_under_load(new_cluster, old_bin, cleanup):
     cleanup.callback(load.stop)
     load.advance()
 
+    # Between releases with the same command set, the way back is open without a hold.
+    needs_hold = old_sets != {new_command_set}
     for node in cluster.nodes:
-        node.env = HOLD
+        node.env = HOLD if needs_hold else {}
         restart(cluster, node, BIN)
-    assert first.info()["raft_upgrade_held_by"] == "1,2,3"
+    assert first.info()["raft_upgrade_held_by"] == ("1,2,3" if needs_hold else "-")
     # Every node gets a log and a snapshot that the new release has written.
     for leader, follower in ((first, second), (third, first)):
         leader.lead()
@@ -324,11 +338,15 @@ def test_held_upgrade_is_taken_back_under_load(new_cluster, old_bin, cleanup):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_holder_last", [False, True])
-def test_one_member_holds_an_upgrade_until_it_is_finalized(new_cluster, old_bin, is_holder_last):
+def test_one_member_holds_an_upgrade_until_it_is_finalized(
+    new_cluster, old_bin, new_command_set, is_holder_last
+):
     cluster = new_cluster(3, SMALL_LOG, old_bin).start()
     first, second, third = cluster.nodes
     first.call("SET", "key", "value")
     old_sets = command_sets(cluster)
+    if old_sets == {new_command_set}:
+        pytest.skip("needs a release with an earlier command set")
     code, output = finalize(first)
     assert (code, "node 1 does not support command set" in output) == (1, True), output
     holder = third if is_holder_last else second
@@ -355,9 +373,9 @@ def test_one_member_holds_an_upgrade_until_it_is_finalized(new_cluster, old_bin,
 
     assert finalize(first) == (
         0,
-        f"command set {NEW_COMMAND_SET} is active on every node; the upgrade is final\n",
+        f"command set {new_command_set} is active on every node; the upgrade is final\n",
     )
-    assert command_sets(cluster) == {NEW_COMMAND_SET}
+    assert command_sets(cluster) == {new_command_set}
     # The variable is still set, and must not keep the node out.
     restart(cluster, holder, BIN)
     assert holder.call("GET", "key") == b"value"
@@ -379,7 +397,7 @@ def test_single_node_holds_its_upgrade(new_cluster, old_bin):
     assert (node.call("GET", "key"), command_sets(cluster)) == (b"new", old_sets)
 
 
-def test_new_cluster_ignores_the_hold_and_an_invalid_value_is_refused(new_cluster):
+def test_new_cluster_ignores_the_hold_and_an_invalid_value_is_refused(new_cluster, new_command_set):
     (node,) = new_cluster(1).nodes
     node.env = {"RAFTKV_UPGRADE_HOLD": "ture"}
     node.start()
@@ -389,7 +407,7 @@ def test_new_cluster_ignores_the_hold_and_an_invalid_value_is_refused(new_cluste
     node.start()
     node.wait_healthy()
     assert node.call("CONFIG", "GET", "upgrade-hold") == [b"upgrade-hold", b"yes"]
-    assert finalize(node) == (0, f"command set {NEW_COMMAND_SET} is already active on every node\n")
+    assert finalize(node) == (0, f"command set {new_command_set} is already active on every node\n")
 
 
 @pytest.mark.slow
@@ -473,6 +491,21 @@ def test_proxy_refuses_to_start_until_the_cluster_is_upgraded(new_cluster, old_b
         assert "needs raftkv 0.4.0 or later" in proxy.log.read_text().splitlines()[-1]
         restart(cluster, node, BIN)
     assert Proxy(cluster).start().call("INCR", "n") == 1
+
+
+@pytest.mark.slow
+def test_log_with_long_group_names_is_replayed_after_an_upgrade(new_cluster, old_bin):
+    cluster = new_cluster(1, None, old_bin).start()
+    (node,) = cluster.nodes
+    if node.info()["raft_command_set"] < 3 or release_of(old_bin) == "0.4.0":
+        pytest.skip("this release has no streams, or crashes on these commands")
+    for group in ("consumers", "email-senders"):
+        node.call("XGROUP", "CREATE", "jobs", group, "$", "MKSTREAM")
+    node.call("XGROUP", "DESTROY", "jobs", "consumers")
+    node.call("XGROUP", "SETID", "jobs", "email-senders", 7)
+    expected = dump(node)
+    upgrade(cluster, node)
+    assert dump(node) == expected
 
 
 @pytest.fixture
