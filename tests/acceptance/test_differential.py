@@ -9,6 +9,7 @@ commands through `raftkvd proxy`; `-k proxy` selects those.
 import itertools
 import os
 import random
+import re
 import shlex
 from contextlib import ExitStack
 from pathlib import Path
@@ -21,6 +22,20 @@ from reference import start_reference
 SEEDS = range(*map(int, os.environ.get("DIFFERENTIAL_SEEDS", "0:2").split(":")))
 TYPES = ["hash", "list", "set", "zset", "stream"]
 BAD_ARGUMENTS = ["", "x", "-1", "0", "1.5", "nan", "COUNT", "99999999999999999999", "<any>"]
+NAMES = [
+    "g",
+    "invoices",
+    "consumers",
+    "created_at",
+    "commandes:été",
+    "order events v2",
+    "3f2b8c1e-7a4d-4e9b-b6c5-0d1e2f3a4b5c",
+    "redisson__reliable_topic:{notifications}:9c1f04d27be84a6f8d35e0b7a1c2d3e4",
+]
+# These surround the lengths at which an encoding of Redis or raftkv changes.
+NAME_LENGTHS = [15, 16, 31, 32, 63, 64, 65, 127, 128, 255, 256]
+# An error of raftkv repeats only the first 128 bytes of a name (`limits::ECHO_BYTES`).
+LONG_QUOTE = re.compile(r"(consumer group '[^']{128})[^']+")
 UNORDERED = {"KEYS", "HKEYS", "HVALS", "SMEMBERS", "SUNION", "SINTER", "SDIFF", "SPOP"}
 # Positions cluster inland, where the signs change, on the antimeridian, and near a pole.
 CENTERS = [(13.4, 38.1), (0, 0), (180, -17), (-40, 82)]
@@ -57,6 +72,11 @@ class Generator(random.Random):
     def __init__(self, prefix, size=6):
         super().__init__(prefix)
         self.prefix, self.size, self.last_id = prefix, size, 0
+        # Each kind has only two names, so that commands meet existing data.
+        self.names = {
+            f"{kind}-name": [self.choice(NAMES), f"{kind}-".ljust(self.choice(NAME_LENGTHS), "x")]
+            for kind in ("group", "consumer", "field")
+        }
 
     def symbol(self, name):
         scale = self.choice([6, self.size])
@@ -65,8 +85,11 @@ class Generator(random.Random):
                 return [self.randrange(scale)]
             case "int":
                 return [self.randrange(-scale, scale)]
+            case "group-name" | "consumer-name" | "field-name":
+                return [self.choice(self.names[name])]
             case "word":
-                text = self.choice(["a", "b", "c", "", "é\r\n", "long" * 300])
+                fields = self.names["field-name"]
+                text = self.choice(["a", "b", "c", "", "é\r\n", "long" * 300, *fields])
                 return [self.choice([text, self.randrange(self.size)])]
             case "position":
                 # A smaller spread gives equal distances, whose order is not defined.
@@ -130,8 +153,9 @@ class Generator(random.Random):
             if topic == "stream":
                 key, self.last_id = f"{self.prefix}x{number}", self.size
                 yield from (["XADD", key, at + 1, "f", "v" * 200] for at in range(self.size))
-                yield ["XGROUP", "CREATE", key, "g1", 0]
-                yield ["XREADGROUP", "GROUP", "g1", "ann", "STREAMS", key, ">"]
+                group, consumer = "email-senders", "worker-eu-west-1"
+                yield ["XGROUP", "CREATE", key, group, 0]
+                yield ["XREADGROUP", "GROUP", group, consumer, "STREAMS", key, ">"]
             else:
                 name = {"hash": "HSET", "list": "RPUSH", "set": "SADD", "zset": "ZADD"}[topic]
                 elements = members if topic in ("list", "set") else pairs
@@ -176,7 +200,9 @@ class TypedConnection(Connection):
         if step.startswith("raw "):
             self.sendall(step[4:].encode().decode("unicode_escape").encode())
             return [self.read()]
-        commands = itertools.product(*(word.split("|") for word in shlex.split(step)))
+        names = [*NAMES, *("n" * length for length in NAME_LENGTHS)]
+        choices = (names if word == "<name>" else word.split("|") for word in shlex.split(step))
+        commands = itertools.product(*choices)
         replies = [self.pipeline(command)[0] for command in commands]
         return [mask_hello(reply) for reply in replies] if step.startswith("HELLO") else replies
 
@@ -208,7 +234,7 @@ def normalize(command, reply, is_mutated):
     name = command[0]
     if isinstance(reply, str):
         # A mutated command can be invalid in several ways, and either error is right.
-        return "error" if is_mutated else reply
+        return "error" if is_mutated else LONG_QUOTE.sub(r"\1", reply)
     if not isinstance(reply, list):
         return reply
     if name in UNORDERED or "RAND" in name:
