@@ -27,10 +27,6 @@ pub fn check(server: &Server) {
     for (header, file) in &server.snapshots {
         let mut loader = Loader::new();
         loader.feed(file).expect("the node's snapshot is valid");
-        // The first snapshot is followed to the end, and each later one up to the next.
-        if machines.len() > 3 {
-            machines.remove(2);
-        }
         machines.push(("a snapshot", loader.finish().expect("the snapshot is complete").1));
         let expected = records(file);
         for (source, machine) in &mut machines {

@@ -19,6 +19,9 @@ const START_MS: u64 = 1_700_000_000_000;
 /// A script with damaged arguments may loop. Its time limit is about a million instructions.
 const SETTINGS: &str = "client.debug_commands = true\nraft.lease = true\nscripts.time_limit_ms = 5";
 
+/// Bounds the memory of a run, and the time to replay the log from each snapshot.
+const SNAPSHOTS: usize = 5;
+
 #[derive(Default)]
 pub struct Server {
     node: Option<Node>,
@@ -26,7 +29,7 @@ pub struct Server {
     boot: Boot,
     hard_state: HardState,
     pub log: Vec<Entry>,
-    /// The finished snapshots, oldest first.
+    /// The first snapshot and the most recent ones, oldest first.
     pub snapshots: Vec<(SnapshotHeader, Bytes)>,
     unfinished: Vec<u8>,
     /// The inputs of the next turn.
@@ -124,6 +127,9 @@ impl Server {
                 match SnapshotDecoder::new().decode(&mut &file[..]) {
                     Ok(Some(SnapshotItem::Header(header))) => self.snapshots.push((header, file)),
                     other => panic!("a snapshot starts with {other:?}"),
+                }
+                if self.snapshots.len() > SNAPSHOTS {
+                    self.snapshots.remove(1);
                 }
                 self.inputs.push(Input::SnapshotDurable { kind, id });
             }
