@@ -56,6 +56,7 @@ pub(super) enum Class {
     /// It blocks but takes nothing, like `XREAD BLOCK` or `WAIT`. It is sent alone.
     Wait,
     /// What follows depends on its result, as with `AUTH`. It is sent alone, and can be repeated.
+    /// A write for which no session could be opened is sent in the same way, because it cannot run.
     Alone,
     /// It is neither repeatable nor numbered, like `CONFIG SET`. It is sent alone. If its link
     /// fails, the client's connection is closed.
@@ -149,8 +150,8 @@ pub(super) struct Request {
     /// It is a script whose error may have been its own. In a session, the node marks such an
     /// error.
     pub wants_number: bool,
-    /// The cluster has refused to open a session for it.
-    pub lacks_session: bool,
+    /// The cluster has refused to open a session for it, with this reply.
+    pub session_refusal: Option<Box<[u8]>>,
     /// When it arrived. For a blocking command, when its timeout started.
     pub since: Instant,
 }
@@ -203,7 +204,7 @@ impl Request {
             is_in_doubt: false,
             refusal: None,
             wants_number: false,
-            lacks_session: false,
+            session_refusal: None,
             since,
         }
     }
@@ -247,8 +248,8 @@ impl Request {
             }
         };
         match class {
-            Class::Read if self.lacks_session => (Class::SlowRead, exec),
-            Class::Write | Class::Pop if self.lacks_session => (Class::Once, exec),
+            Class::Read if self.session_refusal.is_some() => (Class::SlowRead, exec),
+            Class::Write | Class::Pop if self.session_refusal.is_some() => (Class::Alone, exec),
             class => (class, exec),
         }
     }

@@ -126,7 +126,9 @@ impl Connection {
                     Some(id) => self.session = Some(Session::new(SessionId(id as u64))),
                     // A user who may not write has no sessions. The node will say so itself.
                     None => {
-                        self.queue.range_mut(sent..).take(1).for_each(|it| it.lacks_session = true)
+                        if let Some(request) = self.queue.get_mut(sent) {
+                            request.session_refusal = Some(reply.into());
+                        }
                     }
                 }
             }
@@ -200,6 +202,13 @@ impl Connection {
                 self.clear_numbers(true);
                 self.forget_sent();
                 self.replace_link(shared);
+            }
+            // The node would accept the write by now, but it has not run without a session.
+            Answer::SessionOver
+                if request.number.is_none() && request.session_refusal.is_some() =>
+            {
+                let refusal = request.session_refusal.take().unwrap_or_default();
+                self.succeed(shared, &refusal, start);
             }
             _ if request.number.is_none() => self.succeed(shared, reply, start),
             Answer::Value if class == Class::Pop && is_nil(reply) => {

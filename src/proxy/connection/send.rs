@@ -15,7 +15,16 @@ use crate::proxy::io::Effect;
 use crate::proxy::pool::Session;
 use crate::proxy::request::{Class, Request};
 use crate::testing::bugs::{Mutation, is_on};
-use crate::types::Instant;
+use crate::types::{Instant, RequestSeq, SessionId};
+
+/// Marks a write for which the cluster has refused to open a session. The node can then word its
+/// own refusal of that write, but cannot run it even if the user's rights have changed, so it is
+/// safe to resend. A session's ID is a revision, and no cluster reaches this one.
+const MISSING_SESSION: SessionMark = SessionMark {
+    session: SessionId((1 << 62) - 1),
+    number: RequestSeq(1),
+    awaited: RequestSeq(1),
+};
 
 /// The reply that uses up the number of a blocking pop which has taken nothing.
 const POP_CANCELLED: &[u8] = b"ERR the blocking command was cancelled";
@@ -133,6 +142,8 @@ impl Link {
             number,
             awaited: session.awaited,
         });
+        let must_not_run = request.class == Class::Alone && request.session_refusal.is_some();
+        let mark = mark.or(must_not_run.then_some(MISSING_SESSION));
         // A pop in doubt may have taken an element, or may still wait on its old node. Waiting
         // again under the same number could time out without ever consulting the session.
         let is_pop_in_doubt = request.class == Class::Pop && request.is_in_doubt;

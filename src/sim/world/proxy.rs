@@ -260,7 +260,8 @@ impl World {
             return self.schedule(Duration::from_secs(1), Event::Proxy(again));
         }
         let output = self.proxy_host().dialling.remove(&socket);
-        if self.node(id).is_none() {
+        // An operator can add a member for which no machine exists.
+        if !self.servers.contains_key(&id) || self.node(id).is_none() {
             let delay = self.network.draw_delay();
             return self.schedule(delay, Event::Proxy(ProxyEvent::Refused(socket)));
         }
