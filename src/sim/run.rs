@@ -388,7 +388,7 @@ fn check_cluster_view(world: &mut World, timeout: Duration) {
     }
     node.enable_cluster_view();
     let deadline = world.now.after(timeout + 3 * limits::OBSERVE_INTERVAL);
-    for channel in [pushes::CHANNEL, "news"] {
+    for channel in [pushes::CHANNEL, "notifications:user:48213"] {
         let commands = [vec!["PUBLISH", channel, "last"], vec!["CLIENT", "LIST"]]
             .map(|words| words.into_iter().map(Vec::from).collect());
         loop {

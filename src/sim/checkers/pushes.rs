@@ -15,7 +15,7 @@ use crate::node::Node;
 use crate::proto::reply_decoder::Value;
 use crate::types::{LogIndex, Revision};
 
-pub(crate) const CHANNEL: &str = "c:news";
+pub(crate) const CHANNEL: &str = "c:orders.eu-west-1.status-changed";
 
 /// The messages of [`CHANNEL`] from position `from` of all messages on, with their positions.
 fn messages(checkers: &Checkers, from: usize) -> impl Iterator<Item = (usize, LogIndex, &[u8])> {

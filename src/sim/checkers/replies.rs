@@ -12,8 +12,8 @@
 use super::Checkers;
 use super::replay::{Log, Replay};
 use super::scripts::{self, is_interruption};
-use crate::kv::commands::collections::blocking::with_wait;
-use crate::kv::dispatch::{Executor, Flags, ReadContext, Spec, Wait, logged};
+use crate::kv::commands::collections::blocking::{Wanted, with_wait};
+use crate::kv::dispatch::{Executor, ReadContext, Spec, Wait, logged};
 use crate::kv::engine::work::Until;
 use crate::kv::error::OUT_OF_MEMORY;
 use crate::kv::rng::Rng;
@@ -242,9 +242,15 @@ impl ReplyCheck {
                 return None;
             }
         }
-        if spec.flags.contains(Flags::BLOCKING) && *got == Value::Nil {
+        if *got == Value::Nil && with_wait(spec, sent.args(), |_| ()).is_some() {
+            let wanted = Wanted::of(spec, sent.args());
             let is_empty = |store: &Store| {
-                let has_none = |wait: Wait<'_>| !wait.keys.iter().any(|key| store.contains(key));
+                // A stream still exists when a group has read all of its entries.
+                let can_serve = |key: &[u8]| match wanted.group {
+                    Some(_) => wanted.available(store, key) > 0,
+                    None => store.contains(key),
+                };
+                let has_none = |wait: Wait<'_>| !wait.keys.iter().copied().any(can_serve);
                 with_wait(spec, sent.args(), has_none) == Some(true)
             };
             self.find_state(log, &sent.line, got, is_empty);

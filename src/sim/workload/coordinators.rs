@@ -225,8 +225,10 @@ impl Coordinator {
         random: &mut Xoshiro256PlusPlus,
         checkers: &mut Checkers,
     ) -> Vec<String> {
-        let (key, ttl_ms) =
-            (format!("c:key{}", random.random_range(0..2)), random.random_range(20..400));
+        let (key, ttl_ms) = (
+            format!("c:session:3f2b8c1e-9a47-4d06-b5e3-71c0a8d94f2{}", random.random_range(0..2)),
+            random.random_range(20..400),
+        );
         let (unique, small) = (self.unique(), random.random_range(1..20));
         let token = format!("job:{unique}");
         let fill = |lines: &[&str]| -> Vec<String> {
@@ -269,7 +271,7 @@ impl Coordinator {
                 fill(&["WATCH K", "EXISTS K"][..random.random_range(1..=2)])
             }
             Activity::Lock => {
-                let line = format!("SET c:lock {token} NX PX {ttl_ms}");
+                let line = format!("SET c:lock:nightly-invoices {token} NX PX {ttl_ms}");
                 self.pending = Pending::Lock { token, ttl_ms };
                 vec![line]
             }
@@ -282,7 +284,7 @@ impl Coordinator {
                 self.pending = Pending::Lease { id, ttl_ms, is_granted: false, is_held: false };
                 vec![
                     format!("LEASE GRANT {ttl_ms} {id}"),
-                    format!("SET c:leader {token} NX LEASE {id}"),
+                    format!("SET c:leader:order-scheduler {token} NX LEASE {id}"),
                 ]
             }
             Activity::Subscribe if !self.pushes.is_subscribed() => {
@@ -318,7 +320,7 @@ impl Coordinator {
     }
 
     fn change_password(&mut self, checkers: &mut Checkers) -> Vec<String> {
-        let name = |user| format!("user{}.{user}", self.number);
+        let name = |user| format!("billing-service-{}.{user}@example.com", self.number);
         self.user += u64::from(checkers.passwords.is_in_doubt(&name(self.user)));
         let user = name(self.user);
         let password = checkers.passwords.next(&user);
@@ -341,7 +343,7 @@ impl Coordinator {
             }
             (_, "PSETEX") if is_ok => check_permitted(answer),
             (Pending::Lock { token, ttl_ms }, "SET") if is_ok => {
-                checkers.ttl.holds(("c:lock", token), sent, *ttl_ms, now)
+                checkers.ttl.holds(("c:lock:nightly-invoices", token), sent, *ttl_ms, now)
             }
             (Pending::Lease { is_granted, is_held: false, .. }, "LEASE") => *is_granted = !is_error,
             (
@@ -350,7 +352,12 @@ impl Coordinator {
             ) => {
                 *is_held = is_ok || name == "LEASE" && matches!(value, Value::Integer(1..));
                 if *is_held {
-                    checkers.ttl.holds(("c:leader", &id.to_string()), sent, *ttl_ms, now);
+                    checkers.ttl.holds(
+                        ("c:leader:order-scheduler", &id.to_string()),
+                        sent,
+                        *ttl_ms,
+                        now,
+                    );
                 }
             }
             (Pending::Password { user, password }, "ACL") if is_ok => {

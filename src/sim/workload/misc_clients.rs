@@ -13,7 +13,7 @@ use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use super::coordinators::{self, Answer, Coordinator};
-use super::queues;
+use super::{queues, streams};
 use crate::limits;
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
@@ -45,7 +45,7 @@ const MEMORY_LIMIT_IN: u64 = 3;
 const PIPELINE: usize = 12;
 
 const HELLO: &str = "HELLO 3";
-const SUBSCRIBE: &str = "SUBSCRIBE news";
+const SUBSCRIBE: &str = "SUBSCRIBE notifications:user:48213";
 
 /// A command with a value one byte over the limit.
 const TOO_LONG_A_VALUE: &str = "SET v0 (a value too long)";
@@ -115,7 +115,7 @@ const COMMANDS: [&str; 56] = [
     "RANDOMKEY",
     "OBJECT ENCODING K",
     "MEMORY USAGE K",
-    "PUBLISH news V",
+    "PUBLISH notifications:user:48213 V",
     "CLIENT TRACKING ON",
     "CLIENT TRACKING OFF",
     "CLIENT READMODE stale",
@@ -153,6 +153,7 @@ pub(crate) struct Visitor {
     is_for_large: bool,
     /// Not in runs that start under command set 1, which splits oversized transactions.
     sends_oversized: bool,
+    uses_streams: bool,
     random: Xoshiro256PlusPlus,
 }
 
@@ -172,6 +173,7 @@ impl Visitor {
             coordinator: (number >= coordinators::FIRST)
                 .then(|| Coordinator::new(number, seed, settings)),
             sends_oversized: settings.upgrades == 0,
+            uses_streams: streams::are_used(seed, settings),
             is_for_large: random.random_range(0..LARGE_IN) == 0,
             random: Xoshiro256PlusPlus::seed_from_u64(random.random_range(0..=u64::MAX)),
         };
@@ -216,7 +218,8 @@ impl Visitor {
                 false => &COMMANDS[..],
             };
         for _ in 0..self.random.random_range(1..=PIPELINE) {
-            self.push_one_of(commands);
+            let is_for_stream = self.uses_streams && self.random.random_bool(0.5);
+            self.push_one_of(if is_for_stream { streams::COMMANDS } else { commands });
         }
         if self.is_for_large && self.random.random_range(0..TOO_LONG_IN) == 0 {
             let too_long = [TOO_LONG_A_VALUE, TOO_LONG_IN_ALL][self.random.random_range(0..2)];
@@ -242,6 +245,8 @@ impl Visitor {
             "H" if self.is_for_large => "h".repeat(limits::KEY_BYTES + 1),
             "B" | "H" => "v0".to_owned(),
             "J" => format!("job:{:064}", random.random::<u128>()),
+            "G" => streams::GROUPS[random.random_range(0..streams::GROUPS.len())].to_owned(),
+            "C" => streams::CONSUMERS[random.random_range(0..streams::CONSUMERS.len())].to_owned(),
             "L" => random.random_range(1..5).to_string(),
             "N" => random.random_range(1..400).to_string(),
             word => word.to_owned(),

@@ -7,6 +7,7 @@ pub(super) mod misc_clients;
 pub(super) mod operators;
 pub(crate) mod queues;
 pub(super) mod sessions;
+mod streams;
 pub(super) mod traffic;
 pub(super) mod transactions;
 pub(super) mod watchers;

@@ -19,8 +19,8 @@ const FIELD_AUDIT: &str = "EVAL_RO local\tk=redis.call('HKEYS','timed');\
     if(redis.call('HPEXPIRETIME','timed','FIELDS',1,f)[1]<0)\
     then\twrong=wrong+1\tend\tend;return(wrong) 0";
 
-const LIBRARY: &str = "FUNCTION LOAD REPLACE #!lua\tname=queue\n\
-    redis.register_function('make',function(_,a)redis.call('INCR','made');\
+const LIBRARY: &str = "FUNCTION LOAD REPLACE #!lua\tname=order_queue\n\
+    redis.register_function('enqueue_order',function(_,a)redis.call('INCR','made');\
     return(redis.call('LPUSH','new',a[1]))end)\n\
     redis.register_function('fail',function()redis.call('SET','poison',1);string.rep('x',2^40)end)";
 
@@ -75,9 +75,9 @@ pub const COMMANDS: &[&str] = &[
     "MOVE K 1",
     "SWAPDB 1 2",
     LIBRARY,
-    "FCALL make 0 V",
+    "FCALL enqueue_order 0 V",
     "FCALL fail 0",
-    "FUNCTION DELETE queue",
+    "FUNCTION DELETE order_queue",
     // More fields can be due at once than one entry removes.
     "EVAL for\ti=1,ARGV[1]do\tredis.call('HSET','timed',i,i);\
      redis.call('HPEXPIRE','timed',ARGV[2],'FIELDS',1,i)end 0 N N",

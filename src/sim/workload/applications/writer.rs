@@ -19,6 +19,7 @@ use crate::types::Instant;
 /// No other client of a proxy sends this write.
 pub(super) const COMMAND: &str = "RPUSHX";
 const DATABASE: u8 = 5;
+const USER: &str = "checkout-service";
 
 pub(super) struct Writer {
     number: usize,
@@ -74,7 +75,7 @@ impl Role for Writer {
         self.lengths.push((0, 0));
         (self.is_in_multi, self.queued) = (false, None);
         let password = context.random.random_range(0..2);
-        let login = self.has_user.then(|| format!("AUTH app {password}"));
+        let login = self.has_user.then(|| format!("AUTH {USER} {password}"));
         login.into_iter().chain([format!("SELECT {DATABASE}")]).collect()
     }
 
@@ -108,7 +109,7 @@ impl Role for Writer {
             46..50 => "resetpass >1".to_owned(),
             _ => return Vec::new(),
         };
-        vec![format!("ACL SETUSER app {rules}")]
+        vec![format!("ACL SETUSER {USER} {rules}")]
     }
 
     fn answered(&mut self, _: &mut Context<'_>, (line, _): (&str, Instant), value: &Value) -> bool {
@@ -140,7 +141,7 @@ impl Role for Writer {
             }
             ("ACL WHOAMI", None, Value::Bulk(user)) => {
                 assert_eq!(
-                    user == b"app",
+                    user.as_slice() == USER.as_bytes(),
                     self.has_user,
                     "users-current: the connection has another user"
                 );
