@@ -23,6 +23,9 @@ const ITEMS: u8 = 9;
 const SET: u8 = 10;
 const MAP: u8 = 11;
 
+/// The length that [`stable_size`] assumes for the text of any error.
+const ERROR_BYTES: usize = 64;
+
 /// Appends the reply.
 pub fn encode_reply(reply: &Reply, out: &mut Vec<u8>) {
     match reply {
@@ -86,7 +89,6 @@ pub(crate) fn decode_shared_reply(bytes: Bytes) -> Option<Reply> {
 /// Replicated limits use it, so that nodes whose builds word an error differently still agree.
 pub(crate) fn stable_size(reply: &Reply) -> usize {
     const HEAD_BYTES: usize = 5;
-    const ERROR_BYTES: usize = 64;
     match reply {
         Reply::Nil | Reply::NilArray => 1,
         Reply::Integer(_) => 9,
@@ -114,6 +116,34 @@ pub(crate) fn stable_size_of_encoded(bytes: &[u8]) -> usize {
             decode_reply(bytes).map_or(bytes.len(), |reply| stable_size(&reply))
         }
         _ => bytes.len(),
+    }
+}
+
+/// Shortens the errors in an encoded reply that is far larger than its [`stable_size`], which does
+/// not change. A limit on stable sizes then also bounds the bytes in memory and in a snapshot.
+pub(crate) fn bound_errors(bytes: Box<[u8]>) -> Box<[u8]> {
+    const SLACK_BYTES: usize = 1024;
+    if bytes.len() <= SLACK_BYTES
+        || bytes.len() <= SLACK_BYTES + stable_size_of_encoded(&bytes) * 3 / 2
+    {
+        return bytes;
+    }
+    let Some(mut reply) = decode_reply(&bytes) else { return bytes };
+    shorten_errors(&mut reply);
+    let mut shortened = Vec::new();
+    encode_reply(&reply, &mut shortened);
+    shortened.into()
+}
+
+fn shorten_errors(reply: &mut Reply) {
+    match reply {
+        Reply::Error(text) => {
+            let end = (0..=ERROR_BYTES).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0);
+            text.to_mut().truncate(end);
+        }
+        Reply::Array(replies) | Reply::Set(replies) => replies.iter_mut().for_each(shorten_errors),
+        Reply::Map(pairs) => pairs.iter_mut().for_each(|(_, value)| shorten_errors(value)),
+        _ => {}
     }
 }
 
@@ -247,5 +277,20 @@ mod tests {
             decode_reply(&[ARRAY, 255, 255, 255, 255]).is_none(),
             "a declared count allocates nothing"
         );
+    }
+
+    #[test]
+    fn long_errors_are_shortened_and_keep_their_stable_size() {
+        let error = |count: usize| Reply::Error(format!("ERR x{}", "é".repeat(count)).into());
+        let many = |count| Reply::Array(vec![error(count); 1000]);
+        for (reply, expected) in
+            [(error(200), error(200)), (error(9000), error(29)), (many(80), many(29))]
+        {
+            let mut bytes = Vec::new();
+            encode_reply(&reply, &mut bytes);
+            let bounded = bound_errors(bytes.into());
+            assert_eq!(stable_size_of_encoded(&bounded), stable_size(&reply));
+            assert_eq!(decode_reply(&bounded), Some(expected));
+        }
     }
 }

@@ -288,7 +288,9 @@ fn check_head(
     let (kind, declared) = (head[8], LittleEndian::read_u32(&head[0..4]));
     let lengths = match (kind, stage) {
         (KIND_HEADER, Stage::BeforeHeader) => MAGIC.len()..=limits::SNAPSHOT_HEADER_BYTES,
-        (KIND_RECORDS, Stage::AmongRecords) => RECORD_PREFIX_BYTES..=limits::SNAPSHOT_RECORD_BYTES,
+        (KIND_RECORDS, Stage::AmongRecords) => {
+            RECORD_PREFIX_BYTES..=limits::SNAPSHOT_RECORD_BYTES_MAX
+        }
         (KIND_SECTION, Stage::AmongRecords) => 2..=limits::SNAPSHOT_RECORD_BYTES,
         (KIND_FOOTER, Stage::AmongRecords) => FOOTER_BYTES..=FOOTER_BYTES,
         _ => return Err(SnapshotFault::BadKind(kind)),

@@ -59,10 +59,10 @@ impl SnapshotEncoder {
     /// record does not fit in the current block, or two if it is larger than a block.
     ///
     /// # Panics
-    /// The record exceeds [`limits::SNAPSHOT_RECORD_BYTES`], which no log entry can cause.
+    /// The record exceeds `limits::SNAPSHOT_RECORD_BYTES_MAX`, which no log entry can cause.
     pub fn record(&mut self, record: SnapshotRecord<'_>, out: &mut Vec<u8>) {
         let length = record.encoded_len();
-        assert!(length <= limits::SNAPSHOT_RECORD_BYTES, "the frame limit bounds keys and values");
+        assert!(length <= limits::SNAPSHOT_RECORD_BYTES_MAX, "no command creates a larger record");
         self.records += 1;
         if self.records_block.len() + length > limits::SNAPSHOT_BLOCK_BYTES {
             self.close_records_block(out);
@@ -116,7 +116,7 @@ impl SnapshotEncoder {
     fn push_block(&mut self, kind: u8, payload: &[&[u8]], out: &mut Vec<u8>) {
         let length: usize = payload.iter().map(|part| part.len()).sum();
         let mut head = [0; BLOCK_HEADER_BYTES];
-        let declared = u32::try_from(length).expect("limits::SNAPSHOT_RECORD_BYTES bounds it");
+        let declared = u32::try_from(length).expect("limits::SNAPSHOT_RECORD_BYTES_MAX bounds it");
         LittleEndian::write_u32(&mut head[0..4], declared);
         head[8] = kind;
         LittleEndian::write_u32(&mut head[12..16], self.blocks as u32);

@@ -10,6 +10,7 @@ use crate::kv::acl::{self, Denial};
 use crate::kv::dispatch::args::is;
 use crate::kv::dispatch::{Executor, Flags, Resume, Spec, Trait, logged};
 use crate::kv::error::CommandError;
+use crate::kv::state::collection::Kind;
 use crate::kv::state::scope::Scope;
 use crate::kv::state::scripts::{Activity, Usage};
 use crate::kv::state::store::Store;
@@ -28,6 +29,10 @@ const COPY_BYTES: usize = 1024 * 1024;
 
 /// A line of `MONITOR` is at least this much longer than the encoded arguments of a short command.
 const MONITOR_LINE_BYTES: usize = 24;
+
+/// The largest `XADD`. A stream entry is one record, which must fit in a snapshot. Only a script
+/// can reach this size, because [`limits::COMMAND_BYTES`] bounds a client's commands.
+const STREAM_ENTRY_BYTES: usize = limits::SNAPSHOT_RECORD_BYTES - 1024 * 1024;
 
 /// What a run does with its code.
 #[derive(Clone, Copy)]
@@ -273,6 +278,12 @@ impl Host {
         {
             return Err(Reply::Error(
                 format!("ERR an argument exceeds {} MiB", limits::VALUE_BYTES >> 20).into(),
+            ));
+        }
+        let adds_entry = command.kind == Some(Kind::Stream) && command.has(Trait::Pushes);
+        if adds_entry && args.encoded().len() > STREAM_ENTRY_BYTES {
+            return Err(Reply::Error(
+                format!("ERR a stream entry exceeds {} MiB", STREAM_ENTRY_BYTES >> 20).into(),
             ));
         }
         executor.table.resolve(args).map_err(|invalid| invalid.reply())?;

@@ -15,7 +15,7 @@ use super::sections::{Captured, Row, fold, take_number};
 use crate::kv::engine::relocation::{Budget, Cursor};
 use crate::limits;
 use crate::proto::frame::SessionMark;
-use crate::proto::kept_reply::{decode_reply, encode_reply, stable_size_of_encoded};
+use crate::proto::kept_reply::{bound_errors, decode_reply, encode_reply, stable_size_of_encoded};
 use crate::proto::reply::Reply;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::{Mark, reached};
@@ -409,6 +409,8 @@ impl Session {
             true => limits::POOLED_SESSION_REPLY_BYTES,
             false => limits::SESSION_REPLY_BYTES,
         };
+        // A session must fit into one section of a snapshot. Command set 1 counts every byte.
+        let reply = if set == CommandSet::FIRST { reply } else { bound_errors(reply) };
         self.bytes += cost(&reply, set);
         self.replies.push_back(reply);
         // Evict from the front, so that the cache always covers the most recent commands.
