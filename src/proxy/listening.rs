@@ -3,10 +3,11 @@
 //! Every push of messages comes with the cursor after it, and every event of a watch has its
 //! revision. A new link continues from there, so the client misses nothing and gets nothing twice.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::answer::{integer, values};
 use super::request::{Command, Request};
+use crate::limits;
 use crate::proto::proxy::Cursor;
 use crate::proto::reply_decoder::Value;
 use crate::testing::bugs::{Mutation, is_on};
@@ -57,9 +58,9 @@ impl Listening {
             let before = self.watches.insert(prefix, (database, revision));
             return before.is_none_or(|(other, _)| other == database);
         } else if name == "kunwatch" {
-            let is_named = |prefix: &[u8]| operands.iter().any(|it| it == prefix);
+            let named: BTreeSet<&[u8]> = operands.iter().collect();
             self.watches.retain(|prefix, (own, _)| {
-                !(operands.is_empty() || *own == database && is_named(prefix))
+                !(operands.is_empty() || *own == database && named.contains(prefix.as_slice()))
             });
         }
         true
@@ -117,7 +118,10 @@ impl Listening {
             let subscribe = |names: &[&[u8]]| {
                 Command::new([command.as_bytes()].into_iter().chain(names.iter().copied()))
             };
-            commands.extend(names.chunks(NAMES).map(subscribe));
+            // Each command must stay within the size that a node accepts.
+            let longest = names.iter().map(|name| name.len()).fold(1, usize::max);
+            let count = (limits::VALUE_BYTES / longest).clamp(1, NAMES);
+            commands.extend(names.chunks(count).map(subscribe));
         }
     }
 

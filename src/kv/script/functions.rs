@@ -216,7 +216,8 @@ impl Loading<'_> {
             if libraries.len() == FUNCTIONS {
                 return Err(too_many());
             }
-            budget_bytes -= source.len();
+            // The decoder does not apply the limit to a string that is encoded as an integer.
+            budget_bytes = budget_bytes.saturating_sub(source.len());
             libraries.push(named(source)?);
         }
         Ok(libraries)

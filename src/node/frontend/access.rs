@@ -193,7 +193,8 @@ fn log_denial(
     let Some(client) = backend.clients.get(id) else { return };
     let user = escape_echo(user.unwrap_or(client.user().as_bytes()), limits::ECHO_BYTES);
     let context = if client.block.queued().is_some() { "multi" } else { "toplevel" };
-    let client = client_line(backend, id, client, now).trim_end().to_owned();
+    // A client's name can be as large as a value.
+    let client = format!("{:.4096}", client_line(backend, id, client, now).trim_end());
     backend.auth.log(LoggedDenial { denial, user, context, client, at: now, count: 1 });
 }
 

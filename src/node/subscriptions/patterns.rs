@@ -69,6 +69,8 @@ impl<T: Default> Patterns<T> {
             likely.push((pattern, value));
         }
         likely.sort_unstable_by_key(|(pattern, _)| *pattern);
+        // A channel that itself contains a wildcard can lead to one pattern several times.
+        likely.dedup_by_key(|(pattern, _)| *pattern);
         likely
     }
 }

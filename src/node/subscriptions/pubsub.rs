@@ -366,6 +366,8 @@ impl Subscribers {
                     .clone();
                 cost += limits::WATCH_BYTES + bytes.len();
                 match clients.is_proxied(*client) {
+                    // Each proxied client gets a copy, so the limit must apply before it is made.
+                    true if cost > limits::PUSHED_BYTES => clients.cut_off(*client, effects),
                     true => proxied.entry(*client).or_default().extend_from_slice(&bytes),
                     false => clients.push_or_cut(*client, bytes, effects),
                 }

@@ -88,14 +88,17 @@ struct Messages {
 }
 
 impl Messages {
-    fn add(&mut self, prefix: &[u8], change: &Change<'_>, detail: Detail) {
-        self.starts.push(self.bytes.len());
+    /// Appends a message, and returns its size.
+    fn add(&mut self, prefix: &[u8], change: &Change<'_>, detail: Detail) -> usize {
+        let start = self.bytes.len();
+        self.starts.push(start);
         let push = if detail.is_special && change.kind == ChangeKind::Set {
             push_update
         } else {
             push_change
         };
         push(&mut self.bytes, &prefix[1..], change);
+        self.bytes.len() - start
     }
 
     fn in_protocol(&self, protocol: Protocol) -> Bytes {
@@ -282,7 +285,11 @@ impl Watches {
         let mut messages: BTreeMap<&[u8], Messages> = BTreeMap::new();
         let mut position = from;
         let mut key = Vec::new();
-        while let Some((change, detail)) = history.next_detailed(&mut position) {
+        // Each prefix gets its own copy of a change.
+        let mut free_bytes = 4 * limits::PUBLISH_TURN_BYTES;
+        while free_bytes > 0
+            && let Some((change, detail)) = history.next_detailed(&mut position)
+        {
             if change.kind == ChangeKind::Message {
                 continue;
             }
@@ -292,7 +299,8 @@ impl Watches {
                     .keys()
                     .filter(|prefix| !detail.is_special || prefix[0] == detail.database)
                 {
-                    messages.entry(prefix).or_default().add(prefix, &change, detail);
+                    let added = messages.entry(prefix).or_default().add(prefix, &change, detail);
+                    free_bytes = free_bytes.saturating_sub(added);
                 }
                 continue;
             }
@@ -305,13 +313,17 @@ impl Watches {
                 };
                 let messages = messages.entry(prefix).or_default();
                 // Changes that exceed one slice are delivered by the catch-up path.
-                if messages.bytes.len() <= limits::WATCH_SLICE_BYTES {
-                    messages.add(prefix, &change, detail);
+                if messages.bytes.len() <= limits::WATCH_SLICE_BYTES && free_bytes > 0 {
+                    free_bytes = free_bytes.saturating_sub(messages.add(prefix, &change, detail));
                 }
             }
         }
         let outgoing: Vec<(Prefix, Messages)> =
             messages.into_iter().map(|(prefix, messages)| (prefix.into(), messages)).collect();
+        if free_bytes == 0 {
+            // The messages are incomplete, so every watch catches up from the history instead.
+            return self.reset(delivered);
+        }
         let mut budget = limits::PUBLISH_TURN_BYTES;
         for (prefix, messages) in outgoing {
             self.deliver_group(&prefix, &messages, delivered, &mut budget, clients, effects);

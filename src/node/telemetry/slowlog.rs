@@ -101,8 +101,9 @@ impl Slowlog {
         clients: &mut Clients,
     ) {
         let client = clients.get(origin.client);
-        let client =
-            client.map(|it| (clients.show_address(it.info.address), it.settings.name.clone()));
+        let client = client.map(|it| {
+            (clients.show_address(it.info.address), format!("{:.1024}", it.settings.name))
+        });
         let (address, name) = client.unwrap_or_default();
         let id = self.next_id;
         self.next_id += 1;

@@ -254,20 +254,26 @@ impl Node {
         let (flags, [ms, sequence]) = (self.items.integer()?, halves(self.base));
         let ms = ms.wrapping_add_signed(self.items.integer()?);
         let id = id(ms, sequence.wrapping_add_signed(self.items.integer()?));
-        let mut entry = Vec::new();
+        let (mut entry, mut skipped_bytes) = (Vec::new(), 0);
         if flags & SHARES_FIELDS != 0 {
             for field in &self.fields {
-                entry.extend([field.clone(), self.items.item()?]);
+                // A deleted entry takes a few bytes, so copying its fields would be quadratic work.
+                match flags & IS_DELETED {
+                    0 => entry.push(field.clone()),
+                    _ => skipped_bytes += 1 + field.len(),
+                }
+                entry.push(self.items.item()?);
             }
         } else {
             for _ in 0..2 * count(&mut self.items)? {
                 entry.push(self.items.item()?);
             }
         }
-        let (_items, size) = (self.items.integer()?, entry.iter().map(|item| 1 + item.len()).sum());
+        let _items = self.items.integer()?;
+        let size: usize = entry.iter().map(|item| 1 + item.len()).sum();
         require(size > 0, "stream entry")?;
         match flags & IS_DELETED {
-            _ if size > max_bytes => Err(Error::TooLarge),
+            _ if size + skipped_bytes > max_bytes => Err(Error::TooLarge),
             0 => Ok(Element::Entry(id, entry)),
             _ => Ok(Element::Progress(size)),
         }

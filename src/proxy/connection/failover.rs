@@ -155,6 +155,14 @@ impl Connection {
             }
             return;
         };
+        let has_lost_watch = self.setup.is_watching && !is_on(Mutation::ProxyForgetsWatch);
+        let resume = (self.was_ready && !is_on(Mutation::ProxyResubscribesAtEnd))
+            .then(|| self.setup.listening.resume(has_lost_watch));
+        if resume.as_ref().is_some_and(|it| it.bytes.len() > limits::COMMAND_BYTES) {
+            self.give_up(shared, "its newest subscriptions are too large to resume");
+            // A blocking pop may still have to be cancelled.
+            return self.connect(shared);
+        }
         self.last_socket = self.last_socket.next_link();
         let (mut wire, mut expected) =
             (Wire::open(&mut shared.io, self.last_socket, address), VecDeque::new());
@@ -168,9 +176,8 @@ impl Connection {
         if self.setup.is_aborted() {
             send(&Command::invalid(), Expected::Queued);
         }
-        if self.was_ready && !is_on(Mutation::ProxyResubscribesAtEnd) {
-            let has_lost_watch = self.setup.is_watching && !is_on(Mutation::ProxyForgetsWatch);
-            send(&self.setup.listening.resume(has_lost_watch), Expected::Resume);
+        if let Some(resume) = &resume {
+            send(resume, Expected::Resume);
         }
         self.link = Some(Link {
             wire,

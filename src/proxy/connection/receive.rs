@@ -78,6 +78,9 @@ impl Connection {
             Some(Note::Watched(revision)) if is_ready => {
                 self.setup.listening.changes_delivered(revision)
             }
+            Some(Note::Rewritten(args)) if args.encoded().len() > limits::COMMAND_BYTES => {
+                return self.give_up(shared, "its XREAD is too large to resend with stream IDs");
+            }
             Some(Note::Rewritten(args)) if is_blocked && !is_on(Mutation::ProxyForgetsStreamId) => {
                 let old = std::mem::replace(&mut self.queue[0].command, Command::new(args.iter()));
                 self.queue_bytes = self.queue_bytes + self.queue[0].command.cost() - old.cost();

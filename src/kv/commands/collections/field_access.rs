@@ -11,6 +11,9 @@ use crate::types::ClusterTime;
 
 const VALUES: &str = "A value or nil per field.";
 
+/// The code of `HGETEX` in the log.
+pub(in crate::kv) const HGETEX: u16 = 281;
+
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("hgetdel", -5, Write(280, SET_5, get_and_delete))
         .of(Hash)
@@ -19,7 +22,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .marked(Trait::Pops)
         .since("8.0.0")
         .doc("key FIELDS numfields field [field ...]", "Get fields and delete them", VALUES),
-    Spec::new("hgetex", -5, Write(281, SET_5, get_and_expire))
+    Spec::new("hgetex", -5, Write(HGETEX, SET_5, get_and_expire))
         .of(Hash)
         .with(&[Flags::FAST])
         .keys(Keys::UPDATES)

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
+use crate::kv::commands::collections::field_access::HGETEX;
 use crate::kv::dispatch::logged;
 use crate::kv::dispatch::logged::Watched;
 use crate::kv::dispatch::prelude::*;
@@ -104,7 +105,7 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         }
     }
     let table = call.table;
-    run_statements(call, rest, |rest| {
+    run_statements(call, rest, false, |rest| {
         let inner = logged::next_statement(rest)?;
         Some(match (table.by_code(inner.code), inner.args.get(0)) {
             (Some(spec), _) if !logged::is_exec(inner.code) => Statement::Run(spec, inner.args),
@@ -147,10 +148,12 @@ pub(super) enum Statement<'a> {
 /// Runs the statements that `next` takes from `rest`, and returns an array of their replies.
 ///
 /// As in Redis, an error does not stop the statements after it. No resource limit skips a write,
-/// except under command set 1, whose logs must replay as they first ran.
+/// except under command set 1, whose logs must replay as they first ran. `keeps_only_errors` means
+/// that the caller replaces every other reply with `OK`.
 pub(super) fn run_statements<'a>(
     call: &mut Call<'_>,
     mut rest: Args<'a>,
+    keeps_only_errors: bool,
     next: impl Fn(&mut Args<'a>) -> Option<Statement<'a>>,
 ) -> Outcome {
     let is_legacy = call.is_legacy();
@@ -177,11 +180,25 @@ pub(super) fn run_statements<'a>(
                 {
                     REPLY_DROPPED
                 }
+                // No session caches replies of this total size, so dropping more changes no state.
+                Ok(Reply::Items { .. } | Reply::Encoded(_))
+                    if is_full
+                        && call.job.total > limits::TRANSACTION_REPLY_BYTES
+                        && returns_copies(call, spec, args) =>
+                {
+                    if keeps_only_errors {
+                        Reply::OK
+                    } else {
+                        REPLY_DROPPED
+                    }
+                }
                 Ok(reply) => reply,
             },
         };
         let least = if counts_memory { ITEM_BYTES * items(&reply) } else { 0 };
-        call.job.held_bytes += stable_size(&reply).max(least);
+        let size = stable_size(&reply);
+        call.job.total += size;
+        call.job.held_bytes += size.max(least);
         call.job.parts().push(reply);
         if !is_legacy {
             // Some commands, such as PUBLISH, touch no key.
@@ -198,6 +215,13 @@ const ITEM_BYTES: usize = 32;
 
 fn is_pop(call: &Call<'_>, spec: &Spec, args: Args<'_>) -> bool {
     call.table.by_code(logged::sent(spec.logged(args)).code).is_some_and(|it| it.has(Trait::Pops))
+}
+
+/// Whether the command can return the same data again and again, so that the store's size does not
+/// bound its replies. A read with a scope of its own is logged as a write.
+fn returns_copies(call: &Call<'_>, spec: &Spec, args: Args<'_>) -> bool {
+    let code = logged::sent(spec.logged(args)).code;
+    code == HGETEX || call.table.by_code(code).is_some_and(|it| !it.is_write())
 }
 
 fn items(reply: &Reply) -> usize {

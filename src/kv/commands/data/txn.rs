@@ -62,8 +62,8 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         *call.job.state() = Progress { has_failed, is_running: true };
         rest = args.skip(1);
     }
-    let table = call.table;
-    let mut replies = run_statements(call, rest, |rest| {
+    let (table, is_import) = (call.table, mirror::is_guarded(args));
+    let mut replies = run_statements(call, rest, is_import, |rest| {
         loop {
             if let Clause::Branch { is_then, command } = clauses::next(rest).ok()??
                 && is_then != has_failed
@@ -75,7 +75,7 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             }
         }
     })?;
-    if let (Reply::Array(replies), true) = (&mut replies, mirror::is_guarded(args)) {
+    if let (Reply::Array(replies), true) = (&mut replies, is_import) {
         // An import needs only the errors, and its session must be able to keep the reply.
         let successes = replies.iter_mut().filter(|reply| !matches!(reply, Reply::Error(_)));
         successes.for_each(|reply| *reply = Reply::OK);

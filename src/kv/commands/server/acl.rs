@@ -261,6 +261,10 @@ fn join_selector<'a>(
         selector.push(b' ');
         selector.extend(rest.next().ok_or_else(unmatched)?);
     }
+    // Checking a selector takes quadratic time in the number of its rules.
+    if selector.len() > USER_BYTES {
+        return Err("ERR the change exceeds 64 KiB".to_owned());
+    }
     Ok(selector)
 }
 

@@ -169,6 +169,7 @@ const PUBSUB_SUBCOMMANDS: &[Spec] = &[
         .since("2.8.0")
         .differs("Covers the subscribers of all reachable nodes."),
     Spec::new("pubsub|shardchannels", -2, Node)
+        .check(|args| glob::check(args.iter().skip(2)))
         .marked(Trait::AwaitsEarlier)
         .group(Group::PubSub)
         .with(&[Flags::LOCAL, Flags::PUBSUB])

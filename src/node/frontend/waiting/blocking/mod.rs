@@ -173,7 +173,13 @@ impl Waiters {
             let is_empty = matches!(reply, Reply::Nil | Reply::NilArray)
                 || Retry::of(&reply).is_some()
                 || reply == KEY_EXISTS && waiter.is_cancelled();
-            if is_empty || is_refused {
+            // Replacing `$` with IDs makes XREAD longer, and a proxy must be able to resend it.
+            let is_too_large = Retry::of(&reply)
+                .is_some_and(|Retry(args)| args.encoded().len() > crate::limits::COMMAND_BYTES);
+            if is_too_large && backend.clients.is_proxied(id) {
+                let error = Reply::Error("ERR too many streams to wait for; name fewer".into());
+                self.answer(timers, &mut backend.clients, id, error, effects);
+            } else if is_empty || is_refused {
                 if let Some(Retry(args)) = Retry::of(&reply)
                     && args != waiter.command.args()
                 {
