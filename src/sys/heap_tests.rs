@@ -10,6 +10,21 @@ const RANGE_BYTES: usize = 128 * MIB;
 /// An address and a size.
 type Block = (usize, usize);
 
+impl Heap {
+    pub fn used_slots(&self) -> usize {
+        self.pages.iter().map(|page| usize::from(page.used)).sum()
+    }
+
+    /// The pages of the spans that a class keeps even if they are empty.
+    pub fn kept_pages(&self) -> u32 {
+        let kept = self.classes.iter().map(|class| {
+            let spans = [class.current, class.spare].into_iter().filter(|span| *span != NO_SPAN);
+            spans.count() as u32 * u32::from(class.pages)
+        });
+        kept.sum()
+    }
+}
+
 fn heap() -> Heap {
     Heap::new(Runs::reserve(RANGE_BYTES).expect("address space is available"))
 }
@@ -150,10 +165,7 @@ proptest! {
             prop_assert!(holds(block, fill));
             give(&mut heap, block);
         }
-        let kept = heap.classes.iter().map(|class| {
-            let spans = [class.current, class.spare].into_iter().filter(|span| *span != NO_SPAN);
-            spans.count() as u32 * u32::from(class.pages)
-        });
-        prop_assert_eq!(heap.runs.free_pages() + kept.sum::<u32>(), all_pages);
+        prop_assert_eq!(heap.used_slots(), 0);
+        prop_assert_eq!(heap.runs.free_pages() + heap.kept_pages(), all_pages);
     }
 }

@@ -213,50 +213,5 @@ unsafe impl GlobalAlloc for StorePages {
 const _: () = assert!(size_of::<Returned>() <= SLOT_ALIGNMENT);
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn bytes(address: usize, length: usize) -> &'static [u8] {
-        // SAFETY: the test looks at allocations that it holds.
-        unsafe { std::slice::from_raw_parts(ptr::with_exposed_provenance(address), length) }
-    }
-
-    /// One test, because only one thread of a process can own the heap.
-    #[test]
-    fn allocations_keep_their_contents_across_sizes_and_threads() {
-        StorePages::serve_this_thread();
-        let layout = |size, align| Layout::from_size_align(size, align).unwrap();
-        let page = layout(limits::STORE_PAGE_BYTES, 64);
-        // SAFETY: each layout matches its allocation, which is freed once.
-        unsafe {
-            let (mut memory, mut size) = (StorePages.alloc(layout(1, 1)), 1);
-            memory.write(7);
-            for next in [16, 17, 4000, page.size(), 100_000, 40_000, 90, MAPPED_BYTES] {
-                memory = StorePages.realloc(memory, layout(size, 1), next);
-                assert_eq!(is_ours(memory), next < MAPPED_BYTES);
-                assert!(bytes(memory.addr(), size.min(next)).iter().all(|byte| *byte == 7));
-                memory.write_bytes(7, next);
-                size = next;
-            }
-            StorePages.dealloc(memory, layout(size, 1));
-
-            let aligned = StorePages.alloc(layout(64, 64));
-            assert!(!is_ours(aligned) && aligned.addr().is_multiple_of(64));
-            StorePages.dealloc(aligned, layout(64, 64));
-
-            let address = StorePages.alloc_zeroed(page).expose_provenance();
-            assert!(bytes(address, page.size()).iter().all(|byte| *byte == 0));
-            let free_pages = || with_heap(|heap| heap.runs.free_pages()).unwrap();
-            let before = free_pages();
-            let elsewhere = std::thread::spawn(move || {
-                StorePages.dealloc(ptr::with_exposed_provenance_mut(address), page);
-                let own = StorePages.alloc(page);
-                assert!(!is_ours(own));
-                StorePages.dealloc(own, page);
-            });
-            elsewhere.join().unwrap();
-            release_slice();
-            assert_eq!(free_pages() - before, (page.size() / PAGE_BYTES) as u32);
-        }
-    }
-}
+#[path = "pages_tests.rs"]
+mod tests;
