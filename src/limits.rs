@@ -25,6 +25,12 @@ pub use snapshots::*;
 /// A key's length in bytes. A longer one is an error reply; the connection stays.
 pub const KEY_BYTES: usize = 64 * 1024;
 
+/// The panics that a node remembers. At the limit, it forgets the oldest.
+pub(crate) const PANIC_RECORDS: usize = 1024;
+/// For how long after its start a node refuses a command that has made it panic once. This is
+/// longer than clients keep resending one.
+pub(crate) const PANIC_REFUSAL: Duration = Duration::from_secs(300);
+
 /// The number of databases that `SELECT` chooses from.
 pub const DATABASES: u8 = 16;
 

@@ -24,6 +24,8 @@ use raftkv::storage::pages::StorePages;
 static ALLOCATOR: StorePages = StorePages;
 
 fn main() -> ExitCode {
+    #[cfg(feature = "testing")]
+    raftkv::testing::panics::arm(std::env::var_os(raftkv::testing::panics::VARIABLE).is_some());
     output::exit_code(parse_and_run())
 }
 
@@ -48,6 +50,7 @@ fn parse_and_run() -> ExitCode {
             }
         },
         Some(Subcommands::RecoverQuorum(recover)) => recover_quorum::recover_quorum(recover),
+        Some(Subcommands::RecoverPanic(recover)) => daemon::recover_panic::run(recover),
         Some(Subcommands::Verify(verify)) => daemon::inspect::verify(verify),
         Some(Subcommands::Inspect(inspect)) => daemon::inspect::inspect(inspect),
     }

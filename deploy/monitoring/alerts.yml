@@ -81,6 +81,20 @@ groups:
           summary: Replicas disagree on their state.
           runbook_url: docs/MONITORING.md#raftkvreplicasdiverged
 
+      - alert: RaftkvNodeHalted
+        expr: raftkv_halted_members > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Applying a committed entry makes a member panic.
+          runbook_url: docs/MONITORING.md#raftkvnodehalted
+
+      - alert: RaftkvCommandPanicked
+        expr: raftkv_panicked_commands > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The node refuses a command that has made it panic.
+          runbook_url: docs/MONITORING.md#raftkvcommandpanicked
+
       - alert: RaftkvRequestsFailing
         expr: rate(raftkv_errors_total{error=~"CLUSTERDOWN|INDOUBT|OOM|MISCONF"}[2m]) > 0
         for: 5m

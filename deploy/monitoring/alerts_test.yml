@@ -333,3 +333,29 @@ tests:
             exp_annotations:
               summary: A live migration has blocked other writes for 6 hours.
               runbook_url: docs/MONITORING.md#raftkvmigrationunfinished
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_halted_members{instance="bad"}', values: '1x30'}
+      - {series: 'raftkv_halted_members{instance="good"}', values: '0x30'}
+    alert_rule_test:
+      - alertname: RaftkvNodeHalted
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: critical}
+            exp_annotations:
+              summary: Applying a committed entry makes a member panic.
+              runbook_url: docs/MONITORING.md#raftkvnodehalted
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_panicked_commands{instance="bad"}', values: '1x30'}
+      - {series: 'raftkv_panicked_commands{instance="good"}', values: '0x30'}
+    alert_rule_test:
+      - alertname: RaftkvCommandPanicked
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: warning}
+            exp_annotations:
+              summary: The node refuses a command that has made it panic.
+              runbook_url: docs/MONITORING.md#raftkvcommandpanicked

@@ -14,13 +14,15 @@ use std::ops::ControlFlow::{self, Break, Continue};
 
 use super::archive::{Archive, LogContents, SnapshotFile};
 use super::location::Location;
-use super::time::Moment;
+use super::panics::{Caught, catch};
+use super::time::{Moment, show_time};
 use super::{Error, ErrorKind, Result, snapshot};
 use crate::kv::machine::StateMachine;
-use crate::node::restore::{replay_commands, unix_ms_of};
+use crate::kv::salvage::Salvage;
+use crate::node::restore::{replay_commands, replay_salvaging, unix_ms_of};
 use crate::proto::entry::Entry;
 use crate::proto::snapshot::SnapshotHeader;
-use crate::types::{LogIndex, Revision};
+use crate::types::{LogIndex, Revision, WallClock};
 
 /// How often an operation starts, if files keep disappearing.
 const ATTEMPTS: usize = 20;
@@ -62,6 +64,8 @@ pub struct History {
     open_logs: BTreeMap<String, LogContents>,
     /// A message for each damaged file that has been met.
     damage: RefCell<BTreeSet<String>>,
+    /// The panic that has ended the last replay.
+    panic: RefCell<Option<Caught>>,
 }
 
 /// Runs `operation` on the lineages in a backup directory, oldest first, or on the one that
@@ -124,7 +128,12 @@ impl History {
             }
         }
         archive.logs.retain(|log| log.first <= log.last);
-        Ok(archive.end().map(|_| History { archive, open_logs, damage: RefCell::default() }))
+        Ok(archive.end().map(|_| History {
+            archive,
+            open_logs,
+            damage: RefCell::default(),
+            panic: RefCell::default(),
+        }))
     }
 
     /// The lineage's directory.
@@ -210,7 +219,16 @@ impl History {
     ) -> Result<(StateMachine, bool)> {
         let (_, mut machine) = snapshot::load(&self.archive.locate(&file.file), activity)?;
         let end = self.walk(file.index, |entry| {
-            let flow = apply(&mut machine, entry);
+            let before = machine.unix_ms(entry.time).saturating_sub(1);
+            let flow = catch(|| apply(&mut machine, entry)).map_err(|caught| {
+                let problem = format!(
+                    "{caught}. Use a binary without that bug, stop before it with --until {}, or \
+                     run `raftkvd snapshot restore` with --drop-panicking",
+                    show_time(before)
+                );
+                self.panic.replace(Some(caught));
+                Error::new(ErrorKind::Refused, self.location(), problem)
+            })?;
             while machine.has_pending_frees() {
                 machine.free_slice();
             }
@@ -222,6 +240,17 @@ impl History {
     /// Rebuilds the state at `point`. If the backup cannot do that exactly, the error lists the
     /// periods that it can restore.
     pub fn state_at(&self, point: Point) -> Result<Restored> {
+        self.salvage_at(point, &mut Salvage::new(&[], WallClock(0)))
+    }
+
+    /// The panic that has caused the last error, if one has.
+    pub fn take_panic(&self) -> Option<Caught> {
+        self.panic.take()
+    }
+
+    /// Like [`History::state_at`], but without the commands that `salvage` drops. If there are any,
+    /// `point` must not be a revision.
+    pub fn salvage_at(&self, point: Point, salvage: &mut Salvage<'_>) -> Result<Restored> {
         let mut place = "is before the oldest snapshot";
         for file in self.archive.snapshots.iter().rev() {
             let Some(header) = self.header(file)? else {
@@ -236,7 +265,7 @@ impl History {
             if !is_earlier {
                 continue;
             }
-            place = match self.unless_damaged(self.replay_to(file, point))? {
+            place = match self.unless_damaged(self.replay_to(file, point, salvage))? {
                 Some(Ok(machine)) => return Ok(Restored { machine, header }),
                 Some(Err(reached)) if Some(reached) == self.archive.end() => {
                     "is after the backup's end, which is what a restore without a point gives"
@@ -250,7 +279,10 @@ impl History {
             break;
         }
         let what = if matches!(point, Point::Latest) { "the latest state" } else { "that point" };
-        let periods = self.survey()?.to_string();
+        let periods = self.survey().map_err(|error| match self.take_panic() {
+            Some(_) => Error { message: format!("{what} {place}; also, {error}"), ..error },
+            None => error,
+        })?;
         let message = format!("{what} {place}; {} can restore:\n{periods}", self.location());
         Err(Error { kind: ErrorKind::Refused, message: message.trim_end().to_owned() })
     }
@@ -260,15 +292,17 @@ impl History {
         &self,
         file: &SnapshotFile,
         point: Point,
+        salvage: &mut Salvage<'_>,
     ) -> Result<std::result::Result<StateMachine, LogIndex>> {
         // An entry, and how many of its commands precede the revision; `None` if its expiries do
         // not.
         let mut stop = None;
+        salvage.restart();
         let (machine, is_passed) = self.replay(file, Some("loading"), |machine, entry| {
             if matches!(point, Point::Until(ms) if machine.unix_ms(entry.time) > ms) {
                 return Break(());
             }
-            replay_commands(machine, entry, |machine, done| match point {
+            replay_salvaging(machine, entry, salvage, |machine, done| match point {
                 Point::BeforeRevision(revision) if machine.store().revision() >= revision => {
                     stop = Some((entry.index, done.checked_sub(1)));
                     Break(())

@@ -10,6 +10,7 @@
 pub mod archive;
 pub mod history;
 pub mod location;
+pub mod panics;
 pub mod periods;
 pub mod progress;
 mod s3;

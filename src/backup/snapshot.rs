@@ -21,6 +21,10 @@ pub const MIGRATION_WARNING: &str = "this backup was taken during a live migrati
     be incomplete, and a cluster that is restored from it refuses writes. To make that cluster \
     writable, run `rkv-cli import --abort`; to continue the migration, run `rkv-cli import URL --follow`";
 
+/// What to tell the operator about a snapshot that was saved from a halted node.
+pub const INCOMPLETE_WARNING: &str = "this file is INCOMPLETE and is not a backup: it comes from a \
+    halted node, and lacks the entry that made the node panic and all later writes";
+
 /// A summary of a verified snapshot.
 #[derive(Clone, Debug)]
 pub struct Contents {
@@ -62,7 +66,7 @@ pub fn for_each_chunk(
     let result = location.read_chunks(|chunk, size| {
         consume(chunk)?;
         done += chunk.len() as u64;
-        if let Some(activity) = activity {
+        if let Some(activity) = activity.filter(|_| size > chunk.len() as u64) {
             progress.get_or_insert_with(|| Progress::new(activity, size)).at(done);
         }
         Ok(Continue(()))
@@ -161,13 +165,15 @@ pub struct Copier {
     copying: Option<(SnapshotHeader, SnapshotEncoder)>,
     /// Whether a live migration was in progress, going by the records so far.
     pub is_migrating: bool,
+    /// Set this to mark the copy as that of a halted node.
+    pub is_incomplete: bool,
 }
 
 impl Copier {
     /// Expects the snapshot with this ID, of the cluster with this name.
     pub fn new(expected: SnapshotId, name: &str) -> Copier {
         let (name, decoder) = (name.to_owned(), SnapshotDecoder::new());
-        Copier { expected, name, decoder, copying: None, is_migrating: false }
+        Copier { expected, name, decoder, copying: None, is_migrating: false, is_incomplete: false }
     }
 
     /// Consumes the next bytes of the snapshot, and appends those of the backup to `out`.
@@ -183,6 +189,9 @@ impl Copier {
                 (SnapshotItem::Header(mut header), copying) => {
                     if header.command_set >= CommandSet::FIFTH {
                         header.set_cluster_name(&self.name);
+                    }
+                    if self.is_incomplete {
+                        header.mark_incomplete();
                     }
                     let encoder = SnapshotEncoder::new(&header, out);
                     *copying = Some((header, encoder));

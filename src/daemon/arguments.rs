@@ -118,6 +118,13 @@ pub enum Subcommands {
     /// Prints the plan and asks for confirmation.
     RecoverQuorum(RecoverArguments),
 
+    /// Recover a cluster whose nodes all panic on a committed command, by dropping that command
+    ///
+    /// Stop all nodes, and run this on the one with the most up-to-date log; it names that node if
+    /// it is another. It starts a new cluster with the same name, and keeps a copy of the old files.
+    /// Prints what will be lost and asks for confirmation.
+    RecoverPanic(super::recover_panic::RecoverPanicArguments),
+
     /// Verify a stopped node's data directory without changing it
     ///
     /// Prints each file's status and what startup would do. Exits with 0 if the data is intact, or
@@ -178,6 +185,18 @@ pub struct RestoreArguments {
     #[arg(long)]
     pub cluster: bool,
 
+    /// From a directory: leave out the commands that make this binary panic. Prints what will be
+    /// lost and asks for confirmation
+    #[arg(long, conflicts_with = "before_revision")]
+    pub drop_panicking: bool,
+
+    #[command(flatten)]
+    pub dropping: super::dropping::DropArguments,
+
+    /// Accept a file that was saved from a halted node, although it lacks committed writes
+    #[arg(long)]
+    pub allow_incomplete: bool,
+
     #[command(flatten)]
     pub node: NodeArguments,
 }
@@ -205,6 +224,11 @@ pub struct VerifyArguments {
     /// The node's ID; overrides FILE's `id`
     #[arg(long, value_name = "N", requires = "config")]
     pub id: Option<u64>,
+
+    /// Also load the snapshot and apply the whole log in memory; exit code 1 if an entry makes this
+    /// binary panic
+    #[arg(long)]
+    pub replay: bool,
 
     /// Print JSON
     #[arg(long)]

@@ -8,13 +8,16 @@ pub mod cert;
 pub mod check;
 mod configuration;
 pub mod demo;
+mod dropping;
 pub mod health;
 pub mod init;
 pub mod inspect;
 mod journal;
 mod log_queue;
 pub mod proxy;
+pub mod recover_panic;
 pub mod recover_quorum;
+mod replay;
 pub mod run;
 pub mod snapshot;
 

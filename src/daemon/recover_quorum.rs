@@ -5,25 +5,26 @@
 //! there is no way to detect them. The command therefore asks for confirmation and keeps the old
 //! files. It also starts a new lineage, so that returning members of the old cluster are refused.
 
-use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Result, anyhow};
-use raftkv::backup::location::Location;
-use raftkv::backup::snapshot;
+use raftkv::backup::panics::Caught;
 use raftkv::config::Config;
 use raftkv::kv::machine::StateMachine;
+use raftkv::kv::salvage::Salvage;
 use raftkv::limits;
-use raftkv::node::restore::replay;
-use raftkv::proto::entry::{EntryKind, Recovered};
+use raftkv::proto::entry::Recovered;
 use raftkv::proto::snapshot::SnapshotHeader;
 use raftkv::raft::membership::{Member, Membership};
 use raftkv::storage::inspection::{self, Start};
 use raftkv::storage::restore::DirectoryBuilder;
 use raftkv::storage::{Storage, StorageError, aside, shelf};
+use raftkv::types::WallClock;
 
 use super::arguments::RecoverArguments;
+use super::dropping::is_confirmed;
+use super::replay::{membership, replay};
 use super::snapshot::restore::{new_cluster, new_lineage};
 use super::snapshot::state;
 use super::{FAULT, USAGE, fail, fail_with, storage_options};
@@ -70,8 +71,8 @@ fn recover(arguments: &RecoverArguments, config: &Config) -> Result<String, Reco
     }
     let options = storage_options(config);
     let (storage, recovered) = Storage::open_to_rescue(&options)?;
-    let membership = membership(&recovered);
-    let Some(membership) = membership.filter(|membership| !membership.is_empty()) else {
+    let saved = recovered.snapshot.as_ref().map(|(header, _)| header);
+    let Some(membership) = membership(saved, &recovered.entries) else {
         storage.close()?;
         let text = "there is no data in this directory: nothing to recover";
         let text = format!("{text}\n{}", describe_quarantined(config));
@@ -105,17 +106,6 @@ fn recover(arguments: &RecoverArguments, config: &Config) -> Result<String, Reco
         config.own().peer,
         config.own().client,
     ))
-}
-
-/// The newest membership in the log, committed or not.
-fn membership(recovered: &Recovered) -> Option<Membership> {
-    let mut entries = recovered.entries.iter().rev();
-    let newest = entries.find(|entry| entry.kind == EntryKind::Membership);
-    let payload = match newest {
-        Some(entry) => &entry.payload,
-        None => &recovered.snapshot.as_ref()?.0.membership,
-    };
-    Membership::decode(payload)
 }
 
 fn warning(config: &Config, recovered: &Recovered, membership: &Membership) -> String {
@@ -194,27 +184,19 @@ fn contents(path: &Path) -> String {
     }
 }
 
-fn is_confirmed(name: &str) -> Result<bool> {
-    if !io::stdin().is_terminal() {
-        return Ok(false);
-    }
-    eprint!("Type the cluster's name to continue: ");
-    io::stderr().flush()?;
-    let mut line = String::new();
-    io::stdin().read_line(&mut line)?;
-    Ok(line.trim_end_matches(['\r', '\n']) == name)
-}
-
 /// Loads the snapshot and applies every entry after it.
 fn load(config: &Config, recovered: &Recovered) -> Result<(SnapshotHeader, StateMachine)> {
-    let mut machine = match &recovered.snapshot {
-        Some((header, _)) => {
-            let path = shelf::path(&config.data_dir.join("snap"), header.id);
-            snapshot::load(&Location::Local(path), Some("loading"))?.1
-        }
-        None => StateMachine::default(),
-    };
-    recovered.entries.iter().for_each(|entry| replay(&mut machine, entry));
+    let snapshot = recovered.snapshot.as_ref();
+    let path = snapshot.map(|(header, _)| shelf::path(&config.data_dir.join("snap"), header.id));
+    let mut machine = replay(
+        path.as_deref(),
+        &recovered.entries,
+        &mut Salvage::new(&[], WallClock(0)),
+    )
+    .map_err(|error| match error.is::<Caught>() {
+        true => anyhow!("{error}; nothing was changed. Use `raftkvd recover-panic` instead"),
+        false => error,
+    })?;
     // This refuses an unknown command set before any file moves, so a newer build can still
     // recover.
     Ok((state::header_of(&mut machine, recovered.identity.cluster)?, machine))

@@ -3,6 +3,7 @@
 //! This is the only place that draws the node's random seed. It also installs the panic hook, which
 //! exits the process so that nothing is acknowledged after a failed assertion.
 
+use std::cell::Cell;
 use std::net::ToSocketAddrs as _;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -15,7 +16,8 @@ use std::thread;
 use anyhow::{Context as _, Result, anyhow, bail};
 use log::{info, warn};
 use raftkv::config::Settings;
-use raftkv::event_loop::{Ended, LoopError, Server};
+use raftkv::event_loop::{Ended, LoopError, PanicFile, Server};
+use raftkv::kv::panic_site::Site;
 use raftkv::limits;
 use raftkv::storage::pages::StorePages;
 use raftkv::storage::{Storage, StorageError, allocator};
@@ -29,6 +31,11 @@ use signal_hook::flag::register_conditional_shutdown;
 
 use super::arguments::{Arguments, NodeArguments};
 use super::{FAULT, USAGE, fail, fail_with, journal, log_queue, storage_options, with_causes};
+
+thread_local! {
+    /// Where a panic of the event loop's thread is recorded.
+    static PANIC_FILE: Cell<Option<PanicFile>> = const { Cell::new(None) };
+}
 
 /// Runs a node until it is told to stop.
 pub fn run(arguments: &Arguments) -> ExitCode {
@@ -115,6 +122,7 @@ fn serve(
     let arguments = arguments.clone();
     let loader = Box::new(move || arguments.load().map_err(|error| with_causes(&error)));
     let ended = server.and_then(|server| {
+        PANIC_FILE.set(server.panic_file());
         server.with_loader(loader).with_dropped_log_lines(log_queue::dropped_lines).run()
     });
     let (ended, storage) = ended.map_err(|error| anyhow!(describe_loop_error(config, &error)))?;
@@ -189,10 +197,21 @@ fn describe_loop_error(config: &Settings, error: &LoopError) -> String {
 pub fn exit_on_panic(log_too: bool) {
     std::panic::set_hook(Box::new(move |panic| {
         let backtrace = std::backtrace::Backtrace::capture();
-        if log_too {
-            log::error!("{panic}");
+        let mut report = panic.to_string();
+        if let Some(site) = Site::current() {
+            // A formatted message may quote the client's data.
+            if !panic.payload().is::<&str>() {
+                report.truncate(report.find(['`', '"', '\'', '[']).unwrap_or(report.len()));
+            }
+            report += &format!("\nthe node panicked while {site}");
+            if let Some(Err(error)) = PANIC_FILE.take().map(|file| file.record(site)) {
+                report += &format!("\ncannot record the panic in the data directory: {error}");
+            }
         }
-        log_queue::drain(Some(format!("{panic}\n{backtrace}")));
+        if log_too {
+            log::error!("{report}");
+        }
+        log_queue::drain(Some(format!("{report}\n{backtrace}")));
         std::process::exit(i32::from(FAULT));
     }));
 }

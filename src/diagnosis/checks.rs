@@ -79,6 +79,16 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
         let message = format!("a disk write on node {id} does not complete");
         problem("disk_stalled", message, "check its disk with `dmesg` and `iostat -x 1`");
     }
+    if let Some(site) = &report.refusing_after {
+        problem(
+            "command_panicked",
+            format!("node {id} has panicked while {site}, and refuses that command"),
+            &format!(
+                "report the panic in its log as a bug, and stop sending the command; \
+                 `rkv-cli -c {address} RAFT RETRY` ends the refusal"
+            ),
+        );
+    }
     if report.diverging_peers > 0 {
         problem(
             "diverged",

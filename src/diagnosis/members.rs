@@ -23,6 +23,8 @@ pub enum State {
     NotReady,
     /// It cannot serve, for example because it has no leader or its disk is stalled.
     Failing,
+    /// It votes and stores entries, but one of them makes it panic, so it serves no data.
+    Halted,
     /// It answers, but the leader cannot reach it.
     CutOff,
     /// It has lost its data, and waits to be readmitted.
@@ -236,6 +238,23 @@ impl<'a> Cluster<'a> {
                     self.command("RAFT NODES")
                 ),
             ),
+            State::Halted => {
+                let site = member.report.as_ref().ok().and_then(|it| it.halted_by.as_deref());
+                let other_way = match self.is_available() {
+                    true => format!("try again with `rkv-cli -c {client} RAFT RETRY`"),
+                    false => "drop the command with `raftkvd recover-panic`".to_owned(),
+                };
+                (
+                    "member_halted",
+                    format!(
+                        "node {id} is halted: it has panicked twice while {}",
+                        site.unwrap_or_default()
+                    ),
+                    format!(
+                        "install a binary without the bug, or {other_way}; see docs/RECOVERY.md"
+                    ),
+                )
+            }
             State::Failing | State::NotReady => (
                 "member_failing",
                 format!("node {id} fails its health check: {cause}"),
@@ -372,6 +391,7 @@ fn state(
     let allowed_lag = if report.staleness_ms > LAG_MS { 0 } else { LAG_ENTRIES };
     match () {
         () if !listed.is_reachable && view.is_available => State::CutOff,
+        () if report.halted_by.is_some() => State::Halted,
         () if is_installing(&report.snapshot_state) => State::CatchingUp,
         () if !report.is_available => State::Failing,
         () if lag.is_some_and(|lag| lag > allowed_lag) => State::CatchingUp,

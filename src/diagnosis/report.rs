@@ -50,6 +50,10 @@ pub struct Report {
     pub(super) known_command_set: u64,
     pub(super) upgrade_held_by: Vec<u64>,
     pub(super) claimed_by: Option<u64>,
+    /// What the node was doing in the panics that have halted it.
+    pub(super) halted_by: Option<String>,
+    /// The same for the last panic because of which it refuses a command.
+    pub(super) refusing_after: Option<String>,
     pub(super) members: Vec<Listed>,
     /// `None` if the node is too old to report them.
     pub(super) settings: Option<BTreeMap<String, String>>,
@@ -117,6 +121,7 @@ impl Report {
         let metric = |name: &str| stats[name].as_u64().ok_or_else(|| lacks(name));
         let listed = |line| Listed::parse(line, stats).ok_or_else(|| lacks("list of members"));
         let held_by = text("raft_upgrade_held_by").unwrap_or_default().split(',');
+        let optional = |name| text(name).ok().filter(|text| *text != "-").map(str::to_owned);
         Ok(Report {
             id: number("raft_node_id")?,
             cluster: text("raft_cluster")?.to_owned(),
@@ -153,6 +158,8 @@ impl Report {
             known_command_set: number("raft_command_set_known")?,
             upgrade_held_by: held_by.filter_map(|id| id.parse().ok()).collect(),
             claimed_by: number("raft_claimed_by").ok(),
+            halted_by: optional("raft_halted_by"),
+            refusing_after: optional("raft_refusing_after"),
             members: (nodes.lines().filter(|line| !line.is_empty()))
                 .map(listed)
                 .collect::<Result<_, _>>()?,

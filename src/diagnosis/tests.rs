@@ -292,6 +292,7 @@ fn each_problem_of_a_node_degrades_the_cluster() {
         ("snapshot_failing", |it| it.is_snapshot_failing = true),
         ("disk_stalled", |it| it.is_disk_stalled = true),
         ("diverged", |it| it.diverging_peers = 1),
+        ("command_panicked", |it| it.refusing_after = Some("serving a command (GET)".into())),
         ("clients_near_limit", |it| it.clients = 91),
         ("clock_offset", |it| it.clock_offset_ms = 1001),
         ("clock_offset", |it| it.clock_offset_ms = i64::MIN),

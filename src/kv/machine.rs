@@ -5,7 +5,7 @@
 use bytes::Bytes;
 
 use super::acl;
-use super::dispatch::{Executor, Resume, logged, prefetch_keys};
+use super::dispatch::{Executor, Resume, Task, logged, prefetch_keys};
 use super::engine::work::Until;
 use super::error::OUT_OF_MEMORY;
 use super::state::capture::SnapshotProgress;
@@ -128,6 +128,12 @@ impl StateMachine {
             }
         }
         self.last = SnapshotId { index: entry.index, term: entry.term };
+    }
+
+    /// The task of applying the next entry.
+    pub(crate) fn next_task(&self) -> Task<'static> {
+        let after = self.staged.as_ref().map_or(self.last, |staged| staged.before.0);
+        Task::Apply { index: self.last.index.next(), after }
     }
 
     pub(super) fn last_term(&self) -> Term {

@@ -16,9 +16,11 @@ pub mod key_export;
 pub mod loader;
 pub mod machine;
 pub mod manual;
+pub mod panic_site;
 #[doc(hidden)]
 pub mod rdb_export;
 pub mod rng;
+pub mod salvage;
 pub(crate) mod script;
 pub(crate) mod state;
 pub(crate) mod table;

@@ -11,6 +11,7 @@ mod listener;
 mod names;
 mod otlp;
 mod output;
+mod panic_file;
 mod peer;
 mod peers;
 pub mod proxy;
@@ -33,6 +34,8 @@ use signal_hook_mio::v1_0::Signals;
 
 use self::clients::Clients;
 pub use self::listener::Listeners;
+#[doc(hidden)]
+pub use self::panic_file::PanicFile;
 use self::peers::Peers;
 use self::snapshots::SnapshotLines;
 use crate::config::{Config, Settings};
@@ -175,6 +178,7 @@ pub struct Server {
     exporter: Option<otlp::Exporter>,
     certificates_stamp: security::Stamp,
     bootstrap_problem: Option<String>,
+    panic_file: Option<PanicFile>,
 }
 
 /// The leadership state that appears in the log.
@@ -266,6 +270,7 @@ impl Server {
             stops_on_hangup,
             loader: None,
             bootstrap_problem: None,
+            panic_file: None,
             certificates_stamp: Default::default(),
             exporter: None,
         };
@@ -294,9 +299,26 @@ impl Server {
         // The socket may be in the data directory, which exists only now.
         let listeners = listeners.with_unix_socket(settings)?;
         let clock = Clock::start();
-        let node =
+        let panic_file = PanicFile::new(&options.dir, recovered.identity.incarnation);
+        let mut node =
             Node::with_prefix(settings, recovered, Some(storage.take_prefix()), seed, clock.now());
-        Server::new(settings, clock, node, storage, listeners)
+        node.recall_panics(panic_file.load());
+        let server = Server::new(settings, clock, node, storage, listeners)?;
+        Ok(Server { panic_file: Some(panic_file), ..server })
+    }
+
+    /// The file in which the process's panic hook must record a panic.
+    #[doc(hidden)]
+    pub fn panic_file(&self) -> Option<PanicFile> {
+        self.panic_file.clone()
+    }
+
+    fn save_panics(&mut self) {
+        if let Some((panics, file)) = self.node.take_unsaved_panics().zip(self.panic_file.as_ref())
+            && let Err(error) = file.save(panics.clone())
+        {
+            log::warn!("cannot update panics.json in the data directory: {error}");
+        }
     }
 
     /// Sets the source of `log_lines_dropped` in INFO.

@@ -44,6 +44,7 @@ impl Server {
         self.accept();
         turn::poll_inputs(self)?;
         turn::process_inputs(self);
+        self.save_panics();
         if self.node.wants_reload() {
             self.reload();
         }

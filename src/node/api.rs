@@ -7,6 +7,7 @@ use super::backend::{Backend, notes};
 use super::effect::Effect;
 use super::frontend::{Cause, access, finish_reload, share_report};
 use super::membership::Verdict;
+use super::panics::Panics;
 use super::queues::Queue;
 use super::status::{Peer, PeersStamp, Status};
 use super::telemetry::Telemetry;
@@ -32,6 +33,16 @@ impl Node {
     /// Returns the log lines produced since the last call.
     pub fn take_notices(&mut self) -> Vec<String> {
         self.backend.notices.take()
+    }
+
+    /// Passes on what earlier processes have recorded. It must precede the first turn.
+    pub(crate) fn recall_panics(&mut self, panics: Panics) {
+        self.backend.replica.recall_panics(panics, &mut self.backend.notices);
+    }
+
+    /// The records that the driver must save, if they have changed since the last call.
+    pub(crate) fn take_unsaved_panics(&mut self) -> Option<&Panics> {
+        self.backend.replica.take_unsaved_panics()
     }
 
     /// Takes a reading of the wall clock: at start-up, then about once a second.

@@ -7,6 +7,7 @@ use super::backend::Backend;
 use super::effect::Effect;
 use super::replica::{Applying, gateways};
 use super::snapshots::snapshot_of;
+use crate::kv::dispatch::during;
 use crate::kv::engine::work::Until;
 use crate::proto::batch::Batch;
 use crate::proto::entry::{Entry, EntryKind};
@@ -31,13 +32,17 @@ impl Node {
             && self.backend.snapshots.may_apply(&self.backend.replica)
         {
             match self.backend.replica.take_interrupted() {
-                Some(applying) => self.resume_entry(now, applying, budget.until, effects),
+                Some(applying) => during(applying.task, || {
+                    self.resume_entry(now, applying, budget.until, effects)
+                }),
                 None => {
                     if !self.frontend.waits.barriers.is_empty() {
                         self.backend.subscriptions.note_next_entry(&self.backend.replica);
                     }
                     let applying = self.backend.replica.begin_entry(now, &mut budget);
-                    self.apply_entry(now, applying, budget.until, effects);
+                    during(applying.task, || {
+                        self.apply_entry(now, applying, budget.until, effects)
+                    });
                 }
             }
         }
@@ -111,7 +116,7 @@ impl Node {
         self.backend.auth.await_snapshot(header);
         self.frontend.data.abort_long_read(&mut self.backend.clients, effects);
         if let Some(applying) = self.backend.replica.take_interrupted() {
-            self.resume_entry(now, applying, Until::UNLIMITED, effects);
+            during(applying.task, || self.resume_entry(now, applying, Until::UNLIMITED, effects));
         }
         self.backend.snapshots.begin_loading(&mut self.backend.replica, header, total, effects);
         self.frontend.data.overtaken_by(&mut self.backend.clients, header, effects);

@@ -27,6 +27,8 @@ pub struct LoggedDenial {
 pub struct Auth {
     /// The users are unknown until this entry has been applied.
     known_at: LogIndex,
+    /// While the node is halted, the last committed entry that was searched for changes of users.
+    searched: LogIndex,
     /// The users against which the open connections were last checked.
     checked: Arc<Users>,
     pub denials: VecDeque<LoggedDenial>,
@@ -67,6 +69,9 @@ impl Auth {
 
     /// Returns whether the users have changed since the last call.
     pub fn follow(&mut self, replica: &Replica) -> bool {
+        if replica.raft().is_halted() {
+            self.await_committed_changes(replica);
+        }
         // The awaited entry may have been truncated.
         if replica.last_applied() >= self.known_at.min(replica.raft().log().last_index()) {
             self.known_at = LogIndex::ZERO;
@@ -74,6 +79,16 @@ impl Auth {
         let users = replica.store().users();
         !Arc::ptr_eq(users, &self.checked)
             && std::mem::replace(&mut self.checked, Arc::clone(users)) != *users
+    }
+
+    /// A halted node never applies a revocation, so it must stop trusting its users instead.
+    #[cold]
+    fn await_committed_changes(&mut self, replica: &Replica) {
+        let (log, committed) = (replica.raft().log(), replica.raft().commit_index());
+        let searched = std::mem::replace(&mut self.searched, committed).max(replica.last_applied());
+        let mut new = (searched.0 + 1..=committed.0).map(LogIndex);
+        let change = new.rfind(|index| log.entry(*index).is_some_and(changes_users));
+        self.known_at = self.known_at.max(change.unwrap_or_default());
     }
 
     pub fn log(&mut self, mut new: LoggedDenial) {

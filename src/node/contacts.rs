@@ -19,6 +19,8 @@ pub struct Alive {
     /// Whether the sender holds an upgrade, and which of its processes says so. Release 0.3.0 omits
     /// it.
     pub hold: Option<(bool, Boot)>,
+    /// Whether the sender is halted. The field is omitted unless it is.
+    pub is_halted: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,6 +38,7 @@ impl Alive {
         if let Some((holds, boot)) = self.hold {
             bytes.push(u8::from(holds));
             bytes.extend(boot.0.to_le_bytes());
+            bytes.extend(self.is_halted.then_some(1));
         }
         bytes
     }
@@ -48,7 +51,12 @@ impl Alive {
         let hold = rest[16..].split_first().and_then(|(holds, boot)| {
             Some((*holds == 1, Boot(u64::from_le_bytes(*boot.first_chunk()?))))
         });
-        Some(Alive { hears_receiver: *hears == 1, memory, hold })
+        Some(Alive {
+            hears_receiver: *hears == 1,
+            memory,
+            hold,
+            is_halted: rest.get(25) == Some(&1),
+        })
     }
 }
 
@@ -169,7 +177,12 @@ impl Contacts {
                 contact.next_note = now.after(silence(config) / 5);
                 due.push((
                     *id,
-                    Alive { hears_receiver, memory, hold: Some((config.holds_upgrade, boot)) },
+                    Alive {
+                        hears_receiver,
+                        memory,
+                        hold: Some((config.holds_upgrade, boot)),
+                        is_halted: raft.is_halted(),
+                    },
                 ));
             }
         }

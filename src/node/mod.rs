@@ -18,6 +18,7 @@ mod frontend;
 mod input;
 mod membership;
 mod notices;
+mod panics;
 mod queues;
 mod replica;
 mod replies;
@@ -40,6 +41,8 @@ pub use membership::Verdict;
 pub(crate) use membership::loopback_warnings;
 pub(crate) use notices::CLUSTER_MISMATCH;
 use notices::Notices;
+#[doc(hidden)]
+pub use panics::Panics;
 pub use queues::Queue;
 use replica::{Replica, recovered_command_set, recovered_wall_offset};
 pub(crate) use replies::DRAINING;

@@ -61,6 +61,7 @@ impl Node {
         self.backend.snapshots.compact_log(&mut self.backend.replica, now);
         self.frontend.data.advance_long_read(&mut self.backend, now, effects);
         self.apply_committed(now, effects);
+        self.backend.replica.review_panics(now);
         self.backend.members.adopt_identity(self.backend.replica.machine().identity());
         self.backend.replica.stop_if_outdated(effects);
         self.frontend.release_reads(&mut self.backend, now, effects);

@@ -353,6 +353,13 @@ impl ClusterRecord {
     }
 }
 
+/// The last row of an incomplete copy. Release 0.4.0 reads it as the end of the cluster's name.
+const INCOMPLETE_ROW: (GatewayId, Boot, BatchSeq) = (
+    GatewayId { server: NAME_ROWS, incarnation: Incarnation(u64::MAX), admitted: LogIndex::ZERO },
+    Boot::ZERO,
+    BatchSeq::ZERO,
+);
+
 impl SnapshotHeader {
     pub(crate) fn cluster_record(&self) -> ClusterRecord {
         let Some(&row @ (id, flags, offset)) = self.gateways.first() else {
@@ -379,6 +386,18 @@ impl SnapshotHeader {
         let words = rows.flat_map(|(id, boot, seq)| [id.admitted.0, boot.0, seq.0]);
         let name: Vec<_> = words.flat_map(u64::to_le_bytes).take_while(|byte| *byte != 0).collect();
         String::from_utf8(name).ok().filter(|name| !name.is_empty())
+    }
+
+    /// Whether this is a copy of a halted node's state, which lacks committed entries.
+    #[doc(hidden)]
+    pub fn is_incomplete(&self) -> bool {
+        self.gateways.last() == Some(&INCOMPLETE_ROW)
+    }
+
+    /// Marks this as such a copy. A restore discards the gateways, so one may make way for the mark.
+    pub(crate) fn mark_incomplete(&mut self) {
+        self.gateways.truncate(limits::MEMBERS);
+        self.gateways.push(INCOMPLETE_ROW);
     }
 
     /// Stores the cluster's name in rows after those of the members, if there is space for them.

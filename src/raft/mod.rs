@@ -28,6 +28,7 @@ pub mod durability;
 mod election;
 mod fetch;
 mod flow;
+mod halted;
 mod install;
 pub mod log;
 pub mod membership;

@@ -94,7 +94,7 @@ impl Raft {
         let Role::Leader(leading) = &self.role else {
             return None;
         };
-        if leading.transfer.is_some() || self.log_is_full() {
+        if leading.transfer.is_some() || self.log_is_full() || self.is_halted() {
             return None;
         }
         Some(self.append_own(now, kind, payload))
@@ -111,6 +111,7 @@ impl Raft {
     pub fn accepts_proposals(&self) -> bool {
         matches!(&self.role, Role::Leader(leading) if leading.transfer.is_none())
             && !self.log_is_full()
+            && !self.is_halted()
             && self.log.bytes() < self.most_log_bytes() + limits::UNCOMMITTED_BYTES
     }
 

@@ -194,6 +194,8 @@ pub struct Raft {
     pub(super) disk_space: LocalSpace,
     /// Whether this node's store has reached its memory limit.
     pub(super) is_over_quota: bool,
+    /// The nodes that are known to be halted; see `halted.rs`.
+    pub(super) halted: Vec<ServerId>,
     /// Why the leader refuses writes that grow the store, as of its newest AppendEntries.
     pub(super) leader_refuses_growth: Option<GrowthRefusal>,
     /// The term, the cluster time and the commit index of that message.
@@ -262,6 +264,7 @@ impl Raft {
             recovering: false,
             disk_space: LocalSpace::default(),
             is_over_quota: false,
+            halted: Vec::new(),
             leader_refuses_growth: None,
             refusal_sent: (Term(0), ClusterTime(0), LogIndex::ZERO),
             refused_messages: 0,

@@ -52,7 +52,11 @@ impl Raft {
             return if has_successor { Ok(()) } else { Err(ChangeRefused::NotSuccessor(self.id)) };
         };
         let member = self.membership().member(to).ok_or(ChangeRefused::NotMember(to))?;
-        if to == self.id || !member.voter || !self.is_reachable(now, to) {
+        if to == self.id
+            || !member.voter
+            || !self.is_reachable(now, to)
+            || self.halted.contains(&to)
+        {
             return Err(ChangeRefused::NotSuccessor(to));
         }
         if let Role::Leader(leading) = &mut self.role {
@@ -108,7 +112,7 @@ impl Raft {
             .followers
             .iter()
             .filter(|(id, _)| membership.member(**id).is_some_and(|member| member.voter))
-            .filter(|(id, _)| self.links.contains_key(id))
+            .filter(|(id, _)| self.links.contains_key(id) && !self.halted.contains(id))
             .filter(|(_, progress)| fit(progress))
             .max_by_key(|(_, progress)| (progress.match_index, Reverse(progress.room)))
             .map(|(id, _)| *id);

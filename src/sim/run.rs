@@ -262,6 +262,8 @@ fn attempt(script: &Script, is_tracing: bool) -> (Result<Outcome, Failure>, Stor
 fn install_panic_hook() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
+        // Two threads must not replace the hook at the same time.
+        crate::backup::panics::install_hook();
         let usual = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
             let is_ours = PANICKED_AT.with_borrow_mut(|at| match at {

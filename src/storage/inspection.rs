@@ -21,7 +21,7 @@ use super::wal::{replay, segment};
 use super::{Options, lock, quarantine, read_files};
 use crate::config::SyncMode;
 use crate::limits;
-use crate::proto::entry::HardState;
+use crate::proto::entry::{Entry, HardState};
 use crate::proto::record::{Body, Record};
 use crate::proto::snapshot::SnapshotHeader;
 use crate::types::{Boot, LogIndex, SnapshotId};
@@ -196,6 +196,39 @@ pub fn records(dir: &Path, mut each: impl FnMut(u64, u64, &Record)) -> Result<()
     Ok(())
 }
 
+/// What a node would rebuild its state from.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct StoredState {
+    pub meta: Meta,
+    /// The newest intact snapshot.
+    pub snapshot: Option<(PathBuf, SnapshotHeader)>,
+    /// The entries after it, committed or not.
+    pub entries: Vec<Entry>,
+    /// Why the directory cannot be trusted, for example because it is an outdated copy.
+    pub rejection: Option<String>,
+}
+
+/// Reads the snapshot's header and the whole log of a directory that no process is using.
+///
+/// # Errors
+/// As for [`inspect`], or the directory is corrupt.
+#[doc(hidden)]
+pub fn stored_state(dir: &Path) -> Result<StoredState, StorageError> {
+    let _lock = lock::look(dir)?;
+    let disk = &mut ReadOnly::new(RealDisk::blocking(dir)?);
+    let meta = Meta::read(disk, dir)?.ok_or_else(|| missing_meta(dir))?;
+    if meta.standing == DirectoryState::Unfinished {
+        return Err(StorageError::Unfinished { file: meta::path(dir) });
+    }
+    let (catalog, _, (log, ..)) =
+        read_files(disk, &options_of(dir, &meta), &meta, super::Purpose::Rescue)?;
+    let snapshot =
+        catalog.newest.map(|(header, _)| (catalog::path(&dir.join("snap"), header.id), header));
+    let rejection = quarantine::rejection_reason(&meta);
+    Ok(StoredState { meta, snapshot, entries: log.entries, rejection })
+}
+
 fn read_snapshot(disk: &mut dyn Disk, path: &Path) -> Result<SnapshotReport, StorageError> {
     let (header, error) = match catalog::read(disk, path) {
         Ok((header, _)) => (Some(header), None),
@@ -279,14 +312,8 @@ pub fn inspect_on(disk: &mut dyn Disk, dir: &Path) -> Result<Report, StorageErro
     Ok(report)
 }
 
-/// Runs recovery and stores its decision in `start`. Returns the torn write or corruption it found.
-fn recover(
-    disk: &mut dyn Disk,
-    dir: &Path,
-    meta: &Meta,
-    start: &mut Start,
-) -> Result<Option<(PathBuf, Torn)>, StorageError> {
-    let options = Options {
+fn options_of(dir: &Path, meta: &Meta) -> Options {
+    Options {
         dir: dir.to_path_buf(),
         cluster: meta.cluster_name.clone(),
         server: meta.server,
@@ -294,7 +321,17 @@ fn recover(
         has_others: false,
         sync: SyncMode::Thread,
         segment_bytes: limits::SEGMENT_BYTES_MIN,
-    };
+    }
+}
+
+/// Runs recovery and stores its decision in `start`. Returns the torn write or corruption it found.
+fn recover(
+    disk: &mut dyn Disk,
+    dir: &Path,
+    meta: &Meta,
+    start: &mut Start,
+) -> Result<Option<(PathBuf, Torn)>, StorageError> {
+    let options = options_of(dir, meta);
     if meta.standing == DirectoryState::Unfinished {
         let error = StorageError::Unfinished { file: meta::path(dir) };
         *start = Start::Refuses { error, hint: String::new() };

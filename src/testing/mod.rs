@@ -9,6 +9,8 @@ pub mod bugs;
 #[doc(hidden)]
 pub mod compat;
 pub mod mark;
+#[cfg(feature = "testing")]
+pub mod panics;
 
 // Released paths. New code imports from `bugs` instead.
 #[doc(hidden)]

@@ -385,7 +385,7 @@ OWN_CATEGORIES = {
     "@slow": """lease mirror proxy raft sentinel session
         raft|health raft|info raft|nodes raft|report""",
     "@admin @slow @dangerous": """config|reload raft|add raft|export raft|log raft|move
-        raft|promote raft|remove raft|replace raft|snapshot raft|transfer
+        raft|promote raft|remove raft|replace raft|retry raft|snapshot raft|transfer
         raft|backedup mirror|end mirror|get mirror|protect mirror|result mirror|set""",
     "@admin @slow": """sentinel|get-master-addr-by-name sentinel|master sentinel|masters
         sentinel|replicas sentinel|sentinels sentinel|slaves""",
@@ -500,6 +500,7 @@ OWN_COMMANDS = [
     Case("RAFT REPLACE 8 9 {node.peer_address} {node.address} DRYRUN", ADMIN),
     Case("RAFT TRANSFER DRYRUN", ADMIN),
     Case("RAFT SNAPSHOT", ADMIN),
+    Case("RAFT RETRY", ADMIN),
     Case("RAFT EXPORT 1 1 0 100", ADMIN, "R"),
     Case("RAFT LOG 0 0", ADMIN, "R"),
     Case("RAFT BACKEDUP 0", ADMIN),

@@ -28,11 +28,11 @@ const ORDERS: [(&str, &str); 3] = [
     (
         "kv",
         "unsupported error glob engine rng state dispatch acl script commands table manual \
-         versions machine loader rdb_export key_export trial compat",
+         versions panic_site machine salvage loader rdb_export key_export trial compat",
     ),
     (
         "node",
-        "effect notices queues replies requests status input shutdown compaction contacts clients \
+        "effect notices queues replies requests status input shutdown compaction contacts panics clients \
          telemetry replica auth membership snapshots subscriptions backend frontend Node api apply \
          turn",
     ),

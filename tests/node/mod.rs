@@ -14,6 +14,7 @@ mod long_turns;
 mod lua_limits;
 mod monitor;
 mod operators;
+mod panics;
 mod recording;
 mod redis_replies;
 mod round_trips;

@@ -29,6 +29,7 @@ Commands that do not access data take at most 65,536. |
 | `CLUSTERDOWN ...` | No majority is reachable, or not every node supports the command yet. The \
 command was not executed. |
 | `INDOUBT ...` | The write may have been applied, or may still be applied later. |
+| `PANICKED ...` | The same command has crashed a node, and was not executed. |
 | `LOADING ... (NN%)` | This node is loading a snapshot. Try another node. |
 | `OOM ...` | The store has reached its memory limit. Commands marked *grows* are rejected. |
 | `MISCONF ...` | Too many nodes have full disks. Commands marked *grows* are rejected. |

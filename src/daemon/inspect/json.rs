@@ -14,9 +14,10 @@ use raftkv::types::SnapshotId;
 use serde_json::{Value, json};
 
 use super::{relative, table};
+use crate::daemon::replay::LogSummary;
 
 /// What `verify --json` prints.
-pub fn verify(report: &Report) -> Value {
+pub fn verify(report: &Report, log: Option<&LogSummary>) -> Value {
     let first = report.first_bad().map(|(path, offset, what)| {
         json!({"file": relative(report, path).to_string(), "offset": offset, "what": what})
     });
@@ -26,6 +27,7 @@ pub fn verify(report: &Report) -> Value {
         "directory": report.dir.to_string_lossy(),
         "sound": is_sound,
         "first_bad": first,
+        "replay": log,
         "files": Value::from_iter(files),
         "start": start(&report.start),
     })

@@ -13,11 +13,13 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
 use raftkv::config::Overrides;
+use raftkv::event_loop::PanicFile;
 use raftkv::storage::inspection::{self, Report, Start};
 use raftkv::storage::{DiskError, StorageError, check_owner};
 use raftkv::types::ServerId;
 
 use super::arguments::{InspectArguments, VerifyArguments};
+use super::replay::LogSummary;
 use super::{FAULT, USAGE, fail, fail_with, storage_options};
 
 /// Verifies every byte and prints a line per file. Exits with 0, or with 1 and the first corrupt
@@ -47,10 +49,21 @@ pub fn verify(arguments: &VerifyArguments) -> ExitCode {
         Ok(report) => report,
         Err(problem) => return fail_with(FAULT, &problem),
     };
-    let text = match arguments.json {
-        true => json::verify(&report).to_string() + "\n",
-        false => table::verify(&report),
+    let replays = arguments.replay && matches!(report.start, Start::Recovers { .. });
+    let log = replays.then(|| LogSummary::by_replay(&inspection::stored_state(dir)?));
+    let log = match log.transpose() {
+        Ok(log) => log,
+        Err(problem) => return fail_with(FAULT, &problem),
     };
+    let text = match arguments.json {
+        true => json::verify(&report, log.as_ref()).to_string() + "\n",
+        false => table::verify(&report, log.as_ref()),
+    };
+    if let Some(meta) = report.meta.as_ref().filter(|_| !replays)
+        && let Some((_, site)) = PanicFile::new(dir, meta.incarnation).load().halt()
+    {
+        eprintln!("warning: this node has panicked twice while {site}; --replay checks the log");
+    }
     if let Err(problem) = print(&text) {
         return fail_with(FAULT, &problem);
     }
@@ -63,7 +76,9 @@ pub fn verify(arguments: &VerifyArguments) -> ExitCode {
         (Some((path, offset, what)), _) => {
             fail(FAULT, &format!("{} is corrupt at offset {offset}: {what}", path.display()))
         }
-        (None, Start::Recovers { .. }) => ExitCode::SUCCESS,
+        (None, Start::Recovers { .. }) => {
+            log.and_then(|log| log.panic).map_or(ExitCode::SUCCESS, |panic| fail(FAULT, &panic))
+        }
         (None, start) => fail(FAULT, &table::start(start)),
     }
 }

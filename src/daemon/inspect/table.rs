@@ -10,6 +10,7 @@ use raftkv::storage::meta::{DirectoryState, Meta};
 use raftkv::types::{Divergence, Lineage, ServerId};
 
 use super::relative;
+use crate::daemon::replay::LogSummary;
 
 /// A text report under construction.
 #[derive(Default)]
@@ -26,7 +27,7 @@ impl Text {
 }
 
 /// What `verify` prints.
-pub fn verify(report: &Report) -> String {
+pub fn verify(report: &Report, log: Option<&LogSummary>) -> String {
     let mut text = Text::default();
     for file in &report.files {
         let verdict = match &file.verdict {
@@ -42,6 +43,12 @@ pub fn verify(report: &Report) -> String {
         text.line(&format!("{name:<34} {:>12} bytes  {verdict}", file.bytes));
     }
     text.line(&start(&report.start));
+    if let Some(LogSummary { last_index, last_term, applied_index, .. }) = log {
+        text.line(&format!(
+            "the log ends with entry {last_index} of term {last_term}, and this binary applies it \
+             up to entry {applied_index}"
+        ));
+    }
     text.0
 }
 

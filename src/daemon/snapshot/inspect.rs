@@ -12,7 +12,7 @@ use raftkv::backup::Result;
 use raftkv::backup::history::{History, with_histories};
 use raftkv::backup::location::Location;
 use raftkv::backup::periods::{Flush, Period};
-use raftkv::backup::snapshot::{Contents, MIGRATION_WARNING, verify};
+use raftkv::backup::snapshot::{Contents, INCOMPLETE_WARNING, MIGRATION_WARNING, verify};
 use raftkv::backup::time::show_time;
 use raftkv::kv::machine::Flushed;
 use raftkv::node::restore::unix_ms_of;
@@ -28,7 +28,8 @@ struct Summary {
     problem: Option<String>,
 }
 
-/// Exits with 0, or with 1 if damage prevents a restore of the latest state.
+/// Exits with 0, or with 1 if the backup is incomplete or damage prevents a restore of its latest
+/// state.
 pub fn inspect(path: &Path, last: Duration, json: bool) -> ExitCode {
     let location = match Location::parse(path.as_os_str()) {
         Ok(location) => location,
@@ -38,10 +39,9 @@ pub fn inspect(path: &Path, last: Duration, json: bool) -> ExitCode {
         true => with_histories(&location, |histories| describe_directory(histories, last, json)),
         false => {
             let show = if json { as_json } else { as_table };
-            Ok(Summary {
-                text: show(&location, &verify(&location, Some("verifying"))?),
-                problem: None,
-            })
+            let contents = verify(&location, Some("verifying"))?;
+            let problem = contents.header.is_incomplete().then(|| INCOMPLETE_WARNING.to_owned());
+            Ok(Summary { text: show(&location, &contents), problem })
         }
     });
     match summary {
@@ -151,6 +151,7 @@ fn as_json(location: &Location, contents: &Contents) -> String {
         "cluster_name": header.cluster_name(),
         "time": show_time(unix_ms_of(header, header.clock)),
         "migration_in_progress": is_migrating,
+        "incomplete": header.is_incomplete(),
         "bytes": end.bytes,
         "records": end.records,
         "expiring": expiring,

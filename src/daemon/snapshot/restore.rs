@@ -10,13 +10,15 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, bail};
 use rand::TryRng as _;
 use rand::rngs::SysRng;
 
 use raftkv::backup::history::{Point, Restored, only_lineage, with_histories};
 use raftkv::backup::location::Location;
-use raftkv::backup::snapshot::{self, MIGRATION_WARNING, for_each_chunk, name_warning};
+use raftkv::backup::snapshot::{
+    self, INCOMPLETE_WARNING, MIGRATION_WARNING, for_each_chunk, name_warning,
+};
 use raftkv::backup::time::show_time;
 use raftkv::backup::{Error, ErrorKind};
 use raftkv::config::{Config, NodeConfig};
@@ -28,12 +30,16 @@ use raftkv::types::{Lineage, Revision, WallClock};
 
 use super::{awaiting, state};
 use crate::daemon::arguments::RestoreArguments;
+use crate::daemon::dropping::{self, Plan};
 use crate::daemon::{FAULT, USAGE, fail, fail_with, storage_options};
 
 /// Runs the subcommand. Exits with 0, 1 or 2.
 pub fn restore(arguments: &RestoreArguments) -> ExitCode {
     if !arguments.node.join.is_empty() {
         return fail(USAGE, "restore creates a new cluster and cannot be used with --join");
+    }
+    if arguments.dropping.deny_command && !arguments.drop_panicking {
+        return fail(USAGE, "--deny-command needs --drop-panicking");
     }
     let location = match Location::parse(arguments.file.as_os_str()) {
         Ok(location) => location,
@@ -54,16 +60,10 @@ pub fn restore(arguments: &RestoreArguments) -> ExitCode {
     };
     arguments.until.iter().for_each(|moment| eprintln!("{}", moment.explain()));
     let backup = match point {
-        Some(point) => open_directory(&location, point, &config),
-        None => open_file(&location, &config),
+        Some(point) => open_directory(&location, point, arguments, &config),
+        None => open_file(&location, arguments.allow_incomplete, &config),
     };
-    match backup.and_then(|backup| restore_into(backup, arguments.cluster, &config)) {
-        Ok(text) => {
-            print!("{text}");
-            ExitCode::SUCCESS
-        }
-        Err(problem) => fail_with(FAULT, &problem),
-    }
+    dropping::finish(backup.and_then(|backup| restore_into(backup, arguments.cluster, &config)))
 }
 
 /// A verified backup.
@@ -80,22 +80,37 @@ fn warn(warnings: impl IntoIterator<Item = impl std::fmt::Display>) {
 fn open_directory(
     location: &Location,
     point: Point,
+    arguments: &RestoreArguments,
     config: &Config,
 ) -> Result<(Source, SnapshotHeader)> {
-    let Restored { mut machine, header } = with_histories(location, |histories| {
-        let history = only_lineage(histories)?;
-        let restored = history.state_at(point)?;
-        warn(history.skipped());
-        warn(name_warning(&restored.header, history.lineage(), &config.cluster.name));
-        Ok(restored)
+    let (Restored { mut machine, header }, plan) = Plan::find(|salvage| {
+        let replayed = with_histories(location, |histories| {
+            let history = only_lineage(histories)?;
+            let restored = history.salvage_at(point, salvage);
+            if let Some(caught) = history.take_panic().filter(|_| arguments.drop_panicking) {
+                return Ok(Err(caught));
+            }
+            let restored = restored?;
+            warn(history.skipped());
+            warn(name_warning(&restored.header, history.lineage(), &config.cluster.name));
+            Ok(Ok(restored))
+        });
+        Ok(replayed??)
     })?;
+    if !plan.sites.is_empty() {
+        plan.confirm(&mut machine, &arguments.dropping, &config.cluster.name)?;
+    }
     warn(snapshot::is_migrating(&machine).then_some(MIGRATION_WARNING));
     let header = state::header_of(&mut machine, header.cluster)?;
     Ok((Source::State(machine.into()), header))
 }
 
 /// The file is read twice, so standard input and a remote file are copied first.
-fn open_file(location: &Location, config: &Config) -> Result<(Source, SnapshotHeader)> {
+fn open_file(
+    location: &Location,
+    allows_incomplete: bool,
+    config: &Config,
+) -> Result<(Source, SnapshotHeader)> {
     let is_stdin = matches!(location, Location::Local(path) if path == Path::new("-"));
     let name = if is_stdin { "standard input".to_owned() } else { location.to_string() };
     let mut copy = None;
@@ -114,6 +129,10 @@ fn open_file(location: &Location, config: &Config) -> Result<(Source, SnapshotHe
     let local = path.map_or(location.clone(), |path| Location::Local(path.into()));
     let contents = snapshot::verify(&local, Some("verifying"))
         .map_err(|error| anyhow!(error.message.replacen(&local.to_string(), &name, 1)))?;
+    if contents.header.is_incomplete() && !allows_incomplete {
+        bail!("{name}: {INCOMPLETE_WARNING}; --allow-incomplete restores it anyway");
+    }
+    warn(contents.header.is_incomplete().then_some(INCOMPLETE_WARNING));
     warn(name_warning(&contents.header, None, &config.cluster.name));
     warn(contents.is_migrating.then_some(MIGRATION_WARNING));
     Ok((Source::File(local, copy), contents.header))

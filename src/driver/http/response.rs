@@ -91,7 +91,7 @@ impl Response {
             "NOPERM" => (403, "forbidden"),
             "WRONGTYPE" => (409, "wrong_type"),
             "COMPACTED" => (410, "compacted"),
-            "CLUSTERDOWN" | "TRYAGAIN" | "READONLY" => (503, "unavailable"),
+            "CLUSTERDOWN" | "TRYAGAIN" | "READONLY" | "PANICKED" => (503, "unavailable"),
             "LOADING" => (503, "loading"),
             "INDOUBT" => (504, "indoubt"),
             "OOM" => (507, "out_of_memory"),

@@ -217,7 +217,7 @@ impl<'s> Call<'s> {
     /// Runs a command inside this one. Its errors are replies, so this fails only with
     /// [`Stop::Pause`], after which the next slice must pass the same command.
     pub fn run_nested(&mut self, spec: &'static Spec, args: Args<'_>) -> Outcome {
-        self.executor.nested().run(spec, args, &mut self.job.nested).ok_or(Stop::Pause)
+        self.executor.nested().run_inside(spec, args, &mut self.job.nested).ok_or(Stop::Pause)
     }
 
     /// Borrows the store and the reply that is being built at the same time.

@@ -11,7 +11,8 @@
 use std::sync::Arc;
 
 use super::{
-    Call, Group, Handler, Outcome, Resume, SYNTAX, Spec, Stop, Table, Trait, WRONG_TYPE, logged,
+    Call, Group, Handler, Outcome, Resume, SYNTAX, Spec, Stop, Table, Task, Trait, WRONG_TYPE,
+    during, logged,
 };
 use crate::kv::engine::work::Until;
 use crate::kv::rng::Rng;
@@ -191,6 +192,16 @@ impl<'a> Executor<'a> {
         if self.is_precheck { Err(Stop::Pause) } else { Ok(()) }
     }
 
+    /// [`Executor::run`] for a command inside a wrapper, a transaction or a script.
+    pub fn run_inside(
+        self,
+        spec: &'static Spec,
+        args: Args<'_>,
+        resume: &mut Resume,
+    ) -> Option<Reply> {
+        during(Task::Nested(spec, args), || self.run(spec, args, resume))
+    }
+
     /// Runs one slice of a command. Returns its reply if it has ended; otherwise the next slice
     /// must pass the same command and `resume`.
     #[inline]
@@ -199,7 +210,15 @@ impl<'a> Executor<'a> {
         if let Some(job) = resume.take() {
             call.job = *job;
         }
-        match call.run_handler(args) {
+        let outcome = call.run_handler(args);
+        #[cfg(feature = "testing")]
+        if crate::testing::panics::is_armed() && !spec.has(Trait::RunsScript) {
+            crate::testing::panics::trip("run", spec.keys.of(args));
+            if !call.store().has_savepoint() {
+                crate::testing::panics::trip("apply", spec.keys.of(args));
+            }
+        }
+        match outcome {
             Ok(reply) => Some(reply),
             Err(Stop::Invalid(error)) => Some(error.reply_under(call.store().command_set())),
             Err(Stop::Error(text)) => Some(Reply::Error(text)),

@@ -343,7 +343,7 @@ pub fn next_statement<'a>(rest: &mut Args<'a>) -> Option<BatchCommand<'a>> {
 }
 
 /// The statements of a [`Composite`], without their scopes.
-pub(super) fn statements(args: Args<'_>) -> impl Iterator<Item = BatchCommand<'_>> {
+pub fn statements(args: Args<'_>) -> impl Iterator<Item = BatchCommand<'_>> {
     let mut rest = visit_watched(args, |_, _| {});
     std::iter::from_fn(move || next_statement(rest.as_mut()?)).map(unscoped)
 }

@@ -60,12 +60,10 @@ pub(super) fn run(call: &mut Call<'_>, invocation: &impl Invocation) -> Outcome 
     let is_replay = executor.logged_store().is_some_and(|store| store.scripts.recording.is_none());
     let mut state = match paused {
         Some(state) => state,
-        None if is_replay => {
-            match Replay::take(&mut executor.store_mut().scripts.outcomes, before) {
-                Some(replay) => State::Replaying(replay),
-                None => return Ok(NO_OUTCOME),
-            }
-        }
+        None if is_replay => match Replay::take(&mut executor.store_mut().scripts, before) {
+            Some(replay) => State::Replaying(replay),
+            None => return Ok(NO_OUTCOME),
+        },
         None => {
             let digest = invocation.digest();
             match start(executor, invocation, &digest) {

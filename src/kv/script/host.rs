@@ -237,7 +237,7 @@ impl Host {
         let outer = executor.store().enter(self.scope);
         let mut nested = executor.nested();
         nested.is_in_script = true;
-        let reply = nested.run(spec, Args::new(request.count, &request.encoded), resume);
+        let reply = nested.run_inside(spec, Args::new(request.count, &request.encoded), resume);
         executor.store().enter(outer);
         executor.extra_reply_bytes = 0;
         let Some(reply) = reply else { return false };

@@ -14,10 +14,11 @@ use super::cache::Change;
 use crate::kv::dispatch::{Executor, Resume};
 use crate::kv::state::digest::fold;
 use crate::kv::state::scope::Scope;
-use crate::kv::state::scripts::Outcomes;
+use crate::kv::state::scripts::{Environment, Outcomes};
 use crate::kv::state::store::Store;
 use crate::proto::admin::decode_args;
 use crate::proto::args::Args;
+use crate::proto::batch::BatchCommand;
 use crate::proto::kept_reply::{decode_shared_reply, encode_reply_head};
 use crate::proto::reply::Reply;
 use crate::proto::varint;
@@ -87,6 +88,15 @@ pub struct Effects {
 }
 
 impl Effects {
+    /// Its writes, up to the first malformed one.
+    pub fn commands(&self) -> impl Iterator<Item = BatchCommand<'_>> {
+        let mut rest = &self.writes[..];
+        std::iter::from_fn(move || {
+            let (&[_, low, high], packed) = field(&mut rest)?.split_first_chunk()?;
+            Some(BatchCommand { code: u16::from_le_bytes([low, high]), args: decode_args(packed)? })
+        })
+    }
+
     /// Decodes outcomes up to the first malformed one.
     pub fn all_of(mut outcomes: Bytes) -> Vec<Effects> {
         let next = || Replay::decode(&mut outcomes).map(|(_, replay)| replay);
@@ -108,8 +118,12 @@ pub(super) struct Replay {
 
 impl Replay {
     /// Takes the next outcome. `None` if there is none, or if it was recorded on another state.
-    pub fn take(outcomes: &mut Bytes, state: StateId) -> Option<Replay> {
-        let (recorded, replay) = Replay::decode(outcomes)?;
+    pub fn take(scripts: &mut Environment, state: StateId) -> Option<Replay> {
+        let (recorded, replay) = Replay::decode(&mut scripts.outcomes)?;
+        if let Some(unchecked) = &mut scripts.unchecked {
+            unchecked.scripts += 1;
+            return Some(replay);
+        }
         debug_assert!(
             recorded == state,
             "state-machine-safety: a script was tried on another state"
@@ -146,10 +160,15 @@ impl Replay {
             let spec = executor.table.by_code(u16::from_le_bytes([low, high]))?;
             let args = decode_args(packed)?;
             let outer = executor.store().enter(Scope::from_byte(scope));
-            let reply = executor.nested().run(spec, args, &mut self.resume);
+            let reply = executor.nested().run_inside(spec, args, &mut self.resume);
             executor.store().enter(outer);
             if reply.is_none() {
                 return Some(false);
+            }
+            if let Some(Reply::Error(_)) = reply
+                && let Some(unchecked) = &mut executor.store_mut().scripts.unchecked
+            {
+                unchecked.has_failed = true;
             }
             // Some commands, such as PUBLISH, touch no key.
             executor.store().work().add(crate::limits::PASSED_WORK + packed.len() / 8);

@@ -101,6 +101,14 @@ pub struct Recording {
     pub forced_error: Option<String>,
 }
 
+/// What the outcomes of one command have done on a state in which their scripts did not run.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct Unchecked {
+    pub scripts: usize,
+    /// Whether one of their writes got an error.
+    pub has_failed: bool,
+}
+
 /// What the scripts of the running command need besides the replicated state.
 #[derive(Debug, Clone, Default)]
 pub struct Environment {
@@ -112,6 +120,8 @@ pub struct Environment {
     pub outcomes: Bytes,
     /// The digest of the state before the running entry, and before its parts if it has any.
     pub base: u64,
+    /// If this is set, an outcome applies to any state. Only `kv/salvage.rs` sets it.
+    pub unchecked: Option<Unchecked>,
     /// When `EVAL` last added a script to the cache. Only a hint, so it is not replicated.
     pub last_cached: Revision,
     /// That of the scripts which have ended in this turn.

@@ -697,6 +697,11 @@ impl Store {
         self.revision
     }
 
+    /// Leaves the revisions up to this one unused.
+    pub(in crate::kv) fn skip_to_revision(&mut self, revision: Revision) {
+        self.revision = self.revision.max(revision);
+    }
+
     /// How many creations of keys are remembered for `WATCH`. It is the same on every node.
     pub(crate) fn recent_creations(&self) -> usize {
         self.creations.count_after(Revision::ZERO)

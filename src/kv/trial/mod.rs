@@ -39,11 +39,12 @@ use bytes::Bytes;
 pub use growth::Growth;
 
 use crate::kv::acl::RECOVERY;
-use crate::kv::dispatch::Trait;
 use crate::kv::dispatch::logged::{self, Logged, Owned};
+use crate::kv::dispatch::{Task, Trait, during};
 use crate::kv::engine::work::Until;
 use crate::kv::error::OUT_OF_MEMORY;
 use crate::kv::machine::StateMachine;
+use crate::kv::panic_site::REFUSAL;
 use crate::kv::script::commands::EVAL;
 use crate::kv::state::dedup::{Gateways, Verdict};
 use crate::kv::state::digest::Digest;
@@ -303,7 +304,7 @@ impl Running {
                 self.begin_command(machine, position, command);
             }
             let command = self.substitutes.get(&position).map_or(command, Owned::logged);
-            let reply = machine.execute_slice(command, until);
+            let reply = during(Task::Try(command), || machine.execute_slice(command, until));
             // A transaction never drops the reply of a pop, so its replies can exceed their limit.
             // The excess counts as memory that the command uses.
             let replies = machine.unfinished.as_ref().map_or(0, |job| job.reply_bytes());
@@ -337,14 +338,16 @@ impl Running {
         self.ceiling = machine.store.allowance().saturating_add(machine.store.used_bytes() as u64);
         let error = self.attempt.voided.get(&position).cloned();
         // A void script is normally logged with its own arguments, so that the slow log can show
-        // them. An empty script replaces it if it did not fit the memory limit or if disks are
-        // full. Any other void command is always replaced, because only a script can be made to
-        // fail through `forced_error`.
+        // them. An empty script replaces it if it did not fit the memory limit, if disks are full
+        // or if it has caused a panic. Any other void command is always replaced, because only a
+        // script can be made to fail through `forced_error`.
         if error.as_deref() == Some(OUT_OF_MEMORY) {
             // This substitute has no session wrapper: like every other refusal for lack of memory,
             // it must not use up the command's sequence number.
             self.substitutes.insert(position, permitted(&machine.store, empty_script()));
-        } else if error.is_some() && (is_transaction(command) || self.attempt.is_disk_full()) {
+        } else if error.as_deref().is_some_and(|error| {
+            is_transaction(command) || self.attempt.is_disk_full() || error == REFUSAL
+        }) {
             self.substitutes.insert(position, permitted(&machine.store, substitute(command)));
         }
         recording(machine).forced_error = error;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::Backend;
 use super::notes;
+use crate::kv::panic_site::Site;
 use crate::limits;
 use crate::node::contacts::Alive;
 use crate::node::effect::Effect;
@@ -24,6 +25,8 @@ pub enum Impairment {
     ForeignPeers,
     /// It has bootstrapped alone and has no data, and another cluster has added it.
     Claimed,
+    /// It does not apply the entry with this index, which has made it panic.
+    Halted(LogIndex),
     NoLeader,
     NoQuorum(ServerId),
     /// It receives this leader's messages, but the leader does not receive this node's.
@@ -51,6 +54,9 @@ impl fmt::Display for Impairment {
             }
             Impairment::Claimed => {
                 write!(f, "another cluster has added this node, but this node {STRAY}")
+            }
+            Impairment::Halted(index) => {
+                write!(f, "this node is halted because applying entry {index} makes it panic")
             }
             Impairment::NoLeader => f.write_str("this node knows no leader"),
             Impairment::NoQuorum(leader) => write!(
@@ -114,6 +120,9 @@ impl Backend {
             Role::Recovering => return Some(Impairment::Inactive),
             Role::Removed => return Some(Impairment::Removed),
             _ => {}
+        }
+        if let Some(index) = self.replica.halt_cause().and_then(Site::applied_index) {
+            return Some(Impairment::Halted(LogIndex(index)));
         }
         if self.members.is_among_foreign_peers(&self.config, &self.replica, now) {
             return Some(Impairment::ForeignPeers);
@@ -205,6 +214,9 @@ impl Backend {
         if let Some(note) = Alive::decode(note) {
             let was_deaf = self.contacts.is_deaf(from);
             self.contacts.receive(from, note);
+            if from != self.replica.id() {
+                self.replica.raft_mut().set_halted(from, note.is_halted);
+            }
             if let Some((holds, boot)) = note.hold {
                 self.members.note_hold(from, boot, holds);
             }

@@ -43,8 +43,8 @@ pub struct Backend {
 }
 
 impl Backend {
-    /// The error to reply with if this node is inactive, removed or loading, and so does not follow
-    /// the cluster's changes.
+    /// The error to reply with if this node is inactive, removed, halted or loading, and so does
+    /// not follow the cluster's changes.
     pub fn unavailable_error(&self) -> Option<Reply> {
         let refused = |text: String| Some(Reply::Error(text.into()));
         if let Some(reason) = self.members.recovering_reason() {
@@ -53,7 +53,15 @@ impl Backend {
         if self.role() == Role::Removed {
             return refused("CLUSTERDOWN this node was removed from the cluster".to_owned());
         }
-        self.claim_refusal().or_else(|| self.snapshots.loading_percent().map(loading))
+        let refusal = self.halt_refusal().or_else(|| self.claim_refusal());
+        refusal.or_else(|| self.snapshots.loading_percent().map(loading))
+    }
+
+    /// The error of a node that is halted before a committed entry.
+    pub fn halt_refusal(&self) -> Option<Reply> {
+        let site = self.replica.halt_cause()?;
+        let text = format!("CLUSTERDOWN this node is halted: it has panicked twice while {site}");
+        Some(Reply::Error(text.into()))
     }
 
     /// The error for data commands while this node is empty and another cluster has added it.
@@ -208,6 +216,10 @@ impl Backend {
                 is_available: self.impairment(now).is_none() && !self.snapshots.is_loading(),
                 is_disk_stalled: raft.is_disk_stalled(now),
                 recovering_reason: self.members.recovering_reason(),
+                halted_by: self.replica.halt_cause(),
+                halted_members: raft.halted_members(),
+                halted_after: self.replica.panics().halt().map(|(after, _)| after.index),
+                refused_after: self.replica.panics().refusals().collect(),
                 claimed_by: self.members.claimed_by(&self.replica, now),
             },
             members: self.member_metrics(now),

@@ -22,7 +22,11 @@ use crate::proto::args::Args;
 use crate::proto::reply::{Reply, escape_echo};
 use crate::types::{ClientId, Instant, LogIndex};
 
-const USERS_UNKNOWN: &str = "LOADING this node has not loaded the cluster's users yet";
+/// The error of a node that has not applied the last change of users in its log.
+fn users_unknown(backend: &Backend) -> Reply {
+    let loading = "LOADING this node has not loaded the cluster's users yet";
+    backend.halt_refusal().unwrap_or(Reply::Error(loading.into()))
+}
 
 pub fn is_authenticated(backend: &Backend, client: &Client) -> bool {
     match client.login {
@@ -42,7 +46,7 @@ pub fn is_unprotected(backend: &Backend) -> bool {
 
 pub(super) fn unauthenticated(backend: &Backend, client: &Client) -> Reply {
     match client.login {
-        _ if !backend.auth.knows_users() => Reply::Error(USERS_UNKNOWN.into()),
+        _ if !backend.auth.knows_users() => users_unknown(backend),
         Login::Rejected => CommandError::WrongPassword.reply(),
         _ => Reply::Error("NOAUTH Authentication required.".into()),
     }
@@ -151,7 +155,7 @@ pub(super) fn log_in(
 
 fn refuse_login(backend: &mut Backend, now: Instant, id: ClientId, name: &[u8]) -> Reply {
     if !backend.auth.knows_users() {
-        return Reply::Error(USERS_UNKNOWN.into());
+        return users_unknown(backend);
     }
     log_denial(backend, now, id, Some(name), Denial { reason: "auth", object: "AUTH".to_owned() });
     CommandError::WrongPassword.reply()

@@ -19,6 +19,7 @@ use crate::kv::commands::data::mirror;
 use crate::kv::dispatch::{CommandArgs, Executor, Flags, ReadMode, Trait};
 use crate::kv::engine::work::Until;
 use crate::kv::error::CommandError;
+use crate::kv::panic_site::REFUSAL;
 use crate::kv::table::TABLE;
 use crate::node::backend::Backend;
 use crate::node::clients::{Barrier, Clients, Origin};
@@ -28,6 +29,9 @@ use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
 use crate::testing::{Mark, reached};
 use crate::types::{ClientId, CommandSet, Instant};
+
+const PANICKED_IN_DOUBT: &str = "INDOUBT this command has crashed a node, so it is refused; an \
+    earlier copy may have been executed";
 
 impl Frontend {
     /// Routes one request, unless it must wait for a read barrier.
@@ -82,6 +86,17 @@ impl Frontend {
                 if !is_queued {
                     show_invalid(backend, now, id, error, *args, effects);
                 }
+            }
+            Resolved::Panicked(mark, command) => {
+                let refusal = Reply::Error(REFUSAL.into());
+                let mut reply = refuse_in_transaction(&mut backend.clients, id, command, refusal);
+                // An earlier copy may have run through another node. A proxy finds that out from
+                // the log, but other clients with a session take an error as final.
+                let writes = command.is_write() || command.has(Trait::RunsTransaction);
+                if writes && mark.is_some_and(|mark| !mark.session.is_pooled()) {
+                    reply = Reply::Error(PANICKED_IN_DOUBT.into());
+                }
+                answer_now(&mut backend.clients, id, reply, effects);
             }
             Resolved::Refused(error) => {
                 // Like any other error at queueing time, this aborts the transaction.
@@ -148,6 +163,8 @@ impl Frontend {
         in_batch: bool,
         effects: &mut Vec<Effect>,
     ) {
+        #[cfg(feature = "testing")]
+        crate::testing::panics::trip("route", args.iter());
         let loading_percent = backend.snapshots.loading_percent();
         let Some(client) = backend.clients.find(id) else {
             return;

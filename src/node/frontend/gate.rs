@@ -36,6 +36,12 @@ pub fn gate(data: &DataPath, backend: &Backend, id: ClientId, call: CommandArgs<
     let Some(client) = backend.clients.get(id).filter(|client| !client.closing) else {
         return Gate::Open { is_permitted: false };
     };
+    if backend.replica.raft().is_halted()
+        && needs_current_state(call)
+        && let Some(refusal) = backend.halt_refusal()
+    {
+        return Gate::Refuse(refusal);
+    }
     let is_permitted = client.login != Login::Rejected && access::is_unprotected(backend)
         || access::check(backend, client, call).is_ok();
     let is_usual = is_permitted
@@ -115,6 +121,16 @@ fn leads_with_current_users(replica: &Replica) -> bool {
     let mut unapplied = (replica.last_applied().0 + 1..=log.last_index().0).map(LogIndex);
     replica.raft().is_leader()
         && unapplied.all(|index| log.entry(index).is_some_and(|entry| !changes_users(entry)))
+}
+
+/// Whether a halted node refuses the command. Its users may be out of date for a long time, so it
+/// does not change the membership or serve the log either.
+fn needs_current_state((command, args): CommandArgs<'_>) -> bool {
+    command.is_data()
+        || subscribes(command)
+        || command.is_user_change(args)
+        || command.has(Trait::ChangesMembership)
+        || command.name == "raft|log"
 }
 
 fn subscribes(command: &Spec) -> bool {

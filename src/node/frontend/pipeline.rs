@@ -15,7 +15,7 @@ use super::gate::{Gate, gate};
 use super::resolved::{Resolved, resolve};
 use super::transaction::has_write;
 use super::{Frontend, access};
-use crate::kv::dispatch::{ReadMode, Trait};
+use crate::kv::dispatch::{ReadMode, Task, Trait, during};
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::{Client, Clients, Login, Obstacle, State};
@@ -129,8 +129,10 @@ impl Frontend {
             return;
         }
         client.profile.active = now;
-        let resolved: Vec<Resolved<'_>> =
-            run.clone().map(|position| resolve(batch, position)).collect();
+        let resolved: Vec<Resolved<'_>> = run
+            .clone()
+            .map(|position| resolve(batch, position, backend.replica.panics()))
+            .collect();
         let mut begin = 0;
         while begin < resolved.len() {
             let rest = &resolved[begin..];
@@ -160,6 +162,7 @@ impl Frontend {
         let growth_refusal = backend.growth_refusal();
         let is_disk_full = growth_refusal == Some(GrowthRefusal::Disk);
         let is_node_usual = growth_refusal.is_none()
+            && !backend.replica.raft().is_halted()
             && backend.replica.has_newest_command_set()
             && access::is_unprotected(backend);
         let taken = resolved.iter().filter(|request| !(is_disk_full && request.grows()));
@@ -206,10 +209,13 @@ impl Frontend {
                     Gate::Open { .. }
                 ));
                 backend.telemetry.count_command();
-                self.dispatch(backend, now, (id, true, None), (command, *args), in_batch, effects);
-            } else if let Err(reason) =
+                let call = (*command, *args);
+                during(Task::Serve(*args), || {
+                    self.dispatch(backend, now, (id, true, None), call, in_batch, effects)
+                });
+            } else if let Err(reason) = during(request.task(), || {
                 self.route_request(backend, now, id, request, in_batch, effects)
-            {
+            }) {
                 if let Some(client) = backend.clients.find(id) {
                     self.waits.barriers.begin(&mut self.data, now, (id, client), Some(reason));
                 }

@@ -2,10 +2,11 @@
 //! routed.
 
 use crate::kv::commands::data::session;
-use crate::kv::dispatch::{Flags, Spec, Trait};
+use crate::kv::dispatch::{Flags, Spec, Task, Trait, during};
 use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
 use crate::node::backend::Backend;
+use crate::node::panics::Panics;
 use crate::node::requests::{Request, Requests};
 use crate::proto::args::Args;
 use crate::proto::frame::SessionMark;
@@ -15,6 +16,8 @@ pub enum Resolved<'a> {
     InSession(SessionMark, &'static Spec, Args<'a>),
     /// The command is unknown, or its arguments are invalid.
     Invalid(CommandError, Args<'a>),
+    /// The same command has made this node panic.
+    Panicked(Option<SessionMark>, &'static Spec),
     /// The decoder has skipped the command, for example because it is too large.
     Refused(&'a str),
     /// The decoder cannot continue, so the connection closes after this error.
@@ -22,12 +25,19 @@ pub enum Resolved<'a> {
 }
 
 #[inline]
-pub fn resolve(batch: &Requests, position: usize) -> Resolved<'_> {
+pub fn resolve<'a>(batch: &'a Requests, position: usize, panics: &Panics) -> Resolved<'a> {
     let (_, request) = batch.get(position).expect("a run lies within its batch");
-    let found = |mark: Option<SessionMark>, args| match (TABLE.resolve(args), mark) {
-        (Ok(command), Some(mark)) => Resolved::InSession(mark, command, args),
-        (Ok(command), None) => Resolved::Command(command, args),
-        (Err(error), _) => Resolved::Invalid(error, args),
+    let found = |mark: Option<SessionMark>, args| {
+        if !panics.is_empty()
+            && let Some(command) = find_panicked(panics, args)
+        {
+            return Resolved::Panicked(mark, command);
+        }
+        match (during(Task::Serve(args), || TABLE.resolve(args)), mark) {
+            (Ok(command), Some(mark)) => Resolved::InSession(mark, command, args),
+            (Ok(command), None) => Resolved::Command(command, args),
+            (Err(error), _) => Resolved::Invalid(error, args),
+        }
     };
     match request {
         Request::InSession(mark, args) => found(Some(mark), args),
@@ -40,7 +50,26 @@ pub fn resolve(batch: &Requests, position: usize) -> Resolved<'_> {
     }
 }
 
+/// The command, if it must be refused because of a panic. `MULTI` never is, because the commands
+/// after it would then run one by one.
+#[cold]
+fn find_panicked(panics: &Panics, args: Args<'_>) -> Option<&'static Spec> {
+    let command = panics.forbids_request(args).then(|| TABLE.named(args).ok())??;
+    (!command.has(Trait::OpensTransaction)).then_some(command)
+}
+
 impl Resolved<'_> {
+    /// What a panic while it is routed is attributed to.
+    #[inline]
+    pub fn task(&self) -> Task<'_> {
+        Task::Serve(match self {
+            Resolved::Command(_, args)
+            | Resolved::InSession(_, _, args)
+            | Resolved::Invalid(_, args) => *args,
+            _ => Args::new(0, &[]),
+        })
+    }
+
     #[inline]
     pub fn command(&self) -> Option<&'static Spec> {
         match self {
@@ -89,12 +118,14 @@ impl Resolved<'_> {
     /// pause the connection, or end its transaction, as an `EXEC` with arguments does.
     #[inline]
     pub fn affects_later(&self) -> bool {
-        matches!(self, Resolved::Invalid(CommandError::WrongArity("exec"), _))
-            || self.command().is_some_and(|command| {
-                command.has(Trait::DelaysLater)
-                    || command.has(Trait::ListsKeys)
-                    || command.has(Trait::Waits)
-                    || command.flags.contains(Flags::BLOCKING)
-            })
+        matches!(
+            self,
+            Resolved::Invalid(CommandError::WrongArity("exec"), _) | Resolved::Panicked(..)
+        ) || self.command().is_some_and(|command| {
+            command.has(Trait::DelaysLater)
+                || command.has(Trait::ListsKeys)
+                || command.has(Trait::Waits)
+                || command.flags.contains(Flags::BLOCKING)
+        })
     }
 }

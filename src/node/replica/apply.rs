@@ -8,6 +8,7 @@
 //! `node/apply.rs` has the loop that calls these methods.
 
 use super::Replica;
+use crate::kv::dispatch::{Task, during};
 use crate::kv::engine::work::Until;
 use crate::limits;
 use crate::proto::batch::{Batch, BatchCommand};
@@ -24,6 +25,8 @@ use crate::types::{ClusterTime, Instant, LogIndex, Revision};
 #[derive(Debug)]
 pub struct Applying {
     pub entry: Entry,
+    /// What a panic during this entry is attributed to.
+    pub task: Task<'static>,
     /// The state machine's clock before the entry.
     pub clock: ClusterTime,
     /// How many commands of its batch have run.
@@ -98,8 +101,9 @@ impl Replica {
         }
         budget.bytes += entry.payload.len();
         let clock = self.store().clock();
-        self.machine.begin(&entry);
-        Applying { entry, clock, position: 0 }
+        let task = self.machine.next_task();
+        during(task, || self.machine.begin(&entry));
+        Applying { entry, task, clock, position: 0 }
     }
 
     /// Runs `batch` from `position` until the work budget is spent. Returns whether it finished.
@@ -120,7 +124,10 @@ impl Replica {
                 if !self.machine.is_mid_command() {
                     self.revision_before = self.store().revision();
                 }
-                let Some(reply) = self.machine.execute_slice(command, until) else { return false };
+                let run = || self.machine.execute_slice(command, until);
+                let Some(reply) = during(Task::Logged(*position, command), run) else {
+                    return false;
+                };
                 let before = self.revision_before;
                 observer.after(self, Executed { position: *position, command, before, reply });
                 *position += 1;
@@ -159,6 +166,7 @@ impl Replica {
     /// disk first.
     pub fn has_entry_ready(&self) -> bool {
         self.has_unapplied()
+            && !self.has_reached_halt()
             && (self.is_mid_entry() || !self.raft.log().needs_fetch(self.last_applied().next()))
     }
 

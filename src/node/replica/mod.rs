@@ -32,6 +32,7 @@
 mod apply;
 mod divergence;
 mod expiry;
+mod halt;
 mod scripts;
 mod versions;
 mod wall_clock;
@@ -43,6 +44,7 @@ pub use versions::recovered_command_set;
 use wall_clock::SkewReports;
 pub use wall_clock::recovered_wall_offset;
 
+use super::panics::Panics;
 use super::queues::{Queue, queue};
 use crate::config::Settings;
 use crate::kv::commands::server::connection::ReadMode;
@@ -110,6 +112,7 @@ pub struct Replica {
     memory_limit: u64,
     /// The term in which this node last appended a memory limit as leader, and that limit.
     logged_memory_limit: Option<(Term, u64)>,
+    panics: Panics,
 }
 
 impl Replica {
@@ -129,6 +132,7 @@ impl Replica {
             script_settings: ScriptSettings::default(),
             memory_limit: 0,
             logged_memory_limit: None,
+            panics: Panics::default(),
             newest_needed: THIS.newest(),
             beyond: None,
             log_space: DiskSpace::Ample.into(),

@@ -28,12 +28,15 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::Replica;
+use crate::kv::dispatch::{Task, during};
 use crate::kv::engine::work::Until;
+use crate::kv::machine::StateMachine;
+use crate::kv::panic_site::REFUSAL;
 use crate::kv::script::{Outcomes, Refusal};
 use crate::kv::trial::{Attempt, Growth, Step, Trial, has_scripts, is_replayable};
 use crate::limits;
 use crate::node::replies::refusal;
-use crate::proto::batch::{Batch, BatchKey, BatchStatus, key_of};
+use crate::proto::batch::{Batch, BatchKey, BatchStatus, commands_of, key_of};
 use crate::proto::entry::EntryKind;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::part::Part;
@@ -69,6 +72,21 @@ struct OpenTrial {
     time: ClusterTime,
     /// Whether the trial must be rolled back before another batch starts.
     is_ending: bool,
+    /// The last batch that has started with a command that may still cause a panic, and the
+    /// position of that command. A panic during the rollback is attributed to it.
+    suspect: Option<(Bytes, usize)>,
+}
+
+impl OpenTrial {
+    /// Rolls back until the budget is spent. Returns whether the trial is over.
+    fn roll_back(&mut self, machine: &mut StateMachine, until: Until) -> bool {
+        let command = self.suspect.as_ref().and_then(|(batch, at)| commands_of(batch).nth(*at));
+        during(command.map_or(Task::Replay(self.through), Task::Try), || {
+            #[cfg(feature = "testing")]
+            crate::testing::panics::trip("rollback", command.iter().flat_map(|it| it.args.iter()));
+            self.trial.end(machine, until)
+        })
+    }
 }
 
 /// A batch that has run, and whose outcomes are being appended in parts. It stays first in the
@@ -220,7 +238,7 @@ impl Replica {
     /// Rolls back the open trial completely, ignoring the work budget.
     pub fn abort_trial(&mut self) {
         if let Some(mut open) = self.scripts.trial.take() {
-            open.trial.end(&mut self.machine, Until::UNLIMITED);
+            open.roll_back(&mut self.machine, Until::UNLIMITED);
         }
     }
 
@@ -279,7 +297,7 @@ impl Replica {
         let until = self.store().work().until(turn_work);
         if let Some(open) = &mut self.scripts.trial {
             open.is_ending = true;
-            if open.trial.end(&mut self.machine, until) {
+            if open.roll_back(&mut self.machine, until) {
                 self.scripts.trial = None;
                 if !self.is_log_reserved() {
                     self.remove_dead_keys(now);
@@ -350,7 +368,9 @@ impl Replica {
         let obstacle = unapplied.clone().rev().find(|index| {
             log.entry(*index).is_none_or(|entry| {
                 bytes += entry.payload.len();
-                bytes > REPLAYED_BYTES || !is_replayable(entry)
+                bytes > REPLAYED_BYTES
+                    || !is_replayable(entry)
+                    || self.panics.forbids_replay(*index)
             })
         });
         if let Some(index) = obstacle {
@@ -363,12 +383,15 @@ impl Replica {
             since: now,
             time: log.last_time(),
             is_ending: false,
+            suspect: None,
         });
         let until = self.machine.store().work().until(turn_work);
         for index in unapplied {
             let entry = log.entry(index).expect("it was just checked");
             if !is_on(Mutation::TrialSkipsUnapplied)
-                && !open.trial.replay(&mut self.machine, entry, until)
+                && !during(Task::Replay(index), || {
+                    open.trial.replay(&mut self.machine, entry, until)
+                })
             {
                 self.scripts.awaits_applied = index;
                 return false;
@@ -377,7 +400,16 @@ impl Replica {
         open.through = log.last_index();
         open.time =
             self.raft.cluster_time(now).expect("a leader knows the time").max(log.last_time());
-        let first = &self.scripts.held[0];
+        let first = &mut self.scripts.held[0];
+        for (position, command) in commands_of(&first.payload).enumerate() {
+            match self.panics.forbids_trial(command) {
+                true => _ = first.voided.insert(position, REFUSAL.to_owned()),
+                false => open.suspect = Some((first.payload.clone(), position)),
+            }
+        }
+        // If the last panic was in the rollback of several batches, the wrong one may be refused.
+        // With one batch per trial, the next panic finds the right one.
+        open.is_ending |= self.panics.refusals().next().is_some();
         let attempt = Attempt {
             payload: first.payload.clone(),
             term: self.scripts.term,

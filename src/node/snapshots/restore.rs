@@ -6,7 +6,9 @@
 use std::ops::ControlFlow;
 
 use crate::config::NodeConfig;
+use crate::kv::dispatch::{Task, during};
 use crate::kv::machine::{SnapshotContext, StateMachine};
+use crate::kv::salvage::Salvage;
 use crate::kv::state::dedup::Verdict;
 use crate::kv::versions;
 use crate::kv::versions::THIS;
@@ -232,6 +234,26 @@ pub fn unix_ms_of(header: &SnapshotHeader, time: ClusterTime) -> u64 {
 pub(crate) fn replay_commands(
     machine: &mut StateMachine,
     entry: &Entry,
+    observe: impl FnMut(&StateMachine, usize) -> ControlFlow<()>,
+) -> ControlFlow<()> {
+    replay_salvaging(machine, entry, &mut Salvage::new(&[], WallClock(0)), observe)
+}
+
+/// Like [`replay_commands`], but without the commands that `salvage` drops.
+#[doc(hidden)]
+pub fn replay_salvaging(
+    machine: &mut StateMachine,
+    entry: &Entry,
+    salvage: &mut Salvage<'_>,
+    observe: impl FnMut(&StateMachine, usize) -> ControlFlow<()>,
+) -> ControlFlow<()> {
+    during(machine.next_task(), || apply(machine, entry, salvage, observe))
+}
+
+fn apply(
+    machine: &mut StateMachine,
+    entry: &Entry,
+    salvage: &mut Salvage<'_>,
     mut observe: impl FnMut(&StateMachine, usize) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
     machine.begin(entry);
@@ -251,7 +273,9 @@ pub(crate) fn replay_commands(
                 && machine.admit(batch.id) == Verdict::Apply
             {
                 for (position, command) in batch.commands().enumerate() {
-                    machine.execute(command);
+                    during(Task::Logged(position, command), || {
+                        salvage.execute(machine, position, command)
+                    });
                     observe(machine, position + 1)?;
                 }
             }

@@ -88,6 +88,17 @@ fn scalars(metrics: &Metrics<'_>) -> Vec<Family> {
             metrics.members.iter().filter(|peer| peer.member.voter).count() as u64,
         ),
         ("diverging_peers", "Peers whose state digest differs.", raft.diverging_peers as u64),
+        (
+            "halted",
+            "Whether applying a committed entry makes this node panic.",
+            u64::from(raft.halted_by.is_some()),
+        ),
+        (
+            "panicked_commands",
+            "Commands that this node refuses because they have made it panic.",
+            raft.refused_after.len() as u64,
+        ),
+        ("halted_members", "Members that are known to be halted.", raft.halted_members as u64),
         ("revision", "The store revision.", store.revision.0),
         ("keys", "Keys in all databases.", store.keys as u64),
         ("expiring_keys", "Keys with a TTL.", store.expiring as u64),

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::metrics::{ClientMetrics, MemberMetrics, Metrics};
 use crate::config::Redirect;
+use crate::kv::panic_site::Site;
 use crate::node::clients::stats::Calls;
 use crate::node::replies::split_address;
 use crate::proto::REDIS_VERSION;
@@ -275,6 +276,9 @@ pub fn raft_section(metrics: &Metrics<'_>) -> String {
         ("raft_upgrade_held_by", list(&metrics.raft.holding_upgrade)),
         ("raft_lineage", format!("{:016x}", metrics.raft.lineage.0)),
         ("raft_claimed_by", list(metrics.raft.claimed_by.as_slice())),
+        ("raft_halted_by", describe_panic(metrics.raft.halted_by)),
+        ("raft_halted_after", metrics.raft.halted_after.map_or("-".into(), |it| it.to_string())),
+        ("raft_refusing_after", describe_panic(metrics.raft.refused_after.last().copied())),
         ("raft_incarnation", status.incarnation.to_string()),
         ("raft_boot", metrics.identity.boot.to_string()),
         ("raft_revision", metrics.store.revision.to_string()),
@@ -389,6 +393,11 @@ fn run_id(metrics: &Metrics<'_>) -> String {
     let Incarnation(incarnation) = metrics.identity.incarnation;
     let (boot, nonce) = (metrics.identity.boot.0, metrics.identity.nonce.0);
     format!("{incarnation:016x}{:08x}{nonce:016x}", boot & 0xffff_ffff)
+}
+
+fn describe_panic(site: Option<&Site>) -> String {
+    // Client libraries split a value at its commas.
+    site.map_or("-".to_owned(), |site| site.to_string().replace(',', ""))
 }
 
 fn snapshot_index(snapshot: Option<(SnapshotId, u64)>) -> String {

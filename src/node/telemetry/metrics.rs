@@ -7,6 +7,7 @@ use super::events::Events;
 use super::latencies::Latencies;
 use super::timings::Timings;
 use crate::config::Settings;
+use crate::kv::panic_site::Site;
 use crate::node::clients::stats::CommandStats;
 use crate::node::input::Facts;
 use crate::node::status::{Role, Status};
@@ -129,6 +130,13 @@ pub struct RaftMetrics<'a> {
     pub recovering_reason: Option<&'a str>,
     /// A node of another cluster that counts this lone node as its member.
     pub claimed_by: Option<ServerId>,
+    /// The panic that has halted this node.
+    pub halted_by: Option<&'a Site>,
+    /// The last entry that a halted node applies.
+    pub halted_after: Option<LogIndex>,
+    pub halted_members: usize,
+    /// The panics because of which this node refuses a command, oldest first.
+    pub refused_after: Vec<&'a Site>,
     pub log_bytes: usize,
 }
 

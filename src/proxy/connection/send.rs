@@ -61,7 +61,9 @@ impl Connection {
         // wait. Many would push the write's reply out of the session's cache.
         let is_beside_write = self.writes > link.sent_writes && self.window > 1
             || self.numbered > 0 && link.reads_since_write < limits::PROXY_TRAILING_READS;
-        let is_beside_write = is_beside_write || request.wants_number;
+        // A read that was in flight without a number may have crashed its node, so it stays out of
+        // the log.
+        let is_beside_write = is_beside_write && !request.is_in_doubt || request.wants_number;
         let needs_number = matches!(class, Class::Write | Class::Pop)
             || request.number.is_some()
             || class == Class::Read

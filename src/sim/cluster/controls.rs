@@ -1,4 +1,4 @@
-//! Controls for membership tests: swapping disks, moving servers and forging handshakes.
+//! Controls for tests: swapping disks and binaries, moving servers and forging handshakes.
 
 use super::Cluster;
 use crate::driver;
@@ -23,6 +23,15 @@ impl Cluster {
     pub fn put_back(&mut self, id: ServerId, disk: RemovedDisk) {
         self.wipe(id);
         self.world.servers[&id].disk.with(|state| state.media = disk.0);
+    }
+
+    /// Restarts a server on another binary, with or without the bug that `testing::panics` injects.
+    pub fn replace_binary(&mut self, id: ServerId, has_panicking_commands: bool) {
+        self.kill(id);
+        let server = self.world.servers.get_mut(&id).expect("a known server");
+        server.has_panicking_commands = has_panicking_commands;
+        server.panics = Default::default();
+        self.start(id);
     }
 
     /// Makes a server reachable at exactly these peer addresses. Each host must end in its id.

@@ -141,6 +141,7 @@ impl World {
                 .of_build(server.build);
         node.set_script_timer(scripts::SETTINGS.timer);
         node.set_part_bytes(PART_BYTES);
+        node.recall_panics(server.panics.saved());
         node.set_upgrade_hold(holds_upgrade);
         let limit = coordinators::memory_limit(self.script.seed, &self.script.settings);
         limit.filter(|_| !self.is_healing).inspect(|limit| node.set_max_memory(*limit));

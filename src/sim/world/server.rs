@@ -7,6 +7,7 @@ use super::disk::SimDisk;
 use super::media::Media;
 use super::process::{PendingInput, Process, Stage};
 use crate::kv::versions::Build;
+use crate::node::Panics;
 use crate::sim::script::Fault;
 use crate::types::{Boot, Incarnation, Instant, ServerId, WallClock};
 
@@ -113,6 +114,11 @@ pub(crate) struct Server {
     pub moves: u64,
     /// The peer addresses that a test gave it in place of its own.
     pub relocated: Option<Vec<String>>,
+    /// Whether its binary has the bug that `testing/panics.rs` injects.
+    #[cfg(feature = "testing")]
+    pub has_panicking_commands: bool,
+    /// What its processes have recorded of their panics.
+    pub panics: Panics,
 }
 
 /// A node's peer address after `moves` moves.
@@ -157,6 +163,9 @@ impl Server {
             build,
             moves: 0,
             relocated: None,
+            #[cfg(feature = "testing")]
+            has_panicking_commands: false,
+            panics: Panics::default(),
         }
     }
 

@@ -61,7 +61,10 @@ impl World {
             }
         }
         if stage == Some(Stage::Heard) {
-            self.process_inputs(id);
+            if !self.process_inputs(id) {
+                return;
+            }
+            self.check_decisions(id);
             if self.pauses_at(id, Stage::Decided) {
                 return;
             }
@@ -96,11 +99,37 @@ impl World {
         true
     }
 
-    fn process_inputs(&mut self, id: ServerId) {
+    /// Returns `false` if the process has ended with an injected panic. A supervisor then restarts
+    /// it.
+    fn process_inputs(&mut self, id: ServerId) -> bool {
+        let server = self.servers.get_mut(&id).expect("the node exists");
+        let process = server.process.as_mut().expect("the node is running during its turn");
+        let (now, wall) = (server.clock.local(self.now), server.clock.wall(self.now));
+        #[cfg(feature = "testing")]
+        if server.has_panicking_commands {
+            crate::testing::panics::arm(true);
+            let result = crate::backup::panics::catch(|| process.process_inputs(now, wall));
+            crate::testing::panics::arm(false);
+            let Err(caught) = result else { return true };
+            assert!(caught.location.contains("testing/panics.rs"), "n{id}: {caught}");
+            server.panics.add(caught.site);
+            self.count_fault("panic");
+            self.kill(id);
+            let delay = Duration::from_millis(self.random.random_range(20..1000));
+            self.schedule(delay, Event::Start { server: id });
+            return false;
+        }
+        process.process_inputs(now, wall);
+        true
+    }
+
+    fn check_decisions(&mut self, id: ServerId) {
         let now = self.now;
         let server = self.servers.get_mut(&id).expect("the node exists");
         let process = server.process.as_mut().expect("the node is running during its turn");
-        process.process_inputs(server.clock.local(now), server.clock.wall(now));
+        if let Some(panics) = process.node.take_unsaved_panics() {
+            server.panics = panics.saved();
+        }
         server.met.extend(process.met.drain(..));
         if let Some(role) = self.checkers.after_turn(now, id, &process.node) {
             let term = process.node.status().current_term;

@@ -37,6 +37,7 @@ struct Source {
     id: SnapshotId,
     bytes: u64,
     cluster_name: String,
+    is_halted: bool,
 }
 
 /// A complete download.
@@ -46,6 +47,8 @@ pub struct Downloaded {
     pub end: SnapshotEnd,
     /// Whether a live migration was in progress.
     pub is_migrating: bool,
+    /// Whether the node was halted.
+    pub is_incomplete: bool,
 }
 
 /// Downloads a current snapshot of this lineage without showing progress.
@@ -72,6 +75,7 @@ fn fetch(node: &mut Node, source: &Source, to: &mut Destination<'_>) -> Result<O
         file.set_len(0).and_then(|()| file.rewind()).map_err(|error| named(name, &error))?;
     }
     let (mut copier, mut output) = (Copier::new(source.id, &source.cluster_name), Vec::new());
+    copier.is_incomplete = source.is_halted;
     let progress = (!node.is_quiet).then(|| Progress::new(source.bytes));
     let mut requested = 0;
     let mut in_flight = VecDeque::new();
@@ -100,7 +104,12 @@ fn fetch(node: &mut Node, source: &Source, to: &mut Destination<'_>) -> Result<O
     let end = copier.finish(&mut output).map_err(|error| anyhow!("{}: {error}", node.endpoint))?;
     write(to, &mut output)?;
     progress.iter().for_each(Progress::end);
-    Ok(Some(Downloaded { index: source.id.index, end, is_migrating }))
+    Ok(Some(Downloaded {
+        index: source.id.index,
+        end,
+        is_migrating,
+        is_incomplete: source.is_halted,
+    }))
 }
 
 /// Writes `bytes` and clears them.
@@ -178,7 +187,12 @@ impl Node {
             }
         }
         let info = self.info()?;
-        let wanted = number(&info, "raft_applied_index")?;
+        let halted_after = number(&info, "raft_halted_after").ok();
+        let wanted = match halted_after {
+            // The node may still be replaying its log.
+            Some(index) => index.min(number(&info, "raft_commit_index")?),
+            None => number(&info, "raft_applied_index")?,
+        };
         let mut since = Instant::now();
         let mut last = String::new();
         loop {
@@ -194,6 +208,7 @@ impl Node {
                     id,
                     bytes: number(&info, "raft_snapshot_bytes")?,
                     cluster_name,
+                    is_halted: halted_after.is_some(),
                 });
             }
             let state = value(&info, "raft_snapshot_state")?.to_owned();

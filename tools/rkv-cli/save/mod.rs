@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use raftkv::backup::location::Location;
-use raftkv::backup::snapshot::MIGRATION_WARNING;
+use raftkv::backup::snapshot::{INCOMPLETE_WARNING, MIGRATION_WARNING};
 use raftkv::client::Options;
 use raftkv::proto::snapshot::SnapshotEnd;
 
@@ -80,8 +80,10 @@ fn named(path: &Path, error: &io::Error) -> anyhow::Error {
 /// A one-line message.
 pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<String> {
     let exists = format!("{location} already exists; --force overwrites it");
+    let not_replaced =
+        format!("the node is halted, and its incomplete data must not replace {location}");
     let connect = || Node::connect(connector(), options);
-    let Downloaded { index, end: SnapshotEnd { records, bytes }, is_migrating } = match location {
+    let saved = match location {
         _ if wanted.is_stdout() && io::stdout().is_terminal() => {
             bail!("stdout is a terminal; redirect it or name a file");
         }
@@ -94,9 +96,12 @@ pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<Str
         Location::Local(path) if !wanted.force && path.symlink_metadata().is_ok() => {
             bail!(exists);
         }
-        Location::Local(_) => {
+        Location::Local(path) => {
             let (mut node, mut target) = (connect()?, Target::begin(wanted)?);
             let saved = node.download(wanted.stale, Some((&mut target.file, &target.temporary)))?;
+            if saved.is_incomplete && path.exists() {
+                bail!(not_replaced);
+            }
             target.finish().map(|()| saved)?
         }
         Location::Remote(bucket, key) if !wanted.force && bucket.exists(key)? => {
@@ -107,11 +112,18 @@ pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<Str
                 PathBuf::from(format!("a file in TMPDIR ({})", std::env::temp_dir().display()));
             let mut file = tempfile::tempfile().map_err(|error| named(&name, &error))?;
             let saved = connect()?.download(wanted.stale, Some((&mut file, &name)))?;
+            if saved.is_incomplete && bucket.exists(key)? {
+                bail!(not_replaced);
+            }
             eprintln!("uploading {} bytes", saved.end.bytes);
             bucket.upload(key, &file, wanted.force)?.then_some(saved).context(exists)?
         }
     };
-    if is_migrating {
+    let Downloaded { index, end: SnapshotEnd { records, bytes }, .. } = saved;
+    if saved.is_incomplete {
+        eprintln!("warning: {INCOMPLETE_WARNING}");
+    }
+    if saved.is_migrating {
         eprintln!("warning: {MIGRATION_WARNING}");
     }
     Ok(format!("saved {records} records, {bytes} bytes, up to entry {index}, to {location}"))

@@ -236,6 +236,17 @@ const RAFT_SUBCOMMANDS: &[Spec] = &[
         )
         .errors("`ERR a snapshot at index ... is already in progress`")
         .own(),
+    Spec::new("raft|retry", 2, Node)
+        .marked(Trait::AwaitsEarlier)
+        .group(Group::Raft)
+        .with(&[Flags::LOCAL, Flags::CATEGORY_ADMIN, Flags::CATEGORY_DANGEROUS])
+        .doc(
+            "",
+            "Let this node try again the entry and the commands that have made it panic",
+            "The number of entries and commands that the node was avoiding.",
+        )
+        .own()
+        .since("0.5.0"),
     export::EXPORT,
     export::LOG,
     export::BACKED_UP,

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use crate::kv::commands::data::scan;
+use crate::kv::dispatch::{Task, during};
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::node::clients::{Clients, Origin};
@@ -18,7 +19,8 @@ use crate::proto::reply::Reply;
 #[derive(Debug)]
 struct Listing {
     origin: Origin,
-    pattern: Box<[u8]>,
+    /// The command's name and its pattern.
+    encoded_args: Box<[u8]>,
     /// Where the next slice begins.
     from: Box<[u8]>,
     count: usize,
@@ -42,9 +44,15 @@ impl Listings {
             let text = "ERR too many large KEYS commands are in progress";
             return Some(Reply::Error(text.into()));
         }
-        let pattern: Box<[u8]> = args.get(1).unwrap_or_default().into();
-        let from = scan::first_listed(&pattern);
-        self.running.push_back(Listing { origin, pattern, from, count: 0, encoded: Vec::new() });
+        let from = scan::first_listed(args.get(1).unwrap_or_default());
+        let encoded_args = args.encoded().into();
+        self.running.push_back(Listing {
+            origin,
+            encoded_args,
+            from,
+            count: 0,
+            encoded: Vec::new(),
+        });
         None
     }
 
@@ -61,8 +69,10 @@ impl Listings {
         if !clients.awaits(listing.origin) {
             return;
         }
-        let Listing { origin, pattern, from, encoded, .. } = &mut listing;
-        let slice = store.within(origin.scope, || scan::list_slice(store, pattern, from, encoded));
+        let Listing { origin, encoded_args, from, encoded, .. } = &mut listing;
+        let args = Args::new(2, encoded_args);
+        let list = || scan::list_slice(store, args.get(1).unwrap_or_default(), from, encoded);
+        let slice = during(Task::Serve(args), || store.within(origin.scope, list));
         listing.count += slice.count;
         if listing.encoded.len() > limits::CLIENT_OUTPUT_BYTES {
             let text = format!(

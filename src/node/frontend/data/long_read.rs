@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::kv::acl::User;
 use crate::kv::dispatch::Spec;
-use crate::kv::dispatch::{Executor, Resume};
+use crate::kv::dispatch::{Executor, Resume, Task, during};
 use crate::kv::rng::Rng;
 use crate::kv::script::Halt;
 use crate::kv::table::TABLE;
@@ -65,7 +65,7 @@ impl LongRead {
         let until = context.store.work().until(backend.config.limits.turn_work);
         let args = Args::new(self.count, &self.encoded_args);
         let executor = Executor::for_read(&TABLE, &context, until).with_user(self.user.clone());
-        let run = || executor.run(self.spec, args, &mut self.resume);
+        let run = || during(Task::Serve(args), || executor.run(self.spec, args, &mut self.resume));
         let Some(reply) = context.store.within(self.origin.scope, run) else { return Some(self) };
         backend.clients.answer(self.origin, reply, effects);
         None

@@ -36,10 +36,11 @@ use writes::OwnBatch;
 
 use crate::config::Settings;
 use crate::kv::dispatch::logged::Logged;
-use crate::kv::dispatch::{CommandArgs, ReadMode, Trait};
+use crate::kv::dispatch::{CommandArgs, Executor, ReadMode, Trait};
 use crate::kv::engine::work::Until;
 use crate::kv::rng::Rng;
 use crate::kv::table::TABLE;
+use crate::kv::trial::has_script;
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::{Client, Clients, Origin};
@@ -144,6 +145,9 @@ impl DataPath {
                     self.push_scoped(backend, now, origin, (command, args), command);
                 }
                 Some(mark) => {
+                    if !command.is_write() {
+                        self.try_read(backend, now, origin, (command, args));
+                    }
                     let marked =
                         Logged::InSession { mark, inner: command.logged(args) }.encode(&TABLE);
                     self.push_scoped(backend, now, origin, (marked.spec, marked.args()), command);
@@ -158,6 +162,25 @@ impl DataPath {
         if command.has(Trait::ListsKeys) {
             backend.clients.note_listing(origin);
         }
+    }
+
+    /// Runs the start of a read that a proxy has numbered, and discards the result. Such a read is
+    /// about to be logged, where a panic would halt every node. A panic here only restarts this one.
+    fn try_read(
+        &self,
+        backend: &Backend,
+        now: Instant,
+        origin: Origin,
+        (spec, args): CommandArgs<'_>,
+    ) {
+        // The leader tries a script anyway.
+        if self.is_budget_spent(backend) || has_script(spec.logged(args)) {
+            return;
+        }
+        let rng = Rng::new(0);
+        let context = backend.replica.read_context(now, &rng);
+        let executor = Executor::for_read(&TABLE, &context, self.immediate_until);
+        context.store.within(origin.scope, || executor.run(spec, args, &mut None));
     }
 
     /// Routes a read that follows no unapplied write on its connection.

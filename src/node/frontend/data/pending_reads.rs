@@ -10,7 +10,7 @@ use super::long_read::LongRead;
 use crate::kv::acl;
 use crate::kv::commands::collections::blocking::with_wait;
 use crate::kv::dispatch::Trait;
-use crate::kv::dispatch::{Executor, prefetch_keys};
+use crate::kv::dispatch::{Executor, Task, during, prefetch_keys};
 use crate::kv::dispatch::{ReadContext, Spec};
 use crate::kv::engine::work::Until;
 use crate::kv::error::CommandError;
@@ -137,7 +137,9 @@ impl HeldReads {
                 let held = throttled.entry(read.origin.client).or_default();
                 held.push(read.origin, read.command, args, 0);
             } else if responder.clients.awaits(read.origin) {
-                responder.answer(read.origin, read.command, context, args);
+                during(Task::Serve(args), || {
+                    responder.answer(read.origin, read.command, context, args)
+                });
             }
             next += 1;
         }

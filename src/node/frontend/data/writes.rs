@@ -13,7 +13,7 @@ use super::pending_reads::Responder;
 use crate::kv::acl::ANONYMOUS;
 use crate::kv::commands::server::pubsub;
 use crate::kv::dispatch::logged::{self, Logged};
-use crate::kv::dispatch::{CommandArgs, Group, Spec, Trait};
+use crate::kv::dispatch::{CommandArgs, Group, Spec, Task, Trait, during};
 use crate::kv::engine::work::Until;
 use crate::kv::rng::Rng;
 use crate::kv::state::dedup::Verdict;
@@ -90,13 +90,15 @@ impl BatchObserver for Answering<'_> {
                 replica.store().work().add(steps);
                 count
             };
-            pubsub::count_receivers(&TABLE, sent, &mut reply, &receivers);
+            during(Task::Serve(sent.args), || {
+                pubsub::count_receivers(&TABLE, sent, &mut reply, &receivers)
+            });
         }
         let trackers = subscriptions.trackers_mut();
         if !trackers.is_empty() {
             trackers.note_author(before, replica.store().revision(), origin.client);
             if let Some(spec) = TABLE.by_code(sent.code) {
-                trackers.note_read(origin, spec, sent.args);
+                during(Task::Serve(sent.args), || trackers.note_read(origin, spec, sent.args));
             }
         }
         self.latencies.count(sent.code, self.took);

@@ -22,6 +22,7 @@ pub const HANDLERS: Handlers = &[
     ("raft|health", |call, _| Ok(health(call.data, call.backend, call.now))),
     ("raft|report", render_report),
     ("raft|snapshot", |call, _| Ok(call.backend.snapshots.raft_snapshot())),
+    ("raft|retry", |call, _| Ok(Reply::count(call.backend.replica.retry_after_panics()))),
     ("raft|export", export_snapshot),
     ("raft|log", export_log),
     ("raft|add", send_to_leader),

@@ -9,8 +9,8 @@
 //! this node has applied, and `kv/state/creations.rs` from there to the transaction's entry.
 
 use super::{Handlers, LATER, NodeCall};
-use crate::kv::dispatch::Outcome;
 use crate::kv::dispatch::logged::{Composite, Effect, Logged, Watched};
+use crate::kv::dispatch::{Outcome, Task, during};
 use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
 use crate::limits;
@@ -175,7 +175,8 @@ fn build_composite(call: &mut NodeCall<'_>, transaction: &Transaction, block: &B
             Ok(_) if call.backend.replica.store().work().is_over(until) => {
                 CommandError::TransactionTakesLong.reply()
             }
-            Ok(spec) => call.run(spec, args).expect("no reply can come later without a slot"),
+            Ok(spec) => during(Task::Serve(args), || call.run(spec, args))
+                .expect("no reply can come later without a slot"),
         };
         encoded.clear();
         reply.encode(call.client().protocol, &mut encoded);

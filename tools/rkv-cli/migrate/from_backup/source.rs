@@ -82,6 +82,10 @@ pub fn load(
         bail!("{rule}, and {location} is not one");
     } else {
         let (header, machine) = snapshot::load(location, Some("loading"))?;
+        if header.is_incomplete() {
+            let advice = "restore it with --allow-incomplete, and import from that cluster";
+            bail!("{location}: {}; {advice}", snapshot::INCOMPLETE_WARNING);
+        }
         name_warning(&header, None, name).into_iter().for_each(warn);
         machine
     };

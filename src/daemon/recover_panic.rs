@@ -1,0 +1,250 @@
+//! `raftkvd recover-panic`: brings a cluster back when a committed command halts every node.
+//!
+//! Like `recover-quorum`, it starts a new lineage from one node, so no two nodes of a lineage ever
+//! disagree on whether the command ran. Unlike that command, it must lose no acknowledged write. It
+//! therefore applies Raft's election rule (§3.6.1) to the stopped nodes: a log that is at least as
+//! up to date as those of a majority holds every committed entry.
+
+use std::net::{TcpStream, ToSocketAddrs as _};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use raftkv::config::{Config, NodeConfig};
+use raftkv::raft::membership::Membership;
+use raftkv::storage::inspection::{StoredState, stored_state};
+use raftkv::storage::restore::DirectoryBuilder;
+use raftkv::storage::{Storage, check_owner};
+use raftkv::types::ServerId;
+
+use super::arguments::NodeArguments;
+use super::dropping::{self, DropArguments, Plan};
+use super::inspect::json::hex;
+use super::replay::{LogSummary, membership, replay_stored};
+use super::snapshot::restore::{new_cluster, new_lineage};
+use super::snapshot::state;
+use super::{USAGE, fail, fail_with, storage_options};
+
+/// How long to wait for a connection to a node that should be stopped.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(clap::Args, Debug)]
+pub struct RecoverPanicArguments {
+    /// The output of `raftkvd verify --replay --json` on each of the other stopped nodes
+    #[arg(value_name = "REPORT")]
+    reports: Vec<PathBuf>,
+
+    /// Assume that this member is stopped, and do not require its report. If it could apply the
+    /// command, an acknowledged write may be dropped
+    #[arg(long, value_name = "ID", value_delimiter = ',')]
+    without_node: Vec<u64>,
+
+    /// Continue without the reports of a majority, because their disks are lost. Acknowledged
+    /// writes that this node lacks are lost too
+    #[arg(long)]
+    without_majority: bool,
+
+    #[command(flatten)]
+    dropping: DropArguments,
+
+    #[command(flatten)]
+    node: NodeArguments,
+}
+
+/// Runs the subcommand. Exits with 0, 1 or 2.
+pub fn run(arguments: &RecoverPanicArguments) -> ExitCode {
+    if !arguments.node.join.is_empty() {
+        return fail(USAGE, "recover-panic creates a new cluster and cannot be used with --join");
+    }
+    match arguments.node.parse() {
+        Ok(config) => dropping::finish(recover(arguments, &config)),
+        Err(problem) => fail_with(USAGE, &problem),
+    }
+}
+
+fn recover(arguments: &RecoverPanicArguments, config: &Config) -> Result<String> {
+    let options = storage_options(config);
+    let stored = stored_state(&options.dir)?;
+    check_owner(&stored.meta, &options)?;
+    if let Some(why) = &stored.rejection {
+        bail!("this node's data cannot be trusted, so recover from another node: {why}");
+    }
+    let members = membership(stored.snapshot.as_ref().map(|(_, header)| header), &stored.entries)
+        .context("there is no data in this directory: nothing to recover")?;
+    let own = LogSummary::of(&stored);
+    for member in members.members() {
+        let is_assumed = member.id == config.id || arguments.without_node.contains(&member.id.0);
+        ensure!(
+            is_assumed || !accepts_connections(&member.peer),
+            "node {} is still running at {}; stop all nodes, and then make the reports",
+            member.id,
+            member.peer
+        );
+    }
+    let mut logs = vec![own.clone()];
+    for path in &arguments.reports {
+        logs.push(read_report(path, &own, &members).with_context(|| path.display().to_string())?);
+    }
+    compare_logs(&own, &logs, &members, arguments)?;
+    let (mut machine, plan) = Plan::find(|salvage| replay_stored(&stored, salvage))?;
+    let first_panic = plan.sites.first().and_then(|site| site.applied_index());
+    let others: Vec<_> = logs.into_iter().filter(|log| log.node != own.node).collect();
+    if let Some(index) = first_panic {
+        refuse_if_applied(&stored, index, &others)?;
+    }
+    break_tie(&own, first_panic.map_or(own.last_index, |index| index - 1), &others)?;
+    for LogSummary { node, last_index, last_term, time, .. } in &others {
+        eprintln!(
+            "At {time}, the log of node {node} ended with entry {last_index} of term {last_term}."
+        );
+    }
+    eprintln!(
+        "WARNING: recover-panic starts a new cluster \"{}\" from the data of node {}.\n\
+         No node may have run since its report. The others can never rejoin with their data.",
+        config.cluster.name, config.id
+    );
+    plan.confirm(&mut machine, &arguments.dropping, &config.cluster.name)?;
+    let header = state::header_of(&mut machine, stored.meta.cluster)?;
+
+    let (storage, recovered) = Storage::open_to_rescue(&options)?;
+    if recovered.identity.boot != stored.meta.boot.next() {
+        storage.close()?;
+        bail!("this node was started in the meantime; stop all nodes and begin again");
+    }
+    let lineage = new_lineage()?;
+    let (mut directory, old_files) = DirectoryBuilder::begin_over(storage, &options, lineage)?;
+    let new = (new_cluster(config, &directory), &voters(&members)[..]);
+    state::write(&mut directory, new, &header, &mut machine)?;
+    directory.finish()?;
+    Ok(format!(
+        "node {} has the data of a new cluster \"{}\" (lineage {:016x}); commands dropped: {}\n\
+         the old files are in {}\n\
+         move the data directory of every other node away, and then start all nodes, the others \
+         with --join {}\n\
+         the voters rejoin by themselves; add any learner again with RAFT ADD\n",
+        config.id,
+        config.cluster.name,
+        lineage.0,
+        plan.sites.len(),
+        old_files.display(),
+        config.own().peer,
+    ))
+}
+
+fn accepts_connections(address: &str) -> bool {
+    let mut resolved = address.to_socket_addrs().into_iter().flatten();
+    resolved.any(|address| TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_ok())
+}
+
+/// Whether a log is on the data directory with which its node was admitted.
+fn is_admitted(log: &LogSummary, members: &Membership) -> bool {
+    members.member(ServerId(log.node)).is_some_and(|it| hex(it.incarnation.0) == log.incarnation)
+}
+
+fn read_report(path: &Path, own: &LogSummary, members: &Membership) -> Result<LogSummary> {
+    let mut report: serde_json::Map<_, _> =
+        serde_json::from_slice(&std::fs::read(path)?).unwrap_or_default();
+    let log: LogSummary =
+        serde_json::from_value(report.remove("replay").unwrap_or_default()).ok().context(
+            "expected the output of `raftkvd verify --replay --json` on a stopped, intact node",
+        )?;
+    ensure!(log.cluster == own.cluster, "this report is from another cluster or lineage");
+    if log.node == own.node && log.incarnation == own.incarnation {
+        ensure!(
+            (log.last_term, log.last_index) == (own.last_term, own.last_index),
+            "node {} has run since this report; stop all nodes, and make new reports",
+            own.node
+        );
+    }
+    ensure!(
+        is_admitted(&log, members),
+        "this node's log does not list that data directory of node {} as a member. If that node \
+         was added recently, recover from it; otherwise leave its report out",
+        log.node
+    );
+    Ok(log)
+}
+
+/// Fails unless this node's log must hold every committed entry.
+fn compare_logs(
+    own: &LogSummary,
+    logs: &[LogSummary],
+    members: &Membership,
+    arguments: &RecoverPanicArguments,
+) -> Result<()> {
+    let end = |log: &LogSummary| (log.last_term, log.last_index);
+    if let Some(best) = logs.iter().filter(|log| end(log) > end(own)).max_by_key(|log| end(log)) {
+        bail!(
+            "the log of node {0} is more up to date: it ends with entry {1} of term {2}, and this \
+             one with entry {3} of term {4}. Run this command on node {0}",
+            best.node,
+            best.last_index,
+            best.last_term,
+            own.last_index,
+            own.last_term
+        );
+    }
+    let is_compared =
+        |id: ServerId| logs.iter().any(|log| log.node == id.0 && is_admitted(log, members));
+    for id in members.members().iter().map(|member| member.id) {
+        ensure!(
+            is_compared(id) || id.0 == own.node || arguments.without_node.contains(&id.0),
+            "there is no report from node {id}. Run `raftkvd verify -c FILE --replay --json > \
+             REPORT` there, and pass that file to this command. If the node is lost, pass \
+             --without-node {id}"
+        );
+    }
+    if !members.is_quorum(is_compared) {
+        ensure!(
+            arguments.without_majority,
+            "this node may lack acknowledged writes, because its log was not compared with those \
+             of a majority; --without-majority accepts their loss"
+        );
+        eprintln!(
+            "CAUTION: writes that were acknowledged after entry {} will be LOST.",
+            own.last_index
+        );
+    }
+    Ok(())
+}
+
+/// Fails if a node with a lower ID would do as well. The same reports then allow the recovery on
+/// only one node, so running it everywhere cannot create several clusters.
+fn break_tie(own: &LogSummary, applied_index: u64, others: &[LogSummary]) -> Result<()> {
+    let rank = (own.last_term, own.last_index, applied_index);
+    let equal = others.iter().filter(|it| (it.last_term, it.last_index, it.applied_index) == rank);
+    match equal.map(|log| log.node).min().filter(|node| *node < own.node) {
+        Some(node) => bail!(
+            "node {node} has the same log and a lower ID. Run this command on node {node} only"
+        ),
+        None => Ok(()),
+    }
+}
+
+/// Fails if another node, or another binary, can apply the entry at `index`.
+fn refuse_if_applied(stored: &StoredState, index: u64, logs: &[LogSummary]) -> Result<()> {
+    let term = stored.entries.iter().find(|it| it.index.0 == index).map_or(0, |it| it.term.0);
+    // A log that ends in an earlier term has a different entry at that index.
+    match logs.iter().find(|log| log.applied_index >= index && log.last_term >= term) {
+        None => Ok(()),
+        Some(LogSummary { node, .. }) => bail!(
+            "node {node} can apply entry {index} and may have acknowledged it, so it must not be \
+             dropped. Start all nodes again: node {node} will lead if it is a voter. To bring the \
+             halted nodes back too, stop all nodes, node {node} last, and run this command there"
+        ),
+    }
+}
+
+/// The voters, which rejoin as learners and are promoted once they have caught up.
+fn voters(members: &Membership) -> Vec<NodeConfig> {
+    let voters = members.members().iter().filter(|member| member.voter || member.promote);
+    voters
+        .map(|member| NodeConfig {
+            id: member.id,
+            peer: member.peer.clone(),
+            client: member.client.clone(),
+            http: Some(member.http.clone()).filter(|http| !http.is_empty()),
+        })
+        .collect()
+}

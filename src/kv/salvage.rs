@@ -1,0 +1,256 @@
+//! Replays a log without the commands that make it panic, and reports what else that changes.
+//!
+//! Only an offline tool does this, and the result starts a new lineage. The later entries were
+//! written for a history that includes the dropped command, so three things need care:
+//!
+//! - **Scripts.** An outcome names the digest of the state in which it ran, and no later digest
+//!   matches any more. Its recorded writes are applied anyway.
+//! - **Sessions.** The dropped command uses up its number, so that the session's later commands run
+//!   and its own copies do not.
+//! - **Revisions.** The dropped command would have used an unknown number of them. Revisions
+//!   therefore jump ahead, so that a later `WATCH`, condition or lease ID cannot match by accident.
+//!   If it names a revision from after the dropped command, it fails and is reported. Only a node
+//!   that has applied that command can have issued one. A session's ID is a revision too, so such a
+//!   session is opened when it is first used.
+
+use std::collections::BTreeSet;
+
+use super::acl::{self, User};
+use super::dispatch::args::is;
+use super::dispatch::logged::{self, Logged};
+use super::dispatch::{Spec, Target, Trait};
+use super::machine::StateMachine;
+use super::panic_site::{Site, Stage, spelled};
+use super::state::scope::SESSION_OWNERS;
+use super::state::scripts::Unchecked;
+use super::state::sessions::Verdict;
+use super::state::store::Store;
+use super::table::TABLE;
+use crate::limits;
+use crate::proto::args::Args;
+use crate::proto::batch::BatchCommand;
+use crate::proto::frame::SessionMark;
+use crate::proto::proxy::EXECUTED;
+use crate::proto::reply::{Reply, escape_echo};
+use crate::types::{CommandSet, Revision, SessionId, WallClock};
+
+/// A line of the report names at most this many keys of one command.
+const SHOWN_KEYS: usize = 8;
+/// The same for the commands of one transaction or script.
+const SHOWN_COMMANDS: usize = 50;
+
+/// What dropping commands has changed. Each line describes one command, without its values.
+#[derive(Default, Debug)]
+pub struct Losses {
+    /// The dropped commands, each with its whole transaction or script.
+    pub dropped: Vec<String>,
+    /// The later commands that failed, wholly or in part. Some would have failed anyway.
+    pub failed: Vec<String>,
+    /// The later commands that ran on a key of an earlier command in the report.
+    pub affected: Vec<String>,
+    /// The number of later scripts whose recorded writes were applied.
+    pub scripts: usize,
+}
+
+/// The state of one replay.
+#[derive(Debug)]
+pub struct Salvage<'a> {
+    sites: &'a [Site],
+    now: WallClock,
+    /// The first and the last revision that were left out at the first dropped command.
+    skipped: Option<[Revision; 2]>,
+    opened: BTreeSet<SessionId>,
+    /// The keys of the commands that the report lists, in any database.
+    keys: BTreeSet<Vec<u8>>,
+    /// What has changed so far.
+    pub losses: Losses,
+}
+
+impl<'a> Salvage<'a> {
+    /// Prepares a replay without the commands at `sites`.
+    pub fn new(sites: &'a [Site], now: WallClock) -> Salvage<'a> {
+        let (opened, keys, losses) = Default::default();
+        Salvage { sites, now, skipped: None, opened, keys, losses }
+    }
+
+    /// Forgets an unfinished replay.
+    pub(crate) fn restart(&mut self) {
+        *self = Salvage::new(self.sites, self.now);
+    }
+
+    /// Executes or drops the command at `position` of the entry that `machine` has begun.
+    pub fn execute(
+        &mut self,
+        machine: &mut StateMachine,
+        position: usize,
+        command: BatchCommand<'_>,
+    ) {
+        let place = (machine.last_applied().0, position);
+        let is_dropped = self.sites.iter().any(|site| {
+            matches!(site.stage, Stage::Applying { index, position: Some(at), .. } if (index, at) == place)
+        });
+        if self.skipped.is_none() && !is_dropped {
+            machine.execute(command);
+            return;
+        }
+        let (names, keys) = describe(machine, command);
+        let (store, mark) = (&mut machine.store, logged::mark(command));
+        let skipped = *self.skipped.get_or_insert_with(|| jump(store, self.now));
+        if let Some(SessionMark { session, .. }) = mark
+            && let [first, last] = skipped
+                .map(|it| if session.is_pooled() { SessionId::pooled(it) } else { SessionId(it.0) })
+            && (first..=last).contains(&session)
+            && self.opened.insert(session)
+        {
+            open_session(store, session, command);
+        }
+        let line = || format!("entry {}, command {}: {names}", place.0, position + 1);
+        if is_dropped {
+            if let Some(mark) = mark
+                && store.sessions.admit(mark, store.clock()) == Verdict::Next
+            {
+                store.sessions.keep(mark.session, &Reply::Nil);
+            }
+            self.losses.dropped.push(line());
+            return self.keys.extend(keys);
+        }
+        let is_copy = mark.is_some_and(|mark| {
+            store.sessions.contains(mark.session) && !store.sessions.is_new(mark, store.clock())
+        });
+        store.scripts.unchecked = Some(Unchecked::default());
+        let mut reply = machine.execute(command);
+        let Unchecked { scripts, has_failed } =
+            machine.store.scripts.unchecked.take().unwrap_or_default();
+        self.losses.scripts += scripts;
+        let in_script = || has_failed.then(|| "a write of its script fails".to_owned());
+        match failure(logged::sent(command), &mut reply).or_else(in_script) {
+            _ if is_copy => {}
+            Some(cause) => {
+                self.losses.failed.push(format!("{}: {cause}", line()));
+                self.keys.extend(keys);
+            }
+            None if !self.keys.is_disjoint(&keys) => {
+                self.losses.affected.push(line());
+                self.keys.extend(keys);
+            }
+            None => {}
+        }
+    }
+}
+
+/// Moves the revision past any that the old lineage has issued, as a restore does. Returns the
+/// first and the last that it leaves out.
+fn jump(store: &mut Store, now: WallClock) -> [Revision; 2] {
+    let (old, by_clock) = (store.revision(), now.0 * limits::RESTORE_REVISIONS_A_MS);
+    let new = if by_clock > old.0 { by_clock } else { old.0 + limits::RESTORE_REVISIONS };
+    store.skip_to_revision(Revision(new));
+    [old.next(), Revision(new)]
+}
+
+/// Opens a session for the user of `command`.
+fn open_session(store: &mut Store, id: SessionId, mut command: BatchCommand<'_>) {
+    store.sessions.open(id, None, store.clock());
+    if let Logged::Resolved { inner, .. } = Logged::decode(command) {
+        command = inner;
+    }
+    if let Logged::Scoped { user, .. } = Logged::decode(command)
+        && let Ok(Some(user)) = acl::logged_user(store, user).map(Option::<&_>::cloned)
+    {
+        store.set_internal(SESSION_OWNERS, &id.0.to_le_bytes(), Some(user.name.as_bytes()));
+    }
+}
+
+/// The names and keys of a command, of those in its transaction and of its scripts' writes, as
+/// text, and all those keys together with the watched ones.
+fn describe(machine: &StateMachine, command: BatchCommand<'_>) -> (String, BTreeSet<Vec<u8>>) {
+    let (mut parts, mut keys) = (Vec::new(), BTreeSet::new());
+    let mut add = |spec: &'static Spec, args: Args<'_>| {
+        if logged::is_exec(spec.code) {
+            logged::visit_watched(args, |key, _| {
+                _ = keys.insert(machine.store.split(key).1.to_vec())
+            });
+        }
+        let mut part = spelled(if logged::is_exec(spec.code) { "multi" } else { spec.name });
+        let mut count = 0;
+        TABLE.visit_targets(spec, args, &mut |target, _| {
+            let Target::Key(key) = target else { return };
+            keys.insert(key.to_vec());
+            count += 1;
+            if count <= SHOWN_KEYS {
+                part += &format!(" \"{}\"", escape_echo(key, limits::ECHO_BYTES));
+            }
+        });
+        if count > SHOWN_KEYS {
+            part += &format!(" and {} more keys", count - SHOWN_KEYS);
+        }
+        parts.push(part);
+    };
+    TABLE.visit_sent(command, &mut add);
+    for effects in machine.logged_effects(command) {
+        effects.commands().for_each(|write| TABLE.visit_sent(write, &mut add));
+    }
+    if let more @ 1.. = parts.len().saturating_sub(SHOWN_COMMANDS) {
+        parts.truncate(SHOWN_COMMANDS);
+        parts.push(format!("and {more} more commands"));
+    }
+    (parts.join(", "), keys)
+}
+
+/// Why a command, or one in its transaction, has not done its work.
+fn failure(command: BatchCommand<'_>, reply: &mut Reply) -> Option<String> {
+    let of_one = |spec: &Spec, args: Args<'_>, reply: &Reply| match reply {
+        // The rest of an error may quote a value.
+        Reply::Error(text) => {
+            let code = text.trim_start_matches(EXECUTED).split(' ').next().unwrap_or_default();
+            Some(format!("it gets the error {code:.20}"))
+        }
+        Reply::NilArray if logged::is_exec(spec.code) => Some("WATCH aborts it".to_owned()),
+        // With the option GET, the reply does not show whether the condition holds.
+        Reply::Nil | Reply::Bulk(_) if args.iter().skip(3).any(|arg| is(arg, "ifrev")) => {
+            Some("its condition may not hold".to_owned())
+        }
+        Reply::Nil | Reply::Integer(..=0) if spec.name.starts_with("lease|") => {
+            Some("its lease is unknown or has no keys".to_owned())
+        }
+        _ => None,
+    };
+    match reply {
+        Reply::Array(replies) if logged::is_exec(command.code) => {
+            logged::statements(command.args).zip(replies).find_map(|(it, reply)| failure(it, reply))
+        }
+        Reply::Array(parts) if command.code == logged::TXN && parts[0] == Reply::Integer(0) => {
+            Some("its condition does not hold".to_owned())
+        }
+        _ => {
+            let mut found = None;
+            TABLE.visit_replies(command, reply, &mut |spec, args, reply| {
+                found = found.take().or_else(|| of_one(spec, args, reply));
+            });
+            found
+        }
+    }
+}
+
+/// Takes the permission for the command `name` away from every user, as `ACL SETUSER` would. Users
+/// are replicated, so this holds on every node of the new cluster, and inside transactions and
+/// scripts. Returns the users that had the permission.
+///
+/// # Errors
+/// No permission governs that command.
+pub fn deny(machine: &mut StateMachine, name: &str) -> Result<Vec<String>, String> {
+    let spec = TABLE.find(name.as_bytes()).filter(|spec| !spec.has(Trait::Unrestricted));
+    let spec = spec.ok_or_else(|| format!("no permission governs {}", spelled(name)))?;
+    if machine.command_set() < CommandSet::THIRD {
+        return Err("this cluster's command set has no users".to_owned());
+    }
+    let permitted = machine.store.users().all().filter(|user| user.may_run_somewhere(spec));
+    let users: Vec<User> = permitted.map(|user| User::clone(user)).collect();
+    let names = users.iter().map(|user| user.name.to_string()).collect();
+    let rule = format!("-{name}");
+    for mut user in users {
+        user.apply(&rule)?;
+        user.selectors.iter_mut().try_for_each(|selector| selector.apply(&rule))?;
+        machine.store.set_user(&user.name.clone(), Some(user));
+    }
+    Ok(names)
+}
