@@ -4,4 +4,6 @@
 #[path = "../checks/restore_payload.rs"]
 mod checks;
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| _ = checks::check(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| {
+    checks::check(data);
+});
