@@ -56,6 +56,10 @@ install_python_tools() {
   pip install -q -r tests/acceptance/requirements.txt -r .ci/requirements.txt
 }
 
+install_nightly() {
+  rustc +nightly --version >/dev/null 2>&1 || rustup toolchain install nightly --profile minimal
+}
+
 install_node_packages() {
   command -v npm >/dev/null || return 0
   mkdir -p target/ci-node

@@ -122,7 +122,7 @@ impl Plan {
         }
         eprintln!(
             "Later scripts that keep the writes which they made when they first ran: {scripts}\n\
-             Without a command that names no key, such as FLUSHDB, any later result may differ.\n\
+             If a dropped command names no key, as FLUSHDB does, any later result may differ.\n\
              Later changes get new revisions, later leases get new IDs, and all sessions end."
         );
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use raftkv::config::{Config, NodeConfig};
-use raftkv::raft::membership::Membership;
+use raftkv::raft::membership::{Member, Membership};
 use raftkv::storage::inspection::{StoredState, stored_state};
 use raftkv::storage::restore::DirectoryBuilder;
 use raftkv::storage::{Storage, check_owner};
@@ -72,7 +72,7 @@ fn recover(arguments: &RecoverPanicArguments, config: &Config) -> Result<String>
     }
     let members = membership(stored.snapshot.as_ref().map(|(_, header)| header), &stored.entries)
         .context("there is no data in this directory: nothing to recover")?;
-    let own = LogSummary::of(&stored);
+    let own = LogSummary::of(&options.dir, &stored);
     for member in members.members() {
         let is_assumed = member.id == config.id || arguments.without_node.contains(&member.id.0);
         ensure!(
@@ -93,12 +93,8 @@ fn recover(arguments: &RecoverPanicArguments, config: &Config) -> Result<String>
     if let Some(index) = first_panic {
         refuse_if_applied(&stored, index, &others)?;
     }
-    break_tie(&own, first_panic.map_or(own.last_index, |index| index - 1), &others)?;
-    for LogSummary { node, last_index, last_term, time, .. } in &others {
-        eprintln!(
-            "At {time}, the log of node {node} ended with entry {last_index} of term {last_term}."
-        );
-    }
+    break_tie(&own, first_panic.map_or(own.last_index, |index| index - 1), &others, &members)?;
+    warn_of_doubts(&own, &others, &members, first_panic.is_some());
     eprintln!(
         "WARNING: recover-panic starts a new cluster \"{}\" from the data of node {}.\n\
          No node may have run since its report. The others can never rejoin with their data.",
@@ -132,6 +128,30 @@ fn recover(arguments: &RecoverPanicArguments, config: &Config) -> Result<String>
     ))
 }
 
+/// Prints what the operator must confirm, because the stopped nodes' files cannot show it.
+fn warn_of_doubts(own: &LogSummary, others: &[LogSummary], members: &Membership, drops: bool) {
+    for LogSummary { node, last_index, last_term, time, .. } in others {
+        eprintln!(
+            "At {time}, the log of node {node} ended with entry {last_index} of term {last_term}."
+        );
+    }
+    for Member { id, peer, .. } in members.members() {
+        if id.0 != own.node && accepts_connections(peer) {
+            eprintln!("CAUTION: node {id} seems to be running at {peer}.");
+        }
+        let has_halted = others.iter().chain([own]).any(|log| log.node == id.0 && log.has_halted);
+        if drops && !has_halted {
+            eprintln!(
+                "CAUTION: node {id} is not known to have halted with this binary. It may have \
+                 applied and acknowledged the command; if it ran another binary, try that first."
+            );
+        }
+    }
+    if !members.is_voter(ServerId(own.node)) {
+        eprintln!("CAUTION: this node was not a voter, and becomes one.");
+    }
+}
+
 fn accepts_connections(address: &str) -> bool {
     let mut resolved = address.to_socket_addrs().into_iter().flatten();
     resolved.any(|address| TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_ok())
@@ -149,7 +169,11 @@ fn read_report(path: &Path, own: &LogSummary, members: &Membership) -> Result<Lo
         serde_json::from_value(report.remove("replay").unwrap_or_default()).ok().context(
             "expected the output of `raftkvd verify --replay --json` on a stopped, intact node",
         )?;
-    ensure!(log.cluster == own.cluster, "this report is from another cluster or lineage");
+    ensure!(
+        log.cluster == own.cluster,
+        "this report is from another cluster. If this node is already recovered, move the other \
+         nodes' data directories away, and start all nodes"
+    );
     if log.node == own.node && log.incarnation == own.incarnation {
         ensure!(
             (log.last_term, log.last_index) == (own.last_term, own.last_index),
@@ -159,8 +183,8 @@ fn read_report(path: &Path, own: &LogSummary, members: &Membership) -> Result<Lo
     }
     ensure!(
         is_admitted(&log, members),
-        "this node's log does not list that data directory of node {} as a member. If that node \
-         was added recently, recover from it; otherwise leave its report out",
+        "this node's log does not list that data directory of node {} as a member. Leave its \
+         report out, unless it is a new member whose log is more up to date; then recover from it",
         log.node
     );
     Ok(log)
@@ -209,15 +233,21 @@ fn compare_logs(
     Ok(())
 }
 
-/// Fails if a node with a lower ID would do as well. The same reports then allow the recovery on
-/// only one node, so running it everywhere cannot create several clusters.
-fn break_tie(own: &LogSummary, applied_index: u64, others: &[LogSummary]) -> Result<()> {
+/// Among nodes that would do equally well, prefers a voter and then the lowest ID. The same reports
+/// thus allow the recovery on only one node, so running it everywhere cannot create several clusters.
+fn break_tie(
+    own: &LogSummary,
+    applied_index: u64,
+    others: &[LogSummary],
+    members: &Membership,
+) -> Result<()> {
     let rank = (own.last_term, own.last_index, applied_index);
     let equal = others.iter().filter(|it| (it.last_term, it.last_index, it.applied_index) == rank);
-    match equal.map(|log| log.node).min().filter(|node| *node < own.node) {
-        Some(node) => bail!(
-            "node {node} has the same log and a lower ID. Run this command on node {node} only"
-        ),
+    let nodes = equal.chain([own]).map(|log| ServerId(log.node));
+    match nodes.min_by_key(|id| (!members.is_voter(*id), *id)).filter(|id| id.0 != own.node) {
+        Some(id) => {
+            bail!("node {id} has the same log and comes first. Run this command on node {id} only")
+        }
         None => Ok(()),
     }
 }

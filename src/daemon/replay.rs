@@ -8,6 +8,7 @@ use anyhow::Result;
 use raftkv::backup::location::Location;
 use raftkv::backup::panics::{Caught, catch};
 use raftkv::backup::snapshot;
+use raftkv::event_loop::PanicFile;
 use raftkv::kv::command_set::THIS;
 use raftkv::kv::machine::StateMachine;
 use raftkv::kv::salvage::Salvage;
@@ -70,11 +71,13 @@ pub struct LogSummary {
     /// The last entry before a panic, or else the last of all.
     pub applied_index: u64,
     pub panic: Option<String>,
+    /// Whether the node has halted while it ran this binary.
+    pub has_halted: bool,
 }
 
 impl LogSummary {
     /// The summary of a log that has not been replayed.
-    pub fn of(stored: &StoredState) -> LogSummary {
+    pub fn of(dir: &Path, stored: &StoredState) -> LogSummary {
         let saved = stored.snapshot.as_ref().map(|(_, header)| (header.id.term, header.id.index));
         let last = stored.entries.last().map(|entry| (entry.term, entry.index));
         let (term, index) = last.or(saved).unwrap_or_default();
@@ -87,12 +90,13 @@ impl LogSummary {
             last_index: index.0,
             applied_index: index.0,
             panic: None,
+            has_halted: PanicFile::new(dir, stored.meta.incarnation).load().halt().is_some(),
         }
     }
 
     /// Replays the log up to its end or its first panic.
-    pub fn by_replay(stored: &StoredState) -> Result<LogSummary> {
-        let mut summary = LogSummary::of(stored);
+    pub fn by_replay(dir: &Path, stored: &StoredState) -> Result<LogSummary> {
+        let mut summary = LogSummary::of(dir, stored);
         if let Err(error) = replay_stored(stored, &mut Salvage::new(&[], WallClock(0))) {
             let caught = error.downcast::<Caught>()?;
             summary.applied_index = caught.site.applied_index().map_or(0, |index| index - 1);

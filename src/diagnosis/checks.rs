@@ -188,7 +188,10 @@ fn settings(cluster: &Cluster<'_>, found: &mut Findings) {
 
 fn upgrade(cluster: &Cluster<'_>, found: &mut Findings) {
     if let Some(versions) = difference(cluster.reports().map(|it| (it.id, &it.version))) {
-        let action = "upgrade the remaining nodes one at a time".to_owned();
+        let action = match cluster.has_halted_member() {
+            true => "give the halted nodes the version of a node that serves".to_owned(),
+            false => "upgrade the remaining nodes one at a time".to_owned(),
+        };
         found.note("versions_differ", format!("the version is {versions}"), Some(action));
     }
     // An old leader does not know of a hold.

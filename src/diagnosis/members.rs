@@ -113,6 +113,10 @@ impl<'a> Cluster<'a> {
         self.reports().any(|it| it.is_available) && self.spare_voters(State::may_vote).is_some()
     }
 
+    pub fn has_halted_member(&self) -> bool {
+        self.evidence.iter().any(|member| member.state == State::Halted)
+    }
+
     /// By how many the voters that `counts` accepts exceed a majority, or `None` if they are no
     /// majority. During a membership change, both the old and the new voters need one (§4.3).
     pub fn spare_voters(&self, counts: impl Fn(State) -> bool) -> Option<usize> {
@@ -239,17 +243,14 @@ impl<'a> Cluster<'a> {
                 ),
             ),
             State::Halted => {
-                let site = member.report.as_ref().ok().and_then(|it| it.halted_by.as_deref());
+                let cause = cause.split_once("halted: ").map_or(cause, |(_, cause)| cause);
                 let other_way = match self.is_available() {
                     true => format!("try again with `rkv-cli -c {client} RAFT RETRY`"),
                     false => "drop the command with `raftkvd recover-panic`".to_owned(),
                 };
                 (
                     "member_halted",
-                    format!(
-                        "node {id} is halted: it has panicked twice while {}",
-                        site.unwrap_or_default()
-                    ),
+                    format!("node {id} is halted: {cause}"),
                     format!(
                         "install a binary without the bug, or {other_way}; see docs/RECOVERY.md"
                     ),
@@ -382,6 +383,8 @@ fn state(
     let report = match report {
         Ok(report) if report.role == "recovering" => return State::Recovering,
         _ if listed.role == "recovering" => return State::Recovering,
+        // A halted node gives no report if it cannot check the login.
+        Err(Missing::Silent(why)) if why.contains("this node is halted") => return State::Halted,
         Err(_) if !listed.is_reachable => return State::Down,
         Err(Missing::Silent(_)) => return State::NoAnswer,
         Err(Missing::Refused(_)) => return State::NotChecked,

@@ -126,14 +126,15 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
     let spare = cluster.spare_voters(|state| state == State::Ok);
     let is_available = cluster.is_available();
     if !is_available {
-        found.problem(
-            "no_quorum",
-            None,
-            "no node that answered is part of a working majority".to_owned(),
-            "start or reconnect the missing nodes; only if a majority is lost for good, run \
-             `raftkvd recover-quorum -c FILE` on one survivor"
-                .to_owned(),
-        );
+        let action = match cluster.has_halted_member() {
+            true => "start any missing node, and follow the advice for the halted ones",
+            false => {
+                "start or reconnect the missing nodes; only if a majority is lost for good, run \
+                 `raftkvd recover-quorum -c FILE` on one survivor"
+            }
+        };
+        let message = "no node that answered is part of a working majority".to_owned();
+        found.problem("no_quorum", None, message, action.to_owned());
     }
     cluster.check(&mut found);
     checks::run(&cluster, now_seconds, &mut found);

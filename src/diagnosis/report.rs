@@ -79,7 +79,8 @@ pub fn explain_found(found: &str) -> [&'static str; 2] {
         "other_cluster" => [
             "the node at its peer address belongs to another cluster",
             "check the address; if that node was started without `join`, stop it, move its data \
-             directory away, and start it with --join",
+             directory away, and start it with --join; if it was just recovered or restored, do \
+             that to the other nodes instead",
         ],
         "other_cluster_name" => [
             "the node at its peer address has another cluster.name",

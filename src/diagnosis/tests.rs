@@ -282,7 +282,7 @@ fn node_that_waits_to_join_is_unavailable() {
 #[test]
 fn each_problem_of_a_node_degrades_the_cluster() {
     type Change = fn(&mut Report);
-    let cases: [(&str, Change); 15] = [
+    let cases: [(&str, Change); 16] = [
         ("member_failing", |it| it.health_error = Some("CLUSTERDOWN draining".to_owned())),
         ("link_down", |it| it.members[2].is_reachable = false),
         ("writes_refused", |it| it.health_error = Some("OOM".to_owned())),

@@ -82,7 +82,7 @@ pub enum Effect {
         id: SnapshotId,
         /// The offset in the file.
         offset: u64,
-        /// The number of bytes, which may be 0. The range never extends past the end of the file.
+        /// The number of bytes, which may be 0. A range past the end of the file gives no chunk.
         length: usize,
         /// The consumer of the chunk.
         reader: SnapshotReader,

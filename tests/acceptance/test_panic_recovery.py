@@ -72,6 +72,7 @@ def test_halted_cluster_returns_without_a_fixed_binary(new_cluster, tool):
     before = files(best)
     plan = text_of(tool(best, "recover-panic", *reports.values(), code=2))
     assert plan.count('APPEND "panic:apply:audit-trail"') == 2
+    assert "not known to have halted" not in plan
     assert SECRET not in plan
     assert files(best) == before
     tool(best, "recover-panic", *reports.values(), "--deny-command", "--yes")
@@ -125,7 +126,9 @@ def test_recovery_needs_the_best_log_of_a_majority(new_cluster, tool, node):
     follower.start()
     follower.wait_healthy()
     assert follower.call("GET", POISON[1]) == SECRET.encode()
-    assert "LOST" in text_of(tool(leader, "recover-panic", "--yes", *lost, "--without-majority"))
+    plan = text_of(tool(leader, "recover-panic", "--yes", *lost, "--without-majority"))
+    for caution in ("will be LOST", "seems to be running", "not known to have halted"):
+        assert caution in plan
 
 
 def write_history(node):

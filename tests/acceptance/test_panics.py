@@ -182,6 +182,7 @@ def test_halted_node_does_not_accept_users_that_its_log_has_changed(one_faulty):
     leader.credentials = (SECRET,)
     wait_for("a refusal", lambda: isinstance(node.pipeline(("INFO",))[0], ReplyError))
     assert b"raftkv_halted_members 1" in leader.call("RAFT", "REPORT", "METRICS")
+    assert "member_halted" in cli(leader, "-a", SECRET, "status", "--json", code=3)
     node.stop()
     node.start()
     wait_halted([node])

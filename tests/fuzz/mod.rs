@@ -1,6 +1,7 @@
 //! Replays the fuzz targets' committed corpora and tests their checks.
 
 mod backup_archive;
+mod commands;
 mod corpus;
 mod frame_decoder;
 mod http_request;

@@ -50,7 +50,7 @@ pub fn verify(arguments: &VerifyArguments) -> ExitCode {
         Err(problem) => return fail_with(FAULT, &problem),
     };
     let replays = arguments.replay && matches!(report.start, Start::Recovers { .. });
-    let log = replays.then(|| LogSummary::by_replay(&inspection::stored_state(dir)?));
+    let log = replays.then(|| LogSummary::by_replay(dir, &inspection::stored_state(dir)?));
     let log = match log.transpose() {
         Ok(log) => log,
         Err(problem) => return fail_with(FAULT, &problem),
