@@ -105,7 +105,7 @@ impl Node {
     }
 
     /// Measures the time of scripts with this monotonic clock.
-    #[cfg(feature = "testing")]
+    #[doc(hidden)]
     pub fn set_script_clock(&mut self, clock: fn() -> std::time::Duration) {
         self.set_script_timer(Timer::Clock(clock));
     }
