@@ -94,7 +94,8 @@ impl Archive {
         let mut archive = Archive { location, snapshots: Vec::new(), logs: Vec::new() };
         for file in files {
             let index = |digits: &str| {
-                digits.parse().ok().filter(|it| *it > 0 && digits.len() == 20).map(LogIndex)
+                let is_index = |it: &u64| (1..1 << 63).contains(it) && digits.len() == 20;
+                digits.parse().ok().filter(is_index).map(LogIndex)
             };
             let parts: Vec<_> = file.name.split(['-', '.']).collect();
             match (&parts[..], parts.get(1).and_then(|digits| index(digits))) {

@@ -93,7 +93,9 @@ impl Connection {
             Some(_) => {}
             None => self.setup.listening.pushed(push),
         }
-        self.output.extend_from_slice(push);
+        if self.phase == Phase::Open {
+            self.output.extend_from_slice(push);
+        }
     }
 
     fn handle_reply(
