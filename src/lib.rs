@@ -6,6 +6,7 @@
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
 
+mod command_sets;
 mod cpu;
 #[cfg(feature = "lua")]
 mod fiber;

@@ -306,7 +306,8 @@ pub enum SnapshotReader {
 }
 
 /// A version of the command set, which defines the commands that the log may hold and their
-/// semantics. It is recorded in the log and only increases.
+/// semantics. It is recorded in the log and only increases. `command_sets.rs` lists what each
+/// version changes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct CommandSet(pub u32);
 
@@ -314,16 +315,13 @@ impl CommandSet {
     /// The version that every build supports and every log starts with.
     pub const FIRST: CommandSet = CommandSet(1);
 
-    /// Transactions are never split, commands take up to a million arguments, leases are credited
-    /// exact outages, and the cluster has an identity and a wall clock offset.
+    /// The first of the two versions that release 0.2.0 added.
     pub(crate) const SECOND: CommandSet = CommandSet(2);
-    /// Users, numbered databases, scripts and collection types.
+    /// The version of release 0.2.0.
     pub(crate) const THIRD: CommandSet = CommandSet(3);
-    /// Script outcomes in parts, and a cache in which `EVAL` never evicts a loaded script.
+    /// The version of release 0.3.0.
     pub(crate) const FOURTH: CommandSet = CommandSet(4);
-    /// `WATCH` of missing keys and the rights of anonymous writes are decided in the log, script
-    /// outcomes are tied to the digest, and leaders log the lag of the cluster clock. `RESTORE`
-    /// accepts more encodings, and the results of imports and the gaps in backups are recorded.
+    /// The version of release 0.4.0.
     pub(crate) const FIFTH: CommandSet = CommandSet(5);
 }
 

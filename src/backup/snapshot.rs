@@ -43,7 +43,7 @@ pub struct Contents {
 }
 
 fn is_migration_record(header: &SnapshotHeader, record: &SnapshotRecord<'_>) -> bool {
-    header.command_set >= CommandSet::FOURTH && record.key == scope::prefix(MIRROR)
+    header.command_set.has_live_migration() && record.key == scope::prefix(MIRROR)
 }
 
 /// Whether a live migration is in progress in this state.
@@ -187,7 +187,7 @@ impl Copier {
                     ));
                 }
                 (SnapshotItem::Header(mut header), copying) => {
-                    if header.command_set >= CommandSet::FIFTH {
+                    if header.command_set.names_cluster_in_backups() {
                         header.set_cluster_name(&self.name);
                     }
                     if self.is_incomplete {

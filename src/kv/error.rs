@@ -583,11 +583,9 @@ impl CommandError {
     /// error towards the session limits, so a reworded apply-time error keeps its original text
     /// here.
     pub(super) fn reply_under(&self, set: CommandSet) -> Reply {
-        match (set, self) {
-            (CommandSet::FIRST, CommandError::TooManyLeases) => {
-                Reply::Error("ERR too many leases".into())
-            }
-            (CommandSet::FIRST, CommandError::TooManyLeasedKeys) => {
+        match (set.has_stable_reply_sizes(), self) {
+            (false, CommandError::TooManyLeases) => Reply::Error("ERR too many leases".into()),
+            (false, CommandError::TooManyLeasedKeys) => {
                 Reply::Error("ERR too many keys are attached to leases".into())
             }
             _ => self.reply(),

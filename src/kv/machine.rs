@@ -102,7 +102,7 @@ impl StateMachine {
 
     /// Activates a command set, as a log entry directs. The version never decreases.
     pub fn raise(&mut self, set: CommandSet) {
-        if self.command_set() == CommandSet::FIRST && set > CommandSet::FIRST {
+        if !self.command_set().has_cluster_identity() && set.has_cluster_identity() {
             // The digest covers the random incarnations of the first membership.
             self.identity = Lineage::bootstrapped(self.digest());
         }
@@ -114,7 +114,7 @@ impl StateMachine {
         assert_eq!(entry.index, self.last.index.next(), "monotone: entries are applied in order");
         let (staged, before) = (self.staged.take(), self.digest());
         self.digest = Digest::begin(before, entry);
-        match Part::of(entry).filter(|_| self.command_set() >= CommandSet::FOURTH) {
+        match Part::of(entry).filter(|_| self.command_set().has_script_parts()) {
             Some(part) => {
                 self.store.work().add(part.bytes.len());
                 self.staged = Staged::add(staged, part, (self.last, before));

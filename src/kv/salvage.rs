@@ -240,7 +240,7 @@ fn failure(command: BatchCommand<'_>, reply: &mut Reply) -> Option<String> {
 pub fn deny(machine: &mut StateMachine, name: &str) -> Result<Vec<String>, String> {
     let spec = TABLE.find(name.as_bytes()).filter(|spec| !spec.has(Trait::Unrestricted));
     let spec = spec.ok_or_else(|| format!("no permission governs {}", spelled(name)))?;
-    if machine.command_set() < CommandSet::THIRD {
+    if !machine.command_set().has_users() {
         return Err("this cluster's command set has no users".to_owned());
     }
     let permitted = machine.store.users().all().filter(|user| user.may_run_somewhere(spec));

@@ -385,7 +385,7 @@ fn check_cluster_view(world: &mut World, timeout: Duration) {
     let asked = healthy[world.script.seed as usize % healthy.len()];
     let Some(node) = world.node_mut(asked) else { return };
     // In a run with users, the client would have to log in.
-    if node.machine().command_set() < CommandSet::FIFTH || node.requires_auth() {
+    if !node.machine().command_set().answers_client_questions() || node.requires_auth() {
         return;
     }
     node.enable_cluster_view();

@@ -11,7 +11,7 @@ use scan::{Found, paths, words};
 /// The layers, lowest first. A module may import from itself and from lower layers, and within its
 /// own layer if that is marked `true`.
 const LAYERS: [(&[&str], bool); 8] = [
-    (&["types", "limits", "testing", "fiber", "cpu"], true),
+    (&["types", "command_sets", "limits", "testing", "fiber", "cpu"], true),
     (&["proto", "config"], true),
     (&["raft", "kv", "diagnosis", "sys", "tls"], false),
     (&["node", "storage"], false),
@@ -204,6 +204,28 @@ fn check_unsafe(source: &Source) -> Vec<String> {
     found.map(|(line, _)| source.violation(line, "unsafe outside the system interfaces")).collect()
 }
 
+/// Comparisons with a fixed command set, which belong in `src/command_sets.rs`. The table of
+/// commands in `kv/versions.rs` compares the sets that commands declare.
+fn check_command_sets(source: &Source) -> Vec<String> {
+    if ["src/command_sets.rs", "src/kv/versions.rs"].contains(&&*source.path) {
+        return Vec::new();
+    }
+    let is_operator = |word: &str| ["<", "<=", "==", "!=", ">=", ">"].contains(&word);
+    let is_fixed = |word: &str| {
+        let name = word.trim_start_matches('(');
+        name.starts_with("CommandSet::")
+            || name.strip_prefix("SET_").is_some_and(|it| it.starts_with(char::is_numeric))
+    };
+    let lines = source.text.lines().zip(1..);
+    let words: Vec<_> =
+        lines.flat_map(|(text, line)| text.split_whitespace().map(move |it| (it, line))).collect();
+    let found = words.windows(2).filter(|pair| {
+        let (left, right) = (pair[0].0, pair[1].0);
+        is_operator(left) && is_fixed(right) || is_fixed(left) && is_operator(right)
+    });
+    found.map(|pair| source.violation(pair[0].1, "name this in src/command_sets.rs")).collect()
+}
+
 /// Every Rust file of `src/` and `tools/`.
 fn sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -264,6 +286,19 @@ fn pure_modules_touch_nothing_outside() {
 #[test]
 fn unsafe_stays_in_system_interfaces() {
     assert_none(&violations(check_unsafe));
+}
+
+#[test]
+fn behaviours_of_command_sets_are_named_in_one_file() {
+    assert_none(&violations(check_command_sets));
+    for (text, count) in [
+        ("if store.command_set() >= SET_5 { 64 } else { 1 }", 1),
+        ("let is_old = set\n    < CommandSet::FOURTH;", 1),
+        ("if (CommandSet::FIRST == set) {}", 1),
+        ("Write(122, SET_3, set_new); if set.has_spaces() && known >= set {}", 0),
+    ] {
+        assert_eq!(check_command_sets(&Source::new("src/kv/a.rs", text)).len(), count, "{text}");
+    }
 }
 
 #[test]

@@ -103,7 +103,7 @@ pub(in crate::kv) fn check_unnamed(
     }
     let is_named = matches!(Logged::decode(command), Logged::Scoped { .. })
         || is_on(Mutation::AnonymousWriteUnchecked);
-    if is_named || command.code == ACL_CODE || store.command_set() < CommandSet::FIFTH {
+    if is_named || command.code == ACL_CODE || !store.command_set().checks_logins_in_log() {
         return Ok(None);
     }
     let user = logged_user(store, ANONYMOUS.as_bytes())?;

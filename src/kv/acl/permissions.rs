@@ -176,7 +176,7 @@ impl Context<'_> {
     }
 
     fn is_legacy(self) -> bool {
-        self.store.command_set() < CommandSet::FOURTH
+        !self.store.command_set().has_redis_permissions()
     }
 
     /// The user whose open session this command uses or closes.

@@ -157,7 +157,7 @@ fn run(executor: Executor<'_>, code: u16, args: Args<'_>) -> Result<Reply, Comma
     match Call::new(executor, spec).run_handler(args) {
         Ok(reply) => Ok(reply),
         // The commands that 0.2.0 added return their errors as replies.
-        Err(Stop::Invalid(error)) if spec.version > CommandSet::FIRST => Ok(error.reply()),
+        Err(Stop::Invalid(error)) if spec.version.returns_errors_as_replies() => Ok(error.reply()),
         Err(Stop::Invalid(error)) => Err(error),
         Err(Stop::Error(text)) => Ok(Reply::Error(text)),
         Err(Stop::Pause) => unreachable!("the budget is unlimited"),

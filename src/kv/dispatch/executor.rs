@@ -64,7 +64,8 @@ impl<'a> Executor<'a> {
     pub fn for_log(table: &'static Table, store: &'a mut Store, until: Until) -> Executor<'a> {
         // Under command set 1, a transaction's result depends on the work counter. Reads on this
         // node would advance that counter between slices, so commands do not pause there.
-        let until = if store.command_set() == CommandSet::FIRST { Until::UNLIMITED } else { until };
+        let may_pause = store.command_set().has_unbounded_transactions();
+        let until = if may_pause { until } else { Until::UNLIMITED };
         Executor {
             table,
             mode: Mode::Log(store),
@@ -138,7 +139,7 @@ impl<'a> Executor<'a> {
 
     /// Whether it applies the log under command set 1.
     pub fn is_legacy(&self) -> bool {
-        matches!(&self.mode, Mode::Log(store) if store.command_set() == CommandSet::FIRST)
+        matches!(&self.mode, Mode::Log(store) if !store.command_set().has_unbounded_transactions())
     }
 
     /// Whether the slice's budget is used up.

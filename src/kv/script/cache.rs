@@ -46,12 +46,12 @@ pub fn change_for(store: &Store, digest: &[u8], is_load: bool) -> Change {
 
 /// Whether loaded scripts take so much that another one counts as growth.
 pub fn is_full(store: &Store) -> bool {
-    store.command_set() >= CommandSet::FOURTH && exceeds_bounds(store, SCRIPTS)
+    store.command_set().keeps_loaded_scripts() && exceeds_bounds(store, SCRIPTS)
 }
 
 pub fn add(store: &mut Store, source: &[u8], is_load: bool) {
     let digest = digest(source);
-    let is_split = store.command_set() >= CommandSet::FOURTH;
+    let is_split = store.command_set().keeps_loaded_scripts();
     let space = if is_split && !is_load { EVALUATED_SCRIPTS } else { SCRIPTS };
     store.set_internal(space, digest.as_bytes(), Some(source));
     if is_split && is_load {
@@ -74,7 +74,7 @@ pub fn refresh(store: &mut Store, digest: &[u8]) {
 /// Rebuilds the hint that decides which scripts are marked as used, after a snapshot was loaded.
 /// The newest revision may be that of a script that was only used, which costs one more mark each.
 pub fn finish_restore(store: &mut Store) {
-    if store.command_set() >= CommandSet::FOURTH {
+    if store.command_set().keeps_loaded_scripts() {
         let revisions = store.internals(EVALUATED_SCRIPTS, b"").map(|script| script.revision);
         store.scripts.last_cached = revisions.max().unwrap_or_default();
     }

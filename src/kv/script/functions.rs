@@ -123,7 +123,7 @@ fn call_function(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let keys = integer(keys).or(Err("ERR Bad number of keys provided".into()));
     let arguments = keys.and_then(|keys| commands::arguments(args, keys));
     // As in Redis, a missing function is reported first.
-    if arguments.is_err() && call.store().command_set() >= SET_5 {
+    if arguments.is_err() && call.store().command_set().checks_arguments_like_redis() {
         call.require_store()?;
         call.store().function(name).ok_or(NO_FUNCTION)?;
     }

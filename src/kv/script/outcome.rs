@@ -33,7 +33,7 @@ pub(super) struct StateId(u64);
 
 impl StateId {
     pub fn of(store: &Store) -> StateId {
-        StateId(match store.command_set() >= CommandSet::FIFTH {
+        StateId(match store.command_set().ties_outcomes_to_digest() {
             true => fold(store.scripts.base, store.revision().0),
             false => store.revision().0,
         })

@@ -244,7 +244,7 @@ impl Run {
 
     /// Before command set 5 a run has one entry, because the layout of pages is replicated state.
     fn limit(store: &Store) -> usize {
-        if store.command_set() >= CommandSet::FIFTH { RUN_BYTES } else { 1 }
+        if store.command_set().edits_in_bulk() { RUN_BYTES } else { 1 }
     }
 
     /// The number of entries.
@@ -555,7 +555,7 @@ impl Collection {
 
     /// Inserts or replaces an entry. Returns whether the key is new.
     pub fn put(&mut self, store: &mut Store, key: &[u8], value: &[u8]) -> bool {
-        if self.count == 0 && self.order == Order::None && store.command_set() >= CommandSet::FIFTH
+        if self.count == 0 && self.order == Order::None && store.command_set().keeps_compact_order()
         {
             self.order = Order::new(self.kind);
         }
@@ -625,7 +625,7 @@ impl Collection {
         self.is_changed |= edit.removed > 0 || edit.insert.count > 0;
         self.count = edit.adjust(self.count);
         let root_limit =
-            if store.command_set() >= CommandSet::FIFTH { ROOT_ENTRY_BYTES } else { usize::MAX };
+            if store.command_set().has_small_roots() { ROOT_ENTRY_BYTES } else { usize::MAX };
         while is_oversized(&root, self.height) || self.height == 0 && root.len() > root_limit {
             if self.id == 0 {
                 self.id = store.take_revision().0;
@@ -726,7 +726,7 @@ impl Collection {
     fn is_at_an_end(&self, store: &Store, edit: &Edit<'_>) -> bool {
         self.height > 1
             && (edit.rank <= 1 || edit.rank + edit.removed == self.count)
-            && store.command_set() >= CommandSet::FIFTH
+            && store.command_set().pads_end_pages()
     }
 
     /// Writes a node as pages that fit, and appends their entries to `parent`.

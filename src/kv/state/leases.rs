@@ -379,9 +379,10 @@ impl Store {
     pub(in crate::kv) fn credit_leases(&mut self, entry: &Entry, is_new_term: bool) {
         let Some(tick_ms) = self.lease_tick_ms() else { return };
         let last_entry = self.clock();
-        let (since, min_outage_ms) = match (self.command_set(), is_new_term, ClockNote::of(entry)) {
-            (CommandSet::FIRST, false, _) => return,
-            (CommandSet::FIRST, true, _) => (last_entry, limits::LEASE_OUTAGE_MS),
+        let is_exact = self.command_set().credits_exact_outages();
+        let (since, min_outage_ms) = match (is_exact, is_new_term, ClockNote::of(entry)) {
+            (false, false, _) => return,
+            (false, true, _) => (last_entry, limits::LEASE_OUTAGE_MS),
             // A leader that was reachable but logged no tick was not committing either.
             (_, true, Some(ClockNote::LeaderLastSeen(seen))) => {
                 (seen.clamp(last_entry, last_entry.plus_ms(tick_ms)), 1)

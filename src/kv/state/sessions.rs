@@ -410,7 +410,7 @@ impl Session {
             false => limits::SESSION_REPLY_BYTES,
         };
         // A session must fit into one section of a snapshot. Command set 1 counts every byte.
-        let reply = if set == CommandSet::FIRST { reply } else { bound_errors(reply) };
+        let reply = if set.has_stable_reply_sizes() { bound_errors(reply) } else { reply };
         self.bytes += cost(&reply, set);
         self.replies.push_back(reply);
         // Evict from the front, so that the cache always covers the most recent commands.
@@ -463,7 +463,8 @@ fn is_expired(used: ClusterTime, now: ClusterTime) -> bool {
 }
 
 fn cost(reply: &[u8], set: CommandSet) -> usize {
-    let bytes = if set == CommandSet::FIRST { reply.len() } else { stable_size_of_encoded(reply) };
+    let bytes =
+        if set.has_stable_reply_sizes() { stable_size_of_encoded(reply) } else { reply.len() };
     bytes + limits::SESSION_REPLY_COST
 }
 

@@ -180,7 +180,7 @@ impl Store {
     /// Activates the command set `set`.
     pub(in crate::kv) fn raise(&mut self, set: CommandSet) {
         if set != self.command_set {
-            let is_migrating = !self.has_spaces() && set >= CommandSet::THIRD;
+            let is_migrating = !self.has_spaces() && set.has_spaces();
             let displaced = if is_migrating { self.take_marked_keys() } else { Vec::new() };
             self.command_set = set;
             self.reinsert_displaced(displaced);
@@ -382,7 +382,7 @@ impl Store {
     /// Like `get`, for a command that uses only a small part of the value, or none. Under command
     /// set 1 all of it counts as work, because the result of a transaction depends on that count.
     pub(in crate::kv) fn get_part(&self, key: &[u8]) -> Option<Item<'_>> {
-        if self.command_set == CommandSet::FIRST { self.get(key) } else { self.peek(key) }
+        if self.command_set.has_unbounded_transactions() { self.peek(key) } else { self.get(key) }
     }
 
     /// Like `get`, but does not count the value's bytes as work.
@@ -507,7 +507,7 @@ impl Store {
 
     #[inline(always)]
     fn note_creation(&mut self, key: &[u8]) {
-        if self.command_set >= CommandSet::FIFTH {
+        if self.command_set.tracks_creations() {
             self.creations.push(self.revision, key, self.undo.is_some());
         }
     }
@@ -620,7 +620,7 @@ impl Store {
         {
             // The undo log and the history can each take a copy of the whole value.
             let is_copied = self.undo.is_some() || self.history.would_keep(length);
-            let is_whole = is_copied || self.command_set == CommandSet::FIRST;
+            let is_whole = is_copied || !self.command_set.has_unbounded_transactions();
             self.work.touch(if is_whole { length } else { length - length_before + patch.len() });
             self.revision = next;
             self.leases.detach(key);

@@ -224,7 +224,7 @@ impl Trial {
             &Entry { index: LogIndex::ZERO, term, time, kind, payload: Bytes::new() },
         );
         let mut budget_bytes = attempt.settings.limits.effects_bytes;
-        if store.command_set() < CommandSet::FOURTH {
+        if !store.command_set().has_script_parts() {
             budget_bytes = budget_bytes.min(ENTRY_BYTES.saturating_sub(payload.len()));
         }
         if attempt.is_disk_full() {
@@ -357,7 +357,7 @@ impl Running {
     /// with its outcomes.
     fn resolve(&self, mut outcomes: Outcomes, command_set: CommandSet) -> Step {
         let batch = Batch::decode(&self.attempt.payload).expect("it was checked when it arrived");
-        let is_inline = command_set < CommandSet::FOURTH
+        let is_inline = !command_set.has_script_parts()
             || self.attempt.is_disk_full()
             || outcomes.len() <= self.attempt.inline_bytes && batch.len() == 1;
         let mut builder = BatchBuilder::default();
@@ -403,7 +403,7 @@ fn empty_script() -> Owned {
 /// Wraps a substitute so that it runs as the recovery user. Otherwise it would be checked as an
 /// anonymous write when it is applied, and could be denied.
 fn permitted(store: &Store, substitute: Owned) -> Owned {
-    if store.users().is_empty() || store.command_set() < CommandSet::FIFTH {
+    if store.users().is_empty() || !store.command_set().checks_logins_in_log() {
         return substitute;
     }
     let (scope, user) = (Scope::default(), RECOVERY.as_bytes());

@@ -248,7 +248,7 @@ impl Frontend {
         }
         // Invalid arguments are refused here instead of in the log. A command in a session must be
         // logged anyway, so that it uses up its sequence number.
-        if command.version >= CommandSet::THIRD && !is_in_session {
+        if command.version.prechecks_arguments() && !is_in_session {
             let context = backend.replica.read_context(now, &self.data.rng);
             let executor = Executor::for_read(&TABLE, &context, Until::UNLIMITED);
             if let Some(error) = executor.precheck(command, args) {

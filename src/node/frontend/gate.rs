@@ -69,7 +69,7 @@ fn gate_unusual(
     // Earlier command sets cannot check an unconfirmed login in the log.
     let needs_confirmation = writes
         && client.is_unconfirmed()
-        && backend.replica.machine().command_set() < CommandSet::FIFTH;
+        && !backend.replica.machine().command_set().checks_logins_in_log();
     let changes_cluster =
         command.has(Trait::ChangesMembership) && !leads_with_current_users(&backend.replica);
     let lacks_memory = || {
@@ -151,7 +151,7 @@ fn depends_on_command_set(
     let is_in_transaction = client.block.queued().is_some() && (is_exec || command.is_data());
     !replica.has_newest_command_set()
         && (replica.not_yet(command, args).is_some() && !is_exempt_read
-            || client.settings.database > 0 && in_force < CommandSet::THIRD
+            || client.settings.database > 0 && !in_force.has_spaces()
             || is_exec && client.block.absent_keys().next().is_some()
             || is_in_transaction && in_force < replica.logged_command_set())
 }

@@ -354,7 +354,7 @@ impl Replica {
     fn log_memory_limit(&mut self, now: Instant) {
         let limit = self.memory_limit;
         if self.logged_memory_limit() != limit
-            && self.logged_command_set() >= CommandSet::FOURTH
+            && self.logged_command_set().logs_memory_limit()
             && self.raft.accepts_proposals()
             && !self.is_log_reserved()
             && self.raft.propose(now, EntryKind::Empty, memory_note::encode(limit)).is_some()

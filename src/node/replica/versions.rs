@@ -27,11 +27,6 @@ impl Replica {
         self.build.known
     }
 
-    /// Whether every member is known to support command set 4.
-    pub fn has_fourth_set(&self) -> bool {
-        self.machine.command_set() >= CommandSet::FOURTH
-    }
-
     /// Whether the active command set is the newest that this build supports.
     #[inline]
     pub fn has_newest_command_set(&self) -> bool {

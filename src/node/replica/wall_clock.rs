@@ -89,7 +89,7 @@ impl Replica {
                 false => format!("clock skew cleared skew_ms={skew_ms}"),
             });
         }
-        if !is_skewed || self.machine.command_set() < CommandSet::SECOND {
+        if !is_skewed || !self.machine.command_set().logs_wall_clock_offset() {
             self.skew.offsets.remove(&self.id);
             return None;
         }
@@ -111,7 +111,7 @@ impl Replica {
         if !is_different
             || !self.raft.accepts_proposals()
             || self.is_log_reserved()
-            || self.machine.command_set() < CommandSet::SECOND
+            || !self.machine.command_set().logs_wall_clock_offset()
         {
             return;
         }
@@ -143,7 +143,7 @@ impl Replica {
     }
 
     fn may_log_lag(&self) -> bool {
-        self.logged_command_set() >= CommandSet::FIFTH
+        self.logged_command_set().logs_clock_lag()
             && self.raft.accepts_proposals()
             && !self.is_log_reserved()
     }

@@ -66,7 +66,7 @@ impl Decoder {
             tag::HASH_TTLS if !is_valkey => (Type::Hash, None),
             tag::HASH_LISTPACK_TTLS if !is_valkey => (Type::Hash, Some(Listpack)),
             tag::STREAM_4 | tag::STREAM_5 if !is_valkey => (Type::Stream, None),
-            _ if set < CommandSet::FIFTH => return Err(Error::Unsupported(tag)),
+            _ if !set.restores_old_encodings() => return Err(Error::Unsupported(tag)),
             tag::HASH_ZIPMAP => (Type::Hash, Some(Zipmap)),
             tag::CANDIDATE_HASH_TTLS if !is_valkey => (Type::Hash, None),
             tag::CANDIDATE_HASH_LISTPACK_TTLS if !is_valkey => (Type::Hash, Some(Listpack)),

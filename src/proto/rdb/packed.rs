@@ -144,7 +144,7 @@ fn listpack_item(rest: &mut &[u8], set: CommandSet) -> Result<Vec<u8>> {
     };
     let size = before - rest.len();
     // Redis 8.8 and Valkey 9.1 omit the leading zero byte.
-    let is_short = set >= CommandSet::FIFTH
+    let is_short = set.restores_old_encodings()
         && matches!(size, 0x3fff | 0x1f_ffff | 0xfff_ffff)
         && rest.first() == Some(&0x7f);
     rest.split_off(..back_length_bytes(size) - usize::from(is_short)).ok_or(Error::Truncated)?;

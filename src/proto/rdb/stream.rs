@@ -170,7 +170,7 @@ impl StreamDecoder {
             }
             Part::State => {
                 // Early builds of Redis 5 miscounted after a trim, and Redis 7.4 loads their files.
-                let may_differ = self.tag == tag::STREAM_1 && self.set >= CommandSet::FIFTH;
+                let may_differ = self.tag == tag::STREAM_1 && self.set.restores_old_encodings();
                 require(length(input)? == self.entries || may_differ, "stream length")?;
                 let (last, mut max_deleted, mut added) = (read_id(input)?, 0, self.entries);
                 if self.tag >= tag::STREAM_2 {

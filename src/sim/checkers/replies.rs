@@ -268,7 +268,7 @@ impl ReplyCheck {
         let queued = self.connection.queued.take().expect("the caller has checked");
         let watched = std::mem::take(&mut self.connection.watched);
         // Earlier command sets miss a key that is created and deleted again.
-        let watched = if self.command_set() >= CommandSet::FIFTH { watched } else { Vec::new() };
+        let watched = if self.command_set().tracks_creations() { watched } else { Vec::new() };
         // An aborted transaction has no replies to check.
         let Value::Array(parts) = got else { return None };
         assert_eq!(parts.len(), queued.len(), "reply-matches: EXEC of {queued:?} got {got:?}");

@@ -476,7 +476,7 @@ impl World {
         };
         // Earlier command sets don't log the clock's lag.
         let is_timed =
-            queues::identifies_time(line) && visitor.replies.command_set() >= CommandSet::FIFTH;
+            queues::identifies_time(line) && visitor.replies.command_set().logs_clock_lag();
         if let Some(index) = index.filter(|_| is_timed) {
             self.checkers.note_write(index, sent);
         }

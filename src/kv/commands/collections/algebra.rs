@@ -378,7 +378,7 @@ impl<'a> Plan<'a> {
                     plan.sources.iter_mut().for_each(|it| it.ignores_scores = name == b"count");
                     plan.aggregate = match &name[..] {
                         b"sum" => SUM,
-                        b"count" if call.store().command_set() >= SET_5 => SUM,
+                        b"count" if call.store().command_set().has_redis_8_options() => SUM,
                         b"min" => f64::min,
                         b"max" => f64::max,
                         _ => return Err(SYNTAX),
@@ -423,7 +423,7 @@ impl<'a> Plan<'a> {
                 Intersection => false,
                 Difference => 4 * total < self.count(&self.sources[0]) * self.sources.len(),
                 // A merge finds the members in another order, which gives other pages.
-                Union => call.store().command_set() >= CommandSet::FOURTH,
+                Union => call.store().command_set().merges_unions(),
             };
         is_cheaper.then(|| {
             let mut positions = vec![Vec::new(); self.sets.len()];

@@ -152,7 +152,8 @@ fn each_field(
 }
 
 fn expire(call: &mut Call<'_>, args: Args<'_>, unit: Unit, since: Since) -> Outcome {
-    let is_reordered = call.store().command_set() >= SET_5 && ends_with_condition(args);
+    let is_reordered =
+        call.store().command_set().has_redis_8_options() && ends_with_condition(args);
     let mut args = call.operands(args)?;
     if is_reordered {
         args[2..].rotate_right(1);

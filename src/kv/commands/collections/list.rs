@@ -223,7 +223,7 @@ fn pop_first(
     let steps = 0..count.min(list.count());
     call.steps(&mut list, steps, |call, list, _| {
         // The order of edits decides the layout of pages, which is replicated state.
-        let window = if call.store().command_set() >= SET_5 { 64 } else { 1 };
+        let window = if call.store().command_set().edits_in_bulk() { 64 } else { 1 };
         let most = window.min(call.job.left.len() + 1);
         let (mut taken, (store, out)) = (0, call.io());
         while taken < most && (taken == 0 || !out.is_full()) {
@@ -334,7 +334,7 @@ fn trim(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         if job.total < kept.start { (0, kept.start - job.total) } else { (kept.len(), usize::MAX) }
     })?;
     // As in Redis, it counts as a change even if it removes nothing.
-    list.is_changed |= length > 0 && call.store().command_set() >= SET_5;
+    list.is_changed |= length > 0 && call.store().command_set().counts_changes_like_redis();
     call.save(&list, "ltrim");
     Ok(Reply::OK)
 }

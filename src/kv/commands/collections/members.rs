@@ -145,7 +145,9 @@ pub fn scan(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
             b"match" => pattern = operand(&mut rest)?,
             b"count" => limit = integer(operand(&mut rest)?)?,
             b"novalues" if kind == Kind::Hash => with_values = false,
-            b"noscores" if kind == Kind::SortedSet && call.store().command_set() >= SET_5 => {
+            b"noscores"
+                if kind == Kind::SortedSet && call.store().command_set().has_redis_8_options() =>
+            {
                 with_values = false
             }
             _ => return Err(SYNTAX),
@@ -155,7 +157,7 @@ pub fn scan(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
     glob::check([pattern].into_iter())?;
     let (store, out) = call.io();
     // A session keeps the reply of a logged scan, so it may change only with the command set.
-    let is_like_redis = store.command_set() >= SET_5;
+    let is_like_redis = store.command_set().keeps_compact_order();
     let is_one_page = !is_like_redis && count(&tree) <= SMALL;
     let limit = if is_one_page { SMALL } else { limits::SCAN_KEYS.min(limit as usize) };
     let (mut next, mut previous, mut steps) = (0, 0, 0);
@@ -213,7 +215,7 @@ pub fn random(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
                 && is(args[2], if kind == Kind::Hash { "withvalues" } else { "withscores" }),
         SYNTAX,
     )?;
-    if call.store().command_set() >= SET_5 {
+    if call.store().command_set().checks_arguments_like_redis() {
         const RANGE: &str = "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807";
         ensure(wanted > i64::MIN, RANGE)?;
         ensure(args.len() < 3 || wanted <= i64::MAX / 2, "ERR value is out of range")?;
@@ -224,7 +226,7 @@ pub fn random(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
     let (size, listed) = (count(&tree) - expired, if expired > 0 { count(&tree) } else { 0 });
     let picks = if wanted < 0 && size > 0 { -wanted as usize } else { size.min(wanted as usize) };
     let (store, out) = call.io();
-    if store.command_set() >= SET_5
+    if store.command_set().keeps_compact_order()
         && args.len() > 1
         && wanted >= size as i64
         && let Some(mut entries) = compact_listing(store, &tree)

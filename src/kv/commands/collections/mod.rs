@@ -56,7 +56,7 @@ pub(in crate::kv) fn type_name(store: &Store, key: &[u8]) -> &'static str {
 pub(in crate::kv) fn encoding(store: &Store, key: &[u8]) -> Option<&'static str> {
     let tree = peek(store, key)?;
     let is_compact = match tree.kind {
-        _ if store.command_set() < SET_5 => elements(store, &tree).len() <= 128,
+        _ if !store.command_set().keeps_compact_order() => elements(store, &tree).len() <= 128,
         Kind::List | Kind::Stream => tree.count() <= 128,
         Kind::Hash | Kind::Set => tree.order.is_kept(),
         Kind::SortedSet => members::compact_listing(store, &tree).is_some(),
@@ -77,7 +77,8 @@ pub(in crate::kv) fn estimated_bytes(store: &Store, key: &[u8]) -> usize {
     const SAMPLES: usize = 16;
     let Some(tree) = peek(store, key) else { return 0 };
     // Adjacent entries need one search. An older command set must give the result that it gave.
-    let adjacent = if store.command_set() >= SET_5 && tree.count() > 256 { 4 } else { 1 };
+    let adjacent =
+        if store.command_set().samples_adjacent_entries() && tree.count() > 256 { 4 } else { 1 };
     let rank = |sample| (sample - sample % adjacent) * tree.count() / SAMPLES + sample % adjacent;
     let samples = (0..SAMPLES).map(|sample| tree.at(store, rank(sample)));
     samples.map(|(key, value)| 2 + key.len() + value.len()).sum::<usize>() * tree.count() / SAMPLES

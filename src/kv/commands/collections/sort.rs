@@ -188,7 +188,7 @@ fn sort(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     }
     // Only the elements up to the end of the LIMIT are kept. Under an older command set all are,
     // because every node must reach the memory limit at the same point.
-    let is_bounded = call.store().command_set() >= SET_5;
+    let is_bounded = call.store().command_set().bounds_sort_by_limit();
     let kept = if is_bounded { wanted.end.min(ranks.len()) } else { ranks.len() };
     // One step per element sorts it. Then one step per kept element and pattern outputs a value.
     let (gets, last) = (options.gets.len(), ranks.end + kept * options.gets.len());

@@ -221,7 +221,7 @@ pub(super) fn remove_some(
     most: usize,
 ) -> usize {
     // The order of edits decides the layout of pages, which is replicated state.
-    if store.command_set() < SET_5 {
+    if !store.command_set().edits_in_bulk() {
         take(store, set, rank);
         return 1;
     }

@@ -208,7 +208,7 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         }));
     }
     // As in Redis, a change counts even if a later operation undoes it.
-    if edited != before || has_changed && store.command_set() >= SET_5 {
+    if edited != before || has_changed && store.command_set().counts_changes_like_redis() {
         call.store_mut().patch(args[0], span.start, &edited);
     }
     Ok(call.job.out.array())

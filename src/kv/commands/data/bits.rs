@@ -118,7 +118,7 @@ fn setbit(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let value = store.get_part(key).map_or(&b""[..], |item| item.value);
     let before = value.get(byte).copied().unwrap_or(0);
     let after = if is_set { before | mask } else { before & !mask };
-    if value.get(byte) != Some(&after) || store.command_set() < SET_5 {
+    if value.get(byte) != Some(&after) || !store.command_set().counts_changes_like_redis() {
         store.patch(key, byte, &[after]);
     }
     Ok(Reply::Integer(i64::from(before & mask != 0)))
@@ -255,7 +255,7 @@ fn bitop(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     }
     let args = &call.operands(args)?[..];
     let (name, destination, sources) = (args[0].to_ascii_lowercase(), args[1], &args[2..]);
-    let compares = compares_sources(&name) && call.store().command_set() >= SET_5;
+    let compares = compares_sources(&name) && call.store().command_set().has_redis_8_options();
     ensure(compares || matches!(&name[..], b"and" | b"or" | b"xor" | b"not"), SYNTAX)?;
     if compares && name != b"one" && sources.len() < 2 {
         let name = name.escape_ascii().to_string().to_uppercase();

@@ -97,7 +97,7 @@ fn set(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
 
 fn end(call: &mut Call<'_>, _: Args<'_>) -> Outcome {
     let store = call.store_mut();
-    if store.command_set() >= SET_5
+    if store.command_set().records_migration_result()
         && let Some(position) = store.internal(MIRROR, b"").map(<[u8]>::to_vec)
     {
         store.set_internal(MIRROR_RESULT, LAST_POSITION, Some(&position));
@@ -127,7 +127,8 @@ fn result(call: &mut Call<'_>, _: Args<'_>) -> Outcome {
 }
 
 fn is_protected(store: &Store) -> bool {
-    store.command_set() >= SET_5 && store.internal(MIRROR_RESULT, PROTECTED).is_some()
+    store.command_set().records_migration_result()
+        && store.internal(MIRROR_RESULT, PROTECTED).is_some()
 }
 
 /// Whether `IF MIRROR position` holds. An empty position means that an import may start.

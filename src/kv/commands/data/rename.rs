@@ -147,7 +147,7 @@ fn names_other_database(args: Args<'_>) -> bool {
 }
 
 fn copy(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
-    if call.store().command_set() >= SET_3 {
+    if call.store().command_set().copies_any_key() {
         return copy_any(call, args);
     }
     let store = call.store_mut();
@@ -216,7 +216,7 @@ fn move_key(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
 /// because the layout of pages is replicated state.
 fn copy_collection(call: &mut Call<'_>, source: &Collection) -> Outcome<Open<'static>> {
     let mut copy = call.create(b"", source.kind);
-    if call.store().command_set() < SET_5 {
+    if !call.store().command_set().edits_in_bulk() {
         call.steps(&mut copy, 0..source.count(), |call, copy, rank| {
             let (key, value) = source.at(call.store(), rank);
             let (key, value) = (key.to_vec(), value.to_vec());

@@ -80,7 +80,7 @@ fn getrange(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let store = call.store();
     let value = store.get_part(args.get(1).unwrap_or_default()).map_or(&b""[..], |it| it.value);
     let part = clamp(start, end, value.len()).map_or(&b""[..], |range| &value[range]);
-    if store.command_set() > SET_1 {
+    if store.command_set().has_unbounded_transactions() {
         store.work().add(part.len());
     }
     Ok(Reply::bulk(part))

@@ -157,7 +157,7 @@ pub(super) fn run_statements<'a>(
     next: impl Fn(&mut Args<'a>) -> Option<Statement<'a>>,
 ) -> Outcome {
     let is_legacy = call.is_legacy();
-    let counts_memory = call.store().command_set() >= CommandSet::FOURTH;
+    let counts_memory = call.store().command_set().counts_transaction_memory();
     let legacy_limit = call.store().work().until(limits::TRANSACTION_WORK);
     loop {
         let current = rest;

@@ -195,7 +195,7 @@ const PUBSUB_SUBCOMMANDS: &[Spec] = &[
 /// the number of receivers.
 fn publish(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let store = call.store_mut();
-    if store.command_set() >= CommandSet::FOURTH
+    if store.command_set().reserves_sentinel_channels()
         && is_sentinel_channel(args.get(1).unwrap_or_default())
     {
         return Err("ERR this channel is reserved for Sentinel events".into());

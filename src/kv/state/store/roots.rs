@@ -138,7 +138,7 @@ impl Store {
     /// Marks a stream's new root, which must be written next, as no change for `WATCH`.
     pub(in crate::kv) fn hide_from_watch(&self, key: &[u8], root: &mut Vec<u8>) {
         let watched = self.watched_revision(&self.locate(key));
-        if self.command_set >= CommandSet::FIFTH && watched != Revision::ZERO {
+        if self.command_set.counts_changes_like_redis() && watched != Revision::ZERO {
             let pair = [watched.0, self.revision.next().0].map(u64::to_le_bytes);
             let end = RootHeader::bytes(root);
             root.splice(end..end, pair.as_flattened().iter().copied());

@@ -28,7 +28,7 @@ type Displaced = Vec<(Vec<u8>, Record, Option<LeaseId>)>;
 impl Store {
     /// Whether the active command set divides the keys into spaces.
     pub(super) fn has_spaces(&self) -> bool {
-        self.command_set >= CommandSet::THIRD
+        self.command_set.has_spaces()
     }
 
     pub(crate) fn scope(&self) -> Scope {

@@ -123,13 +123,13 @@ impl DataPath {
         let command_set = backend.replica.machine().command_set();
         let needs_protocol = origin.scope.is_resp3
             && (sent.group != Group::String || sent.has(Trait::RepliesWithFloats))
-            && command_set >= CommandSet::THIRD;
+            && command_set.logs_protocol_version();
         // From command set 5 on, a logged write without a user counts as anonymous. Users may be
         // created before this write is applied, so it names a logged-in client's user even if none
         // exist yet.
         let client = backend.clients.get(origin.client);
         let is_anonymous = client.is_none_or(|client| client.login == Login::Anonymous);
-        let checks_logins = command_set >= CommandSet::FIFTH;
+        let checks_logins = command_set.checks_logins_in_log();
         let needs_user = has_users || checks_logins && !is_anonymous;
         let is_script = if origin.scope.database == 0 && !needs_user && !needs_protocol {
             self.gateway.push_write(now, origin, command, args)

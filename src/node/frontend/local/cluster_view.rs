@@ -89,7 +89,7 @@ fn ask_peers(call: &mut NodeCall<'_>, args: Args<'_>, tally: Tally) -> Outcome {
 
 fn ask_about_channels(call: &mut NodeCall<'_>, args: Args<'_>, merge: Merge) -> Outcome {
     let mut tally = own_tally(call, args, merge)?;
-    if call.backend.replica.machine().command_set() >= CommandSet::THIRD {
+    if call.backend.replica.machine().command_set().answers_channel_questions() {
         tally.awaited = census::reachable_peers(call.backend);
     }
     ask_peers(call, args, tally)

@@ -34,7 +34,9 @@ fn status(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let is_short_of_space = backend.growth_refusal().is_some_and(|why| verdict == refusal(why));
     let state = match verdict {
         Reply::Error(why) if !is_short_of_space => Reply::bulk(why.as_bytes()),
-        _ if backend.replica.machine().command_set() < CommandSet::FIFTH => Reply::Word("outdated"),
+        _ if !backend.replica.machine().command_set().has_pooled_sessions() => {
+            Reply::Word("outdated")
+        }
         _ => Reply::Word("ready"),
     };
     let nodes = TABLE.find(b"raft|nodes").expect("it is declared");

@@ -197,8 +197,8 @@ fn requirements<'a>(
     block: &'a Block,
 ) -> impl ExactSizeIterator<Item = (&'a [u8], Watched)> + use<'a> {
     let checked = replica.store().committed_revision();
-    let log_knows_creations = replica.machine().command_set() >= CommandSet::FIFTH
-        && !is_on(Mutation::WatchMissesCreation);
+    let log_knows_creations =
+        replica.machine().command_set().tracks_creations() && !is_on(Mutation::WatchMissesCreation);
     block.watched.iter().map(move |(key, revision)| {
         let required = match *revision {
             // The abort must still be decided in the log, because a retried EXEC in a session may

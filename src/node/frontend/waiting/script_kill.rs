@@ -51,7 +51,8 @@ impl ScriptKills {
     ) -> Option<Reply> {
         let has_killed = kill_own_script(data, backend);
         // A leader of an earlier release would not answer. One that sends `busy` notes does.
-        let would_answer = data.busy.holds_writes() || backend.replica.has_fourth_set();
+        let would_answer = data.busy.holds_writes()
+            || backend.replica.machine().command_set().forwards_script_kill();
         let leader = backend.replica.raft().leader().filter(|id| *id != backend.replica.id());
         let Some(leader) = leader.filter(|_| !has_killed && would_answer) else {
             return Some(reply(has_killed));

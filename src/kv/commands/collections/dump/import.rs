@@ -71,7 +71,7 @@ impl Importer {
             Type::String => Value::String(Vec::new()),
             Type::List => collection(Kind::List),
             // Integers in a listpack are not sorted.
-            Type::Set if body[0] == tag::SET_LISTPACK && set >= CommandSet::FIFTH => {
+            Type::Set if body[0] == tag::SET_LISTPACK && set.keeps_compact_order() => {
                 let mut tree = Collection::new(Kind::Set);
                 tree.order = Order::Positions(Vec::new());
                 Value::Collection(tree)

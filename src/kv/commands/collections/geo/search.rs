@@ -52,7 +52,7 @@ struct Query<'a> {
     destination: Option<&'a [u8]>,
     stores_distance: bool,
     /// Whether command set 5 is in force.
-    is_newer: bool,
+    takes_polygon: bool,
 }
 
 fn parse_circle(radius: &[u8], unit: &[u8]) -> Outcome<(Shape, f64)> {
@@ -76,8 +76,9 @@ impl<'a> Query<'a> {
         form: Form,
         args: ArgSlice<'a>,
     ) -> Outcome<Query<'a>> {
-        let (may_store, is_newer) = (call.spec.is_write(), call.store().command_set() >= SET_5);
-        let mut query = Query { is_newer, ..Query::default() };
+        let (may_store, command_set) = (call.spec.is_write(), call.store().command_set());
+        let mut query =
+            Query { takes_polygon: command_set.has_redis_8_options(), ..Query::default() };
         let mut rest = match (form, args) {
             (Form::AroundPoint, [_, longitude, latitude, radius, unit, rest @ ..]) => {
                 query.center = Some(Center::Point(parse_point(longitude, latitude)?));
@@ -99,7 +100,10 @@ impl<'a> Query<'a> {
         while let Some(option) = rest.split_off_first() {
             let taken = query.parse_option(form, may_store, &option.to_ascii_lowercase(), rest)?;
             // Redis looks the member up here, so this error precedes those of later options.
-            if is_newer && is(option, "frommember") && set.count() > 0 {
+            if command_set.checks_arguments_like_redis()
+                && is(option, "frommember")
+                && set.count() > 0
+            {
                 position(call, set, rest[0]).ok_or(NO_MEMBER)?;
             }
             rest = &rest[taken..];
@@ -135,7 +139,7 @@ impl<'a> Query<'a> {
             }
             _ if !is_general => return Err(SYNTAX),
             (.., Some((Shape::Polygon(_), _))) => return Err(SYNTAX),
-            (b"bypolygon", [_, _, ..], None, None) if self.is_newer => {
+            (b"bypolygon", [_, _, ..], None, None) if self.takes_polygon => {
                 let polygon = Polygon::parse(rest)?;
                 let operands = 1 + 2 * polygon.vertices();
                 self.center = Some(Center::Point(polygon.center()));

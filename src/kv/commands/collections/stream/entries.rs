@@ -56,7 +56,9 @@ impl Options {
             if tail.is_empty()
                 || !["maxlen", "minid", "limit", "nomkstream"].iter().any(|name| is(option, name))
             {
-                match call.store().command_set() >= SET_5 && options.parse_newer(rest)? {
+                match call.store().command_set().has_redis_8_options()
+                    && options.parse_newer(rest)?
+                {
                     true => continue,
                     false => break,
                 }
@@ -81,11 +83,14 @@ impl Options {
                 });
             }
         }
-        let is_newer = call.store().command_set() >= SET_5;
-        let has_limit = options.limit.is_some_and(|limit| limit > 0 || !is_newer);
+        let is_like_redis = call.store().command_set().checks_arguments_like_redis();
+        let has_limit = options.limit.is_some_and(|limit| limit > 0 || !is_like_redis);
         ensure(!has_limit || options.keep.is_some(), NO_STRATEGY)?;
         ensure(
-            options.keep.is_some() || call.spec.name != "xtrim" || !rest.is_empty() || !is_newer,
+            options.keep.is_some()
+                || call.spec.name != "xtrim"
+                || !rest.is_empty()
+                || !is_like_redis,
             "ERR syntax error, XTRIM must be called with a trimming strategy",
         )?;
         ensure(

@@ -83,7 +83,7 @@ pub fn delete_consumer(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let steps = pending(call.store(), &stream);
     let count = call.steps(&mut stream, steps, |call, stream, _| {
         // The order of edits decides the layout of pages, which is replicated state.
-        if call.store().command_set() >= SET_5 {
+        if call.store().command_set().edits_in_bulk() {
             let ended = group.end_some_deliveries(call.store_mut(), stream, args[3]);
             call.job.total += ended;
             call.job.left.start += ended - 1;

@@ -234,7 +234,7 @@ impl Delivery {
         (consumer, times): (&[u8], [i64; 2]),
     ) -> Delivery {
         let is_released = consumer.is_empty() && (time == 0 || times == STAND_IN_TIMES);
-        match is_released && store.command_set() >= SET_5 {
+        match is_released && store.command_set().has_released_deliveries() {
             true => Delivery::released(store, count),
             false => Delivery { time, count, consumer: consumer.to_vec() },
         }
@@ -368,7 +368,10 @@ impl Group {
         consumer: &[u8],
         times: [i64; 2],
     ) {
-        if !consumer.is_empty() || times != STAND_IN_TIMES || store.command_set() < SET_5 {
+        if !consumer.is_empty()
+            || times != STAND_IN_TIMES
+            || !store.command_set().has_released_deliveries()
+        {
             self.put_consumer(store, stream, consumer, times);
         }
     }

@@ -61,7 +61,7 @@ impl<'a> Request<'a> {
                     request.reader = Some((operand(&mut rest)?, operand(&mut rest)?))
                 }
                 b"noack" if has_group => request.skips_ack = true,
-                b"claim" if set >= SET_5 && !rest.is_empty() => {
+                b"claim" if set.has_redis_8_options() && !rest.is_empty() => {
                     const NO_GROUP: &str = "ERR The CLAIM option is only supported by \
                                             XREADGROUP. You called XREAD instead.";
                     ensure(has_group, NO_GROUP)?;

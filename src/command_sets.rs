@@ -1,0 +1,128 @@
+//! Names every behaviour that depends on the command set.
+//!
+//! All nodes must compute the same state from a log entry, whatever their release, so a change to a
+//! logged command takes effect only when a new [`CommandSet`] becomes active. That covers more than
+//! replies: revisions, the layout of pages and the accounted memory are replicated state too.
+//!
+//! Other code asks for a behaviour by its name, and never compares with a fixed command set. Logs of
+//! every earlier set are still replayed, so a released row never changes. The set that introduced a
+//! command or an option is in its declaration instead; see `kv/versions.rs`.
+
+use crate::types::CommandSet;
+
+/// Defines a method for each behaviour, which is true from the given command set on.
+macro_rules! since {
+    ($set:ident: $($(#[$doc:meta])+ $name:ident,)+) => {
+        impl CommandSet {
+            $($(#[$doc])+
+            #[inline(always)]
+            pub(crate) const fn $name(self) -> bool {
+                self.0 >= CommandSet::$set.0
+            })+
+        }
+    };
+}
+
+since! {
+    SECOND:
+    /// A transaction's result does not depend on the work counter. Commands can therefore pause,
+    /// and count only the work that they do.
+    has_unbounded_transactions,
+    /// The wording of a cached error does not count towards a session's limits, so it can change,
+    /// and a long one can be cut.
+    has_stable_reply_sizes,
+    /// A bootstrapped cluster has a random identity.
+    has_cluster_identity,
+    /// The leader logs the time while leases exist, and a lease is extended by the length of an
+    /// outage.
+    credits_exact_outages,
+    /// The leader logs the offset between the cluster clock and the wall clock.
+    logs_wall_clock_offset,
+    /// In the released API of `kv`, a command of this set returns its argument errors as replies.
+    returns_errors_as_replies,
+}
+
+since! {
+    THIRD:
+    /// The keys are divided into spaces, which hold the numbered databases and the internal
+    /// records.
+    has_spaces,
+    /// Users and their permissions are replicated.
+    has_users,
+    /// `COPY` takes collections and other databases.
+    copies_any_key,
+    /// A logged command can name the RESP version of its reply.
+    logs_protocol_version,
+    /// A command of this set has its arguments checked before it is logged.
+    prechecks_arguments,
+    /// Every node answers another node's `PUBSUB` questions.
+    answers_channel_questions,
+}
+
+since! {
+    FOURTH:
+    /// A script's outcome can span several entries.
+    has_script_parts,
+    /// `EVAL` has a cache of its own, so it never evicts a script from `SCRIPT LOAD`.
+    keeps_loaded_scripts,
+    /// The leader answers a `SCRIPT KILL` from another node.
+    forwards_script_kill,
+    /// Categories and key permissions follow Redis instead of `kv/acl/legacy.rs`.
+    has_redis_permissions,
+    /// A union of large sets can be computed by a merge.
+    merges_unions,
+    /// The replies of a transaction are limited by their size in memory.
+    counts_transaction_memory,
+    /// Clients cannot publish to the channels of Sentinel events.
+    reserves_sentinel_channels,
+    /// The leader logs the memory limit.
+    logs_memory_limit,
+    /// The store can hold the position of a live migration.
+    has_live_migration,
+}
+
+since! {
+    FIFTH:
+    /// A logged write without a user is checked as an anonymous one.
+    checks_logins_in_log,
+    /// The store remembers recent creations, so the log decides a `WATCH` of a missing key.
+    tracks_creations,
+    /// `LTRIM`, `SETBIT`, `BITFIELD` and consumer groups change a key for `WATCH` exactly when they
+    /// do in Redis.
+    counts_changes_like_redis,
+    /// A script's outcome names the digest of the state in which it ran.
+    ties_outcomes_to_digest,
+    /// The leader logs how far the cluster clock lags.
+    logs_clock_lag,
+    /// A small collection lists its members in Redis's order, and `OBJECT ENCODING` shows whether
+    /// it does.
+    keeps_compact_order,
+    /// Collections are built, copied and emptied many entries at a time, which gives other pages.
+    edits_in_bulk,
+    /// A collection's root holds only a few entries.
+    has_small_roots,
+    /// The pages at the ends of a collection are padded, so that a queue edits them in place.
+    pads_end_pages,
+    /// `MEMORY USAGE` samples runs of adjacent entries.
+    samples_adjacent_entries,
+    /// `SORT` keeps only the elements up to the end of its `LIMIT`.
+    bounds_sort_by_limit,
+    /// Older commands take the options that Redis 8 and Valkey added, such as `AGGREGATE COUNT`,
+    /// `BYPOLYGON` and `BITOP DIFF`.
+    has_redis_8_options,
+    /// `XTRIM`, `FCALL`, `GEOSEARCH` and the commands that pick random members report the errors
+    /// that Redis does.
+    checks_arguments_like_redis,
+    /// A stream's pending entry can belong to no consumer.
+    has_released_deliveries,
+    /// `RESTORE` accepts the encodings and the quirks of more Redis and Valkey versions.
+    restores_old_encodings,
+    /// The store keeps the result of a live migration, and can refuse another.
+    records_migration_result,
+    /// A saved snapshot holds the cluster's name.
+    names_cluster_in_backups,
+    /// The log can hold the proxy's pooled sessions.
+    has_pooled_sessions,
+    /// Every node answers another node's `CLIENT` questions.
+    answers_client_questions,
+}
