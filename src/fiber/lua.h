@@ -1,4 +1,5 @@
-/* Pause points for Lua's C code. build.rs includes this in every file and inserts the macros.
+/* Pause points for Lua's C code. build.rs includes this in every file, and the files in
+   patches/ insert the macros.
 
    Every loop whose length a script controls offers a pause, at which the host reads the clock. A
    pause changes nothing, so it is safe anywhere. An error is not, so a script that was stopped

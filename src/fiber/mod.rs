@@ -83,7 +83,7 @@ pub fn suspend() {
 /// withdraws that.
 pub fn interrupt(thread: &mlua::Thread, is_stopped: bool) {
     unsafe extern "C" {
-        /// build.rs adds it to Lua.
+        /// A file in `patches/` adds it to Lua.
         fn raftkv_interrupt(state: *mut mlua::lua_State, is_stopped: c_int);
     }
     // SAFETY: `thread` keeps the state alive. The function writes only the hook's fields, which Lua

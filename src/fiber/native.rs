@@ -6,7 +6,7 @@
 //!
 //! A Lua error is a `longjmp`, which must not cross a Rust frame that owns anything. No method here
 //! raises one: the allocation limit is lifted while a function runs, the stack grows without Lua's
-//! limit of 8,000 values, and build.rs makes the collector catch the errors of finalizers. The
+//! limit of 8,000 values, and a patch makes the collector catch the errors of finalizers. The
 //! function must check the heap's size itself. Its own error is raised after it has returned.
 
 use std::ffi::c_int;
@@ -15,7 +15,7 @@ use std::marker::PhantomData;
 use mlua::{Function, Lua, ffi};
 
 unsafe extern "C" {
-    /// build.rs adds it to Lua.
+    /// A file in `patches/` adds it to Lua.
     fn raftkv_reserve(state: *mut ffi::lua_State, values: c_int);
 }
 
