@@ -6,4 +6,4 @@ set -euo pipefail
 # shellcheck source=deploy/common.sh
 source "$(dirname "$0")/common.sh"
 
-PYTHONPATH=$repository/tests/acceptance exec python3 "$repository/tests/deploy/partition.py" "$@"
+PYTHONPATH=$repository/tests/acceptance/support exec python3 "$repository/tests/deploy/partition.py" "$@"

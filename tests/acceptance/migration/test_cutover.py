@@ -1,0 +1,337 @@
+"""A live import reports success only if the data is right, and never deletes the only copy."""
+
+import subprocess
+import time
+
+import pytest
+from harness import HOST, KIB, ReplyError, paused, wait_for
+from keyspace import LIBRARY, dump, run, select
+from reference import REDIS_7, REDIS_8, VALKEY
+from transfer import assert_equal, cli
+
+pytest_plugins = ["migration"]
+slow = pytest.mark.slow
+
+
+def follow_replica(migration):
+    replica = migration.start_replica()
+    migration.url = f"redis://{replica.address}"
+    migration.follow()
+    return replica
+
+
+def test_cut_over_from_a_replica_needs_its_link(migration, node):
+    follow_replica(migration)
+    primary = migration.source
+    primary.call("CONFIG", "SET", "requirepass", "s3cret")
+    primary.credentials = ["s3cret"]
+    primary.call("CLIENT", "KILL", "TYPE", "replica")
+    primary.fill(100)
+    for flag in ("--finish", "--verify"):
+        assert f"link to its primary {primary.address} is down" in migration.command(flag, code=1)
+    assert node.call("MIRROR", "GET")
+    cli(node, "import", "--abort")
+    assert "warning: the source is a replica whose link" in migration.command()
+
+
+@slow
+def test_cut_over_from_a_promoted_replica(migration):
+    migration.source.fill(100)
+    replica = follow_replica(migration)
+    migration.source.kill()
+    migration.source = replica
+    run(replica, ["REPLICAOF", "NO", "ONE"], ["INCR", "counter"])
+    migration.finish()
+
+
+@slow
+@pytest.mark.parametrize("url", ["replica", "primary"])
+def test_cut_over_of_a_replica_takes_either_url(migration, node, url):
+    follow_replica(migration)
+    migration.source.fill(100)
+    migration.catch_up()
+    if url == "primary":
+        migration.url = f"redis://{migration.source.address}"
+    assert ("warning: the source is a replica" in migration.command("--finish")) == (
+        url != "primary"
+    )
+    migration.tool.wait()
+    assert_equal(migration.source, node)
+
+
+@pytest.mark.parametrize(
+    ("flag", "is_followed"),
+    [
+        ("--finish", False),
+        pytest.param("--verify", False, marks=slow),
+        pytest.param("--finish", True, marks=slow),
+    ],
+)
+def test_refuses_the_url_of_another_server(new_migration, new_node, node, flag, is_followed):
+    # The pings keep the import advancing.
+    migration = new_migration(node, REDIS_7, "--repl-ping-replica-period", "1")
+    other = new_migration(new_node() if is_followed else None)
+    migration.follow()
+    if is_followed:
+        other.follow()
+    assert "follows another server" in cli(node, "import", other.url, flag, code=1)
+    assert node.call("MIRROR", "GET")
+
+
+@slow
+def test_refuses_the_url_of_another_server_during_the_full_copy(migration, node):
+    node.call("MIRROR", "SET", "- 1 0 0")
+    assert "has no replica" in migration.command("--finish", code=1)
+
+
+@slow
+def test_refuses_a_sentinel(migration):
+    config = migration.owner.root / "sentinel.conf"
+    config.touch()
+    port = migration.owner.reserve_port()
+    program = migration.source.process.args[0]
+    sentinel = subprocess.Popen(
+        [program, config, "--sentinel", "--bind", HOST, "--port", str(port)]
+    )
+    migration.owner.callback(sentinel.wait)
+    migration.owner.callback(sentinel.kill)
+    migration.url = f"redis://{HOST}:{port}"
+    wait_for("the refusal", lambda: "is a Sentinel" in migration.command("--follow", code=1))
+
+
+# What the application writes to the restarted source before the import has reconnected.
+AFTER_RESTART = {
+    "nothing": lambda source: None,
+    "a few keys": lambda source: source.fill(10, b"new"),
+    "the same keys": lambda source: source.fill(100, b"new"),
+    "more keys": lambda source: run(source, *(["SET", n, 1] for n in range(300))),
+}
+
+
+@pytest.mark.parametrize(
+    ("writes", "is_running", "server"),
+    [
+        ("nothing", True, REDIS_7),
+        *(pytest.param(it, True, REDIS_7, marks=slow) for it in list(AFTER_RESTART)[1:]),
+        *(pytest.param("the same keys", True, it, marks=slow) for it in (REDIS_8, VALKEY)),
+        *(pytest.param(it, False, REDIS_7, marks=slow) for it in ("nothing", "more keys")),
+    ],
+)
+def test_keeps_the_copy_if_the_source_restarts_empty(
+    new_migration, node, writes, is_running, server
+):
+    migration = new_migration(node, server)
+    migration.source.fill(100)
+    migration.follow("--replace", "--force")
+    copy = dump(node)
+    with paused([migration.tool]):
+        migration.restart_source()
+        AFTER_RESTART[writes](migration.source)
+        if not is_running:
+            migration.tool.kill()
+            migration.start()
+    migration.tool.wait(code=1)
+    assert "keeps its 100 keys" in migration.tool.output
+    for flags in (["--follow"], ["--follow", "--replace"], ["--finish"], ["--verify"]):
+        output = migration.command(*flags, code=1)
+        assert "--abort" in output and "--force" in output
+    assert dump(node) == copy
+    migration.follow("--force")
+    assert "deleting the cluster's 100 keys" in migration.tool.output
+    migration.finish()
+
+
+@slow
+def test_keeps_the_copy_if_the_primary_of_its_replica_restarts_empty(migration, node):
+    migration.source.fill(100)
+    follow_replica(migration)
+    migration.restart_source()
+    migration.tool.wait(code=1)
+    cli(node, "import", "--abort")
+    assert run(node, ["DBSIZE"], ["SET", "key", 1]) == [100, "OK"]
+
+
+def restart_from_rdb(migration):
+    run(migration.source, ["DEL", "key:000001"], ["SAVE"], ["SET", "unsaved", 1])
+    migration.restart_source()
+
+
+def restart_from_aof(migration):
+    migration.source.call("DEL", "key:000001")
+    migration.restart_source()
+
+
+def restart_after_most_keys_expired(migration):
+    migration.source.call("SAVE")
+    time.sleep(2)
+    migration.restart_source()
+
+
+def flush_beyond_the_backlog(migration):
+    migration.source.fill(200, b"v" * KIB)
+    migration.source.call("FLUSHALL")
+
+
+@slow
+@pytest.mark.parametrize(
+    "event",
+    [restart_from_rdb, restart_from_aof, restart_after_most_keys_expired, flush_beyond_the_backlog],
+)
+def test_ordinary_full_copies_are_automatic(new_migration, node, event):
+    options = (
+        ["--appendonly", "yes", "--appendfsync", "always"] if event is restart_from_aof else []
+    )
+    migration = new_migration(node, REDIS_7, "--repl-backlog-size", "16kb", *options)
+    migration.source.fill(100)
+    migration.follow()
+    if event is restart_after_most_keys_expired:
+        run(migration.source, *(["SET", n, 1, "PX", 1500] for n in range(300)))
+    migration.catch_up()
+    with paused([migration.tool]):
+        migration.source.call("CLIENT", "KILL", "TYPE", "replica")
+        migration.source.fill(200, b"w" * KIB)
+        event(migration)
+    migration.tool.expect("copied", 2)
+    migration.finish()
+
+
+@slow
+def test_replace_moves_an_unfinished_import_to_another_source(new_migration, node):
+    first, second = new_migration(node), new_migration(node)
+    first.source.fill(100)
+    first.follow()
+    first.tool.kill()
+    second.follow("--replace")
+    second.finish()
+
+
+def test_keeps_keys_that_are_written_while_the_first_snapshot_arrives(migration, node):
+    run(migration.source, ["CONFIG", "SET", "repl-diskless-sync-delay", 2])
+    tool = migration.start()
+    tool.wait_until("the request", lambda: migration.source.info()["connected_slaves"])
+    node.call("SET", "early", 1)
+    tool.wait(code=1)
+    assert "--replace" in tool.output
+    assert node.call("INCR", "early") == 2
+
+
+def test_protection_survives_a_restart_and_needs_force(migration, node):
+    migration.follow()
+    migration.finish("--protect")
+    assert run(node, ["DBSIZE"], ["FLUSHALL"]) == [0, "OK"]
+    assert "--force" in migration.command("--follow", code=1)
+    run(node, ["MSET", "a", 1, "b", 2], ["FUNCTION", "LOAD", LIBRARY.format("a")])
+    select(node, 3).call("SET", "c", 3)
+    node.save()
+    node.kill()
+    node.start()
+    node.wait_healthy()
+    assert "protected" in migration.command("--follow", "--replace", code=1)
+    assert "--replace" in migration.command("--follow", "--force", code=1)
+    assert len(dump(node)) == 3
+    migration.follow("--replace", "--force")
+    deleted = "deleting the cluster's 3 keys (db 0: 2, db 3: 1) and 1 function library"
+    assert deleted in migration.tool.output
+    assert node.call("MIRROR", "RESULT")[1] == 0
+
+
+def test_the_server_enforces_the_protection(node):
+    run(node, ["SET", "key", 1], ["MIRROR", "PROTECT", "ON"])
+    start = ["TXN", "IF", "MIRROR", "", "THEN", 1, "FLUSHALL", "THEN", 3, "MIRROR", "SET", "p"]
+    assert run(node, start, ["GET", "key"], ["MIRROR", "RESULT"]) == [[0, []], b"1", [None, 1]]
+    for command, error in ((["SET", "p"], "protected"), (["PROTECT", "maybe"], "syntax")):
+        with pytest.raises(ReplyError, match=error):
+            node.call("MIRROR", *command)
+    run(node, ["MIRROR", "PROTECT", "OFF"], start, ["MIRROR", "END"], ["MIRROR", "END"])
+    assert run(node, ["GET", "key"], ["MIRROR", "RESULT"]) == [None, [b"p", 0]]
+
+
+@slow
+def test_a_rehearsal_can_be_repeated(migration, node):
+    for _ in range(2):
+        migration.source.call("INCR", "counter")
+        migration.follow("--replace")
+        migration.finish()
+        node.call("SET", "rehearsal", 1)
+    assert "deleting the cluster's 2 keys" in migration.tool.output
+
+
+@pytest.mark.parametrize(
+    ("flag", "code"), [("--abort", 1), pytest.param("--finish", 0, marks=slow)]
+)
+def test_a_paused_follower_learns_how_the_import_ended(new_migration, node, flag, code):
+    migration = new_migration(node, REDIS_7, "--repl-ping-replica-period", "3600")
+    migration.follow()
+    migration.catch_up()
+    with paused([migration.tool]):
+        migration.command(flag)
+        time.sleep(1 - code)
+    migration.tool.wait(code)
+
+
+@pytest.mark.parametrize(
+    "url", [[], pytest.param([f"redis://{HOST}:1"], marks=slow), pytest.param(["x://"], marks=slow)]
+)
+def test_abort_needs_no_source(node, url):
+    node.call("MIRROR", "SET", "a position from a backup")
+    assert "aborted" in cli(node, "import", *url, "--abort")
+    assert node.call("SET", "key", 1) == "OK"
+
+
+def test_flags_that_would_be_ignored_are_refused(node):
+    url = f"redis://{HOST}:1"
+    for arguments in (
+        "import",
+        "import --finish",
+        f"import {url} --protect",
+        f"import {url} --follow --protect",
+        f"import {url} --force",
+        f"import {url} --finish --force",
+        f"import {url} --verify --replace",
+        f"import {url} --verify --follow",
+        f"import {url} --users --follow",
+        f"import {url} --redis-cert file",
+        "import dump.rdb --verify",
+        f"export {url} --verify",
+        f"export {url} --users",
+        "export --abort",
+    ):
+        assert cli(node, *arguments.split(), code=2), arguments
+
+
+@slow
+@pytest.mark.parametrize("servers", ["old", "mixed"])
+def test_before_command_set_5(new_cluster, new_migration, old_bin, servers):
+    cluster = new_cluster(1 if servers == "old" else 3)
+    cluster.nodes[-1].bin = old_bin
+    node = cluster.start().nodes[0]
+    if node.info()["raft_command_set"] != 4:
+        pytest.skip("needs release 0.3.0")
+    migration = new_migration(node, REDIS_7, "--repl-ping-replica-period", "3600")
+    migration.follow()
+    assert "command set 5" in migration.command("--finish", "--protect", code=1)
+    migration.catch_up()
+    migration.finish()
+    migration.follow("--replace")
+    with paused([migration.tool]):
+        migration.command("--abort")
+    migration.tool.wait(code=1)
+
+
+@slow
+def test_resumes_the_import_of_an_earlier_release(migration, node, old_bin):
+    if b"--follow" not in subprocess.check_output([old_bin / "rkv-cli", "--help"]):
+        pytest.skip("needs release 0.3.0")
+    migration.source.fill(100)
+    command = [old_bin / "rkv-cli", "-c", node.address, "import", migration.url, "--follow"]
+    old = subprocess.Popen(command)
+    migration.owner.callback(old.kill)
+    wait_for("the copy", lambda: (node.call("MIRROR", "GET") or b"-")[:1] != b"-")
+    old.kill()
+    old.wait()
+    migration.source.call("INCR", "counter")
+    migration.follow()
+    migration.finish("--protect")
+    assert migration.source.info()["sync_full"] == 1
+    assert subprocess.call([*command, "--replace"], timeout=30) == 1
+    assert node.call("INCR", "counter") == 2

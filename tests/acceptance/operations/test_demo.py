@@ -1,0 +1,66 @@
+"""The README's demo, used as an application would use it."""
+
+import os
+import re
+import signal
+import subprocess
+from contextlib import contextmanager
+
+from consumers import CONSUMERS, GROUPS, STREAM, consume, consuming
+from harness import BIN, HOST, TIMEOUT_S, Connection, wait_for
+from keyspace import pairs, read
+from security import free_demo_base_port
+
+
+@contextmanager
+def demo(directory, base):
+    """Run the demo until Ctrl-C. The value maps each node's ID to its process ID."""
+    directory.mkdir(exist_ok=True)
+    output = directory / "demo.log"
+    command = [BIN / "raftkvd", "demo", f"--dir={directory}", f"--base-port={base}"]
+    with output.open("w") as file, subprocess.Popen(command, stdout=file) as process:
+        try:
+            wait_for("a leader", lambda: "Ready after" in output.read_text())
+            assert f"redis://{HOST}:{base}" in output.read_text()
+            yield dict(re.findall(r"(?m)^  (\d) +(\d+) ", output.read_text()))
+        finally:
+            process.send_signal(signal.SIGINT)
+        assert process.wait(TIMEOUT_S) == 0
+
+
+def replay_in_temporary_group(client, group):
+    length = client.call("XLEN", STREAM)
+    assert client.call("XGROUP", "CREATE", STREAM, group, "$") == "OK"
+    assert client.call("XGROUP", "SETID", STREAM, group, 0) == "OK"
+    assert consume(client, group, CONSUMERS[1], length) == list(range(length))
+    assert client.call("XGROUP", "DESTROY", STREAM, group) == 1
+    groups = client.call("XINFO", "GROUPS", STREAM)
+    assert {pairs(it)[b"name"].decode() for it in groups} == set(GROUPS)
+
+
+def test_stream_consumers_outlast_a_kill_and_a_full_restart(tmp_path, cleanup):
+    base = wait_for("free ports", free_demo_base_port)
+
+    def connect():
+        connection = cleanup.enter_context(Connection())
+        connection.connect((HOST, base))
+        return connection
+
+    with demo(tmp_path / "demo", base) as processes:
+        client = wait_for("the proxy", connect)
+        with consuming(connect) as advance:
+            replay_in_temporary_group(client, "analytics")
+            leader = re.search(r"raft_leader_id:(\d)", client.call("INFO", "raft").decode())[1]
+            os.kill(int(processes[leader]), signal.SIGKILL)
+            advance()
+            replay_in_temporary_group(client, "search-index-backfill")
+        before = read(client, STREAM)
+
+    with demo(tmp_path / "demo", base) as processes:
+        client = wait_for("the proxy", connect)
+        assert read(client, STREAM) == before
+        with consuming(connect) as advance:
+            # The remaining majority includes the node that has missed writes.
+            os.kill(int(processes["2" if leader == "1" else "1"]), signal.SIGKILL)
+            advance()
+            replay_in_temporary_group(client, "search-index-backfill")

@@ -1,0 +1,149 @@
+"""`rkv-cli status` and the dashboard's verdict. src/diagnosis tests each rule on its own."""
+
+import re
+import shutil
+import time
+
+import pytest
+from faults import Network
+from harness import LONG_REQUESTS, MIB, Node, paused, wait_for
+from security import CA, PASSWORD, install, issue, password_file, trusting
+from verdicts import cli, dashboard, eventually, outline, status
+
+
+def test_verdict_follows_the_loss_of_members(new_cluster):
+    leader, first, second = new_cluster(3).start().leader_first()
+    for probe in (lambda: status([first]), lambda: dashboard(first)):
+        found = eventually(probe, "healthy")
+        assert (found["failures_tolerated"], found["backup_age_seconds"]) == (1, None)
+
+    second.kill()
+    assert status([first])["verdict"] != "healthy"
+    for probe in (lambda: status([second, first]), lambda: dashboard(leader)):
+        found = eventually(probe, "degraded", "member_down")
+        dead = found["members"][second.id - 1]
+        assert (dead["state"], dead["lag_entries"], found["failures_tolerated"]) == (
+            "down",
+            None,
+            0,
+        )
+    screen = cli("-c", leader.address, "status").stdout
+    assert screen.startswith("DEGRADED: 2 of 3 members ok; the cluster survives no further failure")
+    assert f"RAFT REPLACE {second.id}" in screen
+    assert leader.call("RAFT", "HEALTH") == "OK"
+    assert outline(status([second])) == ["unavailable", "no_answer"]
+
+    first.kill()
+    assert status([leader])["verdict"] == dashboard(leader)["verdict"] == "unavailable"
+
+
+def test_single_node_backup_and_memory(node):
+    assert outline(status([node])) == outline(dashboard(node)) == ["healthy"]
+    node.call("RAFT", "BACKEDUP", int(time.time() - 600) * 1000)
+    assert outline(status([node])) == ["degraded", "backup_stale"]
+    node.call("RAFT", "BACKEDUP", 0)
+    node.call("CONFIG", "SET", "maxmemory", 1)
+    assert outline(status([node])) == ["degraded", "writes_refused"]
+    for extra in ("now", "--csv", "--stat", "--bogus"):
+        assert cli("-c", node.address, "status", extra).returncode == 2
+
+
+def test_lack_of_permission_is_unknown(node):
+    node.call("ACL", "SETUSER", "monitor", "on", ">secret", "+raft|report")
+    node.call("ACL", "SETUSER", "app", "on", ">secret", "+get")
+    node.call("CONFIG", "SET", "requirepass", PASSWORD)
+    assert outline(status([node], "--user", "monitor", "-a", "secret")) == ["healthy"]
+    logins = {"NOAUTH": (), "WRONGPASS": ("-a", "x"), "NOPERM": ("--user", "app", "-a", "secret")}
+    for error, flags in logins.items():
+        found = status([node], *flags)
+        assert outline(found) == ["unknown", "no_report"]
+        assert error in found["not_checked"][0]["message"]
+
+
+@pytest.mark.slow
+def test_hung_nodes_do_not_delay_the_answer(new_cluster):
+    cluster = new_cluster(5).start()
+    leader, *others = cluster.leader_first()
+    for hung, verdict in (([leader], "degraded"), (others[:3], "unavailable")):
+        eventually(lambda: status([others[3]]), "healthy")
+        with paused(hung):
+            started = time.monotonic()
+            found = status([hung[0], others[3]])
+            assert time.monotonic() - started < 5
+            down = {member["id"] for member in found["members"] if member["state"] == "down"}
+            assert (found["verdict"], down) == (verdict, {node.id for node in hung})
+            assert dashboard(others[3])["verdict"] == verdict
+            assert status(hung, "--timeout", 1)["verdict"] == "unavailable"
+
+
+@pytest.mark.slow
+def test_partitions(new_cluster):
+    cluster = new_cluster(3)
+    network = Network(cluster)
+    leader, first, second = cluster.start().leader_first()
+    with network.cut([(first, second), (second, first)]):
+        eventually(lambda: status([leader]), "degraded", "link_down", "link_down")
+        eventually(lambda: dashboard(first), "degraded", "link_down", "no_report")
+    eventually(lambda: status([leader]), "healthy")
+    with network.cut([(leader, first), (leader, second), (first, leader), (second, leader)]):
+        found = eventually(lambda: status([leader]), "degraded", "member_cut_off")
+        assert found["problems"][0]["node"] == leader.id != found["leader"]
+        wait_for("an outage", lambda: dashboard(leader)["verdict"] == "unavailable")
+
+
+@pytest.mark.slow
+def test_learner_removed_node_and_lost_data(new_cluster):
+    cluster = new_cluster(3).start()
+    leader, follower, _ = cluster.leader_first()
+    learner = Node(cluster, 4)
+    leader.call("RAFT", "ADD", 4, learner.peer_address, learner.address, "LEARNER")
+    eventually(lambda: status([leader]), "degraded", "member_down")
+    learner.start("--join", leader.peer_address)
+    for probe in (lambda: status([learner]), lambda: dashboard(learner)):
+        found = eventually(probe, "healthy")
+        assert (found["failures_tolerated"], found["members"][3]["role"]) == (1, "learner")
+    leader.call("RAFT", "REMOVE", 4)
+    eventually(lambda: status([learner]), "degraded", "not_a_member")
+    eventually(lambda: status([leader]), "healthy")
+
+    follower.kill()
+    shutil.rmtree(follower.data)
+    follower.start()
+    found = eventually(lambda: status([follower, leader]), "degraded", "member_recovering")
+    command = found["problems"][0]["action"].split("`")[1]
+    assert cli(*command.split()[1:]).returncode == 0
+    eventually(lambda: status([follower]), "healthy")
+
+
+@pytest.mark.slow
+def test_tls_certificates_and_differing_settings(new_cluster, tmp_path):
+    cluster = new_cluster(3)
+    ca = issue(tmp_path / "ca.pem", None, CA)
+    for node, days in zip(cluster.nodes, (30, 30, 5), strict=True):
+        install(node, issue(tmp_path / f"node{node.id}.pem", ca, days=days), ca)
+        node.settings |= password_file(node, PASSWORD)
+        node.tls, node.credentials = trusting(ca), [PASSWORD]
+    cluster.nodes[1].settings["limits.max_memory"] = 1 << 30
+    asked = cluster.start().nodes[:1]
+    found = eventually(
+        lambda: status(asked, "--cacert", ca, "-a", PASSWORD),
+        *("degraded", "certificate_expiring", "setting_differs"),
+    )
+    assert re.fullmatch(
+        "a certificate of node 3 expires in [45] days", found["problems"][0]["message"]
+    )
+    assert "unset on nodes 1, 3" in found["problems"][1]["message"]
+    other_ca = issue(tmp_path / "other.pem", None, CA)
+    for flags in ((), ("--cacert", other_ca)):
+        assert outline(status(asked, "-a", PASSWORD, *flags)) == ["unknown", "no_report"]
+
+
+@pytest.mark.slow
+def test_healthy_implies_that_earlier_writes_are_applied(new_cluster):
+    leader, _, behind = new_cluster(3, LONG_REQUESTS).start().leader_first()
+    with paused([behind]):
+        for number in range(150):
+            leader.call("SET", number, b"x" * MIB)
+    committed = leader.info()["raft_commit_index"]
+    eventually(lambda: status([leader]), "healthy")
+    assert behind.info()["raft_applied_index"] >= committed

@@ -1,0 +1,158 @@
+"""Stock libraries behind the proxy see no error, repeat no write and lose nothing when nodes fail.
+
+Each library runs in an application from proxy_applications.py or proxy_applications.js. Each
+workload of an application sends the numbers 0, 1, 2 and so on, and checks the replies. The numbers
+end up in a list with the workload's name, or at a consumer in the application. The application
+answers each line of input with the batches that each workload has completed. At the end of its
+input, it stops and prints what it has sent and seen.
+
+`pytest -s` prints one row of results per library. The libraries are found as in test_libraries.py.
+"""
+
+import itertools
+import json
+import os
+import selectors
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+from client_proxy import REPLIES, Links, Proxy
+from faults import Network
+from harness import NODE_ENV, TIMEOUT_S, paused, wait_for
+
+HERE = Path(__file__).parent
+NODE_PACKAGES = {"ioredis": ["ioredis"], "node-redis": ["redis"], "bullmq": ["bullmq", "ioredis"]}
+PYTHON_MODULES = {"redis-py": "redis", "celery": "celery"}
+FAULTS = ["kill", "hang", "cut", "cut replies", "cut peers"]
+ROLES = ["leader", "follower"]
+# A workload cannot complete this many batches on replies that were already in flight.
+STEP = 5
+
+
+class Application:
+    def __init__(self, cluster, library, port):
+        if library in PYTHON_MODULES:
+            pytest.importorskip(PYTHON_MODULES[library])
+            command = [sys.executable, HERE / "proxy_applications.py"]
+        else:
+            packages = NODE_PACKAGES[library]
+            probe = ["node", "-e", "process.argv.slice(1).forEach(require)", *packages]
+            if not shutil.which("node") or subprocess.call(probe, env=NODE_ENV) != 0:
+                pytest.skip(f"needs the Node packages {', '.join(packages)}")
+            command = ["node", HERE / "proxy_applications.js"]
+        with (cluster.root / f"{library}.log").open("wb") as log:
+            self.process = subprocess.Popen(
+                [*command, library, str(port)],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                bufsize=0,
+                cwd=cluster.root,
+                env=NODE_ENV,
+                process_group=0,
+            )
+        cluster.enter_context(self.process)
+        cluster.callback(self.kill)
+
+    def kill(self):
+        with suppress(ProcessLookupError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+
+    def batches(self):
+        self.process.stdin.write(b"\n")
+        with selectors.DefaultSelector() as output:
+            output.register(self.process.stdout, selectors.EVENT_READ)
+            assert output.select(TIMEOUT_S), "the application does not answer"
+        line = self.process.stdout.readline()
+        assert line, "the application exited"
+        progress = json.loads(line)
+        assert progress["errors"] == []
+        return progress["batches"]
+
+    def advance(self, when):
+        goals = {name: count + STEP for name, count in self.batches().items()}
+        for name, goal in goals.items():
+            wait_for(f"{name} to advance {when}", lambda n=name, g=goal: self.batches()[n] >= g)
+
+    def finish(self):
+        output, _ = self.process.communicate(timeout=TIMEOUT_S)
+        assert self.process.returncode == 0
+        return json.loads(output)
+
+
+@contextmanager
+def killed(node):
+    node.kill()
+    yield
+    node.start()
+
+
+def measure(cluster, library, schedule):
+    """Run an application, and apply each fault to the node that serves it, in the given role."""
+    links, network = Links(cluster), Network(cluster)
+    faults = {
+        "kill": killed,
+        "hang": lambda node: paused([node]),
+        "cut": lambda node: links.cut([node]),
+        "cut replies": lambda node: links.cut([node], [REPLIES]),
+        "cut peers": lambda node: network.cut(
+            link for link in itertools.permutations(cluster.nodes, 2) if node in link
+        ),
+    }
+    proxy = Proxy(cluster.start()).start()
+    application = Application(cluster, library, proxy.port)
+    application.advance("at the start")
+    for fault, role in schedule:
+        victim = links.busiest()
+        if role == "leader":
+            victim.lead()
+        elif cluster.leader_first()[0] is victim:
+            cluster.leader_first()[1].lead()
+        application.advance(f"before '{fault}' of the {role}")
+        # A change of leader may have moved the connections.
+        victim, failovers = links.busiest(), proxy.failovers()
+        with faults[fault](victim):
+            application.advance(f"during '{fault}' of {victim}")
+            assert proxy.failovers() > failovers, f"'{fault}' of {victim} moved no connection"
+        cluster.wait_ready()
+    application.advance("at the end")
+    return application.finish(), proxy.metrics()
+
+
+def check(cluster, library, schedule):
+    report, metrics = measure(cluster, library, schedule)
+    sent, seen = report["sent"], report["seen"]
+    for name in sent.keys() - seen.keys():
+        seen[name] = [int(it) for it in cluster.nodes[0].call("LRANGE", name, 0, -1)]
+    twice = {name: len(seen[name]) - len(set(seen[name])) for name in sent}
+    lost = {name: len(set(range(sent[name])) - set(seen[name])) for name in sent}
+    print(
+        f"\n{library}: {len(schedule)} faults, {metrics['failovers_total']:.0f} failovers,",
+        f"{metrics['resent_total']:.0f} commands resent, {sum(sent.values())} operations,",
+        f"{len(report['errors'])} errors, {sum(twice.values())} twice, {sum(lost.values())} lost,",
+        f"longest wait {report['longest_s']:.2f} s",
+    )
+    assert report["errors"] == []
+    assert twice == lost == dict.fromkeys(sent, 0)
+    # Celery's worker processes run their tasks concurrently.
+    if library != "celery":
+        assert [name for name in sent if seen[name] != list(range(sent[name]))] == []
+    # A library could hide these by retrying.
+    hidden = {name: metrics[f"{name}_total"] for name in ("closed", "in_doubt", "timeouts")}
+    assert hidden == dict.fromkeys(hidden, 0)
+    assert metrics["resent_total"] > 0
+
+
+def test_redis_py_sees_no_kill_or_lost_reply(new_cluster):
+    check(new_cluster(3), "redis-py", [("cut replies", "leader"), ("kill", "leader")])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("library", [*NODE_PACKAGES, *PYTHON_MODULES])
+def test_library_sees_no_fault(new_cluster, library):
+    check(new_cluster(3), library, 2 * list(itertools.product(FAULTS, ROLES)))

@@ -1,0 +1,51 @@
+"""What the recorders in tests/fixtures share with the tests that read their files."""
+
+import socket
+from pathlib import Path
+
+from harness import HOST, ROOT, Cluster, Connection, Node, wait_for
+
+FIXTURES = ROOT / "tests/fixtures"
+ESCAPES = {9: r"\t", 10: r"\n", 13: r"\r", 34: r"\"", 39: r"\'", 92: r"\\"}
+# This is below the ports that the kernel and the other tests choose.
+FIXED_BASE_PORT = 9470
+
+
+def escape(data: bytes) -> str:
+    """Escape like Rust's `escape_ascii`. The result is also valid in a quoted inline argument."""
+    return "".join(ESCAPES.get(b, chr(b) if 32 <= b < 127 else f"\\x{b:02x}") for b in data)
+
+
+def read_raw(connection: Connection) -> bytes:
+    line = connection.input.readline()
+    if line.startswith(b"$") and int(line[1:]) >= 0:
+        return line + connection.input.read(int(line[1:]) + 2)
+    if line.startswith(b"*"):
+        return line + b"".join(read_raw(connection) for _ in range(int(line[1:])))
+    return line
+
+
+def transcript(node: Node, commands: list[str]) -> str:
+    """Execute inline commands on one connection; return them in the format of *.expected."""
+    text = ""
+    with node.connect() as connection:
+        for command in commands:
+            connection.sendall(command.encode() + b"\r\n")
+            text += f"> {command}\n{escape(read_raw(connection))}\n"
+    return text
+
+
+def assert_replies(node: Node, expected: Path) -> None:
+    """Execute the commands of an *.expected file, and compare the replies."""
+    lines = expected.read_text().splitlines()
+    assert lines
+    assert transcript(node, [line[2:] for line in lines[::2]]).splitlines() == lines
+
+
+def use_fixed_ports(cluster: Cluster) -> None:
+    """The members of a recorded cluster find each other at the addresses in their logs."""
+    lock = wait_for("the fixed ports", lambda: socket.create_server((HOST, FIXED_BASE_PORT)))
+    cluster.enter_context(lock)
+    for node in cluster.nodes:
+        first = FIXED_BASE_PORT + 3 * node.id
+        node.port, node.peer_port, node.http_port = range(first, first + 3)

@@ -1,0 +1,174 @@
+"""Helpers for the tests of imports, exports and backups."""
+
+import subprocess
+import threading
+from contextlib import contextmanager
+
+from harness import BIN, TIMEOUT_S, ReplyError, wait_for
+from keyspace import field_deadlines, pairs, run
+
+READ = {
+    "string": ["GET"],
+    "hash": ["HGETALL"],
+    "list": ["LRANGE", 0, -1],
+    "set": ["SMEMBERS"],
+    "zset": ["ZRANGE", 0, -1, "WITHSCORES"],
+    "stream": ["XRANGE", "-", "+"],
+    "none": ["EXISTS"],
+}
+GROUP_FIELDS = (b"name", b"consumers", b"last-delivered-id")
+
+
+def execute(program, *arguments, code=0, stdin=b""):
+    """Run a program to its end, and check its exit code."""
+    command = [BIN / program, *map(str, arguments)]
+    result = subprocess.run(
+        command, input=stdin, capture_output=True, timeout=TIMEOUT_S, check=False
+    )
+    assert result.returncode == code, text_of(result)
+    return result
+
+
+def text_of(result):
+    return (result.stdout + result.stderr).decode(errors="replace")
+
+
+def cli(node, *arguments, **options):
+    """The stdout and stderr of rkv-cli."""
+    return text_of(execute("rkv-cli", "-c", node.address, *arguments, **options))
+
+
+class Background:
+    """An rkv-cli that runs until it is stopped or `owner` exits."""
+
+    def __init__(self, owner, node, *arguments):
+        self.log = owner.root / f"cli{len(list(owner.root.glob('cli*.log')))}.log"
+        with self.log.open("wb") as log:
+            self.process = subprocess.Popen(
+                [BIN / "rkv-cli", "-c", node.address, *map(str, arguments)],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
+        owner.callback(self.kill)
+
+    @property
+    def output(self):
+        return self.log.read_text()
+
+    def wait_until(self, what, probe, timeout_s=TIMEOUT_S):
+        """Like `wait_for`, but fails at once if the process exits."""
+
+        def check():
+            assert self.process.poll() is None, self.output
+            return probe()
+
+        return wait_for(what, check, timeout_s)
+
+    def expect(self, text, count=1, timeout_s=TIMEOUT_S):
+        self.wait_until(repr(text), lambda: self.output.count(text) >= count, timeout_s)
+
+    def wait(self, code=0):
+        assert self.process.wait(TIMEOUT_S) == code, self.output
+
+    def stop(self):
+        self.process.terminate()
+        self.wait()
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+
+class Load:
+    """Pipelines `batch(number)` for 1, 2, ... and counts the batches that were acknowledged."""
+
+    def __init__(self, server, batch):
+        self.connection, self.batch = server.connect(), batch
+        self.acknowledged, self.failure, self.stopping = 0, None, threading.Event()
+
+    def run(self):
+        try:
+            while not self.stopping.wait(0.002):
+                run(self.connection, *self.batch(self.acknowledged + 1))
+                self.acknowledged += 1
+        except (AssertionError, OSError) as failure:
+            self.failure = failure
+
+    def advance(self, batches=20):
+        goal = self.acknowledged + batches
+        wait_for("more writes", lambda: self.acknowledged >= goal or self.failure)
+        assert not self.failure
+
+
+@contextmanager
+def writing(server, batch):
+    load = Load(server, batch)
+    thread = threading.Thread(target=load.run)
+    thread.start()
+    try:
+        load.advance(1)
+        yield load
+    finally:
+        load.stopping.set()
+        thread.join()
+    assert not load.failure
+
+
+def stream_state(connection, key):
+    last = pairs(connection.call("XINFO", "STREAM", key))[b"last-generated-id"]
+    groups = []
+    for group in map(pairs, connection.call("XINFO", "GROUPS", key)):
+        rows = connection.call("XPENDING", key, group[b"name"], "-", "+", 1_000_000)
+        pending = [(entry, owner, count) for entry, owner, _, count in rows]
+        groups.append(([group[field] for field in GROUP_FIELDS], pending))
+    return last, groups
+
+
+def read_page(connection, keys, has_deadlines):
+    kinds = run(connection, *(["TYPE", key] for key in keys))
+    reads = ([READ[kind][0], key, *READ[kind][1:]] for key, kind in zip(keys, kinds, strict=True))
+    values = run(connection, *reads)
+    ttls = run(connection, *(["PEXPIRETIME" if has_deadlines else "PTTL", key] for key in keys))
+    page = {}
+    for key, kind, value, ttl in zip(keys, kinds, values, ttls, strict=True):
+        match kind:
+            case "string" if value.startswith(b"HYLL"):
+                # Redis's PFCOUNT caches its result in these bytes; raftkv's only reads.
+                value = value[:8] + value[16:]
+            case "hash":
+                value = pairs(value), has_deadlines and field_deadlines(connection, key)
+            case "set":
+                value = set(value)
+            case "zset":
+                value = [(member, float(score)) for member, score in pairs(value).items()]
+            case "stream":
+                value = value, stream_state(connection, key)
+        page[key] = kind, value, ttl if has_deadlines else ttl > 0
+    return page
+
+
+def libraries(connection):
+    (reply,) = connection.pipeline(["FUNCTION", "LIST", "WITHCODE"])
+    return set() if isinstance(reply, ReplyError) else {pairs(it)[b"library_code"] for it in reply}
+
+
+def assert_equal(source, target):
+    """Compare functions, keys, values and exact deadlines. Redis 6 cannot show a deadline."""
+    has_deadlines = not str(source.info()["redis_version"]).startswith("6.")
+    with source.connect() as theirs, target.connect() as ours:
+        assert libraries(ours) == libraries(theirs)
+        for database in range(16):
+            for connection in (theirs, ours):
+                connection.call("SELECT", database)
+            cursor = None
+            while cursor != b"0":
+                cursor, keys = theirs.call("SCAN", cursor or 0, "COUNT", 500)
+                copy, original = (read_page(it, keys, has_deadlines) for it in (ours, theirs))
+                for key in keys:
+                    assert copy[key] == original[key], (database, key, copy[key], original[key])
+            assert ours.call("DBSIZE") == theirs.call("DBSIZE"), f"database {database}"
+
+
+def release_of(binaries):
+    return subprocess.check_output([binaries / "raftkvd", "--version"], text=True).split()[1]

@@ -1,0 +1,46 @@
+"""Reads the verdict of `rkv-cli status` and of the dashboard."""
+
+import json
+import subprocess
+
+import requests
+from harness import BIN, TIMEOUT_S, wait_for
+
+EXIT_CODES = {"healthy": 0, "unknown": 1, "degraded": 3, "unavailable": 4}
+
+
+def cli(*arguments):
+    command = [BIN / "rkv-cli", *map(str, arguments)]
+    return subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+
+
+def status(nodes, *flags):
+    """The JSON result. The exit code must agree with it, and stderr must stay empty."""
+    result = cli("-c", ",".join(node.address for node in nodes), "status", "--json", *flags)
+    found = json.loads(result.stdout)
+    assert (result.returncode, result.stderr) == (EXIT_CODES[found["verdict"]], "")
+    assert all(problem["action"] for problem in found["problems"])
+    return found
+
+
+def dashboard(node):
+    return requests.get(f"{node.url}/cluster/info", timeout=TIMEOUT_S).json()["status"]
+
+
+def outline(found):
+    """The verdict, and the codes of the problems and of what was not checked."""
+    return [found["verdict"], *(it["code"] for it in found["problems"] + found["not_checked"])]
+
+
+def eventually(probe, *expected):
+    last = {}
+
+    def matches():
+        last.update(probe())
+        return outline(last) == list(expected)
+
+    try:
+        wait_for(str(expected), matches)
+    except AssertionError as error:
+        raise AssertionError(f"{error}: {last}") from None
+    return last

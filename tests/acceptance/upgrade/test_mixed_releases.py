@@ -1,0 +1,455 @@
+"""Clusters whose members run both the build under test and the release in RAFTKV_OLD_BIN."""
+
+import itertools
+import json
+import re
+import shutil
+import subprocess
+import time
+
+import pytest
+from backups import Backup
+from client_proxy import Proxy
+from consumers import consuming
+from harness import (
+    BIN,
+    KIB,
+    LONG_REQUESTS,
+    MIB,
+    TIMEOUT_S,
+    ReplyError,
+    paused,
+    wait_for,
+)
+from keyspace import HOUR_MS, block, populate, run, select
+from test_upgrade import HOLD, Load, restart, transfer_snapshot, upgrade
+from transfer import libraries, read_page, release_of
+from verdicts import dashboard, eventually, status
+
+pytestmark = pytest.mark.slow
+
+# Small segments let SAVE discard the log. The debug level logs why each peer connection ended.
+SETTINGS = LONG_REQUESTS | {"storage.segment_bytes": 64 * KIB, "log.level": "debug"}
+FAULT_COUNTERS = (
+    "raft_peer_rejects",
+    "raft_malformed_batches",
+    "raft_bad_snapshots",
+    "raft_diverging_peers",
+)
+# Any other reason for the end of a peer connection is a protocol error.
+ORDINARY_DISCONNECT = re.compile(
+    "os error|closed the connection|reconnected|timed out|not reading|rejected or dropped"
+)
+# An outcome of more than 1 MiB is logged in parts.
+LARGE_BYTES = MIB + 100 * KIB
+SET_LARGE = f"redis.call('SET', KEYS[1], ARGV[1] .. string.rep('x', {LARGE_BYTES}))"
+COPY_START = "return redis.call('SET', KEYS[2], redis.call('GETRANGE', KEYS[1], 0, ARGV[1] - 1))"
+LIBRARY = """#!lua name=library
+redis.register_function('f', function(keys) return redis.call('SET', keys[1], '{}') end)"""
+
+
+class WatchingLoad(Load):
+    """Adds transactions that watch missing keys, while one of those is created and deleted."""
+
+    def __init__(self, cluster):
+        self.has_committed = {}
+        super().__init__(cluster, (self.deletions, self.watch_contended, self.watch_missing))
+
+    def deletions(self, connection, key):
+        for name in ("busy", key):
+            connection.pipeline(["SET", name, 1], ["DEL", name])
+
+    def watch_contended(self, connection, key):
+        self.watch(connection, "busy", key)
+
+    def watch_missing(self, connection, key):
+        self.watch(connection, f"missing:{key}", key)
+
+    def watch(self, connection, watched, key):
+        for command in (["WATCH", watched], ["MULTI"], ["INCR", key]):
+            connection.call(*command)
+        self.has_committed[key] = connection.call("EXEC") is not None
+
+    def check(self, node):
+        super().check(node)
+        assert set(self.has_committed.values()) == {True, False}
+        expected = [b"1" if it else None for it in self.has_committed.values()]
+        assert node.call("MGET", *self.has_committed) == expected
+
+
+def use_watches(gateway, other, name):
+    """Each watched key is written through another node, so each transaction must abort."""
+    states = {"missing": [], "deleted": ["SET {} 1", "DEL {}"], "existing": ["SET {} 1"]}
+    changes = (["SET {} 2"], ["SET {} 2", "DEL {}"])
+    for (state, before), between in itertools.product(states.items(), changes):
+        key = f"{name}:{state}:{len(between)}"
+        run(other, *(command.format(key).split() for command in before))
+        with gateway.connect() as connection:
+            connection.call("WATCH", key)
+            run(other, *(command.format(key).split() for command in between))
+            # Under command set 4, the gateway must have applied the change in order to see it.
+            connection.call("EXISTS", key)
+            assert run(connection, ["MULTI"], ["SET", key, "ran"], ["EXEC"])[-1] is None
+
+
+def use_scripts(gateway, other, name):
+    run(
+        gateway,
+        ["EVAL", SET_LARGE, 1, "large", name],
+        ["SET", "large", "never", "NX"],
+        ["FUNCTION", "LOAD", "REPLACE", LIBRARY.format(name)],
+    )
+    run(other, ["EVAL", COPY_START, 2, "large", "copy", len(name)], ["FCALL", "f", 1, "called"])
+    assert gateway.call("MGET", "copy", "called") == [name.encode()] * 2
+    assert other.call("STRLEN", "large") == len(name) + LARGE_BYTES
+
+
+def use_deadlines(gateway, other, name):
+    fields, lease = f"{name}:fields", gateway.call("LEASE", "GRANT", HOUR_MS)
+    run(
+        gateway,
+        ["HSET", fields, "short", 1, "long", 2],
+        ["HPEXPIRE", fields, 50, "FIELDS", 1, "short"],
+        ["HPEXPIRE", fields, HOUR_MS, "FIELDS", 1, "long"],
+        ["SET", f"{name}:absolute", 1, "PXAT", int(time.time() * 1000) + HOUR_MS],
+        ["SET", f"{name}:leased", 1, "LEASE", lease],
+    )
+    other.call("LEASE", "REVOKE", lease)
+    assert gateway.call("EXISTS", f"{name}:leased") == 0
+    wait_for("the field to expire", lambda: other.call("HKEYS", fields) == [b"long"])
+
+
+def use_users(gateway, other, name):
+    key = f"{name}:allowed"
+    for user in (name, f"{name}:deleted"):
+        gateway.call("ACL", "SETUSER", user, "on", ">password", f"(~{key} +set)")
+    gateway.call("ACL", "DELUSER", f"{name}:deleted")
+    with wait_for("the user", lambda: other.connect(name, "password")) as connection:
+        allowed, denied = connection.pipeline(["SET", key, 1], ["SET", f"{name}:denied", 1])
+    assert (allowed, denied.code) == ("OK", "NOPERM")
+    with pytest.raises(ReplyError, match="WRONGPASS"):
+        other.connect(name, "wrong")
+
+
+def use_messages(gateway, other, name):
+    with other.connect() as subscriber:
+        subscriber.call("SUBSCRIBE", name)
+        run(gateway, *(["PUBLISH", name, number] for number in range(10)))
+        assert [int(subscriber.read()[2]) for _ in range(10)] == list(range(10))
+    with block(other, f"BLPOP {name}:queue 0") as waiter:
+        gateway.call("RPUSH", f"{name}:queue", "job")
+        assert waiter.read()[1] == b"job"
+
+
+def use_groups(gateway, other, name):
+    """The group has the longest name with which release 0.4.0 survives XGROUP DESTROY."""
+    key, group = f"{name}:jobs", "invoices"
+    run(gateway, ["XADD", key, 1, "job", 1], ["XGROUP", "CREATE", key, group, "$"])
+    read = f"XREADGROUP GROUP {group} worker-eu-west-1 BLOCK 0 STREAMS {key} >"
+    with block(other, read) as waiter:
+        gateway.call("XGROUP", "SETID", key, group, 0)
+        assert waiter.read() == [[key.encode(), [[b"1-0", [b"job", b"1"]]]]]
+    with block(other, read) as waiter:
+        gateway.call("XGROUP", "DESTROY", key, group)
+        assert waiter.read().code == "NOGROUP"
+
+
+def use_features(cluster, name):
+    """Use each feature through every node, and observe it through the next."""
+    for gateway, other in itertools.pairwise([*cluster.nodes, cluster.nodes[0]]):
+        for use in (use_watches, use_scripts, use_deadlines, use_users, use_messages, use_groups):
+            use(gateway, other, f"{name}:{gateway.id}")
+
+
+def use_memory_limit(cluster):
+    """Every node decides by itself which commands of a logged pipeline exceed the limit."""
+    limit = cluster.nodes[0].info()["used_memory_dataset"] + 50 * KIB
+    keys = [f"limited:{number}" for number in range(100)]
+    writes = [["SET", key, b"x" * KIB] for key in keys]
+    for node in cluster.nodes:
+        node.call("CONFIG", "SET", "maxmemory", limit)
+    for leader, gateway in itertools.product(cluster.nodes, repeat=2):
+        leader.lead()
+        wait_for("free memory", lambda node=gateway: node.call(*writes[0]))
+        assert gateway.pipeline(*writes)[-1].code == "OOM"
+        gateway.pipeline(["DEL", *keys[:10]], *writes[-20:])
+        assert len({tuple(node.call("MGET", *keys)) for node in cluster.nodes}) == 1
+        gateway.call("DEL", *keys)
+    for node in cluster.nodes:
+        node.call("CONFIG", "SET", "maxmemory", 0)
+    wait_for("writes", lambda: all(it == "OK" for it in cluster.nodes[0].pipeline(*writes)))
+
+
+def state_of(node):
+    """All keys with their values, deadlines and revisions, and the leases, users and functions."""
+    state = {"users": node.call("ACL", "LIST"), "functions": libraries(node)}
+    for lease in node.call("LEASE", "LIST"):
+        state["lease", lease] = node.call("LEASE", "TTL", lease, "KEYS")[2]
+    for database in (0, 15):
+        with select(node, database) as connection:
+            keys = connection.call("KEYS", "*")
+            page = read_page(connection, keys, has_deadlines=True)
+            # GETREV refuses a collection.
+            strings = [key for key in keys if page[key][0] == "string"]
+            revisions = run(connection, *(["GETREV", key] for key in strings))
+        state |= {(database, key): value for key, value in page.items()}
+        state |= {(database, key, "revision"): it[1] for key, it in zip(strings, revisions)}
+    return state
+
+
+def assert_state(node, expected):
+    state = state_of(node)
+    different = [
+        key for key in state.keys() | expected.keys() if state.get(key) != expected.get(key)
+    ]
+    assert not different, f"{node} differs"
+
+
+def assert_no_faults(nodes):
+    """The counters start again with each process, but the log covers all of them."""
+    common = min(node.info()["raft_command_set_known"] for node in nodes)
+    for node in nodes:
+        info = node.info()
+        assert info["raft_command_set"] == common
+        assert {name: info[name] for name in FAULT_COUNTERS} == dict.fromkeys(FAULT_COUNTERS, 0)
+        assert not list(node.data.glob("damaged-*")) + list(node.data.glob("snap/*.damaged"))
+        for line in node.log.read_text().splitlines():
+            assert "[ERROR]" not in line and "DIVERGENCE" not in line, f"{node}: {line}"
+            if "is disconnected: " in line or "peer port connection closed: " in line:
+                assert ORDINARY_DISCONNECT.search(line), f"{node}: {line}"
+
+
+def disturb(cluster, load):
+    """Replace each node as leader after a crash and after a pause, then crash all at once."""
+    for node in cluster.nodes:
+        survivor = next(it for it in cluster.nodes if it is not node)
+
+        def is_replaced(node=node, survivor=survivor):
+            return survivor.info()["raft_leader_id"] not in (0, node.id)
+
+        node.lead()
+        with paused([node]):
+            wait_for("an election", is_replaced)
+        cluster.wait_ready()
+        node.lead()
+        assert_no_faults(cluster.nodes)
+        node.kill()
+        wait_for("an election", is_replaced)
+        node.start()
+        cluster.wait_ready()
+    load.advance()
+    assert_no_faults(cluster.nodes)
+    cluster.kill()
+    cluster.start()
+    load.advance()
+
+
+def inspect(binaries, *arguments):
+    command = [binaries / "raftkvd", "snapshot", "inspect", "--json", *arguments]
+    return json.loads(subprocess.check_output(command, timeout=TIMEOUT_S))
+
+
+def copy_without_later_snapshots(backup, binaries):
+    """Copy a continuous backup so that a restore replays the log of its last period in full."""
+    (lineage,) = inspect(binaries, backup.path)["lineages"]
+    first = lineage["restorable"][-1]["first_revision"]
+    copy = shutil.copytree(backup.path, backup.owner.root / "copy")
+    for snapshot in copy.glob("*/snapshot-*.rkv"):
+        if inspect(binaries, snapshot)["revision"] > first:
+            snapshot.unlink()
+    return copy
+
+
+def test_old_release_reads_all_that_is_sent_and_stored_under_its_command_set(
+    new_cluster, old_bin, new_command_set, cleanup
+):
+    cluster = new_cluster(3, SETTINGS, old_bin).start()
+    *upgraded, old = cluster.nodes
+    if old.info()["raft_command_set_known"] < 4:
+        pytest.skip("needs release 0.3.0 or later")
+    for node in upgraded:
+        upgrade(cluster, node)
+    populate(upgraded[0])
+    load = WatchingLoad(cluster)
+    cleanup.callback(load.stop)
+    backup = Backup(new_cluster)
+    backup.start(upgraded[0])
+
+    for leader, follower in ((upgraded[0], old), (old, upgraded[1]), (upgraded[1], old)):
+        leader.lead()
+        use_features(cluster, f"under:{leader.id}")
+        load.advance()
+        assert_no_faults(cluster.nodes)
+        # A leader keeps its log for a follower that has recently made progress under it.
+        follower.lead()
+        transfer_snapshot(leader, follower)
+    disturb(cluster, load)
+    # Each directory ends with a snapshot that its own node wrote, and a log after it.
+    for node in cluster.nodes:
+        node.save()
+    upgraded[0].lead()
+    use_features(cluster, "tail")
+    load.advance()
+    load.stop()
+    for node in cluster.nodes:
+        load.check(node)
+    wait_for("short leases to expire", lambda: old.call("LEASE", "LIST") == [load.lease])
+    use_memory_limit(cluster)
+    backup.stop(upgraded[0])
+    assert any(f"reading from {node.address}" in backup.tool.output for node in upgraded)
+
+    expected = state_of(old)
+    for node in upgraded:
+        assert_state(node, expected)
+    assert_no_faults(cluster.nodes)
+
+    # Without peers, a node cannot replace data that it has failed to read.
+    upgraded[0].stop()
+    upgraded[1].kill()
+    old.stop()
+    for position, node in enumerate(cluster.nodes):
+        alone = new_cluster(3, SETTINGS, old_bin).nodes[position]
+        subprocess.check_call(["cp", "-a", "--sparse=always", node.data, alone.data])
+        config = alone.write_config()
+        assert alone.run("raftkvd", "verify", alone.data, "-c", config) == 0
+        confirmation = "--yes-i-lost-the-majority-for-good"
+        assert alone.run("raftkvd", "recover-quorum", "-c", config, confirmation) == 0
+        alone.start()
+        alone.wait_healthy()
+        assert_state(alone, expected)
+        alone.stop()
+
+    # A single backup takes a snapshot, which would have covered the log of those copies.
+    cluster.start()
+    files = [backup.owner.root / f"node{node.id}.rkv" for node in upgraded]
+    for node, file in zip(upgraded, files, strict=True):
+        node.back_up(file)
+    for source in (*files, backup.path, copy_without_later_snapshots(backup, old_bin)):
+        inspect(old_bin, source)
+        (restored,) = new_cluster(1, SETTINGS, old_bin).nodes
+        restored.restore(source)
+        restored.start()
+        restored.wait_healthy()
+        assert_state(restored, expected)
+        restored.stop()
+
+    known = [node.info()["raft_command_set_known"] for node in upgraded]
+    for node in upgraded:
+        assert_no_faults(cluster.nodes)
+        node.stop()
+        node.bin = old_bin
+        node.start()
+        cluster.wait_ready()
+        node.lead()
+        assert_state(node, expected)
+    use_features(cluster, "returned")
+    assert_no_faults(cluster.nodes)
+    assert known == [new_command_set] * 2
+
+
+@pytest.mark.parametrize("builds", ["new-old-old", "new-new-old", "old-new-new", "old-old-new"])
+def test_bootstrap_activates_the_newest_common_command_set(
+    new_cluster, old_bin, new_command_set, builds
+):
+    """The first node leads throughout, so that no other build can raise the command set."""
+    cluster = new_cluster(3)
+    leader, *followers = cluster.nodes
+    for node, build in zip(cluster.nodes, builds.split("-"), strict=True):
+        node.bin = old_bin if build == "old" else BIN
+    for node in followers:
+        node.settings["raft.election_timeout_ms"] = [5000, 10_000]
+    # This waits until all nodes use the newest command set that they all know.
+    cluster.start()
+    assert leader.info()["raft_role"] == "leader"
+    assert not any("became leader" in node.log.read_text() for node in followers)
+    (common,) = {it.info()["raft_command_set_known"] for it in cluster.nodes if it.bin == old_bin}
+    assert [node.call("INCR", "counter") for node in cluster.nodes] == [1, 2, 3]
+    assert {node.info()["raft_command_set"] for node in cluster.nodes} == {common}
+
+    for node in reversed(cluster.nodes):
+        if node.bin == old_bin:
+            node.settings.pop("raft.election_timeout_ms", None)
+            upgrade(cluster, node)
+    assert [node.call("INCR", "counter") for node in cluster.nodes] == [4, 5, 6]
+    assert {node.info()["raft_command_set"] for node in cluster.nodes} == {new_command_set}
+
+
+@pytest.mark.parametrize("build", ["old", "new"])
+def test_proxy_hides_an_upgrade_and_the_way_back(new_cluster, old_bin, build):
+    cluster = new_cluster(3, SETTINGS, old_bin).start()
+    if cluster.nodes[0].info()["raft_command_set"] < 5:
+        pytest.skip("this release has no proxy")
+    proxy = Proxy(cluster, binaries=old_bin if build == "old" else BIN).start()
+    with consuming(proxy.connect) as advance:
+        # The last upgrade activates any new command set.
+        for binaries, env in ((BIN, HOLD), (old_bin, HOLD), (BIN, {})):
+            for node in cluster.nodes:
+                node.env = env
+                restart(cluster, node, binaries)
+                advance()
+            failovers = proxy.failovers()
+            for node in cluster.nodes:
+                node.kill()
+                advance()
+                node.start()
+                node.wait_healthy()
+            assert proxy.failovers() > failovers
+    cluster.wait_ready()
+    assert_no_faults(cluster.nodes)
+
+
+def test_node_of_0_4_0_that_crashes_in_a_mixed_cluster_is_upgraded(new_cluster, old_bin):
+    if release_of(old_bin) != "0.4.0":
+        pytest.skip("needs release 0.4.0")
+    cluster = new_cluster(3, LONG_REQUESTS)
+    new, _, old = cluster.nodes
+    old.bin = old_bin
+    cluster.start()
+    new.call("XGROUP", "CREATE", "jobs", "consumers", "$", "MKSTREAM")
+    assert new.call("XGROUP", "DESTROY", "jobs", "consumers") == 1
+    assert old.process.wait(TIMEOUT_S) != 0
+    # The old release never applies an entry that a snapshot covers.
+    for binaries in (BIN, old_bin):
+        old.bin, old.env = binaries, HOLD
+        old.start()
+        old.wait_healthy()
+        assert old.call("XINFO", "GROUPS", "jobs") == []
+        old.save()
+        old.stop()
+
+
+def test_status_of_a_mixed_cluster(new_cluster, old_bin, new_command_set):
+    cluster = new_cluster(3, binaries=old_bin)
+    new, old, _ = cluster.nodes
+    new.bin = BIN
+    cluster.start()
+    active = old.info()["raft_command_set"]
+    if active < 5:
+        pytest.skip("needs release 0.4.0 or later")
+    notes = ["versions_differ"] + ["upgrade_in_progress"] * (active < new_command_set)
+    for leader in (new, old):
+        leader.lead()
+        for probe in (lambda: status([old]), lambda: dashboard(new), lambda: dashboard(old)):
+            assert [it["code"] for it in eventually(probe, "healthy")["notes"]] == notes
+
+
+def test_status_of_members_that_cannot_report_their_settings(new_cluster, old_bin):
+    cluster = new_cluster(3, binaries=old_bin)
+    new, old, other = cluster.nodes
+    new.bin = BIN
+    cluster.start()
+    if old.info()["raft_command_set_known"] != 4:
+        pytest.skip("needs release 0.3.0")
+    for leader in (new, old):
+        leader.lead()
+        found = eventually(lambda: status([old]), "unknown", "settings")
+        assert [member["state"] for member in found["members"]] == ["ok"] * 3
+        assert [it["code"] for it in found["notes"]] == ["versions_differ", "upgrade_in_progress"]
+        # Only a leader's report has the lag of the dashboard's own node.
+        lag = ["lag"] if leader is old else []
+        eventually(lambda: dashboard(new), "unknown", *lag, "no_report", "no_report")
+    # By now, the old node has received a note that it does not know.
+    wait_for("two reports", lambda: new.info()["uptime_in_seconds"] >= 3)
+    assert old.info()["raft_peer_rejects"] == old.info()["raft_malformed_batches"] == 0
+    other.kill()
+    eventually(lambda: status([old]), "degraded", "member_down", "settings")
