@@ -1,11 +1,11 @@
 //! Deliberate bugs, called mutations. Each breaks one correctness rule where it is enforced.
 //!
 //! They show that the simulator catches bugs: with any one enabled, some seed must fail (`rkv-sim
-//! --mutants`, `tests/sim/mutants.rs`). One is enabled at a time, per thread. Shipped builds
+//! --mutants`, `tests/library/sim/mutants.rs`). One is enabled at a time, per thread. Shipped builds
 //! contain none.
 //!
 //! To add one, add it to the list below, check it with [`is_on`] where the rule is enforced, and
-//! record a seed that catches it in `tests/mutants.txt`.
+//! record a seed that catches it in `tests/library/sim/mutants.txt`.
 
 #[cfg(feature = "testing")]
 use std::cell::Cell;
@@ -27,7 +27,7 @@ macro_rules! mutations {
                 Mutation::ALL.iter().copied().find(|mutation| mutation.name() == name)
             }
 
-            /// Its name on the `rkv-sim` command line and in `tests/mutants.txt`.
+            /// Its name on the `rkv-sim` command line and in `tests/library/sim/mutants.txt`.
             pub fn name(self) -> &'static str {
                 match self { $(Mutation::$mutation => $name,)* }
             }

@@ -1,7 +1,7 @@
 //! Coverage marks, which count how often rare branches are reached.
 //!
 //! A test proves nothing if its scenario never occurred. Each mark must therefore be reached by the
-//! seeds of `cargo test` or by a dedicated scenario (`tests/sim/marks.rs`, `rkv-sim --seeds`).
+//! seeds of `cargo test` or by a dedicated scenario (`tests/library/sim/marks.rs`, `rkv-sim --seeds`).
 //! Counters are per thread. Shipped builds contain none.
 
 #[cfg(feature = "testing")]

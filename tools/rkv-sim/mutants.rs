@@ -127,7 +127,7 @@ mod with_mutations {
         format!("{by}: {}", what.chars().take(100).collect::<String>())
     }
 
-    /// Formats the file that `tests/sim/mutants.rs` reads.
+    /// Formats the file that `tests/library/sim/mutants.rs` reads.
     fn recorded(caught: &BTreeMap<Mutation, Option<Caught>>) -> String {
         let mut text = String::from(
             "# mutation, a seed that catches it, and by which invariant; written by\n\

@@ -1,0 +1,310 @@
+//! No Lua function or operator stalls the event loop or outlasts the end of its script.
+//!
+//! Times are this thread's CPU time, so other processes hardly affect them.
+#![cfg(feature = "lua")]
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use raftkv::node::{Input, Requests};
+use raftkv::proto::args::push_arg;
+use raftkv::types::ClientId;
+use rustix::time::{ClockId, clock_gettime};
+
+use super::exactly_once::support::World;
+
+/// A third of the shortest election timeout.
+const LONGEST_TURN: Duration = Duration::from_millis(50);
+/// For each MiB of a case's data. A stopped script may finish a pass over it, and its heap is
+/// freed.
+const LONGEST_STOP: Duration = Duration::from_millis(30);
+/// How long a case runs before it is stopped, for each MiB.
+const RUN_TIME: Duration = Duration::from_millis(4);
+
+thread_local! {
+    /// The minutes that the scripts' clock is ahead. Once it is, it gains one at each reading.
+    static SKIPPED: Cell<u32> = const { Cell::new(0) };
+}
+
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap()
+}
+
+fn leader() -> World {
+    let mut world = World::leading_with_all_commands();
+    SKIPPED.set(0);
+    world.node.set_script_clock(|| {
+        SKIPPED.set(SKIPPED.get() + SKIPPED.get().min(1));
+        cpu_time() + Duration::from_secs(60) * SKIPPED.get()
+    });
+    world
+}
+
+fn send(world: &mut World, script: &str) {
+    let mut batch = Requests::default();
+    ["EVAL", script, "0"].iter().for_each(|arg| push_arg(batch.arena(), arg.as_bytes()));
+    batch.push_command(ClientId { slot: 1, generation: 1 }, 3);
+    world.input(Input::Requests { batch });
+}
+
+/// Runs turns until `is_done`, or until the script's reply arrives, which it returns.
+fn run(
+    world: &mut World,
+    longest: &mut Duration,
+    is_done: impl Fn(&World) -> bool,
+) -> Option<String> {
+    while !is_done(world) {
+        let start = cpu_time();
+        world.input(Input::EndOfTurn);
+        *longest = (cpu_time() - start).max(*longest);
+        if world.node.raft().commit_index() < world.node.raft().log().last_index() {
+            world.disk_works = false;
+            world.durable();
+            world.confirm();
+            world.take_sent();
+        }
+        if let Some((_, reply)) = world.take_replies().into_iter().find(|(slot, _)| *slot == 1) {
+            return Some(reply);
+        }
+    }
+    None
+}
+
+fn eval(script: &str) -> String {
+    let mut world = leader();
+    send(&mut world, script);
+    run(&mut world, &mut Duration::default(), |_| false).unwrap()
+}
+
+/// Runs an endless script and stops it. Returns its longest turn, and how long the stop took.
+fn measure(script: &str, mib: u32, stop: fn(&mut World), cause: &str) -> (Duration, Duration) {
+    let mut world = leader();
+    send(&mut world, script);
+    let mut longest = Duration::ZERO;
+    let has_started = |world: &World| world.node.machine().store().contains(b"started");
+    assert_eq!(run(&mut world, &mut longest, has_started), None, "{script}");
+    let end = cpu_time() + RUN_TIME * mib;
+    assert_eq!(run(&mut world, &mut longest, |_| cpu_time() > end), None, "{script}");
+    stop(&mut world);
+    let stopped = cpu_time();
+    let reply = run(&mut world, &mut longest, |_| false).unwrap();
+    let took = cpu_time() - stopped;
+    assert!(reply.contains(cause) && !has_started(&world), "{script}: {reply}");
+    (longest, took)
+}
+
+/// Repeats each statement of lua_limits.txt on data of `mib` MiB, until `stop` ends the script with
+/// an error that contains `cause`.
+fn check_cases(mib: u32, stop: fn(&mut World), cause: &str) {
+    let mib = std::env::var("RAFTKV_LUA_MIB").map_or(mib, |text| text.parse().unwrap());
+    let cases = std::fs::read_to_string("tests/library/node/lua_limits.txt").unwrap();
+    let (mut setup, mut failures) = ("", Vec::new());
+    for line in cases.lines().filter(|line| !line.is_empty() && !line.starts_with("--")) {
+        let Some(statement) = line.strip_prefix("  ") else {
+            setup = line;
+            continue;
+        };
+        let script = format!(
+            "local N, _ = {mib} * 2^20 {setup} redis.call('SET', 'started', 1) \
+             while true do {statement} end"
+        );
+        let mut results = Vec::new();
+        // A virtual machine can charge its host's delays as CPU time. A stall in the code repeats.
+        let is_within_limits = (0..3).any(|_| {
+            let (longest, took) = measure(&script, mib, stop, cause);
+            let result = format!("turn {longest:.0?}, stop {took:.0?}: {statement} after {setup}");
+            println!("{result}");
+            results.push(result);
+            longest <= LONGEST_TURN && took <= LONGEST_STOP * mib
+        });
+        if !is_within_limits {
+            failures.extend(results);
+        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn every_function_obeys_the_time_limit() {
+    check_cases(16, |_| SKIPPED.set(1), "scripts.time_limit_ms");
+}
+
+#[test]
+#[ignore = "slow"]
+fn every_function_obeys_script_kill() {
+    check_cases(4, |world| world.request_without_end(2, "SCRIPT KILL"), "SCRIPT KILL");
+}
+
+#[test]
+#[ignore = "slow"]
+fn huge_result_or_call_does_not_stall_the_loop() {
+    let endings = [
+        "return s",
+        "return {ok = s}",
+        "return {err = s}",
+        "error(s)",
+        "return {big_number = s}",
+        "return {verbatim_string = {format = 'txt', string = s}}",
+        "s = s:sub(1, 2^22) local t = {} for i = 1, 20 do t[i] = s end \
+         redis.call('RPUSH', 'list', unpack(t)) return 1",
+    ];
+    for ending in endings {
+        let (mut world, mut longest) = (leader(), Duration::ZERO);
+        send(&mut world, &format!("local s = ('a'):rep(48 * 2^20) {ending}"));
+        // The turns up to the first entry of its outcome.
+        let last = world.node.raft().log().last_index();
+        run(&mut world, &mut longest, |world| world.node.raft().log().last_index() > last);
+        println!("turn {longest:.0?}: {ending}");
+        assert!(longest < LONGEST_TURN, "{ending}: {longest:?}");
+    }
+}
+
+#[test]
+fn long_status_and_error_replies_arrive_whole() {
+    let text = "a b".repeat(400_000);
+    for (result, marker) in
+        [("{ok = s}", "+"), ("{err = s}", "-"), ("{big_number = s}", "$1200000 ")]
+    {
+        let reply = eval(&format!(r"local s = ('a\nb'):rep(400000) return {result}"));
+        assert!(reply.strip_prefix(marker) == Some(&text), "{result}");
+    }
+}
+
+const NEST: &str = "local function nest(depth, key) \
+    local value = 1 for _ = 1, depth do value = {[key] = value} end return value end ";
+
+/// The depths are the greatest that Redis 7.4 accepts.
+#[test]
+fn json_nests_as_deeply_as_in_redis() {
+    for (key, open, close, raised) in [("1", "[", "]", 7997), ("'a'", "{\"a\":", "}", 3999)] {
+        for (setting, depth) in
+            [(None, 1000), (Some(5), 5), (Some(2000), 2000), (Some(1e9 as u32), raised)]
+        {
+            let configure = setting.map_or(String::new(), |most| {
+                format!("cjson.encode_max_depth({most}) cjson.decode_max_depth({most})")
+            });
+            let with = |depth: u32, result: &str| {
+                eval(&format!(
+                    "{NEST} {configure} local value = nest({depth}, {key}) \
+                     local text = ('{open}'):rep({depth}) .. 1 .. ('{close}'):rep({depth}) \
+                     return {result}"
+                ))
+            };
+            assert_eq!(with(depth, "cjson.encode(value) == text"), ":1", "{open} {depth}");
+            assert_eq!(with(depth, "cjson.encode(cjson.decode(text)) == text"), ":1");
+            let (excess, refused) =
+                if depth == raised { (100_000, 8001) } else { (depth + 1, depth + 1) };
+            let reply = with(excess, "cjson.encode(value)");
+            assert!(reply.contains(&format!("excessive nesting ({refused})")), "{reply}");
+            let reply = with(excess, "cjson.decode(text)");
+            assert!(reply.contains(&format!("nested data structures ({refused})")), "{reply}");
+        }
+    }
+}
+
+#[test]
+fn message_pack_nests_as_deeply_as_in_redis() {
+    for (level, key, packed) in [(r"\145", "1", 17), (r"\129\161a", "'a'", 49)] {
+        let unpack = |depth| format!(r"cmsgpack.unpack(('{level}'):rep({depth}) .. '\1')");
+        let count = format!("while value ~= 1 do value, depth = value[{key}], depth + 1 end");
+        let script = format!("local value, depth = {}, 0 {count} return depth", unpack(3999));
+        assert_eq!(eval(&script), ":3999");
+        assert!(eval(&unpack(1_000_000)).contains("stack overflow"));
+        // Tables below the 16th level become nil.
+        assert_eq!(
+            eval(&format!("{NEST} return #cmsgpack.pack(nest(100, {key}))")),
+            format!(":{packed}")
+        );
+    }
+    assert_eq!(eval("local t = {} t[1] = t return #cmsgpack.pack(t)"), ":17");
+}
+
+#[test]
+fn deepest_nesting_fits_on_the_stack_below_the_deepest_calls() {
+    let script = format!(
+        r#"{NEST} cjson.encode_max_depth(1e9) cjson.decode_max_depth(1e9)
+        local function below(calls)
+          if calls > 0 then return (('x'):gsub('x', function() return below(calls - 1) end)) end
+          cmsgpack.unpack(('\129\1'):rep(8000) .. '\1')
+          return #cjson.encode(cjson.decode(cjson.encode(nest(8000, 'a'))))
+        end
+        return below(190)"#
+    );
+    assert_eq!(eval(&script), "$5 48001");
+}
+
+#[test]
+fn reply_nests_a_thousand_levels_of_any_kind() {
+    for level in ["{value}", "{map = {a = value}}", "{set = {[value] = true}}"] {
+        let nest = |depth| {
+            format!("local value = 7 for _ = 1, {depth} do value = {level} end return value")
+        };
+        assert!(eval(&nest(1000)).ends_with(":7"), "{level}");
+        assert!(eval(&nest(50_000)).ends_with("reached lua stack limit"), "{level}");
+    }
+}
+
+#[test]
+fn functions_take_and_return_thousands_of_values() {
+    let cases = [
+        ("select('#', cmsgpack.unpack(('\\1'):rep(7990)))", ":7990"),
+        ("select('#', struct.unpack(('b'):rep(7990), ('x'):rep(7990)))", ":7991"),
+        ("#struct.pack(('H'):rep(4000), ('x'):rep(4000):byte(1, -1))", ":8000"),
+        ("#string.char(('x'):rep(7997):byte(1, -1))", ":7997"),
+    ];
+    for (expression, expected) in cases {
+        assert_eq!(eval(&format!("return {expression}")), expected, "{expression}");
+    }
+    // The hook needs stack space too, at whichever instruction it runs.
+    let script = "local t, n = {}, 0 for i = 1, 7999 do t[i] = i end \
+        for i = 1, 600 do for _ = 1, i % 7 do end n = n + #{unpack(t)} end return n / 600";
+    assert_eq!(eval(script), ":7999");
+}
+
+#[test]
+fn long_numbers_and_strings_convert_and_compare_as_short_ones_do() {
+    let checks = [
+        "tonumber(zeros .. '12.5') == 12.5",
+        "tonumber(spaces .. '-1.5e1' .. spaces) == -15",
+        "tonumber('1' .. zeros) == 1 / 0",
+        "tonumber('1' .. zeros .. 'e-' .. #zeros) == 1",
+        "tonumber('0.' .. zeros .. '25e' .. zeros .. #zeros) == 0.25",
+        "tonumber('1e' .. ('9'):rep(1e5)) == 1 / 0 and tonumber('1e-' .. ('9'):rep(1e5)) == 0",
+        "tonumber('9007199254740993.' .. zeros) == 2^53",
+        "tonumber('9007199254740993.' .. zeros .. '1') == 2^53 + 2",
+        "tonumber('0x' .. zeros .. 'ff') == 255 and tonumber('0x1.8' .. zeros .. 'p1') == 3",
+        "tonumber(zeros) == 0 and tonumber(spaces .. 'inf') == 1 / 0",
+        "not (tonumber(spaces) or tonumber(zeros .. 'x') or tonumber(zeros .. ' 1'))",
+        "not (tonumber(zeros .. 'e') or tonumber(spaces .. '.') or tonumber(spaces .. '-'))",
+        "tonumber(spaces .. zeros .. '101' .. spaces, 2) == 5 and not tonumber(zeros .. '2', 2)",
+        "tonumber('0x' .. zeros .. 'fF', 16) == 255 and tonumber('1' .. zeros, 36) == 2^64",
+        "not tonumber(spaces, 8) and tonumber('-' .. zeros .. '1', 8) == tonumber('-1', 8)",
+        "cjson.decode('[1.5' .. zeros .. ',2]')[1] == 1.5",
+        r"zeros < zeros .. '\0' and zeros .. '\0a' < zeros .. '\0b' and zeros .. 'z' < zeros .. '\200'",
+        "zeros <= zeros and not (zeros < zeros) and '' < zeros",
+        "(zeros .. '12'):find('12', 1, true) == #zeros + 1 and not zeros:find('1')",
+        "(zeros .. '1'):find(zeros .. '%d') == 1 and (zeros .. '1'):find(zeros .. '1') == 1",
+    ];
+    for check in checks {
+        let script = format!("local zeros, spaces = ('0'):rep(2e5), (' '):rep(2e5) return {check}");
+        assert_eq!(eval(&script), ":1", "{check}");
+    }
+}
+
+/// Each of these has crashed Redis.
+#[test]
+fn extreme_arguments_get_a_reply() {
+    let cases = [
+        ("return bit.tohex(65535, -2147483648)", "0000FFFF"),
+        ("return struct.pack('>I2147483648', 10)", "integral size overflow"),
+        ("return unpack({1, 2, 3}, -2^31, 2^31 - 1)", "too many results"),
+        (r"return cmsgpack.unpack('\221\255\255\255\255')", "Missing bytes"),
+        ("local t = {} t.a = t return cjson.encode(t)", "excessive nesting (1001)"),
+        ("return loadstring(('('):rep(1e5)) == nil", ":1"),
+    ];
+    for (script, expected) in cases {
+        let reply = eval(script);
+        assert!(reply.contains(expected), "{script}: {reply}");
+    }
+}
