@@ -4,9 +4,9 @@
 //! logged command takes effect only when a new [`CommandSet`] becomes active. That covers more than
 //! replies: revisions, the layout of pages and the accounted memory are replicated state too.
 //!
-//! Other code asks for a behaviour by its name, and never compares with a fixed command set. Logs of
-//! every earlier set are still replayed, so a released row never changes. The set that introduced a
-//! command or an option is in its declaration instead; see `kv/versions.rs`.
+//! Other code asks for a behaviour by its name, and never compares with a fixed command set. Logs
+//! of every earlier set are still replayed, so a released row never changes. The set that
+//! introduced a command or an option is in its declaration instead; see `kv/versions.rs`.
 
 use crate::types::CommandSet;
 

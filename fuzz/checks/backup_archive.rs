@@ -90,7 +90,8 @@ fn snapshot(index: u64) -> Vec<u8> {
 /// Five bytes describe a file: its kind, its first entry, its length, its damage and where that is.
 fn check_directory(data: &[u8]) -> Option<u64> {
     let directory = tempfile::tempdir().unwrap();
-    // What the intact files hold; the last entry that is certain to be noticed, and the last of all.
+    // What the intact files hold; the last entry that is certain to be noticed, and the last of
+    // all.
     let (mut intact_snapshot, mut intact_entries) = (None, Vec::new());
     let (mut known_end, mut end) = (0, 0);
     for &[kind, first, more, damage, at] in data.as_chunks().0.iter().take(8) {

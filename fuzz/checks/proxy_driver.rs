@@ -1,5 +1,6 @@
 //! A real `Proxy` without sockets, and a model of a node that answers each command with its
-//! arguments. The driver checks that the proxy writes only valid requests, and only to open sockets.
+//! arguments. The driver checks that the proxy writes only valid requests, and only to open
+//! sockets.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

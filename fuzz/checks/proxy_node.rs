@@ -1,8 +1,8 @@
 //! Proxy properties for arbitrary bytes from nodes: no panic, the same output however the bytes are
 //! split, nothing left behind, and service for a new client once the nodes behave again.
 //!
-//! The input is a sequence of steps. Each has a letter, a body, and then [`SEPARATOR`]. A lower-case
-//! letter acts on the client's link, and an upper-case one on a control connection.
+//! The input is a sequence of steps. Each has a letter, a body, and then [`SEPARATOR`]. A
+//! lower-case letter acts on the client's link, and an upper-case one on a control connection.
 
 use std::time::Duration;
 

@@ -121,8 +121,8 @@ pub enum Subcommands {
     /// Recover a cluster whose nodes all panic on a committed command, by dropping that command
     ///
     /// Stop all nodes, and run this on the one with the most up-to-date log; it names that node if
-    /// it is another. It starts a new cluster with the same name, and keeps a copy of the old files.
-    /// Prints what will be lost and asks for confirmation.
+    /// it is another. It starts a new cluster with the same name, and keeps a copy of the old
+    /// files. Prints what will be lost and asks for confirmation.
     RecoverPanic(super::recover_panic::RecoverPanicArguments),
 
     /// Verify a stopped node's data directory without changing it

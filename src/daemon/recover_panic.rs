@@ -234,7 +234,8 @@ fn compare_logs(
 }
 
 /// Among nodes that would do equally well, prefers a voter and then the lowest ID. The same reports
-/// thus allow the recovery on only one node, so running it everywhere cannot create several clusters.
+/// thus allow the recovery on only one node, so running it everywhere cannot create several
+/// clusters.
 fn break_tie(
     own: &LogSummary,
     applied_index: u64,

@@ -394,7 +394,8 @@ impl SnapshotHeader {
         self.gateways.last() == Some(&INCOMPLETE_ROW)
     }
 
-    /// Marks this as such a copy. A restore discards the gateways, so one may make way for the mark.
+    /// Marks this as such a copy. A restore discards the gateways, so one may make way for the
+    /// mark.
     pub(crate) fn mark_incomplete(&mut self) {
         self.gateways.truncate(limits::MEMBERS);
         self.gateways.push(INCOMPLETE_ROW);

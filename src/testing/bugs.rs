@@ -1,8 +1,8 @@
 //! Deliberate bugs, called mutations. Each breaks one correctness rule where it is enforced.
 //!
 //! They show that the simulator catches bugs: with any one enabled, some seed must fail (`rkv-sim
-//! --mutants`, `tests/library/sim/mutants.rs`). One is enabled at a time, per thread. Shipped builds
-//! contain none.
+//! --mutants`, `tests/library/sim/mutants.rs`). One is enabled at a time, per thread. Shipped
+//! builds contain none.
 //!
 //! To add one, add it to the list below, check it with [`is_on`] where the rule is enforced, and
 //! record a seed that catches it in `tests/library/sim/mutants.txt`.

@@ -54,8 +54,8 @@ impl Replica {
         }
     }
 
-    /// `RAFT RETRY`. Applying resumes after the next review, so the reply leaves before the node can
-    /// panic again.
+    /// `RAFT RETRY`. Applying resumes after the next review, so the reply leaves before the node
+    /// can panic again.
     pub fn retry_after_panics(&mut self) -> usize {
         self.panics.retry()
     }

@@ -34,7 +34,8 @@ pub const COMMANDS: &[&str] = &[
     "XINFO GROUPS orders:events",
 ];
 
-/// Whether a run has consumer groups. One with an upgrade starts with a command set that lacks them.
+/// Whether a run has consumer groups. One with an upgrade starts with a command set that lacks
+/// them.
 pub fn are_used(seed: u64, settings: &Settings) -> bool {
     seed % SEEDS == SEEDS_AT && settings.upgrades == 0
 }

@@ -519,13 +519,11 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs io_uring"]
     fn ring_keeps_the_directory_locked_until_dropped() {
         let directory = tempfile::tempdir().unwrap();
         let held = lock::acquire(directory.path()).unwrap();
-        let ring = match Uring::new(&held.file) {
-            Ok(ring) => ring,
-            Err(error) => return eprintln!("skipped: no io_uring here: {error}"),
-        };
+        let ring = Uring::new(&held.file).unwrap();
         drop(held);
         let refused = lock::acquire(directory.path()).unwrap_err();
         assert!(matches!(refused, StorageError::Locked { .. }), "{refused}");

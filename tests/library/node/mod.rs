@@ -4,6 +4,7 @@
 
 mod cluster_clock;
 mod compaction;
+mod delays;
 mod divergence;
 mod exactly_once;
 mod fixtures;

@@ -89,7 +89,8 @@ fn refusal_ends_after_one_panic_and_lasts_after_two() {
 fn halted_majority_votes_and_stores_for_the_node_that_can_serve() {
     for seed in SEEDS {
         let (mut cluster, sound) = (cluster(seed, 2), ServerId(3));
-        // In half of the runs, only the halted nodes have the entry, so one of them must lead first.
+        // In half of the runs, only the halted nodes have the entry, so one of them must lead
+        // first.
         if seed % 2 == 0 {
             cluster.kill(sound);
         }

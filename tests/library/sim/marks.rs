@@ -1,5 +1,5 @@
-//! Checks that every coverage mark is reached by a script in `tests/library/sim/` or by a fixed set of
-//! seeds.
+//! Checks that every coverage mark is reached by a script in `tests/library/sim/` or by a fixed set
+//! of seeds.
 //!
 //! A script's header may list the marks that it `Reaches:` and the mutations that it `Fails with:`.
 //! Both are verified, because a change to the server can make a script miss the situation that it
@@ -14,8 +14,9 @@ use raftkv::sim::{self, script::Script};
 use raftkv::testing::bugs::{self, Mutation};
 use raftkv::testing::{Mark, mark};
 
-/// The seeds of `tests/library/sim/mod.rs`, plus three from a sweep: a multi-record write is torn, a leader
-/// empties a batch that would grow the store, and a snapshot is corrupted during its transfer.
+/// The seeds of `tests/library/sim/mod.rs`, plus three from a sweep: a multi-record write is torn,
+/// a leader empties a batch that would grow the store, and a snapshot is corrupted during its
+/// transfer.
 const SEEDS: std::ops::Range<u64> = 0..300;
 const MORE_SEEDS: [u64; 3] = [396, 1223, 1302];
 
@@ -70,7 +71,7 @@ fn note(first: &mut BTreeMap<Mark, String>, scenario: &str) -> Vec<Mark> {
 }
 
 #[test]
-#[ignore = "run by `.ci/extended mutants`"]
+#[ignore = "slow"]
 fn every_rare_branch_is_reached() {
     let mut first: BTreeMap<Mark, String> = BTreeMap::new();
     let mut missed = Vec::new();

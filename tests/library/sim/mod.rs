@@ -1,6 +1,7 @@
 //! Simulator tests: a short sweep of seeds, recorded traces and regression scripts.
 //!
-//! `rkv-sim --seeds A..B` runs more seeds. The scripts in `tests/library/sim/` are minimized failures.
+//! `rkv-sim --seeds A..B` runs more seeds. The scripts in `tests/library/sim/` are minimized
+//! failures.
 
 mod marks;
 mod mutants;

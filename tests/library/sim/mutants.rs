@@ -1,7 +1,7 @@
 //! Mutation tests: deliberately breaking any rule of the server must make a seed fail.
 //!
-//! `tests/library/sim/mutants.txt` records a seed for each mutation. If that seed no longer catches it, the
-//! first few seeds are tried. If those pass too, regenerate the file:
+//! `tests/library/sim/mutants.txt` records a seed for each mutation. If that seed no longer catches
+//! it, the first few seeds are tried. If those pass too, regenerate the file:
 //! `cargo run --release --features testing --bin rkv-sim -- --mutants --record tests/library/sim/mutants.txt`.
 
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ fn recorded() -> BTreeMap<String, u64> {
 }
 
 #[test]
-#[ignore = "run by `.ci/extended mutants`"]
+#[ignore = "slow"]
 fn every_mutation_is_caught_by_a_seed_that_otherwise_passes() {
     let recorded = recorded();
     let left = Mutex::new(Mutation::ALL.iter().copied());

@@ -62,7 +62,7 @@ fn files(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 #[test]
 fn verify_predicts_what_startup_does_with_a_corrupt_file() {
     let (mut whole, mut quarantined, mut refused) = (0, 0, 0);
-    for (sync, is_sealed) in [(SyncMode::Uring, true), (SyncMode::Thread, false)] {
+    for (sync, is_sealed) in [(engines()[0], true), (SyncMode::Thread, false)] {
         let (dir, options, last) = directory(sync, is_sealed);
         let sound = inspection::inspect(dir.path()).unwrap();
         assert!(sound.first_bad().is_none(), "{:?}", sound.first_bad());

@@ -56,13 +56,13 @@ fn open_refuses_non_regular_files() {
 #[test]
 fn open_refuses_missing_files() {
     for file in ["meta", FIRST, SECOND] {
-        let dir = directory(SyncMode::Uring);
+        let dir = directory(engines()[0]);
         fs::remove_file(dir.path().join(file)).unwrap();
         assert!(refused(dir.path(), file).to_string().contains("missing"));
         // Nothing was made in its place.
         assert!(!dir.path().join(file).exists());
     }
-    let dir = directory(SyncMode::Uring);
+    let dir = directory(engines()[0]);
     fs::remove_dir_all(dir.path().join("log")).unwrap();
     assert!(refused(dir.path(), FIRST).to_string().contains("missing"));
 }
@@ -105,8 +105,9 @@ fn open_refuses_files_of_a_newer_format() {
 }
 
 #[test]
+#[ignore = "needs mount"]
 fn open_refuses_a_read_only_directory() {
-    let Some(mount) = SmallFilesystem::mount(4) else { return };
+    let mount = SmallFilesystem::mount(4);
     let data = mount.path().join("data");
     let options = options(&data, SyncMode::Thread, 64 * 1024);
     let (mut storage, _) = open(&options);
@@ -135,10 +136,11 @@ fn open_removes_temporary_files_and_leaves_others_alone() {
 }
 
 #[test]
+#[ignore = "needs io_uring"]
 fn directory_can_be_reopened_with_the_other_io_engine() {
     let dir = tempfile::tempdir().unwrap();
     for boot in 1..=6 {
-        let sync = BOTH[boot as usize % 2];
+        let sync = [SyncMode::Uring, SyncMode::Thread][boot as usize % 2];
         let (mut storage, recovered) = open(&options(dir.path(), sync, 65536));
         assert_eq!(recovered.entries.len() as u64, boot - 1);
         assert_eq!(storage.engine().0, if sync == SyncMode::Uring { "uring" } else { "thread" });
@@ -167,9 +169,10 @@ fn recorded_peer_survives_reopening() {
 }
 
 #[test]
+#[ignore = "needs mount"]
 fn full_filesystem_loses_nothing_and_recovers_when_space_is_freed() {
-    let Some(mount) = SmallFilesystem::mount(1) else { return };
-    for sync in BOTH {
+    let mount = SmallFilesystem::mount(1);
+    for sync in engines() {
         // 1. Write entries until space runs low.
         let data = mount.path().join(format!("{sync:?}"));
         let options = options(&data, sync, 64 * 1024);
@@ -208,6 +211,7 @@ fn full_filesystem_loses_nothing_and_recovers_when_space_is_freed() {
 /// Every submitted write must complete, even on a busy machine; otherwise startup hangs on its
 /// probe write. `RAFTKV_STARTS` sets the number of starts on each of four threads.
 #[test]
+#[ignore = "needs io_uring"]
 fn synced_writes_complete_with_many_concurrent_io_urings() {
     let (done, completions) = std::sync::mpsc::channel();
     let starts: u32 = std::env::var("RAFTKV_STARTS").map_or(60, |n| n.parse().unwrap());

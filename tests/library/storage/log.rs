@@ -9,7 +9,7 @@ use raftkv::types::{Boot, LogIndex, ServerId, WalSeq};
 
 #[test]
 fn reopen_returns_what_was_durable() {
-    for sync in BOTH {
+    for sync in engines() {
         // 1. Open one directory ten times, alternating between a clean close and a drop.
         let dir = tempfile::tempdir().unwrap();
         let options = options(dir.path(), sync, 64 * 1024);
@@ -51,7 +51,7 @@ fn reopen_returns_what_was_durable() {
 
 #[test]
 fn pending_appends_are_batched_into_one_disk_write() {
-    for sync in BOTH {
+    for sync in engines() {
         let dir = tempfile::tempdir().unwrap();
         let options = options(dir.path(), sync, 1024 * 1024);
         let (mut storage, _) = open(&options);
@@ -73,7 +73,7 @@ fn pending_appends_are_batched_into_one_disk_write() {
 
 #[test]
 fn truncation_replaces_entries() {
-    for sync in BOTH {
+    for sync in engines() {
         let dir = tempfile::tempdir().unwrap();
         let options = options(dir.path(), sync, 64 * 1024);
         let (mut storage, _) = open(&options);
@@ -98,7 +98,7 @@ fn truncation_replaces_entries() {
 
 #[test]
 fn append_accepts_an_entry_larger_than_a_segment() {
-    for sync in BOTH {
+    for sync in engines() {
         let dir = tempfile::tempdir().unwrap();
         let options = options(dir.path(), sync, 64 * 1024);
         let (mut storage, _) = open(&options);
@@ -116,14 +116,13 @@ fn append_accepts_an_entry_larger_than_a_segment() {
     }
 }
 
+/// `limits.rs` asserts that it waits for less than a second.
 #[test]
-fn open_refuses_a_locked_directory_promptly() {
+fn open_refuses_a_locked_directory() {
     let dir = tempfile::tempdir().unwrap();
     let options = options(dir.path(), SyncMode::Auto, 64 * 1024);
     let (storage, _) = open(&options);
-    let started = std::time::Instant::now();
     let refused = Storage::open(&options).err().unwrap();
-    assert!(started.elapsed() < std::time::Duration::from_secs(2));
     let StorageError::Locked { pid, .. } = &refused else {
         panic!("{refused}");
     };

@@ -54,7 +54,7 @@ fn wait_until_swept(storage: &mut Storage, directory: &Path) {
 
 #[test]
 fn snapshots_and_the_log_after_them_survive_reopening() {
-    for sync in BOTH {
+    for sync in engines() {
         let dir = tempfile::tempdir().unwrap();
         let options = options(dir.path(), sync, 64 * 1024);
         let (mut storage, _) = open(&options);
@@ -101,7 +101,7 @@ fn snapshots_and_the_log_after_them_survive_reopening() {
 #[test]
 fn open_skips_or_refuses_a_snapshot_that_is_not_a_regular_file() {
     let dir = tempfile::tempdir().unwrap();
-    let options = options(dir.path(), BOTH[1], 64 * 1024);
+    let options = options(dir.path(), raftkv::config::SyncMode::Thread, 64 * 1024);
     let (mut storage, _) = open(&options);
     let mut seq = 0;
     for index in [10, 20] {
@@ -136,9 +136,10 @@ fn open_skips_or_refuses_a_snapshot_that_is_not_a_regular_file() {
 }
 
 #[test]
+#[ignore = "needs mount"]
 fn full_filesystem_abandons_the_snapshot_and_keeps_the_log() {
-    let Some(mount) = SmallFilesystem::mount(3) else { return };
-    for sync in BOTH {
+    let mount = SmallFilesystem::mount(3);
+    for sync in engines() {
         let data = mount.path().join(format!("{sync:?}"));
         let options = options(&data, sync, 64 * 1024);
         let (mut storage, _) = open(&options);

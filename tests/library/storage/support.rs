@@ -14,7 +14,12 @@ use raftkv::types::{
     Term, WalSeq,
 };
 
-pub const BOTH: [SyncMode; 2] = [SyncMode::Uring, SyncMode::Thread];
+/// The I/O engines that work on this machine. Tests of io_uring alone are ignored with that reason.
+pub fn engines() -> Vec<SyncMode> {
+    let dir = tempfile::tempdir().unwrap();
+    let has_uring = Storage::open(&options(dir.path(), SyncMode::Uring, 64 * 1024)).is_ok();
+    has_uring.then_some(SyncMode::Uring).into_iter().chain([SyncMode::Thread]).collect()
+}
 
 pub fn options(dir: &Path, sync: SyncMode, segment_bytes: u64) -> Options {
     Options {
@@ -156,17 +161,14 @@ pub struct SmallFilesystem {
 }
 
 impl SmallFilesystem {
-    /// Mounts the filesystem, or returns `None` if that is not permitted.
-    pub fn mount(megabytes: u32) -> Option<SmallFilesystem> {
+    /// Mounts the filesystem, which needs root.
+    pub fn mount(megabytes: u32) -> SmallFilesystem {
         let directory = tempfile::tempdir().unwrap();
         let size = format!("size={megabytes}m");
         let arguments = ["-t", "tmpfs", "-o", &size, "tmpfs"];
-        let mounted = Command::new("mount").args(arguments).arg(directory.path()).output();
-        if !mounted.is_ok_and(|output| output.status.success()) {
-            println!("skipped: mounting a small filesystem needs root");
-            return None;
-        }
-        Some(SmallFilesystem { directory })
+        let mounted = Command::new("mount").args(arguments).arg(directory.path()).status();
+        assert!(mounted.unwrap().success(), "cannot mount a tmpfs");
+        SmallFilesystem { directory }
     }
 
     pub fn path(&self) -> &Path {

@@ -47,10 +47,7 @@ fn sync_error_is_final_and_named() {
             .unwrap();
         let stdout = String::from_utf8_lossy(&output.stdout);
         let traced = String::from_utf8_lossy(&output.stderr);
-        if !traced.contains("INJECTED") {
-            println!("skipped: this process may not be traced: {traced}");
-            return;
-        }
+        assert!(traced.contains("INJECTED"), "{traced}");
         // 1. It stopped and reported the operation, file and cause.
         let error = stdout.lines().find_map(|line| line.strip_prefix("error: "));
         let error = error.unwrap_or_else(|| panic!("{stdout}"));

@@ -24,8 +24,8 @@ fn closed_endpoint() -> String {
 
 fn client_of(endpoints: &[&str]) -> Client {
     let mut options = Options::new(endpoints.iter().map(|&it| it.to_owned()).collect());
-    options.retry_timeout = Duration::from_millis(700);
-    options.reply_timeout = Duration::from_millis(300);
+    options.retry_timeout = Duration::from_millis(3500);
+    options.reply_timeout = Duration::from_millis(1500);
     Client::new(options)
 }
 

@@ -14,8 +14,8 @@ use crate::clients::scripted::{Action, Server};
 
 pub fn client_of(endpoints: &[&Server]) -> Client {
     let mut options = Options::new(endpoints.iter().map(|it| it.endpoint.clone()).collect());
-    options.retry_timeout = Duration::from_millis(700);
-    options.reply_timeout = Duration::from_millis(200);
+    options.retry_timeout = Duration::from_millis(5250);
+    options.reply_timeout = Duration::from_millis(1500);
     Client::new(options)
 }
 

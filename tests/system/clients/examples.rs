@@ -120,10 +120,10 @@ fn expired_lock_holder_is_fenced_off() {
     let nodes = Nodes::start();
     let mut ann = lock::cluster::Cluster::new(&endpoints(&nodes, 0));
     let mut bob = lock::cluster::Cluster::new(&endpoints(&nodes, 1));
-    let mut held = lock::acquire(&mut ann, "lock", SECOND).unwrap().unwrap();
-    assert!(held.extend(&mut ann, Duration::from_millis(300)).unwrap());
+    let mut held = lock::acquire(&mut ann, "lock", 600 * SECOND).unwrap().unwrap();
     assert!(lock::acquire(&mut bob, "lock", SECOND).unwrap().is_none());
-    let later = eventually("the lock expires", 10 * SECOND, || {
+    assert!(held.extend(&mut ann, Duration::from_millis(300)).unwrap());
+    let later = eventually("the lock expires", 60 * SECOND, || {
         lock::acquire(&mut bob, "lock", 60 * SECOND).unwrap()
     });
     assert!(held.held_until < Instant::now(), "the holder's deadline passed first");

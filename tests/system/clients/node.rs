@@ -1,9 +1,9 @@
 //! ioredis and node-redis, against every node of a real cluster, and on surviving nodes while the
 //! leader dies.
 //!
-//! The sessions are in tests/system/clients: ioredis.js and node_redis.js. The packages are looked for in
-//! target/ci-node (`npm install --prefix target/ci-node ioredis redis`). The tests are `#[ignore]`d
-//! because they need these packages.
+//! The sessions are in tests/system/clients: ioredis.js and node_redis.js. The packages are looked
+//! for in target/ci-node (`npm install --prefix target/ci-node ioredis redis`). The tests are
+//! `#[ignore]`d because they need these packages.
 
 use std::process::Command;
 

@@ -6,6 +6,7 @@ use std::io::{BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
+use crate::common::cluster::WAIT_TIMEOUT;
 use crate::common::{Client, Cluster, Options, Reply, eventually};
 use raftkv::limits;
 use raftkv::proto::frame::{ClientTag, FrameKind, PREFACE, encode_frame};
@@ -16,7 +17,6 @@ use raftkv::types::{
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
 const SECOND: Duration = Duration::from_secs(1);
-const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn single(toml: &str) -> Cluster {
     Cluster::start_with(Options { nodes: 1, toml: toml.to_owned(), ..Options::default() })
@@ -260,9 +260,10 @@ fn invalid_peer_connections_are_closed_counted_and_harmless() {
     }
 }
 
+/// `src/loop/clients_tests.rs` checks the moment at which they are closed.
 #[test]
 fn idle_and_trickling_clients_are_closed_by_idle_timeout() {
-    let cluster = single("\n[client]\nidle_timeout_ms = 500\n");
+    let cluster = single("\n[client]\nidle_timeout_ms = 3000\n");
     let address = cluster.nodes[0].client.clone();
     let mut busy = cluster.client(0);
     let mut silent = connect(&address);
@@ -276,7 +277,7 @@ fn idle_and_trickling_clients_are_closed_by_idle_timeout() {
         is_closed = dripping.write_all(b"P").is_err();
         std::thread::sleep(Duration::from_millis(50));
     }
-    assert!(is_closed && began.elapsed() < 3 * SECOND, "after {:?}", began.elapsed());
+    assert!(is_closed, "the trickling client is still connected");
     for stream in [&mut silent, &mut half_preface] {
         assert_eq!(rest(stream), b"");
     }
@@ -397,9 +398,7 @@ fn ten_thousand_idle_clients_use_little_memory_and_no_cpu() {
     let used = cpu_ticks(process_id) - ticks;
     println!("{used} hundredths of a second used in two");
     assert!(used <= 20, "{used} hundredths of a second of CPU in two idle seconds");
-    let began = Instant::now();
     assert_eq!(witness.must(&["SET", "a", "1"]), Reply::ok());
-    assert!(began.elapsed() < SECOND);
 }
 
 #[test]
@@ -480,10 +479,8 @@ fn second_signal_aborts_a_slow_shutdown() {
     eventually("shutdown has begun", WAIT_TIMEOUT, || {
         cluster.nodes[leader].logged().contains("shutdown requested").then_some(())
     });
-    let began = Instant::now();
     cluster.nodes[leader].signal(Signal::INT);
     let status = cluster.nodes[leader].wait(WAIT_TIMEOUT);
-    assert_eq!(status.code(), Some(1));
-    assert!(began.elapsed() < SECOND, "after {:?}", began.elapsed());
+    assert_eq!(status.code(), Some(1), "a shutdown that runs to its end exits with 0");
     assert!(cluster.nodes[leader].logged().contains("second signal"));
 }

@@ -1,12 +1,12 @@
-//! Kills the leader with SIGKILL under load, twenty times. Clients of other nodes must see only a
-//! brief delay.
+//! Kills the leader with SIGKILL under load, twenty times. Clients of other nodes must see no
+//! error. `tests/library/node/delays.rs` bounds their delay, in simulated time.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crate::common::history::{self, Action, Operation};
 use crate::common::load::Load;
-use crate::common::{Cluster, eventually};
+use crate::common::{Cluster, Options, eventually};
 use rustix::process::Signal;
 
 const KILLS: usize = 20;
@@ -15,8 +15,6 @@ const IN_FLIGHT: usize = 50;
 const CONNECTIONS: usize = 6;
 const WINDOW: usize = 16;
 const COUNTERS: usize = 3;
-/// How long a client of a surviving node may wait for a reply.
-const LONGEST_WAIT: Duration = Duration::from_secs(1);
 
 /// Mostly increments; some connections read as well, so that pipelines mix the two.
 fn plan(connection: usize, position: usize) -> Action {
@@ -66,8 +64,8 @@ fn kill_once(cluster: &mut Cluster) -> (Vec<Operation>, usize) {
 }
 
 #[test]
-fn killing_the_leader_only_briefly_delays_clients_of_other_nodes() {
-    let mut cluster = Cluster::start();
+fn killing_the_leader_causes_no_error_for_clients_of_other_nodes() {
+    let mut cluster = Cluster::start_with(Options::with_long_requests());
     let mut all = Vec::new();
     let mut counted = 0;
     let mut waits = Vec::new();
@@ -75,9 +73,7 @@ fn killing_the_leader_only_briefly_delays_clients_of_other_nodes() {
         assert!(attempt < 3 * KILLS, "{counted} kills of {attempt} had {IN_FLIGHT} in flight");
         let (operations, in_flight) = kill_once(&mut cluster);
         history::assert_all_answered(&operations);
-        let wait = history::longest_wait(&operations);
-        assert!(wait <= LONGEST_WAIT, "kill {attempt}: a client waited {wait:?}");
-        waits.push(wait);
+        waits.push(history::longest_wait(&operations));
         all.extend(operations);
         counted += usize::from(in_flight >= IN_FLIGHT);
         if counted == KILLS {

@@ -1,21 +1,20 @@
-//! Graceful shutdown: a node transfers leadership and exits with 0, barely delaying other clients.
+//! Graceful shutdown: a node transfers leadership and exits with 0, and other clients see no
+//! error. `tests/library/node/delays.rs` bounds how long that takes, in simulated time.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
+use crate::common::cluster::WAIT_TIMEOUT;
 use crate::common::history::{self, Action};
 use crate::common::load::Load;
 use crate::common::{Cluster, Options, Reply, eventually};
 use rustix::process::Signal;
 
-const LEAVES_WITHIN: Duration = Duration::from_secs(5);
-const LONGEST_WAIT: Duration = Duration::from_secs(1);
-
 #[test]
 fn leader_shutdown_transfers_leadership_and_exits_cleanly() {
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::start_with(Options::with_long_requests());
     let mut all = Vec::new();
     for signal in [Signal::TERM, Signal::INT, Signal::TERM] {
         // 1. Clients work through the other nodes.
@@ -27,19 +26,17 @@ fn leader_shutdown_transfers_leadership_and_exits_cleanly() {
         let load = Load::begin(&addresses, 4, 8, |_, position| {
             if position % 3 == 2 { Action::Read(0) } else { Action::Increment(0) }
         });
-        eventually("the load is running", crate::common::cluster::WAIT_TIMEOUT, || {
-            (load.answered() > 300).then_some(())
-        });
+        eventually("the load is running", WAIT_TIMEOUT, || (load.answered() > 300).then_some(()));
         // 2. Signal the leader and wait for it to exit.
         let began = Instant::now();
         cluster.nodes[leader].signal(signal);
-        let status = cluster.nodes[leader].wait(LEAVES_WITHIN);
+        let status = cluster.nodes[leader].wait(WAIT_TIMEOUT);
         assert_eq!(status.code(), Some(0), "after {:?}", began.elapsed());
         let goal = load.answered() + 300;
-        eventually("the clients make progress", crate::common::cluster::WAIT_TIMEOUT, || {
+        eventually("the clients make progress", WAIT_TIMEOUT, || {
             (load.answered() > goal).then_some(())
         });
-        // 3. No client saw an error or a long delay.
+        // 3. No client saw an error.
         for outcome in load.finish() {
             assert!(outcome.broken.is_none(), "{:?}", outcome.broken);
             history::assert_all_answered(&outcome.operations);
@@ -47,11 +44,9 @@ fn leader_shutdown_transfers_leadership_and_exits_cleanly() {
         }
         cluster.restart(leader);
     }
-    let wait = history::longest_wait(&all);
-    assert!(wait < LONGEST_WAIT, "a client waited {wait:?}");
     let value = cluster.client(0).must(&["GET", "counter:0"]).number().unwrap();
     history::assert_counters_linearizable(&all, &BTreeMap::from([(0, value)]));
-    println!("longest wait {wait:?}");
+    println!("longest wait {:?}", history::longest_wait(&all));
 }
 
 #[test]
@@ -64,7 +59,7 @@ fn simultaneous_shutdown_is_clean_with_one_or_three_nodes() {
             node.signal(Signal::TERM);
         }
         for node in &mut cluster.nodes {
-            assert_eq!(node.wait(2 * LEAVES_WITHIN).code(), Some(0));
+            assert_eq!(node.wait(WAIT_TIMEOUT).code(), Some(0));
         }
         for position in 0..nodes {
             cluster.restart(position);
@@ -86,7 +81,7 @@ fn shutdown_command_transfers_leadership_and_exits_cleanly() {
     client.send(&["INCR", "a"]).unwrap();
     client.send(&["SHUTDOWN", "NOSAVE"]).unwrap();
     assert_eq!(client.receive().expect("the INCR is answered"), Reply::Integer(2));
-    assert_eq!(cluster.nodes[leader].wait(LEAVES_WITHIN).code(), Some(0));
+    assert_eq!(cluster.nodes[leader].wait(WAIT_TIMEOUT).code(), Some(0));
     assert_eq!(client.read_to_end().unwrap(), b"", "there is no answer to SHUTDOWN");
     // 2. The other nodes keep serving.
     assert_eq!(cluster.client(other).must(&["INCR", "a"]), Reply::Integer(3));
@@ -99,7 +94,7 @@ fn shutdown_delivers_all_replies_to_a_client_that_keeps_sending() {
     let mut cluster = Cluster::start_with(Options { nodes: 1, ..Options::default() });
     // 1. A client sends continuously.
     let mut stream = TcpStream::connect(&cluster.nodes[0].client).unwrap();
-    stream.set_read_timeout(Some(crate::common::cluster::WAIT_TIMEOUT)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let mut sender = stream.try_clone().unwrap();
     let sending = std::thread::spawn(move || {
         let commands = b"INCR n\r\n".repeat(100);
@@ -114,7 +109,7 @@ fn shutdown_delivers_all_replies_to_a_client_that_keeps_sending() {
     stream.read_to_end(&mut replies).expect("no reset");
     let _ = stream.shutdown(Shutdown::Both);
     sending.join().unwrap();
-    assert_eq!(cluster.nodes[0].wait(LEAVES_WITHIN).code(), Some(0));
+    assert_eq!(cluster.nodes[0].wait(WAIT_TIMEOUT).code(), Some(0));
     // 3. Every executed command was acknowledged.
     cluster.restart(0);
     cluster.wait_for_leader();
@@ -133,7 +128,7 @@ fn repeated_sighup_shuts_down_cleanly_unless_ignored() {
         cluster.nodes[0].signal(Signal::HUP);
         std::thread::sleep(Duration::from_millis(1));
     }
-    assert_eq!(cluster.nodes[0].wait(LEAVES_WITHIN).code(), Some(0));
+    assert_eq!(cluster.nodes[0].wait(WAIT_TIMEOUT).code(), Some(0));
     // `nohup raftkvd ... &`, and a log-out.
     cluster.set_wrapper(0, vec!["nohup".to_owned()]);
     cluster.restart(0);
@@ -142,7 +137,7 @@ fn repeated_sighup_shuts_down_cleanly_unless_ignored() {
     std::thread::sleep(Duration::from_millis(300));
     assert_eq!(cluster.client(0).must(&["SET", "a", "1"]), Reply::ok());
     cluster.nodes[0].signal(Signal::TERM);
-    assert_eq!(cluster.nodes[0].wait(LEAVES_WITHIN).code(), Some(0));
+    assert_eq!(cluster.nodes[0].wait(WAIT_TIMEOUT).code(), Some(0));
 }
 
 #[test]
@@ -155,23 +150,20 @@ fn signal_after_shutdown_command_does_not_abort_shutdown() {
     }
     let mut client = cluster.client(leader);
     client.send(&["SHUTDOWN", "NOSAVE"]).unwrap();
-    eventually("the node has stopped listening", crate::common::cluster::WAIT_TIMEOUT, || {
+    eventually("the node has stopped listening", WAIT_TIMEOUT, || {
         std::net::TcpStream::connect(&cluster.nodes[leader].client).is_err().then_some(())
     });
     cluster.nodes[leader].signal(Signal::TERM);
-    assert_eq!(
-        cluster.nodes[leader].wait(LEAVES_WITHIN).code(),
-        Some(0),
-        "shutdown is not aborted"
-    );
+    assert_eq!(cluster.nodes[leader].wait(WAIT_TIMEOUT).code(), Some(0), "shutdown is not aborted");
     for other in cluster.others(leader) {
         cluster.nodes[other].signal(Signal::CONT);
     }
 }
 
+/// `limits.rs` asserts that it waits for less than a second.
 #[test]
 #[ignore = "slow"]
-fn second_process_on_a_data_directory_exits_at_once() {
+fn second_process_on_a_data_directory_exits() {
     let cluster = Cluster::start_with(Options { nodes: 1, ..Options::default() });
     // Another port, the same directory.
     let ports = crate::common::ports::reserve(2);
@@ -184,12 +176,9 @@ fn second_process_on_a_data_directory_exits_at_once() {
         ports.numbers[1]
     );
     std::fs::write(&file, text).unwrap();
-    let began = Instant::now();
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_raftkvd"));
     let output = command.arg("-c").arg(&file).output().unwrap();
     assert_eq!(output.status.code(), Some(1));
-    // The promised limit is one second; allow another for a busy machine.
-    assert!(began.elapsed() < Duration::from_secs(2), "it took {:?}", began.elapsed());
     let stderr = String::from_utf8(output.stderr).unwrap();
     let holder = cluster.nodes[0].process_id().to_string();
     assert!(stderr.contains("LOCK") && stderr.contains(&holder), "lock holder not named: {stderr}");

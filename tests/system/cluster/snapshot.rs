@@ -2,7 +2,6 @@
 //! snapshot, and all nodes load the same state after `kill -9`.
 
 use std::path::Path;
-use std::time::Duration;
 
 use crate::common::cluster::WAIT_TIMEOUT;
 use crate::common::{Client, Cluster, Options, Reply, eventually};
@@ -153,7 +152,7 @@ fn raft_snapshot_command_takes_a_snapshot_immediately() {
     let mut client = cluster.client(leader);
     assert_eq!(client.must(&["SET", "a", "1"]), Reply::ok());
     assert_eq!(client.must(&["RAFT", "SNAPSHOT"]), Reply::ok());
-    eventually("it is taken", Duration::from_secs(5), || {
+    eventually("it is taken", WAIT_TIMEOUT, || {
         (cluster.info_number(leader, "raft_snapshot_index") > 1).then_some(())
     });
     let (bytes, files) = file_usage(&cluster.nodes[leader].data.join("snap"), ".snap");

@@ -32,6 +32,14 @@ pub struct Options {
     pub addresses: Vec<String>,
 }
 
+impl Options {
+    /// For tests in which no command may time out, however busy the machine is.
+    pub fn with_long_requests() -> Options {
+        let toml = "[client]\nrequest_timeout_ms = 12000\n".to_owned();
+        Options { toml, ..Options::default() }
+    }
+}
+
 const LOOPBACK: &str = "127.0.0.1";
 
 /// A cluster. Nodes are addressed by zero-based position (position 0 has ID 1).

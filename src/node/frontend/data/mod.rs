@@ -165,7 +165,8 @@ impl DataPath {
     }
 
     /// Runs the start of a read that a proxy has numbered, and discards the result. Such a read is
-    /// about to be logged, where a panic would halt every node. A panic here only restarts this one.
+    /// about to be logged, where a panic would halt every node. A panic here only restarts this
+    /// one.
     fn try_read(
         &self,
         backend: &Backend,
