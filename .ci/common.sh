@@ -6,6 +6,10 @@ export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 logs=$(mktemp -d)
 trap 'jobs -p | xargs -r kill 2>/dev/null || true; rm -rf "$logs"' EXIT
 
+# Releases 0.1.0, 0.2.0, 0.3.0 and 0.4.0.
+# shellcheck disable=SC2034
+released_commits=(972fdd5 50ea855 978354d a02ee56)
+
 step() { printf '\n== %s (after %d:%02d)\n' "$*" $((SECONDS / 60)) $((SECONDS % 60)); }
 
 as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
@@ -34,19 +38,24 @@ install_acceptance_tools() {
   # Newer Debian releases package it separately.
   command -v promtool >/dev/null || install_packages promtool
   install_python_tools
-  # The differential tests need newer Redis versions than Debian's, and are skipped without them.
-  if command -v micromamba >/dev/null; then
-    local version
-    for version in 7.4 8.8; do
-      [ -x "target/redis-$version/bin/redis-server" ] ||
-        micromamba create -qy -p "$PWD/target/redis-$version" -c conda-forge "redis-server=$version"
-    done
-    export REDIS_SERVER=$PWD/target/redis-7.4/bin/redis-server
-    export REDIS8_SERVER=$PWD/target/redis-8.8/bin/redis-server
-    # Debian's rclone is too old to serve S3.
-    [ -x target/rclone/bin/rclone ] || micromamba create -qy -p "$PWD/target/rclone" -c conda-forge rclone
-    export RCLONE=$PWD/target/rclone/bin/rclone
-  fi
+  pip install -q -r tests/acceptance/requirements-libraries.txt
+  install_node_packages bullmq ioredis redis redlock@5.0.0-beta.2 \
+    socket.io socket.io-client @socket.io/redis-adapter
+  # Debian lacks these servers or their versions. The tests that need one are skipped without it.
+  command -v micromamba >/dev/null || return 0
+  install_conda_program REDIS6_SERVER redis-6 redis-server=6 redis-server
+  install_conda_program REDIS_SERVER redis-7.4 redis-server=7.4 redis-server
+  install_conda_program REDIS8_SERVER redis-8.8 redis-server=8.8 redis-server
+  install_conda_program VALKEY_SERVER valkey-9 valkey-server=9 valkey-server
+  install_conda_program RCLONE rclone rclone rclone
+  install_conda_program WEED seaweedfs seaweedfs weed
+}
+
+# Usage: install_conda_program VARIABLE FOLDER PACKAGE PROGRAM. Exports the program's path.
+install_conda_program() {
+  local prefix=$PWD/target/$2
+  [ -x "$prefix/bin/$4" ] || micromamba create -qy -p "$prefix" -c conda-forge "$3"
+  export "$1=$prefix/bin/$4"
 }
 
 install_python_tools() {
@@ -65,4 +74,35 @@ install_node_packages() {
   mkdir -p target/ci-node
   npm install --silent --no-fund --no-audit --fetch-retries 0 --prefix target/ci-node "$@" ||
     echo "could not install the Node packages $*; their tests will be skipped"
+}
+
+# Builds raftkvd and rkv-cli of a released commit into target/released/COMMIT. It shares the
+# dependencies in target/release and replaces the programs there, so build this version afterwards.
+build_released() {
+  local released=$PWD/target/released/$1 target=$PWD/target
+  [ ! -x "$released/rkv-cli" ] || return 0
+  mkdir -p "$released/source"
+  git archive "$1" | tar -x -C "$released/source"
+  cargo build --quiet --release --locked --manifest-path "$released/source/Cargo.toml" \
+    --target-dir "$target" --config profile.release.package.raftkv.opt-level=1 --bin raftkvd --bin rkv-cli
+  cp "$target/release/raftkvd" "$target/release/rkv-cli" "$released"
+}
+
+# Runs acceptance tests with the given pytest arguments, and records the result in $logs/python.
+acceptance() {
+  local status=0
+  pytest -q -rfEs --durations=5 --dist worksteal "$@" | tee "$logs/pytest" || status=$?
+  tail -n 1 "$logs/pytest" >>"$logs/python"
+  # Exit code 5 means that the selection has no test.
+  [ "$status" = 0 ] || [ "$status" = 5 ]
+}
+
+# Usage: acceptance_in_parallel MARKS [ARGUMENT ...]. Most of these tests wait, so several share a core.
+acceptance_in_parallel() {
+  acceptance -n $(($(nproc) * 3)) -m "($1) and not measures" "${@:2}"
+}
+
+# The same for the tests that measure, which get a core each. Nothing else should run meanwhile.
+acceptance_apart() {
+  acceptance -n "$(nproc)" -m "($1) and measures" "${@:2}"
 }

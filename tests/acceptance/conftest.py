@@ -1,4 +1,4 @@
-"""Black-box tests. Run them with `pytest tests/acceptance [-m "not slow"]`.
+"""Black-box tests. Run them with `pytest tests/acceptance[/SUBJECT]`; see docs/TESTING.md.
 
 RAFTKV_BIN is the directory of the binaries under test (default: target/release).
 RAFTKV_OLD_BIN is the directory of an earlier release's binaries, for the upgrade tests.
@@ -10,6 +10,7 @@ import itertools
 import os
 import shutil
 import subprocess
+from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -17,6 +18,30 @@ import pytest
 from backups import Backup
 from harness import BIN, FROM_SNAPSHOT, LONG_REQUESTS, SLOW_SCRIPTS, Cluster
 from reference import REFERENCES, start_reference
+
+
+def pytest_addoption(parser):
+    parser.addoption("--sample", action="store_true", help="run a fixed sample of large tables")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config, items):
+    for item in items:
+        if "old_bin" in item.fixturenames:
+            item.add_marker(pytest.mark.upgrade)
+            # .ci/run builds the earlier release while the quick tests run.
+            item.add_marker(pytest.mark.slow)
+    if not config.getoption("--sample"):
+        return
+    # The first case always stays, so every test function runs.
+    seen, kept, left_out = Counter(), [], []
+    for item in items:
+        sample = item.get_closest_marker("slow") and item.get_closest_marker("sample")
+        is_kept = not sample or seen[item.function] % sample.kwargs["every"] == 0
+        seen[item.function] += bool(sample)
+        (kept if is_kept else left_out).append(item)
+    items[:] = kept
+    config.hook.pytest_deselected(items=left_out)
 
 
 @pytest.fixture

@@ -192,6 +192,7 @@ def test_missing_or_corrupt_log_file_is_reported(backup, node):
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 def test_retention_keeps_the_period_and_files_never_change(backup, node):
     seen = {}
 

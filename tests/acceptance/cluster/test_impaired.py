@@ -491,6 +491,7 @@ def view(node):
 @pytest.mark.parametrize(
     "roles", [[0], [1], [1, 2], [0, 1]], ids=["leader", "follower", "followers", "leader-follower"]
 )
+@pytest.mark.measures
 def test_paused_members_show_as_unreachable(trio, roles):
     stopped = [trio[role] for role in roles]
     observers = [node for node in trio if node not in stopped]

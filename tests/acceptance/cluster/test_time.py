@@ -19,6 +19,7 @@ def lease_ttl(node, lease):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("event", ["transfer", "leader-kill", "majority-pause", "full-restart"])
+@pytest.mark.measures
 def test_idle_lease_is_credited_exactly_the_outage(new_cluster, event):
     cluster = new_cluster(3).start()
     leader, survivor, other = cluster.leader_first()

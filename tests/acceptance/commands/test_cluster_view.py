@@ -282,6 +282,7 @@ def test_client_ids_are_unique_with_large_node_ids(new_cluster):
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 def test_a_hung_node_is_left_out_until_it_returns(new_cluster, connect):
     nodes = new_cluster(3, VIEW).start().leader_first()
     leader, follower, hung = nodes
@@ -386,6 +387,7 @@ def test_client_list_covers_one_node_until_every_node_is_upgraded(new_cluster, o
 
 @pytest.mark.slow
 @pytest.mark.parametrize("connections", [1, 100], ids=["pipelined", "concurrent"])
+@pytest.mark.measures
 def test_many_listings_are_complete_and_cause_no_election(new_cluster, connect, connections):
     leader, follower, _ = new_cluster(3, VIEW).start().leader_first()
     for _ in range(500):

@@ -193,6 +193,7 @@ VALUE = b"x" * 200_000
 
 
 @slow
+@pytest.mark.measures
 def test_pipelined_copies_use_as_little_memory_as_plain_sets(nodes):
     leader = nodes[LEADER]
     with leader.connect() as connection:
@@ -374,6 +375,7 @@ def start_endless_scripts(nodes, command):
 
 
 @pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
+@pytest.mark.measures
 def test_endless_script_causes_no_election_and_fails_no_health_check(nodes, command):
     with no_election(nodes):
         running = start_endless_scripts(nodes, command)

@@ -188,6 +188,7 @@ WRITES = """
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUNAWAYS)
+@pytest.mark.measures
 def test_runaway_script_causes_no_election(new_cluster, name):
     cluster = new_cluster(3, SHORT if RUNAWAYS[name][0] == TIME else {}).start()
     nodes = cluster.leader_first()
@@ -201,6 +202,7 @@ def test_runaway_script_causes_no_election(new_cluster, name):
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
 @pytest.mark.parametrize("in_multi", [False, True])
+@pytest.mark.measures
 def test_many_endless_loops_cause_no_election(new_cluster, command, in_multi):
     nodes = new_cluster(3, SHORT).start().leader_first()
     loops = [[command, "while true do end", 0]] * 15

@@ -353,6 +353,8 @@ def test_every_data_command_is_classified(node):
 
 
 @pytest.mark.parametrize(("case", "form"), list(memory_parameters()))
+@pytest.mark.measures
+@pytest.mark.sample(every=11)
 def test_memory_is_bounded(new_node, case, form):
     # The defaults of a node with 512 MiB.
     node = new_node(LIMITED | {"scripts.max_memory": 64 * MIB, "scripts.max_effects": 64 * MIB})
@@ -615,6 +617,8 @@ def check_scaling(size, measure):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SCALING)
+@pytest.mark.measures
+@pytest.mark.sample(every=4)
 def test_time_is_linear(new_node, name):
     size, data, commands = SCALING[name]
 
@@ -645,6 +649,7 @@ WAITERS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", WAITERS)
+@pytest.mark.measures
 def test_time_to_serve_waiters_is_linear(new_node, name):
     wait, serve = WAITERS[name]
 
@@ -689,6 +694,7 @@ CROWDS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CROWDS)
+@pytest.mark.measures
 def test_time_to_block_and_serve_a_crowd_is_linear(new_node, name):
     prepare, wait, serve = CROWDS[name]
 
@@ -937,6 +943,7 @@ def test_explicit_zero_is_unlimited(new_node, confine):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [10 * KIB, 100 * KIB])
+@pytest.mark.measures
 def test_catch_up_under_load_stays_within_the_documented_bound(new_cluster, cleanup, size):
     data_bytes = 72 * MIB
     leader, _, follower = new_cluster(3, LONG_REQUESTS).start().leader_first()

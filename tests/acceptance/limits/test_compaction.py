@@ -186,6 +186,7 @@ HISTORIES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("history", HISTORIES)
+@pytest.mark.measures
 def test_memory_follows_the_data(new_node, history):
     node = new_node(SETTINGS)
     with node.connect() as connection:
@@ -197,6 +198,7 @@ def test_memory_follows_the_data(new_node, history):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("history", ["sizes", "tiny-with-ttl", "long-keys-with-ttl"])
+@pytest.mark.measures
 def test_memory_shrinks_under_a_light_load(new_node, history):
     node = new_node(SETTINGS)
     with node.connect() as connection:
@@ -211,6 +213,7 @@ def test_memory_shrinks_under_a_light_load(new_node, history):
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 def test_all_members_compact_without_an_election(new_cluster):
     # The margin is for a test machine that runs three busy nodes on few cores.
     timeouts = {"raft.election_timeout_ms": [1000, 2000]}
@@ -226,6 +229,7 @@ def test_all_members_compact_without_an_election(new_cluster):
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 def test_refill_after_a_flush_during_a_snapshot(new_node):
     node = new_node(SETTINGS)
     with node.connect() as connection:
@@ -242,6 +246,7 @@ def test_refill_after_a_flush_during_a_snapshot(new_node):
 @pytest.mark.parametrize(
     "outage_rounds", [1, 5], ids=["from-the-log", "from-a-snapshot"]
 )
+@pytest.mark.measures
 def test_catch_up_under_load(new_cluster, outage_rounds):
     cluster = new_cluster(
         3, LONG_REQUESTS | {"raft.election_timeout_ms": [1000, 2000]}

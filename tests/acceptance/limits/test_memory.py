@@ -16,6 +16,7 @@ def check_peaks(peaks, data_bytes):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("keys", "size"), [(100_000, KIB), (1000, 100 * KIB)])
+@pytest.mark.measures
 def test_restart_with_a_long_log(new_cluster, keys, size):
     cluster = new_cluster(1, LONG_REQUESTS).start()
     (node,) = cluster.nodes
@@ -33,6 +34,7 @@ def test_restart_with_a_long_log(new_cluster, keys, size):
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 def test_follower_outage_and_catch_up(new_cluster):
     cluster = new_cluster(3, LONG_REQUESTS).start()
     leader, follower, absent = cluster.leader_first()
@@ -73,6 +75,7 @@ CONSUMERS = {
         ("partial-values", 32),
     ],
 )
+@pytest.mark.measures
 def test_client_buffers_share_one_budget(new_node, consumer, budget_mib):
     settings = {"limits.max_client_buffers": budget_mib * MIB} if budget_mib else {}
     node = new_node(LONG_REQUESTS | settings)
@@ -101,6 +104,7 @@ def test_client_buffers_share_one_budget(new_node, consumer, budget_mib):
 # Run with the slow tests, which use a release build: most of this memory is the program's code.
 @pytest.mark.slow
 @pytest.mark.parametrize("sync", ["auto", "thread"])
+@pytest.mark.measures
 def test_empty_node_is_small(new_cluster, sync):
     for node in new_cluster(3, {"storage.sync": sync}).start().nodes:
         status = Path(f"/proc/{node.process.pid}/status").read_text()

@@ -242,6 +242,7 @@ def test_transaction_drops_copies_after_64_mib_of_replies(node, command):
     assert counter == 1
 
 
+@pytest.mark.measures
 def test_nested_watches_get_every_event_in_bounded_memory(node):
     key, nested, other = b"k" * 200, node.connect(), node.connect()
     prefixes = [key[:size] for size in range(1, len(key) + 1)]
@@ -266,6 +267,7 @@ def test_nested_watches_get_every_event_in_bounded_memory(node):
     assert peak_mib(node) - before < 150
 
 
+@pytest.mark.measures
 def test_message_to_many_proxied_patterns_takes_bounded_memory(node, proxy):
     call_all(proxy.connect(), [("PSUBSCRIBE", f"[n{number}]*") for number in range(400)])
     before = peak_mib(node)

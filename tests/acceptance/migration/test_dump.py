@@ -456,6 +456,7 @@ def test_truncated_and_corrupt_payloads(node, theirs, server, attempts):
 
 @pytest.mark.parametrize("server", [REDIS_7])
 @pytest.mark.parametrize("kind", [pytest.param("list", marks=pytest.mark.slow), "stream"])
+@pytest.mark.measures
 def test_payload_that_expands_beyond_the_memory_limit(new_node, theirs, kind):
     node = new_node(LIMITED)
     if kind == "list":

@@ -132,6 +132,7 @@ def test_resumes_after_a_dropped_connection_and_a_restart(migration):
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 def test_keeps_up_with_writes_that_alternate_between_databases(migration):
     migration.follow()
     writes = ([["SELECT", number % 2], ["INCR", "counter"]] for number in range(10_000))
@@ -274,6 +275,7 @@ def test_cut_over_is_refused_while_writers_run_or_the_follower_is_down(migration
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 def test_cut_over_completes_while_keys_expire(migration):
     migration.follow()
     run(migration.source, *(["SET", n, 1, "PX", 10 * n] for n in range(1, 2000)))
@@ -283,6 +285,7 @@ def test_cut_over_completes_while_keys_expire(migration):
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 def test_large_migration_needs_under_two_seconds_without_writers(new_cluster, new_migration):
     def commands(number):
         key, kind = f"key:{number}", ["string", *TYPES][number % 6]

@@ -61,6 +61,7 @@ def test_lack_of_permission_is_unknown(node):
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 def test_hung_nodes_do_not_delay_the_answer(new_cluster):
     cluster = new_cluster(5).start()
     leader, *others = cluster.leader_first()

@@ -277,6 +277,7 @@ def test_waiter_on_the_old_node_takes_nothing(scene, client):
 @pytest.mark.parametrize(
     "command", ["BLPOP queue 3", "XREAD BLOCK 3000 STREAMS s $", "WAIT 5 3000"]
 )
+@pytest.mark.measures
 def test_timeout_does_not_restart(scene, command):
     start = time.monotonic()
     scene.client.sendall(encode(command.split()))
@@ -512,6 +513,7 @@ def test_cached_reply_to_a_tracked_read_is_invalidated(scene):
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 def test_tracking_connection_is_closed_if_it_cannot_be_resumed(scene):
     scene.client.pipeline(*split("HELLO 3", "CLIENT TRACKING ON", "GET k"))
     start = time.monotonic()
@@ -571,6 +573,7 @@ def test_state_of_one_node_closes_the_connection(scene, command):
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 def test_without_a_majority_only_a_command_that_has_left_is_in_doubt(own_scene):
     scene = own_scene(None, "--timeout", "1s")
     waiter, subscriber = scene.proxy.connect(), scene.proxy.connect()
