@@ -1,13 +1,14 @@
 """Inputs whose parts are each within a limit, but whose sum or product is not."""
 
 import re
+import time
 from itertools import islice
-from pathlib import Path
 
 import pytest
 from client_proxy import Proxy
 from harness import (
     BIN,
+    HOST,
     KIB,
     LONG_REQUESTS,
     MIB,
@@ -17,6 +18,7 @@ from harness import (
     wait_for,
 )
 from keyspace import pairs
+from memory_use import peak_mib
 from payloads import LONGEST_COPY, compressed, length, seal, string
 from transfer import release_of
 
@@ -51,11 +53,6 @@ def reload_from_snapshot(node):
     assert node.call("SAVE") == "OK"
     restart(node)
     assert node.info()["raft_snapshot_index"] >= applied
-
-
-def peak_mib(node):
-    status = Path(f"/proc/{node.process.pid}/status").read_text()
-    return int(re.search(r"VmHWM:\s+(\d+)", status)[1]) // KIB
 
 
 def call_all(client, commands):
@@ -318,6 +315,33 @@ def test_size_of_a_selector_is_checked_before_its_rules(shared_node, is_split):
     selector = "(" + "".join(f"~{number:0100} " for number in range(650)) + "invalid)"
     with pytest.raises(ReplyError, match="exceeds 64 KiB"):
         shared_node.call("ACL", "SETUSER", "u", *(selector.split() if is_split else [selector]))
+
+
+@pytest.mark.measures
+@pytest.mark.parametrize("start", [">", "+", "1-1"])
+def test_repeated_stream_with_a_long_group_name_is_checked_once(node, start):
+    group, count = "g" * 64 * KIB, 400_000
+    node.call("XGROUP", "CREATE", "jobs", group, "$", "MKSTREAM")
+    streams = [*["jobs"] * count, *[start] * (count - 1), "invalid"]
+    started = time.monotonic()
+    with pytest.raises(ReplyError, match="Invalid stream ID"):
+        node.call("XREADGROUP", "GROUP", group, "worker-1", "STREAMS", *streams)
+    assert time.monotonic() - started < 5
+
+
+def test_long_plan_of_a_membership_change_reaches_a_follower(new_cluster):
+    cluster = new_cluster(3).start()
+    leader, follower, _ = cluster.leader_first()
+    # The plan has a warning for each member with a loopback address.
+    for member in range(4, 31):
+        addresses = (f"{HOST}:{cluster.reserve_port()}" for _ in range(2))
+        leader.call("RAFT", "ADD", member, *addresses, "LEARNER")
+    host = ".".join(["h" * 58] * 4) + ".test"
+    command = ("RAFT", "ADD", 99, f"{host}:7201", f"{host}:7101", "LEARNER", "DRYRUN")
+    whole, forwarded = leader.call(*command), follower.call(*command)
+    assert len(whole) > 8 * KIB
+    assert forwarded[: 7 * KIB] == whole[: 7 * KIB]
+    assert b"shortened" in forwarded
 
 
 def test_restore_does_not_copy_the_fields_of_deleted_entries(node):

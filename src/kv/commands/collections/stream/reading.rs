@@ -112,6 +112,21 @@ impl<'a> Request<'a> {
         Ok((stream, group, after))
     }
 
+    /// Checks every stream in order, and returns the ID after which each is read. This cannot pause,
+    /// and opening a group costs the length of its name, so a repeated key is not opened again.
+    fn starts(&self, call: &Call<'_>) -> Outcome<Vec<Id>> {
+        let (mut starts, mut opened) = (Vec::new(), BTreeMap::new());
+        for (at, (&key, &id)) in self.keys.iter().zip(self.ids).enumerate() {
+            let symbol = matches!(id, b">" | b"$" | b"+").then_some(id);
+            starts.push(match (opened.get(&(key, symbol)), symbol) {
+                (Some(start), Some(_)) => *start,
+                (Some(_), None) => parse_id(id, 0)?,
+                (None, _) => *opened.entry((key, symbol)).or_insert(self.open(call, at)?.2),
+            });
+        }
+        Ok(starts)
+    }
+
     /// For each key, the lowest ID after which it is read.
     pub fn positions(&self) -> BTreeMap<Vec<u8>, Id> {
         let mut positions = BTreeMap::new();
@@ -293,7 +308,7 @@ pub fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let request = Request::parse_under(call.store().command_set(), args, call.spec.is_write())?;
     let streams = 0..request.keys.len();
     if !call.job.is_resumed {
-        streams.clone().try_for_each(|at| request.open(call, at).map(drop))?;
+        request.starts(call)?;
     }
     // Each step saves its own stream, and repeats until that is done.
     call.each(streams.clone(), |call, at| {
@@ -322,8 +337,8 @@ pub fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
                 .iter()
                 .chain(&args[..args.len() - streams.len()])
                 .for_each(|word| push_arg(&mut encoded, word));
-            for at in streams {
-                push_arg(&mut encoded, layout::format_id(request.open(call, at)?.2).as_bytes());
+            for start in request.starts(call)? {
+                push_arg(&mut encoded, layout::format_id(start).as_bytes());
             }
             Retry(Args::new(args.len() as u32 + 1, &encoded)).into_reply()
         }

@@ -25,6 +25,7 @@ mod order;
 mod queue;
 mod waiter;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 pub use deferrals::Deferral;
@@ -71,7 +72,10 @@ impl Waiters {
         let may_wait = |client: &&mut Client| client.mark.is_none_or(|it| it.session.is_pooled());
         let client = backend.clients.find(id).filter(may_wait);
         let wait = with_wait(command, args, |wait| {
-            let keys = wait.keys.iter().map(|key| (origin.scope.database, key.to_vec()));
+            // A repeated key would only repeat work, such as hashing the name of a group.
+            let mut seen = BTreeSet::new();
+            let keys = wait.keys.iter().filter(|key| wait.keys.len() == 1 || seen.insert(**key));
+            let keys = keys.map(|key| (origin.scope.database, key.to_vec()));
             (keys.collect::<Vec<Key>>(), wait.timeout_ms, wait.only_misses)
         });
         let Some((client, (keys, timeout_ms, only_misses))) = client.zip(wait) else {
