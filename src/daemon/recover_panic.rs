@@ -143,7 +143,7 @@ fn warn_of_doubts(own: &LogSummary, others: &[LogSummary], members: &Membership,
         if drops && !has_halted {
             eprintln!(
                 "CAUTION: node {id} is not known to have halted with this binary. It may have \
-                 applied and acknowledged the command; if it ran another binary, try that first."
+                 applied and acknowledged the command."
             );
         }
     }
@@ -171,8 +171,10 @@ fn read_report(path: &Path, own: &LogSummary, members: &Membership) -> Result<Lo
         )?;
     ensure!(
         log.cluster == own.cluster,
-        "this report is from another cluster. If this node is already recovered, move the other \
-         nodes' data directories away, and start all nodes"
+        "node {} and this node belong to different clusters. If a node is already recovered, it \
+         has a new before-* folder in its data directory. Keep that node's data directory, move \
+         those of the others away, and start all nodes",
+        log.node
     );
     if log.node == own.node && log.incarnation == own.incarnation {
         ensure!(
@@ -183,8 +185,10 @@ fn read_report(path: &Path, own: &LogSummary, members: &Membership) -> Result<Lo
     }
     ensure!(
         is_admitted(&log, members),
-        "this node's log does not list that data directory of node {} as a member. Leave its \
-         report out, unless it is a new member whose log is more up to date; then recover from it",
+        "this node's log does not list that data directory of node {} as a member. If it is a \
+         new member whose log is more up to date, recover from it. If it is a removed member that \
+         can apply the entry, install its binary on the other nodes, which loses nothing. \
+         Otherwise leave its report out",
         log.node
     );
     Ok(log)

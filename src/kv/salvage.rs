@@ -27,12 +27,13 @@ use super::state::sessions::Verdict;
 use super::state::store::Store;
 use super::table::TABLE;
 use crate::limits;
+use crate::proto::admin::decode_args;
 use crate::proto::args::Args;
 use crate::proto::batch::BatchCommand;
 use crate::proto::frame::SessionMark;
 use crate::proto::proxy::EXECUTED;
 use crate::proto::reply::{Reply, escape_echo};
-use crate::types::{CommandSet, Revision, SessionId, WallClock};
+use crate::types::{Revision, SessionId, WallClock};
 
 /// A line of the report names at most this many keys of one command.
 const SHOWN_KEYS: usize = 8;
@@ -52,6 +53,45 @@ pub struct Losses {
     pub scripts: usize,
 }
 
+/// Keys, and ranges of keys.
+#[derive(Default, Debug)]
+struct KeySet {
+    keys: BTreeSet<Vec<u8>>,
+    /// The first key of each range, and the key after its last. An empty end is unbounded.
+    ranges: BTreeSet<(Vec<u8>, Vec<u8>)>,
+}
+
+impl KeySet {
+    fn add(&mut self, target: Target<'_>) {
+        match target {
+            Target::Key(key) => self.keys.insert(key.to_vec()),
+            Target::Range(start, end) => self.ranges.insert((start.to_vec(), end.to_vec())),
+            Target::Prefix(prefix) => {
+                let kept = prefix.iter().rposition(|byte| *byte < u8::MAX);
+                let end = kept.map(|at| [&prefix[..at], &[prefix[at] + 1]].concat());
+                self.ranges.insert((prefix.to_vec(), end.unwrap_or_default()))
+            }
+        };
+    }
+
+    fn extend(&mut self, other: KeySet) {
+        self.keys.extend(other.keys);
+        self.ranges.extend(other.ranges);
+    }
+
+    fn overlaps(&self, other: &KeySet) -> bool {
+        // Two ranges overlap exactly if one contains the start of the other.
+        let reaches = |one: &KeySet, other: &KeySet| {
+            one.ranges.iter().any(|(start, end)| {
+                let contains = |key: &Vec<u8>| key >= start && (end.is_empty() || key < end);
+                other.keys.range(start.clone()..).next().is_some_and(contains)
+                    || other.ranges.iter().any(|(first, _)| contains(first))
+            })
+        };
+        !self.keys.is_disjoint(&other.keys) || reaches(self, other) || reaches(other, self)
+    }
+}
+
 /// The state of one replay.
 #[derive(Debug)]
 pub struct Salvage<'a> {
@@ -61,7 +101,7 @@ pub struct Salvage<'a> {
     skipped: Option<[Revision; 2]>,
     opened: BTreeSet<SessionId>,
     /// The keys of the commands that the report lists, in any database.
-    keys: BTreeSet<Vec<u8>>,
+    keys: KeySet,
     /// What has changed so far.
     pub losses: Losses,
 }
@@ -119,17 +159,22 @@ impl<'a> Salvage<'a> {
         });
         store.scripts.unchecked = Some(Unchecked::default());
         let mut reply = machine.execute(command);
-        let Unchecked { scripts, has_failed } =
+        let Unchecked { scripts, writes } =
             machine.store.scripts.unchecked.take().unwrap_or_default();
         self.losses.scripts += scripts;
-        let in_script = || has_failed.then(|| "a write of its script fails".to_owned());
+        let in_script = || {
+            let cause = writes.into_iter().find_map(|(code, packed, mut reply)| {
+                failure(BatchCommand { code, args: decode_args(&packed)? }, &mut reply)
+            })?;
+            Some(format!("in its script, {cause}"))
+        };
         match failure(logged::sent(command), &mut reply).or_else(in_script) {
             _ if is_copy => {}
             Some(cause) => {
                 self.losses.failed.push(format!("{}: {cause}", line()));
                 self.keys.extend(keys);
             }
-            None if !self.keys.is_disjoint(&keys) => {
+            None if self.keys.overlaps(&keys) => {
                 self.losses.affected.push(line());
                 self.keys.extend(keys);
             }
@@ -162,22 +207,24 @@ fn open_session(store: &mut Store, id: SessionId, mut command: BatchCommand<'_>)
 
 /// The names and keys of a command, of those in its transaction and of its scripts' writes, as
 /// text, and all those keys together with the watched ones.
-fn describe(machine: &StateMachine, command: BatchCommand<'_>) -> (String, BTreeSet<Vec<u8>>) {
-    let (mut parts, mut keys) = (Vec::new(), BTreeSet::new());
+fn describe(machine: &StateMachine, command: BatchCommand<'_>) -> (String, KeySet) {
+    let (mut parts, mut keys) = (Vec::new(), KeySet::default());
     let mut add = |spec: &'static Spec, args: Args<'_>| {
         if logged::is_exec(spec.code) {
-            logged::visit_watched(args, |key, _| {
-                _ = keys.insert(machine.store.split(key).1.to_vec())
-            });
+            logged::visit_watched(args, |key, _| keys.add(Target::Key(machine.store.split(key).1)));
         }
         let mut part = spelled(if logged::is_exec(spec.code) { "multi" } else { spec.name });
         let mut count = 0;
         TABLE.visit_targets(spec, args, &mut |target, _| {
-            let Target::Key(key) = target else { return };
-            keys.insert(key.to_vec());
+            keys.add(target);
             count += 1;
             if count <= SHOWN_KEYS {
-                part += &format!(" \"{}\"", escape_echo(key, limits::ECHO_BYTES));
+                let shown = |key| format!("\"{}\"", escape_echo(key, limits::ECHO_BYTES));
+                part += &match target {
+                    Target::Key(key) => format!(" {}", shown(key)),
+                    Target::Range(start, end) => format!(" {}..{}", shown(start), shown(end)),
+                    Target::Prefix(prefix) => format!(" {}*", shown(prefix)),
+                };
             }
         });
         if count > SHOWN_KEYS {
@@ -199,10 +246,13 @@ fn describe(machine: &StateMachine, command: BatchCommand<'_>) -> (String, BTree
 /// Why a command, or one in its transaction, has not done its work.
 fn failure(command: BatchCommand<'_>, reply: &mut Reply) -> Option<String> {
     let of_one = |spec: &Spec, args: Args<'_>, reply: &Reply| match reply {
-        // The rest of an error may quote a value.
+        // The rest of an error may quote a value, and a script's own error may begin with one.
         Reply::Error(text) => {
             let code = text.trim_start_matches(EXECUTED).split(' ').next().unwrap_or_default();
-            Some(format!("it gets the error {code:.20}"))
+            Some(match code.bytes().all(|byte| byte.is_ascii_uppercase()) {
+                true => format!("it gets the error {code:.20}"),
+                false => "it gets an error".to_owned(),
+            })
         }
         Reply::NilArray if logged::is_exec(spec.code) => Some("WATCH aborts it".to_owned()),
         // With the option GET, the reply does not show whether the condition holds.

@@ -21,6 +21,13 @@ impl Raft {
         !self.halted.is_empty() && self.halted.contains(&self.id)
     }
 
+    /// Whether `id` is the only voter that is not known to be halted, beside others that are.
+    pub(crate) fn is_last_to_serve(&self, id: ServerId) -> bool {
+        let membership = self.membership();
+        let serving = membership.voters().filter(|voter| !self.halted.contains(voter));
+        serving.eq([id]) && membership.voters().any(|voter| voter != id)
+    }
+
     /// The number of members, this one included, that are known to be halted.
     pub(crate) fn halted_members(&self) -> usize {
         self.halted.iter().filter(|id| self.membership().member(**id).is_some()).count()

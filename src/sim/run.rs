@@ -19,7 +19,7 @@ use super::workload::watchers::Watcher;
 use super::world::{BEGIN, World};
 use crate::limits;
 use crate::proto::reply_decoder::Value;
-use crate::types::{CommandSet, Instant, LogIndex, ServerId};
+use crate::types::{Instant, LogIndex, ServerId};
 
 /// The factor by which a slow snapshot transfer may extend the *convergence* timeout.
 const LONGEST_CONVERGENCE: u32 = 8;

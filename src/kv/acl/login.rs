@@ -20,7 +20,6 @@ use crate::kv::state::store::Store;
 use crate::proto::batch::{ACL_CODE, BatchCommand};
 use crate::proto::reply::Reply;
 use crate::testing::bugs::{Mutation, is_on};
-use crate::types::CommandSet;
 
 /// Stands for an anonymous client in the log: no name, and [`Proof::NoPassword`].
 pub const ANONYMOUS: &str = " ";

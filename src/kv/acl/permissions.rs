@@ -14,7 +14,7 @@ use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::{Reply, escape_echo};
-use crate::types::{CommandSet, SessionId};
+use crate::types::SessionId;
 
 /// The channels on which Sentinel clients expect to hear only from a Sentinel.
 const SENTINEL_CHANNELS: &str = "\

@@ -13,7 +13,6 @@ use crate::kv::table::{SPECS, TABLE};
 use crate::proto::args::Args;
 use crate::proto::batch::ACL_CODE;
 use crate::proto::reply::Reply;
-use crate::types::CommandSet;
 
 /// A command. The fields mean what they do in Redis's `COMMAND INFO` and `COMMAND DOCS`.
 #[derive(Clone, Copy, Debug)]

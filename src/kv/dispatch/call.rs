@@ -220,6 +220,12 @@ impl<'s> Call<'s> {
         self.executor.nested().run_inside(spec, args, &mut self.job.nested).ok_or(Stop::Pause)
     }
 
+    /// Like [`Call::run_nested`], for a command that the client has not sent. A panic in it is
+    /// attributed to this command.
+    pub fn continue_as(&mut self, spec: &'static Spec, args: Args<'_>) -> Outcome {
+        self.executor.nested().run(spec, args, &mut self.job.nested).ok_or(Stop::Pause)
+    }
+
     /// Borrows the store and the reply that is being built at the same time.
     pub fn io(&mut self) -> (&Store, &mut Output) {
         (self.executor.store(), &mut self.job.out)

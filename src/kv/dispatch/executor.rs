@@ -21,7 +21,7 @@ use crate::kv::state::user::User;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
-use crate::types::{ClusterTime, CommandSet};
+use crate::types::ClusterTime;
 
 /// The inputs of a read that this node evaluates by itself, outside the log.
 #[derive(Debug)]

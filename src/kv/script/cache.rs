@@ -7,7 +7,6 @@
 use crate::kv::state::scope::{EVALUATED_SCRIPTS, SCRIPTS};
 use crate::kv::state::store::Store;
 use crate::limits;
-use crate::types::CommandSet;
 
 pub static SHA1: &ring::digest::Algorithm = &ring::digest::SHA1_FOR_LEGACY_USE_ONLY;
 

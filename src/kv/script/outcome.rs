@@ -22,7 +22,6 @@ use crate::proto::batch::BatchCommand;
 use crate::proto::kept_reply::{decode_shared_reply, encode_reply_head};
 use crate::proto::reply::Reply;
 use crate::proto::varint;
-use crate::types::CommandSet;
 
 /// Identifies the state in which a script starts.
 ///
@@ -162,13 +161,9 @@ impl Replay {
             let outer = executor.store().enter(Scope::from_byte(scope));
             let reply = executor.nested().run_inside(spec, args, &mut self.resume);
             executor.store().enter(outer);
-            if reply.is_none() {
-                return Some(false);
-            }
-            if let Some(Reply::Error(_)) = reply
-                && let Some(unchecked) = &mut executor.store_mut().scripts.unchecked
-            {
-                unchecked.has_failed = true;
+            let Some(reply) = reply else { return Some(false) };
+            if let Some(unchecked) = &mut executor.store_mut().scripts.unchecked {
+                unchecked.writes.push((spec.code, self.writes.slice_ref(packed), reply));
             }
             // Some commands, such as PUBLISH, touch no key.
             executor.store().work().add(crate::limits::PASSED_WORK + packed.len() / 8);

@@ -16,7 +16,6 @@ use super::order::Order;
 use super::store::{Page, PageKey, RootHeader, Store};
 use crate::limits;
 use crate::proto::varint;
-use crate::types::CommandSet;
 
 /// A node larger than this is split, if it has enough entries.
 const NODE_BYTES: usize = 768;
@@ -774,6 +773,7 @@ fn is_oversized(node: &[u8], height: u8) -> bool {
 mod tests {
     use super::*;
     use crate::kv::rng::Rng;
+    use crate::types::CommandSet;
 
     #[test]
     fn runs_and_huge_elements_match_a_list_and_keep_the_root_small() {

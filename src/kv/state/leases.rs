@@ -14,7 +14,7 @@ use crate::limits;
 use crate::proto::clock_note::ClockNote;
 use crate::proto::entry::Entry;
 use crate::testing::bugs::{Mutation, is_on};
-use crate::types::{ClusterTime, CommandSet, LeaseId};
+use crate::types::{ClusterTime, LeaseId};
 
 /// The estimated overhead of a lease, and of an attached key beyond one copy of its bytes.
 const LEASE_BYTES: usize = 160;

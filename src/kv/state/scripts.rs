@@ -102,11 +102,11 @@ pub struct Recording {
 }
 
 /// What the outcomes of one command have done on a state in which their scripts did not run.
-#[derive(Debug, Default, Clone, Copy)]
+#[derive(Debug, Default, Clone)]
 pub struct Unchecked {
     pub scripts: usize,
-    /// Whether one of their writes got an error.
-    pub has_failed: bool,
+    /// The code, the encoded arguments and the reply of each of their writes.
+    pub writes: Vec<(u16, Bytes, Reply)>,
 }
 
 /// What the scripts of the running command need besides the replicated state.

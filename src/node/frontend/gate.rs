@@ -18,7 +18,7 @@ use crate::proto::batch::changes_users;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
 use crate::testing::bugs::{Mutation, is_on};
-use crate::types::{ClientId, CommandSet, LogIndex};
+use crate::types::{ClientId, LogIndex};
 
 /// What to do with a command.
 pub enum Gate {

@@ -367,6 +367,11 @@ impl Members {
         if from == self.identity.server {
             return self.requested.answer_own(id, &answer, clients, effects);
         }
+        let answer = match answer {
+            Answer::Text(text) => Answer::Text(shortened(text)),
+            Answer::Refused(text) => Answer::Refused(shortened(text)),
+            Answer::Done => Answer::Done,
+        };
         let answered = &mut self.requested.answered;
         if !answered.iter().any(|(asked, known, _)| (*asked, *known) == (from, id)) {
             if answered.len() >= limits::ADMIN_ANSWERS {
@@ -428,6 +433,9 @@ impl Members {
             Err(text) => return Ok(Stage::Finished(Answer::Refused(text))),
         };
         let force = matches!(admin.request, AdminRequest::Remove { force: true, .. });
+        if let Some(risk) = halting_risk(replica, &admin.request).filter(|_| !force) {
+            return Ok(Stage::Finished(Answer::Refused(format!("ERR {risk}"))));
+        }
         let begun = replica.raft_mut().propose_change(now, &change, force)?;
         Ok(begun.map_or(Stage::Finished(Answer::Done), Stage::Started))
     }
@@ -518,6 +526,27 @@ impl Members {
             }
         }
     }
+}
+
+/// Cuts an answer to the length that another node accepts.
+fn shortened(mut text: String) -> String {
+    const MARK: &str = " ... (shortened; ask the leader for the whole answer)";
+    if text.len() > limits::ADMIN_BYTES {
+        let end = (0..=limits::ADMIN_BYTES - MARK.len()).rfind(|end| text.is_char_boundary(*end));
+        text.replace_range(end.unwrap_or(0).., MARK);
+    }
+    text
+}
+
+/// Why `request` would leave no voter that can serve.
+pub(super) fn halting_risk(replica: &Replica, request: &AdminRequest) -> Option<String> {
+    let AdminRequest::Remove { id, .. } = *request else { return None };
+    replica.raft().is_last_to_serve(id).then(|| {
+        format!(
+            "every voter except server {id} is halted, so the cluster would stop serving; bring \
+             a halted node back first, or add FORCE"
+        )
+    })
 }
 
 /// The error for a change that may have been made, or may still be.

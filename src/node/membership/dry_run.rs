@@ -6,7 +6,7 @@ use std::fmt::Write;
 use std::net::IpAddr;
 
 use super::Members;
-use super::admin::{list, refusal};
+use super::admin::{halting_risk, list, refusal};
 use crate::node::replica::Replica;
 use crate::proto::admin::{AdminRequest, Answer};
 use crate::raft::change::ChangeRefused;
@@ -50,7 +50,7 @@ impl Members {
         for risk in self.list_risks(&before, &after, &heard(&after), plan.keeps_quorum()) {
             line(&mut text, "warning", &risk);
         }
-        for warning in loopback_warnings(target) {
+        for warning in halting_risk(replica, request).into_iter().chain(loopback_warnings(target)) {
             line(&mut text, "warning", &warning);
         }
         Answer::Text(text)

@@ -15,7 +15,7 @@ use super::Replica;
 use crate::limits;
 use crate::proto::entry::EntryKind;
 use crate::testing::{Mark, reached};
-use crate::types::{ClusterTime, CommandSet, Instant, LogIndex};
+use crate::types::{ClusterTime, Instant, LogIndex};
 
 impl Replica {
     /// Whether this node must append entries to expire keys: it leads, and no unapplied entry will

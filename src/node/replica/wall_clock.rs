@@ -29,7 +29,7 @@ use crate::proto::entry::{Entry, EntryKind, Recovered};
 use crate::proto::lag_note::{self, WallOffset};
 use crate::proto::message::Message;
 use crate::proto::snapshot::SnapshotHeader;
-use crate::types::{CommandSet, Instant, LogIndex, ServerId, Term, WallClock};
+use crate::types::{Instant, LogIndex, ServerId, Term, WallClock};
 
 /// Two clocks agree if they differ by at most this much. The leader removes smaller differences
 /// gradually, by slewing the cluster clock.

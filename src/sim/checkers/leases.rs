@@ -7,7 +7,7 @@ use crate::kv::machine::StateMachine;
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::entry::Entry;
-use crate::types::{CommandSet, LeaseId};
+use crate::types::LeaseId;
 
 fn left_ms(store: &Store, id: LeaseId) -> u64 {
     store.leases().get(id, store.clock()).map_or(0, |lease| lease.deadline.0 - store.clock().0)

@@ -25,7 +25,7 @@ use crate::sim::world::network::{Host, StreamId};
 use crate::sim::world::process::PendingInput;
 use crate::sim::world::proxy::ANY_NODE;
 use crate::sim::world::{Event, World};
-use crate::types::{CommandSet, Instant, ServerId};
+use crate::types::{Instant, ServerId};
 
 /// Makes this module's RNG independent of the others derived from the same seed.
 const SALT: u64 = 0x5151_7065_5151_7065;

@@ -53,7 +53,10 @@ def is_unhealthy(node):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("origin", "longer_log"), [("new", "b"), ("upgraded", "a")])
+@pytest.mark.parametrize(
+    ("origin", "longer_log"),
+    [("new", "b"), pytest.param("upgraded", "a", marks=pytest.mark.upgrade)],
+)
 def test_node_of_another_cluster_takes_a_dead_nodes_address(
     new_cluster, request, origin, longer_log
 ):

@@ -12,6 +12,7 @@ from transfer import cli, execute, text_of
 SECRET = "card-4111111111111111"
 POISON = ("APPEND", "panic:apply:audit-trail", SECRET)
 INCREMENT = "return redis.call('incr', KEYS[1])"
+SCRIPT = ("EVAL", "return redis.call(unpack(ARGV))", 0)
 
 
 @pytest.fixture
@@ -184,6 +185,52 @@ def test_later_commands_are_kept_or_listed(node, tool):
     node.stop()
     assert "(APPEND)" in text_of(tool(node, "verify", "--replay", code=1))
     check_history(node, text_of(tool(node, "recover-panic", "--yes")))
+
+
+@pytest.mark.parametrize("wrapper", [(), SCRIPT], ids=["direct", "script"])
+def test_write_whose_condition_no_longer_holds_is_listed(node, tool, wrapper):
+    node.call(*POISON)
+    revision = node.call("SET", "config:region", "eu-west-1", "REV")
+    assert node.call(*wrapper, "SET", "config:region", "us-east-1", "IFREV", revision) == "OK"
+    node.pipeline(("EVAL", "return {err = ARGV[1]}", 0, SECRET))
+    node.stop()
+    plan = text_of(tool(node, "recover-panic", "--yes"))
+    assert 'SET "config:region"' in plan.split("These later commands")[1]
+    assert "may have acknowledged a dropped command" in plan
+    assert SECRET[:10] not in plan
+
+
+@pytest.mark.parametrize(
+    ("dropped", "later"),
+    [
+        (("KDEL", "locks:", "locks;"), ("SET", "locks:nightly-report", "worker-2", "NX")),
+        (("FLUSHDB",), ("SET", "locks:nightly-report", "worker-2", "NX")),
+        (("SET", "locks:nightly-report", "worker-2"), ("KDEL", "locks:", "locks;")),
+        (("KDEL", "locks:a", "locks:p"), ("KDEL", "locks:m", "")),
+    ],
+)
+def test_later_command_in_the_range_of_a_dropped_one_is_listed(node, tool, dropped, later):
+    node.call("SET", "locks:nightly-report", "worker-1")
+    node.pipeline(("MULTI",), dropped, POISON, ("EXEC",))
+    node.call(*later)
+    node.call("SET", "config:region", "eu-west-1")
+    node.stop()
+    affected = text_of(tool(node, "recover-panic", "--yes")).split("These later commands")[2]
+    assert f'{later[0]} "{later[1]}"' in affected
+    assert ("config:region" in affected) == (dropped == ("FLUSHDB",))
+
+
+@pytest.mark.parametrize("wrapper", [(), SCRIPT], ids=["direct", "script"])
+def test_the_command_that_was_sent_is_denied(node, tool, wrapper):
+    # MSETNX continues as MSET.
+    node.call(*wrapper, "MSETNX", "panic:apply:order", "paid")
+    node.stop()
+    assert "-msetnx" in text_of(tool(node, "recover-panic", "--deny-command", "--yes"))
+    node.start()
+    node.wait_healthy()
+    assert node.call("MSET", "orders:1", "paid") == "OK"
+    with pytest.raises(ReplyError, match="permission"):
+        node.call(*wrapper, "MSETNX", "orders:2", "paid")
 
 
 def test_restore_drops_the_same_commands(node, tool, backup, new_cluster):

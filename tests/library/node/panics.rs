@@ -122,6 +122,19 @@ fn halted_majority_votes_and_stores_for_the_node_that_can_serve() {
 }
 
 #[test]
+fn last_node_that_can_serve_is_not_removed_without_force() {
+    let (mut cluster, sound) = (cluster(1, 2), ServerId(3));
+    attempt(&mut cluster, sound, &["INCR panic:run:orders"]);
+    cluster.run_for(15 * SECOND);
+    let Value::Bulk(plan) = cluster.call(sound, "RAFT REMOVE 3 DRYRUN") else { panic!("no plan") };
+    assert!(String::from_utf8_lossy(&plan).contains("is halted"));
+    assert!(is_error(&cluster.call(sound, "RAFT REMOVE 3"), "is halted"));
+    assert_eq!(cluster.call(sound, "RAFT REMOVE 1"), ok());
+    assert!(is_error(&cluster.call(sound, "RAFT REMOVE 3"), "is halted"));
+    assert_eq!(cluster.call(sound, "INCR panic:run:orders"), Value::Integer(2));
+}
+
+#[test]
 fn halted_cluster_is_quiet_and_loses_nothing() {
     for seed in SEEDS {
         let mut cluster = cluster(seed, 3);

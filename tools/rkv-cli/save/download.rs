@@ -182,7 +182,8 @@ impl Node {
             // DBSIZE names no key, so it is never redirected to the leader.
             self.call(&["CLIENT", "READMODE", "linearizable"])?;
             if let Value::Error(text) = self.call(&["DBSIZE"])? {
-                let advice = "--stale saves this node's local state, which may lack recent writes";
+                let advice = "`snapshot save FILE --stale` saves this node's local state, which may \
+                              lack recent writes";
                 bail!("{}: {text} ({advice})", self.endpoint);
             }
         }

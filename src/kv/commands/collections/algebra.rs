@@ -16,7 +16,6 @@ use crate::kv::state::collection::{Collection, Kind, Pair, Run};
 use crate::kv::state::order::Order;
 use crate::limits;
 use crate::proto::integer::parse_integer;
-use crate::types::CommandSet;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("sunion", -2, Read(196, SET_3, |call, args| combine(call, args, Union, Returned)))

@@ -195,7 +195,7 @@ fn msetnx(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             return call.pause_before(rest);
         }
     }
-    call.run_nested(call.table.known(MSET), args).or_else(|_| call.pause_before(rest))?;
+    call.continue_as(call.table.known(MSET), args).or_else(|_| call.pause_before(rest))?;
     Ok(Reply::Integer(1))
 }
 

@@ -16,7 +16,7 @@ use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::kept_reply::stable_size;
 use crate::testing::bugs::{Mutation, is_on};
-use crate::types::{CommandSet, Revision};
+use crate::types::Revision;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("multi", 1, Node)

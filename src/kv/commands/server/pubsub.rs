@@ -12,7 +12,6 @@ use crate::kv::glob;
 use crate::kv::state::history::{Change, ChangeKind};
 use crate::limits;
 use crate::proto::batch::BatchCommand;
-use crate::types::CommandSet;
 
 /// PUBLISH's code in the log.
 pub const PUBLISH: u16 = 80;

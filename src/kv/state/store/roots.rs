@@ -14,7 +14,7 @@ use crate::kv::engine::slab::Handle;
 use crate::kv::state::fields::Expiring;
 use crate::kv::state::history::{ChangeKind, Detail};
 use crate::kv::state::scope::{GARBAGE, PAGES};
-use crate::types::{ClusterTime, CommandSet, Revision};
+use crate::types::{ClusterTime, Revision};
 
 /// The layout of the header that starts a root.
 ///

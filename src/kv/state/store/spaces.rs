@@ -10,7 +10,7 @@ use crate::kv::state::history::{ChangeKind, Detail};
 use crate::kv::state::scope::{self, Scope};
 use crate::kv::state::user::{User, Users};
 use crate::limits;
-use crate::types::{ClusterTime, CommandSet, LeaseId, Revision};
+use crate::types::{ClusterTime, LeaseId, Revision};
 
 /// Record counts, maintained on every write.
 #[derive(Debug, Default, Clone)]

@@ -32,7 +32,7 @@ use crate::proto::message::{GatewayId, GrowthRefusal, Message};
 use crate::proto::snapshot::SnapshotHeader;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::{Mark, reached};
-use crate::types::{ClusterTime, CommandSet, Identity, Instant, LogIndex, ServerId};
+use crate::types::{ClusterTime, Identity, Instant, LogIndex, ServerId};
 
 /// A batch from this node's clients that is being applied.
 #[derive(Debug)]

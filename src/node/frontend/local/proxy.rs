@@ -13,7 +13,6 @@ use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 use crate::proto::proxy::Cursor;
 use crate::proto::reply::Reply;
-use crate::types::CommandSet;
 
 pub const HANDLERS: Handlers = &[
     ("proxy|status", status),

@@ -26,7 +26,7 @@ use crate::proto::args::Args;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
 use crate::testing::bugs::{Mutation, is_on};
-use crate::types::{CommandSet, Revision};
+use crate::types::Revision;
 
 pub const HANDLERS: Handlers = &[
     ("multi", multi),
