@@ -122,7 +122,7 @@ impl Plan {
         }
         eprintln!(
             "Later scripts that keep the writes which they made when they first ran: {scripts}\n\
-             If a dropped command names no key, as FLUSHDB does, any later result may differ.\n\
+             If a dropped command changes users or functions, any later result may differ.\n\
              Later changes get new revisions, later leases get new IDs, and all sessions end.\n\
              CAUTION: if any node ran another binary, that binary may have acknowledged a dropped \
              command. Try it first, because nothing is lost if it applies the log."

@@ -214,6 +214,9 @@ fn describe(machine: &StateMachine, command: BatchCommand<'_>) -> (String, KeySe
             logged::visit_watched(args, |key, _| keys.add(Target::Key(machine.store.split(key).1)));
         }
         let mut part = spelled(if logged::is_exec(spec.code) { "multi" } else { spec.name });
+        if matches!(spec.name, "flushdb" | "flushall" | "swapdb") {
+            keys.add(Target::EVERYTHING);
+        }
         let mut count = 0;
         TABLE.visit_targets(spec, args, &mut |target, _| {
             keys.add(target);
