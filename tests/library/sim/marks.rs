@@ -60,6 +60,11 @@ fn scripts() -> Vec<SavedScript> {
     scripts
 }
 
+/// The mutations that a script must catch, which therefore need no seed.
+pub fn mutations_with_a_script() -> Vec<String> {
+    scripts().into_iter().flat_map(|script| script.fails_with).collect()
+}
+
 /// Returns the marks reached since the last call, and records `scenario` for the new ones.
 fn note(first: &mut BTreeMap<Mark, String>, scenario: &str) -> Vec<Mark> {
     let reached = mark::take().into_iter().filter(|(_, times)| *times > 0);

@@ -1,8 +1,8 @@
 //! Mutation tests: deliberately breaking any rule of the server must make a seed fail.
 //!
 //! `tests/library/sim/mutants.txt` records a seed for each mutation. If that seed no longer catches
-//! it, the first few seeds are tried. If those pass too, regenerate the file:
-//! `cargo run --release --features testing --bin rkv-sim -- --mutants --record tests/library/sim/mutants.txt`.
+//! it, the first few seeds are tried. If those pass too, give the mutation a script, as
+//! docs/SIMULATOR.md describes. `marks.rs` checks those scripts.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -28,8 +28,8 @@ fn recorded() -> BTreeMap<String, u64> {
 
 #[test]
 #[ignore = "slow"]
-fn every_mutation_is_caught_by_a_seed_that_otherwise_passes() {
-    let recorded = recorded();
+fn every_mutation_without_a_script_is_caught_by_a_seed_that_otherwise_passes() {
+    let (recorded, scripted) = (recorded(), super::marks::mutations_with_a_script());
     let left = Mutex::new(Mutation::ALL.iter().copied());
     let table = Mutex::new(BTreeMap::new());
     std::thread::scope(|scope| {
@@ -38,6 +38,9 @@ fn every_mutation_is_caught_by_a_seed_that_otherwise_passes() {
                 loop {
                     let next = left.lock().expect("the lock is not poisoned").next();
                     let Some(mutation) = next else { return };
+                    if scripted.iter().any(|name| name == mutation.name()) {
+                        continue;
+                    }
                     let first = recorded.get(mutation.name()).copied();
                     let caught = mutation.hunt(first.into_iter().chain(0..MORE_SEEDS));
                     let good = caught.as_ref().map(|caught| run_seed(caught.seed));
