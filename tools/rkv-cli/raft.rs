@@ -176,9 +176,11 @@ mod tests {
     #[test]
     fn state_describes_each_step() {
         let nodes = |fields: &str| format!("id=1 role=leader vote=yes\r\nid=4 {fields}\r\n");
+        let advice = "with --join; if it was just recovered or restored, do that to the other \
+                      nodes instead";
         let steps = [
             ("role=learner vote=no met=no caught_up=-", "waiting for its first handshake", false),
-            ("role=learner vote=no met=no caught_up=- found=other_cluster", "with --join", false),
+            ("role=learner vote=no met=no caught_up=- found=other_cluster", advice, false),
             ("role=learner vote=no met=yes caught_up=37%", "catching up 37%", false),
             ("role=follower vote=joining met=yes caught_up=100%", "becoming a voter", false),
             ("role=follower vote=yes met=yes caught_up=100%", "voter", true),
