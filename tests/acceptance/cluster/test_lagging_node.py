@@ -67,28 +67,34 @@ def test_nothing_runs_with_revoked_rights(nodes, before, change, login):
     leader, _, lagging = nodes
     leader.pipeline(("SET", "private", "value"), before)
     attempts = [
-        [("SET", "written", 1)],
+        [("SET", "written:0", 1)],
         [("GET", "private")],
-        [("MULTI",), ("SET", "written", 1), ("EXEC",)],
-        [("EVAL", "return redis.call('SET', 'written', 1)", 0)],
-        [("SELECT", 1), ("SET", "written", 1)],
+        [("MULTI",), ("SET", "written:2", 1), ("EXEC",)],
+        [("EVAL", "return redis.call('SET', 'written:3', 1)", 0)],
+        [("SELECT", 1), ("SET", "written:4", 1)],
     ]
+    permitted = set()
     connections = [connected(lagging) for _ in attempts]
     with leader.connect() as admin:
         with paused([lagging]):
             admin.call(*change)
             for connection, commands in zip(connections, attempts, strict=True):
                 connection.sendall(encode(*([("AUTH", *login)] if login else []), *commands))
-        for connection, commands in zip(connections, attempts, strict=True):
+        for number, (connection, commands) in enumerate(zip(connections, attempts, strict=True)):
             try:
                 replies = [connection.read() for _ in range(len(commands) + bool(login))]
             except ConnectionError:
                 continue
-            assert isinstance(replies[-1], ReplyError), (commands, replies)
+            if codes(replies)[0] == "WRONGPASS":
+                # The node had caught up first. As in Redis, the client remains the default user.
+                permitted.add(b"written:%d" % number)
+            else:
+                assert isinstance(replies[-1], ReplyError), (commands, replies)
         # A client that was disconnected may have left a write on its way into the log.
         time.sleep(0.2)
         admin.call("ACL", "SETUSER", "default", "~*")
-        assert admin.pipeline(("GET", "written"), ("SELECT", 1), ("DBSIZE",)) == [None, "OK", 0]
+        first, _, second = admin.pipeline(("KEYS", "written:*"), ("SELECT", 1), ("KEYS", "*"))
+        assert {*first, *second} <= permitted
 
 
 def test_established_login_survives_the_removal_of_its_password(nodes):

@@ -147,6 +147,7 @@ MOVE = ["EVAL", MOVE_DUE_JOBS, 3, "delayed", "ready", "notify", "+inf"]
 
 @on_each_role
 @pytest.mark.parametrize("count", [10_000, pytest.param(100_000, marks=slow)])
+@pytest.mark.measures
 def test_script_moves_a_backlog_of_due_jobs(nodes, role, count):
     jobs = add_due_jobs(nodes[LEADER], count)
     with (
@@ -159,6 +160,7 @@ def test_script_moves_a_backlog_of_due_jobs(nodes, role, count):
 
 
 @slow
+@pytest.mark.measures
 def test_large_script_takes_effect_once_when_the_leader_is_killed(cluster):
     leader, follower, _ = nodes = cluster.leader_first()
     jobs = add_due_jobs(leader, 100_000)
@@ -178,6 +180,7 @@ def test_large_script_takes_effect_once_when_the_leader_is_killed(cluster):
 
 @pytest.mark.slow
 @on_each_role
+@pytest.mark.measures
 def test_other_clients_are_served_between_pipelined_scripts(nodes, role):
     count, spins = 2000, round(spins_per_second(nodes[LEADER]) / 1000)
     script = ["EVALSHA", nodes[role].call("SCRIPT", "LOAD", SPIN + INCR), 1, "n", spins]
@@ -296,6 +299,7 @@ def huge_transaction(node, digest):
 
 @pytest.mark.slow
 @on_each_role
+@pytest.mark.measures
 def test_huge_transaction_of_scripts_at_max_memory_is_refused(new_cluster, role):
     nodes = new_cluster(3, {"limits.max_memory": 64 * KIB}).start().leader_first()
     digest = nodes[role].call("SCRIPT", "LOAD", "#!lua\n" + INCR)
@@ -315,6 +319,7 @@ def test_huge_transaction_of_scripts_at_max_memory_is_refused(new_cluster, role)
 
 
 @slow
+@pytest.mark.measures
 def test_huge_transaction_of_scripts_commits_whole(nodes):
     digest = nodes[FOLLOWER].call("SCRIPT", "LOAD", "#!lua\n" + INCR)
     with no_election(nodes):
@@ -333,6 +338,7 @@ def test_script_kill_without_a_script_is_notbusy(nodes):
 
 
 @on_each_role
+@pytest.mark.measures
 def test_script_kill_undoes_the_writes_of_a_script(cluster, role):
     """Redis would answer UNKILLABLE once a script has written."""
     leader, _, other = nodes = cluster.leader_first()
@@ -393,6 +399,7 @@ def test_endless_script_causes_no_election_and_fails_no_health_check(nodes, comm
 
 @slow
 @on_each_role
+@pytest.mark.measures
 def test_node_full_of_waiting_writes_still_answers_health_checks_and_script_kill(nodes, role):
     sets = [["SET", "key", b"x" * MIB]] * 40
     running = start_script(nodes[LEADER], nodes[LEADER], ENDLESS)
@@ -408,6 +415,7 @@ def test_node_full_of_waiting_writes_still_answers_health_checks_and_script_kill
 
 @slow
 @pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
+@pytest.mark.measures
 def test_cluster_stays_healthy_until_the_default_time_limit(nodes, command):
     with no_election(nodes):
         started = time.monotonic()
@@ -439,6 +447,7 @@ def test_stock_client_that_resends_behind_a_long_script_increments_once(new_clus
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 def test_commands_behind_a_long_script_are_slow_but_succeed(nodes):
     leader, follower, _ = nodes
     goal_s, waited_s = DEFAULT_REQUEST_TIMEOUT_S + 0.5, 0
@@ -471,6 +480,7 @@ def check_verdicts(connections, timeout_s):
 # The second value equals the default, but is still an explicit choice.
 @pytest.mark.slow
 @pytest.mark.parametrize("timeout_ms", [1000, 2500])
+@pytest.mark.measures
 def test_configured_request_timeout_is_honoured_behind_a_script(new_cluster, timeout_ms):
     settings = {"client.request_timeout_ms": timeout_ms, "scripts.time_limit_ms": 20_000}
     nodes = new_cluster(3, settings).start().leader_first()
@@ -482,6 +492,7 @@ def test_configured_request_timeout_is_honoured_behind_a_script(new_cluster, tim
 
 @pytest.mark.slow
 @on_each_role
+@pytest.mark.measures
 def test_lost_majority_gives_its_verdict_in_time_behind_a_script(new_cluster, role):
     # The limit is raised so that the end of the script cannot be what ends the wait.
     others = new_cluster(3, {"scripts.time_limit_ms": 20_000}).start().leader_first()
@@ -533,6 +544,7 @@ class Observers:
 
 
 @pytest.mark.parametrize("end", ["kill", "time-limit"])
+@pytest.mark.measures
 def test_running_or_stopped_script_is_invisible(new_cluster, end):
     limit = {"scripts.time_limit_ms": 1500} if end == "time-limit" else {}
     nodes = new_cluster(3, NOTIFY | limit).start().leader_first()

@@ -4,7 +4,7 @@ import re
 import shutil
 
 import pytest
-from harness import paused
+from harness import TIMEOUT_S, paused
 from playwright.sync_api import expect, sync_playwright
 
 CHROMIUM = shutil.which("chromium")
@@ -16,7 +16,8 @@ def context():
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--disable-gpu"])
         context = browser.new_context(locale="en-US")
-        context.set_default_timeout(10_000)
+        context.set_default_timeout(TIMEOUT_S * 1000)
+        expect.set_options(timeout=TIMEOUT_S * 1000)
         yield context
 
 

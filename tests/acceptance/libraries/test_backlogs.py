@@ -130,6 +130,7 @@ def test_bullmq_works_off_delayed_jobs_through_leader_kills(server, bullmq):
     assert bullmq.counts() == {"completed": BACKLOG}
 
 
+@pytest.mark.measures
 def test_bullmq_trims_a_long_history_of_finished_jobs(server, bullmq):
     bullmq.run("add", 20_000)
     bullmq.run("work", 20_000)
@@ -141,6 +142,7 @@ def test_bullmq_trims_a_long_history_of_finished_jobs(server, bullmq):
     assert bullmq.stored_jobs() == 100
 
 
+@pytest.mark.measures
 def test_bullmq_drains_a_long_queue(server, bullmq):
     bullmq.run("add", 10_000)
     assert bullmq.counts() == {"wait": 10_000}
@@ -150,6 +152,7 @@ def test_bullmq_drains_a_long_queue(server, bullmq):
     assert bullmq.stored_jobs() == 0
 
 
+@pytest.mark.measures
 def test_huey_works_off_delayed_jobs_through_leader_kills(server, cleanup):
     huey_jobs = pytest.importorskip("huey_jobs")
     gateway, url = server.gateway, f"redis://{server.gateway.address}"

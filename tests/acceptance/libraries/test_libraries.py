@@ -1,7 +1,7 @@
 """Unmodified libraries, connected to a follower while the leader is killed.
 
 The Python libraries are listed in requirements-libraries.txt. Node packages are looked for in
-NODE_PATH, by default target/ci-node, where .ci/extended installs them. RAFTKV_JOBS is the number of
+NODE_PATH, by default target/ci-node, where .ci/run installs them. RAFTKV_JOBS is the number of
 jobs per queue.
 """
 

@@ -321,6 +321,8 @@ def test_restore_of_unusual_encodings(ours, theirs, server):
 @pytest.mark.slow
 @pytest.mark.parametrize("server", [REDIS_6, REDIS_7])
 def test_more_elements_than_a_packed_header_can_count(ours, theirs, server):
+    # Redis needs quadratic time to fill a packed hash of this size.
+    theirs.settimeout(300)
     theirs.call("CONFIG", "SET", "hash-max-ziplist-entries", 40_000)
     numbers = list(range(33_000))
     values = {"hash": a_hash(numbers), "zset": a_zset(numbers), "list": [["RPUSH", "k", *numbers]]}

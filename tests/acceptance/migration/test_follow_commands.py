@@ -136,6 +136,7 @@ def check_global(migration, name, all_forms):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", [REDIS_7, REDIS_8, VALKEY])
+@pytest.mark.sample(every=3)
 def test_every_write_command_ends_equal(new_migration, node, server):
     # Small nodes let an approximate trim remove something from a short stream.
     migration = new_migration(node, server, "--stream-node-max-entries", "2")

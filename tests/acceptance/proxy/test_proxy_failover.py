@@ -337,6 +337,7 @@ def test_resent_watch_does_not_vouch_for_an_older_read(scene):
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 def test_reply_of_a_value_s_size_is_cached(scene):
     value = b"x" * 8 * MIB
     scene.other.call("RPUSH", "queue", value, "next")

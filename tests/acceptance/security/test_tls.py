@@ -388,7 +388,8 @@ def test_secure_demo_prints_commands_that_work(tmp_path, cleanup):
     with output.open("w") as file:
         demo = cleanup.enter_context(subprocess.Popen(command, stdout=file))
     cleanup.callback(demo.terminate)
-    wait_for("the introduction", lambda: "Dashboard: https://" in output.read_text())
+    wait_for("a leader", lambda: "Ready after" in output.read_text())
+    assert "Dashboard: https://" in output.read_text()
     cli, redis_cli, curl = re.findall(r"(?m)^  (.*--cacert.*)", output.read_text())
     assert "OK" in run("sh", "-c", f"{BIN}/{cli} SET k v")
     assert run("sh", "-c", f"{redis_cli} GET k") == "v\n"
