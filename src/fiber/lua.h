@@ -55,6 +55,8 @@ static inline void raftkv_merge_freed(void) {
 
 /* Raises an error if the script was stopped. Unlike the hook, it never runs the collector. */
 #define RAFTKV_CHECK(L) (RAFTKV_IS_STOPPED(L) ? (void)luaL_error(L, "stopped") : (void)0)
+#define RAFTKV_CHECK_OPERAND(L, value) \
+  (ttisstring(value) && RAFTKV_IS_STOPPED(L) ? luaG_runerror(L, "stopped") : (void)0)
 #define RAFTKV_CHECK_PARSER(ls) \
   (RAFTKV_IS_STOPPED((ls)->L) ? luaX_lexerror(ls, "stopped", 0) : (void)0)
 

@@ -60,8 +60,8 @@ pub fn parse_number(text: &[u8]) -> Option<(f64, usize)> {
     }
     let is_hex = starts_with(rest, "0x")
         && matches!(rest[2..], [b'.', digit, ..] | [digit, ..] if digit.is_ascii_hexdigit());
-    let (radix, mark) = if is_hex { (16, "p") } else { (10, "e") };
-    let is_digit = |byte| char::from(byte).is_digit(radix);
+    let mark = if is_hex { "p" } else { "e" };
+    let is_digit = |byte: u8| byte.is_ascii_digit() || (is_hex && byte.is_ascii_hexdigit());
     rest = &rest[if is_hex { 2 } else { 0 }..];
     let whole = take_while(&mut rest, is_digit);
     rest = rest.strip_prefix(b".").unwrap_or(rest);
