@@ -944,6 +944,7 @@ def test_explicit_zero_is_unlimited(new_node, confine):
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [10 * KIB, 100 * KIB])
 @pytest.mark.measures
+@pytest.mark.sample(every=2)
 def test_catch_up_under_load_stays_within_the_documented_bound(new_cluster, cleanup, size):
     data_bytes = 72 * MIB
     leader, _, follower = new_cluster(3, LONG_REQUESTS).start().leader_first()

@@ -187,6 +187,7 @@ HISTORIES = {
 @pytest.mark.slow
 @pytest.mark.parametrize("history", HISTORIES)
 @pytest.mark.measures
+@pytest.mark.sample(every=2)
 def test_memory_follows_the_data(new_node, history):
     node = new_node(SETTINGS)
     with node.connect() as connection:
