@@ -146,9 +146,12 @@ impl Default for History {
 }
 
 impl History {
-    /// Creates an empty history that starts after `revision`.
-    pub(in crate::kv) fn starting_after(revision: Revision) -> History {
-        History { floor: revision, ..History::default() }
+    /// Creates an empty history that starts after the entry at `index`, which ends at `revision`.
+    pub(in crate::kv) fn starting_after(index: LogIndex, revision: Revision) -> History {
+        let mut history = History::default();
+        history.begin_entry(index.next());
+        history.forget(revision);
+        history
     }
 
     /// Numbers the following messages as those of the entry at `index`.
@@ -418,7 +421,7 @@ mod tests {
 
     #[test]
     fn next_returns_changes_after_any_revision() {
-        let mut history = History::starting_after(Revision(10));
+        let mut history = History::starting_after(LogIndex(10), Revision(10));
         history.begin(7);
         history.push(ChangeKind::Set, Revision(11), b"a", b"1", Some(ClusterTime(99)));
         history.push(ChangeKind::Expired, Revision(12), b"b", b"", None);
@@ -516,9 +519,7 @@ mod tests {
         let mut whole = History::default();
         (1..=120).for_each(|index| apply(&mut whole, index));
         for snapshot in 1..120 {
-            let mut later = History::default();
-            later.begin_entry(LogIndex(snapshot + 1));
-            later.forget(Revision(snapshot / 3));
+            let mut later = History::starting_after(LogIndex(snapshot), Revision(snapshot / 3));
             later.bound(12 * limits::HISTORY_CHUNK_BYTES);
             (snapshot + 1..=120).for_each(|index| apply(&mut later, index));
             let rest = |history: &History, mut position| {

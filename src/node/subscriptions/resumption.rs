@@ -31,6 +31,9 @@ pub(super) struct Proxied {
     pub(super) history_keepers: BTreeSet<ClientId>,
     /// The end of the history when the listeners were last told their positions, and when.
     marked: (Position, Instant),
+    /// The cursor of that end, unless a client has resumed since. It also moves with entries that
+    /// change nothing. A node that loads a snapshot of those cannot tell that they had no message.
+    marked_cursor: Option<Cursor>,
 }
 
 /// Converts positions in a store's history to cursors.
@@ -83,6 +86,7 @@ impl Subscriptions {
     ) -> Result<(), Reply> {
         let history = replica.store().history();
         let end = Cursors::of(replica).at(history.end());
+        self.proxied.marked_cursor = None;
         let mut positions = BTreeMap::new();
         let audiences = [&mut self.subscribers, &mut self.shard_subscribers];
         for (is_sharded, subscribers) in [false, true].into_iter().zip(audiences) {
@@ -117,13 +121,15 @@ impl Subscriptions {
     ) {
         let (cursors, (position, time)) = (Cursors::of(replica), self.proxied.marked);
         let history = cursors.store.history();
-        let is_due = now.since(time) >= limits::PROXY_MARK_INTERVAL && position != history.end()
+        let end = Some(cursors.at(history.end()));
+        let is_due = now.since(time) >= limits::PROXY_MARK_INTERVAL
+            && end != self.proxied.marked_cursor
             || history.bytes_after(position) > limits::PROXY_MARK_BYTES
                 && position != history.end();
         if !is_due {
             return;
         }
-        self.proxied.marked = (history.end(), now);
+        (self.proxied.marked, self.proxied.marked_cursor) = ((history.end(), now), end);
         for id in self.proxied.listeners.iter().copied() {
             let mut mark = |note: Note<'_>| clients.push_or_cut(id, note.encode().into(), effects);
             for is_sharded in [false, true] {

@@ -493,6 +493,42 @@ def test_subscriber_is_closed_if_the_history_is_too_short(scene):
     wait_for("the cause in the log", lambda: "COMPACTED" in scene.proxy.log.read_text(), 5)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("missed", ["nothing", "a message", "a message and a write"])
+def test_subscriber_never_skips_what_a_loaded_snapshot_covers(new_cluster, missed):
+    cluster = new_cluster(1)
+    links = Links(cluster)
+    (node,) = cluster.start().nodes
+    proxy = Proxy(cluster).start()
+    subscriber = proxy.connect()
+    subscriber.call("SUBSCRIBE", "order-events")
+    node.call("PUBLISH", "order-events", "first")
+    assert subscriber.read()[2] == b"first"
+    # The node reports a subscriber's position once per second. It must include entries that
+    # change nothing, because the snapshot will.
+    for _ in range(2):
+        assert node.call("DEL", "missing") == 0
+        time.sleep(2)
+    with links.cut([node]):
+        wait_for("the proxy to notice", lambda: ready_nodes(proxy) == 0)
+        if "message" in missed:
+            node.call("PUBLISH", "order-events", "second")
+        if "write" in missed:
+            node.call("SET", "order:1", "paid")
+        node.save()
+        links.forget_connections()
+        node.kill()
+        node.start()
+        node.wait_healthy()
+        node.call("PUBLISH", "order-events", "last")
+    if missed == "nothing":
+        assert subscriber.read()[2] == b"last"
+    else:
+        with pytest.raises(ConnectionError):
+            subscriber.read()
+        wait_for("the cause in the log", lambda: "COMPACTED" in proxy.log.read_text())
+
+
 def test_cache_is_invalidated_at_once_and_tracking_continues(scene):
     scene.client.pipeline(*split("HELLO 3", "CLIENT TRACKING ON", "GET k"))
     with scene.failover():

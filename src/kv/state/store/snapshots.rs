@@ -90,8 +90,7 @@ impl Store {
 
     /// An empty store with the clock and revision of a snapshot.
     pub(in crate::kv) fn of_snapshot(header: &SnapshotHeader) -> Store {
-        let mut history = History::starting_after(header.revision);
-        history.begin_entry(header.id.index.next());
+        let history = History::starting_after(header.id.index, header.revision);
         let mut store = Store { revision: header.revision, history, ..Store::default() };
         store.advance_clock(header.clock);
         store.raise(header.command_set);
