@@ -8,6 +8,7 @@
 //! a login costs no round trip.
 
 use super::client_list::client_line;
+use super::transaction::refuse_in_transaction;
 use crate::config::PasswordHash;
 use crate::kv::acl::{self, DEFAULT, Denial, Proof, RECOVERY};
 use crate::kv::dispatch::{self, CommandArgs, Flags, Group, NEVER_LOGGED, ReadMode, Trait};
@@ -214,7 +215,12 @@ pub(super) fn check(
     {
         return Ok(());
     }
-    if !is_authenticated(backend, client) || !backend.auth.knows_users() {
+    if !backend.auth.knows_users() {
+        // Libraries ignore an error from `DISCARD`, and would reuse the connection in a transaction.
+        let discards = command.name == "discard" && client.block.queued().is_some();
+        return if discards { Ok(()) } else { Err(None) };
+    }
+    if !is_authenticated(backend, client) {
         return Err(None);
     }
     let store = backend.replica.store();
@@ -276,7 +282,7 @@ fn is_revoked(backend: &Backend, id: ClientId, client: &Client) -> bool {
 }
 
 /// Like [`authorize`], but also refuses what a joining node cannot check, unless this node
-/// `was_admitted`. A refusal aborts the client's transaction.
+/// `was_admitted`. A refusal aborts the client's transaction, and that of `EXEC` ends it.
 pub(super) fn admit(
     backend: &mut Backend,
     now: Instant,
@@ -289,10 +295,7 @@ pub(super) fn admit(
         let joining = Reply::Error("CLUSTERDOWN this node is still joining the cluster".into());
         result = Err(backend.unavailable_error().unwrap_or(joining));
     }
-    if let (Err(_), Some(client)) = (&result, backend.clients.find(id)) {
-        client.block.abort();
-    }
-    result
+    result.map_err(|error| refuse_in_transaction(&mut backend.clients, id, call.0, error))
 }
 
 /// Whether a command must be refused because this node is still catching up to the entry that

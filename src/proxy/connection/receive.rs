@@ -170,7 +170,7 @@ impl Connection {
         link.sent_writes -= usize::from(request.is_write());
         link.observers -= usize::from(holds_back_numbers(request));
         if let Answer::Refused(text) = answer {
-            // Without the permission for EXEC, the node's transaction stays open.
+            // On 0.4.0, the transaction stays open if the client may not run EXEC.
             link.is_tainted |= request.name() == "exec" && text.starts_with(b"NO");
         }
         match answer {

@@ -26,17 +26,14 @@ from security import PASSWORD, mode, password_file, reload, run
 
 APP = ("app", "app-s3cret")
 TENANT = "+@all -@admin ~app:* &app:*"
-# A proxy sends these before its client has logged in. They are tested separately below.
-OPEN_PROXY_COMMANDS = {"proxy|attach", "proxy|resume", "proxy|status", "proxy|waited"}
 # A proxy sends these before its client has logged in. They have a test of their own.
 OPEN_PROXY_COMMANDS = {"proxy|attach", "proxy|resume", "proxy|status", "proxy|waited"}
-OPEN_COMMANDS = {"auth", "hello", "quit", "reset", "raft|health"} | OPEN_PROXY_COMMANDS | OPEN_PROXY_COMMANDS
+OPEN_COMMANDS = {"auth", "hello", "quit", "reset", "raft|health"} | OPEN_PROXY_COMMANDS
 OPEN_ROUTES = {"/", "/openapi.json", "/health", "/livez", "/readyz"}
 REPORT_ROUTES = {"/status", "/cluster/info", "/stats", "/metrics"}
 # Commands in @read or @write that reveal and change no key.
 KEYLESS = {"dbsize", "kunwatch", "lease|grant", "lease|list", "session|open", "session|close"}
 KEYLESS |= {"mirror|get", "mirror|result", "raft|backedup"}
-KEYLESS |= {"proxy|open", "proxy|release", "proxy|settle"}
 KEYLESS |= {"proxy|open", "proxy|release", "proxy|settle"}
 # Arguments that cannot be derived from COMMAND. Lease 1 holds the key `other`.
 ARGUMENTS = {
@@ -313,6 +310,28 @@ def test_transaction_is_checked_when_queued_and_when_executed(follower):
     with pytest.raises(ReplyError, match="NOPERM"):
         app.call("EXEC")
     assert follower.call("GET", "app:k") == b"mine"
+
+
+@pytest.mark.parametrize(
+    ("change", "last", "cause"),
+    [
+        ("app -exec", "EXEC", "NOPERM"),
+        ("app -set", "EXEC", "NOPERM"),
+        ("default resetpass >s3cret", "EXEC", "NOAUTH"),
+        ("app on", "EXEC now", "wrong number of arguments"),
+    ],
+)
+def test_refused_exec_ends_the_transaction(node, change, last, cause):
+    """A pooled connection would otherwise answer its next user's `SET ... NX` with `QUEUED`."""
+    node.call("ACL", "SETUSER", "app", "on", f">{APP[1]}", *TENANT.split())
+    client = node.connect() if change.startswith("default") else node.connect(*APP)
+    opening = [("WATCH", "app:k"), ("MULTI",), ("SET", "app:k", "queued")]
+    assert client.pipeline(*opening) == ["OK", "OK", "QUEUED"]
+    node.call("ACL", "SETUSER", *change.split())
+    with pytest.raises(ReplyError, match=f"^EXECABORT Transaction discarded because of: {cause}"):
+        client.call(*last.split())
+    assert client.call("AUTH", *APP) == "OK"
+    assert client.call("GET", "app:k") is None
 
 
 def route_statuses(node, auth):

@@ -38,7 +38,7 @@ const ORDERS: [(&str, &str); 3] = [
     ),
     (
         "node::frontend",
-        "client_list access monitor redirect resolved transaction data waiting gate local Frontend \
+        "client_list transaction access monitor redirect resolved data waiting gate local Frontend \
          dispatch pipeline",
     ),
 ];
