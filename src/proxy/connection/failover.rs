@@ -137,7 +137,7 @@ impl Connection {
         let mut unsent = self.queue.iter().skip(self.link.as_ref().map_or(0, |link| link.sent));
         let is_held =
             self.has_failed || shared.cluster.usable_count() == 0 && self.needs_majority();
-        unsent.any(|request| request.is_in_doubt && request.number.is_some())
+        unsent.any(|it| it.is_in_doubt && it.number.is_some() || self.has_failed && it.is_write())
             || is_held && !self.is_served(shared)
     }
 
