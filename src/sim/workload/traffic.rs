@@ -31,6 +31,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 const RETRY_DOUBLINGS: u32 = 9;
 const RETRIES_BEFORE_BACKOFF: u32 = 4;
 
+/// From the client to a follower, to the leader, to the voters, and the same way back.
+const HOPS_OF_A_WRITE: u32 = 6;
+
 impl World {
     /// Sends a client's next pipeline, connecting first if necessary.
     pub(crate) fn client_acts(&mut self, number: usize) {
@@ -114,7 +117,12 @@ impl World {
         let committed = LogIndex(self.checkers.committed());
         client.floor = if client.has_local_commands { LogIndex::ZERO } else { committed };
         let (stream, pipeline) = (client.stream.expect("it was just connected"), client.pipelines);
-        let timeout = Duration::from_millis(self.script.settings.client_timeout_ms);
+        let mut timeout = Duration::from_millis(self.script.settings.client_timeout_ms);
+        if self.is_healing {
+            // A retry must get its answer now, so the client must outwait the network's delays.
+            let delay = Duration::from_micros(self.script.settings.delay_max_us);
+            timeout = timeout.max(delay * HOPS_OF_A_WRITE);
+        }
         // Chunks arrive in separate turns, so a command can arrive while earlier ones on its
         // connection are still pending.
         let chunks = match client.behaviour {
