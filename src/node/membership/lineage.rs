@@ -178,11 +178,11 @@ impl Members {
         let is_ours = |id: ServerId| id == replica.id() || replica.raft().has_link(id);
         let (nodes, membership) = (&config.cluster.nodes, replica.raft().membership());
         let has_majority = 2 * nodes.iter().filter(|node| is_ours(node.id)).count() > nodes.len();
-        // The file may list members that have since been removed. Only a restore makes a cluster of
-        // one without their consent.
+        // The file may list members that have since been removed. A restored node, or one that has
+        // always been alone, has become a cluster of one without their consent.
         let is_consented = match membership.voters().count() {
             0 => false,
-            1 => !self.lineage_state.lineage.is_restored(),
+            1 => !self.lineage_state.lineage.is_restored() && !self.has_bootstrapped_alone(replica),
             _ => true,
         };
         !(has_majority || is_consented && membership.is_quorum(is_ours))

@@ -1,5 +1,6 @@
 """Two clusters never mix, even when they have the same name, node ids and addresses."""
 
+import shutil
 import time
 from pathlib import Path
 from subprocess import PIPE, Popen
@@ -156,10 +157,32 @@ def test_node_whose_peers_belong_to_other_clusters_is_unhealthy(new_cluster, bac
     for node in nodes:
         node.members = nodes
         node.start()
-    wait_for(
-        "every node to log an error and fail its health check",
-        lambda: all("ERROR" in node.log.read_text() and is_unhealthy(node) for node in nodes),
-    )
+    for node in nodes:
+        # Until it leads, a node is unhealthy for another reason.
+        wait_for(f"{node} to lead", lambda node=node: node.info()["raft_role"] == "leader")
+        wait_for(f"{node} to log an error", lambda node=node: "ERROR" in node.log.read_text())
+        with pytest.raises(ReplyError, match="configured peers belong to another cluster"):
+            node.call("RAFT", "HEALTH")
+        with pytest.raises(ReplyError, match="configured peers belong to another cluster"):
+            node.call("SET", "lock", node.id, "NX")
+
+
+def test_cluster_that_has_shrunk_to_one_node_ignores_foreign_peers(new_cluster):
+    survivor, *removed = new_cluster(3).start().leader_first()
+    for node in removed:
+        survivor.call("RAFT", "REMOVE", node.id)
+        node.kill()
+    survivor.stop()
+    for node in removed:
+        shutil.rmtree(node.data)
+        node.members = [node]
+        node.start()
+        node.wait_healthy()
+    survivor.start()
+    wait_for("a leader", lambda: survivor.info()["raft_role"] == "leader")
+    wait_for("an error in the log", lambda: "cluster mismatch" in survivor.log.read_text())
+    assert survivor.call("RAFT", "HEALTH") == "OK"
+    assert survivor.call("SET", "lock", 1, "NX") == "OK"
 
 
 @pytest.mark.slow
