@@ -98,11 +98,18 @@ acceptance() {
 }
 
 # Usage: acceptance_in_parallel MARKS [ARGUMENT ...]. Most of these tests wait, so several share a core.
-acceptance_in_parallel() {
-  acceptance -n $(($(nproc) * 3)) -m "($1) and not measures" "${@:2}"
-}
+# Their data is kept in memory if there is space, so that one test cannot stall another's disk.
+acceptance_in_parallel() (
+  workers=$(($(nproc) * 2))
+  free_gib=$(df -BG --output=avail /dev/shm | tr -dc 0-9)
+  if [ "$free_gib" -ge $((workers * 3)) ] && ! findmnt -O noexec /dev/shm >/dev/null; then
+    export PYTEST_DEBUG_TEMPROOT=/dev/shm
+  fi
+  acceptance -n "$workers" -m "($1) and not measures" "${@:2}"
+)
 
-# The same for the tests that measure, which get a core each. Nothing else should run meanwhile.
+# The same for the tests that measure, which get a core each and the real disk. Nothing else should
+# run meanwhile.
 acceptance_apart() {
   acceptance -n "$(nproc)" -m "($1) and measures" "${@:2}"
 }

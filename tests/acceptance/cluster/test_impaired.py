@@ -415,6 +415,7 @@ def send(node, *command):
     ("role", "command"),
     [(LEADER, "EVAL"), pytest.param(FOLLOWER, "EVAL_RO", marks=pytest.mark.slow)],
 )
+@pytest.mark.measures
 def test_long_script_impairs_no_node(new_cluster, role, command):
     nodes = new_cluster(3).start().leader_first()
     waiting = [send(node, "BLPOP", "missing", 0) for node in nodes]

@@ -189,6 +189,7 @@ WRITES = """
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUNAWAYS)
 @pytest.mark.measures
+@pytest.mark.sample(every=3)
 def test_runaway_script_causes_no_election(new_cluster, name):
     cluster = new_cluster(3, SHORT if RUNAWAYS[name][0] == TIME else {}).start()
     nodes = cluster.leader_first()

@@ -68,6 +68,7 @@ def log_in(page, password):
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 def test_failover_and_unreachable_node(page, new_cluster):
     leader, follower, _ = new_cluster(3).start().leader_first()
     page.goto(follower.url)

@@ -830,7 +830,10 @@ def test_replay_keeps_refusals_when_the_limit_is_raised(new_node):
 
 @pytest.fixture
 def confine(tmp_path, cleanup):
-    """Gives a node a memory limit from its next start, in a cgroup below that of the tests."""
+    """Gives a node a memory limit from its next start, in a cgroup below that of the tests.
+
+    Files on a tmpfs count towards the limit, so a test that uses this must be marked `measures`.
+    """
     groups = dict(re.findall(r"\d+:(.*?):/(.*)", Path("/proc/self/cgroup").read_text()))
     version_1 = "memory" in groups
     parent = Path("/sys/fs/cgroup", f"memory/{groups['memory']}" if version_1 else groups[""])
@@ -882,6 +885,7 @@ def test_default_limit_is_below_the_ram(node):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("confined", ["all", "one-follower"])
+@pytest.mark.measures
 def test_default_limit_protects_the_smallest_voter(new_cluster, confine, confined):
     memory = 512 * MIB
     cluster = new_cluster(3, LONG_REQUESTS)
@@ -920,6 +924,7 @@ def fill_mib(node, count):
 
 
 @pytest.mark.parametrize("limit", ["configured", "default"])
+@pytest.mark.measures
 def test_node_over_its_limit_serves_reads_and_deletes(new_node, confine, limit):
     node = new_node(UNLIMITED)
     fill_mib(node, 150)
@@ -933,6 +938,7 @@ def test_node_over_its_limit_serves_reads_and_deletes(new_node, confine, limit):
     check_full_node_recovers(node)
 
 
+@pytest.mark.measures
 def test_explicit_zero_is_unlimited(new_node, confine):
     node = new_node(UNLIMITED)
     confine(node, 256 * MIB)

@@ -244,6 +244,7 @@ def test_client_that_never_reads_is_closed_and_starves_no_other(new_proxy):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stall", ["incomplete command", "blocked pipeline"])
+@pytest.mark.measures
 def test_stalled_clients_starve_no_other(proxy, stall):
     write = encode(("SET", "k", VALUE))
     stalled = write[:-10] if stall == "incomplete command" else encode(("BLPOP", "q", 0)) + write

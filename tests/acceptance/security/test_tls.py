@@ -258,6 +258,7 @@ def test_unusable_files_are_named_and_the_old_ones_stay_in_use(tls_node, ca):
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 def test_move_to_tls_and_ca_rotation_under_load(new_cluster, certificate, ca, other_ca, tmp_path):
     both = tmp_path / "both.pem"
     both.write_text(ca.read_text() + other_ca.read_text())
