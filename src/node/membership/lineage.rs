@@ -179,10 +179,13 @@ impl Members {
         let (nodes, membership) = (&config.cluster.nodes, replica.raft().membership());
         let has_majority = 2 * nodes.iter().filter(|node| is_ours(node.id)).count() > nodes.len();
         // The file may list members that have since been removed. A restored node, or one that has
-        // always been alone, has become a cluster of one without their consent.
+        // always been alone, has become a cluster of one without their consent. The latter keeps
+        // serving if it has taken a write, so that a new node with a wrong file cannot stop it.
+        let is_unused = self.has_bootstrapped_alone(replica)
+            && replica.store().committed_revision() == Revision::ZERO;
         let is_consented = match membership.voters().count() {
             0 => false,
-            1 => !self.lineage_state.lineage.is_restored() && !self.has_bootstrapped_alone(replica),
+            1 => !self.lineage_state.lineage.is_restored() && !is_unused,
             _ => true,
         };
         !(has_majority || is_consented && membership.is_quorum(is_ours))

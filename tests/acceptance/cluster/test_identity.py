@@ -167,6 +167,26 @@ def test_node_whose_peers_belong_to_other_clusters_is_unhealthy(new_cluster, bac
             node.call("SET", "lock", node.id, "NX")
 
 
+def test_unused_node_cannot_stop_a_lone_node_that_is_in_use(new_cluster):
+    used, unused = nodes = new_cluster(2).nodes
+    for node in nodes:
+        node.members = [node]
+        node.start()
+    wait_for("a write", lambda: used.call("SET", "owner", "used"))
+    for node in nodes:
+        node.wait_healthy()
+        node.stop()
+    for node in nodes:
+        node.members = nodes
+        node.start()
+    for node in nodes:
+        wait_for(f"{node} to lead", lambda node=node: node.info()["raft_role"] == "leader")
+        wait_for(f"{node} to log an error", lambda node=node: "ERROR" in node.log.read_text())
+    used.wait_healthy()
+    assert used.call("SET", "owner", "still used", "GET") == b"used"
+    assert is_unhealthy(unused)
+
+
 def test_cluster_that_has_shrunk_to_one_node_ignores_foreign_peers(new_cluster):
     survivor, *removed = new_cluster(3).start().leader_first()
     for node in removed:
