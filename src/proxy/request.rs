@@ -1,6 +1,7 @@
 //! A client's command, and how it may be sent and resent.
 
 use crate::kv::commands::collections::blocking::with_wait;
+use crate::kv::commands::data::session::parse_do;
 use crate::kv::commands::server::clients::{ReplyMode, reply_mode};
 use crate::kv::dispatch::{Flags, Group, Spec, Trait};
 use crate::kv::table::TABLE;
@@ -169,6 +170,21 @@ impl Request {
         if args.get(0).is_some_and(|name| name.eq_ignore_ascii_case(b"sentinel")) {
             return Request::refused(b"-ERR this is raftkvd proxy; connect to it as to a standalone server, without Sentinel\r\n", now);
         }
+        // A command in the client's own session changes the connection like any other. Of those,
+        // only `EXEC` uses the session.
+        if let Some((_, inner)) = parse_do(args)
+            && let Ok(spec) = TABLE.resolve(inner)
+        {
+            if matches!(classify(spec, inner), Class::Stateful | Class::Alone) {
+                return Request::new(Command::new(inner.iter()), now);
+            }
+            if spec.has(Trait::RunsTransaction) {
+                return Request {
+                    spec: Some(spec),
+                    ..Request::of_class(command, Class::Once, now)
+                };
+            }
+        }
         let spec = TABLE.resolve(args).ok();
         let class = spec.map_or(Class::Free, |spec| classify(spec, args));
         let reply_mode =
@@ -222,7 +238,7 @@ impl Request {
     pub fn ends_transaction(&self) -> bool {
         let is_exec = |name: &[u8]| name.eq_ignore_ascii_case(b"exec");
         self.command.args().get(0).is_some_and(is_exec)
-            || matches!(self.name(), "discard" | "reset")
+            || matches!(self.name(), "exec" | "discard" | "reset")
     }
 
     /// Its class if it is sent now, and the class that an `EXEC` after it would have. `exec` is
@@ -234,7 +250,7 @@ impl Request {
         let own = if is_unknown { Class::Once } else { self.own_class };
         let (class, exec) = match exec {
             None => (own, (self.name() == "multi").then_some(Class::Read)),
-            Some(exec) if self.name() == "exec" => (exec, None),
+            Some(exec) if self.name() == "exec" => (exec.max(own), None),
             Some(_) if self.ends_transaction() => (Class::Alone, None),
             Some(_) if own == Class::Last => (own, None),
             Some(exec) => {

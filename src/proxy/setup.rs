@@ -97,10 +97,12 @@ impl Setup {
         let (name, is_done) = (request.name(), !reply.starts_with(b"-"));
         let is_shown = !(self.is_silent | std::mem::take(&mut self.skips_next));
         match &mut self.transaction {
+            Some(transaction) if name == "discard" && !is_done => {
+                transaction.is_aborted = true;
+                is_shown
+            }
             Some(_) if request.ends_transaction() && name != "reset" => {
-                if is_done || name != "discard" {
-                    self.end_transaction(name == "exec" && is_done, reply);
-                }
+                self.end_transaction(name == "exec" && is_done, reply);
                 is_shown
             }
             Some(transaction) if name != "reset" => {

@@ -295,6 +295,10 @@ pub(super) fn admit(
         let joining = Reply::Error("CLUSTERDOWN this node is still joining the cluster".into());
         result = Err(backend.unavailable_error().unwrap_or(joining));
     }
+    // A proxy sends these on its own behalf, also between its client's `MULTI` and `EXEC`.
+    if matches!(call.0.name, "proxy|open" | "proxy|release") {
+        return result;
+    }
     result.map_err(|error| refuse_in_transaction(&mut backend.clients, id, call.0, error))
 }
 

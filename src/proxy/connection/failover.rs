@@ -11,7 +11,7 @@ use crate::limits;
 use crate::proto::proxy::Cursor;
 use crate::proxy::answer::error;
 use crate::proxy::cluster::Usability;
-use crate::proxy::request::{Class, Command};
+use crate::proxy::request::{Class, Command, Request};
 use crate::proxy::wire::Wire;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::Instant;
@@ -137,7 +137,8 @@ impl Connection {
         let mut unsent = self.queue.iter().skip(self.link.as_ref().map_or(0, |link| link.sent));
         let is_held =
             self.has_failed || shared.cluster.usable_count() == 0 && self.needs_majority();
-        unsent.any(|it| it.is_in_doubt && it.number.is_some() || self.has_failed && it.is_write())
+        let may_write = |it: &Request| it.is_write() || it.name() == "exec";
+        unsent.any(|it| it.is_in_doubt && it.number.is_some() || self.has_failed && may_write(it))
             || is_held && !self.is_served(shared)
     }
 

@@ -200,15 +200,44 @@ def test_reply_modes_are_carried_over(scene):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("refused", ["before", "after"])
+@pytest.mark.parametrize("refused", ["before", "after", "discard"])
 def test_transaction_aborts_if_a_command_is_refused_on_either_node(scene, refused):
     scene.log_in()
     scene.client.pipeline(*split("MULTI", "INCR n", "DEL k", *["NOPE"] * (refused == "before")))
+    if refused == "discard":
+        scene.home.call("ACL", "SETUSER", "ann", "-discard")
+        assert codes(scene.client.pipeline(("DISCARD",))) == ["NOPERM"]
     if refused == "after":
         scene.other.call("ACL", "SETUSER", "ann", "-del")
     scene.fail_over()
     assert codes(scene.client.pipeline(("EXEC",))) == ["EXECABORT"]
     assert scene.other.call("MGET", "n", "k") == [None, b"old"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("before", "after", "last_reply"),
+    [
+        ("MULTI, INCR n, {do} EXEC, INCR n", "INCR n", 3),
+        ("MULTI, INCR n, {do} DISCARD, INCR n", "INCR n", 2),
+        ("{do} MULTI, INCR n", "INCR n, EXEC", [1, 2]),
+        ("{do} SELECT 3, INCR n", "INCR n", 2),
+    ],
+)
+def test_state_that_is_changed_in_a_client_s_own_session_is_carried_over(
+    scene, before, after, last_reply
+):
+    wrapper = f"SESSION DO {scene.client.call('SESSION', 'OPEN')} 1 1"
+    scene.client.pipeline(*split(*before.format(do=wrapper).split(",")))
+    scene.fail_over()
+    assert scene.client.pipeline(*split(*after.split(",")))[-1] == last_reply
+
+
+def test_refused_session_does_not_abort_a_transaction_of_reads(scene):
+    scene.other.pipeline(*split("ACL SETUSER auditor on >s3cret ~* +@read +multi +exec"))
+    auditor = scene.proxy.connect("auditor", "s3cret")
+    replies = auditor.pipeline(*split("MULTI", "GET k", "EXEC", "SET k new"))
+    assert codes(replies) == ["OK", "QUEUED", [b"old"], "NOPERM"]
 
 
 @pytest.mark.parametrize("refusal", ["OOM", pytest.param("NOPERM", marks=pytest.mark.slow)])
