@@ -10,7 +10,8 @@ use crate::render::{self, OutputFormat};
 pub fn run(client: &mut Client, pattern: &[u8], output: OutputFormat) -> io::Result<Outcome> {
     let (mut cursor, mut stdout) = (b"0".to_vec(), io::BufWriter::new(io::stdout().lock()));
     loop {
-        let page = client.command(&[b"SCAN", &cursor[..], b"MATCH", pattern, b"COUNT", b"1000"]);
+        let scan: [&[u8]; 6] = [b"SCAN", &cursor, b"MATCH", pattern, b"COUNT", b"1000"];
+        let page = client.command(&scan);
         let Value::Array(page) = page.map_err(io::Error::other)? else { break };
         let [Value::Bulk(next), Value::Array(keys)] = &page[..] else { break };
         keys.iter().try_for_each(|key| stdout.write_all(&render::reply(key, &[], output)))?;
