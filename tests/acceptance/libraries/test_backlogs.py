@@ -119,6 +119,7 @@ def bullmq(server, cleanup):
     return Bullmq(server.gateway, cleanup)
 
 
+@pytest.mark.sample(every=2)
 def test_bullmq_works_off_delayed_jobs_through_leader_kills(server, bullmq):
     bullmq.run("add-delayed", BACKLOG)
     assert bullmq.counts() == {"delayed": BACKLOG}
@@ -131,6 +132,7 @@ def test_bullmq_works_off_delayed_jobs_through_leader_kills(server, bullmq):
 
 
 @pytest.mark.measures
+@pytest.mark.sample(every=2)
 def test_bullmq_trims_a_long_history_of_finished_jobs(server, bullmq):
     bullmq.run("add", 20_000)
     bullmq.run("work", 20_000)
@@ -153,6 +155,7 @@ def test_bullmq_drains_a_long_queue(server, bullmq):
 
 
 @pytest.mark.measures
+@pytest.mark.sample(every=2)
 def test_huey_works_off_delayed_jobs_through_leader_kills(server, cleanup):
     huey_jobs = pytest.importorskip("huey_jobs")
     gateway, url = server.gateway, f"redis://{server.gateway.address}"

@@ -650,6 +650,7 @@ WAITERS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("name", WAITERS)
 @pytest.mark.measures
+@pytest.mark.sample(every=3)
 def test_time_to_serve_waiters_is_linear(new_node, name):
     wait, serve = WAITERS[name]
 

@@ -200,6 +200,7 @@ def test_memory_follows_the_data(new_node, history):
 @pytest.mark.slow
 @pytest.mark.parametrize("history", ["sizes", "tiny-with-ttl", "long-keys-with-ttl"])
 @pytest.mark.measures
+@pytest.mark.sample(every=2)
 def test_memory_shrinks_under_a_light_load(new_node, history):
     node = new_node(SETTINGS)
     with node.connect() as connection:

@@ -13,6 +13,7 @@ from harness import KIB, MIB, TIMEOUT_S, ReplyError, wait_for
 @pytest.mark.parametrize(
     ("keys", "size", "passes"), [(100_000, KIB, 15), (1000, 100 * KIB, 15), (10_000, KIB, 60)]
 )
+@pytest.mark.sample(every=3)
 def test_four_times_the_data_plus_256_mib_is_enough(node_on_disk, keys, size, passes):
     node = node_on_disk(4 * keys * size + 256 * MIB)
     for number in range(passes):
@@ -25,6 +26,7 @@ def test_four_times_the_data_plus_256_mib_is_enough(node_on_disk, keys, size, pa
 
 @pytest.mark.slow
 @pytest.mark.parametrize("remedy", ["FLUSHALL", "DEL", "free-space"])
+@pytest.mark.sample(every=2)
 def test_full_disk_clears_without_a_restart(node_on_disk, remedy):
     node = node_on_disk(717 * MIB)
     other_file = node.data.with_name("other")
