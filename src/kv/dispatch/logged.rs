@@ -273,6 +273,9 @@ impl Watched {
 }
 
 impl Composite {
+    /// The argument before each statement: its own length, the code and the number of arguments.
+    const HEADER_BYTES: usize = 4 + 2 + 4;
+
     /// A transaction that runs only if these keys still have these revisions. A missing key has 0.
     pub fn new(watched: &BTreeMap<Box<[u8]>, Revision>) -> Composite {
         Composite::watching(watched.iter().map(|(key, revision)| (&**key, Watched::At(*revision))))
@@ -291,6 +294,12 @@ impl Composite {
             composite.push_arg(&required.encode().to_le_bytes());
         }
         composite
+    }
+
+    /// Allocates space for `commands` whose arguments take `bytes`. Growing step by step would copy
+    /// a huge transaction several times in one turn.
+    pub(crate) fn reserve(&mut self, commands: usize, bytes: usize) {
+        self.bytes.reserve(commands * Composite::HEADER_BYTES + bytes);
     }
 
     /// Adds a data command.

@@ -71,10 +71,18 @@ const FULL_DISK_BYTES: usize = limits::LOG_SCARCE_BYTES as usize / 3;
 /// Whether the command runs or loads a script, directly or inside a transaction.
 #[inline]
 pub fn has_script(command: BatchCommand<'_>) -> bool {
-    let mut found = false;
-    if TABLE.may_contain(command.code, |spec| spec.has(Trait::RunsScript)) {
-        TABLE.visit_sent(command, &mut |spec, _| found |= spec.has(Trait::RunsScript));
+    TABLE.may_contain(command.code, |spec| spec.has(Trait::RunsScript)) && carries_script(command)
+}
+
+/// Stops at the first script, because a transaction can have a million statements.
+fn carries_script(command: BatchCommand<'_>) -> bool {
+    let sent = logged::sent(command);
+    if logged::is_exec(sent.code) {
+        return logged::statements(sent.args)
+            .any(|inner| !logged::is_exec(inner.code) && has_script(inner));
     }
+    let mut found = false;
+    TABLE.visit_sent(command, &mut |spec, _| found |= spec.has(Trait::RunsScript));
     found
 }
 

@@ -51,6 +51,9 @@ const REPLAYED_BYTES: usize = 256 * 1024;
 const PARTS_IN_FLIGHT: u64 = 8;
 /// The size of a part. Outcomes of up to this size can stay in their batch's entry.
 const PART_BYTES: usize = 1024 * 1024;
+/// A batch of more bytes takes long to assemble or receive, and long again to start. Heartbeats are
+/// sent in between.
+const HUGE_BATCH_BYTES: usize = 1024 * 1024;
 
 /// A batch that waits for its own trial, or for that of an earlier batch.
 #[derive(Debug)]
@@ -120,6 +123,8 @@ pub(super) struct Sequencer {
     awaits_synced: LogIndex,
     /// The last entry that may have grown the store by much more than its own size.
     last_large_growth: LogIndex,
+    /// Whether a huge batch was queued in this turn.
+    is_turn_spent: bool,
     /// When a script last ran, or a part was appended.
     progressed: Instant,
     /// Overrides [`PART_BYTES`].
@@ -157,6 +162,7 @@ impl Replica {
             scripts.awaits_synced = self.raft.log().last_index();
         }
         if scripts.keys.insert(key_of(&payload)) {
+            scripts.is_turn_spent |= payload.len() > HUGE_BATCH_BYTES;
             scripts.held.push_back(Held { payload, needs_trial, voided: BTreeMap::new() });
         }
         None
@@ -280,6 +286,9 @@ impl Replica {
     /// `is_store_free` is false while a long read or the loading of a snapshot uses the store.
     pub fn advance_scripts(&mut self, now: Instant, turn_work: u64, is_store_free: bool) {
         self.check_held();
+        if std::mem::take(&mut self.scripts.is_turn_spent) {
+            return;
+        }
         // The budget starts after the first replay, which has its own. Otherwise the replay could
         // use it up, and the script would not start in this turn.
         let mut until = None;

@@ -368,3 +368,27 @@ fn invalid_blocking_pop_fails_at_once_while_others_wait() {
         }
     }
 }
+
+#[test]
+fn huge_batch_is_not_tried_in_the_turn_that_assembles_it() {
+    for (argument_bytes, is_tried_at_once) in [(10, true), (300_000, false)] {
+        let (mut cluster, [leader, ..]) = trio(1, Cluster::calm());
+        let script = format!("{} {}", eval("return 1"), "x".repeat(argument_bytes));
+        let client = send(&mut cluster, leader, &["MULTI", &script, &script, &script, &script]);
+        replies(&mut cluster, client, 5);
+        cluster.converge(Duration::from_secs(1));
+        let last_batch = |cluster: &Cluster| {
+            let log = cluster.node(leader).unwrap().raft().log();
+            log.entry(log.last_index()).filter(|it| it.kind == EntryKind::Batch).map(|it| it.index)
+        };
+        let before = last_batch(&cluster);
+
+        cluster.send(client, &["EXEC"]);
+        cluster.run_until(Duration::from_secs(1), "the batch is assembled", |cluster| {
+            let mut queues = cluster.node(leader).unwrap().queues();
+            queues.any(|queue| queue.name == "GATEWAY_WINDOW_BYTES" && queue.held > 0)
+        });
+        assert_eq!(last_batch(&cluster) != before, is_tried_at_once, "{argument_bytes} bytes");
+        assert_eq!(replies(&mut cluster, client, 1), [Value::Array(vec![Value::Integer(1); 4])]);
+    }
+}

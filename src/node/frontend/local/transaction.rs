@@ -151,6 +151,7 @@ fn build_composite(call: &mut NodeCall<'_>, transaction: &Transaction, block: &B
         true => Composite::watching(std::iter::once((&b""[..], Watched::Changed))),
         false => Composite::watching(requirements(&call.backend.replica, block)),
     };
+    composite.reserve(transaction.queued.len(), transaction.arena.len());
     let database = call.client().settings.database;
     let until = call.backend.replica.store().work().until(limits::TRANSACTION_WORK);
     let mut encoded = Vec::new();
