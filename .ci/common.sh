@@ -108,8 +108,10 @@ acceptance_in_parallel() (
   acceptance -n "$workers" -m "($1) and not measures" "${@:2}"
 )
 
-# The same for the tests that measure, which get a core each and the real disk. Nothing else should
-# run meanwhile.
+# The same for the tests that measure, which get the real disk, and a core each or the whole machine.
+# Nothing else should run meanwhile.
 acceptance_apart() {
-  acceptance -n "$(nproc)" -m "($1) and measures" "${@:2}"
+  local status=0
+  acceptance -n "$(nproc)" -m "($1) and measures and not alone" "${@:2}" || status=$?
+  acceptance -n 0 -m "($1) and measures and alone" "${@:2}" && return "$status"
 }

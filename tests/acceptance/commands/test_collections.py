@@ -317,6 +317,7 @@ def test_waiter_that_is_cut_off_during_its_pop_leaves_the_queue_at_once(node):
     ],
 )
 @pytest.mark.measures
+@pytest.mark.alone
 def test_many_pushes_to_many_waiters_cause_no_election(new_cluster, wait, push):
     count, (_, most_files) = 9000, resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
