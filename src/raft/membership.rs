@@ -6,6 +6,7 @@
 
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use crate::limits;
 use crate::testing::bugs::{Mutation, is_on};
@@ -251,7 +252,8 @@ fn majority_value<'a, T: Ord + Copy>(
     voters: impl Iterator<Item = &'a Member>,
     value: &impl Fn(ServerId) -> T,
 ) -> Option<T> {
-    let mut values: Vec<T> = voters.map(|member| value(member.id)).collect();
+    // This runs several times in each turn, so the usual cluster sizes need no allocation.
+    let mut values: SmallVec<[T; 8]> = voters.map(|member| value(member.id)).collect();
     values.sort_unstable();
     // Of 2f+1 or 2f+2 sorted values, f+1 or f+2 are at least the one at this position.
     let last = values.len().checked_sub(1)?;
