@@ -7,7 +7,7 @@ import time
 import tomllib
 
 import pytest
-from harness import BIN, HOST, Node, ReplyError, wait_for
+from harness import BIN, HOST, Node, ReplyError, wait_for, wait_for_log
 from security import run, trusting
 from verdicts import eventually, status
 
@@ -215,7 +215,7 @@ def test_unused_node_that_bootstrapped_alone_stops_serving(node, new_cluster, cl
     wait_for("the refusal", lambda: code_of(lone, "RAFT", "HEALTH") == "CLUSTERDOWN")
     assert [code_of(lone, *line.split()) for line in ("SET k v", "GET k")] == ["CLUSTERDOWN"] * 2
     for side in node, lone:
-        assert "started without `join`" in side.log.read_text()
+        wait_for_log(side.log, "started without `join`")
         assert "cluster_mismatch" in [it["code"] for it in status([side])["problems"]]
     node.call("SET", "k", "v")
 

@@ -30,6 +30,7 @@ from harness import (
     encode,
     paused,
     wait_for,
+    wait_for_log,
 )
 
 # Each limit includes a margin for a busy machine.
@@ -678,7 +679,7 @@ def test_separate_mount_is_refused_or_survives_corruption(new_cluster, cleanup, 
     wait_for("an exit or a reply", lambda: node.process.poll() is not None or node.call("PING"))
     if node.process.poll() is not None:
         assert node.process.returncode == 1
-        assert "mount the whole data directory" in node.log.read_text()
+        wait_for_log(node.log, "mount the whole data directory")
         return
 
     for peer in peers:

@@ -24,6 +24,7 @@ from harness import (
     ReplyError,
     encode,
     wait_for,
+    wait_for_log,
 )
 from memory_use import (
     LIMIT,
@@ -906,7 +907,7 @@ def test_default_limit_protects_the_smallest_voter(new_cluster, confine, confine
         wait_for_default_limit(node, memory)
         with pytest.raises(ReplyError, match=r"^OOM"):
             node.call("SET", "another", 1)
-    assert "memory limit reached" in leader.log.read_text()
+    wait_for_log(leader.log, "memory limit reached")
     check_replicas_agree(cluster)
     check_full_node_recovers(leader)
 

@@ -16,6 +16,7 @@ from harness import (
     ReplyError,
     encode,
     wait_for,
+    wait_for_log,
 )
 from keyspace import pairs
 from memory_use import peak_mib
@@ -196,7 +197,7 @@ def test_upgrade_saves_a_stream_entry_that_release_0_4_0_cannot(new_cluster, old
     with pytest.raises(ConnectionError):
         node.call("SAVE")
     assert node.process.wait(TIMEOUT_S) != 0
-    assert "the frame limit bounds keys and values" in node.log.read_text()
+    wait_for_log(node.log, "the frame limit bounds keys and values")
     node.bin = BIN
     restart(node)
     reload_from_snapshot(node)
@@ -426,7 +427,7 @@ def test_proxy_closes_only_the_client_whose_new_subscriptions_are_too_large(node
     assert other.call("PING") == [b"pong", b""]
     with pytest.raises(ConnectionError):
         client.call("PING")
-    assert "too large to resume" in proxy.log.read_text()
+    wait_for_log(proxy.log, "too large to resume")
 
 
 def test_proxy_refuses_an_xread_that_its_stream_ids_make_too_large(node, proxy):

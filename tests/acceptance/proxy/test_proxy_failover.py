@@ -10,7 +10,17 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 from client_proxy import REPLIES, REQUESTS, Links, Proxy
-from harness import KIB, MIB, Cluster, Node, ReplyError, encode, paused, wait_for
+from harness import (
+    KIB,
+    MIB,
+    Cluster,
+    Node,
+    ReplyError,
+    encode,
+    paused,
+    wait_for,
+    wait_for_log,
+)
 
 SETTINGS = {"client.notify_keyspace_events": "KEA", "client.debug_commands": True}
 INVALIDATE_ALL = [b"invalidate", None]
@@ -774,4 +784,4 @@ def test_restore_closes_only_connections_with_state_from_the_old_cluster(new_clu
     ] * 3
     proxy.wait_ready()
     assert plain.pipeline(*split("INCR n", "INCR n")) == [2, 3]
-    assert "another cluster" in proxy.log.read_text()
+    wait_for_log(proxy.log, "another cluster")

@@ -13,7 +13,17 @@ from pathlib import Path
 
 import pytest
 from client_proxy import Proxy
-from harness import BIN, KIB, LONG_REQUESTS, MIB, Cluster, ReplyError, encode, wait_for
+from harness import (
+    BIN,
+    KIB,
+    LONG_REQUESTS,
+    MIB,
+    Cluster,
+    ReplyError,
+    encode,
+    wait_for,
+    wait_for_log,
+)
 from security import (
     CA,
     CLIENT,
@@ -68,10 +78,6 @@ def proxy(new_proxy):
 
 def total(cluster, field):
     return sum(node.info()[field] for node in cluster.nodes)
-
-
-def wait_for_log(proxy, text):
-    wait_for(f"{text!r} in the log", lambda: text in proxy.log.read_text(), timeout_s=5)
 
 
 def is_full(node):
@@ -238,7 +244,7 @@ def test_client_that_never_reads_is_closed_and_starves_no_other(new_proxy):
             count += 1
             assert other.call("INCR", "n") == count
         flooding.result()
-    wait_for_log(proxy, "--max-buffer")
+    wait_for_log(proxy.log, "--max-buffer")
     assert other.call("PING") == "PONG" and proxy.metrics()["closed_total"] == 1
 
 
@@ -364,7 +370,7 @@ def test_proxy_s_password_discovers_members_and_is_not_lent(new_cluster):
     wrong.write_text("wrong\n")
     for options, hint in [((), "--password-file"), (("--password-file", wrong), "WRONGPASS")]:
         proxy = Proxy(cluster, *options, seeds=seeds).start()
-        wait_for_log(proxy, hint)
+        wait_for_log(proxy.log, hint)
         assert ready_nodes(proxy) == 1 and proxy.connect(PASSWORD).call("GET", "n") == b"2"
 
 
@@ -379,7 +385,7 @@ def test_tls_with_a_shared_certificate(new_cluster):
     cluster.start()
     shared = ("--shared-cert", own, "--key", key_of(own))
     proxy = Proxy(cluster, *PATIENT, "--cacert", ca, *shared).start()
-    assert "admitted with its client certificate" in proxy.log.read_text()
+    wait_for_log(proxy.log, "admitted with its client certificate")
     client = proxy.connect()
     assert client.pipeline(("SET", "k", VALUE), ("GET", "k")) == ["OK", VALUE]
     assert client.pipeline(*[("INCR", "n")] * 3000) == list(range(1, 3001))
@@ -393,5 +399,5 @@ def test_tls_with_a_shared_certificate(new_cluster):
         (("--cacert", other_ca, *shared), "UnknownIssuer"),
     ]:
         proxy = Proxy(cluster, *options).start(wait=False)
-        wait_for_log(proxy, hint)
+        wait_for_log(proxy.log, hint)
         assert proxy.get("/readyz").status_code == 503

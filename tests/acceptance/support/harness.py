@@ -55,6 +55,11 @@ def wait_for(what: str, probe: Callable[[], T | None], timeout_s: float = TIMEOU
     raise AssertionError(f"timed out waiting for {what}; last result: {last!r}")
 
 
+def wait_for_log(log: Path, text: str) -> None:
+    """A thread writes the log, so a line can appear after the event's other effects."""
+    wait_for(f"{text!r} in {log.name}", lambda: text in log.read_text())
+
+
 def encode(*commands: Command) -> bytes:
     out = bytearray()
     for command in commands:
