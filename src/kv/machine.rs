@@ -12,6 +12,7 @@ use super::state::capture::SnapshotProgress;
 use super::state::creations::Creations;
 use super::state::dedup::{Gateways, Verdict};
 use super::state::digest::Digest;
+use super::state::history::Retained;
 use super::state::staged::Staged;
 use super::state::store::{Need, Store};
 use super::table::TABLE;
@@ -154,6 +155,11 @@ impl StateMachine {
     /// Sets the history's size limit, which is lower if no client subscribes to changes.
     pub fn bound_history(&mut self, has_subscribers: bool) {
         self.store.bound_history(has_subscribers);
+    }
+
+    /// Sets what subscribers can still get of the changes that the history evicts.
+    pub(crate) fn retain_history(&mut self, retained: Retained) {
+        self.store.retain_history(retained);
     }
 
     /// Replaces the set of member gateways.

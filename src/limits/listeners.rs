@@ -8,7 +8,7 @@ use super::{BATCH_BYTES, KEY_BYTES};
 
 /// The memory for the change history that serves watches. The oldest changes are dropped first, and
 /// a watch that still needs them ends with COMPACTED. It exceeds a batch, so that no single batch
-/// ends a watch.
+/// ends a watch. Up to as much again is kept of older messages and keyspace events.
 pub const HISTORY_BYTES: usize = 16 * 1024 * 1024;
 
 /// A node without watchers or subscribers keeps only this fraction of the state's estimated size as

@@ -27,6 +27,8 @@ impl Node {
             || self.backend.clients.watches_absent_keys();
         let has_many_waiters = self.frontend.waits.blocking.is_large();
         self.backend.replica.machine_mut().bound_history(is_followed || has_many_waiters);
+        let retained = self.backend.subscriptions.retained(&self.backend.config);
+        self.backend.replica.machine_mut().retain_history(retained);
         while self.backend.replica.can_apply(&budget)
             && !self.frontend.data.has_long_read()
             && self.backend.snapshots.may_apply(&self.backend.replica)

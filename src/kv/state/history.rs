@@ -7,9 +7,13 @@
 //! Messages use no revision, so each is numbered by its log entry and its order in that entry. The
 //! number is stored in place of a deadline.
 
+mod remnants;
+
 use std::collections::VecDeque;
 
 use byteorder::{ByteOrder, LittleEndian};
+use remnants::Remnants;
+pub(crate) use remnants::Retained;
 
 use crate::limits;
 use crate::proto::batch::NEVER_LOGGED;
@@ -98,6 +102,8 @@ struct Chunk {
     /// The last message number before the next chunk, or the highest possible one if there is none.
     last_message: u64,
     bytes: Vec<u8>,
+    /// How much of that is messages.
+    message_bytes: usize,
 }
 
 /// A bounded log of recent changes.
@@ -107,6 +113,9 @@ pub struct History {
     /// The sequence number of the first chunk.
     first: u64,
     bytes: usize,
+    /// The size of the messages in the chunks.
+    message_bytes: usize,
+    remnants: Remnants,
     /// The size limit in bytes.
     max_bytes: usize,
     /// Changes up to this revision have been dropped.
@@ -136,6 +145,8 @@ impl Default for History {
             chunks: VecDeque::new(),
             first: 0,
             bytes: 0,
+            message_bytes: 0,
+            remnants: Remnants::default(),
             max_bytes: limits::HISTORY_BYTES,
             floor: Revision::ZERO,
             message_floor: 0,
@@ -169,13 +180,19 @@ impl History {
         self.max_bytes = max_bytes;
     }
 
+    /// Sets what subscribers can still get of the changes that are evicted from now on.
+    pub(in crate::kv) fn retain(&mut self, retained: Retained) {
+        self.remnants.retained = retained;
+    }
+
     /// Drops all changes up to `revision`. Positions stay ordered: the next change comes after
     /// every position returned so far.
     pub(in crate::kv) fn forget(&mut self, revision: Revision) {
         self.first += self.chunks.len() as u64;
         self.chunks.clear();
-        self.bytes = 0;
+        (self.bytes, self.message_bytes) = (0, 0);
         (self.floor, self.message_floor) = (revision, self.last_message);
+        self.remnants.forget(self.first, Cursor { revision, message: self.last_message });
     }
 
     /// Appends a change, evicting the oldest ones if the history is over its limit.
@@ -227,6 +244,10 @@ impl History {
         let is_new = chunk.last < revision || kind == ChangeKind::Message;
         assert!(is_new, "each change has a revision of its own");
         chunk.last = revision;
+        if kind == ChangeKind::Message {
+            chunk.message_bytes += needed;
+            self.message_bytes += needed;
+        }
         chunk.bytes.extend_from_slice(&header);
         chunk.bytes.extend_from_slice(key);
         chunk.bytes.extend_from_slice(value);
@@ -250,6 +271,10 @@ impl History {
         while self.bytes + capacity > self.max_bytes
             && let Some(oldest) = self.chunks.pop_front()
         {
+            // Messages have the same space in all, however many of them are in remnants.
+            self.message_bytes -= oldest.message_bytes;
+            let space = limits::HISTORY_BYTES.saturating_sub(self.message_bytes);
+            self.remnants.add(self.first, &oldest, space);
             self.first += 1;
             (self.floor, self.message_floor) = (oldest.last, oldest.last_message);
             self.bytes -= oldest.bytes.capacity();
@@ -260,7 +285,7 @@ impl History {
         bytes.clear();
         self.bytes += bytes.capacity();
         let last = self.chunks.back().map_or(self.floor, |chunk| chunk.last);
-        self.chunks.push_back(Chunk { last, last_message: u64::MAX, bytes });
+        self.chunks.push_back(Chunk { last, last_message: u64::MAX, bytes, message_bytes: 0 });
     }
 
     /// Changes up to this revision have been dropped. A watch must start here or later.
@@ -271,6 +296,11 @@ impl History {
     /// The memory that the changes use, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The memory that is kept for subscribers in addition, in bytes.
+    pub(crate) fn remnant_bytes(&self) -> usize {
+        self.remnants.bytes
     }
 
     /// The position after the newest change.
@@ -303,12 +333,14 @@ impl History {
         Some(Position { chunk: self.first + index as u64, offset })
     }
 
-    /// The position that a cursor from any node stands for. Returns `None` if later changes or
-    /// messages have been dropped.
+    /// The position that a cursor from any node stands for. Returns `None` if something later
+    /// that a subscriber could get has been dropped.
     pub(crate) fn after_cursor(&self, cursor: Cursor) -> Option<Position> {
         let is_passed = |revision, message| Cursor { revision, message } <= cursor;
         if !is_passed(self.floor, self.message_floor) {
-            return None;
+            let start = Position { chunk: self.first, offset: 0 };
+            let is_retained = self.remnants.floor <= cursor;
+            return is_retained.then(|| self.remnants.after_cursor(cursor).unwrap_or(start));
         }
         let index = self.chunks.partition_point(|chunk| is_passed(chunk.last, chunk.last_message));
         let Some(chunk) = self.chunks.get(index) else { return Some(self.end()) };
@@ -321,7 +353,7 @@ impl History {
         Some(Position { chunk: self.first + index as u64, offset })
     }
 
-    /// The cursor at a position that is still in the history. `revision` is the store's, and
+    /// The cursor at a position that subscribers can still use. `revision` is the store's, and
     /// `next_entry` the first entry that is not completely applied.
     pub(crate) fn cursor_at(
         &self,
@@ -329,19 +361,45 @@ impl History {
         revision: Revision,
         next_entry: LogIndex,
     ) -> Cursor {
-        assert!(self.has(position), "a dropped position has no cursor");
-        match self.next(&mut position) {
-            None => {
-                Cursor { revision, message: self.last_message.max(messages_before(next_entry)) }
+        assert!(self.has_for_subscribers(position), "a dropped position has no cursor");
+        let Some(bytes) = self.next_retained(&mut position) else {
+            return Cursor {
+                revision,
+                message: self.last_message.max(messages_before(next_entry)),
+            };
+        };
+        match remnants::decode(bytes).0 {
+            Change { kind: ChangeKind::Message, revision, .. } => {
+                Cursor { revision, message: message_number(bytes) - 1 }
             }
-            Some(change) if change.kind == ChangeKind::Message => {
-                let length = HEADER_BYTES + change.key.len() + change.value.len();
-                let chunk = &self.chunks[(position.chunk - self.first) as usize];
-                let number = message_number(&chunk.bytes[position.offset - length..]);
-                Cursor { revision: change.revision, message: number - 1 }
-            }
-            Some(change) => Cursor { revision: change.revision.prev(), message: u64::MAX },
+            change => Cursor { revision: change.revision.prev(), message: u64::MAX },
         }
+    }
+
+    /// Like [`next`](History::next), but it reaches further back; see
+    /// [`has_for_subscribers`](History::has_for_subscribers). A change may lack its value.
+    pub(crate) fn next_for_subscribers(
+        &self,
+        position: &mut Position,
+    ) -> Option<(Change<'_>, Detail)> {
+        match self.has(*position) {
+            true => self.next_detailed(position),
+            false => self.next_retained(position).map(remnants::decode),
+        }
+    }
+
+    /// Advances past the next change in a remnant or a chunk. Returns the bytes that start with it.
+    fn next_retained(&self, position: &mut Position) -> Option<&[u8]> {
+        if !self.has(*position) {
+            if let Some((after, bytes)) = self.remnants.next(*position) {
+                *position = after;
+                return Some(bytes);
+            }
+            *position = Position { chunk: self.first, offset: 0 };
+        }
+        let change = self.next(position)?;
+        let start = position.offset - HEADER_BYTES - change.key.len() - change.value.len();
+        Some(&self.chunks[(position.chunk - self.first) as usize].bytes[start..])
     }
 
     /// Returns the change after `position` and advances past it. Returns `None` at the end, or if
@@ -355,10 +413,9 @@ impl History {
             let index = usize::try_from(position.chunk.checked_sub(self.first)?).ok()?;
             let chunk = self.chunks.get(index)?;
             if let Some((change, length)) = read(&chunk.bytes[position.offset..]) {
-                let tag = chunk.bytes[position.offset];
+                let detail = detail_of(&chunk.bytes[position.offset..]);
                 position.offset += length;
-                let (is_special, is_new) = (tag & 8 != 0, tag & 7 == CREATED);
-                return Some((change, Detail { database: tag >> 4, is_special, is_new }));
+                return Some((change, detail));
             }
             if index + 1 == self.chunks.len() {
                 return None;
@@ -379,6 +436,18 @@ impl History {
     pub fn has(&self, position: Position) -> bool {
         position.chunk >= self.first
     }
+
+    /// Whether all messages and keyspace events after `position` are still available.
+    pub(crate) fn has_for_subscribers(&self, position: Position) -> bool {
+        position.chunk >= self.remnants.first
+    }
+}
+
+/// The attributes of the first change in `bytes`.
+#[inline]
+fn detail_of(bytes: &[u8]) -> Detail {
+    let tag = bytes[0];
+    Detail { database: tag >> 4, is_special: tag & 8 != 0, is_new: tag & 7 == CREATED }
 }
 
 /// The number of the first change in `bytes` if it is a message, or else 0.
@@ -536,6 +605,86 @@ mod tests {
                 if whole.next(&mut position).is_none() {
                     break;
                 }
+            }
+        }
+    }
+
+    /// One node still has everything. Another has evicted most of it, and must give a subscriber the
+    /// same from each of the first one's cursors and positions.
+    #[test]
+    fn subscribers_get_the_same_from_remnants_as_from_chunks() {
+        let apply = |history: &mut History, index: u64| {
+            history.begin_entry(LogIndex(index));
+            let (revision, value) = (Revision(index), [index as u8; 20_000]);
+            let detail = Detail { is_special: index.is_multiple_of(5), ..Detail::default() };
+            history.push_detailed((ChangeKind::Set, detail), revision, b"basket", &value, None);
+            for number in 0..(index % 16).saturating_sub(12) {
+                history.push(ChangeKind::Message, revision, &[number as u8], &value[..700], None);
+            }
+        };
+        let mut whole = History::default();
+        (1..=120).for_each(|index| apply(&mut whole, index));
+        for retained in [Retained::Messages, Retained::MessagesAndEvents] {
+            let mut short = History::default();
+            short.bound(3 * limits::HISTORY_CHUNK_BYTES);
+            short.retain(retained);
+            (1..=120).for_each(|index| apply(&mut short, index));
+            assert!(short.floor() > Revision(100) && short.remnant_bytes() < 64 * 1024);
+            let rest = |history: &History, mut position| {
+                let changes = std::iter::from_fn(|| history.next_for_subscribers(&mut position));
+                let seen = changes.filter_map(|(change, detail)| {
+                    let value = match change.kind {
+                        ChangeKind::Message => change.value,
+                        _ if retained == Retained::Messages => return None,
+                        _ => &change.value[..if detail.is_special { 32 } else { 0 }],
+                    };
+                    Some((change.kind, change.revision, change.key.to_vec(), value.to_vec()))
+                });
+                seen.collect::<Vec<_>>()
+            };
+            let cursor =
+                |history: &History, at| history.cursor_at(at, Revision(120), LogIndex(121));
+            let mut position = Position::default();
+            loop {
+                let expected = rest(&whole, position);
+                assert!(short.has_for_subscribers(position));
+                assert_eq!(rest(&short, position), expected);
+                for (from, to) in [(&whole, &short), (&short, &whole), (&short, &short)] {
+                    let resumed = to.after_cursor(cursor(from, position)).unwrap();
+                    assert_eq!(rest(to, resumed), expected, "{position:?}");
+                }
+                if whole.next(&mut position).is_none() {
+                    break;
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn only_messages_displace_messages_and_a_dropped_one_is_never_skipped() {
+        let (mut history, value) = (History::default(), vec![0; 10_000]);
+        history.retain(Retained::Messages);
+        let (mut starts, mut revision) = (Vec::new(), Revision::ZERO);
+        for _ in 0..2 * limits::HISTORY_BYTES / value.len() {
+            let cursor = history.cursor_at(history.end(), revision, LogIndex::ZERO);
+            starts.push((history.end(), cursor));
+            history.push(ChangeKind::Message, revision, b"order-events", &value, None);
+            for _ in 0..4 {
+                revision = revision.next();
+                history.push(ChangeKind::Set, revision, b"basket", &value, None);
+            }
+            assert!(history.remnant_bytes() <= limits::HISTORY_BYTES);
+        }
+        for (later, (mut position, cursor)) in (1..).zip(starts.into_iter().rev()).step_by(37) {
+            let is_kept = history.has_for_subscribers(position);
+            assert!(is_kept || later * value.len() > limits::HISTORY_BYTES * 9 / 10, "{later}");
+            assert!(!is_kept || later * value.len() < limits::HISTORY_BYTES * 11 / 10, "{later}");
+            let resumed = history.after_cursor(cursor);
+            assert!(resumed.is_some() || !is_kept);
+            if let Some(resumed) = resumed {
+                position = resumed;
+                let changes = std::iter::from_fn(|| history.next_for_subscribers(&mut position));
+                assert_eq!(changes.filter(|(it, _)| it.kind == ChangeKind::Message).count(), later);
             }
         }
     }

@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::capture::Capture;
-use super::creations::Creations;
+use super::creations::{Creations, KeyHash};
 use super::history::{ChangeKind, Detail, History};
 use super::leases::Leases;
 use super::scope::{self, Scope};
@@ -295,6 +295,10 @@ impl Store {
         let share = self.used_bytes() / limits::HISTORY_IDLE_SHARE;
         let idle_limit = share.clamp(limits::HISTORY_IDLE_BYTES, limits::HISTORY_BYTES);
         self.history.bound(if has_subscribers { limits::HISTORY_BYTES } else { idle_limit });
+    }
+
+    pub(in crate::kv) fn retain_history(&mut self, retained: super::history::Retained) {
+        self.history.retain(retained);
     }
 
     /// Attributes the following changes to the command with this code.
@@ -700,6 +704,17 @@ impl Store {
     /// Leaves the revisions up to this one unused.
     pub(in crate::kv) fn skip_to_revision(&mut self, revision: Revision) {
         self.revision = self.revision.max(revision);
+    }
+
+    /// Whether any of these stored keys may have been created after `revision`.
+    pub(crate) fn may_have_created(&self, revision: Revision, keys: &[impl AsRef<[u8]>]) -> bool {
+        if keys.is_empty() {
+            return false;
+        }
+        let mut hashes: Vec<_> = keys.iter().map(|key| KeyHash::of(key.as_ref())).collect();
+        hashes.sort_unstable();
+        self.work().add(size_of::<KeyHash>() * self.creations.count_after(revision));
+        !self.command_set.tracks_creations() || self.creations.may_include(revision, &hashes)
     }
 
     /// How many creations of keys are remembered for `WATCH`. It is the same on every node.

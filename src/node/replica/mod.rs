@@ -219,7 +219,7 @@ impl Replica {
         ReadContext { store: self.store(), now: self.estimate(now), luck, is_logged: false }
     }
 
-    pub fn queues(&self) -> [Queue; 11] {
+    pub fn queues(&self) -> [Queue; 12] {
         let (withheld, in_flight, in_flight_bytes) = self.raft.held();
         let store = self.store();
         let received_most = limits::SNAPSHOT_WINDOW_BYTES as usize + limits::SNAPSHOT_CHUNK_BYTES;
@@ -233,6 +233,11 @@ impl Replica {
             queue("PEER_WINDOW_BYTES", in_flight_bytes, in_flight_most),
             queue("SNAPSHOT_WINDOW_BYTES", self.raft.receiving_held(), received_most),
             queue("HISTORY_BYTES", store.history().bytes(), history_most),
+            queue(
+                "HISTORY_BYTES (remnants)",
+                store.history().remnant_bytes(),
+                limits::HISTORY_BYTES,
+            ),
             queue("SESSIONS", store.sessions().len() - pooled, limits::SESSIONS),
             queue(
                 "SESSIONS_BYTES",

@@ -418,12 +418,12 @@ impl Subscribers {
         let (history, live) = (cursors.store.history(), self.left_at.take().unwrap_or(from));
         // The history may have dropped undelivered changes.
         self.resuming.retain(|client, position| {
-            if !history.has(*position) {
+            if !history.has_for_subscribers(*position) {
                 clients.cut_off(*client, effects);
             }
-            history.has(*position)
+            history.has_for_subscribers(*position)
         });
-        if !history.has(live) {
+        if !history.has_for_subscribers(live) {
             self.resuming.clear();
             self.of_clients.keys().for_each(|client| clients.cut_off(*client, effects));
             return;
@@ -432,7 +432,7 @@ impl Subscribers {
         let mut delivery = Delivery { clients, effects, live, proxied: BTreeMap::new() };
         let mut cost = 0;
         while cost < limits::PUBLISH_TURN_BYTES
-            && let Some((change, detail)) = history.next_detailed(&mut position)
+            && let Some((change, detail)) = history.next_for_subscribers(&mut position)
         {
             cost += self.deliver_change(position, (&change, detail), flags, &mut delivery);
         }
@@ -531,9 +531,9 @@ impl Subscriptions {
         }
         match subscribe(subscribers, kind, id, protocol, end, args) {
             Reply::Encoded(confirmations) if clients.is_proxied(id) => {
-                self.proxied.listeners.insert(id);
+                self.proxied.add_subscriber(id);
                 // If the start has been dropped already, the next delivery disconnects the client.
-                let cursor = history.has(end).then(|| Cursors::of(replica).at(end));
+                let cursor = history.has_for_subscribers(end).then(|| Cursors::of(replica).at(end));
                 let note = Note::Subscribed(cursor.unwrap_or_default()).encode();
                 Reply::Encoded([&note[..], &confirmations].concat().into())
             }

@@ -11,7 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Kind, Subscriptions};
-use crate::kv::state::history::Position;
+use crate::config::{NotifyFlags, Settings};
+use crate::kv::state::history::{Position, Retained};
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::node::clients::Clients;
@@ -34,6 +35,15 @@ pub(super) struct Proxied {
     /// The cursor of that end, unless a client has resumed since. It also moves with entries that
     /// change nothing. A node that loads a snapshot of those cannot tell that they had no message.
     marked_cursor: Option<Cursor>,
+}
+
+impl Proxied {
+    /// Its next position is due even if nothing changes. That gives all its subscriptions one
+    /// cursor, so that any number of them can resume.
+    pub(super) fn add_subscriber(&mut self, id: ClientId) {
+        self.listeners.insert(id);
+        self.marked_cursor = None;
+    }
 }
 
 /// Converts positions in a store's history to cursors.
@@ -75,6 +85,17 @@ impl Subscriptions {
     /// Whether a client receives changes, or may resume here.
     pub fn needs_history(&self) -> bool {
         !self.is_empty() || !self.proxied.history_keepers.is_empty()
+    }
+
+    /// What the subscribers here, and those that may resume here, need of evicted changes.
+    #[inline]
+    pub(crate) fn retained(&self, config: &Settings) -> Retained {
+        let has_none = self.subscribers.is_empty() && self.shard_subscribers.is_empty();
+        match config.client.notify_keyspace_events {
+            _ if has_none && self.proxied.history_keepers.is_empty() => Retained::Nothing,
+            flags if flags == NotifyFlags::default() => Retained::Messages,
+            _ => Retained::MessagesAndEvents,
+        }
     }
 
     /// Makes a client's subscriptions continue from their cursors. The error is its reply.
@@ -135,7 +156,7 @@ impl Subscriptions {
             for is_sharded in [false, true] {
                 let subscribers = self.audience(is_sharded);
                 let position = subscribers.position_of(id, history);
-                if subscribers.count(id) > 0 && history.has(position) {
+                if subscribers.count(id) > 0 && history.has_for_subscribers(position) {
                     mark(Note::Delivered { is_sharded, cursor: cursors.at(position) });
                 }
             }

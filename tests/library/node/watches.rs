@@ -456,3 +456,21 @@ fn watch_over_the_per_client_limit_is_refused_without_affecting_others() {
     assert_eq!(cluster.replies(other), [Value::Integer(0)]);
     assert_eq!(cluster.replies(client), [Value::Integer(1), Value::Integer(0)]);
 }
+
+#[test]
+fn large_edits_of_another_key_cost_a_subscriber_on_any_node_nothing() {
+    let (mut cluster, leader) = bootstrapped(3, calm());
+    let subscribers = [1, 2, 3].map(|id| watch(&mut cluster, ServerId(id), "SUBSCRIBE orders").0);
+    let writer = cluster.connect(leader);
+    let edits: Vec<_> =
+        (0..40).map(|bit| format!("SETBIT visitors {} 1", 8_000_000 + bit)).collect();
+    let mut lines = vec!["MULTI", "PUBLISH orders paid"];
+    lines.extend(edits.iter().map(String::as_str).chain(["PUBLISH orders shipped", "EXEC"]));
+    cluster.send(writer, &lines);
+    cluster.run_for(Duration::from_secs(2));
+    let expected =
+        ["paid", "shipped"].map(|it| Value::Array(["message", "orders", it].map(bulk).into()));
+    for subscriber in subscribers {
+        assert_eq!(cluster.replies(subscriber), expected);
+    }
+}
