@@ -32,6 +32,7 @@ pub struct Driver {
     pub now: Instant,
     /// The client's socket, until the proxy closes it.
     pub client: Option<SocketId>,
+    first_client: SocketId,
     /// What the client has received.
     pub output: Vec<u8>,
     pub links: BTreeMap<SocketId, Link>,
@@ -62,11 +63,12 @@ impl Driver {
     pub fn new(chunk_bytes: usize) -> Driver {
         let mut proxy = Proxy::new(Settings::new(vec!["node:1".into()]));
         let (output, links, executed, cached_replies, sessions) = Default::default();
-        let (client, now) = (Some(proxy.accept()), Instant::ZERO);
+        let (client, now) = (proxy.accept(Instant::ZERO), Instant::ZERO);
         let mut driver = Driver {
             proxy,
             now,
-            client,
+            client: Some(client),
+            first_client: client,
             output,
             links,
             executed,
@@ -118,7 +120,10 @@ impl Driver {
         let (mark, command) = self.links.get_mut(&socket)?.unanswered.pop_front()?;
         let reply = match command.iter().map(Vec::as_slice).collect::<Vec<_>>()[..] {
             [b"PROXY", b"STATUS", _] => STATUS.to_vec(),
-            [b"PROXY", b"ATTACH"] => b":7\r\n".to_vec(),
+            [b"PROXY", b"ATTACH", ..] => b":7\r\n".to_vec(),
+            // It reports nothing about any link.
+            [b"PROXY", b"CHECK", _] => b"$0\r\n\r\n".to_vec(),
+            [b"SESSION", b"CLOSE", id] if id.iter().all(u8::is_ascii_digit) => b":1\r\n".to_vec(),
             [b"PROXY", b"OPEN"] => {
                 self.sessions += 1;
                 format!(":{}\r\n", self.sessions).into()
@@ -160,7 +165,10 @@ impl Driver {
         self.wait(Duration::from_secs(61));
         let report = self.proxy.report();
         assert_eq!((report.clients, report.buffer_bytes), (0, 0));
-        assert!(self.links.len() <= report.nodes.len(), "a client's link stays open");
+        let is_clients =
+            |link: &SocketId| link.0 / SocketId::FIRST == self.first_client.0 / SocketId::FIRST;
+        assert!(!self.links.keys().any(is_clients), "a client's link stays open");
+        assert!(self.links.len() <= 2 * report.nodes.len(), "a control connection stays open");
     }
 
     pub fn execute_effects(&mut self) {
@@ -179,7 +187,9 @@ impl Driver {
                 }
                 Effect::CloseWrite(socket) => assert!(self.links.contains_key(&socket)),
                 Effect::Close(socket) if self.client == Some(socket) => self.client = None,
-                Effect::Close(socket) => assert!(self.links.remove(&socket).is_some()),
+                Effect::Close(socket) | Effect::Reset(socket) => {
+                    assert!(self.links.remove(&socket).is_some())
+                }
                 Effect::Log(..) => {}
                 Effect::Exit(error) => panic!("a proxy that was ready exits: {error}"),
             }

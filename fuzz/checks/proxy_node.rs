@@ -31,7 +31,7 @@ fn run(data: &[u8], chunk_bytes: usize) -> Vec<u8> {
     driver.cached_replies.clear();
     driver.wait(Duration::from_secs(1));
     driver.answer_all();
-    let client = *driver.client.insert(driver.proxy.accept());
+    let client = *driver.client.insert(driver.proxy.accept(driver.now));
     driver.deliver(client, b"INCR n\r\n");
     driver.answer_all();
     assert_eq!(driver.output, b"$6\r\nINCR n\r\n", "the proxy has not recovered");

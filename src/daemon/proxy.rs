@@ -7,15 +7,18 @@ use std::time::Duration;
 use anyhow::{Error, Result, anyhow, bail, ensure};
 use clap::Args;
 use log::{LevelFilter, info, warn};
-use raftkv::event_loop::proxy::{Address, Options, ProxyServer};
+use raftkv::event_loop::proxy::{Address, Options, ProxyServer, Secrets};
+use raftkv::event_loop::{notify_ready, take_inherited};
 use raftkv::failover::is_endpoint;
 use raftkv::limits;
 use raftkv::proxy::Settings;
+use rand::TryRng as _;
+use rand::rngs::SysRng;
 
 use super::arguments::unless_empty;
 use super::{FAULT, USAGE, fail, fail_with, journal, log_queue, run};
 
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub struct ProxyArguments {
     /// Client addresses of some members; the others are discovered. The default port is 7101
     #[arg(long, value_name = "HOST[:PORT],...", value_delimiter = ',', required = true)]
@@ -40,7 +43,7 @@ pub struct ProxyArguments {
     #[arg(long, value_name = "HOST:PORT", env = unless_empty("RAFTKV_PROXY_HTTP"))]
     http: Option<String>,
 
-    /// How long a command is held while no node can serve it; keep it below the clients' timeouts
+    /// How long a command waits for its reply; keep it below the clients' timeouts
     #[arg(long, value_name = "TIME", default_value = "4s", value_parser = parse_time)]
     timeout: Duration,
 
@@ -130,18 +133,26 @@ fn node_address(text: &str) -> Result<String> {
 }
 
 impl ProxyArguments {
+    fn read_secrets(&self) -> Result<Secrets, String> {
+        let password = self.password_file.as_deref().map(raftkv::tls::read_password).transpose();
+        let password = password.map_err(|error| format!("--password-file: {error}"))?;
+        let user = self.user.clone().unwrap_or_else(|| "default".to_owned());
+        let own = self.shared_cert.as_deref().zip(self.key.as_deref()).map(<[_; 2]>::from);
+        let has_tls = self.tls || self.cacert.is_some() || own.is_some();
+        let tls = has_tls.then(|| raftkv::tls::connector(self.cacert.as_deref(), own));
+        let tls = tls.transpose().map_err(|error| format!("TLS: {error}"))?;
+        Ok((password.map(|password| [user.into(), password]), tls))
+    }
+
     fn resolve(&self) -> Result<(Settings, Options)> {
         let mut nodes =
             self.nodes.iter().map(|text| node_address(text)).collect::<Result<Vec<_>>>()?;
         let mut seen = std::collections::BTreeSet::new();
         nodes.retain(|address| seen.insert(address.clone()));
-        let password = self.password_file.as_deref().map(raftkv::tls::read_password);
-        let user = self.user.clone().unwrap_or_else(|| "default".to_owned());
+        let (login, tls) = self.read_secrets().map_err(Error::msg)?;
         let settings = Settings {
-            login: password
-                .transpose()
-                .map_err(|error| anyhow!("--password-file: {error}"))?
-                .map(|password| [user.into(), password]),
+            login,
+            secret: SysRng.try_next_u64().map_err(|error| anyhow!("system randomness: {error}"))?,
             timeout: self.timeout,
             node_timeout: self.node_timeout,
             max_buffer_bytes: (self.max_buffer as usize) << 20,
@@ -154,13 +165,15 @@ impl ProxyArguments {
                 .map(Address::Tcp)
                 .map_err(|error| anyhow!("{error}, or a path such as ./raftkv.sock")),
         });
-        let own = self.shared_cert.as_deref().zip(self.key.as_deref()).map(<[_; 2]>::from);
-        let has_tls = self.tls || self.cacert.is_some() || own.is_some();
-        let tls = has_tls.then(|| raftkv::tls::connector(self.cacert.as_deref(), own));
+        let arguments = self.clone();
+        let files = [&self.password_file, &self.cacert, &self.shared_cert, &self.key];
         let options = Options {
             listen: listen.collect::<Result<_>>()?,
             http: self.http.as_deref().map(|text| tcp_address("--http", text)).transpose()?,
-            tls: tls.transpose().map_err(|error| anyhow!("TLS: {error}"))?,
+            tls,
+            inherited: Vec::new(),
+            files: files.into_iter().flatten().cloned().collect(),
+            reload: Box::new(move || arguments.read_secrets()),
             max_clients: self.max_clients as usize,
         };
         let is_own = |node: &&String| {
@@ -187,6 +200,7 @@ fn allow_clients(wanted: usize) -> usize {
 
 /// Runs the proxy until it is told to stop.
 pub fn run(arguments: &ProxyArguments) -> ExitCode {
+    let inherited = take_inherited();
     let resolved = journal::start_for_proxy(arguments.log_level).and_then(|()| arguments.resolve());
     let (settings, mut options) = match resolved {
         Ok(resolved) => resolved,
@@ -201,11 +215,11 @@ pub fn run(arguments: &ProxyArguments) -> ExitCode {
             "every process that can connect to the proxy is admitted with its client certificate"
         );
     }
-    options.max_clients = allow_clients(options.max_clients);
+    (options.max_clients, options.inherited) = (allow_clients(options.max_clients), inherited);
     let ended = ProxyServer::open(settings, options).and_then(|server| {
         info!("raftkvd proxy {} started: {}", env!("CARGO_PKG_VERSION"), server.addresses());
         // Ready means listening. Commands are held until a node is found.
-        run::notify_ready().unwrap_or_else(|error| warn!("cannot notify systemd: {error}"));
+        notify_ready().unwrap_or_else(|error| warn!("cannot notify systemd: {error}"));
         server.run()
     });
     log_queue::drain(None);

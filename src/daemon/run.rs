@@ -5,8 +5,6 @@
 
 use std::cell::Cell;
 use std::net::ToSocketAddrs as _;
-use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,6 +14,7 @@ use std::thread;
 use anyhow::{Context as _, Result, anyhow, bail};
 use log::{info, warn};
 use raftkv::config::Settings;
+use raftkv::event_loop::notify_ready;
 use raftkv::event_loop::{Ended, LoopError, PanicFile, Server};
 use raftkv::kv::panic_site::Site;
 use raftkv::limits;
@@ -132,17 +131,6 @@ fn serve(
         info!("stopped");
     }
     Ok(ended)
-}
-
-/// Sends `READY=1` to the service manager, if there is one. See sd_notify(3).
-pub fn notify_ready() -> std::io::Result<()> {
-    let name = std::env::var_os("NOTIFY_SOCKET").unwrap_or_default();
-    let address = match name.as_encoded_bytes() {
-        [] => return Ok(()),
-        [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
-        _ => SocketAddr::from_pathname(&name)?,
-    };
-    UnixDatagram::unbound()?.send_to_addr(b"READY=1\n", &address).map(drop)
 }
 
 /// A container's DNS record can appear after its process has started.

@@ -244,7 +244,12 @@ impl Framed {
         loop {
             let frame = match self.frames.decode(&mut bytes) {
                 Ok(Some(frame)) => frame,
-                Ok(None) => return Flow::Open,
+                Ok(None) => {
+                    if self.frames.pending_bytes() > 0 {
+                        inbox.requests.push_incomplete(inbox.client);
+                    }
+                    return Flow::Open;
+                }
                 Err(_) => return Flow::Violated,
             };
             if !self.greeted {

@@ -1,13 +1,10 @@
 //! Classifies what came back for one copy of a command.
 
+use super::classify::ErrorClass;
 use super::error::{ClientError, Doubt, ErrorReply, LinkError, Outcome};
-use crate::kv::commands::data::session::{REPLY_FORGOTTEN, SESSION_GAP, SESSION_OVER};
+use crate::kv::commands::data::session::{REPLY_FORGOTTEN, SESSION_OVER};
 use crate::proto::reply_decoder::Value;
 use crate::types::RequestSeq;
-
-/// The error codes with which a node refuses a command before the log, and so before its session.
-const REFUSALS: [&str; 7] =
-    ["CLUSTERDOWN", "LOADING", "OOM", "MISCONF", "REDIRECT", "MOVED", "NOAUTH"];
 
 const READ_OUT_OF_ORDER: &str =
     "INDOUBT the read ran before an earlier write of its pipeline; send it again";
@@ -37,20 +34,15 @@ pub(super) enum Answer {
 
 impl Answer {
     pub(super) fn new(value: Value) -> Answer {
-        let reply = match value {
-            Value::Error(text) if text == SESSION_OVER => return Answer::SessionOver,
-            Value::Error(text) if text == REPLY_FORGOTTEN => return Answer::ReplyForgotten,
-            Value::Error(text) if text.starts_with("INDOUBT") => return Answer::InDoubt(text),
-            Value::Error(text) => ErrorReply { text },
-            value => return Answer::Value(value),
-        };
-        if is_refusal(&reply) {
-            return Answer::Refused(reply);
-        }
-        match reply.text.split(' ').nth(1).and_then(|number| number.parse().ok()) {
-            Some(number) if reply.code() == SESSION_GAP => {
-                Answer::Gap { reply, expected: RequestSeq(number) }
-            }
+        let Value::Error(text) = value else { return Answer::Value(value) };
+        let expected = text.split(' ').nth(1).and_then(|number| number.parse().ok());
+        let reply = ErrorReply { text };
+        match (ErrorClass::of(reply.text.as_bytes()), expected) {
+            (ErrorClass::SessionOver, _) => Answer::SessionOver,
+            (ErrorClass::ReplyForgotten, _) => Answer::ReplyForgotten,
+            (ErrorClass::InDoubt, _) => Answer::InDoubt(reply.text),
+            (ErrorClass::Gap, Some(number)) => Answer::Gap { reply, expected: RequestSeq(number) },
+            _ if is_refusal(&reply) => Answer::Refused(reply),
             _ => Answer::Error(reply),
         }
     }
@@ -74,7 +66,8 @@ impl Answer {
 
 /// Whether this is an error with which a node refuses a command before the log.
 pub(super) fn is_refusal(reply: &ErrorReply) -> bool {
-    REFUSALS.contains(&reply.code())
+    use ErrorClass::{Redirected, Refused, Unavailable};
+    matches!(ErrorClass::of(reply.text.as_bytes()), Unavailable | Redirected | Refused)
 }
 
 /// The target of a redirection, as `host:port`.

@@ -6,6 +6,7 @@ use std::error::Error;
 use std::fmt;
 use std::io;
 
+use super::classify::ErrorClass;
 use crate::proto::frame::{FrameError, FrameKind};
 use crate::proto::hello::{HelloError, HelloRefused};
 use crate::proto::reply_decoder::{ReplyError, Value};
@@ -90,7 +91,7 @@ impl ErrorReply {
 
     /// Whether the command was not executed and may succeed later or on another node.
     pub fn is_retryable(&self) -> bool {
-        matches!(self.code(), "CLUSTERDOWN" | "LOADING") || self.leader().is_some()
+        ErrorClass::of(self.text.as_bytes()) == ErrorClass::Unavailable || self.leader().is_some()
     }
 
     /// The released name of [`is_retryable`](ErrorReply::is_retryable).

@@ -52,7 +52,7 @@
 //! | `machine` | The states above, the inputs and the outputs. |
 //! | `pending` | The rule: what each answer means for one command. |
 //! | `pipeline` | What the order of a pipeline forbids in addition. |
-//! | `command`, `answer` | Classify commands and replies. |
+//! | `command`, `answer`, `classify` | Classify commands, replies and errors. The proxy shares the last. |
 //! | `session`, `block` | Session numbers; the MULTI and WATCH state that dies with a connection. |
 //! | `endpoints`, `backoff` | The choice of node, and the pauses. Streams use these on their own. |
 //! | `bulk` | When a load of many pipelines stops. |
@@ -61,6 +61,7 @@ mod answer;
 mod backoff;
 mod block;
 mod bulk;
+mod classify;
 mod command;
 mod endpoints;
 mod error;
@@ -74,6 +75,7 @@ mod tests;
 pub use backoff::Backoff;
 pub use block::Block;
 pub use bulk::{BulkLoad, LoadEnd};
+pub(crate) use classify::ErrorClass;
 pub use command::{Command, is_repeatable, overtaken};
 pub use endpoints::{Endpoints, Next, is_endpoint};
 pub use error::{ClientError, Doubt, ErrorReply, LinkError, Outcome};

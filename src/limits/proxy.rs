@@ -2,10 +2,19 @@
 
 use std::time::Duration;
 
-use super::{COMMAND_BYTES, SESSION_REPLIES};
+use super::{COMMAND_BYTES, POOLED_SESSION_REPLY_BYTES, SESSION_REPLIES};
 
 /// A connection's commands in flight. Its session caches the replies to that many.
 pub(crate) const PROXY_WINDOW: usize = SESSION_REPLIES;
+
+/// The expected size of the replies to a connection's numbered reads in flight, and separately of
+/// those to its writes. Its session must be able to cache both.
+pub(crate) const PROXY_REPLY_BYTES: usize = POOLED_SESSION_REPLY_BYTES / 2;
+
+/// The size that is expected of a new connection's reply to a read, and to a write. The estimate
+/// for reads never falls below the second.
+pub(crate) const PROXY_FIRST_READ_BYTES: usize = 512 * 1024;
+pub(crate) const PROXY_USUAL_REPLY_BYTES: usize = 64 * 1024;
 
 /// A connection's decoded commands, and their size. Further input waits undecoded.
 pub(crate) const PROXY_QUEUE: usize = 2 * PROXY_WINDOW;
@@ -14,7 +23,7 @@ pub(crate) const PROXY_QUEUE_BYTES: usize = COMMAND_BYTES;
 /// The reads after a connection's last write that are numbered with it.
 pub(crate) const PROXY_TRAILING_READS: usize = 16;
 
-/// A node's refusal of links is logged at most this often.
+/// A warning that many clients can cause at once is logged at most this often.
 pub(crate) const PROXY_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The memory that a decoded command takes besides its arguments.
@@ -50,9 +59,48 @@ pub(crate) const PROXY_NEAR: Duration = Duration::from_micros(500);
 /// The control connection to a silent node is replaced after this long.
 pub(crate) const PROXY_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A client's link is given up if its handshake takes this long, although its node answers probes.
-/// That node may be accepting thousands of links at once.
+/// A control connection is replaced at this age, to find out whether its node still accepts new
+/// ones. One that cannot list the members is replaced sooner: its login is then tried again, and
+/// the node would close it after ten seconds without one.
+pub(crate) const PROXY_RENEWAL: Duration = Duration::from_secs(30);
+pub(crate) const PROXY_RENEWAL_SHORT: Duration = Duration::from_secs(5);
+
+/// A node that refuses new connections is tried this often.
+pub(crate) const PROXY_RENEWAL_RETRY: Duration = Duration::from_secs(1);
+
+/// The longest wait for a link's handshake. The first attempts get less, in case a packet was lost.
+/// Later ones get more, because the node may be accepting thousands of links at once.
 pub(crate) const PROXY_LINK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often a node is asked about a silent link that waits for pushes or for a blocking command.
+pub(crate) const PROXY_IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An incomplete reply of this size counts as a transfer that is moving.
+pub(crate) const PROXY_TRANSFER_BYTES: usize = 16 * 1024;
+
+/// The most sessions with unknown outcomes that one connection closes at a time.
+pub(crate) const PROXY_CLOSED_SESSIONS: usize = 1024;
+
+/// A client that leaves a write which has waited this long has probably timed out.
+pub(crate) const PROXY_IMPATIENCE: Duration = Duration::from_millis(200);
+
+/// While the proxy stops, a client that has sent nothing for this long is between two pipelines.
+pub(crate) const PROXY_STOP_QUIET: Duration = Duration::from_millis(100);
+
+/// For this long after the start of a stop, replies are held back until their client is quiet.
+pub(crate) const PROXY_STOP_HOLD: Duration = Duration::from_millis(300);
+
+/// After this long, a client that is never quiet is cut off between two commands.
+pub(crate) const PROXY_STOP_CUT: Duration = Duration::from_millis(500);
+
+/// How long a stopping proxy waits for a client that sends one request at a time to close its side.
+pub(crate) const PROXY_STOP_LINGER: Duration = Duration::from_millis(250);
+
+/// The time after `--timeout` in which clients can read their last replies, before the exit.
+pub(crate) const PROXY_STOP_GRACE: Duration = Duration::from_secs(1);
+
+/// How long a new proxy waits for its predecessor to release an address.
+pub(crate) const PROXY_BIND_PATIENCE: Duration = Duration::from_secs(1);
 
 /// A connection to a node that has lasted this long did not fail for the reason that the previous
 /// one did.

@@ -16,13 +16,11 @@ use crate::driver::conversation::{Conversation, Flow, Inbox};
 use crate::driver::http::Session;
 use crate::limits;
 use crate::proto::http::Invalid;
+use crate::proto::reply::OVER_BUFFER_LIMIT;
 use crate::proto::reply::{Protocol, Reply};
 use crate::sys::sockets;
 use crate::tls::Transport;
 use crate::types::{ClientId, Instant};
-
-const OVER_BUDGET: &str =
-    "ERR not executed: client buffers exceed limits.max_client_buffers; reconnect and send less";
 
 /// Replies up to this size are never dropped; the number of awaited commands bounds them.
 const SMALL_REPLY_BYTES: usize = 1024;
@@ -227,7 +225,7 @@ impl Client {
             && self.is_flushed()
             && self.conversation.awaited() == 0
         {
-            self.abort(Invalid(503, "overloaded", &OVER_BUDGET["ERR ".len()..]), now, shared);
+            self.abort(Invalid(503, "overloaded", &OVER_BUFFER_LIMIT["ERR ".len()..]), now, shared);
         } else {
             self.output.discard(&mut shared.spares);
             self.phase = Phase::Gone;
@@ -254,8 +252,8 @@ impl Client {
             chunk.len()
         } else {
             self.skipped = Some(self.skipped.filter(|_| self.may_execute())?.checked_sub(1)?);
-            self.conversation.refuse(OVER_BUDGET, inbox);
-            OVER_BUDGET.len()
+            self.conversation.refuse(OVER_BUFFER_LIMIT, inbox);
+            OVER_BUFFER_LIMIT.len()
         };
         // An end of input that had to wait is read again.
         self.readable |= self.read_ended;

@@ -6,6 +6,8 @@
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::path::Path;
 
 use mio::net::{TcpListener, TcpStream};
 use mio::{Interest, Registry, Token};
@@ -16,6 +18,7 @@ use super::unix_socket::UnixSocket;
 use crate::config::{Config, Settings};
 use crate::limits;
 use crate::node::ClientInfo;
+use crate::sys::service;
 use crate::types::Instant;
 
 /// The listening sockets of a node, bound before anything else is touched.
@@ -116,8 +119,7 @@ impl Listeners {
     /// Adds the Unix socket, if the settings have one.
     pub(super) fn with_unix_socket(mut self, settings: &Settings) -> Result<Listeners, LoopError> {
         let Some(path) = &settings.unix_socket else { return Ok(self) };
-        let socket = UnixSocket::bind(path.as_ref(), settings.unix_socket_mode);
-        let listener = socket.and_then(|it| Listener::new(Socket::Unix(it), ClientInfo::UNIX));
+        let listener = Listener::bind_unix(path.as_ref(), settings.unix_socket_mode);
         let address = format!("{path} (client.unix_socket)");
         self.unix = Some(listener.map_err(|error| LoopError::Bind { address, error })?);
         Ok(self)
@@ -146,6 +148,34 @@ impl Listener {
         listener.map_err(|error| LoopError::Bind { address: address.to_owned(), error })
     }
 
+    pub(super) fn bind_unix(path: &Path, mode: u32) -> io::Result<Listener> {
+        Listener::new(Socket::Unix(UnixSocket::bind(path, mode)?), ClientInfo::UNIX)
+    }
+
+    /// Uses a listening socket that an earlier process has bound.
+    pub(super) fn inherit(socket: OwnedFd) -> io::Result<Listener> {
+        rustix::io::ioctl_fionbio(&socket, true)?;
+        match SocketAddr::try_from(rustix::net::getsockname(&socket)?) {
+            Ok(address) => Listener::new(Socket::Tcp(socket.into()), address),
+            Err(_) => {
+                let socket = UnixSocket { listener: socket.into(), file: None };
+                Listener::new(Socket::Unix(socket), ClientInfo::UNIX)
+            }
+        }
+    }
+
+    /// Hands the socket to the service manager for the next process, if there is a manager.
+    pub(super) fn store(&mut self, name: &str) -> io::Result<()> {
+        match self.socket.as_mut().expect("it is stored before it can be closed") {
+            Socket::Tcp(listener) => service::store_socket(name, listener.as_fd()).map(drop),
+            Socket::Unix(socket) => {
+                let is_stored = service::store_socket(name, socket.listener.as_fd())?;
+                socket.file.take_if(|_| is_stored);
+                Ok(())
+            }
+        }
+    }
+
     fn new(socket: Socket, address: SocketAddr) -> io::Result<Listener> {
         Ok(Listener {
             socket: Some(socket),
@@ -167,6 +197,15 @@ impl Listener {
             Socket::Tcp(listener) => registry.register(listener, token, Interest::READABLE),
             Socket::Unix(it) => registry.register(&mut it.listener, token, Interest::READABLE),
         }
+    }
+
+    /// Stops the events of a socket that stays open in another process.
+    pub(super) fn deregister(&mut self, registry: &Registry) {
+        let _closed_next = match &mut self.socket {
+            Some(Socket::Tcp(listener)) => registry.deregister(listener),
+            Some(Socket::Unix(it)) => registry.deregister(&mut it.listener),
+            None => Ok(()),
+        };
     }
 
     /// Stops accepting connections.

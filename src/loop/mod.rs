@@ -48,6 +48,8 @@ pub use crate::sys::clock::Clock;
 pub use crate::sys::process::ignores_hangup;
 #[doc(hidden)]
 pub use crate::sys::process::memory_limit_bytes;
+#[doc(hidden)]
+pub use crate::sys::service::{notify_ready, take_inherited};
 use crate::types::{DiskSpace, Instant, LogSpace, ServerId, Term};
 
 const STORAGE: Token = Token(4);

@@ -19,8 +19,8 @@ use crate::limits;
 #[derive(Debug)]
 pub(super) struct UnixSocket {
     pub listener: UnixListener,
-    path: PathBuf,
-    inode: u64,
+    /// The path and the inode of the file, unless the socket outlasts this process.
+    pub file: Option<(PathBuf, u64)>,
 }
 
 impl UnixSocket {
@@ -31,10 +31,10 @@ impl UnixSocket {
         let socket =
             rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
         rustix::net::bind(&socket, &address)?;
-        let (path, inode) = (path.to_owned(), fs::metadata(path)?.ino());
-        let socket = UnixSocket { listener: socket.into(), path, inode };
+        let file = Some((path.to_owned(), fs::metadata(path)?.ino()));
+        let socket = UnixSocket { listener: socket.into(), file };
         // No client can connect before `listen`, so none gets in under the default permissions.
-        fs::set_permissions(&socket.path, Permissions::from_mode(mode))?;
+        fs::set_permissions(path, Permissions::from_mode(mode))?;
         rustix::net::listen(&socket.listener, limits::LISTEN_BACKLOG)?;
         Ok(socket)
     }
@@ -47,8 +47,10 @@ impl UnixSocket {
 impl Drop for UnixSocket {
     fn drop(&mut self) {
         // Another process may have replaced the file.
-        if fs::symlink_metadata(&self.path).is_ok_and(|file| file.ino() == self.inode) {
-            let _best_effort = fs::remove_file(&self.path);
+        if let Some((path, inode)) = &self.file
+            && fs::symlink_metadata(path).is_ok_and(|file| file.ino() == *inode)
+        {
+            let _best_effort = fs::remove_file(path);
         }
     }
 }
@@ -61,6 +63,8 @@ fn remove_stale(path: &Path) -> io::Result<()> {
     }
     match UnixStream::connect(path) {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => fs::remove_file(path),
+        // Its owner has just stopped.
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) if error.kind() != ErrorKind::WouldBlock => Err(error),
         _ => {
             Err(io::Error::new(ErrorKind::AddrInUse, "it is in use: another process listens on it"))

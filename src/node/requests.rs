@@ -17,6 +17,8 @@ pub struct Requests {
     /// The total number of arguments.
     args: usize,
     http: Vec<(ClientId, HttpContext)>,
+    /// The framed connections from which only a part of a command has arrived.
+    incomplete: Vec<ClientId>,
 }
 
 /// The settings of an HTTP request that a RESP client would set on its connection.
@@ -86,6 +88,17 @@ impl Requests {
 
     pub(crate) fn http_contexts(&self) -> &[(ClientId, HttpContext)] {
         &self.http
+    }
+
+    /// Records that a part of a command has arrived. That alone does not make this a batch, so the
+    /// node learns of it with the next command of any client.
+    pub(crate) fn push_incomplete(&mut self, client: ClientId) {
+        self.incomplete.retain(|earlier| earlier.slot != client.slot);
+        self.incomplete.push(client);
+    }
+
+    pub(crate) fn incomplete(&self) -> &[ClientId] {
+        &self.incomplete
     }
 
     /// Like [`push_command`](Requests::push_command), for a command in a client session.

@@ -58,6 +58,47 @@ impl Cursor {
     }
 }
 
+/// The name that a proxy gives a link in `PROXY ATTACH`, and asks about in `PROXY CHECK`. Half of
+/// it is the proxy's secret, so other clients cannot ask about the link.
+pub type LinkName = [u8; 16];
+
+/// The most links in one `PROXY CHECK`. A busy node still reads a command of that size.
+pub const CHECKED_LINKS: usize = 480;
+
+/// A node's view of one link. The proxy compares it with its own, to find lost data.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct LinkState {
+    /// Whether the node has a connection with this name.
+    pub is_known: bool,
+    /// Whether the node has an unanswered command from it.
+    pub has_command: bool,
+    /// The replies and pushes that the node has sent on it. The count wraps around.
+    pub messages: u32,
+    /// This number changes while parts of a long command arrive.
+    pub parts: u32,
+}
+
+impl LinkState {
+    /// The size of its encoding.
+    pub const BYTES: usize = 9;
+
+    /// The two flags in one byte, and the two counts (little-endian).
+    pub fn encode(self, out: &mut Vec<u8>) {
+        out.push(u8::from(self.is_known) | u8::from(self.has_command) << 1);
+        out.extend([self.messages, self.parts].map(u32::to_le_bytes).as_flattened());
+    }
+
+    /// The inverse of [`LinkState::encode`].
+    pub fn decode(&[flags, a, b, c, d, parts @ ..]: &[u8; LinkState::BYTES]) -> LinkState {
+        LinkState {
+            is_known: flags & 1 != 0,
+            has_command: flags & 2 != 0,
+            messages: u32::from_le_bytes([a, b, c, d]),
+            parts: u32::from_le_bytes(parts),
+        }
+    }
+}
+
 /// What a node tells a proxy about one client connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Note<'a> {
@@ -77,6 +118,10 @@ pub enum Note<'a> {
     Rewritten(Args<'a>),
     /// `CLIENT KILL` closes this connection, so the proxy must not replace it.
     Killed,
+    /// Where the `WATCH` that this reply confirms has started: the store's revision, and that of
+    /// each key (u64, little-endian). `PROXY REWATCH` takes the same bytes. Only a link with a name
+    /// gets this note.
+    Watching(&'a [u8]),
 }
 
 const MARKER: u8 = b'@';
@@ -90,6 +135,7 @@ impl<'a> Note<'a> {
             Note::Watched(revision) => (3, &revision.0.to_le_bytes()),
             Note::Rewritten(args) => (4, &encode_args(args)),
             Note::Killed => (5, &[]),
+            Note::Watching(revisions) => (6, revisions),
         };
         [&[MARKER, kind][..], &(body.len() as u32).to_le_bytes(), body].concat()
     }
@@ -106,6 +152,7 @@ impl<'a> Note<'a> {
             3 => Note::Watched(Revision(u64::from_le_bytes(body.try_into().ok()?))),
             4 => Note::Rewritten(decode_args(body)?),
             5 => Note::Killed,
+            6 => Note::Watching(body),
             _ => return Some((None, rest)),
         };
         Some((Some(note), rest))
@@ -126,6 +173,7 @@ mod tests {
             Note::Watched(Revision(9)),
             Note::Rewritten(Args::new(1, b"\x01\0\0\0a")),
             Note::Killed,
+            Note::Watching(&[7; 16]),
         ] {
             let encoded = note.encode();
             let payload = [&encoded[..], b"+OK\r\n"].concat();

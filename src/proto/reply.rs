@@ -8,6 +8,10 @@ use bytes::Bytes;
 
 use super::integer::push_integer;
 
+/// The error for the commands that a node discards because its clients' buffers are full.
+pub(crate) const OVER_BUFFER_LIMIT: &str =
+    "ERR not executed: client buffers exceed limits.max_client_buffers; reconnect and send less";
+
 /// Which version of Redis's protocol a connection speaks.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Protocol {

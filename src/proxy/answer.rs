@@ -1,6 +1,6 @@
 //! Classifies a node's reply to one copy of a command.
 
-use crate::kv::commands::data::session::{REPLY_FORGOTTEN, SESSION_GAP, SESSION_OVER};
+use crate::failover::ErrorClass;
 use crate::proto::proxy::EXECUTED;
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
 
@@ -29,17 +29,18 @@ impl Answer<'_> {
         if let Some(error) = text.strip_prefix(EXECUTED.as_bytes()) {
             return Answer::Executed(error);
         }
+        // The proxy can send a whole transaction again, so the cause of its refusal decides.
         let cause = text.strip_prefix(b"EXECABORT Transaction discarded because of: ");
-        let starts = |prefix: &str| cause.unwrap_or(text).starts_with(prefix.as_bytes());
-        match text {
-            _ if text == SESSION_OVER.as_bytes() => Answer::SessionOver,
-            _ if text == REPLY_FORGOTTEN.as_bytes() => Answer::Forgotten,
-            _ if starts(SESSION_GAP) => Answer::Gap,
-            _ if starts("INDOUBT ") => Answer::Unavailable { is_in_doubt: true },
-            _ if starts("CLUSTERDOWN ") || starts("LOADING ") || starts("ERR not executed: ") => {
-                Answer::Unavailable { is_in_doubt: false }
+        match ErrorClass::of(cause.unwrap_or(text)) {
+            ErrorClass::SessionOver => Answer::SessionOver,
+            ErrorClass::ReplyForgotten => Answer::Forgotten,
+            ErrorClass::Gap => Answer::Gap,
+            ErrorClass::InDoubt => Answer::Unavailable { is_in_doubt: true },
+            ErrorClass::Unavailable => Answer::Unavailable { is_in_doubt: false },
+            // A pooled session marks the errors that it has counted, so any other is a refusal.
+            ErrorClass::Redirected | ErrorClass::Refused | ErrorClass::Other => {
+                Answer::Refused(text)
             }
-            _ => Answer::Refused(text),
         }
     }
 }

@@ -11,7 +11,7 @@ use log::Level;
 
 use super::Settings;
 use super::io::{Effect, Io, SocketId};
-use super::node::{Condition, Node, NodeReport, Status};
+use super::node::{Condition, Needs, Node, NodeReport, Status};
 use super::wire::Wire;
 use crate::failover::is_endpoint;
 use crate::limits;
@@ -49,6 +49,8 @@ pub(super) struct Cluster {
     usable_at: Instant,
     change: Change,
     has_explained_discovery: bool,
+    /// Whether a client has subscriptions or watches.
+    pub needs_history: bool,
 }
 
 impl Cluster {
@@ -60,6 +62,7 @@ impl Cluster {
             usable_at: Instant::ZERO,
             change: Change::None,
             has_explained_discovery: false,
+            needs_history: false,
         }
     }
 
@@ -69,6 +72,35 @@ impl Cluster {
 
     pub fn take_change(&mut self) -> Change {
         std::mem::take(&mut self.change)
+    }
+
+    /// Lets every connection proceed, because something that they may wait for has ended.
+    pub fn wake_connections(&mut self) {
+        self.change = self.change.max(Change::Nodes);
+    }
+
+    pub fn node(&self, key: u64) -> Option<&Node> {
+        self.nodes.iter().find(|node| node.key() == key)
+    }
+
+    pub fn node_mut(&mut self, key: u64) -> Option<&mut Node> {
+        self.nodes.iter_mut().find(|node| node.key() == key)
+    }
+
+    /// The keys of all known nodes.
+    pub fn keys(&self) -> impl Iterator<Item = u64> {
+        self.nodes.iter().map(Node::key)
+    }
+
+    /// Replaces the control connections, because the login or the certificates have changed.
+    pub fn renew(&mut self) {
+        self.has_explained_discovery = false;
+        self.nodes.iter_mut().for_each(Node::renew);
+    }
+
+    /// Whether a new client could be served.
+    pub fn is_ready(&self) -> bool {
+        self.nodes.iter().any(|node| self.problem(node).is_none())
     }
 
     pub fn usability(&self, key: u64) -> Usability {
@@ -84,16 +116,6 @@ impl Cluster {
     /// Records that a node has sent something to a client.
     pub fn heard_from(&mut self, key: u64, now: Instant) {
         self.nodes.iter_mut().filter(|node| node.key() == key).for_each(|node| node.heard_at = now);
-    }
-
-    /// Logs why a node has refused a client's link, for example because it has too many clients.
-    pub fn refused(&mut self, io: &mut Io, now: Instant, key: u64, cause: &str) {
-        if let Some(node) =
-            self.nodes.iter_mut().find(|it| it.key() == key && now >= it.quiet_until)
-        {
-            node.quiet_until = now.after(limits::PROXY_LOG_INTERVAL);
-            io.log(Level::Warn, format!("node {} has refused a connection: {cause}", node.address));
-        }
     }
 
     pub fn usable_count(&self) -> usize {
@@ -115,31 +137,34 @@ impl Cluster {
         near.min_by_key(|node| !node.is_leader).map(|node| (node.key(), &*node.address))
     }
 
-    pub fn deadline(&self, settings: &Settings) -> Instant {
-        self.nodes.iter().map(|node| node.deadline(settings)).min().unwrap_or(Instant::NEVER)
+    fn needs(&self) -> Needs {
+        Needs { history: self.needs_history, haste: self.usable_count() == 0 }
     }
 
-    pub fn tick(
-        &mut self,
-        settings: &Settings,
-        io: &mut Io,
-        (read_at, now): (Instant, Instant),
-        keeps_history: bool,
-    ) {
+    pub fn deadline(&self, settings: &Settings) -> Instant {
+        if self.change != Change::None {
+            return Instant::ZERO;
+        }
+        let needs = self.needs();
+        self.nodes.iter().map(|node| node.deadline(settings, needs)).min().unwrap_or(Instant::NEVER)
+    }
+
+    pub fn tick(&mut self, settings: &Settings, io: &mut Io, (read_at, now): (Instant, Instant)) {
         if read_at >= self.deadline(settings) {
-            let due = self.nodes.iter_mut().filter(|node| read_at >= node.deadline(settings));
-            due.for_each(|node| node.tick(settings, io, now, keeps_history));
+            let needs = self.needs();
+            self.nodes.iter_mut().for_each(|node| node.tick(settings, io, (read_at, now), needs));
             self.review(io, now);
         }
     }
 
     pub fn lost(&mut self, io: &mut Io, now: Instant, socket: SocketId, cause: &str) {
         if let Some(node) = self.nodes.iter_mut().find(|node| node.has_socket(socket)) {
-            node.lose(io, now, cause);
+            node.lose(io, now, socket, cause);
             self.review(io, now);
         }
     }
 
+    /// Handles input on a control connection. Returns the status that it completes, if any.
     pub fn receive(
         &mut self,
         settings: &Settings,
@@ -147,32 +172,31 @@ impl Cluster {
         now: Instant,
         socket: SocketId,
         bytes: &[u8],
-    ) {
-        let Some(place) = self.nodes.iter().position(|node| node.has_socket(socket)) else {
-            return;
-        };
-        let status = self.nodes[place].receive(io, now, bytes);
+    ) -> Option<Status> {
+        let place = self.nodes.iter().position(|node| node.has_socket(socket))?;
+        let status = self.nodes[place].receive(settings, io, now, socket, bytes);
         self.choose_lineage(settings, io, now);
-        match status {
+        match &status {
             Some(status) if self.is_usable(&self.nodes[place]) => {
                 self.usable_at = now;
-                self.discover(settings, io, place, &status);
+                self.discover(settings, io, place, status);
             }
-            Some(status @ Status { asked_at, .. }) => {
+            Some(status) => {
                 // The last known member may have been removed, and know its successors.
                 let is_own = Some(self.nodes[place].lineage) == self.lineage;
                 if is_own && self.usable_count() == 0 && !status.members.is_empty() {
-                    self.discover(settings, io, place, &status);
+                    self.discover(settings, io, place, status);
                 }
                 let is_well_ahead = |node: &Node| {
                     self.is_usable(node)
-                        && node.since.after(limits::PROXY_PROBE_INTERVAL) <= asked_at
+                        && node.since.after(limits::PROXY_PROBE_INTERVAL) <= status.asked_at
                 };
                 self.nodes[place].is_left_behind = self.nodes.iter().any(is_well_ahead);
             }
             None => {}
         }
         self.review(io, now);
+        status
     }
 
     fn is_usable(&self, node: &Node) -> bool {
@@ -212,11 +236,13 @@ impl Cluster {
     fn discover(&mut self, settings: &Settings, io: &mut Io, place: usize, status: &Status) {
         let node = &self.nodes[place];
         if status.members.is_empty() {
-            if node.has_tried_login(settings)
+            if (node.login().is_some() || settings.login.is_none())
                 && !std::mem::replace(&mut self.has_explained_discovery, true)
             {
-                let cause =
-                    node.login_error.as_deref().unwrap_or("the proxy may not run RAFT NODES");
+                let cause = match node.login() {
+                    Some(Err(error)) => error,
+                    _ => "the proxy may not run RAFT NODES",
+                };
                 let text = format!(
                     "cannot discover members, so only the nodes in --nodes are used; name a user \
                      who may run RAFT NODES with --user and --password-file: {cause}"
@@ -303,7 +329,7 @@ impl Cluster {
 
     fn problem(&self, node: &Node) -> Option<String> {
         Some(match &node.condition {
-            _ if self.is_usable(node) => return None,
+            _ if self.is_usable(node) => return node.refusal.clone(),
             Condition::Unknown => "it has not answered yet".to_owned(),
             Condition::Down(reason) | Condition::Unavailable(reason) => reason.clone(),
             Condition::Outdated => outdated(),

@@ -1,5 +1,7 @@
 //! What the proxy asks its driver to do.
 
+use crate::proto::proxy::LinkName;
+
 /// Identifies a socket. An ID is not reused while events for its socket can still arrive.
 ///
 /// The high bits are the socket's owner: a client connection or a node. The low bits count the
@@ -40,6 +42,8 @@ pub enum Effect {
     CloseWrite(SocketId),
     /// Close a socket. A client first gets its remaining output.
     Close(SocketId),
+    /// Close a link and discard its unsent output, so that the kernel cannot deliver it later.
+    Reset(SocketId),
     /// Log a line.
     Log(log::Level, String),
     /// Exit with this error.
@@ -47,13 +51,23 @@ pub enum Effect {
 }
 
 /// Collects effects and hands out socket IDs.
-#[derive(Default, Debug)]
+#[derive(Debug)]
 pub(super) struct Io {
     pub effects: Vec<Effect>,
     last_owner: u64,
+    secret: u64,
 }
 
 impl Io {
+    pub fn new(secret: u64, last_owner: u64) -> Io {
+        Io { effects: Vec::new(), last_owner, secret }
+    }
+
+    /// The name under which a node knows a link.
+    pub fn name_of(&self, link: SocketId) -> LinkName {
+        (u128::from(self.secret) << 64 | u128::from(link.0)).to_le_bytes()
+    }
+
     pub fn new_owner(&mut self) -> SocketId {
         self.last_owner += 1;
         SocketId(self.last_owner << LINK_BITS)

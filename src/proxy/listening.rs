@@ -125,15 +125,27 @@ impl Listening {
         }
     }
 
-    /// The `PROXY RESUME` that follows [`Listening::replay`].
+    /// The `PROXY RESUME` that follows [`Listening::replay`]. It has the cursor that most
+    /// subscriptions share, and names the others, so that it stays short.
     pub fn resume(&self, has_lost_watch: bool) -> Command {
+        let cursors = |kind: usize| {
+            let delivered = self.delivered[usize::from(kind == SHARDED)];
+            self.names[kind].iter().map(move |(name, start)| (name, delivered.max(*start)))
+        };
+        let mut counts = [BTreeMap::new(), BTreeMap::new()];
+        for kind in 0..SUBSCRIBE.len() {
+            let counts = &mut counts[usize::from(kind == SHARDED)];
+            cursors(kind).for_each(|(_, cursor)| *counts.entry(cursor).or_insert(0usize) += 1);
+        }
+        let shared = counts
+            .map(|counts| counts.into_iter().max_by_key(|(_, count)| *count).unwrap_or_default().0);
         let mut args =
             vec![b"PROXY".to_vec(), b"RESUME".to_vec(), vec![b'0' + u8::from(has_lost_watch)]];
-        args.extend(self.delivered.map(|cursor| cursor.encode().to_vec()));
-        for (kind, names) in self.names.iter().enumerate() {
-            let delivered = self.delivered[usize::from(kind == SHARDED)];
-            for (name, start) in names.iter().filter(|(_, start)| **start > delivered) {
-                args.extend([SUBSCRIBE[kind].into(), name.clone(), start.encode().to_vec()]);
+        args.extend(shared.map(|cursor| cursor.encode().to_vec()));
+        for (kind, command) in SUBSCRIBE.into_iter().enumerate() {
+            let shared = shared[usize::from(kind == SHARDED)];
+            for (name, cursor) in cursors(kind).filter(|(_, cursor)| *cursor != shared) {
+                args.extend([command.into(), name.clone(), cursor.encode().to_vec()]);
             }
         }
         Command::new(args.iter().map(|arg| &arg[..]))

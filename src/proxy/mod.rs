@@ -25,28 +25,31 @@
 //! | file | job |
 //! |---|---|
 //! | `io`, `wire` | The effects; the framed protocol towards a node. |
-//! | `node`, `cluster` | One node's health; the members, their lineage and the choice among them. |
+//! | `control`, `node` | The probes of one node, and its health. |
+//! | `cluster` | The members, their lineage and the choice among them. |
 //! | `pool` | The sessions that no connection is using. |
 //! | `request`, `answer` | Classify commands and replies. |
-//! | `setup`, `listening` | What a new link must repeat: settings, subscriptions and watches. |
+//! | `setup`, `listening`, `watched` | What a new link must repeat: settings, subscriptions and `WATCH`. |
 //! | `connection` | One client: what may be sent, what each reply means, and failover. |
 
 mod answer;
 mod cluster;
 mod connection;
+mod control;
 mod io;
 mod listening;
 mod node;
 mod pool;
 mod request;
 mod setup;
+mod watched;
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cluster::Cluster;
-use connection::{Connection, Shared};
+use connection::{Connection, Shared, Stop};
 pub use io::{Effect, SocketId};
 pub use node::NodeReport;
 
@@ -60,16 +63,18 @@ pub struct Settings {
     pub nodes: Vec<String>,
     /// The user name and password for discovering members. They are never used for a client.
     pub login: Option<[Vec<u8>; 2]>,
-    /// How long a command is held while no node can serve it.
+    /// How long a command waits for its reply, unless a node shows progress on it.
     pub timeout: Duration,
     /// How long a node may be silent before its clients move to another.
     pub node_timeout: Duration,
     /// The most that the buffers of all connections may hold.
     pub max_buffer_bytes: usize,
+    /// A random number that makes the names of this proxy's links unique and hard to guess.
+    pub secret: u64,
 }
 
 impl Settings {
-    /// The defaults. The timeout is below the 5 s after which common libraries resend.
+    /// The defaults. The timeout is below the 5 s after which redis-py resends.
     pub fn new(nodes: Vec<String>) -> Settings {
         Settings {
             nodes,
@@ -77,6 +82,7 @@ impl Settings {
             timeout: Duration::from_secs(4),
             node_timeout: Duration::from_millis(250),
             max_buffer_bytes: limits::PROXY_BUFFERS_BYTES_MAX,
+            secret: 0,
         }
     }
 }
@@ -98,6 +104,8 @@ pub struct Counters {
     pub in_doubt: u64,
     /// Connections that the proxy has closed, because it could not keep its promise for them.
     pub closed: u64,
+    /// Clients that have left while a write was waiting, probably because they timed out.
+    pub abandoned: u64,
 }
 
 /// The proxy's state, for its health check and metrics.
@@ -138,11 +146,26 @@ pub struct Proxy {
 impl Proxy {
     /// A proxy that starts to look for its nodes at the first tick.
     pub fn new(settings: Settings) -> Proxy {
-        let mut io = io::Io::default();
+        Proxy::with_owners_after(settings, 0)
+    }
+
+    /// A proxy whose socket IDs differ from those of another in the same simulation.
+    pub(crate) fn with_owners_after(settings: Settings, owner: u64) -> Proxy {
+        let mut io = io::Io::new(settings.secret, owner);
         let cluster = Cluster::new(&settings.nodes, &mut io);
-        let (pool, counters) = Default::default();
+        let (pool, counters, now, read_at, stop, quiet_until) = Default::default();
         Proxy {
-            shared: Shared { settings, io, cluster, pool, counters, now: Instant::ZERO },
+            shared: Shared {
+                settings,
+                io,
+                cluster,
+                pool,
+                counters,
+                now,
+                read_at,
+                stop,
+                quiet_until,
+            },
             connections: BTreeMap::new(),
             timers: BTreeSet::new(),
             buffer_bytes: 0,
@@ -152,9 +175,9 @@ impl Proxy {
     }
 
     /// A client has connected. Returns the ID of its socket.
-    pub fn accept(&mut self) -> SocketId {
+    pub fn accept(&mut self, now: Instant) -> SocketId {
         let socket = self.shared.io.new_owner();
-        let connection = Connection::new(socket);
+        let connection = Connection::new(socket, now);
         let entry = Entry {
             connection,
             timer: Instant::NEVER,
@@ -164,6 +187,10 @@ impl Proxy {
         };
         self.connections.insert(socket.owner(), Box::new(entry));
         self.shared.counters.connections += 1;
+        if self.shared.stop.is_some() {
+            self.shared.now = now;
+            self.update(socket.owner(), |_, _| {});
+        }
         socket
     }
 
@@ -172,8 +199,15 @@ impl Proxy {
         self.shared.now = now;
         if !self.update(socket.owner(), |it, shared| it.receive(shared, socket, bytes)) {
             let Shared { settings, io, cluster, .. } = &mut self.shared;
-            cluster.receive(settings, io, now, socket, bytes);
+            let status = cluster.receive(settings, io, now, socket, bytes);
             self.follow_cluster();
+            for (asked_at, links) in status.into_iter().map(|it| (it.asked_at, it.links)) {
+                for (link, state) in links {
+                    self.update(link.owner(), |it, shared| {
+                        it.checked(shared, link, asked_at, state)
+                    });
+                }
+            }
         }
         self.enforce_buffer_limit();
     }
@@ -182,7 +216,7 @@ impl Proxy {
     pub fn ended(&mut self, now: Instant, socket: SocketId) {
         self.shared.now = now;
         match socket.is_client() {
-            true => _ = self.update(socket.owner(), |it, _| it.end_input()),
+            true => _ = self.update(socket.owner(), Connection::end_input),
             false => self.lost(now, socket, "the node closed the connection"),
         }
     }
@@ -190,7 +224,7 @@ impl Proxy {
     /// A socket has failed, or could not be connected. The proxy will ask for it to be closed.
     pub fn lost(&mut self, now: Instant, socket: SocketId, cause: &str) {
         self.shared.now = now;
-        if !self.update(socket.owner(), |it, shared| it.lose_socket(shared, socket)) {
+        if !self.update(socket.owner(), |it, shared| it.lose_socket(shared, socket, cause)) {
             self.shared.cluster.lost(&mut self.shared.io, now, socket, cause);
             self.follow_cluster();
         }
@@ -199,12 +233,14 @@ impl Proxy {
     /// Records how much of a socket's output the kernel has not accepted yet.
     pub fn set_backlog(&mut self, now: Instant, socket: SocketId, bytes: usize) {
         self.shared.now = now;
-        self.update(socket.owner(), |it, _| it.set_backlog(socket, bytes));
+        self.update(socket.owner(), |it, _| it.set_backlog(now, socket, bytes));
     }
 
     /// Whether the driver should read from a socket now.
     pub fn wants_input(&self, socket: SocketId) -> bool {
-        let is_short = self.transient_bytes > limits::PROXY_BUFFERS_BYTES;
+        // During a stop, a client that is not read would seem to have ended its pipeline.
+        let is_short = self.transient_bytes > limits::PROXY_BUFFERS_BYTES
+            && !(self.shared.stop.is_some() && socket.is_client());
         let entry = self.connections.get(&socket.owner());
         entry.is_none_or(|entry| entry.connection.wants_input(socket, is_short))
     }
@@ -212,9 +248,10 @@ impl Proxy {
     /// Handles the timers that are due. All input that had arrived by `read_at` has been passed in.
     /// A node's silence is measured up to then, or a stall of this process would count against it.
     pub fn tick(&mut self, read_at: Instant, now: Instant) {
-        self.shared.now = now;
+        (self.shared.read_at, self.shared.now) = (read_at, now);
         let Shared { settings, io, cluster, .. } = &mut self.shared;
-        cluster.tick(settings, io, (read_at, now), self.listeners > 0);
+        cluster.needs_history = self.listeners > 0;
+        cluster.tick(settings, io, (read_at, now));
         self.follow_cluster();
         let due: Vec<_> = self.timers.range(..=(now, u64::MAX)).map(|(_, id)| *id).collect();
         for id in due {
@@ -234,9 +271,15 @@ impl Proxy {
         std::mem::swap(&mut self.shared.io.effects, effects);
     }
 
-    /// Whether a node can serve writes.
+    /// Whether a node can serve the writes of a new client.
     pub fn is_ready(&self) -> bool {
-        self.shared.cluster.usable_count() > 0
+        self.shared.stop.is_none() && self.shared.cluster.is_ready()
+    }
+
+    /// The login or the driver's certificates have been read again. Existing links stay.
+    pub fn reload(&mut self, login: Option<[Vec<u8>; 2]>) {
+        self.shared.settings.login = login;
+        self.shared.cluster.renew();
     }
 
     /// Whether the client connection that a socket belongs to still exists. It can outlast the
@@ -250,11 +293,13 @@ impl Proxy {
         self.connections.len()
     }
 
-    /// Closes each connection that has no unanswered command except a blocked one. A driver that
-    /// stops calls this until [`Proxy::clients`] is 0.
-    pub fn close_idle(&mut self, now: Instant) {
-        self.shared.now = now;
-        self.update_all(|connection, shared| connection.close_if_idle(shared));
+    /// Ends each connection between two of its pipelines. What is still unanswered after `patience`
+    /// gets an error. The driver exits once [`Proxy::clients`] is 0, or soon after that time.
+    pub fn stop(&mut self, now: Instant, patience: Duration) {
+        let (since, until) = (now, now.after(patience));
+        let stop = self.shared.stop.get_or_insert(Stop { since, until });
+        (stop.until, self.shared.now) = (stop.until.min(until), now);
+        self.update_all(|_, _| {});
     }
 
     /// The current figures.
@@ -279,8 +324,9 @@ impl Proxy {
             true => (Instant::NEVER, 0, false),
             false => (connection.deadline(shared), connection.bytes(), connection.is_listening()),
         };
-        if timer != entry.timer {
-            self.timers.remove(&(entry.timer, id));
+        // Every reply postpones the deadline. A timer that fires too early is cheaper than moving it.
+        if timer < entry.timer || entry.timer <= shared.now || is_over {
+            self.timers.remove(&(std::mem::replace(&mut entry.timer, timer), id));
             self.timers.extend((timer != Instant::NEVER).then_some((timer, id)));
         }
         self.buffer_bytes = self.buffer_bytes + bytes - entry.bytes;
@@ -289,7 +335,7 @@ impl Proxy {
         self.transient_bytes -= std::mem::replace(&mut entry.transient_bytes, transient_bytes);
         self.listeners =
             self.listeners + usize::from(is_listening) - usize::from(entry.is_listening);
-        (entry.timer, entry.bytes, entry.is_listening) = (timer, bytes, is_listening);
+        (entry.bytes, entry.is_listening) = (bytes, is_listening);
         if is_over {
             self.connections.remove(&id);
         }

@@ -1,15 +1,25 @@
-//! One node, and the control connection that checks its health.
+//! One node, and the control connections that check its health.
 //!
-//! The proxy sends `PROXY STATUS` ten times a second. A node that is killed closes the connection.
-//! One that hangs or is cut off stays silent, and counts as down after the node timeout.
+//! The proxy probes it ten times a second. A node that is killed closes the connection. One that
+//! hangs or is cut off stays silent, and counts as down after the node timeout.
+//!
+//! An old connection can mislead in two ways. It keeps working when new ones are refused, as after
+//! a change of certificates. And after an outage, TCP waits for seconds before it retransmits. So
+//! the proxy also opens a *spare* connection, from time to time and often during an outage. A spare
+//! that answers replaces the main one. Only a spare logs in, because a node can delay a login, and
+//! must still be seen to answer probes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use log::Level;
+
 use super::Settings;
-use super::answer::values;
+use super::control::{Answered, Control};
 use super::io::{Io, SocketId};
-use super::wire::{Incoming, Wire};
+use super::wire::Wire;
 use crate::limits;
+use crate::proto::proxy::{CHECKED_LINKS, LinkState};
 use crate::proto::reply_decoder::Value;
 use crate::types::{Instant, Lineage, Nonce, ServerId};
 
@@ -43,6 +53,17 @@ pub(super) struct Status {
     pub asked_at: Instant,
     /// Empty if the proxy may not list them.
     pub members: Vec<(ServerId, String)>,
+    /// The links that the probe has asked about.
+    pub links: Vec<(SocketId, LinkState)>,
+}
+
+/// What the whole proxy needs of its nodes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Needs {
+    /// A client has subscriptions or watches, and may resume on any node.
+    pub history: bool,
+    /// No node is usable, so the end of an outage must be found at once.
+    pub haste: bool,
 }
 
 #[derive(Debug)]
@@ -59,21 +80,33 @@ pub(super) struct Node {
     /// When it last sent something to a client. An overloaded node reads its probes late, but as
     /// long as it answers clients, moving them would only add load.
     pub heard_at: Instant,
-    /// When its next refusal of a link may be logged.
-    pub quiet_until: Instant,
+    /// When the next failure of a single connection may be logged.
+    quiet_until: Instant,
     pub lineage: Lineage,
     pub is_leader: bool,
     pub round_trip: Option<Duration>,
     /// It was still unavailable well after another node had become ready.
     pub is_left_behind: bool,
-    /// The reply to the proxy's own login, if that was an error.
-    pub login_error: Option<String>,
+    /// Why it accepts no new connection, although it answers on the old one.
+    pub refusal: Option<String>,
+    /// When it last ended a silence on a new connection. Older ones may still be waiting for TCP.
+    pub reconnected_at: Instant,
+    /// When the link that it has last accepted was opened, and when it was accepted.
+    pub last_attach: (Instant, Instant),
+    /// Whether it has the commands that release 0.5.0 added for the proxy.
+    pub can_check: bool,
+    /// The ID of the last control connection.
     socket: SocketId,
-    wire: Option<Wire>,
-    /// When the unanswered probe was sent, if there is one, and whether a login precedes it.
-    asked: Option<(Instant, bool)>,
+    main: Option<Control>,
+    spare: Option<Control>,
+    /// When the last control connection was opened.
+    dialled_at: Instant,
+    /// When a spare is opened, if the node answers.
+    renew_at: Instant,
     next_probe: Instant,
-    is_logged_in: bool,
+    probed_at: Instant,
+    /// The links that the next probe asks about.
+    unchecked: BTreeSet<SocketId>,
 }
 
 impl Node {
@@ -91,12 +124,18 @@ impl Node {
             is_leader: false,
             round_trip: None,
             is_left_behind: false,
-            login_error: None,
+            refusal: None,
+            reconnected_at: Instant::ZERO,
+            last_attach: Default::default(),
+            can_check: false,
             socket: io.new_owner(),
-            wire: None,
-            asked: None,
+            main: None,
+            spare: None,
+            dialled_at: Instant::ZERO,
+            renew_at: Instant::NEVER,
             next_probe: Instant::ZERO,
-            is_logged_in: false,
+            probed_at: Instant::ZERO,
+            unchecked: BTreeSet::new(),
         }
     }
 
@@ -106,7 +145,7 @@ impl Node {
     }
 
     pub fn has_socket(&self, socket: SocketId) -> bool {
-        self.wire.as_ref().is_some_and(|wire| wire.socket == socket)
+        self.main.iter().chain(&self.spare).any(|control| control.wire.socket == socket)
     }
 
     /// Whether another process has replaced the one that a link opened at `since` has reached. A
@@ -120,79 +159,185 @@ impl Node {
         !matches!(self.condition, Condition::Unknown | Condition::Down(_))
     }
 
-    pub fn deadline(&self, settings: &Settings) -> Instant {
-        match (self.asked, &self.condition) {
+    pub fn deadline(&self, settings: &Settings, needs: Needs) -> Instant {
+        self.main_deadline(settings).min(self.spare_deadline(settings, needs))
+    }
+
+    /// When the next probe is sent, or the last one is given up.
+    fn main_deadline(&self, settings: &Settings) -> Instant {
+        match (self.main.as_ref().and_then(|main| main.asked_at), &self.condition) {
             (None, _) => self.next_probe,
-            (Some((asked_at, _)), Condition::Down(_)) => {
-                asked_at.after(limits::PROXY_CONNECT_TIMEOUT.max(self.patience(settings)))
-            }
-            (Some((asked_at, _)), _) => asked_at.max(self.heard_at).after(self.patience(settings)),
+            (Some(asked_at), Condition::Down(_)) => asked_at.after(self.connect_timeout(settings)),
+            (Some(asked_at), _) => asked_at.max(self.heard_at).after(self.patience(settings)),
         }
     }
 
-    /// A distant node gets more time.
-    fn patience(&self, settings: &Settings) -> Duration {
+    /// When a spare is opened, or the last one is given up.
+    fn spare_deadline(&self, settings: &Settings, needs: Needs) -> Instant {
+        match (&self.spare, self.round_trip) {
+            (None, _) if self.answers() => self.renew_at,
+            // A connection with TLS and its first probe take three round trips.
+            (_, Some(round_trip)) if !self.answers() && needs.haste && self.main.is_some() => {
+                self.dialled_at.after(limits::PROXY_PROBE_INTERVAL + 4 * round_trip)
+            }
+            (None, _) => Instant::NEVER,
+            (Some(spare), _) => spare.opened_at.after(self.connect_timeout(settings)),
+        }
+    }
+
+    /// How long it may be silent. A distant node gets more time.
+    pub fn patience(&self, settings: &Settings) -> Duration {
         settings.node_timeout + 2 * self.round_trip.unwrap_or(settings.node_timeout)
     }
 
-    /// Sends the next probe, or gives up on the last. Its deadline has passed.
-    pub fn tick(&mut self, settings: &Settings, io: &mut Io, now: Instant, keeps_history: bool) {
-        if let Some((asked_at, _)) = self.asked {
-            match self.condition {
-                Condition::Down(_) => self.disconnect(io),
-                _ => {
+    fn connect_timeout(&self, settings: &Settings) -> Duration {
+        limits::PROXY_CONNECT_TIMEOUT.max(self.patience(settings))
+    }
+
+    /// Acts on the deadlines that had passed at `read_at`.
+    pub fn tick(
+        &mut self,
+        settings: &Settings,
+        io: &mut Io,
+        (read_at, now): (Instant, Instant),
+        needs: Needs,
+    ) {
+        if read_at >= self.main_deadline(settings) {
+            match (self.main.as_ref().and_then(|main| main.asked_at), &self.condition) {
+                (None, _) => self.probe(io, now, needs),
+                (Some(_), Condition::Down(_)) => close(io, &mut self.main),
+                (Some(asked_at), _) => {
                     let silence = format!("no answer for {} ms", now.since(asked_at).as_millis());
                     self.set_down(&silence, now);
                 }
             }
-            return;
         }
-        let wire = self.wire.get_or_insert_with(|| {
-            self.socket = self.socket.next_link();
-            Wire::open(io, self.socket, &self.address)
-        });
-        // A node that cannot serve may delay a login, and must still answer probes promptly.
-        let may_log_in = !self.is_logged_in && self.condition == Condition::Ready;
-        let login = settings.login.as_ref().filter(|_| may_log_in);
-        if let Some([user, password]) = login {
-            wire.send_own(&[b"AUTH", user, password]);
-        }
-        wire.send_own(&[b"PROXY", b"STATUS", if keeps_history { b"1" } else { b"0" }]);
-        wire.flush(io);
-        self.asked = Some((now, login.is_some()));
-    }
-
-    pub fn receive(&mut self, io: &mut Io, now: Instant, mut bytes: &[u8]) -> Option<Status> {
-        loop {
-            let wire = self.wire.as_mut()?;
-            let (reply, (asked_at, is_login)) = match (wire.receive(&mut bytes), self.asked) {
-                (Ok(None), _) => return None,
-                (Ok(Some(Incoming::Reply(reply))), Some(asked)) => (values(&reply).next(), asked),
-                (Ok(Some(_)), _) => continue,
-                (Err(cause), _) => {
-                    self.lose(io, now, &cause);
-                    return None;
+        if read_at >= self.spare_deadline(settings, needs) {
+            match &self.spare {
+                // The node has accepted it, so `CLIENT PAUSE` is holding its login.
+                Some(spare) if spare.wire.server.is_some() => {
+                    close(io, &mut self.spare);
+                    self.renew();
                 }
-            };
-            self.server = wire.server;
-            if wire.nonce != self.process.map(|(nonce, _)| nonce) {
-                self.process = wire.nonce.map(|nonce| (nonce, now));
+                Some(_) => self.lose_spare(io, now, "it does not answer on a new connection"),
+                None => {
+                    let mut spare = self.dial(io, now);
+                    let login =
+                        settings.login.as_ref().filter(|_| self.condition == Condition::Ready);
+                    spare.probe(io, now, login, Vec::new(), needs.history);
+                    self.spare = Some(spare);
+                }
             }
-            if !is_login {
-                self.asked = None;
-                return self.read_status(now, asked_at, reply);
-            }
-            (self.asked, self.is_logged_in) = (Some((asked_at, false)), true);
-            self.login_error = if let Some(Value::Error(text)) = reply { Some(text) } else { None };
         }
     }
 
-    fn read_status(
+    fn dial(&mut self, io: &mut Io, now: Instant) -> Control {
+        (self.socket, self.dialled_at) = (self.socket.next_link(), now);
+        self.renew_at = now.after(limits::PROXY_RENEWAL);
+        Control::open(io, self.socket, &self.address, now)
+    }
+
+    fn probe(&mut self, io: &mut Io, now: Instant, needs: Needs) {
+        let mut main = self.main.take().unwrap_or_else(|| self.dial(io, now));
+        let links = std::iter::from_fn(|| self.unchecked.pop_first()).take(CHECKED_LINKS).collect();
+        main.probe(io, now, None, links, needs.history);
+        (self.main, self.probed_at) = (Some(main), now);
+    }
+
+    /// Asks about a link with the next probe, which comes sooner if a command waits for it.
+    pub fn check(&mut self, link: SocketId, is_urgent: bool) {
+        if self.answers() {
+            self.unchecked.insert(link);
+            if is_urgent {
+                self.hasten_probe();
+            }
+        }
+    }
+
+    fn hasten_probe(&mut self) {
+        let soonest = self.probed_at.after(limits::PROXY_PROBE_INTERVAL_SHORT);
+        self.next_probe = self.next_probe.min(soonest);
+    }
+
+    /// Opens a spare soon, because new connections may fare differently than the old one.
+    pub fn renew(&mut self) {
+        self.renew_at = self.renew_at.min(self.dialled_at.after(limits::PROXY_RENEWAL_RETRY));
+    }
+
+    /// A client's link has failed before the node's handshake.
+    pub fn refused(&mut self, io: &mut Io, now: Instant, cause: &str) {
+        self.renew();
+        self.warn(io, now, &format!("a new connection has failed: {cause}"));
+    }
+
+    pub fn report_dead_link(&mut self, io: &mut Io, now: Instant) {
+        self.warn(io, now, "a client's connection to it has stopped delivering, and is replaced");
+    }
+
+    /// Logs the trouble of one connection at a limited rate, unless the whole node is down.
+    fn warn(&mut self, io: &mut Io, now: Instant, text: &str) {
+        if self.answers() && now >= self.quiet_until {
+            self.quiet_until = now.after(limits::PROXY_LOG_INTERVAL);
+            io.log(Level::Warn, format!("node {} answers, but {text}", self.address));
+        }
+    }
+
+    fn is_spare(&self, socket: SocketId) -> bool {
+        self.spare.as_ref().is_some_and(|spare| spare.wire.socket == socket)
+    }
+
+    pub fn receive(
         &mut self,
+        settings: &Settings,
+        io: &mut Io,
         now: Instant,
-        asked_at: Instant,
-        reply: Option<Value>,
+        socket: SocketId,
+        bytes: &[u8],
     ) -> Option<Status> {
+        let is_spare = self.is_spare(socket);
+        let control = if is_spare { &mut self.spare } else { &mut self.main }.as_mut()?;
+        let is_first = control.asked_at == Some(control.opened_at);
+        let answered = match control.receive(bytes) {
+            Ok(answered) => answered?,
+            Err(cause) => {
+                self.lose(io, now, socket, &cause);
+                return None;
+            }
+        };
+        (self.server, self.can_check) = (control.wire.server, control.can_check == Some(true));
+        if control.wire.nonce != self.process.map(|(nonce, _)| nonce) {
+            self.process = control.wire.nonce.map(|nonce| (nonce, now));
+        }
+        if is_spare {
+            close(io, &mut self.main);
+            self.main = self.spare.take();
+        }
+        if is_first {
+            self.refusal = None;
+            if !self.answers() {
+                self.reconnected_at = now;
+            }
+        }
+        let status = self.read_status(now, answered);
+        let has_login = self.main.as_ref().is_some_and(|main| main.login == Some(Ok(())));
+        let lists_members = status.as_ref().is_some_and(|status| !status.members.is_empty());
+        let opened_at = self.main.as_ref().map_or(now, |main| main.opened_at);
+        let is_old = now.since(opened_at) >= limits::PROXY_RENEWAL_SHORT && self.spare.is_none();
+        if is_old && !has_login && !lists_members {
+            self.renew();
+        }
+        let awaits_login = settings.login.is_some() && self.login().is_none();
+        if awaits_login && self.condition == Condition::Ready && self.dialled_at == opened_at {
+            self.renew_at = now;
+        }
+        if !self.unchecked.is_empty() {
+            self.hasten_probe();
+        }
+        status
+    }
+
+    fn read_status(&mut self, now: Instant, answered: Answered) -> Option<Status> {
+        let Answered { asked_at, status: reply, links } = answered;
         // A slow sample raises the estimate only a little, so that it follows the network and not
         // the node's load.
         let sample = now.since(asked_at);
@@ -226,12 +371,23 @@ impl Node {
             },
             _ => None,
         };
-        Some(Status { asked_at, members: members.iter().filter_map(member).collect() })
+        Some(Status { asked_at, members: members.iter().filter_map(member).collect(), links })
     }
 
-    pub fn lose(&mut self, io: &mut Io, now: Instant, cause: &str) {
+    pub fn lose(&mut self, io: &mut Io, now: Instant, socket: SocketId, cause: &str) {
+        if self.is_spare(socket) {
+            return self.lose_spare(io, now, cause);
+        }
         self.disconnect(io);
         self.set_down(cause, now);
+    }
+
+    fn lose_spare(&mut self, io: &mut Io, now: Instant, cause: &str) {
+        close(io, &mut self.spare);
+        if self.answers() {
+            self.refusal = Some(format!("it accepts no new connection: {cause}"));
+            self.refused(io, now, cause);
+        }
     }
 
     fn set_down(&mut self, cause: &str, now: Instant) {
@@ -246,8 +402,9 @@ impl Node {
     }
 
     pub fn disconnect(&mut self, io: &mut Io) {
-        self.wire.take().into_iter().for_each(|wire| wire.close(io));
-        (self.asked, self.is_logged_in) = (None, false);
+        close(io, &mut self.main);
+        close(io, &mut self.spare);
+        self.unchecked.clear();
     }
 
     /// Records the result of a probe, and schedules the next.
@@ -264,8 +421,12 @@ impl Node {
         self.condition = condition;
     }
 
-    /// Whether its last status was requested with all the rights that the proxy has.
-    pub fn has_tried_login(&self, settings: &Settings) -> bool {
-        self.is_logged_in || settings.login.is_none()
+    /// The result of the proxy's own login on the main connection, once it has been tried.
+    pub fn login(&self) -> Option<&Result<(), String>> {
+        self.main.as_ref()?.login.as_ref()
     }
+}
+
+fn close(io: &mut Io, control: &mut Option<Control>) {
+    control.take().into_iter().for_each(|control| control.wire.close(io));
 }

@@ -3,9 +3,15 @@
 //! A connection borrows a session only while it has a numbered command unanswered, so a new
 //! connection usually opens none. One session for all connections would make them wait for each
 //! other's numbers. A session belongs to the user who opened it, so each user has a pool.
+//!
+//! A session with an unknown outcome is *doubtful*: a copy of one of its commands may still be on
+//! its way. That copy must not take effect after later writes, which use other sessions. So before
+//! the user's next write gets a number, one connection closes the doubtful sessions, and the others
+//! wait for that.
 
 use std::collections::BTreeMap;
 
+use crate::limits;
 use crate::types::{RequestSeq, SessionId};
 
 #[derive(Debug)]
@@ -28,9 +34,25 @@ impl Session {
     }
 }
 
+/// One user's doubtful sessions.
+#[derive(Default, Debug)]
+struct Doubtful {
+    sessions: Vec<SessionId>,
+    /// Whether a connection is closing the first ones.
+    is_claimed: bool,
+}
+
+/// The doubtful sessions that one connection has undertaken to close.
+#[derive(Debug)]
+pub(super) struct Claim {
+    user: Vec<u8>,
+    pub sessions: Vec<SessionId>,
+}
+
 #[derive(Default, Debug)]
 pub(super) struct Pool {
     by_user: BTreeMap<Vec<u8>, Vec<Session>>,
+    doubtful: BTreeMap<Vec<u8>, Doubtful>,
 }
 
 impl Pool {
@@ -46,8 +68,36 @@ impl Pool {
         }
     }
 
+    pub fn put_doubtful(&mut self, user: &[u8], session: SessionId) {
+        self.doubtful.entry(user.to_vec()).or_default().sessions.push(session);
+    }
+
+    pub fn has_doubtful(&self, user: &[u8]) -> bool {
+        self.doubtful.contains_key(user)
+    }
+
+    /// Hands out a user's doubtful sessions, unless another connection has a claim.
+    pub fn claim(&mut self, user: &[u8]) -> Option<Claim> {
+        let doubtful = self.doubtful.get_mut(user).filter(|doubtful| !doubtful.is_claimed)?;
+        doubtful.is_claimed = true;
+        let sessions = doubtful.sessions.iter().take(limits::PROXY_CLOSED_SESSIONS);
+        Some(Claim { user: user.to_vec(), sessions: sessions.copied().collect() })
+    }
+
+    /// Ends a claim. Unless its sessions are closed, the next write claims them again.
+    pub fn end_claim(&mut self, claim: &Claim, is_closed: bool) {
+        let Some(doubtful) = self.doubtful.get_mut(&claim.user) else { return };
+        doubtful.is_claimed = false;
+        if is_closed && doubtful.sessions.starts_with(&claim.sessions) {
+            doubtful.sessions.drain(..claim.sessions.len());
+        }
+        if doubtful.sessions.is_empty() {
+            self.doubtful.remove(&claim.user);
+        }
+    }
+
     pub fn clear(&mut self) {
-        self.by_user.clear();
+        *self = Pool::default();
     }
 
     pub fn len(&self) -> usize {

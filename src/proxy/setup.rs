@@ -1,13 +1,15 @@
 //! The state of a client's connection, as the replies so far have shown it to the client.
 //!
-//! A new link gets this state from repeated commands: the login, the settings, the subscriptions
-//! and an open transaction. Unanswered commands are not part of it. They are sent again afterwards.
+//! A new link gets this state from repeated commands: the login, the watched keys, the settings,
+//! the subscriptions and an open transaction. Unanswered commands are not part of it. They are sent
+//! again afterwards.
 
 use std::collections::BTreeMap;
 
 use super::answer::{is_nil, values};
 use super::listening::Listening;
 use super::request::{Class, Command, Request};
+use super::watched::Watched;
 use crate::kv::commands::server::clients::ReplyMode;
 use crate::kv::commands::server::connection::hello;
 use crate::kv::dispatch::args::is;
@@ -44,7 +46,7 @@ pub(super) struct Setup {
     caching: Option<Command>,
     pub listening: Listening,
     transaction: Option<Transaction>,
-    pub is_watching: bool,
+    pub watched: Watched,
     is_silent: bool,
     skips_next: bool,
     /// Why a new link cannot get the same state, if there is a reason besides tracking.
@@ -83,7 +85,7 @@ impl Setup {
     }
 
     pub fn bytes(&self) -> usize {
-        self.transaction.as_ref().map_or(0, |transaction| transaction.bytes)
+        self.transaction.as_ref().map_or(0, |transaction| transaction.bytes) + self.watched.bytes()
     }
 
     /// Forgets what only a connected client needs.
@@ -128,8 +130,10 @@ impl Setup {
             }
             _ => {
                 self.caching.take_if(|_| name != "multi");
-                // A WATCH that fails may already have watched its first keys.
-                self.is_watching |= name == "watch";
+                // After NOPERM or NOAUTH, no key is watched.
+                if name == "watch" && !reply.starts_with(b"-NO") {
+                    self.watched.record(self.database, &request.command);
+                }
                 let is_forced = is_done && self.apply(&request, reply, start);
                 let is_suppressed =
                     is_done && matches!(request.reply_mode, Some(ReplyMode::Off | ReplyMode::Skip));
@@ -140,7 +144,7 @@ impl Setup {
 
     fn end_transaction(&mut self, is_executed: bool, reply: &[u8]) {
         let queued = self.transaction.take().map(|it| it.queued).unwrap_or_default();
-        (self.is_watching, self.caching) = (false, None);
+        (self.watched, self.caching) = Default::default();
         let changes = |it: &Request| {
             matches!(it.own_class, Class::Stateful | Class::Alone) && it.name() != "unwatch"
         };
@@ -208,7 +212,7 @@ impl Setup {
                 let (queued, class) = (Vec::new(), Class::Read);
                 self.transaction = Some(Transaction { queued, bytes: 0, class, is_aborted: false });
             }
-            "unwatch" => self.is_watching = false,
+            "unwatch" => self.watched = Watched::default(),
             "monitor" => self.obstacle = Some("MONITOR shows the commands of one node"),
             "reset" => {
                 let mut settings = std::mem::take(&mut self.settings);
@@ -227,12 +231,15 @@ impl Setup {
         false
     }
 
-    /// The commands that give a new link everything but the transaction. Each must succeed.
+    /// The command that gives a new link the same user.
+    pub fn login(&self) -> Option<Command> {
+        self.login.as_ref().map(|[user, password]| Command::new([&b"AUTH"[..], user, password]))
+    }
+
+    /// The commands that follow the login and the watched keys, without those of the transaction.
+    /// Each must succeed.
     pub fn replay(&self) -> Vec<Command> {
         let mut commands = Vec::new();
-        if let Some([user, password]) = &self.login {
-            commands.push(Command::new([&b"AUTH"[..], user, password]));
-        }
         commands.extend(self.settings.values().cloned());
         commands.extend(self.is_resp3.then(|| Command::new([&b"HELLO"[..], b"3"])));
         if self.database > 0 && !is_on(Mutation::ProxyForgetsDatabase) {

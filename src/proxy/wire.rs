@@ -25,6 +25,8 @@ pub(super) struct Wire {
     pub nonce: Option<Nonce>,
     /// Whether the node may know writes that this build does not.
     pub is_newer: bool,
+    /// The replies and pushes so far. The count wraps around.
+    pub messages: u32,
     frames: FrameDecoder,
     /// The first frames of a long reply.
     partial: Vec<u8>,
@@ -37,8 +39,8 @@ impl Wire {
         io.effects.push(Effect::Connect(socket, address.to_owned()));
         let mut output = PREFACE.to_vec();
         encode_frame(FrameKind::Hello, 0, &mut output, |out| Hello::client().encode(out));
-        let (frames, partial) = Default::default();
-        Wire { socket, server: None, nonce: None, is_newer: false, frames, partial, output }
+        let (server, nonce, is_newer, messages, frames, partial) = Default::default();
+        Wire { socket, server, nonce, is_newer, messages, frames, partial, output }
     }
 
     pub fn send<'a>(
@@ -72,6 +74,11 @@ impl Wire {
         io.effects.push(Effect::Close(self.socket));
     }
 
+    /// Closes a connection that has failed, and drops what it has not delivered.
+    pub fn reset(self, io: &mut Io) {
+        io.effects.push(Effect::Reset(self.socket));
+    }
+
     /// Bytes of an incomplete reply.
     pub fn bytes(&self) -> usize {
         self.partial.len() + self.frames.pending_bytes()
@@ -103,6 +110,7 @@ impl Wire {
                         let kind = if is_push { Incoming::Push } else { Incoming::Reply };
                         let message = kind(std::mem::take(&mut self.partial));
                         self.frames.release();
+                        self.messages = self.messages.wrapping_add(1);
                         return Ok(Some(message));
                     }
                 }

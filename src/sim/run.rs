@@ -76,7 +76,9 @@ pub const STRIKES: &[&str] = &[
     "peer-overflow",
     "peer-read-in-parts",
     "proxy-cut",
+    "proxy-dead-link",
     "proxy-reset",
+    "proxy-restart",
     "refused-start",
     "repeated-command",
     "request-done",
@@ -372,6 +374,7 @@ fn run_phases(world: &mut World) {
     converge(world, Duration::from_millis(timeout_ms));
     await_watchers(world, Duration::from_millis(timeout_ms));
     world.check_applications(Duration::from_millis(timeout_ms));
+    world.check_library(Duration::from_millis(timeout_ms));
     // 4. Every reply must be one that a single fault-free node could have given.
     world.recorder.check_linearizable(&world.checkers.replaced);
     check_cluster_view(world, Duration::from_millis(timeout_ms));

@@ -9,4 +9,5 @@ mod mapping;
 pub mod pages;
 pub(crate) mod process;
 mod runs;
+pub mod service;
 pub(crate) mod sockets;

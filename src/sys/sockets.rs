@@ -48,8 +48,13 @@ pub(crate) fn tune_peer(stream: &TcpStream) {
     let _ = sockopt::set_tcp_keepintvl(stream, Duration::from_secs(1));
 }
 
+/// Makes closing the socket discard its unsent data, and reset the connection.
+pub(crate) fn discard_on_close(stream: &TcpStream) {
+    let _ = sockopt::set_socket_linger(stream, Some(Duration::ZERO));
+}
+
 /// For a proxy's connection to a node. The probes keep an idle one alive in firewalls, and detect a
-/// connection that has died although its node still answers on others.
+/// dead connection to a node of release 0.4.0, which the proxy cannot ask about it.
 pub(crate) fn tune_link(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     let _ = sockopt::set_socket_keepalive(stream, true);

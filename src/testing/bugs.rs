@@ -271,6 +271,16 @@ mutations! {
         "A proxy sends a write after its client has timed out and left.",
     ProxyOverlooksRestart = "proxy-overlooks-restart":
         "A proxy keeps waiting on a link to a node that has lost power and restarted.",
+    ProxyOverlooksDeadLink = "proxy-overlooks-dead-link":
+        "A proxy keeps waiting on a link whose packets are dropped while its node is healthy.",
+    ProxyLeavesSessionOpen = "proxy-leaves-session-open":
+        "A write that got INDOUBT from a proxy can take effect after the client's later writes.",
+    ProxyStopsMidPipeline = "proxy-stops-mid-pipeline":
+        "A proxy that stops closes a connection after a part of a pipeline has run.",
+    ProxyWatchesAfresh = "proxy-watches-afresh":
+        "A proxy repeats a WATCH without its original revisions.",
+    CarriedWatchMissesCreation = "carried-watch-misses-creation":
+        "A repeated WATCH misses a key that was created and deleted during the failover.",
     ProxyReportsDoubtAsRefusal = "proxy-reports-doubt-as-refusal":
         "A proxy answers LOADING for a write that may have run.",
     KeepsSubscriberCounts = "keeps-subscriber-counts":

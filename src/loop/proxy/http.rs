@@ -10,7 +10,7 @@ use mio::{Interest, Registry, Token};
 use prometheus::{Gauge, GaugeVec, IntCounter, Opts, TextEncoder};
 
 use super::super::listener::Listener;
-use super::listeners::bind_tcp;
+use super::listeners::Address;
 use crate::limits;
 use crate::proxy::{Counters, Proxy, Report};
 use crate::types::Instant;
@@ -29,7 +29,14 @@ pub(super) struct Http {
 impl Http {
     pub fn bind(address: &str, registry: &Registry, token: usize) -> io::Result<Http> {
         let clients = (0..limits::PROXY_HTTP_CLIENTS).map(|_| None).collect();
-        Ok(Http { listener: bind_tcp(address, registry, token)?, token, clients, next_place: 0 })
+        let mut listener = Address::Tcp(address.to_owned()).bind()?;
+        listener.register(registry, Token(token))?;
+        Ok(Http { listener, token, clients, next_place: 0 })
+    }
+
+    /// Frees the address for the next proxy.
+    pub fn close(&mut self) {
+        self.listener.close();
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -50,7 +57,7 @@ impl Http {
         });
     }
 
-    pub fn on_event(&mut self, token: usize, is_ready: bool, proxy: &Proxy) {
+    pub fn on_event(&mut self, token: usize, proxy: &Proxy) {
         let Some(place) = token.checked_sub(self.token + 1) else {
             return self.listener.on_event();
         };
@@ -59,9 +66,7 @@ impl Http {
         let mut headers = [httparse::EMPTY_HEADER; 64];
         let mut parsed = httparse::Request::new(&mut headers);
         let (status, body) = match parsed.parse(request) {
-            Ok(httparse::Status::Complete(_)) => {
-                respond(parsed.path.unwrap_or_default(), is_ready, proxy)
-            }
+            Ok(httparse::Status::Complete(_)) => respond(parsed.path.unwrap_or_default(), proxy),
             Ok(_) if read.is_err_and(|error| error.kind() == ErrorKind::WouldBlock) => return,
             _ => ("400 Bad Request", "this port speaks HTTP\n".to_owned()),
         };
@@ -76,10 +81,10 @@ impl Http {
     }
 }
 
-fn respond(target: &str, is_ready: bool, proxy: &Proxy) -> (&'static str, String) {
+fn respond(target: &str, proxy: &Proxy) -> (&'static str, String) {
     match target.split('?').next() {
         Some("/healthz") => ("200 OK", "ok\n".to_owned()),
-        Some("/readyz") if is_ready => ("200 OK", "ok\n".to_owned()),
+        Some("/readyz") if proxy.is_ready() => ("200 OK", "ok\n".to_owned()),
         Some("/readyz") => {
             let nodes = proxy.report().nodes.into_iter();
             let problems =
@@ -95,8 +100,16 @@ fn respond(target: &str, is_ready: bool, proxy: &Proxy) -> (&'static str, String
 
 fn metrics(report: &Report) -> prometheus::Result<String> {
     let registry = prometheus::Registry::new_custom(Some("raftkv_proxy".to_owned()), None)?;
-    let Counters { connections, commands, failovers, resent, timeouts, in_doubt, closed } =
-        report.counters;
+    let Counters {
+        connections,
+        commands,
+        failovers,
+        resent,
+        timeouts,
+        in_doubt,
+        closed,
+        abandoned,
+    } = report.counters;
     for (name, help, value) in [
         ("connections_total", "Accepted client connections.", connections),
         ("commands_total", "Commands received from clients.", commands),
@@ -105,6 +118,7 @@ fn metrics(report: &Report) -> prometheus::Result<String> {
         ("timeouts_total", "Commands that got LOADING from the proxy.", timeouts),
         ("in_doubt_total", "Commands that got INDOUBT.", in_doubt),
         ("closed_total", "Connections that the proxy could not continue.", closed),
+        ("abandoned_total", "Clients that left while a write was waiting.", abandoned),
     ] {
         let counter = IntCounter::new(name, help)?;
         counter.inc_by(value);

@@ -1,16 +1,22 @@
-//! The TCP and Unix sockets on which the proxy accepts clients.
+//! The sockets on which the proxy listens, and how they pass to the next proxy.
+//!
+//! A proxy closes its listeners as soon as it begins to stop, and a new one waits a moment for an
+//! address that is in use. Under systemd, the manager keeps the clients' listeners open during a
+//! restart, so that connections wait in their queue instead of being refused.
 
-use std::fs::{self, Permissions};
+use std::fmt;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
-use std::path::{Path, PathBuf};
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::time::{Duration, Instant as SystemInstant};
 
-use mio::net::UnixListener;
-use mio::{Interest, Registry, Token};
+use mio::{Registry, Token};
 
+use super::super::LoopError;
 use super::super::listener::Listener;
 use super::socket::Socket;
 use crate::limits;
+use crate::sys::service;
 use crate::types::Instant;
 
 /// Where the proxy listens.
@@ -22,131 +28,114 @@ pub enum Address {
     Unix(PathBuf, u32),
 }
 
-enum Bound {
-    Tcp(Listener),
-    /// `due` is when connections may be waiting.
-    Unix {
-        listener: UnixListener,
-        path: PathBuf,
-        due: Instant,
-    },
-}
-
-pub(super) struct Listeners(Vec<Bound>);
-
-/// Replaces the file that a killed proxy has left, but no other file and no socket in use.
-fn bind_unix(path: &Path, mode: u32) -> io::Result<UnixListener> {
-    let is_socket = fs::symlink_metadata(path).is_ok_and(|it| it.file_type().is_socket());
-    if !is_socket && path.exists() {
-        return Err(io::Error::other("it exists and is not a socket"));
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Address::Tcp(address) => address.fmt(f),
+            Address::Unix(path, _) => path.display().fmt(f),
+        }
     }
-    let is_refused = |error: io::Error| error.kind() == ErrorKind::ConnectionRefused;
-    if is_socket && std::os::unix::net::UnixStream::connect(path).is_err_and(is_refused) {
-        fs::remove_file(path)?;
-    }
-    // Nobody else can connect before the permissions are set.
-    let umask = rustix::process::umask(rustix::fs::Mode::from_bits_truncate(0o177));
-    let listener = UnixListener::bind(path);
-    rustix::process::umask(umask);
-    listener.and_then(|it| fs::set_permissions(path, Permissions::from_mode(mode)).map(|()| it))
 }
 
-pub(super) fn bind_tcp(address: &str, registry: &Registry, token: usize) -> io::Result<Listener> {
-    let mut listener =
-        Listener::bind(address).map_err(|error| io::Error::other(error.to_string()))?;
-    listener.register(registry, Token(token))?;
-    Ok(listener)
+impl Address {
+    /// The name under which the service manager keeps its socket. It must have no colon.
+    fn name(&self) -> String {
+        let mode = if let Address::Unix(_, mode) = self { *mode } else { 0 };
+        format!("clients-{:x}-{mode:o}", xxhash_rust::xxh3::xxh3_64(self.to_string().as_bytes()))
+    }
+
+    /// Binds it. If it is in use, its owner may have been told to stop a moment ago.
+    pub(super) fn bind(&self) -> io::Result<Listener> {
+        let started = SystemInstant::now();
+        loop {
+            let bound = match self {
+                Address::Unix(path, mode) => Listener::bind_unix(path, *mode)
+                    .map_err(|error| LoopError::Bind { address: self.to_string(), error }),
+                Address::Tcp(address) => Listener::bind(address),
+            };
+            match bound {
+                Err(LoopError::Bind { error, .. })
+                    if error.kind() == ErrorKind::AddrInUse
+                        && started.elapsed() < limits::PROXY_BIND_PATIENCE =>
+                {
+                    std::thread::sleep(Duration::from_millis(2))
+                }
+                bound => return bound.map_err(|error| io::Error::other(error.to_string())),
+            }
+        }
+    }
 }
+
+pub(super) struct Listeners(Vec<(Address, Listener)>);
 
 impl Listeners {
-    /// The listeners get consecutive tokens from `first_token` on.
+    /// The listeners get consecutive tokens from `first_token` on. `inherited` are the sockets that
+    /// the service manager has kept, by name.
     pub fn bind(
         addresses: &[Address],
+        mut inherited: Vec<(String, OwnedFd)>,
         registry: &Registry,
         first_token: usize,
     ) -> io::Result<Listeners> {
-        let mut listeners = Listeners(Vec::new());
-        for (token, address) in (first_token..).zip(addresses) {
-            listeners.0.push(match address {
-                Address::Tcp(address) => {
-                    let listener = bind_tcp(address, registry, token)?;
-                    if !listener.address().ip().is_loopback() {
-                        log::warn!(
-                            "{address} is reachable from other hosts, without TLS; the proxy cannot \
-                             hide a failure of a connection that crosses the network"
-                        );
-                    }
-                    Bound::Tcp(listener)
-                }
-                Address::Unix(path, mode) => {
-                    let explain = |error| io::Error::other(format!("cannot listen on {}: {error}", path.display()));
-                    let mut listener = bind_unix(path, *mode).map_err(explain)?;
-                    registry.register(&mut listener, Token(token), Interest::READABLE)?;
-                    Bound::Unix { listener, path: path.clone(), due: Instant::ZERO }
-                }
-            });
+        let is_wanted = |name: &str| addresses.iter().any(|address| address.name() == name);
+        for (name, _) in inherited.extract_if(.., |(name, _)| !is_wanted(name)) {
+            service::remove_socket(&name)?;
         }
-        Ok(listeners)
+        let mut listeners = Vec::new();
+        for (token, address) in (first_token..).zip(addresses) {
+            let name = address.name();
+            // A Unix socket is useless without its file.
+            let is_reachable = !matches!(address, Address::Unix(path, _) if !path.exists());
+            let kept = inherited.extract_if(.., |(own, _)| *own == name).next();
+            if kept.is_some() && !is_reachable {
+                service::remove_socket(&name)?;
+            }
+            let mut listener = match kept.filter(|_| is_reachable) {
+                Some((_, socket)) => Listener::inherit(socket)?,
+                None => {
+                    let mut listener = address.bind()?;
+                    if let Err(error) = listener.store(&name) {
+                        log::warn!("cannot hand {address} to systemd for restarts: {error}");
+                    }
+                    listener
+                }
+            };
+            if matches!(address, Address::Tcp(_)) && !listener.address().ip().is_loopback() {
+                log::warn!(
+                    "{address} is reachable from other hosts, without TLS; the proxy cannot hide a \
+                     failure of a connection that crosses the network"
+                );
+            }
+            listener.register(registry, Token(token))?;
+            listeners.push((address.clone(), listener));
+        }
+        Ok(Listeners(listeners))
     }
 
     pub fn describe(&self) -> String {
-        let describe = |bound: &Bound| match bound {
-            Bound::Tcp(listener) => listener.address().to_string(),
-            Bound::Unix { path, .. } => path.display().to_string(),
+        let describe = |(address, listener): &(Address, Listener)| match address {
+            Address::Tcp(_) => listener.address().to_string(),
+            Address::Unix(..) => address.to_string(),
         };
         self.0.iter().map(describe).collect::<Vec<_>>().join(" and ")
     }
 
     pub fn on_event(&mut self, place: usize) {
-        match self.0.get_mut(place) {
-            Some(Bound::Tcp(listener)) => listener.on_event(),
-            Some(Bound::Unix { due, .. }) => *due = Instant::ZERO,
-            None => {}
-        }
+        self.0.get_mut(place).into_iter().for_each(|(_, listener)| listener.on_event());
     }
 
     pub fn deadline(&self) -> Instant {
-        let deadline = |bound: &Bound| match bound {
-            Bound::Tcp(listener) => listener.deadline(),
-            Bound::Unix { due, .. } => *due,
-        };
-        self.0.iter().map(deadline).min().unwrap_or(Instant::NEVER)
+        self.0.iter().map(|(_, listener)| listener.deadline()).min().unwrap_or(Instant::NEVER)
     }
 
     /// Hands a bounded number of waiting connections to `admit`.
     pub fn accept(&mut self, now: Instant, mut admit: impl FnMut(Socket)) {
-        for bound in &mut self.0 {
-            match bound {
-                Bound::Tcp(listener) => {
-                    listener.accept(now, |stream, _| admit(Socket::tcp(stream)))
-                }
-                Bound::Unix { listener, due, .. } => {
-                    for _ in 0..limits::ACCEPTS {
-                        match (now >= *due).then(|| listener.accept()) {
-                            None => break,
-                            Some(Ok((stream, _))) => admit(Socket::unix(stream)),
-                            Some(Err(error)) if error.kind() == ErrorKind::WouldBlock => {
-                                *due = Instant::NEVER
-                            }
-                            Some(Err(_)) => *due = now.after(limits::ACCEPT_RETRY),
-                        }
-                    }
-                }
-            }
+        for (_, listener) in &mut self.0 {
+            listener.accept(now, |stream, _| admit(Socket::accepted(stream)));
         }
     }
 
-    pub fn close(&mut self) {
-        for bound in self.0.drain(..) {
-            if let Bound::Unix { path, .. } = bound {
-                let _already_gone = fs::remove_file(path);
-            }
-        }
-    }
-}
-
-impl Drop for Listeners {
-    fn drop(&mut self) {
-        self.close();
+    pub fn close(&mut self, registry: &Registry) {
+        self.0.drain(..).for_each(|(_, mut listener)| listener.deregister(registry));
     }
 }

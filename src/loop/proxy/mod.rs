@@ -10,14 +10,16 @@ mod socket;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::io::{self, ErrorKind};
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use http::Http;
 pub use listeners::Address;
 use listeners::Listeners;
 use mio::{Events, Poll, Token};
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook_mio::v1_0::Signals;
 use socket::Socket;
 
@@ -33,6 +35,9 @@ const SIGNALS: Token = Token(0);
 const HTTP: usize = 1;
 const LISTENERS: usize = HTTP + 1 + limits::PROXY_HTTP_CLIENTS;
 
+/// The proxy's own login and its TLS configuration, which are read from files.
+pub type Secrets = (Option<[Vec<u8>; 2]>, Option<Arc<rustls::ClientConfig>>);
+
 /// What the loop needs besides the proxy's [`Settings`].
 pub struct Options {
     /// Where clients connect.
@@ -43,6 +48,18 @@ pub struct Options {
     pub tls: Option<Arc<rustls::ClientConfig>>,
     /// Further clients get an error.
     pub max_clients: usize,
+    /// The listening sockets that the service manager has kept, by name.
+    pub inherited: Vec<(String, OwnedFd)>,
+    /// The password file and the TLS files.
+    pub files: Vec<PathBuf>,
+    /// Reads the files again, after a change to one of them, SIGUSR1 or SIGHUP.
+    pub reload: Box<dyn Fn() -> Result<Secrets, String>>,
+}
+
+impl Options {
+    fn modification_times(&self) -> Vec<Option<SystemTime>> {
+        self.files.iter().map(|file| file.metadata().ok()?.modified().ok()).collect()
+    }
 }
 
 /// A running proxy.
@@ -63,6 +80,9 @@ pub struct ProxyServer {
     /// Clients that the proxy has closed, and when each is dropped.
     lingering: BTreeSet<(Instant, SocketId)>,
     effects: Vec<Effect>,
+    /// When the files in use were modified, and when they are next looked at.
+    file_times: Vec<Option<SystemTime>>,
+    files_due_at: Instant,
     /// When a stop ends, even if commands are still unanswered.
     stop_at: Instant,
     timeout: Duration,
@@ -71,11 +91,12 @@ pub struct ProxyServer {
 
 impl ProxyServer {
     /// Binds the listeners.
-    pub fn open(settings: Settings, options: Options) -> io::Result<ProxyServer> {
+    pub fn open(settings: Settings, mut options: Options) -> io::Result<ProxyServer> {
         let (poll, clock, mut names) = (Poll::new()?, Clock::start(), Names::default());
-        let mut signals = Signals::new([SIGTERM, SIGINT])?;
+        let mut signals = Signals::new([SIGTERM, SIGINT, SIGUSR1, SIGHUP])?;
         poll.registry().register(&mut signals, SIGNALS, mio::Interest::READABLE)?;
-        let listeners = Listeners::bind(&options.listen, poll.registry(), LISTENERS)?;
+        let inherited = std::mem::take(&mut options.inherited);
+        let listeners = Listeners::bind(&options.listen, inherited, poll.registry(), LISTENERS)?;
         let http = options.http.as_ref().map(|address| Http::bind(address, poll.registry(), HTTP));
         // A name that is still being looked up would be logged as a failed node.
         let patience = clock.now().after(settings.node_timeout);
@@ -88,6 +109,8 @@ impl ProxyServer {
         Ok(ProxyServer {
             timeout: settings.timeout,
             proxy: Proxy::new(settings),
+            file_times: options.modification_times(),
+            files_due_at: Instant::ZERO,
             options,
             poll,
             clock,
@@ -136,17 +159,66 @@ impl ProxyServer {
                 self.proxy.tick(polled_at, self.clock.now());
             }
             self.drop_lingering(polled_at);
-            if self.stop_at != Instant::NEVER {
-                self.proxy.close_idle(polled_at);
-            }
+            self.watch_files(polled_at);
             self.execute(polled_at);
-            let has_output = self.lingering.iter().any(|(_, id)| self.sockets[id].backlog() > 0);
-            let is_drained = || self.proxy.clients() == 0 && !has_output;
-            if polled_at >= self.stop_at || self.stop_at != Instant::NEVER && is_drained() {
+            if self.stop_at != Instant::NEVER && self.has_stopped(polled_at) {
                 return Ok(());
             }
         }
         Err(io::Error::other(self.failure.unwrap_or_default()))
+    }
+
+    /// Whether a stop is complete, or must end now.
+    fn has_stopped(&self, now: Instant) -> bool {
+        let unread = self.lingering.iter().filter(|(_, id)| self.sockets[id].backlog() > 0);
+        let left = self.proxy.clients() + unread.count();
+        if left > 0 && now >= self.stop_at {
+            log::warn!("closing {left} connections by force; their last replies may be lost");
+        }
+        left == 0 || now >= self.stop_at
+    }
+
+    fn handle_signals(&mut self, now: Instant) {
+        for signal in self.signals.pending().collect::<Vec<_>>() {
+            match signal {
+                SIGUSR1 | SIGHUP => self.reload(),
+                // A second signal does not wait.
+                _ if self.stop_at != Instant::NEVER => {
+                    self.proxy.stop(now, Duration::ZERO);
+                    self.stop_at = now;
+                }
+                _ => {
+                    self.accept(now);
+                    self.listeners.close(self.poll.registry());
+                    self.http.iter_mut().for_each(Http::close);
+                    log::info!("stopping once the clients' commands have been answered");
+                    self.proxy.stop(now, self.timeout);
+                    self.stop_at = now.after(self.timeout + limits::PROXY_STOP_GRACE);
+                }
+            }
+        }
+    }
+
+    /// Picks up renewed files. The probes wake the loop often enough for this.
+    fn watch_files(&mut self, now: Instant) {
+        if now >= self.files_due_at {
+            self.files_due_at = now.after(limits::OBSERVE_INTERVAL);
+            if self.file_times != self.options.modification_times() {
+                self.reload();
+            }
+        }
+    }
+
+    fn reload(&mut self) {
+        self.file_times = self.options.modification_times();
+        match (self.options.reload)() {
+            Ok((login, tls)) => {
+                self.options.tls = tls;
+                self.proxy.reload(login);
+                log::info!("reloaded the certificates and the password file");
+            }
+            Err(error) => log::error!("cannot reload, so the old files stay in use: {error}"),
+        }
     }
 
     fn deadline(&self) -> Instant {
@@ -159,19 +231,9 @@ impl ProxyServer {
 
     fn note(&mut self, event: &mio::event::Event, now: Instant) {
         match event.token().0 {
-            0 if self.signals.pending().count() == 0 => {}
-            // A second signal does not wait.
-            0 if self.stop_at != Instant::NEVER => self.stop_at = now,
-            0 => {
-                log::info!("stopping once the clients' commands have been answered");
-                self.listeners.close();
-                self.stop_at = now.after(self.timeout + Duration::from_secs(1));
-            }
+            0 => self.handle_signals(now),
             token @ HTTP..LISTENERS => {
-                let is_ready = self.proxy.is_ready() && self.stop_at == Instant::NEVER;
-                if let Some(http) = &mut self.http {
-                    http.on_event(token, is_ready, &self.proxy);
-                }
+                self.http.iter_mut().for_each(|http| http.on_event(token, &self.proxy))
             }
             token if (token as u64) < SocketId::FIRST => self.listeners.on_event(token - LISTENERS),
             token => {
@@ -197,7 +259,7 @@ impl ProxyServer {
                 let _best_effort = socket.flush();
                 return;
             }
-            let id = self.proxy.accept();
+            let id = self.proxy.accept(now);
             match socket.register(self.poll.registry(), id) {
                 Ok(()) => _ = self.sockets.insert(id, socket),
                 Err(error) => self.proxy.lost(now, id, &error.to_string()),
@@ -289,6 +351,10 @@ impl ProxyServer {
             }
             Effect::Close(id) => {
                 let _best_effort = self.sockets.get_mut(&id).map(Socket::flush);
+                self.remove(id);
+            }
+            Effect::Reset(id) => {
+                self.sockets.get(&id).inspect(|socket| socket.discard_on_close());
                 self.remove(id);
             }
             Effect::Log(level, text) => log::log!(level, "{text}"),

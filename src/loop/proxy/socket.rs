@@ -2,24 +2,19 @@
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{Shutdown, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use mio::net::{TcpStream, UnixStream};
+use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 
 use crate::proxy::SocketId;
-use crate::sys::sockets::{tune_client, tune_link};
+use crate::sys::sockets::{discard_on_close, tune_client, tune_link};
 use crate::tls::Transport;
 use crate::types::Instant;
 
-enum Stream {
-    Tcp(Transport),
-    Unix(UnixStream),
-}
-
 pub(super) struct Socket {
-    stream: Stream,
+    stream: Transport,
     /// The output in chunks, so that a long reply is not copied again, and its memory is freed as
     /// soon as it has been written.
     output: VecDeque<Vec<u8>>,
@@ -44,7 +39,7 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    fn new(stream: Stream) -> Socket {
+    fn new(stream: Transport) -> Socket {
         Socket {
             stream,
             output: VecDeque::new(),
@@ -61,13 +56,10 @@ impl Socket {
         }
     }
 
-    pub fn tcp(stream: TcpStream) -> Socket {
+    /// A client's connection. That of a Unix socket has the same type; see `unix_socket.rs`.
+    pub fn accepted(stream: TcpStream) -> Socket {
         tune_client(&stream);
-        Socket::new(Stream::Tcp(Transport::accepted(stream, None)))
-    }
-
-    pub fn unix(stream: UnixStream) -> Socket {
-        Socket::new(Stream::Unix(stream))
+        Socket::new(Transport::accepted(stream, None))
     }
 
     pub fn dial(
@@ -77,16 +69,17 @@ impl Socket {
     ) -> io::Result<Socket> {
         let stream = TcpStream::connect(address)?;
         tune_link(&stream);
-        let stream = Stream::Tcp(Transport::dialled(stream, tls, &name)?);
+        let stream = Transport::dialled(stream, tls, &name)?;
         Ok(Socket { dialling: Some((name, address)), ..Socket::new(stream) })
     }
 
     pub fn register(&mut self, registry: &Registry, id: SocketId) -> io::Result<()> {
         let (token, interest) = (Token(id.0 as usize), Interest::READABLE | Interest::WRITABLE);
-        match &mut self.stream {
-            Stream::Tcp(transport) => registry.register(&mut transport.socket, token, interest),
-            Stream::Unix(stream) => registry.register(stream, token, interest),
-        }
+        registry.register(&mut self.stream.socket, token, interest)
+    }
+
+    pub fn discard_on_close(&self) {
+        discard_on_close(&self.stream.socket);
     }
 
     /// Records a poll event. Returns whether the socket has just become readable.
@@ -98,10 +91,7 @@ impl Socket {
     }
 
     pub fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let result = match &mut self.stream {
-            Stream::Tcp(transport) => transport.read(buffer),
-            Stream::Unix(stream) => stream.read(buffer),
-        };
+        let result = self.stream.read(buffer);
         (self.is_readable, self.is_ended) = match &result {
             Ok(0) => (false, true),
             Ok(count) => (*count == buffer.len() || self.is_read_closed, false),
@@ -124,8 +114,7 @@ impl Socket {
     }
 
     pub fn wants_flush(&self) -> bool {
-        let has_records = matches!(&self.stream, Stream::Tcp(transport) if transport.wants_write());
-        self.is_writable && (self.backlog > 0 || self.is_closing || has_records)
+        self.is_writable && (self.backlog > 0 || self.is_closing || self.stream.wants_write())
     }
 
     /// Writes as much as the kernel accepts.
@@ -139,23 +128,15 @@ impl Socket {
     }
 
     fn write_all(&mut self) -> io::Result<()> {
-        let stream: &mut dyn Write = match &mut self.stream {
-            Stream::Tcp(transport) => transport,
-            Stream::Unix(stream) => stream,
-        };
         while let Some(chunk) = self.output.front() {
-            let count = stream.write(&chunk[self.written..])?;
+            let count = self.stream.write(&chunk[self.written..])?;
             (self.written, self.backlog) = (self.written + count, self.backlog - count);
             if self.written == chunk.len() {
                 self.output.pop_front();
                 self.written = 0;
             }
         }
-        stream.flush()?;
-        match &mut self.stream {
-            _ if !std::mem::take(&mut self.is_closing) => Ok(()),
-            Stream::Tcp(transport) => transport.close_write(),
-            Stream::Unix(stream) => stream.shutdown(Shutdown::Write),
-        }
+        self.stream.flush()?;
+        if std::mem::take(&mut self.is_closing) { self.stream.close_write() } else { Ok(()) }
     }
 }

@@ -4,6 +4,7 @@
 //! commands whatever order they complete in. [`state`] describes when a command has to wait.
 
 mod absent_keys;
+mod links;
 mod login;
 pub mod numbers;
 mod retries;
@@ -34,7 +35,7 @@ use crate::kv::state::history::History;
 use crate::kv::state::scope::Scope;
 use crate::limits;
 use crate::proto::frame::SessionMark;
-use crate::proto::proxy::{EXECUTED, Note};
+use crate::proto::proxy::{EXECUTED, LinkName, Note};
 use crate::proto::reply::{Protocol, Reply};
 use crate::types::{ClientId, Instant, LogIndex};
 
@@ -94,6 +95,8 @@ pub struct Client {
     pub is_http: bool,
     /// A proxy has opened it, so it gets [notes](crate::proto::proxy::Note) and no redirections.
     pub is_proxied: bool,
+    /// Its proxy has named it.
+    pub link: Option<Box<links::Link>>,
     /// How long its next blocking command has already waited on other nodes.
     pub waited_ms: u64,
     pub login: Login,
@@ -142,6 +145,8 @@ struct Outbox {
     is_cut_off: bool,
     /// Bytes of pushes that its socket has not accepted yet.
     pushed_bytes: usize,
+    /// The replies and pushes that have left. The count wraps around.
+    messages: u32,
 }
 
 #[derive(Debug)]
@@ -168,6 +173,8 @@ pub struct Clients {
     connections: Vec<Option<Client>>,
     /// Indexed by `CLIENT ID`.
     numbers: BTreeMap<u64, ClientId>,
+    /// The connections that a proxy has named.
+    links: BTreeMap<LinkName, ClientId>,
     count: usize,
     /// Keys under WATCH that did not exist when they were watched.
     absent: AbsentKeys,
@@ -248,6 +255,7 @@ impl Clients {
             is_behind: false,
             is_http: false,
             is_proxied: false,
+            link: None,
             waited_ms: 0,
             is_half_closed: false,
             scripts: ScriptWindow::default(),
@@ -269,6 +277,7 @@ impl Clients {
         };
         let (pushed_bytes, number) =
             (std::mem::take(&mut client.outbox.pushed_bytes), client.info.id);
+        client.link.take().inspect(|link| _ = self.links.remove(&link.name));
         self.note_behind(id, false);
         self.pushed_bytes -= pushed_bytes;
         self.numbers.remove(&number);
@@ -499,6 +508,7 @@ impl Clients {
         };
         client.outbox.pushed_bytes += length;
         if client.outbox.slots.is_empty() {
+            client.outbox.messages = client.outbox.messages.wrapping_add(1);
             effects.push(Effect::Push { client: id, bytes });
         } else {
             client.outbox.held_bytes += length;
@@ -517,6 +527,7 @@ impl Clients {
         if let Some(client) = self.find(id).filter(|it| it.is_proxied && !it.outbox.is_cut_off) {
             let bytes = Bytes::from(note.encode());
             client.outbox.pushed_bytes += bytes.len();
+            client.outbox.messages = client.outbox.messages.wrapping_add(1);
             self.pushed_bytes += bytes.len();
             effects.push(Effect::Push { client: id, bytes });
         }
@@ -603,6 +614,13 @@ impl Clients {
             self.block_bytes += bytes;
         }
         fits
+    }
+
+    /// Removes and returns the start of a client's next `WATCH`.
+    pub fn take_carried_watch(&mut self, id: ClientId) -> Option<Box<transaction::CarriedWatch>> {
+        let carried = self.find(id)?.block.carried.take()?;
+        self.block_bytes -= carried.bytes();
+        Some(carried)
     }
 
     /// Removes and returns a client's MULTI queue and watched keys.
@@ -720,6 +738,7 @@ impl Client {
             self.outbox.slots.front()
         {
             self.outbox.first_slot += 1;
+            self.outbox.messages = self.outbox.messages.wrapping_add(1);
             let bytes = match self.outbox.slots.pop_front() {
                 Some(Slot::Command { protocol, reply: Some(reply), .. }) => {
                     let bytes = reply.held_bytes();

@@ -19,6 +19,17 @@ pub struct Block {
     pub watched: BTreeMap<Box<[u8]>, Revision>,
     /// A watched key that was missing has been created, even if it was deleted again.
     pub has_changed: bool,
+    /// Where the next WATCH starts, if a proxy repeats it.
+    pub carried: Option<Box<CarriedWatch>>,
+}
+
+/// What a WATCH has seen on another node.
+#[derive(Debug)]
+pub struct CarriedWatch {
+    /// The store's revision at that time.
+    pub start: Revision,
+    /// The revision of each key that the command names; 0 for a missing key.
+    pub keys: Vec<Revision>,
 }
 
 #[derive(Default, Debug)]
@@ -79,7 +90,14 @@ impl Block {
     /// The size that counts towards [`limits::TRANSACTIONS_BYTES`].
     pub fn bytes(&self) -> usize {
         let queued = self.transaction.as_ref().map_or(0, |transaction| transaction.bytes());
-        queued + self.watched.keys().map(|key| watched_bytes(key)).sum::<usize>()
+        let carried = self.carried.as_deref().map_or(0, CarriedWatch::bytes);
+        queued + carried + self.watched.keys().map(|key| watched_bytes(key)).sum::<usize>()
+    }
+}
+
+impl CarriedWatch {
+    pub fn bytes(&self) -> usize {
+        size_of_val(&self.keys[..])
     }
 }
 

@@ -46,6 +46,7 @@ impl Frontend {
             backend.telemetry.tracer.set_parent(*id, context.trace_parent);
             access::log_in_http(backend, now, *id, context.credentials.as_deref());
         }
+        batch.incomplete().iter().for_each(|id| backend.clients.note_part(*id));
         self.route_requests(backend, now, batch, effects);
     }
 

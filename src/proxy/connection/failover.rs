@@ -1,15 +1,15 @@
-//! Opens and replaces a connection's link, and ends the wait when no node can serve.
+//! Opens and replaces a connection's link.
 //!
 //! A link is replaced at once, and each usable node is tried before the first pause. While that
-//! fails, commands are held for the proxy's timeout. Then they get `LOADING` if none can have run,
-//! and `INDOUBT` otherwise. Blocked clients and subscribers keep waiting.
+//! fails, commands are held until `timeout.rs` ends their wait. Blocked clients and subscribers keep
+//! waiting.
 
 use std::collections::VecDeque;
 
+use super::silence::Silence;
+use super::timeout::close_commands;
 use super::{Connection, Expected, Link, Phase, Retries, Shared};
 use crate::limits;
-use crate::proto::proxy::Cursor;
-use crate::proxy::answer::error;
 use crate::proxy::cluster::Usability;
 use crate::proxy::request::{Class, Command, Request};
 use crate::proxy::wire::Wire;
@@ -25,50 +25,44 @@ pub(super) fn settles_for_closed_client() -> bool {
 
 impl Connection {
     fn needs_link(&self) -> bool {
-        self.phase != Phase::Over && (!self.queue.is_empty() || self.setup.expects_pushes())
+        matches!(self.phase, Phase::Open | Phase::Settling(_))
+            && (!self.queue.is_empty() || self.setup.expects_pushes())
     }
 
     /// Whether its link is ready, on a node that can serve it.
-    fn is_served(&self, shared: &Shared) -> bool {
+    pub(super) fn is_served(&self, shared: &Shared) -> bool {
         let is_usable = |link: &Link| shared.cluster.usability(link.node) == Usability::Usable;
         self.link.as_ref().is_some_and(|it| it.is_ready && !it.is_half_closed && is_usable(it))
     }
 
     /// Whether the client would notice the replacement of its link.
-    fn is_tied_to_link(&self) -> bool {
+    pub(super) fn is_tied_to_link(&self) -> bool {
         let has_sent = self.link.as_ref().is_some_and(|link| link.sent > 0);
         self.setup.obstacle().is_some() || has_sent && self.queue[0].class == Class::Once
     }
 
-    /// When something is due, unless an event comes first.
-    pub fn deadline(&self, shared: &Shared) -> Instant {
+    /// When a link must be opened or given up.
+    pub(super) fn link_deadline(&self, shared: &Shared) -> Instant {
         let next_attempt = match &self.link {
             None if self.needs_link() && self.retries.paused_until > shared.now => {
                 self.retries.paused_until
             }
-            Some(link) => link.handshake_deadline(),
-            None => Instant::NEVER,
+            _ => self.handshake_deadline(shared),
         };
-        let stall =
-            Some(self.input.stalls_at()).filter(|at| *at > shared.now).unwrap_or(Instant::NEVER);
-        next_attempt.min(stall).min(self.hold_deadline(shared)).min(self.final_deadline(shared))
+        next_attempt.min(self.final_deadline(shared))
     }
 
-    /// When the oldest command has been held for too long.
-    fn hold_deadline(&self, shared: &Shared) -> Instant {
-        let (Some(since), Some(oldest)) = (self.retries.failing_since, self.queue.front()) else {
-            return Instant::NEVER;
-        };
-        let keeps_waiting =
-            oldest.own_class.blocks() && self.setup.exec_class().is_none() && !self.input.is_ended;
-        // A usable node that is slow to set a link up is only busy.
-        let is_usable = |link: &Link| {
-            shared.cluster.usability(link.node) == Usability::Usable && !link.is_half_closed
-        };
-        match keeps_waiting || self.link.as_ref().is_some_and(is_usable) {
-            true => Instant::NEVER,
-            false => since.max(oldest.since).after(shared.settings.timeout),
-        }
+    /// A set-up may wait for an election, but the node must at least have accepted the link. A node
+    /// of release 0.4.0 answers `PROXY ATTACH` only after a `CLIENT PAUSE`, so its handshake counts.
+    fn handshake_deadline(&self, shared: &Shared) -> Instant {
+        let is_pending = |it: &&Link| !it.is_attached && (it.has_name || it.wire.server.is_none());
+        let Some(link) = self.link.as_ref().filter(is_pending) else { return Instant::NEVER };
+        let Some(node) = shared.cluster.node(link.node) else { return link.since };
+        let allowed = node.patience(&shared.settings) * (2 << self.retries.slow_links.min(8));
+        // A node that is still accepting older links has not reached this one.
+        let (opened_at, accepted_at) = node.last_attach;
+        let start = if opened_at <= link.since { accepted_at.max(link.since) } else { link.since };
+        start.after(allowed).min(link.since.after(limits::PROXY_LINK_TIMEOUT))
     }
 
     /// When the connection is closed unless a node serves it.
@@ -91,18 +85,27 @@ impl Connection {
         if self.link.as_ref().is_some_and(is_dead) && !is_on(Mutation::ProxyOverlooksRestart) {
             self.lose_link(shared, true);
         }
+        if self.is_stuck(shared) {
+            self.lose_link(shared, true);
+        }
         if self.has_left(shared) {
             return self.fail_queue(shared);
         }
         if self.is_served(shared) {
             let is_waiting = self.queue.front().is_none_or(|oldest| oldest.class.blocks());
             self.retries.failing_since.take_if(|_| is_waiting);
-            return;
+        } else {
+            self.supervise_unserved(shared);
         }
-        let now = shared.now;
+        self.time_out(shared);
+    }
+
+    fn supervise_unserved(&mut self, shared: &mut Shared) {
         if let Some(link) = &self.link {
+            let is_slow = shared.read_at >= self.handshake_deadline(shared);
             let must_leave = match shared.cluster.usability(link.node) {
-                Usability::Usable | Usability::Reachable => now >= link.handshake_deadline(),
+                _ if is_slow => true,
+                Usability::Usable | Usability::Reachable => false,
                 // A cache must not be trusted while its invalidations may be lost.
                 _ if self.setup.has_cache() => true,
                 // The node may only be paused, and an administrative command may be the cause.
@@ -111,16 +114,17 @@ impl Connection {
             };
             if must_leave {
                 self.lose_link(shared, true);
+                self.retries.slow_links += u32::from(is_slow);
             }
         }
         if !self.needs_link() {
             self.retries.failing_since = None;
             return;
         }
-        self.retries.failing_since.get_or_insert(now);
-        if now >= self.final_deadline(shared) {
+        self.retries.failing_since.get_or_insert(shared.now);
+        if shared.now >= self.final_deadline(shared) {
             self.give_up(shared, "it caches keys, and no node could serve it for 2.5 s");
-        } else if self.has_left(shared) || now >= self.hold_deadline(shared) {
+        } else if self.has_left(shared) {
             self.fail_queue(shared);
         }
     }
@@ -156,7 +160,11 @@ impl Connection {
             }
             return;
         };
-        let has_lost_watch = self.setup.is_watching && !is_on(Mutation::ProxyForgetsWatch);
+        let has_name = shared.cluster.node(node).is_some_and(|node| node.can_check);
+        if !has_name && !self.setup.watched.is_empty() {
+            self.setup.watched.lose();
+        }
+        let has_lost_watch = self.setup.watched.is_lost && !is_on(Mutation::ProxyForgetsWatch);
         let resume = (self.was_ready && !is_on(Mutation::ProxyResubscribesAtEnd))
             .then(|| self.setup.listening.resume(has_lost_watch));
         if resume.as_ref().is_some_and(|it| it.bytes.len() > limits::COMMAND_BYTES) {
@@ -171,7 +179,15 @@ impl Connection {
             wire.send(None, command.args().iter());
             expected.push_back(kind);
         };
-        send(&Command::new([&b"PROXY"[..], b"ATTACH"]), Expected::Attach);
+        let name = shared.io.name_of(self.last_socket);
+        let attach = [&b"PROXY"[..], b"ATTACH"].into_iter().chain(has_name.then_some(&name[..]));
+        send(&Command::new(attach), Expected::Attach);
+        self.setup.login().inspect(|command| send(command, Expected::Setup));
+        let closes = self.claim.as_ref().map_or(Vec::new(), |claim| close_commands(claim));
+        closes.iter().for_each(|command| send(command, Expected::Close));
+        if !is_on(Mutation::ProxyForgetsWatch) {
+            self.setup.watched.replay().iter().for_each(|command| send(command, Expected::Watch));
+        }
         self.setup.replay().iter().for_each(|command| send(command, Expected::Setup));
         self.setup.queued().for_each(|command| send(command, Expected::Queued));
         if self.setup.is_aborted() {
@@ -185,12 +201,15 @@ impl Connection {
             node,
             since: shared.now,
             expected,
+            is_attached: false,
+            has_name,
+            silence: Silence::new(shared.now),
             is_ready: false,
             sent: 0,
             observers: 0,
             sent_writes: 0,
             reads_since_write: 0,
-            awaited: 0,
+            awaited: closes.len(),
             exec_class: self.setup.exec_class(),
             has_shortened_wait: false,
             is_half_closed: false,
@@ -201,7 +220,7 @@ impl Connection {
 
     pub(super) fn finish_setup(&mut self, shared: &mut Shared) {
         self.link.iter_mut().for_each(|link| link.is_ready = true);
-        self.retries.compacted = 0;
+        self.retries.compacted.clear();
         if std::mem::replace(&mut self.was_ready, true) {
             shared.counters.failovers += u64::from(self.phase == Phase::Open);
             self.invalidate_cache();
@@ -210,12 +229,20 @@ impl Connection {
 
     /// A repeated command was refused, so the link is not in the state that the client expects.
     pub(super) fn fail_setup(&mut self, shared: &mut Shared, refusal: &[u8]) {
-        self.retries.compacted += 1;
-        // Another node may have a longer history.
-        if refusal.starts_with(b"COMPACTED ")
-            && self.retries.compacted < shared.cluster.usable_count()
-        {
-            return self.lose_link(shared, false);
+        if refusal.starts_with(b"COMPACTED ") {
+            let Retries { compacted, failing_since, .. } = &mut self.retries;
+            compacted
+                .extend(self.link.as_ref().map(|it| it.node).filter(|it| !compacted.contains(it)));
+            // Another node may have a longer history, even one that is not usable at this moment.
+            let may_wait =
+                failing_since.is_none_or(|it| shared.now.since(it) < shared.settings.timeout);
+            let is_worth_trying = |node: u64| {
+                !compacted.contains(&node)
+                    && (may_wait || shared.cluster.usability(node) == Usability::Usable)
+            };
+            if shared.cluster.keys().any(is_worth_trying) {
+                return self.lose_link(shared, false);
+            }
         }
         let refusal = String::from_utf8_lossy(refusal);
         self.give_up(shared, &format!("it cannot be set up on another node: {refusal}"));
@@ -240,6 +267,12 @@ impl Connection {
         if is_broken && link.is_ready && shared.now.since(link.since) >= limits::PROXY_STABLE {
             let failing_since = self.retries.failing_since.filter(|_| !self.is_served(shared));
             self.retries = Retries { failing_since, ..Retries::default() };
+        }
+        if let Some(link) = self.link.as_mut().filter(|_| is_broken) {
+            // A long command gets the whole timeout for its next attempt. One that its node has
+            // given up does not, or nodes that always give up could hold it for ever.
+            self.progress_at = self.progress_at.max(link.silence.progress_at);
+            link.silence.is_dead = true;
         }
         self.replace_link(shared);
         if self.needs_link() {
@@ -271,7 +304,10 @@ impl Connection {
         }
         // A new link starts before the command again, so that itself is sent and not its refusal.
         self.queue.iter_mut().take(1).for_each(|request| request.refusal = None);
-        link.wire.close(&mut shared.io);
+        match link.silence.is_dead {
+            true => link.wire.reset(&mut shared.io),
+            false => link.wire.close(&mut shared.io),
+        }
     }
 
     /// Marks the commands in flight as in doubt. They follow the first `skipped` of the queue.
@@ -291,80 +327,19 @@ impl Connection {
             .for_each(|link| (link.sent, link.observers, link.sent_writes) = (0, 0, 0));
     }
 
-    /// Answers the whole queue with an error, because no node has served it in time.
-    ///
-    /// Some libraries resend a whole pipeline after `LOADING`. As on a node, every command
-    /// therefore gets `INDOUBT` if any write in the pipeline may have run.
-    fn fail_queue(&mut self, shared: &mut Shared) {
-        if self
-            .link
-            .as_ref()
-            .is_some_and(|link| link.sent + link.awaited > 0 || link.exec_class.is_some())
-        {
-            self.lose_link(shared, false);
-        }
-        if self.phase != Phase::Open
-            || self.queue.front().is_some_and(|it| it.class == Class::Pop && it.is_in_doubt)
-        {
-            return self.close(shared);
-        }
-        let may_have_run = self.has_written
-            || self.queue.iter().any(|it| it.is_in_doubt && it.class == Class::Write)
-                && !is_on(Mutation::ProxyReportsDoubtAsRefusal);
-        let (count, text) = match may_have_run {
-            true => (
-                &mut shared.counters.in_doubt,
-                "INDOUBT no node could serve this in time; writes in this pipeline may have run",
-            ),
-            false => (
-                &mut shared.counters.timeouts,
-                "LOADING no node could serve this in time; the command was not executed",
-            ),
-        };
-        let (reply, mut is_misleading, mut is_in_multi) = (error(text.as_bytes()), false, false);
-        self.clear_numbers(false);
-        while let Some(request) = self.queue.front().filter(|it| it.own_class != Class::Last) {
-            // The rest of a pipeline may still be on its way, and would run in the wrong state.
-            match request.name() {
-                "multi" => is_in_multi = true,
-                "exec" if !(is_in_multi && self.setup.is_watching) => is_in_multi = false,
-                _ => is_misleading |= matches!(request.own_class, Class::Stateful | Class::Alone),
-            }
-            *count += 1;
-            self.deliver(&reply, Cursor::default());
-        }
-        self.has_failed = false;
-        if is_misleading || is_in_multi {
-            return self.give_up(shared, "no node could serve a command that changes its state");
-        }
-        // The next commands of a long pipeline have waited just as long.
-        self.has_written |= may_have_run && self.input.bytes() > 0;
-        self.decode_more(shared);
-    }
-
     /// The proxy has begun to serve another cluster.
     pub fn change_cluster(&mut self, shared: &mut Shared) {
         self.drop_link(shared);
-        self.session = None;
+        (self.session, self.claim) = (None, None);
         let has_state = self.queue.iter().any(|request| request.is_in_doubt)
             || self.setup.expects_pushes()
             || self.setup.obstacle().is_some()
-            || self.setup.is_watching;
+            || !self.setup.watched.is_empty();
         if has_state {
             self.queue.clear();
             self.give_up(shared, "it has state from a cluster that has been replaced");
         } else {
             self.clear_numbers(true);
-        }
-    }
-}
-
-impl Link {
-    /// A set-up may wait for an election, but the node must at least have greeted the proxy.
-    fn handshake_deadline(&self) -> Instant {
-        match self.wire.server {
-            None => self.since.after(limits::PROXY_LINK_TIMEOUT),
-            Some(_) => Instant::NEVER,
         }
     }
 }

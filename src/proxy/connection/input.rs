@@ -17,8 +17,13 @@ pub(super) struct Input {
     /// What has arrived while the queue was full, in chunks. This takes less memory than commands.
     undecoded: VecDeque<Vec<u8>>,
     undecoded_bytes: usize,
-    /// When the last bytes arrived.
-    arrived: Instant,
+    /// When the last bytes arrived, or else when the client connected.
+    pub arrived: Instant,
+    has_begun: bool,
+    /// The client has sent more while it had unanswered commands, so it may write before it reads.
+    pub has_overlapped: bool,
+    /// The proxy stops, and discards all further input.
+    pub is_cut: bool,
     /// The client has closed its sending side.
     pub is_ended: bool,
     /// The queue ends with `QUIT` or a protocol error, after which nothing may run.
@@ -26,6 +31,16 @@ pub(super) struct Input {
 }
 
 impl Input {
+    pub fn new(now: Instant) -> Input {
+        Input { arrived: now, ..Input::default() }
+    }
+
+    /// Cuts the input before everything that has not been decoded.
+    pub fn discard(&mut self) {
+        (self.decoder, self.undecoded, self.undecoded_bytes) = Default::default();
+        self.is_cut = true;
+    }
+
     pub fn bytes(&self) -> usize {
         self.undecoded_bytes + self.decoder.held_bytes()
     }
@@ -58,7 +73,12 @@ fn refuse_frames() -> Vec<u8> {
 
 impl Connection {
     pub(super) fn receive_from_client(&mut self, shared: &mut Shared, bytes: &[u8]) {
-        let is_first = std::mem::replace(&mut self.input.arrived, shared.now) == Instant::ZERO;
+        self.input.has_overlapped |= !self.queue.is_empty() || self.input.is_cut;
+        if self.input.is_cut {
+            return;
+        }
+        self.input.arrived = shared.now;
+        let is_first = !std::mem::replace(&mut self.input.has_begun, true);
         if is_first && bytes.first() == Some(&PREFACE_BYTE) {
             self.output = refuse_frames();
             return self.close(shared);

@@ -18,20 +18,29 @@
 //! | `input` | Decodes the client's commands. |
 //! | `send` | Decides which commands may be sent, and numbers them. |
 //! | `receive` | Decides what each reply means. |
-//! | `failover` | Opens and replaces links, and ends the wait when no node can serve. |
+//! | `failover` | Opens and replaces links. |
+//! | `silence` | Finds a link that has died although its node is healthy. |
+//! | `timeout` | Ends the wait for a reply, and keeps the unanswered writes from running late. |
+//! | `stop` | Closes the connection between two pipelines when the proxy stops. |
 
 mod failover;
 mod input;
 mod receive;
 mod send;
+mod silence;
+mod stop;
+mod timeout;
 
 use std::collections::VecDeque;
 
 use input::Input;
+use send::ReplySizes;
+use silence::Silence;
+pub(super) use stop::Stop;
 
 use super::cluster::Cluster;
 use super::io::{Effect, Io, SocketId};
-use super::pool::{Pool, Session};
+use super::pool::{Claim, Pool, Session};
 use super::request::{Class, Request};
 use super::setup::Setup;
 use super::wire::Wire;
@@ -48,6 +57,11 @@ pub(super) struct Shared {
     pub pool: Pool,
     pub counters: Counters,
     pub now: Instant,
+    /// All input that had arrived by this time has been passed in.
+    pub read_at: Instant,
+    pub stop: Option<Stop>,
+    /// When the next client that abandons a write may be logged.
+    pub quiet_until: Instant,
 }
 
 /// What the next reply on a link answers.
@@ -57,6 +71,10 @@ enum Expected {
     Attach,
     /// A repeated command that must succeed.
     Setup,
+    /// A command that repeats the client's `WATCH`.
+    Watch,
+    /// `SESSION CLOSE` of a doubtful session.
+    Close,
     /// A repeated command of the open transaction.
     Queued,
     /// `PROXY RESUME`, which ends the set-up of any link but the first.
@@ -79,6 +97,11 @@ struct Link {
     node: u64,
     since: Instant,
     expected: VecDeque<Expected>,
+    /// Whether the node has answered `PROXY ATTACH`.
+    is_attached: bool,
+    /// Whether the node can be asked about it.
+    has_name: bool,
+    silence: Silence,
     /// Whether its set-up has succeeded.
     is_ready: bool,
     /// How many commands at the start of the queue are in flight.
@@ -89,7 +112,7 @@ struct Link {
     sent_writes: usize,
     /// The reads that were sent since the last write.
     reads_since_write: usize,
-    /// How many replies of kind `Session` or `Discarded` must arrive before more is sent.
+    /// How many replies of kind `Session`, `Close` or `Discarded` must arrive before more is sent.
     awaited: usize,
     /// The class that `EXEC` would have after the commands in flight, if they open a transaction.
     exec_class: Option<Class>,
@@ -112,14 +135,17 @@ struct Retries {
     paused_until: Instant,
     /// Since when the connection has needed a node and got no reply from one.
     failing_since: Option<Instant>,
-    /// How many nodes in a row lacked the history for resuming.
-    compacted: usize,
+    /// The nodes that have lacked the history for resuming.
+    compacted: Vec<u64>,
+    /// How many links in a row have had no handshake in time.
+    slow_links: u32,
 }
 
 impl Default for Retries {
     fn default() -> Retries {
-        let (tried, backoff) = (Vec::new(), Backoff::CLIENT);
-        Retries { tried, backoff, paused_until: Instant::ZERO, failing_since: None, compacted: 0 }
+        let (tried, paused_until, failing_since, compacted, slow_links) = Default::default();
+        let backoff = Backoff::CLIENT;
+        Retries { tried, backoff, paused_until, failing_since, compacted, slow_links }
     }
 }
 
@@ -128,6 +154,8 @@ enum Phase {
     Open,
     /// The client has left during a blocking pop, which must still be cancelled by this time.
     Settling(Instant),
+    /// The proxy stops, and waits until this time for the client to read its last replies.
+    Closing(Instant),
     Over,
 }
 
@@ -148,8 +176,13 @@ pub(super) struct Connection {
     window: usize,
     /// Whether a write has run since the queue was last empty.
     has_written: bool,
+    reply_sizes: ReplySizes,
+    /// When it last got a reply from a node, or was excused for the lack of one.
+    progress_at: Instant,
     setup: Setup,
     session: Option<Session>,
+    /// The doubtful sessions that it closes before its next write.
+    claim: Option<Box<Claim>>,
     link: Option<Link>,
     /// The socket of the last link.
     last_socket: SocketId,
@@ -157,15 +190,17 @@ pub(super) struct Connection {
     was_ready: bool,
     /// Whether a link has failed since the last reply.
     has_failed: bool,
+    /// Whether commands have got an error because the proxy had to stop.
+    has_stopped_late: bool,
     retries: Retries,
 }
 
 impl Connection {
-    pub fn new(client: SocketId) -> Connection {
+    pub fn new(client: SocketId, now: Instant) -> Connection {
         Connection {
             client,
             phase: Phase::Open,
-            input: Input::default(),
+            input: Input::new(now),
             output: Vec::new(),
             backlog: 0,
             queue: VecDeque::new(),
@@ -174,12 +209,16 @@ impl Connection {
             numbered: 0,
             window: limits::PROXY_WINDOW,
             has_written: false,
+            reply_sizes: ReplySizes::default(),
+            progress_at: Instant::ZERO,
             setup: Setup::default(),
             session: None,
+            claim: None,
             link: None,
             last_socket: client,
             was_ready: false,
             has_failed: false,
+            has_stopped_late: false,
             retries: Retries::default(),
         }
     }
@@ -216,7 +255,10 @@ impl Connection {
     pub fn wants_input(&self, socket: SocketId, is_short: bool) -> bool {
         if socket != self.client {
             let limit = if is_short { 0 } else { limits::PROXY_OUTPUT_BYTES };
-            return self.backlog <= limit || self.link.as_ref().is_none_or(|link| !link.is_ready);
+            // Other connections wait for a claim to end, so a slow client must not delay that.
+            return self.backlog <= limit
+                || self.claim.is_some()
+                || self.link.as_ref().is_none_or(|link| !link.is_ready);
         }
         // A client may send a whole pipeline before it reads, and would wait for the proxy forever.
         let must_send_more = self.backlog > 0 || self.queue.is_empty() && self.input.bytes() > 0;
@@ -225,9 +267,13 @@ impl Connection {
         must_send_more || (!is_short || is_blocked) && !self.input.is_backed_up()
     }
 
-    pub fn set_backlog(&mut self, socket: SocketId, bytes: usize) {
+    pub fn set_backlog(&mut self, now: Instant, socket: SocketId, bytes: usize) {
         match &mut self.link {
-            _ if socket == self.client => self.backlog = bytes,
+            link if socket == self.client => {
+                // The link may not have been read while the client was slow.
+                link.iter_mut().for_each(|link| link.silence.end(now));
+                (self.backlog, self.progress_at) = (bytes, now);
+            }
             Some(link) if link.wire.socket == socket => link.backlog = bytes,
             _ => {}
         }
@@ -237,37 +283,67 @@ impl Connection {
         if socket != self.client {
             self.link.iter().for_each(|link| shared.cluster.heard_from(link.node, shared.now));
             self.receive_from_node(shared, socket, bytes);
+        } else if let Phase::Closing(until) = &mut self.phase {
+            // It is still writing, and a reset could make it drop the replies that it has not read.
+            *until = Instant::NEVER;
         } else if self.phase == Phase::Open {
             self.receive_from_client(shared, bytes);
         }
     }
 
-    pub fn end_input(&mut self) {
+    pub fn end_input(&mut self, shared: &mut Shared) {
+        self.count_abandoned_write(shared);
         self.input.is_ended = true;
     }
 
-    pub fn lose_socket(&mut self, shared: &mut Shared, socket: SocketId) {
+    pub fn lose_socket(&mut self, shared: &mut Shared, socket: SocketId, cause: &str) {
         if socket == self.client {
+            self.end_input(shared);
             self.close(shared);
-        } else if self.link.as_ref().is_some_and(|link| link.wire.socket == socket) {
+        } else if let Some(link) = self.link.as_ref().filter(|link| link.wire.socket == socket) {
+            if let (None, Some(node)) = (link.wire.server, shared.cluster.node_mut(link.node)) {
+                node.refused(&mut shared.io, shared.now, cause);
+            }
             self.lose_link(shared, true);
         }
     }
 
     /// Does whatever has become possible or due, and hands the output to the driver.
     pub fn advance(&mut self, shared: &mut Shared) {
-        if self.phase != Phase::Over {
+        if matches!(self.phase, Phase::Open | Phase::Settling(_)) {
             self.decode_more(shared);
             self.supervise(shared);
+            self.cut_input(shared);
             self.send_requests(shared);
             self.return_session(shared);
             self.answer_last(shared);
             self.connect(shared);
+            self.watch_silence(shared);
         }
-        shared.io.flush(self.client, &mut self.output);
+        if shared.stop.is_some() {
+            self.finish_stop(shared);
+        }
+        if self.claim.is_some() && (self.queue.is_empty() || self.phase != Phase::Open) {
+            self.end_claim(shared, false);
+        }
+        if !self.holds_output(shared) {
+            shared.io.flush(self.client, &mut self.output);
+        }
         if let Some(link) = &mut self.link {
             link.wire.flush(&mut shared.io);
         }
+    }
+
+    /// When something is due, unless an event comes first.
+    pub fn deadline(&self, shared: &Shared) -> Instant {
+        let stall = Some(self.input.stalls_at()).filter(|at| *at > shared.now);
+        let deadlines = [
+            self.link_deadline(shared),
+            self.check_deadline(shared),
+            self.reply_deadline(shared),
+            self.stop_deadline(shared),
+        ];
+        deadlines.into_iter().fold(stall.unwrap_or(Instant::NEVER), Instant::min)
     }
 
     /// Closes the connection once nothing precedes its `QUIT`, protocol error or end of input.
@@ -277,15 +353,6 @@ impl Connection {
             self.close(shared);
         } else if self.queue.is_empty() && self.input.is_ended {
             self.close(shared);
-        }
-    }
-
-    pub fn close_if_idle(&mut self, shared: &mut Shared) {
-        match self.queue.front() {
-            None => self.close(shared),
-            // The node cancels it, and delivers an element that it has already popped.
-            Some(request) if request.class.blocks() => self.end_input(),
-            Some(_) => {}
         }
     }
 
@@ -301,12 +368,18 @@ impl Connection {
     /// Closes the client's socket. Nothing is sent for it any more, except to cancel a blocking
     /// pop: a node that the proxy cannot reach might otherwise pop an element for nobody.
     fn close(&mut self, shared: &mut Shared) {
-        if self.phase == Phase::Open {
+        if matches!(self.phase, Phase::Open | Phase::Closing(_)) {
             shared.io.flush(self.client, &mut self.output);
             shared.io.effects.push(Effect::Close(self.client));
         }
+        // What a working link has been given runs at once, as it would on Redis.
+        let has_failed = self.has_failed || !self.is_served(shared) || self.is_suspect();
         self.drop_link(shared);
-        let pop = self.queue.pop_front().filter(|it| it.class == Class::Pop && it.is_in_doubt);
+        let pop = self.queue.front().is_some_and(|it| it.class == Class::Pop && it.is_in_doubt);
+        if has_failed && !(pop && self.phase == Phase::Open) {
+            self.abandon_session(shared);
+        }
+        let pop = self.queue.pop_front().filter(|_| pop);
         self.phase = match (self.phase, pop) {
             (Phase::Open, Some(pop)) if failover::settles_for_closed_client() => {
                 self.setup.keep_only_login();

@@ -40,11 +40,13 @@ impl Connection {
     ) {
         while let Some(link) = self.link.as_mut().filter(|link| link.wire.socket == socket) {
             let (is_push, payload) = match link.wire.receive(&mut bytes) {
-                Ok(None) => return,
+                Ok(None) => return link.heard(shared),
                 Ok(Some(Incoming::Push(payload))) => (true, payload),
                 Ok(Some(Incoming::Reply(payload))) => (false, payload),
                 Err(cause) => {
-                    shared.cluster.refused(&mut shared.io, shared.now, link.node, &cause);
+                    if let Some(node) = shared.cluster.node_mut(link.node) {
+                        node.refused(&mut shared.io, shared.now, &cause);
+                    }
                     return self.lose_link(shared, false);
                 }
             };
@@ -108,11 +110,12 @@ impl Connection {
         let answer = Answer::of(reply);
         match (expected, answer) {
             (Expected::Request, _) => {
-                let start = if let Some(Note::Subscribed(start)) = note {
-                    start
-                } else {
-                    Cursor::default()
-                };
+                let mut start = Cursor::default();
+                match note {
+                    Some(Note::Subscribed(cursor)) => start = cursor,
+                    Some(Note::Watching(revisions)) => self.setup.watched.note_revisions(revisions),
+                    _ => {}
+                }
                 return self.handle_answer(shared, answer, reply, start);
             }
             (Expected::Ignored, _) => {}
@@ -137,7 +140,18 @@ impl Connection {
                     }
                 }
             }
+            (Expected::Close, _) => self.session_closed(shared, answer, reply),
+            // The user's rights may have changed. The transaction aborts, but the connection stays.
+            (Expected::Watch, Answer::Refused(_)) => {
+                self.setup.watched.lose();
+                return self.replace_link(shared);
+            }
             (Expected::Attach, _) => {
+                let link = self.link();
+                link.is_attached = true;
+                if let Some(node) = shared.cluster.node_mut(link.node) {
+                    node.last_attach = (link.since, shared.now);
+                }
                 if integer(reply).map(|it| Lineage(it.cast_unsigned())) != shared.cluster.lineage()
                 {
                     return self.lose_link(shared, false);
@@ -148,7 +162,7 @@ impl Connection {
             {
                 return self.fail_setup(shared, text);
             }
-            (Expected::Setup | Expected::Resume | Expected::Queued, _) => {}
+            (Expected::Setup | Expected::Watch | Expected::Resume | Expected::Queued, _) => {}
         }
         if !self.link().is_ready && self.link().expected.is_empty() {
             self.finish_setup(shared);
@@ -167,6 +181,7 @@ impl Connection {
         let (class, was_in_doubt) = (request.class, request.is_in_doubt);
         let is_retired = self.session.as_ref().is_some_and(|session| session.is_retired);
         link.sent -= 1;
+        link.silence.answered();
         link.sent_writes -= usize::from(request.is_write());
         link.observers -= usize::from(holds_back_numbers(request));
         if let Answer::Refused(text) = answer {
@@ -182,7 +197,10 @@ impl Connection {
             Answer::Refused(text) if text == CANCELLED.as_bytes() && link.is_half_closed => {
                 self.clear_numbers(false);
                 self.return_session(shared);
-                self.close(shared);
+                match self.input.is_ended {
+                    true => self.close(shared),
+                    false => self.cancel_for_stop(shared),
+                }
             }
             // The transaction may have run on an earlier node, which had queued this command. If it
             // has not, this refusal makes EXEC fail.
@@ -283,6 +301,7 @@ impl Connection {
 
     fn count_and_deliver(&mut self, shared: &mut Shared, reply: &[u8]) {
         self.count(reply.len());
+        self.reply_sizes.record(self.queue[0].class, reply.len());
         self.has_written |= self.queue[0].class != Class::Read;
         self.window = limits::PROXY_WINDOW.min(self.window + 1);
         if self.phase != Phase::Open {
@@ -299,8 +318,9 @@ impl Connection {
     }
 
     /// Delivers a node's reply to the oldest command.
-    fn succeed(&mut self, shared: &mut Shared, reply: &[u8], start: Cursor) {
+    pub(super) fn succeed(&mut self, shared: &mut Shared, reply: &[u8], start: Cursor) {
         self.deliver(reply, start);
+        self.progress_at = shared.now;
         (self.has_failed, self.retries) = Default::default();
         if self.phase != Phase::Open {
             self.close(shared);

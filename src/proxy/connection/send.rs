@@ -6,6 +6,9 @@
 //! numbered if a write is in the same queue. If it has already left without a number, the write
 //! waits for it. Numbered commands also wait for an unanswered `WATCH` or `SUBSCRIBE`, which would
 //! start later the second time.
+//!
+//! The session caches the replies in flight, up to a limit in bytes. Their size is not known in
+//! advance, so it is estimated from the connection's recent replies.
 
 use super::{Connection, Expected, Link, Phase, Shared};
 use crate::limits;
@@ -29,14 +32,40 @@ const MISSING_SESSION: SessionMark = SessionMark {
 /// The reply that uses up the number of a blocking pop which has taken nothing.
 const POP_CANCELLED: &[u8] = b"ERR the blocking command was cancelled";
 
+/// The expected size of a reply to a numbered read, and to a write.
+#[derive(Debug)]
+pub(super) struct ReplySizes([usize; 2]);
+
+impl Default for ReplySizes {
+    fn default() -> ReplySizes {
+        ReplySizes([limits::PROXY_FIRST_READ_BYTES, limits::PROXY_USUAL_REPLY_BYTES])
+    }
+}
+
+impl ReplySizes {
+    /// A large reply raises the estimate at once, and small ones lower it gradually.
+    pub fn record(&mut self, class: Class, bytes: usize) {
+        let size = &mut self.0[usize::from(class != Class::Read)];
+        let least = if class == Class::Read { limits::PROXY_USUAL_REPLY_BYTES } else { 0 };
+        *size = (*size - *size / 8).max(bytes).max(least);
+    }
+
+    /// Whether a command of this class may follow so many others in flight.
+    fn allows(&self, class: Class, in_flight: usize) -> bool {
+        let size = self.0[usize::from(class != Class::Read)];
+        in_flight == 0 || (in_flight + 1) * size <= limits::PROXY_REPLY_BYTES
+    }
+}
+
 impl Connection {
     pub(super) fn send_requests(&mut self, shared: &mut Shared) {
         while self.send_next(shared).is_some() {}
         // A client that has closed its side may never read an element, so none must be popped.
+        // A proxy that stops could not deliver it.
         let is_blocked = self.queue.front().is_some_and(|request| request.class.blocks());
         if let Some(link) = self.link.as_mut().filter(|link| link.sent > 0 && !link.is_half_closed)
             && is_blocked
-            && self.input.is_ended
+            && (self.input.is_ended || shared.stop.is_some() && self.phase == Phase::Open)
         {
             link.is_half_closed = true;
             link.wire.flush(&mut shared.io);
@@ -57,6 +86,17 @@ impl Connection {
         if class == Class::Last || class.is_sent_alone() && link.sent > 0 {
             return None;
         }
+        // Inside the transaction, closing the sessions would take a new link.
+        if request.session_refusal.is_none()
+            && shared.pool.has_doubtful(self.setup.user())
+            && shared.cluster.usability(link.node) == Usability::Usable
+            && link.exec_class.is_none()
+            && request.name() == "multi"
+            && !request.is_in_doubt
+        {
+            self.close_doubtful_sessions(shared);
+            return None;
+        }
         // A few reads after a write are numbered too, so that the client's next write need not
         // wait. Many would push the write's reply out of the session's cache.
         let is_beside_write = self.writes > link.sent_writes && self.window > 1
@@ -73,8 +113,14 @@ impl Connection {
         if needs_number {
             // Holding a write while its node cannot serve keeps it out of doubt.
             let must_wait = link.observers > 0 && !is_on(Mutation::ProxyRepeatsOvertakenRead)
-                || shared.cluster.usability(link.node) != Usability::Usable;
+                || shared.cluster.usability(link.node) != Usability::Usable
+                || !self.reply_sizes.allows(class, link.sent);
             if must_wait {
+                return None;
+            }
+            let is_new_write = request.number.is_none() && class != Class::Read;
+            if is_new_write && shared.pool.has_doubtful(self.setup.user()) {
+                self.close_doubtful_sessions(shared);
                 return None;
             }
             if request.number.is_none() {
@@ -109,6 +155,7 @@ impl Connection {
             return;
         };
         if session.is_retired && !is_on(Mutation::ProxyReusesDoubtfulSession) {
+            shared.pool.put_doubtful(self.setup.user(), session.id);
             return self.send_requests(shared);
         }
         let link = self.link.as_mut().filter(|link| link.is_ready && !link.is_half_closed);

@@ -12,6 +12,7 @@ pub(super) mod membership_churn;
 pub(super) mod only_copy;
 pub(super) mod partial_healing;
 mod parts;
+mod proxy;
 pub(super) mod targeted;
 pub(super) mod upgrades;
 
@@ -144,7 +145,7 @@ impl World {
             Kind::ClientReset => self.reset_client(fault.a as usize),
             Kind::ClientCut => self.cut_off_client(fault.a as usize, fault.b, fault.c),
             Kind::ClientSlow => self.slow_client(fault.a as usize, fault.b, fault.c),
-            Kind::HalfReply => self.network.reset_client(now, fault.a as usize),
+            Kind::HalfReply => self.network.reset_client(now, Host::Client(fault.a as usize)),
             Kind::LateAnswers => self.replay_responses(id, fault.b),
             Kind::ForgetfulVoter => self.forget_leader(fault.a, fault.b, fault.c),
             Kind::IdleClients => self.connect_idle_clients(id, fault.b),

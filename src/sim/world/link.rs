@@ -157,6 +157,10 @@ pub(crate) struct Conversation {
     pub is_stuck: bool,
     /// The client sends nothing more. Commands already received are still executed and answered.
     pub is_finishing: bool,
+    /// The client has closed only its sending side.
+    pub is_half_closed: bool,
+    /// The node has not been told that yet.
+    has_unreported_end: bool,
     /// Bytes pushed since the node was last notified that the output had drained.
     pushed_bytes: usize,
     is_behind: bool,
@@ -173,10 +177,21 @@ impl Conversation {
             is_closed: false,
             is_stuck: false,
             is_finishing: false,
+            is_half_closed: false,
+            has_unreported_end: false,
             pushed_bytes: 0,
             is_behind: false,
             codec: Codec::default(),
         }
+    }
+
+    pub fn end_input(&mut self) {
+        (self.is_finishing, self.is_half_closed, self.has_unreported_end) = (true, true, true);
+    }
+
+    /// Returns the client once, when the end of its input has been read.
+    pub fn take_end(&mut self) -> Option<ClientId> {
+        (self.unread.is_empty() && std::mem::take(&mut self.has_unreported_end)).then_some(self.id)
     }
 
     /// Whether to read more input. Reading pauses while too many replies or commands are pending.

@@ -28,6 +28,8 @@ use link::Port;
 use network::{Arrival, Host, Network, Plan, StreamId};
 use process::{DialTarget, PendingInput};
 use proxy::{ProxyEvent, ProxyHost};
+
+use super::workload::library::Library;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use server::{Server, client_address, peer_address};
@@ -142,6 +144,12 @@ pub(super) enum Event {
         watch: u64,
     },
     Proxy(ProxyEvent),
+    /// The packets of a connection are no longer lost.
+    LinkRestored {
+        stream: StreamId,
+    },
+    /// The client that runs the failover machine acts.
+    Library,
     Application {
         application: usize,
     },
@@ -176,6 +184,7 @@ pub struct World {
     pub(super) watchers: Vec<Watcher>,
     pub(super) visitors: Vec<Visitor>,
     pub(super) proxy: Option<ProxyHost>,
+    pub(super) library: Option<Library>,
     pub(super) applications: Option<Applications>,
     pub(super) recorder: Recorder,
     pub(super) clock_agreement: ClockAgreement,
@@ -231,6 +240,7 @@ impl World {
             ledger: Default::default(),
             visitors: Visitor::all(script.seed, settings),
             proxy: None,
+            library: None,
             applications: None,
             requests: Vec::new(),
             recorder: Recorder::new(clocks::expiry_slack(script)),
@@ -447,6 +457,8 @@ impl World {
             Event::Watcher { watcher } => self.watcher_acts(watcher),
             Event::WatchEnds { watcher, watch } => self.watcher_moves_on(watcher, watch),
             Event::Proxy(event) => self.handle_proxy_event(event),
+            Event::LinkRestored { stream } => self.restore_link(stream),
+            Event::Library => self.library_acts(),
             Event::Application { application } => self.application_acts(application),
             Event::Operator { request } => self.poll_request(request),
             Event::Inject { fault } => {
@@ -463,6 +475,11 @@ impl World {
 
     fn arrived(&mut self, host: Host, stream: StreamId, what: Arrival) {
         match (host, what) {
+            (Host::Server(id), Arrival::Ended) => self.deliver(id, PendingInput::Ended(stream)),
+            (_, Arrival::Ended) => {
+                self.network.close(self.now, stream, 0);
+                self.arrived(host, stream, Arrival::Closed);
+            }
             (Host::Server(id), Arrival::Bytes(bytes)) => {
                 self.deliver(id, PendingInput::Bytes(stream, bytes));
             }
@@ -481,6 +498,7 @@ impl World {
             (Host::Visitor(visitor), Arrival::Closed) => self.visitor_loses(visitor, stream),
             (Host::Proxy, what) => self.proxy_receives(stream, what),
             (Host::Application(number), what) => self.application_receives(number, stream, what),
+            (Host::Library, what) => self.library_receives(stream, what),
         }
     }
 

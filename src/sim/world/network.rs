@@ -16,6 +16,9 @@ use crate::types::{Instant, ServerId};
 /// The kernel's initial retransmission timeout.
 const RETRANSMISSION: Duration = Duration::from_millis(200);
 
+/// How long the proxy's kernel retransmits before it drops a connection.
+const PROXY_PATIENCE: Duration = Duration::from_secs(30);
+
 /// A connection's id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct StreamId(pub u64);
@@ -29,12 +32,15 @@ pub(crate) enum Host {
     Visitor(usize),
     Proxy,
     Application(usize),
+    Library,
 }
 
 /// What reaches an end of a connection.
 #[derive(Clone, Debug)]
 pub(crate) enum Arrival {
     Bytes(Bytes),
+    /// The other end sends nothing more, but still receives. Only the proxy does this.
+    Ended,
     /// The connection is gone.
     Closed,
 }
@@ -55,6 +61,8 @@ struct Lane {
     in_flight: usize,
     /// The receiver is not reading, although the path works.
     is_stalled: bool,
+    /// The packets of this connection are lost, although the path works.
+    is_dropped: bool,
     /// The sender is waiting for the socket to become writable.
     is_awaited: bool,
     /// After a reset, the number of bytes that still arrive before the connection closes.
@@ -65,6 +73,13 @@ struct Stream {
     hosts: [Host; 2],
     is_open: [bool; 2],
     lanes: [Lane; 2],
+}
+
+impl Stream {
+    /// How long the sender at this end retransmits before it drops the connection.
+    fn patience(&self, end: usize) -> Duration {
+        if self.hosts[end] == Host::Proxy { PROXY_PATIENCE } else { limits::PEER_SILENCE }
+    }
 }
 
 /// The network between all hosts.
@@ -137,7 +152,7 @@ impl Network {
         };
         let length = |what: &Arrival| match what {
             Arrival::Bytes(bytes) => bytes.len(),
-            Arrival::Closed => 0,
+            Arrival::Ended | Arrival::Closed => 0,
         };
         lane.in_flight + lane.held.iter().map(length).sum::<usize>()
     }
@@ -219,6 +234,28 @@ impl Network {
         }
     }
 
+    /// Starts or stops losing the packets that one end of a connection sends.
+    pub fn set_dropped(&mut self, id: StreamId, end: usize, is_dropped: bool) {
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.lanes[end].is_dropped = is_dropped;
+        }
+    }
+
+    /// Delays the blocked data on the proxy's connections by up to as long again, as TCP's back-off
+    /// does. Returns the connections, and when their data leaves.
+    pub fn back_off(&mut self, now: Instant) -> Vec<(StreamId, Instant)> {
+        let mut delayed = Vec::new();
+        for (id, stream) in self.streams.iter_mut().filter(|(_, it)| it.hosts[0] == Host::Proxy) {
+            for lane in &mut stream.lanes {
+                let Some(since) = lane.held_since else { continue };
+                let until = now.after(now.since(since) * self.random.random_range(0..=100) / 100);
+                lane.last_arrival = lane.last_arrival.max(until);
+                delayed.push((*id, until));
+            }
+        }
+        delayed
+    }
+
     /// Whether this end is open although the other end is gone.
     pub fn is_alone(&self, stream: StreamId, end: usize) -> bool {
         self.streams.get(&stream).is_some_and(|one| one.is_open[end] && !one.is_open[1 - end])
@@ -250,6 +287,11 @@ impl Network {
         }
     }
 
+    /// Closes the sending side of one end.
+    pub fn end_sending(&mut self, now: Instant, id: StreamId, end: usize) {
+        self.push(now, id, end, Arrival::Ended);
+    }
+
     /// Drops one end without notifying the other, as in a power loss.
     pub fn vanish(&mut self, id: StreamId, end: usize) {
         if let Some(stream) = self.streams.get_mut(&id) {
@@ -277,7 +319,8 @@ impl Network {
         if !stream.is_open[end] {
             return;
         }
-        if !stream.is_open[1 - end] {
+        let is_dropped = stream.lanes[end].is_dropped;
+        if !stream.is_open[1 - end] && !is_dropped {
             // The other end is gone. Its kernel sends a reset, if the path allows.
             if self.passes(from, to) && self.passes(to, from) {
                 let at = now.after(self.draw_delay()).after(self.draw_delay());
@@ -286,13 +329,13 @@ impl Network {
                 return;
             }
         }
-        if !self.passes(from, to) || self.streams[&id].lanes[end].is_stalled {
+        if !self.passes(from, to) || is_dropped || self.streams[&id].lanes[end].is_stalled {
             let stream = self.streams.get_mut(&id).expect("checked above");
+            let at = now.after(stream.patience(end));
             let lane = &mut stream.lanes[end];
             lane.held.push(what);
             if lane.held_since.is_none() {
                 lane.held_since = Some(now);
-                let at = now.after(limits::PEER_SILENCE);
                 self.plans.push(Plan::GiveUp { at, stream: id, end });
             }
             return;
@@ -310,7 +353,7 @@ impl Network {
         let lane = &mut stream.lanes[end];
         let length = match &what {
             Arrival::Bytes(bytes) => bytes.len(),
-            Arrival::Closed => 0,
+            Arrival::Ended | Arrival::Closed => 0,
         };
         let mut at = now.after(delay);
         let rate = match (stream.hosts[end], stream.hosts[1 - end]) {
@@ -338,7 +381,8 @@ impl Network {
         let host = stream.hosts[end];
         let lane = &mut stream.lanes[1 - end];
         let what = match (what, &mut lane.left) {
-            (Arrival::Closed, _) => Arrival::Closed,
+            (Arrival::Ended, None) => Arrival::Ended,
+            (Arrival::Ended | Arrival::Closed, _) => Arrival::Closed,
             (Arrival::Bytes(bytes), None) => {
                 lane.in_flight = lane.in_flight.saturating_sub(bytes.len());
                 if std::mem::take(&mut lane.is_awaited) {
@@ -371,8 +415,9 @@ impl Network {
         let Some(stream) = self.streams.get_mut(&id) else {
             return false;
         };
+        let patience = stream.patience(end);
         let lane = &mut stream.lanes[end];
-        let is_due = lane.held_since.is_some_and(|at| now.since(at) >= limits::PEER_SILENCE);
+        let is_due = lane.held_since.is_some_and(|at| now.since(at) >= patience);
         if is_due {
             lane.held.clear();
             lane.held_since = None;
@@ -391,7 +436,7 @@ impl Network {
                 let (from, to) = (stream.hosts[end], stream.hosts[1 - end]);
                 let is_dead = !stream.is_open[1 - end];
                 let lane = &stream.lanes[end];
-                let is_held = lane.held_since.is_some() && !lane.is_stalled;
+                let is_held = lane.held_since.is_some() && !lane.is_stalled && !lane.is_dropped;
                 if !is_held || !self.passes(from, to) {
                     continue;
                 }
@@ -437,8 +482,8 @@ impl Network {
     }
 
     /// Resets a client's connections in the same way.
-    pub fn reset_client(&mut self, now: Instant, client: usize) -> bool {
-        self.reset_all(now, |hosts| hosts.contains(&Host::Client(client)))
+    pub fn reset_client(&mut self, now: Instant, client: Host) -> bool {
+        self.reset_all(now, |hosts| hosts.contains(&client))
     }
 
     /// Resets the proxy's connections to a node in the same way.

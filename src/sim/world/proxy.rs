@@ -1,10 +1,9 @@
-//! A simulated host that runs the unmodified [`Proxy`], and the faults of its connections.
+//! A simulated host that runs the unmodified [`Proxy`].
 //!
 //! In a run with a proxy, the clients, the visitors and the applications connect to it instead of a
-//! node, and keep their checks. Besides the faults of the script, its links are reset in the middle
-//! of their data, and its path to a node is cut in one or both directions.
+//! node, and keep their checks. `faults/proxy.rs` adds its own faults to those of the script.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +15,7 @@ use super::network::{Arrival, Host, StreamId};
 use super::process::PendingInput;
 use super::server::client_address;
 use super::{Event, World};
+use crate::limits;
 use crate::proto::reply_decoder::Value;
 use crate::proxy::{self, Effect, Proxy, SocketId};
 use crate::sim::script::{Fault, Kind, Script, Settings};
@@ -34,6 +34,9 @@ const SEEDS: u64 = 12;
 const SEEDS_AT: u64 = 10;
 const CALM_IN: u64 = 3;
 
+/// The sockets of each process of the proxy have owners in a range of this size.
+const OWNERS: u64 = 1 << 24;
+
 const SALT: u64 = 0x9207_5eed_9207_5eed;
 
 pub(crate) fn is_proxied(settings: &Settings) -> bool {
@@ -42,7 +45,18 @@ pub(crate) fn is_proxied(settings: &Settings) -> bool {
 
 /// Whether a reply is the proxy's own, because no node has served the command in time.
 pub(crate) fn is_timeout(reply: &Value) -> bool {
-    matches!(reply, Value::Error(text) if text.contains("no node could serve"))
+    matches!(reply, Value::Error(text) if text.contains("no node could serve")) || is_stop(reply)
+}
+
+/// Whether a reply is the proxy's own, because it had to exit.
+pub(crate) fn is_stop(reply: &Value) -> bool {
+    matches!(reply, Value::Error(text) if text.contains("the proxy has stopped"))
+}
+
+/// The node that has this client address.
+pub(crate) fn node_at(address: &str) -> ServerId {
+    let host = address.split(':').next().and_then(|host| host.rsplit('.').next());
+    ServerId(host.and_then(|id| id.parse().ok()).expect("it is a simulated address"))
 }
 
 /// Gives some seeds a proxy. It runs last, because it removes what a proxy is not checked with.
@@ -81,25 +95,60 @@ pub(crate) fn configure(script: &mut Script) {
     faults.retain(|fault: &Fault| fault.kind != Kind::Suspend);
 }
 
-/// Whether only one link or path of the proxy fails at a time, so that it must hide every fault.
-pub(crate) fn is_calm(script: &Script) -> bool {
+/// Whether only the proxy has faults.
+pub(crate) fn has_healthy_nodes(script: &Script) -> bool {
     let Settings { chaos_ms, clients, snapshot_kib, sessions, transactions, .. } = script.settings;
     let calm =
         Settings { chaos_ms, clients, snapshot_kib, sessions, transactions, ..Settings::default() };
     script.faults.is_empty() && script.settings == calm
 }
 
+/// Whether, in addition, it never loses its paths to all nodes, so that it must hide every fault.
+pub(crate) fn is_calm(script: &Script) -> bool {
+    has_healthy_nodes(script) && script.seed / SEEDS / CALM_IN % 3 != 2
+}
+
 pub(crate) struct ProxyHost {
-    pub proxy: Proxy,
-    pub timeout: Duration,
-    streams: BTreeMap<SocketId, StreamId>,
-    sockets: BTreeMap<StreamId, SocketId>,
+    /// The process that accepts clients, and its predecessor while that stops, by their numbers.
+    processes: BTreeMap<u64, Proxy>,
+    pub settings: proxy::Settings,
+    /// The connections that were still open when their process exited.
+    forced: BTreeSet<u64>,
+    pub streams: BTreeMap<SocketId, StreamId>,
+    pub sockets: BTreeMap<StreamId, SocketId>,
     /// The output of the sockets whose node has not been reached yet.
     dialling: BTreeMap<SocketId, Vec<u8>>,
     /// The node that the proxy has last opened a client's link to.
-    busiest: ServerId,
+    pub busiest: ServerId,
     tick_at: Instant,
-    random: Xoshiro256PlusPlus,
+    pub random: Xoshiro256PlusPlus,
+}
+
+impl ProxyHost {
+    fn newest(&self) -> u64 {
+        self.processes.keys().next_back().copied().unwrap_or(0)
+    }
+
+    fn start_process(&mut self) {
+        let number = self.newest() + 1;
+        let settings = proxy::Settings { secret: self.random.random(), ..self.settings.clone() };
+        self.processes.insert(number, Proxy::with_owners_after(settings, number * OWNERS));
+    }
+
+    fn process_of(&mut self, socket: SocketId) -> Option<&mut Proxy> {
+        self.processes.get_mut(&(socket.owner() / OWNERS))
+    }
+
+    /// Whether the socket's process has been told to stop.
+    pub fn is_stopping(&self, socket: SocketId) -> bool {
+        socket.owner() / OWNERS != self.newest()
+    }
+
+    /// Whether the socket belongs to a client's connection that the proxy has not finished with.
+    pub fn has_connection(&self, socket: SocketId) -> bool {
+        self.forced.contains(&socket.owner())
+            || self.processes.values().any(|proxy| proxy.has_connection(socket))
+    }
 }
 
 /// An event of the proxy's host.
@@ -109,6 +158,8 @@ pub(crate) enum ProxyEvent {
     Restore,
     Dial(SocketId, String),
     Refused(SocketId),
+    /// The process with this number has used up the time for its stop.
+    Exit(u64),
 }
 
 impl World {
@@ -119,22 +170,49 @@ impl World {
         if !is_calm(&self.script) && random.random_bool(0.7) {
             settings.timeout = Duration::from_millis(random.random_range(100..600));
         }
-        let ((streams, sockets, dialling), timeout) = (Default::default(), settings.timeout);
-        let (busiest, tick_at) = (ServerId(1), self.now);
+        let (processes, forced, streams, sockets, dialling) = Default::default();
         self.proxy = Some(ProxyHost {
-            proxy: Proxy::new(settings),
-            timeout,
+            processes,
+            settings,
+            forced,
             streams,
             sockets,
             dialling,
-            busiest,
-            tick_at,
+            busiest: ServerId(1),
+            tick_at: self.now,
             random,
         });
+        self.proxy_host().start_process();
         self.applications = Some(Applications::new(&self.script));
         self.schedule(Duration::ZERO, Event::Proxy(ProxyEvent::Tick));
         self.schedule(Duration::from_millis(500), Event::Proxy(ProxyEvent::Fault));
         self.start_applications();
+        self.start_library();
+    }
+
+    /// Stops the proxy and starts its successor, unless a restart is in progress.
+    pub(crate) fn restart_proxy(&mut self) {
+        let (now, host) = (self.now, self.proxy_host());
+        if host.processes.len() > 1 {
+            return;
+        }
+        let (number, timeout) = (host.newest(), host.settings.timeout);
+        host.processes.values_mut().for_each(|proxy| proxy.stop(now, timeout));
+        host.start_process();
+        self.count_fault("proxy-restart");
+        self.schedule(timeout + limits::PROXY_STOP_GRACE, Event::Proxy(ProxyEvent::Exit(number)));
+    }
+
+    fn exit_proxy(&mut self, number: u64) {
+        let host = self.proxy_host();
+        let Some(proxy) = host.processes.remove(&number) else { return };
+        let sockets = host.streams.keys().chain(host.dialling.keys()).copied();
+        let sockets: Vec<_> = sockets.filter(|it| it.owner() / OWNERS == number).collect();
+        // A connection that is still cancelling a pop may have no socket.
+        let owners = (1..=proxy.report().counters.connections + 100).map(|it| number * OWNERS + it);
+        host.forced
+            .extend(owners.filter(|it| proxy.has_connection(SocketId(it * SocketId::FIRST))));
+        sockets.into_iter().for_each(|socket| self.execute_proxy_effect(Effect::Close(socket)));
     }
 
     pub(crate) fn proxy_host(&mut self) -> &mut ProxyHost {
@@ -144,8 +222,8 @@ impl World {
     /// Connects a client to the proxy.
     pub(crate) fn connect_to_proxy(&mut self, client: Host) -> (StreamId, SocketId) {
         let stream = self.network.connect(client, Host::Proxy);
-        let host = self.proxy_host();
-        let socket = host.proxy.accept();
+        let (now, host) = (self.now, self.proxy_host());
+        let socket = host.processes.values_mut().next_back().expect("one is running").accept(now);
         host.streams.insert(socket, stream);
         host.sockets.insert(stream, socket);
         (stream, socket)
@@ -155,10 +233,10 @@ impl World {
         let now = self.now;
         let Some(socket) = self.proxy_host().sockets.get(&stream).copied() else { return };
         self.observe_proxy_input(socket, &what);
-        let proxy = &mut self.proxy_host().proxy;
+        let proxy = self.proxy_host().process_of(socket).expect("its socket is open");
         match what {
             Arrival::Bytes(bytes) => proxy.receive(now, socket, &bytes),
-            Arrival::Closed => proxy.ended(now, socket),
+            Arrival::Ended | Arrival::Closed => proxy.ended(now, socket),
         }
         self.execute_proxy_effects();
     }
@@ -169,7 +247,7 @@ impl World {
             ProxyEvent::Tick if now < self.proxy_host().tick_at => return,
             ProxyEvent::Tick => {
                 self.proxy_host().tick_at = Instant::NEVER;
-                self.proxy_host().proxy.tick(now, now);
+                self.proxy_host().processes.values_mut().for_each(|proxy| proxy.tick(now, now));
             }
             ProxyEvent::Dial(socket, address)
                 if self.proxy_host().dialling.contains_key(&socket) =>
@@ -177,81 +255,66 @@ impl World {
                 self.connect_proxy(socket, &address)
             }
             ProxyEvent::Dial(..) => {}
-            ProxyEvent::Refused(socket) => self.proxy_host().proxy.lost(now, socket, "refused"),
+            ProxyEvent::Refused(socket) => {
+                let process = self.proxy_host().process_of(socket);
+                process.into_iter().for_each(|proxy| proxy.lost(now, socket, "refused"));
+            }
             ProxyEvent::Fault if self.is_healing => {}
             ProxyEvent::Fault => self.disrupt_proxy(),
-            ProxyEvent::Restore => {
-                self.network.proxy_cuts.clear();
-                self.network.release(now);
-            }
+            ProxyEvent::Restore => self.restore_proxy_paths(),
+            ProxyEvent::Exit(number) => self.exit_proxy(number),
         }
         self.execute_proxy_effects();
     }
 
-    /// Resets the links to the node in use, or cuts the path to it, and schedules the next fault.
-    fn disrupt_proxy(&mut self) {
-        let (now, is_calm, ids) = (self.now, is_calm(&self.script), self.ids());
-        let ProxyHost { random, busiest, .. } = self.proxy_host();
-        let (node, kind, lasts) =
-            (*busiest, random.random_range(0..6), random.random_range(100..900));
-        let pause = Duration::from_millis(random.random_range(20..400));
-        let is_total = !is_calm && random.random_bool(0.25);
-        if kind < 2 {
-            self.count_fault("proxy-reset");
-            self.network.reset_proxy(now, node);
-            return self.schedule(pause, Event::Proxy(ProxyEvent::Fault));
-        }
-        self.count_fault("proxy-cut");
-        for node in ids.into_iter().filter(|id| *id == node || is_total) {
-            // Most cuts lose only replies, so that the commands still run.
-            self.network.proxy_cuts.insert((Host::Server(node), Host::Proxy));
-            self.network
-                .proxy_cuts
-                .extend((kind == 2).then_some((Host::Proxy, Host::Server(node))));
-        }
-        let lasts = Duration::from_millis(lasts);
-        self.schedule(lasts, Event::Proxy(ProxyEvent::Restore));
-        self.schedule(lasts + pause, Event::Proxy(ProxyEvent::Fault));
-    }
-
     fn execute_proxy_effects(&mut self) {
-        let (now, mut effects) = (self.now, Vec::new());
-        self.proxy_host().proxy.take_effects(&mut effects);
-        for effect in effects {
-            self.observe_proxy_effect(&effect);
-            match effect {
-                Effect::Connect(socket, address) => self.connect_proxy(socket, &address),
-                Effect::Send(socket, bytes) => self.send_from_proxy(socket, bytes.into()),
-                // The simulated network has no half-closed connections.
-                Effect::CloseWrite(socket) => {
-                    self.schedule(Duration::ZERO, Event::Proxy(ProxyEvent::Refused(socket)))
-                }
-                Effect::Close(socket) => {
-                    self.proxy_host().dialling.remove(&socket);
-                    let Some(stream) = self.proxy_host().streams.remove(&socket) else { continue };
-                    self.proxy_host().sockets.remove(&stream);
-                    self.network.close(now, stream, usize::from(socket.is_client()));
-                    if !socket.is_client() {
-                        // A lost link is a reason for a transaction under WATCH to abort.
-                        self.checkers.replaced.push((ANY_NODE, now));
-                    }
-                }
-                Effect::Log(_, text) | Effect::Exit(text) => {
-                    self.trace(|| format!("proxy: {text}"))
-                }
+        let (now, newest) = (self.now, self.proxy_host().newest());
+        for number in [newest - 1, newest] {
+            let Some(proxy) = self.proxy_host().processes.get_mut(&number) else { continue };
+            let mut effects = Vec::new();
+            proxy.take_effects(&mut effects);
+            let is_done = number != newest && proxy.clients() == 0;
+            effects.into_iter().for_each(|effect| self.execute_proxy_effect(effect));
+            if is_done {
+                self.exit_proxy(number);
             }
         }
         let host = self.proxy_host();
-        let deadline = host.proxy.deadline().max(now);
+        let deadline = host.processes.values().map(Proxy::deadline).fold(Instant::NEVER, Ord::min);
+        let deadline = deadline.max(now);
         if deadline < host.tick_at {
             host.tick_at = deadline;
             self.schedule(deadline.since(now), Event::Proxy(ProxyEvent::Tick));
         }
     }
 
+    fn execute_proxy_effect(&mut self, effect: Effect) {
+        self.observe_proxy_effect(&effect);
+        let (now, host) = (self.now, self.proxy_host());
+        match effect {
+            Effect::Connect(socket, address) => self.connect_proxy(socket, &address),
+            Effect::Send(socket, bytes) => self.send_from_proxy(socket, bytes.into()),
+            Effect::CloseWrite(socket) => {
+                let Some(stream) = host.streams.get(&socket).copied() else { return };
+                self.network.end_sending(now, stream, usize::from(socket.is_client()));
+            }
+            // A reset cannot recall the packets that have left, so they all still arrive.
+            Effect::Close(socket) | Effect::Reset(socket) => {
+                host.dialling.remove(&socket);
+                let Some(stream) = host.streams.remove(&socket) else { return };
+                host.sockets.remove(&stream);
+                self.network.close(now, stream, usize::from(socket.is_client()));
+                if !socket.is_client() && !has_healthy_nodes(&self.script) {
+                    // The next node may be unable to rule out a change to a watched key.
+                    self.checkers.replaced.push((ANY_NODE, now));
+                }
+            }
+            Effect::Log(_, text) | Effect::Exit(text) => self.trace(|| format!("proxy: {text}")),
+        }
+    }
+
     fn connect_proxy(&mut self, socket: SocketId, address: &str) {
-        let host = address.split(':').next().and_then(|host| host.rsplit('.').next());
-        let id = ServerId(host.and_then(|id| id.parse().ok()).expect("it is a simulated address"));
+        let id = node_at(address);
         let (here, there) = (Host::Proxy, Host::Server(id));
         if !self.network.passes(here, there) || !self.network.passes(there, here) {
             // The kernel repeats its SYN. Output waits for the connection.
@@ -270,7 +333,7 @@ impl World {
         let host = self.proxy_host();
         host.streams.insert(socket, stream);
         host.sockets.insert(stream, socket);
-        if host.proxy.has_connection(socket) {
+        if host.has_connection(socket) {
             host.busiest = id;
         }
         output.into_iter().for_each(|output| self.send_from_proxy(socket, output.into()));

@@ -423,6 +423,8 @@ def test_proxy_closes_only_the_client_whose_new_subscriptions_are_too_large(node
     assert len(other.read()[2]) == 2 * MIB
     for channel in CHANNELS:
         client.call("SUBSCRIBE", channel)
+        # The proxy must name each subscription that has started at a position of its own.
+        node.call("PUBLISH", "unheard", "")
     restart(node)
     assert other.call("PING") == [b"pong", b""]
     with pytest.raises(ConnectionError):

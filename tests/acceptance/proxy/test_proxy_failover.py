@@ -12,6 +12,7 @@ import pytest
 from client_proxy import REPLIES, REQUESTS, Links, Proxy
 from harness import (
     KIB,
+    LONG_REQUESTS,
     MIB,
     Cluster,
     Node,
@@ -337,13 +338,44 @@ def test_xread_gets_the_entry_that_was_added_during_the_failover(scene):
     assert scene.read(1) == [[[b"s", [[b"2-1", [b"f", b"v"]]]]]]
 
 
-def test_lost_watch_aborts_the_transaction(scene):
-    scene.client.call("WATCH", "k")
-    with scene.failover():
-        scene.other.call("SET", "k", "changed")
+@pytest.mark.parametrize("key", ["k", "missing"])
+@pytest.mark.parametrize("failovers", [1, 2])
+def test_watched_transaction_commits_after_a_failover(scene, key, failovers):
+    scene.other.pipeline(*split("SELECT 3", "SET k elsewhere"))
+    scene.client.pipeline(*split("SELECT 3", "WATCH k", "SELECT 0", f"WATCH {key}", f"GET {key}"))
+    for _ in range(failovers):
+        scene.wait_for_nodes(3)
+        with scene.links.cut([node_of(scene.cluster, scene.client)]):
+            scene.client.call("PING")
+        scene.other.call("SET", "unrelated", 1)
+    assert scene.client.pipeline(*split("MULTI", "DEL k", "EXEC"))[2] == [1]
+    assert scene.proxy.failovers() >= failovers
+
+
+@pytest.mark.parametrize(
+    ("key", "conflict"),
+    [
+        ("k", ["SET k changed"]),
+        ("k", ["DEL k"]),
+        ("k", ["DEL k", "SET k old"]),
+        ("k", ["FLUSHALL"]),
+        ("k", ["SWAPDB 0 1"]),
+        ("missing", ["SET missing 1"]),
+        ("missing", ["SET missing 1", "DEL missing"]),
+        ("missing", ["SET missing 1", "FLUSHDB"]),
+        ("expiring", []),
+    ],
+    ids=str,
+)
+def test_conflict_during_a_failover_aborts_the_transaction(scene, key, conflict):
+    scene.client.pipeline(("SET", "expiring", 1, "PX", 2000), ("WATCH", key))
+    with scene.failover(lost=(REQUESTS, REPLIES)):
+        scene.other.pipeline(*split(*conflict))
+        if key == "expiring":
+            scene.wait_until("EXISTS expiring", 0)
     transaction = split("MULTI", "INCR n", "EXEC")
     assert scene.client.pipeline(*transaction)[2] is None
-    assert scene.client.pipeline(("WATCH", "k"), *transaction)[3] == [1]
+    assert scene.client.pipeline(("WATCH", key), *transaction)[3] == [1]
 
 
 @pytest.mark.slow
@@ -358,10 +390,21 @@ def test_watched_transaction_that_has_run_returns_its_reply(scene):
 def test_aborted_transaction_cannot_run_later_on_the_old_node(scene):
     scene.client.pipeline(*split("WATCH k", "MULTI", "INCR n"))
     with scene.links.cut([scene.home], [REQUESTS]):
+        scene.other.call("SET", "k", "changed")
         assert scene.client.call("EXEC") is None
     scene.wait_for_nodes(3)
     scene.home.call("SET", "barrier", 1)
     assert scene.home.call("GET", "n") is None
+
+
+@pytest.mark.slow
+def test_watched_transaction_that_commits_elsewhere_cannot_run_again_on_the_old_node(scene):
+    scene.client.pipeline(*split("WATCH k", "MULTI", "INCR n"))
+    with scene.links.cut([scene.home], [REQUESTS]):
+        assert scene.client.call("EXEC") == [1]
+    scene.wait_for_nodes(3)
+    scene.home.call("SET", "barrier", 1)
+    assert scene.home.call("GET", "n") == b"1"
 
 
 @pytest.mark.slow
@@ -389,9 +432,23 @@ def test_reply_of_a_value_s_size_is_cached(scene):
 
 @pytest.mark.slow
 def test_pipeline_longer_than_a_session_s_cache_gets_all_replies(scene):
+    # The proxy sends a full window once it has seen that the replies are small.
+    scene.client.pipeline(*[("INCR", "warm-up")] * 100)
     with scene.failover(*[("INCR", "n")] * 5000):
         wait_for("the first writes", lambda: int(scene.other.call("GET", "n") or 0) >= 1000)
     assert scene.read(5000) == list(range(1, 5001))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("size", "count"), [(100 * KIB, 400), (MIB, 60)])
+def test_pipeline_of_large_reads_and_writes_gets_no_error(own_scene, size, count):
+    scene, value = own_scene(), b"x" * size
+    scene.client.call("SET", "catalogue", value)
+    scene.client.sendall(encode(*[("GET", "catalogue"), ("INCR", "page-views")] * count))
+    replies = scene.read(20)
+    scene.home.kill()
+    replies += scene.read(2 * count - 20)
+    assert replies[1::2] == list(range(1, count + 1)) and set(replies[::2]) == {value}
 
 
 @pytest.mark.slow
@@ -435,6 +492,33 @@ def test_session_with_an_unknown_outcome_is_not_reused(new_scene):
         assert codes(scene.client.pipeline(("INCRBY", "n", 100))) == ["INDOUBT"]
     scene.wait_for_nodes(3)
     assert scene.proxy.call("INCR", "n") == 101
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bystander", ["PING", "SUBSCRIBE news", "CLIENT TRACKING ON REDIRECT {}"])
+def test_write_in_doubt_cannot_overtake_a_later_one_whoever_writes_next(new_scene, bystander):
+    scene = new_scene("--timeout", "1s")
+    with scene.failover(("SET", "k", "late"), lost=[REQUESTS]):
+        assert scene.read(1) == ["INDOUBT"]
+    scene.wait_for_nodes(2)
+    other = scene.proxy.connect()
+    other.call(*bystander.format(other.call("CLIENT", "ID")).split())
+    is_refused = bystander.startswith("SUBSCRIBE")
+    commands = split("INCR n") if is_refused else split("MULTI", "INCR n", "EXEC")
+    assert codes(other.pipeline(*commands))[-1] == ("ERR" if is_refused else [1])
+    scene.client.call("SET", "k", "last")
+    scene.links.heal()
+    scene.wait_for_nodes(3)
+    scene.home.call("SET", "barrier", 1)
+    assert scene.home.call("GET", "k") == b"last"
+
+
+def test_refused_watch_does_not_abort_a_transaction_after_a_failover(scene):
+    scene.log_in()
+    scene.home.call("ACL", "SETUSER", "ann", "-watch")
+    assert codes(scene.client.pipeline(("WATCH", "k"))) == ["NOPERM"]
+    scene.fail_over()
+    assert scene.client.pipeline(*split("MULTI", "INCR n", "EXEC"))[2] == [1]
 
 
 @pytest.mark.slow
@@ -522,12 +606,66 @@ def test_subscription_in_a_transaction_is_carried_over(scene):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("count", [25_000, 100_000])
+def test_subscriber_of_very_many_channels_resumes(own_scene, count):
+    scene = own_scene()
+    channels = [b"orders:customer:%d" % number for number in range(count)]
+    for first in range(0, count, 5000):
+        scene.client.sendall(encode(("SUBSCRIBE", *channels[first : first + 5000])))
+        assert scene.read(5000)[-1][2] == first + 5000
+    scene.home.kill()
+    scene.client.call("PING")
+    for channel in (channels[0], channels[-1]):
+        scene.other.call("PUBLISH", channel, "shipped")
+        assert scene.client.read() == [b"message", channel, b"shipped"]
+
+
+@pytest.mark.slow
+def test_client_that_leaves_a_waiting_write_is_counted_and_told_the_remedy(scene):
+    with scene.links.cut(scene.cluster.nodes):
+        for client in (scene.client, scene.proxy.connect()):
+            client.sendall(encode(("INCR", "n")))
+            time.sleep(0.5)
+            client.close()
+        wait_for("the count", lambda: scene.proxy.metrics()["abandoned_total"] == 2)
+    wait_for_log(scene.proxy.log, "set the library's timeout above")
+    assert scene.proxy.log.read_text().count("set the library's timeout above") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("size", "count"), [(100 * KIB, 200), (KIB, 40_000), (2 * MIB, 100)])
+@pytest.mark.parametrize("events", ["", "KEA"])
+def test_unrelated_writes_during_a_failover_cost_a_subscriber_nothing(
+    new_cluster, cleanup, events, size, count
+):
+    cluster = new_cluster(3, LONG_REQUESTS | {"client.notify_keyspace_events": events})
+    links = Links(cluster)
+    scene, keyspace = Scene(cluster.start(), links, cleanup), b"__keyspace@0__:order:17"
+    for channel in ("order-events", keyspace):
+        scene.client.call("SUBSCRIBE", channel)
+    # The next probes ask all nodes to keep their history.
+    time.sleep(0.5)
+    with scene.failover():
+        for status in ("paid", "shipped"):
+            scene.other.pipeline(("PUBLISH", "order-events", status), ("SET", "order:17", status))
+            assert set(
+                scene.other.pipeline(*[("SET", "thumbnail", b"x" * size)] * (count // 2))
+            ) == {"OK"}
+    for status in (b"paid", b"shipped"):
+        assert scene.client.read() == [b"message", b"order-events", status]
+        assert not events or scene.client.read() == [b"message", keyspace, b"set"]
+    assert scene.client.call("PING") == [b"pong", b""]
+
+
+@pytest.mark.slow
 def test_subscriber_is_closed_if_the_history_is_too_short(scene):
     scene.client.call("SUBSCRIBE", "news")
     with scene.failover():
         scene.other.call("PUBLISH", "news", "dropped")
         for _ in range(40):
-            wait_for("a write", lambda: scene.other.call("SET", "filler", b"x" * 2 * MIB))
+            wait_for(
+                "a message", lambda: scene.other.call("PUBLISH", "filler", b"x" * 2 * MIB) == 0
+            )
     scene.assert_closed()
     wait_for("the cause in the log", lambda: "COMPACTED" in scene.proxy.log.read_text(), 5)
 

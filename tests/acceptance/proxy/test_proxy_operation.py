@@ -4,6 +4,7 @@ test_proxy_failover.py covers the failure of a node.
 """
 
 import shutil
+import signal
 import socket
 import subprocess
 import time
@@ -33,6 +34,7 @@ from security import (
     key_of,
     mode,
     password_file,
+    reload,
     run,
     trusting,
 )
@@ -350,12 +352,8 @@ def test_unix_socket_replaces_only_a_stale_socket(leader, tmp_path, cleanup):
 
 
 @pytest.mark.slow
-def test_proxy_s_password_discovers_members_and_is_not_lent(new_cluster):
-    cluster = new_cluster(3)
-    for node in cluster.nodes:
-        node.settings |= password_file(node, PASSWORD)
-        node.credentials = [PASSWORD]
-    seeds = cluster.start().nodes[:1]
+def test_proxy_s_password_discovers_members_and_is_not_lent(guarded):
+    cluster, seeds = guarded, guarded.nodes[:1]
     file = seeds[0].settings["auth.password_file"]
     proxy = Proxy(cluster, "--password-file", file, seeds=seeds).start()
     wait_for("all nodes", lambda: ready_nodes(proxy) == 3)
@@ -372,6 +370,95 @@ def test_proxy_s_password_discovers_members_and_is_not_lent(new_cluster):
         proxy = Proxy(cluster, *options, seeds=seeds).start()
         wait_for_log(proxy.log, hint)
         assert ready_nodes(proxy) == 1 and proxy.connect(PASSWORD).call("GET", "n") == b"2"
+
+
+@pytest.fixture
+def guarded(new_cluster):
+    """Three nodes that need a password."""
+    cluster = new_cluster(3)
+    for node in cluster.nodes:
+        node.settings |= password_file(node, PASSWORD)
+        node.credentials = [PASSWORD]
+    return cluster.start()
+
+
+@pytest.mark.slow
+def test_login_deadline_does_not_make_nodes_fail_for_a_proxy_without_a_login(guarded):
+    proxy = Proxy(guarded, *PATIENT).start()
+    wait_for("all nodes", lambda: ready_nodes(proxy) == 3)
+    # A node closes a connection that has not logged in after 10 s.
+    time.sleep(12)
+    assert "is not used" not in proxy.log.read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("repair", ["the user", "the file"])
+def test_failed_discovery_login_is_tried_again(guarded, repair):
+    file, seed = guarded.root / "proxy-password", guarded.nodes[0]
+    file.write_text("early\n")
+    options = ("--user", "discovery", "--password-file", file)
+    proxy = Proxy(guarded, *PATIENT, *options, seeds=[seed]).start()
+    wait_for_log(proxy.log, "WRONGPASS")
+    password = "early" if repair == "the user" else "renewed"
+    seed.call("ACL", "SETUSER", "discovery", "on", f">{password}", "+raft|nodes")
+    if repair == "the file":
+        file.write_text("renewed\n")
+    wait_for("all nodes", lambda: ready_nodes(proxy) == 3)
+
+
+@pytest.mark.slow
+def test_renewed_login_during_a_client_pause_does_not_make_the_node_fail(guarded):
+    file = guarded.nodes[0].settings["auth.password_file"]
+    proxy = Proxy(guarded, "--node-timeout", "2s", "--password-file", file).start()
+    wait_for("all nodes", lambda: ready_nodes(proxy) == 3)
+    client = proxy.connect(PASSWORD)
+    client.call("CLIENT", "PAUSE", 6000)
+    proxy.process.send_signal(signal.SIGUSR1)
+    assert client.call("INCR", "n") == 1
+    assert "[WARN] node" not in proxy.log.read_text()
+
+
+@pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGHUP], ids=["USR1", "HUP"])
+def test_signal_reloads_the_files_and_a_bad_one_changes_nothing(new_proxy, tmp_path, number):
+    file = tmp_path / "proxy-password"
+    file.write_text("unused\n")
+    proxy = new_proxy("--password-file", file)
+    client = proxy.connect()
+    proxy.process.send_signal(number)
+    wait_for_log(proxy.log, "reloaded")
+    file.unlink()
+    wait_for_log(proxy.log, "cannot reload")
+    assert client.call("INCR", "n") == 1 and proxy.call("INCR", "n") == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_forgotten", [False, True], ids=["in order", "proxy forgotten"])
+def test_ca_is_replaced_under_a_running_proxy(new_cluster, is_forgotten):
+    cluster = new_cluster(3)
+    old, new = (issue(cluster.root / f"{name}-ca.pem", None, CA) for name in ("old", "new"))
+    both, trusted = cluster.root / "both.pem", cluster.root / "proxy-ca.pem"
+    both.write_text(old.read_text() + new.read_text())
+    trusted.write_text(old.read_text())
+    for node in cluster.nodes:
+        install(node, issue(cluster.root / "node.pem", old), both)
+        node.tls = trusting(both)
+    proxy = Proxy(cluster.start(), "--cacert", trusted, "--timeout", "2s").start()
+    client = proxy.connect()
+    assert client.call("INCR", "n") == 1
+    if not is_forgotten:
+        trusted.write_text(both.read_text())
+        wait_for_log(proxy.log, "reloaded")
+    for node in cluster.nodes:
+        install(node, issue(cluster.root / "node.pem", new), both)
+        reload(node)
+    if is_forgotten:
+        assert codes(proxy.pipeline(("GET", "n"))) == ["LOADING"]
+        wait_for("a failed health check", lambda: "UnknownIssuer" in proxy.get("/readyz").text)
+        wait_for("all nodes to be tried", lambda: proxy.get("/readyz").status_code == 503)
+        wait_for_log(proxy.log, "UnknownIssuer")
+        trusted.write_text(both.read_text())
+        proxy.wait_ready()
+    assert proxy.call("INCR", "n") == 2 and client.call("INCR", "n") == 3
 
 
 @pytest.mark.slow

@@ -379,7 +379,8 @@ OWN_CATEGORIES = {
     "@read @slow": "kwatch kunwatch",
     "@write @slow @transaction": "txn",
     "@write @fast": "session|open session|close proxy|open proxy|release proxy|settle",
-    "@fast @connection": "proxy|attach proxy|resume proxy|status proxy|waited",
+    "@fast @connection": """proxy|attach proxy|check proxy|resume proxy|rewatch proxy|status
+        proxy|waited""",
     "@slow @connection": "client|capa client|readmode session|do session|help",
     "@write @stream @slow": "xsetpending",
     "@slow": """lease mirror proxy raft sentinel session
@@ -480,6 +481,9 @@ OWN_COMMANDS = [
     Case("PROXY WAITED 0", NOTHING, needs=""),
     Case(f"PROXY RESUME 0 {CURSOR} {CURSOR}", NOTHING, needs=""),
     Case("PROXY ATTACH", NOTHING, needs=""),
+    Case("PROXY CHECK order-proxy-link", NOTHING, needs=""),
+    # The WATCH that follows needs its usual permissions.
+    Case("PROXY REWATCH \0\0\0\0\0\0\0\0", NOTHING, needs=""),
     Case("CLIENT CAPA unknown", NOTHING),
     Case("CLIENT READMODE linearizable", NOTHING),
     Case("RAFT HEALTH", NOTHING, needs=""),
@@ -762,6 +766,7 @@ def test_user_without_commands_cannot_append_to_the_log(new_node):
         if not isinstance(reply, ReplyError)
     ]
     open_to_all = {"raft health", "proxy attach", "proxy resume", "proxy status", "proxy waited"}
+    open_to_all |= {"proxy check", "proxy rewatch"}
     assert {" ".join(line.split()[:2]) for line in accepted} == open_to_all
     assert node.info()["raft_commit_index"] == before
     assert node.call("SESSION", "DO", session, 1, 1, "SET", "k", "v") == "OK"

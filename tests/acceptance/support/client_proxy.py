@@ -11,6 +11,7 @@ import os
 import socket
 import subprocess
 import threading
+import time
 from collections import Counter
 from contextlib import contextmanager, suppress
 
@@ -56,6 +57,14 @@ class Proxy:
         self.process.terminate()
         assert self.process.wait(TIMEOUT_S) == 0, "the proxy did not exit cleanly"
 
+    def restart(self):
+        """Start a successor as soon as this process has been told to stop."""
+        old = self.process
+        old.terminate()
+        self.start(wait=False)
+        assert old.wait(TIMEOUT_S) == 0, "the proxy did not exit cleanly"
+        self.wait_ready()
+
     def kill(self):
         self.process.kill()
         self.process.wait()
@@ -97,11 +106,11 @@ class Links:
 
     Each node advertises its relay's address, so a proxy cannot discover a way around a cut. Peer
     traffic and `Node.connect` do not use the relay. A cut link holds bytes and closes back until
-    it heals, as TCP does when packets are dropped.
+    it heals, as TCP does when packets are dropped. Each read is passed on after `delay_s`.
     """
 
-    def __init__(self, cluster):
-        self._nodes = cluster.nodes
+    def __init__(self, cluster, delay_s=0):
+        self._nodes, self._delay_s = cluster.nodes, delay_s
         self._cuts = set()
         self._open = Counter()
         self._changed = threading.Condition()
@@ -131,6 +140,12 @@ class Links:
                 self._cuts -= cuts
                 self._changed.notify_all()
 
+    def heal(self):
+        """End all cuts before their blocks do."""
+        with self._changed:
+            self._cuts.clear()
+            self._changed.notify_all()
+
     def forget_connections(self):
         """As after a power loss, the open connections stay silent until the proxy sends on them."""
         self._reboots += 1
@@ -158,6 +173,7 @@ class Links:
         with suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while data := source.recv(64 * KIB):
+                time.sleep(self._delay_s)
                 self._wait_until_open(link)
                 if reboots != self._reboots:
                     source.shutdown(socket.SHUT_RDWR)

@@ -424,3 +424,18 @@ fn watched_keys_are_limited_and_count_as_transaction_arguments() {
     let refused = error("ERR a client can watch at most 65536 keys");
     assert_eq!(exchange(&mut cluster, client, &lines), [ok(), ok(), refused, ok(), ok(), ok()]);
 }
+
+#[test]
+fn revisions_for_a_repeated_watch_share_the_budget_of_transactions() {
+    let (mut cluster, leader) = bootstrapped(6);
+    let rewatch = format!("PROXY REWATCH {}", "\0".repeat(8 + (512 << 10)));
+    let clients: Vec<Connection> = (0..129).map(|_| cluster.connect(leader)).collect();
+    // A second command replaces the first one's revisions.
+    for client in clients[..128].iter().chain(&clients[..1]) {
+        assert_eq!(exchange(&mut cluster, *client, &[&rewatch]), [ok()]);
+    }
+    let refusal = error("ERR queued commands and watched keys on this node exceed 64 MiB");
+    assert_eq!(exchange(&mut cluster, clients[128], &[&rewatch]), [refusal]);
+    assert_eq!(exchange(&mut cluster, clients[0], &["UNWATCH"]), [ok()]);
+    assert_eq!(exchange(&mut cluster, clients[128], &[&rewatch]), [ok()]);
+}

@@ -38,11 +38,27 @@ const SUBCOMMANDS: &[Spec] = &[
             "`ready`, `outdated` or the reason why the node cannot serve; whether it leads; its \
              lineage; and the members' IDs and addresses, if the user may run `RAFT NODES`.",
         ),
-    internal("proxy|attach", 2, Node).marked(Trait::NeedsNoLogin).marked(Trait::IgnoresStore).doc(
-        "",
-        "Declare that a proxy has opened this connection",
-        "The cluster's lineage.",
-    ),
+    internal("proxy|check", 3, Node)
+        .marked(Trait::Probes)
+        .marked(Trait::NeedsNoLogin)
+        .marked(Trait::IgnoresStore)
+        .since("0.5.0")
+        .doc(
+            "names",
+            "Report what this node has received and sent on a proxy's connections",
+            "Nine bytes for each name of 16 bytes.",
+        ),
+    internal("proxy|attach", -2, Node)
+        .marked(Trait::Probes)
+        .marked(Trait::DelaysLater)
+        .marked(Trait::NeedsNoLogin)
+        .marked(Trait::IgnoresStore)
+        .doc("[name]", "Declare that a proxy has opened this connection", "The cluster's lineage."),
+    internal("proxy|rewatch", 3, Node)
+        .marked(Trait::Resumes)
+        .marked(Trait::ReadsRevisions)
+        .since("0.5.0")
+        .doc("revisions", "Make the next WATCH start where it started on another node", help::OK),
     internal("proxy|resume", -5, Node)
         .marked(Trait::NeedsNoLogin)
         .marked(Trait::Resumes)

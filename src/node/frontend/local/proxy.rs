@@ -5,18 +5,23 @@ use super::{Handlers, NodeCall};
 use crate::kv::dispatch::Outcome;
 use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
+use crate::limits;
 use crate::node::backend::Backend;
+use crate::node::clients::transaction::CarriedWatch;
 use crate::node::frontend::access;
-use crate::node::replies::refusal;
+use crate::node::replies::{not_executed, refusal};
 use crate::node::subscriptions::Resumption;
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
-use crate::proto::proxy::Cursor;
+use crate::proto::proxy::{CHECKED_LINKS, Cursor, LinkState};
 use crate::proto::reply::Reply;
+use crate::types::Revision;
 
 pub const HANDLERS: Handlers = &[
     ("proxy|status", status),
+    ("proxy|check", check),
     ("proxy|attach", attach),
+    ("proxy|rewatch", rewatch),
     ("proxy|resume", resume),
     ("proxy|waited", shorten_wait),
 ];
@@ -57,9 +62,46 @@ fn status(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     ]))
 }
 
-fn attach(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
+fn check(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    let names = match args.get(2).unwrap_or_default().as_chunks() {
+        (names, []) if names.len() <= CHECKED_LINKS => names,
+        _ => return Err(CommandError::Syntax.into()),
+    };
+    let mut states = Vec::with_capacity(names.len() * LinkState::BYTES);
+    names.iter().for_each(|name| call.backend.clients.link_state(name).encode(&mut states));
+    Ok(Reply::bulk(&states))
+}
+
+fn attach(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    if let Some(name) = args.get(2) {
+        let name = name.try_into().ok().filter(|_| args.len() == 3).ok_or(CommandError::Syntax)?;
+        call.backend.clients.name_link(call.id, name);
+    }
     call.client().is_proxied = true;
     Ok(Reply::Integer(call.backend.members.lineage().0.cast_signed()))
+}
+
+/// The `WATCH` that follows checks the client's permissions, and uses these revisions.
+fn rewatch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    let revision = |bytes: &[u8; 8]| Revision(u64::from_le_bytes(*bytes));
+    let (start, keys) = match args.get(2).unwrap_or_default().as_chunks() {
+        ([start, keys @ ..], []) if keys.len() <= limits::LOCAL_COMMAND_ARGS => (start, keys),
+        _ => return Err(CommandError::Syntax.into()),
+    };
+    let start = revision(start);
+    if keys.iter().any(|key| revision(key) > start) {
+        return Err(CommandError::Syntax.into());
+    }
+    if start > call.backend.replica.store().committed_revision() {
+        return Ok(not_executed("this node is behind the client's WATCH"));
+    }
+    let carried = CarriedWatch { start, keys: keys.iter().map(revision).collect() };
+    call.backend.clients.take_carried_watch(call.id);
+    if !call.backend.clients.reserve_block(carried.bytes()) {
+        return Err(CommandError::TransactionsFull.into());
+    }
+    call.client().block.carried = Some(Box::new(carried));
+    Ok(Reply::OK)
 }
 
 fn shorten_wait(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {

@@ -7,6 +7,9 @@
 //! `WATCH` records local revisions. On a lagging node `EXEC` may abort needlessly, but never misses
 //! a change. For a missing key, `clients/absent_keys.rs` detects a creation up to the state that
 //! this node has applied, and `kv/state/creations.rs` from there to the transaction's entry.
+//!
+//! Revisions mean the same on every node. A proxy therefore gets them with the reply, and repeats
+//! the `WATCH` with them after a failover. The table of creations covers the time in between.
 
 use super::{Handlers, LATER, NodeCall};
 use crate::kv::dispatch::logged::{Composite, Effect, Logged, Watched};
@@ -24,6 +27,7 @@ use crate::node::replica::Replica;
 use crate::node::replies::{left_behind, loading, refusal};
 use crate::proto::args::Args;
 use crate::proto::message::GrowthRefusal;
+use crate::proto::proxy::Note;
 use crate::proto::reply::Reply;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::Revision;
@@ -61,28 +65,45 @@ fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     if let Some(percent) = call.backend.snapshots.loading_percent() {
         return Ok(loading(percent));
     }
-    let (id, scope) = (call.id, call.client().scope());
+    let (id, scope, is_named) = (call.id, call.client().scope(), call.client().link.is_some());
+    let carried = call.backend.clients.take_carried_watch(id);
+    if carried.as_ref().is_some_and(|carried| carried.keys.len() != args.len() - 1) {
+        return Err(CommandError::Syntax.into());
+    }
     let Backend { replica, clients, .. } = &mut *call.backend;
     let store = replica.store();
-    for key in args.iter().skip(1) {
-        let key = &*store.within(scope, || store.locate(key));
+    let (mut revisions, mut missing) = (vec![store.committed_revision()], Vec::new());
+    for (position, key) in args.iter().skip(1).enumerate() {
+        let key = store.within(scope, || store.locate(key));
         let watched = clients.get(id).map(|client| &client.block.watched);
-        let is_new = watched.is_some_and(|watched| !watched.contains_key(key));
+        let is_new = watched.is_some_and(|watched| !watched.contains_key(&*key));
         if is_new && watched.is_some_and(|watched| watched.len() >= limits::LOCAL_COMMAND_ARGS) {
             return Err(CommandError::WatchTooWide.into());
         }
-        if is_new && !clients.reserve_block(watched_bytes(key)) {
+        if is_new && !clients.reserve_block(watched_bytes(&key)) {
             return Err(CommandError::TransactionsFull.into());
         }
-        let revision = store.watched_revision(key);
+        let current = store.watched_revision(&key);
+        let revision = carried.as_ref().map_or(current, |carried| carried.keys[position]);
+        revisions.push(revision);
         if let Some(client) = clients.find(id).filter(|_| is_new) {
-            client.block.watched.insert(key.into(), revision);
+            client.block.watched.insert(key.as_ref().into(), revision);
             if revision == Revision::ZERO {
-                clients.watch_absent(key, id);
+                clients.watch_absent(&key, id);
+                missing.extend(carried.is_some().then_some(key));
             }
         }
     }
-    Ok(Reply::OK)
+    if carried.is_some_and(|carried| store.may_have_created(carried.start, &missing))
+        && !is_on(Mutation::CarriedWatchMissesCreation)
+    {
+        clients.watched_key_changed(id);
+    }
+    if !is_named {
+        return Ok(Reply::OK);
+    }
+    let revisions: Vec<u8> = revisions.iter().flat_map(|it| it.0.to_le_bytes()).collect();
+    Ok(Reply::Encoded([&Note::Watching(&revisions).encode()[..], b"+OK\r\n"].concat().into()))
 }
 
 fn exec(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {

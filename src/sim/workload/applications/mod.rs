@@ -6,8 +6,11 @@
 //! the committed state.
 //!
 //! *proxy-hides*: an application gets `LOADING` or `INDOUBT` only after the proxy's timeout, and in
-//! a calm run never. Its connection is closed only for a reason that the manual lists.
+//! a calm run never. While the nodes are healthy, no reply takes longer than that timeout. Its
+//! connection is closed only for a reason that the manual lists. A restart closes it between two
+//! pipelines, and what is unanswered then has not run.
 
+mod optimist;
 mod roles;
 mod writer;
 
@@ -25,11 +28,17 @@ use crate::sim::script::Script;
 use crate::sim::world::link::Port;
 use crate::sim::world::network::{Arrival, Host, StreamId};
 use crate::sim::world::process::PendingInput;
-use crate::sim::world::proxy::{is_calm, is_timeout};
+use crate::sim::world::proxy::{has_healthy_nodes, is_calm, is_stop, is_timeout};
 use crate::sim::world::{Event, World};
 use crate::types::Instant;
 
 const SALT: u64 = 0xa991_5eed_a991_5eed;
+
+/// What the way to the proxy and back may add to its timeout.
+const REPLY_SLACK: Duration = Duration::from_millis(50);
+
+/// How long the proxy may take to find a dead link that only waits for pushes or a blocked command.
+const DETECTION: Duration = Duration::from_secs(3);
 
 /// Why the proxy may close a connection after a failure of nodes.
 const REASONS: [&str; 3] =
@@ -41,6 +50,11 @@ struct Application {
     decoder: ReplyDecoder,
     /// Its unanswered commands, and when each was sent.
     unanswered: VecDeque<(String, Instant)>,
+    /// Whether a write of its last pipeline has been answered.
+    has_written: bool,
+    answered_at: Instant,
+    /// Until when a dead link may hold back its replies and pushes.
+    delayed_until: Instant,
     /// When the proxy last opened a link for it.
     linked_at: Instant,
     /// Why the proxy has closed it, if it has logged a reason.
@@ -69,6 +83,9 @@ impl Applications {
             connection: None,
             decoder: ReplyDecoder::new(),
             unanswered: VecDeque::new(),
+            has_written: false,
+            answered_at: Instant::ZERO,
+            delayed_until: Instant::ZERO,
             linked_at: Instant::ZERO,
             closed_for: None,
         };
@@ -94,7 +111,7 @@ impl Applications {
     }
 }
 
-fn encode(lines: &[String]) -> Vec<u8> {
+pub(super) fn encode(lines: &[String]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for line in lines {
         let args = line.split(' ').map(|arg| Reply::bulk(arg.as_bytes()));
@@ -127,13 +144,16 @@ impl World {
         let Applications { all, random, is_calm, .. } =
             self.applications.as_mut().expect("this run has a proxy");
         let application = &mut all[number];
+        let proxy = self.proxy.as_ref().expect("this run has a proxy");
         let mut context = Context {
             checkers: &self.checkers,
-            proxy: &self.proxy.as_ref().expect("this run has a proxy").proxy,
+            proxy,
+            is_stopping: application.connection.is_some_and(|(_, it)| proxy.is_stopping(it)),
             random,
             now: self.now,
             is_calm: *is_calm,
             linked_at: application.linked_at,
+            delayed_until: application.delayed_until,
         };
         call(&mut *application.role, &mut context)
     }
@@ -163,6 +183,7 @@ impl World {
                 self.application_sends(number, lines);
             }
             Some((Some(_), Some(sent))) => {
+                self.check_timeout(number);
                 if self.with_role(number, |role, context| role.leaves(context, now.since(sent))) {
                     self.disconnect_application(number);
                 }
@@ -171,13 +192,37 @@ impl World {
         self.schedule(pause, Event::Application { application: number });
     }
 
+    /// Checks that the oldest unanswered command is not overdue.
+    fn check_timeout(&mut self, number: usize) {
+        let (now, timeout) = (self.now, self.proxy_host().settings.timeout);
+        let is_checked = has_healthy_nodes(&self.script);
+        let application = &self.applications().all[number];
+        let Some((line, sent)) = application.unanswered.front() else { return };
+        let waited = now.since(application.answered_at.max(*sent));
+        let blocks = line.starts_with("BLPOP") || line.starts_with("XREAD");
+        assert!(
+            !is_checked || blocks || waited <= timeout + REPLY_SLACK,
+            "proxy-hides: {line} has no reply after {waited:?}, with a timeout of {timeout:?}"
+        );
+    }
+
+    /// Where the network adds no delay of its own, some pipelines leave in two parts.
     fn application_sends(&mut self, number: usize, lines: Vec<String>) {
-        let (now, bytes, application) =
-            (self.now, encode(&lines), &mut self.applications().all[number]);
+        let (now, mut bytes) = (self.now, encode(&lines));
+        let Applications { all, random, is_calm, .. } = self.applications();
+        let application = &mut all[number];
         application.unanswered.extend(lines.into_iter().map(|line| (line, now)));
-        if let Some((stream, _)) = application.connection.filter(|_| !bytes.is_empty()) {
-            self.network.send(now, stream, 0, bytes.into());
+        application.has_written = false;
+        let Some((stream, _)) = application.connection.filter(|_| !bytes.is_empty()) else {
+            return;
+        };
+        if *is_calm && random.random_bool(0.5) {
+            let rest = bytes.split_off(random.random_range(0..bytes.len()));
+            let delay = Duration::from_micros(random.random_range(0..20_000));
+            self.network.send(now, stream, 0, std::mem::replace(&mut bytes, rest).into());
+            self.network.hold_up(now.after(delay), stream, 0);
         }
+        self.network.send(now, stream, 0, bytes.into());
     }
 
     fn disconnect_application(&mut self, number: usize) {
@@ -213,16 +258,29 @@ impl World {
         let is_own = |application: &Application| {
             application.connection.is_some_and(|(own, _)| own == stream)
         };
-        let applications = self.applications();
+        let host = self.proxy.as_ref().expect("this run has a proxy");
+        let applications = self.applications.as_mut().expect("this run has a proxy");
         let is_calm = applications.is_calm;
         match (applications.all.get_mut(number).filter(|it| is_own(it)), what) {
             (None, Arrival::Bytes(_)) => {}
-            (None, Arrival::Closed) => _ = applications.director.take_if(|own| *own == stream),
-            (Some(application), Arrival::Closed) => {
+            (None, _) => _ = applications.director.take_if(|own| *own == stream),
+            (Some(application), Arrival::Ended | Arrival::Closed) => {
                 let reason = application.closed_for.take().unwrap_or_default();
                 let is_excused = application.role.excuses(&reason)
                     || !is_calm && REASONS.iter().any(|it| reason.contains(it));
-                assert!(is_excused, "proxy-hides: application {number} was disconnected: {reason}");
+                if !is_excused {
+                    let is_stop = application.connection.is_some_and(|it| host.is_stopping(it.1));
+                    assert!(
+                        is_stop,
+                        "proxy-hides: application {number} was disconnected: {reason}"
+                    );
+                    let unanswered = std::mem::take(&mut application.unanswered);
+                    assert!(
+                        unanswered.is_empty() || !application.has_written,
+                        "proxy-hides: a restart has cut a pipeline before {unanswered:?}"
+                    );
+                    application.role.stopped();
+                }
                 self.disconnect_application(number);
             }
             (Some(_), Arrival::Bytes(bytes)) => {
@@ -245,7 +303,7 @@ impl World {
         {
             return self.with_role(number, |role, context| role.pushed(context, parts));
         }
-        let (now, timeout) = (self.now, self.proxy_host().timeout);
+        let (now, timeout) = (self.now, self.proxy_host().settings.timeout);
         let applications = self.applications();
         let sent = applications.all[number].unanswered.pop_front();
         let (line, sent) =
@@ -255,9 +313,12 @@ impl World {
                 .iter()
                 .any(|it| text.contains(it))
         {
-            let is_due = is_timeout(value) && now.since(sent) >= timeout;
+            let is_due = is_timeout(value) && now.since(sent) >= timeout || is_stop(value);
             assert!(is_due && !applications.is_calm, "proxy-hides: {line} got {text}");
         }
+        let application = &mut applications.all[number];
+        application.answered_at = now;
+        application.has_written |= line.contains("PUSH") && matches!(value, Value::Integer(_));
         self.trace(|| format!("application {number}: {line} -> {value:?}"));
         if !self.with_role(number, |role, context| role.answered(context, (&line, sent), value)) {
             self.disconnect_application(number);
@@ -279,7 +340,16 @@ impl World {
                     self.with_role(number, |role, context| role.reached_proxy(context, bytes));
                 }
             }
-            Arrival::Bytes(_) => {}
+            Arrival::Bytes(_) | Arrival::Ended => {}
+        }
+    }
+
+    /// Tells the applications' checks that a link delivers nothing until some time.
+    pub(crate) fn observe_delayed_link(&mut self, stream: StreamId, until: Instant) {
+        let Some(socket) = self.proxy_host().sockets.get(&stream).copied() else { return };
+        let until = until.min(self.now.after(DETECTION));
+        if let Some(application) = self.applications().owner_of(socket) {
+            application.delayed_until = application.delayed_until.max(until);
         }
     }
 

@@ -7,27 +7,33 @@ use rand::RngExt;
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use super::contains;
+use super::optimist::{Optimist, Rival};
 use super::writer::Writer;
 use crate::proto::reply_decoder::Value;
-use crate::proxy::{Proxy, SocketId};
+use crate::proxy::SocketId;
 use crate::sim::checkers::Checkers;
 use crate::sim::checkers::pushes::{CHANNEL, PushCheck};
 use crate::sim::checkers::replies::read;
+use crate::sim::world::proxy::ProxyHost;
 use crate::types::Instant;
 
 pub(super) struct Context<'a> {
     pub checkers: &'a Checkers,
-    pub proxy: &'a Proxy,
+    pub proxy: &'a ProxyHost,
     pub random: &'a mut Xoshiro256PlusPlus,
     pub now: Instant,
     pub is_calm: bool,
+    /// Whether its connection belongs to a proxy that has been told to stop.
+    pub is_stopping: bool,
     /// When the proxy last opened a link for this application.
     pub linked_at: Instant,
+    /// Until when a dead link may hold back its replies and pushes.
+    pub delayed_until: Instant,
 }
 
 impl Context<'_> {
     /// The reply that the committed state gives to a read in database 0.
-    fn read(&self, line: &str) -> Value {
+    pub fn read(&self, line: &str) -> Value {
         read(self.checkers.committed_store(), 0, line)
     }
 
@@ -69,6 +75,9 @@ pub(super) trait Role {
         false
     }
 
+    /// A restart has closed its connection, and nothing that is unanswered has run.
+    fn stopped(&mut self) {}
+
     fn disconnected(&mut self, _unanswered: &[String]) {}
 
     /// Whether the proxy may close its connection for this reason, even in a calm run.
@@ -105,7 +114,10 @@ pub(super) fn all() -> Vec<Box<dyn Role>> {
         Box::<Subscriber>::default(),
         Box::<Watcher>::default(),
         Box::<Cache>::default(),
-        Box::<Optimist>::default(),
+        Box::new(Optimist::new("p:shared", Rival::Increments)),
+        Box::new(Optimist::new("p:passing", Rival::CreatesAndDeletes)),
+        Box::new(Optimist::new("p:lock", Rival::Absent)),
+        Box::<Sequencer>::default(),
     ]
 }
 
@@ -113,7 +125,7 @@ pub(super) fn is_error(value: &Value) -> bool {
     matches!(value, Value::Error(_))
 }
 
-fn number(value: &Value) -> i64 {
+pub(super) fn number(value: &Value) -> i64 {
     match value {
         Value::Bulk(bytes) => String::from_utf8_lossy(bytes).parse().expect("it is a counter"),
         _ => 0,
@@ -138,6 +150,10 @@ struct Worker {
     /// Whether the current connection gets no further job, and stays open, while a popped job is on
     /// its way. Otherwise the next job could hide that the proxy has overlooked one.
     awaits_each_job: bool,
+    /// The queues whose connection a restart has closed, and how many jobs each had received.
+    stopped: Vec<(usize, usize)>,
+    /// The queues whose last pop got `INDOUBT`.
+    in_doubt: Vec<usize>,
 }
 
 impl Worker {
@@ -198,7 +214,14 @@ impl Role for Worker {
             assert_eq!(parts[1], expected, "exactly-once: a job was lost or popped twice");
             self.received += 1;
         }
+        if matches!(value, Value::Error(text) if text.starts_with("INDOUBT")) {
+            self.in_doubt.push(self.sockets.len());
+        }
         !is_error(value)
+    }
+
+    fn stopped(&mut self) {
+        self.stopped.push((self.sockets.len(), self.received));
     }
 
     fn leaves(&mut self, context: &mut Context<'_>, _: Duration) -> bool {
@@ -211,7 +234,12 @@ impl Role for Worker {
         is_connected: bool,
         unanswered: usize,
     ) -> Result<(), String> {
-        for queue in 1..=self.finished {
+        for (queue, received) in &self.stopped {
+            let [pushed, late, left] = ["p:pushed", "p:late", "p:queue"]
+                .map(|key| context.list(&format!("LRANGE {key}{queue} 0 -1")).len());
+            assert_eq!(received + left, pushed + late, "exactly-once: a restart has lost a job");
+        }
+        for queue in (1..=self.finished).filter(|queue| !self.in_doubt.contains(queue)) {
             let [late, left] =
                 ["p:late", "p:queue"].map(|key| context.list(&format!("LRANGE {key}{queue} 0 -1")));
             assert!(
@@ -251,11 +279,12 @@ impl Role for Sleeper {
         let (waited, due) = (context.now.since(sent), sent.after(Duration::from_secs(2)));
         // A node's clock can be a tenth too fast.
         assert!(
-            is_error(value) || waited >= Duration::from_millis(1800),
+            is_error(value) || context.is_stopping || waited >= Duration::from_millis(1800),
             "proxy-hides: BLPOP ended after {waited:?}"
         );
         // A cut that is shorter than the node timeout delays a reply without a failover.
-        let latest = due.max(context.linked_at).after(Duration::from_millis(600));
+        let latest =
+            due.max(context.linked_at).max(context.delayed_until).after(Duration::from_millis(600));
         assert!(
             !context.is_calm || context.now <= latest,
             "proxy-hides: BLPOP took {waited:?} for a timeout of 2 s"
@@ -428,8 +457,9 @@ impl Role for Cache {
     fn direct(&mut self, context: &mut Context<'_>) -> Vec<String> {
         let since = self.stale_key(context).map(|_| self.stale_since.unwrap_or(context.now));
         self.stale_since = since;
-        let is_overdue =
-            since.is_some_and(|since| context.now.since(since) > Duration::from_millis(700));
+        let due =
+            since.map(|since| since.max(context.delayed_until).after(Duration::from_millis(700)));
+        let is_overdue = due.is_some_and(|due| context.now > due);
         assert!(!(context.is_calm && is_overdue), "tracking-lossless: a cache stays stale");
         context.sometimes(0.3, &[&format!("SET p:cached{} 1 NX", self.keys)])
     }
@@ -461,45 +491,36 @@ impl Role for Cache {
     }
 }
 
-/// Increments a counter under `WATCH`, while the director does so without.
+/// Appends rising numbers to a list, and continues after an unknown outcome. A write that arrives
+/// late must not overtake the later ones.
 #[derive(Default)]
-struct Optimist {
-    seen: Option<i64>,
+struct Sequencer {
+    connections: u64,
+    last: u64,
 }
 
-impl Role for Optimist {
+impl Role for Sequencer {
     fn connected(&mut self, _: &mut Context<'_>, _: SocketId) -> Vec<String> {
-        self.seen = None;
+        self.connections += 1;
         Vec::new()
     }
 
-    fn next(&mut self, context: &mut Context<'_>) -> Vec<String> {
-        match self.seen {
-            None => [
-                lines(&["WATCH p:shared", "GET p:shared"]),
-                context.sometimes(0.5, &["DEL p:nothing"]),
-            ]
-            .concat(),
-            Some(_) => lines(&["MULTI", "INCR p:shared", "EXEC"]),
-        }
+    fn next(&mut self, _: &mut Context<'_>) -> Vec<String> {
+        self.last += 1;
+        vec![format!("RPUSH p:sequence{} {}", self.connections, self.last)]
     }
 
-    fn direct(&mut self, context: &mut Context<'_>) -> Vec<String> {
-        context.sometimes(0.1, &["INCR p:shared"])
+    fn answered(&mut self, _: &mut Context<'_>, _: (&str, Instant), _: &Value) -> bool {
+        true
     }
 
-    fn answered(&mut self, _: &mut Context<'_>, (line, _): (&str, Instant), value: &Value) -> bool {
-        if line.starts_with("GET") {
-            self.seen = Some(number(value));
-        } else if let (Some(seen), Value::Array(replies)) =
-            (self.seen.take_if(|_| line == "EXEC"), value)
-        {
-            assert_eq!(
-                replies[0],
-                Value::Integer(seen + 1),
-                "watch-aborts: EXEC ran after a change"
-            );
+    fn check(&mut self, context: &mut Context<'_>, _: bool, _: usize) -> Result<(), String> {
+        for connection in 1..=self.connections {
+            let list = context.list(&format!("LRANGE p:sequence{connection} 0 -1"));
+            let numbers: Vec<_> = list.iter().map(number).collect();
+            let late = numbers.windows(2).find(|pair| pair[0] >= pair[1]);
+            assert!(late.is_none(), "exactly-once: writes took effect in the order {late:?}");
         }
-        !is_error(value)
+        Ok(())
     }
 }

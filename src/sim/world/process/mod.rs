@@ -53,6 +53,8 @@ pub(crate) enum PendingInput {
     /// A dial failed or was refused.
     DialFailed(DialTarget),
     Bytes(StreamId, Bytes),
+    /// A client has closed only its sending side.
+    Ended(StreamId),
     Closed(StreamId),
     /// A peer connection became writable.
     Writable(StreamId),
@@ -303,6 +305,9 @@ impl Process {
                     client.unread.extend_from_slice(&bytes);
                 }
             }
+            PendingInput::Ended(stream) => {
+                self.clients.get_mut(&stream).into_iter().for_each(Conversation::end_input);
+            }
             PendingInput::Closed(stream) => self.closed(stream),
             PendingInput::Writable(stream) => {
                 if let Some(link) = self.peers.get_mut(&stream) {
@@ -363,6 +368,7 @@ impl Process {
 
     fn forget_client(&mut self, stream: StreamId) {
         if let Some(client) = self.clients.remove(&stream) {
+            self.outputs.extend(client.is_half_closed.then_some(Output::Close(stream)));
             self.by_client.remove(&client.id);
             self.gone.push(client.id);
         }

@@ -94,6 +94,9 @@ impl Steps for Process {
     }
 
     fn hand_over_requests(&mut self) {
+        for client in self.clients.values_mut().filter_map(Conversation::take_end) {
+            self.node.client_half_closed(client, &mut self.effects);
+        }
         let behind: Vec<(ClientId, bool)> =
             self.clients.values_mut().filter_map(|c| Some((c.id, c.take_behind()?))).collect();
         for (client, is_behind) in behind {

@@ -1,0 +1,49 @@
+//! The connections that a proxy has named, so that it can ask about them on another connection.
+//!
+//! A connection that carries no data looks the same to the proxy whether its packets are dropped
+//! or its command takes long. The node's counts tell the two apart, and cost an idle connection no
+//! packet of its own.
+
+use super::Clients;
+use crate::proto::proxy::{LinkName, LinkState};
+use crate::types::ClientId;
+
+/// What is kept for a named connection.
+#[derive(Debug)]
+pub struct Link {
+    pub(super) name: LinkName,
+    /// How often a part of a command has arrived.
+    parts: u32,
+}
+
+impl Clients {
+    /// Names a connection. An earlier connection with that name loses it.
+    pub fn name_link(&mut self, id: ClientId, name: LinkName) {
+        let Some(client) = self.find(id) else { return };
+        if let Some(old) = client.link.replace(Box::new(Link { name, parts: 0 })) {
+            self.links.remove(&old.name);
+        }
+        if let Some(other) = self.links.insert(name, id).and_then(|other| self.find(other)) {
+            other.link = None;
+        }
+    }
+
+    /// Records that a part of a command has arrived.
+    pub fn note_part(&mut self, id: ClientId) {
+        if let Some(link) = self.find(id).and_then(|client| client.link.as_mut()) {
+            link.parts = link.parts.wrapping_add(1);
+        }
+    }
+
+    pub fn link_state(&self, name: &LinkName) -> LinkState {
+        let Some(client) = self.links.get(name).and_then(|id| self.get(*id)) else {
+            return LinkState::default();
+        };
+        LinkState {
+            is_known: true,
+            has_command: !client.outbox.slots.is_empty() || !client.parked.requests.is_empty(),
+            messages: client.outbox.messages,
+            parts: client.link.as_ref().map_or(0, |link| link.parts),
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! A control connection to a node, which carries one probe at a time.
+//!
+//! A probe ends with `PROXY STATUS`. A login and a `PROXY CHECK` of some links may precede it. The
+//! first probe always has that check, because its reply shows whether the node knows the command.
+
+use std::collections::VecDeque;
+
+use super::answer::values;
+use super::io::{Io, SocketId};
+use super::wire::{Incoming, Wire};
+use crate::proto::proxy::{LinkName, LinkState};
+use crate::proto::reply_decoder::Value;
+use crate::types::Instant;
+
+/// What the next reply answers.
+#[derive(Debug)]
+enum Expected {
+    Login,
+    Check(Vec<SocketId>),
+    Status,
+}
+
+/// The node's answer to a whole probe.
+pub(super) struct Answered {
+    pub asked_at: Instant,
+    pub status: Option<Value>,
+    pub links: Vec<(SocketId, LinkState)>,
+}
+
+#[derive(Debug)]
+pub(super) struct Control {
+    pub wire: Wire,
+    pub opened_at: Instant,
+    /// When the unanswered probe was sent, if there is one.
+    pub asked_at: Option<Instant>,
+    expected: VecDeque<Expected>,
+    links: Vec<(SocketId, LinkState)>,
+    /// The result of the proxy's own login, once it has been tried.
+    pub login: Option<Result<(), String>>,
+    /// Whether the node knows `PROXY CHECK`, once it has answered one. Release 0.4.0 does not.
+    pub can_check: Option<bool>,
+}
+
+impl Control {
+    pub fn open(io: &mut Io, socket: SocketId, address: &str, now: Instant) -> Control {
+        let (asked_at, expected, links, login, can_check) = Default::default();
+        let wire = Wire::open(io, socket, address);
+        Control { wire, opened_at: now, asked_at, expected, links, login, can_check }
+    }
+
+    pub fn probe(
+        &mut self,
+        io: &mut Io,
+        now: Instant,
+        login: Option<&[Vec<u8>; 2]>,
+        links: Vec<SocketId>,
+        keeps_history: bool,
+    ) {
+        if let Some([user, password]) = login {
+            self.wire.send_own(&[b"AUTH", user, password]);
+            self.expected.push_back(Expected::Login);
+        }
+        if self.can_check.is_none_or(|can_check| can_check && !links.is_empty()) {
+            let names: Vec<LinkName> = links.iter().map(|link| io.name_of(*link)).collect();
+            self.wire.send_own(&[b"PROXY", b"CHECK", names.as_flattened()]);
+            self.expected.push_back(Expected::Check(links));
+        }
+        self.wire.send_own(&[b"PROXY", b"STATUS", if keeps_history { b"1" } else { b"0" }]);
+        self.expected.push_back(Expected::Status);
+        self.wire.flush(io);
+        self.asked_at = Some(now);
+    }
+
+    /// Returns the answer once it is complete. The error says why the connection is unusable.
+    pub fn receive(&mut self, mut bytes: &[u8]) -> Result<Option<Answered>, String> {
+        while let Some(incoming) = self.wire.receive(&mut bytes)? {
+            let Incoming::Reply(reply) = incoming else { continue };
+            match (self.expected.pop_front(), values(&reply).next()) {
+                (None, _) => {}
+                (Some(Expected::Login), Some(Value::Error(text))) => self.login = Some(Err(text)),
+                (Some(Expected::Login), _) => self.login = Some(Ok(())),
+                (Some(Expected::Check(links)), Some(Value::Bulk(states))) => {
+                    let states = states.as_chunks().0.iter().map(LinkState::decode);
+                    self.links = links.into_iter().zip(states).collect();
+                    self.can_check = Some(true);
+                }
+                (Some(Expected::Check(_)), _) => _ = self.can_check.get_or_insert(false),
+                (Some(Expected::Status), status) => {
+                    let asked_at = self.asked_at.take().expect("a probe is unanswered");
+                    let links = std::mem::take(&mut self.links);
+                    return Ok(Some(Answered { asked_at, status, links }));
+                }
+            }
+        }
+        Ok(None)
+    }
+}

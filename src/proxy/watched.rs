@@ -1,0 +1,64 @@
+//! A connection's `WATCH` commands, with the revisions at which they started.
+//!
+//! Watching the keys afresh on another node would miss a change during the failover. The proxy
+//! repeats each `WATCH` with its original revisions instead. If it lacks them, the watch is *lost*,
+//! and the new node aborts the transaction.
+
+use super::request::Command;
+use crate::limits;
+use crate::testing::bugs::{Mutation, is_on};
+
+#[derive(Default, Debug)]
+pub(super) struct Watched {
+    /// The database, the `PROXY REWATCH` and the `WATCH` of each command.
+    commands: Vec<(u8, [Command; 2])>,
+    bytes: usize,
+    /// The revisions that have come with the reply which is being delivered.
+    revisions: Option<Command>,
+    pub is_lost: bool,
+}
+
+impl Watched {
+    pub fn is_empty(&self) -> bool {
+        self.commands.is_empty() && !self.is_lost
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn note_revisions(&mut self, revisions: &[u8]) {
+        self.revisions = Some(Command::new([&b"PROXY"[..], b"REWATCH", revisions]));
+    }
+
+    /// Records an answered `WATCH`. One that has failed has no revisions, although it may have
+    /// watched its first keys. A node of release 0.4.0 sends none either.
+    pub fn record(&mut self, database: u8, command: &Command) {
+        match self.revisions.take() {
+            Some(revisions) if !self.is_lost && self.bytes < limits::COMMAND_BYTES => {
+                self.bytes += revisions.cost() + command.cost();
+                self.commands.push((database, [revisions, command.clone()]));
+            }
+            _ => self.lose(),
+        }
+    }
+
+    /// Makes the transaction abort if the link is replaced.
+    pub fn lose(&mut self) {
+        *self = Watched { is_lost: true, ..Watched::default() };
+    }
+
+    /// The commands that repeat the watches on a link that is in database 0, and leave it there.
+    pub fn replay(&self) -> Vec<Command> {
+        let select = |database: u8| Command::new([b"SELECT", database.to_string().as_bytes()]);
+        let (mut commands, mut current) = (Vec::new(), 0);
+        for (database, pair) in &self.commands {
+            if std::mem::replace(&mut current, *database) != *database {
+                commands.push(select(*database));
+            }
+            commands.extend_from_slice(&pair[usize::from(is_on(Mutation::ProxyWatchesAfresh))..]);
+        }
+        commands.extend((current != 0).then(|| select(0)));
+        commands
+    }
+}

@@ -1,0 +1,154 @@
+"""What a client of `raftkvd proxy` sees when the packets between it and the nodes are dropped.
+
+Each test has a network namespace of its own, in which nftables drops them. A relay cannot show
+TCP's back-off, or what the kernel still delivers after a close.
+"""
+
+import ctypes
+import os
+import shutil
+import subprocess
+import threading
+import time
+from contextlib import contextmanager
+
+import pytest
+from client_proxy import Proxy
+from harness import encode, wait_for, wait_for_log
+from test_proxy_failover import blocked_on, codes, ready_nodes
+
+pytestmark = pytest.mark.slow
+
+CLONE_NEWNET = 0x40000000
+# The proxy's default timeout, and what a busy machine may add to it.
+TIMEOUT_S, SLACK_S = 4, 0.5
+# TCP would take 30 s to give a link up.
+DETECTION_S = 8
+
+
+@pytest.fixture
+def own_network():
+    """Moves this thread, and the processes that it starts, to a new network namespace."""
+    libc = ctypes.CDLL(None)
+    with open("/proc/thread-self/ns/net") as original:
+        if not (shutil.which("nft") and shutil.which("ip")) or libc.unshare(CLONE_NEWNET) != 0:
+            pytest.skip("needs nft, ip and the privilege to create a network namespace")
+        try:
+            subprocess.check_call(["ip", "link", "set", "lo", "up"])
+            yield
+        finally:
+            assert libc.setns(original.fileno(), CLONE_NEWNET) == 0
+
+
+@pytest.fixture
+def proxy(own_network, new_cluster):
+    proxy = Proxy(new_cluster(3).start()).start()
+    wait_for("all nodes", lambda: ready_nodes(proxy) == 3)
+    # This opens a session, so that the next write is sent at once.
+    proxy.call("SET", "warm-up", 1)
+    return proxy
+
+
+@contextmanager
+def dropped(ports, sides=("sport", "dport")):
+    """Drop the packets from and to these ports. Leaving the block lets them pass again."""
+    assert os.readlink("/proc/thread-self/ns/net") != os.readlink(f"/proc/{os.getppid()}/ns/net")
+    rules = "".join(f"tcp {side} {port} drop;" for side in sides for port in ports)
+    chain = f"chain input {{ type filter hook input priority 0; {rules} }}"
+    subprocess.run(
+        ["nft", "-f", "-"], input=f"table inet test {{ {chain}; }}\n".encode(), check=True
+    )
+    try:
+        yield
+    finally:
+        subprocess.check_call(["nft", "delete", "table", "inet", "test"])
+
+
+def node_ports(proxy):
+    return [node.port for node in proxy.cluster.nodes]
+
+
+def link_port(client):
+    """The port of the proxy's connection to the node for this client."""
+    fields = dict(field.split(b"=", 1) for field in client.call("CLIENT", "INFO").split())
+    return int(fields[b"addr"].rsplit(b":", 1)[1])
+
+
+@pytest.mark.measures
+@pytest.mark.parametrize("sides", [("sport", "dport"), ("sport",)], ids=["all", "replies"])
+def test_redis_py_counts_once_across_an_outage_just_below_the_timeout(proxy, sides):
+    library = pytest.importorskip("redis").Redis(port=proxy.port)
+    assert library.incr("page-views") == 1
+    results = []
+    call = threading.Thread(target=lambda: results.append(library.incr("page-views")))
+    with dropped(node_ports(proxy), sides):
+        start = time.monotonic()
+        call.start()
+        time.sleep(3.5)
+    call.join()
+    assert time.monotonic() - start < TIMEOUT_S + SLACK_S
+    assert results == [2] and library.get("page-views") == b"2"
+
+
+@pytest.mark.measures
+def test_write_in_doubt_is_answered_in_time_and_overtakes_no_later_one(proxy):
+    client = proxy.connect()
+    client.call("RPUSH", "audit-trail", "first")
+    with dropped(node_ports(proxy)):
+        start = time.monotonic()
+        assert codes(client.pipeline(("RPUSH", "audit-trail", "late"))) == ["INDOUBT"]
+        assert time.monotonic() - start < TIMEOUT_S + SLACK_S
+    client.call("RPUSH", "audit-trail", "last")
+    # The next retransmission of a link that had stayed in the kernel would come by now.
+    time.sleep(3)
+    assert client.call("LRANGE", "audit-trail", -1, -1) == [b"last"]
+
+
+@pytest.mark.parametrize("sides", [("sport", "dport"), ("sport",), ("dport",)], ids="-".join)
+def test_command_on_a_dead_link_runs_once_and_gets_its_reply(proxy, sides):
+    client = proxy.connect()
+    client.settimeout(DETECTION_S)
+    with dropped([link_port(client)], sides):
+        assert client.pipeline(("INCR", "page-views"), ("GET", "page-views")) == [1, b"1"]
+    assert client.call("INCR", "page-views") == 2
+    assert proxy.failovers() >= 1
+
+
+def test_subscriber_on_a_dead_link_gets_its_message(proxy):
+    client = proxy.connect()
+    client.settimeout(DETECTION_S)
+    port = link_port(client)
+    client.call("SUBSCRIBE", "order-events")
+    with dropped([port]):
+        proxy.call("PUBLISH", "order-events", "first")
+        assert client.read() == [b"message", b"order-events", b"first"]
+    proxy.call("PUBLISH", "order-events", "second")
+    assert client.read() == [b"message", b"order-events", b"second"]
+    wait_for_log(proxy.log, "has stopped delivering")
+
+
+@pytest.mark.parametrize("lost", ["the command", "the reply"])
+def test_pop_on_a_dead_link_takes_one_job(proxy, lost):
+    client, node = proxy.connect(), proxy.cluster.nodes[0]
+    client.settimeout(DETECTION_S)
+    port, pop = link_port(client), encode(("BLPOP", "order-jobs", 0))
+    if lost == "the reply":
+        client.sendall(pop)
+        wait_for("the waiter", lambda: blocked_on(proxy.cluster.nodes))
+    with dropped([port]):
+        if lost == "the command":
+            client.sendall(pop)
+        node.call("RPUSH", "order-jobs", "first", "second")
+        assert client.read() == [b"order-jobs", b"first"]
+    # Whatever the old link still holds would arrive by now.
+    time.sleep(2)
+    assert node.call("LRANGE", "order-jobs", 0, -1) == [b"second"]
+
+
+def test_idle_links_that_work_are_kept(proxy):
+    subscribers = [proxy.connect() for _ in range(200)]
+    for client in subscribers:
+        client.call("SUBSCRIBE", "order-events")
+    waiter = proxy.connect()
+    assert waiter.call("BLPOP", "order-jobs", TIMEOUT_S + 1) is None
+    assert "has stopped delivering" not in proxy.log.read_text()
