@@ -414,22 +414,18 @@ def test_proxy_resubscribes_to_more_than_a_frame_of_names(node, proxy, prefix):
         assert client.read()[1:] == [channel, b"after"]
 
 
-def test_proxy_closes_only_the_client_whose_new_subscriptions_are_too_large(node, proxy):
-    client, other = proxy.connect(), proxy.connect()
-    # A large message makes the node report its position now. A report after the subscriptions
-    # would let the proxy resume without naming them.
-    other.call("SUBSCRIBE", "news")
+def test_proxy_resumes_more_than_a_frame_of_new_subscriptions(node, proxy):
+    client = proxy.connect()
+    # A large message makes the node report its position now, before the other subscriptions.
+    client.call("SUBSCRIBE", "news")
     node.call("PUBLISH", "news", 2 * VALUE)
-    assert len(other.read()[2]) == 2 * MIB
+    assert len(client.read()[2]) == 2 * MIB
     for channel in CHANNELS:
         client.call("SUBSCRIBE", channel)
-        # The proxy must name each subscription that has started at a position of its own.
-        node.call("PUBLISH", "unheard", "")
     restart(node)
-    assert other.call("PING") == [b"pong", b""]
-    with pytest.raises(ConnectionError):
-        client.call("PING")
-    wait_for_log(proxy.log, "too large to resume")
+    assert client.call("PING") == [b"pong", b""]
+    node.call("PUBLISH", CHANNELS[-1], "after")
+    assert client.read()[1:] == [CHANNELS[-1], b"after"]
 
 
 def test_proxy_refuses_an_xread_that_its_stream_ids_make_too_large(node, proxy):

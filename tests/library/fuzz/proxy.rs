@@ -7,6 +7,8 @@ mod proxy_driver;
 #[path = "../../../fuzz/checks/proxy_node.rs"]
 mod proxy_node;
 
+use std::time::Duration;
+
 use raftkv::proto::hello::Hello;
 
 use super::corpus::{self, Seeds};
@@ -95,6 +97,34 @@ fn node_seeds_reach_the_client() {
     for (name, steps, end) in NODES {
         let output = proxy_node::check(steps.as_bytes());
         assert!(output.ends_with(end.as_bytes()), "{name}: {}", output.escape_ascii());
+    }
+}
+
+/// `PROXY RESUME` must name each subscription that has started at a position of its own.
+#[test]
+fn only_a_client_whose_resumption_exceeds_a_command_is_closed() {
+    for (count, is_closed) in [(150, false), (257, true)] {
+        let mut driver = proxy_driver::Driver::new(usize::MAX);
+        let (client, mut link) = (driver.client.unwrap(), None);
+        for message in 1..=count {
+            let request = format!("*2\r\n$9\r\nSUBSCRIBE\r\n$65000\r\n{message:065000}\r\n");
+            driver.deliver(client, request.as_bytes());
+            let socket = *link.insert(driver.waiting_link().unwrap());
+            while driver.links[&socket].unanswered[0].1[0] != b"SUBSCRIBE" {
+                driver.answer(socket);
+            }
+            let reply = driver.execute(socket).unwrap();
+            // The note that confirms a subscription, with its cursor.
+            let note = format!("@\x02\x10\0\0\0{message:016}").into_bytes();
+            driver.deliver(socket, &proxy_driver::reply_frame(1, 0, &[note, reply].concat()));
+        }
+        driver.lose(link.unwrap());
+        driver.wait(Duration::from_millis(100));
+        driver.answer_all();
+        assert_eq!(driver.client.is_none(), is_closed, "{count} channels");
+        let counters = driver.proxy.report().counters;
+        assert_eq!((counters.closed, counters.failovers), (is_closed.into(), (!is_closed).into()));
+        assert!(driver.proxy.is_ready());
     }
 }
 
