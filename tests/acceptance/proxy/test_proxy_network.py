@@ -41,9 +41,10 @@ def own_network():
 
 
 @pytest.fixture
-def proxy(own_network, new_cluster):
-    proxy = Proxy(new_cluster(3).start()).start()
-    wait_for("all nodes", lambda: ready_nodes(proxy) == 3)
+def proxy(own_network, new_cluster, request):
+    size = getattr(request, "param", 3)
+    proxy = Proxy(new_cluster(size).start()).start()
+    wait_for("all nodes", lambda: ready_nodes(proxy) == size)
     # This opens a session, so that the next write is sent at once.
     proxy.call("SET", "warm-up", 1)
     return proxy
@@ -74,8 +75,11 @@ def link_port(client):
     return int(fields[b"addr"].rsplit(b":", 1)[1])
 
 
+# With one node, the first to answer after the outage is always the client's own.
 @pytest.mark.measures
-@pytest.mark.parametrize("sides", [("sport", "dport"), ("sport",)], ids=["all", "replies"])
+@pytest.mark.parametrize(
+    ("proxy", "sides"), [(1, ("sport", "dport")), (3, ("sport",))], indirect=["proxy"], ids=str
+)
 def test_redis_py_counts_once_across_an_outage_just_below_the_timeout(proxy, sides):
     library = pytest.importorskip("redis").Redis(port=proxy.port)
     assert library.incr("page-views") == 1

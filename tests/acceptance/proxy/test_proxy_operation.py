@@ -393,11 +393,13 @@ def test_login_deadline_does_not_make_nodes_fail_for_a_proxy_without_a_login(gua
 
 @pytest.mark.slow
 @pytest.mark.parametrize("repair", ["the user", "the file"])
-def test_failed_discovery_login_is_tried_again(guarded, repair):
-    file, seed = guarded.root / "proxy-password", guarded.nodes[0]
+def test_failed_discovery_login_is_tried_again(new_cluster, repair):
+    cluster = new_cluster(3).start()
+    file, seed = cluster.root / "proxy-password", cluster.nodes[0]
+    seed.call("ACL", "SETUSER", "default", "-raft|nodes")
     file.write_text("early\n")
     options = ("--user", "discovery", "--password-file", file)
-    proxy = Proxy(guarded, *PATIENT, *options, seeds=[seed]).start()
+    proxy = Proxy(cluster, *PATIENT, *options, seeds=[seed]).start()
     wait_for_log(proxy.log, "WRONGPASS")
     password = "early" if repair == "the user" else "renewed"
     seed.call("ACL", "SETUSER", "discovery", "on", f">{password}", "+raft|nodes")
