@@ -70,10 +70,14 @@ const PROMOTE: u8 = 4;
 const REPLACES: u8 = 8;
 const FLAGS: u8 = VOTER | OUTGOING_VOTER | PROMOTE | REPLACES;
 
+pub(super) fn sort_by_id(members: &mut [Member]) {
+    members.sort_by_key(|member| member.id);
+}
+
 impl Membership {
     /// A membership that is not joint.
     pub fn new(mut members: Vec<Member>) -> Membership {
-        members.sort_by_key(|member| member.id);
+        sort_by_id(&mut members);
         Membership { members, joint: false }
     }
 
@@ -132,7 +136,7 @@ impl Membership {
                 }
             }
         }
-        joint.members.sort_by_key(|member| member.id);
+        sort_by_id(&mut joint.members);
         joint
     }
 

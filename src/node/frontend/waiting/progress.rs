@@ -160,8 +160,8 @@ impl ProgressWaits {
         }
         // In descending order, the first N nodes all have the Nth index.
         let mut replicated = replicated_indexes(backend);
-        replicated.sort_by(|a, b| b.cmp(a));
-        for (wanted, known) in (1..).zip(replicated) {
+        replicated.sort_unstable();
+        for (wanted, known) in (1..).zip(replicated.into_iter().rev()) {
             let waiting = self.replicas.get(&wanted).into_iter().flatten();
             finished.extend(waiting.take_while(|(index, _)| *index <= known).map(|(_, id)| id));
         }
