@@ -83,6 +83,10 @@ class Pods(ExitStack):
 
 @pytest.fixture(scope="module")
 def image():
+    try:
+        run("docker", "info")
+    except OSError:
+        pytest.skip("needs a Docker engine")
     with temporary_image() as name:
         yield name
 
