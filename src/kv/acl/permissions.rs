@@ -200,7 +200,12 @@ impl Context<'_> {
         let is_unrestricted = spec.has(Trait::Unrestricted)
             || self.scope.is_http && spec.has(Trait::UnrestrictedOverHttp)
             || spec.flags.contains(Flags::NO_AUTH);
-        (!is_unrestricted).then_some(spec)
+        match is_unrestricted {
+            // It is part of the next `WATCH`, and takes memory from the same budget.
+            true if spec.name == "proxy|rewatch" => self.table.lookup(b"watch"),
+            true => None,
+            false => Some(spec),
+        }
     }
 
     fn require_command(self, user: &User, spec: &Spec, args: Args<'_>) -> Result<(), Denial> {

@@ -482,8 +482,7 @@ OWN_COMMANDS = [
     Case(f"PROXY RESUME 0 {CURSOR} {CURSOR}", NOTHING, needs=""),
     Case("PROXY ATTACH", NOTHING, needs=""),
     Case("PROXY CHECK order-proxy-link", NOTHING, needs=""),
-    # The WATCH that follows needs its usual permissions.
-    Case("PROXY REWATCH \0\0\0\0\0\0\0\0", NOTHING, needs=""),
+    Case("PROXY REWATCH \0\0\0\0\0\0\0\0", NOTHING, needs="watch"),
     Case("CLIENT CAPA unknown", NOTHING),
     Case("CLIENT READMODE linearizable", NOTHING),
     Case("RAFT HEALTH", NOTHING, needs=""),
@@ -766,7 +765,7 @@ def test_user_without_commands_cannot_append_to_the_log(new_node):
         if not isinstance(reply, ReplyError)
     ]
     open_to_all = {"raft health", "proxy attach", "proxy resume", "proxy status", "proxy waited"}
-    open_to_all |= {"proxy check", "proxy rewatch"}
+    open_to_all |= {"proxy check"}
     assert {" ".join(line.split()[:2]) for line in accepted} == open_to_all
     assert node.info()["raft_commit_index"] == before
     assert node.call("SESSION", "DO", session, 1, 1, "SET", "k", "v") == "OK"
