@@ -31,6 +31,10 @@ pub const PUSH_LIMIT_BYTES: usize = 8 * 1024 * 1024;
 /// The same limit across a node's clients. At the limit, each is treated as if at its own limit.
 pub const PUSHED_BYTES: usize = 256 * 1024 * 1024;
 
+/// If one message reaches that limit, a proxy's client whose own copies of it exceed this may not
+/// resume. It is more than a few copies of the largest message.
+pub(crate) const PROXY_COPIES_BYTES: usize = PUSHED_BYTES / 8;
+
 /// The bytes sent to a watcher at once. A single larger change may exceed it.
 pub const WATCH_SLICE_BYTES: usize = 128 * 1024;
 

@@ -116,7 +116,7 @@ pub enum Note<'a> {
     Watched(Revision),
     /// The blocked command waits with these arguments, in which `$` has become an ID.
     Rewritten(Args<'a>),
-    /// `CLIENT KILL` closes this connection, so the proxy must not replace it.
+    /// `CLIENT KILL` or a limit closes this connection, so the proxy must not replace it.
     Killed,
     /// Where the `WATCH` that this reply confirms has started: the store's revision, and that of
     /// each key (u64, little-endian). `PROXY REWATCH` takes the same bytes. Only a link with a name

@@ -347,6 +347,8 @@ impl Subscribers {
         let likely = self.patterns.likely(channel);
         let mut steps = likely.len() * limits::PATTERN_COST_BYTES;
         let mut cost = 0;
+        // The bytes that each client of a proxy does not get, because of the node's limit.
+        let mut withheld = BTreeMap::<ClientId, usize>::new();
         let by_name = self.channels.get(channel).map(|listeners| (None, listeners));
         let matching = likely
             .into_iter()
@@ -367,11 +369,21 @@ impl Subscribers {
                 cost += limits::WATCH_BYTES + bytes.len();
                 match clients.is_proxied(*client) {
                     // Each proxied client gets a copy, so the limit must apply before it is made.
-                    true if cost > limits::PUSHED_BYTES => clients.cut_off(*client, effects),
+                    true if cost > limits::PUSHED_BYTES => {
+                        *withheld.entry(*client).or_default() += bytes.len()
+                    }
                     true => proxied.entry(*client).or_default().extend_from_slice(&bytes),
                     false => clients.push_or_cut(*client, bytes, effects),
                 }
             }
+        }
+        for (client, bytes) in withheld {
+            // Others can resume. This one would exceed the limit again each time.
+            if bytes + proxied.remove(&client).map_or(0, |it| it.len()) > limits::PROXY_COPIES_BYTES
+            {
+                clients.notify_proxy(client, Note::Killed, effects);
+            }
+            clients.cut_off(client, effects);
         }
         cost + steps
     }

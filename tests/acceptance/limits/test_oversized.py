@@ -267,9 +267,14 @@ def test_nested_watches_get_every_event_in_bounded_memory(node):
 
 @pytest.mark.measures
 def test_message_to_many_proxied_patterns_takes_bounded_memory(node, proxy):
-    call_all(proxy.connect(), [("PSUBSCRIBE", f"[n{number}]*") for number in range(400)])
+    client = proxy.connect()
+    for number in range(400):
+        client.call("PSUBSCRIBE", f"[n{number}]*")
     before = peak_mib(node)
     node.call("PUBLISH", "news", VALUE)
+    # If it resumed, the node would copy the message again and again.
+    with pytest.raises(ConnectionError):
+        client.read()
     assert proxy.call("INCR", "n") == 1
     # A node may hold 256 MiB of pushes, and copies them once.
     assert peak_mib(node) - before < 640
