@@ -126,3 +126,20 @@ since! {
     /// Every node answers another node's `CLIENT` questions.
     answers_client_questions,
 }
+
+since! {
+    SIXTH:
+    /// The outcome of a tracking client's script lists the keys that it has read.
+    logs_script_reads,
+    /// The store can hold `notify-keyspace-events`.
+    stores_keyspace_events,
+    /// A consumer group that uses `XREADGROUP ... CLAIM` has an index of its deliveries by time.
+    indexes_delivery_times,
+    /// A consumer group cannot have read more entries than its stream has had.
+    caps_entries_read,
+    /// `SORT ... BY nosort` visits only the elements within its `LIMIT`.
+    skips_unsorted_elements,
+    /// `LCS` has Redis's error for a collection, and the error for a large bit offset names the
+    /// limit.
+    explains_string_errors,
+}

@@ -327,6 +327,9 @@ pub const RANGE_DEAD_KEYS: usize = 65_536;
 /// reads wait for such an entry. It exceeds the commit latency, so normal expiry delays no read.
 pub const EXPIRY_OVERDUE_MS: u64 = 200;
 
+/// While a deadline is pending, the leader logs the time at least this often.
+pub(crate) const CLOCK_TICK_MS: u64 = 1000;
+
 /// A turn is logged if it takes longer than this and than every earlier turn.
 pub const LONG_TURN: Duration = Duration::from_millis(50);
 

@@ -323,6 +323,8 @@ impl CommandSet {
     pub(crate) const FOURTH: CommandSet = CommandSet(4);
     /// The version of release 0.4.0.
     pub(crate) const FIFTH: CommandSet = CommandSet(5);
+    /// The version of release 0.5.0.
+    pub(crate) const SIXTH: CommandSet = CommandSet(6);
 }
 
 impl Default for CommandSet {

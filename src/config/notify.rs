@@ -42,6 +42,10 @@ impl NotifyFlags {
         Some(flags)
     }
 
+    pub(crate) fn union(self, other: NotifyFlags) -> NotifyFlags {
+        NotifyFlags(self.0 | other.0)
+    }
+
     /// Whether every flag in `other` is set.
     pub fn contains(self, other: NotifyFlags) -> bool {
         self.0 & other.0 == other.0

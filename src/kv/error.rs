@@ -12,6 +12,8 @@ use crate::types::CommandSet;
 
 pub(crate) const OUT_OF_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 
+const LCS_MEMORY: &str = "ERR Insufficient memory, transient memory for LCS exceeds";
+
 /// The reason a command was rejected. A rejected command changes nothing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CommandError {
@@ -346,10 +348,11 @@ impl CommandError {
             CommandError::LcsLenAndIdx => {
                 "ERR If you want both the length and indexes, please just use IDX.".into()
             }
-            CommandError::LcsTooLarge => {
-                "ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len"
-                    .into()
-            }
+            CommandError::LcsTooLarge => format!(
+                "{LCS_MEMORY} the limit: the product of the two lengths must be below {}",
+                limits::LCS_CELLS
+            )
+            .into(),
             CommandError::NoSuchKey => "ERR no such key".into(),
             CommandError::NoLease => "NOLEASE no such lease".into(),
             CommandError::LeaseExists => "ERR this lease ID is already in use".into(),
@@ -479,9 +482,17 @@ impl CommandError {
             CommandError::PatternTooLong => {
                 format!("ERR the pattern is longer than {} bytes", limits::PATTERN_BYTES).into()
             }
-            CommandError::Matching => "ERR matching these keys takes too long: use SCAN".into(),
-            CommandError::ScanPage => "ERR unable to page through these keys: use KRANGE".into(),
-            CommandError::TooManyNames => "ERR too many command names".into(),
+            CommandError::Matching => {
+                let steps = limits::MATCH_STEPS_AT_ONCE;
+                format!("ERR matching these keys takes too long: use SCAN (at most {steps} steps)").into()
+            }
+            CommandError::ScanPage => {
+                let keys = limits::SCAN_PAGE_KEYS;
+                format!("ERR unable to page through these keys: use KRANGE (a page has at most {keys})").into()
+            }
+            CommandError::TooManyNames => {
+                "ERR too many command names (at most as many as COMMAND LIST returns)".into()
+            }
             CommandError::RangeDead => {
                 let keys = limits::RANGE_DEAD_KEYS;
                 format!("ERR the range has more than {keys} expired keys: repeat in a moment")
@@ -587,6 +598,15 @@ impl CommandError {
             (false, CommandError::TooManyLeases) => Reply::Error("ERR too many leases".into()),
             (false, CommandError::TooManyLeasedKeys) => {
                 Reply::Error("ERR too many keys are attached to leases".into())
+            }
+            (false, CommandError::LcsTooLarge) => {
+                Reply::Error(format!("{LCS_MEMORY} proto-max-bulk-len").into())
+            }
+            (false, CommandError::Matching) => {
+                Reply::Error("ERR matching these keys takes too long: use SCAN".into())
+            }
+            (false, CommandError::ScanPage) => {
+                Reply::Error("ERR unable to page through these keys: use KRANGE".into())
             }
             _ => self.reply(),
         }

@@ -5,14 +5,14 @@
 use bytes::Bytes;
 
 use super::acl;
-use super::dispatch::{Executor, Resume, Task, logged, prefetch_keys};
+use super::dispatch::{Audience, Executor, Nobody, Resume, Task, logged, prefetch_keys};
 use super::engine::work::Until;
 use super::error::OUT_OF_MEMORY;
 use super::state::capture::SnapshotProgress;
 use super::state::creations::Creations;
 use super::state::dedup::{Gateways, Verdict};
 use super::state::digest::Digest;
-use super::state::history::Retained;
+use super::state::history::History;
 use super::state::staged::Staged;
 use super::state::store::{Need, Store};
 use super::table::TABLE;
@@ -157,9 +157,9 @@ impl StateMachine {
         self.store.bound_history(has_subscribers);
     }
 
-    /// Sets what subscribers can still get of the changes that the history evicts.
-    pub(crate) fn retain_history(&mut self, retained: Retained) {
-        self.store.retain_history(retained);
+    /// The history is not replicated state, so each node decides how much of it to keep.
+    pub(crate) fn history_mut(&mut self) -> &mut History {
+        self.store.history_mut()
     }
 
     /// Replaces the set of member gateways.
@@ -203,6 +203,17 @@ impl StateMachine {
         command: BatchCommand<'_>,
         until: Until,
     ) -> Option<Reply> {
+        self.try_slice(command, until, &Nobody)
+    }
+
+    /// [`StateMachine::execute_slice`] for a trial, whose scripts can ask about subscribers.
+    #[inline]
+    pub(super) fn try_slice(
+        &mut self,
+        command: BatchCommand<'_>,
+        until: Until,
+        audience: &dyn Audience,
+    ) -> Option<Reply> {
         let Some(spec) = TABLE.by_code(command.code) else {
             // Gateways send only commands of the active set, and a node that lacks that set exits
             // (`node/replica/versions.rs`). If an unknown command appears anyway, every node skips
@@ -230,11 +241,10 @@ impl StateMachine {
                 }
             }
         };
-        Executor::for_log(&TABLE, &mut self.store, until).with_user(user).run(
-            spec,
-            command.args,
-            &mut self.unfinished,
-        )
+        Executor::for_log(&TABLE, &mut self.store, until)
+            .with_user(user)
+            .with_audience(audience)
+            .run(spec, command.args, &mut self.unfinished)
     }
 
     /// Starts a snapshot of the current state and appends the file's first bytes to `out`. Must be

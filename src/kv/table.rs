@@ -7,7 +7,7 @@ use super::commands::data::{
     scoped, session, strings, substrings, swap, transaction, txn,
 };
 use super::commands::server::{
-    acl, cluster, connection, general, latency, monitor, pubsub, watches,
+    acl, cluster, config, connection, general, latency, monitor, pubsub, watches,
 };
 use super::dispatch::{Spec, Table, flatten};
 use super::script;
@@ -71,6 +71,7 @@ static INTERNAL: &[&[Spec]] = &[
     script::functions::INTERNAL,
     scoped::INTERNAL,
     acl::INTERNAL,
+    std::slice::from_ref(&config::STORE_EVENTS),
 ];
 
 const SPEC_COUNT: usize = flatten(INTERNAL, &mut [], flatten(NAMED, &mut [], 0));

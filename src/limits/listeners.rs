@@ -6,10 +6,26 @@ use std::time::Duration;
 
 use super::{BATCH_BYTES, KEY_BYTES};
 
-/// The memory for the change history that serves watches. The oldest changes are dropped first, and
-/// a watch that still needs them ends with COMPACTED. It exceeds a batch, so that no single batch
-/// ends a watch. Up to as much again is kept of older messages and keyspace events.
+/// The memory for the change history, which bounds how far back a listener can resume. The oldest
+/// changes are dropped first. Up to as much again is kept of older messages and keyspace events.
 pub const HISTORY_BYTES: usize = 16 * 1024 * 1024;
+
+/// The memory for changes that have left the history before their watchers got them. At the limit,
+/// the prefix with the most loses its oldest, and a watch that needs those ends with COMPACTED.
+pub(crate) const WATCH_BACKLOG_BYTES: usize = 16 * 1024 * 1024;
+
+/// The flushes that are remembered after they have left the history. A watch that is behind by more
+/// ends with COMPACTED.
+pub(crate) const WATCH_BACKLOG_FLUSHES: usize = 16 * 1024;
+
+/// The memory for the keys of changes that have left the history before tracking clients were
+/// notified, each counting its size plus [`WATCH_BYTES`]. Beyond it, those clients are told to flush
+/// their whole cache.
+pub(crate) const TRACKED_BACKLOG_BYTES: usize = 4 * 1024 * 1024;
+
+/// The keys that one script reports as read, each counting its size plus 20 bytes. Beyond the limit,
+/// its client is told to flush its whole cache.
+pub(crate) const SCRIPT_READS_BYTES: usize = 1024 * 1024;
 
 /// A node without watchers or subscribers keeps only this fraction of the state's estimated size as
 /// history, for clients that fail over to it. The full history would add a tenth to the memory of a
@@ -28,8 +44,11 @@ pub const PUSH_WINDOW_BYTES: usize = 256 * 1024;
 /// client is closed.
 pub const PUSH_LIMIT_BYTES: usize = 8 * 1024 * 1024;
 
-/// The same limit across a node's clients. At the limit, each is treated as if at its own limit.
+/// The same limit across a node's clients. At the limit, watches pause, and a client is closed if
+/// it would have more than [`PUSH_RESERVE_BYTES`] unread.
 pub const PUSHED_BYTES: usize = 256 * 1024 * 1024;
+/// See [`PUSHED_BYTES`].
+pub(crate) const PUSH_RESERVE_BYTES: usize = 4 * 1024;
 
 /// If one message reaches that limit, a proxy's client whose own copies of it exceed this may not
 /// resume. It is more than a few copies of the largest message.

@@ -121,3 +121,7 @@ pub(crate) const PROXY_LINGER: Duration = Duration::from_secs(10);
 
 /// Connections to the health check and the metrics. A further one replaces the oldest.
 pub(crate) const PROXY_HTTP_CLIENTS: usize = 64;
+
+/// The memory for the keys that the proxy invalidates by name, each counting its size plus
+/// [`PROXY_COMMAND_COST`]. At the limit, a client that reads another key has some of its own invalidated.
+pub(crate) const PROXY_CACHED_KEYS_BYTES: usize = 32 * 1024 * 1024;

@@ -398,6 +398,16 @@ impl Node {
         self.backend.members.is_raising_command_set(&self.backend.replica)
     }
 
+    /// Whether this leader has space for an entry and could append it now, and none is on its way.
+    #[cfg(feature = "testing")]
+    pub(crate) fn is_idle_leader(&self) -> bool {
+        let replica = &self.backend.replica;
+        replica.is_timekeeper()
+            && !replica.holds_batches()
+            && !replica.is_in_trial()
+            && !replica.saves_log_space()
+    }
+
     /// `lastApplied` (figure 3.1): the last entry that has been applied completely.
     pub fn last_applied(&self) -> LogIndex {
         self.backend.replica.last_applied()

@@ -27,8 +27,8 @@ impl Node {
             || self.backend.clients.watches_absent_keys();
         let has_many_waiters = self.frontend.waits.blocking.is_large();
         self.backend.replica.machine_mut().bound_history(is_followed || has_many_waiters);
-        let retained = self.backend.subscriptions.retained(&self.backend.config);
-        self.backend.replica.machine_mut().retain_history(retained);
+        let history = self.backend.replica.machine_mut().history_mut();
+        self.backend.subscriptions.prepare_history(&self.backend.config, history);
         while self.backend.replica.can_apply(&budget)
             && !self.frontend.data.has_long_read()
             && self.backend.snapshots.may_apply(&self.backend.replica)
@@ -49,6 +49,27 @@ impl Node {
             }
         }
         self.backend.replica.close_budget(&budget);
+    }
+
+    /// Keeps an unfinished entry for the next turn. A command that changes much must not wait with
+    /// its messages until the history has dropped them.
+    fn interrupt_entry(&mut self, applying: Applying, effects: &mut Vec<Effect>) {
+        self.backend.replica.interrupt(applying);
+        self.evict_excess_history();
+        let Backend { config, replica, subscriptions, clients, .. } = &mut self.backend;
+        if replica.machine().is_mid_command()
+            && subscriptions.is_falling_behind(replica.store().history())
+        {
+            subscriptions.deliver_early(config, replica, clients, effects);
+        }
+    }
+
+    #[inline]
+    fn evict_excess_history(&mut self) {
+        let history = self.backend.replica.machine_mut().history_mut();
+        if history.has_excess() {
+            self.backend.subscriptions.evict_excess(history);
+        }
     }
 
     fn apply_entry(
@@ -80,7 +101,7 @@ impl Node {
                         effects,
                     )
                 {
-                    return self.backend.replica.interrupt(applying);
+                    return self.interrupt_entry(applying, effects);
                 }
             }
         }
@@ -152,7 +173,7 @@ impl Node {
             effects,
         ) {
             true => self.finish_entry(now, &applying, effects),
-            false => self.backend.replica.interrupt(applying),
+            false => self.interrupt_entry(applying, effects),
         }
     }
 
@@ -172,7 +193,15 @@ impl Node {
                 effects,
             );
         }
-        if self.backend.subscriptions.is_falling_behind(self.backend.replica.store().history()) {
+        self.evict_excess_history();
+        let Backend { replica, subscriptions, .. } = &self.backend;
+        if subscriptions.events.is_outdated(replica.store()) {
+            // Earlier changes are delivered under the setting that was in force for them.
+            self.publish_changes(now, effects);
+            let Backend { config, replica, subscriptions, .. } = &mut self.backend;
+            subscriptions.events.follow(replica);
+            subscriptions.prepare_history(config, replica.machine_mut().history_mut());
+        } else if subscriptions.is_falling_behind(replica.store().history()) {
             self.publish_changes(now, effects);
         }
     }

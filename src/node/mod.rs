@@ -334,6 +334,7 @@ impl Node {
                     notes::receive_audience(backend, from, number, counts, effects)
                 }
                 [b"audience-lost"] => notes::restart_audience(backend, from, effects),
+                [b"links", names] => notes::receive_links(backend, names, effects),
                 [b"lags", lags] => notes::receive_progress(backend, from, lags),
                 [b"report", report] => backend.telemetry.peer_reports.receive(now, from, report),
                 ref note => self.frontend.receive_note(backend, now, from, note, effects),

@@ -16,6 +16,11 @@ impl Notices {
         }
     }
 
+    #[inline]
+    pub fn append(&mut self, other: &mut Notices) {
+        other.lines.drain(..).for_each(|line| self.push(line));
+    }
+
     pub fn take(&mut self) -> Vec<String> {
         std::mem::take(&mut self.lines)
     }

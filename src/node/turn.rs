@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use super::Node;
-use super::backend::notes;
+use super::backend::{Backend, notes};
 use super::effect::Effect;
 use super::frontend::report_scripts;
+use super::subscriptions::Reachable;
 use crate::raft::Action;
 use crate::types::{DiskSpace, Instant, SnapshotReader};
 
@@ -59,6 +60,7 @@ impl Node {
         self.note_leadership(effects);
         self.backend.replica.check_held();
         self.backend.snapshots.compact_log(&mut self.backend.replica, now);
+        self.frontend.answer_script(&mut self.backend, now, effects);
         self.frontend.data.advance_long_read(&mut self.backend, now, effects);
         self.apply_committed(now, effects);
         self.backend.replica.review_panics(now);
@@ -77,6 +79,7 @@ impl Node {
             is_stopping,
             effects,
         );
+        self.backend.adopt_unstored_events();
         self.frontend.run_scheduled(&mut self.backend, now, effects);
         self.frontend.data.advance_listings(&mut self.backend, effects);
         self.frontend.data.observe_work(&mut self.backend, now, effects);
@@ -122,11 +125,9 @@ impl Node {
         if self.backend.replica.can_advance_scripts(is_store_free) {
             // A trial run can hide the store for several turns.
             self.publish_changes(now, effects);
-            self.backend.replica.advance_scripts(
-                now,
-                self.backend.config.limits.turn_work,
-                is_store_free,
-            );
+            let Backend { replica, subscriptions, contacts, .. } = &mut self.backend;
+            let audience = Reachable { subscriptions, contacts };
+            replica.advance_scripts(now, turn_work, is_store_free, &audience);
         }
         self.flush_raft(now, effects);
         self.backend.snapshots.compact_covered(effects);
@@ -140,6 +141,8 @@ impl Node {
         report_scripts(&mut self.backend, now, effects);
         notes::announce_audience(&mut self.backend, effects);
         self.backend.clients.prevent_resends(effects);
+        self.backend.adopt_unstored_events();
+        self.backend.notices.append(&mut self.backend.clients.notices);
         self.backend.clients.end_turn();
         self.backend.observe_turn(now, effects);
     }

@@ -59,8 +59,20 @@ impl Cursor {
 }
 
 /// The name that a proxy gives a link in `PROXY ATTACH`, and asks about in `PROXY CHECK`. Half of
-/// it is the proxy's secret, so other clients cannot ask about the link.
+/// it is the proxy's secret, so other clients cannot ask about the link. The last two bytes count
+/// the links of one client, and wrap around.
 pub type LinkName = [u8; 16];
+
+/// The names of all links of the same client.
+pub(crate) fn related_links(name: LinkName) -> std::ops::RangeInclusive<LinkName> {
+    let name = u128::from_be_bytes(name);
+    (name & !0xffff).to_be_bytes()..=(name | 0xffff).to_be_bytes()
+}
+
+/// The position of a link among those of its client, from 1.
+pub(crate) fn link_number(name: LinkName) -> u16 {
+    u128::from_be_bytes(name) as u16
+}
 
 /// The most links in one `PROXY CHECK`. A busy node still reads a command of that size.
 pub const CHECKED_LINKS: usize = 480;

@@ -9,6 +9,7 @@ use crate::proto::proxy::LinkName;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SocketId(pub u64);
 
+/// Nodes rely on this width; see [`LinkName`].
 const LINK_BITS: u32 = 16;
 const LINKS: u64 = (1 << LINK_BITS) - 1;
 
@@ -65,7 +66,7 @@ impl Io {
 
     /// The name under which a node knows a link.
     pub fn name_of(&self, link: SocketId) -> LinkName {
-        (u128::from(self.secret) << 64 | u128::from(link.0)).to_le_bytes()
+        (u128::from(self.secret) << 64 | u128::from(link.0)).to_be_bytes()
     }
 
     pub fn new_owner(&mut self) -> SocketId {

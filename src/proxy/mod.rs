@@ -33,6 +33,7 @@
 //! | `connection` | One client: what may be sent, what each reply means, and failover. |
 
 mod answer;
+mod cached_keys;
 mod cluster;
 mod connection;
 mod control;
@@ -165,6 +166,7 @@ impl Proxy {
                 read_at,
                 stop,
                 quiet_until,
+                cached_bytes: Default::default(),
             },
             connections: BTreeMap::new(),
             timers: BTreeSet::new(),

@@ -156,6 +156,7 @@ pub const INVARIANTS: &[&str] = &[
     "script-state",
     "watch-aborts",
     "ttl-not-early",
+    "ttl-not-late",
     "lease-credit",
     "pubsub-lossless",
     "tracking-lossless",

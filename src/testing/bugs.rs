@@ -285,6 +285,10 @@ mutations! {
         "A proxy answers LOADING for a write that may have run.",
     KeepsSubscriberCounts = "keeps-subscriber-counts":
         "PUBLISH still counts the last subscriber of a channel that has left another node.",
+    IdleLeaderLogsNoTime = "idle-leader-logs-no-time":
+        "An idle leader logs nothing until the next deadline, so a successor's clock can lag.",
+    ScriptReadsNotTracked = "script-reads-not-tracked":
+        "A tracking client is not told when a key that its script has read changes.",
     CensusSkipsPeers = "census-skips-peers":
         "CLIENT LIST leaves out the answers of the other nodes.",
 }

@@ -204,6 +204,7 @@ impl Context<'_> {
             // It is part of the next `WATCH`, and takes memory from the same budget.
             true if spec.name == "proxy|rewatch" => self.table.lookup(b"watch"),
             true => None,
+            false if spec.name == "config|events" => self.table.find(b"config|set"),
             false => Some(spec),
         }
     }

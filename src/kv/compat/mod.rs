@@ -140,7 +140,12 @@ pub mod pubsub {
     ) {
         let receivers =
             |is_sharded, channel: &[u8]| if is_sharded { 0 } else { receivers(channel) };
-        local::pubsub::count_receivers(&TABLE, BatchCommand { code, args }, reply, &receivers);
+        crate::kv::dispatch::audience::count_receivers(
+            &TABLE,
+            BatchCommand { code, args },
+            reply,
+            &mut &receivers,
+        );
     }
 
     pub fn events(change: &Change<'_>) -> impl Iterator<Item = (&'static str, NotifyFlags)> {
@@ -161,7 +166,8 @@ pub mod tracking {
     use super::*;
 
     pub fn read_keys(command: &Command, args: Args<'_>, note: &mut dyn FnMut(&[u8])) {
-        local::tracking::read_keys(&TABLE, &command.spec(), args, note);
+        let spec = command.spec();
+        TABLE.visit_read_keys((&spec, args), !spec.is_write(), note);
     }
 }
 

@@ -11,8 +11,8 @@
 use std::sync::Arc;
 
 use super::{
-    Call, Group, Handler, Outcome, Resume, SYNTAX, Spec, Stop, Table, Task, Trait, WRONG_TYPE,
-    during, logged,
+    Audience, Call, Group, Handler, Nobody, Outcome, Resume, SYNTAX, Spec, Stop, Table, Task,
+    Trait, WRONG_TYPE, during, logged,
 };
 use crate::kv::engine::work::Until;
 use crate::kv::rng::Rng;
@@ -49,6 +49,7 @@ pub struct Executor<'a> {
     until: Until,
     /// The calling user; `None` if the cluster has no users.
     pub user: Option<Arc<User>>,
+    audience: &'a dyn Audience,
     /// Raises the limit on the size of a reply, for a script's reads.
     pub extra_reply_bytes: usize,
     /// A running script has made the call. It is not set when the script's writes are replayed, so
@@ -71,6 +72,7 @@ impl<'a> Executor<'a> {
             mode: Mode::Log(store),
             until,
             user: None,
+            audience: &Nobody,
             extra_reply_bytes: 0,
             is_in_script: false,
             is_precheck: false,
@@ -89,6 +91,7 @@ impl<'a> Executor<'a> {
             mode: Mode::Read(context),
             until,
             user: None,
+            audience: &Nobody,
             extra_reply_bytes: 0,
             is_in_script: false,
             is_precheck: false,
@@ -98,6 +101,19 @@ impl<'a> Executor<'a> {
     #[inline]
     pub fn with_user(self, user: Option<Arc<User>>) -> Executor<'a> {
         Executor { user, ..self }
+    }
+
+    #[inline]
+    pub fn with_audience(self, audience: &'a dyn Audience) -> Executor<'a> {
+        Executor { audience, ..self }
+    }
+
+    /// Asks about subscribers for a running script, and counts the steps as work.
+    pub fn ask_audience<T>(&self, ask: impl FnOnce(&dyn Audience, &mut usize) -> T) -> T {
+        let mut steps = 0;
+        let answer = ask(self.audience, &mut steps);
+        self.store().work().add(steps);
+        answer
     }
 
     /// An executor for a command inside the running one.
@@ -140,6 +156,11 @@ impl<'a> Executor<'a> {
     /// Whether it applies the log under command set 1.
     pub fn is_legacy(&self) -> bool {
         matches!(&self.mode, Mode::Log(store) if !store.command_set().has_unbounded_transactions())
+    }
+
+    /// Whether the caller continues a paused command in a later turn.
+    pub fn may_pause(&self) -> bool {
+        self.until != Until::UNLIMITED
     }
 
     /// Whether the slice's budget is used up.

@@ -15,7 +15,7 @@
 //! still declared in `kv/commands`, and `node/frontend/local` has its handler.
 
 use super::{Outcome, Table};
-use crate::config::Settings;
+use crate::config::{NotifyFlags, Settings};
 use crate::kv::state::store::Store;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
@@ -33,6 +33,8 @@ pub struct LocalCall<'a> {
     pub config: &'a Settings,
     /// The limit in force, which can be lower than this node's own.
     pub memory_limit: u64,
+    /// The events that this node publishes, which can be more than its own.
+    pub keyspace_events: NotifyFlags,
     pub connection: &'a mut ConnectionSettings,
     /// The number that `CLIENT ID` returns.
     pub client_id: u64,

@@ -32,6 +32,7 @@
 //! This module does not depend on any handler. `kv/table.rs` collects the specs into the [`Table`].
 
 pub mod args;
+pub mod audience;
 mod call;
 mod categories;
 pub mod clauses;
@@ -45,6 +46,7 @@ mod signature;
 mod spec;
 mod table;
 
+pub use audience::{Audience, Nobody};
 pub use call::{Call, Job, Open, Outcome, Resume, SYNTAX, Stop, WRONG_TYPE};
 pub use executor::{Executor, ReadContext, prefetch_keys, string_at};
 pub use local::{ConnectionSettings, LocalCall, ReadMode, RunLocal, do_nothing, list_subcommands};
@@ -80,4 +82,6 @@ pub mod prelude {
     pub const SET_4: CommandSet = CommandSet::FOURTH;
     /// The command set of release 0.4.0.
     pub const SET_5: CommandSet = CommandSet::FIFTH;
+    /// The command set of release 0.5.0.
+    pub const SET_6: CommandSet = CommandSet::SIXTH;
 }

@@ -29,6 +29,7 @@ const SLOTS: usize = 1024;
 
 /// The `HELP` subcommand of every container.
 pub static HELP: Spec = Spec::new("help", 2, Handler::Local(list_subcommands))
+    .marked(Trait::InScripts)
     .group(Group::Server)
     .with(&[Flags::LOADING, Flags::STALE])
     .doc("", "Show the subcommands", "");
@@ -298,6 +299,30 @@ impl Table {
         let sent = logged::sent(command);
         self.by_code(sent.code).into_iter().for_each(|spec| visit(spec, sent.args));
         self.visit_carried(sent, &mut |spec, args| self.visit_sent(spec.logged(args), visit));
+    }
+
+    /// Visits the keys that client tracking records for a read, alone or in a transaction. As in
+    /// Redis, the keys of writes and those that SCAN finds are not tracked. The keys that a script
+    /// declares count only if `with_scripts`.
+    pub fn visit_read_keys(
+        &self,
+        (spec, args): (&Spec, Args<'_>),
+        with_scripts: bool,
+        visit: &mut dyn FnMut(&[u8]),
+    ) {
+        self.visit_sent(spec.logged(args), &mut |spec, args| {
+            let is_read = match spec.has(Trait::RunsScript) {
+                true => with_scripts,
+                false => spec.flags.contains(Flags::READONLY),
+            };
+            if is_read {
+                self.visit_targets(spec, args, &mut |target, _| {
+                    if let Target::Key(key) = target {
+                        visit(key)
+                    }
+                });
+            }
+        });
     }
 
     /// A cheap filter for [`Table::visit_sent`]: if this returns `false`, neither the command with

@@ -85,9 +85,17 @@ pub const FLUSH: Spec = Spec::new("script|flush", -2, Write(116, SET_3, flush))
     .marked(Trait::ParsesFirst)
     .doc("[ASYNC | SYNC]", "Empty the script cache", "`OK`")
     .complexity("Depends on the script.");
-/// A command together with the outcomes of its scripts.
-pub const INTERNAL: &[Spec] =
-    &[Spec::new("script|resolved", -1, Write(logged::RESOLVED, SET_3, resolved))];
+pub const INTERNAL: &[Spec] = &[
+    // A command together with the outcomes of its scripts.
+    Spec::new("script|resolved", -1, Write(logged::RESOLVED, SET_3, resolved)),
+    // The end of an outcome, with the keys that the script has read.
+    Spec::new("script|reads", -1, Write(drive::READS, SET_6, list_reads)),
+];
+
+fn list_reads(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    drive::add_reads(call.store(), args);
+    Ok(Reply::OK)
+}
 
 fn exists(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let args = &call.operands(args)?[..];

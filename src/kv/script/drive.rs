@@ -7,9 +7,13 @@ use super::host::{Host, Program, Script};
 use super::lua::Run;
 use super::outcome::{self, Replay, StateId};
 use super::shebang::Flags;
+use crate::kv::dispatch::logged::Owned;
 use crate::kv::dispatch::{Call, Executor, Outcome, Stop};
+use crate::kv::state::reads::Reads;
+use crate::kv::state::scope::Scope;
 use crate::kv::state::scripts::{Halt, Usage};
 use crate::kv::state::store::Store;
+use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 
 /// What differs between the commands that run Lua.
@@ -92,6 +96,7 @@ pub(super) fn run(call: &mut Call<'_>, invocation: &impl Invocation) -> Outcome 
                 Ok(reply) => invocation.finish(executor, digest, reply, &mut writes),
                 Err(text) => (Change::None, brief_error(text)),
             };
+            report_reads(executor, &host.reads, &mut writes);
             record(executor, *before, change, reply, writes)
         }),
     };
@@ -99,6 +104,28 @@ pub(super) fn run(call: &mut Call<'_>, invocation: &impl Invocation) -> Outcome 
         *call.job.state() = Some(state);
         Stop::Pause
     })
+}
+
+/// Passes a script's reads to its client's node: through the log, or directly if this is that node.
+fn report_reads(executor: &mut Executor<'_>, reads: &Reads, writes: &mut Vec<u8>) {
+    if reads.is_empty() {
+        return;
+    }
+    let command = Owned::new(executor.table.known(READS), reads.encode());
+    if executor.logged_store().is_none() {
+        add_reads(executor.store(), command.args());
+    } else if executor.store().command_set().logs_script_reads() {
+        outcome::push_write(writes, Scope::default(), READS, command.args());
+    }
+}
+
+/// The log's code for the keys that a script has read.
+pub(super) const READS: u16 = 289;
+
+pub(super) fn add_reads(store: &Store, args: Args<'_>) {
+    store.work().add(4 * args.encoded().len());
+    let mut reads = store.scripts.reads.borrow_mut();
+    args.iter().for_each(|arg| reads.add_encoded(arg));
 }
 
 const NO_OUTCOME: Reply = Reply::Error(std::borrow::Cow::Borrowed(

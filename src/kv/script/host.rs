@@ -7,15 +7,15 @@ use super::lua::{Event, Run, Ticket};
 use super::outcome::push_write_head;
 use super::{Halt, Timer, shebang};
 use crate::kv::acl::{self, Denial};
-use crate::kv::dispatch::args::is;
-use crate::kv::dispatch::{Executor, Flags, Resume, Spec, Trait, logged};
+use crate::kv::dispatch::audience::{count_receivers, describe};
+use crate::kv::dispatch::{Executor, Flags, Group, Resume, Spec, Trait};
 use crate::kv::error::CommandError;
 use crate::kv::state::collection::Kind;
+use crate::kv::state::reads::Reads;
 use crate::kv::state::scope::Scope;
-use crate::kv::state::scripts::{Activity, Usage};
+use crate::kv::state::scripts::{Activity, Question, Usage};
 use crate::kv::state::store::Store;
 use crate::limits;
-use crate::proto::REDIS_VERSION;
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::Reply;
@@ -33,6 +33,9 @@ const MONITOR_LINE_BYTES: usize = 24;
 /// The largest `XADD`. A stream entry is one record, which must fit in a snapshot. Only a script
 /// can reach this size, because [`limits::COMMAND_BYTES`] bounds a client's commands.
 const STREAM_ENTRY_BYTES: usize = limits::SNAPSHOT_RECORD_BYTES - 1024 * 1024;
+
+/// The script time that one [`Question`] counts as.
+const QUESTION_TIME: Duration = Duration::from_micros(200);
 
 /// What a run does with its code.
 #[derive(Clone, Copy)]
@@ -86,12 +89,15 @@ pub struct Host {
     flags: shebang::Flags,
     /// The command that the script waits for.
     call: Option<(&'static Spec, Request, Resume)>,
+    /// It waits for the node to answer a [`Question`] instead.
+    awaits_answer: bool,
     /// The bytes at the end of that command that are not in `writes` yet.
     unrecorded: usize,
     budget_bytes: usize,
     /// The command's script time at which loading libraries fails.
     load_deadline: Option<Duration>,
     pub writes: Vec<u8>,
+    pub reads: Reads,
     /// It is reported when the script ends, so a run that is abandoned and repeated shows once.
     activity: Vec<Activity>,
     activity_bytes: usize,
@@ -111,10 +117,12 @@ impl Host {
             scope,
             flags,
             call: None,
+            awaits_answer: false,
             unrecorded: 0,
             budget_bytes,
             load_deadline,
             writes: Vec::new(),
+            reads: Reads::default(),
             activity: Vec::new(),
             activity_bytes: 0,
         }
@@ -197,7 +205,15 @@ impl Host {
             self.report(call, request.encoded.len());
         }
         if !command.is_data() {
-            return run.answer(self.local(executor, command, args));
+            if let Some(reply) = self.local(executor, command, args) {
+                return run.answer(reply);
+            }
+            // It takes a turn of the node, which must count towards the time limit.
+            spend(executor, QUESTION_TIME, None);
+            let question = Question::Asked(request.count, request.encoded, self.scope);
+            *executor.store().scripts.question.borrow_mut() = Some(question);
+            self.awaits_answer = true;
+            return;
         }
         if command.is_write() {
             if self.writes.len() + request.encoded.len() > self.budget_bytes {
@@ -205,6 +221,11 @@ impl Host {
             }
             push_write_head(&mut self.writes, self.scope, command.code, args);
             self.unrecorded = request.encoded.len();
+        } else if executor.store().scope().tracks_reads {
+            let revisions = [executor.store().revision(); 2];
+            executor
+                .table
+                .visit_read_keys((command, args), false, &mut |key| self.reads.add(key, revisions));
         }
         self.call = Some((command, request, None));
     }
@@ -219,6 +240,11 @@ impl Host {
 
     /// Continues the command that the script waits for. Returns whether none is left.
     fn finish_call(&mut self, executor: &mut Executor<'_>, run: &Run) -> bool {
+        if self.awaits_answer {
+            let Some(reply) = executor.store().scripts.take_answer() else { return false };
+            self.awaits_answer = false;
+            run.answer(reply);
+        }
         let Some((spec, request, resume)) = &mut self.call else { return true };
         for chunk in request.encoded[request.encoded.len() - self.unrecorded..].chunks(COPY_BYTES) {
             self.writes.extend_from_slice(chunk);
@@ -237,10 +263,18 @@ impl Host {
         let outer = executor.store().enter(self.scope);
         let mut nested = executor.nested();
         nested.is_in_script = true;
-        let reply = nested.run_inside(spec, Args::new(request.count, &request.encoded), resume);
+        let args = Args::new(request.count, &request.encoded);
+        let reply = nested.run_inside(spec, args, resume);
         executor.store().enter(outer);
         executor.extra_reply_bytes = 0;
-        let Some(reply) = reply else { return false };
+        let Some(mut reply) = reply else { return false };
+        if spec.channels.is_some() {
+            executor.ask_audience(|audience, steps| {
+                let mut count =
+                    |is_sharded, name: &[u8]| audience.receivers(is_sharded, name, steps);
+                count_receivers(executor.table, spec.logged(args), &mut reply, &mut count)
+            });
+        }
         run.answer(reply);
         self.call = None;
         true
@@ -266,10 +300,7 @@ impl Host {
         if !command.takes(args.len()) {
             return Err(error("ERR Wrong number of args calling Redis command from script"));
         }
-        // TXN could nest a script or a session command.
-        let is_data = command.is_data()
-            && !command.flags.contains(Flags::NOSCRIPT)
-            && command.code != logged::TXN;
+        let is_data = command.is_data() && !command.flags.contains(Flags::NOSCRIPT);
         if !is_data && !command.has(Trait::InScripts) {
             return Err(error("ERR This Redis command is not allowed from script"));
         }
@@ -318,13 +349,9 @@ impl Host {
         Err(refusal.reply.clone())
     }
 
-    /// Answers a local command that scripts may call. Its usual handler would use the state of this
-    /// node and of a connection, which a script must not depend on.
-    fn local(&mut self, executor: &Executor<'_>, command: &Spec, args: Args<'_>) -> Reply {
-        match (command.name, args.get(1)) {
-            // A script's writes are on no disk while it runs.
-            ("wait", _) => Reply::Integer(0),
-            ("waitaof", _) => Reply::Array(vec![Reply::Integer(0); 2]),
+    /// Answers a local command that scripts may call, or returns `None` if only the node can.
+    fn local(&mut self, executor: &Executor<'_>, command: &Spec, args: Args<'_>) -> Option<Reply> {
+        Some(match (command.name, args.get(1)) {
             ("time", _) => {
                 let ms = executor.unix_ms();
                 Reply::Array(
@@ -333,31 +360,18 @@ impl Host {
                         .into(),
                 )
             }
-            ("info", _) => Reply::Text(constant_info(args).into()),
             ("select", number) => {
                 self.scope.database = number.and_then(parse_integer).unwrap_or(0) as u8;
                 Reply::OK
             }
-            (_, message) => message.map_or(Reply::Simple("PONG"), Reply::bulk),
-        }
+            _ if command.group == Group::PubSub => {
+                executor.ask_audience(|audience, steps| describe(audience, command, args, steps))
+            }
+            ("ping" | "echo", message) => message.map_or(Reply::Simple("PONG"), Reply::bulk),
+            _ if executor.may_pause() => return None,
+            _ => Reply::Error("LOADING this node is installing a snapshot".into()),
+        })
     }
-}
-
-/// The fields of `INFO` that are the same on every node, with which scripts detect features.
-fn constant_info(args: Args<'_>) -> String {
-    let sections = [
-        (
-            "server",
-            format!("# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\n"),
-        ),
-        ("cluster", "# Cluster\r\ncluster_enabled:0\r\n".to_owned()),
-    ];
-    let is_asked = |name| {
-        let names = [name, "all", "everything", "default"];
-        args.len() == 1 || args.iter().skip(1).any(|arg| names.iter().any(|name| is(arg, name)))
-    };
-    let asked = sections.into_iter().filter(|(name, _)| is_asked(name));
-    asked.map(|(_, text)| text).collect::<Vec<_>>().join("\r\n")
 }
 
 /// Counts time against the turn's work budget and the command's time limit.

@@ -118,6 +118,10 @@ pub struct History {
     remnants: Remnants,
     /// The size limit in bytes.
     max_bytes: usize,
+    /// See [`History::defer_eviction`].
+    defers_eviction: bool,
+    /// An evicted chunk's memory, so that a steady load allocates nothing.
+    spare: Option<Vec<u8>>,
     /// Changes up to this revision have been dropped.
     floor: Revision,
     /// So have the messages of that revision up to this number.
@@ -148,6 +152,8 @@ impl Default for History {
             message_bytes: 0,
             remnants: Remnants::default(),
             max_bytes: limits::HISTORY_BYTES,
+            defers_eviction: false,
+            spare: None,
             floor: Revision::ZERO,
             message_floor: 0,
             last_message: 0,
@@ -181,7 +187,7 @@ impl History {
     }
 
     /// Sets what subscribers can still get of the changes that are evicted from now on.
-    pub(in crate::kv) fn retain(&mut self, retained: Retained) {
+    pub(crate) fn retain(&mut self, retained: Retained) {
         self.remnants.retained = retained;
     }
 
@@ -260,32 +266,66 @@ impl History {
         bytes <= self.max_bytes || self.max_bytes >= limits::HISTORY_BYTES
     }
 
-    /// Starts a chunk with space for `needed` bytes. It reuses an evicted chunk's memory if the
-    /// size matches, so that a steady load allocates nothing.
+    /// Starts a chunk with space for `needed` bytes.
     fn begin_chunk(&mut self, needed: usize) {
         let capacity = needed.max(limits::HISTORY_CHUNK_BYTES);
-        let mut spare = None;
         if let Some(newest) = self.chunks.back_mut() {
             newest.last_message = self.last_message;
         }
-        while self.bytes + capacity > self.max_bytes
-            && let Some(oldest) = self.chunks.pop_front()
-        {
-            // Messages have the same space in all, however many of them are in remnants.
-            self.message_bytes -= oldest.message_bytes;
-            let space = limits::HISTORY_BYTES.saturating_sub(self.message_bytes);
-            self.remnants.add(self.first, &oldest, space);
-            self.first += 1;
-            (self.floor, self.message_floor) = (oldest.last, oldest.last_message);
-            self.bytes -= oldest.bytes.capacity();
-            spare = Some(oldest.bytes);
+        let max_bytes = if self.defers_eviction { 4 * self.max_bytes } else { self.max_bytes };
+        while self.bytes + capacity > max_bytes && !self.chunks.is_empty() {
+            self.evict_oldest();
         }
-        let spare = spare.filter(|bytes| bytes.capacity() == capacity);
+        let spare = self.spare.take().filter(|bytes| bytes.capacity() == capacity);
         let mut bytes = spare.unwrap_or_else(|| Vec::with_capacity(capacity));
         bytes.clear();
         self.bytes += bytes.capacity();
         let last = self.chunks.back().map_or(self.floor, |chunk| chunk.last);
         self.chunks.push_back(Chunk { last, last_message: u64::MAX, bytes, message_bytes: 0 });
+    }
+
+    fn evict_oldest(&mut self) {
+        let oldest = self.chunks.pop_front().expect("the caller has checked");
+        // Messages have the same space in all, however many of them are in remnants.
+        self.message_bytes -= oldest.message_bytes;
+        let space = limits::HISTORY_BYTES.saturating_sub(self.message_bytes);
+        self.remnants.add(self.first, &oldest, space);
+        self.first += 1;
+        (self.floor, self.message_floor) = (oldest.last, oldest.last_message);
+        self.bytes -= oldest.bytes.capacity();
+        self.spare = Some(oldest.bytes);
+    }
+
+    /// Lets the history grow to four times its limit, so that the caller can see the oldest changes
+    /// before they go. It must then call [`History::evict_excess`] after each slice of work.
+    pub(crate) fn defer_eviction(&mut self, defers: bool) {
+        self.defers_eviction = defers;
+    }
+
+    #[inline]
+    pub(crate) fn has_excess(&self) -> bool {
+        self.bytes > self.max_bytes && self.chunks.len() > 1
+    }
+
+    /// Evicts the changes beyond the limit, and passes those of keys to `visit` first.
+    pub(crate) fn evict_excess(&mut self, mut visit: impl FnMut(&Change<'_>, Detail)) {
+        while self.has_excess() {
+            let mut rest = &self.chunks[0].bytes[..];
+            while let Some((change, length)) = read(rest) {
+                if change.kind != ChangeKind::Message {
+                    visit(&change, detail_of(rest));
+                }
+                rest = &rest[length..];
+            }
+            self.evict_oldest();
+        }
+        // A large change's memory is unlikely to fit the next one.
+        self.spare.take_if(|bytes| bytes.capacity() > limits::HISTORY_CHUNK_BYTES);
+    }
+
+    /// The position before the oldest change.
+    pub(crate) fn start(&self) -> Position {
+        Position { chunk: self.first, offset: 0 }
     }
 
     /// Changes up to this revision have been dropped. A watch must start here or later.
@@ -338,9 +378,8 @@ impl History {
     pub(crate) fn after_cursor(&self, cursor: Cursor) -> Option<Position> {
         let is_passed = |revision, message| Cursor { revision, message } <= cursor;
         if !is_passed(self.floor, self.message_floor) {
-            let start = Position { chunk: self.first, offset: 0 };
             let is_retained = self.remnants.floor <= cursor;
-            return is_retained.then(|| self.remnants.after_cursor(cursor).unwrap_or(start));
+            return is_retained.then(|| self.remnants.after_cursor(cursor).unwrap_or(self.start()));
         }
         let index = self.chunks.partition_point(|chunk| is_passed(chunk.last, chunk.last_message));
         let Some(chunk) = self.chunks.get(index) else { return Some(self.end()) };
@@ -395,7 +434,7 @@ impl History {
                 *position = after;
                 return Some(bytes);
             }
-            *position = Position { chunk: self.first, offset: 0 };
+            *position = self.start();
         }
         let change = self.next(position)?;
         let start = position.offset - HEADER_BYTES - change.key.len() - change.value.len();

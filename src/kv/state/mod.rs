@@ -13,6 +13,7 @@ pub(crate) mod functions;
 pub mod history;
 pub mod leases;
 pub(crate) mod order;
+pub(crate) mod reads;
 pub(crate) mod scope;
 pub(crate) mod scripts;
 pub(super) mod sections;

@@ -31,6 +31,8 @@ pub const BACKUP: u8 = PAGES + 9;
 /// The records that outlast a live import. Their keys are not empty, so they can share a space with
 /// the backup's record. From command set 5.
 pub const MIRROR_RESULT: u8 = BACKUP;
+/// The settings that are replicated, by their names. They share that space too. From command set 6.
+pub const SETTINGS: u8 = BACKUP;
 /// The hashes that have field deadlines. From command set 4.
 pub const FIELD_DEADLINES: u8 = PAGES + 10;
 pub const SPACES: usize = FIELD_DEADLINES as usize + 1;
@@ -41,13 +43,19 @@ pub struct Scope {
     pub database: u8,
     pub is_resp3: bool,
     pub is_http: bool,
+    /// The client must be told when a key that its scripts read changes. Releases before command
+    /// set 6 ignore this.
+    pub tracks_reads: bool,
     /// The client will wait if a read finds nothing. Never logged.
     pub may_block: bool,
 }
 
 impl Scope {
     pub fn to_byte(self) -> u8 {
-        self.database | u8::from(self.is_resp3) << 4 | u8::from(self.is_http) << 5
+        self.database
+            | u8::from(self.is_resp3) << 4
+            | u8::from(self.is_http) << 5
+            | u8::from(self.tracks_reads) << 6
     }
 
     pub fn from_byte(byte: u8) -> Scope {
@@ -55,6 +63,7 @@ impl Scope {
             database: byte & 15,
             is_resp3: byte & 16 != 0,
             is_http: byte & 32 != 0,
+            tracks_reads: byte & 64 != 0,
             may_block: false,
         }
     }

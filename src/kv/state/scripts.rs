@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 
+use super::reads::Reads;
+use super::scope::Scope;
 use crate::limits;
 use crate::proto::reply::Reply;
 use crate::types::Revision;
@@ -46,6 +48,14 @@ pub enum Activity {
     Call(u8, u32, Vec<u8>),
     /// A call that the user may not make, for `ACL LOG`.
     Denied { user: Arc<str>, reason: &'static str, object: String },
+}
+
+/// A script's call that only the node can answer, such as `INFO`. The script pauses meanwhile.
+#[derive(Debug, Clone)]
+pub enum Question {
+    /// The number and the encoding of its arguments, and the script's scope.
+    Asked(u32, Vec<u8>, Scope),
+    Answered(Reply),
 }
 
 impl Default for ScriptSettings {
@@ -126,12 +136,16 @@ pub struct Environment {
     pub last_cached: Revision,
     /// That of the scripts which have ended in this turn.
     pub activity: RefCell<Vec<Activity>>,
+    /// What the scripts of the last command have read, if its client tracks its reads.
+    pub reads: RefCell<Reads>,
+    pub question: RefCell<Option<Question>>,
 }
 
 impl Environment {
     /// Starts an entry with the outcomes that were logged before it in parts.
     pub fn begin_entry(&mut self, base: u64, outcomes: Bytes) {
         (self.base, self.outcomes) = (base, outcomes);
+        self.reads.take();
     }
 
     /// Starts the budget that the scripts of a command or transaction share.
@@ -139,6 +153,17 @@ impl Environment {
     pub fn begin_command(&self, settings: &ScriptSettings) {
         self.settings.set(*settings);
         self.usage.take();
+        if !self.reads.borrow().is_empty() {
+            self.reads.take();
+        }
+    }
+
+    /// Takes the node's reply to the last question, once there is one.
+    pub fn take_answer(&self) -> Option<Reply> {
+        match self.question.borrow_mut().take_if(|it| matches!(it, Question::Answered(_)))? {
+            Question::Answered(reply) => Some(reply),
+            Question::Asked(..) => None,
+        }
     }
 
     pub fn limits(&self) -> Limits {

@@ -297,8 +297,8 @@ impl Store {
         self.history.bound(if has_subscribers { limits::HISTORY_BYTES } else { idle_limit });
     }
 
-    pub(in crate::kv) fn retain_history(&mut self, retained: super::history::Retained) {
-        self.history.retain(retained);
+    pub(in crate::kv) fn history_mut(&mut self) -> &mut History {
+        &mut self.history
     }
 
     /// Attributes the following changes to the command with this code.

@@ -40,7 +40,7 @@ pub use growth::Growth;
 
 use crate::kv::acl::RECOVERY;
 use crate::kv::dispatch::logged::{self, Logged, Owned};
-use crate::kv::dispatch::{Task, Trait, during};
+use crate::kv::dispatch::{Audience, Task, Trait, during};
 use crate::kv::engine::work::Until;
 use crate::kv::error::OUT_OF_MEMORY;
 use crate::kv::machine::StateMachine;
@@ -258,9 +258,14 @@ impl Trial {
     }
 
     /// Continues the batch that was started.
-    pub fn advance(&mut self, machine: &mut StateMachine, until: Until) -> Step {
+    pub fn advance(
+        &mut self,
+        machine: &mut StateMachine,
+        until: Until,
+        audience: &dyn Audience,
+    ) -> Step {
         let running = self.running.as_mut().expect("a batch was started");
-        let step = running.advance(machine, until);
+        let step = running.advance(machine, until, audience);
         if !matches!(step, Step::Paused) {
             self.abandon_batch(machine);
         }
@@ -298,7 +303,12 @@ fn recording(machine: &mut StateMachine) -> &mut Recording {
 }
 
 impl Running {
-    fn advance(&mut self, machine: &mut StateMachine, until: Until) -> Step {
+    fn advance(
+        &mut self,
+        machine: &mut StateMachine,
+        until: Until,
+        audience: &dyn Audience,
+    ) -> Step {
         let payload = self.attempt.payload.clone();
         if !self.is_admitted {
             return Step::Resolved(payload, Outcomes::default());
@@ -312,7 +322,7 @@ impl Running {
                 self.begin_command(machine, position, command);
             }
             let command = self.substitutes.get(&position).map_or(command, Owned::logged);
-            let reply = during(Task::Try(command), || machine.execute_slice(command, until));
+            let reply = during(Task::Try(command), || machine.try_slice(command, until, audience));
             // A transaction never drops the reply of a pop, so its replies can exceed their limit.
             // The excess counts as memory that the command uses.
             let replies = machine.unfinished.as_ref().map_or(0, |job| job.reply_bytes());

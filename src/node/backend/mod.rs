@@ -76,6 +76,14 @@ impl Backend {
         self.config.cluster_view || self.clients.is_proxied(id)
     }
 
+    /// Applies a `notify-keyspace-events` that could not be replicated to this node.
+    #[inline]
+    pub fn adopt_unstored_events(&mut self) {
+        if let Some(events) = self.clients.unstored_events.take() {
+            self.subscriptions.events.set_unstored(&self.replica, Some(events));
+        }
+    }
+
     pub fn role(&self) -> Role {
         match self.replica.raft().role() {
             _ if self.replica.raft().is_recovering() => Role::Recovering,

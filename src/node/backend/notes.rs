@@ -4,11 +4,13 @@
 //! it.
 
 use super::Backend;
+use crate::limits;
 use crate::node::effect::Effect;
 use crate::node::subscriptions::Announcement;
 use crate::proto::admin::{AdminId, decode_args, encode_args};
 use crate::proto::args::{Args, push_arg};
 use crate::proto::message::Message;
+use crate::proto::proxy::LinkName;
 use crate::types::{Boot, Instant, LogIndex, ServerId, Term};
 
 pub fn send(backend: &Backend, to: ServerId, parts: &[&[u8]], effects: &mut Vec<Effect>) {
@@ -60,9 +62,36 @@ fn send_audience(backend: &Backend, notes: Vec<Announcement>, effects: &mut Vec<
 /// Sends the peers this turn's changes of subscriber counts; see `subscriptions/peers.rs`.
 #[inline]
 pub fn announce_audience(backend: &mut Backend, effects: &mut Vec<Effect>) {
+    if !backend.clients.new_links.is_empty() {
+        announce_links(backend, effects);
+    }
     let notes = backend.subscriptions.announce_changes();
     if !notes.is_empty() {
         send_audience(backend, notes, effects);
+    }
+}
+
+/// Tells every node which links of proxies replace earlier ones.
+fn announce_links(backend: &mut Backend, effects: &mut Vec<Effect>) {
+    let (names, raft) = (std::mem::take(&mut backend.clients.new_links), backend.replica.raft());
+    for member in raft.membership().members().iter().filter(|it| raft.has_link(it.id)) {
+        for chunk in names.chunks(limits::ADMIN_BYTES / 2 / size_of::<LinkName>()) {
+            send(backend, member.id, &[b"links", chunk.as_flattened()], effects);
+        }
+    }
+    receive_links(backend, names.as_flattened(), effects);
+}
+
+/// Closes the subscribers that have moved to these links. If a proxy's close was lost with its other
+/// packets, `PUBLISH` would otherwise count them twice for many minutes.
+pub fn receive_links(backend: &mut Backend, names: &[u8], effects: &mut Vec<Effect>) {
+    for name in names.as_chunks().0 {
+        for id in backend.clients.replaced_by(*name) {
+            if backend.subscriptions.has(id) {
+                backend.subscriptions.leave(id);
+                backend.clients.cut_off(id, effects);
+            }
+        }
     }
 }
 

@@ -5,7 +5,7 @@
 //! packet of its own.
 
 use super::Clients;
-use crate::proto::proxy::{LinkName, LinkState};
+use crate::proto::proxy::{LinkName, LinkState, link_number, related_links};
 use crate::types::ClientId;
 
 /// What is kept for a named connection.
@@ -26,6 +26,16 @@ impl Clients {
         if let Some(other) = self.links.insert(name, id).and_then(|other| self.find(other)) {
             other.link = None;
         }
+        if link_number(name) != 1 {
+            self.new_links.push(name);
+        }
+    }
+
+    /// The connections that a proxy has given up in favour of the link with this name.
+    pub fn replaced_by(&self, name: LinkName) -> Vec<ClientId> {
+        let is_older = |other| link_number(name).wrapping_sub(link_number(other)).cast_signed() > 0;
+        let related = self.links.range(related_links(name));
+        related.filter(|(other, _)| is_older(**other)).map(|(_, id)| *id).collect()
     }
 
     /// Records that a part of a command has arrived.

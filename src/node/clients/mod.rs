@@ -4,6 +4,7 @@
 //! commands whatever order they complete in. [`state`] describes when a command has to wait.
 
 mod absent_keys;
+mod keyspace_events;
 mod links;
 mod login;
 pub mod numbers;
@@ -27,8 +28,9 @@ use transaction::Block;
 
 use super::effect::Effect;
 use super::input::ClientInfo;
+use super::notices::Notices;
 use super::replies::SILENCE;
-use crate::config::Settings;
+use crate::config::{NotifyFlags, Settings};
 use crate::kv::acl::Proof;
 use crate::kv::dispatch::{ConnectionSettings, Spec};
 use crate::kv::state::history::History;
@@ -99,6 +101,8 @@ pub struct Client {
     pub link: Option<Box<links::Link>>,
     /// How long its next blocking command has already waited on other nodes.
     pub waited_ms: u64,
+    /// Its last `CONFIG SET` that went into the log, with the keyspace events that it sets.
+    pub storing_events: Option<(Origin, NotifyFlags)>,
     pub login: Login,
     pub credentials: Option<Box<Credentials>>,
     /// The client has closed its side of the connection, and can still receive replies.
@@ -175,6 +179,8 @@ pub struct Clients {
     numbers: BTreeMap<u64, ClientId>,
     /// The connections that a proxy has named.
     links: BTreeMap<LinkName, ClientId>,
+    /// The names of this turn's links that replace earlier ones.
+    pub new_links: Vec<LinkName>,
     count: usize,
     /// Keys under WATCH that did not exist when they were watched.
     absent: AbsentKeys,
@@ -194,6 +200,10 @@ pub struct Clients {
     pub attempts: Vec<(ClientId, Reply)>,
     /// The clients whose logins need a barrier to be confirmed.
     pub logins: BTreeSet<ClientId>,
+    /// Log lines about listeners that were dropped.
+    pub notices: Notices,
+    /// The value of a `CONFIG SET` that could not be replicated, until the node adopts it.
+    pub unstored_events: Option<NotifyFlags>,
     /// See [`Clients::as_loading`].
     reports_loading: bool,
     /// The path of the Unix socket. It has no spaces, which separate the fields of `CLIENT LIST`.
@@ -257,6 +267,7 @@ impl Clients {
             is_proxied: false,
             link: None,
             waited_ms: 0,
+            storing_events: None,
             is_half_closed: false,
             scripts: ScriptWindow::default(),
             login: Login::Anonymous,
@@ -408,7 +419,10 @@ impl Clients {
     pub fn answer(&mut self, origin: Origin, mut reply: Reply, effects: &mut Vec<Effect>) {
         let turn = self.turn;
         if let Reply::Error(error) = &mut reply {
-            self.finish_error(origin, error);
+            match self.settles_locally(origin, error) {
+                true => reply = Reply::OK,
+                false => self.finish_error(origin, error),
+            }
         }
         let Some(client) = self.find(origin.client) else { return };
         // This holds for a client that was cut off too: its waiter stays until the attempt ends.
@@ -493,10 +507,33 @@ impl Clients {
     pub fn push_or_cut(&mut self, id: ClientId, bytes: Bytes, effects: &mut Vec<Effect>) {
         let is_full = self.pushed_bytes >= limits::PUSHED_BYTES;
         let Some(client) = self.find(id) else { return };
-        if is_full || client.outbox.pushed_bytes > limits::PUSH_LIMIT_BYTES {
-            self.cut_off(id, effects);
+        // A client that keeps up may exceed the node's limit by a little, so that it does not
+        // pay for the others.
+        let is_prompt = client.outbox.pushed_bytes + bytes.len() <= limits::PUSH_RESERVE_BYTES;
+        if client.outbox.pushed_bytes > limits::PUSH_LIMIT_BYTES {
+            let reason =
+                format!("it has over {} MiB of unread messages", limits::PUSH_LIMIT_BYTES >> 20);
+            self.drop_listener(id, &reason, effects);
+        } else if is_full && !is_prompt {
+            let reason =
+                format!("all clients have {} MiB of unread messages", limits::PUSHED_BYTES >> 20);
+            self.drop_listener(id, &reason, effects);
         } else {
             self.push(id, bytes, effects);
+        }
+    }
+
+    /// Closes a client that has fallen behind its pushes, and logs that.
+    pub fn drop_listener(&mut self, id: ClientId, reason: &str, effects: &mut Vec<Effect>) {
+        self.report(id, "closed", reason);
+        self.cut_off(id, effects);
+    }
+
+    /// Logs what was done to a client that is still connected, and why.
+    pub fn report(&mut self, id: ClientId, action: &str, reason: &str) {
+        if let Some(client) = self.get(id).filter(|client| !client.outbox.is_cut_off) {
+            let address = self.show_address(client.info.address);
+            self.notices.push(format!("{action} the client at {address}: {reason}"));
         }
     }
 
@@ -672,7 +709,7 @@ impl Client {
             database: self.settings.database,
             is_resp3: self.protocol == Protocol::Resp3,
             is_http: self.is_http,
-            may_block: false,
+            ..Scope::default()
         }
     }
 

@@ -129,6 +129,18 @@ impl Frontend {
         self.waits.barriers.release(&mut self.data, backend, effects);
     }
 
+    /// Answers a paused script's call of a command about this node, such as `INFO`.
+    #[inline]
+    pub fn answer_script(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Frontend { data, waits, process, .. } = self;
+        local::scripts::answer_script((data, waits, process), backend, now, effects);
+    }
+
     /// Closes this turn's write batch and read group.
     pub fn seal_turn(&mut self, backend: &mut Backend, now: Instant) {
         if !backend.clients.logins.is_empty() {

@@ -189,7 +189,10 @@ impl Members {
         let requested = &mut self.requested;
         let Ok(admin) = parse(args) else { unreachable!("the arguments were validated") };
         if requested.own.len() >= limits::ADMIN_REQUESTS {
-            let text = "ERR too many membership change requests are pending";
+            let text = format!(
+                "ERR too many membership change requests are pending (at most {})",
+                limits::ADMIN_REQUESTS
+            );
             return clients.answer(origin, Reply::Error(text.into()), effects);
         }
         let id = AdminId { boot: requested.boot, number: requested.next_number };
@@ -332,7 +335,10 @@ impl Members {
             return;
         }
         if requested.held.len() >= limits::ADMIN_REQUESTS {
-            let text = "ERR too many membership change requests are pending at the leader";
+            let text = format!(
+                "ERR too many membership change requests are pending at the leader (at most {})",
+                limits::ADMIN_REQUESTS
+            );
             return self.respond(
                 replica,
                 clients,

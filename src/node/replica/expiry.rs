@@ -5,6 +5,10 @@
 //! ordinary writes carry those timestamps. In an idle one, the leader appends an empty entry when
 //! the next deadline is due.
 //!
+//! While any deadline is pending, the leader also logs the time every second. A new leader's clock
+//! starts no earlier than its last entry, so however much the voters have forgotten, it loses at
+//! most that second and the time without a leader. Without deadlines, an idle cluster logs nothing.
+//!
 //! A key therefore outlives its deadline by about one commit. If the leader has stalled and the
 //! deadline is long past, new reads wait for the entry that expires the key; see
 //! [`Replica::expire_overdue`].
@@ -14,6 +18,8 @@ use bytes::Bytes;
 use super::Replica;
 use crate::limits;
 use crate::proto::entry::EntryKind;
+use crate::proto::message::GrowthRefusal;
+use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::{Mark, reached};
 use crate::types::{ClusterTime, Instant, LogIndex};
 
@@ -21,7 +27,7 @@ impl Replica {
     /// Whether this node must append entries to expire keys: it leads, and no unapplied entry will
     /// advance the clock anyway. A leader that cannot append (full log, leadership transfer) must
     /// not request a tick, because a deadline that stays in the past would spin the driver.
-    pub(super) fn is_timekeeper(&self) -> bool {
+    pub fn is_timekeeper(&self) -> bool {
         let may_append = self.raft.is_ready() && self.raft.accepts_proposals();
         may_append && self.raft.log().last_index() == self.last_applied()
     }
@@ -35,10 +41,19 @@ impl Replica {
             .then(|| self.store().clock().plus_ms(tick_ms))
     }
 
-    /// The cluster time at which the next entry is needed, for a deadline or for a lease tick.
+    /// While disks are full, the remaining space is kept for the writes that free some.
+    pub fn saves_log_space(&self) -> bool {
+        self.raft.growth_refusal() == Some(GrowthRefusal::Disk)
+    }
+
+    /// The cluster time at which the next entry is needed, for a deadline or for a tick.
     fn next_time_to_log(&self) -> Option<ClusterTime> {
         let deadline = self.store().next_deadline()?;
-        Some(self.next_lease_tick().map_or(deadline, |tick| tick.min(deadline)))
+        let tick = match self.saves_log_space() || is_on(Mutation::IdleLeaderLogsNoTime) {
+            true => deadline,
+            false => self.store().clock().plus_ms(limits::CLOCK_TICK_MS).min(deadline),
+        };
+        Some(self.next_lease_tick().map_or(tick, |lease_tick| lease_tick.min(tick)))
     }
 
     /// When [`Replica::expire_keys`] will next have to append an entry.

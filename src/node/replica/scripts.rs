@@ -28,7 +28,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::Replica;
-use crate::kv::dispatch::{Task, during};
+use crate::kv::dispatch::{Audience, Task, during};
 use crate::kv::engine::work::Until;
 use crate::kv::machine::StateMachine;
 use crate::kv::panic_site::REFUSAL;
@@ -284,7 +284,13 @@ impl Replica {
 
     /// Does one turn's work on the held batches: appends them, runs their trials, and rolls back.
     /// `is_store_free` is false while a long read or the loading of a snapshot uses the store.
-    pub fn advance_scripts(&mut self, now: Instant, turn_work: u64, is_store_free: bool) {
+    pub fn advance_scripts(
+        &mut self,
+        now: Instant,
+        turn_work: u64,
+        is_store_free: bool,
+        audience: &dyn Audience,
+    ) {
         self.check_held();
         if std::mem::take(&mut self.scripts.is_turn_spent) {
             return;
@@ -299,7 +305,7 @@ impl Replica {
                 && self.start_batch(now, turn_work)
         {
             let until = *until.get_or_insert(self.store().work().until(turn_work));
-            if !self.run_batch_trial(now, until) {
+            if !self.run_batch_trial(now, until, audience) {
                 return;
             }
         }
@@ -436,7 +442,7 @@ impl Replica {
     }
 
     /// Continues the batch that is running. Returns `false` if it needs another turn.
-    fn run_batch_trial(&mut self, now: Instant, until: Until) -> bool {
+    fn run_batch_trial(&mut self, now: Instant, until: Until, audience: &dyn Audience) -> bool {
         let applied = self.last_applied();
         self.scripts.progressed = now;
         let open = self.scripts.trial.as_mut().expect("a batch is running");
@@ -449,7 +455,7 @@ impl Replica {
             self.end_trial();
             return true;
         }
-        let payload = match open.trial.advance(&mut self.machine, until) {
+        let payload = match open.trial.advance(&mut self.machine, until, audience) {
             Step::Paused => {
                 // Once this batch has finished, roll back before starting another, so that reads
                 // and committed entries do not wait for several long batches in a row.

@@ -50,7 +50,10 @@ impl Snapshots {
             Err(error) => return clients.answer(origin, error.reply(), effects),
         };
         if self.exports.asked.len() >= limits::EXPORT_CHUNKS {
-            let text = "ERR too many concurrent snapshot chunk requests";
+            let text = format!(
+                "ERR too many concurrent snapshot chunk requests (at most {})",
+                limits::EXPORT_CHUNKS
+            );
             return clients.answer(origin, Reply::Error(text.into()), effects);
         }
         self.exports.last_asked = Some(now);

@@ -3,6 +3,9 @@
 //! Each node serves its own clients from its change history. Delivery follows the last reply of a
 //! turn, so no client is notified of a change before the reply that it invalidates.
 
+mod audience;
+mod backlogs;
+mod events;
 mod monitors;
 mod patterns;
 mod peers;
@@ -11,6 +14,8 @@ mod resumption;
 mod tracking;
 mod watches;
 
+pub use audience::Reachable;
+use events::EventSetting;
 use monitors::Monitors;
 pub use peers::Announcement;
 use peers::PeerCounts;
@@ -58,6 +63,10 @@ pub struct Subscriptions {
     entry_starts: Vec<(LogIndex, Position)>,
     /// The last delivered revision.
     delivered: Revision,
+    /// The changes between these revisions were offered to the watches and the tracking clients as
+    /// the history evicted them.
+    saved: (Revision, Revision),
+    pub events: EventSetting,
     /// The address of the last leader that this node knew.
     leader: String,
     /// Whether this node was known to be up to date at the last delivery.
@@ -114,6 +123,32 @@ impl Subscriptions {
     /// Whether so many changes are undelivered that the history could drop some within this turn.
     pub fn is_falling_behind(&self, history: &History) -> bool {
         history.bytes_after(self.position) > limits::HISTORY_BYTES / 16
+    }
+
+    /// Tells the history what the listeners need of it. It must precede applying entries.
+    #[inline]
+    pub fn prepare_history(&self, config: &Settings, history: &mut History) {
+        history.retain(self.retained(config));
+        history.defer_eviction(!self.watches.is_empty() || !self.trackers.is_empty());
+    }
+
+    /// Shrinks the history to its limit, and saves what watchers and tracking clients still need.
+    pub fn evict_excess(&mut self, history: &mut History) {
+        self.saved.0 = self.saved_after(history);
+        let (delivered, trackers) = (self.delivered, &mut self.trackers);
+        let mut save = self.watches.saver(delivered);
+        history.evict_excess(|change, detail| {
+            save(change, detail);
+            if change.revision > delivered {
+                trackers.note_evicted(change);
+            }
+        });
+        self.saved.1 = history.floor();
+    }
+
+    /// Every needed change after this revision is either saved or in the history.
+    fn saved_after(&self, history: &History) -> Revision {
+        if self.saved.1 == history.floor() { self.saved.0 } else { history.floor() }
     }
 
     /// Records where the entry that is about to be applied starts in the history.
@@ -185,11 +220,12 @@ impl Subscriptions {
         }
     }
 
-    pub fn queues(&self) -> [Queue; 3] {
+    pub fn queues(&self) -> [Queue; 4] {
         let tracked_most = limits::TRACKED_BYTES + limits::KEY_BYTES + limits::WATCH_BYTES;
         [
             queue("WATCHES_BYTES", self.watches.bytes(), limits::WATCHES_BYTES),
             queue("WATCHES_BYTES (subscriptions)", self.subscribers.bytes(), limits::WATCHES_BYTES),
+            queue("WATCH_BACKLOG_BYTES", self.watches.backlog_bytes(), limits::WATCH_BACKLOG_BYTES),
             queue("TRACKED_BYTES", self.trackers.bytes(), tracked_most),
         ]
     }
@@ -239,6 +275,7 @@ impl Subscriptions {
         let (history, revision) = (store.history(), store.revision());
 
         if !self.is_empty() {
+            let (flags, saved_after) = (self.events.flags(config), self.saved_after(history));
             let Subscriptions {
                 watches,
                 shard_subscribers,
@@ -248,7 +285,6 @@ impl Subscriptions {
                 delivered,
                 ..
             } = self;
-            let flags = config.client.notify_keyspace_events;
             if !subscribers.is_empty() {
                 subscribers.feed(Cursors::of(replica), *position, flags, clients, effects);
             }
@@ -262,9 +298,13 @@ impl Subscriptions {
                 );
             }
             if !trackers.is_empty() {
-                trackers.feed(history, *position, subscribers, clients, effects);
+                let from = match history.has(*position) {
+                    true => Some(*position),
+                    false => (saved_after <= *delivered).then(|| history.start()),
+                };
+                trackers.feed(history, from, subscribers, clients, effects);
             }
-            watches.feed(history, *position, *delivered, revision, clients, effects);
+            watches.feed((history, saved_after), *position, *delivered, revision, clients, effects);
             let is_up_to_date = replica.raft().staleness(now) < limits::WATCH_MARK_INTERVAL;
             watches.mark(now, is_up_to_date.then_some(revision), clients, effects);
             if std::mem::replace(&mut self.was_up_to_date, is_up_to_date) && !is_up_to_date {
@@ -280,6 +320,22 @@ impl Subscriptions {
         self.delivered = revision;
     }
 
+    /// Delivers the messages and keyspace events of a command that has not ended. Its entry is
+    /// committed and reads wait for its end, so no subscriber can observe a part of its writes.
+    pub fn deliver_early(
+        &mut self,
+        config: &Settings,
+        replica: &Replica,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        let (cursors, flags) = (Cursors::of(replica), self.events.flags(config));
+        self.subscribers.feed_early(cursors, self.position, flags, clients, effects);
+        let no_events = NotifyFlags::default();
+        self.shard_subscribers.feed_early(cursors, self.position, no_events, clients, effects);
+        self.entry_starts.clear();
+    }
+
     /// Tells every tracking client to drop its cache.
     pub fn invalidate_caches(&mut self, clients: &mut Clients, effects: &mut Vec<Effect>) {
         self.trackers.invalidate_all(&self.subscribers, clients, effects);
@@ -289,6 +345,7 @@ impl Subscriptions {
     pub fn reset(&mut self, replica: &Replica, clients: &mut Clients, effects: &mut Vec<Effect>) {
         let store = replica.store();
 
+        self.events.follow(replica);
         self.watches.reset(self.delivered);
         self.subscribers.reset(clients, effects);
         self.shard_subscribers.reset(clients, effects);

@@ -37,7 +37,8 @@ const CHANNEL: u8 = 0;
 const PATTERN: u8 = 1;
 
 /// A count as it is sent: the number of subscribers (`u32`), and then [`CHANNEL`] and the hash of
-/// a name (`u64`), or [`PATTERN`] and a pattern.
+/// a name (`u64`), or [`PATTERN`] and a pattern. Before the hash there can be a byte that is 1 for a
+/// shard channel, and the name. Release 0.4.0 omits and ignores both.
 pub struct Count(Vec<u8>);
 
 fn hash(is_sharded: bool, channel: &[u8]) -> [u8; 8] {
@@ -46,9 +47,13 @@ fn hash(is_sharded: bool, channel: &[u8]) -> [u8; 8] {
 
 impl Count {
     pub fn of_channel(is_sharded: bool, name: &[u8], subscribers: usize) -> Count {
-        Count(
-            [&(subscribers as u32).to_le_bytes()[..], &[CHANNEL], &hash(is_sharded, name)].concat(),
-        )
+        let mut count = [&(subscribers as u32).to_le_bytes()[..], &[CHANNEL]].concat();
+        if subscribers > 0 && name.len() <= limits::PATTERN_BYTES {
+            count.push(is_sharded.into());
+            count.extend(name);
+        }
+        count.extend(hash(is_sharded, name));
+        Count(count)
     }
 
     pub fn of_pattern(pattern: &[u8], subscribers: usize) -> Count {
@@ -69,7 +74,8 @@ struct Counts {
     /// The number of the note that must come next.
     next: u64,
     unconfirmed_rounds: u8,
-    channels: BTreeMap<[u8; 8], u32>,
+    /// By hash: the count, and the bytes before the hash.
+    channels: BTreeMap<[u8; 8], (u32, Box<[u8]>)>,
     patterns: Patterns<u32>,
 }
 
@@ -135,10 +141,12 @@ impl PeerCounts {
         };
         (counts.next, counts.unconfirmed_rounds) = (number.wrapping_add(1), 0);
         for (count, subject) in unpack(note).filter_map(<[u8]>::split_first_chunk) {
-            match (u32::from_le_bytes(*count), subject, subject.last_chunk()) {
+            match (u32::from_le_bytes(*count), subject, subject.split_last_chunk()) {
                 (0, ..) if is_on(Mutation::KeepsSubscriberCounts) => {}
-                (0, [CHANNEL, ..], Some(hash)) => _ = counts.channels.remove(hash),
-                (count, [CHANNEL, ..], Some(hash)) => _ = counts.channels.insert(*hash, count),
+                (0, [CHANNEL, ..], Some((_, hash))) => _ = counts.channels.remove(hash),
+                (count, _, Some(([CHANNEL, name @ ..], hash))) => {
+                    counts.channels.insert(*hash, (count, name.into()));
+                }
                 (0, [PATTERN, pattern @ ..], _) => counts.patterns.remove(pattern),
                 (count, [PATTERN, pattern @ ..], _) => *counts.patterns.entry(pattern) = count,
                 _ => {}
@@ -165,15 +173,34 @@ impl PeerCounts {
         (is_sharded, channel): (bool, &[u8]),
         steps: &mut usize,
     ) -> usize {
-        let mut total = 0;
-        for Counts { channels, patterns, .. } in self.of(includes) {
-            total += channels.get(&hash(is_sharded, channel)).copied().unwrap_or(0) as usize;
+        let mut total = self.subscribers(&includes, (is_sharded, channel));
+        for Counts { patterns, .. } in self.of(includes) {
             for (pattern, count) in patterns.likely(channel).into_iter().filter(|_| !is_sharded) {
                 total +=
                     usize::from(glob::matches_counted(pattern, channel, steps)) * *count as usize;
             }
         }
         total
+    }
+
+    /// The subscribers of the channel itself on the peers that `includes` accepts.
+    pub fn subscribers(
+        &self,
+        includes: impl Fn(ServerId) -> bool,
+        (is_sharded, channel): (bool, &[u8]),
+    ) -> usize {
+        let hash = hash(is_sharded, channel);
+        self.of(includes).filter_map(|it| it.channels.get(&hash)).map(|it| it.0 as usize).sum()
+    }
+
+    /// The channels that the peers which `includes` accepts have announced by name.
+    pub fn channels(
+        &self,
+        includes: impl Fn(ServerId) -> bool,
+        is_sharded: bool,
+    ) -> impl Iterator<Item = &[u8]> {
+        let all = self.of(includes).flat_map(|counts| counts.channels.values());
+        all.filter_map(move |(_, name)| name.strip_prefix(&[is_sharded.into()]))
     }
 
     /// The patterns of the peers that `includes` accepts.

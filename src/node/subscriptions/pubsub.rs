@@ -160,9 +160,17 @@ impl Subscribers {
         [&b"s"[..usize::from(self.is_sharded)], plain].concat()
     }
 
+    pub fn subscribers_of(&self, channel: &[u8]) -> usize {
+        self.channels.get(channel).map_or(0, Audience::len)
+    }
+
+    pub fn channels(&self) -> impl Iterator<Item = &[u8]> {
+        self.channels.keys().map(|name| &**name)
+    }
+
     /// This node's reply to `PUBSUB NUMSUB`.
     pub fn count_subscribers(&self, args: Args<'_>) -> Reply {
-        let count = |channel| Reply::count(self.channels.get(channel).map_or(0, Audience::len));
+        let count = |channel| Reply::count(self.subscribers_of(channel));
         let pairs = args.iter().skip(2).flat_map(|channel| [Reply::bulk(channel), count(channel)]);
         Reply::Array(pairs.collect())
     }
@@ -183,7 +191,7 @@ impl Subscribers {
     /// How many deliveries a message to `channel` makes on this node. Adds the cost of pattern
     /// matching to `steps`.
     pub fn receivers(&self, channel: &[u8], steps: &mut usize) -> usize {
-        let by_name = self.channels.get(channel).map_or(0, Audience::len);
+        let by_name = self.subscribers_of(channel);
         let likely = self.patterns.likely(channel).into_iter();
         let matching = likely.filter(|(pattern, _)| glob::matches_counted(pattern, channel, steps));
         by_name + matching.map(|(_, listeners)| listeners.len()).sum::<usize>()
@@ -192,11 +200,7 @@ impl Subscribers {
     /// The number of subscribers of a channel or a pattern, for the other nodes.
     fn count_of(&self, kind: Kind, name: &[u8]) -> Count {
         match kind {
-            Kind::Channel => Count::of_channel(
-                self.is_sharded,
-                name,
-                self.channels.get(name).map_or(0, Audience::len),
-            ),
+            Kind::Channel => Count::of_channel(self.is_sharded, name, self.subscribers_of(name)),
             Kind::Pattern => {
                 Count::of_pattern(name, self.patterns.get(name).map_or(0, Audience::len))
             }
@@ -383,7 +387,11 @@ impl Subscribers {
             {
                 clients.notify_proxy(client, Note::Killed, effects);
             }
-            clients.cut_off(client, effects);
+            clients.drop_listener(
+                client,
+                "the copies of one message exceed the node's limit",
+                effects,
+            );
         }
         cost + steps
     }
@@ -428,16 +436,16 @@ impl Subscribers {
         effects: &mut Vec<Effect>,
     ) {
         let (history, live) = (cursors.store.history(), self.left_at.take().unwrap_or(from));
-        // The history may have dropped undelivered changes.
+        const BEHIND: &str = "its next messages have left the history";
         self.resuming.retain(|client, position| {
             if !history.has_for_subscribers(*position) {
-                clients.cut_off(*client, effects);
+                clients.drop_listener(*client, BEHIND, effects);
             }
             history.has_for_subscribers(*position)
         });
         if !history.has_for_subscribers(live) {
             self.resuming.clear();
-            self.of_clients.keys().for_each(|client| clients.cut_off(*client, effects));
+            self.of_clients.keys().for_each(|id| clients.drop_listener(*id, BEHIND, effects));
             return;
         }
         let mut position = self.resuming.values().copied().fold(live, Position::min);
@@ -458,6 +466,22 @@ impl Subscribers {
             let cursor = cursors.at(self.position_of(client, history));
             let note = Note::Delivered { is_sharded: self.is_sharded, cursor };
             clients.push_or_cut(client, [note.encode(), messages].concat().into(), effects);
+        }
+    }
+
+    /// Like [`Subscribers::feed`], in the middle of a command that has changed much. The next call
+    /// of either continues where this one stops.
+    pub fn feed_early(
+        &mut self,
+        cursors: Cursors<'_>,
+        from: Position,
+        flags: NotifyFlags,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        if !self.is_empty() {
+            self.feed(cursors, from, flags, clients, effects);
+            self.left_at.get_or_insert(cursors.store.history().end());
         }
     }
 

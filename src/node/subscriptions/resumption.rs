@@ -89,9 +89,9 @@ impl Subscriptions {
 
     /// What the subscribers here, and those that may resume here, need of evicted changes.
     #[inline]
-    pub(crate) fn retained(&self, config: &Settings) -> Retained {
+    pub(super) fn retained(&self, config: &Settings) -> Retained {
         let has_none = self.subscribers.is_empty() && self.shard_subscribers.is_empty();
-        match config.client.notify_keyspace_events {
+        match self.events.flags(config) {
             _ if has_none && self.proxied.history_keepers.is_empty() => Retained::Nothing,
             flags if flags == NotifyFlags::default() => Retained::Messages,
             _ => Retained::MessagesAndEvents,

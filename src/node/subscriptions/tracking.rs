@@ -1,7 +1,8 @@
 //! CLIENT TRACKING: Redis's client-side caching.
 //!
 //! A key is recorded when the read is evaluated, and invalidated after the reply to that read.
-//! Installing a snapshot invalidates everything.
+//! The record has the store's revision, so that an earlier change in the same turn or script does
+//! not invalidate it. Installing a snapshot invalidates everything.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,18 +12,23 @@ use super::Subscriptions;
 use super::pubsub::Subscribers;
 use crate::kv::commands::server::tracking;
 use crate::kv::commands::server::tracking::{Mode, Tracking};
-use crate::kv::dispatch::Spec;
+use crate::kv::dispatch::CommandArgs;
 use crate::kv::error::CommandError;
-use crate::kv::state::history::{ChangeKind, History, Position};
+use crate::kv::state::history::{Change, ChangeKind, History, Position};
+use crate::kv::state::reads::Reads;
 use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::clients::{Client, Clients, Origin};
 use crate::node::effect::Effect;
 use crate::proto::args::Args;
 use crate::proto::reply::{Protocol, Reply, push_bulk, push_count, push_nil, push_number};
+use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{ClientId, Revision};
 
 type Key = Box<[u8]>;
+
+/// The clients that have read a key, with the store's revisions at their first and last read.
+type Readers = BTreeMap<ClientId, [Revision; 2]>;
 
 /// The channel that a redirected invalidation comes over.
 const CHANNEL: &[u8] = b"__redis__:invalidate";
@@ -32,8 +38,11 @@ const CHANNEL: &[u8] = b"__redis__:invalidate";
 pub struct Trackers {
     of_clients: BTreeMap<ClientId, Tracker>,
     /// The clients that have read each key since its last invalidation.
-    readers: BTreeMap<Key, BTreeSet<ClientId>>,
+    readers: BTreeMap<Key, Readers>,
     bytes: usize,
+    /// The last revision of each key whose undelivered changes have left the history, and the size
+    /// of this map. A size beyond the limit means that any key may have changed.
+    evicted: (BTreeMap<Key, Revision>, usize),
     /// The client that made each range of revisions `(from, to]` in this turn. Only recorded while
     /// some client uses NOLOOP.
     authors: Vec<(Revision, Revision, ClientId)>,
@@ -120,6 +129,9 @@ impl Trackers {
             self.noloop_count -= usize::from(tracker.switch.noloop);
             self.broadcasters.remove(&client);
         }
+        if self.of_clients.is_empty() {
+            self.evicted = Default::default();
+        }
     }
 
     /// Attaches a preceding CLIENT CACHING to this command. All commands before `oldest` are
@@ -137,45 +149,76 @@ impl Trackers {
 
     /// Applies a CLIENT CACHING inside a transaction to the reads of its EXEC. `CACHING NO` is
     /// ignored, because the client may cache the reads queued before it.
-    pub fn note_exec(&mut self, origin: Origin) {
-        if let Some(tracker) = self.of_clients.get_mut(&origin.client)
-            && std::mem::take(&mut tracker.is_pending)
-            && tracker.switch.mode == Mode::OptIn
-        {
-            tracker.marked.push_back(origin.number());
+    pub fn note_exec(&mut self, origin: Origin, oldest: u64) {
+        if let Some(tracker) = self.of_clients.get_mut(&origin.client) {
+            tracker.is_pending &= tracker.switch.mode == Mode::OptIn;
+            self.note_command(origin, oldest);
         }
     }
 
-    /// Records the keys of an evaluated read, which may be an EXEC or TXN that contains reads.
-    pub fn note_read(&mut self, origin: Origin, command: &Spec, args: Args<'_>) {
-        let Some(tracker) = self.of_clients.get_mut(&origin.client) else {
+    /// Whether the keys that this command reads must be recorded.
+    #[inline]
+    pub fn tracks(&self, origin: Origin) -> bool {
+        self.of_clients.get(&origin.client).is_some_and(|tracker| {
+            let is_marked = || tracker.marked.binary_search(&origin.number()).is_ok();
+            match tracker.switch.mode {
+                Mode::All => true,
+                Mode::OptIn => is_marked(),
+                Mode::OptOut => !is_marked(),
+                Mode::Broadcast => false,
+            }
+        })
+    }
+
+    /// Records the keys that a tracked command names and reads. It may be an EXEC or TXN, which has
+    /// taken the store from the revision `before` to `after`. `guesses` adds the keys that its
+    /// scripts declare, for lack of those that they have read.
+    pub fn note_read(
+        &mut self,
+        client: ClientId,
+        command: CommandArgs<'_>,
+        [before, after]: [Revision; 2],
+        guesses: bool,
+    ) {
+        // A client that is not told of its own write may have read the key again after it.
+        let revisions = [before, if self.is_noloop(client) { after } else { before }];
+        TABLE.visit_read_keys(command, guesses, &mut |key| self.note_key(client, key, revisions));
+    }
+
+    /// Records the keys that the scripts of a command have read.
+    pub fn note_script_reads(&mut self, client: ClientId, reads: Reads) {
+        if is_on(Mutation::ScriptReadsNotTracked) {
             return;
-        };
-        // A connection's commands are evaluated in order, so earlier marks are obsolete.
-        while tracker.marked.front().is_some_and(|number| *number < origin.number()) {
-            tracker.marked.pop_front();
         }
-        let is_marked = tracker.marked.front() == Some(&origin.number());
-        let wants = match tracker.switch.mode {
-            Mode::All => true,
-            Mode::OptIn => is_marked,
-            Mode::OptOut => !is_marked,
-            Mode::Broadcast => false,
-        };
-        if wants {
-            tracking::read_keys(&TABLE, command, args, &mut |key| {
-                self.note_key(origin.client, key)
-            });
+        if reads.is_incomplete() {
+            self.flooded.insert(client);
         }
+        reads.iter().for_each(|(key, revisions)| self.note_key(client, key, revisions));
     }
 
-    fn note_key(&mut self, client: ClientId, key: &[u8]) {
+    fn note_key(&mut self, client: ClientId, key: &[u8], [first, last]: [Revision; 2]) {
         if self.bytes >= limits::TRACKED_BYTES {
             self.flooded.insert(client);
             return;
         }
-        if self.readers.entry(key.into()).or_default().insert(client) {
-            self.bytes += reader_bytes(key);
+        let known =
+            self.readers.entry(key.into()).or_default().entry(client).or_insert_with(|| {
+                self.bytes += reader_bytes(key);
+                [first, last]
+            });
+        *known = [known[0].min(first), known[1].max(last)];
+    }
+
+    /// Remembers a change that leaves the history before it has been delivered.
+    pub fn note_evicted(&mut self, change: &Change<'_>) {
+        let (keys, bytes) = &mut self.evicted;
+        if self.of_clients.is_empty() || *bytes > limits::TRACKED_BACKLOG_BYTES {
+            return;
+        }
+        if change.kind == ChangeKind::Cleared {
+            *bytes = usize::MAX;
+        } else if keys.insert(change.key.into(), change.revision).is_none() {
+            *bytes += reader_bytes(change.key);
         }
     }
 
@@ -188,23 +231,25 @@ impl Trackers {
         }
     }
 
-    /// Sends invalidations for the tracked and broadcast keys that changed after `from`.
+    /// Sends invalidations for the tracked and broadcast keys that were evicted, or changed after
+    /// `from`. That is `None` if undelivered changes have been lost.
     pub fn feed(
         &mut self,
         history: &History,
-        from: Position,
+        from: Option<Position>,
         subscribers: &Subscribers,
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) {
-        let authors = std::mem::take(&mut self.authors);
-        if !history.has(from) {
-            // The history has dropped changes of this turn, so any key may have changed.
-            self.invalidate_all(subscribers, clients, effects);
-            return;
-        }
+        let (authors, (changed, bytes)) =
+            (std::mem::take(&mut self.authors), std::mem::take(&mut self.evicted));
+        let Some(mut position) = from.filter(|_| bytes <= limits::TRACKED_BACKLOG_BYTES) else {
+            return self.invalidate_all(subscribers, clients, effects);
+        };
         let mut invalidations = Invalidations::default();
-        let mut position = from;
+        for (key, revision) in &changed {
+            self.note_change(key, *revision, None, &mut invalidations);
+        }
         while let Some(change) = history.next(&mut position) {
             match change.kind {
                 ChangeKind::Message => {}
@@ -219,13 +264,13 @@ impl Trackers {
                 }
                 _ => {
                     let by = author(&authors, change.revision);
-                    self.note_change(change.key, by, &mut invalidations);
+                    self.note_change(change.key, change.revision, by, &mut invalidations);
                 }
             }
         }
         let evicted = self.evict();
         for (key, readers) in &evicted {
-            for client in readers.iter().filter(|client| self.of_clients.contains_key(client)) {
+            for client in readers.keys().filter(|client| self.of_clients.contains_key(client)) {
                 invalidations.keys.entry(*client).or_default().insert(key);
             }
         }
@@ -241,20 +286,26 @@ impl Trackers {
     fn note_change<'a>(
         &mut self,
         key: &'a [u8],
+        revision: Revision,
         by: Option<ClientId>,
         invalidations: &mut Invalidations<'a>,
     ) {
-        if let Some((stored, mut readers)) = self.readers.remove_entry(key) {
-            // A NOLOOP author may have read the key again after its write, so it stays in the
-            // table.
-            let own = by.filter(|client| self.is_noloop(*client) && readers.remove(client));
+        let silent = by.filter(|client| self.is_noloop(*client));
+        if let Some(readers) = self.readers.get_mut(key) {
             self.bytes -= readers.len() * reader_bytes(key);
-            // The table still lists clients that have disconnected.
-            for client in readers.into_iter().filter(|one| self.of_clients.contains_key(one)) {
-                invalidations.keys.entry(client).or_default().insert(key);
-            }
-            if let Some(own) = own {
-                self.readers.insert(stored, BTreeSet::from([own]));
+            readers.retain(|client, [first, last]| {
+                // The table still lists clients that have disconnected.
+                if *first < revision
+                    && silent != Some(*client)
+                    && self.of_clients.contains_key(client)
+                {
+                    invalidations.keys.entry(*client).or_default().insert(key);
+                }
+                *last >= revision
+            });
+            self.bytes += readers.len() * reader_bytes(key);
+            if readers.is_empty() {
+                self.readers.remove(key);
             }
         }
         if invalidations.broadcast > limits::BROADCASTS {
@@ -282,7 +333,7 @@ impl Trackers {
     }
 
     /// Evicts keys from a full table. Their readers are notified as if the keys had changed.
-    fn evict(&mut self) -> Vec<(Key, BTreeSet<ClientId>)> {
+    fn evict(&mut self) -> Vec<(Key, Readers)> {
         let mut evicted = Vec::new();
         if self.bytes < limits::TRACKED_BYTES {
             return evicted;

@@ -1,14 +1,17 @@
 //! KWATCH: every change under a prefix, in order.
 //!
 //! Changes are encoded once for all *live* watchers of a prefix. A *lagging* watcher reads the
-//! history as its socket drains, and ends with COMPACTED if the history no longer reaches back. A
-//! slow watcher therefore holds bounded memory and delays no other client.
+//! history as its socket drains, and before that its prefix's [backlog](super::backlogs). It ends
+//! with COMPACTED if neither reaches back far enough. A slow watcher therefore holds bounded memory
+//! and delays no other client.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::backlogs::{Backlogs, Saved};
 use crate::kv::commands::server::watches::{
     as_arrays, push_change, push_compacted, push_progress, push_update,
 };
@@ -29,6 +32,18 @@ struct Group {
     members: BTreeMap<ClientId, Pace>,
     /// Whether anything was sent since the last progress marks.
     was_notified: bool,
+}
+
+impl Group {
+    /// The revision up to which no member needs a change. Live members have those up to
+    /// `delivered`, and members before `floor` are about to end.
+    fn needs_after(&self, delivered: Revision, floor: Revision) -> Revision {
+        let all = self.members.values().map(|pace| match pace {
+            Pace::Live => delivered,
+            Pace::Lagging { after, .. } => *after,
+        });
+        all.filter(|after| *after >= floor).min().unwrap_or(Revision(u64::MAX))
+    }
 }
 
 /// A watcher's progress.
@@ -71,6 +86,9 @@ pub struct Watches {
     lengths: BTreeMap<usize, usize>,
     of_clients: BTreeMap<ClientId, BTreeSet<Prefix>>,
     queue: Queue,
+    backlogs: Backlogs,
+    /// The prefixes whose backlogs may hold changes that are no longer needed.
+    advanced: BTreeSet<Prefix>,
     /// Whether changes are left for the next turn.
     has_more: bool,
     bytes: usize,
@@ -132,6 +150,19 @@ fn watch_bytes(prefix: &[u8]) -> usize {
     limits::WATCH_BYTES + prefix.len() - 1
 }
 
+/// The groups whose prefixes a changed key starts with. `key` is a buffer.
+fn matching<'a>(
+    groups: &'a BTreeMap<Prefix, Group>,
+    lengths: &BTreeMap<usize, usize>,
+    (change, detail): (&Change<'_>, Detail),
+    key: &mut Vec<u8>,
+) -> impl Iterator<Item = (&'a Prefix, &'a Group)> {
+    key.clear();
+    key.push(detail.database);
+    key.extend_from_slice(change.key);
+    lengths.keys().map_while(|length| key.get(..*length)).filter_map(|it| groups.get_key_value(it))
+}
+
 impl Watches {
     pub fn is_empty(&self) -> bool {
         self.groups.is_empty()
@@ -159,6 +190,32 @@ impl Watches {
     /// The accounted size of all watches, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    pub fn backlog_bytes(&self) -> usize {
+        self.backlogs.bytes()
+    }
+
+    /// Returns a function that saves each evicted change for the watchers that lack it. Live
+    /// watchers have everything up to `delivered`.
+    pub fn saver(&mut self, delivered: Revision) -> impl FnMut(&Change<'_>, Detail) {
+        let Watches { groups, lengths, backlogs, .. } = self;
+        let (groups, mut key, mut needs) = (&*groups, Vec::new(), BTreeMap::new());
+        move |change, detail| {
+            if change.kind == ChangeKind::Cleared {
+                return backlogs.add_flush(Saved::new(change, detail));
+            }
+            let mut saved = None;
+            for (prefix, group) in matching(groups, lengths, (change, detail), &mut key) {
+                let needs_after = needs
+                    .entry(prefix)
+                    .or_insert_with(|| group.needs_after(delivered, backlogs.floor(prefix)));
+                if change.revision > *needs_after {
+                    let saved = saved.get_or_insert_with(|| Arc::new(Saved::new(change, detail)));
+                    backlogs.add(prefix, saved.clone());
+                }
+            }
+        }
     }
 
     /// Starts or restarts a watch from after revision `after`. At the limit it changes nothing and
@@ -209,11 +266,15 @@ impl Watches {
         }
         if group.members.is_empty() {
             self.groups.remove(prefix);
+            self.backlogs.remove(prefix);
+            self.advanced.remove(prefix);
             let count = self.lengths.get_mut(&prefix.len()).expect("each group was counted");
             *count -= 1;
             if *count == 0 {
                 self.lengths.remove(&prefix.len());
             }
+        } else if self.backlogs.has_changes(prefix) {
+            self.advanced.insert(prefix.into());
         }
         self.bytes -= watch_bytes(prefix);
         if self.groups.is_empty() {
@@ -256,10 +317,10 @@ impl Watches {
 
     /// Sends live watchers the changes after `from`, and lagging ones as much as the budget allows.
     /// Live watchers have everything up to `delivered`, and `revision` is the store's current
-    /// revision.
+    /// revision. The backlogs have the evicted changes after the revision `saved_after`.
     pub fn feed(
         &mut self,
-        history: &History,
+        (history, saved_after): (&History, Revision),
         from: Position,
         delivered: Revision,
         revision: Revision,
@@ -271,7 +332,11 @@ impl Watches {
             // The history may have dropped this turn's first changes.
             false => self.reset(delivered),
         }
-        self.deliver_lagging(history, revision, clients, effects);
+        self.deliver_lagging((history, saved_after), revision, clients, effects);
+        for prefix in std::mem::take(&mut self.advanced) {
+            let floor = self.backlogs.floor(&prefix).max(saved_after);
+            self.backlogs.release(&prefix, self.groups[&prefix].needs_after(revision, floor));
+        }
     }
 
     fn deliver_live(
@@ -304,13 +369,7 @@ impl Watches {
                 }
                 continue;
             }
-            key.clear();
-            key.push(detail.database);
-            key.extend_from_slice(change.key);
-            for length in self.lengths.keys().take_while(|length| **length <= key.len()) {
-                let Some((prefix, _)) = self.groups.get_key_value(&key[..*length]) else {
-                    continue;
-                };
+            for (prefix, _) in matching(&self.groups, &self.lengths, (&change, detail), &mut key) {
                 let messages = messages.entry(prefix).or_default();
                 // Changes that exceed one slice are delivered by the catch-up path.
                 if messages.bytes.len() <= limits::WATCH_SLICE_BYTES && free_bytes > 0 {
@@ -365,7 +424,7 @@ impl Watches {
 
     fn deliver_lagging(
         &mut self,
-        history: &History,
+        (history, saved_after): (&History, Revision),
         revision: Revision,
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
@@ -394,20 +453,40 @@ impl Watches {
                 continue;
             };
             let known = position.filter(|position| history.has(*position));
-            let Some(mut next) = known.or_else(|| history.after_revision(*after)) else {
+            *position = known.or_else(|| history.after_revision(*after));
+            let is_too_slow = position.is_none() && *after < self.backlogs.floor(&prefix);
+            if is_too_slow || position.is_none() && *after < saved_after {
                 let mut outgoing = Messages { bytes: Vec::new(), starts: vec![0] };
                 push_compacted(&mut outgoing.bytes, &prefix[1..], history.floor());
                 clients.push(client, outgoing.in_protocol(protocol), effects);
+                if is_too_slow {
+                    let reason = "more changes were waiting for it than this node can keep";
+                    clients.report(client, "ended a watch of", reason);
+                }
                 self.end(client, &prefix);
                 continue;
+            }
+            let outgoing = match position {
+                Some(position) => {
+                    read_slice(|_| history.next_detailed(position), &prefix, after, &mut budget)
+                }
+                None => {
+                    let next = |after| self.backlogs.next(&prefix, after);
+                    let outgoing = read_slice(next, &prefix, after, &mut budget);
+                    if next(*after).is_none() {
+                        *after = history.floor();
+                    }
+                    outgoing
+                }
             };
-            let outgoing = read_slice(history, &prefix, &mut next, after, &mut budget);
-            *position = Some(next);
+            if self.backlogs.has_changes(&prefix) {
+                self.advanced.insert(prefix.clone());
+            }
             if !outgoing.bytes.is_empty() {
                 group.was_notified = true;
                 clients.push(client, outgoing.in_protocol(protocol), effects);
             }
-            if next < history.end() {
+            if position.is_none_or(|next| next < history.end()) {
                 self.has_more = true;
                 *place = Some(self.queue.push(client, prefix));
             } else if *after <= revision {
@@ -480,21 +559,20 @@ impl Watches {
     }
 }
 
-/// Reads one slice of a prefix's changes within `budget`, and advances `position` and `after`.
-fn read_slice(
-    history: &History,
+/// Reads one slice of a prefix's changes within `budget`, and advances `after`. `next` gets that
+/// revision, and returns the next change.
+fn read_slice<'a>(
+    mut next: impl FnMut(Revision) -> Option<(Change<'a>, Detail)>,
     prefix: &[u8],
-    position: &mut Position,
     after: &mut Revision,
     budget: &mut usize,
 ) -> Messages {
     let mut messages = Messages::default();
     while *budget > 0 && messages.bytes.len() < limits::WATCH_SLICE_BYTES {
-        let Some((change, detail)) = history.next_detailed(position) else {
+        let Some((change, detail)) = next(*after) else {
             break;
         };
-        let looked_at = limits::WATCH_BYTES + change.key.len() + change.value.len();
-        *budget = budget.saturating_sub(looked_at);
+        *budget = budget.saturating_sub(limits::WATCH_BYTES + change.key.len());
         let concerns = match change.kind {
             ChangeKind::Cleared => !detail.is_special || prefix[0] == detail.database,
             ChangeKind::Message => false,
@@ -502,6 +580,7 @@ fn read_slice(
         };
         if concerns && change.revision > *after {
             messages.add(prefix, &change, detail);
+            *budget = budget.saturating_sub(change.value.len());
         }
         *after = (*after).max(change.revision);
     }
@@ -526,7 +605,14 @@ mod tests {
             let prefix = format!("{number:05}");
             assert!(watches.begin(Instant::ZERO, client, prefix.as_bytes(), revision));
         }
-        watches.feed(history, history.end(), revision, revision, &mut clients, &mut effects);
+        watches.feed(
+            (history, Revision::ZERO),
+            history.end(),
+            revision,
+            revision,
+            &mut clients,
+            &mut effects,
+        );
         assert_eq!(watches.deadline(), Instant::ZERO.after(limits::WATCH_MARK_INTERVAL));
 
         let now = watches.deadline();
@@ -574,7 +660,14 @@ mod tests {
         let mut watches = Watches::default();
         assert!(watches.begin(Instant::ZERO, client, b"\0k", Revision::ZERO));
         let end = history.end();
-        watches.feed(history, end, revision, revision, &mut clients, &mut effects);
+        watches.feed(
+            (history, Revision::ZERO),
+            end,
+            revision,
+            revision,
+            &mut clients,
+            &mut effects,
+        );
         assert_eq!(watches.deadline(), Instant::ZERO, "catching up takes several turns");
         assert_eq!(watches.end_all(client), 1);
         assert_eq!(watches.deadline(), Instant::NEVER);
@@ -596,7 +689,8 @@ mod tests {
             store.set(b"key", b"value", None);
             effects.clear();
             let revision = store.revision();
-            watches.feed(store.history(), position, delivered, revision, clients, &mut effects);
+            let history = (store.history(), Revision::ZERO);
+            watches.feed(history, position, delivered, revision, clients, &mut effects);
             effects.len()
         };
         assert_eq!([feed(&mut clients), feed(&mut clients)], [0, 0]);

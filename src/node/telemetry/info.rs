@@ -100,6 +100,10 @@ fn section_body(metrics: &Metrics<'_>, section: &str) -> String {
                 ("used_memory_rss_human", human(facts.resident_bytes)),
                 ("used_memory_peak", peak.to_string()),
                 ("used_memory_peak_human", human(peak)),
+                (
+                    "used_memory_peak_perc",
+                    format!("{:.2}%", 100.0 * facts.resident_bytes as f64 / peak.max(1) as f64),
+                ),
                 ("used_memory_dataset", used.to_string()),
                 ("total_system_memory", host.system_bytes.to_string()),
                 ("total_system_memory_human", human(host.system_bytes)),
@@ -232,6 +236,7 @@ fn replication_section(metrics: &Metrics<'_>) -> String {
             ("master_host", host),
             ("master_port", port.to_string()),
             ("master_link_status", link.to_owned()),
+            ("connected_slaves", "0".to_owned()),
         ]);
     }
     let offset = metrics.store.offset.to_string();

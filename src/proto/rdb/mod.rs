@@ -188,7 +188,7 @@ impl fmt::Display for Error {
         match self {
             Error::Truncated => write!(out, "the data is truncated"),
             Error::Malformed(what) => write!(out, "invalid {what}"),
-            Error::TooLarge => write!(out, "a string is too long"),
+            Error::TooLarge => write!(out, "a string is too long (at most 512 MiB)"),
             Error::Unsupported(tag) | Error::UnknownType(_, tag) => {
                 write!(out, "unknown type {tag}")
             }

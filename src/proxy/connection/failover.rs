@@ -168,7 +168,7 @@ impl Connection {
         let resume = (self.was_ready && !is_on(Mutation::ProxyResubscribesAtEnd))
             .then(|| self.setup.listening.resume(has_lost_watch));
         if resume.as_ref().is_some_and(|it| it.bytes.len() > limits::COMMAND_BYTES) {
-            self.give_up(shared, "its newest subscriptions are too large to resume");
+            self.give_up(shared, "its newest subscriptions are too large to resume (over 12 MiB)");
             // A blocking pop may still have to be cancelled.
             return self.connect(shared);
         }
@@ -251,6 +251,7 @@ impl Connection {
     pub(super) fn invalidate_cache(&mut self) {
         if self.setup.has_cache() && self.setup.is_resp3 && !is_on(Mutation::ProxyKeepsCache) {
             self.output.extend_from_slice(INVALIDATE_ALL);
+            self.cached_keys.iter_mut().for_each(|keys| keys.invalidate_all(&mut self.output));
         }
     }
 

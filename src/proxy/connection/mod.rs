@@ -38,6 +38,7 @@ use send::ReplySizes;
 use silence::Silence;
 pub(super) use stop::Stop;
 
+use super::cached_keys::{CachedKeys, TotalBytes};
 use super::cluster::Cluster;
 use super::io::{Effect, Io, SocketId};
 use super::pool::{Claim, Pool, Session};
@@ -62,6 +63,7 @@ pub(super) struct Shared {
     pub stop: Option<Stop>,
     /// When the next client that abandons a write may be logged.
     pub quiet_until: Instant,
+    pub cached_bytes: TotalBytes,
 }
 
 /// What the next reply on a link answers.
@@ -180,6 +182,7 @@ pub(super) struct Connection {
     /// When it last got a reply from a node, or was excused for the lack of one.
     progress_at: Instant,
     setup: Setup,
+    cached_keys: Option<Box<CachedKeys>>,
     session: Option<Session>,
     /// The doubtful sessions that it closes before its next write.
     claim: Option<Box<Claim>>,
@@ -212,6 +215,7 @@ impl Connection {
             reply_sizes: ReplySizes::default(),
             progress_at: Instant::ZERO,
             setup: Setup::default(),
+            cached_keys: None,
             session: None,
             claim: None,
             link: None,

@@ -22,6 +22,7 @@ use crate::kv::dispatch::Trait;
 use crate::limits;
 use crate::proto::proxy::{CANCELLED, Cursor, Note};
 use crate::proxy::answer::{Answer, error, integer, is_nil};
+use crate::proxy::cached_keys::CachedKeys;
 use crate::proxy::io::SocketId;
 use crate::proxy::pool::Session;
 use crate::proxy::request::{Class, Command};
@@ -81,7 +82,10 @@ impl Connection {
                 self.setup.listening.changes_delivered(revision)
             }
             Some(Note::Rewritten(args)) if args.encoded().len() > limits::COMMAND_BYTES => {
-                return self.give_up(shared, "its XREAD is too large to resend with stream IDs");
+                return self.give_up(
+                    shared,
+                    "its XREAD is too large to resend with stream IDs (over 12 MiB)",
+                );
             }
             Some(Note::Rewritten(args)) if is_blocked && !is_on(Mutation::ProxyForgetsStreamId) => {
                 let old = std::mem::replace(&mut self.queue[0].command, Command::new(args.iter()));
@@ -97,6 +101,9 @@ impl Connection {
         }
         if self.phase == Phase::Open {
             self.output.extend_from_slice(push);
+            if let Some(keys) = &mut self.cached_keys {
+                keys.pushed(push, &mut self.output);
+            }
         }
     }
 
@@ -319,7 +326,12 @@ impl Connection {
 
     /// Delivers a node's reply to the oldest command.
     pub(super) fn succeed(&mut self, shared: &mut Shared, reply: &[u8], start: Cursor) {
+        self.note_cached_keys(shared);
         self.deliver(reply, start);
+        let takes_pushes = self.phase == Phase::Open && self.setup.is_resp3;
+        if let Some(keys) = self.cached_keys.as_mut().filter(|_| takes_pushes) {
+            keys.enforce_limit(&mut self.output);
+        }
         self.progress_at = shared.now;
         (self.has_failed, self.retries) = Default::default();
         if self.phase != Phase::Open {
@@ -330,6 +342,25 @@ impl Connection {
         if let Some(next) = self.queue.front_mut().filter(|next| next.own_class.blocks()) {
             // As in Redis, its timeout starts when the commands before it have run.
             next.since = shared.now;
+        }
+    }
+
+    /// Remembers the keys that the client may cache from the reply to the oldest command.
+    #[inline]
+    fn note_cached_keys(&mut self, shared: &Shared) {
+        let request = &self.queue[0];
+        match &mut self.cached_keys {
+            None if request.name() == "client|setinfo" => {
+                let keys = CachedKeys::for_library(&request.command, &shared.cached_bytes);
+                self.cached_keys = keys.map(Box::new);
+            }
+            Some(keys) if self.setup.has_cache() && self.setup.is_resp3 => match request.name() {
+                "exec" => self.setup.queued().for_each(|command| keys.add(command)),
+                _ => keys.add(&request.command),
+            },
+            // Invalidations would reach it as replies, or for no reason.
+            Some(keys) => keys.invalidate_all(&mut Vec::new()),
+            None => {}
         }
     }
 

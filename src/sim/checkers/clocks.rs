@@ -2,6 +2,9 @@
 //!
 //! A new leader uses wall clocks only if it and all nodes that elected it have had no timestamp since
 //! they started. Only then may a wall clock jump invalidate earlier deadlines.
+//!
+//! *ttl-not-late*: while a deadline is pending, an idle leader's last entry is recent. Any successor's
+//! clock starts at that entry or later, so it cannot lag by the time that the cluster was idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,6 +15,9 @@ use crate::types::{ServerId, Term};
 
 /// The maximum difference between estimates that count as agreeing, in milliseconds.
 const TOLERANCE_MS: u64 = 100;
+
+/// How late a TTL may end, beyond the time without a leader.
+const LATENESS_MS: u64 = 2000;
 
 /// A leader slews towards its wall clock by at most one part in this many.
 const SLEW: u64 = 2000;
@@ -60,6 +66,15 @@ impl World {
             let term = node.raft().current_term();
             let knows = node.raft().clock.has_timestamp();
             let leads = node.raft().is_leader();
+            if node.is_idle_leader() && node.machine().store().next_deadline().is_some() {
+                let now = node.raft().cluster_time(self.servers[&id].clock.local(self.now));
+                let age_ms =
+                    now.map_or(0, |now| now.0.saturating_sub(node.raft().log().last_time().0));
+                assert!(
+                    age_ms <= LATENESS_MS,
+                    "ttl-not-late: n{id} has logged no time for {age_ms} ms"
+                );
+            }
             if !knows {
                 self.clock_agreement.no_estimate_in.insert(id, term);
             }

@@ -924,3 +924,18 @@ def test_restore_closes_only_connections_with_state_from_the_old_cluster(new_clu
     proxy.wait_ready()
     assert plain.pipeline(*split("INCR n", "INCR n")) == [2, 3]
     wait_for_log(proxy.log, "another cluster")
+
+
+def test_lettuce_has_its_cached_keys_invalidated_by_name_at_a_failover(new_cluster):
+    """Its `CacheFrontend` ignores an invalidation without keys."""
+    cluster = new_cluster(3).start()
+    proxy = Proxy(cluster).start()
+    client = proxy.connect()
+    node = node_of(cluster, client)
+    client.pipeline(*split("HELLO 3", "CLIENT SETINFO lib-name Lettuce", "CLIENT TRACKING ON"))
+    client.pipeline(*split("GET user:1", "MGET user:2 user:3", "MULTI", "HGETALL cart:1", "EXEC"))
+    proxy.call("SET", "user:2", "changed")
+    assert client.read() == [b"invalidate", [b"user:2"]]
+    node.kill()
+    assert client.read() == [b"invalidate", None]
+    assert client.read() == [b"invalidate", [b"cart:1", b"user:1", b"user:3"]]

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 import pytest
 from client_proxy import Proxy
 from harness import encode, wait_for, wait_for_log
-from test_proxy_failover import blocked_on, codes, ready_nodes
+from test_proxy_failover import blocked_on, codes, node_of, ready_nodes
 
 pytestmark = pytest.mark.slow
 
@@ -118,6 +118,18 @@ def test_command_on_a_dead_link_runs_once_and_gets_its_reply(proxy, sides):
     assert proxy.failovers() >= 1
 
 
+def test_subscriber_that_leaves_a_node_which_only_the_proxy_has_lost_counts_once(proxy):
+    client = proxy.connect()
+    client.settimeout(DETECTION_S)
+    old = node_of(proxy.cluster, client)
+    client.call("SUBSCRIBE", "order-events")
+    with dropped([old.port]):
+        for number in range(2):
+            count = proxy.call("PUBLISH", "order-events", number)
+            assert client.read() == [b"message", b"order-events", b"%d" % number]
+        assert count == 1
+
+
 def test_subscriber_on_a_dead_link_gets_its_message(proxy):
     client = proxy.connect()
     client.settimeout(DETECTION_S)
@@ -126,6 +138,10 @@ def test_subscriber_on_a_dead_link_gets_its_message(proxy):
     with dropped([port]):
         proxy.call("PUBLISH", "order-events", "first")
         assert client.read() == [b"message", b"order-events", b"first"]
+        # The node has not seen the old connection close.
+        script = "return redis.call('PUBLISH', 'order-events', 'again')"
+        assert proxy.pipeline(["PUBLISH", "order-events", "again"], ["EVAL", script, 0]) == [1, 1]
+        assert [client.read()[2] for _ in range(2)] == [b"again"] * 2
     proxy.call("PUBLISH", "order-events", "second")
     assert client.read() == [b"message", b"order-events", b"second"]
     wait_for_log(proxy.log, "has stopped delivering")

@@ -130,3 +130,69 @@ fn ordinary_elections_delay_a_ttl_by_one_network_delay_each() {
     // Each estimate is also rounded down to a millisecond.
     assert!(late <= (delay + Duration::from_millis(2)) * ELECTIONS, "{late:?}");
 }
+
+/// When the cluster is idle, relative to the election of the leader that then dies.
+#[derive(Clone, Copy, Debug)]
+enum Idle {
+    Before,
+    After,
+}
+
+/// The first leader is cut off, and the other two die. It then elects the one that restarts.
+fn check_lock_after_both_successors_die(seed: u64, idle: Idle, idle_time: Duration) {
+    let (mut cluster, first) = bootstrapped(seed);
+    let (ttl, sent) = (idle_time + TTL, cluster.now());
+    assert_eq!(cluster.call(first, &format!("SET lock x PX {}", ttl.as_millis())), ok());
+    let [before, after] = match idle {
+        Idle::Before => [idle_time, Duration::ZERO],
+        Idle::After => [Duration::ZERO, idle_time],
+    };
+    cluster.run_for(before);
+    let (others, cut_at) = (followers(&cluster, first), cluster.now());
+    others.iter().for_each(|other| cluster.cut(first, *other));
+    await_leader_other_than(&mut cluster, first);
+    let mut leaderless = cluster.now().since(cut_at);
+    cluster.run_for(after + SECOND);
+    let killed_at = cluster.now();
+    others.iter().for_each(|other| cluster.kill(*other));
+    cluster.start(others[seed as usize % 2]);
+    cluster.heal();
+    cluster.run_until(20 * SECOND, "a third leader", |it| it.leader().is_some());
+    leaderless += cluster.now().since(killed_at);
+    cluster.run_for((sent.after(ttl - SECOND)).since(cluster.now()));
+    while cluster.leader().is_none_or(|leader| cluster.call(leader, TAKE) != ok()) {
+        let late = cluster.now().since(sent).saturating_sub(ttl);
+        assert!(late <= leaderless + 2 * SECOND, "seed {seed}, idle {idle:?}: {late:?} late");
+        cluster.run_for(Duration::from_millis(20));
+    }
+    assert!(cluster.now().since(sent) >= ttl - ttl / 2000 - Duration::from_millis(2));
+}
+
+#[test]
+fn lock_is_late_by_at_most_the_time_without_a_leader_and_two_seconds() {
+    let check = || {
+        for (seed, seconds) in [(0, 3), (1, 30), (2, 30), (3, 200)] {
+            for idle in [Idle::Before, Idle::After] {
+                check_lock_after_both_successors_die(seed, idle, seconds * SECOND);
+            }
+        }
+    };
+    check();
+    assert_fails_with("idle-leader-logs-no-time", check);
+}
+
+#[test]
+fn idle_cluster_logs_the_time_only_while_a_deadline_is_pending() {
+    let (mut cluster, leader) = bootstrapped(7);
+    let mut entries_in_ten_seconds = |lines: &[&str]| {
+        lines.iter().for_each(|line| _ = cluster.call(leader, line));
+        let before = cluster.node(leader).unwrap().last_applied();
+        cluster.run_for(10 * SECOND + SECOND / 2);
+        cluster.node(leader).unwrap().last_applied().0 - before.0
+    };
+    assert_eq!(entries_in_ten_seconds(&["SET config:theme dark", "HSET cart sku 1"]), 0);
+    assert_eq!(entries_in_ten_seconds(&["EXPIRE config:theme 3600"]), 10);
+    assert_eq!(entries_in_ten_seconds(&["PERSIST config:theme"]), 0);
+    assert_eq!(entries_in_ten_seconds(&["HEXPIRE cart 3600 FIELDS 1 sku"]), 10);
+    assert_eq!(entries_in_ten_seconds(&["DEL cart"]), 0);
+}

@@ -289,7 +289,7 @@ fn far_future_expiry_times_do_not_busy_loop() {
         let index = cluster.node(leader).expect("alive").status().last_log_index;
         cluster.run_for(SECOND);
         let later = cluster.node(leader).expect("alive").status().last_log_index;
-        assert_eq!(later, index, "nothing was due");
+        assert_eq!(later, index.next(), "only the time is logged, once a second");
     }
     assert_eq!(cluster.call(leader, "GET k"), bulk("1"));
 }

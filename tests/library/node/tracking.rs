@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use raftkv::limits;
 use raftkv::proto::reply_decoder::Value;
-use raftkv::sim::script::Settings;
+use raftkv::sim::script::{Kind, Settings};
 use raftkv::sim::{Cluster, Connection};
 use raftkv::types::ServerId;
 
-use super::values::{bootstrapped_with as bootstrapped, bulk, ok};
+use super::values::{assert_fails_with, bootstrapped_with as bootstrapped, bulk, followers, ok};
 
 fn invalid(keys: &[&str]) -> Value {
     let keys = keys.iter().map(|key| bulk(key)).collect();
@@ -356,4 +356,41 @@ fn bcast_prefixes_accumulate_and_must_not_overlap() {
     cluster.call(leader, "MSET user:1 a item:1 b other:1 c b 1");
     cluster.run_for(Duration::from_millis(50));
     assert_eq!(cluster.replies(client), [invalid(&["item:1", "other:1", "user:1"])]);
+}
+
+/// The follower applies the script and the later write in one turn, so it must have registered the
+/// script's key between them.
+#[test]
+fn script_read_is_registered_before_later_entries_apply() {
+    let check = || {
+        let (mut cluster, leader) = bootstrapped(21, calm());
+        let [follower, _] = followers(&cluster, leader);
+        let client = tracking(&mut cluster, follower, "");
+        cluster.send(client, &["EVAL return(redis.call('GET','lock:invoices')) 0"]);
+        let logged = |it: &Cluster| it.node(leader).unwrap().raft().log().last_index();
+        let before = logged(&cluster);
+        cluster.run_until(Duration::from_secs(1), "the script", |it| logged(it) > before);
+        cluster.strike(Kind::Pause, follower.0, 100, 0);
+        assert_eq!(cluster.call(leader, "SET lock:invoices holder"), ok());
+        cluster.run_for(Duration::from_millis(300));
+        assert_eq!(cluster.replies(client), [Value::Nil, invalid(&["lock:invoices"])]);
+    };
+    check();
+    assert_fails_with("script-reads-not-tracked", check);
+}
+
+#[test]
+fn script_that_reads_too_many_keys_invalidates_the_whole_cache() {
+    let (mut cluster, leader) = bootstrapped(22, calm());
+    let script = "for\ti=1,20\tdo\tredis.call('GET',i..string.rep('k',60000))end";
+    for id in cluster.ids() {
+        for command in ["EVAL", "EVAL_RO"] {
+            let client = tracking(&mut cluster, id, "");
+            cluster.send(client, &[&format!("{command} {script} 0")]);
+            cluster.run_for(Duration::from_secs(2));
+            let everything = Value::Push(vec![bulk("invalidate"), Value::Nil]);
+            assert_eq!(cluster.replies(client), [Value::Nil, everything], "{command} on {id}");
+        }
+    }
+    assert_eq!(cluster.leader(), Some(leader));
 }

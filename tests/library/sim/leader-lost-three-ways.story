@@ -35,4 +35,4 @@ t=1937.706ms n2 is leader, term 4
 t=2100.000ms n1 starts (boot 2, term 3, 27 entries)
 t=2100.000ms -- at 2100 start
 t=2500.000ms -- everything heals
-trace 0da5415aeab07993
+trace 048b22d849f27b8e

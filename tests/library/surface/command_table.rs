@@ -60,8 +60,9 @@ fn log_codes_are_stable() {
     let fifth_set = "275 mirror|protect, 276 mirror|result, 277 proxy|open, 278 proxy|settle, \
                      279 proxy|release, 280 hgetdel, 281 hgetex, 282 hsetex, 283 increx, \
                      284 xdelex, 285 xackdel, 286 xnack, 287 xcfgset, 288 xidmprecord";
-    let third_set = third_set.join(", ");
-    assert_eq!(codes.join(", "), format!("{expected}, {third_set}, {fourth_set}, {fifth_set}"));
+    let sixth_set = "289 script|reads, 290 config|events";
+    let all = [expected, &third_set.join(", "), fourth_set, fifth_set, sixth_set];
+    assert_eq!(codes.join(", "), all.join(", "));
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::stream::claims;
 pub use super::stream::layout::Id as StreamId;
 use super::stream::layout::{self, Group};
 use super::stream::reading::Request;
@@ -90,8 +91,8 @@ pub struct Wanted {
     pub group: Option<Vec<u8>>,
     /// For `XREAD`, the ID after which each stream is read.
     positions: BTreeMap<Vec<u8>, StreamId>,
-    /// Set if time alone can make it servable, so that it must make attempts at this interval.
-    pub poll_interval: Option<Duration>,
+    /// The idle time of `CLAIM`, in milliseconds.
+    min_idle: Option<i64>,
 }
 
 impl Wanted {
@@ -99,7 +100,7 @@ impl Wanted {
     pub fn of(spec: &Spec, args: Args<'_>) -> Wanted {
         let kind = spec.kind.expect("it belongs to a type");
         if kind != Kind::Stream {
-            return Wanted { kind, group: None, positions: BTreeMap::new(), poll_interval: None };
+            return Wanted { kind, group: None, positions: BTreeMap::new(), min_idle: None };
         }
         let words: Vec<_> = args.iter().skip(1).collect();
         let request = Request::parse(&words, spec.is_write()).unwrap_or_default();
@@ -107,7 +108,7 @@ impl Wanted {
             kind,
             group: request.group().map(Vec::from),
             positions: request.positions(),
-            poll_interval: request.poll_interval(),
+            min_idle: request.min_idle,
         }
     }
 
@@ -116,13 +117,20 @@ impl Wanted {
         self.positions.get(key).filter(|_| self.group.is_none()).copied().unwrap_or(0)
     }
 
-    /// Whether its group has a pending entry in the stream `key`.
-    pub fn has_pending(&self, store: &Store, key: &[u8]) -> bool {
-        let stream = peek(store, key).filter(|tree| tree.kind == Kind::Stream);
-        stream.zip(self.group.as_ref()).is_some_and(|(stream, name)| {
-            Group::find(store, &stream, name)
-                .is_some_and(|group| !group.pending(store, &stream, None, layout::ALL).is_empty())
-        })
+    /// How often to call [`Wanted::may_claim`], if time alone can make the command servable. No
+    /// change of a stream announces that an entry has become idle.
+    pub fn poll_interval(&self) -> Option<Duration> {
+        self.min_idle.map(|ms| Duration::from_millis((ms as u64 / 4).clamp(100, 1000)))
+    }
+
+    /// Whether the stream `key` may have an entry to claim at this Unix time.
+    pub fn may_claim(&self, store: &Store, key: &[u8], now_ms: u64) -> bool {
+        let search = || {
+            let stream = peek(store, key).filter(|tree| tree.kind == Kind::Stream)?;
+            let group = Group::find(store, &stream, self.group.as_ref()?)?;
+            Some(claims::may_find(store, &stream, &group, now_ms as i64, self.min_idle?))
+        };
+        search() == Some(true)
     }
 
     /// How many clients with this need `key` could serve now. A missing group wakes all of them,

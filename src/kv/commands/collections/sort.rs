@@ -179,9 +179,19 @@ fn sort(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         }
         .to_vec()
     };
-    let (ranks, [offset, count]) =
+    let (mut ranks, [offset, count]) =
         (elements(call.store(), &source), options.limit.unwrap_or([0, -1]));
-    let wanted = offset.max(0) as usize..(offset.max(0) as usize).saturating_add(count as usize);
+    let mut wanted =
+        offset.max(0) as usize..(offset.max(0) as usize).saturating_add(count as usize);
+    let is_unsorted = options.by.is_some_and(|pattern| !pattern.contains(&b'*'));
+    if is_unsorted && call.store().command_set().skips_unsorted_elements() {
+        let [start, end] = [wanted.start, wanted.end].map(|it| it.min(ranks.len()));
+        ranks = match options.is_descending {
+            true => ranks.end - end..ranks.end - start,
+            false => ranks.start + start..ranks.start + end,
+        };
+        wanted = 0..ranks.len();
+    }
     let mut target = call.create(options.destination.unwrap_or_default(), Kind::List);
     if options.gets.is_empty() {
         options.gets.push(b"#");

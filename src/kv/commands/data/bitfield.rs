@@ -2,12 +2,14 @@
 
 use std::ops::{Range, RangeInclusive};
 
+use super::bits::{REDIS_BITS, check_bits};
 use crate::config::NotifyFlags;
 use crate::kv::dispatch::WRONG_TYPE;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::integer::parse_integer;
+use crate::types::CommandSet;
 
 const ERRORS: &str = "`ERR Invalid bitfield type. ...`, `ERR bit offset is not an integer or out of \
                       range`";
@@ -54,7 +56,7 @@ struct Field {
 
 impl Field {
     /// A type such as `i5` or `u8`, and an offset in bits or, after `#`, in fields.
-    fn parse(kind: &[u8], offset: &[u8]) -> Outcome<Field> {
+    fn parse(set: CommandSet, kind: &[u8], offset: &[u8]) -> Outcome<Field> {
         const TYPE: &str = "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is \
                             not supported but i64 is.";
         let (is_signed, bits) = match (kind.first(), kind.get(1..).and_then(parse_integer)) {
@@ -65,8 +67,9 @@ impl Field {
         let (number, unit) = offset.strip_prefix(b"#").map_or((offset, 1), |index| (index, bits));
         let offset = parse_integer(number)
             .and_then(|number| usize::try_from(number).ok()?.checked_mul(unit))
-            .filter(|offset| *offset <= 8 * limits::VALUE_BYTES - bits);
-        Ok(Field { offset: offset.ok_or(CommandError::BitOffset)?, bits, is_signed })
+            .filter(|offset| *offset < REDIS_BITS);
+        let offset = offset.ok_or(CommandError::BitOffset)?;
+        check_bits(set, offset + bits).map(|()| Field { offset, bits, is_signed })
     }
 
     fn bytes(self) -> Range<usize> {
@@ -118,7 +121,7 @@ enum Action {
     Increment(i64, Overflow),
 }
 
-fn parse(mut rest: ArgSlice<'_>) -> Outcome<Vec<(Field, Action)>> {
+fn parse(set: CommandSet, mut rest: ArgSlice<'_>) -> Outcome<Vec<(Field, Action)>> {
     let (mut operations, mut overflow) = (Vec::new(), Overflow::Wrap);
     while let [name, operands @ ..] = rest {
         rest = match operands {
@@ -132,12 +135,13 @@ fn parse(mut rest: ArgSlice<'_>) -> Outcome<Vec<(Field, Action)>> {
                 rest
             }
             [kind, offset, rest @ ..] if is(name, "get") => {
-                operations.push((Field::parse(kind, offset)?, Action::Get));
+                operations.push((Field::parse(set, kind, offset)?, Action::Get));
                 rest
             }
             [kind, offset, number, rest @ ..] if is(name, "set") || is(name, "incrby") => {
                 let action = if is(name, "set") { Action::Set } else { Action::Increment };
-                operations.push((Field::parse(kind, offset)?, action(integer(number)?, overflow)));
+                operations
+                    .push((Field::parse(set, kind, offset)?, action(integer(number)?, overflow)));
                 rest
             }
             _ => return Err(SYNTAX),
@@ -153,7 +157,7 @@ fn written(operations: &[(Field, Action)]) -> Option<Range<usize>> {
 }
 
 fn written_by(args: Args<'_>) -> Option<Range<usize>> {
-    written(&parse(&args.iter().skip(2).collect::<Vec<_>>()).ok()?)
+    written(&parse(SET_4, &args.iter().skip(2).collect::<Vec<_>>()).ok()?)
 }
 
 /// As in Redis, a BITFIELD that only gets needs only the permission to read.
@@ -165,7 +169,7 @@ fn permissions(_: &Store, args: Args<'_>, visit: &mut dyn FnMut(Target<'_>, Acce
 /// Edits a copy of the written bytes, and stores them as one change.
 fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let args = &call.operands(args)?[..];
-    let operations = parse(&args[1..])?;
+    let operations = parse(call.store().command_set(), &args[1..])?;
     let span = written(&operations).unwrap_or_default();
     ensure(
         call.spec.is_write() || span.is_empty(),

@@ -7,6 +7,7 @@ use crate::config::NotifyFlags;
 use crate::kv::dispatch::prelude::*;
 use crate::limits;
 use crate::proto::integer::parse_integer;
+use crate::types::CommandSet;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("setbit", 4, Write(32, SET_1, setbit))
@@ -15,7 +16,10 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .with(&[Flags::DENYOOM])
         .keys(Keys::UPDATES)
         .notifies("setbit", NotifyFlags::STRING)
-        .expansion(|args| Expansion::Padding(bit_offset(args).map_or(0, |at| at as u64 / 8)))
+        .expansion(|args| {
+            let bytes = bit_offset(args).map_or(0, |at| at / 8);
+            Expansion::Padding(if bytes < limits::VALUE_BYTES { bytes as u64 } else { 0 })
+        })
         .doc(
             "key offset value",
             "Sets or clears the bit at offset in the string value stored at key",
@@ -87,13 +91,30 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .errors("`ERR BITOP NOT must be called with a single source key.`"),
 ];
 
-/// Parses a bit offset, which must lie within the maximum value size.
+/// Redis refuses the bit offsets from here on.
+pub(super) const REDIS_BITS: usize = 1 << 32;
+
+/// Parses a bit offset that Redis would accept.
 fn bit_offset(args: Args<'_>) -> Result<usize, CommandError> {
     args.get(2)
         .and_then(parse_integer)
         .and_then(|offset| usize::try_from(offset).ok())
-        .filter(|offset| *offset < limits::VALUE_BYTES * 8)
+        .filter(|offset| *offset < REDIS_BITS)
         .ok_or(CommandError::BitOffset)
+}
+
+/// Fails unless a value can have this many bits.
+pub(super) fn check_bits(set: CommandSet, bits: usize) -> Outcome<()> {
+    const MOST: usize = limits::VALUE_BYTES * 8;
+    match bits > MOST {
+        false => Ok(()),
+        true if !set.explains_string_errors() => Err(CommandError::BitOffset.into()),
+        true => Err(format!(
+            "ERR bit offset is out of range: a string holds at most {} MiB, or {MOST} bits",
+            limits::VALUE_BYTES >> 20
+        )
+        .into()),
+    }
 }
 
 /// The byte that holds a bit, and the bit's mask in it.
@@ -112,6 +133,7 @@ fn parse_setbit(args: Args<'_>) -> Result<(usize, bool), CommandError> {
 
 fn setbit(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let store = call.store_mut();
+    check_bits(store.command_set(), bit_offset(args)? + 1)?;
     let (offset, is_set) = parse_setbit(args)?;
     let key = args.get(1).unwrap_or_default();
     let (byte, mask) = place(offset);
@@ -125,7 +147,9 @@ fn setbit(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
 }
 
 fn getbit(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
-    let (byte, mask) = place(bit_offset(args)?);
+    let offset = bit_offset(args)?;
+    check_bits(call.store().command_set(), offset + 1)?;
+    let (byte, mask) = place(offset);
     let item = call.store().get_part(args.get(1).unwrap_or_default());
     let is_set = item.and_then(|item| item.value.get(byte)).is_some_and(|byte| byte & mask != 0);
     Ok(Reply::Integer(i64::from(is_set)))

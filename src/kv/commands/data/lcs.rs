@@ -3,6 +3,7 @@
 //! Uses the standard dynamic programming table (Cormen et al., *Introduction to Algorithms*),
 //! bounded by [`limits::LCS_CELLS`].
 
+use crate::kv::dispatch::WRONG_TYPE;
 use crate::kv::dispatch::prelude::*;
 use crate::limits;
 use crate::proto::integer::parse_integer;
@@ -10,6 +11,7 @@ use crate::proto::integer::parse_integer;
 pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("lcs", -3, Read(35, SET_1, lcs))
     .check(|args| parse(args).map(drop))
     .group(Group::String)
+    .accepts_any_type(|_| true)
     .keys(Keys::two(&["RO", "access"], &[]))
     .doc(
         "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]",
@@ -20,9 +22,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("lcs", -3, Read(35, SET_
     .since("7.0.0")
     .errors(
         "`ERR If you want both the length and indexes, please just use IDX.`, `ERR \
-             Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len`",
+             Insufficient memory, transient memory for LCS exceeds the limit: ...`",
     )
-    .differs("The size of the working table is limited, which restricts long values.")];
+    .differs("The product of the two lengths must be below about 4 million.")];
 
 /// The cost of a table cell in bytes of [`Work`](crate::kv::engine::work::Work), about one per
 /// nanosecond.
@@ -60,6 +62,13 @@ fn parse(args: Args<'_>) -> Result<Options, CommandError> {
 }
 
 fn lcs(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let store = call.store();
+    if store.has_collections() && call.spec.keys.of(args).any(|key| store.root(key).is_some()) {
+        return Err(match call.store().command_set().explains_string_errors() {
+            true => "ERR The specified keys must contain string values".into(),
+            false => WRONG_TYPE.into(),
+        });
+    }
     let options = parse(args)?;
     let value = |position| {
         let item = call.store().get(args.get(position).unwrap_or_default());

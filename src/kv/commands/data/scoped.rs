@@ -6,6 +6,7 @@
 use crate::kv::acl;
 use crate::kv::dispatch::logged::{self, Logged};
 use crate::kv::dispatch::prelude::*;
+use crate::kv::state::scope::Scope;
 
 pub(in crate::kv) const INTERNAL: &[Spec] = &[
     Spec::new("scoped|writes", -1, Write(logged::SCOPED, SET_3, run)),
@@ -29,7 +30,9 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         }
         call.executor.user = user.cloned();
     }
-    let outer = call.store().enter(scope);
+    // A statement of a transaction has a scope of its own only for its database and protocol.
+    let tracks_reads = scope.tracks_reads || call.store().scope().tracks_reads;
+    let outer = call.store().enter(Scope { tracks_reads, ..scope });
     let reply = call.run_nested(spec, inner.args);
     call.store().enter(outer);
     reply

@@ -11,7 +11,7 @@ use crate::kv::dispatch::prelude::*;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("txn", -4, Write(logged::TXN, SET_1, run))
     .group(Group::Transactions)
-    .with(&[Flags::DENYOOM])
+    .with(&[Flags::DENYOOM, Flags::NOSCRIPT])
     .marked(Trait::UnrestrictedOverHttp)
     .marked(Trait::MovableKeys)
     .newer_form(SET_4, mirror::is_guarded)

@@ -1,5 +1,7 @@
-//! `CONFIG` and its subcommands. They concern the receiving node only.
+//! `CONFIG` and its subcommands. They concern the receiving node only, except for
+//! `notify-keyspace-events`, which the cluster can store.
 
+use crate::config::NotifyFlags;
 use crate::config::settings::{self, Parameter};
 use crate::kv::dispatch::prelude::*;
 use crate::kv::glob;
@@ -14,6 +16,7 @@ pub(super) const CONFIG: Spec = Spec::new("config", -2, Container)
 const SUBCOMMANDS: &[Spec] = &[
     Spec::new("config|get", -3, Local(get))
         .marked(Trait::IgnoresStore)
+        .marked(Trait::AwaitsEarlier)
         .check(|args| match args.encoded().len() <= limits::ADMIN_BYTES {
             true => Ok(()),
             false => Err(CommandError::RequestTooLong),
@@ -58,7 +61,8 @@ const SUBCOMMANDS: &[Spec] = &[
          `slowlog-log-slower-than`, `slowlog-max-len`, `latency-monitor-threshold`, `timeout` and \
          `maxclients` can change; `maxclients` cannot exceed its startup value. A client is \
          subject to both the leader's `maxmemory` and its own node's, so set it on every node. \
-         Other parameters accept only their current value.",
+         Other parameters accept only their current value. The cluster [can store\
+         ](COMPATIBILITY.md#keyspace-events) `notify-keyspace-events`.",
         ),
     Spec::new("config|resetstat", 2, Node)
         .group(Group::Server)
@@ -88,6 +92,17 @@ const SUBCOMMANDS: &[Spec] = &[
         .own(),
 ];
 
+pub const KEYSPACE_EVENTS: &str = "notify-keyspace-events";
+
+/// `CONFIG SET notify-keyspace-events` in the log.
+pub static STORE_EVENTS: Spec = Spec::new("config|events", 4, Write(290, SET_6, store_events));
+
+fn store_events(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let flags = args.get(3).and_then(NotifyFlags::parse).ok_or(SYNTAX)?;
+    call.store_mut().set_keyspace_events(flags);
+    Ok(Reply::OK)
+}
+
 fn get(call: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
     let mut steps = 0;
     let mut is_asked = |name: &str| {
@@ -99,6 +114,7 @@ fn get(call: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
     let pair = |parameter: &Parameter| {
         let value = match parameter.name {
             "maxmemory" => call.memory_limit.to_string(),
+            KEYSPACE_EVENTS => call.keyspace_events.to_string(),
             _ => parameter.value(call.config),
         };
         (Reply::Word(parameter.name), Reply::Bulk(value.into()))

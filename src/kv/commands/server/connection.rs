@@ -93,6 +93,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .since("2.8.12")
         .differs("The offset is a log index."),
     Spec::new("readonly", 1, Local(|call, _| set_read_mode(call, ReadMode::Stale)))
+        .marked(Trait::InScripts)
         .group(Group::Cluster)
         .with(&[Flags::LOADING, Flags::STALE, Flags::FAST, Flags::CATEGORY_CONNECTION])
         .doc(
@@ -103,6 +104,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .since("3.0.0")
         .differs("Writes are still allowed."),
     Spec::new("readwrite", 1, Local(|call, _| set_read_mode(call, ReadMode::Linearizable)))
+        .marked(Trait::InScripts)
         .group(Group::Cluster)
         .with(&[Flags::LOADING, Flags::STALE, Flags::FAST, Flags::CATEGORY_CONNECTION])
         .doc(

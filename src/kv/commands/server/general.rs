@@ -97,6 +97,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
              ignored because nothing needs saving.",
         ),
     Spec::new("lastsave", 1, Node)
+        .marked(Trait::InScripts)
         .group(Group::Server)
         .with(&[
             Flags::LOADING,
@@ -185,9 +186,10 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
 
 const SLOWLOG_SUBCOMMANDS: &[Spec] = &[
     Spec::new("slowlog|get", -2, Node)
+        .marked(Trait::InScripts)
         .check(|args| slowlog_count(args).map(drop))
         .group(Group::Server)
-        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .with(&[Flags::LOADING, Flags::STALE, Flags::ADMIN])
         .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::Read))
         .doc(
             "[count]",
@@ -203,15 +205,17 @@ const SLOWLOG_SUBCOMMANDS: &[Spec] = &[
              majority. Node-local commands are not logged.",
         ),
     Spec::new("slowlog|len", 2, Node)
+        .marked(Trait::InScripts)
         .group(Group::Server)
-        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .with(&[Flags::LOADING, Flags::STALE, Flags::ADMIN])
         .doc("", "Get the slow log's length", "The number of entries.")
         .since("2.2.12")
         .tips(&["request_policy:all_nodes", "response_policy:agg_sum", "nondeterministic_output"])
         .differs(help::PER_NODE),
     Spec::new("slowlog|reset", 2, Node)
+        .marked(Trait::InScripts)
         .group(Group::Server)
-        .with(&[Flags::LOCAL, Flags::ADMIN])
+        .with(&[Flags::LOADING, Flags::STALE, Flags::ADMIN])
         .doc("", "Clear all entries from the slow log", help::OK)
         .complexity("O(N) where N is the number of entries in the slowlog")
         .since("2.2.12")
@@ -261,6 +265,7 @@ const SCRIPT_SUBCOMMANDS: &[Spec] = &[
 ];
 
 pub(in crate::kv) const MEMORY_DOCTOR: Spec = Spec::new("memory|doctor", 2, Node)
+    .marked(Trait::InScripts)
     .group(Group::Server)
     .doc("", "Outputs memory problems report", "A human-readable report.")
     .since("4.0.0")
@@ -268,6 +273,7 @@ pub(in crate::kv) const MEMORY_DOCTOR: Spec = Spec::new("memory|doctor", 2, Node
     .differs(help::PER_NODE);
 
 pub(in crate::kv) const MEMORY_STATS: Spec = Spec::new("memory|stats", 2, Node)
+    .marked(Trait::InScripts)
     .group(Group::Server)
     .doc("", "Show memory usage details", "A map of statistics.")
     .since("4.0.0")

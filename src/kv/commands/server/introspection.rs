@@ -11,6 +11,7 @@ use crate::proto::integer::parse_integer;
 
 pub(super) const COMMAND: Spec =
     Spec::new("command", -1, Local(|call, _| Ok(commands(call.table))))
+        .marked(Trait::InScripts)
         .group(Group::Server)
         .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
         .subcommands(SUBCOMMANDS)
@@ -21,6 +22,7 @@ pub(super) const COMMAND: Spec =
 
 const SUBCOMMANDS: &[Spec] = &[
     Spec::new("command|info", -2, Local(|call, args| Ok(info(call.table, args))))
+        .marked(Trait::InScripts)
         .group(Group::Server)
         .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
         .marked(Trait::NamesCommands)
@@ -34,6 +36,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .tips(&["nondeterministic_output_order"])
         .errors("`ERR too many command names`"),
     Spec::new("command|getkeys", -4, Local(|call, args| Ok(get_keys(call.table, args)?)))
+        .marked(Trait::InScripts)
         .group(Group::Server)
         .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
         .doc("command [arg ...]", "Extract keys given a full Redis command", "An array of keys.")
@@ -41,6 +44,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .since("2.8.13")
         .errors("`ERR Invalid command specified`, `ERR The command has no key arguments`"),
     Spec::new("command|getkeysandflags", -3, Local(get_keys_and_flags))
+        .marked(Trait::InScripts)
         .marked(Trait::AwaitsEarlier)
         .group(Group::Server)
         .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
@@ -53,11 +57,13 @@ const SUBCOMMANDS: &[Spec] = &[
         .since("7.0.0")
         .errors("`ERR Invalid command specified`, `ERR The command has no key arguments`"),
     Spec::new("command|count", 2, Local(|call, _| Ok(count(call.table))))
+        .marked(Trait::InScripts)
         .group(Group::Server)
         .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
         .doc("", "Get total number of Redis commands", "The number of commands.")
         .since("2.8.13"),
     Spec::new("command|list", -2, Local(list_and_count_work))
+        .marked(Trait::InScripts)
         .check(check_command_list)
         .group(Group::Server)
         .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
@@ -71,6 +77,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .tips(&["nondeterministic_output_order"])
         .errors("`ERR syntax error`, `ERR the pattern is longer than 1024 bytes`"),
     Spec::new("command|docs", -2, Local(|call, args| Ok(docs(call.table, args))))
+        .marked(Trait::InScripts)
         .group(Group::Server)
         .with(&[Flags::LOADING, Flags::STALE, Flags::CATEGORY_CONNECTION])
         .marked(Trait::NamesCommands)
@@ -143,7 +150,7 @@ pub fn list(table: &Table, args: Args<'_>, steps: &mut usize) -> Reply {
         } else if by.eq_ignore_ascii_case(b"aclcat") {
             spec.categories().any(|category| category.as_bytes()[1..].eq_ignore_ascii_case(wanted))
         } else if by.eq_ignore_ascii_case(b"pattern") {
-            glob::matches_counted(wanted, spec.name.as_bytes(), steps)
+            glob::matches_counted(&wanted.to_ascii_lowercase(), spec.name.as_bytes(), steps)
         } else {
             false
         }

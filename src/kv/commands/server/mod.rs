@@ -3,7 +3,7 @@
 pub(crate) mod acl;
 pub mod clients;
 pub mod cluster;
-mod config;
+pub(crate) mod config;
 pub mod connection;
 pub mod export;
 pub mod general;

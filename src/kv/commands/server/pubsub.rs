@@ -11,7 +11,6 @@ use crate::kv::dispatch::{Events, Table};
 use crate::kv::glob;
 use crate::kv::state::history::{Change, ChangeKind};
 use crate::limits;
-use crate::proto::batch::BatchCommand;
 
 /// PUBLISH's code in the log.
 pub const PUBLISH: u16 = 80;
@@ -152,14 +151,16 @@ const PUBSUB_SUBCOMMANDS: &[Spec] = &[
             false => Err(CommandError::subcommand_syntax(args, "PUBSUB")),
         })
         .group(Group::PubSub)
-        .with(&[Flags::LOCAL, Flags::PUBSUB])
+        .with(&[Flags::LOADING, Flags::STALE, Flags::PUBSUB])
+        .marked(Trait::InScripts)
         .doc("[pattern]", "List active channels", "An array of channels.")
         .since("2.8.0")
         .errors("`ERR the pattern is longer than 1024 bytes`")
         .differs("Covers the subscribers of all reachable nodes."),
     Spec::new("pubsub|numsub", -2, Node)
         .group(Group::PubSub)
-        .with(&[Flags::LOCAL, Flags::PUBSUB])
+        .with(&[Flags::LOADING, Flags::STALE, Flags::PUBSUB])
+        .marked(Trait::InScripts)
         .doc(
             "[channel ...]",
             "Get the count of subscribers for channels",
@@ -171,12 +172,14 @@ const PUBSUB_SUBCOMMANDS: &[Spec] = &[
         .check(|args| glob::check(args.iter().skip(2)))
         .marked(Trait::AwaitsEarlier)
         .group(Group::PubSub)
-        .with(&[Flags::LOCAL, Flags::PUBSUB])
+        .with(&[Flags::LOADING, Flags::STALE, Flags::PUBSUB])
+        .marked(Trait::InScripts)
         .doc("[pattern]", "List the active shard channels of all reachable nodes", "An array."),
     Spec::new("pubsub|shardnumsub", -2, Node)
         .marked(Trait::AwaitsEarlier)
         .group(Group::PubSub)
-        .with(&[Flags::LOCAL, Flags::PUBSUB])
+        .with(&[Flags::LOADING, Flags::STALE, Flags::PUBSUB])
+        .marked(Trait::InScripts)
         .doc(
             "[shardchannel ...]",
             "Count the subscribers on all reachable nodes",
@@ -184,7 +187,8 @@ const PUBSUB_SUBCOMMANDS: &[Spec] = &[
         ),
     Spec::new("pubsub|numpat", 2, Node)
         .group(Group::PubSub)
-        .with(&[Flags::LOCAL, Flags::PUBSUB])
+        .with(&[Flags::LOADING, Flags::STALE, Flags::PUBSUB])
+        .marked(Trait::InScripts)
         .doc("", "Get the number of unique subscribed patterns", "The number of patterns.")
         .since("2.8.0")
         .differs("Covers the nodes that the count of PUBLISH does."),
@@ -214,22 +218,6 @@ fn spublish(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         true,
     );
     Ok(Reply::Integer(0))
-}
-
-/// Fills in the receiver counts of the messages that a command has published, alone or in a
-/// transaction. `receivers` gets whether the channel is a shard channel, and its name.
-pub fn count_receivers(
-    table: &Table,
-    command: BatchCommand<'_>,
-    reply: &mut Reply,
-    receivers: &dyn Fn(bool, &[u8]) -> usize,
-) {
-    table.visit_replies(command, reply, &mut |spec, args, reply| {
-        if let (Some(channels), Reply::Integer(_)) = (spec.channels, &reply) {
-            let channel = args.get(1).unwrap_or_default();
-            *reply = Reply::count(receivers(channels == Channels::PublishShard, channel));
-        }
-    });
 }
 
 /// Returns the Redis keyspace events for a change, at most two, each with its notification class.

@@ -1,6 +1,5 @@
 //! Declarations and parsers for client-side caching: `CLIENT TRACKING` and `CLIENT CACHING`.
 
-use crate::kv::dispatch::Table;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::Store;
 use crate::limits;
@@ -173,18 +172,4 @@ fn permissions(_: &Store, args: Args<'_>, visit: &mut dyn FnMut(Target<'_>, Acce
             visit(Target::EVERYTHING, Access::Read);
         }
     }
-}
-
-/// Visits the keys that a read names, alone or in a transaction. As in Redis, the keys of writes
-/// and those that SCAN finds are not tracked.
-pub fn read_keys(table: &Table, spec: &Spec, args: Args<'_>, note: &mut dyn FnMut(&[u8])) {
-    table.visit_sent(spec.logged(args), &mut |spec, args| {
-        if spec.flags.contains(Flags::READONLY) {
-            table.visit_targets(spec, args, &mut |target, _| {
-                if let Target::Key(key) = target {
-                    note(key)
-                }
-            });
-        }
-    });
 }

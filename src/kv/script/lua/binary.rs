@@ -112,7 +112,7 @@ fn parse(mut format: &[u8]) -> Result<Vec<Field>> {
             _ => return fail(format!("invalid format option '{}'", option.escape_ascii())),
         };
         if fields.len() == STACK_VALUES {
-            return fail("the format has too many fields");
+            return fail(format!("the format has too many fields (at most {STACK_VALUES})"));
         }
         fields.push(Field {
             option,

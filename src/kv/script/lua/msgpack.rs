@@ -130,7 +130,9 @@ fn take(builder: &mut Builder<'_>, rest: &mut &[u8], depth: usize) -> Result<()>
         }
         FixArray(_) | Array16 | Array32 | FixMap(_) | Map16 | Map32 => {
             if depth == STACK_VALUES {
-                return fail("stack overflow (the input is nested too deeply)");
+                return fail(format!(
+                    "stack overflow (the input is nested too deeply; at most {STACK_VALUES} levels)"
+                ));
             }
             // A table that grows as in Redis also has Redis's length and order of keys.
             builder.push_table(0, 0);

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use super::Store;
+use crate::config::NotifyFlags;
 use crate::kv::engine::record::{NEVER, Record, RecordRef, known_deadline};
 use crate::kv::state::history::{ChangeKind, Detail};
 use crate::kv::state::scope::{self, Scope};
@@ -21,6 +22,8 @@ pub(super) struct Counts {
     /// The hashes with field deadlines in each database.
     pub expiring_hashes: [usize; limits::DATABASES as usize],
 }
+
+const KEYSPACE_EVENTS: &[u8] = b"notify-keyspace-events";
 
 /// Keys removed for a migration, with their records and leases.
 type Displaced = Vec<(Vec<u8>, Record, Option<LeaseId>)>;
@@ -143,6 +146,10 @@ impl Store {
         deadline: Option<ClusterTime>,
     ) {
         if self.undo.is_none() {
+            // The work budget then bounds how much one slice adds to the history.
+            if self.command_set.has_unbounded_transactions() {
+                self.work.add(key.len());
+            }
             self.history.push_detailed((kind, detail), self.revision, key, value, deadline);
         }
     }
@@ -169,6 +176,24 @@ impl Store {
     pub(crate) fn backup_gap_time(&self) -> Option<u64> {
         let record = self.records.get(&scope::prefix(scope::BACKUP)).filter(|_| self.has_spaces());
         record?.value.get(8..)?.try_into().ok().map(u64::from_le_bytes)
+    }
+
+    /// The replicated `notify-keyspace-events`, and the revision at which it was set.
+    #[inline]
+    pub(crate) fn keyspace_events(&self) -> (Revision, NotifyFlags) {
+        let read = || {
+            let record = self.records.get(&scope::qualify(scope::SETTINGS, KEYSPACE_EVENTS))?;
+            let (revision, letters) = record.value.split_first_chunk()?;
+            Some((Revision(u64::from_le_bytes(*revision)), NotifyFlags::parse(letters)?))
+        };
+        (self.count_in(scope::SETTINGS).0 > 0).then(read).flatten().unwrap_or_default()
+    }
+
+    /// The value includes the revision, because `FLUSHALL` gives the record a new one.
+    pub(in crate::kv) fn set_keyspace_events(&mut self, flags: NotifyFlags) {
+        let revision = self.revision.next().0.to_le_bytes();
+        let value = [&revision, flags.to_string().as_bytes()].concat();
+        self.set_internal(scope::SETTINGS, KEYSPACE_EVENTS, Some(&value));
     }
 
     /// Removes keys of the selected database, and returns whether it is empty now.

@@ -41,7 +41,10 @@ impl Listings {
     /// Starts a KEYS command. Returns an error if too many are in progress.
     pub fn begin(&mut self, origin: Origin, args: Args<'_>) -> Option<Reply> {
         if self.running.len() >= limits::LISTINGS {
-            let text = "ERR too many large KEYS commands are in progress";
+            let text = format!(
+                "ERR too many large KEYS commands are in progress (at most {})",
+                limits::LISTINGS
+            );
             return Some(Reply::Error(text.into()));
         }
         let from = scan::first_listed(args.get(1).unwrap_or_default());

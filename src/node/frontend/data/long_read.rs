@@ -14,6 +14,7 @@ use crate::kv::table::TABLE;
 use crate::node::backend::Backend;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
+use crate::node::subscriptions::Reachable;
 use crate::proto::args::Args;
 use crate::types::Instant;
 
@@ -64,9 +65,15 @@ impl LongRead {
         let context = backend.replica.read_context(now, rng);
         let until = context.store.work().until(backend.config.limits.turn_work);
         let args = Args::new(self.count, &self.encoded_args);
-        let executor = Executor::for_read(&TABLE, &context, until).with_user(self.user.clone());
+        let audience =
+            Reachable { subscriptions: &backend.subscriptions, contacts: &backend.contacts };
+        let executor = Executor::for_read(&TABLE, &context, until)
+            .with_user(self.user.clone())
+            .with_audience(&audience);
         let run = || during(Task::Serve(args), || executor.run(self.spec, args, &mut self.resume));
         let Some(reply) = context.store.within(self.origin.scope, run) else { return Some(self) };
+        let reads = context.store.scripts.reads.take();
+        backend.subscriptions.trackers_mut().note_script_reads(self.origin.client, reads);
         backend.clients.answer(self.origin, reply, effects);
         None
     }

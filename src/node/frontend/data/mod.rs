@@ -216,6 +216,7 @@ impl DataPath {
             let mut responder = Responder {
                 clients: &mut backend.clients,
                 subscriptions: &mut backend.subscriptions,
+                contacts: &backend.contacts,
                 listings: &mut self.listings,
                 long_read: &mut self.long_read,
                 slice_work: backend.config.limits.turn_work,

@@ -19,8 +19,9 @@ use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::clients::{Client, Clients, Login, Origin};
+use crate::node::contacts::Contacts;
 use crate::node::effect::Effect;
-use crate::node::subscriptions::Subscriptions;
+use crate::node::subscriptions::{Reachable, Subscriptions};
 use crate::node::telemetry::latencies::Took;
 use crate::node::telemetry::slowlog::Slowlog;
 use crate::proto::args::Args;
@@ -123,7 +124,10 @@ impl HeldReads {
         mut throttled: Option<&mut ThrottledReads>,
     ) -> usize {
         let mut next = next;
-        while self.is_due(next, position) && !context.store.work().is_over(until) {
+        while self.is_due(next, position)
+            && !context.store.work().is_over(until)
+            && responder.long_read.is_none()
+        {
             if next.is_multiple_of(limits::WARMED_KEYS) {
                 let ahead = self.reads[next..].iter().take(limits::WARMED_KEYS);
                 let ahead = ahead.filter(|read| read.origin.scope.database == 0);
@@ -160,6 +164,7 @@ pub fn probe(store: &Store, command: &Spec, args: Args<'_>) -> Reply {
 pub struct Responder<'a> {
     pub clients: &'a mut Clients,
     pub subscriptions: &'a mut Subscriptions,
+    pub contacts: &'a Contacts,
     pub listings: &'a mut Listings,
     pub long_read: &'a mut Option<LongRead>,
     /// The work after which one read is interrupted.
@@ -172,7 +177,7 @@ impl Responder<'_> {
     /// Answers one read. A read that would stall the loop is started here and answered later.
     pub fn answer(
         &mut self,
-        origin: Origin,
+        mut origin: Origin,
         command: &'static Spec,
         context: &ReadContext<'_>,
         args: Args<'_>,
@@ -201,7 +206,11 @@ impl Responder<'_> {
             let reply = store.within(origin.scope, || probe(store, command, args));
             return self.clients.answer(origin, reply, self.effects);
         }
-        self.subscriptions.trackers_mut().note_read(origin, command, args);
+        let trackers = self.subscriptions.trackers_mut();
+        if trackers.tracks(origin) {
+            origin.scope.tracks_reads = true;
+            trackers.note_read(origin.client, (command, args), [store.revision(); 2], false);
+        }
         let is_long = command.has(Trait::ListsKeys) && context.store.stored() > limits::KEYS_SLICE;
         let reply = match is_long {
             true => self.listings.begin(origin, args),
@@ -209,7 +218,11 @@ impl Responder<'_> {
                 let (until, mut resume) = (context.store.work().until(self.slice_work), None);
                 let before = context.store.lookups();
                 store.scripts.begin_command(&self.script_settings);
-                let executor = Executor::for_read(&TABLE, context, until).with_user(user.cloned());
+                let audience =
+                    Reachable { subscriptions: self.subscriptions, contacts: self.contacts };
+                let executor = Executor::for_read(&TABLE, context, until)
+                    .with_user(user.cloned())
+                    .with_audience(&audience);
                 let reply = store.within(origin.scope, || executor.run(command, args, &mut resume));
                 self.clients.stats.count_lookups(before, context.store.lookups());
                 if reply.is_none() {
@@ -221,6 +234,9 @@ impl Responder<'_> {
                         user.cloned(),
                     ));
                     assert!(earlier.is_none(), "no read starts during a long one");
+                } else if origin.scope.tracks_reads {
+                    let reads = store.scripts.reads.take();
+                    self.subscriptions.trackers_mut().note_script_reads(origin.client, reads);
                 }
                 reply
             }

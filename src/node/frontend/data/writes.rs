@@ -11,21 +11,23 @@ use super::DataPath;
 use super::gateway::Pending;
 use super::pending_reads::Responder;
 use crate::kv::acl::ANONYMOUS;
-use crate::kv::commands::server::pubsub;
+use crate::kv::dispatch::audience::count_receivers;
 use crate::kv::dispatch::logged::{self, Logged};
-use crate::kv::dispatch::{CommandArgs, Group, Spec, Task, Trait, during};
+use crate::kv::dispatch::{Audience, CommandArgs, Group, Spec, Task, Trait, during};
 use crate::kv::engine::work::Until;
 use crate::kv::rng::Rng;
 use crate::kv::state::dedup::Verdict;
+use crate::kv::state::scope::Scope;
 use crate::kv::table::TABLE;
+use crate::kv::trial::has_script;
 use crate::node::backend::Backend;
 use crate::node::backend::health::Impairment;
 use crate::node::clients::Clients;
 use crate::node::clients::{Client, Login, Origin};
-use crate::node::contacts::Contacts;
 use crate::node::effect::Effect;
 use crate::node::replica::{BatchObserver, Executed, Replica};
 use crate::node::replies::{not_executed, refusal};
+use crate::node::subscriptions::Reachable;
 use crate::node::telemetry::latencies::{Latencies, Took};
 use crate::proto::batch::{ACL_CODE, Batch, BatchStatus};
 use crate::proto::message::{GatewayId, GrowthRefusal, Message};
@@ -54,7 +56,6 @@ struct Answering<'a> {
     /// Whether any node has subscribers, which the reply to `PUBLISH` counts.
     has_subscribers: bool,
     cluster_view: bool,
-    contacts: &'a Contacts,
 }
 
 impl BatchObserver for Answering<'_> {
@@ -71,34 +72,36 @@ impl BatchObserver for Answering<'_> {
 
     fn after(&mut self, replica: &Replica, executed: Executed<'_>) {
         let Executed { position, command, before, mut reply } = executed;
-        let Responder { clients, subscriptions, effects, .. } = &mut self.responder;
+        let Responder { clients, subscriptions, contacts, effects, .. } = &mut self.responder;
         let sent = logged::sent(command);
         // A batch that timed out has no origins left: its clients already received INDOUBT.
         let Some(&origin) = self.own.pending.origins.get(position) else { return };
         if self.has_subscribers {
-            let receivers = |is_sharded, channel: &[u8]| {
+            let mut receivers = |is_sharded, channel: &[u8]| {
                 let mut steps = 0;
-                let mut count = subscriptions.audience(is_sharded).receivers(channel, &mut steps);
-                if self.cluster_view || clients.is_proxied(origin.client) {
-                    let is_reachable = |peer| self.contacts.is_reachable(peer);
-                    count += subscriptions.peers.receivers(
-                        is_reachable,
-                        (is_sharded, channel),
-                        &mut steps,
-                    );
-                }
+                let count = match self.cluster_view || clients.is_proxied(origin.client) {
+                    true => Reachable { subscriptions, contacts }
+                        .receivers(is_sharded, channel, &mut steps),
+                    false => subscriptions.audience(is_sharded).receivers(channel, &mut steps),
+                };
                 replica.store().work().add(steps);
                 count
             };
             during(Task::Serve(sent.args), || {
-                pubsub::count_receivers(&TABLE, sent, &mut reply, &receivers)
+                count_receivers(&TABLE, sent, &mut reply, &mut receivers)
             });
         }
         let trackers = subscriptions.trackers_mut();
         if !trackers.is_empty() {
-            trackers.note_author(before, replica.store().revision(), origin.client);
-            if let Some(spec) = TABLE.by_code(sent.code) {
-                during(Task::Serve(sent.args), || trackers.note_read(origin, spec, sent.args));
+            let (store, client) = (replica.store(), origin.client);
+            trackers.note_author(before, store.revision(), client);
+            trackers.note_script_reads(client, store.scripts.reads.take());
+            if let Some(spec) = TABLE.by_code(sent.code).filter(|_| trackers.tracks(origin)) {
+                let guesses = !replica.machine().command_set().logs_script_reads();
+                let revisions = [before, store.revision()];
+                during(Task::Serve(sent.args), || {
+                    trackers.note_read(client, (spec, sent.args), revisions, guesses)
+                });
             }
         }
         self.latencies.count(sent.code, self.took);
@@ -111,7 +114,7 @@ impl DataPath {
     /// result depends on them. `sent` is the client's own command, which `command` may wrap
     /// already.
     #[inline]
-    pub(super) fn push_scoped(
+    pub fn push_scoped(
         &mut self,
         backend: &mut Backend,
         now: Instant,
@@ -131,7 +134,11 @@ impl DataPath {
         let is_anonymous = client.is_none_or(|client| client.login == Login::Anonymous);
         let checks_logins = command_set.checks_logins_in_log();
         let needs_user = has_users || checks_logins && !is_anonymous;
-        let is_script = if origin.scope.database == 0 && !needs_user && !needs_protocol {
+        let tracks_reads =
+            backend.subscriptions.trackers().tracks(origin) && has_script(command.logged(args));
+        let is_plain =
+            origin.scope.database == 0 && !needs_user && !needs_protocol && !tracks_reads;
+        let is_script = if is_plain {
             self.gateway.push_write(now, origin, command, args)
         } else {
             let name = client.filter(|_| needs_user).map_or("", |client| client.user());
@@ -141,7 +148,7 @@ impl DataPath {
                 Some(proof) => proof.after_name(name).into(),
                 None => name.into(),
             };
-            let (scope, inner) = (origin.scope, command.logged(args));
+            let (scope, inner) = (Scope { tracks_reads, ..origin.scope }, command.logged(args));
             let wrapped = Logged::Scoped { scope, user: user.as_bytes(), inner }.encode(&TABLE);
             self.gateway.push_write(now, origin, wrapped.spec, wrapped.args())
         };
@@ -171,11 +178,11 @@ impl DataPath {
             has_subscribers: !backend.subscriptions.is_empty()
                 || !backend.subscriptions.peers.is_empty(),
             cluster_view: backend.config.cluster_view,
-            contacts: &backend.contacts,
             own,
             responder: Responder {
                 clients: &mut backend.clients,
                 subscriptions: &mut backend.subscriptions,
+                contacts: &backend.contacts,
                 listings: &mut self.listings,
                 long_read: &mut self.long_read,
                 slice_work,

@@ -1,9 +1,13 @@
-//! The `CONFIG` subcommands that change this node. Changes last until it exits.
+//! The `CONFIG` subcommands that change this node. Changes last until it exits, unless the
+//! cluster stores them.
 
 use super::{Handlers, LATER, NodeCall, ProcessControl, acl};
 use crate::config::settings::Changes;
-use crate::config::{Settings, settings};
+use crate::config::{NotifyFlags, Settings, settings};
+use crate::kv::commands::server::config::{KEYSPACE_EVENTS, STORE_EVENTS};
 use crate::kv::dispatch::Outcome;
+use crate::kv::dispatch::args::is;
+use crate::kv::dispatch::logged::Owned;
 use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
 use crate::limits;
@@ -21,16 +25,59 @@ fn set(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     if TABLE.named(args)?.is_user_change(args) {
         return acl::change_users(call, args);
     }
-    Ok(set_parameters(call.backend, call.process.most_clients, args)?)
+    let backend = &mut *call.backend;
+    let mut changed = with_parameters(&backend.config, call.process.most_clients, args)?;
+    let names_events = args.iter().step_by(2).any(|name| is(name, KEYSPACE_EVENTS));
+    let events = changed.client.notify_keyspace_events;
+    let is_for_cluster = names_events && backend.has_cluster_view(call.id);
+    if is_for_cluster {
+        changed.client.notify_keyspace_events = backend.config.client.notify_keyspace_events;
+    } else if names_events {
+        backend.subscriptions.events.set_unstored(&backend.replica, None);
+    }
+    backend.telemetry.configure(&changed);
+    backend.config = changed;
+    backend.update_memory_limit();
+    backend.health.check_soon();
+    if is_for_cluster { store_events(call, events) } else { Ok(Reply::OK) }
 }
 
-fn set_parameters(
-    backend: &mut Backend,
+/// Logs a new `notify-keyspace-events`, or applies it to this node alone if that is impossible.
+fn store_events(call: &mut NodeCall<'_>, events: NotifyFlags) -> Outcome {
+    let backend = &mut *call.backend;
+    let obstacle = match call.origin {
+        None => "it was sent in a transaction",
+        _ if backend.health.is_out_of_service() || backend.unavailable_error().is_some() => {
+            "this node is unavailable"
+        }
+        _ if !backend.replica.machine().command_set().stores_keyspace_events() => {
+            "command set 6 is not active"
+        }
+        Some(origin) => {
+            let words = ["CONFIG", "SET", KEYSPACE_EVENTS, &events.to_string()];
+            let command = Owned::new(&STORE_EVENTS, words);
+            let client = call.client();
+            (client.writing, client.storing_events) = (client.writing + 1, Some((origin, events)));
+            // Nodes adopt the setting between entries, so it gets a batch of its own.
+            call.data.gateway.end_batch();
+            let logged = (command.spec, command.args());
+            call.data.push_scoped(call.backend, call.now, origin, logged, command.spec);
+            call.data.gateway.end_batch();
+            return LATER;
+        }
+    };
+    backend.clients.keep_events_unstored(events, obstacle);
+    backend.adopt_unstored_events();
+    Ok(Reply::OK)
+}
+
+fn with_parameters(
+    config: &Settings,
     most_clients: usize,
     args: Args<'_>,
-) -> Result<Reply, CommandError> {
+) -> Result<Settings, CommandError> {
     let parameters = settings::parameters();
-    let mut changed = backend.config.clone();
+    let mut changed = config.clone();
     let mut seen = Vec::new();
     let mut rest = args.iter().skip(2);
     while let (Some(name), Some(value)) = (rest.next(), rest.next()) {
@@ -49,11 +96,7 @@ fn set_parameters(
             return Err(CommandError::TooManyClients(most_clients));
         }
     }
-    backend.telemetry.configure(&changed);
-    backend.config = changed;
-    backend.update_memory_limit();
-    backend.health.check_soon();
-    Ok(Reply::OK)
+    Ok(changed)
 }
 
 fn reset_statistics(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
@@ -77,6 +120,9 @@ pub fn finish_reload(
     effects: &mut Vec<Effect>,
 ) -> Result<Changes, String> {
     let result = loaded.map(|loaded| backend.config.reload(&loaded, process.most_clients));
+    if result.is_ok() {
+        backend.subscriptions.events.set_unstored(&backend.replica, None);
+    }
     backend.telemetry.configure(&backend.config);
     backend.clients.configure(&backend.config);
     backend.health.check_soon();

@@ -21,6 +21,7 @@ pub(super) mod config;
 mod connection;
 mod proxy;
 pub(super) mod raft;
+pub(super) mod scripts;
 mod server;
 mod subscriptions;
 mod transaction;
@@ -76,6 +77,16 @@ fn now_or_later(reply: Option<Reply>) -> Outcome {
     reply.ok_or(Stop::Pause)
 }
 
+/// The reply for a handler's result, unless it comes later.
+fn reply_of(outcome: Outcome) -> Option<Reply> {
+    match outcome {
+        Ok(reply) => Some(reply),
+        Err(Stop::Invalid(error)) => Some(error.reply()),
+        Err(Stop::Error(text)) => Some(Reply::Error(text)),
+        Err(Stop::Pause) => None,
+    }
+}
+
 /// What local commands ask of the process around the node.
 #[derive(Debug)]
 pub struct ProcessControl {
@@ -109,23 +120,19 @@ impl NodeCall<'_> {
             Handler::Local(run) => run(&mut self.local_call(), args),
             _ => BY_NAME[&(command.name.len(), command.name)](self, args),
         };
-        match outcome {
-            Ok(reply) => Some(reply),
-            Err(Stop::Invalid(error)) => Some(error.reply()),
-            Err(Stop::Error(text)) => Some(Reply::Error(text)),
-            Err(Stop::Pause) => None,
-        }
+        reply_of(outcome)
     }
 
     fn local_call(&mut self) -> LocalCall<'_> {
         let memory_limit = self.backend.memory_limit();
-        let Backend { replica, config, clients, .. } = &mut *self.backend;
+        let Backend { replica, config, clients, subscriptions, .. } = &mut *self.backend;
         let client = clients.find(self.id).expect("a client leaves only between commands");
         LocalCall {
             table: &TABLE,
             store: replica.store(),
             config,
             memory_limit,
+            keyspace_events: subscriptions.events.flags(config),
             connection: &mut client.settings,
             client_id: client.info.id,
             user: client.login.user(),

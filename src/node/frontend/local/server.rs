@@ -60,7 +60,7 @@ fn wait(
     now_or_later(progress.begin_wait(timers, call.backend, call.now, origin, request, reply))
 }
 
-fn wait_aof_reply(replicas: usize) -> Reply {
+pub(super) fn wait_aof_reply(replicas: usize) -> Reply {
     Reply::Array(vec![Reply::Integer(1), Reply::count(replicas)])
 }
 

@@ -123,7 +123,8 @@ fn exec(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     // The queued local commands must reply at once.
     call.origin = None;
     let composite = build_composite(call, &transaction, &block);
-    call.backend.subscriptions.trackers_mut().note_exec(origin);
+    let oldest = call.client().oldest();
+    call.backend.subscriptions.trackers_mut().note_exec(origin, oldest);
     let whole = (TABLE.exec(transaction.effect), composite.args());
     if composite.args().encoded().len() > limits::COMMAND_BYTES {
         return Err(CommandError::TransactionTooLong.into());

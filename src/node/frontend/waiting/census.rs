@@ -34,7 +34,8 @@ const IS_ANSWER: u8 = 4;
 const MESSAGE_BYTES: usize = 16 * 1024 * 1024;
 /// The most that release 0.3.0 accepts as a question.
 const QUESTION_BYTES: usize = 4 * 1024 * 1024;
-const TOO_LARGE: &str = "ERR the request or one node's reply is too large; ask for less";
+const TOO_LARGE: &str =
+    "ERR the request (at most 4 MiB) or one node's reply (16 MiB) is too large; ask for less";
 
 /// How the replies of several nodes become one.
 #[derive(Debug, Clone, Copy, PartialEq)]

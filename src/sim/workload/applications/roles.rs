@@ -434,6 +434,12 @@ struct Cache {
 }
 
 impl Cache {
+    /// They read a key that they do not declare.
+    const SCRIPTS: [&str; 2] = [
+        "EVAL return(redis.call('GET',ARGV[1])) 0 ",
+        "EVAL_RO return(redis.call('GET',ARGV[1])) 0 ",
+    ];
+
     fn stale_key(&self, context: &Context<'_>) -> Option<&String> {
         self.cached
             .iter()
@@ -450,7 +456,8 @@ impl Role for Cache {
     /// With the write, the read gets a number and a cached reply.
     fn next(&mut self, context: &mut Context<'_>) -> Vec<String> {
         self.keys += 1;
-        [vec![format!("GET p:cached{}", self.keys)], context.sometimes(0.5, &["DEL p:nothing"])]
+        let read = ["GET ", Cache::SCRIPTS[0], "GET ", Cache::SCRIPTS[1]][self.keys as usize % 4];
+        [vec![format!("{read}p:cached{}", self.keys)], context.sometimes(0.5, &["DEL p:nothing"])]
             .concat()
     }
 
@@ -465,7 +472,8 @@ impl Role for Cache {
     }
 
     fn answered(&mut self, _: &mut Context<'_>, (line, _): (&str, Instant), value: &Value) -> bool {
-        if let Some(key) = line.strip_prefix("GET ").filter(|_| !is_error(value)) {
+        let key = ["GET "].iter().chain(&Cache::SCRIPTS).find_map(|read| line.strip_prefix(read));
+        if let Some(key) = key.filter(|_| !is_error(value)) {
             self.cached.insert(key.to_owned(), value.clone());
         }
         !is_error(value)

@@ -199,7 +199,8 @@ impl StreamProgress {
                     self.is_first_format.then(|| Extent::of(store, stream).position(last));
                 let entries_read = estimate.unwrap_or(entries_read);
                 let is_new = Group::find(store, stream, &name).is_none();
-                self.group.insert(Group { name, last, entries_read }).put(store, stream);
+                let group = Group { name, last, entries_read, has_time_index: false };
+                self.group.insert(group).put(store, stream);
                 is_new && self.unowned.is_empty()
             }
             (Element::Pending(id, time, count), _) => {

@@ -161,8 +161,10 @@ impl Options {
                     let id = id_of(stream.at(call.store(), rank).0);
                     if references.resolve(call.store_mut(), stream, id) {
                         call.job.total += stream.remove_at(call.store_mut(), rank, 1);
+                    } else if is_undelivered(call.store(), stream, id) {
+                        call.stop_if(true);
                     } else {
-                        call.stop_if(is_undelivered(call.store(), stream, id));
+                        call.job.left.start += count_pending(call.store(), stream, rank + 1);
                     }
                     call.stop_if(call.job.total == most);
                     Ok(())
@@ -177,6 +179,30 @@ impl Options {
 /// Whether some group has yet to read this entry, and so all later ones too.
 fn is_undelivered(store: &Store, stream: &Collection, id: Id) -> bool {
     Group::all(store, stream).any(|rank| Group::decode(stream.at(store, rank)).last < id)
+}
+
+/// How many consecutive entries from `rank` on are pending in some group. It looks at a few hundred
+/// at most, and reads them side by side with the deliveries, which is far cheaper than lookups.
+fn count_pending(store: &Store, stream: &Collection, rank: usize) -> usize {
+    const WINDOW: usize = 512;
+    let ids = |ranks| stream.iter(store, ranks, false).map(|(key, _)| id_of(key));
+    let end = layout::FIRST_ENTRY_RANK + layout::length(store, stream);
+    let window: Vec<_> = ids(rank..end.min(rank + WINDOW)).collect();
+    let Some((first, last)) = window.first().zip(window.last()) else { return 0 };
+    let (mut is_pending, mut count) = (vec![false; window.len()], 0);
+    for rank in Group::all(store, stream) {
+        let group = Group::decode(stream.at(store, rank));
+        let mut at = 0;
+        for id in ids(group.pending(store, stream, None, [*first, *last])).take(2 * WINDOW) {
+            at += window[at..].iter().take_while(|entry| **entry < id).count();
+            is_pending[at] |= window[at] == id;
+        }
+        count += is_pending[count..].iter().take_while(|it| **it).count();
+        if count == window.len() {
+            break;
+        }
+    }
+    count
 }
 
 /// `XADD`. It adds the entry in its first slice, and may pause while it trims.

@@ -28,9 +28,9 @@ pub fn position(call: &mut Call<'_>, args: Args<'_>, creates: bool) -> Outcome {
     layout::check_name(args[2])?;
     let mut stream =
         if makes_stream { call.open(args[1], Stream)? } else { existing(call, args[1])? };
-    let exists = match open_group(call, args[1], args[2]) {
+    let old = match open_group(call, args[1], args[2]) {
         Err(missing) if !creates => return Err(missing),
-        found => found.is_ok(),
+        found => found.ok().map(|(_, group)| group),
     };
     let meta = Meta::of(call.store(), &stream);
     let last = match args[3] {
@@ -38,9 +38,13 @@ pub fn position(call: &mut Call<'_>, args: Args<'_>, creates: bool) -> Outcome {
         b"-" | b"+" if !creates => parse_bound(args[3], false)?,
         id => parse_id(id, 0)?,
     };
-    ensure(!(creates && exists), "BUSYGROUP Consumer Group name already exists")?;
+    ensure(!(creates && old.is_some()), "BUSYGROUP Consumer Group name already exists")?;
     meta.put(call.store_mut(), &mut stream);
-    Group { name: args[2].to_vec(), last, entries_read: Some(entries_read) }
+    if call.store().command_set().caps_entries_read() {
+        entries_read = entries_read.min(meta.added);
+    }
+    let has_time_index = old.is_some_and(|group| group.has_time_index);
+    Group { name: args[2].to_vec(), last, entries_read: Some(entries_read), has_time_index }
         .put(call.store_mut(), &mut stream);
     match creates {
         true => call.save_unwatched(&stream, "xgroup-create"),

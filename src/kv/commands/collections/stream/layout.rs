@@ -6,11 +6,12 @@
 //! |---|---|
 //! | `META` | last ID, highest deleted ID, entries added |
 //! | `ENTRY`, ID | fields and values, each prefixed with its length |
-//! | `GROUP`, group | entries read, last delivered ID |
+//! | `GROUP`, group | entries read, a zero byte if it has the `BY_TIME` index, last delivered ID |
 //! | `IN_GROUP`, group, `CONSUMER`, consumer | when it was last seen and last active |
 //! | `IN_GROUP`, group, `DELIVERY`, ID | time, count, consumer |
 //! | `IN_GROUP`, group, `BY_CONSUMER`, consumer, ID | nothing: it indexes a consumer's deliveries |
 //! | `IN_GROUP`, group, `RELEASED`, ID | nothing: it indexes the deliveries without a consumer |
+//! | `IN_GROUP`, group, `BY_TIME`, time + 2^63, ID | nothing: it indexes the deliveries for `CLAIM` |
 //! | `PRODUCERS`, ... | see `producers.rs` |
 
 use std::ops::Range;
@@ -34,6 +35,7 @@ const CONSUMER: u8 = 0;
 const DELIVERY: u8 = 1;
 const BY_CONSUMER: u8 = 2;
 const RELEASED: u8 = 3;
+const BY_TIME: u8 = 4;
 
 const ID_BYTES: usize = size_of::<Id>();
 const NUMBER_BYTES: usize = size_of::<i64>();
@@ -251,8 +253,23 @@ impl Delivery {
 
     /// Whether it has been idle for `min_idle` milliseconds. A released entry always has.
     pub fn is_idle(&self, now: i64, min_idle: i64) -> bool {
-        self.is_released() || (now - self.time).max(0) >= min_idle
+        is_idle_since(self.time, now, min_idle)
     }
+}
+
+/// [`Delivery::is_idle`] for a delivery with this time.
+pub fn is_idle_since(time: i64, now: i64, min_idle: i64) -> bool {
+    time < 0 || (now - time).max(0) >= min_idle
+}
+
+/// The time in the value of a delivery.
+pub fn delivery_time(value: &[u8]) -> i64 {
+    BigEndian::read_i64(value)
+}
+
+/// The time and the ID in a key from [`Group::by_time`].
+pub fn time_and_id(key: &[u8]) -> (i64, Id) {
+    (BigEndian::read_i64(&key[key.len() - ID_BYTES - NUMBER_BYTES..]) ^ i64::MIN, id_of(key))
 }
 
 /// The times of the consumer that stands for the released entries in a payload or an import.
@@ -263,6 +280,9 @@ pub struct Group {
     pub name: Vec<u8>,
     pub last: Id,
     pub entries_read: Option<i64>,
+    /// Whether its deliveries are indexed by time. The index slows every delivery down, so it is
+    /// built only when the group first uses `CLAIM`.
+    pub has_time_index: bool,
 }
 
 impl Group {
@@ -277,6 +297,7 @@ impl Group {
             name: key[1..].to_vec(),
             last: id_of(value),
             entries_read: Some(BigEndian::read_i64(value)).filter(|count| *count >= 0),
+            has_time_index: value.len() > NUMBER_BYTES + ID_BYTES,
         }
     }
 
@@ -293,11 +314,9 @@ impl Group {
 
     /// Writes its position, which creates the group.
     pub fn put(&self, store: &mut Store, stream: &mut Collection) {
-        stream.put(
-            store,
-            &Group::key(&self.name),
-            &with_id(&self.entries_read.unwrap_or(-1).to_be_bytes(), self.last),
-        );
+        let mut head = self.entries_read.unwrap_or(-1).to_be_bytes().to_vec();
+        head.extend(self.has_time_index.then_some(0));
+        stream.put(store, &Group::key(&self.name), &with_id(&head, self.last));
     }
 
     fn inner(&self, section: u8, rest: &[u8]) -> Vec<u8> {
@@ -311,7 +330,7 @@ impl Group {
 
     /// The ranks of its consumers and deliveries.
     pub fn contents(&self, store: &Store, stream: &Collection) -> Range<usize> {
-        self.before(store, stream, RELEASED + 1)
+        self.before(store, stream, BY_TIME + 1)
     }
 
     fn before(&self, store: &Store, stream: &Collection, section: u8) -> Range<usize> {
@@ -381,6 +400,18 @@ impl Group {
         id_range(store, stream, &self.inner(RELEASED, b""), 0, Id::MAX)
     }
 
+    /// The key of a delivery in the index by time.
+    pub fn time_key(&self, time: i64, id: Id) -> Vec<u8> {
+        with_id(&self.inner(BY_TIME, &(time ^ i64::MIN).to_be_bytes()), id)
+    }
+
+    /// The ranks of the index by time, oldest first. It may lack deliveries of deleted entries.
+    pub fn by_time(&self, store: &Store, stream: &Collection) -> Range<usize> {
+        let [start, end] =
+            [BY_TIME, BY_TIME + 1].map(|it| stream.seek(store, &self.inner(it, b"")).0);
+        start..end
+    }
+
     fn pending_prefix(&self, consumer: Option<&[u8]>) -> Vec<u8> {
         consumer.map_or(self.inner(DELIVERY, b""), |consumer| {
             self.inner(BY_CONSUMER, &pack([consumer]))
@@ -402,7 +433,7 @@ impl Group {
     pub fn delivery(&self, store: &Store, stream: &Collection, id: Id) -> Option<Delivery> {
         let value = stream.get(store, &with_id(&self.pending_prefix(None), id))?;
         Some(Delivery {
-            time: BigEndian::read_i64(value),
+            time: delivery_time(value),
             count: BigEndian::read_i64(&value[NUMBER_BYTES..]),
             consumer: value[2 * NUMBER_BYTES..].to_vec(),
         })
@@ -426,6 +457,10 @@ impl Group {
         let ids = stream.iter(store, own.clone(), false).map(|(key, _)| id_of(key));
         let ids: Vec<_> = ids.take(WINDOW).collect();
         stream.remove_all_at(store, own.start, ids.len());
+        for id in ids.iter().filter(|_| self.has_time_index) {
+            let delivery = self.delivery(store, stream, *id).expect("a pending ID has a delivery");
+            stream.remove(store, &self.time_key(delivery.time, *id));
+        }
         let spanned = self.pending(store, stream, None, [ids[0], ids[ids.len() - 1]]);
         if spanned.len() == ids.len() {
             stream.remove_all_at(store, spanned.start, ids.len());
@@ -449,9 +484,12 @@ impl Group {
             true => with_id(&self.inner(RELEASED, b""), id),
             false => with_id(&self.pending_prefix(Some(&delivery.consumer)), id),
         };
-        let existed = self
-            .delivery(store, stream, id)
-            .is_some_and(|old| stream.remove(store, &index_key(&old)));
+        let old = self.delivery(store, stream, id);
+        let existed = old.as_ref().is_some_and(|old| stream.remove(store, &index_key(old)));
+        if self.has_time_index {
+            old.inspect(|old| _ = stream.remove(store, &self.time_key(old.time, id)));
+            new.as_ref().inspect(|new| _ = stream.put(store, &self.time_key(new.time, id), b""));
+        }
         if let Some(new @ Delivery { time, count, consumer }) = &new {
             stream.put(
                 store,

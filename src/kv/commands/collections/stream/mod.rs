@@ -1,5 +1,6 @@
 //! Streams and consumer groups.
 
+pub(super) mod claims;
 mod deletion;
 mod entries;
 mod groups;

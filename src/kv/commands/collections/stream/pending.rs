@@ -1,12 +1,12 @@
 //! Entries that were delivered to a consumer and are not acknowledged yet.
 
 use super::layout::{
-    self, ALL, Delivery, Group, Id, entry_key, id_of, open_group, parse_bound, parse_id, show,
-    show_entry,
+    self, ALL, Delivery, Group, Id, delivery_time, entry_key, id_of, is_idle_since, open_group,
+    parse_bound, parse_id, show, show_entry,
 };
 use crate::kv::dispatch::prelude::*;
-use crate::kv::state::collection::Collection;
 use crate::kv::state::collection::Kind::Stream;
+use crate::kv::state::collection::{Collection, Pair};
 use crate::limits;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::escape_echo;
@@ -145,6 +145,12 @@ pub fn list(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
                 Reply::Integer(idle),
                 Reply::Integer(delivery.count),
             ]));
+        } else if rest.len() == 3 {
+            // Without a consumer, the next ranks are deliveries, and can be read without lookups.
+            let next = stream.iter(call.store(), call.job.left.clone(), false).take(512);
+            let is_recent =
+                |(_, value): &Pair<'_>| !is_idle_since(delivery_time(value), now, min_idle);
+            call.job.left.start += next.take_while(is_recent).count();
         }
         call.stop_if(call.job.out.count as i64 == count);
         Ok(call.job.out.check_size()?)

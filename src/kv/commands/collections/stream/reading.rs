@@ -1,10 +1,10 @@
 //! `XREAD` and `XREADGROUP`.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::collections::BTreeMap;
 
+use super::claims::{Claims, Search};
 use super::layout::{
-    self, ALL, Delivery, Extent, Group, Id, Meta, entry_key, id_of, open_group, parse_id, show,
+    self, Delivery, Extent, Group, Id, Meta, entry_key, id_of, open_group, parse_id, show,
     show_entry,
 };
 use crate::kv::commands::collections::blocking::Retry;
@@ -31,7 +31,7 @@ pub struct Request<'a> {
     block_ms: Option<u64>,
     skips_ack: bool,
     /// `CLAIM`: pending entries that have been idle for this long come before the new ones.
-    min_idle: Option<i64>,
+    pub min_idle: Option<i64>,
     keys: ArgSlice<'a>,
     ids: ArgSlice<'a>,
 }
@@ -142,28 +142,15 @@ impl<'a> Request<'a> {
         self.reader.map(|(group, _)| group)
     }
 
-    /// How often a blocked client looks for entries that have become idle. No change of the stream
-    /// announces those.
-    pub fn poll_interval(&self) -> Option<Duration> {
-        self.min_idle.map(|ms| Duration::from_millis((ms as u64 / 4).clamp(100, 1000)))
-    }
-
     /// Does some more of `CLAIM` for one stream, and returns whether that is done. It first finds
     /// the entries that have been idle for longest, and then outputs and takes them.
     fn claim(&self, call: &mut Call<'_>, at: usize, min_idle: i64) -> Outcome<bool> {
         let (mut stream, Some(group), _) = self.open(call, at)? else { return Ok(true) };
-        let (store, now) = (call.executor.store(), call.unix_ms() as i64);
-        let Claims { examined, idle, .. } = call.job.state();
-        let pending = group.pending(store, &stream, None, ALL);
-        if *examined < pending.len() {
-            for rank in pending.skip(*examined).take(STEP_ENTRIES) {
-                *examined += 1;
-                let (id, delivery) = group.pending_at(store, &stream, rank);
-                if delivery.is_idle(now, min_idle) && stream.get(store, &entry_key(id)).is_some() {
-                    idle.insert((delivery.time, id));
-                    (idle.len() > self.count.min(CLAIMED_ENTRIES)).then(|| idle.pop_last());
-                }
-            }
+        let (now, claims) = (call.unix_ms() as i64, call.job.state::<Claims>());
+        if !claims.is_searched {
+            let search = Search { now, min_idle, count: self.count.min(CLAIMED_ENTRIES) };
+            claims.search(call.executor.store_mut(), &mut stream, group, search);
+            call.save_unwatched(&stream, "");
             return Ok(false);
         }
         for _ in 0..STEP_ENTRIES {
@@ -256,16 +243,6 @@ impl<'a> Request<'a> {
         }
         Ok(call.job.out.count - done < STEP_ENTRIES || call.job.out.is_full())
     }
-}
-
-/// The progress of `CLAIM` in one stream.
-#[derive(Default)]
-struct Claims {
-    /// How many of the group's pending entries have been examined.
-    examined: usize,
-    /// The delivery times and IDs of those to claim.
-    idle: BTreeSet<(i64, Id)>,
-    is_done: bool,
 }
 
 /// An entry as `[ID, fields, idle time, earlier deliveries]`.

@@ -181,7 +181,11 @@ impl Waiters {
             let is_too_large = Retry::of(&reply)
                 .is_some_and(|Retry(args)| args.encoded().len() > crate::limits::COMMAND_BYTES);
             if is_too_large && backend.clients.is_proxied(id) {
-                let error = Reply::Error("ERR too many streams to wait for; name fewer".into());
+                let error = format!(
+                    "ERR too many streams to wait for; name fewer (at most {} MiB with their IDs)",
+                    crate::limits::COMMAND_BYTES >> 20
+                );
+                let error = Reply::Error(error.into());
                 self.answer(timers, &mut backend.clients, id, error, effects);
             } else if is_empty || is_refused {
                 if let Some(Retry(args)) = Retry::of(&reply)
@@ -232,7 +236,8 @@ impl Waiters {
     ) {
         match &self.by_client[&id] {
             waiter if now < waiter.until => {
-                let may_claim = may_write && waiter.has_pending(backend.replica.store());
+                let (store, time) = (backend.replica.store(), backend.replica.unix_time(now));
+                let may_claim = may_write && waiter.may_claim(store, time.0);
                 self.update(timers, id, |waiter| waiter.poll_at = next_poll(&waiter.wanted, now));
                 if may_claim {
                     self.attempt(timers, data, backend, now, (id, false), effects)
@@ -349,7 +354,7 @@ impl Waiters {
 }
 
 fn next_poll(wanted: &Wanted, now: Instant) -> Instant {
-    wanted.poll_interval.map_or(Instant::NEVER, |interval| now.after(interval))
+    wanted.poll_interval().map_or(Instant::NEVER, |interval| now.after(interval))
 }
 
 /// Starts an attempt as a probe. Returns `false` if it must go through the log instead.

@@ -36,7 +36,7 @@ pub struct Waiter {
     pub arrival: LogIndex,
     /// Its timeout. A cancelled waiter has [`Instant::ZERO`].
     pub until: Instant,
-    /// When it makes an attempt without being woken; see [`Wanted::poll_interval`].
+    /// When it looks for entries to claim; see [`Wanted::poll_interval`].
     pub poll_at: Instant,
     /// The reply when `until` has passed.
     pub timeout_reply: Reply,
@@ -103,9 +103,9 @@ impl Waiter {
         (self.class(key), self.wanted.position(&key.1), self.ticket)
     }
 
-    /// Whether its group has a pending entry in any of its streams.
-    pub fn has_pending(&self, store: &Store) -> bool {
-        let in_any = || self.keys.iter().any(|key| self.wanted.has_pending(store, &key.1));
+    /// Whether any of its streams may have an entry to claim at this Unix time.
+    pub fn may_claim(&self, store: &Store, now_ms: u64) -> bool {
+        let in_any = || self.keys.iter().any(|key| self.wanted.may_claim(store, &key.1, now_ms));
         store.within(self.origin.scope, in_any)
     }
 

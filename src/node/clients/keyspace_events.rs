@@ -1,0 +1,35 @@
+//! `CONFIG SET notify-keyspace-events` when the cluster cannot store it.
+//!
+//! Applications send it at startup, and it needs no quorum to work on one node. So if the log fails
+//! it, the command still succeeds, for this node alone; see `subscriptions/events.rs`.
+
+use super::{Clients, Origin};
+use crate::config::NotifyFlags;
+
+impl Clients {
+    /// Passes a value to the node, and logs why it is not replicated.
+    pub fn keep_events_unstored(&mut self, events: NotifyFlags, reason: &str) {
+        self.unstored_events = Some(events);
+        self.notices.push(format!(
+            "notify-keyspace-events is \"{events}\" on this node only, until it restarts; send \
+             CONFIG SET again, or add the events to every node's configuration. It was not \
+             replicated because {reason}"
+        ));
+    }
+
+    /// Handles the error of a command. Returns whether it was such a `CONFIG SET`, and has now
+    /// succeeded. A missing permission remains an error.
+    #[cold]
+    pub(super) fn settles_locally(&mut self, origin: Origin, error: &str) -> bool {
+        let storing = self.get(origin.client).and_then(|client| client.storing_events);
+        let Some((_, events)) = storing.filter(|(command, _)| *command == origin) else {
+            return false;
+        };
+        let codes = ["CLUSTERDOWN", "INDOUBT", "LOADING", "MISCONF", "OOM"];
+        let is_outage = codes.iter().any(|code| error.starts_with(code));
+        if is_outage {
+            self.keep_events_unstored(events, &format!("of this error: {error}"));
+        }
+        is_outage
+    }
+}

@@ -1,0 +1,141 @@
+//! The changes that watchers still lack when the history evicts them.
+//!
+//! The history is shared, so large writes to any key shorten it. Each evicted change is therefore
+//! copied to the *backlog* of every watched prefix that has not received it. When the backlogs are
+//! full, the largest gives way. A watch thus ends only because of the changes under its own prefix.
+//!
+//! A flush concerns every prefix of a database, so flushes are kept once for all of them.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use crate::kv::state::history::{Change, ChangeKind, Detail};
+use crate::limits;
+use crate::types::{ClusterTime, Revision};
+
+/// A change that owns its key and value. The backlogs of nested prefixes share it.
+#[derive(Debug)]
+pub struct Saved {
+    revision: Revision,
+    kind: ChangeKind,
+    detail: Detail,
+    deadline: Option<ClusterTime>,
+    key: Box<[u8]>,
+    value: Box<[u8]>,
+}
+
+impl Saved {
+    pub fn new(change: &Change<'_>, detail: Detail) -> Saved {
+        let Change { revision, kind, deadline, key, value, .. } = *change;
+        Saved { revision, kind, detail, deadline, key: key.into(), value: value.into() }
+    }
+
+    fn change(&self) -> (Change<'_>, Detail) {
+        let Saved { revision, kind, deadline, detail, ref key, ref value } = *self;
+        (Change { revision, kind, command: 0, key, value, deadline }, detail)
+    }
+
+    fn size(&self) -> usize {
+        2 * size_of::<Saved>() + self.key.len() + self.value.len()
+    }
+}
+
+#[derive(Default, Debug)]
+struct Backlog {
+    changes: VecDeque<Arc<Saved>>,
+    bytes: usize,
+    /// Changes up to this revision have been dropped for lack of memory.
+    floor: Revision,
+}
+
+impl Backlog {
+    fn push(&mut self, saved: Arc<Saved>) {
+        self.bytes += saved.size();
+        self.changes.push_back(saved);
+    }
+
+    fn pop(&mut self) -> Revision {
+        let oldest = self.changes.pop_front().expect("the caller has checked");
+        self.bytes -= oldest.size();
+        oldest.revision
+    }
+
+    fn first_after(&self, revision: Revision) -> Option<&Arc<Saved>> {
+        self.changes.get(self.changes.partition_point(|it| it.revision <= revision))
+    }
+}
+
+#[derive(Default, Debug)]
+pub struct Backlogs {
+    by_prefix: BTreeMap<Box<[u8]>, Backlog>,
+    by_size: BTreeSet<(usize, Box<[u8]>)>,
+    bytes: usize,
+    flushes: Backlog,
+}
+
+impl Backlogs {
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Changes a prefix's backlog, and keeps the sizes correct.
+    fn update(&mut self, prefix: &[u8], change: impl FnOnce(&mut Backlog)) {
+        let backlog = self.by_prefix.entry(prefix.into()).or_default();
+        let mut entry = (backlog.bytes, prefix.into());
+        self.by_size.remove(&entry);
+        change(backlog);
+        self.bytes = self.bytes + backlog.bytes - entry.0;
+        entry.0 = backlog.bytes;
+        self.by_size.insert(entry);
+    }
+
+    pub fn add(&mut self, prefix: &[u8], saved: Arc<Saved>) {
+        self.update(prefix, |backlog| backlog.push(saved));
+        while self.bytes > limits::WATCH_BACKLOG_BYTES
+            && let Some((_, largest)) = self.by_size.last().cloned()
+        {
+            self.update(&largest, |backlog| backlog.floor = backlog.pop());
+        }
+    }
+
+    pub fn add_flush(&mut self, saved: Saved) {
+        self.flushes.push(Arc::new(saved));
+        if self.flushes.changes.len() > limits::WATCH_BACKLOG_FLUSHES {
+            self.flushes.floor = self.flushes.pop();
+        }
+    }
+
+    /// A watcher of this prefix can continue only from this revision or a later one.
+    pub fn floor(&self, prefix: &[u8]) -> Revision {
+        self.by_prefix.get(prefix).map_or(Revision::ZERO, |it| it.floor).max(self.flushes.floor)
+    }
+
+    pub fn has_changes(&self, prefix: &[u8]) -> bool {
+        self.by_prefix.get(prefix).is_some_and(|backlog| backlog.bytes > 0)
+    }
+
+    /// The first change of a prefix, or flush of any database, after `revision`.
+    pub fn next(&self, prefix: &[u8], revision: Revision) -> Option<(Change<'_>, Detail)> {
+        let both = self.by_prefix.get(prefix).into_iter().chain([&self.flushes]);
+        let first = both.filter_map(|it| it.first_after(revision)).min_by_key(|it| it.revision);
+        first.map(|saved| saved.change())
+    }
+
+    /// Drops a prefix's changes up to `revision`, which none of its watchers needs any more.
+    pub fn release(&mut self, prefix: &[u8], revision: Revision) {
+        self.update(prefix, |backlog| {
+            while backlog.changes.front().is_some_and(|it| it.revision <= revision) {
+                backlog.pop();
+            }
+            backlog.changes.shrink_to(2 * backlog.changes.len());
+        });
+    }
+
+    /// Forgets a prefix that is no longer watched.
+    pub fn remove(&mut self, prefix: &[u8]) {
+        if let Some((prefix, backlog)) = self.by_prefix.remove_entry(prefix) {
+            self.bytes -= backlog.bytes;
+            self.by_size.remove(&(backlog.bytes, prefix));
+        }
+    }
+}

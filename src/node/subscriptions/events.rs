@@ -1,0 +1,45 @@
+//! Which keyspace events this node publishes.
+//!
+//! They are those of its own configuration together with those that the cluster stores. A client
+//! that sees the cluster as one server changes the stored ones, so they survive restarts and apply
+//! on every node. If its `CONFIG SET` cannot be replicated, the value replaces both on this node,
+//! until the setting next changes.
+
+use crate::config::{NotifyFlags, Settings};
+use crate::kv::state::store::Store;
+use crate::node::replica::Replica;
+use crate::types::{LogIndex, Revision};
+
+#[derive(Default, Debug)]
+pub struct EventSetting {
+    /// The stored events that deliveries follow, and the revision at which they were set. The store
+    /// itself can be hidden, or ahead of the deliveries.
+    stored: (Revision, NotifyFlags),
+    /// A value that could not be replicated, and the end of this node's log at that time.
+    unstored: Option<(NotifyFlags, LogIndex)>,
+}
+
+impl EventSetting {
+    #[inline]
+    pub fn flags(&self, config: &Settings) -> NotifyFlags {
+        let both = || config.client.notify_keyspace_events.union(self.stored.1);
+        self.unstored.map_or_else(both, |(flags, _)| flags)
+    }
+
+    #[inline]
+    pub fn is_outdated(&self, store: &Store) -> bool {
+        store.keyspace_events() != self.stored
+    }
+
+    /// Adopts the store's setting. One that was already in the log does not replace an unstored one.
+    pub fn follow(&mut self, replica: &Replica) {
+        if self.is_outdated(replica.store()) {
+            self.stored = replica.store().keyspace_events();
+            self.unstored.take_if(|(_, index)| replica.machine().last_applied() > *index);
+        }
+    }
+
+    pub fn set_unstored(&mut self, replica: &Replica, flags: Option<NotifyFlags>) {
+        self.unstored = flags.map(|flags| (flags, replica.raft().log().last_index()));
+    }
+}

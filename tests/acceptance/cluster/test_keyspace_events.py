@@ -1,0 +1,126 @@
+"""`CONFIG SET notify-keyspace-events` lasts, for a client that sees the cluster as one server."""
+
+import pytest
+from client_proxy import Proxy
+from harness import BIN, ReplyError, paused, wait_for, wait_for_log
+from keyspace import run
+
+NAME = "notify-keyspace-events"
+VIEW = {"client.cluster_view": True}
+WARNING = "on this node only, until it restarts"
+
+
+def setting(server):
+    """The read brings the node up to date."""
+    return run(server, ["DBSIZE"], ["CONFIG", "GET", NAME])[1][1].decode()
+
+
+def settings(cluster):
+    return [setting(node) for node in cluster.nodes]
+
+
+def test_events_continue_through_the_proxy_while_every_node_restarts(new_cluster):
+    cluster = new_cluster(3).start()
+    proxy = Proxy(cluster).start()
+    assert run(proxy, ["CONFIG", "SET", NAME, "Egx"], ["CONFIG", "GET", NAME])[1][1] == b"gxE"
+    subscriber = proxy.connect()
+    subscriber.call("SUBSCRIBE", "__keyevent@0__:expired")
+    for node in cluster.nodes:
+        node.kill()
+        proxy.call("SET", f"spring:session:{node.id}", 1, "PX", 50)
+        assert subscriber.read()[2] == b"spring:session:%d" % node.id
+        node.start()
+        node.wait_healthy()
+    assert settings(cluster) == ["gxE"] * 3
+
+
+def test_setting_outlasts_a_flush_a_snapshot_and_a_restore(new_cluster, tmp_path):
+    cluster = new_cluster(3, VIEW).start()
+    first = cluster.nodes[0]
+    run(first, ["CONFIG", "SET", NAME, "Egx"], ["SET", "cart", 1], ["FLUSHALL"])
+    assert settings(cluster) == ["gxE"] * 3
+    cluster.restart_from_snapshots()
+    assert settings(cluster) == ["gxE"] * 3
+    assert first.call("KEYS", "*") == []
+    first.back_up(tmp_path / "backup.rkv")
+    restored = new_cluster(1)
+    restored.nodes[0].restore(tmp_path / "backup.rkv")
+    assert settings(restored.start()) == ["gxE"]
+
+
+def test_setting_adds_to_each_nodes_own_and_other_settings_stay_local(new_cluster):
+    cluster = new_cluster(3, {"client.notify_keyspace_events": "Kl"})
+    first, second, third = cluster.nodes
+    first.settings |= VIEW
+    cluster.start()
+    first.call("CONFIG", "SET", "slowlog-max-len", 7, NAME, "Ex")
+    assert settings(cluster) == ["lxKE"] * 3
+    lengths = [node.call("CONFIG", "GET", "slowlog-max-len")[1] for node in cluster.nodes]
+    assert lengths == [b"7", b"128", b"128"]
+    with pytest.raises(ReplyError, match="slowlog-max-len"):
+        first.call("CONFIG", "SET", NAME, "KEA", "slowlog-max-len", "many")
+    second.call("CONFIG", "SET", NAME, "h")
+    assert settings(cluster) == ["lxKE", "hxE", "lxKE"]
+    first.call("CONFIG", "SET", NAME, "")
+    assert settings(cluster) == ["lK", "h", "lK"]
+    assert WARNING not in first.log.read_text() + second.log.read_text() + third.log.read_text()
+
+
+def test_events_follow_the_setting_in_log_order_on_a_lagging_node(new_cluster):
+    leader, follower, _ = new_cluster(3, VIEW).start().leader_first()
+    subscriber = follower.connect()
+    subscriber.call("SUBSCRIBE", "__keyevent@0__:set")
+    with paused([follower]):
+        for number, events in enumerate(["", "E$", "", "E$"]):
+            run(leader, ["CONFIG", "SET", NAME, events], ["SET", f"order:{number}", 1])
+    assert [subscriber.read()[2] for _ in range(2)] == [b"order:1", b"order:3"]
+
+
+def test_setting_needs_only_the_permission_for_config_set(new_node):
+    node = new_node(VIEW)
+    for user, rules in {"app": ["+config|set"], "admin": ["+@admin"], "reader": ["+@read"]}.items():
+        node.call("ACL", "SETUSER", user, "on", ">password", *rules)
+    for user, events in (("app", "xE"), ("admin", "gE")):
+        assert node.connect(user, "password").call("CONFIG", "SET", NAME, events) == "OK"
+        assert setting(node) == events
+    with pytest.raises(ReplyError, match="NOPERM"):
+        node.connect("reader", "password").call("CONFIG", "SET", NAME, "")
+    assert setting(node) == "gE" and WARNING not in node.log.read_text()
+
+
+def test_in_a_transaction_it_applies_to_one_node_until_the_next_change(new_cluster):
+    cluster = new_cluster(3, VIEW).start()
+    first, second, _ = cluster.nodes
+    assert run(first, ["MULTI"], ["CONFIG", "SET", NAME, "KEA"], ["EXEC"])[-1] == ["OK"]
+    wait_for_log(first.log, WARNING)
+    run(first, ["SET", "cart", 1], ["FLUSHALL"])
+    assert settings(cluster) == ["AKE", "", ""]
+    second.call("CONFIG", "SET", NAME, "")
+    assert settings(cluster) == [""] * 3
+
+
+@pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
+def test_without_a_quorum_it_applies_to_one_node(new_cluster, role):
+    nodes = new_cluster(3, VIEW).start().leader_first()
+    node = nodes.pop(role)
+    with paused(nodes):
+        # The first is sent before the node has noticed the outage, and the second afterwards.
+        for events in (b"xE", b"gE"):
+            replies = run(node, ["CONFIG", "SET", NAME, events], ["CONFIG", "GET", NAME])
+            assert replies == ["OK", [NAME.encode(), events]]
+    wait_for("both warnings", lambda: node.log.read_text().count(WARNING) == 2)
+
+
+def test_before_command_set_6_it_applies_to_one_node(new_cluster, old_bin):
+    cluster = new_cluster(3, None, old_bin).start()
+    first = cluster.nodes[0]
+    if first.info()["raft_command_set"] >= 6:
+        pytest.skip("needs a release before command set 6")
+    first.settings |= VIEW
+    first.stop()
+    first.bin = BIN
+    first.start()
+    first.wait_healthy()
+    first.call("CONFIG", "SET", NAME, "Egx")
+    assert settings(cluster) == ["gxE", "", ""]
+    wait_for_log(first.log, "command set 6 is not active")

@@ -1,0 +1,113 @@
+"""Only a listener's own traffic can cost it a message, a watch or its connection."""
+
+import pytest
+from harness import KIB, LONG_REQUESTS, MIB, SLOW_SCRIPTS, Cluster, encode, wait_for, wait_for_log
+from keyspace import run
+
+SETTINGS = LONG_REQUESTS | SLOW_SCRIPTS | {"client.notify_keyspace_events": "KEA"}
+SET_BITS = [["SETBIT", "visitors", 8 * MIB + bit, 1] for bit in range(60)]
+# Each makes several times the history's 16 MiB of changes, as one command.
+UNRELATED = {
+    "bitmap": SET_BITS,
+    "hyperloglog": [
+        ["PFADD", "visitors", *range(20_000)],
+        *(["PFADD", "visitors", f"visitor:{number}"] for number in range(20_000)),
+    ],
+    "copies": [["SET", "report", b"r" * 8 * MIB], *[["COPY", "report", "copy", "REPLACE"]] * 6],
+    "long keys": [
+        [
+            "EVAL",
+            "local k = string.rep('k', 50000) for i = 1, 900 do redis.call('SET', k, i) end",
+            0,
+        ]
+    ],
+}
+
+
+@pytest.fixture(scope="module")
+def shared_nodes(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("listeners") / "cluster", 3, SETTINGS) as cluster:
+        yield cluster.start().leader_first()
+
+
+@pytest.fixture
+def nodes(shared_nodes):
+    shared_nodes[0].call("FLUSHALL")
+    for node in shared_nodes:
+        assert node.call("DBSIZE") == 0
+    return shared_nodes
+
+
+@pytest.fixture
+def listen(cleanup):
+    def connect(node, *commands):
+        connection = cleanup.enter_context(node.connect())
+        run(connection, *commands)
+        return connection
+
+    return connect
+
+
+def next_change(watcher):
+    """The name of a watch's next event, and what follows its revision."""
+    while (event := watcher.read())[2] == b"progress":
+        pass
+    return [event[2], *event[4:]]
+
+
+@pytest.mark.parametrize("writes", UNRELATED.values(), ids=UNRELATED.keys())
+def test_one_large_transaction_costs_other_listeners_nothing(nodes, listen, writes):
+    listeners = [
+        (
+            listen(node, ["KWATCH", "config:"]),
+            listen(node, ["SUBSCRIBE", "order-events"]),
+            listen(node, ["SUBSCRIBE", "__keyspace@0__:config:theme"]),
+            listen(node, ["HELLO", 3], ["CLIENT", "TRACKING", "ON"], ["MGET", "config:theme", "b"]),
+        )
+        for node in nodes
+    ]
+    first, last = ([["SET", "config:theme", it], ["PUBLISH", "order-events", it]] for it in "12")
+    run(nodes[0], ["MULTI"], *first, *writes, *last, ["EXEC"])
+    for watcher, subscriber, observer, cache in listeners:
+        for value in (b"1", b"2"):
+            assert next_change(watcher) == [b"set", b"config:theme", value]
+            assert subscriber.read() == [b"message", b"order-events", value]
+            assert observer.read() == [b"message", b"__keyspace@0__:config:theme", b"set"]
+        assert cache.read() == [b"invalidate", [b"config:theme"]]
+
+
+def test_watcher_that_pauses_keeps_its_events_while_another_is_too_slow(nodes, listen):
+    leader, follower, _ = nodes
+    paused, slow = listen(follower, ["KWATCH", "config:"]), listen(follower, ["KWATCH", "visitors"])
+    expected = []
+    # The first values fill the socket's buffers. The last follow a flush, and have a deadline.
+    for number in range(30):
+        value = bytes([number]) * 400 * KIB
+        run(leader, ["SET", "config:routes", value], ["APPEND", "config:routes", number])
+        expected += [
+            [b"set", b"config:routes", value],
+            [b"append", b"config:routes", b"%d" % number],
+        ]
+    run(leader, ["SELECT", 1], ["SET", "config:other", 1], ["FLUSHDB"])
+    run(leader, ["FLUSHDB"], ["SET", "config:lock", 1, "PXAT", 2**42], ["HSET", "config:map", 1, 1])
+    expected += [[b"clear"], [b"set", b"config:lock", b"1", 2**42], [b"update", b"config:map"]]
+    run(leader, *SET_BITS, ["DEL", "config:lock"])
+    follower.call("DBSIZE")
+    assert [next_change(paused) for _ in expected] == expected
+    assert next_change(paused) == [b"del", b"config:lock"]
+
+    sizes = []
+    while (event := next_change(slow))[0] != b"compacted":
+        sizes += [len(it) for it in event[2:]]
+    assert sizes == [MIB + 1 + bit // 8 for bit in range(len(sizes))], "no event is skipped"
+    wait_for_log(follower.log, f"ended a watch of the client at 127.0.0.1:{slow.getsockname()[1]}")
+
+
+def test_slow_subscriber_is_closed_with_a_log_line(nodes, listen):
+    leader = nodes[0]
+    slow, other = listen(leader, ["SUBSCRIBE", "reports"]), listen(leader, ["SUBSCRIBE", "orders"])
+    wait_for("the disconnection", lambda: leader.call("PUBLISH", "reports", b"r" * 4 * MIB) == 0)
+    port = slow.getsockname()[1]
+    wait_for_log(leader.log, f"closed the client at 127.0.0.1:{port}: it has over 8 MiB of unread")
+    other.sendall(encode(["PING"]))
+    assert other.read() == [b"pong", b""]
