@@ -60,7 +60,8 @@ def data_set(size):
 
 # The requests on each key of the data set. They run on a copy named `k`. In a request, {n} is the
 # size, {mid} is half of it, {i} counts the repetitions from 1, and {next} is {n} + {i}. Commands
-# before the last " ; " run once, and are not measured.
+# before the last " ; " run once, and are not measured. Redis trims nothing if LIMIT is below the 100
+# entries of a stream node, so a case in which trimming must skip pending entries has a higher one.
 REQUESTS = {
     "keys": """
         SCAN 0 COUNT 5
@@ -200,13 +201,13 @@ REQUESTS = {
         XTRIM k MAXLEN 5 ; XAUTOCLAIM k g other 0 0 COUNT 1
         XINFO STREAM k FULL COUNT 5
         XADD k ACKED MAXLEN ~ 500 {next} f v
-        XADD k ACKED MAXLEN ~ 10 LIMIT 2 {next} f v
+        XADD k ACKED MAXLEN ~ 10 LIMIT 200 {next} f v
         XADD k ACKED MAXLEN 500 {next} f v
         XADD k ACKED MINID ~ {mid} {next} f v
         XADD k DELREF MAXLEN {n} {next} f v
         XADD k KEEPREF MAXLEN ~ 10 LIMIT 2 {next} f v
         XTRIM k MAXLEN ~ 500 ACKED
-        XTRIM k MINID ~ {n} LIMIT 2 ACKED
+        XTRIM k MINID ~ {n} LIMIT 200 ACKED
         XTRIM k MAXLEN ~ 10 LIMIT 2 DELREF
         MEMORY USAGE k SAMPLES 5
     """,
