@@ -1,5 +1,6 @@
 """Running external programs, and building the image."""
 
+import re
 import subprocess
 import uuid
 from collections.abc import Iterator
@@ -15,6 +16,18 @@ def run(*command: str | Path, stdin: str = "") -> str:
     if done.returncode:
         raise ChildProcessError(f"{' '.join(map(str, command))}: {done.stdout}{done.stderr}")
     return done.stdout.strip()
+
+
+def manual_section(page: str, title: str) -> str:
+    """The text from a heading of a page in docs/ to the next heading."""
+    text = (DEPLOY.parent / "docs" / page).read_text()
+    found = re.search(rf"^##+ {re.escape(title)}\n(.*?)(?=^##|\Z)", text, re.MULTILINE | re.DOTALL)
+    assert found, f"{page} has no section {title!r}"
+    return found[1]
+
+
+def shell_blocks(text: str) -> list[str]:
+    return re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
 
 
 def unique_name() -> str:
