@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the image from local binaries, without pulling anything.
 #
-# Usage: [RAFTKV_BIN=DIR] deploy/build-image.sh [TAG]
+# Usage: [RAFTKV_BIN=DIR] [IMAGE_CA_BUNDLE=FILE] deploy/build-image.sh [TAG]
 set -euo pipefail
 # shellcheck source=deploy/common.sh
 source "$(dirname "$0")/common.sh"
