@@ -7,6 +7,11 @@ x-node: &node
   environment:
     RAFTKV_CONFIG: /etc/raftkv/node.toml
     RAFTKV_UPGRADE_HOLD: ${RAFTKV_UPGRADE_HOLD:-false}
+    # A new installation sets this in .env. Compose cannot tell one from an upgrade, in which the
+    # setting would change what CLIENT KILL does. An empty value leaves it to compose.toml.
+    RAFTKV_CLIENT_CLUSTER_VIEW: ${RAFTKV_CLIENT_CLUSTER_VIEW:-}
+    # The root filesystem is read-only.
+    TMPDIR: /data
   restart: unless-stopped
   # client.drain_ms in compose.toml, up to 3 s to stop, and a margin.
   stop_grace_period: 30s
@@ -57,6 +62,7 @@ services:
     command: [backup, /data, --keep, "${BACKUP_KEEP:-7d}"]
     environment:
       RAFTKV_ENDPOINTS: node1:7101,node2:7101,node3:7101
+      TMPDIR: /data
     # The image's health check is for a node.
     healthcheck: {disable: true}
     volumes: ["backup:/data"]

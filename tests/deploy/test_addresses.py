@@ -1,12 +1,14 @@
 """The addresses that the chart and the Compose file listen on and advertise."""
 
+import json
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 from chart import pod_specs
-from commands import DEPLOY, run
+from commands import DEPLOY, manual_section, run, shell_blocks
 from harness import Connection, wait_for
 from namespaces import IPV4, IPV6, Network
 
@@ -41,6 +43,14 @@ def test_pods_serve_on_a_single_stack_network(tmp_path: Path, subnet: str, value
             assert network.cli(name, "-c", name, "INCR", "visits") == str(count)
 
 
+def compose_nodes(variables: dict[str, str]) -> dict[str, Any]:
+    """The nodes' services, given the variables of a .env file."""
+    # Like Compose, this substitutes after parsing, so the values stay strings.
+    text = json.dumps(yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"])
+    text = re.sub(r"\$\{(\w+):-(.*?)\}", lambda it: variables.get(it[1], it[2]), text)
+    return {name: item for name, item in json.loads(text).items() if name.startswith("node")}
+
+
 def compose_environment(service: dict[str, Any]) -> dict[str, str]:
     """A service's variables, with each mounted file replaced by its source."""
     mounts = (volume.split(":") for volume in service["volumes"])
@@ -49,10 +59,7 @@ def compose_environment(service: dict[str, Any]) -> dict[str, str]:
 
 
 def test_compose_sentinel_names_the_published_port_of_the_leader(tmp_path: Path) -> None:
-    text = (DEPLOY / "compose.yaml").read_text().replace("${PORT_PREFIX:-7}", "7")
-    text = text.replace("${RAFTKV_UPGRADE_HOLD:-false}", '"false"')
-    services = yaml.safe_load(text)["services"]
-    del services["backup"], services["proxy"]
+    services = compose_nodes({})
 
     def call(name: str, *command: str) -> Any:
         with Connection() as connection:
@@ -87,3 +94,18 @@ def test_compose_sentinel_names_the_published_port_of_the_leader(tmp_path: Path)
         url = f"http://{network.addresses['node1']}:7301/cluster/info"
         members = run("curl", "-fsS", "--noproxy", "*", url)
         assert all(published(name, 7301) in members for name in services)
+
+
+@pytest.mark.parametrize("is_new", [True, False], ids=["new", "upgraded"])
+def test_only_a_new_compose_cluster_has_the_cluster_view(tmp_path: Path, is_new: bool) -> None:
+    install = shell_blocks(manual_section("DEPLOYMENT.md", "Run in Docker"))[0]
+    variables = dict(re.findall(r"echo (\w+)=(\w+) >>\.env", install)) if is_new else {}
+    services = compose_nodes(variables)
+    with Network(tmp_path, IPV4) as network, Connection() as other:
+        for service in services.values():
+            network.start(service["hostname"], compose_environment(service))
+        for name in services:
+            wait_for(name, lambda name=name: network.cli(name, "RAFT", "HEALTH"))
+        other.connect((network.addresses["node2"], 7101))
+        other.call("CLIENT", "SETNAME", "elsewhere")
+        assert ("name=elsewhere" in network.cli("node1", "CLIENT", "LIST")) == is_new
