@@ -24,3 +24,8 @@ def pod_specs(values):
     if "Deployment" in specs:
         owners.append(specs["Deployment"])
     return [owner["template"]["spec"] for owner in owners]
+
+
+def environment(container):
+    """The container's variables that have a literal value."""
+    return {item["name"]: item["value"] for item in container["env"] if "value" in item}

@@ -72,7 +72,7 @@ class Network(ExitStack):
         self.addresses[name] = self.subnet.format(number).partition("/")[0]
         self.hosts.write_text("".join(f"{ip} {host}\n" for host, ip in self.addresses.items()))
         directory = self.root / name
-        directory.mkdir()
+        directory.mkdir(exist_ok=True)
         command = ["unshare", "--net", "--uts", "--mount", "sh", "-ec", ENTRYPOINT, "entrypoint"]
         process = subprocess.Popen(
             [*command, name.partition(".")[0], self.hosts],

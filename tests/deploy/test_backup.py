@@ -7,7 +7,7 @@ from string import Template
 
 import pytest
 import yaml
-from chart import BACKUP, MUTUAL_TLS, TLS, pod_specs
+from chart import BACKUP, MUTUAL_TLS, TLS, environment, pod_specs
 from commands import DEPLOY, background, run
 from harness import BIN, Cluster, wait_for
 from security import CA, PASSWORD, install, issue, key_of, password_file, trusting
@@ -77,7 +77,8 @@ def test_compose_service_backs_up(node):
 @pytest.mark.parametrize("values", [BACKUP, TLS, MUTUAL_TLS], ids=["plain", "tls", "mutual-tls"])
 def test_chart_pod_backs_up(node, values):
     (container,) = pod_specs(values)[-1]["containers"]
-    env = {item["name"]: item["value"] for item in container["env"] if "value" in item}
+    env = environment(container)
     volume, *secrets = (mount["mountPath"] for mount in container["volumeMounts"])
+    assert env.pop("TMPDIR") == volume
     assert {str(Path(text).parent) for text in env.values() if text[0] == "/"} == set(secrets)
     check_backup(node, container["command"], env, volume)

@@ -18,6 +18,9 @@ settings:
     # A terminating pod keeps serving while Kubernetes removes it from the Service.
     # The pod's grace period is 25 s longer.
     drain_ms: 5000
+    # Unless it is set, `helm install` turns this on, `helm upgrade` keeps the installation's
+    # default, and `helm template` leaves it off.
+    # cluster_view: true
   # These accept IPv4 and IPv6. On a kernel without IPv6, use ":7101" and so on. Keep the ports.
   listen:
     client: "[::]:7101"
@@ -40,6 +43,8 @@ resources:
 
 antiAffinity: required  # Or `preferred`, which lets pods share a machine.
 topologyKey: kubernetes.io/hostname
+# Prefer machines in different zones. Unless it is set, it has the same default as cluster_view.
+# spreadOverZones: true
 nodeSelector: {}
 tolerations: []
 podAnnotations: {}
@@ -79,9 +84,22 @@ continuousBackup:
   # For the bucket: a service account with web identity, or AWS_* variables as in a container's env.
   serviceAccountName: ""
   env: []
+  # A Secret whose `ca.crt` replaces the public CAs, for a bucket with a private CA.
+  caSecret: ""
   # Without existingClaim, the chart creates a claim, which `helm uninstall` keeps.
   existingClaim: ""
   size: 32Gi
   storageClass: ""
   resources:
     requests: {cpu: 100m, memory: 128Mi}
+
+# A Job that restores a backup. It is only for `helm template`; see docs/KUBERNETES.md.
+restore:
+  # An s3:// URL, or a path under /backup.
+  source: ""
+  # The claim to mount at /backup. Defaults to that of the continuous backup.
+  claim: ""
+  # Further arguments of `raftkvd snapshot restore`, such as --before-revision=187.
+  options: []
+  # Only check the source, with `raftkvd snapshot inspect`.
+  inspect: false

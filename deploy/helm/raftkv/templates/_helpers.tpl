@@ -16,7 +16,99 @@ app.kubernetes.io/name: raftkv
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
-{{/* The remaining templates are shared by the server and the backup pods. */}}
+{{/*
+Not empty if Helm can read the cluster. A list then has metadata even if it has no items.
+Under `helm template`, which Argo CD uses, every lookup is empty.
+*/}}
+{{- define "raftkv.isConnected" -}}
+{{ if lookup "v1" "Service" .Release.Namespace "" }}true{{ end }}
+{{- end }}
+
+{{/*
+Not empty if the cluster view and the spread over zones are on by default. They are for a release
+that was first installed with them, so that no upgrade changes behaviour. The headless service
+records that, because a restore deletes the StatefulSet. `.Release.IsInstall` alone is not enough:
+`helm template` sets it for upgrades too.
+*/}}
+{{- define "raftkv.hasNewDefaults" -}}
+{{- with lookup "v1" "Service" .Release.Namespace (print (include "raftkv.name" .) "-headless") }}
+{{- dig "metadata" "annotations" "raftkv/defaults" "" . }}
+{{- else }}
+{{- if .Release.IsInstall }}{{ include "raftkv.isConnected" . }}{{ end }}
+{{- end }}
+{{- end }}
+
+{{/* A node's configuration, for the server and the restore. */}}
+{{- define "raftkv.nodeEnv" -}}
+- {name: RAFTKV_DISCOVERY_DNS, value: {{ include "raftkv.domain" . }}}
+- {name: RAFTKV_DISCOVERY_SIZE, value: {{ quote .Values.initialMembers }}}
+{{- if .Values.auth.existingSecret }}
+- {name: RAFTKV_AUTH_PASSWORD_FILE, value: /etc/raftkv/auth/password}
+{{- end }}
+{{- if .Values.tls.existingSecret }}
+- {name: RAFTKV_TLS_CERT_FILE, value: /etc/raftkv/tls/tls.crt}
+- {name: RAFTKV_TLS_KEY_FILE, value: /etc/raftkv/tls/tls.key}
+- {name: RAFTKV_TLS_CA_FILE, value: /etc/raftkv/tls/ca.crt}
+{{- end }}
+{{- if .Values.tls.requireClientCertificates }}
+- {name: RAFTKV_TLS_CLIENT_CERTIFICATES, value: require}
+{{- end }}
+{{- $cluster := dict "name" (print (include "raftkv.name" .) "." .Release.Namespace | trunc 64) }}
+{{- $settings := merge (deepCopy .Values.settings) (dict "cluster" $cluster) }}
+{{- /* `merge` would overwrite an explicit false. */}}
+{{- $client := $settings.client | default dict }}
+{{- if and (not (hasKey $client "cluster_view")) (include "raftkv.hasNewDefaults" .) }}
+{{- $_ := set $settings "client" (set $client "cluster_view" true) }}
+{{- end }}
+{{- range $section, $keys := $settings }}
+{{- range $key, $value := $keys }}
+- name: RAFTKV_{{ upper $section }}_{{ upper $key }}
+  value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "raftkv.dataClaim" -}}
+accessModes: [ReadWriteOnce]
+{{- with .Values.persistence.storageClass }}
+storageClassName: {{ quote . }}
+{{- end }}
+resources:
+  requests: {storage: {{ quote .Values.persistence.size }}}
+{{- end }}
+
+{{/*
+The variables for a bucket. Takes the values under continuousBackup and a temporary directory.
+The user's own variables win, and server-side apply refuses a name that occurs twice.
+*/}}
+{{- define "raftkv.bucketEnv" -}}
+{{- $defaults := dict "TMPDIR" .tmp }}
+{{- if .backup.caSecret }}
+{{- $_ := set $defaults "AWS_CA_BUNDLE" "/etc/raftkv/bucket-ca/ca.crt" }}
+{{- end }}
+{{- range .backup.env }}
+{{- $_ := unset $defaults .name }}
+- {{ toJson . }}
+{{- end }}
+{{- range $name, $value := $defaults }}
+- {name: {{ $name }}, value: {{ $value }}}
+{{- end }}
+{{- end }}
+
+{{/* These two take the values under continuousBackup. */}}
+{{- define "raftkv.bucketMounts" -}}
+{{- if .caSecret }}
+- {name: bucket-ca, mountPath: /etc/raftkv/bucket-ca, readOnly: true}
+{{- end }}
+{{- end }}
+
+{{- define "raftkv.bucketVolumes" -}}
+{{- with .caSecret }}
+- {name: bucket-ca, secret: {secretName: {{ quote . }}, items: [{key: ca.crt, path: ca.crt}]}}
+{{- end }}
+{{- end }}
+
+{{/* The remaining templates are shared by all pods. */}}
 {{- define "raftkv.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false

@@ -46,18 +46,18 @@ spec:
           env:
             {{- include "raftkv.clientEnv" . | nindent 12 }}
             - {name: RAFTKV_ENDPOINTS, value: {{ join "," $endpoints | quote }}}
-            {{- range $backup.env }}
-            - {{ toJson . }}
-            {{- end }}
+            {{- include "raftkv.bucketEnv" (dict "backup" $backup "tmp" "/backup") | indent 12 }}
           resources: {{ toJson $backup.resources }}
           volumeMounts:
             - {name: archive, mountPath: /backup}
             {{- include "raftkv.secretMounts" . | indent 12 }}
+            {{- include "raftkv.bucketMounts" $backup | indent 12 }}
       volumes:
         - name: archive
           persistentVolumeClaim:
             claimName: {{ $backup.existingClaim | default $name | quote }}
         {{- include "raftkv.secretVolumes" . | indent 8 }}
+        {{- include "raftkv.bucketVolumes" $backup | indent 8 }}
 {{- if not $backup.existingClaim }}
 ---
 apiVersion: v1

@@ -4,6 +4,9 @@ metadata:
   name: {{ include "raftkv.name" . }}-headless
   labels: {{- include "raftkv.labels" . | nindent 4 }}
     app.kubernetes.io/component: headless
+  {{- if include "raftkv.hasNewDefaults" . }}
+  annotations: {raftkv/defaults: "0.5.0"}
+  {{- end }}
 spec:
   clusterIP: None
   # Peers must resolve each other before any of them is ready.

@@ -37,6 +37,15 @@ spec:
           preferredDuringSchedulingIgnoredDuringExecution:
             - {weight: 100, podAffinityTerm: {{ $term }}}
           {{- end }}
+      {{- $spread := .Values.spreadOverZones }}
+      {{- if kindIs "bool" $spread | ternary $spread (include "raftkv.hasNewDefaults" .) }}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          # Pods must also start with one zone, without zone labels, and while a zone is down.
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {{ toJson $selector }}
+      {{- end }}
       containers:
         - name: raftkv
           {{- include "raftkv.container" . | nindent 10 }}
@@ -44,26 +53,8 @@ spec:
           env:
             {{- include "raftkv.clientEnv" . | nindent 12 }}
             - {name: RAFTKV_ENDPOINTS, value: "$(POD_NAME).{{ include "raftkv.domain" . }}"}
-            - {name: RAFTKV_DISCOVERY_DNS, value: {{ include "raftkv.domain" . }}}
-            - {name: RAFTKV_DISCOVERY_SIZE, value: {{ quote .Values.initialMembers }}}
-            {{- if .Values.auth.existingSecret }}
-            - {name: RAFTKV_AUTH_PASSWORD_FILE, value: /etc/raftkv/auth/password}
-            {{- end }}
-            {{- if .Values.tls.existingSecret }}
-            - {name: RAFTKV_TLS_CERT_FILE, value: /etc/raftkv/tls/tls.crt}
-            - {name: RAFTKV_TLS_KEY_FILE, value: /etc/raftkv/tls/tls.key}
-            - {name: RAFTKV_TLS_CA_FILE, value: /etc/raftkv/tls/ca.crt}
-            {{- end }}
-            {{- if .Values.tls.requireClientCertificates }}
-            - {name: RAFTKV_TLS_CLIENT_CERTIFICATES, value: require}
-            {{- end }}
-            {{- $cluster := dict "name" (print $name "." .Release.Namespace | trunc 64) }}
-            {{- range $section, $keys := merge (deepCopy .Values.settings) (dict "cluster" $cluster) }}
-            {{- range $key, $value := $keys }}
-            - name: RAFTKV_{{ upper $section }}_{{ upper $key }}
-              value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
-            {{- end }}
-            {{- end }}
+            {{- include "raftkv.nodeEnv" . | nindent 12 }}
+            - {name: TMPDIR, value: /data}
           ports:
             - {name: client, containerPort: 7101}
             - {name: peer, containerPort: 7201}
@@ -98,10 +89,4 @@ spec:
       {{- end }}
   volumeClaimTemplates:
     - metadata: {name: data}
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.persistence.storageClass }}
-        storageClassName: {{ quote . }}
-        {{- end }}
-        resources:
-          requests: {storage: {{ quote .Values.persistence.size }}}
+      spec: {{- include "raftkv.dataClaim" . | nindent 8 }}

@@ -1,0 +1,235 @@
+"""Installs, upgrades and restores with the real controllers and scheduler, but no kubelet."""
+
+import json
+import os
+import subprocess
+
+import pytest
+import yaml
+from chart import CHART, environment
+from chroot import container, volume
+from commands import DEPLOY, background, manual_section, run, shell_blocks
+from harness import BIN, Cluster, wait_for
+from namespaces import IPV4, Network
+
+# Release 0.4.0, whose chart has neither the cluster view nor zones.
+OLD_RELEASE = "a02ee56"
+PODS = [f"raftkv-{ordinal}" for ordinal in range(3)]
+DOMAIN = "raftkv-headless.default.svc.cluster.local"
+ZONE = "topology.kubernetes.io/zone"
+
+
+def get(*arguments):
+    return json.loads(run("kubectl", "get", *arguments, "-o", "json"))
+
+
+def pod_spec():
+    return get("statefulset/raftkv")["spec"]["template"]["spec"]
+
+
+def features(spec):
+    """Whether the pods have the cluster view, and whether they spread over zones."""
+    view = environment(spec["containers"][0]).get("RAFTKV_CLIENT_CLUSTER_VIEW")
+    return view == "true", "topologySpreadConstraints" in spec
+
+
+def set_status(name, status):
+    patch = json.dumps({"status": status})
+    run("kubectl", "patch", name, "--subresource=status", "--type=merge", "-p", patch)
+
+
+def set_ready(pod, is_ready):
+    # A time in the past satisfies minReadySeconds.
+    ready = {"type": "Ready", "status": str(is_ready), "lastTransitionTime": "2020-01-01T00:00:00Z"}
+    wait_for(pod, lambda: get(f"pod/{pod}"))
+    set_status(f"pod/{pod}", {"phase": "Running", "conditions": [ready]})
+
+
+def shell(script):
+    return ["bash", "-c", f"cd {DEPLOY.parent}\n{script}"]
+
+
+@pytest.fixture(scope="module")
+def control_plane(api_server):
+    flags = f"--kubeconfig={os.environ['KUBECONFIG']}", "--secure-port=0", "--leader-elect=false"
+    controllers = "--controllers=statefulset,garbagecollector,pvc-protection"
+    with (
+        background("kube-controller-manager", *flags, controllers),
+        background("kube-scheduler", *flags),
+    ):
+        yield
+
+
+@pytest.fixture(autouse=True)
+def clean_namespace(control_plane):
+    yield
+    run("helm", "uninstall", "raftkv", "--ignore-not-found")
+    run("kubectl", "delete", "nodes,jobs,pods", "--all", "--force")
+    run("kubectl", "delete", "pvc", "--all")
+
+
+@pytest.fixture(scope="module")
+def old_chart(tmp_path_factory):
+    root = tmp_path_factory.mktemp("released")
+    run("git", "-C", DEPLOY.parent, "archive", "-o", root / "tar", OLD_RELEASE, "deploy/helm")
+    run("tar", "-xf", root / "tar", "-C", root)
+    return root / "deploy/helm/raftkv"
+
+
+def test_new_installation_gets_the_new_defaults_and_keeps_them():
+    run("helm", "install", "raftkv", CHART)
+    installed = pod_spec()
+    assert features(installed) == (True, True)
+    for flags in ([], ["--reuse-values"], ["--reset-values"]):
+        run("helm", "upgrade", "raftkv", CHART, *flags)
+        assert pod_spec() == installed
+    run("kubectl", "delete", "statefulset/raftkv")
+    run("helm", "upgrade", "raftkv", CHART)
+    assert pod_spec() == installed
+    run("helm", "upgrade", "raftkv", CHART, "--set=settings.client.cluster_view=false")
+    assert features(pod_spec()) == (False, True)
+    run("helm", "upgrade", "raftkv", CHART, "--set=spreadOverZones=false")
+    assert features(pod_spec()) == (True, False)
+
+
+def test_installation_into_a_new_namespace_gets_the_new_defaults():
+    run("helm", "upgrade", "--install", "raftkv", CHART, "-n", "new", "--create-namespace")
+    spec = get("statefulset/raftkv", "-n", "new")["spec"]["template"]["spec"]
+    run("helm", "uninstall", "raftkv", "-n", "new")
+    assert features(spec) == (True, True)
+
+
+@pytest.mark.parametrize("flag", ["--reuse-values", "--reset-then-reuse-values", "--install"])
+def test_upgrade_keeps_the_old_defaults(old_chart, flag):
+    run("helm", "install", "raftkv", old_chart, "--set=image.tag=1,continuousBackup.enabled=true")
+    installed = pod_spec()
+    for _ in range(2):
+        run("helm", "upgrade", "raftkv", CHART, flag)
+        upgraded = pod_spec()
+        upgraded["containers"][0]["env"].remove({"name": "TMPDIR", "value": "/data"})
+        assert upgraded == installed
+    values = "--set=settings.client.cluster_view=true,spreadOverZones=true"
+    run("helm", "upgrade", "raftkv", CHART, flag, values)
+    assert features(pod_spec()) == (True, True)
+
+
+def test_rendering_without_a_cluster_keeps_the_old_defaults():
+    """Argo CD renders every upgrade as an installation, and passes the cluster's API versions."""
+    text = run("helm", "template", "raftkv", CHART, "--api-versions=apps/v1/StatefulSet")
+    (item,) = (item for item in yaml.safe_load_all(text) if item["kind"] == "StatefulSet")
+    assert features(item["spec"]["template"]["spec"]) == (False, False)
+
+
+@pytest.mark.parametrize("zones", ["aaabc", "aaa", "---"], ids=["three", "one", "unlabelled"])
+def test_pods_spread_over_the_zones_that_exist(zones):
+    run("helm", "install", "raftkv", CHART)
+    template = get("statefulset/raftkv")["spec"]["template"]
+    # Without a provisioner, the StatefulSet's own pods would wait for their volumes.
+    run("kubectl", "delete", "statefulset/raftkv", "--cascade=foreground")
+    template["spec"]["volumes"] = [{"name": "data", "emptyDir": {}}]
+    for number, zone in enumerate(zones):
+        name = f"machine{number}"
+        labels = {"kubernetes.io/hostname": name} | ({} if zone == "-" else {ZONE: zone})
+        # The scheduler otherwise prefers the large machines of zone a.
+        cpu, memory = ("64", "256Gi") if zone == "a" else ("260m", "520Mi")
+        status = {"allocatable": {"cpu": cpu, "memory": memory, "pods": "10"}}
+        node = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": labels}}
+        run("kubectl", "create", "-f", "-", stdin=json.dumps(node | {"status": status}))
+    run("kubectl", "taint", "nodes", "--all", "node.kubernetes.io/not-ready-")
+    for name in PODS:
+        template["metadata"]["name"] = name
+        pod = template | {"apiVersion": "v1", "kind": "Pod"}
+        run("kubectl", "create", "-f", "-", stdin=json.dumps(pod))
+    run("kubectl", "wait", "--for=condition=PodScheduled", "pods", "--all")
+    machines = [int(pod["spec"]["nodeName"][-1]) for pod in get("pods")["items"]]
+    assert {zones[number] for number in machines} == set(zones)
+
+
+def test_documented_upgrade_deletes_no_pod_while_another_is_unready():
+    script = shell_blocks(manual_section("KUBERNETES.md", "Upgrade"))[0]
+
+    def is_upgraded(pod):
+        return get(f"pod/{pod}")["spec"]["containers"][0]["image"].endswith(":TAG")
+
+    run("helm", "install", "raftkv", CHART)
+    for pod in PODS:
+        set_ready(pod, pod != "raftkv-0")
+    assert subprocess.call(shell(script), timeout=60) != 0
+    assert get("statefulset/raftkv")["metadata"]["generation"] == 1
+
+    set_ready("raftkv-0", True)
+    with background(*shell(script)) as upgrade:
+        for pod in reversed(PODS):
+            wait_for(f"the new {pod}", lambda pod=pod: is_upgraded(pod), 60)
+            set_ready(pod, True)
+        assert upgrade.wait(60) == 0
+
+
+def test_documented_restore(tmp_path, image_files):
+    stop, inspect, restore, start = shell_blocks(
+        manual_section("KUBERNETES.md", "Restore a backup")
+    )
+    function = inspect[: inspect.index("}\n") + 2]
+    archive, data = tmp_path / "archive", volume(tmp_path / f"raftkv-0.{DOMAIN}")
+    with Cluster(tmp_path / "lost", 1) as cluster:
+        (node,) = cluster.start().nodes
+        node.call("SET", "greeting", "hello")
+        with background(BIN / "rkv-cli", "-c", node.address, "backup", archive):
+            wait_for("a snapshot", lambda: list(archive.glob("*/snapshot-*.rkv")))
+    run("chown", "-R", "65532", archive)
+    claims = {"raftkv-continuous-backup": archive, "data-raftkv-0": data}
+
+    def run_job(name):
+        template = get(f"job/{name}")["spec"]["template"]
+        pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}}
+        # This enforces the restricted Pod Security Standard.
+        admission = ("kubectl", "create", "--dry-run=server", "-f", "-")
+        run(*admission, stdin=json.dumps(pod | {"spec": template["spec"]}))
+        assert template["metadata"]["labels"]["app.kubernetes.io/name"] != "raftkv"
+        (spec,) = template["spec"]["containers"]
+        volumes = {item["name"]: item for item in template["spec"]["volumes"]}
+        mounts = {}
+        for mount in spec["volumeMounts"]:
+            claim = volumes[mount["name"]].get("persistentVolumeClaim")
+            source = claims[claim["claimName"]] if claim else volume(tmp_path / name)
+            assert not claim or get(f"pvc/{claim['claimName']}")
+            mounts[mount["mountPath"] + (":ro" if mount.get("readOnly") else "")] = source
+        return run(*container(image_files, environment(spec), mounts), *spec["command"])
+
+    def without_logs(script):
+        """Logs come from the kubelet."""
+        return "set -e\n" + "\n".join(it for it in script.splitlines() if "kubectl logs" not in it)
+
+    run("helm", "install", "raftkv", CHART, "--set=continuousBackup.enabled=true")
+    installed = pod_spec()
+    wait_for("the claims", lambda: get("pvc/data-raftkv-2"))
+    run(*shell(stop))
+    run(*shell(without_logs(inspect)))
+    assert "restorable" in run_job("raftkv-inspect")
+    run(*shell(function + without_logs(restore)))
+    assert {item["metadata"]["name"] for item in get("pvc")["items"]} == set(claims)
+    # The nodes stay down unless the restore has succeeded.
+    assert subprocess.call(shell(start), timeout=60) != 0
+    assert get("statefulsets")["items"] == []
+    assert "restored" in run_job("raftkv-restore")
+    time = "2020-01-01T00:00:00Z"
+    conditions = [{"type": it, "status": "True"} for it in ("SuccessCriteriaMet", "Complete")]
+    status = {"startTime": time, "completionTime": time, "conditions": conditions}
+    set_status("job/raftkv-restore", status)
+    run(*shell(start))
+    assert pod_spec() == installed
+    assert get("deployment/raftkv-continuous-backup")
+    assert get("jobs")["items"] == []
+
+    with Network(tmp_path, IPV4) as network:
+        for pod in reversed(PODS):
+            network.start(f"{pod}.{DOMAIN}", environment(installed["containers"][0]))
+        first = f"raftkv-0.{DOMAIN}"
+        wait_for("three voters", lambda: network.cli(first, "RAFT", "NODES").count("vote=yes") == 3)
+        for name in network.addresses:
+            assert network.cli(name, "GET", "greeting") == "hello"
+
+
+def test_restore_is_not_part_of_a_release():
+    with pytest.raises(ChildProcessError, match="only for helm template"):
+        run("helm", "install", "raftkv", CHART, "--set=restore.source=s3://bucket/prefix")
