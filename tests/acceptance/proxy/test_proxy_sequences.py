@@ -303,12 +303,12 @@ class Deployment:
     def kill_leader(self):
         """Make the busiest node the leader, and kill it while its replies are held back."""
         self.cluster.wait_ready()
-        victim, failovers = self.links.busiest(), self.proxy.failovers()
+        victim = self.links.busiest()
         victim.lead()
         with self.links.cut([victim], [REPLIES]):
             time.sleep(0.05)
             victim.kill()
-        wait_for("a connection to move", lambda: self.proxy.failovers() > failovers)
+        wait_for("another leader", lambda: self.proxy.call("SET", "probe", 1))
         victim.start()
 
     def repeat_through_kill(self, step, clients):
@@ -326,7 +326,9 @@ class Deployment:
         loops = [self.pool.submit(repeat, client) for client in clients]
         try:
             advance()
+            failovers = self.proxy.failovers()
             self.kill_leader()
+            wait_for("a connection to move", lambda: self.proxy.failovers() > failovers)
             advance()
         finally:
             stop.set()
