@@ -5,9 +5,10 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Suite:
-    # A PyPI requirement whose sdist holds the tests, or OWNER/REPOSITORY@COMMIT on GitHub.
+    # A PyPI requirement whose sdist holds the tests, OWNER/REPOSITORY@COMMIT on GitHub, or
+    # debian:RELEASE/PACKAGE.
     source: str
-    # Installed with pip for an sdist, and with npm for a repository.
+    # Installed with pip for an sdist, and with npm for a repository. Debian packages are unpacked.
     packages: str
     # A regular expression for the paths of the test files.
     files: str
@@ -101,5 +102,31 @@ SUITES = {
         files=r"tests/test_\w+\.py",
         command=PYTEST,
         min_passed=165,
+    ),
+    "go-redis": Suite(
+        source="debian:forky/golang-github-redis-go-redis-dev",
+        packages="golang-github-onsi-ginkgo-v2-dev golang-gomega-dev",
+        # Debian has Ginkgo and Gomega, but not the forks of them that these tests import. It also
+        # omits the file of examples, which declares `ctx` for all tests.
+        build="""
+            export GO111MODULE=off CGO_ENABLED=0 GOPATH="$(realpath ../debian/usr/share/gocode)"
+            here=$PWD
+            cd "$GOPATH/src/github.com/redis/go-redis"
+            sed -i s,github.com/bsm/,github.com/onsi/, *_test.go
+            echo 'package redis_test; import "context"; var ctx = context.TODO()' >ctx_test.go
+            go test -c -vet=off -o "$here/ginkgo.test"
+            cp *_test.go "$here"
+            cd "$here"
+            rm -r ../debian
+        """,
+        # The other files test modules, several servers, or the client alone.
+        files=r"((acl_|bitmap_)?commands|command|iterator|pipeline|pool|pubsub|race|redis|tx)"
+        r"_test\.go",
+        # With RE_CLUSTER, the tests use one server and do not set up Sentinel or Redis Cluster.
+        # The skipped XRead test leaves a goroutine that can fail the next test, on Redis too.
+        command="RE_CLUSTER=true REDIS_VERSION=7.4 ./ginkgo.test -test.run TestGinkgoSuite"
+        " -ginkgo.focus-file /{file} -ginkgo.skip 'cluster races|XRead LastEntry blocks'"
+        " -ginkgo.seed 1 -ginkgo.no-color -ginkgo.junit-report {report}",
+        min_passed=490,
     ),
 }
