@@ -3,6 +3,7 @@
 use crate::kv::commands::collections::blocking::with_wait;
 use crate::kv::commands::data::session::parse_do;
 use crate::kv::commands::server::clients::{ReplyMode, reply_mode};
+use crate::kv::commands::server::config::sets_keyspace_events;
 use crate::kv::dispatch::{Flags, Group, Spec, Trait};
 use crate::kv::table::TABLE;
 use crate::limits;
@@ -121,6 +122,7 @@ fn classify(spec: &Spec, args: Args<'_>) -> Class {
         _ if spec.is_data() => Class::Read,
         "quit" => Class::Last,
         "auth" | "hello" | "reset" | "discard" => Class::Alone,
+        _ if sets_keyspace_events(spec, args) && args.len() == 4 => Class::Alone,
         "session|do" | "script|kill" | "function|kill" | "monitor" => Class::Once,
         name if STATEFUL.contains(&name) => Class::Stateful,
         name if REPORTS.contains(&name) => Class::Free,
@@ -289,7 +291,7 @@ mod tests {
             (Class::Write, "SET a 1,PUBLISH a 1,FLUSHALL,XREADGROUP GROUP g c STREAMS a >"),
             (Class::Pop, "BLPOP a 0,XREADGROUP GROUP g c BLOCK 0 STREAMS a >"),
             (Class::Wait, "XREAD BLOCK 0 STREAMS a $,WAIT 1 0"),
-            (Class::Alone, "AUTH a,HELLO 3,RESET"),
+            (Class::Alone, "AUTH a,HELLO 3,RESET,CONFIG SET notify-keyspace-events KEA"),
             (Class::Once, "SHUTDOWN,DEBUG SLEEP 1,RAFT REMOVE 1,ACL SETUSER a,ACL DELUSER a"),
             (Class::Once, "CONFIG SET a b,CLIENT KILL ID 1,CLIENT UNBLOCK 1,CLIENT PAUSE 1,SAVE"),
             (Class::Last, "QUIT"),

@@ -146,7 +146,8 @@ impl Setup {
         let queued = self.transaction.take().map(|it| it.queued).unwrap_or_default();
         (self.watched, self.caching) = Default::default();
         let changes = |it: &Request| {
-            matches!(it.own_class, Class::Stateful | Class::Alone) && it.name() != "unwatch"
+            matches!(it.own_class, Class::Stateful | Class::Alone)
+                && !matches!(it.name(), "unwatch" | "config|set")
         };
         if !is_executed || !queued.iter().any(changes) {
             return;

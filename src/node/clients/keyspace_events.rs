@@ -2,9 +2,20 @@
 //!
 //! Applications send it at startup, and it needs no quorum to work on one node. So if the log fails
 //! it, the command still succeeds, for this node alone; see `subscriptions/events.rs`.
+//! A proxy gets the error instead, because it would move its client away from the only node that
+//! has the value.
 
 use super::{Clients, Origin};
 use crate::config::NotifyFlags;
+
+/// A `CONFIG SET notify-keyspace-events` that has been sent to the log.
+#[derive(Clone, Copy, Debug)]
+pub struct StoringEvents {
+    pub origin: Origin,
+    pub events: NotifyFlags,
+    /// Whether a proxy would repeat it on another node.
+    pub can_move: bool,
+}
 
 impl Clients {
     /// Passes a value to the node, and logs why it is not replicated.
@@ -22,11 +33,13 @@ impl Clients {
     #[cold]
     pub(super) fn settles_locally(&mut self, origin: Origin, error: &str) -> bool {
         let storing = self.get(origin.client).and_then(|client| client.storing_events);
-        let Some((_, events)) = storing.filter(|(command, _)| *command == origin) else {
+        let Some(StoringEvents { events, can_move, .. }) = storing.filter(|it| it.origin == origin)
+        else {
             return false;
         };
-        let codes = ["CLUSTERDOWN", "INDOUBT", "LOADING", "MISCONF", "OOM"];
-        let is_outage = codes.iter().any(|code| error.starts_with(code));
+        let is_any = |codes: &[&str]| codes.iter().any(|code| error.starts_with(code));
+        let is_outage = is_any(&["MISCONF", "OOM"])
+            || !can_move && is_any(&["CLUSTERDOWN", "INDOUBT", "LOADING"]);
         if is_outage {
             self.keep_events_unstored(events, &format!("of this error: {error}"));
         }

@@ -20,6 +20,7 @@ use std::net::SocketAddr;
 
 use absent_keys::AbsentKeys;
 use bytes::Bytes;
+pub use keyspace_events::StoringEvents;
 pub use login::{Confirmation, Credentials, Login};
 use script_window::ScriptWindow;
 pub use state::{Barrier, Event, Obstacle, State};
@@ -102,7 +103,7 @@ pub struct Client {
     /// How long its next blocking command has already waited on other nodes.
     pub waited_ms: u64,
     /// Its last `CONFIG SET` that went into the log, with the keyspace events that it sets.
-    pub storing_events: Option<(Origin, NotifyFlags)>,
+    pub storing_events: Option<StoringEvents>,
     pub login: Login,
     pub credentials: Option<Box<Credentials>>,
     /// The client has closed its side of the connection, and can still receive replies.

@@ -3,11 +3,13 @@
 //! A permitted data command usually needs none, because the log or its read index orders it anyway.
 //! A command waits if this node would decide it on its local state, and an acknowledged change
 //! could alter that decision: a refusal for permissions, memory or the command set, a change of
-//! users or members, and a subscription. `waiting/barrier.rs` explains the mechanism.
+//! users, members or the stored keyspace events, and a subscription. `waiting/barrier.rs` explains
+//! the mechanism.
 
 use super::access;
 use super::data::DataPath;
 use super::waiting::barrier::Reason;
+use crate::kv::commands::server::config::sets_keyspace_events;
 use crate::kv::dispatch::{Channels, CommandArgs, Flags, Spec, Trait};
 use crate::kv::table::TABLE;
 use crate::node::backend::Backend;
@@ -50,7 +52,7 @@ pub fn gate(data: &DataPath, backend: &Backend, id: ClientId, call: CommandArgs<
         && backend.growth_refusal().is_none();
     match is_usual {
         true => Gate::Open { is_permitted },
-        false => gate_unusual(data, backend, client, call, is_permitted),
+        false => gate_unusual(data, backend, (id, client), call, is_permitted),
     }
 }
 
@@ -58,7 +60,7 @@ pub fn gate(data: &DataPath, backend: &Backend, id: ClientId, call: CommandArgs<
 fn gate_unusual(
     data: &DataPath,
     backend: &Backend,
-    client: &Client,
+    (id, client): (ClientId, &Client),
     call @ (command, args): CommandArgs<'_>,
     is_permitted: bool,
 ) -> Gate {
@@ -72,6 +74,7 @@ fn gate_unusual(
         && !backend.replica.machine().command_set().checks_logins_in_log();
     let changes_cluster =
         command.has(Trait::ChangesMembership) && !leads_with_current_users(&backend.replica);
+    let has_cluster_view = backend.has_cluster_view(id);
     let lacks_memory = || {
         backend.growth_refusal_for(client) == Some(GrowthRefusal::Memory)
             && !is_on(Mutation::OomIgnoresPipeline)
@@ -84,6 +87,8 @@ fn gate_unusual(
             .then_some(Reason::Refusal)
     } else if needs_confirmation || client.is_unconfirmed() && command.is_user_change(args) {
         Some(Reason::Safety)
+    } else if !has_passed && has_cluster_view && sets_keyspace_events(command, args) {
+        Some(Reason::Freshness)
     } else if command.flags.contains(Flags::ADMIN) && client.is_unconfirmed()
         || changes_cluster && !has_passed
     {

@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use crate::kv::state::history::{Change, ChangeKind, Detail};
 use crate::limits;
@@ -22,21 +23,29 @@ pub struct Saved {
     deadline: Option<ClusterTime>,
     key: Box<[u8]>,
     value: Box<[u8]>,
+    /// The number of backlogs that have it.
+    holders: AtomicUsize,
 }
 
 impl Saved {
     pub fn new(change: &Change<'_>, detail: Detail) -> Saved {
         let Change { revision, kind, deadline, key, value, .. } = *change;
-        Saved { revision, kind, detail, deadline, key: key.into(), value: value.into() }
+        let (key, value, holders) = (key.into(), value.into(), AtomicUsize::new(0));
+        Saved { revision, kind, detail, deadline, key, value, holders }
     }
 
     fn change(&self) -> (Change<'_>, Detail) {
-        let Saved { revision, kind, deadline, detail, ref key, ref value } = *self;
+        let Saved { revision, kind, deadline, detail, ref key, ref value, .. } = *self;
         (Change { revision, kind, command: 0, key, value, deadline }, detail)
     }
 
     fn size(&self) -> usize {
         2 * size_of::<Saved>() + self.key.len() + self.value.len()
+    }
+
+    /// The memory that one more backlog with this change takes, if `others` have it already.
+    fn cost(&self, others: usize) -> usize {
+        if others == 0 { self.size() } else { 2 * size_of::<Arc<Saved>>() }
     }
 }
 
@@ -49,13 +58,16 @@ struct Backlog {
 }
 
 impl Backlog {
-    fn push(&mut self, saved: Arc<Saved>) {
+    /// `memory` is that of all backlogs, in which a shared change counts once.
+    fn push(&mut self, saved: Arc<Saved>, memory: &mut usize) {
+        *memory += saved.cost(saved.holders.fetch_add(1, Relaxed));
         self.bytes += saved.size();
         self.changes.push_back(saved);
     }
 
-    fn pop(&mut self) -> Revision {
+    fn pop(&mut self, memory: &mut usize) -> Revision {
         let oldest = self.changes.pop_front().expect("the caller has checked");
+        *memory -= oldest.cost(oldest.holders.fetch_sub(1, Relaxed) - 1);
         self.bytes -= oldest.size();
         oldest.revision
     }
@@ -79,29 +91,28 @@ impl Backlogs {
     }
 
     /// Changes a prefix's backlog, and keeps the sizes correct.
-    fn update(&mut self, prefix: &[u8], change: impl FnOnce(&mut Backlog)) {
+    fn update(&mut self, prefix: &[u8], change: impl FnOnce(&mut Backlog, &mut usize)) {
         let backlog = self.by_prefix.entry(prefix.into()).or_default();
         let mut entry = (backlog.bytes, prefix.into());
         self.by_size.remove(&entry);
-        change(backlog);
-        self.bytes = self.bytes + backlog.bytes - entry.0;
+        change(backlog, &mut self.bytes);
         entry.0 = backlog.bytes;
         self.by_size.insert(entry);
     }
 
     pub fn add(&mut self, prefix: &[u8], saved: Arc<Saved>) {
-        self.update(prefix, |backlog| backlog.push(saved));
+        self.update(prefix, |backlog, memory| backlog.push(saved, memory));
         while self.bytes > limits::WATCH_BACKLOG_BYTES
-            && let Some((_, largest)) = self.by_size.last().cloned()
+            && let Some((1.., largest)) = self.by_size.last().cloned()
         {
-            self.update(&largest, |backlog| backlog.floor = backlog.pop());
+            self.update(&largest, |backlog, memory| backlog.floor = backlog.pop(memory));
         }
     }
 
     pub fn add_flush(&mut self, saved: Saved) {
-        self.flushes.push(Arc::new(saved));
+        self.flushes.push(Arc::new(saved), &mut self.bytes);
         if self.flushes.changes.len() > limits::WATCH_BACKLOG_FLUSHES {
-            self.flushes.floor = self.flushes.pop();
+            self.flushes.floor = self.flushes.pop(&mut self.bytes);
         }
     }
 
@@ -123,9 +134,9 @@ impl Backlogs {
 
     /// Drops a prefix's changes up to `revision`, which none of its watchers needs any more.
     pub fn release(&mut self, prefix: &[u8], revision: Revision) {
-        self.update(prefix, |backlog| {
+        self.update(prefix, |backlog, memory| {
             while backlog.changes.front().is_some_and(|it| it.revision <= revision) {
-                backlog.pop();
+                backlog.pop(memory);
             }
             backlog.changes.shrink_to(2 * backlog.changes.len());
         });
@@ -133,9 +144,11 @@ impl Backlogs {
 
     /// Forgets a prefix that is no longer watched.
     pub fn remove(&mut self, prefix: &[u8]) {
-        if let Some((prefix, backlog)) = self.by_prefix.remove_entry(prefix) {
-            self.bytes -= backlog.bytes;
+        if let Some((prefix, mut backlog)) = self.by_prefix.remove_entry(prefix) {
             self.by_size.remove(&(backlog.bytes, prefix));
+            while !backlog.changes.is_empty() {
+                backlog.pop(&mut self.bytes);
+            }
         }
     }
 }

@@ -250,6 +250,7 @@ impl Trackers {
         for (key, revision) in &changed {
             self.note_change(key, *revision, None, &mut invalidations);
         }
+        let mut flushed = None;
         while let Some(change) = history.next(&mut position) {
             match change.kind {
                 ChangeKind::Message => {}
@@ -259,8 +260,10 @@ impl Trackers {
                         all: self.of_clients.keys().copied().collect(),
                         broadcast: invalidations.broadcast,
                     };
-                    self.readers.clear();
-                    self.bytes = 0;
+                    // One pass for the first flush and one for the last bound the work of a turn.
+                    if flushed.replace(change.revision).is_none() {
+                        self.forget_reads_before(change.revision);
+                    }
                 }
                 _ => {
                     let by = author(&authors, change.revision);
@@ -268,6 +271,7 @@ impl Trackers {
                 }
             }
         }
+        flushed.inspect(|revision| self.forget_reads_before(*revision));
         let evicted = self.evict();
         for (key, readers) in &evicted {
             for client in readers.keys().filter(|client| self.of_clients.contains_key(client)) {
@@ -281,6 +285,19 @@ impl Trackers {
         for (client, keys) in invalidations.keys {
             self.invalidate(client, Some(&keys), subscribers, clients, effects);
         }
+    }
+
+    /// Forgets the reads that the flush with this revision has invalidated.
+    fn forget_reads_before(&mut self, revision: Revision) {
+        self.bytes = 0;
+        self.readers.retain(|key, readers| {
+            readers.retain(|_, [first, last]| {
+                *first = revision.max(*first);
+                *last >= revision
+            });
+            self.bytes += readers.len() * reader_bytes(key);
+            !readers.is_empty()
+        });
     }
 
     fn note_change<'a>(

@@ -69,6 +69,7 @@ impl Connection {
         let may_have_run = self.has_written
             || has_pop
             || stop.is_some_and(|stop| self.progress_at >= stop.since)
+            || self.queue.iter().any(|it| it.is_in_doubt && it.name() == "config|set")
             || self.queue.iter().any(|it| it.is_in_doubt && it.class == Class::Write)
                 && !is_on(Mutation::ProxyReportsDoubtAsRefusal);
         self.abandon_session(shared);

@@ -201,8 +201,9 @@ def test_cluster_that_has_shrunk_to_one_node_ignores_foreign_peers(new_cluster):
     survivor.start()
     wait_for("a leader", lambda: survivor.info()["raft_role"] == "leader")
     wait_for("an error in the log", lambda: "cluster mismatch" in survivor.log.read_text())
-    assert survivor.call("RAFT", "HEALTH") == "OK"
+    # The write waits until the new leader has applied its log.
     assert survivor.call("SET", "lock", 1, "NX") == "OK"
+    assert survivor.call("RAFT", "HEALTH") == "OK"
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 import pytest
 from client_proxy import Proxy
+from faults import Network
 from harness import BIN, ReplyError, paused, wait_for, wait_for_log
 from keyspace import run
 
@@ -124,3 +125,50 @@ def test_before_command_set_6_it_applies_to_one_node(new_cluster, old_bin):
     first.call("CONFIG", "SET", NAME, "Egx")
     assert settings(cluster) == ["gxE", "", ""]
     wait_for_log(first.log, "command set 6 is not active")
+
+
+def isolate(network, node, cluster):
+    others = [other for other in cluster.nodes if other is not node]
+    return network.cut([pair for other in others for pair in ((node, other), (other, node))])
+
+
+@pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
+def test_proxy_stores_the_setting_although_its_node_is_cut_off(new_cluster, leads):
+    cluster = new_cluster(3)
+    network = Network(cluster)
+    proxy = Proxy(cluster.start()).start()
+    client = proxy.connect()
+    client.call("SET", "cart", 1)
+    fields = client.call("INFO", "server").split()
+    node = next(it for it in cluster.nodes if b"tcp_port:%d" % it.port in fields)
+    others = [other for other in cluster.nodes if other is not node]
+    (node if leads else others[0]).lead()
+    with isolate(network, node, cluster):
+        assert client.call("CONFIG", "SET", NAME, "Egx") == "OK"
+        assert [setting(other) for other in others] == ["gxE"] * 2
+        proxy.call("CONFIG", "SET", NAME, "KEA")
+    node.wait_healthy()
+    node.call("SET", "cart", 2)
+    assert settings(cluster) == ["AKE"] * 3
+
+
+def test_setting_that_arrives_late_does_not_undo_a_later_one(new_cluster):
+    cluster = new_cluster(3, VIEW)
+    network = Network(cluster)
+    leader, follower, _ = cluster.start().leader_first()
+    follower.call("SET", "cart", 1)
+    with isolate(network, follower, cluster):
+        assert follower.call("CONFIG", "SET", NAME, "Egx") == "OK"
+        leader.call("CONFIG", "SET", NAME, "KEA")
+    follower.wait_healthy()
+    follower.call("SET", "cart", 2)
+    assert settings(cluster) == ["AKE"] * 3
+
+
+def test_each_node_replaces_what_another_has_just_set(new_cluster):
+    cluster = new_cluster(3, VIEW).start()
+    clients = [node.connect() for node in cluster.nodes]
+    for number in range(30):
+        for place, events in enumerate(["gE", "xE", "lK"]):
+            clients[(number + place) % 3].call("CONFIG", "SET", NAME, events)
+        assert settings(cluster) == ["lK"] * 3

@@ -14,6 +14,17 @@ UNRELATED = {
         *(["PFADD", "visitors", f"visitor:{number}"] for number in range(20_000)),
     ],
     "copies": [["SET", "report", b"r" * 8 * MIB], *[["COPY", "report", "copy", "REPLACE"]] * 6],
+    **{
+        f"messages of {size} KiB": [
+            [
+                "EVAL",
+                "local m = string.rep('m', ARGV[1]) "
+                "for i = 1, ARGV[2] do redis.call('PUBLISH', 'reports', m) end",
+                *(0, size * KIB, 36 * KIB // size),
+            ]
+        ]
+        for size in (256, 1024, 6144)
+    },
     "long keys": [
         [
             "EVAL",
@@ -111,3 +122,11 @@ def test_slow_subscriber_is_closed_with_a_log_line(nodes, listen):
     wait_for_log(leader.log, f"closed the client at 127.0.0.1:{port}: it has over 8 MiB of unread")
     other.sendall(encode(["PING"]))
     assert other.read() == [b"pong", b""]
+
+
+def test_change_under_nested_prefixes_counts_once(nodes, listen):
+    watchers = [listen(nodes[1], ["KWATCH", it]) for it in ("config", "config:", "config:routes")]
+    value = b"r" * 6 * MIB
+    run(nodes[0], ["MULTI"], ["SET", "config:routes", value], *SET_BITS, ["EXEC"])
+    for watcher in watchers:
+        assert next_change(watcher) == [b"set", b"config:routes", value]

@@ -94,12 +94,23 @@ const SUBCOMMANDS: &[Spec] = &[
 
 pub const KEYSPACE_EVENTS: &str = "notify-keyspace-events";
 
-/// `CONFIG SET notify-keyspace-events` in the log.
-pub static STORE_EVENTS: Spec = Spec::new("config|events", 4, Write(290, SET_6, store_events));
+/// Whether this is a `CONFIG SET` that names `notify-keyspace-events`.
+pub fn sets_keyspace_events(spec: &Spec, args: Args<'_>) -> bool {
+    spec.name == "config|set" && args.iter().step_by(2).any(|name| is(name, KEYSPACE_EVENTS))
+}
 
+/// `CONFIG SET notify-keyspace-events` in the log. The last argument is the revision of the value
+/// that it replaces, as of a time after the command arrived.
+pub static STORE_EVENTS: Spec = Spec::new("config|events", 5, Write(290, SET_6, store_events));
+
+/// If the value has changed since, this command counts as having run just before that change. So a
+/// copy that reaches the log long after its reply cannot undo a later command.
 fn store_events(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let flags = args.get(3).and_then(NotifyFlags::parse).ok_or(SYNTAX)?;
-    call.store_mut().set_keyspace_events(flags);
+    let (revision, _) = call.store().keyspace_events();
+    if args.get(4) == Some(revision.to_string().as_bytes()) {
+        call.store_mut().set_keyspace_events(flags);
+    }
     Ok(Reply::OK)
 }
 

@@ -148,7 +148,8 @@ impl Store {
         if self.undo.is_none() {
             // The work budget then bounds how much one slice adds to the history.
             if self.command_set.has_unbounded_transactions() {
-                self.work.add(key.len());
+                self.work
+                    .add(key.len() + if kind == ChangeKind::Message { value.len() } else { 0 });
             }
             self.history.push_detailed((kind, detail), self.revision, key, value, deadline);
         }

@@ -4,16 +4,17 @@
 use super::{Handlers, LATER, NodeCall, ProcessControl, acl};
 use crate::config::settings::Changes;
 use crate::config::{NotifyFlags, Settings, settings};
-use crate::kv::commands::server::config::{KEYSPACE_EVENTS, STORE_EVENTS};
+use crate::kv::commands::server::config::{KEYSPACE_EVENTS, STORE_EVENTS, sets_keyspace_events};
 use crate::kv::dispatch::Outcome;
-use crate::kv::dispatch::args::is;
 use crate::kv::dispatch::logged::Owned;
 use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::backend::Backend;
+use crate::node::clients::StoringEvents;
 use crate::node::effect::Effect;
 use crate::node::frontend::access;
+use crate::node::replies::not_executed;
 use crate::proto::args::Args;
 use crate::proto::reply::{Reply, escape_echo};
 
@@ -22,12 +23,13 @@ pub const HANDLERS: Handlers =
 
 /// Sets all parameters or none. `requirepass` is a change of the default user, and is replicated.
 fn set(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
-    if TABLE.named(args)?.is_user_change(args) {
+    let spec = TABLE.named(args)?;
+    if spec.is_user_change(args) {
         return acl::change_users(call, args);
     }
     let backend = &mut *call.backend;
     let mut changed = with_parameters(&backend.config, call.process.most_clients, args)?;
-    let names_events = args.iter().step_by(2).any(|name| is(name, KEYSPACE_EVENTS));
+    let names_events = sets_keyspace_events(spec, args);
     let events = changed.client.notify_keyspace_events;
     let is_for_cluster = names_events && backend.has_cluster_view(call.id);
     if is_for_cluster {
@@ -39,25 +41,33 @@ fn set(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     backend.config = changed;
     backend.update_memory_limit();
     backend.health.check_soon();
-    if is_for_cluster { store_events(call, events) } else { Ok(Reply::OK) }
+    let can_move = args.len() == 4 && backend.clients.is_proxied(call.id);
+    if is_for_cluster { store_events(call, events, can_move) } else { Ok(Reply::OK) }
 }
 
 /// Logs a new `notify-keyspace-events`, or applies it to this node alone if that is impossible.
-fn store_events(call: &mut NodeCall<'_>, events: NotifyFlags) -> Outcome {
+/// `can_move` means that a proxy would repeat the command on another node.
+fn store_events(call: &mut NodeCall<'_>, events: NotifyFlags, can_move: bool) -> Outcome {
+    let has_passed_barrier = call.client().barrier_index.take().is_some();
     let backend = &mut *call.backend;
+    let is_current = has_passed_barrier
+        && !backend.health.is_out_of_service()
+        && !backend.snapshots.is_loading()
+        && backend.unavailable_error().is_none();
     let obstacle = match call.origin {
         None => "it was sent in a transaction",
-        _ if backend.health.is_out_of_service() || backend.unavailable_error().is_some() => {
-            "this node is unavailable"
-        }
+        _ if !is_current && can_move => return Ok(not_executed("this node is unavailable")),
+        _ if !is_current => "this node is unavailable",
         _ if !backend.replica.machine().command_set().stores_keyspace_events() => {
             "command set 6 is not active"
         }
         Some(origin) => {
-            let words = ["CONFIG", "SET", KEYSPACE_EVENTS, &events.to_string()];
+            let replaced = backend.replica.store().keyspace_events().0.to_string();
+            let words = ["CONFIG", "SET", KEYSPACE_EVENTS, &events.to_string(), &replaced];
             let command = Owned::new(&STORE_EVENTS, words);
             let client = call.client();
-            (client.writing, client.storing_events) = (client.writing + 1, Some((origin, events)));
+            client.writing += 1;
+            client.storing_events = Some(StoringEvents { origin, events, can_move });
             // Nodes adopt the setting between entries, so it gets a batch of its own.
             call.data.gateway.end_batch();
             let logged = (command.spec, command.args());

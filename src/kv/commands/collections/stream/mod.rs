@@ -144,8 +144,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "Entries per stream, or nil.",
         )
         .differs(
-            "CLAIM examines all of the group's pending entries. While blocked, it looks for idle \
-             ones every quarter of min-idle, but between 0.1 and 1 s apart.",
+            "While blocked, CLAIM looks for idle entries every quarter of min-idle, but between 0.1 \
+             and 1 s apart. Once it has met a pending entry that was deleted, it does not claim a \
+             new entry with that ID, which only XSETID makes possible.",
         ),
     Spec::new("xsetpending", -6, Write(273, SET_4, pending::set))
         .of(Stream)
