@@ -154,6 +154,14 @@ pub fn name_warning(header: &SnapshotHeader, lineage: Option<u64>, name: &str) -
         .then(|| format!("this is a backup of a cluster whose name is not \"{name}\""))
 }
 
+/// Whether a snapshot was taken from the cluster with this name and lineage.
+pub fn is_of(header: &SnapshotHeader, name: &str, lineage: u64) -> bool {
+    // The ID of a cluster that was never restored depends only on its name.
+    let (identity, lineage) = (header.cluster_record().identity, Lineage(lineage));
+    header.cluster == ClusterId::from_name(name).of_lineage(lineage)
+        && (identity == lineage || !identity.is_bootstrapped() || !lineage.is_bootstrapped())
+}
+
 /// Turns a node's snapshot into a backup while it is downloaded: verifies it, and adds the
 /// cluster's name. Under a command set before 5 it changes nothing, so that release 0.3.0 reads the
 /// result.

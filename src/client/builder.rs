@@ -196,6 +196,11 @@ impl fmt::Debug for Connector {
 }
 
 impl Connector {
+    /// The database that its connections select.
+    pub fn database(&self) -> u8 {
+        self.database
+    }
+
     /// A client that connects through this connector.
     pub fn client(&self, options: Options) -> Client {
         let mut client = Client::new(options);

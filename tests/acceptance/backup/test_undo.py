@@ -86,6 +86,10 @@ SELECTIONS = [
     ("import FILE --pattern *:lost --db 1", 0, only(LOST, 1)),
     ("-n 1 import FILE --replace", 0, only(LOST | CHANGED, 1)),
     ("--db 0 import FILE --replace", 0, only(LOST | CHANGED, 0)),
+    ("-u URL/1 import FILE --replace --prune", 0, only(LOST | CHANGED | NEW, 1)),
+    ("-u URL/1 import FILE --replace --db 0", 0, only(LOST | CHANGED, 0)),
+    ("-u URL/1 --db 0 import FILE --replace", 0, only(LOST | CHANGED, 0)),
+    ("-u URL/0 import FILE --replace --same-cluster", 0, LOST | CHANGED),
     ("import FILE --prune", 1, LOST | NEW),
     ("import FILE --prune --replace --pattern a:* -n 1", 0, only(LOST | CHANGED | NEW, 1, "a")),
     ("import FILE --pattern nothing*", 0, {}),
@@ -105,7 +109,8 @@ def test_only_the_selected_keys_change_and_a_dry_run_names_them(node, saved):
     path = saved()
     for line, code, changes in SELECTIONS:
         reset(["a:changed", "a:new", "b:new"], "new")
-        arguments, before = line.replace("FILE", str(path)).split(), state()
+        line = line.replace("FILE", str(path)).replace("URL", f"redis://{node.address}")
+        arguments, before = line.split(), state()
         revision = node.info()["raft_revision"]
         lines = cli(node, *arguments, "--dry-run", code=code).splitlines()
         assert node.info()["raft_revision"] == revision
@@ -114,6 +119,54 @@ def test_only_the_selected_keys_change_and_a_dry_run_names_them(node, saved):
         output = cli(node, *arguments, code=code)
         assert state() == {key: it for key, it in (before | changes).items() if it}, line
         assert ('key "a:changed": kept' in output) == (code == 1) and ":new" not in output
+        assert {db for db in (0, 1) if f"changed db {db};" in output} == {db for db, _ in changes}
+
+
+def test_database_in_the_url_of_other_transfers_gets_a_warning(node, tmp_path):
+    node.call("SET", "cart", 1)
+    url, path = f"redis://{node.address}/3", tmp_path / "dump.rdb"
+    assert "affects all databases" in cli(node, "-u", url, "export", path)
+    node.call("FLUSHALL")
+    assert f"{path} is not one" in cli(node, "import", path, "--dry-run", code=2)
+    assert "affects all databases" in cli(node, "-u", url, "import", path)
+    assert node.call("GET", "cart") == b"1"
+
+
+@pytest.mark.parametrize("origin", ["same name", "other name", "before the restore"])
+@pytest.mark.parametrize("form", ["file", "directory"])
+def test_same_cluster_refuses_any_other_backup(node, backup, saved, new_cluster, origin, form):
+    node.call("SET", "cart", "staging")
+    backup.start(node)
+    backup.stop(node)
+    path, flags = saved() if form == "file" else backup.path, ["--replace", "--prune"]
+    cli(node, "import", path, *flags, "--same-cluster")
+    if origin == "before the restore":
+        other = backup.restore()
+        other.back_up(own := backup.owner.root / "own.rkv")
+        cli(other, "import", own, *flags, "--same-cluster")
+    else:
+        settings = {"cluster.name": "production"} if origin == "other name" else None
+        (other,) = new_cluster(1, settings).start().nodes
+    other.call("MSET", "cart", "production", "order", 1)
+    before = dump(other)
+    assert "nothing was changed" in cli(other, "import", path, *flags, "--same-cluster", code=1)
+    assert dump(other) == before
+    cli(other, "import", path, *flags)
+    assert dump(other) == dump(node)
+
+
+def test_verify_ignores_the_order_of_sets_and_hashes(node, saved):
+    fields = [it for number in range(20) for it in (f"field:{number}", number)]
+    run(node, ["SADD", "ids", *range(700)], ["SREM", "ids", *range(20, 700)])
+    run(node, ["SADD", "tags", "b", "a"], ["HSET", "user", *fields], ["RPUSH", "jobs", "a", "b"])
+    path = saved()
+    run(node, ["FLUSHALL"], ["SADD", "ids", *range(20)], ["SADD", "tags", "a", "b"])
+    run(node, *(["HSET", "user", f"field:{it}", it] for it in reversed(range(20))))
+    node.call("RPUSH", "jobs", "b", "a")
+    output = cli(node, "import", path, "--verify", code=1)
+    assert "problems: 1" in output and 'key "jobs"' in output
+    run(node, ["SREM", "ids", 0], ["SADD", "ids", 20], ["HSET", "user", "field:0", 1])
+    assert "problems: 3" in cli(node, "import", path, "--verify", code=1)
 
 
 @pytest.mark.slow

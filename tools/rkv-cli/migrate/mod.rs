@@ -321,6 +321,21 @@ fn migrate(
     is_import: bool,
     report: &mut Report,
 ) -> Result<String> {
+    let database = connector().database();
+    if database > 0
+        && !arguments.abort
+        && !arguments.users
+        && !arguments.url.ends_with(&format!("/{database}"))
+    {
+        let scope = match arguments.url.rsplit_once('/').map(|(_, last)| last.parse::<u8>()) {
+            Some(Ok(only)) if arguments.file().is_none() => format!("only database {only}"),
+            _ => "all databases".to_owned(),
+        };
+        report.note(&format!(
+            "warning: database {database} in the cluster's URL is ignored; this affects {scope}, \
+             and each key keeps its database"
+        ));
+    }
     let mut own = Server(connector().client(options.clone()));
     if arguments.file().is_some() || arguments.is_live() {
         // Best effort: if discovery fails, failover uses only the given endpoints.

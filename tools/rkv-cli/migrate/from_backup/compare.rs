@@ -20,6 +20,8 @@ const DEADLINE_TOLERANCE_MS: u64 = 1000;
 const DUMPS_IN_FLIGHT: usize = 16;
 /// A payload ends with its format's version and a checksum.
 const FOOTER_BYTES: usize = 10;
+/// The RDB types of sets.
+const SET_TAGS: [u8; 3] = [2, 11, 20];
 
 /// What the cluster has under a key's name.
 pub enum Found {
@@ -50,19 +52,36 @@ pub fn expires_by(element: &Element, unix_ms: u64) -> bool {
     matches!(element, Element::Field(_, _, Some(deadline)) if *deadline <= unix_ms as i64)
 }
 
-/// Whether two payloads have the same value, apart from the fields that expire by `unix_ms`.
+/// A set's member, or a hash's field.
+fn name_of(element: &Element) -> &[u8] {
+    match element {
+        Element::Bytes(name) | Element::Field(name, ..) => name,
+        _ => &[],
+    }
+}
+
+/// Whether two payloads have the same value, apart from the fields that expire by `unix_ms`. The
+/// order in a set or a hash depends on its past, and does not count.
 fn is_same(payloads: [&[u8]; 2], unix_ms: u64) -> Result<bool> {
-    let [mut own, mut other] = payloads.map(|payload| {
-        elements(payload).filter(|it| !it.as_ref().is_ok_and(|it| expires_by(it, unix_ms)))
-    });
     let is_hash = |payload| matches!(elements(payload).next(), Some(Ok(Element::Field(..))));
+    let is_set = |payload: &[u8]| payload.first().is_some_and(|tag| SET_TAGS.contains(tag));
     // The first byte is the RDB type. Two hashes can differ in it and still be equal, because the
     // type changes when the last field with a deadline expires.
-    if payloads[0].first() != payloads[1].first() && !payloads.into_iter().all(is_hash) {
+    let is_unordered = payloads.into_iter().all(is_hash) || payloads.into_iter().all(is_set);
+    if payloads[0].first() != payloads[1].first() && !is_unordered {
         return Ok(false);
     }
+    let [own, other] = payloads.map(|payload| {
+        let mut all = elements(payload).collect::<Result<Vec<_>>>()?;
+        all.retain(|element| !expires_by(element, unix_ms));
+        if is_unordered {
+            all.sort_unstable_by(|first, second| name_of(first).cmp(name_of(second)));
+        }
+        anyhow::Ok(all.into_iter())
+    });
+    let (mut own, mut other) = (own?, other?);
     loop {
-        match (own.next().transpose()?, other.next().transpose()?) {
+        match (own.next(), other.next()) {
             (None, None) => return Ok(true),
             (Some(Element::Field(a, b, Some(first))), Some(Element::Field(c, d, Some(second))))
                 if (&a, &b) == (&c, &d) && first.abs_diff(second) <= DEADLINE_TOLERANCE_MS => {}

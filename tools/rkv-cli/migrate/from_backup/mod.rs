@@ -19,6 +19,7 @@ mod large;
 mod source;
 
 use std::io::Write as _;
+use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
@@ -64,6 +65,10 @@ pub struct BackupArguments {
     /// List what would be imported, replaced and deleted, and change nothing
     #[arg(long)]
     dry_run: bool,
+
+    /// Refuse a backup of another cluster, or from before this cluster was last restored
+    #[arg(long)]
+    same_cluster: bool,
 }
 
 impl BackupArguments {
@@ -85,14 +90,20 @@ pub fn select(
         source::locate(source)?.filter(|it| is_import || matches!(it, Location::Remote(..)))
     else {
         let is_used = options.names_a_point() || options.pattern.is_some() || options.db.is_some();
-        return match is_used || options.dry_run {
-            true => Err(anyhow!(
-                "--until, --before-revision, --pattern, --db and --dry-run are for an import from a \
-                 raftkv backup, and no such file or directory is at {}",
-                if source.contains("://") { "that URL" } else { source }
-            )),
-            false => Ok(None),
+        if !is_used && !options.dry_run && !options.same_cluster {
+            return Ok(None);
+        }
+        let problem = match source {
+            _ if !is_import => "this is an export".to_owned(),
+            _ if source.contains("://") => "that URL names a server".to_owned(),
+            _ if source == "-" => "it cannot be read from stdin".to_owned(),
+            _ if Path::new(source).exists() => format!("{source} is not one"),
+            _ => format!("no such file or directory is at {source}"),
         };
+        bail!(
+            "--until, --before-revision, --pattern, --db, --dry-run and --same-cluster are for an \
+             import from a raftkv backup, and {problem}"
+        );
     };
     if !is_import {
         bail!("export writes to Redis or a local file; `snapshot save` writes to s3://");
@@ -103,7 +114,8 @@ pub fn select(
     if selected.zip(options.db).is_some_and(|(first, second)| first != second) {
         bail!("--db is given twice, with different databases");
     }
-    arguments.backup.db = options.db.or(selected);
+    let of_url = Some(connector().database()).filter(|database| *database > 0);
+    arguments.backup.db = options.db.or(selected).or(of_url);
     Ok(Some(location))
 }
 
@@ -162,10 +174,19 @@ pub fn run(
     if total == 0 {
         import.report.note("warning: the backup has no matching key at that point");
     }
+    import
+        .report
+        .note(&db.map_or("selected: all databases".into(), |db| format!("selected: db {db}")));
     import.report.begin("importing".into(), total as u64, false);
     for database in databases {
         import.database = database;
-        import.run_database().map_err(|error| match *dry_run || arguments.verify {
+        let before = import.counts.copied + import.counts.deleted;
+        let result = import.run_database();
+        if let changed @ 1.. = import.counts.copied + import.counts.deleted - before {
+            let verb = if *dry_run { "would change" } else { "changed" };
+            import.report.note(&format!("{verb} db {database}; keys: {changed}"));
+        }
+        result.map_err(|error| match *dry_run || arguments.verify {
             true => error,
             false => anyhow!("the import is incomplete, and can be repeated: {error}"),
         })?;

@@ -15,9 +15,10 @@ use raftkv::backup::history::{Point, Restored, only_lineage, with_histories};
 use raftkv::backup::location::Location;
 use raftkv::backup::snapshot::{self, name_warning};
 use raftkv::backup::time::show_time;
+use raftkv::backup::{Error, ErrorKind};
 use raftkv::client::Wire;
 use raftkv::kv::machine::StateMachine;
-use raftkv::proto::snapshot::{BLOCK_HEADER_BYTES, MAGIC};
+use raftkv::proto::snapshot::{BLOCK_HEADER_BYTES, MAGIC, SnapshotHeader};
 
 use crate::connect::connector;
 use crate::migrate::server::{Result, Server, info_field};
@@ -58,11 +59,22 @@ pub fn load(
         info_field(&info, "raft_cluster").context("the destination is not a raftkv cluster")?;
     let warn = |warning: String| report.note(&format!("warning: {warning}"));
     arguments.until.iter().for_each(|moment| report.note(&moment.explain()));
+    let timeout = std::time::Duration::from_secs(5);
+    let connection = connector().open(cluster.0.endpoint(), Wire::Frames, timeout);
+    let own = connection.ok().and_then(|mut it| it.call(&["PING"], timeout).ok().and(it.lineage()));
+    let check_origin = |header: &SnapshotHeader, lineage| {
+        let warning = name_warning(header, lineage, name);
+        if arguments.same_cluster && !own.is_some_and(|own| snapshot::is_of(header, name, own)) {
+            let problem = warning.unwrap_or(
+                "this is a backup of another cluster, or from before the last restore".into(),
+            );
+            let problem = format!("{problem}; --same-cluster refuses it, and nothing was changed");
+            return Err(Error::new(ErrorKind::Refused, location, problem));
+        }
+        warning.into_iter().for_each(warn);
+        Ok(())
+    };
     let machine = if location.is_directory()? {
-        let timeout = std::time::Duration::from_secs(5);
-        let connection = connector().open(cluster.0.endpoint(), Wire::Frames, timeout);
-        let own =
-            connection.ok().and_then(|mut it| it.call(&["PING"], timeout).ok().and(it.lineage()));
         with_histories(location, |histories| {
             // The mistake to undo is normally in the cluster's current lineage. But `--verify` is
             // used to check a restore, and comparing the cluster with its own lineage would not
@@ -73,7 +85,7 @@ pub fn load(
             let point = Point::of(arguments.until, arguments.before_revision);
             let Restored { machine, header } = history.state_at(point)?;
             history.skipped().into_iter().for_each(warn);
-            name_warning(&header, history.lineage(), name).into_iter().for_each(warn);
+            check_origin(&header, history.lineage())?;
             report.note(&format!("reading {}", history.location()));
             Ok(machine)
         })?
@@ -86,7 +98,7 @@ pub fn load(
             let advice = "restore it with --allow-incomplete, and import from that cluster";
             bail!("{location}: {}; {advice}", snapshot::INCOMPLETE_WARNING);
         }
-        name_warning(&header, None, name).into_iter().for_each(warn);
+        check_origin(&header, None)?;
         machine
     };
     if snapshot::is_migrating(&machine) {
