@@ -64,6 +64,8 @@ pub struct History {
     open_logs: BTreeMap<String, LogContents>,
     /// A message for each damaged file that has been met.
     damage: RefCell<BTreeSet<String>>,
+    /// The same for the files in a storage class such as Glacier.
+    pub(super) archived: RefCell<BTreeSet<String>>,
     /// The panic that has ended the last replay.
     panic: RefCell<Option<Caught>>,
 }
@@ -132,6 +134,7 @@ impl History {
             archive,
             open_logs,
             damage: RefCell::default(),
+            archived: RefCell::default(),
             panic: RefCell::default(),
         }))
     }
@@ -155,14 +158,20 @@ impl History {
     pub fn skipped(&self) -> Vec<String> {
         let warning =
             |problem| format!("skipped a damaged file, which other files cover: {problem}");
-        self.damage().into_iter().map(warning).collect()
+        let archived = self.archived.borrow();
+        let archived = archived.iter().map(|problem| format!("skipped {problem}"));
+        self.damage().into_iter().map(warning).chain(archived).collect()
     }
 
-    /// Records a damaged file and returns `None` for it. Other errors pass.
+    /// Records a damaged or archived file and returns `None` for it. Other errors pass.
     pub(super) fn unless_damaged<T>(&self, result: Result<T>) -> Result<Option<T>> {
         match result {
             Err(error) if error.kind == ErrorKind::Damaged => {
                 self.damage.borrow_mut().insert(error.message);
+                Ok(None)
+            }
+            Err(error) if error.kind == ErrorKind::Archived => {
+                self.archived.borrow_mut().insert(error.message);
                 Ok(None)
             }
             result => result.map(Some),
@@ -194,7 +203,10 @@ impl History {
             let contents = match self.open_logs.get(&log.file.name) {
                 Some(contents) => contents,
                 None => {
-                    sealed = self.archive.read_log(log)?;
+                    let Some(read) = self.unless_damaged(self.archive.read_log(log))? else {
+                        continue;
+                    };
+                    sealed = read;
                     &sealed
                 }
             };

@@ -26,6 +26,8 @@ pub enum ErrorKind {
     Missing,
     /// The file is corrupt or truncated. Another file may cover the same entries.
     Damaged,
+    /// The object is in a storage class such as Glacier. Another file may cover the same entries.
+    Archived,
     /// The disk or the bucket has failed, and may recover.
     Unavailable,
     /// Retrying cannot help until a setting, a permission or the request changes.
@@ -48,6 +50,11 @@ impl Error {
     /// A `problem` with the file or directory at `place`.
     pub fn new(kind: ErrorKind, place: impl fmt::Display, problem: impl fmt::Display) -> Error {
         Error { kind, message: format!("{place}: {problem}") }
+    }
+
+    /// Whether the file exists and may be intact, but cannot be read for now.
+    pub fn is_withheld(&self) -> bool {
+        matches!(self.kind, ErrorKind::Archived | ErrorKind::Refused)
     }
 
     /// A failed system call on the file or directory at `place`.

@@ -49,6 +49,8 @@ pub struct Survey {
     end: LogIndex,
     /// A message for each damaged file.
     pub damage: Vec<String>,
+    /// A message for each file in a storage class such as Glacier.
+    pub archived: Vec<String>,
     /// Whether a live migration is in progress at the end of the last period.
     pub is_migrating: bool,
 }
@@ -85,6 +87,7 @@ impl fmt::Display for Survey {
             }
             Some(_) => {}
         }
+        self.archived.iter().try_for_each(|problem| writeln!(out, "  ARCHIVED     {problem}"))?;
         self.damage.iter().try_for_each(|problem| writeln!(out, "  DAMAGED      {problem}"))
     }
 }
@@ -121,7 +124,8 @@ impl History {
             is_migrating = snapshot::is_migrating(&machine);
         }
         let end = self.archive.end().expect("a history has files");
-        Ok(Survey { snapshots, periods, end, damage: self.damage(), is_migrating })
+        let archived = self.archived.borrow().iter().cloned().collect();
+        Ok(Survey { snapshots, periods, end, damage: self.damage(), archived, is_migrating })
     }
 
     /// The flushes in the `last` part of the backup, oldest first.

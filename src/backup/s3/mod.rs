@@ -1,11 +1,12 @@
 //! A blocking client for S3 and compatible stores, with only the operations that backups need.
 //!
-//! `signing` finds the settings and credentials, `request` sends and retries one request, and
-//! `upload` writes files. No request carries more than one part of a file, so memory stays bounded
-//! and a failure costs only that part.
+//! `signing` finds the settings and credentials, `request` sends and retries one request, `tls`
+//! verifies the server, and `upload` writes files. No request carries more than one part of a file,
+//! so memory stays bounded and a failure costs only that part.
 
 mod request;
 mod signing;
+mod tls;
 mod upload;
 
 use std::ops::ControlFlow;

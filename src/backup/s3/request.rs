@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use serde::Deserialize;
 use ureq::http::{self, Response, StatusCode};
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::unversioned::resolver::DefaultResolver;
+use ureq::unversioned::transport::{ConnectProxyConnector, Connector as _, TcpConnector};
 
 use super::Bucket;
 use super::signing::variable;
+use super::tls::Tls;
 use crate::backup::{Error, ErrorKind, Result};
 
 /// The pauses between the attempts of one request.
@@ -21,6 +21,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A bound on a reply from a server that ignores the requested range.
 const REPLY_BYTES: u64 = 128 * 1024 * 1024;
+
+/// The errors of Alibaba, Tencent, Huawei and Volcano Engine for a bucket's name in the path.
+const PATH_STYLE_REFUSALS: [&str; 4] = [
+    "SecondLevelDomainForbidden",
+    "PathStyleDomainForbidden",
+    "VirtualHostDomainRequired",
+    "InvalidPathAccess",
+];
 
 /// The characters that a signed URL must escape.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -54,20 +62,11 @@ struct Failure {
     message: String,
 }
 
-/// An HTTP client that trusts the CAs in `AWS_CA_BUNDLE`, or else the system's.
+/// An HTTP client with the CAs and the proxy that the environment names.
 pub fn agent() -> std::result::Result<ureq::Agent, String> {
-    let roots = match variable("AWS_CA_BUNDLE") {
-        Some(file) => CertificateDer::pem_file_iter(&file)
-            .and_then(Iterator::collect)
-            .map_err(|error| format!("AWS_CA_BUNDLE ({file}): {error}"))?,
-        None => rustls_native_certs::load_native_certs().certs,
-    };
-    let roots: Vec<_> = roots.iter().map(|der| Certificate::from_der(der).to_owned()).collect();
-    let tls = TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(crate::tls::provider())
-        .root_certs(RootCerts::new_with_certs(&roots));
+    let tcp = ().chain(ConnectProxyConnector::default()).chain(TcpConnector::default());
+    let connector = tcp.chain(Tls::from_environment()?);
     let config = ureq::Agent::config_builder()
-        .tls_config(tls.build())
         .http_status_as_error(false)
         .max_redirects(0)
         .user_agent(concat!("raftkv/", env!("CARGO_PKG_VERSION")))
@@ -75,7 +74,22 @@ pub fn agent() -> std::result::Result<ureq::Agent, String> {
         .timeout_connect(Some(CONNECT_TIMEOUT))
         .timeout_per_read(Some(SILENCE_TIMEOUT))
         .timeout_per_write(Some(SILENCE_TIMEOUT));
-    Ok(config.build().new_agent())
+    Ok(ureq::Agent::with_parts(config.build(), connector, DefaultResolver::default()))
+}
+
+/// Sends a request. The agent's proxy may come from `HTTPS_PROXY`, which is not for `http://` URLs.
+fn run(
+    agent: &ureq::Agent,
+    request: http::Request<impl ureq::AsSendBody>,
+) -> std::result::Result<Response<ureq::Body>, ureq::Error> {
+    let url = request.uri();
+    let has_proxy = agent.config().proxy().is_some_and(|proxy| !proxy.is_no_proxy(url));
+    if !has_proxy || url.scheme_str() != Some("http") {
+        return agent.run(request);
+    }
+    let names = ["http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"];
+    let proxy = names.into_iter().find_map(variable).map(|url| ureq::Proxy::new(&url));
+    agent.run(agent.configure_request(request).proxy(proxy.transpose()?).build())
 }
 
 /// Sends a request and reads its whole reply.
@@ -85,8 +99,8 @@ pub fn exchange(
     body: &[u8],
 ) -> std::result::Result<Reply, ureq::Error> {
     let reply = match matches!(parts.method.as_str(), "PUT" | "POST") {
-        true => agent.run(http::Request::from_parts(parts, body)),
-        false => agent.run(http::Request::from_parts(parts, ())),
+        true => run(agent, http::Request::from_parts(parts, body)),
+        false => run(agent, http::Request::from_parts(parts, ())),
     };
     let (parts, body) = reply?.into_parts();
     Ok(Response::from_parts(parts, body.into_with_config().limit(REPLY_BYTES).read_to_vec()?))
@@ -97,10 +111,13 @@ impl Bucket {
         let mut pauses = RETRY_PAUSES_MS.into_iter();
         for attempt in 0.. {
             let error = match self.attempt(request) {
-                Err(error) if error.kind != ErrorKind::Missing => error,
+                Err(error) if !matches!(error.kind, ErrorKind::Missing | ErrorKind::Archived) => {
+                    error
+                }
                 result => return result,
             };
-            // Expired credentials and a wrong region are corrected before the second attempt.
+            // Expired credentials, a wrong region and the style of address are corrected before the
+            // second attempt.
             match pauses.next().filter(|_| error.kind == ErrorKind::Unavailable || attempt == 0) {
                 Some(ms) => std::thread::sleep(Duration::from_millis(ms)),
                 None => return Err(error),
@@ -138,6 +155,10 @@ impl Bucket {
         let Failure { code, message } = failure.unwrap_or_default();
         let kind = match (status.as_u16(), &*code) {
             (404, "NoSuchBucket") => ErrorKind::Refused,
+            (403, "InvalidObjectState") => {
+                let problem = "it is in an archive storage class; restore the object to read it";
+                return Err(error(ErrorKind::Archived, problem.into()));
+            }
             (404, _) if !request.key.is_empty() => ErrorKind::Missing,
             (200 | 408 | 409 | 429 | 500 | 502.., _) => ErrorKind::Unavailable,
             (_, "RequestTimeout" | "BadDigest" | "IncompleteBody") => ErrorKind::Unavailable,
@@ -146,6 +167,9 @@ impl Bucket {
         if kind == ErrorKind::Refused {
             let region = reply.headers().get("x-amz-bucket-region");
             access().renew(region.and_then(|region| region.to_str().ok()));
+        }
+        if PATH_STYLE_REFUSALS.contains(&&*code) {
+            access().uses_virtual_host = true;
         }
         let detail = if code.is_empty() { code } else { format!(", {code}: {message}") };
         Err(error(kind, format!("{base} replied {status}{detail}")))

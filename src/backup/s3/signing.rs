@@ -5,6 +5,7 @@
 //! future is ready when it is first polled and no runtime is needed.
 
 use std::error::Error as _;
+use std::net::Ipv4Addr;
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
@@ -28,6 +29,8 @@ pub struct Access {
     context: Context,
     /// The URL of a store other than AWS's.
     endpoint: Option<String>,
+    /// Whether that store takes the bucket's name in the host name, and not in the path.
+    pub uses_virtual_host: bool,
     region: String,
     /// Holds the credentials once they are loaded.
     signer: Option<Signer<Credential>>,
@@ -56,7 +59,10 @@ impl Access {
         {
             return Err(format!("the endpoint \"{url}\" must be an https:// or http:// URL"));
         }
-        Ok(Access { context, endpoint, region: region.unwrap_or("us-east-1".into()), signer: None })
+        let is_virtual = |line: &str| line.replace([' ', '\t'], "") == "addressing_style=virtual";
+        let uses_virtual_host = profile.get("s3").is_some_and(|it| it.lines().any(is_virtual));
+        let region = region.unwrap_or("us-east-1".into());
+        Ok(Access { context, endpoint, uses_virtual_host, region, signer: None })
     }
 
     /// The URL that the bucket's keys are appended to.
@@ -64,6 +70,9 @@ impl Access {
         let region = &self.region;
         let domain = if region.starts_with("cn-") { "amazonaws.com.cn" } else { "amazonaws.com" };
         match &self.endpoint {
+            Some(endpoint) if self.uses_virtual_host && !has_ip_address(endpoint) => {
+                endpoint.trim_end_matches('/').replacen("://", &format!("://{bucket}."), 1)
+            }
             Some(endpoint) => format!("{}/{bucket}", endpoint.trim_end_matches('/')),
             // AWS's wildcard certificate does not cover a name with dots.
             None if bucket.contains(['.', '_']) => format!("https://s3.{region}.{domain}/{bucket}"),
@@ -106,6 +115,11 @@ impl Access {
             (kind, problem)
         })
     }
+}
+
+fn has_ip_address(url: &str) -> bool {
+    let is_address = |host: &str| host.starts_with('[') || host.parse::<Ipv4Addr>().is_ok();
+    url.parse().is_ok_and(|url: http::Uri| url.host().is_some_and(is_address))
 }
 
 fn describe(error: &Error) -> String {

@@ -84,6 +84,10 @@ impl Bucket {
             let reply = self.call(&Request::new("HEAD", request.key))?;
             Ok(reply.headers().get(UPLOAD_ID).is_some_and(|stored| stored == id))
         };
+        let has_result = || {
+            let end = b"</CompleteMultipartUploadResult>";
+            result.as_ref().is_ok_and(|reply| reply.body().trim_ascii_end().ends_with(end))
+        };
         match result.as_ref().map(|reply| reply.status()) {
             Ok(StatusCode::PRECONDITION_FAILED) => is_stored(),
             Ok(StatusCode::NOT_IMPLEMENTED) if self.exists(request.key)? => Ok(false),
@@ -91,6 +95,8 @@ impl Bucket {
             // Only the stored ID proves success: a reply with status 200 may have been cut short.
             Ok(_) if request.method == "POST" => match is_stored() {
                 Ok(false) => Err(self.unexpected(request.key, "another upload has replaced it")),
+                // Without the permission to read, the reply's complete result must do.
+                Err(error) if error.kind == ErrorKind::Refused && has_result() => Ok(true),
                 result => result,
             },
             Ok(_) => Ok(true),

@@ -74,7 +74,8 @@ fn describe_directory(histories: &[History], last: Duration, json: bool) -> Resu
             flushes.push(json!({"time": time, "revision": revision.0, "database": database}));
         }
         text.extend(survey.is_migrating.then(|| format!("  warning      {MIGRATION_WARNING}\n")));
-        if let Some(damage) = survey.damage.last().filter(|_| survey.ends_in_gap()) {
+        let unreadable = survey.damage.last().or(survey.archived.last());
+        if let Some(damage) = unreadable.filter(|_| survey.ends_in_gap()) {
             problem = Some(format!("the latest state of {directory} cannot be restored; {damage}"));
         }
         let periods = survey.periods.iter().map(|Period { unix_ms, first_revision, .. }| {
@@ -87,6 +88,7 @@ fn describe_directory(histories: &[History], last: Duration, json: bool) -> Resu
             "restorable": Value::from_iter(periods),
             "ends_in_gap": survey.ends_in_gap(),
             "damaged": survey.damage,
+            "archived": survey.archived,
             "migration_in_progress": survey.is_migrating,
             "flushes": flushes,
         }));

@@ -1,5 +1,6 @@
 """A continuous backup that cannot do its job says why, reports no success, and repairs itself."""
 
+import os
 import shutil
 import subprocess
 import time
@@ -160,6 +161,32 @@ def test_full_disk_stops_the_age_and_costs_no_gap(backup, node, cleanup):
     backup.tool.expect("recorded again")
     backup.stop(node)
     assert len(backup.describe()["restorable"]) == 1
+    assert_equal(node, backup.restore())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lacking", ["bytes", "inodes"])
+def test_shorter_period_frees_a_full_disk(backup, node, cleanup, lacking):
+    backup.path.mkdir()
+    options = "size=4m,nr_inodes=200"
+    if subprocess.call(["mount", "-t", "tmpfs", "-o", options, "tmpfs", backup.path]) != 0:
+        pytest.skip("needs the privilege to mount a tmpfs")
+    cleanup.callback(subprocess.check_call, ["umount", "--lazy", backup.path])
+    node.fill(10, b"v" * 10 * KIB)
+    backup.start(node, "--snapshot-every", "300ms")
+    with writing(node, lambda number: [["INCR", "counter"]]):
+        backup.tool.expect("saved", count=5)
+    backup.stop(node)
+    for file in backup.files("*"):
+        os.utime(file, (0, file.stat().st_mtime - 7200))
+    with pytest.raises(OSError, match="No space"):
+        for number in range(200):
+            (backup.path / f"other{number}").write_bytes(bytes(MIB * (lacking == "bytes")))
+    node.call("INCR", "counter")
+    oldest = backup.files("*.rkv")[0]
+    backup.launch(node, "--keep", "1h")
+    backup.tool.wait_until("retention", lambda: not oldest.exists())
+    backup.stop(node)
     assert_equal(node, backup.restore())
 
 

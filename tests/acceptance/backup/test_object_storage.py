@@ -411,7 +411,11 @@ def test_writers_that_start_together_report_no_gap(remote, node):
         return sum("list-type" in path for _, path, _, _ in remote.proxy.requests)
 
     with writing(node, lambda number: [["INCR", "counter"]]):
-        remote.start(node)
+        remote.start(node, *FAST)
+        forward = remote.proxy.forward
+        remote.proxy.filter = lambda it: (
+            error(503, "SlowDown") if it.command == "PUT" else forward(it)
+        )
         # The other writer's first snapshot is ahead of all that has been uploaded.
         ahead = remote.owner.root / "ahead.rkv"
         index = re.search(r"up to entry (\d+)", cli(node, "snapshot", "save", ahead))[1]
@@ -421,5 +425,6 @@ def test_writers_that_start_together_report_no_gap(remote, node):
         seen = audits()
         wait_for("an audit", lambda: audits() > seen)
         time.sleep(1)
+        remote.proxy.filter = forward
     remote.tool.stop()
     assert "GAP" not in remote.tool.output + remote.inspect()

@@ -1,25 +1,28 @@
 //! Checks again and again what the destination can restore, and acts on the answer.
 //!
 //! An audit lists the destination, and finds the *base*: the newest intact snapshot. It then
-//! follows the log from there. Each of those files is read once to verify it, and again if its size
-//! or time changes. If the log reaches all that has been recorded, the backup is complete up to the
-//! newest barrier in it. Otherwise there is a gap, and a new snapshot becomes the next base.
+//! follows the log from there. Each of those files is verified (`verdicts`). If the log reaches all
+//! that has been recorded, the backup is complete up to the newest barrier in it. Otherwise there is a gap, and a new snapshot becomes the next base.
 //!
 //! That one rule covers a deleted directory, a lifecycle rule in the bucket, a truncated file and a
 //! log that the nodes have compacted. Retention deletes only what precedes a verified snapshot.
+//!
+//! A bucket charges for each page of a listing. Between listings, the audit therefore only extends
+//! the log by the files that this process has uploaded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use raftkv::backup::archive::{Archive, LogFile, SnapshotFile, directory_name};
+use raftkv::backup::archive::{Archive, directory_name};
 use raftkv::backup::location::{Listed, Location};
-use raftkv::backup::{Error, ErrorKind, Result, snapshot};
+use raftkv::backup::{ErrorKind, Result};
 use raftkv::types::LogIndex;
 
-use super::Backup;
 use super::snapshots::Snapshots;
-use super::status::{Position, Problems, log};
+use super::status::{Position, Problems, Stored, log};
+use super::verdicts::Verdicts;
+use super::{Backup, retention};
 
 /// A snapshot is due after this much log, or `SNAPSHOT_FACTOR` times the last one's size if that is
 /// more. That bounds the replay of a restore.
@@ -29,8 +32,15 @@ const TICK: Duration = Duration::from_millis(50);
 /// The pause between audits is this many times the duration of a listing, within `LOCAL_PAUSES`.
 const PAUSE_FACTOR: u32 = 100;
 const LOCAL_PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
-/// A bucket charges for each listing. It is also audited after each upload.
-const REMOTE_PAUSE: Duration = Duration::from_secs(15);
+/// For each page of its listing, a bucket is left alone for this many times `--seal-every`, but at
+/// most for `PAGE_PAUSE`. That is at most 8,640 pages a month with the defaults.
+const PAGE_PAUSE_FACTOR: u32 = 5;
+const PAGE_PAUSE: Duration = Duration::from_secs(300);
+const PAGE_FILES: usize = 1000;
+/// The pause between the audits of a bucket that need no listing.
+const REMOTE_PAUSE: Duration = Duration::from_secs(5);
+/// The pause between the listings of a bucket that cannot restore the latest state.
+const REPAIR_PAUSE: Duration = Duration::from_secs(15);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The snapshot from which the log is complete.
@@ -38,6 +48,8 @@ struct Base {
     file: Listed,
     /// The size of the log after it.
     log_bytes: u64,
+    /// The last entry of that log.
+    end: LogIndex,
 }
 
 /// The audits of one lineage.
@@ -45,11 +57,14 @@ struct Audit {
     backup: Arc<Backup>,
     lineage: u64,
     snapshots: Snapshots,
-    /// Whether each file that has been read is intact.
-    verdicts: BTreeMap<Listed, bool>,
+    verdicts: Verdicts,
+    /// The files that this process has stored since the last listing.
+    stored: BTreeMap<String, Stored>,
     /// The last audit's result; `None` before the first.
     finding: Option<Finding>,
     next_at: Instant,
+    next_listing_at: Instant,
+    retention_problems: Problems,
 }
 
 struct Finding {
@@ -62,25 +77,31 @@ pub fn run(backup: &Arc<Backup>) {
     let (mut current, mut problems) = (None::<Audit>, Problems::default());
     loop {
         std::thread::sleep(TICK);
-        let Some(position) = backup.shared.lock().position else { continue };
-        current.take_if(|audit| audit.lineage != position.lineage);
-        let audit = current.get_or_insert_with(|| Audit {
-            backup: Arc::clone(backup),
-            lineage: position.lineage,
-            snapshots: Snapshots::new(backup, position.lineage),
-            verdicts: BTreeMap::new(),
-            finding: None,
-            next_at: Instant::now(),
-        });
+        let (position, unwritable) = {
+            let status = backup.shared.lock();
+            (status.position, status.unwritable)
+        };
+        let Some(lineage) = position.map(|it| it.lineage).or(unwritable) else { continue };
+        current.take_if(|audit| audit.lineage != lineage);
+        let audit = current.get_or_insert_with(|| Audit::new(backup, lineage));
         audit.snapshots.poll();
         if Instant::now() >= audit.next_at || !backup.shared.lock().stored.is_empty() {
-            match audit.check(position) {
+            let result = match position {
+                Some(position) => audit.check(position),
+                None => audit.make_room(),
+            };
+            match result {
                 Ok(()) => problems.clear("the backup can be checked again"),
                 // Another writer's retention has deleted a file since the listing.
                 Err(error) if error.kind == ErrorKind::Missing => audit.next_at = Instant::now(),
                 Err(error) => {
                     backup.shared.note_failure(&error);
                     problems.log(format!("cannot check the backup, and will retry: {error}"));
+                    // Snapshots do not depend on the permission to list.
+                    if error.kind == ErrorKind::Refused && audit.is_snapshot_old() {
+                        audit.snapshots.set_log_end(None);
+                        audit.snapshots.start();
+                    }
                     std::thread::sleep(RETRY_PAUSE);
                     audit.next_at = Instant::now();
                     continue;
@@ -98,50 +119,118 @@ fn unix_ms(time: SystemTime) -> i64 {
 }
 
 impl Audit {
-    fn needs_snapshot(&self) -> bool {
-        let Some(finding) = &self.finding else { return false };
-        finding.base.as_ref().is_none_or(|Base { file, log_bytes }| {
-            // On an idle cluster, a new snapshot equals the old one and does not replace its file.
-            // The file's age would then make a snapshot due forever.
-            let age = file.modified.elapsed().unwrap_or_default();
-            let age = self.snapshots.stored_at.map_or(age, |at| at.elapsed());
-            age >= self.backup.arguments.snapshot_every
-                || *log_bytes >= SNAPSHOT_LOG_BYTES.max(SNAPSHOT_FACTOR * file.bytes)
-        })
+    fn new(backup: &Arc<Backup>, lineage: u64) -> Audit {
+        Audit {
+            backup: Arc::clone(backup),
+            lineage,
+            snapshots: Snapshots::new(backup, lineage),
+            verdicts: Verdicts::default(),
+            stored: BTreeMap::new(),
+            finding: None,
+            next_at: Instant::now(),
+            next_listing_at: Instant::now(),
+            retention_problems: Problems::default(),
+        }
     }
 
-    /// Audits the destination once. `position` must have been read before the destination is
-    /// listed, so that an intact listing has every entry up to that position.
+    fn base(&self) -> Option<&Base> {
+        self.finding.as_ref()?.base.as_ref()
+    }
+
+    fn directory(&self) -> Location {
+        self.backup.destination.join(&directory_name(self.lineage))
+    }
+
+    fn is_snapshot_old(&self) -> bool {
+        // On an idle cluster, a new snapshot equals the old one and does not replace its file. The
+        // file's age would then make a snapshot due forever.
+        let age = self.base().map(|base| base.file.modified.elapsed().unwrap_or_default());
+        let age = self.snapshots.stored_at.map(|at| at.elapsed()).or(age);
+        age >= Some(self.backup.arguments.snapshot_every)
+    }
+
+    fn needs_snapshot(&self) -> bool {
+        self.finding.is_some()
+            && self.base().is_none_or(|Base { file, log_bytes, .. }| {
+                self.is_snapshot_old()
+                    || *log_bytes >= SNAPSHOT_LOG_BYTES.max(SNAPSHOT_FACTOR * file.bytes)
+            })
+    }
+
+    /// Audits the destination once. `position` must have been read before this call, so that an
+    /// intact destination has every entry up to that position.
     fn check(&mut self, position: Position) -> Result<()> {
-        let (backup, name) = (Arc::clone(&self.backup), directory_name(self.lineage));
-        let mut expected = position.synced;
+        let (backup, mut expected) = (Arc::clone(&self.backup), position.synced);
         if backup.is_remote() {
-            let spool = Archive::list(Location::Local(backup.local.join(&name)))?;
+            let spool = backup.local.join(directory_name(self.lineage));
+            let spool = Archive::list(Location::Local(spool))?;
             let waiting = spool.logs.iter().filter(|log| !log.is_open());
             expected = waiting.map(|log| log.first.prev()).fold(position.sealed, LogIndex::min);
         }
-        let (stored, started) = (backup.shared.lock().stored.clone(), Instant::now());
-        let mut archive = Archive::list(backup.destination.join(&name))?;
+        let (mut stored, directory) =
+            (std::mem::take(&mut backup.shared.lock().stored), self.directory().to_string());
+        stored.retain(|location, _| location.starts_with(&directory));
+        let is_continued = self.continue_log(stored.values());
+        self.stored.append(&mut stored);
+        let is_complete = is_continued && self.base().is_some_and(|base| base.end >= expected);
+        if is_complete && Instant::now() < self.next_listing_at {
+            self.next_at = self.next_listing_at.min(Instant::now() + REMOTE_PAUSE);
+            self.publish();
+            return Ok(());
+        }
+        self.check_listing(position, expected)
+    }
+
+    /// Adds files to the base's log. Returns whether all are log files that continue it.
+    fn continue_log<'a>(&mut self, mut files: impl Iterator<Item = &'a Stored>) -> bool {
+        let Some(Finding { base: Some(base), .. }) = &mut self.finding else { return false };
+        files.all(|file| match file.entries {
+            Some([first, last]) if first <= base.end.next() => {
+                (base.end, base.log_bytes) = (base.end.max(last), base.log_bytes + file.bytes);
+                true
+            }
+            _ => false,
+        })
+    }
+
+    fn check_listing(&mut self, position: Position, expected: LogIndex) -> Result<()> {
+        let (is_remote, started) = (self.backup.is_remote(), Instant::now());
+        self.next_listing_at = started;
+        let mut archive = Archive::list(self.directory())?;
         let pause = (started.elapsed() * PAUSE_FACTOR).clamp(LOCAL_PAUSES.0, LOCAL_PAUSES.1);
-        self.next_at = Instant::now() + if backup.is_remote() { REMOTE_PAUSE } else { pause };
-        self.update_verdicts(&archive, &stored);
+        self.verdicts.update(&archive, &std::mem::take(&mut self.stored));
         let everything = archive.clone();
         for log in
             archive.logs.iter_mut().filter(|it| it.is_open() && it.first == position.sealed.next())
         {
             // The recorder checks this file whenever it syncs it.
-            log.last = if backup.is_remote() { log.last } else { position.synced };
+            log.last = if is_remote { log.last } else { position.synced };
         }
-        self.drop_damaged(&mut archive)?;
-        let end = archive.snapshots.last().map(|newest| archive.reach(newest.index));
-        let restorable = end.filter(|end| *end >= expected);
-        let base = archive.snapshots.last().filter(|_| restorable.is_some()).map(|newest| Base {
+        self.verdicts.drop_unusable(&mut archive)?;
+        let base = archive.snapshots.last().map(|newest| Base {
             file: newest.file.clone(),
             log_bytes: archive.logs_after(newest.index).map(|log| log.file.bytes).sum(),
+            end: archive.reach(newest.index),
         });
-        self.note_gaps(&archive, base, expected);
+        self.note_gaps(&archive, base.filter(|base| base.end >= expected), expected);
+        self.next_at = Instant::now() + pause;
+        if is_remote {
+            let pages = (everything.logs.len() + everything.snapshots.len()) / PAGE_FILES + 1;
+            let per_page = self.backup.arguments.seal_every.saturating_mul(PAGE_PAUSE_FACTOR);
+            let pause = per_page.clamp(LOCAL_PAUSES.0, PAGE_PAUSE) * pages as u32;
+            self.next_listing_at = Instant::now() + pause;
+            self.next_at = Instant::now() + pause.min(REPAIR_PAUSE);
+        }
+        self.publish();
+        self.prune(&everything);
+        Ok(())
+    }
+
+    /// Tells the other threads how far the destination can restore.
+    fn publish(&self) {
+        let restorable = self.base().map(|base| base.end);
         self.snapshots.set_log_end(restorable);
-        let mut status = backup.shared.lock();
+        let mut status = self.backup.shared.lock();
         if status.position.is_some_and(|position| position.lineage == self.lineage) {
             while let Some(barrier) = status.barriers.front().copied()
                 && Some(barrier.index) <= restorable
@@ -150,69 +239,36 @@ impl Audit {
                 status.barriers.pop_front();
             }
         }
-        // A backup that has stopped must keep what it has, however long that lasts.
-        let now_ms = status.complete_ms.unwrap_or(0).min(unix_ms(SystemTime::now()));
-        drop(status);
-        self.prune(&everything, now_ms)
     }
 
-    /// Forgets the files that are gone, and trusts those that this process has `stored`.
-    fn update_verdicts(&mut self, archive: &Archive, stored: &BTreeMap<String, u64>) {
-        let snapshots = archive.snapshots.iter().map(|snapshot| &snapshot.file);
-        let files: BTreeSet<_> =
-            snapshots.chain(archive.logs.iter().map(|log| &log.file)).collect();
-        self.verdicts.retain(|file, _| files.contains(file));
-        for file in files.into_iter().filter(|_| !stored.is_empty()) {
-            if stored.get(&archive.locate(file).to_string()) == Some(&file.bytes) {
-                self.verdicts.insert(file.clone(), true);
-            }
+    /// Runs retention for a recorder that cannot even open its directory.
+    fn make_room(&mut self) -> Result<()> {
+        self.next_at = Instant::now() + RETRY_PAUSE;
+        if !self.backup.is_remote() {
+            self.prune(&Archive::list(self.directory())?);
         }
-        self.backup.shared.lock().stored.retain(|location, _| !stored.contains_key(location));
-    }
-
-    fn verdict(&mut self, file: &Listed, verify: impl FnOnce() -> Result<()>) -> Result<bool> {
-        if let Some(is_intact) = self.verdicts.get(file) {
-            return Ok(*is_intact);
-        }
-        let is_intact = match verify() {
-            Err(error) if error.kind == ErrorKind::Damaged => {
-                log(&format!("DAMAGED: {error}"));
-                false
-            }
-            result => result.map(|()| true)?,
-        };
-        self.verdicts.insert(file.clone(), is_intact);
-        Ok(is_intact)
-    }
-
-    fn is_intact_snapshot(&mut self, archive: &Archive, it: &SnapshotFile) -> Result<bool> {
-        let location = archive.locate(&it.file);
-        self.verdict(&it.file, || match snapshot::verify(&location, None)?.header.id.index {
-            index if index == it.index => Ok(()),
-            _ => Err(Error::new(ErrorKind::Damaged, &location, "its name has the wrong entry")),
-        })
-    }
-
-    fn is_intact_log(&mut self, archive: &Archive, log: &LogFile) -> Result<bool> {
-        Ok(log.is_open()
-            || self.verdict(&log.file, || archive.read_log(log)?.damage.map_or(Ok(()), Err))?)
-    }
-
-    /// Verifies the newest snapshot and the log after it, and removes every damaged file from the
-    /// listing.
-    fn drop_damaged(&mut self, archive: &mut Archive) -> Result<()> {
-        while let Some(newest) = archive.snapshots.last()
-            && !self.is_intact_snapshot(archive, newest)?
-        {
-            archive.snapshots.pop();
-        }
-        let start = archive.snapshots.last().map(|newest| newest.index);
-        for log in archive.logs.iter().filter(|log| start.is_some_and(|start| log.last > start)) {
-            self.is_intact_log(archive, log)?;
-        }
-        archive.snapshots.retain(|it| self.verdicts.get(&it.file) != Some(&false));
-        archive.logs.retain(|it| self.verdicts.get(&it.file) != Some(&false));
         Ok(())
+    }
+
+    fn prune(&mut self, archive: &Archive) {
+        // A backup that has stopped must keep what it has, however long that lasts, unless only
+        // retention can make it continue.
+        let complete_ms = self.backup.shared.lock().complete_ms.unwrap_or(0).max(0);
+        let end = match retention::lacks_space(&self.backup, archive) {
+            true => SystemTime::now(),
+            false => SystemTime::now().min(UNIX_EPOCH + Duration::from_millis(complete_ms as u64)),
+        };
+        let Some(start) = end.checked_sub(self.backup.arguments.keep) else { return };
+        let has_base = self.base().is_some();
+        match retention::prune(archive, &mut self.verdicts, start, has_base) {
+            Ok(()) => self.retention_problems.clear("old files are deleted again"),
+            // Another writer has just deleted it.
+            Err(error) if error.kind == ErrorKind::Missing => {}
+            Err(error) => self.retention_problems.log(format!(
+                "warning: cannot delete the files that are older than --keep, so the backup keeps \
+                 growing: {error}"
+            )),
+        }
     }
 
     /// Records the finding. A gap that the previous audit has not seen is logged and reported.
@@ -251,26 +307,5 @@ impl Audit {
             ));
         }
         self.finding = Some(Finding { base, gaps: gaps.into_keys().collect() });
-    }
-
-    /// Keeps the newest intact snapshot from before the retention period, and all that follows it.
-    fn prune(&mut self, archive: &Archive, now_ms: i64) -> Result<()> {
-        let keep_ms = self.backup.arguments.keep.as_millis().try_into().unwrap_or(i64::MAX);
-        let is_old =
-            |it: &&SnapshotFile| unix_ms(it.file.modified) <= now_ms.saturating_sub(keep_ms);
-        for oldest in archive.snapshots.iter().rev().filter(is_old) {
-            let snapshots = archive.snapshots.iter().filter(|it| it.index < oldest.index);
-            let logs = archive.logs.iter().filter(|it| it.last <= oldest.index && !it.is_open());
-            let mut unneeded =
-                snapshots.map(|it| &it.file).chain(logs.map(|it| &it.file)).peekable();
-            if unneeded.peek().is_none() {
-                break;
-            }
-            if self.is_intact_snapshot(archive, oldest)? {
-                // Snapshots go first, so that a reader never finds one without the log after it.
-                return unneeded.try_for_each(|file| archive.locate(file).remove());
-            }
-        }
-        Ok(())
     }
 }

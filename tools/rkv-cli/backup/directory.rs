@@ -136,10 +136,12 @@ impl Directory {
         self.close()?;
         self.next = Some(end.next());
         if let Some(log) = archive.logs.iter().find(|log| log.last == end && !log.is_open()) {
-            let mut contents = archive.read_log(log)?;
-            match contents.damage {
-                Some(_) => self.next = Some(log.first),
-                None => self.last_entry = contents.entries.pop(),
+            match archive.read_log(log) {
+                Ok(contents) if contents.damage.is_some() => self.next = Some(log.first),
+                Ok(mut contents) => self.last_entry = contents.entries.pop(),
+                // Recording does not depend on the permission to read the bucket.
+                Err(error) if self.is_spool && error.is_withheld() => self.last_entry = None,
+                Err(error) => return Err(error),
             }
         }
         self.mark_position()

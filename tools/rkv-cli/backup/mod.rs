@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `record` | Reads the log from any node that is current, and appends it through `directory`. |
 //! | `upload` | Moves complete log files from the local spool to a bucket. |
-//! | `audit` | Checks what the destination can restore, has `snapshots` taken, and deletes old files. |
+//! | `audit` | Checks what the destination can restore, and runs `snapshots` and `retention`. |
 //! | `report` | Sends the audit's findings to the cluster, for the metrics. |
 //!
 //! Only the audit advances the time up to which the backup is reported as complete. Any fault that
@@ -19,9 +19,11 @@ mod directory;
 mod node;
 mod record;
 mod report;
+mod retention;
 mod snapshots;
 mod status;
 mod upload;
+mod verdicts;
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;

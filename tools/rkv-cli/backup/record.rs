@@ -70,6 +70,8 @@ struct Recorder<'a> {
     backup: &'a Backup,
     connect: &'a ConnectArguments,
     lock: Lock,
+    /// The lineage of the directory that it last tried to open.
+    lineage: Option<u64>,
     directory: Option<Directory>,
     problems: Problems,
     /// Since when logins have been refused.
@@ -85,6 +87,7 @@ pub fn run(backup: &Backup, lock: Lock, connect: &ConnectArguments) -> anyhow::R
         backup,
         connect,
         lock,
+        lineage: None,
         directory: None,
         problems,
         refused_since: None,
@@ -121,6 +124,13 @@ impl Recorder<'_> {
                 Err(Stop::Node(Failure::Other(problem))) => {
                     has_asked_all = false;
                     pause = pause.max(self.node_failed(format!("{endpoint}: {problem}"))?);
+                    // The whole cluster may be gone, and a restore may be about to begin.
+                    if let Some(directory) = &mut self.directory
+                        && directory.is_due(Duration::ZERO)
+                        && let Err(error) = directory.seal()
+                    {
+                        return self.storage_failed(&error);
+                    }
                 }
             }
             if let Next::Pause(after_round) = endpoints.failed(Duration::MAX) {
@@ -136,15 +146,9 @@ impl Recorder<'_> {
             .stuck_since
             .take_if(|since| has_asked_all || since.elapsed() > GAP_PATIENCE)
             .is_some();
-        // Entries that were read before the cluster failed must still reach the destination.
-        let result = match &mut self.directory {
-            Some(directory) if is_lost => skip_missing(self.backup, directory),
-            Some(directory) if directory.is_due(self.backup.arguments.seal_every) => {
-                directory.seal()
-            }
-            _ => Ok(()),
-        };
-        if let Err(error) = result {
+        if let Some(directory) = self.directory.as_mut().filter(|_| is_lost)
+            && let Err(error) = skip_missing(self.backup, directory)
+        {
             return self.storage_failed(&error);
         }
         self.reload_credentials();
@@ -152,9 +156,12 @@ impl Recorder<'_> {
     }
 
     fn storage_failed(&mut self, error: &Error) -> anyhow::Result<Duration> {
-        if error.kind == ErrorKind::Refused && self.backup.shared.lock().position.is_none() {
+        let mut status = self.backup.shared.lock();
+        if error.kind == ErrorKind::Refused && status.position.is_none() {
             bail!(error.clone());
         }
+        status.unwritable = self.lineage;
+        drop(status);
         self.directory = None;
         self.problems.log(format!("cannot record the log, and will retry: {error}"));
         Ok(LONG_RETRY_PAUSE)
@@ -207,6 +214,7 @@ impl Recorder<'_> {
             return Ok(());
         }
         self.directory.take().as_mut().map_or(Ok(()), Directory::seal)?;
+        self.lineage = Some(lineage);
         let Backup { local, destination, shared, .. } = self.backup;
         if self.lock.check().is_err() {
             self.lock = Lock::acquire(local)?;
@@ -270,7 +278,7 @@ impl Recorder<'_> {
                 self.lock.check().and_then(|()| directory.sync())?;
                 synced = Instant::now();
                 let mut status = shared.lock();
-                status.position = directory.position();
+                (status.position, status.unwritable) = (directory.position(), None);
                 if status.barriers.len() == BARRIERS {
                     status.barriers.pop_front();
                 }

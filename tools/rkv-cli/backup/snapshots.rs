@@ -17,7 +17,7 @@ use raftkv::types::LogIndex;
 
 use super::Backup;
 use super::directory::{create_directory, create_file, named, sync_directory};
-use super::status::log;
+use super::status::{Stored, log};
 use crate::save;
 
 /// The pause after a snapshot. It doubles with each failure, up to `LONGEST_PAUSE`.
@@ -142,7 +142,7 @@ fn take(
             }
         },
     }
-    backup.shared.note_stored(target.to_string(), bytes);
+    backup.shared.note_stored(target.to_string(), Stored { bytes, entries: None });
     log(&format!("saved {target}"));
     if downloaded.is_migrating {
         log(&format!("warning: {MIGRATION_WARNING}"));

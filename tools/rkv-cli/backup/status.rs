@@ -34,6 +34,14 @@ pub struct Position {
     pub sealed: LogIndex,
 }
 
+/// A file that this process has verified and stored.
+#[derive(Clone, Copy)]
+pub struct Stored {
+    pub bytes: u64,
+    /// The first and last entry of a log file; `None` for a snapshot.
+    pub entries: Option<[LogIndex; 2]>,
+}
+
 #[derive(Default)]
 pub struct Status {
     /// Connects with the credentials as they were last read from their files.
@@ -48,9 +56,11 @@ pub struct Status {
     pub barriers: VecDeque<Barrier>,
     /// The open log file should be completed at once, because a snapshot waits for its upload.
     pub wants_seal: bool,
-    /// The sizes of the files, by their location, that this process has verified and stored since
-    /// the last audit. The audit need not read them back.
-    pub stored: BTreeMap<String, u64>,
+    /// The files that have been stored since the last audit, by their location. The audit need not
+    /// read them back.
+    pub stored: BTreeMap<String, Stored>,
+    /// The lineage whose log cannot be written at present, as on a full disk.
+    pub unwritable: Option<u64>,
     /// Whether this process has ever stored a file in the destination.
     pub has_stored: bool,
     /// The cluster's time up to which the destination can restore.
@@ -89,9 +99,9 @@ impl Shared {
         self.is_signalled.load(Ordering::Relaxed) || self.lock().fatal.is_some()
     }
 
-    pub fn note_stored(&self, location: String, bytes: u64) {
+    pub fn note_stored(&self, location: String, file: Stored) {
         let mut status = self.lock();
-        status.stored.insert(location, bytes);
+        status.stored.insert(location, file);
         status.has_stored = true;
     }
 

@@ -17,7 +17,7 @@ use raftkv::backup::{ErrorKind, Result};
 
 use super::Backup;
 use super::directory::{create_directory, named};
-use super::status::{Problems, log};
+use super::status::{Problems, Stored, log};
 
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -39,7 +39,7 @@ pub fn default_spool(destination: &Location) -> anyhow::Result<PathBuf> {
     }
 }
 
-/// Makes sure that the spool is new or is this destination's. Uploaded files are deleted from it,
+/// Makes sure that the spool is empty or is this destination's. Uploaded files are deleted from it,
 /// so it must never be a backup directory.
 pub fn claim_spool(backup: &Backup) -> anyhow::Result<()> {
     let (path, url) = (backup.local.join(DESTINATION), backup.destination.to_string());
@@ -50,12 +50,24 @@ pub fn claim_spool(backup: &Backup) -> anyhow::Result<()> {
             bail!("{spool} holds a backup; the spool needs a directory of its own");
         }
         other if other != url => {
-            bail!("{spool} is the spool of {other}; name another");
+            let archives = lineages(backup)?;
+            if archives.iter().any(has_data) {
+                bail!("{spool} is the spool of {other}, and has files for it; name another");
+            }
+            // An empty log file has the position of the other destination.
+            for archive in &archives {
+                archive.logs.iter().try_for_each(|log| archive.locate(&log.file).remove())?;
+            }
+            mark_spool(backup)?;
         }
         _ => {}
     }
     log(&format!("files wait for their upload in {spool}"));
     Ok(())
+}
+
+fn has_data(archive: &Archive) -> bool {
+    !archive.snapshots.is_empty() || archive.logs.iter().any(|log| log.file.bytes > 0)
 }
 
 fn mark_spool(backup: &Backup) -> Result<()> {
@@ -117,7 +129,8 @@ fn upload_all(backup: &Backup, problems: &mut Problems) -> Result<()> {
                 super::status::log(&format!("a file is lost before its upload: {damage}"));
             } else {
                 bucket.upload(key, &File::open(path).map_err(named(path))?, true)?;
-                backup.shared.note_stored(to.to_string(), log.file.bytes);
+                let (bytes, entries) = (log.file.bytes, Some([log.first, log.last]));
+                backup.shared.note_stored(to.to_string(), Stored { bytes, entries });
                 problems.clear("the log is uploaded again");
             }
             from.remove()?;

@@ -1,0 +1,241 @@
+"""One failure of a bucket stops only what depends on it, and stores are reached as by the AWS CLI."""
+
+import socket
+import ssl
+import threading
+import time
+from contextlib import suppress
+from urllib.parse import urlsplit
+
+import pytest
+from backups import metric
+from harness import HOST, wait_for
+from object_store import BUCKET, Proxy, error
+from security import issue, key_of
+from test_object_storage import FAST, fill_randomly, remote, store  # noqa: F401
+from transfer import assert_equal, cli, writing
+
+# ruff: noqa: F811
+pytestmark = pytest.mark.slow
+
+ROTATING = [*FAST, "--snapshot-every", "500ms", "--keep", "1s"]
+PERMISSIONS = {
+    "ListBucket": lambda it: "list-type" in it.path,
+    "GetObject": lambda it: it.command in ("GET", "HEAD") and "list-type" not in it.path,
+    "DeleteObject": lambda it: it.command == "DELETE" and "uploadId" not in it.path,
+    "AbortMultipartUpload": lambda it: it.command == "DELETE" and "uploadId" in it.path,
+}
+
+
+def refuse(remote, matches, code="AccessDenied"):
+    forward = remote.proxy.forward
+    remote.proxy.filter = lambda it: error(403, code) if matches(it) else forward(it)
+
+
+def counting(node):
+    return writing(node, lambda number: [["INCR", "orders"]])
+
+
+def more_snapshots(remote, count):
+    remote.tool.expect("saved", count=remote.tool.output.count("saved") + count)
+
+
+@pytest.mark.parametrize("permission", PERMISSIONS)
+def test_log_and_snapshots_continue_without_a_permission(remote, node, permission):
+    remote.start(node, *ROTATING)
+    (first,) = remote.keys(".rkv")[:1]
+    refuse(remote, PERMISSIONS[permission])
+    with counting(node):
+        more_snapshots(remote, 6)
+        if permission == "DeleteObject":
+            remote.tool.expect("cannot delete the files")
+        elif permission != "ListBucket":
+            wait_for("retention", lambda: first not in remote.keys(".rkv"))
+        remote.proxy.filter = remote.proxy.forward
+        wait_for("retention", lambda: first not in remote.keys(".rkv"))
+    remote.stop(node)
+    assert "GAP" not in remote.tool.output
+    assert_equal(node, remote.restore())
+
+
+@pytest.mark.parametrize("permission", ["GetObject", "DeleteObject"])
+def test_backup_restarts_and_repairs_a_gap_without_a_permission(remote, node, permission):
+    fill_randomly(node, 9)
+    remote.start(node, *FAST, "--snapshot-every", "500ms")
+    with counting(node):
+        more_snapshots(remote, 1)
+    remote.stop(node)
+    node.call("RAFT", "BACKEDUP", 0)
+    refuse(remote, PERMISSIONS[permission])
+    remote.launch(node, *FAST, "--keep", "1ms")
+    remote.tool.wait_until("the age", lambda: metric(node, "age_seconds"))
+    remote.store.client("delete", remote.prefix, "--include=*.rkv")
+    more_snapshots(remote, 1)
+    remote.proxy.filter = remote.proxy.forward
+    remote.stop(node)
+    assert_equal(node, remote.restore())
+
+
+def test_archived_objects_cost_only_their_own_period(remote, node):
+    remote.start(node, *FAST, "--snapshot-every", "500ms")
+    with counting(node):
+        more_snapshots(remote, 3)
+    remote.stop(node)
+    snapshots = [key.split("/")[1] for key in remote.keys(".rkv")]
+    start = remote.describe()["restorable"][0]["from"]
+    archived = snapshots[:-1]
+    refuse(
+        remote,
+        lambda it: it.command == "GET" and any(name in it.path for name in archived),
+        "InvalidObjectState",
+    )
+    lineage = remote.describe()
+    assert len(lineage["archived"]) == len(archived) and not lineage["damaged"]
+    assert not lineage["ends_in_gap"] and lineage["restorable"][0]["from"] > start
+    assert "restore the object" in remote.refusal("--until", start)
+    assert_equal(node, remote.restore())
+    archived.append(snapshots[-1])
+    node.call("INCR", "orders")
+    remote.start(node, *FAST, "--keep", "1ms")
+    wait_for("retention", lambda: len(remote.keys(".rkv")) == 1)
+    remote.stop(node)
+    assert_equal(node, remote.restore())
+
+
+@pytest.mark.parametrize("end", ["stop", "kill"])
+def test_log_is_uploaded_at_once_when_the_cluster_disappears(remote, new_cluster, end):
+    cluster = new_cluster(3).start()
+    remote.start(cluster.nodes[0])
+    cluster.nodes[0].fill(100)
+    cluster.nodes[0].call("SET", "last", "the last write")
+    logs = lambda: remote.owner.root.glob("raftkv-spool-*/*/log-*")
+    wait_for("the spool", lambda: any(b"the last write" in log.read_bytes() for log in logs()))
+    for node in cluster.nodes:
+        getattr(node, end)()
+    wait_for("the upload", lambda: remote.restore().call("DBSIZE") == 101, 15)
+
+
+def test_requests_do_not_grow_with_the_number_of_files(remote, node):
+    """With the defaults, a month has 43,200 uploads and as many deletions."""
+    remote.start(node, *FAST)
+    (directory := remote.owner.root / "week").mkdir()
+    lineage = remote.keys()[0].split("/")[0]
+    for number in range(1, 1101):
+        (directory / f"log-{2**40 + number:020}.tmp").write_text("x")
+    remote.store.client("copy", f"{remote.prefix}/{lineage}", "--transfers=16", source=directory)
+    time.sleep(1.5)
+    remote.proxy.requests.clear()
+    started = time.monotonic()
+    with counting(node):
+        time.sleep(5)
+    # A page for every five periods of --seal-every is 8,640 in a month.
+    allowed = (time.monotonic() - started) / 0.5 + 2
+    methods = [method for method, *_ in remote.proxy.requests]
+    assert methods.count("PUT") > 10 and 0 < methods.count("GET") <= allowed
+
+
+def test_spool_without_files_can_serve_another_destination(remote, node):
+    flags = ["--spool", "spool"]
+    assert "NoSuchBucket" in cli(node, "backup", "s3://mistyped/raftkv", *flags, code=1)
+    remote.start(node, *FAST, *flags)
+    remote.stop(node)
+    remote.path += "2"
+    remote.start(node, *FAST, *flags)
+    refuse(remote, lambda it: it.command == "PUT")
+    node.call("SET", "cart", 1)
+    remote.tool.expect("cannot upload")
+    remote.tool.kill()
+    assert "has files for it" in cli(node, "backup", remote.path + "3", *flags, code=1)
+
+
+CERTIFICATES = {
+    "a CA": ("basicConstraints=critical,CA:true", HOST, 30, None),
+    "no CA": ("basicConstraints=critical,CA:false", HOST, 30, None),
+    "another name": ("basicConstraints=critical,CA:true", "127.0.0.9", 30, "not valid for name"),
+    "expired": ("basicConstraints=critical,CA:true", HOST, 0, "expired"),
+}
+
+
+@pytest.mark.parametrize("kind", CERTIFICATES)
+def test_self_signed_certificate_can_be_its_own_ca(remote, node, monkeypatch, kind):
+    constraints, address, days, problem = CERTIFICATES[kind]
+    extensions = f"{constraints}\nsubjectAltName=IP:{address}"
+    own = issue(remote.owner.root / "minio.pem", None, extensions, days=days)
+    (remote.owner.root / "other").mkdir()
+    other = issue(remote.owner.root / "other/minio.pem", None, extensions)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(own, key_of(own))
+    monkeypatch.setenv("AWS_ENDPOINT_URL", Proxy(remote.owner, remote.store, context).url)
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(other))
+    assert "AWS_CA_BUNDLE" in cli(node, "snapshot", "save", remote.path, code=1)
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(own))
+    time.sleep(0 if days else 2)
+    output = cli(node, "snapshot", "save", remote.path, code=1 if problem else 0)
+    assert problem in output if problem else "intact" in remote.inspect()
+
+
+class Tunnel:
+    """An HTTP proxy that connects every client to the test's store, whatever host it names."""
+
+    def __init__(self, remote):
+        self.port, self.hosts = remote.proxy.server_port, []
+        listener = remote.owner.enter_context(socket.create_server((HOST, 0)))
+        self.url = f"http://{HOST}:{listener.getsockname()[1]}"
+        threading.Thread(target=self.accept, args=[listener], daemon=True).start()
+
+    def accept(self, listener):
+        with suppress(OSError):
+            while True:
+                near, head = listener.accept()[0], b""
+                while not head.endswith(b"\r\n\r\n") and (byte := near.recv(1)):
+                    head += byte
+                self.hosts.append(head.split()[1].decode())
+                near.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
+                far = socket.create_connection((HOST, self.port))
+                for pair in ((near, far), (far, near)):
+                    threading.Thread(target=self.copy, args=pair, daemon=True).start()
+
+    @staticmethod
+    def copy(source, target):
+        with suppress(OSError), source:
+            while data := source.recv(65536):
+                target.sendall(data)
+            target.shutdown(socket.SHUT_WR)
+
+
+@pytest.mark.parametrize(
+    ("variables", "is_used"),
+    [("HTTPS_PROXY", False), ("HTTP_PROXY", True), ("http_proxy NO_PROXY", False)],
+)
+def test_http_endpoint_uses_only_the_proxy_for_http(remote, node, monkeypatch, variables, is_used):
+    tunnel = Tunnel(remote)
+    for name in variables.split():
+        monkeypatch.setenv(name, HOST if name == "NO_PROXY" else tunnel.url)
+    cli(node, "snapshot", "save", remote.path)
+    assert bool(tunnel.hosts) == is_used
+
+
+@pytest.mark.parametrize("source", ["profile", "refusal"])
+def test_store_that_needs_the_bucket_in_the_host_name(remote, node, monkeypatch, source):
+    """The test's stores take only paths, so this one is a mock."""
+    objects = {}
+
+    def answer(request):
+        if request.headers["host"] != f"{BUCKET}.store.test":
+            return error(403, "SecondLevelDomainForbidden" if source == "refusal" else "Denied")
+        path = urlsplit(request.path).path
+        if "list-type" in request.path:
+            return 200, {}, b"<Result><IsTruncated>false</IsTruncated></Result>"
+        if request.command == "PUT":
+            objects[path] = request.body
+            return 200, {}, b""
+        return (200, {}, objects[path]) if path in objects else (404, {}, b"")
+
+    remote.proxy.filter, remote.path = answer, f"s3://{BUCKET}/monday.rkv"
+    monkeypatch.setenv("HTTP_PROXY", Tunnel(remote).url)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "http://store.test")
+    if source == "profile":
+        (folder := remote.owner.root / ".aws").mkdir()
+        (folder / "config").write_text("[default]\ns3 =\n    addressing_style = virtual\n")
+    cli(node, "snapshot", "save", remote.path)
+    assert list(objects) == ["/monday.rkv"] and "intact" in remote.inspect()
