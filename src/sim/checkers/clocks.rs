@@ -60,13 +60,15 @@ pub(crate) fn expiry_slack(script: &Script) -> Duration {
 }
 
 impl World {
-    /// Updates the tracked clock state after a node's turn.
-    pub(crate) fn track_clock(&mut self, id: ServerId) {
+    /// Updates the tracked clock state after a node's turn. `has_run` means that the node has
+    /// just made a whole turn; a paused process cannot log the time.
+    pub(crate) fn track_clock(&mut self, id: ServerId, has_run: bool) {
         if let Some(node) = self.node(id) {
             let term = node.raft().current_term();
             let knows = node.raft().clock.has_timestamp();
             let leads = node.raft().is_leader();
-            if node.is_idle_leader() && node.machine().store().next_deadline().is_some() {
+            if has_run && node.is_idle_leader() && node.machine().store().next_deadline().is_some()
+            {
                 let now = node.raft().cluster_time(self.servers[&id].clock.local(self.now));
                 let age_ms =
                     now.map_or(0, |now| now.0.saturating_sub(node.raft().log().last_time().0));

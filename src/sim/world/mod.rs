@@ -399,9 +399,11 @@ impl World {
         match event {
             Event::Turn { server } => {
                 self.track_availability(server);
+                let process = self.servers[&server].process.as_ref();
+                let begins = process.is_some_and(|process| process.stage.is_none());
                 self.turn(server);
                 self.track_availability(server);
-                self.track_clock(server);
+                self.track_clock(server, begins && self.servers[&server].last_turn == self.now);
                 self.kill_after_parts(server);
             }
             Event::Arrive { stream, end, what } => {

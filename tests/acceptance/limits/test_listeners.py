@@ -1,11 +1,22 @@
 """Only a listener's own traffic can cost it a message, a watch or its connection."""
 
 import pytest
-from harness import KIB, LONG_REQUESTS, MIB, SLOW_SCRIPTS, Cluster, encode, wait_for, wait_for_log
+from harness import (
+    KIB,
+    LONG_REQUESTS,
+    MIB,
+    SLOW_SCRIPTS,
+    Cluster,
+    encode,
+    wait_for,
+    wait_for_log,
+)
 from keyspace import run
 
 SETTINGS = LONG_REQUESTS | SLOW_SCRIPTS | {"client.notify_keyspace_events": "KEA"}
 SET_BITS = [["SETBIT", "visitors", 8 * MIB + bit, 1] for bit in range(60)]
+PUBLISHER = """local message = string.rep('m', ARGV[1])
+for _ = 1, ARGV[2] do redis.call('PUBLISH', 'reports', message) end"""
 # Each makes several times the history's 16 MiB of changes, as one command.
 UNRELATED = {
     "bitmap": SET_BITS,
@@ -15,14 +26,7 @@ UNRELATED = {
     ],
     "copies": [["SET", "report", b"r" * 8 * MIB], *[["COPY", "report", "copy", "REPLACE"]] * 6],
     **{
-        f"messages of {size} KiB": [
-            [
-                "EVAL",
-                "local m = string.rep('m', ARGV[1]) "
-                "for i = 1, ARGV[2] do redis.call('PUBLISH', 'reports', m) end",
-                *(0, size * KIB, 36 * KIB // size),
-            ]
-        ]
+        f"messages of {size} KiB": [["EVAL", PUBLISHER, 0, size * KIB, 36 * KIB // size]]
         for size in (256, 1024, 6144)
     },
     "long keys": [
@@ -66,6 +70,9 @@ def next_change(watcher):
     return [event[2], *event[4:]]
 
 
+# A node that stalls for a second tells its tracking clients to drop their whole cache.
+@pytest.mark.slow
+@pytest.mark.measures
 @pytest.mark.parametrize("writes", UNRELATED.values(), ids=UNRELATED.keys())
 def test_one_large_transaction_costs_other_listeners_nothing(nodes, listen, writes):
     listeners = [
