@@ -53,7 +53,9 @@ impl StorePages {
         static ONCE: Once = Once::new();
         ONCE.call_once(|| {
             // Twice the RAM leaves space for released runs that are too short to be reused.
-            let bytes = usize::try_from(2 * process::ram_bytes()).unwrap_or(usize::MAX / 4);
+            // Under `ulimit -v`, the C allocator and the stacks need address space too.
+            let bytes = (2 * process::ram_bytes()).min(process::address_space_bytes() / 2);
+            let bytes = usize::try_from(bytes).unwrap_or(usize::MAX / 4);
             let Some(runs) = Runs::reserve(bytes) else { return };
             BASE.store(runs.address(0), Ordering::Relaxed);
             BYTES.store(runs.free_pages() as usize * PAGE_BYTES, Ordering::Release);

@@ -23,9 +23,17 @@ pub(crate) fn peak_resident_bytes() -> u64 {
     field.and_then(|kib| kib.trim().parse::<u64>().ok()).unwrap_or(0) * 1024
 }
 
-/// The memory that this process may use: the machine's, or less under a cgroup limit.
+/// The memory that this process may use: the machine's, or less under a cgroup limit or `ulimit`.
+/// Much of a process's address space is only reserved, so half of it counts.
 pub fn memory_limit_bytes() -> u64 {
-    ram_bytes().min(own_cgroup_limit())
+    ram_bytes().min(own_cgroup_limit()).min(address_space_bytes() / 2)
+}
+
+/// The lower of `ulimit -v` and `ulimit -d`.
+pub(crate) fn address_space_bytes() -> u64 {
+    use rustix::process::{Resource, getrlimit};
+    let limits = [Resource::As, Resource::Data].map(|resource| getrlimit(resource).current);
+    limits.into_iter().flatten().min().unwrap_or(u64::MAX)
 }
 
 /// A number that is the same for all processes on this machine, also in containers. `None` if a

@@ -3,6 +3,7 @@
 import os
 import re
 import socket
+import subprocess
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pytest
 from harness import (
     HOST,
     LONG_REQUESTS,
+    MIB,
     SMALL_LOG,
     TIMEOUT_S,
     ReplyError,
@@ -136,3 +138,25 @@ def test_shutdown_answers_commands_parked_after_an_undecided_one(new_cluster):
     leader.stop()
     replies = [connection.read() for _ in commands]
     assert all(isinstance(reply, ReplyError) for reply in replies[::2])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flag", ["--as", "--data"])
+@pytest.mark.parametrize("value_bytes", [1000, MIB])
+def test_default_memory_limit_respects_ulimit(new_cluster, cleanup, flag, value_bytes):
+    (node,) = new_cluster(1).nodes
+    with node.log.open("wb") as log:
+        command = [node.bin / "raftkvd", "-c", node.write_config()]
+        node.process = subprocess.Popen(["prlimit", f"{flag}={1024 * MIB}", *command], stderr=log)
+    cleanup.callback(node.kill)
+    node.wait_healthy()
+    assert 0 < node.info()["maxmemory"] < 512 * MIB
+    count, value = MIB // value_bytes, b"v" * value_bytes
+    with node.connect() as client:
+        for batch in range(1024):
+            replies = client.pipeline(*(["SET", f"{batch}:{it}", value] for it in range(count)))
+            if isinstance(replies[-1], ReplyError):
+                break
+    assert replies[-1].code == "OOM"
+    node.save()
+    assert node.call("FLUSHALL") == "OK"
