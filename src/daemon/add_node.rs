@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use raftkv::config::{NodeConfig, Overrides, Settings, Sources};
+use raftkv::diagnosis::quoted;
 use raftkv::types::ServerId;
 use toml::{Table, Value};
 
@@ -108,7 +109,9 @@ pub fn run(arguments: &AddNodeArguments) -> Result<()> {
         Some(old) => vec![format!("REPLACE {old}")],
         None => vec!["ADD".to_owned()],
     };
-    print_steps(change, (&path, &file), &members, &node);
+    let flags = raftkv::tls::login_flags(&member, base);
+    let flags: String = flags.iter().map(|word| format!(" {}", quoted(word))).collect();
+    print_steps(change, &flags, (&path, &file), &members, &node);
     Ok(())
 }
 
@@ -237,17 +240,10 @@ fn own_path(path: &str, members: &[NodeConfig], id: u64, shares_host: bool) -> S
     }
 }
 
-/// Quotes a word for a shell, if it needs that.
-fn quoted(word: &str) -> String {
-    match word.chars().all(|it| it.is_alphanumeric() || "/._-:,".contains(it)) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
-    }
-}
-
 /// The last of the `RAFT` subcommands in `change` takes the new node's ID and addresses.
 fn print_steps(
     mut change: Vec<String>,
+    flags: &str,
     (mut path, file): (&Path, &Table),
     members: &[NodeConfig],
     NodeConfig { id, peer, client, http }: &NodeConfig,
@@ -267,5 +263,5 @@ fn print_steps(
     println!("  raftkvd -c {}", quoted(&path.display().to_string()));
     change
         .iter()
-        .for_each(|it| println!("  rkv-cli -c {} RAFT {it}", quoted(&endpoints.join(","))));
+        .for_each(|it| println!("  rkv-cli -c {}{flags} RAFT {it}", quoted(&endpoints.join(","))));
 }

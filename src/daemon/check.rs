@@ -48,6 +48,9 @@ fn describe(config: &Settings) -> String {
             );
         }
     }
+    if let Some(warning) = raftkv::tls::ca_warning(config) {
+        line("warning", warning.to_owned());
+    }
     if !config.join.is_empty() {
         line("join", config.join.join(", "));
     }

@@ -28,6 +28,7 @@ pub(super) fn run(cluster: &Cluster<'_>, now_seconds: u64, found: &mut Findings)
     }
     backup(cluster.view, now_seconds, found);
     settings(cluster, found);
+    security(cluster, found);
     upgrade(cluster, found);
     changes(cluster, found);
 }
@@ -182,6 +183,35 @@ fn settings(cluster: &Cluster<'_>, found: &mut Findings) {
             found.problem("setting_differs", None, message, action);
         } else {
             found.note("setting_differs", message, None);
+        }
+    }
+}
+
+fn security(cluster: &Cluster<'_>, found: &mut Findings) {
+    let having = |is_open| -> Vec<_> {
+        cluster.reports().filter(|it| it.is_open == Some(is_open)).map(|it| it.id).collect()
+    };
+    let (open, closed) = (having(true), having(false));
+    if !open.is_empty() && !closed.is_empty() {
+        let message =
+            format!("clients need a password on {}, but not on {}", nodes(&closed), nodes(&open));
+        let action = "set auth.password_file in every node's configuration file, and run `rkv-cli \
+                      -c ADDRESS CONFIG RELOAD` on each";
+        let node = (open.len() == 1).then(|| open[0]);
+        found.problem("password_missing", node, message, action.to_owned());
+    }
+    let with_tls = || cluster.reports().filter_map(|it| Some((it.id, it.trust.as_ref()?)));
+    for (id, trust) in with_tls() {
+        let refusing: Vec<_> =
+            with_tls().filter(|(_, other)| !other.accepts(trust)).map(|(id, _)| id).collect();
+        if !refusing.is_empty() {
+            let message = format!(
+                "the CA of node {id}'s certificate is not in tls.ca_file on {}, so a new connection \
+                 between nodes would fail",
+                nodes(&refusing)
+            );
+            let action = "restart no node, and append that CA to the file; nodes reload it";
+            found.problem("certificate_untrusted", Some(id), message, action.to_owned());
         }
     }
 }

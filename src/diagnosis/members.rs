@@ -67,6 +67,8 @@ pub(super) struct Evidence<'a> {
     pub report: Result<&'a Report, Missing>,
     state: State,
     lag: Option<u64>,
+    /// Its address leads nowhere from here, so its report has come through another member.
+    is_relayed: bool,
 }
 
 pub(super) struct Cluster<'a> {
@@ -80,13 +82,40 @@ fn is_same_cluster(a: &Report, b: &Report) -> bool {
     a.cluster == b.cluster && (a.lineage.is_none() || b.lineage.is_none() || a.lineage == b.lineage)
 }
 
+/// The reports that members have passed on.
+fn relayed(answers: &[Answer]) -> impl Iterator<Item = &Report> {
+    let all = answers.iter().flat_map(|answer| &answer.report);
+    all.filter(|report| report.is_available).flat_map(|report| &report.relayed)
+}
+
+/// Whether a relayed report may stand in for its node's answer. It may not if the user has named
+/// that node's address, or if the node has answered there with an error.
+fn is_relayable(report: &Report, answers: &[Answer]) -> bool {
+    let is_own = |other: &Report| other.id == report.id && is_same_cluster(report, other);
+    let address = report.member(report.id).map(|own| &own.client);
+    let direct = answers.iter().find(|answer| Some(&answer.address) == address);
+    !answers.iter().flat_map(|answer| &answer.report).any(is_own)
+        && direct.is_some_and(|answer| match &answer.report {
+            Err(Missing::Unreachable(_)) => !answer.is_given,
+            // In a container, a published address of a member can lead to the container's own node.
+            Ok(other) => is_same_cluster(report, other) && is_loopback(&answer.address),
+            Err(_) => false,
+        })
+}
+
+fn is_loopback(address: &str) -> bool {
+    ["127.", "localhost:", "[::1]:"].iter().any(|start| address.starts_with(start))
+}
+
 impl<'a> Cluster<'a> {
     /// `None` if no node has reported.
     pub fn new(answers: &'a [Answer]) -> Option<Cluster<'a>> {
         let all = || answers.iter().filter_map(|answer| answer.report.as_ref().ok());
         let first = all().find(|report| report.lineage.is_some()).or_else(|| all().next())?;
+        let relayed = relayed(answers).filter(|report| is_relayable(report, answers));
         // A deposed leader may still claim its role, but it has an older term.
-        let view = all().filter(|report| is_same_cluster(first, report)).max_by_key(|report| {
+        let known = relayed.chain(all()).filter(|report| is_same_cluster(first, report));
+        let view = known.max_by_key(|report| {
             let term = if report.is_available { report.term } else { 0 };
             (report.is_available, term, report.role == "leader", report.commit_index)
         })?;
@@ -99,10 +128,29 @@ impl<'a> Cluster<'a> {
         self.evidence.iter().filter_map(|member| member.report.as_ref().ok().copied())
     }
 
-    /// An `rkv-cli` command line that reaches the best informed node.
+    /// The address at which a member has answered.
+    fn route_to(&self, id: u64) -> Option<&'a str> {
+        let is_own = |report: &Report| report.id == id && is_same_cluster(self.view, report);
+        let answer = self.answers.iter().find(|answer| answer.report.as_ref().is_ok_and(is_own));
+        answer.map(|answer| answer.address.as_str())
+    }
+
+    /// For each member's client address, the one at which it has answered.
+    pub fn routes(&self) -> Vec<(String, String)> {
+        let route = |it: &Listed| Some((it.client.clone(), self.route_to(it.id)?.to_owned()));
+        self.view.members.iter().filter_map(route).collect()
+    }
+
+    /// The address of the best informed node that has answered.
+    pub fn entry(&self) -> Option<&'a str> {
+        let others = self.reports().filter(|it| it.is_available).chain(self.reports());
+        [self.view].into_iter().chain(others).find_map(|report| self.route_to(report.id))
+    }
+
+    /// An `rkv-cli` command line that reaches that node.
     pub fn command(&self, arguments: &str) -> String {
-        match self.view.member(self.view.id) {
-            Some(own) => format!("`rkv-cli -c {} {arguments}`", own.client),
+        match self.entry() {
+            Some(address) => format!("`rkv-cli -c {address} {arguments}`"),
             None => format!("`rkv-cli {arguments}`"),
         }
     }
@@ -129,7 +177,7 @@ impl<'a> Cluster<'a> {
     }
 
     pub fn members(&self, now_seconds: u64) -> Vec<Member> {
-        let row = |Evidence { listed, report, state, lag }: &Evidence<'_>| {
+        let row = |Evidence { listed, report, state, lag, .. }: &Evidence<'_>| {
             let report = report.as_ref().ok();
             let expiry = report.and_then(|it| it.certificate_expiry);
             let leads = self.view.is_available && self.view.leader == Some(listed.id);
@@ -162,6 +210,15 @@ impl<'a> Cluster<'a> {
             self.check_member(member, found);
         }
         self.check_links(found);
+        let relayed = self.evidence.iter().filter(|member| member.is_relayed);
+        if let ids @ [_, ..] = &relayed.map(|member| member.listed.id).collect::<Vec<_>>()[..] {
+            let message = format!(
+                "{} cannot be reached from here, and reported through the other members",
+                nodes(ids)
+            );
+            let action = "if clients run here too, check the client addresses and the firewall";
+            found.note("unreachable_from_here", message, Some(action.to_owned()));
+        }
         for answer in self.answers.iter().filter(|answer| answer.is_given) {
             self.check_given(answer, found);
         }
@@ -172,7 +229,7 @@ impl<'a> Cluster<'a> {
         let (node, observer) = (Some(*id), self.view.id);
         let cause = match &member.report {
             Ok(report) => report.health_error.as_deref().unwrap_or("it cannot serve commands"),
-            Err(Missing::Silent(why) | Missing::Refused(why)) => why,
+            Err(Missing::Silent(why) | Missing::Unreachable(why) | Missing::Refused(why)) => why,
         };
         let recheck = format!("`rkv-cli -c {client} RAFT HEALTH`");
         if let Some(claimant) = member.report.as_ref().ok().and_then(|it| it.claimed_by) {
@@ -201,6 +258,20 @@ impl<'a> Cluster<'a> {
                 };
                 return found.skip("no_report", node, message, action);
             }
+            _ if member.report.as_ref().is_ok_and(|report| report.has_lost_files()) => (
+                "member_lost_files",
+                format!("the files of node {id} were deleted while it ran; it has only its memory"),
+                match self.is_available() {
+                    true => format!(
+                        "stop it, empty its data directory, start it, and run {}",
+                        self.command(&format!("RAFT ADD {id}"))
+                    ),
+                    false => format!(
+                        "do not stop it before `rkv-cli -c {client} snapshot save node{id}.rkv \
+                         --stale` has saved its data; see docs/RECOVERY.md"
+                    ),
+                },
+            ),
             _ if member.listed.found.is_some() => {
                 let [cause, action] = explain_found(member.listed.found.as_deref().unwrap_or(""));
                 ("cluster_mismatch", format!("node {id} is missing: {cause}"), action.to_owned())
@@ -310,7 +381,7 @@ impl<'a> Cluster<'a> {
             return;
         }
         let message = match report {
-            Err(Missing::Silent(why) | Missing::Refused(why)) => {
+            Err(Missing::Silent(why) | Missing::Unreachable(why) | Missing::Refused(why)) => {
                 let message = format!("{address} gave no report: {why}");
                 return found.skip("no_report", None, message, "check the addresses given with -c");
             }
@@ -351,17 +422,23 @@ impl<'a> Evidence<'a> {
         // A member may also have answered under another name, or through a proxy.
         let direct = answers.iter().find(|answer| answer.address == listed.client);
         let mut reports = direct.into_iter().chain(answers).flat_map(|answer| &answer.report);
-        let report = reports.find(is_own).ok_or_else(|| match direct.map(|it| &it.report) {
-            Some(Err(missing)) => missing.clone(),
-            Some(Ok(other)) if is_same_cluster(view, other) => {
-                Missing::Silent(format!("node {} answers at its address", other.id))
-            }
-            Some(Ok(_)) => Missing::Silent("a node of another cluster has its address".to_owned()),
-            None if listed.is_reachable => Missing::Refused(
-                "it has just started, is older than 0.4.0, or has a broken link".to_owned(),
-            ),
-            None => Missing::Silent(format!("node {} cannot reach it", view.id)),
-        });
+        let passed_on = relayed(answers)
+            .filter(|report| is_own(report) && listed.is_reachable && is_relayable(report, answers))
+            .max_by_key(|report| report.applied_index);
+        let report =
+            reports.find(is_own).or(passed_on).ok_or_else(|| match direct.map(|it| &it.report) {
+                Some(Err(missing)) => missing.clone(),
+                Some(Ok(other)) if is_same_cluster(view, other) => {
+                    Missing::Silent(format!("node {} answers at its address", other.id))
+                }
+                Some(Ok(_)) => {
+                    Missing::Silent("a node of another cluster has its address".to_owned())
+                }
+                None if listed.is_reachable => Missing::Refused(
+                    "it has just started, is older than 0.4.0, or has a broken link".to_owned(),
+                ),
+                None => Missing::Silent(format!("node {} cannot reach it", view.id)),
+            });
         let replication_lag = match view.leader {
             _ if !view.is_available => None,
             leader if leader == Some(listed.id) => Some(0),
@@ -370,7 +447,8 @@ impl<'a> Evidence<'a> {
         let unapplied =
             report.as_ref().map_or(0, |it| it.commit_index.saturating_sub(it.applied_index));
         let lag = replication_lag.map(|lag| lag.saturating_add(unapplied));
-        Evidence { state: state(view, listed, &report, lag), listed, report, lag }
+        let is_relayed = passed_on.is_some();
+        Evidence { state: state(view, listed, &report, lag), listed, report, lag, is_relayed }
     }
 }
 
@@ -386,13 +464,14 @@ fn state(
         // A halted node gives no report if it cannot check the login.
         Err(Missing::Silent(why)) if why.contains("this node is halted") => return State::Halted,
         Err(_) if !listed.is_reachable => return State::Down,
-        Err(Missing::Silent(_)) => return State::NoAnswer,
+        Err(Missing::Silent(_) | Missing::Unreachable(_)) => return State::NoAnswer,
         Err(Missing::Refused(_)) => return State::NotChecked,
         Ok(report) => report,
     };
     let is_unready = report.health_error.as_deref().is_some_and(|it| !is_lack_of_space(it));
     let allowed_lag = if report.staleness_ms > LAG_MS { 0 } else { LAG_ENTRIES };
     match () {
+        () if report.has_lost_files() => State::Failing,
         () if !listed.is_reachable && view.is_available => State::CutOff,
         () if report.halted_by.is_some() => State::Halted,
         () if is_installing(&report.snapshot_state) => State::CatchingUp,

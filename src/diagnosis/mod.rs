@@ -9,6 +9,7 @@
 //! the leader.
 
 mod checks;
+mod commands;
 mod members;
 mod report;
 #[cfg(test)]
@@ -16,8 +17,12 @@ mod tests;
 
 use serde::Serialize;
 
+pub use commands::quoted;
 pub use members::{Member, State};
 pub use report::{Report, explain_found, is_compared};
+
+/// The health error of a node whose files are gone.
+pub const FILES_LOST: &str = "the files in this node's data directory were deleted while it ran";
 
 /// The result of asking one node.
 #[derive(Clone, Debug)]
@@ -34,8 +39,11 @@ pub struct Answer {
 /// Why a node has no report.
 #[derive(Clone, Debug)]
 pub enum Missing {
-    /// It did not answer. This counts against the node.
+    /// It failed as it would for any client. This counts against the node.
     Silent(String),
+    /// No connection to its address could be made, or it sent nothing. If other members have recent
+    /// reports from it, the fault lies between it and the asker.
+    Unreachable(String),
     /// It answered without a report, for example for lack of permission. It may be healthy.
     Refused(String),
 }
@@ -92,6 +100,12 @@ pub struct Diagnosis {
     pub notes: Vec<Finding>,
     #[serde(skip)]
     commit_index: u64,
+    /// An address at which the best informed node, or else any other, has answered.
+    #[serde(skip)]
+    entry: Option<String>,
+    /// For each member's client address, the one at which it has answered.
+    #[serde(skip)]
+    routes: Vec<(String, String)>,
 }
 
 /// The findings so far.
@@ -127,6 +141,9 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
     let is_available = cluster.is_available();
     if !is_available {
         let action = match cluster.has_halted_member() {
+            _ if cluster.reports().any(Report::has_lost_files) => {
+                "stop no node yet, and follow the advice for those that have lost their files"
+            }
             true => "start any missing node, and follow the advice for the halted ones",
             false => {
                 "start or reconnect the missing nodes; only if a majority is lost for good, run \
@@ -174,6 +191,8 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
         backup_age_seconds: cluster.view.backup_age_seconds,
         members,
         commit_index: cluster.view.commit_index,
+        entry: cluster.entry().map(str::to_owned),
+        routes: cluster.routes(),
         problems: found.problems,
         not_checked: found.not_checked,
         notes: found.notes,
@@ -185,7 +204,7 @@ fn without_reports(answers: &[Answer]) -> Diagnosis {
     for Answer { address, report, .. } in answers {
         match report {
             Ok(_) => {}
-            Err(Missing::Silent(why)) => found.problem(
+            Err(Missing::Silent(why) | Missing::Unreachable(why)) => found.problem(
                 "no_answer",
                 None,
                 format!("{address} does not answer: {why}"),
@@ -199,7 +218,10 @@ fn without_reports(answers: &[Answer]) -> Diagnosis {
         }
     }
     let (verdict, summary) = match found.not_checked.is_empty() {
-        true => (Verdict::Unavailable, "no node answers at the given addresses"),
+        true => (
+            Verdict::Unavailable,
+            "no node answers at the given addresses; the cluster may still serve at others",
+        ),
         false => (Verdict::Unknown, "no node gave a report, so nothing was checked"),
     };
     Diagnosis {
@@ -211,6 +233,8 @@ fn without_reports(answers: &[Answer]) -> Diagnosis {
         backup_age_seconds: None,
         members: Vec::new(),
         commit_index: 0,
+        entry: None,
+        routes: Vec::new(),
         problems: found.problems,
         not_checked: found.not_checked,
         notes: found.notes,

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::Diagnosis;
+use crate::proto::trust::Trust;
 
 /// One node's state at one moment.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -57,6 +58,13 @@ pub struct Report {
     pub(super) members: Vec<Listed>,
     /// `None` if the node is too old to report them.
     pub(super) settings: Option<BTreeMap<String, String>>,
+    /// Whether it serves a connection that has not logged in; `None` if that is unknown.
+    pub(super) is_open: Option<bool>,
+    /// `None` if its peers do not use TLS, or if that is unknown.
+    pub(super) trust: Option<Trust>,
+    /// The recent reports of the other members, for an asker that cannot reach them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) relayed: Vec<Report>,
 }
 
 /// A line of `RAFT NODES`, with the member's lag.
@@ -165,12 +173,25 @@ impl Report {
                 .map(listed)
                 .collect::<Result<_, _>>()?,
             settings: None,
+            is_open: None,
+            trust: None,
+            relayed: Vec::new(),
         })
     }
 
     /// Adds the node's settings.
     pub fn with_settings(self, settings: BTreeMap<String, String>) -> Report {
         Report { settings: Some(settings), ..self }
+    }
+
+    /// Adds whether the node takes anonymous commands, and its CAs.
+    pub(crate) fn with_security(self, is_open: Option<bool>, trust: Option<Trust>) -> Report {
+        Report { is_open, trust, ..self }
+    }
+
+    /// Adds the reports that the node has received from other members.
+    pub fn with_relayed(self, relayed: Vec<Report>) -> Report {
+        Report { relayed, ..self }
     }
 
     /// Requires the node to have applied what was committed at the time of an earlier diagnosis.
@@ -182,6 +203,10 @@ impl Report {
     /// The client addresses of the members that the node knows.
     pub fn addresses(&self) -> impl Iterator<Item = &str> {
         self.members.iter().map(|member| member.client.as_str())
+    }
+
+    pub(super) fn has_lost_files(&self) -> bool {
+        self.health_error.as_ref().is_some_and(|error| error.ends_with(super::FILES_LOST))
     }
 
     pub(super) fn member(&self, id: u64) -> Option<&Listed> {

@@ -8,6 +8,7 @@ mod client;
 mod clients;
 mod drain;
 mod listener;
+mod lost_files;
 mod names;
 mod otlp;
 mod output;
@@ -124,6 +125,8 @@ pub struct Server {
     listeners: Listeners,
     node: Node,
     storage: Storage,
+    /// Once this is set, `storage` is not used any more.
+    lost_files: Option<lost_files::LostFiles>,
     clock: Clock,
     poll: Poll,
     events: Events,
@@ -148,6 +151,7 @@ pub struct Server {
     /// The log's disk space, as last reported to the node.
     log_space: LogSpace,
     observe_at: Instant,
+    check_files_at: Instant,
     longest_turn: Duration,
     /// The longest turn since the last report to the node.
     longest_recent_turn: Duration,
@@ -240,6 +244,7 @@ impl Server {
             disk_is_stalled: false,
             node,
             storage,
+            lost_files: None,
             clock,
             poll,
             events: Events::with_capacity(EVENTS),
@@ -257,6 +262,7 @@ impl Server {
             signals_ready: true,
             log_space: DiskSpace::Ample.into(),
             observe_at: now,
+            check_files_at: now,
             longest_turn: Duration::ZERO,
             longest_recent_turn: Duration::ZERO,
             has_appended: false,
@@ -337,7 +343,7 @@ impl Server {
     pub fn run(mut self) -> Result<(Ended, Storage), LoopError> {
         let ended = loop {
             if let Some(ended) = self.turn().transpose() {
-                break ended;
+                break self.lost_files.as_ref().map_or(ended, |lost| Err(lost.error()));
             }
         };
         // Close the sockets first, so that peers and clients notice at once and not after memory is
@@ -409,7 +415,7 @@ impl Server {
     /// Logs the start and the end of a disk stall.
     fn log_disk(&mut self) {
         let is_stalled = self.node.is_disk_stalled(self.now);
-        if is_stalled == self.disk_is_stalled {
+        if is_stalled == self.disk_is_stalled || self.lost_files.is_some() {
             return;
         }
         match is_stalled {

@@ -310,6 +310,15 @@ impl Peers {
         self.slots.get(slot).map(|connection| &connection.stream)
     }
 
+    /// Closes every connection, and dials no more.
+    pub(super) fn close_all(&mut self, now: Instant) {
+        self.set_join_targets(&[]);
+        self.update(&[], now);
+        for slot in self.slots.iter().map(|(slot, _)| slot).collect::<Vec<_>>() {
+            self.close(slot, Fault::Io(io::Error::other("this node has left the cluster")), now);
+        }
+    }
+
     /// Connections stay open, except plaintext ones once TLS is required.
     pub(super) fn set_tls(&mut self, tls: Option<Arc<NodeTls>>, now: Instant) {
         let mode = tls.as_ref().map_or(TlsMode::Off, |tls| tls.settings.peer);

@@ -9,6 +9,7 @@ use rand::rngs::SysRng;
 
 use super::Server;
 use crate::config::{ClientCertificates, TlsMode, TlsSettings};
+use crate::limits;
 use crate::tls::{self, NodeTls};
 use crate::types::{Instant, ServerId};
 
@@ -76,6 +77,9 @@ impl Server {
         if self.clients.tls.as_ref().is_some_and(|tls| tls.expiry < self.clock.wall().0 / 1000) {
             log::error!("the certificate in tls.cert_file has expired");
         }
+        let trust = self.clients.tls.as_ref().and_then(|tls| tls.trust.clone());
+        trust.as_ref().and_then(tls::warning).inspect(|warning| log::error!("{warning}"));
+        self.node.telemetry().trust = trust.filter(|it| it.trusted.len() <= limits::REPORTED_CAS);
         Ok(())
     }
 

@@ -28,7 +28,7 @@ use crate::driver::peers::PeerEvent;
 use crate::driver::turn::{self, Steps};
 use crate::node::{CLUSTER_MISMATCH, Effect, Facts, HostMetrics, Input, loopback_warnings};
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
-use crate::storage::SnapshotEvent;
+use crate::storage::{SnapshotEvent, Storage};
 use crate::sys::{allocator, pages, process};
 use crate::types::{DiskSpace, Instant};
 use crate::{driver, limits};
@@ -95,7 +95,7 @@ impl Server {
             // wake-up alone does not start a turn.
             let is_storage = |event: &Event| event.token() == STORAGE;
             let only_storage = !self.events.is_empty() && self.events.iter().all(is_storage);
-            if !only_storage || self.storage.has_completion()? {
+            if !only_storage || self.lost_files.is_some() || self.storage.has_completion()? {
                 self.now = self.clock.now();
                 // The poll has reported everything that arrived before it was called, or before now
                 // if it timed out. It may have missed later input if the process was paused.
@@ -144,7 +144,11 @@ impl Server {
     fn timeout(&self) -> (Option<Duration>, Instant) {
         let now = self.clock.now();
         let clients_wait = self.clients.has_ready() && self.reads_clients();
-        let unfinished = self.storage.has_snapshot_event()
+        let has_result = match &self.lost_files {
+            Some(lost) => !lost.results.is_empty(),
+            None => self.storage.has_snapshot_event(),
+        };
+        let unfinished = has_result
             || self.peers.has_ready()
             || self.peers.has_lost()
             || self.clients.has_unflushed()
@@ -251,6 +255,7 @@ impl Server {
         let mut events = std::mem::take(&mut self.peer_events);
         for item in events.drain(..) {
             match item {
+                _ if self.lost_files.is_some() => {}
                 PeerEvent::Hello(hello) => self.handle_hello(slot, &hello)?,
                 PeerEvent::Refused(refused) => {
                     let is_known = self.peers.is_dialled_or_known(slot);
@@ -260,7 +265,7 @@ impl Server {
                         // The peer has seen a later start of our data directory, so ours is an
                         // outdated copy that may lack votes and entries. Stop using it.
                         if refused.code == Refusal::OldCopy {
-                            self.storage.note_old_copy()?;
+                            self.on_storage(Storage::note_old_copy)?;
                             log::error!("{}", refused.text);
                             // The data directory is older than the cluster remembers it.
                             self.is_old_copy = true;
@@ -297,6 +302,10 @@ impl Server {
     /// Handles a peer's handshake (its "hello"). The connection is established once the node has
     /// accepted the handshake and the peer's identity is on disk.
     fn handle_hello(&mut self, slot: usize, hello: &Hello) -> Result<(), LoopError> {
+        // A handshake can replace the meta file.
+        if !self.check_files()? {
+            return Ok(());
+        }
         if !self.peers.is_expected_sender(slot, hello.sender) {
             let text = format!("this connection was not made to server {}", hello.sender);
             self.refuse_peer(slot, &HelloRefused { code: Refusal::Sender, text });
@@ -350,7 +359,9 @@ impl Server {
     fn observe(&mut self) {
         self.observe_at = self.now.after(limits::OBSERVE_INTERVAL);
         self.observe_wall();
-        self.storage.maintain();
+        if self.lost_files.is_none() {
+            self.storage.maintain();
+        }
         self.log_bootstrap();
         self.watch_certificates();
         self.node.note_dropped_log_lines((self.dropped_log_lines)());
@@ -368,7 +379,7 @@ impl Server {
         pages::end_interval();
         self.trim_memory_when_idle();
         self.update_peers();
-        if self.log_space.is_starved() {
+        if self.log_space.is_starved() && self.lost_files.is_none() {
             // The result may come from this call or from a later completion.
             self.storage.retry_allocation();
             self.storage_ready = true;
@@ -413,6 +424,9 @@ impl Server {
         if std::mem::replace(&mut self.peers_stamp, stamp) != stamp {
             self.peers.dial_soon(self.now);
         }
+        if self.lost_files.is_some() {
+            return;
+        }
         self.peers.update(&self.node.peers(), self.now);
         self.peers.set_join_targets(&self.node.addresses_to_probe());
         let node = &self.node;
@@ -441,7 +455,8 @@ impl Server {
     /// them appended to the WAL.
     fn execute_effects(&mut self) -> Result<bool, LoopError> {
         let mut has_appended = false;
-        for effect in self.effects.drain(..) {
+        let mut effects = std::mem::take(&mut self.effects);
+        for effect in effects.drain(..) {
             match effect {
                 Effect::Persist { seq, write } => {
                     has_appended = true;
@@ -454,11 +469,15 @@ impl Server {
                 }
                 Effect::Push { client, bytes } => self.clients.push(client, &bytes, self.now),
                 Effect::Close { client } => self.clients.close(client, self.now),
-                effect => {
-                    driver::execute_effect(effect, &mut self.storage)?;
-                }
+                effect => match &mut self.lost_files {
+                    Some(lost) => lost.execute(effect),
+                    None => self.on_storage(|storage| driver::execute_effect(effect, storage))?,
+                },
             }
         }
+        // The vector is reused, and the loss of the files may have caused effects.
+        effects.append(&mut self.effects);
+        self.effects = effects;
         Ok(has_appended)
     }
 
@@ -561,11 +580,19 @@ impl Steps for Server {
 
     /// Step 2: reports durable WAL writes and snapshot I/O to the node.
     fn complete_writes(&mut self) -> Result<(), LoopError> {
+        if self.check_files_at <= self.now {
+            self.check_files_at = self.now.after(limits::OBSERVE_INTERVAL / 2);
+            self.check_files()?;
+        }
         // An operation that completes after this check wakes the next poll.
         if std::mem::take(&mut self.storage_ready)
-            && let Some(through) = self.storage.complete()?
+            && let Some(through) = self.on_storage(Storage::complete)?
         {
             self.handle(Input::Persisted { through });
+        }
+        if let Some(lost) = &mut self.lost_files {
+            std::mem::take(&mut lost.results).into_iter().for_each(|input| self.handle(input));
+            return Ok(());
         }
         // Check even without a wake-up: a read of a deleted snapshot fails without any I/O.
         while let Some(event) = self.storage.next_snapshot_event() {
@@ -597,7 +624,9 @@ impl Steps for Server {
             |id| self.node.is_authenticated(id),
         );
         // Exchange shared state with storage, and start any log reads that the node needs.
-        driver::align(&mut self.node, &mut self.storage);
+        if self.lost_files.is_none() {
+            driver::align(&mut self.node, &mut self.storage);
+        }
         self.clients.set_lineage(self.node.lineage());
         self.update_disk_space();
         if turn::is_due(self.polled_at, |then| self.node.deadline(then)) {
@@ -634,12 +663,12 @@ impl Steps for Server {
     }
 
     fn check_storage(&mut self) -> Result<(), LoopError> {
-        Ok(self.storage.check()?)
+        self.on_storage(Storage::check)
     }
 
     /// Step 5, with the two flushes below. [`turn::flush_outputs`] decides their order.
     fn submit(&mut self) -> Result<(), LoopError> {
-        Ok(self.storage.submit()?)
+        self.on_storage(Storage::submit)
     }
 
     fn flush_peers(&mut self) {

@@ -16,6 +16,7 @@ mod contacts;
 mod effect;
 mod frontend;
 mod input;
+mod lost_files;
 mod membership;
 mod notices;
 mod panics;
@@ -200,6 +201,9 @@ impl Node {
     /// Handles one input and appends the resulting effects, most of them at [`Input::EndOfTurn`].
     /// It cannot fail: decoders reject malformed input earlier, and a disk error ends the process.
     pub fn handle(&mut self, now: Instant, input: Input, effects: &mut Vec<Effect>) {
+        if self.has_lost_files() && lost_files::ignores(&input) {
+            return;
+        }
         match input {
             Input::Tick { wall } => {
                 self.backend.replica.raft_mut().tick(now, wall);
@@ -290,7 +294,12 @@ impl Node {
                     now,
                 );
             }
-            Input::EndOfTurn => self.end_turn(now, effects),
+            Input::EndOfTurn => {
+                self.end_turn(now, effects);
+                if self.has_lost_files() {
+                    lost_files::withhold(effects);
+                }
+            }
             Input::Stop => {
                 self.stopping.begin(now);
                 self.frontend.stop(now);

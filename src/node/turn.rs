@@ -21,6 +21,7 @@ impl Node {
                 .replica
                 .raft()
                 .wants_fetch(backend.snapshots.consumed_index(&backend.replica))
+                && !self.has_lost_files()
         {
             return Instant::ZERO;
         }

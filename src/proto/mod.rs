@@ -44,6 +44,7 @@ pub mod snapshot_decoder;
 pub mod snapshot_encoder;
 mod snapshot_order;
 pub(crate) mod stored_log;
+pub(crate) mod trust;
 pub(crate) mod varint;
 
 /// The version of Redis that this server answers like.

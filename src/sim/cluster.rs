@@ -126,6 +126,14 @@ impl Cluster {
         self.world.replace_disk(id);
     }
 
+    /// Tells a running node that its files have been deleted. [`Cluster::wipe`] it before a restart.
+    pub fn lose_files(&mut self, id: ServerId) {
+        let server = self.world.servers.get_mut(&id).expect("the node exists");
+        let process = server.process.as_mut().expect("the node is running");
+        process.node.lose_files(server.clock.local(self.world.now), &mut process.effects);
+        self.world.wake(id, self.world.now);
+    }
+
     /// Silently blocks all traffic between two nodes.
     pub fn cut(&mut self, a: ServerId, b: ServerId) {
         self.strike(Kind::Cut, a.0, b.0, 0);

@@ -14,6 +14,7 @@ pub mod inspection;
 pub(crate) mod io;
 pub mod lock;
 pub mod meta;
+mod presence;
 #[doc(hidden)]
 pub mod quarantine;
 pub mod recovery;
@@ -99,6 +100,8 @@ pub struct Storage {
     failed: Option<StorageError>,
     upkeep: upkeep::Upkeep,
     prefix: RecoveredPrefix,
+    /// `None` on a simulated disk.
+    log_directory: Option<presence::DirectoryId>,
     /// Held until the storage is closed or the process exits. Declared after `disk` to drop last.
     _lock: Option<lock::Lock>,
 }
@@ -143,6 +146,7 @@ impl Storage {
         let engine = disk.engine();
         let (mut storage, recovered) = Storage::recover_on(Box::new(disk), options, purpose)?;
         storage.engine = engine;
+        storage.log_directory = presence::log_directory_id(&options.dir);
         storage._lock = Some(lock);
         Ok((storage, recovered))
     }
@@ -232,6 +236,7 @@ impl Storage {
             failed: None,
             upkeep: upkeep::Upkeep::default(),
             prefix,
+            log_directory: None,
             _lock: None,
         };
         storage.begin()?;

@@ -11,7 +11,8 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use x509_parser::parse_x509_certificate;
 
-use crate::config::{ClientCertificates, PasswordHash, Settings, TlsSettings, text};
+use crate::config::{ClientCertificates, PasswordHash, Settings, TlsMode, TlsSettings, text};
+use crate::proto::trust::Trust;
 
 fn named(path: &Path, problem: impl Display) -> String {
     format!("{}: {problem}", path.display())
@@ -130,6 +131,8 @@ pub struct NodeTls {
     pub to_peers: Option<Arc<ClientConfig>>,
     /// The earliest expiry in the chain, in Unix seconds.
     pub expiry: u64,
+    /// `None` if peers do not use TLS.
+    pub trust: Option<Trust>,
 }
 
 impl NodeTls {
@@ -138,8 +141,11 @@ impl NodeTls {
             return Ok(None);
         };
         let (own, ca) = ([cert, key].map(Path::new), settings.ca_file.as_deref().map(Path::new));
-        let expiries = identity(own)?.0.into_iter().filter_map(|der| {
-            Some(parse_x509_certificate(&der).ok()?.1.validity().not_after.timestamp())
+        let chain = identity(own)?.0;
+        let of_peers = ca.filter(|_| settings.peer != TlsMode::Off);
+        let cas = of_peers.map(|ca| read_pem(ca, "certificate")).transpose()?;
+        let expiries = chain.iter().filter_map(|der| {
+            Some(parse_x509_certificate(der).ok()?.1.validity().not_after.timestamp())
         });
         Ok(Some(Arc::new(NodeTls {
             settings: settings.clone(),
@@ -147,6 +153,7 @@ impl NodeTls {
             for_peers: acceptor(ca, own, ClientCertificates::Require)?,
             to_peers: ca.map(|ca| connector(Some(ca), Some(own))).transpose()?,
             expiry: expiries.min().unwrap_or(0).max(0) as u64,
+            trust: cas.map(|cas| super::trust::describe(&cas, &chain)),
         })))
     }
 }
@@ -183,6 +190,28 @@ pub fn load_secrets(settings: &mut Settings, base: &Path) -> Result<(), String> 
     auth.recovery_password =
         load_password("auth.recovery_password_file", auth.recovery_password_file.as_deref())?;
     NodeTls::load(tls).map(drop).map_err(|problem| format!("tls: {problem}"))
+}
+
+/// The flags with which `rkv-cli` logs in to a node with these settings. Paths are looked up as in
+/// [`load_secrets`].
+pub fn login_flags(Settings { tls, auth, .. }: &Settings, base: &Path) -> Vec<String> {
+    let has_tls = tls.cert_file.is_some() && tls.client != TlsMode::Off;
+    let path = |file: &Option<String>| Some(locate(base, file.as_ref()?));
+    let ca = path(&tls.ca_file).filter(|_| has_tls);
+    // `raftkvd cert` writes these beside the CA. A node's certificate is valid for a client too.
+    let issued = ca.as_ref().map(|ca| ["client.pem", "client.key"].map(|it| ca.with_file_name(it)));
+    let [cert, key] = match issued.filter(|files| files.iter().all(|file| file.exists())) {
+        _ if !has_tls || tls.client_certificates != ClientCertificates::Require => [None, None],
+        Some(files) => files.map(Some),
+        None => [path(&tls.cert_file), path(&tls.key_file)],
+    };
+    let mut flags = Vec::from_iter((has_tls && ca.is_none()).then(|| "--tls".to_owned()));
+    let password = path(&auth.password_file);
+    for (flag, file) in [("cacert", ca), ("cert", cert), ("key", key), ("password-file", password)]
+    {
+        flags.extend(file.iter().flat_map(|it| [format!("--{flag}"), it.display().to_string()]));
+    }
+    flags
 }
 
 fn expand_home(file: &str) -> PathBuf {

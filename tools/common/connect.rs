@@ -1,5 +1,6 @@
 //! The connection flags that `rkv-cli` and `rkv-bench` share.
 
+use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -7,10 +8,16 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::error::ErrorKind;
 use clap::{ArgAction, Args, Command};
+use percent_encoding::percent_decode_str;
 use raftkv::client::{Client, Connector, LinkError, Wire};
 use raftkv::config::text;
 
+const DEFAULT_NODE: &str = "127.0.0.1:7101";
+
 static CONNECTOR: OnceLock<Connector> = OnceLock::new();
+
+/// The answer to `--askpass`, which is asked for only once.
+static TYPED_PASSWORD: OnceLock<String> = OnceLock::new();
 
 /// What is unusual about the password file. It may be a pipe, so it cannot be read again.
 static PASSWORD_DOUBT: OnceLock<String> = OnceLock::new();
@@ -33,6 +40,17 @@ pub fn explain_refused_password(endpoints: &[String]) {
     }
 }
 
+fn ask_password() -> String {
+    let (terminal, mut line) = (console::Term::stderr(), String::new());
+    if terminal.is_term() && std::io::stdin().is_terminal() {
+        eprint!("Password: ");
+        return terminal.read_secure_line().unwrap_or_default();
+    }
+    // Without a password, the login fails with the node's error.
+    let _ = std::io::stdin().read_line(&mut line);
+    line.trim_end_matches(['\r', '\n']).to_owned()
+}
+
 /// How this process connects to nodes.
 pub fn connector() -> &'static Connector {
     CONNECTOR.get_or_init(Connector::default)
@@ -43,7 +61,7 @@ pub fn connector() -> &'static Connector {
 pub struct ConnectArguments {
     /// The nodes, as hosts, host:port pairs or URLs
     #[arg(short, long, value_name = "HOST:PORT,...", value_delimiter = ',')]
-    #[arg(default_value = "127.0.0.1:7101", env = "RAFTKV_ENDPOINTS", hide_env_values = true)]
+    #[arg(default_value = DEFAULT_NODE, env = "RAFTKV_ENDPOINTS", hide_env_values = true)]
     connect: Vec<String>,
 
     /// One node's host; without a value, print a summary of this help
@@ -69,6 +87,10 @@ pub struct ConnectArguments {
     /// The password; other users of this machine can see flags [env: RAFTKV_PASSWORD]
     #[arg(short = 'a', long, alias = "pass")]
     pub password: Option<String>,
+
+    /// Read the password from the terminal, or from the first line of stdin
+    #[arg(long, conflicts_with = "password")]
+    askpass: bool,
 
     /// A file with the password
     #[arg(long, value_name = "FILE", env = "RAFTKV_PASSWORD_FILE")]
@@ -112,6 +134,40 @@ impl ConnectArguments {
         endpoints
     }
 
+    /// Whether only the default address is in use.
+    #[allow(dead_code, reason = "only rkv-cli uses it")]
+    pub fn names_no_node(&self) -> bool {
+        let others = (&self.host, self.port, &self.url, &self.socket);
+        self.connect == [DEFAULT_NODE] && matches!(others, (None, None, None, None))
+    }
+
+    /// The flags with which another command logs in like this one, given an address. A password that
+    /// is not in a file is left to `--askpass`.
+    #[allow(dead_code, reason = "only rkv-cli uses it")]
+    pub fn flags(&self) -> Vec<String> {
+        let urls = || self.url.iter().chain(&self.connect).filter_map(|it| it.split_once("://"));
+        let login = urls().find_map(|(_, rest)| Some(rest.rsplit_once('@')?.0));
+        let of_url = login.map(|login| login.split(':').next().unwrap_or_default());
+        let of_url = of_url.map(|user| percent_decode_str(user).decode_utf8_lossy().into_owned());
+        let user = self.user.clone().or(of_url).filter(|user| !user.is_empty());
+        let password_file = self.password_file.as_ref().filter(|_| self.password.is_none());
+        let is_piped = password_file.is_some_and(|file| !file.is_file());
+        let files = [
+            ("--password-file", password_file.filter(|_| !is_piped)),
+            ("--cacert", self.cacert.as_ref()),
+            ("--cert", self.cert.as_ref()),
+            ("--key", self.key.as_ref()),
+        ];
+        let files = files.map(|(flag, file)| (flag, file.map(|it| it.display().to_string())));
+        let valued = [("--user", user)].into_iter().chain(files);
+        let valued = valued.filter_map(|(flag, value)| Some([flag.to_owned(), value?]));
+        let uses_tls = self.tls || urls().any(|(scheme, _)| scheme.eq_ignore_ascii_case("rediss"));
+        let is_typed = self.password.is_some() || login.is_some() && password_file.is_none();
+        let switches = [("--tls", uses_tls), ("--askpass", is_typed || is_piped || self.askpass)];
+        let switches = switches.into_iter().filter(|(_, is_on)| *is_on);
+        valued.flatten().chain(switches.map(|(flag, _)| flag.to_owned())).collect()
+    }
+
     pub fn resolve(&self) -> Result<(Connector, Vec<String>)> {
         let port = self.port.unwrap_or(7101);
         let socket = self.socket.as_ref().map(|path| format!("unix://{path}"));
@@ -135,6 +191,8 @@ impl ConnectArguments {
         }
         if let Some(password) = &self.password {
             builder = builder.password(password.as_str());
+        } else if self.askpass {
+            builder = builder.password(TYPED_PASSWORD.get_or_init(ask_password).as_str());
         } else if let Some(file) = &self.password_file {
             let password = raftkv::tls::read_password(file).map_err(anyhow::Error::msg)?;
             if let Some(doubt) = text::password_doubt(&password) {

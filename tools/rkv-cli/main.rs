@@ -495,7 +495,7 @@ fn parse_and_run() -> ExitCode {
     connect::explain_refused_password(&options.endpoints);
     if status::handles(&command) {
         let timeout = timeout.unwrap_or(status::TIMEOUT);
-        return status::run(&options.endpoints, timeout, output(&arguments));
+        return status::run(&options.endpoints, &arguments.connect, timeout, output(&arguments));
     }
     if let Some(wanted) = save::parse(&command) {
         if arguments.connect.db.is_some_and(|database| database > 0) {

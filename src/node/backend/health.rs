@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::Backend;
 use super::notes;
+use crate::diagnosis::FILES_LOST;
 use crate::kv::panic_site::Site;
 use crate::limits;
 use crate::node::contacts::Alive;
@@ -22,6 +23,8 @@ pub enum Impairment {
     /// It runs on a data directory that has not been admitted.
     Inactive,
     Removed,
+    /// Its files have been deleted since it started.
+    FilesLost,
     ForeignPeers,
     /// It has bootstrapped alone and has no data, and another cluster has added it.
     Claimed,
@@ -49,6 +52,7 @@ impl fmt::Display for Impairment {
         match self {
             Impairment::Inactive => f.write_str("this node is inactive"),
             Impairment::Removed => f.write_str("this node was removed from the cluster"),
+            Impairment::FilesLost => f.write_str(FILES_LOST),
             Impairment::ForeignPeers => {
                 f.write_str("this node's configured peers belong to another cluster")
             }
@@ -88,6 +92,8 @@ pub struct Health {
     lag_marker: (LogIndex, Instant),
     next_disconnect: Instant,
     pub is_draining: bool,
+    /// See `node/lost_files.rs`.
+    pub has_lost_files: bool,
 }
 
 impl Health {
@@ -117,6 +123,7 @@ impl Backend {
     pub fn impairment(&self, now: Instant) -> Option<Impairment> {
         let raft = self.replica.raft();
         match self.role() {
+            _ if self.health.has_lost_files => return Some(Impairment::FilesLost),
             Role::Recovering => return Some(Impairment::Inactive),
             Role::Removed => return Some(Impairment::Removed),
             _ => {}

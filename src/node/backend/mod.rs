@@ -57,8 +57,18 @@ impl Backend {
         refusal.or_else(|| self.snapshots.loading_percent().map(loading))
     }
 
-    /// The error of a node that is halted before a committed entry.
+    /// Whether [`Backend::halt_refusal`] has an error.
+    #[inline]
+    pub fn is_halted(&self) -> bool {
+        self.replica.raft().is_halted() || self.health.has_lost_files
+    }
+
+    /// The error of a node that is halted before a committed entry, or has lost its files.
     pub fn halt_refusal(&self) -> Option<Reply> {
+        if self.health.has_lost_files {
+            let cause = health::Impairment::FilesLost;
+            return Some(Reply::Error(format!("CLUSTERDOWN {cause}").into()));
+        }
         let site = self.replica.halt_cause()?;
         let text = format!("CLUSTERDOWN this node is halted: it has panicked twice while {site}");
         Some(Reply::Error(text.into()))
@@ -87,6 +97,7 @@ impl Backend {
     pub fn role(&self) -> Role {
         match self.replica.raft().role() {
             _ if self.replica.raft().is_recovering() => Role::Recovering,
+            _ if self.health.has_lost_files => Role::Follower,
             RoleName::Follower if self.members.is_replaying_to_admission(&self.replica) => {
                 Role::Learner
             }
@@ -113,7 +124,7 @@ impl Backend {
             last_applied: self.replica.last_applied(),
             last_log_index: self.replica.raft().log().last_index(),
             first_log_index: self.replica.raft().log().first_index(),
-            snapshot: self.replica.raft().snapshot(),
+            snapshot: self.snapshots.newest(&self.replica),
             receiving: self.replica.raft().receiving(),
             loading_percent: self.snapshots.loading_percent(),
         }
@@ -222,7 +233,7 @@ impl Backend {
                 diverging_peers: self.replica.diverging_peers(),
                 has_quorum: self.has_quorum(now),
                 is_available: self.impairment(now).is_none() && !self.snapshots.is_loading(),
-                is_disk_stalled: raft.is_disk_stalled(now),
+                is_disk_stalled: raft.is_disk_stalled(now) && !self.health.has_lost_files,
                 recovering_reason: self.members.recovering_reason(),
                 halted_by: self.replica.halt_cause(),
                 halted_members: raft.halted_members(),

@@ -38,7 +38,7 @@ pub fn gate(data: &DataPath, backend: &Backend, id: ClientId, call: CommandArgs<
     let Some(client) = backend.clients.get(id).filter(|client| !client.closing) else {
         return Gate::Open { is_permitted: false };
     };
-    if backend.replica.raft().is_halted()
+    if backend.is_halted()
         && needs_current_state(call)
         && let Some(refusal) = backend.halt_refusal()
     {

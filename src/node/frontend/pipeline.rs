@@ -163,7 +163,7 @@ impl Frontend {
         let growth_refusal = backend.growth_refusal();
         let is_disk_full = growth_refusal == Some(GrowthRefusal::Disk);
         let is_node_usual = growth_refusal.is_none()
-            && !backend.replica.raft().is_halted()
+            && !backend.is_halted()
             && backend.replica.has_newest_command_set()
             && access::is_unprotected(backend);
         let taken = resolved.iter().filter(|request| !(is_disk_full && request.grows()));

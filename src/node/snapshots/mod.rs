@@ -63,6 +63,10 @@ pub struct Snapshots {
     used_at_attempt: u64,
     /// Received snapshots that failed verification.
     bad_snapshots: u64,
+    /// The node's files are gone, so Raft's snapshots do not exist any more.
+    has_lost_files: bool,
+    /// The last snapshot that has been taken since, and its size.
+    rescued: Option<(SnapshotId, u64)>,
 }
 
 /// A snapshot that is being taken.
@@ -153,6 +157,22 @@ impl Snapshots {
     /// Which snapshot is being taken.
     pub fn taking(&self) -> Option<SnapshotId> {
         self.taking.as_ref().map(|taking| taking.id)
+    }
+
+    /// The newest snapshot that a client can export, and its size.
+    pub fn newest(&self, replica: &Replica) -> Option<(SnapshotId, u64)> {
+        if self.has_lost_files { self.rescued } else { replica.raft().snapshot() }
+    }
+
+    /// Gives up the snapshots in the data directory, both complete and unfinished.
+    pub fn lose_files(&mut self, config: &Settings, replica: &mut Replica, now: Instant) {
+        self.has_lost_files = true;
+        if self.taking.is_some() {
+            self.abandon_own(replica);
+        }
+        if let Some(id) = self.verifying.as_ref().map(Verifying::id) {
+            self.snapshot_full(config, replica, now, SnapshotKind::Received, id);
+        }
     }
 
     /// Whether clients are waiting for exported chunks.
@@ -384,6 +404,10 @@ impl Snapshots {
                 // A snapshot that was abandoned at the last moment has been superseded by a later
                 // one.
                 let end = taken?.end?;
+                if self.has_lost_files {
+                    self.rescued = Some((id, end.bytes));
+                    return None;
+                }
                 replica.raft_mut().snapshot_taken(id, end.bytes);
                 self.lacks_space = false;
                 self.last_save = replica.unix_time(now);

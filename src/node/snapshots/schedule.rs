@@ -38,6 +38,12 @@ impl Snapshots {
         let snapshots = &*self;
         let is_amid_entry = replica.is_mid_entry();
         let is_busy = is_amid_entry || snapshots.taking.is_some() || snapshots.loading.is_some();
+        if self.has_lost_files {
+            let applied = replica.last_applied();
+            self.is_asked &= self.rescued.is_none_or(|(id, _)| id.index < applied)
+                && replica.raft().membership_at(applied).is_some();
+            return self.is_asked && !is_busy;
+        }
         let pinned = replica.raft().pinned_snapshot(now);
         // While an older snapshot is pinned, another one would only add a file to the disk.
         let is_newest = pinned.is_none() || pinned == replica.raft().snapshot().map(|(id, _)| id);

@@ -42,6 +42,8 @@ pub struct Telemetry {
     /// Each member's lag in entries, as the leader last reported it.
     pub reported_lags: BTreeMap<ServerId, u64>,
     pub peer_reports: peer_reports::PeerReports,
+    /// The CAs for connections between nodes, as the driver has last loaded them.
+    pub trust: Option<crate::proto::trust::Trust>,
 }
 
 impl Telemetry {
@@ -59,6 +61,7 @@ impl Telemetry {
             host: Default::default(),
             reported_lags: BTreeMap::new(),
             peer_reports: Default::default(),
+            trust: None,
             misdirected: 0,
             dropped_log_lines: 0,
             slowlog: Slowlog::default(),

@@ -1,5 +1,5 @@
 //! The reports that members send each other once a second, so that any node's dashboard can judge
-//! the whole cluster. They are decoded only when a dashboard asks.
+//! the whole cluster. They are decoded only when a dashboard or `status` asks.
 
 use std::collections::BTreeMap;
 
@@ -22,6 +22,18 @@ impl PeerReports {
         self.0.insert(from, (report.to_vec(), now));
     }
 
+    /// The recent reports of the members that this node can reach, with their client addresses.
+    pub fn recent<'a>(
+        &'a self,
+        now: Instant,
+        metrics: &'a Metrics<'_>,
+    ) -> impl Iterator<Item = (&'a str, Report)> {
+        metrics.members.iter().filter(|peer| peer.is_reachable).filter_map(move |peer| {
+            let (report, _) = self.0.get(&peer.member.id).filter(|(_, at)| is_fresh(now, *at))?;
+            Some((&*peer.member.client, serde_json::from_slice(report).ok()?))
+        })
+    }
+
     /// Judges the cluster by this node's report and those of the members that it can reach.
     pub fn diagnose(
         &self,
@@ -34,10 +46,7 @@ impl PeerReports {
             is_given,
             report,
         };
-        let peers = metrics.members.iter().filter(|peer| peer.is_reachable).filter_map(|peer| {
-            let (report, _) = self.0.get(&peer.member.id).filter(|(_, at)| is_fresh(now, *at))?;
-            Some(answer(&peer.member.client, Ok(serde_json::from_slice(report).ok()?), false))
-        });
+        let peers = self.recent(now, metrics).map(|(address, it)| answer(address, Ok(it), false));
         let own = answer(&metrics.config.own().client, own.map_err(Missing::Refused), true);
         let answers: Vec<_> = [own].into_iter().chain(peers).collect();
         diagnose(&answers, metrics.raft.cluster_time.0 / 1000)

@@ -7,17 +7,19 @@ use super::families::{self, Family, Sample};
 use super::info;
 use super::latencies::Histogram;
 use super::metrics::Metrics;
+use super::peer_reports::PeerReports;
 use crate::diagnosis::{self, Diagnosis, Report};
 use crate::kv::commands::server::latency::bucket_end_us;
 use crate::kv::error::CommandError;
 use crate::proto::reply::Reply;
+use crate::types::Instant;
 
-/// `health` is the reply to `RAFT HEALTH`, and `diagnose` judges the cluster by this node's report.
+/// `own` builds this node's report.
 pub fn render(
     metrics: &Metrics<'_>,
     name: &[u8],
-    health: &Reply,
-    diagnose: impl FnOnce(Result<Report, String>) -> Diagnosis,
+    own: impl FnOnce() -> Result<Report, String>,
+    (peers, now): (&PeerReports, Instant),
 ) -> Reply {
     let document = match &name.to_ascii_lowercase()[..] {
         b"metrics" => {
@@ -34,9 +36,11 @@ pub fn render(
         }
         b"stats" => Value::Object(families::all(metrics).map(json_family).collect()),
         b"status" => status(metrics),
-        b"cluster" => cluster(metrics, &diagnose(node(metrics, health))),
-        b"node" => match node(metrics, health) {
-            Ok(report) => json!(report),
+        b"cluster" => cluster(metrics, &peers.diagnose(now, metrics, own())),
+        b"node" => match own() {
+            Ok(report) => {
+                json!(report.with_relayed(peers.recent(now, metrics).map(|(_, it)| it).collect()))
+            }
             Err(problem) => return Reply::Error(format!("ERR no report: {problem}").into()),
         },
         _ => return CommandError::Syntax.reply(),

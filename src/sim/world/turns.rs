@@ -136,6 +136,9 @@ impl World {
             self.story.tell(now, || format!("n{id} is {}, term {term}", role.name()));
         }
         for effect in &process.effects {
+            let takes_part = matches!(effect, Effect::Send { .. } | Effect::Persist { .. });
+            let is_lost = process.node.has_lost_files();
+            assert!(!takes_part || !is_lost, "fail-stop: n{id} takes part without its files");
             if let Effect::Send { packet } = effect {
                 self.checkers.sends(id, packet);
             }

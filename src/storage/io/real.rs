@@ -508,6 +508,11 @@ impl Disk for RealDisk {
             Engine::Thread(helper) => helper.reap(&mut ended),
         }
         for Ended { token, path, result } in ended.drain(..) {
+            // An operator may have deleted an obsolete file first.
+            let result = result.or_else(|error| match (error.operation, error.source.kind()) {
+                ("unlink", io::ErrorKind::NotFound) => Ok(EngineOutput::Nothing),
+                _ => Err(error),
+            });
             let result = result.map(|output| match output {
                 EngineOutput::Nothing => Outcome::Done,
                 EngineOutput::Bytes(bytes) => Outcome::Bytes(bytes),

@@ -84,6 +84,11 @@ impl Compaction {
         }
     }
 
+    /// The closed segments that are not about to be removed, oldest first.
+    pub fn kept(&self) -> impl Iterator<Item = SegmentSummary> {
+        self.passed.iter().copied().skip_while(|segment| segment.highest <= self.covered)
+    }
+
     /// Whether an operation is in flight.
     pub fn is_under_way(&self) -> bool {
         self.in_flight.is_some() || self.reader.is_busy()

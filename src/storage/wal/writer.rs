@@ -80,6 +80,11 @@ enum InFlight {
 }
 
 impl Writer {
+    /// The number of the active segment.
+    pub fn active_segment(&self) -> u64 {
+        self.held.number
+    }
+
     /// Continues from where recovery ended.
     pub fn new(
         recovered: RecoveredLog,

@@ -64,8 +64,8 @@ def test_printed_commands_add_a_node_to_a_secure_cluster(new_cluster, cleanup):
 
     output = add_node(root / "node1.toml", address_of(second))
     start(second, *printed(output, "raftkvd"), cleanup)
-    ((cli, *arguments),) = printed(output, "rkv-cli")
-    run(cli, "--cacert", root / "ca.pem", "--password-file", root / "password", *arguments)
+    run(*printed(output, "rkv-cli")[0])
+    assert first.credentials[0] not in output
     assert first.voters() == {1, 2}
     assert second.call("GET", "k") == b"v"
 

@@ -1,15 +1,19 @@
 """The README's demo, used as an application would use it."""
 
+import json
 import os
 import re
 import signal
 import subprocess
 from contextlib import contextmanager
 
+import pytest
 from consumers import CONSUMERS, GROUPS, STREAM, consume, consuming
+from faults import own_network
 from harness import BIN, HOST, TIMEOUT_S, Connection, wait_for
 from keyspace import pairs, read
 from security import free_demo_base_port
+from verdicts import cli, eventually
 
 
 @contextmanager
@@ -64,3 +68,11 @@ def test_stream_consumers_outlast_a_kill_and_a_full_restart(tmp_path, cleanup):
             os.kill(int(processes["2" if leader == "1" else "1"]), signal.SIGKILL)
             advance()
             replay_in_temporary_group(client, "search-index-backfill")
+
+
+@pytest.mark.slow
+def test_plain_status_finds_the_cluster_after_node_1_is_killed(tmp_path):
+    with own_network(), demo(tmp_path / "demo", 7100) as processes:
+        os.kill(int(processes["1"]), signal.SIGKILL)
+        eventually(lambda: json.loads(cli("status", "--json").stdout), "degraded", "member_down")
+        assert cli("-p", 7101, "status").returncode == 4

@@ -1,13 +1,15 @@
 """`rkv-cli status` and the dashboard's verdict. src/diagnosis tests each rule on its own."""
 
 import re
+import shlex
 import shutil
+import subprocess
 import time
 
 import pytest
 from faults import Network
-from harness import LONG_REQUESTS, MIB, Node, paused, wait_for
-from security import CA, PASSWORD, install, issue, password_file, trusting
+from harness import BIN, HOST, LONG_REQUESTS, MIB, Node, paused, wait_for, wait_for_log
+from security import CA, PASSWORD, install, issue, password_file, reload, run, trusting
 from verdicts import cli, dashboard, eventually, outline, status
 
 
@@ -32,6 +34,7 @@ def test_verdict_follows_the_loss_of_members(new_cluster):
     assert f"RAFT REPLACE {second.id}" in screen
     assert leader.call("RAFT", "HEALTH") == "OK"
     assert outline(status([second])) == ["unavailable", "no_answer"]
+    assert cli("-c", second.address, "status").stdout.startswith("UNREACHABLE")
 
     first.kill()
     assert status([leader])["verdict"] == dashboard(leader)["verdict"] == "unavailable"
@@ -148,3 +151,97 @@ def test_healthy_implies_that_earlier_writes_are_applied(new_cluster):
     committed = leader.info()["raft_commit_index"]
     eventually(lambda: status([leader]), "healthy")
     assert behind.info()["raft_applied_index"] >= committed
+
+
+def test_node_without_the_password_is_a_problem(new_cluster):
+    cluster = new_cluster(3)
+    first, second, third = cluster.nodes
+    for node in first, second:
+        node.settings |= password_file(node, PASSWORD)
+        node.credentials = [PASSWORD]
+    cluster.start()
+    login = ("--user", "default", "-a", PASSWORD)
+    found = eventually(lambda: status([first], *login), "degraded", "password_missing")
+    assert found["problems"][0]["node"] == third.id
+    reload(third, password_file(third, PASSWORD))
+    eventually(lambda: status([first], *login), "healthy")
+
+
+@pytest.fixture
+def secure(new_cluster, tmp_path):
+    """A cluster with TLS and a password, and its CA."""
+    cluster, ca = new_cluster(3), issue(tmp_path / "ca.pem", None, CA)
+    for node in cluster.nodes:
+        install(node, issue(tmp_path / f"node{node.id}.pem", ca), ca)
+        node.settings |= password_file(node, PASSWORD)
+        node.tls, node.credentials = trusting(ca), [PASSWORD]
+    return cluster.start(), ca
+
+
+def test_each_wrong_step_of_a_ca_rotation_is_a_problem(secure, tmp_path):
+    cluster, old = secure
+    (folder := tmp_path / "new").mkdir()
+    first, second, _ = cluster.nodes
+    new = issue(folder / "ca.pem", None, CA)
+    (both := tmp_path / "both.pem").write_text(old.read_text() + new.read_text())
+
+    def expect(*untrusted):
+        verdict = "degraded" if untrusted else "healthy"
+        probe = lambda: status([second], "--cacert", both, "-a", PASSWORD)
+        found = eventually(probe, verdict, *["certificate_untrusted"] * len(untrusted))
+        assert [problem["node"] for problem in found["problems"]] == list(untrusted)
+
+    def check():
+        return run(BIN / "raftkvd", "check", "-c", first.write_config())
+
+    # The new CA replaces the old one, and has the same name.
+    shutil.copy(new, first.settings["tls.ca_file"])
+    expect(1, 2, 3)
+    wait_for_log(first.log, "no CA in tls.ca_file")
+    assert "no CA in tls.ca_file" in check()
+    shutil.copy(both, first.settings["tls.ca_file"])
+    expect()
+    assert "warning" not in check()
+    # One node gets its new certificate before the others trust the new CA.
+    install(first, issue(folder / "node1.pem", new), both)
+    expect(1)
+    for node in cluster.nodes:
+        shutil.copy(both, node.settings["tls.ca_file"])
+    expect()
+
+
+def test_printed_commands_run_with_each_kind_of_login_and_show_no_secret(secure):
+    cluster, ca = secure
+    node = cluster.nodes[0]
+    node.call("ACL", "SETUSER", "operator", "on", ">operator-secret", "+@all", "~*")
+    logins = [
+        (["-c", node.address, "--password-file", node.settings["auth.password_file"]], ""),
+        (["-c", node.address, "-a", PASSWORD], PASSWORD),
+        (["-u", f"rediss://operator:operator-secret@{node.address}"], "operator-secret"),
+    ]
+    for flags, typed in logins:
+        node.call("RAFT", "BACKEDUP", int(time.time() - 600) * 1000)
+        screen = cli(*flags, "--cacert", ca, "status").stdout
+        assert PASSWORD not in screen and "operator-secret" not in screen
+        _, *command = shlex.split(re.search(r"`(rkv-cli [^`]* BACKEDUP 0)`", screen)[1])
+        subprocess.run([BIN / "rkv-cli", *command], input=typed + "\n", text=True, check=True)
+        eventually(lambda: status([node], "--cacert", ca, "-a", PASSWORD), "healthy")
+
+
+@pytest.mark.parametrize("asked", [0, 1], ids=["leader", "follower"])
+def test_members_that_only_the_asker_cannot_reach_are_healthy(new_cluster, asked):
+    """As in a container, where the published addresses lead nowhere."""
+    cluster = new_cluster(3)
+    for node in cluster.nodes:
+        node.advertised = f"{HOST}:{cluster.reserve_port()}"
+        node.settings["listen.client"] = node.address
+    nodes = cluster.start().leader_first()
+    node = nodes.pop(asked)
+    found = eventually(lambda: status([node]), "healthy")
+    assert [note["code"] for note in found["notes"]] == ["unreachable_from_here"]
+    assert found["failures_tolerated"] == 1
+    named = cli("-c", f"{node.address},{nodes[0].advertised}", "status")
+    assert named.returncode == 3 and "does not answer at" in named.stdout
+    with paused(nodes[-1:]):
+        found = eventually(lambda: status([node]), "degraded", "member_down")
+        assert f"rkv-cli -c {node.address} RAFT REPLACE" in found["problems"][0]["action"]

@@ -4,14 +4,13 @@ Each test has a network namespace of its own, in which nftables drops them. A re
 TCP's back-off, or what the kernel still delivers after a close.
 """
 
-import ctypes
 import os
-import shutil
 import subprocess
 import threading
 import time
 from contextlib import contextmanager
 
+import faults
 import pytest
 from client_proxy import Proxy
 from harness import encode, wait_for, wait_for_log
@@ -19,7 +18,6 @@ from test_proxy_failover import blocked_on, codes, node_of, ready_nodes
 
 pytestmark = pytest.mark.slow
 
-CLONE_NEWNET = 0x40000000
 # The proxy's default timeout, and what a busy machine may add to it.
 TIMEOUT_S, SLACK_S = 4, 0.5
 # TCP would take 30 s to give a link up.
@@ -28,16 +26,8 @@ DETECTION_S = 8
 
 @pytest.fixture
 def own_network():
-    """Moves this thread, and the processes that it starts, to a new network namespace."""
-    libc = ctypes.CDLL(None)
-    with open("/proc/thread-self/ns/net") as original:
-        if not (shutil.which("nft") and shutil.which("ip")) or libc.unshare(CLONE_NEWNET) != 0:
-            pytest.skip("needs nft, ip and the privilege to create a network namespace")
-        try:
-            subprocess.check_call(["ip", "link", "set", "lo", "up"])
-            yield
-        finally:
-            assert libc.setns(original.fileno(), CLONE_NEWNET) == 0
+    with faults.own_network():
+        yield
 
 
 @pytest.fixture

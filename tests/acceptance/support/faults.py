@@ -1,5 +1,6 @@
 """Faults for running nodes: peer links that fail in one direction, and a disk that hangs."""
 
+import ctypes
 import shutil
 import socket
 import subprocess
@@ -14,6 +15,7 @@ from harness import HOST, KIB, wait_for
 SENDER = slice(20, 28)
 # strace can delay a sync only if it is a system call of its own.
 THREAD_SYNC = {"storage.sync": "thread"}
+CLONE_NEWNET = 0x40000000
 
 
 def spawn(function, *arguments):
@@ -99,3 +101,17 @@ def stalled_disk(node):
             yield
         finally:
             strace.kill()
+
+
+@contextmanager
+def own_network():
+    """Moves this thread, and the processes that it starts, to a new network namespace."""
+    libc = ctypes.CDLL(None)
+    with open("/proc/thread-self/ns/net") as original:
+        if not (shutil.which("nft") and shutil.which("ip")) or libc.unshare(CLONE_NEWNET) != 0:
+            pytest.skip("needs nft, ip and the privilege to create a network namespace")
+        try:
+            subprocess.check_call(["ip", "link", "set", "lo", "up"])
+            yield
+        finally:
+            assert libc.setns(original.fileno(), CLONE_NEWNET) == 0

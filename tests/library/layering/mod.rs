@@ -34,7 +34,7 @@ const ORDERS: [(&str, &str); 3] = [
         "node",
         "effect notices queues replies requests status input shutdown compaction contacts panics clients \
          telemetry replica auth membership snapshots subscriptions backend frontend Node api apply \
-         turn",
+         turn lost_files",
     ),
     (
         "node::frontend",

@@ -12,6 +12,7 @@ mod hostile_peer;
 mod lineage;
 mod loading;
 mod long_turns;
+mod lost_files;
 mod lua_limits;
 mod monitor;
 mod operators;

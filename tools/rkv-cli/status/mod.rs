@@ -7,8 +7,9 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-use raftkv::diagnosis::{Answer, Diagnosis, Verdict, diagnose};
+use raftkv::diagnosis::{Answer, Diagnosis, Missing, Verdict, diagnose};
 
+use super::connect::ConnectArguments;
 use super::render::{OutputFormat, Style};
 
 /// How long each node has to answer, unless `--timeout` is given.
@@ -21,8 +22,18 @@ pub fn handles(command: &[impl AsRef<[u8]>]) -> bool {
     command.first().is_some_and(|name| name.as_ref().eq_ignore_ascii_case(b"status"))
 }
 
-pub fn run(endpoints: &[String], timeout: Duration, output: OutputFormat) -> ExitCode {
+pub fn run(
+    endpoints: &[String],
+    connect: &ConnectArguments,
+    timeout: Duration,
+    output: OutputFormat,
+) -> ExitCode {
     let mut answers = survey::ask_all(endpoints, timeout);
+    if let [Answer { address, report: Err(Missing::Unreachable(_)), .. }] = &answers[..]
+        && connect.names_no_node()
+    {
+        answers = survey::ask_demo(address, timeout).unwrap_or(answers);
+    }
     let mut diagnosis = judge(&answers);
     let has_lag = diagnosis.members.iter().any(|member| member.lag_entries > Some(0));
     let must_settle = has_lag || diagnosis.verdict == Verdict::Unavailable;
@@ -36,6 +47,7 @@ pub fn run(endpoints: &[String], timeout: Duration, output: OutputFormat) -> Exi
         reports.filter(|_| must_settle).for_each(|report| report.require_progress(&diagnosis));
         diagnosis = judge(&answers);
     }
+    diagnosis.complete_commands(&connect.flags());
     match output.style {
         Style::Json => println!("{}", serde_json::json!(diagnosis)),
         _ => print!("{}", screen::render(&diagnosis, output.paint)),

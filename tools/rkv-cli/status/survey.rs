@@ -13,6 +13,8 @@ use raftkv::limits;
 
 use crate::connect::connector;
 
+const DEMO_ADDRESSES: [&str; 2] = ["127.0.0.1:7102", "127.0.0.1:7103"];
+
 /// A report, with the position of its [`Answer`].
 type Arrival = (usize, Result<Report, Missing>);
 
@@ -44,6 +46,16 @@ pub fn ask_all(endpoints: &[String], timeout: Duration) -> Vec<Answer> {
     }
 }
 
+/// Asks the other nodes of `raftkvd demo`, after its first has not answered at the default address.
+/// Returns `None` unless that address belongs to their cluster.
+pub fn ask_demo(default: &str, timeout: Duration) -> Option<Vec<Answer>> {
+    let is_member = |address: &&str| {
+        ask(address, timeout).is_ok_and(|report| report.addresses().any(|it| it == default))
+    };
+    let other = DEMO_ADDRESSES.into_iter().find(is_member)?;
+    Some(ask_all(&[default.to_owned(), other.to_owned()], timeout))
+}
+
 /// Asks again the nodes that have reported.
 pub fn refresh(answers: &mut [Answer], timeout: Duration) {
     let (sender, arrivals) = mpsc::channel();
@@ -63,7 +75,7 @@ fn until(deadline: Instant) -> Duration {
 }
 
 fn timed_out(timeout: Duration) -> Missing {
-    Missing::Silent(format!("no reply within {} s", timeout.as_secs()))
+    Missing::Unreachable(format!("no reply within {} s", timeout.as_secs()))
 }
 
 fn spawn(place: usize, address: &str, timeout: Duration, sender: &Sender<Arrival>) {
@@ -120,7 +132,7 @@ fn link_failure(error: LinkError, timeout: Duration) -> Missing {
         LinkError::Connect(cause) if cause.kind() == ErrorKind::PermissionDenied => {
             error_reply(cause.to_string())
         }
-        LinkError::Resolve(_) | LinkError::Connect(_) => Missing::Silent(error.to_string()),
+        LinkError::Resolve(_) | LinkError::Connect(_) => Missing::Unreachable(error.to_string()),
         // Something listens there, but the TLS handshake failed or it speaks another protocol.
         _ => Missing::Refused(error.to_string()),
     }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::{Handlers, LATER, NodeCall};
+use crate::diagnosis::Report;
 use crate::kv::dispatch::Outcome;
 use crate::limits;
 use crate::node::backend::health::Impairment;
@@ -11,6 +12,7 @@ use crate::node::effect::Effect;
 use crate::node::frontend::data::DataPath;
 use crate::node::replies::{DRAINING, left_behind, refusal};
 use crate::node::snapshots::log_export;
+use crate::node::telemetry::metrics::Metrics;
 use crate::node::telemetry::{info, report};
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
@@ -34,9 +36,22 @@ pub const HANDLERS: Handlers = &[
 ];
 
 fn render_report(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
-    let (metrics, health) = (call.metrics(), health(call.data, call.backend, call.now));
-    let diagnose = |own| call.backend.telemetry.peer_reports.diagnose(call.now, &metrics, own);
-    Ok(report::render(&metrics, args.get(2).unwrap_or_default(), &health, diagnose))
+    let (metrics, peers) = (call.metrics(), &call.backend.telemetry.peer_reports);
+    let own = || own_report(call.data, call.backend, call.now, &metrics);
+    Ok(report::render(&metrics, args.get(2).unwrap_or_default(), own, (peers, call.now)))
+}
+
+fn own_report(
+    data: &DataPath,
+    backend: &Backend,
+    now: Instant,
+    metrics: &Metrics<'_>,
+) -> Result<Report, String> {
+    // A node that is behind may not have the cluster's users yet.
+    let is_current = backend.auth.knows_users() && backend.impairment(now).is_none();
+    let is_open = backend.auth.is_open(&backend.config, backend.replica.store().users());
+    let report = report::node(metrics, &health(data, backend, now))?;
+    Ok(report.with_security(is_current.then_some(is_open), backend.telemetry.trust.clone()))
 }
 
 /// Sends this node's report to the members that it can reach, for their dashboards.
@@ -48,7 +63,7 @@ pub fn share_report(data: &DataPath, backend: &Backend, now: Instant, effects: &
         return;
     }
     let metrics = backend.metrics_from_totals(now);
-    let Ok(report) = report::node(&metrics, &health(data, backend, now)) else { return };
+    let Ok(report) = own_report(data, backend, now, &metrics) else { return };
     let report = serde_json::to_vec(&report).expect("a report has only string keys");
     // A peer closes the connection if a note, with its name and lengths, is too long.
     if report.len() + 64 <= limits::ADMIN_BYTES {

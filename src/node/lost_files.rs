@@ -1,0 +1,47 @@
+//! A node whose files have been deleted while it runs.
+//!
+//! Its vote and log would not survive a restart, so it must count towards no majority again. It
+//! leaves its peers, writes no log and refuses data commands. It keeps running, because its memory
+//! may be the last copy of the data: it still takes a snapshot when a client asks for one.
+
+use super::Node;
+use super::effect::Effect;
+use super::input::Input;
+use crate::types::Instant;
+
+impl Node {
+    /// Tells the node that its files are gone. The driver must then close the peer connections, and
+    /// keep new snapshots outside the data directory.
+    pub(crate) fn lose_files(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+        for peer in self.peers() {
+            if self.backend.replica.raft().has_link(peer.id) {
+                self.handle(now, Input::PeerDown { peer: peer.id }, effects);
+            }
+        }
+        let backend = &mut self.backend;
+        backend.snapshots.lose_files(&backend.config, &mut backend.replica, now);
+        backend.health.has_lost_files = true;
+        backend.health.check_soon();
+        withhold(effects);
+    }
+
+    /// Whether [`Node::lose_files`] has been called.
+    #[inline]
+    pub(crate) fn has_lost_files(&self) -> bool {
+        self.backend.health.has_lost_files
+    }
+}
+
+/// Whether such a node ignores this input.
+pub(super) fn ignores(input: &Input) -> bool {
+    use Input::{PeerDown, PeerUp, Persisted, Receive, ReceivePart};
+    matches!(
+        input,
+        PeerUp { .. } | PeerDown { .. } | Receive { .. } | ReceivePart { .. } | Persisted { .. }
+    )
+}
+
+/// Removes the effects that such a node must not have.
+pub(super) fn withhold(effects: &mut Vec<Effect>) {
+    effects.retain(|effect| !matches!(effect, Effect::Send { .. } | Effect::Persist { .. }));
+}

@@ -1,0 +1,20 @@
+//! Whom a node trusts and who has issued its certificate, so that `status` can tell whether any two
+//! nodes could connect again. Open connections are not verified again after a reload.
+
+use serde::{Deserialize, Serialize};
+
+/// Both lists have short digests of public keys.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Trust {
+    /// The CAs in `tls.ca_file`.
+    pub(crate) trusted: Vec<u32>,
+    /// The certificates in `tls.cert_file`, and those of the CAs that have issued them.
+    pub(crate) issuers: Vec<u32>,
+}
+
+impl Trust {
+    /// Whether this node would accept the certificate of `other`, which may be itself.
+    pub fn accepts(&self, other: &Trust) -> bool {
+        other.issuers.iter().any(|issuer| self.trusted.contains(issuer))
+    }
+}

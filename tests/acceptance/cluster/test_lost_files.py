@@ -1,0 +1,133 @@
+"""A node whose files are deleted stops counting towards a majority, and keeps its memory."""
+
+import shlex
+import shutil
+import time
+
+import pytest
+from harness import (
+    KIB,
+    SMALL_LOG,
+    TIMEOUT_S,
+    ReplyError,
+    paused,
+    wait_for,
+    wait_for_log,
+)
+from keyspace import dump
+from verdicts import cli, eventually, status
+
+NOTICED = "was deleted, moved or replaced"
+
+
+def remove(directory, pattern):
+    for path in directory.glob(pattern):
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+
+def replace_with_copy(data):
+    shutil.copytree(data.rename(data.with_suffix(".old")), data)
+
+
+LOSSES = {
+    "directory": shutil.rmtree,
+    "contents": lambda data: remove(data, "*"),
+    "moved": lambda data: data.rename(data.with_suffix(".old")),
+    "copy": replace_with_copy,
+    "meta": lambda data: remove(data, "meta"),
+    "log": lambda data: remove(data, "log/*"),
+    "snapshots": lambda data: remove(data, "snap/*"),
+}
+
+
+def printed_command(problem):
+    return shlex.split(problem["action"].split("`")[1])[1:]
+
+
+def send_until_refused(node, is_idle):
+    """Returns the number of acknowledged increments, or None after a refusal."""
+    deadline, count = time.monotonic() + 3, 0
+    with node.connect() as client:
+        while time.monotonic() < deadline:
+            # These writes make the node create segments and snapshots.
+            writes = [["SET", "load", b"v" * 64 * KIB], ["INCR", "load:count"]]
+            *_, reply = client.pipeline(*[["GET", "load"]] if is_idle else writes)
+            if isinstance(reply, ReplyError):
+                assert reply.code in ("CLUSTERDOWN", "INDOUBT")
+                return None
+            count += not is_idle
+    return count
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loss", LOSSES)
+@pytest.mark.parametrize("is_idle", [True, False], ids=["idle", "writing"])
+def test_last_copy_refuses_writes_and_can_be_saved(new_cluster, monkeypatch, loss, is_idle):
+    cluster = new_cluster(1, SMALL_LOG).start()
+    (node,) = cluster.nodes
+    node.fill(3000)
+    node.save()
+    expected = dump(node)
+    with paused([node]):
+        LOSSES[loss](node.data)
+    if (count := send_until_refused(node, is_idle)) is not None:
+        # A new snapshot has replaced the files before the node missed them.
+        assert not is_idle and loss in ("log", "snapshots")
+        node.kill()
+        node.start()
+        node.wait_healthy()
+        assert node.call("GET", "load:count") == b"%d" % count
+        node.call("DEL", "load", "load:count")
+        assert dump(node) == expected
+        return
+    wait_for_log(node.log, NOTICED)
+    time.sleep(0.2)
+    files = set(node.data.glob("**/*"))
+
+    found = eventually(lambda: status([node]), "unavailable", "no_quorum", "member_lost_files")
+    monkeypatch.chdir(cluster.root)
+    assert cli(*printed_command(found["problems"][1])).returncode == 0
+    node.process.terminate()
+    assert node.process.wait(TIMEOUT_S) == 1
+    assert set(node.data.glob("**/*")) == files
+    restored = new_cluster(1)
+    restored.nodes[0].restore(cluster.root / "node1.rkv")
+    (copy,) = restored.start().nodes
+    copy.call("DEL", "load", "load:count")
+    assert dump(copy) == expected
+
+
+@pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
+def test_others_continue_without_it_and_admit_it_again(new_cluster, role):
+    nodes = new_cluster(3).start().leader_first()
+    node = nodes.pop(role)
+    node.call("SET", "cart", 1)
+    with paused([node]):
+        shutil.rmtree(node.data)
+    wait_for_log(node.log, NOTICED)
+    found = eventually(lambda: status(nodes), "degraded", "member_lost_files")
+    assert nodes[0].call("INCR", "cart") == 2
+    with paused(nodes[1:]), pytest.raises(ReplyError, match="CLUSTERDOWN|INDOUBT"):
+        nodes[0].call("SET", "order", 1)
+    node.kill()
+    node.start()
+    eventually(lambda: status(nodes), "degraded", "member_recovering")
+    assert cli(*printed_command(found["problems"][0])).returncode == 0
+    eventually(lambda: status(nodes), "healthy")
+    assert node.call("GET", "cart") == b"2"
+
+
+def test_files_that_a_restart_does_not_need_may_go(node):
+    for _ in range(2):
+        node.call("INCR", "orders")
+        node.save()
+    wait_for("two snapshots", lambda: len(list(node.data.glob("snap/*"))) == 2)
+    min(node.data.glob("snap/*")).unlink()
+    (node.data / "LOCK").unlink()
+    time.sleep(1.5)
+    assert node.call("INCR", "orders") == 3
+    node.save()
+    node.kill()
+    node.start()
+    node.wait_healthy()
+    assert node.call("GET", "orders") == b"3"
