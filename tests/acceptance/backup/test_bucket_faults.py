@@ -102,6 +102,16 @@ def test_archived_objects_cost_only_their_own_period(remote, node):
     assert_equal(node, remote.restore())
 
 
+def test_snapshot_that_is_listed_but_not_found_is_replaced(remote, node):
+    remote.start(node, *FAST)
+    remote.stop(node)
+    name, forward = remote.keys(".rkv")[0].split("/")[1], remote.proxy.forward
+    remote.proxy.filter = lambda it: error(404, "NoSuchKey") if name in it.path else forward(it)
+    remote.start(node, *FAST)
+    remote.stop(node)
+    assert "DAMAGED" in remote.tool.output and len(remote.keys(".rkv")) == 2
+
+
 @pytest.mark.parametrize("end", ["stop", "kill"])
 def test_log_is_uploaded_at_once_when_the_cluster_disappears(remote, new_cluster, end):
     cluster = new_cluster(3).start()
@@ -131,7 +141,10 @@ def test_requests_do_not_grow_with_the_number_of_files(remote, node):
     # A page for every five periods of --seal-every is 8,640 in a month.
     allowed = (time.monotonic() - started) / 0.5 + 2
     methods = [method for method, *_ in remote.proxy.requests]
-    assert methods.count("PUT") > 10 and 0 < methods.count("GET") <= allowed
+    pages = sum("list-type" in path for _, path, *_ in remote.proxy.requests)
+    assert methods.count("PUT") > 10 and 0 < pages <= allowed
+    # A listing of two pages can meet one file whose upload has not returned yet, and reads that.
+    assert methods.count("GET") - pages <= pages / 2 + 1
 
 
 def test_spool_without_files_can_serve_another_destination(remote, node):

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use raftkv::backup::archive::{Archive, directory_name};
 use raftkv::backup::location::{Listed, Location};
 use raftkv::backup::{ErrorKind, Result};
+use raftkv::failover::Backoff;
 use raftkv::types::LogIndex;
 
 use super::snapshots::Snapshots;
@@ -75,6 +76,9 @@ struct Finding {
 
 pub fn run(backup: &Arc<Backup>) {
     let (mut current, mut problems) = (None::<Audit>, Problems::default());
+    let longest = if backup.is_remote() { page_pause(backup) } else { Duration::ZERO };
+    let mut backoff = Backoff::exponential(RETRY_PAUSE, 2, longest.max(RETRY_PAUSE));
+    let mut failure = None;
     loop {
         std::thread::sleep(TICK);
         let (position, unwritable) = {
@@ -90,28 +94,42 @@ pub fn run(backup: &Arc<Backup>) {
                 Some(position) => audit.check(position),
                 None => audit.make_room(),
             };
-            match result {
-                Ok(()) => problems.clear("the backup can be checked again"),
+            failure = match result {
+                Ok(()) => {
+                    problems.clear("the backup can be checked again");
+                    backoff.reset();
+                    None
+                }
                 // Another writer's retention has deleted a file since the listing.
-                Err(error) if error.kind == ErrorKind::Missing => audit.next_at = Instant::now(),
+                Err(error) if error.kind == ErrorKind::Missing => {
+                    audit.next_at = Instant::now();
+                    None
+                }
                 Err(error) => {
                     backup.shared.note_failure(&error);
                     problems.log(format!("cannot check the backup, and will retry: {error}"));
-                    // Snapshots do not depend on the permission to list.
-                    if error.kind == ErrorKind::Refused && audit.is_snapshot_old() {
-                        audit.snapshots.set_log_end(None);
-                        audit.snapshots.start();
-                    }
+                    audit.next_at = Instant::now() + backoff.next_pause();
                     std::thread::sleep(RETRY_PAUSE);
-                    audit.next_at = Instant::now();
-                    continue;
+                    Some(error.kind)
                 }
-            }
+            };
         }
-        if audit.needs_snapshot() {
-            audit.snapshots.start();
+        match failure {
+            None if audit.needs_snapshot() => audit.snapshots.start(),
+            // Snapshots do not depend on the permission to list.
+            Some(ErrorKind::Refused) if audit.is_snapshot_old() => {
+                audit.snapshots.set_log_end(None);
+                audit.snapshots.start();
+            }
+            _ => {}
         }
     }
+}
+
+/// The pause for each page of a bucket's listing.
+fn page_pause(backup: &Backup) -> Duration {
+    let pause = backup.arguments.seal_every.saturating_mul(PAGE_PAUSE_FACTOR);
+    pause.clamp(LOCAL_PAUSES.0, PAGE_PAUSE)
 }
 
 fn unix_ms(time: SystemTime) -> i64 {
@@ -212,12 +230,15 @@ impl Audit {
             log_bytes: archive.logs_after(newest.index).map(|log| log.file.bytes).sum(),
             end: archive.reach(newest.index),
         });
+        if self.finding.is_none() && everything.snapshots.is_empty() {
+            let place = &archive.location;
+            log(&format!("{place} has no snapshot yet, so it can restore nothing before now"));
+        }
         self.note_gaps(&archive, base.filter(|base| base.end >= expected), expected);
         self.next_at = Instant::now() + pause;
         if is_remote {
             let pages = (everything.logs.len() + everything.snapshots.len()) / PAGE_FILES + 1;
-            let per_page = self.backup.arguments.seal_every.saturating_mul(PAGE_PAUSE_FACTOR);
-            let pause = per_page.clamp(LOCAL_PAUSES.0, PAGE_PAUSE) * pages as u32;
+            let pause = page_pause(&self.backup) * pages as u32;
             self.next_listing_at = Instant::now() + pause;
             self.next_at = Instant::now() + pause.min(REPAIR_PAUSE);
         }
@@ -283,12 +304,6 @@ impl Audit {
         gaps.extend(reached.filter(|_| base.is_none()).map(|reached| (reached, SystemTime::now())));
         // Another writer's snapshot can arrive before the entries that are still in this spool.
         gaps.retain(|reached, _| *reached < expected);
-        if self.finding.is_none() && reached.is_none() {
-            log(&format!(
-                "{} has no snapshot yet, so it can restore nothing before now",
-                archive.location
-            ));
-        }
         let found_at = match &self.finding {
             // The gap was closed, and reported, when the snapshot after it was stored.
             None => gaps.values().max().copied(),

@@ -14,7 +14,10 @@ pub enum Verdict {
     Intact,
     Damaged,
     /// The bucket has it, but has archived it or does not let this process read it.
+    /// That can change, so each audit tries again.
     Unreadable,
+    /// It was listed, but not found. If that happens again, it counts as damaged.
+    Missing,
 }
 
 #[derive(Default)]
@@ -41,17 +44,24 @@ impl Verdicts {
         file: &Listed,
         verify: impl FnOnce() -> Result<()>,
     ) -> Result<Verdict> {
-        if let Some(verdict) = self.0.get(file) {
-            return Ok(*verdict);
+        let before = self.0.get(file).copied();
+        if let Some(verdict @ (Verdict::Intact | Verdict::Damaged)) = before {
+            return Ok(verdict);
         }
         let is_remote = matches!(archive.location, Location::Remote(..));
         let verdict = match verify() {
-            Err(error) if error.kind == ErrorKind::Damaged => {
+            Err(error) if error.kind == ErrorKind::Missing && before != Some(Verdict::Missing) => {
+                self.0.insert(file.clone(), Verdict::Missing);
+                return Err(error);
+            }
+            Err(error) if matches!(error.kind, ErrorKind::Damaged | ErrorKind::Missing) => {
                 log(&format!("DAMAGED: {error}"));
                 Verdict::Damaged
             }
             Err(error) if is_remote && error.is_withheld() => {
-                log(&format!("warning: a file cannot be verified: {error}"));
+                if before != Some(Verdict::Unreadable) {
+                    log(&format!("warning: a file cannot be verified: {error}"));
+                }
                 Verdict::Unreadable
             }
             result => result.map(|()| Verdict::Intact)?,
@@ -72,8 +82,8 @@ impl Verdicts {
         self.of(archive, &log.file, || archive.read_log(log)?.damage.map_or(Ok(()), Err))
     }
 
-    /// Verifies the newest snapshot and the log after it. Removes from the listing every file that
-    /// is known not to be intact.
+    /// Verifies the newest snapshot and the log after it. Removes from the listing those of them that
+    /// are not intact, and every file that is known to be damaged.
     pub fn drop_unusable(&mut self, archive: &mut Archive) -> Result<()> {
         while let Some(newest) = archive.snapshots.last()
             && self.of_snapshot(archive, newest)? != Verdict::Intact
@@ -81,14 +91,15 @@ impl Verdicts {
             archive.snapshots.pop();
         }
         let start = archive.snapshots.last().map(|newest| newest.index);
-        let is_needed = |log: &&LogFile| start.is_some_and(|start| log.last > start);
-        for log in archive.logs.iter().filter(is_needed).filter(|log| !log.is_open()) {
+        let is_needed = |log: &LogFile| start.is_some_and(|at| log.last > at) && !log.is_open();
+        for log in archive.logs.iter().filter(|log| is_needed(log)) {
             self.of_log(archive, log)?;
         }
-        let may_be_intact =
-            |file: &Listed| self.0.get(file).is_none_or(|it| *it == Verdict::Intact);
-        archive.snapshots.retain(|it| may_be_intact(&it.file));
-        archive.logs.retain(|it| may_be_intact(&it.file));
+        archive.snapshots.retain(|it| self.0.get(&it.file) != Some(&Verdict::Damaged));
+        archive.logs.retain(|log| match self.0.get(&log.file) {
+            None | Some(Verdict::Intact) => true,
+            Some(verdict) => *verdict != Verdict::Damaged && !is_needed(log),
+        });
         Ok(())
     }
 }
