@@ -429,7 +429,7 @@ pub const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the dashboard uses a peer's report. After that, the peer counts as not checked.
 pub const PEER_REPORT_LIFETIME: Duration = Duration::from_secs(3);
 
-/// A report lists no CAs if there are more than this, because it must fit in a note.
+/// A report lists no CAs if they have more digests than this, because it must fit in a note.
 pub(crate) const REPORTED_CAS: usize = 200;
 
 /// Peers of one cluster, learners included.

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::members::{Cluster, is_lack_of_space};
 use super::report::Report;
 use super::{Findings, duration, nodes, size};
+use crate::proto::trust::Trust;
 
 const DISK_MARGIN_BYTES: u64 = 256 << 20;
 const CLOCK_OFFSET_MS: u64 = 1000;
@@ -39,8 +40,11 @@ fn is_near(used: u64, limit: u64) -> bool {
 
 /// Every node stores all data, so a lack of memory is reported once.
 fn space(cluster: &Cluster<'_>, found: &mut Findings) {
-    let add_memory = "delete keys (`rkv-cli --bigkeys` finds the largest), or add memory or raise \
-                      limits.max_memory on every node and run `rkv-cli CONFIG RELOAD` on each";
+    let add_memory = &*format!(
+        "delete keys (`rkv-cli --bigkeys` finds the largest), or add memory or raise \
+         limits.max_memory on every node and run {}",
+        cluster.command_on_each("CONFIG RELOAD")
+    );
     let refusal = cluster.reports().filter(|it| it.is_available).find_map(|it| {
         Some((it.id, it.health_error.as_deref().filter(|error| is_lack_of_space(error))?))
     });
@@ -95,7 +99,7 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
             "diverged",
             format!("the data of node {id} differs from that of a peer"),
             "find the diverged node with `grep DIVERGENCE` in the logs, and back up another one \
-             with `rkv-cli snapshot save FILE`; then restart the diverged node and readmit it",
+             with `rkv-cli -c ADDRESS snapshot save FILE`; then restart the diverged node and readmit it",
         );
     }
     if is_near(report.clients, report.clients_limit) {
@@ -176,8 +180,8 @@ fn settings(cluster: &Cluster<'_>, found: &mut Findings) {
         let message = format!("{key} is {values}");
         if MUST_AGREE.iter().any(|prefix| key.starts_with(prefix)) {
             let apply = match key.starts_with("raft.") {
-                true => "restart the changed nodes one at a time",
-                false => "run `rkv-cli -c ADDRESS CONFIG RELOAD` on each",
+                true => "restart the changed nodes one at a time".to_owned(),
+                false => format!("run {}", cluster.command_on_each("CONFIG RELOAD")),
             };
             let action = format!("set one value in every node's configuration file, and {apply}");
             found.problem("setting_differs", None, message, action);
@@ -189,19 +193,23 @@ fn settings(cluster: &Cluster<'_>, found: &mut Findings) {
 
 fn security(cluster: &Cluster<'_>, found: &mut Findings) {
     let having = |is_open| -> Vec<_> {
-        cluster.reports().filter(|it| it.is_open == Some(is_open)).map(|it| it.id).collect()
+        cluster.openness().filter(|(_, it)| *it == is_open).map(|(id, _)| id).collect()
     };
     let (open, closed) = (having(true), having(false));
     if !open.is_empty() && !closed.is_empty() {
         let message =
             format!("clients need a password on {}, but not on {}", nodes(&closed), nodes(&open));
-        let action = "set auth.password_file in every node's configuration file, and run `rkv-cli \
-                      -c ADDRESS CONFIG RELOAD` on each";
+        let action = "set auth.password_file in their configuration files, and send them SIGUSR1";
         let node = (open.len() == 1).then(|| open[0]);
         found.problem("password_missing", node, message, action.to_owned());
     }
     let with_tls = || cluster.reports().filter_map(|it| Some((it.id, it.trust.as_ref()?)));
     for (id, trust) in with_tls() {
+        if trust.lacks_usage {
+            let message = format!("node {id} could make no new connection: {}", Trust::USAGE_RULE);
+            let action = "restart no node, and replace its certificate; it reloads the file";
+            found.problem("certificate_untrusted", Some(id), message, action.to_owned());
+        }
         let refusing: Vec<_> =
             with_tls().filter(|(_, other)| !other.accepts(trust)).map(|(id, _)| id).collect();
         if !refusing.is_empty() {

@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::report::{Listed, Report, explain_found};
-use super::{ACCESS, Answer, Findings, Missing, nodes};
+use super::{ACCESS, Answer, Findings, Missing, RELAYED, nodes};
 
 /// A member that lacks more entries than this is catching up. The alert rule has the same value.
 const LAG_ENTRIES: u64 = 1000;
@@ -155,6 +155,23 @@ impl<'a> Cluster<'a> {
         }
     }
 
+    /// A command line for each member that has reported.
+    pub fn command_on_each(&self, arguments: &str) -> String {
+        let asked = self.evidence.iter().filter(|member| member.report.is_ok());
+        let lines = asked.map(|it| format!("`rkv-cli -c {} {arguments}`", it.listed.client));
+        lines.collect::<Vec<_>>().join(", ")
+    }
+
+    /// Whether each member takes anonymous commands. One that does refuses a login, and so may
+    /// have reported only to the others.
+    pub fn openness(&self) -> impl Iterator<Item = (u64, bool)> {
+        self.evidence.iter().filter_map(|Evidence { listed, report, .. }| {
+            let is_own = |it: &&Report| it.id == listed.id && is_same_cluster(self.view, it);
+            let report = report.as_ref().ok().copied().or(relayed(self.answers).find(is_own))?;
+            Some((listed.id, report.is_open?))
+        })
+    }
+
     /// Whether a node can serve, and no majority is known to be lost. A leader still hears from
     /// followers whose disks have failed, so its own report is not enough.
     pub fn is_available(&self) -> bool {
@@ -195,7 +212,7 @@ impl<'a> Cluster<'a> {
                 lag_entries: lag.filter(|_| report.is_some() && listed.is_reachable),
                 memory_used_bytes: report.map(|it| it.memory_used_bytes),
                 memory_limit_bytes: report.map(|it| it.memory_limit_bytes).filter(|it| *it > 0),
-                disk_free_bytes: report.map(|it| it.disk_free_bytes),
+                disk_free_bytes: report.map(|it| it.disk_free_bytes).filter(|it| *it < u64::MAX),
                 clock_offset_ms: report.map(|it| it.clock_offset_ms),
                 certificate_expires_in_seconds: expiry
                     .map(|at| at.wrapping_sub(now_seconds).cast_signed()),
@@ -217,7 +234,7 @@ impl<'a> Cluster<'a> {
                 nodes(ids)
             );
             let action = "if clients run here too, check the client addresses and the firewall";
-            found.note("unreachable_from_here", message, Some(action.to_owned()));
+            found.note(RELAYED, message, Some(action.to_owned()));
         }
         for answer in self.answers.iter().filter(|answer| answer.is_given) {
             self.check_given(answer, found);

@@ -24,6 +24,9 @@ pub use report::{Report, explain_found, is_compared};
 /// The health error of a node whose files are gone.
 pub const FILES_LOST: &str = "the files in this node's data directory were deleted while it ran";
 
+/// The code of the note that a member was judged by the report that another has passed on.
+pub const RELAYED: &str = "unreachable_from_here";
+
 /// The result of asking one node.
 #[derive(Clone, Debug)]
 pub struct Answer {

@@ -65,6 +65,8 @@ pub struct Report {
     /// The recent reports of the other members, for an asker that cannot reach them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) relayed: Vec<Report>,
+    /// In a relayed report, the time since the relaying node received it.
+    pub(crate) age_ms: Option<u64>,
 }
 
 /// A line of `RAFT NODES`, with the member's lag.
@@ -176,6 +178,7 @@ impl Report {
             is_open: None,
             trust: None,
             relayed: Vec::new(),
+            age_ms: None,
         })
     }
 
@@ -192,6 +195,11 @@ impl Report {
     /// Adds the reports that the node has received from other members.
     pub fn with_relayed(self, relayed: Vec<Report>) -> Report {
         Report { relayed, ..self }
+    }
+
+    /// Drops the relayed reports that are older than this.
+    pub fn require_relayed_within(&mut self, ms: u64) {
+        self.relayed.retain(|report| report.age_ms.is_some_and(|age_ms| age_ms < ms));
     }
 
     /// Requires the node to have applied what was committed at the time of an earlier diagnosis.

@@ -75,19 +75,33 @@ impl Server {
         if self.lost_files.is_some() {
             return Ok(T::default());
         }
-        operation(&mut self.storage).or_else(|error| match self.check_files()? {
-            true => Err(error.into()),
-            false => Ok(T::default()),
-        })
+        operation(&mut self.storage).or_else(|error| self.survive(error).map(|()| T::default()))
     }
 
-    /// Returns whether the files are in place. Fails if they are not, and memory has no data yet.
     #[cold]
-    pub(super) fn check_files(&mut self) -> Result<bool, LoopError> {
-        if self.lost_files.is_some() {
-            return Ok(false);
+    fn survive(&mut self, error: StorageError) -> Result<(), LoopError> {
+        match (self.storage.missing_file(), error) {
+            (Some(path), _) => self.lose_files(path),
+            (None, StorageError::Disk(error)) if error.source.kind() == io::ErrorKind::NotFound => {
+                self.lose_files(error.file)
+            }
+            (None, error) => Err(error.into()),
         }
-        let Some(path) = self.storage.missing_file() else { return Ok(true) };
+    }
+
+    /// Returns whether the files are in place.
+    pub(super) fn check_files(&mut self) -> Result<bool, LoopError> {
+        if self.lost_files.is_none()
+            && let Some(path) = self.storage.missing_file()
+        {
+            self.lose_files(path)?;
+        }
+        Ok(self.lost_files.is_none())
+    }
+
+    /// Fails if memory has no data yet.
+    #[cold]
+    fn lose_files(&mut self, path: PathBuf) -> Result<(), LoopError> {
         let (chunks, results) = Default::default();
         let lost = LostFiles { path, snapshot: None, chunks, results };
         if self.node.status().loading_percent.is_some() {
@@ -103,6 +117,6 @@ impl Server {
         self.node.lose_files(self.now, &mut self.effects);
         self.listeners.peer.close();
         self.peers.close_all(self.now);
-        Ok(false)
+        Ok(())
     }
 }

@@ -3,16 +3,23 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Both lists have short digests of public keys.
+/// Both lists have short digests of public keys and of names.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Trust {
     /// The CAs in `tls.ca_file`.
     pub(crate) trusted: Vec<u32>,
-    /// The certificates in `tls.cert_file`, and those of the CAs that have issued them.
+    /// The certificates in `tls.cert_file`, and those of the CAs that have issued them. A CA that
+    /// the node lacks is known only by its name.
     pub(crate) issuers: Vec<u32>,
+    /// Whether the certificate breaks [`Trust::USAGE_RULE`].
+    pub(crate) lacks_usage: bool,
 }
 
 impl Trust {
+    /// A node both accepts and makes connections.
+    pub const USAGE_RULE: &str =
+        "the extended key usage of tls.cert_file must include both serverAuth and clientAuth";
+
     /// Whether this node would accept the certificate of `other`, which may be itself.
     pub fn accepts(&self, other: &Trust) -> bool {
         other.issuers.iter().any(|issuer| self.trusted.contains(issuer))

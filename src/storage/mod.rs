@@ -101,7 +101,7 @@ pub struct Storage {
     upkeep: upkeep::Upkeep,
     prefix: RecoveredPrefix,
     /// `None` on a simulated disk.
-    log_directory: Option<presence::DirectoryId>,
+    presence: Option<presence::Presence>,
     /// Held until the storage is closed or the process exits. Declared after `disk` to drop last.
     _lock: Option<lock::Lock>,
 }
@@ -146,7 +146,7 @@ impl Storage {
         let engine = disk.engine();
         let (mut storage, recovered) = Storage::recover_on(Box::new(disk), options, purpose)?;
         storage.engine = engine;
-        storage.log_directory = presence::log_directory_id(&options.dir);
+        storage.presence = presence::Presence::new(&options.dir);
         storage._lock = Some(lock);
         Ok((storage, recovered))
     }
@@ -236,7 +236,7 @@ impl Storage {
             failed: None,
             upkeep: upkeep::Upkeep::default(),
             prefix,
-            log_directory: None,
+            presence: None,
             _lock: None,
         };
         storage.begin()?;

@@ -11,11 +11,24 @@ use super::wal::segment;
 use super::{Storage, meta};
 use crate::types::LogIndex;
 
-/// The device and inode of a directory. No other gets them while it is open.
-pub(super) type DirectoryId = (u64, u64);
+/// A device and an inode. No other file gets them while this one is open.
+type FileId = (u64, u64);
 
-pub(super) fn log_directory_id(data_dir: &Path) -> Option<DirectoryId> {
-    data_dir.join("log").metadata().ok().map(|status| (status.dev(), status.ino()))
+/// The identities of the open files that a copy could replace under the same name.
+pub(super) struct Presence {
+    log_directory: FileId,
+    /// The active segment's number, as of the last check.
+    active: Option<(u64, FileId)>,
+}
+
+impl Presence {
+    pub fn new(data_dir: &Path) -> Option<Presence> {
+        Some(Presence { log_directory: id_of(&data_dir.join("log"))?, active: None })
+    }
+}
+
+fn id_of(path: &Path) -> Option<FileId> {
+    path.metadata().ok().map(|status| (status.dev(), status.ino()))
 }
 
 /// Any other error proves nothing.
@@ -25,25 +38,30 @@ fn is_missing(path: &Path) -> bool {
 
 impl Storage {
     /// A file that is gone although the next start would need it. Always `None` on a simulated disk.
-    pub(crate) fn missing_file(&self) -> Option<PathBuf> {
-        let (opened, log) = (self.log_directory?, self.dir.join("log"));
-        if log_directory_id(&self.dir).is_some_and(|found| found != opened) {
+    pub(crate) fn missing_file(&mut self) -> Option<PathBuf> {
+        let (presence, log) = (self.presence.as_mut()?, self.dir.join("log"));
+        if id_of(&log).is_some_and(|found| found != presence.log_directory) {
             return Some(log);
         }
-        let path_of = |id| catalog::path(&self.dir.join("snap"), id);
-        let ids = || self.snapshots.kept().map(|(id, _)| id);
-        // The log reaches back to the older snapshot, so either is enough.
-        let covered = match ids().filter(|id| !is_missing(&path_of(*id))).max() {
-            Some(id) => id.index,
-            None if ids().next().is_some() => return ids().max().map(path_of),
-            None => LogIndex::ZERO,
-        };
+        let number = self.writer.active_segment();
+        let active = segment::path(&log, number);
+        if let Some(found) = id_of(&active)
+            && presence
+                .active
+                .replace((number, found))
+                .is_some_and(|(n, id)| n == number && id != found)
+        {
+            return Some(active);
+        }
+        let newest = self.snapshots.kept().map(|(id, _)| id).max_by_key(|id| id.index);
         // The log may lack a start that this snapshot covers, but it may have no hole.
         let closed = self.writer.compaction.kept().skip_while(|closed| {
-            closed.highest <= covered && is_missing(&segment::path(&log, closed.number))
+            closed.highest <= newest.map_or(LogIndex::ZERO, |id| id.index)
+                && is_missing(&segment::path(&log, closed.number))
         });
-        let numbers = closed.map(|closed| closed.number).chain([self.writer.active_segment()]);
-        let segments = numbers.map(|number| segment::path(&log, number));
-        [meta::path(&self.dir)].into_iter().chain(segments).find(|path| is_missing(path))
+        let closed = closed.map(|closed| segment::path(&log, closed.number));
+        let snapshot = newest.map(|id| catalog::path(&self.dir.join("snap"), id));
+        let mut needed = [meta::path(&self.dir), active].into_iter().chain(snapshot).chain(closed);
+        needed.find(|path| is_missing(path))
     }
 }

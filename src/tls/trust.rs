@@ -4,17 +4,18 @@ use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, RootCertStore};
+use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
 
 use super::NodeTls;
 use crate::config::Settings;
 use crate::proto::trust::Trust;
 
-fn digest(certificate: &CertificateDer<'_>) -> Option<u32> {
-    Some(crc32fast::hash(parse_x509_certificate(certificate).ok()?.1.public_key().raw))
+fn parsed<'a>(all: &'a [CertificateDer<'_>]) -> impl Iterator<Item = X509Certificate<'a>> {
+    all.iter().filter_map(|der| Some(parse_x509_certificate(der).ok()?.1))
 }
 
-/// Errors about dates and key usages do not depend on the CA, and are reported elsewhere.
+/// Errors about dates and key usages do not depend on the CA.
 fn has_issued(ca: &CertificateDer<'_>, chain: &[CertificateDer<'_>]) -> bool {
     let Some(Ok(own)) = chain.first().map(ParsedCertificate::try_from) else { return true };
     let (mut roots, now) = (RootCertStore::empty(), UnixTime::now());
@@ -32,20 +33,32 @@ fn has_issued(ca: &CertificateDer<'_>, chain: &[CertificateDer<'_>]) -> bool {
 }
 
 pub(super) fn describe(cas: &[CertificateDer<'_>], chain: &[CertificateDer<'_>]) -> Trust {
-    let issuers = cas.iter().filter(|ca| has_issued(ca, chain)).chain(chain);
+    let key = |it: X509Certificate<'_>| crc32fast::hash(it.public_key().raw);
+    let names: Vec<_> = parsed(cas).map(|ca| crc32fast::hash(ca.subject().as_raw())).collect();
+    let own_cas: Vec<_> = cas.iter().filter(|ca| has_issued(ca, chain)).cloned().collect();
+    let top = parsed(chain).last().map(|it| crc32fast::hash(it.issuer().as_raw()));
+    let unknown = top.filter(|name| !names.contains(name));
+    let lacks_usage = parsed(chain).next().is_some_and(|own| {
+        let usage = own.extended_key_usage().ok().flatten();
+        usage.is_some_and(|usage| !usage.value.server_auth || !usage.value.client_auth)
+    });
     Trust {
-        trusted: cas.iter().filter_map(digest).collect(),
-        issuers: issuers.filter_map(digest).collect(),
+        issuers: parsed(&own_cas).chain(parsed(chain)).map(key).chain(unknown).collect(),
+        trusted: parsed(cas).map(key).chain(names).collect(),
+        lacks_usage,
     }
 }
 
-/// A warning if `tls.ca_file` lacks the CA of the node's own certificate.
+/// A warning if a node with the same `tls.ca_file` would refuse this node's certificate.
 pub fn ca_warning(settings: &Settings) -> Option<&'static str> {
     warning(NodeTls::load(&settings.tls).ok()??.trust.as_ref()?)
 }
 
 /// The same for files that have been loaded.
 pub(crate) fn warning(trust: &Trust) -> Option<&'static str> {
+    if trust.lacks_usage {
+        return Some(Trust::USAGE_RULE);
+    }
     (!trust.accepts(trust)).then_some(
         "no CA in tls.ca_file has issued tls.cert_file, so new connections between nodes will fail; \
          to change the CA, append the new one and keep the old one until every node has a new \

@@ -147,7 +147,7 @@ impl ConnectArguments {
     pub fn flags(&self) -> Vec<String> {
         let urls = || self.url.iter().chain(&self.connect).filter_map(|it| it.split_once("://"));
         let login = urls().find_map(|(_, rest)| Some(rest.rsplit_once('@')?.0));
-        let of_url = login.map(|login| login.split(':').next().unwrap_or_default());
+        let of_url = login.and_then(|login| Some(login.split_once(':')?.0));
         let of_url = of_url.map(|user| percent_decode_str(user).decode_utf8_lossy().into_owned());
         let user = self.user.clone().or(of_url).filter(|user| !user.is_empty());
         let password_file = self.password_file.as_ref().filter(|_| self.password.is_none());
@@ -161,7 +161,7 @@ impl ConnectArguments {
         let files = files.map(|(flag, file)| (flag, file.map(|it| it.display().to_string())));
         let valued = [("--user", user)].into_iter().chain(files);
         let valued = valued.filter_map(|(flag, value)| Some([flag.to_owned(), value?]));
-        let uses_tls = self.tls || urls().any(|(scheme, _)| scheme.eq_ignore_ascii_case("rediss"));
+        let uses_tls = self.tls || urls().any(|(scheme, _)| matches!(scheme, "rediss" | "valkeys"));
         let is_typed = self.password.is_some() || login.is_some() && password_file.is_none();
         let switches = [("--tls", uses_tls), ("--askpass", is_typed || is_piped || self.askpass)];
         let switches = switches.into_iter().filter(|(_, is_on)| *is_on);

@@ -29,8 +29,10 @@ impl PeerReports {
         metrics: &'a Metrics<'_>,
     ) -> impl Iterator<Item = (&'a str, Report)> {
         metrics.members.iter().filter(|peer| peer.is_reachable).filter_map(move |peer| {
-            let (report, _) = self.0.get(&peer.member.id).filter(|(_, at)| is_fresh(now, *at))?;
-            Some((&*peer.member.client, serde_json::from_slice(report).ok()?))
+            let (json, at) = self.0.get(&peer.member.id).filter(|(_, at)| is_fresh(now, *at))?;
+            let mut report: Report = serde_json::from_slice(json).ok()?;
+            report.age_ms = Some(now.since(*at).as_millis() as u64);
+            Some((&*peer.member.client, report))
         })
     }
 

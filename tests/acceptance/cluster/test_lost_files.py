@@ -29,11 +29,20 @@ def replace_with_copy(data):
     shutil.copytree(data.rename(data.with_suffix(".old")), data)
 
 
+def unpack_copy(data):
+    """As tar and rsync do, this keeps the directories and replaces each file."""
+    for path in [path for path in data.glob("**/*") if path.is_file()]:
+        shutil.copy(path, data / "copy").replace(path)
+
+
 LOSSES = {
     "directory": shutil.rmtree,
     "contents": lambda data: remove(data, "*"),
     "moved": lambda data: data.rename(data.with_suffix(".old")),
     "copy": replace_with_copy,
+    "unpacked": unpack_copy,
+    "newest snapshot": lambda data: max(data.glob("snap/*.snap")).unlink(),
+    "snapshot directory": lambda data: remove(data, "snap"),
     "meta": lambda data: remove(data, "meta"),
     "log": lambda data: remove(data, "log/*"),
     "snapshots": lambda data: remove(data, "snap/*"),
@@ -68,11 +77,13 @@ def test_last_copy_refuses_writes_and_can_be_saved(new_cluster, monkeypatch, los
     node.fill(3000)
     node.save()
     expected = dump(node)
+    # The node has checked its files since it last changed them.
+    time.sleep(1.2)
     with paused([node]):
         LOSSES[loss](node.data)
     if (count := send_until_refused(node, is_idle)) is not None:
         # A new snapshot has replaced the files before the node missed them.
-        assert not is_idle and loss in ("log", "snapshots")
+        assert not is_idle and loss in ("log", "snapshots", "newest snapshot", "unpacked")
         node.kill()
         node.start()
         node.wait_healthy()
@@ -85,6 +96,8 @@ def test_last_copy_refuses_writes_and_can_be_saved(new_cluster, monkeypatch, los
     files = set(node.data.glob("**/*"))
 
     found = eventually(lambda: status([node]), "unavailable", "no_quorum", "member_lost_files")
+    with pytest.raises(ReplyError, match="deleted"):
+        node.call("SAVE")
     monkeypatch.chdir(cluster.root)
     assert cli(*printed_command(found["problems"][1])).returncode == 0
     node.process.terminate()
@@ -131,3 +144,12 @@ def test_files_that_a_restart_does_not_need_may_go(node):
     node.start()
     node.wait_healthy()
     assert node.call("GET", "orders") == b"3"
+
+
+def test_node_survives_a_file_that_it_misses_only_when_it_uses_it(node):
+    node.call("SET", "cart", 1)
+    (node.data / "snap").rmdir()
+    node.call("BGSAVE")
+    wait_for_log(node.log, NOTICED)
+    node.run("rkv-cli", "-c", node.address, "snapshot", "save", node.data / "a.rkv", "--stale")
+    assert (node.data / "a.rkv").exists()

@@ -5,6 +5,7 @@ import shlex
 import shutil
 import subprocess
 import time
+from urllib.parse import quote
 
 import pytest
 from faults import Network
@@ -160,9 +161,9 @@ def test_node_without_the_password_is_a_problem(new_cluster):
         node.settings |= password_file(node, PASSWORD)
         node.credentials = [PASSWORD]
     cluster.start()
-    login = ("--user", "default", "-a", PASSWORD)
-    found = eventually(lambda: status([first], *login), "degraded", "password_missing")
-    assert found["problems"][0]["node"] == third.id
+    for login in (("--user", "default", "-a", PASSWORD), ("-a", PASSWORD)):
+        problems = wait_for("a problem", lambda login=login: status([first], *login)["problems"])
+        assert [(it["code"], it["node"]) for it in problems] == [("password_missing", third.id)]
     reload(third, password_file(third, PASSWORD))
     eventually(lambda: status([first], *login), "healthy")
 
@@ -208,6 +209,37 @@ def test_each_wrong_step_of_a_ca_rotation_is_a_problem(secure, tmp_path):
     for node in cluster.nodes:
         shutil.copy(both, node.settings["tls.ca_file"])
     expect()
+    server_only = f"subjectAltName=IP:{HOST}\nextendedKeyUsage=serverAuth"
+    install(first, issue(folder / "node1.pem", new, server_only), both)
+    expect(1)
+    assert "clientAuth" in check()
+
+
+def test_trusting_the_root_or_the_intermediate_is_healthy(new_cluster, tmp_path):
+    cluster, root = new_cluster(3), issue(tmp_path / "root.pem", None, CA)
+    intermediate = issue(tmp_path / "intermediate.pem", root, CA)
+    for node, ca in zip(cluster.nodes, (intermediate, root, root), strict=True):
+        own = issue(tmp_path / f"node{node.id}.pem", intermediate)
+        own.write_text(own.read_text() + intermediate.read_text())
+        install(node, own, ca)
+        node.tls = trusting(root)
+    cluster.start()
+    eventually(lambda: status(cluster.nodes[:1], "--cacert", root), "healthy")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_reachable", [True, False])
+def test_member_that_has_just_hung_is_never_healthy(new_cluster, is_reachable):
+    cluster = new_cluster(3)
+    for node in [] if is_reachable else cluster.nodes:
+        node.advertised = f"{HOST}:{cluster.reserve_port()}"
+        node.settings["listen.client"] = node.address
+    cluster.start()
+    for hung in ([1, 2], [1], [0]):
+        eventually(lambda: status(cluster.nodes[:1]), "healthy")
+        nodes = cluster.leader_first()
+        with paused([nodes[it] for it in hung]):
+            assert status([nodes[0 if 0 not in hung else 1]])["verdict"] != "healthy"
 
 
 def test_printed_commands_run_with_each_kind_of_login_and_show_no_secret(secure):
@@ -217,12 +249,13 @@ def test_printed_commands_run_with_each_kind_of_login_and_show_no_secret(secure)
     logins = [
         (["-c", node.address, "--password-file", node.settings["auth.password_file"]], ""),
         (["-c", node.address, "-a", PASSWORD], PASSWORD),
+        (["-u", f"valkeys://{quote(PASSWORD)}@{node.address}"], PASSWORD),
         (["-u", f"rediss://operator:operator-secret@{node.address}"], "operator-secret"),
     ]
     for flags, typed in logins:
         node.call("RAFT", "BACKEDUP", int(time.time() - 600) * 1000)
         screen = cli(*flags, "--cacert", ca, "status").stdout
-        assert PASSWORD not in screen and "operator-secret" not in screen
+        assert not any(it in screen for it in (PASSWORD, quote(PASSWORD), "operator-secret"))
         _, *command = shlex.split(re.search(r"`(rkv-cli [^`]* BACKEDUP 0)`", screen)[1])
         subprocess.run([BIN / "rkv-cli", *command], input=typed + "\n", text=True, check=True)
         eventually(lambda: status([node], "--cacert", ca, "-a", PASSWORD), "healthy")

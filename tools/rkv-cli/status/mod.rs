@@ -5,9 +5,9 @@ mod survey;
 
 use std::process::ExitCode;
 use std::thread;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
-use raftkv::diagnosis::{Answer, Diagnosis, Missing, Verdict, diagnose};
+use raftkv::diagnosis::{Answer, Diagnosis, Missing, RELAYED, Verdict, diagnose};
 
 use super::connect::ConnectArguments;
 use super::render::{OutputFormat, Style};
@@ -17,6 +17,9 @@ pub const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An ordinary election or replication delay ends within this time, and is not reported.
 const SETTLE: Duration = Duration::from_millis(700);
+
+/// Members send each other a report once a second.
+const RELAY_WAIT: Duration = Duration::from_secs(2);
 
 pub fn handles(command: &[impl AsRef<[u8]>]) -> bool {
     command.first().is_some_and(|name| name.as_ref().eq_ignore_ascii_case(b"status"))
@@ -28,6 +31,7 @@ pub fn run(
     timeout: Duration,
     output: OutputFormat,
 ) -> ExitCode {
+    let started = Instant::now();
     let mut answers = survey::ask_all(endpoints, timeout);
     if let [Answer { address, report: Err(Missing::Unreachable(_)), .. }] = &answers[..]
         && connect.names_no_node()
@@ -37,12 +41,18 @@ pub fn run(
     let mut diagnosis = judge(&answers);
     let has_lag = diagnosis.members.iter().any(|member| member.lag_entries > Some(0));
     let must_settle = has_lag || diagnosis.verdict == Verdict::Unavailable;
+    let is_relayed = diagnosis.notes.iter().any(|note| note.code == RELAYED);
+    let is_doubtful = must_settle || is_relayed || diagnosis.verdict == Verdict::Degraded;
     // A second look also has the others' discovery that a node hangs.
-    if !diagnosis.members.is_empty() && (must_settle || diagnosis.verdict == Verdict::Degraded) {
-        if must_settle {
-            thread::sleep(SETTLE);
-        }
+    if !diagnosis.members.is_empty() && is_doubtful {
+        let settle = if must_settle { SETTLE } else { Duration::ZERO };
+        let relay = if is_relayed { RELAY_WAIT } else { Duration::ZERO };
+        thread::sleep(settle.max(relay.saturating_sub(started.elapsed())));
+        // Only a report that was sent after the start proves that its node runs.
+        let elapsed_ms = started.elapsed().as_millis() as u64;
         survey::refresh(&mut answers, timeout);
+        let reports = answers.iter_mut().flat_map(|answer| &mut answer.report);
+        reports.for_each(|report| report.require_relayed_within(elapsed_ms));
         let reports = answers.iter_mut().flat_map(|answer| &mut answer.report);
         reports.filter(|_| must_settle).for_each(|report| report.require_progress(&diagnosis));
         diagnosis = judge(&answers);

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{Timer, Timers};
+use crate::diagnosis::FILES_LOST;
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::{Event, Origin};
@@ -178,6 +179,7 @@ pub fn replicas_now(backend: &mut Backend, client: ClientId) -> usize {
 fn save_reply(backend: &Backend, through: LogIndex) -> Reply {
     let newest = backend.replica.raft().snapshot();
     Reply::Error(match newest {
+        _ if backend.health.has_lost_files => format!("MISCONF {FILES_LOST}").into(),
         _ if backend.snapshots.is_snapshot_wanted() => {
             "MISCONF this node is stopping; the snapshot was not completed".into()
         }
