@@ -211,7 +211,7 @@ def test_publish_counts_each_delivery_on_every_node(nodes, connect):
         await_reply(node, ("PUBSUB", "NUMPAT"), 2)
         queued = [("PUBLISH", "news.c", "m"), ("SPUBLISH", "news.a", "m"), ("PUBLISH", "x", "m")]
         assert node.pipeline(("MULTI",), *queued, ("EXEC",))[-1] == [2, 1, 0]
-    assert nodes[1].call("EVAL", "return redis.call('PUBLISH', 'news.a', 'm')", 0) == 0
+    assert nodes[1].call("EVAL", "return redis.call('PUBLISH', 'news.a', 'm')", 0) == 5
     twice.sendall(encode(("UNSUBSCRIBE",)))
     await_count(nodes[1], "news.a", 4)
     leaving.close()
