@@ -399,7 +399,6 @@ impl Node {
     }
 
     /// Whether this leader has space for an entry and could append it now, and none is on its way.
-    #[cfg(feature = "testing")]
     pub(crate) fn is_idle_leader(&self) -> bool {
         let replica = &self.backend.replica;
         replica.is_timekeeper()
