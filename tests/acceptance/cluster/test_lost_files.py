@@ -125,7 +125,8 @@ def test_others_continue_without_it_and_admit_it_again(new_cluster, role):
     node.kill()
     node.start()
     eventually(lambda: status(nodes), "degraded", "member_recovering")
-    assert cli(*printed_command(found["problems"][0])).returncode == 0
+    # The leader refuses until it has met the new directory.
+    wait_for("the admission", lambda: cli(*printed_command(found["problems"][0])).returncode == 0)
     eventually(lambda: status(nodes), "healthy")
     assert node.call("GET", "cart") == b"2"
 
