@@ -1,4 +1,4 @@
-//! After load, an idle cluster writes nothing to disk and uses almost no CPU.
+//! After load, an idle cluster without deadlines writes nothing to disk and uses almost no CPU.
 //!
 //! The test watches for a few seconds by default. `RAFTKV_IDLE_SECONDS=60` watches for longer and
 //! also checks the CPU bound.
@@ -94,11 +94,19 @@ fn idle_cluster_writes_nothing() {
         });
         cluster.wait_until_caught_up();
 
-        // Keys that expire later must not wake the cluster.
         let mut client = cluster.client(1);
         for number in 0..500 {
             let key = format!("key{number}");
             assert_eq!(client.must(&["SET", &key, "value", "EX", "3600"]), Reply::ok());
+        }
+        // Keys that expire later cost only the entry that logs the time once a second.
+        let (began, before) = (Instant::now(), cluster.info_number(1, "raft_commit_index"));
+        std::thread::sleep(Duration::from_secs(3));
+        let entries = cluster.info_number(1, "raft_commit_index") - before;
+        assert!((1..=began.elapsed().as_secs() + 1).contains(&entries), "{entries} entries");
+
+        for number in 0..500 {
+            assert_eq!(client.must(&["PERSIST", &format!("key{number}")]), Reply::Integer(1));
         }
         assert_writes_nothing(&cluster, idle_time());
         assert_eq!(client.must(&["GET", "key499"]), Reply::bulk("value"));
