@@ -142,4 +142,6 @@ since! {
     /// `LCS` has Redis's error for a collection, and the error for a large bit offset names the
     /// limit.
     explains_string_errors,
+    /// The leader logs the points at which nodes hash their contents.
+    compares_contents,
 }

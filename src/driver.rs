@@ -12,6 +12,7 @@ pub mod turn;
 use crate::node::{Effect, Input, Node, Verdict};
 use crate::proto::hello::HelloRefused;
 use crate::storage::{ChunkRead, SnapshotEvent, Storage, StorageError};
+use crate::types::Instant;
 
 /// Executes a storage effect other than a log write. The result arrives as a storage event.
 ///
@@ -74,12 +75,15 @@ pub fn input(event: SnapshotEvent) -> Input {
 
 /// Exchanges the state that node and storage share. Drivers call it once per turn, after the
 /// snapshot events; a disk error surfaces in [`Storage::check`].
-pub(crate) fn align(node: &mut Node, storage: &mut Storage) {
+pub(crate) fn align(node: &mut Node, storage: &mut Storage, now: Instant) {
     storage.store_identity(node.lineage());
     let is_tight = storage.make_space(node.machine().store().used_bytes() as u64);
     node.set_disk_tight(is_tight);
     while let Some(from) = node.exchange_log_read(storage.take_log_read()) {
         storage.read_log(from);
+    }
+    if let Some(order) = node.next_scrub_order(now) {
+        node.observe_scrub(now, storage.scrub_step(order));
     }
 }
 

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 mod compat;
+mod integrity;
 mod listeners;
 mod memory;
 mod peers;
@@ -15,6 +16,7 @@ mod sessions;
 mod snapshots;
 
 pub use compat::*;
+pub(crate) use integrity::*;
 pub use listeners::*;
 pub(crate) use memory::*;
 pub use peers::*;

@@ -81,6 +81,20 @@ groups:
           summary: Replicas disagree on their state.
           runbook_url: docs/MONITORING.md#raftkvreplicasdiverged
 
+      - alert: RaftkvContentsDiffer
+        expr: raftkv_contents_mismatch > 0
+        labels: {severity: critical}
+        annotations:
+          summary: A comparison has found replicas with different contents.
+          runbook_url: docs/MONITORING.md#raftkvcontentsdiffer
+
+      - alert: RaftkvFileDamaged
+        expr: raftkv_damaged_files > 0 or increase(raftkv_repaired_files_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A scrub has found a damaged file.
+          runbook_url: docs/MONITORING.md#raftkvfiledamaged
+
       - alert: RaftkvNodeHalted
         expr: raftkv_halted_members > 0
         labels: {severity: critical}

@@ -145,6 +145,38 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'raftkv_contents_mismatch{instance="bad"}', values: '1x30'}
+      - {series: 'raftkv_contents_mismatch{instance="good"}', values: '0x30'}
+    alert_rule_test:
+      - alertname: RaftkvContentsDiffer
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: critical}
+            exp_annotations:
+              summary: A comparison has found replicas with different contents.
+              runbook_url: docs/MONITORING.md#raftkvcontentsdiffer
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_damaged_files{instance="damaged"}', values: '1x30'}
+      - {series: 'raftkv_damaged_files{instance="repaired"}', values: '0x30'}
+      - {series: 'raftkv_repaired_files_total{instance="repaired"}', values: '0x9 1x20'}
+      - {series: 'raftkv_repaired_files_total{instance="good"}', values: '1x30'}
+    alert_rule_test:
+      - alertname: RaftkvFileDamaged
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {instance: "damaged", severity: warning}
+            exp_annotations:
+              summary: A scrub has found a damaged file.
+              runbook_url: docs/MONITORING.md#raftkvfiledamaged
+          - exp_labels: {instance: "repaired", severity: warning}
+            exp_annotations:
+              summary: A scrub has found a damaged file.
+              runbook_url: docs/MONITORING.md#raftkvfiledamaged
+
+  - interval: 1m
+    input_series:
       - {series: 'raftkv_errors_total{error="INDOUBT",instance="bad"}', values: '0+5x30'}
       - {series: 'raftkv_errors_total{error="INDOUBT",instance="good"}', values: '0x17 9x12'}
     alert_rule_test:

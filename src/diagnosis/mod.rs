@@ -10,6 +10,7 @@
 
 mod checks;
 mod commands;
+mod integrity;
 mod members;
 mod report;
 #[cfg(test)]
@@ -158,6 +159,7 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
     }
     cluster.check(&mut found);
     checks::run(&cluster, now_seconds, &mut found);
+    integrity::run(&cluster, &mut found);
 
     let verdict = match () {
         () if !is_available => Verdict::Unavailable,

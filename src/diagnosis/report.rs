@@ -62,11 +62,29 @@ pub struct Report {
     pub(super) is_open: Option<bool>,
     /// `None` if its peers do not use TLS, or if that is unknown.
     pub(super) trust: Option<Trust>,
+    /// The results of the background checks, which releases before 0.5.0 do not have.
+    #[serde(default)]
+    pub(super) integrity: Integrity,
     /// The recent reports of the other members, for an asker that cannot reach them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) relayed: Vec<Report>,
     /// In a relayed report, the time since the relaying node received it.
     pub(crate) age_ms: Option<u64>,
+}
+
+/// The state of a node's scrub, and what it knows of the comparisons of contents.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Integrity {
+    pub is_scrubbing: bool,
+    /// What was found in a file that is not repaired yet, and in the last one that is.
+    pub damage: Option<String>,
+    pub repaired: Option<String>,
+    pub is_comparing: bool,
+    /// The members whose contents differ from the majority's.
+    pub differing: Vec<u64>,
+    /// The members among which contents differ without a majority.
+    pub undecided: Vec<u64>,
 }
 
 /// A line of `RAFT NODES`, with the member's lag.
@@ -131,7 +149,9 @@ impl Report {
         let number = |name: &str| text(name)?.parse::<u64>().map_err(|_| lacks(name));
         let metric = |name: &str| stats[name].as_u64().ok_or_else(|| lacks(name));
         let listed = |line| Listed::parse(line, stats).ok_or_else(|| lacks("list of members"));
-        let held_by = text("raft_upgrade_held_by").unwrap_or_default().split(',');
+        let ids = |name| -> Vec<u64> {
+            text(name).unwrap_or_default().split(',').filter_map(|id| id.parse().ok()).collect()
+        };
         let optional = |name| text(name).ok().filter(|text| *text != "-").map(str::to_owned);
         Ok(Report {
             id: number("raft_node_id")?,
@@ -167,7 +187,7 @@ impl Report {
             backup_age_seconds: metric("backup_age_seconds").ok(),
             command_set: number("raft_command_set")?,
             known_command_set: number("raft_command_set_known")?,
-            upgrade_held_by: held_by.filter_map(|id| id.parse().ok()).collect(),
+            upgrade_held_by: ids("raft_upgrade_held_by"),
             claimed_by: number("raft_claimed_by").ok(),
             halted_by: optional("raft_halted_by"),
             refusing_after: optional("raft_refusing_after"),
@@ -177,6 +197,14 @@ impl Report {
             settings: None,
             is_open: None,
             trust: None,
+            integrity: Integrity {
+                is_scrubbing: text("raft_scrub_state") == Ok("running"),
+                damage: optional("raft_scrub_damage"),
+                repaired: optional("raft_scrub_repaired"),
+                is_comparing: text("raft_compare_state") == Ok("running"),
+                differing: ids("raft_compare_differing"),
+                undecided: ids("raft_compare_undecided"),
+            },
             relayed: Vec::new(),
             age_ms: None,
         })

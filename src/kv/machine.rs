@@ -308,6 +308,29 @@ impl StateMachine {
         self.store.capture_progress()
     }
 
+    /// Starts hashing the present contents; see `state/contents.rs`. Must be called between entries.
+    #[doc(hidden)]
+    pub fn begin_hash(&mut self) {
+        self.store.begin_hash();
+    }
+
+    /// Continues the hash for about `work`, and returns it once it is complete. Must be called in
+    /// every turn while the store is hashing, if only with no work.
+    #[doc(hidden)]
+    pub fn hash_slice(&mut self, work: usize) -> Option<u64> {
+        self.store.hash_slice(work)
+    }
+
+    pub(crate) fn abandon_hash(&mut self) {
+        self.store.abandon_hash();
+    }
+
+    /// Flips a bit of a stored key's value and keeps its revision, as faulty memory would.
+    #[cfg(feature = "testing")]
+    pub fn flip_bit(&mut self, stored: &[u8]) {
+        self.store.flip_bit(stored);
+    }
+
     /// Drops all records without logging a change. The remaining state is invalid and must be
     /// replaced. [`free_slice`](StateMachine::free_slice) frees the memory.
     pub fn discard(&mut self) {

@@ -625,7 +625,7 @@ impl Steps for Server {
         );
         // Exchange shared state with storage, and start any log reads that the node needs.
         if self.lost_files.is_none() {
-            driver::align(&mut self.node, &mut self.storage);
+            driver::align(&mut self.node, &mut self.storage, self.now);
         }
         self.clients.set_lineage(self.node.lineage());
         self.update_disk_space();

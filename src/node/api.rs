@@ -11,6 +11,7 @@ use super::panics::Panics;
 use super::queues::Queue;
 use super::status::{Peer, PeersStamp, Status};
 use super::telemetry::Telemetry;
+use super::telemetry::metrics::IntegrityMetrics;
 use crate::config::Settings;
 use crate::config::settings::Changes;
 use crate::kv::acl;
@@ -20,6 +21,7 @@ use crate::kv::table::TABLE;
 use crate::kv::versions::Build;
 use crate::proto::entry::Entry;
 use crate::proto::hello::{Hello, HelloRefused};
+use crate::proto::scrub::{ScrubOrder, ScrubStatus};
 use crate::raft::Raft;
 use crate::types::{ClientId, Instant, Lineage, LogIndex, ServerId, WallClock};
 
@@ -243,6 +245,45 @@ impl Node {
             raft.fetched(consumed, entries);
         }
         raft.next_fetch(consumed)
+    }
+
+    /// The step of a scrub that storage must take now, if any.
+    #[inline]
+    pub(crate) fn next_scrub_order(&mut self, now: Instant) -> Option<ScrubOrder> {
+        self.backend.scrubber.next_order(now, self.backend.config.scrub_interval)
+    }
+
+    /// Takes the result of that step.
+    pub(crate) fn observe_scrub(&mut self, now: Instant, status: ScrubStatus) {
+        self.backend.observe_scrub(now, status);
+    }
+
+    /// Like `RAFT SCRUB`.
+    pub(crate) fn request_scrub(&mut self) {
+        self.backend.scrubber.request();
+    }
+
+    /// Like `RAFT COMPARE`.
+    pub(crate) fn request_comparison(&mut self) {
+        self.backend.comparison.request(&self.backend.replica);
+    }
+
+    pub(crate) fn integrity(&self) -> IntegrityMetrics<'_> {
+        self.backend.integrity_metrics()
+    }
+
+    pub(crate) fn scrub_status(&self) -> &ScrubStatus {
+        self.backend.scrubber.status()
+    }
+
+    /// This node's last hash of its contents, and the index that it belongs to.
+    pub(crate) fn contents_hash(&self) -> Option<(LogIndex, u64)> {
+        self.backend.comparison.hashes.of(self.backend.replica.id()).next_back()
+    }
+
+    #[cfg(feature = "testing")]
+    pub(crate) fn flip_bit(&mut self, stored: &[u8]) {
+        self.backend.replica.machine_mut().flip_bit(stored);
     }
 
     pub(crate) fn set_disk_tight(&mut self, is_tight: bool) {

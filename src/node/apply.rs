@@ -179,6 +179,8 @@ impl Node {
 
     fn finish_entry(&mut self, now: Instant, applying: &Applying, effects: &mut Vec<Effect>) {
         self.frontend.follow_users(&mut self.backend, now, effects);
+        let Backend { comparison, config, replica, .. } = &mut self.backend;
+        comparison.note_applied(config, replica, &applying.entry, applying.clock);
         if self.backend.replica.note_checkpoint(applying.clock) {
             for member in self.backend.replica.raft().membership().members() {
                 if member.id != self.backend.replica.id()

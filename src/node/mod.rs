@@ -3,8 +3,8 @@
 //! A driver passes each [`Input`] to [`Node::handle`] and executes the resulting [`Effect`]s in
 //! order. [`Node`] only routes inputs and sequences a turn. The state belongs to components with
 //! private fields, which borrow their collaborators as arguments. Each depends only on those before
-//! it: `clients`, `telemetry`, `replica`, `membership`, `snapshots`, `subscriptions`, `backend`,
-//! `frontend`.
+//! it: `clients`, `telemetry`, `replica`, `membership`, `snapshots`, `integrity`, `subscriptions`,
+//! `backend`, `frontend`.
 
 mod api;
 mod apply;
@@ -16,6 +16,7 @@ mod contacts;
 mod effect;
 mod frontend;
 mod input;
+mod integrity;
 mod lost_files;
 mod membership;
 mod notices;
@@ -148,6 +149,8 @@ impl Node {
             replica,
             members,
             snapshots,
+            scrubber: integrity::Scrubber::new(now),
+            comparison: Default::default(),
             subscriptions: Subscriptions::default(),
             clients: Clients::new(config),
             telemetry: Telemetry::new(now, config, seed),
@@ -287,6 +290,7 @@ impl Node {
             Input::Observed { facts } => {
                 self.backend.telemetry.observe(now, facts);
                 notes::confirm_audience(&mut self.backend, effects);
+                self.backend.maintain_checks(now, effects);
                 self.backend.members.check_own_addresses(
                     &self.backend.config,
                     &self.backend.replica,
@@ -346,6 +350,8 @@ impl Node {
                 [b"links", names] => notes::receive_links(backend, names, effects),
                 [b"lags", lags] => notes::receive_progress(backend, from, lags),
                 [b"report", report] => backend.telemetry.peer_reports.receive(now, from, report),
+                [name @ (b"compare" | b"extend"), index] => backend.serve_check(now, name, index),
+                [b"contents", hashes] => backend.receive_hashes(from, hashes),
                 ref note => self.frontend.receive_note(backend, now, from, note, effects),
             },
             Message::Admin { id, term, words } => {

@@ -38,6 +38,8 @@ impl Node {
             backend.snapshots.deadline(backend.replica.machine().snapshot_progress()),
             self.stopping.deadline(),
             self.compactor.deadline(),
+            backend.comparison.deadline(),
+            if self.has_lost_files() { Instant::NEVER } else { backend.scrubber.deadline() },
         ];
         deadlines.into_iter().fold(subscriptions, Instant::min)
     }
@@ -122,6 +124,7 @@ impl Node {
         );
         let turn_work = self.backend.config.limits.turn_work;
         self.compactor.advance(self.backend.replica.machine_mut(), now, turn_work);
+        self.backend.advance_comparison(now, effects);
         let is_store_free = self.is_store_free();
         if self.backend.replica.can_advance_scripts(is_store_free) {
             // A trial run can hide the store for several turns.

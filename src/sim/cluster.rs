@@ -159,6 +159,7 @@ impl Cluster {
     pub fn damage_snapshot(&mut self, id: ServerId) {
         let damaged = self.world.servers[&id].disk.with(|state| state.media.damage_snapshot());
         assert!(damaged, "n{id} has a snapshot");
+        self.world.checkers.may_find_damage.insert(id);
     }
 
     /// Delivers a forged input to a node, as if it came from its driver.

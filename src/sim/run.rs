@@ -9,7 +9,7 @@ use std::sync::Once;
 use std::time::Duration;
 
 use super::checkers::{clocks, pushes};
-use super::faults::{only_copy, partial_healing};
+use super::faults::{only_copy, partial_healing, scrubbing};
 use super::script::{Kind, Script};
 use super::story::Story;
 use super::swarm;
@@ -41,6 +41,7 @@ pub const STRIKES: &[&str] = &[
     "dripping-client",
     "fail-stop",
     "failed-start",
+    "file-repaired",
     "frame-hours-late",
     "half-frame",
     "half-open-client",
@@ -163,6 +164,8 @@ pub const INVARIANTS: &[&str] = &[
     "users-current",
     "proxy-hides",
     "cluster-view",
+    "contents-equal",
+    "scrub-repairs",
 ];
 
 /// The reason that a run failed.
@@ -379,6 +382,8 @@ fn run_phases(world: &mut World) {
     // 4. Every reply must be one that a single fault-free node could have given.
     world.recorder.check_linearizable(&world.checkers.replaced);
     check_cluster_view(world, Duration::from_millis(timeout_ms));
+    scrubbing::check_comparison(world, Duration::from_millis(timeout_ms));
+    scrubbing::check_repair(world, Duration::from_millis(timeout_ms));
     only_copy::is_refused(world);
 }
 

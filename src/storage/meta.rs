@@ -185,7 +185,7 @@ impl Meta {
         })
     }
 
-    fn render(&self) -> String {
+    pub(super) fn render(&self) -> String {
         let mut text = format!(
             "{FORMAT}\ncluster {:016x} {}\nserver {}\nincarnation {:016x}\nboot {}\nstanding {}\n",
             self.named.0,

@@ -2,7 +2,8 @@
 //!
 //! `wal` holds the log and `snapshot` the snapshot files; both use the disk abstraction in `io`.
 //! [`recovery`] reads them at startup, [`quarantine`] handles a corrupt directory, [`restore`]
-//! builds one from a snapshot, and [`inspection`] checks one without modifying it.
+//! builds one from a snapshot, and [`inspection`] checks one without modifying it. `scrub`
+//! rereads the files while the node runs.
 //!
 //! A failed write or sync is fatal: the process reports it and exits. It is never retried, and
 //! corruption is never repaired silently.
@@ -20,6 +21,7 @@ pub mod quarantine;
 pub mod recovery;
 #[doc(hidden)]
 pub mod restore;
+mod scrub;
 pub(crate) mod snapshot;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -99,6 +101,7 @@ pub struct Storage {
     /// A fatal error from a method that could not return it. The next call returns it.
     failed: Option<StorageError>,
     upkeep: upkeep::Upkeep,
+    scrub: scrub::Scrub,
     prefix: RecoveredPrefix,
     /// `None` on a simulated disk.
     presence: Option<presence::Presence>,
@@ -235,6 +238,7 @@ impl Storage {
             engine: ("simulated", String::new()),
             failed: None,
             upkeep: upkeep::Upkeep::default(),
+            scrub: scrub::Scrub::default(),
             prefix,
             presence: None,
             _lock: None,
@@ -315,6 +319,7 @@ impl Storage {
             match token {
                 Token::Snapshot(kind) => self.snapshots.ended(disk, kind, result)?,
                 Token::Sweep => self.snapshots.swept(disk, result)?,
+                Token::Read if self.scrub.is_in_flight => self.scrub_read_ended(result)?,
                 Token::Read => self.snapshots.read_ended(disk, result)?,
                 Token::Compact if self.writer.compaction.reader.is_busy() => {
                     self.writer.compaction.read_ended(disk, result?)?
@@ -326,6 +331,7 @@ impl Storage {
             }
         }
         self.done = done;
+        self.release_obsolete_file();
         self.writer.go_on(&mut *self.disk)?;
         Ok(through)
     }

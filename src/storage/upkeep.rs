@@ -14,9 +14,15 @@ pub(super) struct Upkeep {
     free_bytes: Option<u64>,
     /// The disk was too full to store the identity; `maintain` allows another attempt.
     is_identity_deferred: bool,
+    /// A repair has tried to write the meta file; `maintain` allows another attempt.
+    has_rewritten_meta: bool,
 }
 
 impl Upkeep {
+    pub fn may_rewrite_meta(&mut self) -> bool {
+        !std::mem::replace(&mut self.has_rewritten_meta, true)
+    }
+
     pub fn note_completion(&mut self, token: Token) {
         if matches!(token, Token::Prepare | Token::Compact | Token::Sweep) {
             self.free_bytes = None;
@@ -86,7 +92,7 @@ impl Storage {
         is_tight
     }
 
-    fn attempt(&mut self, duty: impl FnOnce(&mut Storage) -> Result<(), StorageError>) {
+    pub(super) fn attempt(&mut self, duty: impl FnOnce(&mut Storage) -> Result<(), StorageError>) {
         if self.failed.is_none() {
             self.failed = duty(self).err();
         }

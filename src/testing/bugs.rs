@@ -203,6 +203,10 @@ mutations! {
         "Reads wait only for the leader's commit index, although a follower's may be higher.",
     WatchMissesCreation = "watch-misses-creation":
         "Only the client's own node checks whether a watched key was created and deleted again.",
+    HashSkipsChangedRecords = "hash-skips-changed-records":
+        "the hash of the contents omits records that change before its cursor reaches them",
+    RepairKeepsDamage = "repair-keeps-damage":
+        "a repair reports success but leaves the damaged files in place",
     SnapshotDropsCreations = "snapshot-drops-creations":
         "A node that loads a snapshot runs a transaction that the others abort.",
     TrialDropsParts = "trial-drops-parts":

@@ -35,6 +35,7 @@ pub fn check(server: &Server) {
             compare(source, &expected, &records(&snapshot(machine, header)));
         }
     }
+    check_hashes(&server.log);
     let expected = keys(server.machine());
     for (source, machine) in &machines {
         compare(source, &expected, &keys(machine));
@@ -48,6 +49,24 @@ pub fn check(server: &Server) {
     for (source, machine) in &machines {
         assert_eq!(machine.digest(), machines[0].1.digest(), "the next digest from {source}");
     }
+}
+
+/// A hash of the contents must not see the entries that are applied between its slices. One record
+/// is hashed for each entry, so most commands find records on both sides of the cursor.
+fn check_hashes(log: &[Entry]) {
+    let (mut machine, mut expected) = (StateMachine::default(), None);
+    for entry in log {
+        replay(&mut machine, entry);
+        if !machine.store().is_hashing() {
+            machine.begin_hash();
+            expected = machine.hash_slice(usize::MAX);
+            machine.begin_hash();
+        } else if let Some(hash) = machine.hash_slice(1) {
+            assert_eq!(Some(hash), expected, "the hash that ends at entry {}", entry.index);
+        }
+    }
+    let last = machine.hash_slice(usize::MAX);
+    assert!(last.is_none() || last == expected, "the last hash");
 }
 
 fn compare(source: &str, expected: &Contents, found: &Contents) {

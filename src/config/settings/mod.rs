@@ -58,6 +58,9 @@ pub struct Settings {
     pub(crate) has_explicit_max_memory: bool,
     /// How long a node keeps serving after a signal to stop.
     pub(crate) drain: Duration,
+    /// The time between scrubs, and between comparisons of the replicas. Zero turns a check off.
+    pub(crate) scrub_interval: Duration,
+    pub(crate) compare_interval: Duration,
     /// Redis clients get `LOADING` in place of `CLUSTERDOWN`.
     pub(crate) reports_loading: bool,
     /// The data directory was prepared for a restore, so this node must not help bootstrap a
@@ -156,6 +159,8 @@ impl From<Config> for Settings {
                 != ClientConfig::default().request_timeout,
             has_explicit_max_memory: config.limits.max_memory > 0,
             drain: Duration::ZERO,
+            scrub_interval: limits::INTEGRITY_INTERVAL,
+            compare_interval: limits::INTEGRITY_INTERVAL,
             reports_loading: false,
             awaits_restore: false,
             holds_upgrade: false,

@@ -14,6 +14,8 @@ const RELOADABLE: &[&str] = &[
     "log.level",
     "cluster.readmit",
     "storage.snapshot_log_bytes",
+    "storage.scrub_interval_ms",
+    "storage.compare_interval_ms",
 ];
 
 /// The keys whose configured values differed from the running ones.

@@ -302,6 +302,20 @@ pub(super) static TABLE: &[Setting] = &[
         help: "A snapshot is taken after this many bytes of log (at least 64 KiB), or after \
                twice the last snapshot's size (up to 2 GiB) if that is more.",
     },
+    key!(
+        "storage.scrub_interval_ms",
+        scrub_interval,
+        |time: &Duration| time.as_millis().to_string(),
+        check_interval,
+        "How often the node [rereads its files](RECOVERY.md#scrub-the-files) and repairs damage. 0 turns that off."
+    ),
+    key!(
+        "storage.compare_interval_ms",
+        compare_interval,
+        |time: &Duration| time.as_millis().to_string(),
+        check_interval,
+        "How often the nodes [compare their contents](RECOVERY.md#compare-the-replicas). The leader's value counts. With 0, a node neither starts periodic comparisons nor takes part in them."
+    ),
     Setting {
         key: Some(Key {
             name: "limits.max_memory",
@@ -688,4 +702,12 @@ fn show_mode(mode: &TlsMode) -> String {
 
 fn tls_mode(value: Value<'_>) -> Result<TlsMode, String> {
     value.choice(TLS)
+}
+
+/// The lower bound catches a value that was meant as hours.
+fn check_interval(value: Value<'_>) -> Result<Duration, String> {
+    match value.millis(0..=limits::INTEGRITY_INTERVAL_MS_MAX)? {
+        ms @ 1..1000 => Err(format!("is {ms}, expected 0 or at least 1000 milliseconds")),
+        ms => Ok(Duration::from_millis(ms)),
+    }
 }

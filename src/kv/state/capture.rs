@@ -122,6 +122,13 @@ impl Sections {
         let sessions = sessions.filter(|_| !is_on(Mutation::SnapshotForgetsSessions));
         sessions.or_else(|| self.leases.next().map(|bytes| (Section::Leases, bytes)))
     }
+
+    /// Encodes the next row for the hash of the contents.
+    pub(super) fn next_without_replies(&mut self) -> Option<Vec<u8>> {
+        (self.creations.take())
+            .or_else(|| self.sessions.next_without_replies())
+            .or_else(|| self.leases.next_without_replies())
+    }
 }
 
 /// The remaining budget of a slice.

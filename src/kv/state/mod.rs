@@ -5,6 +5,7 @@
 
 pub mod capture;
 pub(crate) mod collection;
+mod contents;
 pub(super) mod creations;
 pub mod dedup;
 pub(super) mod digest;

@@ -13,6 +13,11 @@ use crate::limits;
 pub(in crate::kv) trait Row {
     /// Appends the row and its ID as 8-byte numbers and length-prefixed byte strings.
     fn encode(&self, id: u64, out: &mut Vec<u8>);
+
+    /// Appends what must be equal on all nodes, whatever their release.
+    fn encode_without_replies(&self, id: u64, out: &mut Vec<u8>) {
+        self.encode(id, out);
+    }
 }
 
 /// The rows of a table as they were when a snapshot began. They are shared, not copied.
@@ -29,6 +34,15 @@ impl<T> Captured<T> {
         rows: impl Iterator<Item = (u64, Arc<T>)>,
     ) -> Captured<T> {
         Captured { folded, has_started: false, remaining: rows.collect() }
+    }
+}
+
+impl<T: Row> Captured<T> {
+    /// Encodes the next row for the hash of the contents.
+    pub(super) fn next_without_replies(&mut self) -> Option<Vec<u8>> {
+        let ((id, row), mut out) = (self.remaining.pop_front()?, Vec::new());
+        row.encode_without_replies(id, &mut out);
+        Some(out)
     }
 }
 

@@ -456,6 +456,11 @@ impl Row for Session {
             out.extend_from_slice(reply);
         }
     }
+
+    fn encode_without_replies(&self, id: u64, out: &mut Vec<u8>) {
+        out.extend([id, self.used.0, self.last.0].into_iter().flat_map(u64::to_le_bytes));
+        out.extend(self.token.iter().flatten());
+    }
 }
 
 fn is_expired(used: ClusterTime, now: ClusterTime) -> bool {

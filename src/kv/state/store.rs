@@ -4,6 +4,7 @@
 //! store's clock reaches its deadline.
 
 mod compaction;
+mod contents;
 mod field_expiry;
 mod pages;
 mod random;
@@ -21,6 +22,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::capture::Capture;
+use super::contents::ContentsHash;
 use super::creations::{Creations, KeyHash};
 use super::history::{ChangeKind, Detail, History};
 use super::leases::Leases;
@@ -82,6 +84,8 @@ pub struct Store {
     content_bytes: usize,
     /// The snapshot in progress. It must be notified of every record that is changed or removed.
     capture: Option<Box<Capture>>,
+    /// The hash of the contents that is in progress. It must be notified in the same way.
+    hash: Option<Box<ContentsHash>>,
     /// Removed data whose memory has not been freed yet.
     lazy_free: LazyFreeQueue,
     compaction: compaction::Compaction,
@@ -551,6 +555,7 @@ impl Store {
     fn replace(&mut self, handle: Handle, record: RecordRef<'_>) -> bool {
         let RecordRef { key, value, deadline, .. } = record;
         self.remember(handle);
+        self.hash_before_change(handle);
         if self.counts.collections > 0 || record.is_collection() {
             self.replace_root(handle, Some(record));
         }
@@ -597,6 +602,7 @@ impl Store {
             return tail.len();
         };
         self.work.touch(tail.len());
+        self.hash_before_change(handle);
         let record = self.records.at(handle);
         let length = record.value.len() + tail.len();
         if let Some(capture) = &mut self.capture {
@@ -619,7 +625,7 @@ impl Store {
         let length_before = handle.map_or(0, |handle| self.records.at(handle).value.len());
         let length = length_before.max(offset + patch.len());
         let next = self.revision.next();
-        if let Some(handle) = handle.filter(|handle| !self.is_captured(self.records.at(*handle)))
+        if let Some(handle) = handle.filter(|handle| self.may_patch(self.records.at(*handle)))
             && self.records.patch(handle, offset, patch, next)
         {
             // The undo log and the history can each take a copy of the whole value.
@@ -664,6 +670,7 @@ impl Store {
             return self.delete(name);
         }
         self.revision = self.revision.next();
+        self.hash_before_change(handle);
         let record = self.records.at(handle);
         if let Some(capture) = &mut self.capture {
             capture.before_change(record);
@@ -758,6 +765,8 @@ impl Store {
             .collect();
         if self.undo.is_some() {
             self.remember_all();
+        } else {
+            self.abandon_hash();
         }
         self.counts = spaces::Counts::default();
         let mut records = std::mem::take(&mut self.records);
@@ -784,6 +793,12 @@ impl Store {
         record.deadline > self.expiry_clock() && !self.leases.is_dead(record.key, self.clock)
     }
 
+    /// Whether the record can be changed in place, because nothing in progress needs its old value.
+    #[inline]
+    fn may_patch(&self, record: RecordRef<'_>) -> bool {
+        !self.is_captured(record) && !self.is_unhashed(record)
+    }
+
     /// Finds the record of a live key that is about to change, and saves it for a rollback.
     fn seek_live(&mut self, key: &[u8]) -> Option<Handle> {
         let handle = self.records.seek(key).filter(|it| self.is_alive(self.records.at(*it)))?;
@@ -802,6 +817,7 @@ impl Store {
     fn remove_record(&mut self, key: &[u8]) -> Option<ClusterTime> {
         let handle = self.records.unlink(key)?;
         self.remember(handle);
+        self.hash_before_change(handle);
         self.count_key(key, -1, 0);
         if self.counts.collections > 0 {
             self.replace_root(handle, None);

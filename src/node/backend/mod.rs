@@ -2,12 +2,14 @@
 //! whether this node can serve ([`health`]) and whether the store may grow ([`memory`]).
 
 pub mod health;
+mod integrity;
 mod memory;
 pub mod notes;
 
 use std::time::Duration;
 
 use super::clients::Clients;
+use super::integrity::{Comparison, Scrubber};
 use super::membership::Members;
 use super::notices::Notices;
 use super::replica::Replica;
@@ -32,6 +34,8 @@ pub struct Backend {
     pub replica: Replica,
     pub members: Members,
     pub snapshots: Snapshots,
+    pub scrubber: Scrubber,
+    pub comparison: Comparison,
     pub subscriptions: Subscriptions,
     pub clients: Clients,
     pub telemetry: Telemetry,
@@ -242,6 +246,7 @@ impl Backend {
                 claimed_by: self.members.claimed_by(&self.replica, now),
             },
             members: self.member_metrics(now),
+            integrity: self.integrity_metrics(),
             snapshots: self.snapshots.metrics(&self.config, &self.replica),
         }
     }

@@ -7,7 +7,7 @@
 //!
 //! While any deadline is pending, the leader also logs the time every second. A new leader's clock
 //! starts no earlier than its last entry, so however much the voters have forgotten, it loses at
-//! most that second and the time without a leader. Without deadlines, an idle cluster logs nothing.
+//! most that second and the time without a leader. Without deadlines, it logs no time.
 //!
 //! A key therefore outlives its deadline by about one commit. If the leader has stalled and the
 //! deadline is long past, new reads wait for the entry that expires the key; see

@@ -368,6 +368,14 @@ impl Replica {
         }
     }
 
+    /// Appends an entry without commands, unless this node cannot do that now or the entry would
+    /// delay a script or use the last free space.
+    pub fn append_empty(&mut self, now: Instant, payload: Bytes) -> Option<LogIndex> {
+        let is_free = !self.is_log_reserved() && !self.saves_log_space();
+        (is_free && self.raft.accepts_proposals())
+            .then(|| self.raft.propose(now, EntryKind::Empty, payload))?
+    }
+
     /// The leader, if a batch can be passed to it now: either this node leads and accepts
     /// proposals, or it has a connection to the leader.
     pub fn leader_in_reach(&self) -> Option<ServerId> {

@@ -14,7 +14,7 @@ use crate::types::{DiskSpace, Instant, LogIndex, SnapshotId};
 impl Snapshots {
     /// Requests a snapshot at the end of this turn, unless the last one is up to date. If one is
     /// already being taken, returns its ID instead.
-    fn ask_for_snapshot(&mut self) -> Option<SnapshotId> {
+    pub fn ask_for_snapshot(&mut self) -> Option<SnapshotId> {
         let taking = self.taking();
         self.is_asked |= taking.is_none();
         taking

@@ -65,7 +65,8 @@ pub fn all(metrics: &Metrics<'_>) -> impl Iterator<Item = Family> {
 }
 
 fn scalars(metrics: &Metrics<'_>) -> Vec<Family> {
-    let Metrics { status, process, raft, store, clients, .. } = metrics;
+    let Metrics { status, process, raft, store, clients, integrity, .. } = metrics;
+    let (scrub, contents) = (integrity.scrub, &integrity.contents);
     let facts = &process.facts;
     [
         ("term", "The current Raft term.", status.current_term.0),
@@ -128,6 +129,19 @@ fn scalars(metrics: &Metrics<'_>) -> Vec<Family> {
             "Whether the last snapshot lacked space.",
             metrics.snapshots.lacks_space.into(),
         ),
+        ("scrubs_total", "Completed scrubs of this node's files.", scrub.passes),
+        ("damaged_files", "Damaged files that are not repaired yet.", scrub.damaged.len() as u64),
+        ("repaired_files_total", "Damaged files that were repaired.", scrub.repairs),
+        (
+            "comparisons_total",
+            "Comparisons for which this node hashed its contents.",
+            integrity.hashes,
+        ),
+        (
+            "contents_mismatch",
+            "Whether a comparison has found replicas with different contents.",
+            u64::from(contents.differing.len() + contents.undecided.len() > 0),
+        ),
         ("loading", "Whether a snapshot is loading.", status.loading_percent.is_some().into()),
         ("clients", "Open client connections.", clients.connected as u64),
         ("clients_limit", "limits.max_clients.", metrics.config.limits.max_clients as u64),
@@ -168,6 +182,13 @@ fn breakdowns(metrics: &Metrics<'_>) -> Vec<Family> {
             [(env!("CARGO_PKG_VERSION"), 1)],
         ),
         labelled("role", "This node's current role.", "role", [(metrics.status.role.name(), 1)]),
+        labelled(
+            "member_contents_differ",
+            "Whether the member's contents differ from the majority's.",
+            "member",
+            (metrics.members.iter().map(|peer| peer.member.id))
+                .map(|id| (id, metrics.integrity.contents.differing.contains(&id).into())),
+        ),
         by_peer("peer_connected", "Whether the peer is connected.", &|peer| {
             Some(peer.is_connected.into())
         }),

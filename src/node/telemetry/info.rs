@@ -254,7 +254,9 @@ fn keyspace_section(metrics: &Metrics<'_>) -> String {
 
 /// `INFO raft` and `RAFT INFO`.
 pub fn raft_section(metrics: &Metrics<'_>) -> String {
-    let status = &metrics.status;
+    let Metrics { status, integrity, .. } = metrics;
+    let one_line =
+        |text: Option<&String>| text.map_or("-".into(), |it| it.replace(['\r', '\n'], " "));
     let voters = metrics.members.iter().filter(|peer| peer.member.voter);
     let learners = metrics.members.iter().filter(|peer| peer.member.is_learner());
     let list = |ids: &[ServerId]| match ids {
@@ -302,11 +304,36 @@ pub fn raft_section(metrics: &Metrics<'_>) -> String {
         ("raft_snapshot_state", snapshot_state(metrics)),
         ("raft_bad_snapshots", metrics.snapshots.rejected.to_string()),
         ("raft_diverging_peers", metrics.raft.diverging_peers.to_string()),
+        ("raft_scrub_state", scrub_state(metrics).to_owned()),
+        ("raft_scrub_damage", one_line(integrity.scrub.damaged.first())),
+        ("raft_scrub_repaired", one_line(integrity.scrub.last_repaired.as_ref())),
+        ("raft_compare_state", compare_state(metrics).to_owned()),
+        ("raft_compare_index", integrity.contents.index.to_string()),
+        ("raft_compare_equal", list(&integrity.contents.equal)),
+        ("raft_compare_differing", list(&integrity.contents.differing)),
+        ("raft_compare_undecided", list(&integrity.contents.undecided)),
         ("raft_malformed_batches", metrics.raft.malformed_messages.to_string()),
         ("raft_peer_rejects", metrics.process.facts.peer_rejects.to_string()),
         ("raft_longest_turn_us", metrics.process.facts.longest_turn.as_micros().to_string()),
         ("raft_recovering_reason", metrics.raft.recovering_reason.unwrap_or("-").to_owned()),
     ])
+}
+
+fn scrub_state(Metrics { integrity, config, .. }: &Metrics<'_>) -> &'static str {
+    match () {
+        () if !integrity.scrub.damaged.is_empty() => "repairing",
+        () if integrity.is_scrubbing => "running",
+        () if config.scrub_interval.is_zero() => "off",
+        () => "idle",
+    }
+}
+
+fn compare_state(Metrics { integrity, config, .. }: &Metrics<'_>) -> &'static str {
+    match () {
+        () if integrity.is_comparing => "running",
+        () if config.compare_interval.is_zero() => "off",
+        () => "idle",
+    }
 }
 
 /// The current snapshot activity.

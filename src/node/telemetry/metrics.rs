@@ -11,6 +11,7 @@ use crate::kv::panic_site::Site;
 use crate::node::clients::stats::CommandStats;
 use crate::node::input::Facts;
 use crate::node::status::{Role, Status};
+use crate::proto::scrub::ScrubStatus;
 use crate::raft::membership::Member;
 use crate::types::{ClusterTime, CommandSet, Identity, Lineage, LogIndex, Revision, ServerId};
 
@@ -28,6 +29,7 @@ pub struct Metrics<'a> {
     pub raft: RaftMetrics<'a>,
     pub members: Vec<MemberMetrics<'a>>,
     pub snapshots: SnapshotMetrics,
+    pub integrity: IntegrityMetrics<'a>,
     pub commands: &'a CommandStats,
 }
 
@@ -166,6 +168,31 @@ pub struct SnapshotMetrics {
     pub lacks_space: bool,
     /// Received snapshots that failed verification.
     pub rejected: u64,
+}
+
+#[derive(Debug)]
+pub struct IntegrityMetrics<'a> {
+    /// Whether a pass is queued or in progress.
+    pub is_scrubbing: bool,
+    pub scrub: &'a ScrubStatus,
+    /// Whether a comparison is requested, or this node is hashing its contents.
+    pub is_comparing: bool,
+    /// The hashes that this process has completed.
+    pub hashes: u64,
+    pub contents: ContentsVerdict,
+}
+
+/// What the comparisons of the members' contents have shown.
+#[derive(Debug, Default)]
+pub struct ContentsVerdict {
+    /// The index of the last comparison for which two members have a result, or 0.
+    pub index: LogIndex,
+    /// The members whose contents were equal then.
+    pub equal: Vec<ServerId>,
+    /// The members whose contents differ from those of a majority of the voters.
+    pub differing: Vec<ServerId>,
+    /// The members among which contents differ, with no majority to show which are right.
+    pub undecided: Vec<ServerId>,
 }
 
 impl Metrics<'_> {

@@ -11,6 +11,7 @@ pub(super) mod clocks;
 mod fingerprints;
 pub(super) mod history;
 mod holders;
+mod integrity;
 mod leaders;
 mod leases;
 mod log;
@@ -133,6 +134,8 @@ pub(super) struct Checkers {
     pub forged_inputs: BTreeSet<ServerId>,
     /// Nodes whose state a test corrupted, to check that the others detect it.
     pub distrusted: BTreeSet<ServerId>,
+    /// Nodes whose files or reads were made faulty while they ran, so that a scrub may find that.
+    pub may_find_damage: BTreeSet<ServerId>,
     /// Every entry that was in any log.
     payloads: BTreeMap<(LogIndex, Term), Entry>,
     pub ttl: ttl::TtlCheck,
@@ -177,6 +180,7 @@ impl Checkers {
             damaged: BTreeMap::new(),
             forged_inputs: BTreeSet::new(),
             distrusted: BTreeSet::new(),
+            may_find_damage: BTreeSet::new(),
         }
     }
 
@@ -277,6 +281,7 @@ impl Checkers {
         self.rules.after_turn(id, node, may_forget);
         self.check_one_change(id);
         self.check_bounded(id, node);
+        self.check_integrity(id, node);
         let role = node.status().role;
         let tracked = self.servers.get_mut(&id).expect("the node has started");
         let is_new = std::mem::replace(&mut tracked.role, role) != role;

@@ -12,6 +12,7 @@ use crate::kv::state::store::Store;
 use crate::kv::versions;
 use crate::kv::versions::{Build, THIS};
 use crate::proto::batch::{Batch, BatchCommand};
+use crate::proto::compare_note::CompareNote;
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{BatchId, GatewayId};
 use crate::raft::membership::Membership;
@@ -31,6 +32,8 @@ pub(super) struct ReferenceStore {
     pub(super) log: Vec<(Entry, bool)>,
     /// The published messages in order: the entry, the channel and the payload of each.
     pub(super) messages: Vec<(LogIndex, Vec<u8>, Vec<u8>)>,
+    /// The hash of the contents at each entry that starts a comparison.
+    pub(super) hashes: BTreeMap<LogIndex, u64>,
 }
 
 impl ReferenceStore {
@@ -43,6 +46,7 @@ impl ReferenceStore {
             digest: None,
             log: Vec::new(),
             messages: Vec::new(),
+            hashes: BTreeMap::new(),
         }
     }
 
@@ -65,6 +69,10 @@ impl ReferenceStore {
         super::leases::begin_entry(&mut self.machine, entry);
         let mut takes_effect = false;
         match entry.kind {
+            EntryKind::Empty if CompareNote::of(entry).is_some() => {
+                self.machine.begin_hash();
+                self.hashes.extend(self.machine.hash_slice(usize::MAX).map(|it| (entry.index, it)));
+            }
             EntryKind::Empty => {}
             EntryKind::CommandSet => {
                 let set = versions::decode(&entry.payload);

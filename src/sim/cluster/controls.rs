@@ -4,6 +4,7 @@ use super::Cluster;
 use crate::driver;
 use crate::node::{Input, Verdict};
 use crate::proto::hello::{Hello, HelloRefused};
+use crate::sim::faults::corruption::Damage;
 use crate::sim::world::media::Media;
 use crate::sim::world::process::Process;
 use crate::types::ServerId;
@@ -57,5 +58,29 @@ impl Cluster {
         let Verdict { peer, incarnation, .. } = verdict;
         node.handle(now, Input::PeerUp { peer, incarnation }, &mut Vec::new());
         Ok(verdict)
+    }
+}
+
+impl Cluster {
+    /// The number of kinds of damage that [`Cluster::damage_file`] knows.
+    pub const DAMAGES: usize = Damage::ALL.len() + 1;
+
+    /// Damages a file of a running node. Returns a description, unless there is no file for this kind.
+    pub fn damage_file(&mut self, id: ServerId, kind: usize) -> Option<String> {
+        self.world.damage_running(id, Damage::ALL.get(kind).copied())
+    }
+
+    /// The names of the files on a server's disk that would survive a power loss.
+    pub fn file_names(&self, id: ServerId) -> Vec<String> {
+        let disk = &self.world.servers[&id].disk;
+        disk.with(|state| {
+            state.media.stable_names.keys().map(|it| it.display().to_string()).collect()
+        })
+    }
+
+    /// Flips a bit of a value in a node's memory, and stops checking that node's state.
+    pub fn flip_bit(&mut self, id: ServerId, key: &str) {
+        self.distrust(id);
+        self.world.node_mut(id).expect("a running server").flip_bit(key.as_bytes());
     }
 }

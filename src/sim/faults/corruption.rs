@@ -22,6 +22,17 @@ pub(crate) enum Damage {
     MetaCut,
 }
 
+impl Damage {
+    pub const ALL: [Damage; 6] = [
+        Damage::Rot,
+        Damage::Misdirected,
+        Damage::Stale,
+        Damage::Cut,
+        Damage::Meta,
+        Damage::MetaCut,
+    ];
+}
+
 impl Media {
     /// Corrupts the meta file, or the WAL before its latest acknowledged write, where recovery must
     /// distinguish corruption from a torn write. Returns a description, or `None` if there is no

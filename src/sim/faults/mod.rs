@@ -13,6 +13,7 @@ pub(super) mod only_copy;
 pub(super) mod partial_healing;
 mod parts;
 mod proxy;
+pub(super) mod scrubbing;
 pub(super) mod targeted;
 pub(super) mod upgrades;
 
@@ -108,6 +109,7 @@ impl World {
             Kind::CrashAt => self.crash_at(id, fault.b as u32),
             Kind::CrashInStart => self.crash_in_start(id, fault.b as u32),
             Kind::ReadError if fault.c > 0 => {
+                self.checkers.may_find_damage.insert(id);
                 self.disk(id, |state| state.bad_reads = fault.b as u32)
             }
             Kind::ReadError => self.fail_reads(id, fault.b as u32),
@@ -427,6 +429,7 @@ impl World {
         let server = servers.get_mut(&id).expect("the node exists");
         let corrupted = server.disk.with(|state| state.media.corrupt_snapshots(count, random));
         server.has_corrupt_snapshot |= corrupted > 0;
+        self.checkers.may_find_damage.insert(id);
         self.trace(|| format!("n{id}: bits flip in {corrupted} of its snapshots"));
         corrupted > 0
     }
@@ -534,6 +537,7 @@ impl World {
             return false;
         }
         self.kill(id);
+        self.checkers.may_find_damage.insert(id);
         self.servers[&id].disk.with(|state| state.bad_reads = reads);
         self.start(id);
         true

@@ -13,9 +13,6 @@ use crate::sim::world::World;
 use crate::sim::world::media::{META, Media};
 use crate::types::ServerId;
 
-const ALL: [Damage; 6] =
-    [Damage::Rot, Damage::Misdirected, Damage::Stale, Damage::Cut, Damage::Meta, Damage::MetaCut];
-
 /// Corrupts the disk of a single-node cluster and checks that the node refuses to start.
 pub(crate) fn is_refused(world: &mut World) {
     let id = ServerId(1);
@@ -23,7 +20,7 @@ pub(crate) fn is_refused(world: &mut World) {
         return;
     }
     world.lose_power(id);
-    let kind = ALL[world.random.random_range(0..ALL.len())];
+    let kind = Damage::ALL[world.random.random_range(0..Damage::ALL.len())];
     let World { servers, random, .. } = world;
     let server = servers.get_mut(&id).expect("the only node exists");
     server.corruption = server.disk.with(|state| {

@@ -14,6 +14,7 @@ use crate::config::Settings;
 use crate::config::{NodeConfig, SyncMode};
 use crate::node::Node;
 use crate::sim::checkers::scripts;
+use crate::sim::faults::scrubbing;
 use crate::sim::script::Kind;
 use crate::sim::workload::coordinators;
 use crate::storage::{self, Storage, StorageError};
@@ -133,6 +134,8 @@ impl World {
         settings.script_time = scripts::SETTINGS.limits.time;
         settings.script_memory_bytes = scripts::SETTINGS.limits.memory_bytes as u64;
         settings.script_effects_bytes = scripts::SETTINGS.limits.effects_bytes as u64;
+        settings.scrub_interval = scrubbing::interval(&self.script);
+        settings.compare_interval = settings.scrub_interval;
         // Half of the runs with scripts let commands wait for as long as those run.
         settings.has_explicit_timeout &=
             self.script.settings.visitors == 0 || self.script.seed % 2 == 1;

@@ -21,7 +21,8 @@ pub struct FileId(pub usize);
 pub enum Open {
     /// Blocking reads and writes of a file that exists.
     Existing,
-    /// Blocking reads of an existing file, after dropping its cached pages.
+    /// Reads of an existing file that come from the device, not from the page cache. If the open is
+    /// submitted, so are the reads, and they must cover whole blocks.
     ReadOnly,
     /// Blocking writes of a new file, replacing any existing one.
     New,
@@ -60,7 +61,7 @@ pub enum Token {
     Snapshot(SnapshotKind),
     /// A step of removing an obsolete snapshot file.
     Sweep,
-    /// A step of reading a snapshot.
+    /// A step of reading a snapshot, or of a scrub.
     Read,
 }
 
@@ -132,7 +133,7 @@ pub enum Operation {
     Open {
         /// The file.
         path: PathBuf,
-        /// [`Open::Existing`] or [`Open::New`].
+        /// [`Open::Existing`], [`Open::ReadOnly`] or [`Open::New`].
         how: Open,
     },
     /// Reads `length` bytes, or fewer at the end of the file.

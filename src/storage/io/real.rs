@@ -17,7 +17,7 @@ use slab::Slab;
 
 use super::buffer::{BLOCK_BYTES, BlockBuffer};
 use super::disk::{Disk, Done, FileId, FileKind, Open, Operation, Outcome, Token};
-use super::thread::{Helper, LogThread};
+use super::thread::{Helper, LogThread, ScrubThread};
 use super::uring::{Direct, Uring};
 use crate::config::SyncMode;
 use crate::storage::error::DiskError;
@@ -26,6 +26,8 @@ use crate::storage::error::DiskError;
 pub struct RealDisk {
     files: Slab<OpenFile>,
     engine: Engine,
+    /// Started by the first scrub.
+    scrub: Option<ScrubThread>,
     ended: Vec<Ended>,
     why: String,
     /// Whether a direct write has succeeded in this directory.
@@ -75,6 +77,8 @@ enum Cache {
     Bypassed,
     /// Writes are always buffered, because the filesystem has no direct I/O.
     Needed,
+    /// The file is only read, by the scrub's thread.
+    Scrubbed,
 }
 
 impl OpenFile {
@@ -134,7 +138,7 @@ impl RealDisk {
         let failed = |source| DiskError::new("starting the disk thread", directory, source);
         let engine = Engine::Thread(helper.map_err(failed)?);
         let (files, ended, has_direct) = (Slab::new(), Vec::new(), false);
-        Ok(RealDisk { files, engine, ended, why, has_direct })
+        Ok(RealDisk { files, engine, scrub: None, ended, why, has_direct })
     }
 
     fn try_uring(directory: &Path, lock: &File) -> Result<RealDisk, DiskError> {
@@ -144,7 +148,8 @@ impl RealDisk {
         let engine = Engine::Uring(Box::new(uring), log);
         let (files, ended) = (Slab::new(), Vec::new());
         let has_direct = false;
-        let mut disk = RealDisk { files, engine, ended, why: String::new(), has_direct };
+        let mut disk =
+            RealDisk { files, engine, scrub: None, ended, why: String::new(), has_direct };
         let path = directory.join("probe.tmp");
         let tried = disk.try_write(&path);
         // The probe file holds no data, and the next probe overwrites a leftover.
@@ -189,6 +194,22 @@ impl RealDisk {
 
     fn file(&self, file: FileId) -> &OpenFile {
         &self.files[file.0]
+    }
+
+    fn submit_to_scrub(
+        &mut self,
+        token: Token,
+        operation: Operation,
+        path: PathBuf,
+        file: Option<Arc<File>>,
+    ) -> Result<(), DiskError> {
+        let event = match &self.engine {
+            Engine::Uring(uring, _) => &uring.event,
+            Engine::Thread(helper) => &helper.event,
+        };
+        let thread = self.scrub.take().map_or_else(|| ScrubThread::start(event), Ok);
+        let thread = thread.map_err(|source| DiskError::new("starting a thread", &path, source))?;
+        self.scrub.insert(thread).submit(token, operation, path, file)
     }
 
     /// Updates the paths of open files, so that errors report their current names.
@@ -467,6 +488,15 @@ impl Disk for RealDisk {
             }
         }
         let id = match &operation {
+            Operation::Open { path, how: Open::ReadOnly } => {
+                let path = path.clone();
+                return self.submit_to_scrub(token, operation, path, None);
+            }
+            Operation::Read { file, .. } if self.file(*file).cache == Cache::Scrubbed => {
+                let OpenFile { path, file, .. } = self.file(*file);
+                let (path, file) = (path.clone(), Arc::clone(file));
+                return self.submit_to_scrub(token, operation, path, Some(file));
+            }
             Operation::WriteDurable { file, .. }
             | Operation::WriteZeros { file, .. }
             | Operation::Write { file, .. }
@@ -507,7 +537,11 @@ impl Disk for RealDisk {
             }
             Engine::Thread(helper) => helper.reap(&mut ended),
         }
-        for Ended { token, path, result } in ended.drain(..) {
+        let from_engine = ended.len();
+        if let Some(ScrubThread(thread)) = &mut self.scrub {
+            thread.reap(&mut ended);
+        }
+        for (at, Ended { token, path, result }) in ended.drain(..).enumerate() {
             // An operator may have deleted an obsolete file first.
             let result = result.or_else(|error| match (error.operation, error.source.kind()) {
                 ("unlink", io::ErrorKind::NotFound) => Ok(EngineOutput::Nothing),
@@ -517,7 +551,9 @@ impl Disk for RealDisk {
                 EngineOutput::Nothing => Outcome::Done,
                 EngineOutput::Bytes(bytes) => Outcome::Bytes(bytes),
                 EngineOutput::File(file) => {
-                    Outcome::File(FileId(self.files.insert(OpenFile::new(path, file))))
+                    let cache = if at < from_engine { Cache::Used } else { Cache::Scrubbed };
+                    let opened = OpenFile { cache, ..OpenFile::new(path, file) };
+                    Outcome::File(FileId(self.files.insert(opened)))
                 }
             });
             done.push(Done { token, result });
@@ -527,6 +563,11 @@ impl Disk for RealDisk {
     }
 
     fn wait(&mut self) -> Result<(), DiskError> {
+        if let Some(ScrubThread(thread)) = &mut self.scrub
+            && thread.wait()?
+        {
+            return Ok(());
+        }
         match &mut self.engine {
             Engine::Uring(uring, log) => match log.wait()? {
                 true => Ok(()),

@@ -4,10 +4,14 @@
 //! Alongside io_uring, only the WAL thread is used. Jobs and completions travel over channels, and
 //! an eventfd wakes the event loop. Nothing is retried: each durable write gets one `fdatasync`,
 //! unless the file's writes are already synchronous.
+//!
+//! With either engine, a scrub reads on a thread of its own, so that a sector that takes the disk
+//! seconds to read delays no other operation of this process.
 
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
+use std::num::NonZeroU64;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -16,9 +20,9 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread::JoinHandle;
 
 use rustix::event::{EventfdFlags, eventfd};
-use rustix::fs::FallocateFlags;
+use rustix::fs::{Advice, FallocateFlags, OFlags};
 
-use super::buffer::ZEROS;
+use super::buffer::{BLOCK_BYTES, ZEROS};
 use super::disk::{Operation, Token};
 use super::real::{Ended, EngineOutput, open_file};
 use crate::storage::error::DiskError;
@@ -48,6 +52,8 @@ struct Job {
     file: Option<Arc<File>>,
     /// Whether the file's writes are synchronous (`O_DSYNC`).
     is_synced: bool,
+    /// Whether a read must come from the device.
+    is_uncached: bool,
 }
 
 /// Performs WAL writes when io_uring would need two operations per durable write. Each operation
@@ -65,8 +71,12 @@ impl LogThread {
     /// # Errors
     /// The process has reached its thread limit.
     pub fn start(event: &Arc<OwnedFd>) -> io::Result<LogThread> {
+        LogThread::named("disk", event)
+    }
+
+    fn named(name: &str, event: &Arc<OwnedFd>) -> io::Result<LogThread> {
         let (outbox, ended) = mpsc::channel();
-        let log = Worker::start("disk", outbox, event)?;
+        let log = Worker::start(name, outbox, event)?;
         Ok(LogThread { log, ended, ready: Vec::new(), in_flight: 0 })
     }
 
@@ -80,7 +90,11 @@ impl LogThread {
         (file, is_synced): (&Arc<File>, bool),
     ) -> Result<(), DiskError> {
         let file = Some(Arc::clone(file));
-        let job = Job { token, operation, path: path.to_path_buf(), file, is_synced };
+        let path = path.to_path_buf();
+        self.enqueue(Job { token, operation, path, file, is_synced, is_uncached: false })
+    }
+
+    fn enqueue(&mut self, job: Job) -> Result<(), DiskError> {
         self.in_flight += 1;
         self.log.enqueue(job)
     }
@@ -99,6 +113,26 @@ impl LogThread {
             self.ready.push(self.ended.recv().map_err(|_| thread_exited(Path::new("")))?);
         }
         Ok(self.in_flight > 0)
+    }
+}
+
+/// Opens files and reads them without the page cache.
+pub(super) struct ScrubThread(pub LogThread);
+
+impl ScrubThread {
+    pub fn start(event: &Arc<OwnedFd>) -> io::Result<ScrubThread> {
+        LogThread::named("disk-scrub", event).map(ScrubThread)
+    }
+
+    /// Submits a read of `file`, or an open of `path` without a file.
+    pub fn submit(
+        &mut self,
+        token: Token,
+        operation: Operation,
+        path: PathBuf,
+        file: Option<Arc<File>>,
+    ) -> Result<(), DiskError> {
+        self.0.enqueue(Job { token, operation, path, file, is_synced: false, is_uncached: true })
     }
 }
 
@@ -124,7 +158,7 @@ impl Helper {
         file: Option<&Arc<File>>,
     ) -> Result<(), DiskError> {
         let (path, file) = (path.to_path_buf(), file.cloned());
-        let job = Job { token, operation, path, file, is_synced: false };
+        let job = Job { token, operation, path, file, is_synced: false, is_uncached: false };
         let worker = match token {
             Token::Log | Token::Prepare => &self.log,
             Token::Fill | Token::Compact | Token::Snapshot(_) | Token::Sweep | Token::Read => {
@@ -216,7 +250,8 @@ fn execute(job: &Job) -> Result<EngineOutput, DiskError> {
     };
     let done = match &job.operation {
         Operation::Read { offset, length, .. } => {
-            let bytes = read_at(file, *offset, *length).map_err(failed("pread"))?;
+            let read = if job.is_uncached { read_uncached } else { read_at };
+            let bytes = read(file, *offset, *length).map_err(failed("pread"))?;
             return Ok(EngineOutput::Bytes(bytes));
         }
         Operation::WriteDurable { offset, blocks, .. } => {
@@ -261,5 +296,37 @@ fn read_at(file: &File, offset: u64, length: usize) -> io::Result<Vec<u8>> {
         }
     }
     bytes.truncate(read);
+    Ok(bytes)
+}
+
+/// Like [`read_at`], but from the device. Without direct I/O, it drops the cached pages first.
+fn read_uncached(file: &File, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+    if rustix::fs::fcntl_setfl(file, OFlags::DIRECT).is_ok() {
+        match read_direct(file, offset, length) {
+            // The filesystem may require a stricter alignment.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
+            read => return read,
+        }
+        rustix::fs::fcntl_setfl(file, OFlags::empty())?;
+    }
+    rustix::fs::fadvise(file, offset, NonZeroU64::new(length as u64), Advice::DontNeed)?;
+    read_at(file, offset, length)
+}
+
+fn read_direct(file: &File, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; length + BLOCK_BYTES];
+    let start = bytes.as_ptr().align_offset(BLOCK_BYTES);
+    let mut read = 0;
+    // A part of a block is the end of the file, and a read from there would be misaligned.
+    while read < length && read.is_multiple_of(BLOCK_BYTES) {
+        match file.read_at(&mut bytes[start..][read..length], offset + read as u64) {
+            Ok(0) => break,
+            Ok(count) => read += count,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    bytes.truncate(start + read);
+    bytes.drain(..start);
     Ok(bytes)
 }

@@ -67,6 +67,8 @@ pub struct Snapshots {
     events: VecDeque<SnapshotEvent>,
     /// A counter that makes temporary file names unique.
     started: u64,
+    /// During a repair: what [`Snapshots::covered`] was at its start. No snapshot is removed then.
+    held: Option<LogIndex>,
 }
 
 /// The one unfinished snapshot of a kind.
@@ -145,15 +147,34 @@ impl Snapshots {
             sweep: Sweep::new(catalog.names),
             events: VecDeque::new(),
             started: 0,
+            held: None,
         };
         snapshots.drop_surplus(limits::SNAPSHOTS_KEPT);
         snapshots
     }
 
-    /// Queues all but the newest `wanted` snapshots for removal.
+    /// Queues all but the newest `wanted` snapshots for removal, unless they are held.
     pub(crate) fn drop_surplus(&mut self, wanted: usize) {
-        let surplus = self.kept.len().saturating_sub(wanted);
-        for old in self.kept.drain(..surplus) {
+        if self.held.is_none() {
+            self.drop_oldest(self.kept.len().saturating_sub(wanted));
+        }
+    }
+
+    /// Keeps all snapshots and the log that they need, or ends that.
+    pub(crate) fn hold(&mut self, is_held: bool) {
+        self.held = is_held.then(|| self.covered());
+        self.drop_surplus(limits::SNAPSHOTS_KEPT);
+    }
+
+    /// Queues the snapshots before `id` for removal, even if they are held, and lets the log be
+    /// compacted up to it.
+    pub(crate) fn drop_before(&mut self, id: SnapshotId) {
+        self.drop_oldest(self.kept.partition_point(|kept| kept.id < id));
+        self.held = self.held.map(|_| id.index);
+    }
+
+    fn drop_oldest(&mut self, count: usize) {
+        for old in self.kept.drain(..count) {
             self.sweep.push(catalog::path(&self.directory, old.id), old.length, old.file);
         }
     }
@@ -167,7 +188,8 @@ impl Snapshots {
     /// the only one, or 0.
     pub fn covered(&self) -> LogIndex {
         let before_newest = self.kept.len().saturating_sub(2);
-        self.kept.get(before_newest).map_or(LogIndex::ZERO, |kept| kept.id.index)
+        let usual = self.kept.get(before_newest).map_or(LogIndex::ZERO, |kept| kept.id.index);
+        self.held.unwrap_or(usual)
     }
 
     /// Takes the oldest pending event.
@@ -300,6 +322,19 @@ impl Snapshots {
             events.push_back(SnapshotEvent::Read { piece: chunk, bytes });
         };
         reads.ended(disk, directory, kept, result, &mut answers)?;
+        self.advance_reads(disk)
+    }
+
+    /// Lets a scrub submit one operation under [`Token::Read`], unless that is in use.
+    pub(crate) fn lend_reads(&mut self) -> bool {
+        let is_free = !self.reads.is_under_way();
+        self.reads.is_lent |= is_free;
+        is_free
+    }
+
+    /// That operation has ended.
+    pub(crate) fn resume_reads(&mut self, disk: &mut dyn Disk) -> Result<(), StorageError> {
+        self.reads.is_lent = false;
         self.advance_reads(disk)
     }
 

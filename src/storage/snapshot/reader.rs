@@ -51,6 +51,8 @@ enum Step {
 pub struct Reads {
     queue: VecDeque<ChunkRead>,
     in_flight: Option<Step>,
+    /// A scrub has an operation in flight under the same token.
+    pub(super) is_lent: bool,
 }
 
 impl Reads {
@@ -65,7 +67,7 @@ impl Reads {
 
     /// Whether an operation is in flight.
     pub fn is_under_way(&self) -> bool {
-        self.in_flight.is_some()
+        self.in_flight.is_some() || self.is_lent
     }
 
     /// Drops all queued requests.
@@ -84,7 +86,7 @@ impl Reads {
         kept: &[Kept],
         answers: &mut impl FnMut(Read),
     ) -> Result<(), StorageError> {
-        while let Some(chunk) = self.queue.front().filter(|_| self.in_flight.is_none()) {
+        while let Some(chunk) = self.queue.front().filter(|_| !self.is_under_way()) {
             let ChunkRead { id, offset, length, .. } = *chunk;
             let held = kept.iter().find(|held| held.id == id);
             let held = held.filter(|held| offset + length as u64 <= held.length);

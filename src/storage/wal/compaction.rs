@@ -89,6 +89,11 @@ impl Compaction {
         self.passed.iter().copied().skip_while(|segment| segment.highest <= self.covered)
     }
 
+    /// All closed segments, oldest first.
+    pub(crate) fn closed(&self) -> impl Iterator<Item = SegmentSummary> {
+        self.passed.iter().copied()
+    }
+
     /// Whether an operation is in flight.
     pub fn is_under_way(&self) -> bool {
         self.in_flight.is_some() || self.reader.is_busy()

@@ -149,7 +149,7 @@ fn read_header(
     Ok((key, capacity))
 }
 
-fn check_header(
+pub(in crate::storage) fn check_header(
     path: &Path,
     block: &[u8; BLOCK_BYTES],
     number: u64,

@@ -53,6 +53,10 @@ pub struct Writer {
     needs_submit: bool,
     /// Whether the last write holds data, so that its corruption would look like a torn write.
     is_unsealed: bool,
+    /// The end of the records in the current segment that are durable.
+    durable_position: u64,
+    /// The segments up to this number are closed as soon as possible, because one is damaged.
+    closes_through: u64,
 }
 
 /// One [`LogWrite`] that waits for its disk write.
@@ -85,6 +89,23 @@ impl Writer {
         self.held.number
     }
 
+    /// The offsets in the active segment up to which records are durable, and from which nothing
+    /// has been written.
+    pub(crate) fn positions(&self) -> (u64, u64) {
+        (self.durable_position, self.position)
+    }
+
+    /// Closes the segments up to `number` without waiting until they are full. Once they are closed,
+    /// returns the index that a snapshot must reach before they can be removed.
+    pub(crate) fn close_through(&mut self, number: u64) -> Option<LogIndex> {
+        self.closes_through = self.closes_through.max(number);
+        // A later entry gives the next segment the first write that it needs to stand alone.
+        let highest =
+            self.compaction.closed().filter(|it| it.number <= number).map(|it| it.highest);
+        let last = (!self.held.stands_alone).then(|| self.terms.last());
+        (self.held.number > number).then(|| highest.chain(last).max().unwrap_or_default().next())
+    }
+
     /// Continues from where recovery ended.
     pub fn new(
         recovered: RecoveredLog,
@@ -100,6 +121,8 @@ impl Writer {
             terms: recovered.terms,
             current: recovered.current,
             position: recovered.position,
+            durable_position: recovered.position,
+            closes_through: 0,
             tail: recovered.tail,
             last_write: recovered.last_write,
             pending_bytes: due.as_ref().map_or(0, |due| due.bytes),
@@ -140,6 +163,11 @@ impl Writer {
     /// # Errors
     /// A disk operation failed. The error is fatal.
     pub fn submit(&mut self, disk: &mut dyn Disk) -> Result<(), StorageError> {
+        if self.in_flight.is_none() && self.held.number <= self.closes_through {
+            // If the next segment is not ready, writes continue in this one.
+            self.roll(disk)?;
+            self.needs_submit = !self.pending.is_empty();
+        }
         if self.in_flight.is_some() || self.pending.is_empty() {
             return Ok(());
         }
@@ -294,6 +322,7 @@ impl Writer {
     }
 
     fn written(&mut self, disk: &mut dyn Disk) -> Option<WalSeq> {
+        self.durable_position = self.position;
         self.held.stands_alone |= std::mem::take(&mut self.is_carrying);
         match self.in_flight.take().expect("a write is in flight") {
             InFlight::Log { seq, is_reset } => {
@@ -345,7 +374,7 @@ impl Writer {
         self.compaction.pass(self.held);
         self.held = SegmentSummary::new(next.key.number);
         self.current = next;
-        self.position = FIRST_RECORD;
+        (self.position, self.durable_position) = (FIRST_RECORD, FIRST_RECORD);
         self.tail.clear();
     }
 
@@ -407,6 +436,7 @@ impl Writer {
     /// Starts a clean shutdown. The caller must still wait for a zero fill in flight, which could
     /// otherwise overwrite the next process's records.
     pub fn stop(&mut self) {
+        self.closes_through = 0;
         self.preallocator.stop_filling();
         self.compaction.stop();
     }

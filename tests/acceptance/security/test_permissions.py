@@ -387,6 +387,7 @@ OWN_CATEGORIES = {
         raft|health raft|info raft|nodes raft|report""",
     "@admin @slow @dangerous": """config|reload raft|add raft|export raft|log raft|move
         raft|promote raft|remove raft|replace raft|retry raft|snapshot raft|transfer
+        raft|scrub raft|compare
         raft|backedup mirror|end mirror|get mirror|protect mirror|result mirror|set""",
     "@admin @slow": """sentinel|get-master-addr-by-name sentinel|master sentinel|masters
         sentinel|replicas sentinel|sentinels sentinel|slaves""",
@@ -504,6 +505,8 @@ OWN_COMMANDS = [
     Case("RAFT TRANSFER DRYRUN", ADMIN),
     Case("RAFT SNAPSHOT", ADMIN),
     Case("RAFT RETRY", ADMIN),
+    Case("RAFT SCRUB", ADMIN),
+    Case("RAFT COMPARE", ADMIN),
     Case("RAFT EXPORT 1 1 0 100", ADMIN, "R"),
     Case("RAFT LOG 0 0", ADMIN, "R"),
     Case("RAFT BACKEDUP 0", ADMIN),

@@ -9,6 +9,7 @@ mod divergence;
 mod exactly_once;
 mod fixtures;
 mod hostile_peer;
+mod integrity;
 mod lineage;
 mod loading;
 mod long_turns;

@@ -249,6 +249,30 @@ const RAFT_SUBCOMMANDS: &[Spec] = &[
         )
         .own()
         .since("0.5.0"),
+    Spec::new("raft|scrub", 2, Node)
+        .marked(Trait::AwaitsEarlier)
+        .group(Group::Raft)
+        .with(&[Flags::LOCAL, Flags::CATEGORY_ADMIN, Flags::CATEGORY_DANGEROUS])
+        .doc(
+            "",
+            "Reread this node's files in the background, and repair any damage",
+            "`OK` once the scrub is queued. `raft_scrub_state` in `INFO raft` shows its progress.",
+        )
+        .own()
+        .since("0.5.0"),
+    Spec::new("raft|compare", 2, Node)
+        .marked(Trait::AwaitsEarlier)
+        .group(Group::Raft)
+        .with(&[Flags::LOCAL, Flags::CATEGORY_ADMIN, Flags::CATEGORY_DANGEROUS])
+        .doc(
+            "",
+            "Compare the contents of all members in the background",
+            "`OK` once the comparison is queued. `raft_compare_state` in `INFO raft` shows its \
+             progress.",
+        )
+        .errors("`ERR` before command set 6 is active")
+        .own()
+        .since("0.5.0"),
     export::EXPORT,
     export::LOG,
     export::BACKED_UP,

@@ -73,7 +73,7 @@ impl Store {
         self.remember(page.handle);
         let (record, next) = (self.records.at(page.handle), self.revision.next());
         self.work.touch(record.value.len());
-        if !self.is_captured(record) && self.records.patch(page.handle, offset, patch, next) {
+        if self.may_patch(record) && self.records.patch(page.handle, offset, patch, next) {
             self.revision = next;
             return;
         }

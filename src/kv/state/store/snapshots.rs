@@ -120,6 +120,7 @@ impl Store {
     /// Drops all records without using a revision.
     pub(in crate::kv) fn discard(&mut self) {
         assert!(self.capture.is_none(), "the snapshot must be abandoned first");
+        self.abandon_hash();
         let records = std::mem::take(&mut self.records);
         let deadlines = std::mem::take(&mut self.deadlines);
         self.free_records_lazily(records, deadlines);

@@ -25,6 +25,8 @@ pub const HANDLERS: Handlers = &[
     ("raft|report", render_report),
     ("raft|snapshot", |call, _| Ok(call.backend.snapshots.raft_snapshot())),
     ("raft|retry", |call, _| Ok(Reply::count(call.backend.replica.retry_after_panics()))),
+    ("raft|scrub", request_scrub),
+    ("raft|compare", request_comparison),
     ("raft|export", export_snapshot),
     ("raft|log", export_log),
     ("raft|add", send_to_leader),
@@ -69,6 +71,28 @@ pub fn share_report(data: &DataPath, backend: &Backend, now: Instant, effects: &
     if report.len() + 64 <= limits::ADMIN_BYTES {
         peers.into_iter().for_each(|id| notes::send(backend, id, &[b"report", &report], effects));
     }
+}
+
+fn request_scrub(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
+    if let Some(why) = call.backend.halt_refusal().filter(|_| call.backend.health.has_lost_files) {
+        return Ok(why);
+    }
+    call.backend.scrubber.request();
+    Ok(Reply::OK)
+}
+
+fn request_comparison(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
+    let backend = &mut *call.backend;
+    if let Some(why) = backend.unavailable_error() {
+        return Ok(why);
+    }
+    if !backend.replica.logged_command_set().compares_contents() {
+        let text = "ERR a comparison needs command set 6; finish the upgrade of all nodes first";
+        return Ok(Reply::Error(text.into()));
+    }
+    backend.comparison.request(&backend.replica);
+    backend.repeat_compare_request(call.now, call.effects);
+    Ok(Reply::OK)
 }
 
 fn send_to_leader(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {

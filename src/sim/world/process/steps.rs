@@ -74,7 +74,7 @@ impl Steps for Process {
             self.meet_foreign_cluster();
             self.observe(now);
         }
-        driver::align(&mut self.node, &mut self.storage);
+        driver::align(&mut self.node, &mut self.storage, now);
         self.update_dials(now);
         self.maintain_connections(now);
         let space = self.storage.log_space();

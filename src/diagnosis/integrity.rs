@@ -1,0 +1,70 @@
+//! The findings of the background checks. A check that is off or unfinished finds nothing.
+
+use std::collections::BTreeSet;
+
+use super::members::Cluster;
+use super::report::Integrity;
+use super::{Findings, nodes};
+
+pub(super) fn run(cluster: &Cluster<'_>, found: &mut Findings) {
+    files(cluster, found);
+    contents(cluster, found);
+    let having = |is_running: fn(&Integrity) -> bool| -> Vec<_> {
+        cluster.reports().filter(|it| is_running(&it.integrity)).map(|it| it.id).collect()
+    };
+    for (code, check, ids) in [
+        ("scrub_in_progress", "a scrub of the files", having(|it| it.is_scrubbing)),
+        ("comparison_in_progress", "a comparison of the contents", having(|it| it.is_comparing)),
+    ] {
+        if !ids.is_empty() {
+            found.note(code, format!("{check} is in progress on {}", nodes(&ids)), None);
+        }
+    }
+}
+
+fn files(cluster: &Cluster<'_>, found: &mut Findings) {
+    for report in cluster.reports() {
+        let id = report.id;
+        if let Some(what) = &report.integrity.damage {
+            let message = format!("node {id} might not survive a restart: {what}");
+            let action = "do not restart it: it is repairing the file, which needs a leader, free \
+                          disk space and, under a leader before 0.5.0, a write; check its disk \
+                          with `dmesg`";
+            found.problem("file_damaged", Some(id), message, action.to_owned());
+        } else if let Some(what) = &report.integrity.repaired {
+            let message = format!("node {id} has repaired a file: {what}");
+            let action = "check its disk with `dmesg`, and replace it if that recurs";
+            found.note("file_repaired", message, Some(action.to_owned()));
+        }
+    }
+}
+
+/// Every node judges all members, and one that has restarted knows less than the others.
+fn contents(cluster: &Cluster<'_>, found: &mut Findings) {
+    let named = |list: fn(&Integrity) -> &[u64]| -> Vec<u64> {
+        let ids = cluster.reports().flat_map(|it| list(&it.integrity)).copied();
+        let members: BTreeSet<_> = ids.filter(|id| cluster.view.member(*id).is_some()).collect();
+        members.into_iter().collect()
+    };
+    let (differing, undecided) = (named(|it| &it.differing), named(|it| &it.undecided));
+    for id in differing.iter().copied() {
+        let message = format!("the contents of node {id} differ from those of the majority");
+        let action = format!(
+            "while all other voters are ok, stop it, move its data directory away, start it, and \
+             readmit it with {}; do not restore a backup that was taken from it",
+            cluster.command(&format!("RAFT ADD {id}"))
+        );
+        found.problem("contents_differ", Some(id), message, action);
+    }
+    if differing.is_empty() && !undecided.is_empty() {
+        let message = format!(
+            "the contents differ among {}, and no majority shows which are right",
+            nodes(&undecided)
+        );
+        let action = format!(
+            "wipe no node; start any that is down, and compare again with {}",
+            cluster.command("RAFT COMPARE")
+        );
+        found.problem("contents_differ", None, message, action);
+    }
+}

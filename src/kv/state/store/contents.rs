@@ -1,0 +1,71 @@
+//! The store's part in hashing its contents; see `state/contents.rs`.
+
+use super::Store;
+use crate::kv::engine::record::RecordRef;
+use crate::kv::engine::slab::Handle;
+use crate::kv::state::capture::Sections;
+use crate::kv::state::contents::ContentsHash;
+use crate::testing::bugs::{Mutation, is_on};
+
+impl Store {
+    /// Starts hashing the present contents, in place of any hash in progress.
+    pub(in crate::kv) fn begin_hash(&mut self) {
+        let sections = Sections::new(
+            self.creations.encode(),
+            self.sessions.captured(),
+            self.leases.captured(),
+        );
+        self.hash = Some(Box::new(ContentsHash::new(self.revision, sections)));
+    }
+
+    /// Whether a hash is in progress. `FLUSHALL` and loading a snapshot abandon it.
+    #[inline]
+    #[doc(hidden)]
+    pub fn is_hashing(&self) -> bool {
+        self.hash.is_some()
+    }
+
+    pub(in crate::kv) fn abandon_hash(&mut self) {
+        self.hash = None;
+    }
+
+    /// Does about `work`, or none during a trial. Returns the hash once it is complete.
+    pub(in crate::kv) fn hash_slice(&mut self, work: usize) -> Option<u64> {
+        let work = if self.undo.is_some() { 0 } else { work };
+        let hash = self.hash.as_mut()?.slice(&self.records, work)?;
+        self.hash = None;
+        Some(hash)
+    }
+
+    /// Whether the hash in progress must see this record before it changes. A change during a trial
+    /// does not count, because it is rolled back before the cursor moves again.
+    #[inline]
+    pub(super) fn is_unhashed(&self, record: RecordRef<'_>) -> bool {
+        self.hash.as_ref().is_some_and(|hash| self.undo.is_none() && hash.lacks(record))
+    }
+
+    /// Must be called exactly when the record is about to get a new revision or to be removed.
+    #[inline]
+    pub(super) fn hash_before_change(&mut self, handle: Handle) {
+        if self.hash.is_some() {
+            self.hash_early(handle);
+        }
+    }
+
+    #[inline(never)]
+    fn hash_early(&mut self, handle: Handle) {
+        let record = self.records.at(handle);
+        if self.is_unhashed(record) && !is_on(Mutation::HashSkipsChangedRecords) {
+            self.work.add(record.value.len());
+            self.hash.take_if(|hash| !hash.add_early(record));
+        }
+    }
+
+    #[cfg(feature = "testing")]
+    pub(in crate::kv) fn flip_bit(&mut self, stored: &[u8]) {
+        let handle = self.records.seek(stored).expect("the key exists");
+        let mut record = self.records.at(handle).to_record();
+        *record.value.last_mut().expect("the value is not empty") ^= 1;
+        self.records.overwrite(handle, record.with_key(stored));
+    }
+}

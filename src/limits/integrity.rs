@@ -1,0 +1,36 @@
+//! The pace of the two background checks: scrubbing files and comparing replicas.
+
+use std::time::Duration;
+
+/// How often each check runs, unless configured.
+pub(crate) const INTEGRITY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// The longest interval that may be configured, which is a year.
+pub(crate) const INTEGRITY_INTERVAL_MS_MAX: u64 = 365 * 24 * 3_600_000;
+
+/// A scrub reads this much at a time. It is a multiple of the block size, for direct I/O.
+pub(crate) const SCRUB_CHUNK_BYTES: usize = 256 * 1024;
+/// The time between two reads of a scrub, which gives 8 MiB a second.
+pub(crate) const SCRUB_PAUSE: Duration = Duration::from_micros(31_250);
+/// The same during a repair, because the log is not compacted until that ends.
+pub(crate) const REPAIR_PAUSE: Duration = Duration::from_millis(8);
+/// The time after one snapshot for a repair before the next, in case the disk damages them all.
+pub(crate) const REPAIR_RETRY: Duration = Duration::from_secs(10);
+/// The snapshots that are kept during a repair. At the limit, the old ones are removed as usual.
+pub(crate) const REPAIR_SNAPSHOTS: usize = 8;
+/// The empty entries that a leader appends for one request of a node that is repairing its files.
+pub(crate) const REPAIR_ENTRIES: u64 = 64;
+
+/// A leader starts no periodic comparison until its process has run for this long, or for one
+/// interval if that is less.
+pub(crate) const COMPARE_UPTIME: Duration = Duration::from_secs(600);
+/// The results that are kept for each member. The oldest is dropped first.
+pub(crate) const COMPARE_RESULTS: usize = 4;
+/// The time between two slices of a hash of the contents.
+pub(crate) const HASH_PAUSE: Duration = Duration::from_millis(4);
+/// One slice does this fraction of a turn's work.
+pub(crate) const HASH_TURN_SHARE: u64 = 4;
+/// The work of hashing a record, in addition to its bytes.
+pub(crate) const HASH_RECORD_WORK: usize = 512;
+/// The bytes that one turn hashes because they are about to change. Only a command that cannot
+/// pause reaches the limit. The node then drops out of the comparison instead of stalling.
+pub(crate) const HASH_TURN_BYTES: usize = 128 * 1024 * 1024;

@@ -1,0 +1,120 @@
+//! Connects the background checks to the snapshots, the leader and the other members.
+//!
+//! They use three notes. `compare` asks the leader for a comparison after an index, `contents`
+//! carries a member's hashes, and `extend` asks the leader for entries up to an index: a repair needs
+//! a snapshot that is newer than the damaged files, and an idle cluster has no newer entry.
+
+use bytes::Bytes;
+
+use super::{Backend, notes};
+use crate::limits;
+use crate::node::effect::Effect;
+use crate::node::telemetry::metrics::{ContentsVerdict, IntegrityMetrics};
+use crate::proto::scrub::ScrubStatus;
+use crate::types::{Instant, LogIndex, ServerId};
+
+impl Backend {
+    /// Takes the result of a step of the scrub.
+    pub fn observe_scrub(&mut self, now: Instant, status: ScrubStatus) {
+        self.scrubber.observe(now, status);
+        let index = self.replica.machine().snapshot_point().0.index;
+        if !self.snapshots.is_snapshot_wanted() && self.scrubber.takes_snapshot(now, index) {
+            self.snapshots.ask_for_snapshot();
+        }
+    }
+
+    /// Continues this node's hash. Runs in every turn.
+    #[inline]
+    pub fn advance_comparison(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+        if self.comparison.advance(&self.config, &mut self.replica, self.members.identity(), now) {
+            self.share_hashes(effects);
+        }
+    }
+
+    /// Starts a comparison that is due, and repeats the notes. Runs about once a second.
+    pub fn maintain_checks(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+        let interval = self.config.compare_interval;
+        if self.telemetry.metrics(now).uptime >= interval.min(limits::COMPARE_UPTIME) {
+            let phase = self.members.lineage().0;
+            self.comparison.start_if_due(interval, &mut self.replica, now, phase);
+        }
+        self.repeat_compare_request(now, effects);
+        let last = self.replica.raft().log().last_index();
+        if let Some(wanted) = self.scrubber.status().wanted_snapshot.filter(|it| *it > last) {
+            self.ask_leader(now, b"extend", wanted, effects);
+        }
+        self.share_hashes(effects);
+        self.log_mismatch();
+    }
+
+    pub fn repeat_compare_request(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+        if let Some(after) = self.comparison.requested_after(&self.replica) {
+            self.ask_leader(now, b"compare", after, effects);
+        }
+    }
+
+    fn ask_leader(&mut self, now: Instant, name: &[u8], at: LogIndex, effects: &mut Vec<Effect>) {
+        let index = at.0.to_le_bytes();
+        match self.replica.leader_in_reach() {
+            Some(leader) if leader == self.replica.id() => self.serve_check(now, name, &index),
+            Some(leader) => notes::send(self, leader, &[name, &index], effects),
+            None => {}
+        }
+    }
+
+    /// Handles a `compare` or `extend` note.
+    pub fn serve_check(&mut self, now: Instant, name: &[u8], index: &[u8]) {
+        let Ok(index) = index.try_into().map(u64::from_le_bytes) else { return };
+        if name == b"compare" {
+            return self.comparison.serve_request(&mut self.replica, now, LogIndex(index));
+        }
+        let missing = index.saturating_sub(self.replica.raft().log().last_index().0);
+        for _ in 0..missing.min(limits::REPAIR_ENTRIES) {
+            self.replica.append_empty(now, Bytes::new());
+        }
+    }
+
+    fn share_hashes(&self, effects: &mut Vec<Effect>) {
+        let raft = self.replica.raft();
+        let Some(note) = self.comparison.hashes.encode(raft.id()) else { return };
+        for member in raft.membership().members().iter().filter(|it| raft.has_link(it.id)) {
+            notes::send(self, member.id, &[b"contents", &note], effects);
+        }
+    }
+
+    pub fn receive_hashes(&mut self, from: ServerId, note: &[u8]) {
+        self.comparison.hashes.receive(self.replica.raft().membership(), from, note);
+    }
+
+    pub fn contents_verdict(&self) -> ContentsVerdict {
+        self.comparison.hashes.judge(self.replica.raft().membership())
+    }
+
+    fn log_mismatch(&mut self) {
+        let ContentsVerdict { differing, undecided, .. } = self.contents_verdict();
+        let list =
+            |ids: &[ServerId]| ids.iter().map(ServerId::to_string).collect::<Vec<_>>().join(",");
+        let line = (differing.len() + undecided.len() > 0).then(|| {
+            format!(
+                "the contents of the replicas differ; run `rkv-cli status`, and see \
+                 docs/RECOVERY.md against_majority={:?} without_majority={:?}",
+                list(&differing),
+                list(&undecided)
+            )
+        });
+        if line != self.comparison.logged_mismatch {
+            self.comparison.logged_mismatch.clone_from(&line);
+            self.notices.push(line.unwrap_or("no replica is known to differ any more".to_owned()));
+        }
+    }
+
+    pub fn integrity_metrics(&self) -> IntegrityMetrics<'_> {
+        IntegrityMetrics {
+            is_scrubbing: self.scrubber.is_running(),
+            scrub: self.scrubber.status(),
+            is_comparing: self.comparison.is_running(),
+            hashes: self.comparison.completed(),
+            contents: self.contents_verdict(),
+        }
+    }
+}

@@ -1,0 +1,215 @@
+"""Scrubbing and the comparison of replicas, with real files and both I/O engines."""
+
+import shlex
+import shutil
+import struct
+import zlib
+
+import pytest
+import requests
+from harness import KIB, SMALL_LOG, TIMEOUT_S, wait_for, wait_for_log
+from keyspace import dump, no_election, populate
+from verdicts import cli, dashboard, eventually, outline, status
+
+
+def stats(node):
+    return requests.get(f"{node.url}/stats", timeout=TIMEOUT_S).json()
+
+
+def scrub(node):
+    assert node.call("RAFT", "SCRUB") == "OK"
+    wait_for("the scrub", lambda: node.info()["raft_scrub_state"] in ("idle", "off"))
+
+
+def flip(path, offset):
+    with path.open("r+b") as file:
+        file.seek(offset % path.stat().st_size)
+        byte = file.read(1)[0]
+        file.seek(-1, 1)
+        file.write(bytes([byte ^ 4]))
+
+
+def snapshots(node):
+    return sorted(node.data.glob("snap/*.snap"))
+
+
+def segments(node):
+    """The segments that hold records, and the unused one."""
+    every = sorted(node.data.glob("log/*.wal"))
+    used = [path for path in every if any(path.read_bytes()[4096:])]
+    return used, every[len(used) :]
+
+
+def with_files(cluster):
+    """Gives each node two snapshots and several segments. The active one is more than half full."""
+    for _ in range(2):
+        cluster.nodes[0].fill(150)
+        for node in cluster.nodes:
+            node.call("DBSIZE")
+            node.save()
+    for number in range(200):
+        cluster.nodes[0].call("SET", f"invoice:{number}", b"x" * KIB)
+        if all(segments(node)[1] for node in cluster.nodes) and number > 70:
+            return cluster
+    raise AssertionError("no next segment was prepared")
+
+
+DAMAGES = {
+    "newest snapshot": lambda node: flip(snapshots(node)[-1], 70_000),
+    "older snapshot": lambda node: flip(snapshots(node)[0], -1),
+    "both snapshots": lambda node: [flip(path, 20) for path in snapshots(node)],
+    "swapped snapshot": lambda node: shutil.copyfile(*snapshots(node)),
+    "empty snapshot": lambda node: snapshots(node)[-1].write_bytes(b""),
+    "closed segment": lambda node: flip(segments(node)[0][-2], 9000),
+    "end of a closed segment": lambda node: flip(segments(node)[0][-2], -1),
+    "active segment": lambda node: flip(segments(node)[0][-1], 5000),
+    "header of the active segment": lambda node: flip(segments(node)[0][-1], 50),
+    "next segment": lambda node: flip(segments(node)[1][0], -1),
+    "meta": lambda node: flip(node.data / "meta", 30),
+}
+SETTINGS = {"storage.segment_bytes": 64 * KIB}
+
+
+@pytest.mark.parametrize(("number", "damage"), list(enumerate(DAMAGES)))
+def test_scrub_repairs_the_file_and_the_node_restarts(new_cluster, number, damage):
+    engine = ("auto", "thread")[number % 2]
+    cluster = with_files(new_cluster(1, SETTINGS | {"storage.sync": engine}).start())
+    (node,) = cluster.nodes
+    expected = dump(node)
+    scrub(node)
+    assert (stats(node)["scrubs_total"], stats(node)["repaired_files_total"]) == (1, 0)
+
+    DAMAGES[damage](node)
+    scrub(node)
+    found = status([node])
+    assert (outline(found), [it["code"] for it in found["notes"]]) == (
+        ["healthy"],
+        ["file_repaired"],
+    )
+    repaired = stats(node)["repaired_files_total"]
+    scrub(node)
+    assert stats(node)["repaired_files_total"] == repaired > 0
+    node.stop()
+    node.start()
+    node.wait_healthy()
+    assert dump(node) == expected
+    assert not list(node.data.glob("snap/*.damaged"))
+
+
+def test_status_is_degraded_until_the_repair(new_cluster):
+    """A follower whose snapshot is up to date needs an entry from a leader to replace it."""
+    cluster = new_cluster(3, SETTINGS).start()
+    leader, damaged, other = cluster.leader_first()
+    leader.fill(100)
+    leader.kill()
+    other.wait_healthy()
+    damaged.wait_healthy()
+    damaged.call("DBSIZE")
+    other.kill()
+    damaged.save()
+    flip(snapshots(damaged)[-1], 5000)
+    wait_for("the loss of the leader", lambda: damaged.info()["raft_role"] != "leader")
+    damaged.call("RAFT", "SCRUB")
+    wait_for_log(damaged.log, "is corrupt at offset")
+    wait_for("the metric", lambda: stats(damaged)["damaged_files"] == 1)
+    for found in (status([damaged]), dashboard(damaged)):
+        assert "file_damaged" in outline(found)
+    leader.start()
+    other.start()
+    eventually(lambda: status([damaged]), "healthy")
+    assert stats(damaged)["repaired_files_total"] == 1
+
+
+def test_old_copy_over_a_running_node_is_repaired(new_cluster, tmp_path):
+    cluster = new_cluster(3, SETTINGS).start()
+    leader, node, _ = cluster.leader_first()
+    shutil.copytree(node.data, tmp_path / "copy")
+    node.stop()
+    node.start()
+    leader.call("SET", "config:region", "eu-west-1")
+    node.wait_healthy()
+    assert node.call("GET", "config:region") == b"eu-west-1"
+    for path in [tmp_path / "copy/meta", *tmp_path.glob("copy/log/*.wal")]:
+        with (node.data / path.relative_to(tmp_path / "copy")).open("r+b") as file:
+            file.write(path.read_bytes())
+            file.truncate()
+    with no_election(cluster.nodes):
+        scrub(node)
+    assert "meta" in node.info()["raft_scrub_repaired"], "the meta file is repaired last"
+    node.kill()
+    node.start()
+    eventually(lambda: status([leader]), "healthy")
+    assert not list(node.data.glob("damaged-*"))
+
+
+def replace_in_snapshot(path, old, new):
+    """Changes a value and keeps the checksums valid, as faulty memory before the write would."""
+    data, offset, checksum = bytearray(path.read_bytes().replace(old, new)), 0, 0
+    while offset < len(data):
+        end = offset + 16 + struct.unpack_from("<I", data, offset)[0]
+        covered = struct.pack("<I", checksum) + data[offset : offset + 4] + data[offset + 8 : end]
+        checksum = zlib.crc32(covered)
+        struct.pack_into("<I", data, offset + 4, checksum)
+        offset = end
+    path.write_bytes(data)
+
+
+def test_comparison_names_the_node_and_the_advice_fixes_it(new_cluster):
+    cluster = new_cluster(3).start()
+    leader, wrong, other = cluster.leader_first()
+    populate(leader)
+    leader.call("SET", "account:1001:balance", "250000")
+    wrong.call("DBSIZE")
+    wrong.save()
+    wrong.stop()
+    replace_in_snapshot(snapshots(wrong)[-1], b"250000", b"350000")
+    wrong.start()
+    eventually(lambda: status([leader]), "healthy")
+
+    assert other.call("RAFT", "COMPARE") == "OK"
+    for probe in (lambda: dashboard(wrong), lambda: status([leader])):
+        eventually(probe, "degraded", "contents_differ")
+    for node in cluster.nodes:
+        wait_for("all results", lambda node=node: node.info()["raft_compare_undecided"] == "-")
+        wait_for("the metric", lambda node=node: stats(node)["contents_mismatch"] == 1)
+    (problem,) = status([leader])["problems"]
+    assert problem["node"] == wrong.id
+    assert stats(leader)["member_contents_differ"] == {
+        str(node.id): int(node is wrong) for node in cluster.nodes
+    }
+    wait_for_log(leader.log, f'against_majority="{wrong.id}"')
+    assert wrong.call("INCR", "orders") == 1
+
+    wrong.stop()
+    wrong.data.rename(wrong.data.with_suffix(".old"))
+    wrong.start()
+    command = shlex.split(problem["action"].split("`")[1])[1:]
+    wait_for("the readmission", lambda: cli(*command).returncode == 0)
+    eventually(lambda: status([leader]), "healthy")
+    leader.call("RAFT", "COMPARE")
+    wait_for("equal contents", lambda: leader.info()["raft_compare_equal"] == "1,2,3")
+
+
+def test_periodic_checks_find_nothing_under_load_and_can_be_turned_off(new_cluster):
+    intervals = ["storage.scrub_interval_ms", "storage.compare_interval_ms"]
+    cluster = new_cluster(3, SMALL_LOG | dict.fromkeys(intervals, 1000)).start()
+    leader = cluster.leader_first()[0]
+    counters = ["scrubs_total", "comparisons_total"]
+
+    def have_run():
+        leader.fill(50)
+        return all(stats(node)[name] >= 3 for node in cluster.nodes for name in counters)
+
+    wait_for("three runs of each check", have_run)
+    wait_for("equal contents", lambda: leader.info()["raft_compare_equal"] == "1,2,3")
+    for node in cluster.nodes:
+        assert (stats(node)["damaged_files"], stats(node)["repaired_files_total"]) == (0, 0)
+        node.settings.update(dict.fromkeys(intervals, 0))
+        node.write_config()
+        node.call("CONFIG", "RELOAD")
+        for field in ("raft_scrub_state", "raft_compare_state"):
+            wait_for(field, lambda node=node, field=field: node.info()[field] == "off")
+    eventually(lambda: status([leader]), "healthy")
+    before = leader.info()["raft_compare_index"]
+    leader.call("RAFT", "COMPARE")
+    wait_for("a requested comparison", lambda: leader.info()["raft_compare_index"] > before)
