@@ -26,6 +26,8 @@ pub(super) struct StableLog {
     segment: Option<u64>,
     /// The segment's inode, cached because the lookup costs more than the read.
     inode: Option<usize>,
+    /// The segment's salt, kept because a fault may damage the header of a running node's segment.
+    salt: Option<u64>,
     position: usize,
     pending: Vec<Body>,
     log: Fingerprints,
@@ -39,6 +41,7 @@ impl StableLog {
         StableLog {
             segment: None,
             inode: None,
+            salt: None,
             position: FIRST_RECORD as usize,
             pending: Vec::new(),
             log: Fingerprints::default(),
@@ -64,6 +67,7 @@ impl StableLog {
             let bytes = content.written();
             let Some(salt) = bytes.get(48..56) else { return };
             let salt = u64::from_le_bytes(salt.try_into().expect("eight bytes"));
+            let salt = *self.salt.get_or_insert(salt);
             let key = SegmentKey { number, salt };
             let rest = bytes.get(self.position..).unwrap_or_default();
             if rest.is_empty() {
@@ -124,7 +128,7 @@ impl StableLog {
             }
             Body::Continues => {
                 self.segment = self.segment.map(|number| number + 1);
-                self.inode = None;
+                (self.inode, self.salt) = (None, None);
                 self.position = FIRST_RECORD as usize;
                 1
             }

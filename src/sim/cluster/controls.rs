@@ -70,12 +70,10 @@ impl Cluster {
         self.world.damage_running(id, Damage::ALL.get(kind).copied())
     }
 
-    /// The names of the files on a server's disk that would survive a power loss.
+    /// The names of the files on a server's disk.
     pub fn file_names(&self, id: ServerId) -> Vec<String> {
         let disk = &self.world.servers[&id].disk;
-        disk.with(|state| {
-            state.media.stable_names.keys().map(|it| it.display().to_string()).collect()
-        })
+        disk.with(|state| state.media.names.keys().map(|it| it.display().to_string()).collect())
     }
 
     /// Flips a bit of a value in a node's memory, and stops checking that node's state.

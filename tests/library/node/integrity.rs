@@ -58,7 +58,8 @@ fn fill(cluster: &mut Cluster, id: ServerId, keys: usize) {
 
 fn filled(nodes: u64, seed: u64, keys: usize) -> (Cluster, ServerId) {
     let (mut cluster, leader) = bootstrapped_with(seed, Settings { nodes, ..Cluster::calm() });
-    cluster.run_for(Duration::from_secs(2));
+    // The simulator lets another cluster claim some lone nodes for a few seconds.
+    cluster.run_for(Duration::from_secs(if nodes == 1 { 10 } else { 2 }));
     fill(&mut cluster, leader, keys);
     (cluster, leader)
 }
