@@ -268,6 +268,27 @@ def zones(run: Run) -> Iterator[Row]:
             row = run.compare(name, cases, "SET on the leader", target, "ms")
             row.note = f"p50; {ROUND_TRIP_MS} ms round trip"
             yield row
+    yield from lease_reads(run)
+
+
+def lease_reads(run: Run) -> Iterator[Row]:
+    """Reads of a client that sets no read mode, beside the node that leader priority has chosen."""
+    names = ["Lease GET on the preferred leader", "Lease GET through a proxy beside it"]
+    if not any(run.options.only in name for name in names):
+        return
+    server = run.start(proxies.RaftkvPlaced, 0)
+    if server.failures:
+        return
+    for name, endpoint in zip(names, [server.near, server.proxy], strict=True):
+        if run.options.only in name:
+            alone = partial(loads.median_beside, server, others=[], seconds=run.options.seconds, endpoint=endpoint)
+            cases: Cases = {
+                "measured": (server, partial(alone, "GET bench:__rand_int__")),
+                "SET there": (server, partial(alone, f"SET bench:__rand_int__ {loads.VALUE}")),
+            }
+            row = run.compare(name, cases, "SET there", 0.2, "ms")
+            row.note = f"p50; {ROUND_TRIP_MS} ms round trip"
+            yield row
 
 
 def faults(run: Run) -> Iterator[Row]:

@@ -101,6 +101,22 @@ class RaftkvZoned(RaftkvDistant):
         return latency
 
 
+class RaftkvPlaced(RaftkvZoned):
+    """The node beside the proxy has the highest leader priority, and all nodes default to lease reads."""
+
+    def prepare(self) -> None:
+        super().prepare()
+        for command in self.commands[:3]:
+            command += ["--set", "client.read_mode=lease"]
+        self.commands[2] += ["--set", "cluster.leader_priority=10"]
+
+    def found(self) -> None:
+        self.wait_until_whole()
+        self.near = self.endpoints[2]
+        wait_for("the preferred node leads", lambda: info(self.near, "raft")["raft_role"] == "leader", 60)
+        self.proxy = add_proxy(self, [self.near])
+
+
 def node_of_new_connection(server: RaftkvProxied | RaftkvZoned) -> int:
     return int(info(server.proxy, "raft")["raft_node_id"]) - 1
 

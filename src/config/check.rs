@@ -62,6 +62,9 @@ pub(super) fn settings(
     if let Some(key) = settings.tls.missing_key() {
         return Err(missing(key, "is missing, and the other [tls] keys need it"));
     }
+    if settings.reads_by_lease && !settings.raft.lease {
+        return Err(missing("client.read_mode", "is \"lease\", which needs raft.lease = true"));
+    }
     let heartbeat = settings.raft.heartbeat.as_millis();
     let lowest = settings.raft.election_timeout.0.as_millis();
     if heartbeat == 0 || heartbeat >= lowest {

@@ -258,6 +258,20 @@ fn changes(cluster: &Cluster<'_>, found: &mut Findings) {
             Some(format!("to end it, {} or --abort", cluster.command("import URL --finish"))),
         );
     }
+    let is_voter = |it: &&Report| cluster.view.member(it.id).is_some_and(|it| it.vote == "yes");
+    let preferred = cluster.reports().filter(is_voter).max_by_key(|it| it.leader_priority);
+    if let Some(Report { id, leader_priority, .. }) = preferred
+        && cluster.view.is_pinned
+        && *leader_priority > cluster.view.leader_priority
+    {
+        let message = format!(
+            "node {id} has the highest priority, but RAFT TRANSFER has made node {} the leader",
+            cluster.view.id
+        );
+        let action =
+            format!("to move it back, {}", cluster.command(&format!("RAFT TRANSFER {id}")));
+        found.note("leader_pinned", message, Some(action));
+    }
     for member in &cluster.view.members {
         if matches!(member.vote.as_str(), "joining" | "leaving") {
             let message = format!("node {} is {} the voters", member.id, member.vote);

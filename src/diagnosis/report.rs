@@ -51,6 +51,11 @@ pub struct Report {
     pub(super) known_command_set: u64,
     pub(super) upgrade_held_by: Vec<u64>,
     pub(super) claimed_by: Option<u64>,
+    #[serde(default)]
+    pub(super) leader_priority: u64,
+    /// Whether it leads by an operator's choice, and so ignores priorities.
+    #[serde(default)]
+    pub(super) is_pinned: bool,
     /// What the node was doing in the panics that have halted it.
     pub(super) halted_by: Option<String>,
     /// The same for the last panic because of which it refuses a command.
@@ -189,6 +194,8 @@ impl Report {
             known_command_set: number("raft_command_set_known")?,
             upgrade_held_by: ids("raft_upgrade_held_by"),
             claimed_by: number("raft_claimed_by").ok(),
+            leader_priority: number("raft_leader_priority").unwrap_or(0),
+            is_pinned: text("raft_leader_pinned") == Ok("yes"),
             halted_by: optional("raft_halted_by"),
             refusing_after: optional("raft_refusing_after"),
             members: (nodes.lines().filter(|line| !line.is_empty()))

@@ -61,3 +61,14 @@ const _: () = assert!(GUESTS + MEMBERS < PEER_CONNECTIONS);
 const _: () = assert!(2 * MEMBERS < PEER_CONNECTIONS);
 const _: () = assert!(FRAME_BYTES < PEER_OUTPUT_BYTES);
 const _: () = assert!(PEER_WINDOW_BYTES < PEER_OUTPUT_BYTES);
+
+/// The highest `cluster.leader_priority`.
+pub(crate) const LEADER_PRIORITY_MAX: u64 = 100;
+/// How long a preferred voter must have been healthy before leadership moves to it.
+pub(crate) const PRIORITY_STABLE: Duration = Duration::from_secs(10);
+/// That time doubles with each move that a node starts, up to this many times.
+pub(crate) const PRIORITY_DOUBLINGS: u32 = 6;
+/// The doubling starts over once the node has started no move for this long.
+pub(crate) const PRIORITY_CALM: Duration = Duration::from_secs(1800);
+/// A voter that sends no note for this long has not been healthy meanwhile.
+pub(crate) const PRIORITY_SILENCE: Duration = Duration::from_millis(2500);

@@ -125,3 +125,6 @@ pub(crate) const PROXY_HTTP_CLIENTS: usize = 64;
 /// The memory for the keys that the proxy invalidates by name, each counting its size plus
 /// [`PROXY_COMMAND_COST`]. At the limit, a client that reads another key has some of its own invalidated.
 pub(crate) const PROXY_CACHED_KEYS_BYTES: usize = 32 * 1024 * 1024;
+
+/// How old a link must be before it moves to a near leader that serves lease reads.
+pub(crate) const PROXY_RETURN: Duration = Duration::from_secs(5);

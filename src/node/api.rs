@@ -129,6 +129,11 @@ impl Node {
         self.backend.update_memory_limit();
     }
 
+    /// Like a reload that sets `cluster.leader_priority`.
+    pub(crate) fn set_leader_priority(&mut self, priority: u64) {
+        self.backend.config.leader_priority = priority;
+    }
+
     /// Like a reload that sets `client.cluster_view`.
     pub(crate) fn enable_cluster_view(&mut self) {
         self.backend.config.cluster_view = true;

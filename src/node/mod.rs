@@ -21,6 +21,7 @@ mod lost_files;
 mod membership;
 mod notices;
 mod panics;
+mod priority;
 mod queues;
 mod replica;
 mod replies;
@@ -63,6 +64,7 @@ pub(crate) use telemetry::metrics::{HostMetrics, PeerTraffic};
 pub(crate) use telemetry::tracer::Trace;
 
 use crate::config::{Config, Settings};
+use crate::kv::commands::server::connection::ReadMode;
 use crate::proto::entry::Recovered;
 use crate::proto::message::{Message, Packet};
 use crate::proto::stored_log::RecoveredPrefix;
@@ -157,6 +159,7 @@ impl Node {
             notices: Notices::default(),
             auth,
             contacts: Default::default(),
+            priorities: Default::default(),
             health: Default::default(),
             memory: Default::default(),
         };
@@ -236,6 +239,9 @@ impl Node {
                 let members = raft.membership().members().iter().map(|member| member.id);
                 let id = clients::numbers::client_id(raft.id(), members, info.id);
                 self.backend.clients.arrive(now, client, ClientInfo { id, ..info });
+                if let Some(client) = self.backend.clients.find(client) {
+                    client.settings.read_mode = ReadMode::of_node(&self.backend.config);
+                }
             }
             Input::Requests { batch } => {
                 self.frontend.handle_requests(&mut self.backend, now, &batch, effects)
@@ -291,6 +297,7 @@ impl Node {
                 self.backend.telemetry.observe(now, facts);
                 notes::confirm_audience(&mut self.backend, effects);
                 self.backend.maintain_checks(now, effects);
+                self.backend.announce_priority(now, self.stopping.has_begun(), effects);
                 self.backend.members.check_own_addresses(
                     &self.backend.config,
                     &self.backend.replica,
@@ -352,6 +359,8 @@ impl Node {
                 [b"report", report] => backend.telemetry.peer_reports.receive(now, from, report),
                 [name @ (b"compare" | b"extend"), index] => backend.serve_check(now, name, index),
                 [b"contents", hashes] => backend.receive_hashes(from, hashes),
+                [b"priority", note] => backend.receive_priority(now, from, note),
+                [b"chosen"] => backend.receive_choice(now),
                 ref note => self.frontend.receive_note(backend, now, from, note, effects),
             },
             Message::Admin { id, term, words } => {

@@ -60,7 +60,7 @@ impl Node {
 
     /// Applies committed entries, answers confirmed reads, and sends this turn's requests.
     pub(super) fn end_turn(&mut self, now: Instant, effects: &mut Vec<Effect>) {
-        self.note_leadership(effects);
+        self.note_leadership(now, effects);
         self.backend.replica.check_held();
         self.backend.snapshots.compact_log(&mut self.backend.replica, now);
         self.frontend.answer_script(&mut self.backend, now, effects);
@@ -114,6 +114,7 @@ impl Node {
             now,
             effects,
         );
+        self.backend.announce_choice(effects);
         self.backend.replica.expire_keys(now);
         self.backend.snapshots.advance(
             &self.backend.config,
@@ -158,13 +159,16 @@ impl Node {
     }
 
     /// Resends all pending requests when the leader or the term has changed.
-    fn note_leadership(&mut self, effects: &mut Vec<Effect>) {
+    fn note_leadership(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         let backend = &mut self.backend;
         let follows = (backend.replica.raft().current_term(), backend.replica.raft().leader());
         if follows == self.followed {
             return;
         }
         self.followed = follows;
+        if backend.replica.raft().is_leader() {
+            backend.priorities.note_election(now, follows.0);
+        }
         self.frontend.leader_changed(backend);
         backend.subscriptions.announce_leader(
             &backend.config,

@@ -1,7 +1,7 @@
 //! The known nodes: which of them are usable, and which one a connection gets.
 //!
 //! A new link goes to the nearest usable node, and to the leader on a tie. It stays there until the
-//! node fails. During an election every node is unavailable for a moment, and moving would gain
+//! node fails, or until the nearest node leads and serves lease reads. During an election every node is unavailable for a moment, and moving would gain
 //! nothing, so links leave such a node only once another has been ready for a while.
 //!
 //! The proxy serves one cluster at a time, identified by its lineage. Session IDs and cursors mean
@@ -47,6 +47,8 @@ pub(super) struct Cluster {
     lineage: Option<Lineage>,
     /// When a node was last usable.
     usable_at: Instant,
+    /// The nearest usable node, if it leads and answers reads without a round trip.
+    pub lease_leader: Option<u64>,
     change: Change,
     has_explained_discovery: bool,
     /// Whether a client has subscriptions or watches.
@@ -60,6 +62,7 @@ impl Cluster {
             usability: Vec::new(),
             lineage: None,
             usable_at: Instant::ZERO,
+            lease_leader: None,
             change: Change::None,
             has_explained_discovery: false,
             needs_history: false,
@@ -318,6 +321,8 @@ impl Cluster {
         if usability != self.usability {
             (self.usability, self.change) = (usability, self.change.max(Change::Nodes));
         }
+        let best = self.choose(&[], false).and_then(|(key, _)| self.node(key));
+        self.lease_leader = best.filter(|it| it.is_leader && it.reads_by_lease).map(Node::key);
         let is_outdated = |node: &&Node| {
             node.condition == Condition::Outdated
                 && now.since(node.since) >= limits::PROXY_OUTDATED_GRACE

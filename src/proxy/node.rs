@@ -84,6 +84,8 @@ pub(super) struct Node {
     quiet_until: Instant,
     pub lineage: Lineage,
     pub is_leader: bool,
+    /// Whether lease reads are its default.
+    pub reads_by_lease: bool,
     pub round_trip: Option<Duration>,
     /// It was still unavailable well after another node had become ready.
     pub is_left_behind: bool,
@@ -122,6 +124,7 @@ impl Node {
             quiet_until: Instant::ZERO,
             lineage: Lineage::ZERO,
             is_leader: false,
+            reads_by_lease: false,
             round_trip: None,
             is_left_behind: false,
             refusal: None,
@@ -355,6 +358,7 @@ impl Node {
             return None;
         };
         (self.is_leader, self.lineage) = (*leads == 1, Lineage(lineage.cast_unsigned()));
+        self.reads_by_lease = parts.get(4) == Some(&Value::Integer(1));
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let condition = match &state[..] {
             b"ready" => Condition::Ready,

@@ -9,7 +9,7 @@ use std::sync::Once;
 use std::time::Duration;
 
 use super::checkers::{clocks, pushes};
-use super::faults::{only_copy, partial_healing, scrubbing};
+use super::faults::{only_copy, partial_healing, priorities, scrubbing};
 use super::script::{Kind, Script};
 use super::story::Story;
 use super::swarm;
@@ -166,6 +166,7 @@ pub const INVARIANTS: &[&str] = &[
     "cluster-view",
     "contents-equal",
     "scrub-repairs",
+    "leader-priority",
 ];
 
 /// The reason that a run failed.
@@ -382,6 +383,7 @@ fn run_phases(world: &mut World) {
     // 4. Every reply must be one that a single fault-free node could have given.
     world.recorder.check_linearizable(&world.checkers.replaced);
     check_cluster_view(world, Duration::from_millis(timeout_ms));
+    priorities::check(world, Duration::from_millis(timeout_ms));
     scrubbing::check_comparison(world, Duration::from_millis(timeout_ms));
     scrubbing::check_repair(world, Duration::from_millis(timeout_ms));
     only_copy::is_refused(world);

@@ -58,6 +58,10 @@ pub struct Settings {
     pub(crate) has_explicit_max_memory: bool,
     /// How long a node keeps serving after a signal to stop.
     pub(crate) drain: Duration,
+    /// Leadership moves to the voter on which this is highest.
+    pub(crate) leader_priority: u64,
+    /// A connection starts in `CLIENT READMODE lease`.
+    pub(crate) reads_by_lease: bool,
     /// The time between scrubs, and between comparisons of the replicas. Zero turns a check off.
     pub(crate) scrub_interval: Duration,
     pub(crate) compare_interval: Duration,
@@ -159,6 +163,8 @@ impl From<Config> for Settings {
                 != ClientConfig::default().request_timeout,
             has_explicit_max_memory: config.limits.max_memory > 0,
             drain: Duration::ZERO,
+            leader_priority: 0,
+            reads_by_lease: false,
             scrub_interval: limits::INTEGRITY_INTERVAL,
             compare_interval: limits::INTEGRITY_INTERVAL,
             reports_loading: false,

@@ -13,6 +13,7 @@ const RELOADABLE: &[&str] = &[
     "auth.",
     "log.level",
     "cluster.readmit",
+    "cluster.leader_priority",
     "storage.snapshot_log_bytes",
     "storage.scrub_interval_ms",
     "storage.compare_interval_ms",

@@ -22,6 +22,7 @@ const LEVEL: &[(&str, LevelFilter)] = &[
 ];
 
 const UNAVAILABLE: &[(&str, bool)] = &[("clusterdown", false), ("loading", true)];
+const READ_MODE: &[(&str, bool)] = &[("linearizable", false), ("lease", true)];
 const FORMAT: &[(&str, bool)] = &[("text", false), ("json", true)];
 
 const TLS: &[(&str, TlsMode)] = &[
@@ -77,6 +78,13 @@ pub(super) static TABLE: &[Setting] = &[
         help: "How a member that lost its disk rejoins: `\"manual\"` waits for `RAFT ADD id`; \
                with `\"auto\"` the leader admits it.",
     },
+    key!(
+        "cluster.leader_priority",
+        leader_priority,
+        u64::to_string,
+        |value| Value::number(value, 0..=limits::LEADER_PRIORITY_MAX),
+        "From 0 to 100. [Leadership moves](MEMBERSHIP.md#choose-the-leader) to the healthy voter with the highest value."
+    ),
     Setting {
         key: Some(Key {
             name: "raft.election_timeout_ms",
@@ -207,6 +215,13 @@ pub(super) static TABLE: &[Setting] = &[
         help: "With `\"moved\"`, followers answer commands on keys with `MOVED` and `CLUSTER` \
                names the leader as master of all slots, for Redis Cluster clients.",
     },
+    key!(
+        "client.read_mode",
+        reads_by_lease,
+        |value: &bool| name_of(READ_MODE, *value),
+        |value| Value::choice(value, READ_MODE),
+        "The read mode of a new connection: `\"linearizable\"` or `\"lease\"`, which needs `raft.lease`. [Lease reads](#lease-reads) rely on clocks, and make failovers and writes through followers slower."
+    ),
     key!(
         "client.always_primary",
         always_primary,

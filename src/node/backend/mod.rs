@@ -5,6 +5,7 @@ pub mod health;
 mod integrity;
 mod memory;
 pub mod notes;
+mod priority;
 
 use std::time::Duration;
 
@@ -42,6 +43,7 @@ pub struct Backend {
     pub notices: Notices,
     pub auth: super::auth::Auth,
     pub contacts: super::contacts::Contacts,
+    pub priorities: super::priority::Priorities,
     pub health: health::Health,
     pub memory: memory::MemoryLimit,
 }
@@ -235,6 +237,7 @@ impl Backend {
                 malformed_messages: self.replica.malformed_batches()
                     + self.members.malformed_requests(),
                 diverging_peers: self.replica.diverging_peers(),
+                is_pinned: self.priorities.is_pinned(raft.current_term()),
                 has_quorum: self.has_quorum(now),
                 is_available: self.impairment(now).is_none() && !self.snapshots.is_loading(),
                 is_disk_stalled: raft.is_disk_stalled(now) && !self.health.has_lost_files,

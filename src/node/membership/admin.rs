@@ -80,6 +80,8 @@ pub struct Requested {
     answered: VecDeque<(ServerId, AdminId, Answer)>,
     /// Members seen on a data directory other than the admitted one, and when each was last seen.
     strays: BTreeMap<ServerId, (Refusal, Instant)>,
+    /// Whether a `RAFT TRANSFER` has started, or has named this leader, in this turn.
+    has_chosen_leader: bool,
 }
 
 impl Requested {
@@ -91,6 +93,7 @@ impl Requested {
             held: Vec::new(),
             answered: VecDeque::new(),
             strays: BTreeMap::new(),
+            has_chosen_leader: false,
         }
     }
 
@@ -247,6 +250,12 @@ impl Members {
         }
         self.requested.held = held;
         self.readmit_strays(config, replica, now);
+    }
+
+    /// Whether an operator has chosen the leader since the last call.
+    #[inline]
+    pub fn take_leader_choice(&mut self) -> bool {
+        std::mem::take(&mut self.requested.has_chosen_leader)
     }
 
     /// Completes the transfers that a new leader proves done, which the old leader cannot report.
@@ -428,11 +437,12 @@ impl Members {
             return Ok(Stage::Finished(self.dry_run(replica, now, &admin.request)));
         }
         if let AdminRequest::Transfer { to } = admin.request {
-            if to == Some(self.identity.server) {
-                return Ok(Stage::Finished(Answer::Done));
+            let stays = to == Some(self.identity.server);
+            if !stays {
+                replica.raft_mut().hand_over_to(now, to)?;
             }
-            replica.raft_mut().hand_over_to(now, to)?;
-            return Ok(Stage::HandingOver);
+            self.requested.has_chosen_leader = true;
+            return Ok(if stays { Stage::Finished(Answer::Done) } else { Stage::HandingOver });
         }
         let change = match self.change_of(replica, now, &admin.request) {
             Ok(change) => change,

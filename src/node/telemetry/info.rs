@@ -269,6 +269,8 @@ pub fn raft_section(metrics: &Metrics<'_>) -> String {
         ("raft_cluster", metrics.config.cluster.name.clone()),
         ("raft_term", status.current_term.to_string()),
         ("raft_leader_id", status.leader.unwrap_or(ServerId::ZERO).to_string()),
+        ("raft_leader_priority", metrics.config.leader_priority.to_string()),
+        ("raft_leader_pinned", if metrics.raft.is_pinned { "yes" } else { "no" }.to_owned()),
         ("raft_voters", voters.count().to_string()),
         ("raft_learners", learners.count().to_string()),
         ("raft_joint", if metrics.raft.is_joint { "yes" } else { "no" }.to_owned()),

@@ -127,6 +127,8 @@ pub struct RaftMetrics<'a> {
     pub malformed_messages: u64,
     pub diverging_peers: usize,
     pub is_disk_stalled: bool,
+    /// Whether this leader was chosen by an operator, and so ignores priorities.
+    pub is_pinned: bool,
     pub has_quorum: bool,
     pub is_available: bool,
     pub recovering_reason: Option<&'a str>,

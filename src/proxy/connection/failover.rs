@@ -76,6 +76,29 @@ impl Connection {
         }
     }
 
+    /// Leaves a working node for a near leader that serves lease reads. Only a connection with
+    /// nothing in progress moves, so its client cannot notice. Its next command opens the new link.
+    #[inline]
+    pub(super) fn return_to_leader(&mut self, shared: &mut Shared) {
+        let (Some(leader), Some(link)) = (shared.cluster.lease_leader, &self.link) else { return };
+        let setup = &self.setup;
+        if link.node != leader
+            && link.is_ready
+            && link.expected.is_empty()
+            && shared.now.since(link.since) >= limits::PROXY_RETURN
+            && self.phase == Phase::Open
+            && self.queue.is_empty()
+            && self.claim.is_none()
+            && !setup.expects_pushes()
+            && setup.obstacle().is_none()
+            && setup.exec_class().is_none()
+            && setup.watched.is_empty()
+        {
+            self.retries = Retries::default();
+            self.drop_link(shared);
+        }
+    }
+
     /// Leaves a node that has failed, and acts on the deadlines that have passed.
     pub(super) fn supervise(&mut self, shared: &mut Shared) {
         if matches!(self.phase, Phase::Settling(until) if shared.now >= until) {

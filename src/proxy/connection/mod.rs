@@ -315,6 +315,7 @@ impl Connection {
     /// Does whatever has become possible or due, and hands the output to the driver.
     pub fn advance(&mut self, shared: &mut Shared) {
         if matches!(self.phase, Phase::Open | Phase::Settling(_)) {
+            self.return_to_leader(shared);
             self.decode_more(shared);
             self.supervise(shared);
             self.cut_input(shared);

@@ -5,6 +5,7 @@ use crate::driver;
 use crate::node::{Input, Verdict};
 use crate::proto::hello::{Hello, HelloRefused};
 use crate::sim::faults::corruption::Damage;
+use crate::sim::world::World;
 use crate::sim::world::media::Media;
 use crate::sim::world::process::Process;
 use crate::types::ServerId;
@@ -59,9 +60,7 @@ impl Cluster {
         node.handle(now, Input::PeerUp { peer, incarnation }, &mut Vec::new());
         Ok(verdict)
     }
-}
 
-impl Cluster {
     /// The number of kinds of damage that [`Cluster::damage_file`] knows.
     pub const DAMAGES: usize = Damage::ALL.len() + 1;
 
@@ -70,15 +69,40 @@ impl Cluster {
         self.world.damage_running(id, Damage::ALL.get(kind).copied())
     }
 
-    /// The names of the files on a server's disk.
+    /// Damages the newest durable snapshot of a running node.
+    pub fn damage_newest_snapshot(&mut self, id: ServerId) {
+        let World { servers, random, checkers, .. } = &mut self.world;
+        assert_eq!(servers[&id].disk.with(|state| state.media.corrupt_snapshots(1, random)), 1);
+        checkers.may_find_damage.insert(id);
+    }
+
+    /// The files on a server's disk, without those whose names are not durable yet.
     pub fn file_names(&self, id: ServerId) -> Vec<String> {
         let disk = &self.world.servers[&id].disk;
-        disk.with(|state| state.media.names.keys().map(|it| it.display().to_string()).collect())
+        disk.with(|state| {
+            state
+                .media
+                .names
+                .keys()
+                .filter(|it| state.media.stable_names.contains_key(*it))
+                .map(|it| it.display().to_string())
+                .collect()
+        })
     }
 
     /// Flips a bit of a value in a node's memory, and stops checking that node's state.
     pub fn flip_bit(&mut self, id: ServerId, key: &str) {
         self.distrust(id);
         self.world.node_mut(id).expect("a running server").flip_bit(key.as_bytes());
+    }
+
+    /// Sets a running node's `cluster.leader_priority` until it restarts.
+    pub fn set_leader_priority(&mut self, id: ServerId, priority: u64) {
+        self.world.node_mut(id).expect("a running server").set_leader_priority(priority);
+    }
+
+    /// Makes a running node fail its health check, as at the start of `client.drain_ms`.
+    pub fn drain(&mut self, id: ServerId) {
+        self.world.node_mut(id).expect("a running server").begin_draining();
     }
 }

@@ -12,6 +12,7 @@ pub(super) mod membership_churn;
 pub(super) mod only_copy;
 pub(super) mod partial_healing;
 mod parts;
+pub(super) mod priorities;
 mod proxy;
 pub(super) mod scrubbing;
 pub(super) mod targeted;

@@ -32,8 +32,8 @@ const ORDERS: [(&str, &str); 3] = [
     ),
     (
         "node",
-        "effect notices queues replies requests status input shutdown compaction contacts panics clients \
-         telemetry replica auth membership snapshots integrity subscriptions backend frontend Node \
+        "effect notices queues replies requests status input shutdown compaction contacts priority \
+         panics clients telemetry replica auth membership snapshots integrity subscriptions backend frontend Node \
          api apply turn lost_files",
     ),
     (

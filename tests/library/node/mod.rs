@@ -18,6 +18,7 @@ mod lua_limits;
 mod monitor;
 mod operators;
 mod panics;
+mod priority;
 mod recording;
 mod redis_replies;
 mod round_trips;

@@ -3,6 +3,7 @@
 //! The node handles these commands itself. They never enter the log, so they have no log code.
 
 use super::{clients, config, export, introspection, membership, tracking};
+use crate::config::Settings;
 use crate::kv::dispatch::Credentials;
 pub use crate::kv::dispatch::ReadMode;
 use crate::kv::dispatch::prelude::*;
@@ -103,14 +104,14 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         )
         .since("3.0.0")
         .differs("Writes are still allowed."),
-    Spec::new("readwrite", 1, Local(|call, _| set_read_mode(call, ReadMode::Linearizable)))
+    Spec::new("readwrite", 1, Local(|call, _| set_read_mode(call, ReadMode::of_node(call.config))))
         .marked(Trait::InScripts)
         .group(Group::Cluster)
         .with(&[Flags::LOADING, Flags::STALE, Flags::FAST, Flags::CATEGORY_CONNECTION])
         .doc(
             "",
             "Restore linearizable reads on this connection",
-            "`OK`; reads are linearizable again.",
+            "`OK`; the connection has the node's `client.read_mode` again.",
         )
         .since("3.0.0"),
     Spec::new("raft", -2, Container)
@@ -300,6 +301,17 @@ pub(in crate::kv) fn check_select(args: Args<'_>) -> Result<(), CommandError> {
 fn select(call: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
     call.connection.database = args.get(1).and_then(parse_integer).unwrap_or(0) as u8;
     Ok(Reply::OK)
+}
+
+impl ReadMode {
+    /// The mode of a connection that has not chosen one.
+    pub(crate) fn of_node(config: &Settings) -> ReadMode {
+        // A reload can set the default, but only a restart turns leases on.
+        match config.reads_by_lease && config.raft.lease {
+            true => ReadMode::Lease,
+            false => ReadMode::Linearizable,
+        }
+    }
 }
 
 fn set_read_mode(call: &mut LocalCall<'_>, mode: ReadMode) -> Outcome {

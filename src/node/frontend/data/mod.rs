@@ -196,16 +196,13 @@ impl DataPath {
         // An earlier pending read will see a later state, so this one must not overtake it.
         let Some(client) = backend.clients.get(origin.client) else { return };
         let (follows_read, read_mode) = (client.reading > 0, client.settings.read_mode);
-        let is_at_once = match read_mode {
-            ReadMode::Linearizable => false,
-            ReadMode::Lease => {
-                backend.replica.raft_mut().note_lease_read(now);
-                let is_current =
-                    !backend.replica.has_unapplied() && backend.replica.overdue(now).is_none();
-                !follows_read && backend.replica.raft().has_lease(now) && is_current
-            }
-            ReadMode::Stale => true,
+        let replica = &mut backend.replica;
+        let has_lease = read_mode == ReadMode::Lease && {
+            replica.raft_mut().note_lease_read(now);
+            replica.raft().has_lease(now) && replica.overdue(now).is_none()
         };
+        let is_at_once =
+            read_mode == ReadMode::Stale || has_lease && !follows_read && !replica.has_unapplied();
         if is_at_once && read_mode == ReadMode::Lease {
             reached(Mark::LeaseRead);
         }
@@ -230,7 +227,10 @@ impl DataPath {
             }
             match is_at_once {
                 true => self.reads.defer(now, origin, command, args),
-                false => self.reads.push(now, origin, command, args),
+                false => {
+                    let index = has_lease.then(|| backend.replica.raft().commit_index());
+                    self.reads.push(now, index, origin, (command, args));
+                }
             }
         }
     }

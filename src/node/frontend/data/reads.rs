@@ -165,15 +165,27 @@ impl Reads {
         self.is_cut_short
     }
 
-    /// Adds a read to this turn's group.
-    pub fn push(&mut self, now: Instant, origin: Origin, command: &'static Spec, args: Args<'_>) {
-        let group = self.open_group.get_or_insert_with(|| Group::new(now, State::Fresh));
+    /// Adds a read to this turn's group. `leased` is the commit index if the leader's lease covers
+    /// the read. A group of only such reads needs no round, and waits for that index to be applied.
+    pub fn push(
+        &mut self,
+        now: Instant,
+        leased: Option<LogIndex>,
+        origin: Origin,
+        (command, args): (&'static Spec, Args<'_>),
+    ) {
+        let state = leased.map_or(State::Fresh, State::Confirmed);
+        let group = self.open_group.get_or_insert_with(|| Group::new(now, state));
+        if group.state != State::Fresh {
+            group.state = state;
+        }
         group.reads.push(origin, command, args, 0);
     }
 
     /// Makes this turn's group a read barrier, and returns its number.
     pub fn begin_barrier(&mut self, now: Instant) -> u64 {
         let group = self.open_group.get_or_insert_with(|| Group::new(now, State::Fresh));
+        group.state = State::Fresh;
         if group.barrier == 0 {
             self.last_barrier += 1;
             group.barrier = self.last_barrier;

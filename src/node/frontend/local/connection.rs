@@ -71,11 +71,12 @@ fn hello(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
 fn reset(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     call.backend.clients.take_block(call.id);
     call.backend.subscriptions.leave(call.id);
+    let read_mode = ReadMode::of_node(&call.backend.config);
     let client = call.client();
     (client.protocol, client.login, client.credentials) = (Protocol::Resp2, Login::Anonymous, None);
     let settings = &mut client.settings;
     settings.name.clear();
-    (settings.database, settings.read_mode) = (0, ReadMode::Linearizable);
+    (settings.database, settings.read_mode) = (0, read_mode);
     (settings.takes_redirects, settings.is_no_evict, settings.is_no_touch) = (false, false, false);
     client.enable_replies();
     client.retag_last_slot();

@@ -2,6 +2,7 @@
 
 use super::raft::health;
 use super::{Handlers, NodeCall};
+use crate::kv::commands::server::connection::ReadMode;
 use crate::kv::dispatch::Outcome;
 use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
@@ -54,12 +55,14 @@ fn status(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
             Reply::bulk(member.client.as_bytes()),
         ])
     });
-    Ok(Reply::Array(vec![
+    let reads_by_lease = ReadMode::of_node(&backend.config) == ReadMode::Lease;
+    let parts = [
         state,
         Reply::Integer(backend.replica.raft().is_leader().into()),
         Reply::Integer(backend.members.lineage().0.cast_signed()),
         Reply::Array(members.collect()),
-    ]))
+    ];
+    Ok(Reply::Array(parts.into_iter().chain(reads_by_lease.then_some(Reply::Integer(1))).collect()))
 }
 
 fn check(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {

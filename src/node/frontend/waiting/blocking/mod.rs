@@ -375,7 +375,7 @@ fn begin_probe(
         return false;
     };
     client.reading += 1;
-    data.reads.push(now, origin, command, args);
+    data.reads.push(now, None, origin, (command, args));
     true
 }
 

@@ -1,0 +1,87 @@
+//! Exchanges the notes of `node/priority.rs`, and starts its transfers.
+//!
+//! A `priority` note holds the sender's priority, 1 if it is fit to lead or else 0, and the voters
+//! that it cannot reach. A `chosen` note precedes an operator's transfer.
+
+use super::{Backend, notes};
+use crate::node::effect::Effect;
+use crate::types::{DiskSpace, Instant, ServerId};
+
+impl Backend {
+    /// Runs about once a second.
+    pub fn announce_priority(
+        &mut self,
+        now: Instant,
+        is_stopping: bool,
+        effects: &mut Vec<Effect>,
+    ) {
+        let (raft, priority) = (self.replica.raft(), self.config.leader_priority);
+        if priority == 0 && !self.priorities.has_announced(raft.id()) {
+            return;
+        }
+        let due_index = std::mem::replace(&mut self.priorities.due_index, raft.leader_commit());
+        let is_fit = !is_stopping
+            && !self.health.is_draining
+            && self.impairment(now).is_none()
+            && !self.snapshots.is_loading()
+            && !raft.is_disk_stalled(now)
+            && self.replica.log_space().state == DiskSpace::Ample
+            && self.replica.last_applied() >= due_index;
+        let unreachable = raft.membership().voters().filter(|id| !self.is_reachable(*id));
+        let numbers = [priority, is_fit.into()].into_iter().chain(unreachable.map(|id| id.0));
+        let note: Vec<u8> = numbers.flat_map(u64::to_le_bytes).collect();
+        self.broadcast(&[b"priority", &note], effects);
+        self.priorities.record(now, self.replica.id(), priority, None);
+    }
+
+    fn broadcast(&self, parts: &[&[u8]], effects: &mut Vec<Effect>) {
+        let raft = self.replica.raft();
+        for voter in raft.membership().voters().filter(|id| raft.has_link(*id)) {
+            notes::send(self, voter, parts, effects);
+        }
+    }
+
+    pub fn receive_priority(&mut self, now: Instant, from: ServerId, note: &[u8]) {
+        let mut numbers = note.as_chunks().0.iter().copied().map(u64::from_le_bytes);
+        let (Some(priority), Some(is_fit)) = (numbers.next(), numbers.next()) else { return };
+        let (raft, term) = (self.replica.raft(), self.replica.raft().current_term());
+        // A new leader must not lose a voter that the present one serves.
+        let is_fit = is_fit == 1
+            && raft.is_leader()
+            && raft.membership().is_voter(from)
+            && self.is_reachable(from)
+            && !numbers.any(|id| self.is_reachable(ServerId(id)));
+        self.priorities.record(now, from, priority, is_fit.then_some(term));
+        // A transfer would restart a running script, and interrupt a membership change.
+        let is_free = raft.accepts_proposals()
+            && !self.replica.is_running_script()
+            && !raft.membership().is_joint()
+            && !self.members.has_admin_requests();
+        if is_free
+            && self.priorities.moves_to(now, term, self.config.leader_priority, from)
+            && self.replica.raft_mut().hand_over_to(now, Some(from)).is_ok()
+        {
+            self.notices.push(format!(
+                "transferring leadership to server {from}, which has a higher \
+                 cluster.leader_priority"
+            ));
+        }
+    }
+
+    /// Must run before Raft's messages are sent, so that the note precedes `TimeoutNow`.
+    #[inline]
+    pub fn announce_choice(&mut self, effects: &mut Vec<Effect>) {
+        if !self.members.take_leader_choice() || !self.priorities.is_in_use() {
+            return;
+        }
+        match self.replica.raft().is_handing_over() {
+            true => self.broadcast(&[b"chosen"], effects),
+            false => self.priorities.pin(self.replica.raft().current_term()),
+        }
+    }
+
+    /// A transfer takes at most an election timeout, and so does the election after it.
+    pub fn receive_choice(&mut self, now: Instant) {
+        self.priorities.expect_choice(now.after(3 * self.config.raft.election_timeout.1));
+    }
+}

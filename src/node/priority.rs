@@ -1,0 +1,102 @@
+//! Decides when leadership moves to a voter with a higher `cluster.leader_priority`.
+//!
+//! Elections ignore priorities. A node with one announces it once a second, with whether it is fit
+//! to lead. The leader transfers to the fit voter with the highest priority once that has been fit
+//! for [`limits::PRIORITY_STABLE`] of the leader's term. Each move doubles that time, so a preferred
+//! node that keeps failing as leader, or crashing, is tried less and less often.
+//!
+//! A leader that an operator has chosen with `RAFT TRANSFER` is *pinned*: it starts no move in its
+//! term, unless a priority changes afterwards.
+
+use std::collections::BTreeMap;
+
+use crate::limits;
+use crate::types::{Instant, LogIndex, ServerId, Term};
+
+/// A member's last announcement.
+#[derive(Clone, Copy, Debug)]
+struct Announced {
+    priority: u64,
+    at: Instant,
+    /// The term in which it has been fit without interruption, and since when.
+    fit: Option<(Term, Instant)>,
+}
+
+#[derive(Debug, Default)]
+pub struct Priorities {
+    members: BTreeMap<ServerId, Announced>,
+    /// A term that this node wins before this time was given to it by an operator.
+    chosen_until: Instant,
+    pinned: Option<Term>,
+    /// The recent moves that this node has started, and the time of the last.
+    moves: (u32, Instant),
+    /// The commit index at this node's last announcement. It is fit only if it has applied that.
+    pub due_index: LogIndex,
+}
+
+impl Priorities {
+    /// Whether this process has seen any member with a priority.
+    #[inline]
+    pub fn is_in_use(&self) -> bool {
+        !self.members.is_empty()
+    }
+
+    pub fn has_announced(&self, id: ServerId) -> bool {
+        self.members.contains_key(&id)
+    }
+
+    /// Records an announcement, this node's own included. `fit_in` is the current term if the member
+    /// is fit to lead.
+    pub fn record(&mut self, now: Instant, id: ServerId, priority: u64, fit_in: Option<Term>) {
+        let before = self.members.get(&id).copied();
+        if before.is_some_and(|before| before.priority != priority) {
+            self.pinned = None;
+        }
+        let recent = before.filter(|before| now.since(before.at) < limits::PRIORITY_SILENCE);
+        let lasting = recent.and_then(|it| it.fit).filter(|(term, _)| fit_in == Some(*term));
+        let fit = lasting.or(fit_in.map(|term| (term, now)));
+        self.members.insert(id, Announced { priority, at: now, fit });
+    }
+
+    /// Whether the leader of `term` must transfer to `id` now. It is asked on each announcement of
+    /// `id`, so that a member which has just begun to drain is not chosen on old news.
+    pub fn moves_to(&mut self, now: Instant, term: Term, own_priority: u64, id: ServerId) -> bool {
+        let fit = self.members.iter().filter_map(|(id, it)| {
+            let (_, since) = it.fit.filter(|(fit_in, _)| *fit_in == term)?;
+            (now.since(it.at) < limits::PRIORITY_SILENCE).then_some((it.priority, *id, since))
+        });
+        let Some((priority, best, since)) = fit.max() else { return false };
+        let (count, last) = self.moves;
+        let count = if now.since(last) < limits::PRIORITY_CALM { count } else { 0 };
+        let wait = limits::PRIORITY_STABLE * (1 << count.min(limits::PRIORITY_DOUBLINGS));
+        // A transfer that has failed leaves the term, and so `since`, unchanged.
+        let is_due = best == id
+            && priority > own_priority
+            && !self.is_pinned(term)
+            && now.since(since.max(last)) >= wait;
+        if is_due {
+            self.moves = (count + 1, now);
+        }
+        is_due
+    }
+
+    /// An operator's transfer has started, and may end on this node before `until`.
+    pub fn expect_choice(&mut self, until: Instant) {
+        self.chosen_until = until;
+    }
+
+    /// This node has become the leader of `term`.
+    pub fn note_election(&mut self, now: Instant, term: Term) {
+        if now < std::mem::take(&mut self.chosen_until) {
+            self.pin(term);
+        }
+    }
+
+    pub fn pin(&mut self, term: Term) {
+        self.pinned = Some(term);
+    }
+
+    pub fn is_pinned(&self, term: Term) -> bool {
+        self.pinned == Some(term)
+    }
+}

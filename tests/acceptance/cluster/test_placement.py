@@ -1,0 +1,97 @@
+"""`cluster.leader_priority` and `client.read_mode`, with stock connections and the proxy."""
+
+import shlex
+import subprocess
+
+import pytest
+import requests
+from client_proxy import Proxy
+from harness import BIN, TIMEOUT_S, wait_for
+from verdicts import cli, eventually, status
+
+LEASES = {"raft.lease": True, "client.read_mode": "lease"}
+
+
+def messages_for(node, read):
+    """The messages that `node` sends to its peers during 500 reads, including heartbeats."""
+
+    def sent():
+        return sum(get(node, "/stats").json()["peer_messages_sent_total"].values())
+
+    def measure():
+        uptime = node.info()["uptime_in_seconds"]
+        wait_for("fresh counters", lambda: node.info()["uptime_in_seconds"] > uptime + 1)
+        return sent()
+
+    before = measure()
+    for _ in range(500):
+        read()
+    return measure() - before
+
+
+def get(node, path):
+    return requests.get(node.url + path, timeout=TIMEOUT_S)
+
+
+def test_lease_default_needs_leases(new_cluster):
+    (node,) = new_cluster(1, {"client.read_mode": "lease"}).nodes
+    command = [BIN / "raftkvd", "check", "-c", node.write_config()]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode != 0 and "needs raft.lease = true" in result.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("commands", "is_leased"),
+    [
+        ([], True),
+        (["CLIENT READMODE linearizable"], False),
+        (["CLIENT READMODE linearizable", "RESET"], True),
+        (["CLIENT READMODE linearizable", "READWRITE"], True),
+        (None, True),
+    ],
+)
+def test_default_read_mode(new_cluster, commands, is_leased):
+    """A read without the lease sends a message to both followers. None stands for HTTP."""
+    # Rare heartbeats and a long lease keep the count independent of the machine's speed.
+    timing = {"raft.election_timeout_ms": [2000, 2500], "raft.heartbeat_ms": 400}
+    leader = new_cluster(3, LEASES | timing).start().leader_first()[0]
+    leader.call("SET", "region", "eu-west-1")
+    with leader.connect() as client:
+        for command in commands or []:
+            client.call(*command.split())
+
+        def read():
+            is_http = commands is None
+            value = get(leader, "/kv/region").content if is_http else client.call("GET", "region")
+            assert b"eu-west-1" in value
+
+        assert (messages_for(leader, read) < 500) == is_leased
+
+
+@pytest.mark.slow
+def test_leadership_and_the_proxys_clients_return_to_the_preferred_node(new_cluster):
+    cluster = new_cluster(3, LEASES).start()
+    leader, preferred, other = cluster.leader_first()
+    proxy = Proxy(cluster).start()
+    with proxy.connect() as client, proxy.connect() as watcher:
+        client.pipeline(["SELECT", 3], ["CLIENT", "SETNAME", "order-service"], ["SET", "orders", 0])
+        watcher.pipeline(["CLIENT", "SETNAME", "checkout"], ["WATCH", "cart"])
+        preferred.settings["cluster.leader_priority"] = 10
+        preferred.write_config()
+        preferred.call("CONFIG", "RELOAD")
+        counts = iter(range(1, 1 << 30))
+
+        def has_moved():
+            assert client.call("INCR", "orders") == next(counts)
+            is_leader = preferred.info()["raft_role"] == "leader"
+            return is_leader and b"name=order-service" in preferred.call("CLIENT", "LIST")
+
+        wait_for("the move", has_moved, 2 * TIMEOUT_S)
+        assert watcher.pipeline(["MULTI"], ["SET", "cart", 1], ["EXEC"])[-1] == ["OK"]
+
+    leader.call("RAFT", "TRANSFER", other.id)
+    (note,) = eventually(lambda: status([leader]), "healthy")["notes"]
+    assert note["code"] == "leader_pinned"
+    assert cli(*shlex.split(note["action"].split("`")[1])[1:]).returncode == 0
+    assert eventually(lambda: status([leader]), "healthy")["leader"] == preferred.id
