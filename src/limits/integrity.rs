@@ -13,9 +13,13 @@ pub(crate) const SCRUB_CHUNK_BYTES: usize = 256 * 1024;
 pub(crate) const SCRUB_PAUSE: Duration = Duration::from_micros(31_250);
 /// The same during a repair, because the log is not compacted until that ends.
 pub(crate) const REPAIR_PAUSE: Duration = Duration::from_millis(8);
-/// The time after one snapshot for a repair before the next, in case the disk damages them all.
+/// The same while the process may not open a file.
+pub(crate) const SCRUB_DENIED_PAUSE: Duration = Duration::from_secs(1);
+/// The time after one snapshot for a repair before the next, in case the disk damages them all. It
+/// doubles each time, up to the second value.
 pub(crate) const REPAIR_RETRY: Duration = Duration::from_secs(10);
-/// The snapshots that are kept during a repair. At the limit, the old ones are removed as usual.
+pub(crate) const REPAIR_RETRY_MAX: Duration = Duration::from_secs(600);
+/// The snapshots that are kept during a repair. At the limit, one that the repair has taken is removed.
 pub(crate) const REPAIR_SNAPSHOTS: usize = 8;
 /// The empty entries that a leader appends for one request of a node that is repairing its files.
 pub(crate) const REPAIR_ENTRIES: u64 = 64;
@@ -23,7 +27,7 @@ pub(crate) const REPAIR_ENTRIES: u64 = 64;
 /// A leader starts no periodic comparison until its process has run for this long, or for one
 /// interval if that is less.
 pub(crate) const COMPARE_UPTIME: Duration = Duration::from_secs(600);
-/// The results that are kept for each member. The oldest is dropped first.
+/// The comparisons of each member for which the results of all members are kept.
 pub(crate) const COMPARE_RESULTS: usize = 4;
 /// The time between two slices of a hash of the contents.
 pub(crate) const HASH_PAUSE: Duration = Duration::from_millis(4);

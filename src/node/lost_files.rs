@@ -20,6 +20,7 @@ impl Node {
         }
         let backend = &mut self.backend;
         backend.snapshots.lose_files(&backend.config, &mut backend.replica, now);
+        backend.scrubber.abandon();
         backend.health.has_lost_files = true;
         backend.health.check_soon();
         withhold(effects);

@@ -19,6 +19,8 @@ pub struct ScrubStatus {
     pub is_running: bool,
     /// What was found in each file that has not been repaired yet.
     pub damaged: Vec<String>,
+    /// Whether the pass waits for the permission to open a file. That file is first in `damaged`.
+    pub is_denied: bool,
     /// The repair waits for a snapshot that reaches this index.
     pub wanted_snapshot: Option<LogIndex>,
     /// The passes that this process has completed, and the files that it has repaired.

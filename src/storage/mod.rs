@@ -497,6 +497,7 @@ impl Storage {
     /// # Errors
     /// A disk operation failed. The log is then in the same state as after a crash.
     pub fn close(mut self) -> Result<(), StorageError> {
+        self.report_unrepaired();
         self.writer.stop();
         self.snapshots.stop();
         self.submit()?;

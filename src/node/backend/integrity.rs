@@ -9,6 +9,7 @@ use bytes::Bytes;
 use super::{Backend, notes};
 use crate::limits;
 use crate::node::effect::Effect;
+use crate::node::integrity::Progress;
 use crate::node::telemetry::metrics::{ContentsVerdict, IntegrityMetrics};
 use crate::proto::scrub::ScrubStatus;
 use crate::types::{Instant, LogIndex, ServerId};
@@ -26,8 +27,14 @@ impl Backend {
     /// Continues this node's hash. Runs in every turn.
     #[inline]
     pub fn advance_comparison(&mut self, now: Instant, effects: &mut Vec<Effect>) {
-        if self.comparison.advance(&self.config, &mut self.replica, self.members.identity(), now) {
-            self.share_hashes(effects);
+        match self.comparison.advance(&self.config, &mut self.replica, self.members.identity(), now)
+        {
+            Progress::None => {}
+            Progress::Completed => self.share_hashes(effects),
+            Progress::Abandoned => {
+                let line = "this node has left a comparison of the contents without a result";
+                self.notices.push(line.to_owned());
+            }
         }
     }
 
@@ -87,7 +94,12 @@ impl Backend {
     }
 
     pub fn contents_verdict(&self) -> ContentsVerdict {
-        self.comparison.hashes.judge(self.replica.raft().membership())
+        let mut verdict = self.comparison.hashes.judge(self.replica.raft().membership());
+        // The result of an earlier comparison must not pass for that of the last one.
+        if !self.comparison.is_last(verdict.index) {
+            verdict.equal.clear();
+        }
+        verdict
     }
 
     fn log_mismatch(&mut self) {

@@ -17,6 +17,15 @@ use crate::proto::compare_note::CompareNote;
 use crate::proto::entry::Entry;
 use crate::types::{ClusterTime, Identity, Instant, LogIndex, Term};
 
+/// What a turn has done to this node's hash.
+pub enum Progress {
+    /// It continues, or there is none.
+    None,
+    Completed,
+    /// The store was cleared or replaced, one command changed too much, or the check was turned off.
+    Abandoned,
+}
+
 #[derive(Debug, Default)]
 pub struct Comparison {
     pub hashes: Hashes,
@@ -54,6 +63,11 @@ impl Comparison {
         self.requested_after.is_some() || self.hashing.is_some()
     }
 
+    /// Whether no comparison was requested or started after the one at `index`.
+    pub fn is_last(&self, index: LogIndex) -> bool {
+        self.requested_after.is_none() && self.last_index <= index
+    }
+
     pub fn completed(&self) -> u64 {
         self.completed
     }
@@ -83,7 +97,7 @@ impl Comparison {
         if self.hashing.is_some() { self.next_slice } else { Instant::NEVER }
     }
 
-    /// Hashes a slice if one is due. Returns whether that has completed the hash.
+    /// Hashes a slice if one is due.
     #[inline]
     pub fn advance(
         &mut self,
@@ -91,8 +105,8 @@ impl Comparison {
         replica: &mut Replica,
         own: Identity,
         now: Instant,
-    ) -> bool {
-        let Some((index, note)) = self.hashing else { return false };
+    ) -> Progress {
+        let Some((index, note)) = self.hashing else { return Progress::None };
         if !note.is_requested && config.compare_interval.is_zero() {
             replica.machine_mut().abandon_hash();
         }
@@ -102,11 +116,13 @@ impl Comparison {
             work = (config.limits.turn_work / limits::HASH_TURN_SHARE).max(1);
         }
         let hash = replica.machine_mut().hash_slice(work as usize);
-        self.hashing.take_if(|_| !replica.store().is_hashing());
-        let Some(hash) = hash else { return false };
+        if self.hashing.take_if(|_| !replica.store().is_hashing()).is_none() {
+            return Progress::None;
+        }
+        let Some(hash) = hash else { return Progress::Abandoned };
         self.hashes.record(own.server, own.incarnation, index, hash);
         self.completed += 1;
-        true
+        Progress::Completed
     }
 
     /// On the leader, appends a note if there is none after `after`.

@@ -5,7 +5,7 @@
 //! hash. The finding lasts until a later comparison includes that member, or until it gets a new
 //! data directory: a restart may reload the wrong data from the member's own snapshot.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::limits;
 use crate::node::telemetry::metrics::ContentsVerdict;
@@ -25,8 +25,13 @@ impl Hashes {
             results.clear();
         }
         results.insert(index, hash);
-        if results.len() > limits::COMPARE_RESULTS {
-            results.pop_first();
+        // A member that misses comparisons is still judged by the last ones that included it.
+        let last = |(_, results): &(_, Results)| -> Vec<LogIndex> {
+            results.keys().rev().take(limits::COMPARE_RESULTS).copied().collect()
+        };
+        let kept: BTreeSet<_> = self.0.values().flat_map(last).collect();
+        for (_, results) in self.0.values_mut() {
+            results.retain(|index, _| kept.contains(index));
         }
     }
 

@@ -22,6 +22,8 @@ pub struct Scrubber {
     /// a driver that has no storage never does.
     next_step: Option<Instant>,
     next_snapshot: Instant,
+    /// The time that must pass after the next snapshot for a repair.
+    retry: Duration,
 }
 
 impl Scrubber {
@@ -33,12 +35,20 @@ impl Scrubber {
             is_periodic: false,
             next_step: None,
             next_snapshot: now,
+            retry: limits::REPAIR_RETRY,
         }
     }
 
     /// A pass in progress may have read a file before it was damaged, so another one follows it.
     pub fn request(&mut self) {
         self.is_requested = true;
+    }
+
+    /// Forgets the pass and the repair, because the node has no files any more.
+    pub fn abandon(&mut self) {
+        let ScrubStatus { passes, repairs, .. } = self.status;
+        self.status = ScrubStatus { passes, repairs, ..ScrubStatus::default() };
+        self.is_requested = false;
     }
 
     pub fn status(&self) -> &ScrubStatus {
@@ -82,7 +92,14 @@ impl Scrubber {
 
     pub fn observe(&mut self, now: Instant, status: ScrubStatus) {
         let is_repairing = !status.damaged.is_empty();
-        let pause = if is_repairing { limits::REPAIR_PAUSE } else { limits::SCRUB_PAUSE };
+        let pause = match () {
+            () if status.is_denied => limits::SCRUB_DENIED_PAUSE,
+            () if is_repairing => limits::REPAIR_PAUSE,
+            () => limits::SCRUB_PAUSE,
+        };
+        if !is_repairing {
+            self.retry = limits::REPAIR_RETRY;
+        }
         (self.status, self.next_step) = (status, Some(now.after(pause)));
     }
 
@@ -91,7 +108,8 @@ impl Scrubber {
         let is_due = self.status.wanted_snapshot.is_some_and(|wanted| wanted <= index)
             && now >= self.next_snapshot;
         if is_due {
-            self.next_snapshot = now.after(limits::REPAIR_RETRY);
+            self.next_snapshot = now.after(self.retry);
+            self.retry = (2 * self.retry).min(limits::REPAIR_RETRY_MAX);
         }
         is_due
     }

@@ -234,7 +234,9 @@ pub fn make_directory(path: &Path) -> Result<(), DiskError> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let parent = parent.unwrap_or(Path::new("."));
     make_directory(parent)?;
+    // Another node on this machine may create a shared parent at the same time.
     let made = DirBuilder::new().mode(0o700).create(path);
+    let made = made.or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) });
     made.map_err(|source| DiskError::new("mkdir", path, source))?;
     let synced = File::open(parent).and_then(|names| names.sync_all());
     synced.map_err(|source| DiskError::new("fsync", parent, source))

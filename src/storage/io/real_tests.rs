@@ -103,3 +103,20 @@ fn direct_and_buffered_reads_return_the_same_bytes() {
         assert_eq!(*out, bytes[50..150]);
     }
 }
+
+#[test]
+fn nodes_that_start_together_can_create_a_shared_parent() {
+    for _ in 0..50 {
+        let (root, start) = (tempfile::tempdir().unwrap(), std::sync::Barrier::new(3));
+        std::thread::scope(|scope| {
+            for node in ["node1", "node2", "node3"] {
+                let (path, start) = (root.path().join("var/lib/raftkv").join(node), &start);
+                scope.spawn(move || {
+                    start.wait();
+                    make_directory(&path).unwrap();
+                    assert!(path.is_dir());
+                });
+            }
+        });
+    }
+}

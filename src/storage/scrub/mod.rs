@@ -4,8 +4,11 @@
 //! A pass covers the meta file, the snapshots and the log's segments, including the unused space
 //! that recovery expects to be blank. The node sets the pace (`node/integrity/scrub.rs`): each call
 //! of [`Storage::scrub_step`] submits at most one open or read. A file that becomes obsolete
-//! meanwhile is skipped, and so is a missing one, which `presence.rs` handles. A failed read is
-//! damage here, not a fatal error. [`repair`] replaces the damaged files.
+//! meanwhile is skipped, and so is a missing one: `presence.rs` handles those that a restart needs.
+//! A failed read is damage here, not a fatal error. [`repair`] replaces the damaged files.
+//!
+//! A file that the process may not open is reported and tried again, but not replaced. The same
+//! mistake has probably made the directory read-only, and a failed write stops the node.
 
 mod repair;
 mod verify;
@@ -45,6 +48,8 @@ struct Reading {
     meta_text: Option<String>,
     /// For a segment, whether it was closed at the start.
     was_closed: bool,
+    /// The error of the last attempt to open it, if permission was denied.
+    denial: Option<String>,
 }
 
 #[derive(Default)]
@@ -57,6 +62,8 @@ pub(super) struct Scrub {
     damaged: Vec<(Target, String)>,
     /// The newest snapshot that was found intact since damage was last found.
     verified: Option<SnapshotId>,
+    /// Whether that snapshot makes all damaged files obsolete.
+    is_superseded: bool,
     /// Whether the damaged meta file has been written again, but not read back.
     is_meta_rewritten: bool,
     passes: u64,
@@ -89,9 +96,15 @@ impl Storage {
             storage.submit_scrub_read(first)
         });
         let Scrub { pass, reading, damaged, .. } = &self.scrub;
+        let denial = reading.as_ref().and_then(|reading| reading.denial.as_ref());
         ScrubStatus {
+            is_denied: denial.is_some(),
             is_running: pass.is_some() || reading.is_some() && damaged.is_empty(),
-            damaged: damaged.iter().map(|(_, what)| what.clone()).collect(),
+            damaged: denial
+                .into_iter()
+                .chain(damaged.iter().map(|(_, what)| what))
+                .cloned()
+                .collect(),
             wanted_snapshot,
             passes: self.scrub.passes,
             repairs: self.scrub.repairs,
@@ -147,7 +160,7 @@ impl Storage {
                 Check::segment(number, Owner::of(&self.meta), (!was_closed).then_some(end))
             }
         };
-        Reading { target, file: None, offset: 0, check, meta_text, was_closed }
+        Reading { target, file: None, offset: 0, check, meta_text, was_closed, denial: None }
     }
 
     /// Handles the completion of the scrub's operation.
@@ -160,12 +173,18 @@ impl Storage {
         let target = reading.target;
         let is_whole = match result {
             Ok(Outcome::File(file)) => {
-                reading.file = Some(file);
+                (reading.file, reading.denial) = (Some(file), None);
                 Ok(false)
             }
             Ok(Outcome::Bytes(bytes)) => self.verify_chunk(&mut reading, &bytes),
             Ok(Outcome::Done) => unreachable!("an open or a read was submitted"),
             Err(error) if is_shortage(&error) => Ok(false),
+            Err(error) if error.source.kind() == ErrorKind::PermissionDenied => {
+                if reading.denial.replace(error.to_string()).is_none() {
+                    log::error!("{error}; restore the file's owner and mode before a restart");
+                }
+                Ok(false)
+            }
             Err(error) => Err(error.into()),
         };
         // The verdict on a meta file that has been replaced meanwhile means nothing.

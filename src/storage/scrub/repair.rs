@@ -9,8 +9,9 @@
 //! 3. That snapshot is read back from the device.
 //! 4. The older snapshots and the segments that it covers are removed.
 //!
-//! Until step 4 nothing is removed, because the older snapshot and the log may be the only way to
-//! restart. The exceptions are a log that has run out of space and [`limits::REPAIR_SNAPSHOTS`].
+//! Until step 4 the older snapshots and the log are kept, because they may be the only way to
+//! restart. The exception is a log that has run out of space. If the disk damages one new snapshot
+//! after another, only those are removed.
 //!
 //! The meta file is written again last, after the whole pass. If an old copy of the directory has
 //! overwritten the files, the old meta file is what lets the peers recognise that after a restart.
@@ -27,7 +28,7 @@ impl Storage {
             log::error!("{what}; repairing it from memory; do not restart this node until then");
             self.scrub.damaged.push((target, what));
         }
-        self.scrub.verified = None;
+        (self.scrub.verified, self.scrub.is_superseded) = (None, false);
         self.scrub.is_meta_rewritten = false;
         self.hold_files();
     }
@@ -59,9 +60,18 @@ impl Storage {
     }
 
     fn hold_files(&mut self) {
-        let may_hold = !self.log_space().is_starved()
-            && self.snapshots.kept().count() < limits::REPAIR_SNAPSHOTS;
-        self.snapshots.hold(self.needs_snapshot() && may_hold);
+        self.snapshots.hold(self.needs_snapshot() && !self.log_space().is_starved());
+        let kept: Vec<_> = self.snapshots.kept().map(|(id, _)| id).collect();
+        if kept.len() >= limits::REPAIR_SNAPSHOTS {
+            let reading = self.scrub.reading.as_ref().map(|reading| reading.target);
+            let replacements = &kept[limits::SNAPSHOTS_KEPT..kept.len() - 1];
+            let is_needed =
+                |id| reading == Some(Target::Snapshot(id)) || self.scrub.verified == Some(id);
+            if let Some(id) = replacements.iter().copied().find(|id| !is_needed(*id)) {
+                self.snapshots.drop_one(id);
+                self.scrub.damaged.retain(|(target, _)| *target != Target::Snapshot(id));
+            }
+        }
     }
 
     /// Returns the index that the node's next snapshot must reach, and the file to read next.
@@ -74,6 +84,7 @@ impl Storage {
         self.note_repaired(|storage, target| match target {
             _ if is_on(Mutation::RepairKeepsDamage) => true,
             Target::Meta => false,
+            _ if !storage.scrub.is_superseded => false,
             Target::Snapshot(_) => !storage.is_in_use(target),
             Target::Segment(number) => {
                 let oldest = storage.writer.compaction.closed().next().map(|it| it.number);
@@ -105,6 +116,7 @@ impl Storage {
         let usable: Vec<_> = kept.filter(|id| id.index >= needed).collect();
         if let Some(id) = self.scrub.verified.filter(|id| usable.contains(id)) {
             self.snapshots.drop_before(id);
+            self.scrub.is_superseded = true;
             return (None, None);
         }
         // Finish the snapshot that is being read, or a busy node might never verify one.
@@ -113,6 +125,13 @@ impl Storage {
         match begun.or(usable.last()) {
             Some(id) => (None, Some(Target::Snapshot(*id))),
             None => (Some(needed), None),
+        }
+    }
+
+    /// Logs the damage that a shutdown leaves behind.
+    pub(in crate::storage) fn report_unrepaired(&self) {
+        for (_, what) in &self.scrub.damaged {
+            log::error!("stopping before a repair has ended, so the next start may fail: {what}");
         }
     }
 

@@ -133,8 +133,10 @@ impl SegmentCheck {
         self.decoder = Some(decoder);
         if !self.has_records_left() {
             let from = self.at.max(written_to).clamp(offset, chunk_end);
-            if !is_blank(&bytes[(from - offset) as usize..]) {
-                return Err(StorageError::corrupt(path, from, "data follows the last record"));
+            let unused = &bytes[(from - offset) as usize..];
+            if !is_blank(unused) {
+                let at = from + unused.iter().take_while(|byte| **byte == 0).count() as u64;
+                return Err(StorageError::corrupt(path, at, "data follows the last record"));
             }
         }
         if chunk_end > self.capacity || is_last && chunk_end < self.capacity {

@@ -123,7 +123,11 @@ impl Sweep {
         };
         match (step, first.file) {
             (Step::Open, _) => {
-                first.file = Some(opened(result?));
+                match result {
+                    Ok(outcome) => first.file = Some(opened(outcome)),
+                    // It is missing, read-only or damaged, so remove it like a small file.
+                    Err(_) => first.length = 0,
+                }
                 self.go_on(disk)
             }
             (Step::Remove, None) => {

@@ -173,8 +173,18 @@ impl Snapshots {
         self.held = self.held.map(|_| id.index);
     }
 
+    /// Queues one snapshot for removal, even if it is held. It must not be the newest.
+    pub(crate) fn drop_one(&mut self, id: SnapshotId) {
+        let at = self.kept.partition_point(|kept| kept.id < id);
+        self.drop_range(at..at + 1);
+    }
+
     fn drop_oldest(&mut self, count: usize) {
-        for old in self.kept.drain(..count) {
+        self.drop_range(0..count);
+    }
+
+    fn drop_range(&mut self, range: std::ops::Range<usize>) {
+        for old in self.kept.drain(range) {
             self.sweep.push(catalog::path(&self.directory, old.id), old.length, old.file);
         }
     }

@@ -1,5 +1,6 @@
 """Scrubbing and the comparison of replicas, with real files and both I/O engines."""
 
+import os
 import shlex
 import shutil
 import struct
@@ -96,7 +97,8 @@ def test_scrub_repairs_the_file_and_the_node_restarts(new_cluster, number, damag
     assert not list(node.data.glob("snap/*.damaged"))
 
 
-def test_status_is_degraded_until_the_repair(new_cluster):
+@pytest.mark.parametrize("sequel", ["repair", "stop", "deletion"])
+def test_status_is_degraded_until_the_repair(new_cluster, sequel):
     """A follower whose snapshot is up to date needs an entry from a leader to replace it."""
     cluster = new_cluster(3, SETTINGS).start()
     leader, damaged, other = cluster.leader_first()
@@ -114,10 +116,18 @@ def test_status_is_degraded_until_the_repair(new_cluster):
     wait_for("the metric", lambda: stats(damaged)["damaged_files"] == 1)
     for found in (status([damaged]), dashboard(damaged)):
         assert "file_damaged" in outline(found)
-    leader.start()
-    other.start()
-    eventually(lambda: status([damaged]), "healthy")
-    assert stats(damaged)["repaired_files_total"] == 1
+    if sequel == "repair":
+        leader.start()
+        other.start()
+        eventually(lambda: status([damaged]), "healthy")
+        assert stats(damaged)["repaired_files_total"] == 1
+    elif sequel == "stop":
+        damaged.stop()
+        assert "stopping before a repair has ended" in damaged.log.read_text()
+    else:
+        shutil.rmtree(damaged.data)
+        wait_for("the new finding", lambda: "member_lost_files" in outline(status([damaged])))
+        assert "file_damaged" not in outline(status([damaged]))
 
 
 def test_old_copy_over_a_running_node_is_repaired(new_cluster, tmp_path):
@@ -140,6 +150,61 @@ def test_old_copy_over_a_running_node_is_repaired(new_cluster, tmp_path):
     node.start()
     eventually(lambda: status([leader]), "healthy")
     assert not list(node.data.glob("damaged-*"))
+
+
+def obey_file_modes(node, directory):
+    """Makes the node start without root's privilege to ignore the modes of files."""
+    if os.geteuid() == 0:
+        program = directory / "raftkvd"
+        dropped = "--bounding-set=-dac_override,-dac_read_search"
+        program.write_text(f'#!/bin/sh\nexec setpriv {dropped} {node.bin / "raftkvd"} "$@"\n')
+        program.chmod(0o755)
+        node.bin = directory
+
+
+@pytest.mark.parametrize("pattern", ["snap/*.snap", "log/*.wal", "meta", "snap", "."])
+def test_a_file_that_may_not_be_opened_is_reported_until_that_is_fixed(
+    new_cluster, tmp_path, pattern
+):
+    cluster = new_cluster(1, SETTINGS)
+    (node,) = cluster.nodes
+    obey_file_modes(node, tmp_path)
+    with_files(cluster.start())
+    path = max(node.data.glob(pattern)) if "*" in pattern else node.data / pattern
+    mode = path.stat().st_mode
+    path.chmod(0)
+    node.call("RAFT", "SCRUB")
+    wait_for("the metric", lambda: stats(node)["damaged_files"] == 1)
+    (problem,) = dashboard(node)["problems"]
+    assert "owner and mode" in problem["action"]
+    assert node.call("INCR", "orders") == 1
+    path.chmod(mode)
+    wait_for("the end of the scrub", lambda: node.info()["raft_scrub_state"] == "idle")
+    assert (outline(dashboard(node)), stats(node)["repaired_files_total"]) == (["healthy"], 0)
+
+
+@pytest.mark.parametrize("mistake", ["deleted", "read-only"])
+def test_an_old_snapshot_that_cannot_be_freed_in_steps_is_removed(new_cluster, tmp_path, mistake):
+    cluster = new_cluster(1)
+    (node,) = cluster.nodes
+    obey_file_modes(node, tmp_path)
+    cluster.start()
+    for _ in range(2):
+        node.fill(60, b"x" * 100 * KIB)
+        node.save()
+    node.stop()
+    node.start()
+    node.wait_healthy()
+    oldest = snapshots(node)[0]
+    if mistake == "deleted":
+        oldest.unlink()
+    else:
+        oldest.chmod(0o444)
+    for number in range(2):
+        assert node.call("INCR", "orders") == number + 1
+        node.save()
+    wait_for("the removal", lambda: len(snapshots(node)) == 2)
+    assert outline(dashboard(node)) == ["healthy"]
 
 
 def replace_in_snapshot(path, old, new):

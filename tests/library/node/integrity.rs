@@ -100,9 +100,11 @@ fn a_finding_lasts_until_the_node_is_compared_again_or_replaced() {
         cluster.flip_bit(wrong, REGION);
         let finding = format!(" {wrong} -");
         assert!(compare(&mut cluster, leader).ends_with(&finding));
-        // The node is down during the next comparison.
+        // The node is down during the next comparisons.
         cluster.kill(wrong);
-        assert!(compare(&mut cluster, other).ends_with(&finding));
+        for _ in 0..10 {
+            assert!(compare(&mut cluster, other).ends_with(&finding));
+        }
         if is_replaced {
             cluster.wipe(wrong);
             cluster.start(wrong);
@@ -171,16 +173,19 @@ fn writes_snapshots_and_further_requests_do_not_disturb_a_hash() {
 }
 
 #[test]
-fn flushall_ends_a_comparison_without_a_finding() {
+fn a_flush_ends_a_comparison_without_a_result() {
     let (mut cluster, leader) =
         bootstrapped_with(4, Settings { turn_work: 2000, ..Cluster::calm() });
     cluster.run_for(Duration::from_secs(2));
-    fill(&mut cluster, leader, 200);
-    assert_eq!(cluster.call(leader, "RAFT COMPARE"), ok());
-    assert_eq!(cluster.call(leader, "FLUSHALL"), ok());
-    await_check(&mut cluster, leader, "raft_compare_state");
-    assert_eq!(verdict(&mut cluster, leader), "- - -");
-    assert_eq!(compare(&mut cluster, leader), "1,2,3 - -");
+    for flush in ["FLUSHALL", "FLUSHDB"] {
+        fill(&mut cluster, leader, 200);
+        assert_eq!(cluster.call(leader, "RAFT COMPARE"), ok());
+        assert_eq!(verdict(&mut cluster, leader), "- - -", "an earlier result is not shown");
+        assert_eq!(cluster.call(leader, flush), ok());
+        await_check(&mut cluster, leader, "raft_compare_state");
+        assert_eq!(verdict(&mut cluster, leader), "- - -");
+        assert_eq!(compare(&mut cluster, leader), "1,2,3 - -");
+    }
 }
 
 /// A cluster in which every node has `snapshots` snapshots, and closed segments unless `keys` is small.
@@ -232,7 +237,7 @@ fn a_crash_at_any_point_of_a_repair_loses_nothing() {
     for operations in 0..40 {
         let (mut cluster, leader) = with_files(1, operations, 200, 2);
         let incarnation = cluster.node(leader).unwrap().status().incarnation;
-        cluster.damage_snapshot(leader);
+        cluster.damage_newest_snapshot(leader);
         cluster.strike(Kind::CrashAt, leader.0, operations, 0);
         assert_eq!(cluster.call(leader, "RAFT SCRUB"), ok());
         cluster.run_for(Duration::from_secs(10));
@@ -249,12 +254,12 @@ fn nothing_is_removed_until_a_new_snapshot_has_been_read_back() {
     let snapshots = |cluster: &Cluster| {
         cluster.file_names(leader).iter().filter(|name| name.ends_with(".snap")).count()
     };
-    cluster.damage_snapshot(leader);
+    cluster.damage_newest_snapshot(leader);
     assert_eq!(cluster.call(leader, "RAFT SCRUB"), ok());
     // The disk damages the first two replacements too.
     for count in [3, 4] {
         cluster.run_until(WAIT, "a new snapshot", |cluster| snapshots(cluster) == count);
-        cluster.damage_snapshot(leader);
+        cluster.damage_newest_snapshot(leader);
         cluster.run_for(Duration::from_secs(5));
         assert_eq!(info(&mut cluster, leader, "raft_scrub_state"), "repairing");
         let now = cluster.file_names(leader);
@@ -264,6 +269,31 @@ fn nothing_is_removed_until_a_new_snapshot_has_been_read_back() {
     cluster.run_for(Duration::from_secs(1));
     assert_eq!(snapshots(&cluster), 1);
     restart_with_data(&mut cluster, leader, "after the third snapshot");
+}
+
+#[test]
+fn a_disk_that_damages_every_new_snapshot_does_not_cost_the_last_good_one() {
+    let (mut cluster, leader) = with_files(1, 5, 200, 2);
+    let before = cluster.file_names(leader);
+    let snapshots = |cluster: &Cluster| -> Vec<_> {
+        cluster.file_names(leader).into_iter().filter(|name| name.ends_with(".snap")).collect()
+    };
+    cluster.damage_newest_snapshot(leader);
+    assert_eq!(cluster.call(leader, "RAFT SCRUB"), ok());
+    for _ in 0..9 {
+        let seen = snapshots(&cluster);
+        cluster.run_until(Duration::from_secs(700), "a new snapshot", |cluster| {
+            snapshots(cluster).iter().any(|name| !seen.contains(name))
+        });
+        cluster.damage_newest_snapshot(leader);
+        cluster.run_for(Duration::from_secs(5));
+        assert_eq!(info(&mut cluster, leader, "raft_scrub_state"), "repairing");
+        assert_eq!(info(&mut cluster, leader, "raft_scrub_repaired"), "-");
+        let now = cluster.file_names(leader);
+        assert!(before.iter().all(|name| now.contains(name)), "{before:?} became {now:?}");
+        assert!(snapshots(&cluster).len() < 8);
+    }
+    restart_with_data(&mut cluster, leader, "from the oldest snapshot");
 }
 
 #[test]

@@ -87,7 +87,8 @@ fn request_comparison(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
         return Ok(why);
     }
     if !backend.replica.logged_command_set().compares_contents() {
-        let text = "ERR a comparison needs command set 6; finish the upgrade of all nodes first";
+        let text =
+            "ERR a comparison needs command set 6; ask a member after all nodes are upgraded";
         return Ok(Reply::Error(text.into()));
     }
     backend.comparison.request(&backend.replica);
