@@ -24,7 +24,8 @@ pub fn take(bytes: &mut &[u8]) -> Option<usize> {
 
 /// Joins byte strings, each prefixed with its length.
 pub fn pack(fields: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
-    let mut packed = Vec::new();
+    // Most are short, and would otherwise be moved several times as they grow.
+    let mut packed = Vec::with_capacity(64);
     for field in fields {
         push(&mut packed, field.as_ref().len());
         packed.extend_from_slice(field.as_ref());

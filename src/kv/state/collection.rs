@@ -545,6 +545,7 @@ impl Collection {
                 let leaf;
                 (leaf, Place { rank: first, .. }) = self.leaf(store, &mut At::Rank(rank));
                 entries.clear();
+                entries.reserve(self.count.min(NODE_BYTES / 4));
                 entries.extend(Entries(leaf));
                 store.work().add(leaf.len() + entries.len() * limits::PASSED_WORK);
             }

@@ -20,7 +20,8 @@
 //! called *parts*. A batch that might exceed the memory limit also runs in a trial; see [`Growth`].
 //!
 //! The cost is that all writes wait while a script runs, and that the leader executes the replayed
-//! entries twice.
+//! entries twice. To replay less, one trial runs a burst of batches over several turns, and the next
+//! begins only once those of them that are committed have been applied.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -46,6 +47,10 @@ use crate::types::{ClusterTime, Instant, LogIndex, Term};
 /// A trial replays at most this many bytes of unapplied entries. If there are more, it waits until
 /// the older ones are applied.
 const REPLAYED_BYTES: usize = 256 * 1024;
+/// A trial starts no further batch after this many turns, or after this time, because reads and
+/// committed entries wait for its end.
+const TRIAL_TURNS: u32 = 8;
+const TRIAL_TIME: Duration = Duration::from_millis(10);
 /// The limit on uncommitted parts. It lets the leader notice that a disk is filling up while that
 /// disk still has space.
 const PARTS_IN_FLIGHT: u64 = 8;
@@ -71,6 +76,8 @@ struct OpenTrial {
     /// The last log entry whose effects the trial's state includes.
     through: LogIndex,
     since: Instant,
+    /// The earlier turns in which it has run.
+    turns: u32,
     /// The time of the batch that is running.
     time: ClusterTime,
     /// Whether the trial must be rolled back before another batch starts.
@@ -81,6 +88,10 @@ struct OpenTrial {
 }
 
 impl OpenTrial {
+    fn may_start_batch(&self, now: Instant) -> bool {
+        !self.is_ending && self.turns < TRIAL_TURNS && now.since(self.since) < TRIAL_TIME
+    }
+
     /// Rolls back until the budget is spent. Returns whether the trial is over.
     fn roll_back(&mut self, machine: &mut StateMachine, until: Until) -> bool {
         let command = self.suspect.as_ref().and_then(|(batch, at)| commands_of(batch).nth(*at));
@@ -121,6 +132,9 @@ pub(super) struct Sequencer {
     /// No trial begins before this entry is synced or committed. The script's own entry could not
     /// be synced any earlier, and the scripts that arrive meanwhile share one replay.
     awaits_synced: LogIndex,
+    /// The last entry that a trial has appended. Those that are committed are applied before the
+    /// next trial begins, because replaying them would be wasted work.
+    last_tried: LogIndex,
     /// The last entry that may have grown the store by much more than its own size.
     last_large_growth: LogIndex,
     /// Whether a huge batch was queued in this turn.
@@ -238,6 +252,7 @@ impl Replica {
         !self.is_mid_entry()
             && !self.is_outdated()
             && self.last_applied() >= self.scripts.awaits_applied
+            && self.last_applied() >= self.scripts.last_tried.min(self.raft.commit_index())
             && synced >= self.scripts.awaits_synced
     }
 
@@ -298,12 +313,22 @@ impl Replica {
         // The budget starts after the first replay, which has its own. Otherwise the replay could
         // use it up, and the script would not start in this turn.
         let mut until = None;
-        while self.scripts.is_running()
-            || self.append_held(now)
-                && until.is_none_or(|until| !self.store().work().is_over(until))
-                && is_store_free
-                && self.start_batch(now, turn_work)
-        {
+        self.scripts.trial.iter_mut().for_each(|open| open.turns = open.turns.saturating_add(1));
+        loop {
+            if !self.scripts.is_running() {
+                if !self.append_held(now) || !is_store_free {
+                    break;
+                }
+                if until.is_some_and(|until| self.store().work().is_over(until)) {
+                    match self.scripts.trial.as_ref().is_some_and(|it| it.may_start_batch(now)) {
+                        true => return,
+                        false => break,
+                    }
+                }
+                if !self.start_batch(now, turn_work) {
+                    break;
+                }
+            }
             let until = *until.get_or_insert(self.store().work().until(turn_work));
             if !self.run_batch_trial(now, until, audience) {
                 return;
@@ -373,7 +398,8 @@ impl Replica {
     /// batch. Returns `false` if the batch must wait, for example for an entry that cannot be
     /// replayed.
     fn start_batch(&mut self, now: Instant, turn_work: u64) -> bool {
-        if self.scripts.trial.as_ref().map_or(!self.may_begin_trial(), |open| open.is_ending) {
+        if !self.scripts.trial.as_ref().map_or(self.may_begin_trial(), |it| it.may_start_batch(now))
+        {
             return false;
         }
         let (log, applied, refused) = (self.raft.log(), self.last_applied(), self.batch_refusal());
@@ -396,6 +422,7 @@ impl Replica {
             trial: Trial::begin(&mut self.machine),
             through,
             since: now,
+            turns: 0,
             time: log.last_time(),
             is_ending: false,
             suspect: None,
@@ -456,12 +483,7 @@ impl Replica {
             return true;
         }
         let payload = match open.trial.advance(&mut self.machine, until, audience) {
-            Step::Paused => {
-                // Once this batch has finished, roll back before starting another, so that reads
-                // and committed entries do not wait for several long batches in a row.
-                open.is_ending = true;
-                return false;
-            }
+            Step::Paused => return false,
             Step::Void(position, error) => {
                 self.scripts.held[0].voided.insert(position, error);
                 open.is_ending = true;
@@ -489,7 +511,7 @@ impl Replica {
         open.through = self.raft.log().last_index();
         let entry = self.raft.log().entry(open.through).expect("it was just appended");
         open.trial.note_entry(&self.machine, entry);
-        self.scripts.last_large_growth = open.through;
+        (self.scripts.last_tried, self.scripts.last_large_growth) = (open.through, open.through);
         if is_long {
             // The next script is probably long too, and would be restarted to let this entry be
             // applied. Wait for that before starting it.

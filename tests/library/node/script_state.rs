@@ -47,3 +47,26 @@ fn script_on_a_new_leader_sees_the_outcome_that_was_logged_in_parts() {
     check_all_seeds();
     assert_fails_with("trial-drops-parts", check_all_seeds);
 }
+
+/// One trial runs several turns' worth of a burst. Reads and replies must not wait for all of it.
+#[test]
+fn a_burst_of_scripts_runs_in_order_and_lets_reads_through() {
+    const SCRIPTS: i64 = 300;
+    for (seed, turn_work) in (0..12).zip([1500, 20_000, 100_000].into_iter().cycle()) {
+        let (mut cluster, leader) =
+            bootstrapped_with(seed, Settings { turn_work, ..Cluster::calm() });
+        assert_eq!(cluster.call(leader, "SET orders 0"), ok());
+        cluster.converge(Duration::from_secs(1));
+        let writer = cluster.connect(leader);
+        let script = "EVAL return(redis.call('INCR','orders')) 0";
+        cluster.send(writer, &[script; SCRIPTS as usize]);
+        cluster.run_until(Duration::from_secs(1), "the start of a trial", |it| {
+            it.node(leader).unwrap().status().last_log_index
+                > it.node(leader).unwrap().status().commit_index
+        });
+        let Value::Bulk(seen) = cluster.call(leader, "GET orders") else { panic!("a string") };
+        assert!(String::from_utf8_lossy(&seen).parse::<i64>().unwrap() < SCRIPTS, "seed {seed}");
+        let expected: Vec<_> = (1..=SCRIPTS).map(Value::Integer).collect();
+        assert_eq!(await_replies(&mut cluster, writer, SCRIPTS as usize), expected);
+    }
+}

@@ -150,6 +150,9 @@ impl Store {
     /// letter of its notification class.
     pub(in crate::kv) fn log_event(&mut self, key: &[u8], class: u8, event: &str) {
         let is_new = std::mem::take(&mut self.is_root_new);
+        if self.has_savepoint() {
+            return;
+        }
         let detail = Detail { database: self.scope().database, is_special: true, is_new };
         // An event can have any length, because it may carry the name of a consumer group.
         let value = [&[class], event.as_bytes()].concat();

@@ -14,6 +14,7 @@
 //! | `IN_GROUP`, group, `BY_TIME`, time + 2^63, ID | nothing: it indexes the deliveries for `CLAIM` |
 //! | `PRODUCERS`, ... | see `producers.rs` |
 
+use std::fmt::Write as _;
 use std::ops::Range;
 
 use byteorder::{BigEndian, ByteOrder as _};
@@ -82,7 +83,10 @@ pub fn parse_bound(word: &[u8], is_end: bool) -> Outcome<Id> {
 
 /// `ms-sequence`
 pub fn format_id(id: Id) -> String {
-    format!("{}-{}", id >> 64, id as u64)
+    // An ID from the clock fits, so the text is not moved as it grows.
+    let mut text = String::with_capacity(24);
+    write!(text, "{}-{}", (id >> 64) as u64, id as u64).expect("a string accepts any text");
+    text
 }
 
 /// An ID as a reply.
