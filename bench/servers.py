@@ -128,9 +128,11 @@ class Server:
         self.processes[number].wait()
 
     def stop(self):
+        # An instrumented build writes its profile only if it exits normally.
+        how = signal.SIGTERM if "LLVM_PROFILE_FILE" in os.environ else signal.SIGKILL
         for number, process in enumerate(self.processes):
             if process.poll() is None:
-                self.end(number)
+                self.end(number, how)
             process.wait()
 
     def restart(self):
