@@ -35,4 +35,13 @@ t=1937.706ms n2 is leader, term 4
 t=2100.000ms n1 starts (boot 2, term 3, 27 entries)
 t=2100.000ms -- at 2100 start
 t=2500.000ms -- everything heals
-trace 048b22d849f27b8e
+t=14400.083ms n3 is candidate, term 5
+t=14400.384ms n1 votes for n3, term 5 (waiting for disk)
+t=14400.384ms n2 is follower, term 5
+t=14400.384ms n2 votes for n3, term 5 (waiting for disk)
+t=14400.442ms n2 votes for n3, term 5
+t=14400.459ms n1 votes for n3, term 5
+t=14400.521ms n3 is leader, term 5
+t=28005.000ms n3: Stale in /data/log/0000000000000001.wal at 4608
+t=28435.000ms n3 starts (boot 3, term 5, 54 entries)
+trace 6eb067a309da1bac

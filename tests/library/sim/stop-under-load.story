@@ -34,4 +34,6 @@ t=1300.000ms n2 votes for n4, term 2 (waiting for disk)
 t=1300.000ms n2 is killed in its turn, behind 0 steps of it
 t=3000.000ms -- everything heals
 t=3000.000ms n2 starts (boot 2, term 1, 11 entries)
-trace 9b6b9be13bdf0549
+t=4006.000ms n4: MetaCut at 55
+t=4126.000ms n4 starts (boot 2, term 2, 170 entries)
+trace e5b6755db876e3c9
