@@ -422,6 +422,19 @@ def large(run: Run) -> Iterator[Row]:
             yield run.compare(f"{keys:,} keys, {name}", cases)
 
 
+def checks(run: Run) -> Iterator[Row]:
+    keys = 10 * run.options.keys
+    server = run.start(Raftkv, keys)
+    for name, flags in run.wanted({"SET, 50 clients": "-w set", "GET, pipeline 16": "-w get -P 16"}).items():
+        load = partial(loads.resp, server, flags, keys, run.options.seconds)
+        labels = {"scrub": "scrub", "comparison": "compare", "neither": ""}
+        cases: Cases = {it: (server, partial(operations.during_check, server, labels[it], load)) for it in labels}
+        both = run.compare(f"{keys:,} keys, {name}", cases, "neither")
+        for label in ("scrub", "comparison"):
+            samples = {it: both.samples[it] for it in (label, "neither")}
+            yield Row(f"{both.name}, during a {label}", RATE, samples, "neither", 0.95)
+
+
 def proxy_faults(run: Run) -> Iterator[Row]:
     for name, fault, limit in [
         ("Longest delay, the client's node is killed", operations.kill, 50),
@@ -509,7 +522,7 @@ def proxy(run: Run) -> Iterator[Row]:
 
 GROUPS = (
     queues, headline, followers, http, tls, script, distant, zones, faults, proxy, collections, commands, copies,
-    memory, large,
+    memory, large, checks,
 )
 ALL = {group.__name__: group for group in GROUPS}
 

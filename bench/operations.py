@@ -128,3 +128,29 @@ def import_rate(server: Server, peaks: list[float]) -> float:
     loads.expect(server, "DBSIZE", keys)
     peaks.append(usage.ru_maxrss / 1024)
     return keys / took / 1000
+
+
+def during_check(server: Raftkv, check: str, load: Callable[[], float]) -> float:
+    """Run a load while all nodes run the check, "scrub" or "compare", or neither for ""."""
+
+    def running() -> set[tuple[str, bool]]:
+        states = [info(one, "raft") for one in server.endpoints]
+        return {(it, state[f"raft_{it}_state"] == "running") for it in ("scrub", "compare") for state in states}
+
+    def turn_on(wanted: str) -> None:
+        intervals = "".join(f"{it}_interval_ms = {1000 * (it == wanted)}\n" for it in ("scrub", "compare"))
+        path = server.folder / "node.toml"
+        path.write_text(f"[storage]\n{intervals}[cluster]{path.read_text().partition('[cluster]')[2]}")
+        for one in server.endpoints:
+            ask(one, "CONFIG", "RELOAD")
+        wait_for("the checks to start or end", lambda: running() == {(it, it == wanted) for it in ("scrub", "compare")})
+
+    term = info(server.leader(), "raft")["raft_term"]
+    turn_on(check)
+    result = load()
+    if check and (check, False) in running():
+        raise Failed(f"the {check} ended before the load; use more --keys")
+    turn_on("")
+    if info(server.leader(), "raft")["raft_term"] != term:
+        raise Failed("there was an election")
+    return result

@@ -8,8 +8,8 @@ pub(crate) const INTEGRITY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 pub(crate) const INTEGRITY_INTERVAL_MS_MAX: u64 = 365 * 24 * 3_600_000;
 
 /// A scrub reads this much at a time. It is a multiple of the block size, for direct I/O.
-pub(crate) const SCRUB_CHUNK_BYTES: usize = 256 * 1024;
-/// The time between two reads of a scrub, which gives 8 MiB a second.
+pub(crate) const SCRUB_CHUNK_BYTES: usize = 128 * 1024;
+/// The time between two reads of a scrub, which gives 4 MiB a second.
 pub(crate) const SCRUB_PAUSE: Duration = Duration::from_micros(31_250);
 /// The same during a repair, because the log is not compacted until that ends.
 pub(crate) const REPAIR_PAUSE: Duration = Duration::from_millis(8);
@@ -31,8 +31,9 @@ pub(crate) const COMPARE_UPTIME: Duration = Duration::from_secs(600);
 pub(crate) const COMPARE_RESULTS: usize = 4;
 /// The time between two slices of a hash of the contents.
 pub(crate) const HASH_PAUSE: Duration = Duration::from_millis(4);
-/// One slice does this fraction of a turn's work.
+/// One slice does this fraction of a turn's work, and at most the second value.
 pub(crate) const HASH_TURN_SHARE: u64 = 4;
+pub(crate) const HASH_SLICE_WORK: u64 = 256 * 1024;
 /// The work of hashing a record, in addition to its bytes.
 pub(crate) const HASH_RECORD_WORK: usize = 512;
 /// The bytes that one turn hashes because they are about to change. Only a command that cannot

@@ -113,7 +113,8 @@ impl Comparison {
         let mut work = 0;
         if now >= self.next_slice && !replica.is_in_trial() {
             self.next_slice = now.after(limits::HASH_PAUSE);
-            work = (config.limits.turn_work / limits::HASH_TURN_SHARE).max(1);
+            work = (config.limits.turn_work / limits::HASH_TURN_SHARE)
+                .clamp(1, limits::HASH_SLICE_WORK);
         }
         let hash = replica.machine_mut().hash_slice(work as usize);
         if self.hashing.take_if(|_| !replica.store().is_hashing()).is_none() {

@@ -6,7 +6,7 @@
 //! unless the file's writes are already synchronous.
 //!
 //! With either engine, a scrub reads on a thread of its own, so that a sector that takes the disk
-//! seconds to read delays no other operation of this process.
+//! seconds to read delays no write. It does delay the reading of snapshots for followers.
 
 use std::collections::VecDeque;
 use std::fs::File;

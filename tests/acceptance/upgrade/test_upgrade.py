@@ -246,6 +246,9 @@ def test_rolling_upgrade_under_load(new_cluster, old_bin, new_command_set, clean
     assert {node.info()["raft_command_set"] for node in cluster.nodes} == {new_command_set}
     check_oversized_transaction(cluster, third)
     load.advance()
+    # Each release has applied a different part of the log on each node.
+    assert third.call("RAFT", "COMPARE") == "OK"
+    wait_for("equal contents", lambda: third.info()["raft_compare_equal"] == "1,2,3")
 
     cluster.kill()
     cluster.start()
