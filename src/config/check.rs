@@ -63,7 +63,10 @@ pub(super) fn settings(
         return Err(missing(key, "is missing, and the other [tls] keys need it"));
     }
     if settings.reads_by_lease && !settings.raft.lease {
-        return Err(missing("client.read_mode", "is \"lease\", which needs raft.lease = true"));
+        return Err(missing(
+            "client.read_mode",
+            "is \"lease\", which needs raft.lease = true on all nodes",
+        ));
     }
     let heartbeat = settings.raft.heartbeat.as_millis();
     let lowest = settings.raft.election_timeout.0.as_millis();

@@ -72,3 +72,5 @@ pub(crate) const PRIORITY_DOUBLINGS: u32 = 6;
 pub(crate) const PRIORITY_CALM: Duration = Duration::from_secs(1800);
 /// A voter that sends no note for this long has not been healthy meanwhile.
 pub(crate) const PRIORITY_SILENCE: Duration = Duration::from_millis(2500);
+/// The time that is allowed for a note about a changed priority to arrive.
+pub(crate) const PRIORITY_TRANSIT: Duration = Duration::from_millis(250);

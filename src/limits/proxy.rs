@@ -128,3 +128,5 @@ pub(crate) const PROXY_CACHED_KEYS_BYTES: usize = 32 * 1024 * 1024;
 
 /// How old a link must be before it moves to a near leader that serves lease reads.
 pub(crate) const PROXY_RETURN: Duration = Duration::from_secs(5);
+/// That age doubles with each failed move, up to this many times.
+pub(crate) const PROXY_RETURN_DOUBLINGS: u8 = 7;

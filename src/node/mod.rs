@@ -221,6 +221,8 @@ impl Node {
                 self.send_checkpoint(peer, effects);
                 self.frontend.waits.blocking.peer_up(&self.backend, peer, effects);
                 notes::restart_audience(&mut self.backend, peer, effects);
+                self.backend.replica.raft_mut().set_respects_lease(peer, false);
+                notes::promise_lease(&self.backend, peer, effects);
             }
             Input::PeerDown { peer } => {
                 self.backend.replica.raft_mut().peer_down(now, peer);
@@ -296,6 +298,7 @@ impl Node {
             Input::Observed { facts } => {
                 self.backend.telemetry.observe(now, facts);
                 notes::confirm_audience(&mut self.backend, effects);
+                notes::repeat_lease_promises(&self.backend, effects);
                 self.backend.maintain_checks(now, effects);
                 self.backend.announce_priority(now, self.stopping.has_begun(), effects);
                 self.backend.members.check_own_addresses(
@@ -360,6 +363,7 @@ impl Node {
                 [name @ (b"compare" | b"extend"), index] => backend.serve_check(now, name, index),
                 [b"contents", hashes] => backend.receive_hashes(from, hashes),
                 [b"priority", note] => backend.receive_priority(now, from, note),
+                [b"lease", wait_ms] => notes::receive_lease_promise(backend, from, wait_ms),
                 [b"chosen"] => backend.receive_choice(now),
                 ref note => self.frontend.receive_note(backend, now, from, note, effects),
             },

@@ -6,9 +6,10 @@
 //! node that keeps failing as leader, or crashing, is tried less and less often.
 //!
 //! A leader that an operator has chosen with `RAFT TRANSFER` is *pinned*: it starts no move in its
-//! term, unless a priority changes afterwards.
+//! term, unless a changed priority is reloaded afterwards.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::limits;
 use crate::types::{Instant, LogIndex, ServerId, Term};
@@ -27,7 +28,12 @@ pub struct Priorities {
     members: BTreeMap<ServerId, Announced>,
     /// A term that this node wins before this time was given to it by an operator.
     chosen_until: Instant,
-    pinned: Option<Term>,
+    /// The pinned term, and when it was pinned.
+    pinned: Option<(Term, Instant)>,
+    /// This node's priority, from its first turn on.
+    own: Option<u64>,
+    /// When a reload last changed it.
+    pub changed_at: Option<Instant>,
     /// The recent moves that this node has started, and the time of the last.
     moves: (u32, Instant),
     /// The commit index at this node's last announcement. It is fit only if it has applied that.
@@ -45,13 +51,26 @@ impl Priorities {
         self.members.contains_key(&id)
     }
 
+    /// Must run in every turn.
+    #[inline]
+    pub fn note_own(&mut self, now: Instant, priority: u64) {
+        if self.own.replace(priority).is_some_and(|before| before != priority) {
+            self.changed_at = Some(now);
+            self.pinned = None;
+        }
+    }
+
+    /// Another member's priority was changed `age` ago. The note has been under way for an unknown
+    /// time, so a change that seems to follow the pin very closely may have preceded it.
+    pub fn note_change(&mut self, now: Instant, age: Duration) {
+        self.pinned
+            .take_if(|(_, at)| now.since(*at) > age.saturating_add(limits::PRIORITY_TRANSIT));
+    }
+
     /// Records an announcement, this node's own included. `fit_in` is the current term if the member
     /// is fit to lead.
     pub fn record(&mut self, now: Instant, id: ServerId, priority: u64, fit_in: Option<Term>) {
         let before = self.members.get(&id).copied();
-        if before.is_some_and(|before| before.priority != priority) {
-            self.pinned = None;
-        }
         let recent = before.filter(|before| now.since(before.at) < limits::PRIORITY_SILENCE);
         let lasting = recent.and_then(|it| it.fit).filter(|(term, _)| fit_in == Some(*term));
         let fit = lasting.or(fit_in.map(|term| (term, now)));
@@ -88,15 +107,15 @@ impl Priorities {
     /// This node has become the leader of `term`.
     pub fn note_election(&mut self, now: Instant, term: Term) {
         if now < std::mem::take(&mut self.chosen_until) {
-            self.pin(term);
+            self.pin(now, term);
         }
     }
 
-    pub fn pin(&mut self, term: Term) {
-        self.pinned = Some(term);
+    pub fn pin(&mut self, now: Instant, term: Term) {
+        self.pinned = Some((term, now));
     }
 
     pub fn is_pinned(&self, term: Term) -> bool {
-        self.pinned == Some(term)
+        self.pinned.is_some_and(|(pinned, _)| pinned == term)
     }
 }

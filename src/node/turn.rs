@@ -114,7 +114,7 @@ impl Node {
             now,
             effects,
         );
-        self.backend.announce_choice(effects);
+        self.backend.announce_choice(now, effects);
         self.backend.replica.expire_keys(now);
         self.backend.snapshots.advance(
             &self.backend.config,

@@ -1,8 +1,9 @@
 //! The known nodes: which of them are usable, and which one a connection gets.
 //!
 //! A new link goes to the nearest usable node, and to the leader on a tie. It stays there until the
-//! node fails, or until the nearest node leads and serves lease reads. During an election every node is unavailable for a moment, and moving would gain
-//! nothing, so links leave such a node only once another has been ready for a while.
+//! node fails, or until the nearest node leads and serves lease reads. During an election every node
+//! is unavailable for a moment, and moving would gain nothing, so links leave such a node only once
+//! another has been ready for a while.
 //!
 //! The proxy serves one cluster at a time, identified by its lineage. Session IDs and cursors mean
 //! nothing in another.

@@ -50,6 +50,11 @@ impl Raft {
 
     /// The latest round that a majority has echoed in this term; 0 unless this node is the leader.
     pub fn confirmed_round(&self) -> ReadRound {
+        self.round_confirmed_by(|_| true)
+    }
+
+    #[inline]
+    fn round_confirmed_by(&self, counts: impl Fn(ServerId) -> bool) -> ReadRound {
         let Role::Leader(leading) = &self.role else {
             return ReadRound::ZERO;
         };
@@ -60,7 +65,8 @@ impl Raft {
             if id == self.id {
                 return leading.read_round;
             }
-            leading.followers.get(&id).map_or(ReadRound::ZERO, |progress| progress.read_round)
+            let progress = leading.followers.get(&id).filter(|_| counts(id));
+            progress.map_or(ReadRound::ZERO, |progress| progress.read_round)
         };
         self.membership().quorum_value(echoed).unwrap_or(ReadRound::ZERO)
     }
@@ -80,12 +86,22 @@ impl Raft {
         }
     }
 
+    /// Sets whether `peer` refuses to vote for as long as this node's lease can last. A peer with
+    /// other settings may not, so its answers must not extend the lease.
+    pub(crate) fn set_respects_lease(&mut self, peer: ServerId, is_respected: bool) {
+        match is_respected {
+            true => self.ignoring_lease.remove(&peer),
+            false => self.ignoring_lease.insert(peer),
+        };
+    }
+
     /// Extends the lease, which counts from when the latest confirmed round was sent.
     pub(super) fn extend_lease(&mut self, now: Instant) {
         if !self.config.lease {
             return;
         }
-        let confirmed = self.confirmed_round();
+        let answered = self.confirmed_round();
+        let confirmed = self.round_confirmed_by(|id| !self.ignoring_lease.contains(&id));
         let percent = if is_on(Mutation::LeaseTooLong) { 4 * LEASE_PERCENT } else { LEASE_PERCENT };
         let length = self.config.election_timeout.0 * percent / 100;
         let Role::Leader(leading) = &mut self.role else {
@@ -96,6 +112,13 @@ impl Raft {
         {
             let from = if is_on(Mutation::LeaseFromAnswer) { now } else { sent };
             leading.lease_until = from.after(length);
+            leading.rounds_sent.pop_front();
+        }
+        // Without enough peers that respect the lease, the rounds would pile up.
+        while let Some(&(round, sent)) = leading.rounds_sent.front()
+            && round <= answered
+            && sent.after(length) <= now
+        {
             leading.rounds_sent.pop_front();
         }
     }

@@ -170,6 +170,8 @@ pub struct Raft {
     /// The last contact with any leader, or this node's start. Unlike `leader_heard` it is never
     /// cleared, because a lease confirmed at that time may still hold (§6.4.1).
     pub(super) leader_contact: Instant,
+    /// See [`Raft::set_respects_lease`].
+    pub(super) ignoring_lease: std::collections::BTreeSet<ServerId>,
     /// When this node last had every entry that its leader reported as committed, or its start.
     pub(super) up_to_date: Instant,
     /// Until then, failed elections are retried within milliseconds: the leader's connection has
@@ -250,6 +252,7 @@ impl Raft {
             logs_leader_seen: false,
             leader_last_message: now,
             leader_contact: now,
+            ignoring_lease: Default::default(),
             up_to_date: now,
             fast_election_until: Instant::ZERO,
             punctuality: Punctuality::default(),

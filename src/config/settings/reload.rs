@@ -46,6 +46,7 @@ impl Settings {
             }
             let is_reloadable = RELOADABLE.iter().any(|prefix| key.name.starts_with(prefix))
                 && !key.name.starts_with("client.unix_socket")
+                && key.name != "client.read_mode"
                 && (key.name != "limits.max_clients" || loaded.limits.max_clients <= max_clients);
             match is_reloadable && key.assign_text(self, &value).is_ok() {
                 true => changes.applied.push(key.name),

@@ -237,7 +237,8 @@ impl Backend {
                 malformed_messages: self.replica.malformed_batches()
                     + self.members.malformed_requests(),
                 diverging_peers: self.replica.diverging_peers(),
-                is_pinned: self.priorities.is_pinned(raft.current_term()),
+                is_pinned: self.priorities.is_in_use()
+                    && self.priorities.is_pinned(raft.current_term()),
                 has_quorum: self.has_quorum(now),
                 is_available: self.impairment(now).is_none() && !self.snapshots.is_loading(),
                 is_disk_stalled: raft.is_disk_stalled(now) && !self.health.has_lost_files,

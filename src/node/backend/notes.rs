@@ -53,6 +53,28 @@ pub fn receive_synced(backend: &mut Backend, from: ServerId, term: &[u8], index:
     }
 }
 
+/// Promises `peer` not to vote within the minimum election timeout of hearing from a leader. A leader
+/// bases its lease only on the peers that have promised that since they connected.
+pub fn promise_lease(backend: &Backend, peer: ServerId, effects: &mut Vec<Effect>) {
+    if backend.config.raft.lease {
+        let wait_ms = backend.config.raft.election_timeout.0.as_millis() as u64;
+        send(backend, peer, &[b"lease", &wait_ms.to_le_bytes()], effects);
+    }
+}
+
+pub fn repeat_lease_promises(backend: &Backend, effects: &mut Vec<Effect>) {
+    let raft = backend.replica.raft();
+    for voter in raft.membership().voters().filter(|id| raft.has_link(*id)) {
+        promise_lease(backend, voter, effects);
+    }
+}
+
+pub fn receive_lease_promise(backend: &mut Backend, from: ServerId, wait_ms: &[u8]) {
+    let own_ms = backend.config.raft.election_timeout.0.as_millis() as u64;
+    let is_enough = wait_ms.try_into().is_ok_and(|bytes| u64::from_le_bytes(bytes) >= own_ms);
+    backend.replica.raft_mut().set_respects_lease(from, is_enough);
+}
+
 fn send_audience(backend: &Backend, notes: Vec<Announcement>, effects: &mut Vec<Effect>) {
     for (peer, number, counts) in notes {
         send(backend, peer, &[b"audience", &number.to_le_bytes(), &counts], effects);

@@ -1,7 +1,10 @@
 //! Exchanges the notes of `node/priority.rs`, and starts its transfers.
 //!
-//! A `priority` note holds the sender's priority, 1 if it is fit to lead or else 0, and the voters
-//! that it cannot reach. A `chosen` note precedes an operator's transfer.
+//! A `priority` note holds the sender's priority, 1 if it is fit to lead or else 0, the milliseconds
+//! since a reload changed the priority, and the voters that it cannot reach. A `chosen` note
+//! precedes an operator's transfer.
+
+use std::time::Duration;
 
 use super::{Backend, notes};
 use crate::node::effect::Effect;
@@ -28,7 +31,10 @@ impl Backend {
             && self.replica.log_space().state == DiskSpace::Ample
             && self.replica.last_applied() >= due_index;
         let unreachable = raft.membership().voters().filter(|id| !self.is_reachable(*id));
-        let numbers = [priority, is_fit.into()].into_iter().chain(unreachable.map(|id| id.0));
+        let age_ms =
+            self.priorities.changed_at.map_or(u64::MAX, |at| now.since(at).as_millis() as u64);
+        let numbers =
+            [priority, is_fit.into(), age_ms].into_iter().chain(unreachable.map(|id| id.0));
         let note: Vec<u8> = numbers.flat_map(u64::to_le_bytes).collect();
         self.broadcast(&[b"priority", &note], effects);
         self.priorities.record(now, self.replica.id(), priority, None);
@@ -43,7 +49,10 @@ impl Backend {
 
     pub fn receive_priority(&mut self, now: Instant, from: ServerId, note: &[u8]) {
         let mut numbers = note.as_chunks().0.iter().copied().map(u64::from_le_bytes);
-        let (Some(priority), Some(is_fit)) = (numbers.next(), numbers.next()) else { return };
+        let [Some(priority), Some(is_fit), Some(age_ms)] = [(); 3].map(|()| numbers.next()) else {
+            return;
+        };
+        self.priorities.note_change(now, Duration::from_millis(age_ms));
         let (raft, term) = (self.replica.raft(), self.replica.raft().current_term());
         // A new leader must not lose a voter that the present one serves.
         let is_fit = is_fit == 1
@@ -70,13 +79,14 @@ impl Backend {
 
     /// Must run before Raft's messages are sent, so that the note precedes `TimeoutNow`.
     #[inline]
-    pub fn announce_choice(&mut self, effects: &mut Vec<Effect>) {
-        if !self.members.take_leader_choice() || !self.priorities.is_in_use() {
+    pub fn announce_choice(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+        self.priorities.note_own(now, self.config.leader_priority);
+        if !self.members.take_leader_choice() {
             return;
         }
         match self.replica.raft().is_handing_over() {
             true => self.broadcast(&[b"chosen"], effects),
-            false => self.priorities.pin(self.replica.raft().current_term()),
+            false => self.priorities.pin(now, self.replica.raft().current_term()),
         }
     }
 

@@ -77,15 +77,17 @@ impl Connection {
     }
 
     /// Leaves a working node for a near leader that serves lease reads. Only a connection with
-    /// nothing in progress moves, so its client cannot notice. Its next command opens the new link.
+    /// nothing in progress moves, and its next command opens the new link. If the leader turns it
+    /// away, it waits twice as long before the next attempt.
     #[inline]
     pub(super) fn return_to_leader(&mut self, shared: &mut Shared) {
         let (Some(leader), Some(link)) = (shared.cluster.lease_leader, &self.link) else { return };
         let setup = &self.setup;
-        if link.node != leader
-            && link.is_ready
+        if link.node == leader && link.is_ready {
+            self.returns = 0;
+        } else if link.is_ready
             && link.expected.is_empty()
-            && shared.now.since(link.since) >= limits::PROXY_RETURN
+            && shared.now.since(link.since) >= limits::PROXY_RETURN * (1 << self.returns)
             && self.phase == Phase::Open
             && self.queue.is_empty()
             && self.claim.is_none()
@@ -94,6 +96,7 @@ impl Connection {
             && setup.exec_class().is_none()
             && setup.watched.is_empty()
         {
+            self.returns = (self.returns + 1).min(limits::PROXY_RETURN_DOUBLINGS);
             self.retries = Retries::default();
             self.drop_link(shared);
         }

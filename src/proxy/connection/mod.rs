@@ -191,6 +191,8 @@ pub(super) struct Connection {
     last_socket: SocketId,
     /// Whether a link has been ready, so that the next must resume.
     was_ready: bool,
+    /// Its attempts to move to the leader since it was last served there.
+    returns: u8,
     /// Whether a link has failed since the last reply.
     has_failed: bool,
     /// Whether commands have got an error because the proxy had to stop.
@@ -221,6 +223,7 @@ impl Connection {
             link: None,
             last_socket: client,
             was_ready: false,
+            returns: 0,
             has_failed: false,
             has_stopped_late: false,
             retries: Retries::default(),

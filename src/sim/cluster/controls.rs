@@ -1,5 +1,7 @@
 //! Controls for tests: swapping disks and binaries, moving servers and forging handshakes.
 
+use std::time::Duration;
+
 use super::Cluster;
 use crate::driver;
 use crate::node::{Input, Verdict};
@@ -94,6 +96,16 @@ impl Cluster {
     pub fn flip_bit(&mut self, id: ServerId, key: &str) {
         self.distrust(id);
         self.world.node_mut(id).expect("a running server").flip_bit(key.as_bytes());
+    }
+
+    /// Restarts a node with other values of `raft.lease` and the minimum election timeout.
+    pub fn restart_with_lease(&mut self, id: ServerId, lease: bool, election_min: Duration) {
+        let usual = self.world.config.clone();
+        let raft = &mut self.world.config.raft;
+        (raft.lease, raft.election_timeout.0) = (lease, election_min);
+        self.kill(id);
+        self.start(id);
+        self.world.config = usual;
     }
 
     /// Sets a running node's `cluster.leader_priority` until it restarts.

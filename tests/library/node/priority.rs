@@ -182,3 +182,49 @@ fn lease_reads_take_no_round_trip_beside_writes() {
         }
     }
 }
+
+/// The order of a reload and a transfer decides, however late the leader hears of the priority.
+#[test]
+fn only_a_priority_that_is_set_after_a_transfer_undoes_it() {
+    for (seed, is_set_first) in (0..8).zip([true, false].into_iter().cycle()) {
+        let (mut cluster, leader) = bootstrapped_with(seed, Cluster::calm());
+        let [preferred, chosen] = followers(&cluster, leader);
+        cluster.run_for(2 * SECOND + SECOND * seed as u32 / 8);
+        if is_set_first {
+            cluster.set_leader_priority(preferred, 10);
+            cluster.call(preferred, "PING");
+        }
+        assert_eq!(cluster.call(leader, &format!("RAFT TRANSFER {chosen}")), ok());
+        assert_stays(&mut cluster, chosen);
+        cluster.set_leader_priority(preferred, 20);
+        await_leader(&mut cluster, preferred, 15);
+    }
+}
+
+/// A follower without leases, or with a shorter timeout, may vote while the lease would still hold.
+#[test]
+fn a_lease_rests_only_on_voters_that_wait_as_long() {
+    let usual = Duration::from_millis(Cluster::calm().election_min_ms);
+    let kinds = [(true, usual), (false, usual), (true, usual * 3 / 4)];
+    for (seed, pair) in (0..9).map(|it| (it as u64, [kinds[it / 3], kinds[it % 3]])) {
+        let (mut cluster, leader) =
+            bootstrapped_with(seed, Settings { lease: 1, ..Cluster::calm() });
+        cluster.run_for(2 * SECOND);
+        for (id, (lease, timeout)) in followers(&cluster, leader).into_iter().zip(pair) {
+            cluster.restart_with_lease(id, lease, timeout);
+            cluster.run_for(2 * SECOND);
+        }
+        assert_eq!(cluster.leader(), Some(leader));
+        let reader = cluster.connect(leader);
+        cluster.send(reader, &["CLIENT READMODE lease", "GET config:region"]);
+        await_replies(&mut cluster, reader, 2);
+        followers(&cluster, leader).into_iter().for_each(|id| cluster.cut(leader, id));
+        cluster.send(reader, &["GET config:region"]);
+        cluster.run_for(usual / 10);
+        assert_eq!(
+            cluster.replies(reader).len(),
+            usize::from(pair.contains(&kinds[0])),
+            "{pair:?}"
+        );
+    }
+}

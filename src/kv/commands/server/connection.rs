@@ -306,8 +306,7 @@ fn select(call: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
 impl ReadMode {
     /// The mode of a connection that has not chosen one.
     pub(crate) fn of_node(config: &Settings) -> ReadMode {
-        // A reload can set the default, but only a restart turns leases on.
-        match config.reads_by_lease && config.raft.lease {
+        match config.reads_by_lease {
             true => ReadMode::Lease,
             false => ReadMode::Linearizable,
         }

@@ -9,7 +9,8 @@ use raftkv::config::{
     RaftConfig, Readmit, StorageConfig,
 };
 use raftkv::node::{ClientInfo, Effect, Input, Node, Requests};
-use raftkv::proto::args::push_arg;
+use raftkv::proto::admin::{AdminId, encode_args};
+use raftkv::proto::args::{Args, push_arg};
 use raftkv::proto::entry::{Entry, EntryKind, Recovered};
 use raftkv::proto::message::{
     AppendEntries, AppendEntriesResponse, AppendOutcome, Envelope, GatewayId, GrowthRefusal,
@@ -141,7 +142,15 @@ impl World {
     pub fn leading_with_leases() -> World {
         let mut config = config();
         config.raft.lease = true;
-        World::leading_with(&config)
+        let mut world = World::leading_with(&config);
+        let mut note = Vec::new();
+        push_arg(&mut note, b"lease");
+        push_arg(&mut note, &(config.raft.election_timeout.0.as_millis() as u64).to_le_bytes());
+        let (id, words) = (AdminId { boot: Boot(0), number: 0 }, encode_args(Args::new(2, &note)));
+        for peer in [2, 3] {
+            world.receive(peer, Message::Admin { id, term: Term::ZERO, words: words.clone() });
+        }
+        world
     }
 
     pub fn leading_with(config: &Config) -> World {
