@@ -56,7 +56,7 @@ pub fn receive_synced(backend: &mut Backend, from: ServerId, term: &[u8], index:
 /// Promises `peer` not to vote within the minimum election timeout of hearing from a leader. A leader
 /// bases its lease only on the peers that have promised that since they connected.
 pub fn promise_lease(backend: &Backend, peer: ServerId, effects: &mut Vec<Effect>) {
-    if backend.config.raft.lease {
+    if backend.config.raft.lease && !backend.replica.raft().is_recovering() {
         let wait_ms = backend.config.raft.election_timeout.0.as_millis() as u64;
         send(backend, peer, &[b"lease", &wait_ms.to_le_bytes()], effects);
     }

@@ -19,7 +19,7 @@ impl Backend {
         effects: &mut Vec<Effect>,
     ) {
         let (raft, priority) = (self.replica.raft(), self.config.leader_priority);
-        if priority == 0 && !self.priorities.has_announced(raft.id()) {
+        if priority == 0 && !self.priorities.has_announced(raft.id()) || raft.is_recovering() {
             return;
         }
         let due_index = std::mem::replace(&mut self.priorities.due_index, raft.leader_commit());
