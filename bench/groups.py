@@ -273,7 +273,7 @@ def zones(run: Run) -> Iterator[Row]:
 
 def lease_reads(run: Run) -> Iterator[Row]:
     """Reads of a client that sets no read mode, beside the node that leader priority has chosen."""
-    names = ["Lease GET on the preferred leader", "Lease GET through a proxy beside it"]
+    names = ["Lease read on the preferred leader", "Lease read through a proxy beside it"]
     if not any(run.options.only in name for name in names):
         return
     server = run.start(proxies.RaftkvPlaced, 0)
@@ -283,7 +283,7 @@ def lease_reads(run: Run) -> Iterator[Row]:
         if run.options.only in name:
             alone = partial(loads.median_beside, server, others=[], seconds=run.options.seconds, endpoint=endpoint)
             cases: Cases = {
-                "measured": (server, partial(alone, "GET bench:__rand_int__")),
+                "measured": (server, partial(alone, "EXISTS bench:__rand_int__")),
                 "SET there": (server, partial(alone, f"SET bench:__rand_int__ {loads.VALUE}")),
             }
             row = run.compare(name, cases, "SET there", 0.2, "ms")

@@ -107,7 +107,7 @@ class RaftkvPlaced(RaftkvZoned):
     def prepare(self) -> None:
         super().prepare()
         for command in self.commands[:3]:
-            command += ["--set", "client.read_mode=lease"]
+            command += ["--set", "raft.lease=true", "--set", "client.read_mode=lease"]
         self.commands[2] += ["--set", "cluster.leader_priority=10"]
 
     def found(self) -> None:
