@@ -102,6 +102,10 @@ pub(crate) fn check_repair(world: &mut World, timeout: Duration) {
         world.count_fault("file-repaired");
     }
     world.servers.get_mut(&id).expect("the node exists").has_corrupt_snapshot = false;
+    // No process starts until a scripted suspension has ended.
+    if world.sleeps_until > world.now {
+        world.run_for(world.sleeps_until.since(world.now));
+    }
     world.lose_power(id);
     world.start(id);
     let has_data = world.node(id).is_some_and(|node| node.status().incarnation == incarnation);
