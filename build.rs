@@ -1,7 +1,13 @@
-//! Builds Lua 5.1 from the `lua-src` crate, with the changes that a script on the event loop needs.
+//! Chooses the implementation of `src/sys`, and builds Lua 5.1 from the `lua-src` crate, with the
+//! changes that a script on the event loop needs.
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
+    println!("cargo:rustc-check-cfg=cfg(portable)");
+    let is_linux = std::env::var("CARGO_CFG_TARGET_OS").is_ok_and(|system| system == "linux");
+    if cfg!(feature = "portable") || !is_linux {
+        println!("cargo:rustc-cfg=portable");
+    }
     #[cfg(feature = "lua")]
     lua::build();
 }

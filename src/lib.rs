@@ -12,7 +12,8 @@ mod cpu;
 mod fiber;
 #[doc(hidden)]
 pub mod limits;
-mod sys;
+#[doc(hidden)]
+pub mod sys;
 #[doc(hidden)]
 pub mod testing;
 #[doc(hidden)]

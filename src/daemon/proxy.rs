@@ -12,6 +12,7 @@ use raftkv::event_loop::{notify_ready, take_inherited};
 use raftkv::failover::is_endpoint;
 use raftkv::limits;
 use raftkv::proxy::Settings;
+use raftkv::sys::process::exit_with_parent;
 use rand::TryRng as _;
 use rand::rngs::SysRng;
 
@@ -207,7 +208,7 @@ pub fn run(arguments: &ProxyArguments) -> ExitCode {
         Err(problem) => return fail_with(USAGE, &problem),
     };
     run::exit_on_panic(false);
-    if arguments.end_with_parent.is_some_and(|parent| !run::exit_with_parent(parent)) {
+    if arguments.end_with_parent.is_some_and(|parent| !exit_with_parent(parent)) {
         return fail(FAULT, "the parent process has already exited");
     }
     if arguments.shared_cert.is_some() {

@@ -20,11 +20,10 @@ use raftkv::kv::panic_site::Site;
 use raftkv::limits;
 use raftkv::storage::pages::StorePages;
 use raftkv::storage::{Storage, StorageError, allocator};
+use raftkv::sys::process::exit_with_parent;
 use rand::TryRng as _;
 use rand::rngs::SysRng;
-use rustix::process::{
-    Pid, Resource, Rlimit, Signal, getppid, getrlimit, set_parent_process_death_signal, setrlimit,
-};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag::register_conditional_shutdown;
 
@@ -202,13 +201,6 @@ pub fn exit_on_panic(log_too: bool) {
         log_queue::drain(Some(format!("{report}\n{backtrace}")));
         std::process::exit(i32::from(FAULT));
     }));
-}
-
-/// Requests SIGTERM when the parent exits. Returns false if the parent has already exited.
-pub fn exit_with_parent(parent: i32) -> bool {
-    let asked = set_parent_process_death_signal(Some(Signal::TERM));
-    // Check the parent after the request, to catch one that exited before it took effect.
-    asked.is_ok() && getppid().map(Pid::as_raw_pid) == Some(parent)
 }
 
 /// Raises the soft limit on open files to the hard limit, or to `needed` if there is no hard limit.

@@ -1,6 +1,6 @@
 //! The heap's size classes, and the limits on memory that holds no data.
 //!
-//! They apply to `sys/heap.rs`, `sys/runs.rs`, the store's compaction and `raft/fetch.rs`.
+//! They apply to `sys/linux/heap.rs`, `runs.rs`, the store's compaction and `raft/fetch.rs`.
 
 use std::time::Duration;
 

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rand::TryRng as _;
 use rand::rngs::SysRng;
+use ureq::http::HeaderMap;
 
 use super::Clock;
 use crate::config::Settings;
@@ -19,7 +20,7 @@ use crate::types::Instant;
 
 const QUEUED_TRACES: usize = 4096;
 const BATCH_DELAY: Duration = Duration::from_millis(200);
-const TIMEOUT_S: u64 = 5;
+const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRIES: u32 = 5;
 /// Doubles with each retry. Jitter shortens each delay by up to half.
 const FIRST_BACKOFF: Duration = Duration::from_millis(500);
@@ -125,19 +126,24 @@ fn post_with_retries(url: &str, body: &[u8], stop: &Receiver<()>) -> Result<(), 
 
 fn post(url: &str, body: &[u8]) -> Result<(), Failure> {
     let failure = |reason, retry_after| Failure { reason, rejected_spans: None, retry_after };
-    let response = minreq::post(url)
-        .with_header("Content-Type", "application/x-protobuf")
-        .with_header("User-Agent", concat!("raftkv/", env!("CARGO_PKG_VERSION")))
-        .with_follow_redirects(false)
-        .with_timeout(TIMEOUT_S)
-        .with_body(body)
-        .send_lazy()
+    // The collector is usually local, so the environment's proxy is not used.
+    let request = ureq::post(url)
+        .config()
+        .proxy(None)
+        .http_status_as_error(false)
+        .max_redirects(0)
+        .timeout_global(Some(TIMEOUT))
+        .user_agent(concat!("raftkv/", env!("CARGO_PKG_VERSION")))
+        .build();
+    let response = request
+        .content_type("application/x-protobuf")
+        .send(body)
         .map_err(|error| failure(error.to_string(), Some(Duration::ZERO)))?;
-    match response.status_code {
+    match response.status().as_u16() {
         200 => {
             let mut body = Vec::new();
             // The collector has taken the batch, so a broken body is no reason to resend it.
-            let _ = response.take(RESPONSE_BYTES).read_to_end(&mut body);
+            let _ = response.into_body().into_reader().take(RESPONSE_BYTES).read_to_end(&mut body);
             let Some((count, message)) = otlp::rejected_spans(&body) else { return Ok(()) };
             let reason = format!("the collector rejected {count} spans: {message:?}");
             Err(Failure { reason, rejected_spans: Some(count), retry_after: None })
@@ -145,15 +151,15 @@ fn post(url: &str, body: &[u8]) -> Result<(), Failure> {
         201..300 => Ok(()),
         status => {
             let delay = matches!(status, 429 | 502..=504)
-                .then(|| retry_after(&response.headers).unwrap_or_default());
+                .then(|| retry_after(response.headers()).unwrap_or_default());
             Err(failure(format!("status {status}"), delay))
         }
     }
 }
 
 /// `Retry-After`, in seconds or as a date.
-fn retry_after(headers: &[(String, String)]) -> Option<Duration> {
-    let value = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("retry-after"))?.1.trim();
+fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let value = headers.get("retry-after")?.to_str().ok()?.trim();
     let until_date =
         || httpdate::parse_http_date(value).ok()?.duration_since(SystemTime::now()).ok();
     value.parse().ok().map(Duration::from_secs).or_else(until_date)

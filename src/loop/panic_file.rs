@@ -3,7 +3,7 @@
 //! The file names the binary and the incarnation that wrote it, and any other ignores it. It only
 //! prevents crashes, so losing it or deleting it costs no data. Earlier releases do not read it.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -13,17 +13,18 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::kv::panic_site::Site;
 use crate::node::Panics;
+use crate::sys::process::open_executable;
 use crate::types::Incarnation;
 
 const NAME: &str = "panics.json";
 
-/// Identifies the running binary, even if its file has been replaced since the start.
+/// Identifies the running binary.
 static BINARY: LazyLock<String> = LazyLock::new(|| {
     format!("{} {:016x}", env!("CARGO_PKG_VERSION"), hash_executable().unwrap_or(0))
 });
 
 fn hash_executable() -> io::Result<u64> {
-    let (mut file, mut hasher) = (BufReader::new(File::open("/proc/self/exe")?), Xxh3::new());
+    let (mut file, mut hasher) = (BufReader::new(open_executable()?), Xxh3::new());
     while let bytes @ [_, ..] = file.fill_buf()? {
         hasher.update(bytes);
         let length = bytes.len();

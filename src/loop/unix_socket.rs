@@ -11,7 +11,8 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _}
 use std::path::{Path, PathBuf};
 
 use mio::net::{TcpStream, UnixListener, UnixStream};
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
+use rustix::io::FdFlags;
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketType};
 
 use crate::limits;
 
@@ -27,9 +28,9 @@ impl UnixSocket {
     pub fn bind(path: &Path, mode: u32) -> io::Result<UnixSocket> {
         let address = SocketAddrUnix::new(path)?;
         remove_stale(path)?;
-        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        let socket =
-            rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+        let socket = rustix::net::socket(AddressFamily::UNIX, SocketType::STREAM, None)?;
+        rustix::io::fcntl_setfd(&socket, FdFlags::CLOEXEC)?;
+        rustix::io::ioctl_fionbio(&socket, true)?;
         rustix::net::bind(&socket, &address)?;
         let file = Some((path.to_owned(), fs::metadata(path)?.ino()));
         let socket = UnixSocket { listener: socket.into(), file };

@@ -4,16 +4,16 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use rustix::time::{ClockId, clock_gettime};
+use rustix::time::clock_gettime;
 
+use super::platform::process::SINCE_BOOT;
 use crate::types::{Instant, WallClock};
 
 /// A monotonic clock that counts from its creation. Copies share the same origin.
 ///
-/// It uses `CLOCK_BOOTTIME` (clock_gettime(2)), which includes time spent suspended. The standard
-/// library's `CLOCK_MONOTONIC` does not: a leader that slept for an hour would still hold its lease
-/// and serve hour-old reads. Poll timeouts exclude suspended time too, so the first turn after a
-/// resume may be late by one timeout.
+/// It includes time spent suspended (`CLOCK_BOOTTIME` on Linux). The standard library's clock does
+/// not: a leader that slept for an hour would still hold its lease and serve hour-old reads. Poll
+/// timeouts exclude suspended time too, so the first turn after a resume may be late by one timeout.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     origin: Duration,
@@ -42,7 +42,7 @@ impl Clock {
 }
 
 fn since_boot() -> Duration {
-    let time = clock_gettime(ClockId::Boottime);
+    let time = clock_gettime(SINCE_BOOT);
     Duration::try_from(time).expect("the time since boot is not negative")
 }
 
@@ -65,6 +65,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn now_counts_suspended_time() {
         // /proc/uptime is CLOCK_BOOTTIME, in hundredths of a second (proc_uptime(5)).
         let uptime = || {

@@ -1,32 +1,17 @@
-//! Process information from `/proc/self`: memory use, CPU time, and whether the process should
-//! outlive its terminal.
+//! Process information: memory use and limits, CPU time, and whether the process should outlive
+//! its terminal or its parent.
 //!
 //! A value that cannot be read is reported as zero, never as an error.
+#![allow(unsafe_code, reason = "rustix does not wrap getrusage, sigaction or sysconf")]
 
-use std::fs;
-use std::path::Path;
-
-/// The kernel's clock ticks in `/proc` are hundredths of a second on Linux (`USER_HZ`).
-const TICK_US: u64 = 10_000;
-
-/// Resident memory in bytes.
-pub(crate) fn resident_bytes() -> u64 {
-    let statm = fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    let pages = statm.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok());
-    pages.unwrap_or(0) * rustix::param::page_size() as u64
-}
-
-/// The highest resident memory so far, in bytes.
-pub(crate) fn peak_resident_bytes() -> u64 {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let field = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
-    field.and_then(|kib| kib.trim().parse::<u64>().ok()).unwrap_or(0) * 1024
-}
+pub use super::platform::process::exit_with_parent;
+use super::platform::process::{container_limit_bytes, machine_name};
+pub(crate) use super::platform::process::{open_executable, peak_resident_bytes, resident_bytes};
 
 /// The memory that this process may use: the machine's, or less under a cgroup limit or `ulimit`.
 /// Much of a process's address space is only reserved, so half of it counts.
 pub fn memory_limit_bytes() -> u64 {
-    ram_bytes().min(own_cgroup_limit()).min(address_space_bytes() / 2)
+    ram_bytes().min(container_limit_bytes()).min(address_space_bytes() / 2)
 }
 
 /// The lower of `ulimit -v` and `ulimit -d`.
@@ -39,99 +24,72 @@ pub(crate) fn address_space_bytes() -> u64 {
 /// A number that is the same for all processes on this machine, also in containers. `None` if a
 /// cgroup gives this process memory of its own.
 pub(crate) fn shared_memory_id() -> Option<u64> {
-    let boot = fs::read("/proc/sys/kernel/random/boot_id").ok()?;
-    (own_cgroup_limit() >= ram_bytes()).then(|| xxhash_rust::xxh3::xxh3_64(&boot))
+    let name = machine_name()?;
+    (container_limit_bytes() >= ram_bytes()).then(|| xxhash_rust::xxh3::xxh3_64(&name))
 }
 
 pub(crate) fn ram_bytes() -> u64 {
-    let machine = rustix::system::sysinfo();
-    #[allow(clippy::useless_conversion, reason = "c_ulong has 32 bits on some targets")]
-    u64::from(machine.totalram).saturating_mul(machine.mem_unit.into())
-}
-
-fn own_cgroup_limit() -> u64 {
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    cgroup_limit(&groups, |path| fs::read_to_string(path).ok())
-}
-
-/// The lowest limit of the process's cgroup and its ancestors, in version 1 or 2 (cgroups(7)).
-fn cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> u64 {
-    let memberships =
-        groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(':')? {
-            ("", group) => Some(("/sys/fs/cgroup", group, "memory.max")),
-            ("memory", group) => Some(("/sys/fs/cgroup/memory", group, "memory.limit_in_bytes")),
-            _ => None,
-        });
-    let files = memberships.flat_map(|(root, group, file)| {
-        let ancestors = Path::new(group.trim_start_matches('/')).ancestors();
-        ancestors.map(move |group| Path::new(root).join(group).join(file))
-    });
-    files.filter_map(|file| read(&file)?.trim().parse().ok()).min().unwrap_or(u64::MAX)
+    // SAFETY: it only looks a number up.
+    let pages = unsafe { libc::sysconf(libc::_SC_PHYS_PAGES) };
+    u64::try_from(pages).unwrap_or(0).saturating_mul(rustix::param::page_size() as u64)
 }
 
 /// User and system time that the process has used, in microseconds.
 pub(crate) fn processor_times_us() -> (u64, u64) {
-    let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    parse_processor_times(&stat).unwrap_or((0, 0))
+    let usage = resource_usage();
+    let us = |time: libc::timeval| time.tv_sec as u64 * 1_000_000 + time.tv_usec as u64;
+    (us(usage.ru_utime), us(usage.ru_stime))
+}
+
+pub(super) fn resource_usage() -> libc::rusage {
+    // SAFETY: the struct consists of integers, and the pointer is valid for writing.
+    unsafe {
+        let mut usage = std::mem::zeroed();
+        libc::getrusage(libc::RUSAGE_SELF, &raw mut usage);
+        usage
+    }
 }
 
 /// Whether this process was started with SIGHUP ignored, as by `nohup`.
 pub fn ignores_hangup() -> bool {
-    hangup_is_ignored(&fs::read_to_string("/proc/self/status").unwrap_or_default())
+    is_ignored(libc::SIGHUP)
 }
 
-/// SIGHUP is signal 1, and so the lowest bit of the mask in proc_pid_status(5).
-fn hangup_is_ignored(status: &str) -> bool {
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    mask.is_some_and(|mask| mask & 1 == 1)
-}
-
-/// Fields 14 and 15 of proc_pid_stat(5). Field 2 is the program's name in parentheses and may
-/// contain anything, so counting starts after the last parenthesis, at field 3.
-fn parse_processor_times(stat: &str) -> Option<(u64, u64)> {
-    let (_, fields) = stat.rsplit_once(") ")?;
-    let mut fields = fields.split(' ').skip(14 - 3);
-    let user: u64 = fields.next()?.parse().ok()?;
-    let system: u64 = fields.next()?.parse().ok()?;
-    Some((user * TICK_US, system * TICK_US))
+fn is_ignored(signal: libc::c_int) -> bool {
+    // SAFETY: zeros are a valid action, and without a new action the call changes nothing.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(signal, std::ptr::null(), &raw mut action);
+        action.sa_sigaction == libc::SIG_IGN
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use rustix::time::{ClockId, clock_gettime};
+
     use super::*;
 
     #[test]
-    fn parse_processor_times_survives_a_strange_program_name() {
-        let stat = "12 (a) b (c) R 1 2 3 4 5 6 7 8 9 10 111 222 13 14";
-        assert_eq!(parse_processor_times(stat), Some((1_110_000, 2_220_000)));
-        assert_eq!(parse_processor_times("12 (a"), None);
+    fn processor_times_add_up_to_the_process_clock() {
+        let clock = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap();
+        while clock() < Duration::from_millis(300) {}
+        let (before, (user_us, system_us), after) = (clock(), processor_times_us(), clock());
+        let (sum, slack) = (Duration::from_micros(user_us + system_us), Duration::from_millis(100));
+        assert!(before <= sum + slack && sum <= after + slack, "{before:?} {sum:?} {after:?}");
     }
 
     #[test]
-    fn cgroup_limit_is_the_lowest_of_the_ancestors() {
-        let read = |path: &Path| match path.to_str()?.strip_prefix("/sys/fs/cgroup/")? {
-            "a/b/memory.max" => Some("max\n".to_owned()),
-            "a/memory.max" => Some("512\n".to_owned()),
-            "memory/memory.limit_in_bytes" => Some("256\n".to_owned()),
-            _ => None,
-        };
-        assert_eq!(cgroup_limit("0::/a/b\n", read), 512);
-        assert_eq!(cgroup_limit("3:cpu:/a\n2:memory:/container\n", read), 256);
-        assert_eq!(cgroup_limit("0::/\n", read), u64::MAX);
-    }
-
-    #[test]
-    fn hangup_is_ignored_by_the_lowest_bit() {
-        let status =
-            |mask: &str| format!("Name:\traftkvd\nSigBlk:\t01\nSigIgn:\t{mask}\nSigCgt:\t01\n");
-        assert!(hangup_is_ignored(&status("0000000000001001")));
-        assert!(!hangup_is_ignored(&status("0000000000001000")) && !hangup_is_ignored(""));
+    fn ignored_signals_are_recognised() {
+        // Rust's runtime ignores SIGPIPE, and handles SIGSEGV.
+        assert!(is_ignored(libc::SIGPIPE) && !is_ignored(libc::SIGSEGV));
     }
 
     #[test]
     fn resident_bytes_are_those_of_a_running_process() {
         let bytes = resident_bytes();
-        assert!(bytes > 100 * 1024 && bytes < 64 << 30, "{bytes}");
+        assert!(bytes > 100 * 1024 && bytes < ram_bytes(), "{bytes}");
     }
 }

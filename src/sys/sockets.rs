@@ -8,6 +8,8 @@ use std::time::Duration;
 use mio::net::TcpStream;
 use rustix::net::sockopt;
 
+pub(crate) use super::platform::sockets::set_cork;
+use super::platform::sockets::set_user_timeout;
 use crate::limits;
 
 /// Redis's `tcp-keepalive`: a client whose host is gone is detected within minutes.
@@ -32,17 +34,11 @@ pub(crate) fn shorten_keepalive(stream: &TcpStream) {
     let _ = sockopt::set_tcp_keepintvl(stream, CLOSED_KEEPALIVE);
 }
 
-/// Holds back the last partial segment until the socket is uncorked or shut down, or for
-/// 200 ms.
-pub(crate) fn set_cork(stream: &TcpStream, is_corked: bool) {
-    let _ = sockopt::set_tcp_cork(stream, is_corked);
-}
-
 /// Disables Nagle's algorithm, and closes the connection within seconds if the peer's host is
 /// silent.
 pub(crate) fn tune_peer(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
-    let _ = sockopt::set_tcp_user_timeout(stream, limits::PEER_SILENCE.as_millis() as u32);
+    set_user_timeout(stream, limits::PEER_SILENCE);
     let _ = sockopt::set_socket_keepalive(stream, true);
     let _ = sockopt::set_tcp_keepidle(stream, limits::PEER_SILENCE);
     let _ = sockopt::set_tcp_keepintvl(stream, Duration::from_secs(1));
@@ -60,5 +56,5 @@ pub(crate) fn tune_link(stream: &TcpStream) {
     let _ = sockopt::set_socket_keepalive(stream, true);
     let _ = sockopt::set_tcp_keepidle(stream, LINK_KEEPALIVE);
     let _ = sockopt::set_tcp_keepintvl(stream, Duration::from_secs(1));
-    let _ = sockopt::set_tcp_user_timeout(stream, 2 * LINK_KEEPALIVE.as_millis() as u32);
+    set_user_timeout(stream, 2 * LINK_KEEPALIVE);
 }

@@ -4,15 +4,10 @@
 //! delays. This avoids what Gil Tene calls coordinated omission.
 
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-use mio::unix::SourceFd;
-use mio::{Interest, Registry, Token};
-use rustix::time::{
-    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
-    timerfd_settime,
-};
+use mio::{Registry, Token};
+use raftkv::sys::wakeup::Alarm;
 
 /// Evenly spaced batches, assigned round-robin to a thread's connections.
 #[derive(Debug)]
@@ -23,7 +18,7 @@ pub struct Schedule {
     /// How many batches have been handed out.
     taken: u64,
     connections: u64,
-    timer: OwnedFd,
+    timer: Alarm,
 }
 
 impl Schedule {
@@ -39,14 +34,14 @@ impl Schedule {
     ) -> io::Result<Schedule> {
         let spacing = Duration::from_secs_f64(threads as f64 / batches_per_second);
         let offset = spacing.mul_f64(thread as f64 / threads as f64);
-        let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK)?;
+        let timer = Alarm::new()?;
         let begin = Instant::now() + offset;
         Ok(Schedule { begin, spacing, taken: 0, connections: connections as u64, timer })
     }
 
     /// Registers the timer, so that its expiry wakes the poll.
     pub fn register(&self, registry: &Registry, token: Token) -> io::Result<()> {
-        registry.register(&mut SourceFd(&self.timer.as_raw_fd()), token, Interest::READABLE)
+        self.timer.register(registry, token)
     }
 
     /// If a batch is due by `now`, returns its connection and its due time.
@@ -61,16 +56,9 @@ impl Schedule {
     }
 
     /// Arms the timer for the next batch. Only a fresh expiry wakes the poll, so call it every
-    /// time.
-    pub fn set_alarm(&self, now: Instant) -> io::Result<()> {
-        // Zero would disarm the timer.
-        let wait = self.next().saturating_duration_since(now).max(Duration::from_nanos(1));
-        let value =
-            Timespec { tv_sec: wait.as_secs().cast_signed(), tv_nsec: wait.subsec_nanos().into() };
-        let interval = Timespec { tv_sec: 0, tv_nsec: 0 };
-        let alarm = Itimerspec { it_interval: interval, it_value: value };
-        timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &alarm)?;
-        Ok(())
+    /// time. Returns the longest timeout that the poll may use.
+    pub fn set_alarm(&self, now: Instant) -> io::Result<Duration> {
+        self.timer.set(self.next().saturating_duration_since(now))
     }
 
     /// When the next batch is due.

@@ -116,15 +116,16 @@ pub fn run(
         .step_by(threads)
         .map(|number| Connection::new(number, plan, Instant::now()))
         .collect();
+    let mut timeout = Duration::MAX;
     loop {
         for (token, connection) in connections.iter_mut().enumerate() {
             worker.connect_if_due(connection, Token(token), poll.registry());
         }
-        poll_for(&mut poll, &mut events, Duration::from_millis(20))?;
+        poll_for(&mut poll, &mut events, timeout.min(Duration::from_millis(20)))?;
         for event in events.iter().filter(|event| event.token() != ALARM) {
             worker.drive(&mut connections[event.token().0]);
         }
-        worker.send_due_batches(&mut connections)?;
+        timeout = worker.send_due_batches(&mut connections)?;
         worker.tally.end_second_if_over(Instant::now());
         let is_over = worker.tally.phase(Instant::now()) == Phase::Over;
         if is_over && connections.iter().all(Connection::is_idle) {
@@ -221,8 +222,8 @@ impl Worker<'_> {
         }
     }
 
-    /// Dispatches the batches that are due and rearms the timer.
-    fn send_due_batches(&mut self, connections: &mut [Connection]) -> io::Result<()> {
+    /// Dispatches the batches that are due and rearms the timer. Returns the poll's longest timeout.
+    fn send_due_batches(&mut self, connections: &mut [Connection]) -> io::Result<Duration> {
         let now = Instant::now();
         while let Some((at, since)) = self.schedule.as_mut().and_then(|due| due.take(now)) {
             if self.tally.phase(since) == Phase::Over {
@@ -238,7 +239,7 @@ impl Worker<'_> {
         }
         match &self.schedule {
             Some(schedule) => schedule.set_alarm(Instant::now()),
-            None => Ok(()),
+            None => Ok(Duration::MAX),
         }
     }
 

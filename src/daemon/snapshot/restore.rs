@@ -3,9 +3,7 @@
 //! The whole file is verified before the directory is touched. The new cluster has this node as its
 //! only voter, a new lineage, and a revision above any that a client has seen.
 
-use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd as _;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -26,6 +24,7 @@ use raftkv::kv::machine::StateMachine;
 use raftkv::node::restore::{NewCluster, SnapshotRewriter, restored_header, unix_ms_of};
 use raftkv::proto::snapshot::SnapshotHeader;
 use raftkv::storage::restore::DirectoryBuilder;
+use raftkv::sys::files::TemporaryFile;
 use raftkv::types::{Lineage, Revision, WallClock};
 
 use super::{awaiting, state};
@@ -69,7 +68,7 @@ pub fn restore(arguments: &RestoreArguments) -> ExitCode {
 /// A verified backup.
 enum Source {
     /// A local snapshot file. If it is a temporary copy, that is kept open.
-    File(Location, Option<File>),
+    File(Location, Option<TemporaryFile>),
     State(Box<StateMachine>),
 }
 
@@ -117,7 +116,7 @@ fn open_file(
     if is_stdin || matches!(location, Location::Remote(..)) {
         let place = format!("cannot copy {name} to TMPDIR ({})", std::env::temp_dir().display());
         let failed = |error| Error::of_io(&place, &error);
-        let file = copy.insert(tempfile::tempfile().map_err(failed)?);
+        let file = &mut copy.insert(TemporaryFile::new().map_err(failed)?).as_file();
         match is_stdin {
             true => io::copy(&mut io::stdin(), file).map(drop).map_err(failed)?,
             false => for_each_chunk(location, Some("downloading"), |chunk| {
@@ -125,8 +124,7 @@ fn open_file(
             })?,
         }
     }
-    let path = copy.as_ref().map(|copy| format!("/proc/self/fd/{}", copy.as_raw_fd()));
-    let local = path.map_or(location.clone(), |path| Location::Local(path.into()));
+    let local = copy.as_ref().map_or(location.clone(), |copy| Location::Local(copy.path()));
     let contents = snapshot::verify(&local, Some("verifying"))
         .map_err(|error| anyhow!(error.message.replacen(&local.to_string(), &name, 1)))?;
     if contents.header.is_incomplete() && !allows_incomplete {

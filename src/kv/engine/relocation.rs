@@ -1,7 +1,7 @@
 //! Copies a table to new allocations, a slice at a time, so that the heap can pack it.
 //!
-//! The heap puts each copy into its lowest free slot (`sys/heap.rs`). A cursor is a key, never an
-//! address, so the table may change in any way between two slices.
+//! The heap puts each copy into its lowest free slot (`sys/linux/heap.rs`). A cursor is a key,
+//! never an address, so the table may change in any way between two slices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

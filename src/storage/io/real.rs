@@ -2,7 +2,7 @@
 //!
 //! Blocking operations use `std`; submitted operations use io_uring or helper threads.
 
-use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};
+use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rand::TryRng;
 use rand::rngs::SysRng;
-use rustix::fs::{Advice, FallocateFlags, OFlags};
+use rustix::fs::OFlags;
 use slab::Slab;
 
 use super::buffer::{BLOCK_BYTES, BlockBuffer};
@@ -21,6 +21,7 @@ use super::thread::{Helper, LogThread, ScrubThread};
 use super::uring::{Direct, Uring};
 use crate::config::SyncMode;
 use crate::storage::error::DiskError;
+use crate::sys::files;
 
 /// The filesystem of the operating system.
 pub struct RealDisk {
@@ -95,12 +96,10 @@ impl OpenFile {
         if self.cache == wanted || self.cache == Cache::Needed {
             return Ok(self.cache == Cache::Bypassed);
         }
-        let flag = if is_whole_blocks { OFlags::DIRECT } else { OFlags::empty() };
-        self.cache = match rustix::fs::fcntl_setfl(&self.file, flag) {
-            Ok(()) => wanted,
-            Err(rustix::io::Errno::INVAL) => Cache::Needed,
-            Err(errno) => return Err(DiskError::new("fcntl", &self.path, errno.into())),
-        };
+        let has_direct = files::set_direct(&self.file, is_whole_blocks);
+        let has_direct =
+            has_direct.map_err(|source| DiskError::new("fcntl", &self.path, source))?;
+        self.cache = if has_direct { wanted } else { Cache::Needed };
         Ok(self.cache == Cache::Bypassed)
     }
 }
@@ -264,56 +263,6 @@ pub(in crate::storage) fn open_file(path: &Path, how: Open) -> io::Result<File> 
     Ok(file)
 }
 
-/// Whether the file is at least `length` bytes long, with all of that space allocated. This is
-/// false for a copy-on-write file on btrfs, where overwriting needs new space.
-fn has_space(file: &File, length: u64) -> bool {
-    use std::os::unix::fs::MetadataExt;
-    // The unit of `blocks` is 512 bytes, whatever the filesystem's blocks are.
-    let is_long = |file: Metadata| file.len() >= length && file.blocks() * 512 >= length;
-    file.metadata().is_ok_and(is_long) && is_written_in_place(file)
-}
-
-/// Disables copy-on-write for a still empty file on btrfs; otherwise a segment could not use its
-/// reserved space. A failure is ignored.
-fn write_in_place(file: &File) {
-    #[cfg(target_os = "linux")]
-    if is_btrfs(file)
-        && let Ok(flags) = rustix::fs::ioctl_getflags(file)
-    {
-        let _ = rustix::fs::ioctl_setflags(file, flags | rustix::fs::IFlags::NOCOW);
-    }
-    #[cfg(not(target_os = "linux"))]
-    let _ = file;
-}
-
-fn is_written_in_place(file: &File) -> bool {
-    #[cfg(target_os = "linux")]
-    if is_btrfs(file) {
-        let flags = rustix::fs::ioctl_getflags(file);
-        return flags.is_ok_and(|flags| flags.contains(rustix::fs::IFlags::NOCOW));
-    }
-    #[cfg(not(target_os = "linux"))]
-    let _ = file;
-    true
-}
-
-#[cfg(target_os = "linux")]
-fn is_btrfs(file: &File) -> bool {
-    const BTRFS: u64 = 0x9123_683e;
-    rustix::fs::fstatfs(file).is_ok_and(|system| system.f_type as u64 == BTRFS)
-}
-
-/// ZFS accepts every `fallocate` but reserves no space.
-fn is_zfs(file: &File) -> bool {
-    const ZFS: u64 = 0x2fc1_2fc1;
-    cfg!(target_os = "linux")
-        && rustix::fs::fstatfs(file).is_ok_and(|system| system.f_type as u64 == ZFS)
-}
-
-fn is_long(file: &File, length: u64) -> bool {
-    file.metadata().is_ok_and(|file| file.len() >= length)
-}
-
 fn is_whole_blocks(offset: u64, bytes: &[u8]) -> bool {
     offset.is_multiple_of(BLOCK_BYTES as u64) && bytes.len().is_multiple_of(BLOCK_BYTES)
 }
@@ -340,7 +289,7 @@ impl Disk for RealDisk {
     }
 
     fn is_shared(&mut self, file: FileId) -> bool {
-        !crate::sys::files::is_last_reference(&self.files[file.0].file)
+        !files::is_last_reference(&self.files[file.0].file)
     }
 
     fn create_directory(&mut self, path: &Path) -> Result<(), DiskError> {
@@ -370,19 +319,19 @@ impl Disk for RealDisk {
         let failed = |source| DiskError::new("open", path, source);
         let file = open_file(path, how).map_err(failed)?;
         if how == Open::NewSegment {
-            write_in_place(&file);
+            files::write_in_place(&file);
         }
         if how == Open::ReadOnly {
             // Read from the disk, not from the page cache.
-            let dropped = rustix::fs::fadvise(&file, 0, None, Advice::DontNeed);
-            dropped.map_err(|source| DiskError::new("fadvise", path, source.into()))?;
+            let dropped = files::drop_cached(&file, 0, 0);
+            dropped.map_err(|source| DiskError::new("fadvise", path, source))?;
         }
         if how == Open::Segment {
             // Linux marks pages clean after a failed writeback, so recovery could mistake them for
             // durable data. Flush the dirty pages, then drop the cache.
             file.sync_data().map_err(|source| DiskError::new("fdatasync", path, source))?;
-            let dropped = rustix::fs::fadvise(&file, 0, None, Advice::DontNeed);
-            dropped.map_err(|source| DiskError::new("fadvise", path, source.into()))?;
+            let dropped = files::drop_cached(&file, 0, 0);
+            dropped.map_err(|source| DiskError::new("fadvise", path, source))?;
         }
         let direct = match (&self.engine, how) {
             (Engine::Uring(..), Open::Segment | Open::NewSegment) => {
@@ -437,21 +386,13 @@ impl Disk for RealDisk {
 
     fn allocate(&mut self, file: FileId, length: u64) -> Result<bool, DiskError> {
         let OpenFile { file, path, .. } = self.file(file);
-        let mode = FallocateFlags::empty();
-        // Nothing has been written yet, so retrying is safe.
-        match rustix::io::retry_on_intr(|| rustix::fs::fallocate(file, mode, 0, length)) {
-            Ok(()) => Ok(!is_zfs(file)),
-            Err(rustix::io::Errno::NOSPC) if is_zfs(file) && is_long(file, length) => Ok(false),
-            // Some filesystems need all the space to be free even if the file already has it.
-            Err(rustix::io::Errno::NOSPC | rustix::io::Errno::DQUOT) if has_space(file, length) => {
-                Ok(true)
-            }
-            Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {
+        let allocated = files::allocate(file, length);
+        match allocated.map_err(|source| DiskError::new("fallocate", path, source))? {
+            Some(is_reserved) => Ok(is_reserved),
+            None => {
                 let set = file.set_len(length);
-                set.map_err(|source| DiskError::new("ftruncate", path, source))?;
-                Ok(false)
+                set.map(|()| false).map_err(|source| DiskError::new("ftruncate", path, source))
             }
-            Err(errno) => Err(DiskError::new("fallocate", path, errno.into())),
         }
     }
 

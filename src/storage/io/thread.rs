@@ -2,7 +2,7 @@
 //!
 //! Without io_uring, one thread writes and syncs the WAL and another does background work.
 //! Alongside io_uring, only the WAL thread is used. Jobs and completions travel over channels, and
-//! an eventfd wakes the event loop. Nothing is retried: each durable write gets one `fdatasync`,
+//! an [`Event`] wakes the event loop. Nothing is retried: each durable write gets one `fdatasync`,
 //! unless the file's writes are already synchronous.
 //!
 //! With either engine, a scrub reads on a thread of its own, so that a sector that takes the disk
@@ -11,21 +11,18 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
-use std::num::NonZeroU64;
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread::JoinHandle;
 
-use rustix::event::{EventfdFlags, eventfd};
-use rustix::fs::{Advice, FallocateFlags, OFlags};
-
 use super::buffer::{BLOCK_BYTES, ZEROS};
 use super::disk::{Operation, Token};
 use super::real::{Ended, EngineOutput, open_file};
 use crate::storage::error::DiskError;
+use crate::sys::files;
+use crate::sys::wakeup::{self, Event};
 
 /// The event loop's handle to the I/O threads.
 pub struct Helper {
@@ -35,7 +32,7 @@ pub struct Helper {
     ended: Receiver<Ended>,
     ready: VecDeque<Ended>,
     /// Readable when an operation has completed.
-    pub event: Arc<OwnedFd>,
+    pub event: Arc<Event>,
 }
 
 struct Worker {
@@ -70,11 +67,11 @@ impl LogThread {
     ///
     /// # Errors
     /// The process has reached its thread limit.
-    pub fn start(event: &Arc<OwnedFd>) -> io::Result<LogThread> {
+    pub fn start(event: &Arc<Event>) -> io::Result<LogThread> {
         LogThread::named("disk", event)
     }
 
-    fn named(name: &str, event: &Arc<OwnedFd>) -> io::Result<LogThread> {
+    fn named(name: &str, event: &Arc<Event>) -> io::Result<LogThread> {
         let (outbox, ended) = mpsc::channel();
         let log = Worker::start(name, outbox, event)?;
         Ok(LogThread { log, ended, ready: Vec::new(), in_flight: 0 })
@@ -120,7 +117,7 @@ impl LogThread {
 pub(super) struct ScrubThread(pub LogThread);
 
 impl ScrubThread {
-    pub fn start(event: &Arc<OwnedFd>) -> io::Result<ScrubThread> {
+    pub fn start(event: &Arc<Event>) -> io::Result<ScrubThread> {
         LogThread::named("disk-scrub", event).map(ScrubThread)
     }
 
@@ -142,7 +139,7 @@ impl Helper {
     /// # Errors
     /// The process has reached its limit of threads or file descriptors.
     pub fn start() -> io::Result<Helper> {
-        let event = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
+        let event = Arc::new(wakeup::event()?);
         let (outbox, ended) = mpsc::channel();
         let log = Worker::start("disk", outbox.clone(), &event)?;
         let background = Worker::start("disk-background", outbox, &event)?;
@@ -170,9 +167,7 @@ impl Helper {
 
     /// Appends the completed operations.
     pub fn reap(&mut self, done: &mut Vec<Ended>) {
-        let mut count = [0; 8];
-        // The read fails harmlessly if the eventfd has not been signalled.
-        let _ = rustix::io::read(&self.event, &mut count);
+        wakeup::clear(&self.event);
         done.extend(self.ready.drain(..));
         done.extend(self.ended.try_iter());
     }
@@ -188,7 +183,7 @@ impl Helper {
 }
 
 impl Worker {
-    fn start(name: &str, outbox: Sender<Ended>, event: &Arc<OwnedFd>) -> io::Result<Worker> {
+    fn start(name: &str, outbox: Sender<Ended>, event: &Arc<Event>) -> io::Result<Worker> {
         let (jobs, inbox) = mpsc::channel();
         let wake = Arc::clone(event);
         let thread = std::thread::Builder::new().name(name.to_owned());
@@ -219,7 +214,7 @@ fn thread_exited(path: &Path) -> DiskError {
     DiskError::new("submitting a write", path, source)
 }
 
-fn work(inbox: &Receiver<Job>, outbox: &Sender<Ended>, event: &OwnedFd) {
+fn work(inbox: &Receiver<Job>, outbox: &Sender<Ended>, event: &Event) {
     for job in inbox {
         let result = execute(&job);
         let Job { token, path, operation, .. } = job;
@@ -228,8 +223,7 @@ fn work(inbox: &Receiver<Job>, outbox: &Sender<Ended>, event: &OwnedFd) {
         if outbox.send(Ended { token, path, result }).is_err() {
             return;
         }
-        // This fails only if the counter is full, in which case the loop is already awake.
-        let _ = rustix::io::write(event, &1u64.to_ne_bytes());
+        wakeup::signal(event);
     }
 }
 
@@ -270,9 +264,7 @@ fn execute(job: &Job) -> Result<EngineOutput, DiskError> {
             file.write_all_at(bytes, *offset).map_err(failed("pwrite"))
         }
         Operation::Release { offset, length, .. } => {
-            let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            let released = rustix::fs::fallocate(file, how, *offset, *length);
-            released.map_err(|errno| failed("fallocate")(errno.into()))
+            files::punch_hole(file, *offset, *length).map_err(failed("fallocate"))
         }
         Operation::SyncFile { .. } => file.sync_data().map_err(failed("fdatasync")),
         Operation::SyncDirectory { .. } => file.sync_all().map_err(failed("fsync")),
@@ -301,15 +293,15 @@ fn read_at(file: &File, offset: u64, length: usize) -> io::Result<Vec<u8>> {
 
 /// Like [`read_at`], but from the device. Without direct I/O, it drops the cached pages first.
 fn read_uncached(file: &File, offset: u64, length: usize) -> io::Result<Vec<u8>> {
-    if rustix::fs::fcntl_setfl(file, OFlags::DIRECT).is_ok() {
+    if files::set_direct(file, true).unwrap_or(false) {
         match read_direct(file, offset, length) {
             // The filesystem may require a stricter alignment.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
             read => return read,
         }
-        rustix::fs::fcntl_setfl(file, OFlags::empty())?;
+        files::set_direct(file, false)?;
     }
-    rustix::fs::fadvise(file, offset, NonZeroU64::new(length as u64), Advice::DontNeed)?;
+    files::drop_cached(file, offset, length as u64)?;
     read_at(file, offset, length)
 }
 

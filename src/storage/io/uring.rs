@@ -21,7 +21,6 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use io_uring::{IoUring, Probe, opcode, squeue, types};
-use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::{CWD, FallocateFlags, OFlags};
 use slab::Slab;
 
@@ -188,7 +187,7 @@ impl Uring {
                 return Err(io::ErrorKind::Unsupported.into());
             }
         }
-        let event = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
+        let event = Arc::new(crate::sys::wakeup::event()?);
         ring.submitter().register_eventfd(event.as_raw_fd())?;
         // The lock is released with its last reference, and a ring drops its registered files only
         // after all operations complete. A killed process's last write therefore cannot reach the

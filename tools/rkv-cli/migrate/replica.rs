@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow};
 use raftkv::client::{Connection, LinkError, Wire};
 use raftkv::proto::reply_decoder::Value;
-use rustix::fs::{FallocateFlags, fallocate};
+use raftkv::sys::files::punch_hole;
 
 use super::Remote;
 use super::server::{ByteStrings, Result};
@@ -246,8 +246,7 @@ impl Replica {
         let start = self.offset();
         if start - self.released >= RELEASE_BYTES {
             // A file system without holes keeps the space until the next connection.
-            let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            let _ = fallocate(&self.spool().file, flags, 0, start);
+            let _ = punch_hole(&self.spool().file, 0, start);
             self.released = start;
         }
         let mut command = Vec::new();

@@ -14,9 +14,10 @@ use std::sync::Once;
 use std::sync::atomic::{AtomicPtr, AtomicUsize, Ordering};
 
 use super::heap::{Heap, SLOT_ALIGNMENT};
+use super::huge_pages;
 use super::runs::{PAGE_BYTES, Runs};
-use super::{huge_pages, process};
 use crate::limits;
+use crate::sys::process;
 
 /// The C allocator gives an allocation of this size a mapping of its own, which it can grow
 /// without copying.

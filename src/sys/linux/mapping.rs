@@ -56,16 +56,11 @@ pub(super) unsafe fn clear(address: usize, bytes: usize) {
 
 /// Passes advice to the kernel, which is free to reject it.
 pub(super) fn advise(address: usize, bytes: usize, advice: Advice) {
-    #[cfg(target_os = "linux")]
-    {
-        let advice = match advice {
-            Advice::HugePages => libc::MADV_HUGEPAGE,
-            Advice::NoHugePages => libc::MADV_NOHUGEPAGE,
-            Advice::Populate => libc::MADV_POPULATE_WRITE,
-        };
-        // SAFETY: none of these changes the contents of memory.
-        unsafe { libc::madvise(ptr::with_exposed_provenance_mut(address), bytes, advice) };
-    }
-    #[cfg(not(target_os = "linux"))]
-    let _ = (address, bytes, advice);
+    let advice = match advice {
+        Advice::HugePages => libc::MADV_HUGEPAGE,
+        Advice::NoHugePages => libc::MADV_NOHUGEPAGE,
+        Advice::Populate => libc::MADV_POPULATE_WRITE,
+    };
+    // SAFETY: none of these changes the contents of memory.
+    unsafe { libc::madvise(ptr::with_exposed_provenance_mut(address), bytes, advice) };
 }

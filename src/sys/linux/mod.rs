@@ -1,0 +1,12 @@
+//! The interfaces that only Linux offers. The io_uring engine is in `storage/io/uring.rs`.
+
+pub mod allocator;
+pub mod files;
+mod heap;
+pub(crate) mod huge_pages;
+mod mapping;
+pub mod pages;
+pub(super) mod process;
+mod runs;
+pub(super) mod sockets;
+pub mod wakeup;

@@ -1,0 +1,81 @@
+//! Process information from `/proc` and cgroups. A value that cannot be read is reported as zero.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+use rustix::time::ClockId;
+
+/// `CLOCK_MONOTONIC` would leave out the time in which the machine was suspended.
+pub const SINCE_BOOT: ClockId = ClockId::Boottime;
+
+/// Resident memory in bytes.
+pub fn resident_bytes() -> u64 {
+    let statm = fs::read_to_string("/proc/self/statm").unwrap_or_default();
+    let pages = statm.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok());
+    pages.unwrap_or(0) * rustix::param::page_size() as u64
+}
+
+/// The highest resident memory so far, in bytes.
+pub fn peak_resident_bytes() -> u64 {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let field = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
+    field.and_then(|kib| kib.trim().parse::<u64>().ok()).unwrap_or(0) * 1024
+}
+
+/// Bytes that are the same for all processes on this machine, also in containers.
+pub fn machine_name() -> Option<Vec<u8>> {
+    fs::read("/proc/sys/kernel/random/boot_id").ok()
+}
+
+/// Opens the running program, even if its file has been replaced since the start.
+pub fn open_executable() -> io::Result<File> {
+    File::open("/proc/self/exe")
+}
+
+/// Requests SIGTERM when the parent exits. Returns false if the parent has already exited.
+pub fn exit_with_parent(parent: i32) -> bool {
+    let asked = set_parent_process_death_signal(Some(Signal::TERM));
+    // Check the parent after the request, to catch one that exited before it took effect.
+    asked.is_ok() && getppid().map(Pid::as_raw_pid) == Some(parent)
+}
+
+/// The memory limit of the process's cgroup, or `u64::MAX`.
+pub fn container_limit_bytes() -> u64 {
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    cgroup_limit(&groups, |path| fs::read_to_string(path).ok())
+}
+
+/// The lowest limit of the process's cgroup and its ancestors, in version 1 or 2 (cgroups(7)).
+fn cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> u64 {
+    let memberships =
+        groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(':')? {
+            ("", group) => Some(("/sys/fs/cgroup", group, "memory.max")),
+            ("memory", group) => Some(("/sys/fs/cgroup/memory", group, "memory.limit_in_bytes")),
+            _ => None,
+        });
+    let files = memberships.flat_map(|(root, group, file)| {
+        let ancestors = Path::new(group.trim_start_matches('/')).ancestors();
+        ancestors.map(move |group| Path::new(root).join(group).join(file))
+    });
+    files.filter_map(|file| read(&file)?.trim().parse().ok()).min().unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cgroup_limit_is_the_lowest_of_the_ancestors() {
+        let read = |path: &Path| match path.to_str()?.strip_prefix("/sys/fs/cgroup/")? {
+            "a/b/memory.max" => Some("max\n".to_owned()),
+            "a/memory.max" => Some("512\n".to_owned()),
+            "memory/memory.limit_in_bytes" => Some("256\n".to_owned()),
+            _ => None,
+        };
+        assert_eq!(cgroup_limit("0::/a/b\n", read), 512);
+        assert_eq!(cgroup_limit("3:cpu:/a\n2:memory:/container\n", read), 256);
+        assert_eq!(cgroup_limit("0::/\n", read), u64::MAX);
+    }
+}
