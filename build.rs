@@ -33,6 +33,8 @@ mod lua {
         let mut compiler = cc::Build::new();
         compiler.warnings(false).cargo_metadata(false).opt_level(2).define("LUA_USE_POSIX", None);
         compiler.flag("-include").flag(fs::canonicalize(HEADER).expect("the header exists"));
+        // Scripts must compute on arm64 as on x86-64. A fused operation would round `%` differently.
+        compiler.flag("-ffp-contract=off").flag("-fsigned-char");
         // The compiler reads CFLAGS, which `source_directory` changes.
         let flags = env::var_os("CFLAGS").unwrap_or_default();
         let source = source_directory(&out.join("unpatched"));

@@ -145,3 +145,24 @@ static inline unsigned long raftkv_strtoul(const char *text, char **end, int bas
   }
   return overflows ? ULONG_MAX : is_negative ? -number : number;
 }
+
+/* Conversions with the results that Redis has on x86-64: a number that does not fit, or NaN,
+   becomes the least integer. Other processors saturate, and a compiler may assume that it fits. */
+#ifdef __x86_64__
+#include <emmintrin.h>
+#define raftkv_to_int(number) _mm_cvttsd_si32(_mm_set_sd(number))
+#define raftkv_to_long(number) ((long)_mm_cvttsd_si64(_mm_set_sd(number)))
+#else
+static inline int raftkv_to_int(double number) {
+  return number > INT_MIN && number < -(double)INT_MIN ? (int)number : INT_MIN;
+}
+
+static inline long raftkv_to_long(double number) {
+  return number > (double)LONG_MIN && number < -(double)LONG_MIN ? (long)number : LONG_MIN;
+}
+#endif
+
+static inline unsigned long raftkv_to_unsigned(double number) {
+  double half = -(double)LONG_MIN;
+  return number >= half ? raftkv_to_long(number - half) ^ LONG_MIN : raftkv_to_long(number);
+}

@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).resolve().parents[3]
 BIN = Path(os.environ.get("RAFTKV_BIN") or ROOT / "target/release").resolve()
 # The environment in which Node.js finds the packages that .ci/run installs.
 NODE_ENV = {"NODE_PATH": str(ROOT / "target/ci-node/node_modules"), **os.environ}
