@@ -317,11 +317,22 @@ impl<'a> Cluster<'a> {
                     self.command(&format!("RAFT MOVE {id} PEER_ADDRESS CLIENT_ADDRESS"))
                 ),
             ),
-            State::Recovering => (
-                "member_recovering",
-                format!("node {id} has lost its data, and does not vote"),
-                format!("check its disk, then {}", self.command(&format!("RAFT ADD {id}"))),
-            ),
+            State::Recovering => {
+                let add = self.command(&format!("RAFT ADD {id}"));
+                let action = match member.listed.role == "recovering" || member.listed.is_reachable
+                {
+                    true => format!("check its disk, then {add}"),
+                    false => format!(
+                        "check its disk and the network to its peer address; once node {observer} \
+                         has reached it, {add}"
+                    ),
+                };
+                (
+                    "member_recovering",
+                    format!("node {id} has lost its data, and does not vote"),
+                    action,
+                )
+            }
             State::CutOff => (
                 "member_cut_off",
                 format!("node {id} runs, but node {observer} cannot reach it"),

@@ -241,7 +241,12 @@ fn member_without_its_data_is_recovering() {
     });
     blank.is(Verdict::Degraded, &["member_recovering"]);
     let listed = Survey::voters(3).dead(3).listing(3, |it| it.role = "recovering".to_owned());
-    listed.is(Verdict::Degraded, &["member_recovering"]);
+    let found = listed.is(Verdict::Degraded, &["member_recovering"]);
+    assert!(found.problems[0].action.starts_with("check its disk, then"));
+    // The leader would refuse to admit a node that it has not reached.
+    let unreached = blank.listing(3, |it| it.is_reachable = false);
+    let found = unreached.is(Verdict::Degraded, &["member_recovering"]);
+    assert!(found.problems[0].action.contains("once node 1 has reached it"));
 }
 
 #[test]

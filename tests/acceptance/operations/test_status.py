@@ -114,8 +114,14 @@ def test_learner_removed_node_and_lost_data(new_cluster):
     follower.kill()
     shutil.rmtree(follower.data)
     follower.start()
-    found = eventually(lambda: status([follower, leader]), "degraded", "member_recovering")
-    command = found["problems"][0]["action"].split("`")[1]
+
+    def action_for_now():
+        """Until the leader has reached the node, the action is to wait for that."""
+        found = eventually(lambda: status([follower, leader]), "degraded", "member_recovering")
+        action = found["problems"][0]["action"]
+        return action.startswith("check its disk, then") and action
+
+    command = wait_for("the leader to reach the node", action_for_now).split("`")[1]
     assert cli(*command.split()[1:]).returncode == 0
     eventually(lambda: status([follower]), "healthy")
 
