@@ -7,6 +7,7 @@ mod backlog;
 mod client;
 mod clients;
 mod drain;
+mod lease_file;
 mod listener;
 mod lost_files;
 mod names;
@@ -306,6 +307,7 @@ impl Server {
         let (mut storage, recovered) = Storage::open_streaming(None, options)?;
         // The socket may be in the data directory, which exists only now.
         let listeners = listeners.with_unix_socket(settings)?;
+        lease_file::keep_promise(&options.dir, settings);
         let clock = Clock::start();
         let panic_file = PanicFile::new(&options.dir, recovered.identity.incarnation);
         let mut node =

@@ -3,6 +3,7 @@
 //! A decoder appends a command's arguments to [`Requests::arena`] and then registers it with
 //! [`Requests::push_command`]. No command needs an allocation of its own.
 
+use crate::kv::dispatch::ReadMode;
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::frame::SessionMark;
@@ -24,7 +25,8 @@ pub struct Requests {
 /// The settings of an HTTP request that a RESP client would set on its connection.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct HttpContext {
-    pub is_stale: bool,
+    /// `None` for the node's default.
+    pub read_mode: Option<ReadMode>,
     pub database: u8,
     pub credentials: Option<Vec<u8>>,
     pub trace_parent: Option<TraceParent>,

@@ -12,6 +12,7 @@ use super::render::Shape;
 use super::response::{JSON, Response, TEXT};
 use super::{batch, json};
 use crate::driver::conversation::Inbox;
+use crate::kv::dispatch::ReadMode;
 use crate::limits;
 use crate::node::HttpContext;
 use crate::proto::args::{Args, push_arg};
@@ -249,9 +250,10 @@ pub(super) fn route(
     query.add(encoded_query)?;
     let command = data_route(request, conditions, observed, path, &mut query)?;
     context.database = query.number("db", 0..=u64::from(limits::DATABASES) - 1)?.unwrap_or(0) as u8;
-    context.is_stale = match query.take("consistency").as_deref() {
-        None | Some(b"linearizable") => false,
-        Some(b"stale") => !matches!(command.shape, Shape::Revision),
+    context.read_mode = match query.take("consistency").as_deref() {
+        None => None,
+        Some(b"linearizable") => Some(ReadMode::Linearizable),
+        Some(b"stale") => (!matches!(command.shape, Shape::Revision)).then_some(ReadMode::Stale),
         Some(_) => return Err(Response::invalid("consistency must be linearizable or stale")),
     };
     query.finish()?;

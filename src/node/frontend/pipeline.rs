@@ -42,7 +42,7 @@ impl Frontend {
             client.is_http = true;
             client.settings.database = context.database;
             client.settings.read_mode =
-                if context.is_stale { ReadMode::Stale } else { ReadMode::of_node(&backend.config) };
+                context.read_mode.unwrap_or(ReadMode::of_node(&backend.config));
             backend.telemetry.tracer.set_parent(*id, context.trace_parent);
             access::log_in_http(backend, now, *id, context.credentials.as_deref());
         }

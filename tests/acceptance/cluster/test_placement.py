@@ -6,6 +6,7 @@ import subprocess
 import pytest
 import requests
 from client_proxy import Proxy
+from faults import Network
 from harness import BIN, TIMEOUT_S, wait_for
 from verdicts import cli, eventually, status
 
@@ -48,25 +49,50 @@ def test_lease_default_needs_leases(new_cluster):
         (["CLIENT READMODE linearizable"], False),
         (["CLIENT READMODE linearizable", "RESET"], True),
         (["CLIENT READMODE linearizable", "READWRITE"], True),
-        (None, True),
+        ("", True),
+        ("?consistency=linearizable", False),
     ],
 )
 def test_default_read_mode(new_cluster, commands, is_leased):
-    """A read without the lease sends a message to both followers. None stands for HTTP."""
+    """A read without the lease sends a message to both followers. A string is an HTTP query."""
     # Rare heartbeats and a long lease keep the count independent of the machine's speed.
     timing = {"raft.election_timeout_ms": [2000, 2500], "raft.heartbeat_ms": 400}
     leader = new_cluster(3, LEASES | timing).start().leader_first()[0]
     leader.call("SET", "region", "eu-west-1")
     with leader.connect() as client:
-        for command in commands or []:
+        is_http = isinstance(commands, str)
+        for command in [] if is_http else commands:
             client.call(*command.split())
 
         def read():
-            is_http = commands is None
-            value = get(leader, "/kv/region").content if is_http else client.call("GET", "region")
+            path = f"/kv/region{commands}"
+            value = get(leader, path).content if is_http else client.call("GET", "region")
             assert b"eu-west-1" in value
 
         assert (messages_for(leader, read) < 500) == is_leased
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keeps_leases", [False, True])
+def test_followers_restarted_with_other_settings_respect_the_lease(new_cluster, keeps_leases):
+    cluster = new_cluster(3, LEASES | {"raft.election_timeout_ms": [5000, 5500]})
+    network = Network(cluster)
+    leader, *followers = cluster.start().leader_first()
+    leader.call("SET", "lock-owner", "worker-1")
+    links = [link for node in followers for link in [(leader, node), (node, leader)]]
+    with network.cut(links):
+        for node in followers:
+            node.kill()
+            del node.settings["raft.election_timeout_ms"], node.settings["client.read_mode"]
+            node.settings["raft.lease"] = keeps_leases
+            node.start()
+        wait_for("a new leader", lambda: followers[0].call("SET", "lock-owner", "worker-2"))
+        assert leader.pipeline(["GET", "lock-owner"]) != [b"worker-1"]
+    # The old promise is kept once, and not at every start.
+    followers[0].stop()
+    followers[0].start()
+    followers[0].wait_healthy()
+    assert followers[0].log.read_text().count("waiting for the last lease") == 1
 
 
 @pytest.mark.slow

@@ -1,0 +1,48 @@
+//! Keeps a node's promise to a leader's lease across a restart with other settings.
+//!
+//! A node with leases does not vote within its minimum election timeout of hearing from a leader, or
+//! of its own start. That covers a restart only if the new process has leases too, and waits as long.
+//! The file `lease-wait` therefore records the timeout, and a process that would wait less first
+//! sleeps for the recorded one. The file is not synced, because a reboot outlasts the promise.
+
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::time::Duration;
+
+use crate::config::Settings;
+
+const NAME: &str = "lease-wait";
+
+/// Waits until no lease can rely on the previous process, and records this one's promise. The caller
+/// must hold the lock of `directory`, and must not have answered a peer yet.
+pub(super) fn keep_promise(directory: &Path, settings: &Settings) {
+    let text = std::fs::read_to_string(directory.join(NAME)).unwrap_or_default();
+    let before_ms: u64 = text.trim().parse().unwrap_or(0);
+    let timeout_ms = settings.raft.election_timeout.0.as_millis() as u64;
+    let now_ms = if settings.raft.lease { timeout_ms } else { 0 };
+    if before_ms > now_ms {
+        log::info!(
+            "the lease settings changed; waiting for the last lease to end wait_ms={before_ms} \
+             file={NAME}"
+        );
+        std::thread::sleep(Duration::from_millis(before_ms));
+    }
+    // A node must start on a full disk.
+    if before_ms != now_ms
+        && let Err(error) = record(directory, now_ms)
+    {
+        log::warn!(
+            "cannot update {NAME} in the data directory: {error}; before you change the lease \
+             settings again, leave this node stopped for {timeout_ms} ms"
+        );
+    }
+}
+
+fn record(directory: &Path, wait_ms: u64) -> io::Result<()> {
+    if wait_ms == 0 {
+        return std::fs::remove_file(directory.join(NAME));
+    }
+    let mut file = tempfile::NamedTempFile::with_prefix_in(NAME, directory)?;
+    writeln!(file, "{wait_ms}")?;
+    Ok(file.persist(directory.join(NAME)).map(drop)?)
+}
