@@ -121,8 +121,19 @@ impl Raft {
         true
     }
 
+    /// Aborts a transfer that has passed its deadline, so that proposals are accepted again.
+    #[inline]
+    pub(crate) fn abort_overdue_transfer(&mut self, now: Instant) {
+        if let Role::Leader(leading) = &mut self.role
+            && leading.transfer.take_if(|transfer| now >= transfer.deadline).is_some()
+        {
+            reached(Mark::TransferAborted);
+        }
+    }
+
     /// Sends TimeoutNow once the successor has caught up, or aborts an overdue transfer.
     pub(super) fn progress_transfer(&mut self, now: Instant) {
+        self.abort_overdue_transfer(now);
         let term = self.current_term;
         let last_index = self.log.last_index();
         let Role::Leader(leading) = &mut self.role else {
@@ -131,11 +142,6 @@ impl Raft {
         let Some(transfer) = &mut leading.transfer else {
             return;
         };
-        if now >= transfer.deadline {
-            reached(Mark::TransferAborted);
-            leading.transfer = None;
-            return;
-        }
         let progress = leading.followers.get(&transfer.to);
         let is_caught_up = progress.is_some_and(|progress| progress.match_index == last_index);
         if is_caught_up && !transfer.timeout_now_sent {

@@ -70,6 +70,7 @@ impl Replica {
         if !self.raft.is_leader() {
             return;
         }
+        self.raft.abort_overdue_transfer(now);
         // Batches that wait for a trial will be appended with timestamps of their own, and an entry
         // now would force a running script to start again.
         let is_free = |_: &_| !self.holds_batches() && !self.is_in_trial();
