@@ -33,7 +33,7 @@ fn parse_and_run() -> ExitCode {
     let arguments = Arguments::parse();
     arguments.generate.run(Arguments::command());
     // Recovery keeps every log segment open until it has read them all.
-    daemon::run::raise_open_files(limits::SPARE_DESCRIPTORS);
+    raftkv::sys::process::raise_open_files(limits::SPARE_DESCRIPTORS);
     match &arguments.command {
         None => daemon::run::run(&arguments),
         Some(Subcommands::Check(node)) => daemon::check::check(node),

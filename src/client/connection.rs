@@ -94,7 +94,7 @@ impl Connection {
             let share = remaining(deadline)? / (addresses.len() - place) as u32;
             match TcpStream::connect_timeout(address, share.max(Duration::from_millis(1))) {
                 Ok(stream) => {
-                    stream.set_nodelay(true).map_err(LinkError::Io)?;
+                    option_set(stream.set_nodelay(true))?;
                     return Connection::greet(stream, tls, wire, deadline);
                 }
                 Err(failure) => error = failure,
@@ -110,7 +110,7 @@ impl Connection {
         deadline: Instant,
     ) -> Result<Connection, LinkError> {
         while let Some(tls) = tls.as_mut().filter(|tls| tls.is_handshaking()) {
-            stream.set_read_timeout(Some(remaining(deadline)?)).map_err(LinkError::Io)?;
+            option_set(stream.set_read_timeout(Some(remaining(deadline)?)))?;
             tls.complete_io(&mut stream).map(drop).or_else(retry_or_fail)?;
         }
         let mut connection = Connection {
@@ -195,7 +195,7 @@ impl Connection {
         }
         let mut sent = 0;
         while sent < self.output.len() {
-            self.stream.set_write_timeout(Some(remaining(deadline)?)).map_err(LinkError::Io)?;
+            option_set(self.stream.set_write_timeout(Some(remaining(deadline)?)))?;
             match self.stream.write(&self.output[sent..]) {
                 Ok(0) => return Err(LinkError::Closed),
                 Ok(count) => sent += count,
@@ -290,7 +290,7 @@ impl Connection {
         self.input.resize(READ_BYTES, 0);
         loop {
             let wait = remaining(deadline).inspect_err(|_| self.input.clear())?;
-            self.stream.set_read_timeout(Some(wait)).map_err(LinkError::Io)?;
+            option_set(self.stream.set_read_timeout(Some(wait)))?;
             let read = match &mut self.tls {
                 Some(tls) => {
                     rustls::Stream::new(&mut **tls, &mut self.stream).read(&mut self.input)
@@ -353,6 +353,15 @@ pub(super) fn after(timeout: Duration) -> Instant {
 fn remaining(deadline: Instant) -> Result<Duration, LinkError> {
     let left = deadline.saturating_duration_since(Instant::now());
     if left.is_zero() { Err(LinkError::TimedOut) } else { Ok(left) }
+}
+
+/// Checks the result of setting a socket option. macOS rejects all options once the other side has
+/// closed. No call can block then, and its last reply may still be unread.
+fn option_set(result: io::Result<()>) -> Result<(), LinkError> {
+    match result {
+        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
+        result => result.map_err(LinkError::Io),
+    }
 }
 
 /// Ignores socket timeouts, because the caller checks the deadline before each attempt.

@@ -12,7 +12,7 @@ use raftkv::event_loop::{notify_ready, take_inherited};
 use raftkv::failover::is_endpoint;
 use raftkv::limits;
 use raftkv::proxy::Settings;
-use raftkv::sys::process::exit_with_parent;
+use raftkv::sys::process::{exit_with_parent, raise_open_files};
 use rand::TryRng as _;
 use rand::rngs::SysRng;
 
@@ -190,7 +190,7 @@ impl ProxyArguments {
 /// Each client takes two descriptors. Returns how many clients the process's limit allows.
 fn allow_clients(wanted: usize) -> usize {
     let needed = 2 * wanted as u64 + limits::SPARE_DESCRIPTORS;
-    let Some(limit) = run::raise_open_files(needed).filter(|limit| *limit < needed) else {
+    let Some(limit) = raise_open_files(needed).filter(|limit| *limit < needed) else {
         return wanted;
     };
     let allowed =

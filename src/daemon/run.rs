@@ -20,10 +20,9 @@ use raftkv::kv::panic_site::Site;
 use raftkv::limits;
 use raftkv::storage::pages::StorePages;
 use raftkv::storage::{Storage, StorageError, allocator};
-use raftkv::sys::process::exit_with_parent;
+use raftkv::sys::process::{exit_with_parent, raise_open_files};
 use rand::TryRng as _;
 use rand::rngs::SysRng;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag::register_conditional_shutdown;
 
@@ -201,16 +200,6 @@ pub fn exit_on_panic(log_too: bool) {
         log_queue::drain(Some(format!("{report}\n{backtrace}")));
         std::process::exit(i32::from(FAULT));
     }));
-}
-
-/// Raises the soft limit on open files to the hard limit, or to `needed` if there is no hard limit.
-/// Returns the resulting limit, or `None` if unlimited.
-pub fn raise_open_files(needed: u64) -> Option<u64> {
-    let current = getrlimit(Resource::Nofile);
-    let allowed = current.current?;
-    let raised = current.maximum.unwrap_or(needed).max(allowed);
-    let wanted = Rlimit { current: Some(raised), maximum: current.maximum };
-    Some(if setrlimit(Resource::Nofile, wanted).is_ok() { raised } else { allowed })
 }
 
 /// Raises the limit on open files and returns how many clients fit within it. Accepting more could

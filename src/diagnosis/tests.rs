@@ -242,11 +242,11 @@ fn member_without_its_data_is_recovering() {
     blank.is(Verdict::Degraded, &["member_recovering"]);
     let listed = Survey::voters(3).dead(3).listing(3, |it| it.role = "recovering".to_owned());
     let found = listed.is(Verdict::Degraded, &["member_recovering"]);
-    assert!(found.problems[0].action.starts_with("check its disk, then"));
+    assert!(found.problems[0].action.as_ref().unwrap().starts_with("check its disk, then"));
     // The leader would refuse to admit a node that it has not reached.
     let unreached = blank.listing(3, |it| it.is_reachable = false);
     let found = unreached.is(Verdict::Degraded, &["member_recovering"]);
-    assert!(found.problems[0].action.contains("once node 1 has reached it"));
+    assert!(found.problems[0].action.as_ref().unwrap().contains("once node 1 has reached it"));
 }
 
 #[test]

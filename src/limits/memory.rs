@@ -27,10 +27,12 @@ pub(crate) const fn heap_class_bytes(class: usize) -> usize {
 }
 
 /// With more free pages than this in memory, the heap releases one for each new page that it takes.
+#[cfg(not(portable))]
 pub(crate) const HEAP_SPARE_BYTES: usize = 4 * 1024 * 1024;
 
 /// The unused heap memory that is returned to the operating system per turn. A MiB takes up to a
 /// millisecond.
+#[cfg(not(portable))]
 pub(crate) const HEAP_RELEASE_BYTES: usize = 1024 * 1024;
 
 /// The store is compacted while that would free more than this fraction of its size.

@@ -5,9 +5,9 @@
 //! The file `lease-wait` therefore records the timeout, and a process that would wait less first
 //! sleeps for the recorded one. The file is not synced, because a reboot outlasts the promise.
 
-use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 
 use crate::config::Settings;
 
@@ -16,7 +16,12 @@ const NAME: &str = "lease-wait";
 /// Waits until no lease can rely on the previous process, and records this one's promise. The caller
 /// must hold the lock of `directory`, and must not have answered a peer yet.
 pub(super) fn keep_promise(directory: &Path, settings: &Settings) {
-    let text = std::fs::read_to_string(directory.join(NAME)).unwrap_or_default();
+    let text = fs::read_to_string(directory.join(NAME)).unwrap_or_else(|error| {
+        if error.kind() != io::ErrorKind::NotFound {
+            log::warn!("cannot read {NAME} in the data directory: {error}");
+        }
+        String::new()
+    });
     let before_ms: u64 = text.trim().parse().unwrap_or(0);
     let timeout_ms = settings.raft.election_timeout.0.as_millis() as u64;
     let now_ms = if settings.raft.lease { timeout_ms } else { 0 };
@@ -40,9 +45,9 @@ pub(super) fn keep_promise(directory: &Path, settings: &Settings) {
 
 fn record(directory: &Path, wait_ms: u64) -> io::Result<()> {
     if wait_ms == 0 {
-        return std::fs::remove_file(directory.join(NAME));
+        return fs::remove_file(directory.join(NAME));
     }
-    let mut file = tempfile::NamedTempFile::with_prefix_in(NAME, directory)?;
-    writeln!(file, "{wait_ms}")?;
-    Ok(file.persist(directory.join(NAME)).map(drop)?)
+    let temporary = directory.join(NAME).with_extension("tmp");
+    fs::write(&temporary, format!("{wait_ms}\n"))?;
+    fs::rename(temporary, directory.join(NAME))
 }

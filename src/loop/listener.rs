@@ -250,6 +250,8 @@ impl Listener {
             ErrorKind::WouldBlock => self.ready = false,
             // The connection died in the queue, or a signal arrived. Try the next one.
             ErrorKind::ConnectionAborted | ErrorKind::Interrupted => {}
+            // macOS returns a connection that died in the queue without an address.
+            ErrorKind::InvalidInput if error.raw_os_error().is_none() => {}
             _ => {
                 if !self.failure_logged {
                     log::warn!("cannot accept on {}: {error}", self.address);

@@ -155,7 +155,7 @@ fn write_header(kind: FrameKind, flags: u8, frame: &mut [u8]) {
     frame[8] = kind as u8;
     frame[9] = flags;
     LittleEndian::write_u16(&mut frame[10..12], 0);
-    let checksum = crc32fast::hash(&frame[CHECKED_FROM..]);
+    let checksum = super::crc32::hash(&frame[CHECKED_FROM..]);
     LittleEndian::write_u32(&mut frame[4..8], checksum);
 }
 
@@ -195,7 +195,7 @@ impl Header {
     /// `bytes` are the whole frame, header included.
     fn frame(self, bytes: &[u8]) -> Result<Frame<'_>, FrameError> {
         assert_eq!(bytes.len(), HEADER_BYTES + self.length);
-        if crc32fast::hash(&bytes[CHECKED_FROM..]) != self.checksum {
+        if super::crc32::hash(&bytes[CHECKED_FROM..]) != self.checksum {
             return Err(FrameError::BadChecksum);
         }
         Ok(Frame { kind: self.kind, flags: self.flags, payload: &bytes[HEADER_BYTES..] })

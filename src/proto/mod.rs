@@ -17,6 +17,7 @@ pub mod args;
 pub mod batch;
 pub(crate) mod clock_note;
 pub(crate) mod compare_note;
+pub(crate) mod crc32;
 pub mod entry;
 pub mod frame;
 pub mod hello;

@@ -261,7 +261,7 @@ pub fn make_unknown(key: SegmentKey, bytes: &mut [u8]) {
 
 /// The checksum of a whole record, excluding the checksum field.
 fn checksum(key: SegmentKey, record: &[u8]) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
+    let mut hasher = super::crc32::hasher();
     hasher.update(&key.salt.to_le_bytes());
     hasher.update(&record[0..4]);
     hasher.update(&record[8..]);

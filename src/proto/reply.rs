@@ -187,9 +187,21 @@ pub fn push_number(out: &mut Vec<u8>, value: i64) {
 }
 
 fn push_header(out: &mut Vec<u8>, marker: u8, value: i64) {
-    out.push(marker);
-    push_integer(out, value);
-    out.extend_from_slice(b"\r\n");
+    // Most counts and lengths are small, and a copy of a fixed size needs no call.
+    let digit = |value: i64| b'0' + (value % 10) as u8;
+    match value {
+        0..10 => out.extend_from_slice(&[marker, digit(value), b'\r', b'\n']),
+        10..100 => out.extend_from_slice(&[marker, digit(value / 10), digit(value), b'\r', b'\n']),
+        100..1000 => {
+            let digits = [value / 100, value / 10, value].map(digit);
+            out.extend_from_slice(&[marker, digits[0], digits[1], digits[2], b'\r', b'\n']);
+        }
+        _ => {
+            out.push(marker);
+            push_integer(out, value);
+            out.extend_from_slice(b"\r\n");
+        }
+    }
 }
 
 /// Appends the header of an array, a map, or another collection with this marker.
@@ -267,6 +279,13 @@ mod tests {
         let mut out = Vec::new();
         reply.encode(protocol, &mut out);
         String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn headers_of_every_length_are_decimal() {
+        for value in (-1100..1100).chain([i64::MIN, i64::MAX]) {
+            assert_eq!(encoded(&Reply::Integer(value), Protocol::Resp2), format!(":{value}\r\n"));
+        }
     }
 
     #[test]

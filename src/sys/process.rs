@@ -4,6 +4,8 @@
 //! A value that cannot be read is reported as zero, never as an error.
 #![allow(unsafe_code, reason = "rustix does not wrap getrusage, sigaction or sysconf")]
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
 pub use super::platform::process::exit_with_parent;
 use super::platform::process::{container_limit_bytes, machine_name};
 pub(crate) use super::platform::process::{open_executable, peak_resident_bytes, resident_bytes};
@@ -16,9 +18,23 @@ pub fn memory_limit_bytes() -> u64 {
 
 /// The lower of `ulimit -v` and `ulimit -d`.
 pub(crate) fn address_space_bytes() -> u64 {
-    use rustix::process::{Resource, getrlimit};
     let limits = [Resource::As, Resource::Data].map(|resource| getrlimit(resource).current);
     limits.into_iter().flatten().min().unwrap_or(u64::MAX)
+}
+
+/// Raises the soft limit on open files to the hard limit, or to at least `needed` if there is no
+/// hard limit. Returns the resulting limit, or `None` if unlimited.
+pub fn raise_open_files(needed: u64) -> Option<u64> {
+    /// macOS starts at 256 and shows no hard limit, but some releases refuse more than this.
+    const OPEN_MAX: u64 = 10_240;
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let allowed = current?;
+    let is_set = |limit: &u64| {
+        *limit > allowed
+            && setrlimit(Resource::Nofile, Rlimit { current: Some(*limit), maximum }).is_ok()
+    };
+    let wanted = maximum.unwrap_or(needed.max(OPEN_MAX));
+    Some([wanted, wanted.min(OPEN_MAX)].into_iter().find(is_set).unwrap_or(allowed))
 }
 
 /// A number that is the same for all processes on this machine, also in containers. `None` if a

@@ -94,6 +94,7 @@ fn parse_and_run() -> ExitCode {
     let mut arguments = Arguments::parse();
     arguments.generate.run(Arguments::command());
     arguments.load.connect = arguments.connect.install(Arguments::command());
+    raftkv::sys::process::raise_open_files(0);
     let is_clean = match (arguments.what, arguments.compare.as_deref()) {
         (Some(What::Failover(arguments)), _) => failover::run(&arguments),
         (None, Some([first, second])) => compare::run(first, second),

@@ -181,7 +181,8 @@ impl Worker<'_> {
         }
         let opened =
             TcpStream::connect(self.plan.addresses[connection.address]).and_then(|mut stream| {
-                stream.set_nodelay(true)?;
+                // macOS rejects the option if the connection has been refused already.
+                let _ = stream.set_nodelay(true);
                 registry.register(&mut stream, token, Interest::READABLE | Interest::WRITABLE)?;
                 crate::connect::connector().wrap(
                     stream,

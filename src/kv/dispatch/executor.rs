@@ -226,7 +226,7 @@ impl<'a> Executor<'a> {
 
     /// Runs one slice of a command. Returns its reply if it has ended; otherwise the next slice
     /// must pass the same command and `resume`.
-    #[inline]
+    #[inline(always)]
     pub fn run(self, spec: &'static Spec, args: Args<'_>, resume: &mut Resume) -> Option<Reply> {
         let mut call = Call::new(self, spec);
         if let Some(job) = resume.take() {

@@ -27,6 +27,8 @@ pub const CODE_LIMIT: usize = 1024;
 /// takes one or two probes.
 const SLOTS: usize = 1024;
 
+const PREFIX_BYTES: usize = size_of::<u64>();
+
 /// The `HELP` subcommand of every container.
 pub static HELP: Spec = Spec::new("help", 2, Handler::Local(list_subcommands))
     .marked(Trait::InScripts)
@@ -37,8 +39,8 @@ pub static HELP: Spec = Spec::new("help", 2, Handler::Local(list_subcommands))
 /// All commands, indexed at compile time.
 pub struct Table {
     named: &'static [&'static [Spec]],
-    /// A hash table with open addressing.
-    by_name: [Option<&'static Spec>; SLOTS],
+    /// A hash table with open addressing. Each command has the [`prefix`] of its name.
+    by_name: [Option<(u64, &'static Spec)>; SLOTS],
     by_code: [Option<&'static Spec>; CODE_LIMIT],
 }
 
@@ -72,11 +74,12 @@ impl Table {
         while let [group, later @ ..] = groups {
             let mut specs = *group;
             while let [spec, rest @ ..] = specs {
-                let mut slot = hash(spec.name.as_bytes());
+                let prefix = prefix(spec.name.as_bytes());
+                let mut slot = first_slot(prefix);
                 while table.by_name[slot].is_some() {
                     slot = (slot + 1) % SLOTS;
                 }
-                table.by_name[slot] = Some(spec);
+                table.by_name[slot] = Some((prefix, spec));
                 (used, specs) = (used + 1, rest);
             }
             groups = later;
@@ -106,9 +109,13 @@ impl Table {
     /// The command of this name, in any case.
     #[inline]
     pub fn lookup(&self, name: &[u8]) -> Option<&'static Spec> {
-        let mut slot = hash(name);
-        while let Some(spec) = self.by_name[slot] {
-            if spec.name.as_bytes().eq_ignore_ascii_case(name) {
+        let wanted = prefix(name);
+        let mut slot = first_slot(wanted);
+        while let Some((prefix, spec)) = self.by_name[slot] {
+            if prefix == wanted
+                && spec.name.len() == name.len()
+                && (name.len() <= PREFIX_BYTES || spec.name.as_bytes().eq_ignore_ascii_case(name))
+            {
                 return Some(spec);
             }
             slot = (slot + 1) % SLOTS;
@@ -136,7 +143,7 @@ impl Table {
     }
 
     /// The command or subcommand that the arguments name.
-    #[inline]
+    #[inline(always)]
     pub fn named(&self, args: Args<'_>) -> Result<&'static Spec, CommandError> {
         let mut names = args.iter();
         let spec = self.lookup(names.next().unwrap_or_default());
@@ -365,15 +372,18 @@ fn subcommand(container: &'static Spec, name: &[u8]) -> Result<&'static Spec, Co
     )
 }
 
-/// FNV-1a over the first bytes of the name in lower case. Bounded, because a name comes from
-/// outside and may be 8 MiB long.
-const fn hash(name: &[u8]) -> usize {
-    let mut hash: u32 = 0x811c_9dc5;
-    let mut at = 0;
-    while at < name.len() && at < 16 {
-        hash ^= (name[at] | 0x20) as u32;
-        hash = hash.wrapping_mul(0x0100_0193);
+/// The first bytes of a name in lower case, as a number that one instruction compares.
+#[inline]
+const fn prefix(name: &[u8]) -> u64 {
+    let (mut prefix, mut at) = (0, 0);
+    while at < name.len() && at < PREFIX_BYTES {
+        prefix = prefix << 8 | name[at].to_ascii_lowercase() as u64;
         at += 1;
     }
-    (hash ^ (hash >> 16)) as usize % SLOTS
+    prefix
+}
+
+/// Fibonacci hashing.
+const fn first_slot(prefix: u64) -> usize {
+    (prefix.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - SLOTS.ilog2())) as usize
 }

@@ -24,7 +24,7 @@ impl Digest {
     /// Starts an entry that follows the state with the digest `before`.
     pub(in crate::kv) fn begin(before: u64, entry: &Entry) -> Digest {
         let mut folded = before;
-        let sum = u64::from(crc32fast::hash(&entry.payload)) << 8 | entry.kind as u64;
+        let sum = u64::from(crate::proto::crc32::hash(&entry.payload)) << 8 | entry.kind as u64;
         for number in [entry.index.0, entry.term.0, entry.time.0, sum] {
             folded = fold(folded, number);
         }

@@ -70,7 +70,8 @@ impl Socket {
         let stream = TcpStream::connect(address)?;
         tune_link(&stream);
         let stream = Transport::dialled(stream, tls, &name)?;
-        Ok(Socket { dialling: Some((name, address)), ..Socket::new(stream) })
+        // On macOS, a write fails until the poll has reported the connection.
+        Ok(Socket { dialling: Some((name, address)), is_writable: false, ..Socket::new(stream) })
     }
 
     pub fn register(&mut self, registry: &Registry, id: SocketId) -> io::Result<()> {
@@ -138,5 +139,27 @@ impl Socket {
         }
         self.stream.flush()?;
         if std::mem::take(&mut self.is_closing) { self.stream.close_write() } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn dialled_socket_is_written_only_once_it_has_connected() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut socket = Socket::dial("node".into(), listener.local_addr().unwrap(), None).unwrap();
+        let (mut poll, mut events) = (mio::Poll::new().unwrap(), mio::Events::with_capacity(1));
+        socket.register(poll.registry(), SocketId(1)).unwrap();
+        socket.append(b"hello".to_vec());
+        socket.flush().unwrap();
+        assert_eq!(socket.backlog(), 5);
+        poll.poll(&mut events, Some(Duration::from_secs(30))).unwrap();
+        socket.note(events.iter().next().unwrap());
+        socket.flush().unwrap();
+        assert_eq!(socket.backlog(), 0);
     }
 }

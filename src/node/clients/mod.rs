@@ -680,10 +680,12 @@ impl Clients {
     }
 
     /// Invalidates the watches on missing keys that were created since the last call.
+    #[inline(always)]
     pub fn check_absent_keys(&mut self, history: &History) {
-        if self.absent.is_empty() {
-            return self.absent.skip(history);
-        }
+        if self.absent.is_empty() { self.absent.skip(history) } else { self.feed_absent(history) }
+    }
+
+    fn feed_absent(&mut self, history: &History) {
         let mut absent = std::mem::take(&mut self.absent);
         absent.feed(history, self);
         self.absent = absent;

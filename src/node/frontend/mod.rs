@@ -151,7 +151,7 @@ impl Frontend {
 
     /// Enforces a change of users. It runs after each applied entry, before its changes are
     /// delivered.
-    #[inline]
+    #[inline(always)]
     pub fn follow_users(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
         let gateway = &mut self.data.gateway;
         if backend.auth.follow(&backend.replica) {

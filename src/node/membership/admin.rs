@@ -221,7 +221,23 @@ impl Members {
     }
 
     /// Sends requests to the leader and, on the leader, advances them.
+    #[inline]
     pub fn progress_admin(
+        &mut self,
+        config: &Settings,
+        replica: &mut Replica,
+        clients: &mut Clients,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Requested { own, held, answered, strays, .. } = &self.requested;
+        if !(own.is_empty() && held.is_empty() && answered.is_empty() && strays.is_empty()) {
+            self.progress_requests(config, replica, clients, now, effects);
+        }
+    }
+
+    #[inline(never)]
+    fn progress_requests(
         &mut self,
         config: &Settings,
         replica: &mut Replica,

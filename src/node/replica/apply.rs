@@ -164,6 +164,7 @@ impl Replica {
 
     /// Whether a committed entry awaits applying and is in memory, so that it need not be read from
     /// disk first.
+    #[inline(always)]
     pub fn has_entry_ready(&self) -> bool {
         self.has_unapplied()
             && !self.has_reached_halt()

@@ -378,6 +378,7 @@ impl Replica {
 
     /// The leader, if a batch can be passed to it now: either this node leads and accepts
     /// proposals, or it has a connection to the leader.
+    #[inline(always)]
     pub fn leader_in_reach(&self) -> Option<ServerId> {
         let leader = self.raft.leader()?;
         let is_in_reach = if leader == self.id {

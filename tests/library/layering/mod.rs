@@ -204,6 +204,14 @@ fn check_unsafe(source: &Source) -> Vec<String> {
     found.map(|(line, _)| source.violation(line, "unsafe outside the system interfaces")).collect()
 }
 
+/// Syncs that bypass the standard library. On macOS, only its own reach the device (`F_FULLFSYNC`).
+fn check_syncs(source: &Source) -> Vec<String> {
+    let is_raw = |word: &str| ["fsync", "fdatasync", "DSYNC", "O_DSYNC", "O_SYNC"].contains(&word);
+    let is_portable = source.path != "src/storage/io/uring.rs";
+    let found = words(&source.text).into_iter().filter(|(_, word)| is_portable && is_raw(word));
+    found.map(|(line, _)| source.violation(line, "use sync_data or sync_all")).collect()
+}
+
 /// Comparisons with a fixed command set, which belong in `src/command_sets.rs`. The table of
 /// commands in `kv/versions.rs` compares the sets that commands declare.
 fn check_command_sets(source: &Source) -> Vec<String> {
@@ -252,6 +260,12 @@ fn violations(check: fn(&Source) -> Vec<String>) -> Vec<String> {
 #[track_caller]
 fn assert_none(violations: &[String]) {
     assert!(violations.is_empty(), "\n{}\n", violations.join("\n"));
+}
+
+#[test]
+fn syncs_use_the_standard_library() {
+    assert_none(&violations(check_syncs));
+    assert_eq!(check_syncs(&Source::new("src/storage/a.rs", "rustix::fs::fsync(file)")).len(), 1);
 }
 
 #[test]

@@ -9,6 +9,13 @@ use raftkv::proto::args::{Args, push_arg};
 fn lookup_finds_every_command_in_any_case() {
     for row in all() {
         let found = lookup(row.name.to_ascii_uppercase().as_bytes()).expect(row.name);
+        // No other bytes stand for the name, wherever they differ.
+        for at in 0..row.name.len() {
+            let (mut changed, mut longer) = (Vec::from(row.name), Vec::from(row.name));
+            changed[at] ^= 0x40;
+            longer.insert(at, 0);
+            assert!(lookup(&changed).is_none() && lookup(&longer).is_none(), "{}", row.name);
+        }
         assert!(std::ptr::eq(found, row));
     }
     assert!(lookup(b"").is_none());
