@@ -83,8 +83,11 @@ build_released() {
   [ ! -x "$released/rkv-cli" ] || return 0
   mkdir -p "$released/source"
   git archive "$1" | tar -x -C "$released/source"
+  # Dependencies are only shared if they have the same settings.
+  sed -n '/^\[profile.release/,/^$/p' Cargo.toml >"$released/profile.toml"
   cargo build --quiet --release --locked --manifest-path "$released/source/Cargo.toml" \
-    --target-dir "$target" --config profile.release.package.raftkv.opt-level=1 --bin raftkvd --bin rkv-cli
+    --target-dir "$target" --config "$released/profile.toml" \
+    --config profile.release.package.raftkv.opt-level=1 --bin raftkvd --bin rkv-cli
   cp "$target/release/raftkvd" "$target/release/rkv-cli" "$released"
 }
 

@@ -13,3 +13,13 @@ find_binaries() {
   RAFTKV_BIN=$(realpath -e "$RAFTKV_BIN")
   export RAFTKV_BIN
 }
+
+# Writes the third-party licences for target $1 into directory $2. A package for local use may lack
+# them, because collecting them needs Python and the documentation of the Rust toolchain.
+collect_licenses() {
+  local file=$2/THIRD-PARTY-LICENSES.txt
+  "$repository/deploy/licenses.py" "$1" >"$file" && return
+  rm "$file"
+  [ -z "${RAFTKV_TARGET:-}" ] || return 1
+  echo "warning: the third-party licences are missing, so do not distribute this build" >&2
+}

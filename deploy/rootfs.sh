@@ -4,6 +4,8 @@
 #
 # Usage: [IMAGE_CA_BUNDLE=FILE] deploy/rootfs.sh BINARIES OUTPUT
 set -euo pipefail
+# shellcheck source=deploy/common.sh
+source "$(dirname "$0")/common.sh"
 umask 022
 root=$2/root
 
@@ -28,7 +30,8 @@ ca_roots() {
 install -Ds -t "$root/usr/bin" "$1/raftkvd" "$1/rkv-cli"
 ldd "$root"/usr/bin/* | sed -nE 's|^\s[^/]*(/\S+) \(0x.*|\1|p' | sort -u |
   while read -r library; do install -D "$library" "$root$library"; done
-install -Dm644 -t "$root/usr/share/doc/raftkv" "$(dirname "$0")/../LICENSE"
+install -Dm644 -t "$root/usr/share/doc/raftkv" "$repository/LICENSE"
+collect_licenses "$(uname -m)-unknown-linux-gnu" "$root/usr/share/doc/raftkv"
 mkdir -p "$root/etc/ssl/certs" "$2/data"
 install -dm1777 "$root/tmp"
 ca_roots >"$root/etc/ssl/certs/ca-certificates.crt"

@@ -23,15 +23,15 @@ jobs:
             echo "the tag is $GITHUB_REF_NAME, but Cargo.toml has version $version" >&2
             exit 1
           fi
-      - uses: ./.github/actions/setup
+      - run: apt-get update && apt-get install -y python3-venv
       - run: deploy/release.sh
       - uses: actions/upload-artifact@v6
         with:
           name: packages
           path: |
-            target/packages/*.tar.gz
-            target/packages/*.deb
-            target/packages/SHA256SUMS
+            target/packages/release/*.tar.gz
+            target/packages/release/*.deb
+            target/packages/release/SHA256SUMS
           if-no-files-found: error
 
   # Only this job can write to the repository, and it runs none of the code that is built.

@@ -16,11 +16,15 @@ from random_commands import Generator
 
 # An emulated node is slow.
 SETTINGS = LONG_REQUESTS | SLOW_SCRIPTS | {"raft.election_timeout_ms": [1500, 3000]}
-TOPICS = """string bits hyperloglog keyspace conditional hash field-ttl geo list set zset sort stream
-    newer-hash newer-string newer-zset newer-stream""".split()
+TOPICS = [
+    "string", "bits", "hyperloglog", "keyspace", "conditional", "hash", "field-ttl", "geo", "list",
+    "set", "zset", "sort", "stream", "newer-hash", "newer-string", "newer-zset", "newer-stream",
+]  # fmt: skip
 # Numbers that no C integer of some size can hold. C leaves their conversion to the processor.
-NUMBERS = """-1 -1.5 -255 255.9 2^31 -2^31-1 2^32+65 2^53 2^63 -2^63 2^63+4096 2^64 -2^64 1e300
-    -1e300 1/0 -1/0 0/0""".split()
+NUMBERS = [
+    "-1", "-1.5", "-255", "255.9", "2^31", "-2^31-1", "2^32+65", "2^53", "2^63", "-2^63",
+    "2^63+4096", "2^64", "-2^64", "1e300", "-1e300", "1/0", "-1/0", "0/0",
+]  # fmt: skip
 CONVERSIONS = [
     *(f"string.format('%{letter}', x)" for letter in "cdiouxX"),
     "string.sub('abcdef', x)",
@@ -52,7 +56,10 @@ def arm64():
 def pair(tmp_path_factory, arm64):
     """Two clusters of one node: x86-64 and arm64."""
     root = tmp_path_factory.mktemp("pair")
-    with Cluster(root / "x86", 1, SETTINGS) as one, Cluster(root / "arm", 1, SETTINGS, arm64) as two:
+    with (
+        Cluster(root / "x86", 1, SETTINGS) as one,
+        Cluster(root / "arm", 1, SETTINGS, arm64) as two,
+    ):
         yield one.start().nodes[0], two.start().nodes[0]
 
 

@@ -21,6 +21,7 @@ def test_tarball_has_the_units_and_the_files_that_its_manual_links_to(tmp_path: 
     }
     assert manual.resolve() / "deploy/monitoring/alerts.yml" in targets
     assert [target for target in sorted(targets) if not target.exists()] == []
+    assert "Lua.org" in (manual / "THIRD-PARTY-LICENSES.txt").read_text()
     units = {"raftkv": "raftkvd", "raftkv-backup": "rkv-cli", "raftkv-proxy": "raftkvd"}
     for unit, program in units.items():
         text = (tmp_path / f"lib/systemd/system/{unit}.service").read_text()
