@@ -135,9 +135,13 @@ def test_error_of_a_script_is_not_taken_for_the_node_s(proxy):
 
 def test_short_connection_adds_only_its_own_log_entry(leader, proxy):
     proxy.call("INCR", "n")
-    before = leader.info()["raft_commit_index"]
-    assert [proxy.call("INCR", "n") for _ in range(10)] == list(range(2, 12))
-    assert leader.info()["raft_commit_index"] == before + 10
+    added = []
+    for first in (2, 12, 22):
+        before = leader.info()["raft_commit_index"]
+        assert [proxy.call("INCR", "n") for _ in range(10)] == list(range(first, first + 10))
+        added.append(leader.info()["raft_commit_index"] - before)
+    # The leader occasionally logs an entry of its own, such as the time or the memory limit.
+    assert min(added) == 10 and sum(added) <= 33, added
 
 
 @pytest.mark.parametrize("ending", ["timeout", "close"])
