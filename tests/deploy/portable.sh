@@ -49,6 +49,19 @@ for program in "$logs"/aarch64/tar/bin/*; do
   chmod +x "$wrapper"
   "$wrapper" --version
 done
+# The demo starts its own program again, so the kernel must know the emulator. From Linux 6.7, a user
+# namespace can register one for itself alone.
+namespace=(unshare --user --map-root-user --mount)
+mkdir "$logs/binfmt"
+if "${namespace[@]}" mount -t binfmt_misc none "$logs/binfmt" 2>/dev/null; then
+  # The machine type, at offset 18 of an ELF file.
+  rule=":arm64:M:18:\xb7\x00::$(command -v qemu-aarch64):"
+  # shellcheck disable=SC2016
+  "${namespace[@]}" sh -ec 'cd "$1"; mount -t binfmt_misc none binfmt
+    printf %s "$2" >binfmt/register; exec "$3" aarch64/tar/bin' - "$logs" "$rule" "$PWD/.ci/e2e"
+else
+  echo "SKIPPED the demo on arm64: needs binfmt_misc in a user namespace"
+fi
 pytest -q tests/deploy/test_architectures.py
 RAFTKV_BIN=$RAFTKV_ARM64_BIN pytest -q tests/acceptance/upgrade/test_released_proxy.py -m "not upgrade"
 
