@@ -207,8 +207,12 @@ fn check_unsafe(source: &Source) -> Vec<String> {
 /// Syncs that bypass the standard library. On macOS, only its own reach the device (`F_FULLFSYNC`).
 fn check_syncs(source: &Source) -> Vec<String> {
     let is_raw = |word: &str| ["fsync", "fdatasync", "DSYNC", "O_DSYNC", "O_SYNC"].contains(&word);
-    let is_portable = source.path != "src/storage/io/uring.rs";
-    let found = words(&source.text).into_iter().filter(|(_, word)| is_portable && is_raw(word));
+    // Pure modules do no I/O, and have a metric of that name.
+    let is_pure = source.module().first().is_some_and(|name| PURE.contains(&name.as_str()));
+    if is_pure || source.path == "src/storage/io/uring.rs" {
+        return Vec::new();
+    }
+    let found = words(&source.text).into_iter().filter(|(_, word)| is_raw(word));
     found.map(|(line, _)| source.violation(line, "use sync_data or sync_all")).collect()
 }
 
