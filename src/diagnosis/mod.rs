@@ -209,6 +209,15 @@ fn without_reports(answers: &[Answer]) -> Diagnosis {
     for Answer { address, report, .. } in answers {
         match report {
             Ok(_) => {}
+            // A halted node gives no report while it cannot check the login.
+            Err(Missing::Silent(why)) if why.contains("this node is halted") => found.problem(
+                "member_halted",
+                None,
+                format!("{address} gave no report: {why}"),
+                "install a binary without the bug or, if a majority is halted, drop the command \
+                 with `raftkvd recover-panic`; see docs/RECOVERY.md"
+                    .to_owned(),
+            ),
             Err(Missing::Silent(why) | Missing::Unreachable(why)) => found.problem(
                 "no_answer",
                 None,

@@ -234,6 +234,15 @@ fn member_must_apply_what_was_committed_at_the_first_look() {
 }
 
 #[test]
+fn halted_node_that_gives_no_report_is_not_taken_for_a_stopped_one() {
+    let mut survey = Survey::voters(1);
+    let refusal = "CLUSTERDOWN this node is halted: it has panicked twice".to_owned();
+    survey.0[0].report = Err(Missing::Silent(refusal));
+    let found = survey.is(Verdict::Unavailable, &["member_halted"]);
+    assert!(found.problems[0].action.as_ref().unwrap().contains("recover-panic"));
+}
+
+#[test]
 fn member_without_its_data_is_recovering() {
     let blank = Survey::voters(3).with(3, |report| {
         (report.role, report.lineage, report.members) = ("recovering".to_owned(), None, Vec::new());
@@ -244,7 +253,8 @@ fn member_without_its_data_is_recovering() {
     let found = listed.is(Verdict::Degraded, &["member_recovering"]);
     assert!(found.problems[0].action.as_ref().unwrap().starts_with("check its disk, then"));
     // The leader would refuse to admit a node that it has not reached.
-    let unreached = blank.listing(3, |it| it.is_reachable = false);
+    let unreach = |report: &mut Report| report.members[2].is_reachable = false;
+    let unreached = blank.with(1, unreach).with(2, unreach);
     let found = unreached.is(Verdict::Degraded, &["member_recovering"]);
     assert!(found.problems[0].action.as_ref().unwrap().contains("once node 1 has reached it"));
 }

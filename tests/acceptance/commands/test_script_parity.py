@@ -270,6 +270,10 @@ def observe(server, way, protocol, cases):
     keys = [key for case in cases for key in case.keys]
     with Clients(server) as clients:
         clients.set_up(cases, -1)
+        # The removal of an expired key must not race with the listeners below.
+        for key in [it[1] for case in cases for it in case.commands[:-1] if it[-2:] == ["PX", "1"]]:
+            wait_for("the expiry", lambda key=key: clients.writer.call("EXISTS", key) == 0)
+            clients.writer.call("DEL", key)
         caller = Tracker(clients, clients.connect_typed(protocol))
         bystander = Tracker(clients, clients.connect())
         bystander.connection.call("EXISTS", "unused", *keys)
