@@ -45,6 +45,14 @@ class Worker:
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
 
+    def was_writing(self):
+        """Whether the outage caught the SET with which Celery periodically takes a lock.
+
+        Such a worker was not idle. Its write's outcome is unknown, and Celery exits on that error.
+        """
+        log = self.log.read_text()
+        return 'execute_command("SET"' in log and "ResponseError: INDOUBT" in log
+
     def run_job(self, number):
         job = self.queue.submit(number)
 
@@ -76,12 +84,19 @@ def test_idle_workers_survive_a_lost_quorum(new_cluster):
         for _, fault, _, others in cases:
             outage.enter_context(fault(others))
         time.sleep(OUTAGE_S)
+    workers = [worker for worker in workers if not worker.was_writing()]
+    assert len(workers) >= 6, "the lock is taken too rarely to explain this"
     assert [worker.log.stem for worker in workers if worker.process.poll() is not None] == []
 
     for cluster, *_ in cases:
         cluster.wait_ready()
     for worker in workers:
-        worker.run_job(3)
+        try:
+            worker.run_job(3)
+        except AssertionError:
+            # Celery may print the error only when it has finished shutting down.
+            if not worker.was_writing():
+                raise
 
 
 def test_only_commands_that_did_not_run_get_loading(new_cluster):
