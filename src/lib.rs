@@ -7,6 +7,8 @@
 #![warn(missing_docs)]
 
 mod command_sets;
+#[doc(hidden)]
+pub mod compact;
 mod cpu;
 #[cfg(feature = "lua")]
 mod fiber;

@@ -14,6 +14,7 @@ use super::{
     ClientConfig, ClusterConfig, Config, ConfigError, LimitsConfig, ListenConfig, LogConfig,
     NodeConfig, Overrides, RaftConfig, Readmit, StorageConfig, address,
 };
+use crate::compact;
 use crate::limits;
 use crate::types::ServerId;
 
@@ -205,7 +206,7 @@ impl Checker<'_> {
             }
             nodes.push(node);
         }
-        nodes.sort_by_key(|node| node.id);
+        compact::sort_by_key(&mut nodes, |node| node.id);
         Ok(nodes)
     }
 

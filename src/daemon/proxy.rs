@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Error, Result, anyhow, bail, ensure};
 use clap::Args;
 use log::{LevelFilter, info, warn};
+use raftkv::compact::VecSet;
 use raftkv::event_loop::proxy::{Address, Options, ProxyServer, Secrets};
 use raftkv::event_loop::{notify_ready, take_inherited};
 use raftkv::failover::is_endpoint;
@@ -148,7 +149,7 @@ impl ProxyArguments {
     fn resolve(&self) -> Result<(Settings, Options)> {
         let mut nodes =
             self.nodes.iter().map(|text| node_address(text)).collect::<Result<Vec<_>>>()?;
-        let mut seen = std::collections::BTreeSet::new();
+        let mut seen = VecSet::new();
         nodes.retain(|address| seen.insert(address.clone()));
         let (login, tls) = self.read_secrets().map_err(Error::msg)?;
         let settings = Settings {

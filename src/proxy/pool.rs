@@ -9,8 +9,7 @@
 //! the user's next write gets a number, one connection closes the doubtful sessions, and the others
 //! wait for that.
 
-use std::collections::BTreeMap;
-
+use crate::compact::VecMap;
 use crate::limits;
 use crate::types::{RequestSeq, SessionId};
 
@@ -51,8 +50,8 @@ pub(super) struct Claim {
 
 #[derive(Default, Debug)]
 pub(super) struct Pool {
-    by_user: BTreeMap<Vec<u8>, Vec<Session>>,
-    doubtful: BTreeMap<Vec<u8>, Doubtful>,
+    by_user: VecMap<Vec<u8>, Vec<Session>>,
+    doubtful: VecMap<Vec<u8>, Doubtful>,
 }
 
 impl Pool {

@@ -3,7 +3,7 @@
 //! The leader sends entries before they are durable on its own disk, but counts itself towards a
 //! majority only once they are.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 
@@ -12,6 +12,7 @@ use super::catch_up::Turnover;
 use super::progress::Progress;
 use super::server::{Raft, Role};
 use super::transfer::Transfer;
+use crate::compact::{VecMap, VecSet};
 use crate::limits;
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{AppendEntries, AppendEntriesResponse, AppendOutcome, Message};
@@ -23,12 +24,12 @@ use crate::types::{ClusterTime, Instant, LogIndex, ReadRound, ServerId, Term};
 #[derive(Debug)]
 pub(super) struct Leading {
     /// All other members, including learners.
-    pub followers: BTreeMap<ServerId, Progress>,
+    pub followers: VecMap<ServerId, Progress>,
     /// The index of this term's first entry: reads wait until it is committed (§6.4).
     pub term_start: LogIndex,
     pub heartbeat_deadline: Instant,
     /// The followers that get a heartbeat in the next flush.
-    pub heartbeat_due: BTreeSet<ServerId>,
+    pub heartbeat_due: VecSet<ServerId>,
     /// The newest read round.
     pub read_round: ReadRound,
     /// Whether reads wait for a round that begins with the next flush.
@@ -53,10 +54,10 @@ pub(super) struct Leading {
 impl Leading {
     pub fn new(term_start: LogIndex, now: Instant) -> Leading {
         Leading {
-            followers: BTreeMap::new(),
+            followers: VecMap::new(),
             term_start,
             heartbeat_deadline: now,
-            heartbeat_due: BTreeSet::new(),
+            heartbeat_due: VecSet::new(),
             read_round: ReadRound::ZERO,
             round_requested: false,
             rounds_sent: VecDeque::new(),
@@ -125,7 +126,7 @@ impl Raft {
             return;
         }
         leading.heartbeat_deadline = now.after(self.config.heartbeat);
-        leading.heartbeat_due.extend(leading.followers.keys());
+        leading.heartbeat_due.extend(leading.followers.keys().copied());
         // With leases, every heartbeat starts a read round to renew the lease.
         leading.round_requested |= self.config.lease;
         if !self.has_quorum_contact(now) && !is_on(Mutation::LeadsUnheard) {

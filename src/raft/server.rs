@@ -22,6 +22,7 @@ use super::membership::Membership;
 use super::replication::Leading;
 use super::silence::Punctuality;
 use super::snapshot::{Snapshot, SnapshotChunk, Snapshots};
+use crate::compact::{self, VecMap, VecSet};
 use crate::config::RaftConfig;
 use crate::limits;
 use crate::proto::entry::{Entry, EntryKind, HardState, LogWrite};
@@ -171,7 +172,7 @@ pub struct Raft {
     /// cleared, because a lease confirmed at that time may still hold (§6.4.1).
     pub(super) leader_contact: Instant,
     /// See [`Raft::set_respects_lease`].
-    pub(super) ignoring_lease: std::collections::BTreeSet<ServerId>,
+    pub(super) ignoring_lease: VecSet<ServerId>,
     /// When this node last had every entry that its leader reported as committed, or its start.
     pub(super) up_to_date: Instant,
     /// Until then, failed elections are retried within milliseconds: the leader's connection has
@@ -179,7 +180,7 @@ pub struct Raft {
     pub(super) fast_election_until: Instant,
     pub(super) punctuality: Punctuality,
     /// The connected peers, each with the incarnation from its handshake.
-    pub(super) links: BTreeMap<ServerId, Incarnation>,
+    pub(super) links: VecMap<ServerId, Incarnation>,
     pub(super) withheld: VecDeque<Withheld>,
     /// Messages that need not wait for the disk.
     pub(super) outbox: Vec<(ServerId, Message)>,
@@ -256,7 +257,7 @@ impl Raft {
             up_to_date: now,
             fast_election_until: Instant::ZERO,
             punctuality: Punctuality::default(),
-            links: BTreeMap::new(),
+            links: VecMap::new(),
             withheld: VecDeque::new(),
             outbox: Vec::new(),
             snapshots: Snapshots::new(snapshot.map(|snapshot| (snapshot.id, snapshot.bytes))),
@@ -384,7 +385,7 @@ impl Raft {
         let Role::Leader(leading) = &self.role else {
             return BTreeMap::new();
         };
-        leading.followers.iter().map(|(id, progress)| (*id, progress.match_index)).collect()
+        compact::collect(leading.followers.iter().map(|(id, progress)| (*id, progress.match_index)))
     }
 
     /// On a leader, the committed entries that a follower lacks. For one that has not answered in

@@ -11,6 +11,7 @@ mod tests;
 
 use super::file::Value;
 use super::{ClientConfig, Config, ConfigError, Overrides, check};
+use crate::compact;
 use crate::limits;
 pub(crate) use parameter::Parameter;
 pub(super) use parameter::memory_bytes;
@@ -251,6 +252,6 @@ pub(super) fn keys() -> impl Iterator<Item = &'static Key> {
 /// The parameters of CONFIG GET and SET, sorted by name.
 pub(crate) fn parameters() -> Vec<&'static Parameter> {
     let mut all: Vec<_> = TABLE.iter().filter_map(|setting| setting.parameter.as_ref()).collect();
-    all.sort_by_key(|parameter| parameter.name);
+    compact::sort_by_key(&mut all, |parameter| parameter.name);
     all
 }

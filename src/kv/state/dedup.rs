@@ -3,8 +3,7 @@
 //! A gateway numbers its batches from 1 after each boot and may resend them. Each takes effect
 //! exactly once, in order.
 
-use std::collections::BTreeMap;
-
+use crate::compact::VecMap;
 use crate::proto::message::{BatchId, GatewayId};
 use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::{Mark, reached};
@@ -26,7 +25,7 @@ pub enum Verdict {
 /// The last applied batch of each member's gateway, including learners.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Gateways {
-    newest: BTreeMap<GatewayId, (Boot, BatchSeq)>,
+    newest: VecMap<GatewayId, (Boot, BatchSeq)>,
 }
 
 impl Gateways {

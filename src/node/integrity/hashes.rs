@@ -5,18 +5,17 @@
 //! hash. The finding lasts until a later comparison includes that member, or until it gets a new
 //! data directory: a restart may reload the wrong data from the member's own snapshot.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use crate::compact::{VecMap, VecSet};
 use crate::limits;
 use crate::node::telemetry::metrics::ContentsVerdict;
 use crate::raft::membership::Membership;
 use crate::types::{Incarnation, LogIndex, ServerId};
 
 /// The last results of one data directory.
-type Results = BTreeMap<LogIndex, u64>;
+type Results = VecMap<LogIndex, u64>;
 
 #[derive(Debug, Default)]
-pub struct Hashes(BTreeMap<ServerId, (Incarnation, Results)>);
+pub struct Hashes(VecMap<ServerId, (Incarnation, Results)>);
 
 impl Hashes {
     pub fn record(&mut self, id: ServerId, incarnation: Incarnation, index: LogIndex, hash: u64) {
@@ -29,7 +28,7 @@ impl Hashes {
         let last = |(_, results): &(_, Results)| -> Vec<LogIndex> {
             results.keys().rev().take(limits::COMPARE_RESULTS).copied().collect()
         };
-        let kept: BTreeSet<_> = self.0.values().flat_map(last).collect();
+        let kept: VecSet<_> = self.0.values().flat_map(last).collect();
         for (_, results) in self.0.values_mut() {
             results.retain(|index, _| kept.contains(index));
         }
@@ -60,7 +59,7 @@ impl Hashes {
 
     /// Judges each member by its newest result for which another member has one too.
     pub fn judge(&self, membership: &Membership) -> ContentsVerdict {
-        let members: BTreeMap<ServerId, &Results> = (membership.members().iter())
+        let members: VecMap<ServerId, &Results> = (membership.members().iter())
             .filter_map(|member| {
                 let (incarnation, results) = self.0.get(&member.id)?;
                 (*incarnation == member.incarnation).then_some((member.id, results))

@@ -3,12 +3,13 @@
 //! Any node accepts them, the leader executes them, and the reply follows the commit of the
 //! concluding entry. Each requests a target state, so resending one is harmless.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::Members;
+use crate::compact::VecMap;
 use crate::config::{Readmit, Settings};
 use crate::kv::commands::server::membership::parse;
 use crate::limits;
@@ -79,7 +80,7 @@ pub struct Requested {
     held: Vec<Held>,
     answered: VecDeque<(ServerId, AdminId, Answer)>,
     /// Members seen on a data directory other than the admitted one, and when each was last seen.
-    strays: BTreeMap<ServerId, (Refusal, Instant)>,
+    strays: VecMap<ServerId, (Refusal, Instant)>,
     /// Whether a `RAFT TRANSFER` has started, or has named this leader, in this turn.
     has_chosen_leader: bool,
 }
@@ -92,7 +93,7 @@ impl Requested {
             own: Vec::new(),
             held: Vec::new(),
             answered: VecDeque::new(),
-            strays: BTreeMap::new(),
+            strays: VecMap::new(),
             has_chosen_leader: false,
         }
     }

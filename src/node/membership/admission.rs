@@ -1,9 +1,8 @@
 //! This node's status in the cluster, and the peers that it connects to and accepts messages
 //! from.
 
-use std::collections::BTreeMap;
-
 use super::Members;
+use crate::compact::VecMap;
 use crate::config::{NodeConfig, Settings};
 use crate::limits;
 use crate::node::notices::Notices;
@@ -34,12 +33,12 @@ pub struct Admission {
     /// Whether a peer lists this node on another data directory, although its own log has this one.
     pub has_logged_conflict: bool,
     /// Guests: peers that knew a later membership than this node, with that membership's index.
-    pub guests: BTreeMap<ServerId, LogIndex>,
+    pub guests: VecMap<ServerId, LogIndex>,
     /// Peers that were sent a liveness probe because a newer process claims their data directory,
     /// and when.
-    pub liveness_probes: BTreeMap<ServerId, Instant>,
+    pub liveness_probes: VecMap<ServerId, Instant>,
     /// The peers whose address has recently led to the wrong node, with the cause and the time.
-    wrong_nodes: BTreeMap<ServerId, (&'static str, Instant)>,
+    wrong_nodes: VecMap<ServerId, (&'static str, Instant)>,
     /// Whether its configured addresses have been compared with those in the membership.
     has_checked_addresses: bool,
 }

@@ -10,9 +10,10 @@
 //! A checkpoint costs one small message to each member. Nodes apply the log at different speeds, so
 //! each keeps the recent checkpoints of every member to compare them later.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use super::Replica;
+use crate::compact::{VecMap, VecSet};
 use crate::limits;
 use crate::node::effect::Effect;
 use crate::node::notices::Notices;
@@ -55,9 +56,9 @@ impl Track {
 #[derive(Default, Debug)]
 pub struct Checkpoints {
     own: Track,
-    peers: BTreeMap<ServerId, Track>,
+    peers: VecMap<ServerId, Track>,
     /// Peers whose divergence has been logged.
-    differing: BTreeSet<ServerId>,
+    differing: VecSet<ServerId>,
 }
 
 impl Checkpoints {
@@ -119,9 +120,9 @@ impl Replica {
             return;
         };
         let tracks = self.checkpoints.peers.iter();
-        let digests: BTreeMap<ServerId, u64> =
+        let digests: VecMap<ServerId, u64> =
             tracks.filter_map(|(id, track)| Some((*id, track.digest_at(index)?))).collect();
-        let others: BTreeSet<u64> =
+        let others: VecSet<u64> =
             digests.values().copied().filter(|digest| *digest != own).collect();
         // This node has no entry in the map, so it never counts towards a majority against itself.
         let has_majority = |digest: &u64| {

@@ -16,6 +16,7 @@
 use std::collections::BTreeMap;
 
 use super::patterns::Patterns;
+use crate::compact::VecMap;
 use crate::kv::glob;
 use crate::limits;
 use crate::proto::varint::{pack, unpack};
@@ -81,9 +82,9 @@ struct Counts {
 
 #[derive(Default, Debug)]
 pub struct PeerCounts {
-    received: BTreeMap<ServerId, Counts>,
+    received: VecMap<ServerId, Counts>,
     /// The number of the next note to each connected peer.
-    sent: BTreeMap<ServerId, u64>,
+    sent: VecMap<ServerId, u64>,
     /// The number of series that this process has begun.
     series: u64,
 }

@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Kind, Subscriptions};
+use crate::compact::VecMap;
 use crate::config::{NotifyFlags, Settings};
 use crate::kv::state::history::{Position, Retained};
 use crate::kv::state::store::Store;
@@ -71,7 +72,7 @@ pub struct Resumption<'a> {
     /// The cursor of its channels and patterns, and that of its shard channels.
     pub cursors: [Cursor; 2],
     /// The subscriptions that started after their cursor, by command and name.
-    pub newer: BTreeMap<(&'a [u8], &'a [u8]), Cursor>,
+    pub newer: VecMap<(&'a [u8], &'a [u8]), Cursor>,
 }
 
 impl Subscriptions {

@@ -1,10 +1,11 @@
 //! The recent elections, membership changes, snapshots and outages that this node has seen.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt::Display;
 
 use serde::Serialize;
 
+use crate::compact::VecMap;
 use crate::raft::Raft;
 use crate::types::{LogIndex, ServerId, Term};
 
@@ -27,7 +28,7 @@ pub struct Events {
     snapshot: Option<LogIndex>,
     log_line: Option<String>,
     /// Whether each peer is reachable, from the first time that it was.
-    peers: BTreeMap<ServerId, bool>,
+    peers: VecMap<ServerId, bool>,
     /// The same for this node's availability.
     is_available: Option<bool>,
     outage_lines: Vec<(log::Level, String)>,

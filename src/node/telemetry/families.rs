@@ -1,9 +1,8 @@
 //! The list of exported metrics. A name that ends in `_total` is a counter.
 
-use std::collections::BTreeMap;
-
 use super::latencies::Histogram;
 use super::metrics::{MemberMetrics, Metrics};
+use crate::compact::VecMap;
 
 pub enum Sample {
     Integer(u64),
@@ -170,7 +169,7 @@ fn breakdowns(metrics: &Metrics<'_>) -> Vec<Family> {
     };
     let commands = || metrics.commands.commands();
     // These start at zero so that a rate shows their first occurrence.
-    let mut errors = BTreeMap::from(
+    let mut errors = VecMap::from_iter(
         ["ERR", "CLUSTERDOWN", "INDOUBT", "OOM", "MISCONF", "WRONGPASS"].map(|prefix| (prefix, 0)),
     );
     errors.extend(metrics.commands.errors.iter().map(|(prefix, count)| (prefix.as_str(), *count)));

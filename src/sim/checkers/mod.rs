@@ -30,8 +30,6 @@ mod ttl;
 mod users;
 mod watches;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use fingerprints::Fingerprints;
 use holders::Holders;
 use once::ReferenceStore;
@@ -41,6 +39,7 @@ use stable::StableLog;
 
 use super::script::Settings;
 use super::world::media::Media;
+use crate::compact::{VecMap, VecSet};
 use crate::kv::state::store::Store;
 use crate::kv::versions::Build;
 use crate::node::{Node, Role};
@@ -91,11 +90,11 @@ pub(super) struct Checkers {
     /// The number of initial members.
     initial_members: usize,
     rules: Rules,
-    servers: BTreeMap<ServerId, TrackedNode>,
+    servers: VecMap<ServerId, TrackedNode>,
     /// election-safety
-    leaders: BTreeMap<Term, ServerId>,
+    leaders: VecMap<Term, ServerId>,
     /// log-matching: the digest of each entry, and the term of the entry before it.
-    entries: BTreeMap<(LogIndex, Term), (u32, Term)>,
+    entries: VecMap<(LogIndex, Term), (u32, Term)>,
     /// The committed entries that some node has applied.
     committed: Vec<Fingerprint>,
     /// When each of those entries was first seen applied.
@@ -110,34 +109,34 @@ pub(super) struct Checkers {
     /// The directories that hold each entry on stable storage.
     holders: Holders,
     /// The highest index that each directory ever stored durably.
-    reached: BTreeMap<Directory, LogIndex>,
+    reached: VecMap<Directory, LogIndex>,
     /// one-change: the memberships that any log ever held, by index and term.
-    memberships: BTreeMap<(LogIndex, Term), Membership>,
+    memberships: VecMap<(LogIndex, Term), Membership>,
     /// The latest committed membership.
     newest: Option<(LogIndex, Term)>,
     /// The directories that any membership names.
-    admitted: BTreeSet<Directory>,
+    admitted: VecSet<Directory>,
     /// The directory that each node last started on.
-    directories: BTreeMap<ServerId, Incarnation>,
+    directories: VecMap<ServerId, Incarnation>,
     /// state-machine-safety: the store's digest at each index where one was observed.
-    digests: BTreeMap<LogIndex, u32>,
+    digests: VecMap<LogIndex, u32>,
     /// state-machine-safety: the state machine's running digest at those indexes.
-    running: BTreeMap<LogIndex, u64>,
+    running: VecMap<LogIndex, u64>,
     /// exactly-once: a store in which each batch takes effect once.
     once: ReferenceStore,
     /// hard-state: each node's vote in each term.
-    votes: BTreeMap<(ServerId, Incarnation, Term), ServerId>,
+    votes: VecMap<(ServerId, Incarnation, Term), ServerId>,
     /// Nodes whose disk was corrupted, replaced or rolled back, with the affected directory. A node
     /// stays here until it is readmitted on a new one.
-    pub damaged: BTreeMap<ServerId, Incarnation>,
+    pub damaged: VecMap<ServerId, Incarnation>,
     /// Nodes to which a test gave forged inputs.
-    pub forged_inputs: BTreeSet<ServerId>,
+    pub forged_inputs: VecSet<ServerId>,
     /// Nodes whose state a test corrupted, to check that the others detect it.
-    pub distrusted: BTreeSet<ServerId>,
+    pub distrusted: VecSet<ServerId>,
     /// Nodes whose files or reads were made faulty while they ran, so that a scrub may find that.
-    pub may_find_damage: BTreeSet<ServerId>,
+    pub may_find_damage: VecSet<ServerId>,
     /// Every entry that was in any log.
-    payloads: BTreeMap<(LogIndex, Term), Entry>,
+    payloads: VecMap<(LogIndex, Term), Entry>,
     pub ttl: ttl::TtlCheck,
     pub passwords: users::Passwords,
 }
@@ -156,31 +155,31 @@ impl Checkers {
         Checkers {
             ttl: ttl::TtlCheck::new(settings),
             passwords: Default::default(),
-            payloads: BTreeMap::new(),
+            payloads: VecMap::new(),
             initial_members: settings.nodes as usize,
             rules: Rules::default(),
-            servers: BTreeMap::new(),
-            leaders: BTreeMap::new(),
-            entries: BTreeMap::new(),
+            servers: VecMap::new(),
+            leaders: VecMap::new(),
+            entries: VecMap::new(),
             committed: Vec::new(),
             applied_at: Vec::new(),
             replaced: Vec::new(),
             decided: Vec::new(),
             commit: LogIndex::ZERO,
             holders: Holders::default(),
-            reached: BTreeMap::new(),
-            memberships: BTreeMap::new(),
+            reached: VecMap::new(),
+            memberships: VecMap::new(),
             newest: None,
-            admitted: BTreeSet::new(),
-            directories: BTreeMap::new(),
-            digests: BTreeMap::new(),
-            running: BTreeMap::new(),
+            admitted: VecSet::new(),
+            directories: VecMap::new(),
+            digests: VecMap::new(),
+            running: VecMap::new(),
             once: ReferenceStore::new(),
-            votes: BTreeMap::new(),
-            damaged: BTreeMap::new(),
-            forged_inputs: BTreeSet::new(),
-            distrusted: BTreeSet::new(),
-            may_find_damage: BTreeSet::new(),
+            votes: VecMap::new(),
+            damaged: VecMap::new(),
+            forged_inputs: VecSet::new(),
+            distrusted: VecSet::new(),
+            may_find_damage: VecSet::new(),
         }
     }
 

@@ -4,8 +4,7 @@
 //! match the result. Batches are deduplicated by (gateway, epoch, seq) here, independently of the
 //! nodes' own deduplication.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use crate::compact::{VecMap, VecSet};
 use crate::kv::machine::StateMachine;
 use crate::kv::state::history::ChangeKind;
 use crate::kv::state::store::Store;
@@ -21,11 +20,11 @@ use crate::types::{BatchSeq, Boot, LogIndex, ServerId};
 /// The state produced by applying each committed batch once.
 pub(super) struct ReferenceStore {
     machine: StateMachine,
-    members: BTreeSet<GatewayId>,
+    members: VecSet<GatewayId>,
     /// The build of each node's latest process.
-    pub(super) builds: BTreeMap<ServerId, Build>,
+    pub(super) builds: VecMap<ServerId, Build>,
     /// The number of applied batches in each epoch. Their sequence numbers start at 1.
-    taken: BTreeMap<(GatewayId, Boot), u64>,
+    taken: VecMap<(GatewayId, Boot), u64>,
     /// The cached digest of the store after the last entry.
     digest: Option<u32>,
     /// The committed entries, and whether each is a batch that takes effect.
@@ -33,20 +32,20 @@ pub(super) struct ReferenceStore {
     /// The published messages in order: the entry, the channel and the payload of each.
     pub(super) messages: Vec<(LogIndex, Vec<u8>, Vec<u8>)>,
     /// The hash of the contents at each entry that starts a comparison.
-    pub(super) hashes: BTreeMap<LogIndex, u64>,
+    pub(super) hashes: VecMap<LogIndex, u64>,
 }
 
 impl ReferenceStore {
     pub fn new() -> ReferenceStore {
         ReferenceStore {
             machine: StateMachine::default(),
-            members: BTreeSet::new(),
-            builds: BTreeMap::new(),
-            taken: BTreeMap::new(),
+            members: VecSet::new(),
+            builds: VecMap::new(),
+            taken: VecMap::new(),
             digest: None,
             log: Vec::new(),
             messages: Vec::new(),
-            hashes: BTreeMap::new(),
+            hashes: VecMap::new(),
         }
     }
 

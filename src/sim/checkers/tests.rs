@@ -25,7 +25,7 @@ fn world() -> World {
 fn verdict(falsify: impl Fn(&mut Checkers, ServerId)) -> String {
     let mut world = world();
     let now = world.now;
-    let (term, leader) = world.checkers.leaders.last_key_value().map(|(t, l)| (*t, *l)).unwrap();
+    let (term, leader) = world.checkers.leaders.iter().next_back().map(|(t, l)| (*t, *l)).unwrap();
     assert!(term > Term::ZERO);
     let World { checkers, servers, .. } = &mut world;
     let node = &servers[&leader].process.as_ref().expect("the leader is running").node;

@@ -459,9 +459,9 @@ impl World {
         *self.fault_counts.entry("too-long-refused").or_default() += u64::from(is_too_long);
         check_atomic(line, value);
         let (sent, now) = (visitor.sent, self.now);
-        let mut own =
-            self.servers.iter().filter(|(id, _)| [**id, ANY_NODE].contains(&visitor.server.0));
-        let may_be_local = own.any(|(_, server)| server.unavailable_at >= sent)
+        let is_own = |id: &ServerId| [*id, ANY_NODE].contains(&visitor.server.0);
+        let may_be_local = (self.servers.iter())
+            .any(|(id, server)| is_own(id) && server.unavailable_at >= sent)
             || now.since(sent) >= coordinators::shortest_timeout(&self.script.settings);
         let limit = coordinators::memory_limit(self.script.seed, &self.script.settings);
         if let Some(limit) = limit.filter(|_| !may_be_local) {

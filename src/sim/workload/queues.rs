@@ -3,8 +3,7 @@
 //! Every job is unique. No job may be popped twice, and an acknowledged one may leave the queues
 //! only through a pop whose reply showed it or is unknown.
 
-use std::collections::BTreeSet;
-
+use crate::compact::VecSet;
 use crate::kv::commands::collections::preview;
 use crate::kv::state::store::Store;
 use crate::proto::reply_decoder::Value;
@@ -99,7 +98,7 @@ pub struct Ledger {
     acknowledged: usize,
     /// Pops that were sent and are not known to have found nothing.
     pops: usize,
-    popped: BTreeSet<Vec<u8>>,
+    popped: VecSet<Vec<u8>>,
 }
 
 impl Ledger {

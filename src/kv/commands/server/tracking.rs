@@ -1,5 +1,6 @@
 //! Declarations and parsers for client-side caching: `CLIENT TRACKING` and `CLIENT CACHING`.
 
+use crate::compact;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::Store;
 use crate::limits;
@@ -144,7 +145,7 @@ pub fn add_prefixes(tracking: &mut Tracking, before: &[Box<[u8]>]) -> Result<(),
         tracking.prefixes.push(Box::default());
     }
     tracking.prefixes.extend_from_slice(before);
-    tracking.prefixes.sort();
+    compact::sort(&mut tracking.prefixes);
     tracking.prefixes.dedup();
     match tracking.prefixes.len() > limits::TRACKED_PREFIXES {
         true => Err(CommandError::TooManyPrefixes),

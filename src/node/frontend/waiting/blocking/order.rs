@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::compact;
 use crate::types::{LogIndex, ServerId};
 
 /// Announcements that are kept at most. Further waiters race for their elements.
@@ -74,7 +75,7 @@ impl WaiterOrder {
 
     /// The announcements for a node that has just connected.
     pub fn all(&self) -> Vec<u8> {
-        self.announce(self.own.iter().map(|(queue, ..)| *queue).collect())
+        self.announce(compact::collect(self.own.iter().map(|(queue, ..)| *queue)))
     }
 
     fn announce(&self, queues: BTreeSet<QueueId>) -> Vec<u8> {
