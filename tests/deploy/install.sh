@@ -36,7 +36,7 @@ install_deb() (
   fi
   install_packages dpkg-dev systemd procps
   cargo deb --version >/dev/null 2>&1 ||
-    cargo install cargo-deb --locked --debug --no-default-features --root target/ci-cargo
+    cargo install cargo-deb@3.8.0 --locked --debug --no-default-features --root target/ci-cargo
   find_binaries "$profile"
   deploy/package.sh deb
   trap 'as_root dpkg --purge raftkv; as_root userdel raftkv' EXIT

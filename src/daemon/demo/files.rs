@@ -45,11 +45,24 @@ pub fn prepare(arguments: &DemoArguments) -> Result<Vec<NodeFiles>> {
     if config_path(&dir, 1).exists() { resume(arguments, &dir) } else { create(arguments, &dir) }
 }
 
+/// The nodes of the demo that [`prepare`] would write; none if the directory contains a demo.
+///
+/// # Errors
+/// A one-line message for the operator.
+pub fn plan(arguments: &DemoArguments) -> Result<Vec<Settings>> {
+    if config_path(&arguments.dir, 1).exists() {
+        return Ok(Vec::new());
+    }
+    let (nodes, base) = size_and_base_port(arguments)?;
+    let parse = |id| Settings::parse(&text(&arguments.dir, id, nodes, base), &Overrides::default());
+    Ok((1..=nodes).map(parse).collect::<Result<_, _>>()?)
+}
+
 fn config_path(dir: &Path, id: u16) -> PathBuf {
     dir.join(format!("node{id}.toml"))
 }
 
-fn create(arguments: &DemoArguments, dir: &Path) -> Result<Vec<NodeFiles>> {
+fn size_and_base_port(arguments: &DemoArguments) -> Result<(u16, u16)> {
     let nodes = arguments.nodes.unwrap_or(NODES);
     let base = arguments.base_port.unwrap_or(BASE_PORT);
     if nodes == 0 || usize::from(nodes) > limits::MEMBERS {
@@ -59,6 +72,11 @@ fn create(arguments: &DemoArguments, dir: &Path) -> Result<Vec<NodeFiles>> {
     if base > highest {
         bail!("--base-port: is {base}, expected at most {highest}");
     }
+    Ok((nodes, base))
+}
+
+fn create(arguments: &DemoArguments, dir: &Path) -> Result<Vec<NodeFiles>> {
+    let (nodes, base) = size_and_base_port(arguments)?;
     if arguments.secure {
         let settings = Settings::parse(&text(dir, 1, nodes, base), &Overrides::default())?;
         cert::secure(dir, &settings.cluster.nodes, &[])?;
@@ -78,9 +96,7 @@ fn create(arguments: &DemoArguments, dir: &Path) -> Result<Vec<NodeFiles>> {
 }
 
 fn text(dir: &Path, id: u16, nodes: u16, base: u16) -> String {
-    let data = dir.join(format!("node{id}"));
-    let data = toml::Value::String(data.display().to_string());
-    let mut text = format!("id = {id}\ndata_dir = {data}\n");
+    let mut text = format!("id = {id}\n{}\n", data_dir_line(&dir.join(format!("node{id}"))));
     for id in 1..=nodes {
         let (peer, client, http) = (base + PEER_OFFSET + id, base + id, base + HTTP_OFFSET + id);
         write!(
@@ -91,6 +107,21 @@ fn text(dir: &Path, id: u16, nodes: u16, base: u16) -> String {
         .expect("writing to a String cannot fail");
     }
     text + "\n[cluster]\nname = \"demo\"\n\n" + CLIENT_SETTINGS
+}
+
+fn data_dir_line(data: &Path) -> String {
+    format!("data_dir = {}", toml::Value::String(data.display().to_string()))
+}
+
+/// Updates `data_dir` in the file of a demo that was moved or copied. Otherwise, `raftkvd -c` with
+/// that file would use the original's data.
+fn follow_move(node: &NodeFiles) -> std::io::Result<()> {
+    let (text, line) = (std::fs::read_to_string(&node.file)?, data_dir_line(&node.data));
+    let end = format!("/node{}\"", node.config.id);
+    match text.lines().find(|old| old.starts_with("data_dir = ") && old.ends_with(&end)) {
+        Some(old) if old != line => std::fs::write(&node.file, text.replacen(old, &line, 1)),
+        _ => Ok(()),
+    }
 }
 
 fn resume(arguments: &DemoArguments, dir: &Path) -> Result<Vec<NodeFiles>> {
@@ -113,6 +144,12 @@ fn resume(arguments: &DemoArguments, dir: &Path) -> Result<Vec<NodeFiles>> {
             "--base-port: {shown} contains a demo whose node 1 is at {first}; omit --base-port or \
              use another --dir"
         );
+    }
+    for node in &nodes {
+        if let Err(error) = follow_move(node) {
+            let file = node.file.display();
+            eprintln!("raftkvd: warning: cannot update data_dir in {file}: {error}");
+        }
     }
     Ok(nodes)
 }

@@ -28,11 +28,17 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the demo until it receives a stop signal or every node has exited.
 pub fn demo(arguments: &DemoArguments) -> ExitCode {
+    // A new demo's files fix its ports, so they are written only if those are free.
+    match files::plan(arguments).map(|planned| planned.iter().try_for_each(nodes::check_ports)) {
+        Err(problem) => return fail_with(USAGE, &problem),
+        Ok(Err(problem)) => return fail_with(FAULT, &problem),
+        Ok(Ok(())) => {}
+    }
     let prepared = match files::prepare(arguments) {
         Ok(prepared) => prepared,
         Err(problem) => return fail_with(USAGE, &problem),
     };
-    if let Err(problem) = nodes::check_ports(&prepared) {
+    if let Err(problem) = prepared.iter().try_for_each(|node| nodes::check_ports(&node.config)) {
         return fail_with(FAULT, &problem);
     }
     let mut stop_signals = match StopSignals::listen() {

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use raftkv::client::{Builder, Client};
+use raftkv::config::Settings;
 use raftkv::proto::reply_decoder::Value;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -30,24 +31,21 @@ pub struct DemoNode {
     has_exited: bool,
 }
 
-/// Checks that every port is free, before any node is started.
+/// Checks that all ports of a node are free.
 ///
 /// # Errors
 /// A one-line message for the operator.
-pub fn check_ports(nodes: &[NodeFiles]) -> Result<()> {
-    for node in nodes {
-        let (client, _) = node.config.client_listen();
-        let (peer, _) = node.config.peer_listen();
-        for (address, what) in [(client, "client"), (peer, "peer")]
-            .into_iter()
-            .chain(node.config.http_listen().map(|http| (http, "HTTP")))
-        {
-            if let Err(error) = TcpListener::bind(address) {
-                let id = node.config.id;
-                let port = format!("{address}, the {what} port of node {id}: {error}");
-                let hint = "stop the process using it, or choose another --base-port and --dir";
-                bail!("{port}; {hint}");
-            }
+pub fn check_ports(config: &Settings) -> Result<()> {
+    let (client, _) = config.client_listen();
+    let (peer, _) = config.peer_listen();
+    for (address, what) in [(client, "client"), (peer, "peer")]
+        .into_iter()
+        .chain(config.http_listen().map(|http| (http, "HTTP")))
+    {
+        if let Err(error) = TcpListener::bind(address) {
+            let port = format!("{address}, the {what} port of node {}: {error}", config.id);
+            let hint = "stop the process using it, or choose another --base-port and --dir";
+            bail!("{port}; {hint}");
         }
     }
     Ok(())

@@ -3,8 +3,11 @@
 import json
 import os
 import re
+import shutil
 import signal
+import socket
 import subprocess
+import tomllib
 from contextlib import contextmanager
 
 import pytest
@@ -17,15 +20,15 @@ from verdicts import cli, eventually
 
 
 @contextmanager
-def demo(directory, base):
+def demo(directory, base, *flags):
     """Run the demo until Ctrl-C. The value maps each node's ID to its process ID."""
     directory.mkdir(exist_ok=True)
     output = directory / "demo.log"
-    command = [BIN / "raftkvd", "demo", f"--dir={directory}", f"--base-port={base}"]
+    command = [BIN / "raftkvd", "demo", f"--dir={directory}", f"--base-port={base}", *flags]
     with output.open("w") as file, subprocess.Popen(command, stdout=file) as process:
         try:
             wait_for("a leader", lambda: "Ready after" in output.read_text())
-            assert f"redis://{HOST}:{base}" in output.read_text()
+            assert "--secure" in flags or f"redis://{HOST}:{base}" in output.read_text()
             yield dict(re.findall(r"(?m)^  (\d) +(\d+) ", output.read_text()))
         finally:
             process.send_signal(signal.SIGINT)
@@ -76,3 +79,35 @@ def test_plain_status_finds_the_cluster_after_node_1_is_killed(tmp_path):
         os.kill(int(processes["1"]), signal.SIGKILL)
         eventually(lambda: json.loads(cli("status", "--json").stdout), "degraded", "member_down")
         assert cli("-p", 7101, "status").returncode == 4
+
+
+@pytest.mark.parametrize("flags", [[], ["--secure"]])
+def test_a_busy_port_leaves_no_demo_that_blocks_another_base_port(tmp_path, flags):
+    base = wait_for("free ports", free_demo_base_port)
+    command = [BIN / "raftkvd", "demo", f"--dir={tmp_path}", *flags]
+    with socket.create_server((HOST, base + 2)):
+        refused = subprocess.run([*command, f"--base-port={base}"], capture_output=True, text=True)
+        assert refused.returncode == 1 and "the client port of node 2" in refused.stderr
+        other = wait_for("free ports", free_demo_base_port)
+        with demo(tmp_path, other, *flags) as processes:
+            assert len(processes) == 3
+
+    # A demo that has run keeps its files.
+    with socket.create_server((HOST, other + 2)):
+        assert subprocess.run(command, capture_output=True).returncode == 1
+    with demo(tmp_path, other, *flags) as processes:
+        assert len(processes) == 3
+
+
+def test_the_files_of_a_copied_demo_name_the_copy(tmp_path):
+    base = wait_for("free ports", free_demo_base_port)
+    with demo(tmp_path / "original", base):
+        pass
+    copy = shutil.copytree(tmp_path / "original", tmp_path / "a copy")
+    with (copy / "node1.toml").open("a") as file:
+        file.write("# An operator's note.\n")
+    with demo(copy, base):
+        for id in 1, 2, 3:
+            settings = tomllib.loads((copy / f"node{id}.toml").read_text())
+            assert settings["data_dir"] == str(copy / f"node{id}")
+    assert (copy / "node1.toml").read_text().endswith("# An operator's note.\n")

@@ -277,6 +277,17 @@ def test_help_man_page_and_completions(program):
         assert marker in run(program, "--generate", what).stdout
 
 
+@pytest.mark.parametrize(
+    ("program", "options"),
+    [("raftkvd", ["--base-port", "--drop-panicking"]), ("rkv-cli", []), ("rkv-bench", [])],
+)
+def test_the_one_man_page_covers_the_subcommands(program, options):
+    page = run(program, "--generate", "man").stdout.replace("\\-", "-")
+    assert not re.findall(rf"{program}-[\w-]+\(1\)", page), "no package has these pages"
+    assert page.count(".TH ") == 1
+    assert all(option in page for option in options)
+
+
 def test_shorthands(server):
     cli(server, "set", "mykey=hello=world")
     assert server.call("GET", "mykey") == b"hello=world"
