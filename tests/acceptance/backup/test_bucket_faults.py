@@ -125,7 +125,8 @@ def test_log_is_uploaded_at_once_when_the_cluster_disappears(remote, new_cluster
     wait_for("the upload", lambda: remote.restore().call("DBSIZE") == 101, 15)
 
 
-def test_requests_do_not_grow_with_the_number_of_files(remote, node):
+@pytest.mark.parametrize("page_seconds", [0, 0.5])
+def test_requests_do_not_grow_with_the_number_of_files(remote, node, page_seconds):
     """With the defaults, a month has 43,200 uploads and as many deletions."""
     remote.start(node, *FAST)
     (directory := remote.owner.root / "week").mkdir()
@@ -133,6 +134,12 @@ def test_requests_do_not_grow_with_the_number_of_files(remote, node):
     for number in range(1, 1101):
         (directory / f"log-{2**40 + number:020}.tmp").write_text("x")
     remote.store.client("copy", f"{remote.prefix}/{lineage}", "--transfers=16", source=directory)
+
+    def delay_listings(request):
+        time.sleep(page_seconds if "list-type" in request.path else 0)
+        return remote.proxy.forward(request)
+
+    remote.proxy.filter = delay_listings
     time.sleep(1.5)
     remote.proxy.requests.clear()
     started = time.monotonic()

@@ -216,6 +216,8 @@ impl Audit {
         self.next_listing_at = started;
         let mut archive = Archive::list(self.directory())?;
         let pause = (started.elapsed() * PAUSE_FACTOR).clamp(LOCAL_PAUSES.0, LOCAL_PAUSES.1);
+        // The listing can include files that were stored while it ran. They need not be read back.
+        self.stored.extend(self.backup.shared.lock().stored.clone());
         self.verdicts.update(&archive, &std::mem::take(&mut self.stored));
         let everything = archive.clone();
         for log in
