@@ -9,6 +9,9 @@ use raftkv::proto::snapshot::{
 use raftkv::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
 use raftkv::types::{ClusterTime, Revision};
 
+/// The bit of a revision that marks the root of a collection.
+pub const COLLECTION: u64 = 1 << 63;
+
 /// A record that owns its bytes.
 type Record = (Vec<u8>, Vec<u8>, Revision, Option<ClusterTime>);
 
@@ -38,14 +41,16 @@ fn check_file(cut: u8, file: &[u8]) {
     if let Some(error) = whole.error {
         assert!(error.offset <= file.len() as u64, "{error}");
     }
+    let has_collection = whole.records.iter().any(|record| record.2.0 & COLLECTION != 0);
     match load(file, chunk_bytes) {
         Ok((header, machine)) => {
             assert_eq!(whole.error, None);
             assert_eq!(whole.header.as_ref(), Some(&header));
             check_machine(header, machine, whole.records);
         }
-        // Only the loader validates the contents of sections.
+        // Only the loader validates the contents of sections, and the roots of collections.
         Err(error) if error.fault == SnapshotFault::BadSection => {}
+        Err(error) if error.fault == SnapshotFault::BadRecord && has_collection => {}
         Err(error) => assert_eq!(whole.error, Some(error)),
     }
 }

@@ -49,9 +49,7 @@ impl Loader {
                 Some(SnapshotItem::Record(record)) => {
                     let (_, machine) =
                         self.state.as_mut().expect("the decoder gives the header first");
-                    if !machine.restore(record) {
-                        return Err(self.decoder.duplicate());
-                    }
+                    machine.restore(record).map_err(|fault| self.decoder.reject_record(fault))?;
                 }
                 Some(SnapshotItem::End(_)) => {}
             }

@@ -21,7 +21,9 @@ use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{BatchId, GatewayId};
 use crate::proto::part::Part;
 use crate::proto::reply::Reply;
-use crate::proto::snapshot::{ClusterRecord, Section, SnapshotEnd, SnapshotHeader, SnapshotRecord};
+use crate::proto::snapshot::{
+    ClusterRecord, Section, SnapshotEnd, SnapshotFault, SnapshotHeader, SnapshotRecord,
+};
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{
     ClusterId, ClusterTime, CommandSet, Lineage, LogIndex, Revision, SnapshotId, Term,
@@ -397,9 +399,12 @@ impl StateMachine {
         }
     }
 
-    /// Restores a snapshot record. Returns `false` if its key already exists.
-    pub(super) fn restore(&mut self, record: SnapshotRecord<'_>) -> bool {
-        self.store.restore(record)
+    /// Restores a snapshot record, unless it is malformed or its key already exists.
+    pub(super) fn restore(&mut self, record: SnapshotRecord<'_>) -> Result<(), SnapshotFault> {
+        if !self.store.can_restore(&record) {
+            return Err(SnapshotFault::BadRecord);
+        }
+        self.store.restore(record).then_some(()).ok_or(SnapshotFault::DuplicateKey)
     }
 
     /// Must be called after the last record is restored.

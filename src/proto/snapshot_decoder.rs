@@ -94,7 +94,12 @@ impl SnapshotDecoder {
 
     /// Rejects the file because the caller has already seen the last record's key.
     pub fn duplicate(&mut self) -> SnapshotError {
-        let error = self.error_at(self.record_at, SnapshotFault::DuplicateKey);
+        self.reject_record(SnapshotFault::DuplicateKey)
+    }
+
+    /// Rejects the file because of the last record.
+    pub(crate) fn reject_record(&mut self, fault: SnapshotFault) -> SnapshotError {
+        let error = self.error_at(self.record_at, fault);
         self.failed = Some(error);
         error
     }

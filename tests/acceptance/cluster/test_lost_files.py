@@ -149,7 +149,7 @@ def test_files_that_a_restart_does_not_need_may_go(node):
 
 def test_node_survives_a_file_that_it_misses_only_when_it_uses_it(node):
     node.call("SET", "cart", 1)
-    (node.data / "snap").rmdir()
+    shutil.rmtree(node.data / "snap")
     node.call("BGSAVE")
     wait_for_log(node.log, NOTICED)
     node.run("rkv-cli", "-c", node.address, "snapshot", "save", node.data / "a.rkv", "--stale")

@@ -1,9 +1,10 @@
 //! Replays the committed corpus of the fuzz target `snapshot_reader`.
 
 use bytes::Bytes;
+use raftkv::kv::loader::Loader;
 use raftkv::limits;
 use raftkv::proto::message::GatewayId;
-use raftkv::proto::snapshot::{BLOCK_HEADER_BYTES, SnapshotHeader, SnapshotRecord};
+use raftkv::proto::snapshot::{BLOCK_HEADER_BYTES, SnapshotFault, SnapshotHeader, SnapshotRecord};
 use raftkv::proto::snapshot_encoder::SnapshotEncoder;
 use raftkv::types::{
     BatchSeq, Boot, ClusterId, ClusterTime, CommandSet, Incarnation, LogIndex, Revision, ServerId,
@@ -62,6 +63,31 @@ fn snapshot_reader_holds_on_corrupted_seeds() {
         }
         checks::check(&corrupted);
     }
+}
+
+#[test]
+fn a_root_is_refused_if_its_header_is_cut_or_its_deadlines_are_outside_the_databases() {
+    for space in [1, limits::DATABASES - 1, limits::DATABASES, u8::MAX] {
+        for tag in 0..=u8::MAX {
+            let has = |flags: u8| usize::from(tag & flags != 0);
+            let header_bytes = 1 + 9 * has(0x80) + 16 * has(0x48);
+            let is_misplaced = space >= limits::DATABASES && has(0x40) == 1;
+            for length in [0, 1, header_bytes - 1, header_bytes, header_bytes + 1] {
+                let file = with_root(space, &vec![tag; length]);
+                let fault = Loader::new().feed(&file[1..]).err().map(|error| error.fault);
+                let is_bad = length < header_bytes || is_misplaced;
+                let expected = is_bad.then_some(SnapshotFault::BadRecord);
+                assert_eq!(fault, expected, "space {space}, tag {tag:#x}, {length} bytes");
+            }
+        }
+    }
+}
+
+/// A seed with one collection.
+fn with_root(space: u8, root: &[u8]) -> Vec<u8> {
+    let key = [&[0xff; 8][..], &[space], b"orders"].concat();
+    let header = SnapshotHeader { command_set: CommandSet(6), ..header(1000) };
+    encode(7, &header, &[(key.leak(), root.to_vec().leak(), checks::COLLECTION | 1, None)])
 }
 
 /// Key, value, revision and deadline. The value `early` marks an early record.
@@ -150,6 +176,8 @@ fn seeds() -> crate::fuzz::corpus::Seeds {
         seed("early-key-again", 7, &[FEW[2], FEW[1], (b"c", b"", 9, None)]),
         seed("out-of-order", 7, &[FEW[1], FEW[0]]),
         seed("revision-of-the-future", 7, &[(b"a", b"", 10, None)]),
+        ("empty-root", with_root(1, b"")),
+        ("deadlines-outside-the-databases", with_root(limits::DATABASES, &[0x40; 20])),
         ("nobody", encode(30, &nobody, &[])),
         changed("bad-checksum", &FEW, |file| file[first_record] ^= 1),
         changed("bad-number", &FEW, |file| file[at + 12] = 7),

@@ -14,6 +14,7 @@ use crate::kv::engine::slab::Handle;
 use crate::kv::state::fields::Expiring;
 use crate::kv::state::history::{ChangeKind, Detail};
 use crate::kv::state::scope::{GARBAGE, PAGES};
+use crate::proto::snapshot::SnapshotRecord;
 use crate::types::{ClusterTime, Revision};
 
 /// The layout of the header that starts a root.
@@ -76,6 +77,16 @@ fn next_of(record: RecordRef<'_>) -> Option<ClusterTime> {
 impl Store {
     pub(crate) fn has_collections(&self) -> bool {
         self.counts.collections > 0
+    }
+
+    /// Whether a snapshot's record can be counted. A root must have its whole header, and only one
+    /// in a database can have deadlines. The checksums vouch for the rest of it.
+    pub(in crate::kv) fn can_restore(&self, record: &SnapshotRecord<'_>) -> bool {
+        let root = record.value;
+        record.revision.0 & COLLECTION == 0
+            || !root.is_empty()
+                && root.len() >= RootHeader::bytes(root)
+                && (self.split(record.key).0 < PAGES || RootHeader::expiring(root).next.is_none())
     }
 
     /// The root of the collection at `key`.
