@@ -84,9 +84,13 @@ def test_plain_status_finds_the_cluster_after_node_1_is_killed(tmp_path):
 @pytest.mark.parametrize("flags", [[], ["--secure"]])
 def test_a_busy_port_leaves_no_demo_that_blocks_another_base_port(tmp_path, flags):
     base = wait_for("free ports", free_demo_base_port)
-    command = [BIN / "raftkvd", "demo", f"--dir={tmp_path}", *flags]
+
+    def attempt(*arguments):
+        command = [BIN / "raftkvd", "demo", f"--dir={tmp_path}", *flags, *arguments]
+        return subprocess.run(command, check=False, capture_output=True, text=True)
+
     with socket.create_server((HOST, base + 2)):
-        refused = subprocess.run([*command, f"--base-port={base}"], capture_output=True, text=True)
+        refused = attempt(f"--base-port={base}")
         assert refused.returncode == 1 and "the client port of node 2" in refused.stderr
         other = wait_for("free ports", free_demo_base_port)
         with demo(tmp_path, other, *flags) as processes:
@@ -94,7 +98,7 @@ def test_a_busy_port_leaves_no_demo_that_blocks_another_base_port(tmp_path, flag
 
     # A demo that has run keeps its files.
     with socket.create_server((HOST, other + 2)):
-        assert subprocess.run(command, capture_output=True).returncode == 1
+        assert attempt().returncode == 1
     with demo(tmp_path, other, *flags) as processes:
         assert len(processes) == 3
 
