@@ -348,6 +348,9 @@ pub const CLIENTS: usize = 10_000;
 /// client is closed if the node alone holds more than this for it.
 pub const CLIENT_OUTPUT_BYTES: usize = 64 * 1024 * 1024;
 
+/// A longer encoded reply is sent from its own memory, because copying it could stall the loop.
+pub(crate) const COPIED_REPLY_BYTES: usize = 2 * 1024 * 1024;
+
 /// Bytes of unread replies above which a client's further requests are buffered, not executed.
 pub const CLIENT_OUTPUT_PAUSE_BYTES: usize = 16 * 1024 * 1024;
 

@@ -5,12 +5,14 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
+
 use super::http::{Policy, Session};
 use crate::limits;
 use crate::node::Requests;
 use crate::proto::frame::{
     ClientTag, FLAG_IN_SESSION, Frame, FrameDecoder, FrameKind, PREFACE, PREFACE_BYTE, SessionMark,
-    encode_client_reply, encode_frame,
+    encode_client_reply, encode_frame, frame_client_reply,
 };
 use crate::proto::hello::{Hello, HelloRefused, Refusal, Role};
 use crate::proto::http::Invalid;
@@ -140,6 +142,23 @@ impl Conversation {
         };
         let tag = framed.tags.pop_front().expect("each framed request queued its tag");
         encode_client_reply(tag, output, |out| reply.encode_and_free(protocol, out));
+    }
+
+    /// Whether the reply needs [`answer_in_chunks`](Conversation::answer_in_chunks).
+    #[inline]
+    pub(crate) fn is_long(&self, reply: &Reply) -> bool {
+        reply.ready_bytes() > limits::COPIED_REPLY_BYTES && !matches!(self.wire, Wire::Http(_))
+    }
+
+    /// Like [`answer`](Conversation::answer), but returns the output, which shares the reply's
+    /// memory.
+    pub(crate) fn answer_in_chunks(&mut self, protocol: Protocol, reply: Reply) -> Vec<Bytes> {
+        assert!(self.awaited > 0, "the node answers each command once");
+        self.awaited -= 1;
+        let chunks = reply.into_chunks(protocol);
+        let Wire::Framed(framed) = &mut self.wire else { return chunks };
+        let tag = framed.tags.pop_front().expect("each framed request queued its tag");
+        frame_client_reply(tag, &chunks)
     }
 
     /// Appends complete push messages. Their frame has sequence number 0, which no request uses.
@@ -451,6 +470,45 @@ mod tests {
         encode_client_reply(tag(1), &mut expected, |out| out.extend_from_slice(b"+PONG\r\n"));
         encode_client_reply(tag(5), &mut expected, |out| out.extend_from_slice(b":4\r\n"));
         assert_eq!(output, expected);
+    }
+
+    #[test]
+    fn long_reply_is_not_copied_and_reads_the_same() {
+        let long = Bytes::from_iter((0..2 * limits::FRAME_BYTES).map(|at| (at % 251) as u8));
+        let items = Reply::Items { count: 7, encoded: long.slice(..=limits::COPIED_REPLY_BYTES) };
+        let whole = Reply::Encoded(long.clone());
+        let transaction = Reply::Array(vec![Reply::Nil, whole.clone(), items.clone(), Reply::OK]);
+        for reply in [whole, items, transaction] {
+            let mut expected = Vec::new();
+            reply.encode(Protocol::Resp3, &mut expected);
+            for (mut conversation, input) in
+                [(Conversation::default(), PING.to_vec()), (framed(), request(5, PING))]
+            {
+                feed(&mut conversation, &input);
+                assert!(conversation.is_long(&reply));
+                let chunks = conversation.answer_in_chunks(Protocol::Resp3, reply.clone());
+                assert_eq!(conversation.awaited(), 0);
+                let copies = chunks.iter().filter(|it| !long.as_ptr_range().contains(&it.as_ptr()));
+                assert!(copies.map(Bytes::len).sum::<usize>() < 1000);
+                let output = chunks.concat();
+                let output = if conversation.is_text() { output } else { unframe(tag(5), &output) };
+                assert!(output == expected);
+            }
+        }
+    }
+
+    /// The one reply in `frames`.
+    fn unframe(expected: ClientTag, frames: &[u8]) -> Vec<u8> {
+        let (mut decoder, mut reply, mut has_more) = (FrameDecoder::new(), Vec::new(), true);
+        let mut input = &[&PREFACE, frames].concat()[..];
+        while let Some(frame) = decoder.decode(&mut input).unwrap() {
+            let (tag, chunk) = ClientTag::decode(frame.payload).unwrap();
+            assert_eq!((frame.kind, tag, has_more), (FrameKind::ClientReply, expected, true));
+            has_more = frame.flags == crate::proto::frame::FLAG_MORE;
+            reply.extend_from_slice(chunk);
+        }
+        assert!(!has_more && decoder.pending_bytes() == 0);
+        reply
     }
 
     /// `CLIENT REPLY OFF` on a framed connection must not crash the server.

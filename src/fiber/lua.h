@@ -77,6 +77,18 @@ static inline void raftkv_memcpy(void *to, const char *from, size_t bytes) {
   memcpy((char *)to + done, from + done, bytes - done);
 }
 
+/* An allocator moves a block in one step, unless it is a mapping of its own (MAPPED_BYTES in
+   limits/memory.rs). That step remains where the script's memory limit has no space for both. */
+static inline void *raftkv_realloc(void *(*allocate)(void *, void *, size_t, size_t), void *heap,
+                                   void *block, size_t bytes, size_t new_bytes) {
+  int is_long = bytes > 1024 * 1024 && bytes < 32 * 1024 * 1024 && new_bytes > bytes;
+  void *moved = is_long ? allocate(heap, NULL, 0, new_bytes) : NULL;
+  if (moved == NULL) return allocate(heap, block, bytes, new_bytes);
+  raftkv_memcpy(moved, block, bytes);
+  allocate(heap, block, bytes, 0);
+  return moved;
+}
+
 static inline int raftkv_memcmp(const char *a, const char *b, size_t bytes) {
   for (; bytes > RAFTKV_LONG; a += RAFTKV_LONG, b += RAFTKV_LONG, bytes -= RAFTKV_LONG) {
     int order = memcmp(a, b, RAFTKV_LONG);

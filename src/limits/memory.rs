@@ -26,6 +26,10 @@ pub(crate) const fn heap_class_bytes(class: usize) -> usize {
     if class < 8 { (class + 1) * 16 } else { (class % 8 + 9) << (class / 8 + 3) }
 }
 
+/// The C allocator gives an allocation of this size a mapping of its own, which it can grow
+/// without copying.
+pub(crate) const MAPPED_BYTES: usize = 32 * 1024 * 1024;
+
 /// With more free pages than this in memory, the heap releases one for each new page that it takes.
 #[cfg(not(portable))]
 pub(crate) const HEAP_SPARE_BYTES: usize = 4 * 1024 * 1024;

@@ -440,6 +440,9 @@ impl Client {
         let is_dropped = self.output.pending_bytes() > limits::CLIENT_OUTPUT_BYTES
             && reply.held_bytes() > SMALL_REPLY_BYTES;
         let reply = if is_dropped { REPLY_DROPPED } else { reply };
+        if self.conversation.is_long(&reply) {
+            return self.output.share(self.conversation.answer_in_chunks(protocol, reply));
+        }
         let output = self.output.buffer(&mut shared.spares);
         self.conversation.answer(protocol, reply, output);
         self.update_http_state(None, now);

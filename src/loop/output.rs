@@ -1,17 +1,23 @@
 //! Output buffers for client replies and peer frames.
 //!
 //! Encoders append to [`Output::buffer`], which is flushed at the end of the turn. An empty output
-//! holds no memory: its buffer returns to a shared pool.
+//! holds no memory: its buffer returns to a shared pool. A long reply is queued without a copy.
 
+use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Write};
+
+use bytes::Bytes;
 
 use crate::limits;
 
 /// The pending output of one socket.
 #[derive(Default, Debug)]
 pub(super) struct Output {
+    /// The output before `bytes`, and its total size. No chunk is empty.
+    chunks: VecDeque<Bytes>,
+    chunk_bytes: usize,
     bytes: Vec<u8>,
-    /// How much of `bytes` has been written.
+    /// How much has been written of the first chunk, or else of `bytes`.
     written: usize,
 }
 
@@ -53,14 +59,23 @@ impl Output {
         &mut self.bytes
     }
 
+    /// Appends chunks without copying them.
+    pub(super) fn share(&mut self, chunks: Vec<Bytes>) {
+        let buffered = Bytes::from(std::mem::take(&mut self.bytes));
+        for chunk in std::iter::once(buffered).chain(chunks).filter(|chunk| !chunk.is_empty()) {
+            self.chunk_bytes += chunk.len();
+            self.chunks.push_back(chunk);
+        }
+    }
+
     /// Bytes that were not written yet.
     pub(super) fn pending_bytes(&self) -> usize {
-        self.bytes.len() - self.written
+        self.held_bytes() - self.written
     }
 
     /// The pending bytes, and the written ones that are still in the buffer.
     pub(super) fn held_bytes(&self) -> usize {
-        self.bytes.len()
+        self.chunk_bytes + self.bytes.len()
     }
 
     /// Writes until the buffer is empty or the socket is full, and adds the bytes to `counted`.
@@ -70,9 +85,10 @@ impl Output {
         spares: &mut Spares,
         counted: &mut u64,
     ) -> io::Result<Flushed> {
-        while self.written < self.bytes.len() {
-            let pending = self.bytes.len() - self.written;
-            match socket.write(&self.bytes[self.written..]) {
+        while self.pending_bytes() > 0 {
+            let first = self.chunks.front().map_or(&self.bytes[..], |chunk| chunk);
+            let pending = first.len() - self.written;
+            match socket.write(&first[self.written..]) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
                 Ok(count) => {
                     self.written += count;
@@ -82,6 +98,9 @@ impl Output {
                     if count < pending {
                         self.compact();
                         return Ok(Flushed::Partly);
+                    }
+                    if let Some(chunk) = self.chunks.pop_front() {
+                        (self.chunk_bytes, self.written) = (self.chunk_bytes - chunk.len(), 0);
                     }
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
@@ -102,6 +121,9 @@ impl Output {
     /// Discards all output and returns the buffer to the pool.
     pub(super) fn discard(&mut self, spares: &mut Spares) {
         self.written = 0;
+        if self.chunks.capacity() > 0 {
+            (self.chunks, self.chunk_bytes) = Default::default();
+        }
         if self.bytes.capacity() > 0 {
             spares.give(std::mem::take(&mut self.bytes));
         }
@@ -110,7 +132,7 @@ impl Output {
     /// Compacts the buffer once more than half of it is written. A slow reader's buffer then does
     /// not keep old bytes, and each byte is moved once on average.
     fn compact(&mut self) {
-        if self.written > self.bytes.len() / 2 {
+        if self.chunks.is_empty() && self.written > self.bytes.len() / 2 {
             self.bytes.drain(..self.written);
             self.written = 0;
         }
@@ -166,6 +188,35 @@ mod tests {
         assert_eq!(socket.taken, b"0123456789abc");
     }
 
+    proptest::proptest! {
+        #[test]
+        fn copied_and_shared_output_arrives_once_and_in_order(
+            steps in proptest::collection::vec((0..3, 0_usize..12), 0..40),
+        ) {
+            let (mut spares, mut output, mut counted) = (Spares::default(), Output::default(), 0);
+            let mut socket = LimitedSocket { taken: Vec::new(), capacity: 0 };
+            let mut expected = Vec::new();
+            for (kind, length) in steps.into_iter().chain([(2, 1000)]) {
+                let next: Vec<u8> = (expected.len()..).take(length).map(|at| at as u8).collect();
+                match kind {
+                    0 => output.buffer(&mut spares).extend_from_slice(&next),
+                    1 => output.share(next.chunks(5).map(Bytes::copy_from_slice).collect()),
+                    _ => {
+                        socket.capacity = length;
+                        let flushed = output.flush(&mut socket, &mut spares, &mut counted).unwrap();
+                        assert_eq!(flushed == Flushed::All, socket.taken.len() == expected.len());
+                    }
+                }
+                if kind < 2 {
+                    expected.extend(next);
+                }
+                assert_eq!(output.pending_bytes(), expected.len() - socket.taken.len());
+            }
+            assert_eq!((output.held_bytes(), counted as usize), (0, expected.len()));
+            assert_eq!(socket.taken, expected);
+        }
+    }
+
     #[test]
     fn flush_pools_only_small_buffers() {
         let mut spares = Spares::default();
@@ -177,7 +228,8 @@ mod tests {
         output.flush(&mut socket, &mut spares, &mut counted).unwrap();
         assert_eq!((output.bytes.capacity(), spares.buffers.len()), (0, 1));
 
-        let mut large = Output { bytes: vec![0; limits::SPARE_BUFFER_BYTES + 1], written: 0 };
+        let mut large =
+            Output { bytes: vec![0; limits::SPARE_BUFFER_BYTES + 1], ..Output::default() };
         large.flush(&mut socket, &mut spares, &mut counted).unwrap();
         assert_eq!((large.bytes.capacity(), spares.buffers.len()), (0, 1));
     }

@@ -10,6 +10,7 @@ use std::error::Error;
 use std::fmt;
 
 use byteorder::{ByteOrder, LittleEndian};
+use bytes::Bytes;
 
 use crate::limits;
 use crate::types::{RequestSeq, SessionId};
@@ -148,15 +149,20 @@ pub fn encode_frame(
 
 /// Fills in the header of a frame whose payload has been written.
 fn write_header(kind: FrameKind, flags: u8, frame: &mut [u8]) {
-    let length = frame.len() - HEADER_BYTES;
+    write_fields(kind, flags, frame.len() - HEADER_BYTES, frame);
+    let checksum = super::crc32::hash(&frame[CHECKED_FROM..]);
+    LittleEndian::write_u32(&mut frame[4..8], checksum);
+}
+
+/// Fills in all of a header but its checksum.
+#[inline]
+fn write_fields(kind: FrameKind, flags: u8, length: usize, frame: &mut [u8]) {
     assert!(length > 0, "a payload is never empty");
     assert!(length <= limits::FRAME_BYTES, "a payload stays below limits::FRAME_BYTES");
     LittleEndian::write_u32(&mut frame[..4], length as u32);
     frame[8] = kind as u8;
     frame[9] = flags;
     LittleEndian::write_u16(&mut frame[10..12], 0);
-    let checksum = super::crc32::hash(&frame[CHECKED_FROM..]);
-    LittleEndian::write_u32(&mut frame[4..8], checksum);
 }
 
 /// A header whose fields are within bounds.
@@ -412,6 +418,28 @@ pub fn encode_client_reply(tag: ClientTag, out: &mut Vec<u8>, resp: impl FnOnce(
         LittleEndian::write_u64(&mut frame[HEADER_BYTES + 8..], tag.sequence.0);
         write_header(FrameKind::ClientReply, flags, frame);
     }
+}
+
+/// Like [`encode_client_reply`], but copies nothing: it puts headers between the reply's chunks.
+pub(crate) fn frame_client_reply(tag: ClientTag, chunks: &[Bytes]) -> Vec<Bytes> {
+    let mut payloads = (chunks.iter())
+        .flat_map(|chunk| {
+            chunk.chunks(limits::FRAME_BYTES - ClientTag::BYTES).map(|it| chunk.slice_ref(it))
+        })
+        .peekable();
+    let mut framed = Vec::new();
+    while let Some(payload) = payloads.next() {
+        let flags = if payloads.peek().is_some() { FLAG_MORE } else { 0 };
+        let mut head = vec![0; HEADER_BYTES];
+        tag.encode(&mut head);
+        write_fields(FrameKind::ClientReply, flags, ClientTag::BYTES + payload.len(), &mut head);
+        let mut checksum = super::crc32::hasher();
+        checksum.update(&head[CHECKED_FROM..]);
+        checksum.update(&payload);
+        LittleEndian::write_u32(&mut head[4..8], checksum.finalize());
+        framed.extend([head.into(), payload]);
+    }
+    framed
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 
 use super::integer::push_integer;
+use crate::limits::COPIED_REPLY_BYTES;
 
 /// The error for the commands that a node discards because its clients' buffers are full.
 pub(crate) const OVER_BUFFER_LIMIT: &str =
@@ -136,6 +137,47 @@ impl Reply {
         let Reply::Array(replies) = self else { return self.encode(protocol, out) };
         push_count(out, b'*', replies.len());
         replies.into_iter().for_each(|reply| reply.encode_and_free(protocol, out));
+    }
+
+    /// The bytes that are already encoded, in the reply or directly in its array.
+    #[inline]
+    pub(crate) fn ready_bytes(&self) -> usize {
+        let own = |reply: &Reply| match reply {
+            Reply::Encoded(encoded) | Reply::Items { encoded, .. } => encoded.len(),
+            _ => 0,
+        };
+        match self {
+            Reply::Array(replies) => replies.iter().map(own).sum(),
+            reply => own(reply),
+        }
+    }
+
+    /// What [`encode`](Reply::encode) would write, in chunks that are not empty. Long encoded
+    /// bytes become a chunk without a copy.
+    pub(crate) fn into_chunks(self, protocol: Protocol) -> Vec<Bytes> {
+        let (mut chunks, mut out) = (Vec::new(), Vec::new());
+        let replies = match self {
+            Reply::Array(replies) => {
+                push_count(&mut out, b'*', replies.len());
+                replies
+            }
+            reply => vec![reply],
+        };
+        for reply in replies {
+            match reply {
+                Reply::Encoded(encoded) if encoded.len() > COPIED_REPLY_BYTES => {
+                    chunks.extend([std::mem::take(&mut out).into(), encoded]);
+                }
+                Reply::Items { count, encoded } if encoded.len() > COPIED_REPLY_BYTES => {
+                    push_count(&mut out, b'*', count);
+                    chunks.extend([std::mem::take(&mut out).into(), encoded]);
+                }
+                reply => reply.encode_and_free(protocol, &mut out),
+            }
+        }
+        chunks.push(out.into());
+        chunks.retain(|chunk| !chunk.is_empty());
+        chunks
     }
 
     /// Roughly how many bytes [`encode`](Reply::encode) would write: what a held reply counts

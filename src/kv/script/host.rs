@@ -4,12 +4,13 @@
 use std::time::Duration;
 
 use super::lua::{Event, Run, Ticket};
-use super::outcome::push_write_head;
+use super::outcome::{COPY_BYTES, push_write_head};
 use super::{Halt, Timer, shebang};
 use crate::kv::acl::{self, Denial};
 use crate::kv::dispatch::audience::{count_receivers, describe};
 use crate::kv::dispatch::{Executor, Flags, Group, Resume, Spec, Trait};
 use crate::kv::error::CommandError;
+use crate::kv::state::buffer;
 use crate::kv::state::collection::Kind;
 use crate::kv::state::reads::Reads;
 use crate::kv::state::scope::Scope;
@@ -23,9 +24,6 @@ use crate::proto::reply::Reply;
 /// A script that has written may add this much more while disks are full, so that a consumer can
 /// still move a job from one queue to another.
 const FULL_DISK_GROWTH_BYTES: usize = 16 * 1024;
-
-/// A larger write is recorded in chunks of this size, over several turns if necessary.
-const COPY_BYTES: usize = 1024 * 1024;
 
 /// A line of `MONITOR` is at least this much longer than the encoded arguments of a short command.
 const MONITOR_LINE_BYTES: usize = 24;
@@ -247,6 +245,7 @@ impl Host {
         }
         let Some((spec, request, resume)) = &mut self.call else { return true };
         for chunk in request.encoded[request.encoded.len() - self.unrecorded..].chunks(COPY_BYTES) {
+            buffer::prepare(&mut self.writes);
             self.writes.extend_from_slice(chunk);
             self.unrecorded -= chunk.len();
             if self.unrecorded > 0 {

@@ -12,16 +12,21 @@ use bytes::{Buf, Bytes};
 
 use super::cache::Change;
 use crate::kv::dispatch::{Executor, Resume};
+use crate::kv::state::buffer;
 use crate::kv::state::digest::fold;
 use crate::kv::state::scope::Scope;
 use crate::kv::state::scripts::{Environment, Outcomes};
 use crate::kv::state::store::Store;
+use crate::limits;
 use crate::proto::admin::decode_args;
 use crate::proto::args::Args;
 use crate::proto::batch::BatchCommand;
 use crate::proto::kept_reply::{decode_shared_reply, encode_reply_head};
 use crate::proto::reply::Reply;
 use crate::proto::varint;
+
+/// A larger write or reply is copied in chunks of this size, over several turns if necessary.
+pub(super) const COPY_BYTES: usize = 1024 * 1024;
 
 /// Identifies the state in which a script starts.
 ///
@@ -56,6 +61,7 @@ pub(super) fn push(
     let mut start = Vec::with_capacity(8 + head.len());
     varint::push(&mut start, inner.len() + head.len() + reply.len() + writes.len());
     start.extend(inner.into_iter().chain(head));
+    let writes = buffer::finish(writes);
     [start.into(), reply, writes.into()].into_iter().for_each(|chunk| outcomes.push(chunk));
 }
 
@@ -113,12 +119,19 @@ pub(super) struct Replay {
     writes: Bytes,
     /// The progress of the first of `writes`.
     resume: Resume,
+    /// The start of a long reply, while it is copied. A client that reads slowly holds the reply's
+    /// memory, which therefore must not be part of much larger outcomes.
+    copy: Option<Vec<u8>>,
 }
 
 impl Replay {
     /// Takes the next outcome. `None` if there is none, or if it was recorded on another state.
     pub fn take(scripts: &mut Environment, state: StateId) -> Option<Replay> {
-        let (recorded, replay) = Replay::decode(&mut scripts.outcomes)?;
+        let (recorded, mut replay) = Replay::decode(&mut scripts.outcomes)?;
+        let reply_bytes = replay.reply.ready_bytes();
+        if reply_bytes > limits::COPIED_REPLY_BYTES && reply_bytes < scripts.staged_bytes / 2 {
+            replay.copy = Some(Vec::with_capacity(reply_bytes));
+        }
         if let Some(unchecked) = &mut scripts.unchecked {
             unchecked.scripts += 1;
             return Some(replay);
@@ -147,12 +160,23 @@ impl Replay {
             reply: decode_shared_reply(all.slice_ref(reply))?,
             writes: all.slice_ref(writes),
             resume: None,
+            copy: None,
         };
         Some((StateId(u64::from_le_bytes(*recorded)), replay))
     }
 
     /// Applies writes until the budget is spent. Returns whether all are done; `None` if malformed.
     pub fn advance(&mut self, executor: &mut Executor<'_>) -> Option<bool> {
+        if let (Some(copy), Reply::Encoded(reply)) = (&mut self.copy, &mut self.reply) {
+            for chunk in reply[copy.len()..].chunks(COPY_BYTES) {
+                copy.extend_from_slice(chunk);
+                executor.store().work().add(chunk.len());
+                if executor.is_spent() {
+                    return Some(false);
+                }
+            }
+            *reply = self.copy.take()?.into();
+        }
         while !self.writes.is_empty() {
             let mut later = &self.writes[..];
             let (&[scope, low, high], packed) = field(&mut later)?.split_first_chunk()?;
@@ -166,7 +190,7 @@ impl Replay {
                 unchecked.writes.push((spec.code, self.writes.slice_ref(packed), reply));
             }
             // Some commands, such as PUBLISH, touch no key.
-            executor.store().work().add(crate::limits::PASSED_WORK + packed.len() / 8);
+            executor.store().work().add(limits::PASSED_WORK + packed.len() / 8);
             self.writes.advance(self.writes.len() - later.len());
             if executor.is_spent() {
                 break;

@@ -3,6 +3,7 @@
 //!
 //! It changes only as log entries are applied, and never reads a local clock.
 
+pub(super) mod buffer;
 pub mod capture;
 pub(crate) mod collection;
 mod contents;

@@ -128,6 +128,8 @@ pub struct Environment {
     pub recording: Option<Recording>,
     /// The outcomes that are still to be replayed.
     pub outcomes: Bytes,
+    /// The size of the outcomes that were logged in parts before the running entry.
+    pub staged_bytes: usize,
     /// The digest of the state before the running entry, and before its parts if it has any.
     pub base: u64,
     /// If this is set, an outcome applies to any state. Only `kv/salvage.rs` sets it.
@@ -144,7 +146,7 @@ pub struct Environment {
 impl Environment {
     /// Starts an entry with the outcomes that were logged before it in parts.
     pub fn begin_entry(&mut self, base: u64, outcomes: Bytes) {
-        (self.base, self.outcomes) = (base, outcomes);
+        (self.base, self.staged_bytes, self.outcomes) = (base, outcomes.len(), outcomes);
         self.reads.take();
     }
 

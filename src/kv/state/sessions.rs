@@ -277,9 +277,14 @@ impl Sessions {
             self.unused.remove(&token);
         }
         let before = session.bytes;
-        let mut bytes = Vec::new();
-        encode_reply(reply, &mut bytes);
-        session.push(id, bytes.into(), self.command_set);
+        if reply.ready_bytes() > cache_bytes(id) {
+            // It would evict all others and then itself. Copying it first could stall every node.
+            (session.replies, session.bytes) = Default::default();
+        } else {
+            let mut bytes = Vec::new();
+            encode_reply(reply, &mut bytes);
+            session.push(id, bytes.into(), self.command_set);
+        }
         let (last, after) = (session.last, session.bytes);
         let total = self.bytes_of(id);
         *total = *total + after - before;
@@ -405,16 +410,12 @@ impl Session {
     }
 
     fn push(&mut self, id: SessionId, reply: Box<[u8]>, set: CommandSet) {
-        let most_bytes = match id.is_pooled() {
-            true => limits::POOLED_SESSION_REPLY_BYTES,
-            false => limits::SESSION_REPLY_BYTES,
-        };
         // A session must fit into one section of a snapshot. Command set 1 counts every byte.
         let reply = if set.has_stable_reply_sizes() { bound_errors(reply) } else { reply };
         self.bytes += cost(&reply, set);
         self.replies.push_back(reply);
         // Evict from the front, so that the cache always covers the most recent commands.
-        while self.bytes > most_bytes || self.replies.len() > limits::SESSION_REPLIES {
+        while self.bytes > cache_bytes(id) || self.replies.len() > limits::SESSION_REPLIES {
             let evicted = self.replies.pop_front().expect("a cache over its limit is not empty");
             self.bytes -= cost(&evicted, set);
         }
@@ -465,6 +466,11 @@ impl Row for Session {
 
 fn is_expired(used: ClusterTime, now: ClusterTime) -> bool {
     now.0 >= used.0.saturating_add(limits::SESSION_IDLE_MS)
+}
+
+/// The limit on one session's cached replies.
+fn cache_bytes(id: SessionId) -> usize {
+    if id.is_pooled() { limits::POOLED_SESSION_REPLY_BYTES } else { limits::SESSION_REPLY_BYTES }
 }
 
 fn cost(reply: &[u8], set: CommandSet) -> usize {

@@ -75,6 +75,32 @@ fn reply_cache_stays_within_its_limits() {
     assert_eq!(submit(&mut sessions, many + 2, 1, 1000), kept(many as i64 + 2));
 }
 
+/// Earlier releases copy such a reply and then evict it, and all nodes must reach the same state.
+#[test]
+fn reply_that_is_too_long_to_copy_leaves_the_same_state_as_its_eviction() {
+    let long = |bytes| Reply::Encoded(vec![b'x'; bytes].into());
+    for (id, set) in [(ID, CommandSet::FIRST), (pooled(1), CommandSet::SIXTH)] {
+        let most = cache_bytes(id);
+        for bytes in [most - 1000, most - 8, most, most + 1] {
+            let halves = Reply::Array(vec![long(bytes / 2), Reply::Nil, long(bytes.div_ceil(2))]);
+            for reply in [long(bytes), halves] {
+                let mut sessions = Sessions::default();
+                sessions.raise(set);
+                sessions.open(id, None, ClusterTime(1000));
+                sessions.keep(id, &Reply::OK);
+                let mut expected = Session::clone(&sessions.table[&id]);
+                let mut encoded = Vec::new();
+                encode_reply(&reply, &mut encoded);
+                expected.last = expected.last.next();
+                expected.push(id, encoded.into(), set);
+                sessions.keep(id, &reply);
+                assert!(*sessions.table[&id] == expected, "{bytes}");
+                assert_eq!(sessions.bytes(), expected.bytes);
+            }
+        }
+    }
+}
+
 #[test]
 fn keep_and_open_evict_the_least_recently_used_session() {
     // 1. The limit on the total size of replies.

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 
+use super::buffer;
 use crate::proto::part::Part;
 use crate::types::SnapshotId;
 
@@ -28,6 +29,7 @@ impl Staged {
             0 => Staged { before, total: part.total, bytes: Vec::new() },
             offset => staged.filter(|staged| staged.bytes.len() as u64 == offset)?,
         };
+        buffer::prepare(&mut staged.bytes);
         staged.bytes.extend_from_slice(part.bytes);
         Some(staged)
     }
@@ -35,6 +37,7 @@ impl Staged {
     /// The digest of the state that the outcomes were recorded on, and the outcomes, if they are
     /// complete.
     pub fn finish(self) -> Option<(u64, Bytes)> {
-        (self.bytes.len() as u64 == self.total).then(|| (self.before.1, self.bytes.into()))
+        (self.bytes.len() as u64 == self.total)
+            .then(|| (self.before.1, buffer::finish(self.bytes).into()))
     }
 }

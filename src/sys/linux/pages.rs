@@ -16,12 +16,8 @@ use std::sync::atomic::{AtomicPtr, AtomicUsize, Ordering};
 use super::heap::{Heap, SLOT_ALIGNMENT};
 use super::huge_pages;
 use super::runs::{PAGE_BYTES, Runs};
-use crate::limits;
+use crate::limits::{self, MAPPED_BYTES};
 use crate::sys::process;
-
-/// The C allocator gives an allocation of this size a mapping of its own, which it can grow
-/// without copying.
-pub(super) const MAPPED_BYTES: usize = 32 * 1024 * 1024;
 
 /// The global allocator that gives the event loop and large I/O buffers their own address ranges.
 #[derive(Debug)]

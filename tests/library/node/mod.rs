@@ -14,6 +14,7 @@ mod lineage;
 mod loading;
 mod long_turns;
 mod lost_files;
+mod lua_growth;
 mod lua_limits;
 mod monitor;
 mod operators;

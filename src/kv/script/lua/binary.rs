@@ -127,7 +127,7 @@ fn parse(mut format: &[u8]) -> Result<Vec<Field>> {
 fn pack(lua: &Lua, (format, mut items): (LuaString, MultiValue)) -> Result<LuaString> {
     let mut out = Vec::new();
     for field in parse(&format.as_bytes())? {
-        budget::tick_with(out.len())?;
+        budget::tick_into(&mut out)?;
         out.resize(field.align(out.len()), 0);
         let mut next = || items.pop_front().unwrap_or_default();
         match field.option {

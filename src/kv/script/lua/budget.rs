@@ -7,6 +7,7 @@ use super::builder::build;
 use super::run::{Event, Shared};
 use crate::fiber::native::{Arguments, Native, Raise, Stack};
 use crate::kv::script::Halt;
+use crate::kv::state::buffer;
 
 /// Calls of [`tick`] that take about as long as the instructions between two hooks.
 const TICKS_PER_STEP: u32 = 16;
@@ -48,6 +49,12 @@ pub fn tick_for(shared: &Shared) -> mlua::Result<()> {
 /// Also checks a buffer that is built outside Lua's heap.
 pub fn tick_with(bytes: usize) -> mlua::Result<()> {
     if bytes > Shared::current().memory_bytes.get() { Err(exceed(Halt::Memory)) } else { tick() }
+}
+
+/// For each element that a loop appends to such a buffer.
+pub fn tick_into(out: &mut Vec<u8>) -> mlua::Result<()> {
+    buffer::prepare(out);
+    tick_with(out.len())
 }
 
 pub fn exceed(limit: Halt) -> mlua::Error {

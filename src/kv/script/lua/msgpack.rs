@@ -21,7 +21,7 @@ pub fn encode(lua: &Lua, items: MultiValue) -> Result<LuaString> {
 }
 
 fn push(out: &mut Vec<u8>, value: &Value, depth: usize) -> Result<()> {
-    budget::tick_with(out.len())?;
+    budget::tick_into(out)?;
     match *value {
         Value::Boolean(value) => write::write_bool(out, value).into_lua_err(),
         Value::Integer(number) => write::write_sint(out, number).map(drop).into_lua_err(),

@@ -5,6 +5,7 @@ use mlua::{Table, Value};
 use super::budget;
 use crate::kv::dispatch::Output;
 use crate::kv::script::Halt;
+use crate::kv::state::buffer;
 use crate::proto::reply::{Protocol, Reply, push_count};
 
 const DEPTH: usize = 1000;
@@ -74,7 +75,7 @@ impl Encoder {
         self.push(result, 0)?;
         Ok(match &self.out[..] {
             [b'-', text @ ..] if text.len() <= ERROR_BYTES => error(text),
-            _ => Reply::Encoded(self.out.into()),
+            _ => Reply::Encoded(buffer::finish(self.out).into()),
         })
     }
 
@@ -83,6 +84,7 @@ impl Encoder {
         if self.out.len() > self.budget_bytes {
             return Err(budget::exceed(Halt::Effects));
         }
+        buffer::prepare(&mut self.out);
         let reply = match value {
             Value::String(text) => return self.push_bulk(b'$', b"", &text.as_bytes()),
             Value::Boolean(value) if self.has_resp3_booleans && self.is_resp3 => {
@@ -117,6 +119,7 @@ impl Encoder {
     fn end_line(&mut self, text: &[u8]) -> mlua::Result<()> {
         for chunk in text.chunks(4096) {
             budget::tick()?;
+            buffer::prepare(&mut self.out);
             self.out.extend(
                 chunk.iter().map(|&it| if matches!(it, b'\r' | b'\n') { b' ' } else { it }),
             );
@@ -175,9 +178,11 @@ impl Encoder {
 
 /// Copies a string of any size without blocking the loop.
 pub fn extend(out: &mut Vec<u8>, bytes: &[u8]) -> mlua::Result<()> {
+    buffer::prepare(out);
     for (number, chunk) in bytes.chunks(64 * 1024).enumerate() {
         if number > 0 {
             budget::step()?;
+            buffer::prepare(out);
         }
         out.extend_from_slice(chunk);
     }

@@ -41,6 +41,8 @@ pub struct World {
     pub others_space: DiskSpace,
     /// The newest round that this node has begun as a leader.
     pub round_begun: ReadRound,
+    /// Runs each call of the node, so that a test can measure the node without this harness.
+    pub observer: fn(&mut dyn FnMut()),
     written: WalSeq,
     sent: Vec<(u64, Message)>,
     replies: Vec<(u32, String)>,
@@ -104,6 +106,7 @@ impl World {
         let mut world = World {
             node: Node::recover(config, recovered, 1, now),
             now,
+            observer: |handle| handle(),
             disk_works: true,
             log: vec![bootstrap_entry()],
             refuses_growth: None,
@@ -229,8 +232,8 @@ impl World {
 
     /// Delivers an input without ending the turn.
     pub fn input(&mut self, input: Input) {
-        let mut effects = Vec::new();
-        self.node.handle(self.now, input, &mut effects);
+        let (mut input, mut effects) = (Some(input), Vec::new());
+        (self.observer)(&mut || self.node.handle(self.now, input.take().unwrap(), &mut effects));
         self.execute_effects(effects);
     }
 

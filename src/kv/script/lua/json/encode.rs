@@ -35,7 +35,7 @@ struct Encoder {
 
 impl Encoder {
     fn push(&mut self, value: Value, depth: usize) -> Result<()> {
-        budget::tick_with(self.out.len())?;
+        budget::tick_into(&mut self.out)?;
         if let Some(number) = values::number(&value) {
             return self.push_number(number);
         }
@@ -68,7 +68,7 @@ impl Encoder {
     fn push_string(&mut self, text: &[u8]) -> Result<()> {
         self.out.push(b'"');
         for chunk in text.chunks(4096) {
-            budget::tick_with(self.out.len())?;
+            budget::tick_into(&mut self.out)?;
             for &byte in chunk {
                 match byte {
                     b'"' | b'\\' | b'/' => self.out.extend([b'\\', byte]),
