@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use raftkv::node::{Input, Requests};
 use raftkv::proto::args::push_arg;
+use raftkv::proto::message::{Message, Vote};
 use raftkv::types::ClientId;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -138,6 +139,22 @@ fn every_function_obeys_the_time_limit() {
 #[ignore = "slow"]
 fn every_function_obeys_script_kill() {
     check_cases(4, |world| world.request_without_end(2, "SCRIPT KILL"), "SCRIPT KILL");
+}
+
+/// The node abandons the run when it is deposed. Elected again, it starts the script anew.
+#[test]
+#[ignore = "slow"]
+fn every_function_can_be_abandoned() {
+    let restart = |world: &mut World| {
+        let term = world.node.raft().current_term().next();
+        let vote = Vote { term, pre_vote: false, granted: false, cluster_time: None, wall: None };
+        world.disk_works = true;
+        world.receive(3, Message::Vote(vote));
+        assert!(!world.node.raft().is_leader());
+        SKIPPED.set(1);
+        world.become_leader();
+    };
+    check_cases(16, restart, "scripts.time_limit_ms");
 }
 
 #[test]

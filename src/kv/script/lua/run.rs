@@ -61,7 +61,12 @@ thread_local! {
     static IDLE: RefCell<Vec<Interpreter>> = const { RefCell::new(Vec::new()) };
     /// The last ticket's number, and the runs that wait for another turn.
     static PARKED: RefCell<(u64, VecMap<u64, Run>)> = RefCell::default();
+    /// Stopped runs that would have taken too long to end at once. The next run ends them.
+    static ABANDONED: RefCell<Vec<Run>> = const { RefCell::new(Vec::new()) };
 }
+
+/// How often an abandoned run is resumed at once. Each time takes some tens of microseconds.
+const ABANDON_RESUMES: usize = 64;
 
 impl Shared {
     pub fn current() -> Rc<Shared> {
@@ -92,6 +97,8 @@ pub struct Run {
     thread: Rc<mlua::Thread>,
     /// Whether it last suspended in Lua's runtime, which does not check whether it is stopped.
     is_paused: bool,
+    /// The abandoned runs that must end, and free their memory, before this one starts.
+    earlier: Vec<Run>,
 }
 
 impl Run {
@@ -110,11 +117,17 @@ impl Run {
             let result = interpreter.execute(job);
             (interpreter, result)
         });
-        Run { fiber, shared, thread, is_paused: false }
+        Run { fiber, shared, thread, is_paused: false, earlier: ABANDONED.take() }
     }
 
     /// `time` is what the command's scripts have used so far.
     pub fn resume(&mut self, time: Duration) -> Event {
+        if let Some(earlier) = self.earlier.last_mut() {
+            if matches!(earlier.resume(Duration::ZERO), Event::Done(_)) {
+                self.earlier.pop();
+            }
+            return Event::Pause;
+        }
         self.shared.time.set(time);
         CURRENT.set(Rc::clone(&self.shared));
         if self.is_paused && self.shared.is_stopped.get() {
@@ -155,7 +168,7 @@ impl Run {
 }
 
 /// Stands for a parked [`Run`], which cannot leave its thread, in state that must stay `Send`.
-/// Dropping it ends the script.
+/// Dropping it abandons the script.
 #[derive(Debug)]
 pub struct Ticket(u64);
 
@@ -171,8 +184,18 @@ impl Drop for Ticket {
         let Some(mut run) = self.take() else { return };
         run.stop();
         run.shared.is_abandoned.set(true);
-        while !run.fiber.is_done() {
-            run.resume(Duration::ZERO);
+        let mut unfinished = std::mem::take(&mut run.earlier);
+        for _ in 0..ABANDON_RESUMES {
+            if !run.fiber.is_done() {
+                run.resume(Duration::ZERO);
+            }
         }
+        if !run.fiber.is_done() {
+            // It is in the middle of a pass over a long string or a large heap. From now on it can
+            // pause, so it may also collect its garbage.
+            run.shared.is_abandoned.set(false);
+            unfinished.push(run);
+        }
+        _ = ABANDONED.try_with(|runs| runs.borrow_mut().append(&mut unfinished));
     }
 }
