@@ -554,13 +554,19 @@ impl Store {
     #[inline]
     fn replace(&mut self, handle: Handle, record: RecordRef<'_>) -> bool {
         let RecordRef { key, value, deadline, .. } = record;
-        self.remember(handle);
+        // Usually the new value reuses the old one's memory, or is at least as large as it.
+        let value_before = self.records.at(handle).value.len();
+        let is_freed =
+            value_before >= limits::LAZY_FREE_VALUE_BYTES && value.len() < value_before / 2;
+        if !is_freed {
+            self.remember(handle);
+        }
         self.hash_before_change(handle);
         if self.counts.collections > 0 || record.is_collection() {
             self.replace_root(handle, Some(record));
         }
         let before = self.records.at(handle);
-        let (value_before, deadline_before) = (before.value.len(), before.deadline);
+        let deadline_before = before.deadline;
         let is_captured = self.is_captured(before);
         let has_expired = !self.is_alive(before);
         if has_expired {
@@ -568,9 +574,6 @@ impl Store {
             self.log_change(ChangeKind::Expired, key, b"", None);
         }
         self.revision = self.revision.next();
-        // Usually the new value reuses the old one's memory, or is at least as large as it.
-        let is_freed =
-            value_before >= limits::LAZY_FREE_VALUE_BYTES && value.len() < value_before / 2;
         let is_copied = is_captured
             && self.capture.as_mut().is_some_and(|capture| capture.copy(self.records.at(handle)));
         if is_captured && !is_copied || is_freed {
@@ -816,7 +819,6 @@ impl Store {
     /// Like `remove`, but leaves the key in `deadlines`. Returns its deadline.
     fn remove_record(&mut self, key: &[u8]) -> Option<ClusterTime> {
         let handle = self.records.unlink(key)?;
-        self.remember(handle);
         self.hash_before_change(handle);
         self.count_key(key, -1, 0);
         if self.counts.collections > 0 {
@@ -829,6 +831,7 @@ impl Store {
         self.leases.detach(key);
         // Avoid copying a record that is not needed: one command may remove thousands.
         if !is_captured && length < limits::LAZY_FREE_VALUE_BYTES {
+            self.remember(handle);
             self.records.free(handle);
         } else {
             let record = self.records.take(handle);

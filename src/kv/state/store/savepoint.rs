@@ -157,11 +157,30 @@ impl Store {
         }
     }
 
-    /// Saves a record if a savepoint is open. Must precede every change of a record.
+    /// Saves a record if a savepoint is open. Must precede every change of a record that is not
+    /// passed to [`Store::retire`].
     #[inline]
     pub(super) fn remember(&mut self, handle: Handle) {
         if let Some(savepoint) = &mut self.undo {
-            savepoint.save(self.records.at(handle));
+            let copied = savepoint.save(self.records.at(handle));
+            // Under command set 1, work decides the replies of a transaction.
+            if copied >= limits::LAZY_FREE_VALUE_BYTES
+                && self.command_set.has_unbounded_transactions()
+            {
+                self.work.add(copied);
+            }
+        }
+    }
+
+    /// Moves a former record into the undo log, or returns it if no rollback needs it. One command
+    /// can delete hundreds of large values, which would take too long to copy.
+    pub(super) fn remember_retired(&mut self, key: &[u8], record: Record) -> Option<Record> {
+        match &mut self.undo {
+            Some(savepoint) if savepoint.needs(record.revision) => {
+                savepoint.steps.push(Undo::Record(key.into(), Some(record)));
+                None
+            }
+            _ => Some(record),
         }
     }
 
@@ -218,12 +237,19 @@ impl Store {
 }
 
 impl Savepoint {
-    /// Adds a record to the undo log. Every change gives a record a new revision,
-    /// so a record newer than the savepoint has been saved already.
+    /// Every change gives a record a new revision, so a record newer than the savepoint has been
+    /// saved already.
+    fn needs(&self, revision: Revision) -> bool {
+        untagged(revision) <= self.totals.revision
+    }
+
+    /// Adds a record to the undo log if it needs it. Returns the bytes that were copied.
     #[inline(never)]
-    fn save(&mut self, record: RecordRef<'_>) {
-        if untagged(record.revision) <= self.totals.revision {
-            self.steps.push(Undo::Record(record.key.into(), Some(record.to_record())));
+    fn save(&mut self, record: RecordRef<'_>) -> usize {
+        if !self.needs(record.revision) {
+            return 0;
         }
+        self.steps.push(Undo::Record(record.key.into(), Some(record.to_record())));
+        record.value.len()
     }
 }

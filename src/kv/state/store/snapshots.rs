@@ -135,8 +135,10 @@ impl Store {
         self.capture.as_ref().is_some_and(|capture| capture.wants(record.key, record.revision))
     }
 
-    /// Passes the former record of `key` to the snapshot if that needs it, or else frees it.
+    /// Passes the former record of `key` to the savepoint or the snapshot if one needs it, or else
+    /// frees it.
     pub(super) fn retire(&mut self, key: &[u8], record: Record) {
+        let Some(record) = self.remember_retired(key, record) else { return };
         let unneeded = match &mut self.capture {
             Some(capture) => capture.on_remove(key, record),
             None => Some(record),
