@@ -3,6 +3,7 @@
 //! Lines match Redis 7 exactly: time, client and quoted arguments. Credentials are never shown.
 
 use std::io::Write as _;
+use std::sync::LazyLock;
 
 use crate::kv::dispatch::prelude::*;
 use crate::types::ClusterTime;
@@ -39,7 +40,8 @@ pub fn line(
     command: &Spec,
     args: Args<'_>,
 ) -> Vec<u8> {
-    let mut out = Vec::with_capacity(64 + args.encoded().len());
+    // Enough for escaping every byte, so that a long line is never moved.
+    let mut out = Vec::with_capacity(64 + 4 * args.encoded().len());
     let (seconds, us) = (at.0 / 1000, at.0 % 1000 * 1000);
     write!(out, "+{seconds}.{us:06} [{database} {source}]").expect("writing to a Vec cannot fail");
     let mut secrets = Secrets::of(command);
@@ -51,6 +53,7 @@ pub fn line(
         }
     }
     out.extend_from_slice(b"\r\n");
+    out.shrink_to_fit();
     out
 }
 
@@ -88,21 +91,36 @@ impl Secrets {
 }
 
 /// Quotes an argument as Redis does, with C escapes for bytes that are not printable ASCII.
+///
+/// The loop has no branch on the data, because a binary value of 8 MiB must not stall the node.
 fn push_quoted(out: &mut Vec<u8>, word: &[u8]) {
+    static ESCAPES: LazyLock<[([u8; 4], u8); 256]> =
+        LazyLock::new(|| std::array::from_fn(|byte| escape(byte as u8)));
     out.push(b'"');
+    let escapes = &*ESCAPES;
     for &byte in word {
-        match byte {
-            b'\\' | b'"' => out.extend_from_slice(&[b'\\', byte]),
-            b'\n' => out.extend_from_slice(b"\\n"),
-            b'\r' => out.extend_from_slice(b"\\r"),
-            b'\t' => out.extend_from_slice(b"\\t"),
-            0x07 => out.extend_from_slice(b"\\a"),
-            0x08 => out.extend_from_slice(b"\\b"),
-            b' '..=b'~' => out.push(byte),
-            _ => write!(out, "\\x{byte:02x}").expect("writing to a Vec cannot fail"),
-        }
+        let (text, length) = &escapes[usize::from(byte)];
+        let end = out.len() + usize::from(*length);
+        out.extend_from_slice(text);
+        out.truncate(end);
     }
     out.push(b'"');
+}
+
+/// How a byte is shown, and the length of that text.
+fn escape(byte: u8) -> ([u8; 4], u8) {
+    let hex = |digit: u8| b"0123456789abcdef"[usize::from(digit)];
+    let letter = match byte {
+        b'\\' | b'"' => byte,
+        b'\n' => b'n',
+        b'\r' => b'r',
+        b'\t' => b't',
+        0x07 => b'a',
+        0x08 => b'b',
+        b' '..=b'~' => return ([byte, 0, 0, 0], 1),
+        _ => return ([b'\\', b'x', hex(byte >> 4), hex(byte & 15)], 4),
+    };
+    ([b'\\', letter, 0, 0], 2)
 }
 
 #[cfg(test)]
