@@ -20,6 +20,9 @@ use crate::proto::reply::{Protocol, Reply};
 use crate::proto::resp::{Decoded, RequestDecoder};
 use crate::types::{ClientId, RequestSeq, ServerId, SessionId};
 
+/// The frames of push messages have sequence number 0, which no request uses.
+const PUSH_TAG: ClientTag = ClientTag { session: SessionId::ZERO, sequence: RequestSeq::ZERO };
+
 /// The state of a connection after some input.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Flow {
@@ -161,15 +164,25 @@ impl Conversation {
         frame_client_reply(tag, &chunks)
     }
 
-    /// Appends complete push messages. Their frame has sequence number 0, which no request uses.
+    /// Appends complete push messages.
     pub(crate) fn push(&mut self, messages: &[u8], output: &mut Vec<u8>) {
         match &mut self.wire {
             Wire::Http(session) => session.push(messages, output),
             Wire::Framed(_) => {
-                let tag = ClientTag { session: SessionId::ZERO, sequence: RequestSeq::ZERO };
-                encode_client_reply(tag, output, |out| out.extend_from_slice(messages));
+                encode_client_reply(PUSH_TAG, output, |out| out.extend_from_slice(messages));
             }
             _ => output.extend_from_slice(messages),
+        }
+    }
+
+    /// Like [`push`](Conversation::push), but returns the output, which shares the memory of
+    /// `messages`. `None` if they are short enough to copy.
+    pub(crate) fn push_in_chunks(&self, messages: &Bytes) -> Option<Vec<Bytes>> {
+        match self.wire {
+            _ if messages.len() <= limits::COMMAND_BYTES => None,
+            Wire::Http(_) => None,
+            Wire::Framed(_) => Some(frame_client_reply(PUSH_TAG, std::slice::from_ref(messages))),
+            _ => Some(vec![messages.clone()]),
         }
     }
 
@@ -478,7 +491,10 @@ mod tests {
         let items = Reply::Items { count: 7, encoded: long.slice(..=limits::COPIED_REPLY_BYTES) };
         let whole = Reply::Encoded(long.clone());
         let transaction = Reply::Array(vec![Reply::Nil, whole.clone(), items.clone(), Reply::OK]);
-        for reply in [whole, items, transaction] {
+        let medium = long.chunks(1000).map(|chunk| Reply::Encoded(long.slice_ref(chunk)));
+        let cases = [(whole, 0), (items, 0), (transaction, 0)];
+        let many = (Reply::Array(medium.collect()), 2 * limits::COPIED_REPLY_BYTES);
+        for (reply, most_copied) in cases.into_iter().chain([many]) {
             let mut expected = Vec::new();
             reply.encode(Protocol::Resp3, &mut expected);
             for (mut conversation, input) in
@@ -489,11 +505,21 @@ mod tests {
                 let chunks = conversation.answer_in_chunks(Protocol::Resp3, reply.clone());
                 assert_eq!(conversation.awaited(), 0);
                 let copies = chunks.iter().filter(|it| !long.as_ptr_range().contains(&it.as_ptr()));
-                assert!(copies.map(Bytes::len).sum::<usize>() < 1000);
+                assert!(copies.map(Bytes::len).sum::<usize>() < most_copied + 1000);
                 let output = chunks.concat();
                 let output = if conversation.is_text() { output } else { unframe(tag(5), &output) };
                 assert!(output == expected);
             }
+        }
+    }
+
+    #[test]
+    fn long_push_reads_the_same_in_chunks() {
+        let long = Bytes::from_iter((0..2 * limits::FRAME_BYTES).map(|at| (at % 251) as u8));
+        for mut conversation in [Conversation::default(), framed()] {
+            let mut expected = Vec::new();
+            conversation.push(&long, &mut expected);
+            assert!(conversation.push_in_chunks(&long).unwrap().concat() == expected);
         }
     }
 

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::io::{ErrorKind, Read};
 use std::time::Duration;
 
+use bytes::Bytes;
 use mio::{Interest, Registry, Token};
 
 use super::backlog::Backlog;
@@ -449,13 +450,16 @@ impl Client {
     }
 
     /// Appends push messages.
-    pub(super) fn push(&mut self, now: Instant, bytes: &[u8], shared: &mut Shared) {
+    pub(super) fn push(&mut self, now: Instant, bytes: &Bytes, shared: &mut Shared) {
         if self.phase >= Phase::Closing {
             return;
         }
         // A subscriber is not idle while it receives messages.
         self.last_active = now;
         self.pushed_bytes += bytes.len();
+        if let Some(chunks) = self.conversation.push_in_chunks(bytes) {
+            return self.output.share(chunks);
+        }
         let output = self.output.buffer(&mut shared.spares);
         self.conversation.push(bytes, output);
         self.update_http_state(None, now);
@@ -528,14 +532,15 @@ impl Client {
                 self.deadline = now.after(limits::CLIENT_CLOSE_TIMEOUT);
             }
         }
-        let waits_writable = match flushed {
-            Ok(flushed) => flushed == Flushed::Partly,
+        let (waits_writable, is_paused) = match flushed {
+            Ok(flushed) => (flushed != Flushed::All, flushed == Flushed::Paused),
             Err(_) => {
                 self.phase = Phase::Gone;
                 return;
             }
         };
-        if waits_writable != self.waits_writable {
+        // Registering again makes the poll report a socket that is still writable.
+        if is_paused || waits_writable != self.waits_writable {
             let interest = match waits_writable {
                 true => Interest::READABLE | Interest::WRITABLE,
                 false => Interest::READABLE,

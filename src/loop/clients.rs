@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use mio::event::Event;
 use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
@@ -317,7 +318,7 @@ impl Clients {
     }
 
     /// Appends push messages to a client's output.
-    pub(super) fn push(&mut self, id: ClientId, bytes: &[u8], now: Instant) {
+    pub(super) fn push(&mut self, id: ClientId, bytes: &Bytes, now: Instant) {
         if let Some(client) = lookup(&mut self.slots, id) {
             client.push(now, bytes, &mut self.shared);
             if client.wants_flush() && !client.in_dirty && !client.in_pushed {

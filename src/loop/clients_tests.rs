@@ -271,10 +271,10 @@ fn replies_go_out_before_pushes_and_each_turn_pushes_to_some() {
     // 1. Every watcher gets a push message, then another client gets a reply and a push message.
     let last = watchers.len() - 1;
     for (_, id) in &watchers {
-        bench.clients.push(id.unwrap(), b"+told\r\n", bench.now);
+        bench.clients.push(id.unwrap(), &"+told\r\n".into(), bench.now);
     }
     bench.clients.reply(asker_id.unwrap(), Protocol::Resp2, Reply::Simple("PONG"), Instant::ZERO);
-    bench.clients.push(asker_id.unwrap(), b"+and told\r\n", bench.now);
+    bench.clients.push(asker_id.unwrap(), &"+and told\r\n".into(), bench.now);
     bench.flush();
     let mut answer = [0; 18];
     asker.read_exact(&mut answer).unwrap();
@@ -286,8 +286,8 @@ fn replies_go_out_before_pushes_and_each_turn_pushes_to_some() {
     assert!(bench.clients.has_unflushed(), "the rest makes another turn due");
 
     // 2. Watchers are flushed in order, and a further push does not change their position.
-    bench.clients.push(watchers[last].1.unwrap(), b"+more\r\n", bench.now);
-    bench.clients.push(watchers[0].1.unwrap(), b"+more\r\n", bench.now);
+    bench.clients.push(watchers[last].1.unwrap(), &"+more\r\n".into(), bench.now);
+    bench.clients.push(watchers[0].1.unwrap(), &"+more\r\n".into(), bench.now);
     bench.flush();
     assert_eq!(received(0..last), 2 * limits::PUSH_FLUSH_CLIENTS);
     bench.flush();

@@ -10,6 +10,11 @@ use bytes::Bytes;
 
 use crate::limits;
 
+/// The largest chunk, and about the most that one flush writes of chunks.
+const CHUNK_BYTES: usize = 2 * 1024 * 1024;
+/// A system call costs about as much as writing this many bytes.
+const CALL_BYTES: usize = 4096;
+
 /// The pending output of one socket.
 #[derive(Default, Debug)]
 pub(super) struct Output {
@@ -28,6 +33,8 @@ pub(super) enum Flushed {
     All,
     /// The socket is full.
     Partly,
+    /// The socket may have space, but the rest of a long reply must wait for the next turn.
+    Paused,
 }
 
 /// A pool of empty buffers.
@@ -62,9 +69,11 @@ impl Output {
     /// Appends chunks without copying them.
     pub(super) fn share(&mut self, chunks: Vec<Bytes>) {
         let buffered = Bytes::from(std::mem::take(&mut self.bytes));
-        for chunk in std::iter::once(buffered).chain(chunks).filter(|chunk| !chunk.is_empty()) {
-            self.chunk_bytes += chunk.len();
-            self.chunks.push_back(chunk);
+        for whole in std::iter::once(buffered).chain(chunks) {
+            self.chunk_bytes += whole.len();
+            // What has been written of the first one must stay within it.
+            let written = if self.chunks.is_empty() { self.written } else { 0 };
+            self.chunks.extend(whole.chunks(written + CHUNK_BYTES).map(|it| whole.slice_ref(it)));
         }
     }
 
@@ -85,7 +94,11 @@ impl Output {
         spares: &mut Spares,
         counted: &mut u64,
     ) -> io::Result<Flushed> {
+        let mut work = 0;
         while self.pending_bytes() > 0 {
+            if work >= CHUNK_BYTES {
+                return Ok(Flushed::Paused);
+            }
             let first = self.chunks.front().map_or(&self.bytes[..], |chunk| chunk);
             let pending = first.len() - self.written;
             match socket.write(&first[self.written..]) {
@@ -101,6 +114,7 @@ impl Output {
                     }
                     if let Some(chunk) = self.chunks.pop_front() {
                         (self.chunk_bytes, self.written) = (self.chunk_bytes - chunk.len(), 0);
+                        work += chunk.len() + CALL_BYTES;
                     }
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
@@ -214,6 +228,24 @@ mod tests {
             }
             assert_eq!((output.held_bytes(), counted as usize), (0, expected.len()));
             assert_eq!(socket.taken, expected);
+        }
+    }
+
+    #[test]
+    fn long_reply_takes_many_flushes_even_if_the_socket_never_fills() {
+        let long = Bytes::from_iter((0..5 * CHUNK_BYTES).map(|at| (at % 251) as u8));
+        for size in [long.len(), 600] {
+            let (mut spares, mut output, mut counted) = (Spares::default(), Output::default(), 0);
+            let mut socket = LimitedSocket { taken: Vec::new(), capacity: usize::MAX };
+            output.share(long.chunks(size).map(|chunk| long.slice_ref(chunk)).collect());
+            while output.pending_bytes() > 0 {
+                let before = counted;
+                let flushed = output.flush(&mut socket, &mut spares, &mut counted).unwrap();
+                assert!((counted - before) as usize <= CHUNK_BYTES.min(size * 1000));
+                assert_eq!(flushed == Flushed::Paused, output.pending_bytes() > 0);
+                assert_eq!(output.held_bytes(), output.pending_bytes());
+            }
+            assert!(socket.taken == long);
         }
     }
 

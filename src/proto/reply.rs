@@ -152,9 +152,11 @@ impl Reply {
         }
     }
 
-    /// What [`encode`](Reply::encode) would write, in chunks that are not empty. Long encoded
-    /// bytes become a chunk without a copy.
+    /// What [`encode`](Reply::encode) would write, in chunks that are not empty. Once
+    /// [`COPIED_REPLY_BYTES`] would be exceeded, encoded bytes become a chunk without a copy, unless
+    /// they are too few to be worth a system call.
     pub(crate) fn into_chunks(self, protocol: Protocol) -> Vec<Bytes> {
+        const SHARED_BYTES_MIN: usize = 512;
         let (mut chunks, mut out) = (Vec::new(), Vec::new());
         let replies = match self {
             Reply::Array(replies) => {
@@ -163,12 +165,16 @@ impl Reply {
             }
             reply => vec![reply],
         };
+        let mut total_bytes = 0;
         for reply in replies {
+            total_bytes += reply.ready_bytes();
+            let is_shared =
+                total_bytes > COPIED_REPLY_BYTES && reply.ready_bytes() > SHARED_BYTES_MIN;
             match reply {
-                Reply::Encoded(encoded) if encoded.len() > COPIED_REPLY_BYTES => {
+                Reply::Encoded(encoded) if is_shared => {
                     chunks.extend([std::mem::take(&mut out).into(), encoded]);
                 }
-                Reply::Items { count, encoded } if encoded.len() > COPIED_REPLY_BYTES => {
+                Reply::Items { count, encoded } if is_shared => {
                     push_count(&mut out, b'*', count);
                     chunks.extend([std::mem::take(&mut out).into(), encoded]);
                 }

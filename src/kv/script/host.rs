@@ -17,7 +17,7 @@ use crate::kv::state::scope::Scope;
 use crate::kv::state::scripts::{Activity, Question, Usage};
 use crate::kv::state::store::Store;
 use crate::limits;
-use crate::proto::args::Args;
+use crate::proto::args::{Args, push_arg};
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::Reply;
 
@@ -199,8 +199,7 @@ impl Host {
             Err(refusal) => return run.answer(refusal),
         };
         if executor.store().scripts.is_monitored() {
-            let call = Activity::Call(self.scope.database, request.count, request.encoded.clone());
-            self.report(call, request.encoded.len());
+            self.report_call(args);
         }
         if !command.is_data() {
             if let Some(reply) = self.local(executor, command, args) {
@@ -226,6 +225,18 @@ impl Host {
                 .visit_read_keys((command, args), false, &mut |key| self.reads.add(key, revisions));
         }
         self.call = Some((command, request, None));
+    }
+
+    /// A call that is longer than any client's command would take too long to format.
+    fn report_call(&mut self, args: Args<'_>) {
+        let shown = args.first(2).filter(|_| args.encoded().len() > limits::COMMAND_BYTES);
+        let (mut count, mut encoded) = (args.len(), shown.unwrap_or(args).encoded().to_vec());
+        if shown.is_some() {
+            push_arg(&mut encoded, format!("... ({} more arguments)", count - 2).as_bytes());
+            count = 3;
+        }
+        let bytes = encoded.len();
+        self.report(Activity::Call(self.scope.database, count as u32, encoded), bytes);
     }
 
     /// Beyond the limit, every monitor is disconnected for the output that it has already.

@@ -122,15 +122,20 @@ pub(super) struct Replay {
     /// The start of a long reply, while it is copied. A client that reads slowly holds the reply's
     /// memory, which therefore must not be part of much larger outcomes.
     copy: Option<Vec<u8>>,
+    /// The work of decoding a short reply, until it is charged. Large outcomes can have thousands.
+    copied_bytes: usize,
 }
 
 impl Replay {
     /// Takes the next outcome. `None` if there is none, or if it was recorded on another state.
     pub fn take(scripts: &mut Environment, state: StateId) -> Option<Replay> {
         let (recorded, mut replay) = Replay::decode(&mut scripts.outcomes)?;
-        let reply_bytes = replay.reply.ready_bytes();
-        if reply_bytes > limits::COPIED_REPLY_BYTES && reply_bytes < scripts.staged_bytes / 2 {
-            replay.copy = Some(Vec::with_capacity(reply_bytes));
+        if scripts.staged_bytes > limits::COPIED_REPLY_BYTES {
+            match replay.reply.ready_bytes() {
+                copied @ ..=limits::SESSION_REPLY_BYTES => replay.copied_bytes = copied,
+                shared if shared >= scripts.staged_bytes / 2 => {}
+                shared => replay.copy = Some(Vec::with_capacity(shared)),
+            }
         }
         if let Some(unchecked) = &mut scripts.unchecked {
             unchecked.scripts += 1;
@@ -161,12 +166,14 @@ impl Replay {
             writes: all.slice_ref(writes),
             resume: None,
             copy: None,
+            copied_bytes: 0,
         };
         Some((StateId(u64::from_le_bytes(*recorded)), replay))
     }
 
     /// Applies writes until the budget is spent. Returns whether all are done; `None` if malformed.
     pub fn advance(&mut self, executor: &mut Executor<'_>) -> Option<bool> {
+        executor.store().work().add(std::mem::take(&mut self.copied_bytes));
         if let (Some(copy), Reply::Encoded(reply)) = (&mut self.copy, &mut self.reply) {
             for chunk in reply[copy.len()..].chunks(COPY_BYTES) {
                 copy.extend_from_slice(chunk);

@@ -9,7 +9,13 @@ const _: () = assert!(limits::CHUNK_ARGS.is_multiple_of(2), "a chunk holds whole
 
 /// Whether the command runs without chunks.
 pub fn is_small(call: &Call<'_>, args: Args<'_>) -> bool {
-    args.len() <= limits::CHUNK_ARGS || call.is_legacy()
+    args.len() <= limits::CHUNK_ARGS && !is_huge(args) || call.is_legacy()
+}
+
+/// Whether it is longer than a client's command may be. A script's call can have hundreds of MiB in
+/// a few arguments, so its chunks are pairs.
+fn is_huge(args: Args<'_>) -> bool {
+    args.encoded().len() > limits::COMMAND_BYTES
 }
 
 /// Runs `handler` chunk by chunk. Integer replies are summed and arrays are concatenated.
@@ -20,7 +26,7 @@ pub fn in_chunks(call: &mut Call<'_>, args: Args<'_>, handler: Run) -> Outcome {
     let mut rest = call.resume_args(args.skip(1));
     let mut bytes = Vec::new();
     loop {
-        let chunk = rest.first(limits::CHUNK_ARGS).unwrap_or(rest);
+        let chunk = rest.first(if is_huge(args) { 2 } else { limits::CHUNK_ARGS }).unwrap_or(rest);
         rest = rest.skip(chunk.len());
         bytes.clear();
         push_arg(&mut bytes, call.spec.name.as_bytes());
@@ -42,6 +48,9 @@ pub fn in_chunks(call: &mut Call<'_>, args: Args<'_>, handler: Run) -> Outcome {
                 Reply::Array(_) => Reply::Array(std::mem::take(job.parts())),
                 status => status,
             });
+        }
+        if is_huge(args) {
+            call.store().work().add(bytes.len());
         }
         if call.is_spent() {
             return call.pause_before(rest);
