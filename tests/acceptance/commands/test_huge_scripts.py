@@ -78,8 +78,9 @@ def test_call_with_many_huge_keys_causes_no_election(new_cluster):
     "change",
     [
         "redis.call('DEL', unpack(KEYS))",
-        "local empty = {} for i, key in ipairs(KEYS) do empty[2 * i - 1], empty[2 * i] = key, '' "
-        "end redis.call('MSET', unpack(empty))",
+        """local empty = {}
+        for i, key in ipairs(KEYS) do empty[2 * i - 1], empty[2 * i] = key, '' end
+        redis.call('MSET', unpack(empty))""",
         "for _, key in ipairs(KEYS) do redis.call('EXPIRE', key, 1000) end",
     ],
     ids=["del", "mset", "expire"],
