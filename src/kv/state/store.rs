@@ -555,10 +555,8 @@ impl Store {
     fn replace(&mut self, handle: Handle, record: RecordRef<'_>) -> bool {
         let RecordRef { key, value, deadline, .. } = record;
         // Usually the new value reuses the old one's memory, or is at least as large as it.
-        let value_before = self.records.at(handle).value.len();
-        let is_freed =
-            value_before >= limits::LAZY_FREE_VALUE_BYTES && value.len() < value_before / 2;
-        if !is_freed {
+        let frees = |old: usize| old >= limits::LAZY_FREE_VALUE_BYTES && value.len() < old / 2;
+        if self.has_savepoint() && !frees(self.records.at(handle).value.len()) {
             self.remember(handle);
         }
         self.hash_before_change(handle);
@@ -566,7 +564,7 @@ impl Store {
             self.replace_root(handle, Some(record));
         }
         let before = self.records.at(handle);
-        let deadline_before = before.deadline;
+        let (value_before, deadline_before) = (before.value.len(), before.deadline);
         let is_captured = self.is_captured(before);
         let has_expired = !self.is_alive(before);
         if has_expired {
@@ -576,7 +574,7 @@ impl Store {
         self.revision = self.revision.next();
         let is_copied = is_captured
             && self.capture.as_mut().is_some_and(|capture| capture.copy(self.records.at(handle)));
-        if is_captured && !is_copied || is_freed {
+        if is_captured && !is_copied || frees(value_before) {
             let record = self.records.take_value(handle);
             self.retire(key, record);
         }
