@@ -117,6 +117,6 @@ def test_empty_node_allocates_little(new_cluster, sync):
 @pytest.mark.slow
 @pytest.mark.parametrize("sync", ["auto", "thread"])
 @pytest.mark.measures
-@pytest.mark.xfail(reason="missed target: 12.6 MiB, of which 10.7 MiB are shared pages of code")
+@pytest.mark.xfail(reason="missed target: 11.9 MiB, of which 10.2 MiB are shared pages of code")
 def test_empty_node_is_small(new_cluster, sync):
     assert empty_node_kib(new_cluster, sync, "VmRSS") < 10 * KIB
