@@ -69,6 +69,11 @@ pub(super) fn run(call: &mut Call<'_>, invocation: &impl Invocation) -> Outcome 
             None => return Ok(NO_OUTCOME),
         },
         None => {
+            if let Some(Store { scripts, .. }) = executor.logged_store()
+                && let Some(hint) = scripts.recording.as_mut().and_then(|it| it.cache_hints.pop())
+            {
+                scripts.last_cached = hint;
+            }
             let digest = invocation.digest();
             match start(executor, invocation, &digest) {
                 Ok((host, run)) => {

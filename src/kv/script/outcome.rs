@@ -111,6 +111,11 @@ impl Effects {
     }
 }
 
+/// Whether each of the outcomes marks its script as used.
+pub(in crate::kv) fn refreshes(mut outcomes: Bytes) -> impl Iterator<Item = bool> {
+    std::iter::from_fn(move || Some(Replay::decode(&mut outcomes)?.1.change == Change::Refresh))
+}
+
 /// An outcome that is being applied.
 #[derive(Debug)]
 pub(super) struct Replay {

@@ -109,6 +109,8 @@ pub struct Recording {
     pub refusal: Option<Refusal>,
     /// The error that the next script gets without running.
     pub forced_error: Option<String>,
+    /// For the simulator: the value of [`Environment::last_cached`] for each script, last first.
+    pub cache_hints: Vec<Revision>,
 }
 
 /// What the outcomes of one command have done on a state in which their scripts did not run.

@@ -244,6 +244,7 @@ impl Trial {
             budget_bytes,
             refusal,
             forced_error: None,
+            cache_hints: Vec::new(),
         });
         let batch = Batch::decode(payload).expect("it was checked when it arrived");
         self.running = Some(Running {

@@ -11,17 +11,23 @@ use crate::kv::engine::work::Until;
 use crate::kv::error::OUT_OF_MEMORY;
 use crate::kv::machine::StateMachine;
 pub use crate::kv::script::outcome::Effects;
+use crate::kv::script::outcome::refreshes;
 use crate::kv::state::scripts::{Outcomes, Recording, Refusal, ScriptSettings};
 use crate::proto::batch::BatchCommand;
 use crate::proto::reply::Reply;
+use crate::types::Revision;
 
 impl StateMachine {
     /// The logged effects of the scripts in `command`, which must be the next to be executed.
     pub(crate) fn logged_effects(&self, command: BatchCommand<'_>) -> Vec<Effects> {
-        Effects::all_of(match Logged::decode(command) {
+        Effects::all_of(self.logged_outcomes(command))
+    }
+
+    fn logged_outcomes(&self, command: BatchCommand<'_>) -> Bytes {
+        match Logged::decode(command) {
             Logged::Resolved { outcomes, .. } => Bytes::copy_from_slice(outcomes),
             _ => self.store.scripts.outcomes.clone(),
-        })
+        }
     }
 
     /// Runs the scripts in `command` and rolls them back. Returns their effects, or the error of a
@@ -33,6 +39,11 @@ impl StateMachine {
         settings: &ScriptSettings,
         lacks_memory: bool,
     ) -> Result<Vec<Effects>, String> {
+        // Marking a script as used takes a revision, and the leader's own hint decides whether to.
+        let mut cache_hints: Vec<_> = refreshes(self.logged_outcomes(command))
+            .map(|is_marked| Revision(if is_marked { u64::MAX } else { 0 }))
+            .collect();
+        cache_hints.reverse();
         if let Logged::Resolved { inner, .. } = Logged::decode(command) {
             command = inner;
         }
@@ -43,6 +54,7 @@ impl StateMachine {
             budget_bytes: settings.limits.effects_bytes,
             refusal: (lacks_memory || self.store.is_full()).then_some(refusal),
             forced_error: None,
+            cache_hints,
         });
         self.store.scripts.begin_command(settings);
         self.store.open_savepoint();
