@@ -141,7 +141,7 @@ fn every_function_obeys_script_kill() {
     check_cases(4, |world| world.request_without_end(2, "SCRIPT KILL"), "SCRIPT KILL");
 }
 
-/// The node abandons the run when it is deposed. Elected again, it starts the script anew.
+/// A leader that is deposed abandons the run. It restarts the script when it is elected again.
 #[test]
 #[ignore = "slow"]
 fn every_function_can_be_abandoned() {
