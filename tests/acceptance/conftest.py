@@ -45,13 +45,16 @@ def pytest_collection_modifyitems(config, items):
 
 
 @pytest.fixture
-def cleanup(tmp_path):
+def cleanup(request, tmp_path):
     with ExitStack() as stack:
         yield stack
     # pytest shows this output only for a failed test.
     for log in sorted(tmp_path.glob("*/*.log")):
         print(f"--- {log.relative_to(tmp_path)}", *log.read_text().splitlines()[-25:], sep="\n")
     shutil.rmtree(tmp_path)
+    if request.node.get_closest_marker("alone"):
+        # The file system frees large files seconds later, which would stall the next test's disk.
+        os.sync()
 
 
 @pytest.fixture

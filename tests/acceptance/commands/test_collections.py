@@ -228,6 +228,7 @@ def test_timeout_does_not_discard_a_pop_in_flight(trio):
 
 @pytest.mark.slow
 @pytest.mark.measures
+@pytest.mark.alone
 def test_million_member_sorted_set_causes_no_election(new_cluster):
     nodes = new_cluster(3, LONG_REQUESTS).start().leader_first()
     connection, empty = nodes[1].connect(), used(nodes[0])

@@ -162,6 +162,7 @@ def test_script_moves_a_backlog_of_due_jobs(nodes, role, count):
 
 @slow
 @pytest.mark.measures
+@pytest.mark.alone
 def test_large_script_takes_effect_once_when_the_leader_is_killed(cluster):
     leader, follower, _ = nodes = cluster.leader_first()
     jobs = add_due_jobs(leader, 100_000)
