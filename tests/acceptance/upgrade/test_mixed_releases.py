@@ -347,6 +347,40 @@ def test_old_release_reads_all_that_is_sent_and_stored_under_its_command_set(
     assert known == [new_command_set] * 2
 
 
+# Each call is longer than a client's command may be. The last MSET fails at its third value.
+HUGE_CALLS = """
+    local report, name = string.rep('report..', 5 * 2^17), ARGV[1] .. ':'
+    local keys = {name .. 'deleted', name .. 'deleted'}
+    for i = 3, 250 do keys[i] = string.rep('k', 60000) end
+    local failed = {name .. 'a', report, name .. 'b', report, name .. 'c', report .. report}
+    return {
+      redis.call('MSET', name .. 'twice', report, name .. 'deleted', report,
+        name .. 'twice', report .. '2'),
+      redis.call('MSETNX', name .. 'x', report, name .. 'y', report, name .. 'twice', report),
+      redis.call('DEL', unpack(keys)),
+      redis.pcall('MSET', unpack(failed)).err and 'refused',
+      report,
+    }"""
+
+
+def test_both_builds_apply_huge_calls_of_a_script_alike(new_cluster, old_bin):
+    cluster = new_cluster(3, SETTINGS, old_bin).start()
+    *upgraded, old = cluster.nodes
+    if old.info()["raft_command_set_known"] < 4:
+        pytest.skip("needs release 0.3.0 or later")
+    for node in upgraded:
+        upgrade(cluster, node)
+    for leader, gateway in ((upgraded[0], old), (old, upgraded[0]), upgraded):
+        leader.lead()
+        *replies, report = gateway.call("EVAL", HUGE_CALLS, 0, f"reports:{leader.id}:{gateway.id}")
+        assert (replies, len(report)) == (["OK", 0, 1, b"refused"], 5 * MIB)
+    assert old.call("DBSIZE") == 3
+    expected = state_of(old)
+    for node in upgraded:
+        assert_state(node, expected)
+    assert_no_faults(cluster.nodes)
+
+
 @pytest.mark.parametrize("builds", ["new-old-old", "new-new-old", "old-new-new", "old-old-new"])
 def test_bootstrap_activates_the_newest_common_command_set(
     new_cluster, old_bin, new_command_set, builds
