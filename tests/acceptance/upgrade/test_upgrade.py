@@ -311,7 +311,9 @@ def test_upgrade_is_taken_back_under_load(new_cluster, old_bin, new_command_set,
     for node in cluster.nodes:
         node.env = HOLD if needs_hold else {}
         restart(cluster, node, BIN)
-    assert first.info()["raft_upgrade_held_by"] == ("1,2,3" if needs_hold else "-")
+    # A node is healthy once it has reached the leader, and may reach the other follower later.
+    holders = "1,2,3" if needs_hold else "-"
+    wait_for("the holds", lambda: first.info()["raft_upgrade_held_by"] == holders)
     # Every node gets a log and a snapshot that the new release has written.
     for leader, follower in ((first, second), (third, first)):
         leader.lead()
