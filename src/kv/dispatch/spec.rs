@@ -129,6 +129,8 @@ pub enum Trait {
     Resumes,
     /// A proxy checks the node with it, so `CLIENT PAUSE` does not hold it.
     Probes,
+    /// It ends subscriptions, so it waits until the client has every acknowledged message.
+    Unsubscribes,
 }
 
 /// A part of the keyspace.

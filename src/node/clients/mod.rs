@@ -35,6 +35,7 @@ use crate::config::{NotifyFlags, Settings};
 use crate::kv::acl::Proof;
 use crate::kv::dispatch::{ConnectionSettings, Spec};
 use crate::kv::state::history::History;
+use crate::kv::state::history::Position;
 use crate::kv::state::scope::Scope;
 use crate::limits;
 use crate::proto::frame::SessionMark;
@@ -82,6 +83,8 @@ pub struct Client {
     pub barrier: Option<(Barrier, usize)>,
     /// The read index of the barrier that its current command has waited for, if any.
     pub barrier_index: Option<LogIndex>,
+    /// Its parked `UNSUBSCRIBE` waits for the delivery of the messages before this position.
+    pub unsubscribes_at: Option<Position>,
     /// Reads that wait for their read index.
     pub reading: usize,
     /// Commands in unapplied batches: writes, and the reads that follow them.
@@ -257,6 +260,7 @@ impl Clients {
             last_write: LogIndex::ZERO,
             barrier: None,
             barrier_index: None,
+            unsubscribes_at: None,
             reading: 0,
             writing: 0,
             block: Block::default(),

@@ -3,8 +3,8 @@
 //! A permitted data command usually needs none, because the log or its read index orders it anyway.
 //! A command waits if this node would decide it on its local state, and an acknowledged change
 //! could alter that decision: a refusal for permissions, memory or the command set, a change of
-//! users, members or the stored keyspace events, and a subscription. `waiting/barrier.rs` explains
-//! the mechanism.
+//! users, members or the stored keyspace events, and the start or end of a subscription.
+//! `waiting/barrier.rs` explains the mechanism.
 
 use super::access;
 use super::data::DataPath;
@@ -103,6 +103,8 @@ fn gate_unusual(
         Some(Reason::Refusal)
     } else if subscribes(command) {
         (!is_on(Mutation::SubscribesAtOnce)).then_some(Reason::Freshness)
+    } else if command.has(Trait::Unsubscribes) {
+        backend.subscriptions.is_subscriber(id).then_some(Reason::Freshness)
     } else {
         (command.has(Trait::ShowsUsers) || command.has(Trait::Resumes)).then_some(Reason::Freshness)
     };
@@ -117,6 +119,22 @@ fn gate_unusual(
         (Some(reason), None) if !is_over && !reason.is_waived(data, backend) => Gate::Wait(reason),
         _ => Gate::Open { is_permitted },
     }
+}
+
+/// Whether a command that ends subscriptions has passed its barrier, but must still wait for the
+/// delivery of the messages before it.
+pub fn awaits_messages(backend: &mut Backend, id: ClientId) -> bool {
+    let is_visible = backend.has_visible_state();
+    let Some(client) = backend.clients.find(id) else { return false };
+    let history = backend.replica.store().history();
+    // The position is kept, so that later messages cannot prolong the wait.
+    let end = client.unsubscribes_at.take().unwrap_or(history.end());
+    let waits = is_visible
+        && matches!(client.barrier, Some((Barrier::Passed(_), _)))
+        && backend.subscriptions.is_subscriber(id)
+        && backend.subscriptions.delivered_to(id, history) < end;
+    client.unsubscribes_at = waits.then_some(end);
+    waits
 }
 
 /// Whether this node leads and has applied every change of users in its log. If it has been deposed

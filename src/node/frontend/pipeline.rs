@@ -11,7 +11,7 @@
 
 use std::ops::Range;
 
-use super::gate::{Gate, gate};
+use super::gate::{Gate, awaits_messages, gate};
 use super::resolved::{Resolved, resolve};
 use super::transaction::has_write;
 use super::{Frontend, access};
@@ -198,7 +198,10 @@ impl Frontend {
             is_node_usual && client.login != Login::Rejected && client.barrier.is_none();
         for (position, request) in places.clone().zip(resolved) {
             let rest = position..places.end;
-            if request.needs_budget() && self.lacks_budget(backend, request) {
+            if request.needs_budget()
+                && (self.lacks_budget(backend, request)
+                    || request.has(Trait::Unsubscribes) && awaits_messages(backend, id))
+            {
                 return backend.clients.postpone(id, (batch, rest), &mut backend.notices, effects);
             }
             if let Resolved::Command(command, args) = request

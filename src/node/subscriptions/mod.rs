@@ -76,9 +76,20 @@ pub struct Subscriptions {
 impl Subscriptions {
     /// Whether the client waits for pushes, and is therefore expected to be idle.
     pub fn has(&self, client: ClientId) -> bool {
-        self.subscribers.count(client) + self.shard_subscribers.count(client) > 0
+        self.is_subscriber(client)
             || self.watches.of_client(client) > 0
             || self.monitors.has(client)
+    }
+
+    /// Whether the client listens to a channel or a pattern.
+    pub fn is_subscriber(&self, client: ClientId) -> bool {
+        self.subscribers.count(client) + self.shard_subscribers.count(client) > 0
+    }
+
+    /// The position up to which a subscriber has been sent its messages.
+    pub fn delivered_to(&self, client: ClientId, history: &History) -> Position {
+        let both = [&self.subscribers, &self.shard_subscribers].into_iter();
+        both.map(|it| it.position_of(client, history)).fold(self.position, Position::min)
     }
 
     /// Ends all subscriptions of a client.

@@ -27,6 +27,7 @@ mod script_state;
 mod scripts;
 mod tracking;
 mod transactions;
+mod unsubscribing;
 mod values;
 mod versions;
 mod waiters;

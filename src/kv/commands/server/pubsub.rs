@@ -51,6 +51,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         )
         .differs("As SUBSCRIBE."),
     Spec::new("unsubscribe", -1, Node)
+        .marked(Trait::Unsubscribes)
+        .marked(Trait::AwaitsEarlier)
         .marked(Trait::NotInTransactions)
         .marked(Trait::WhileSubscribed)
         .group(Group::PubSub)
@@ -63,6 +65,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .complexity("O(N) where N is the number of clients already subscribed to a channel.")
         .since("2.0.0"),
     Spec::new("punsubscribe", -1, Node)
+        .marked(Trait::Unsubscribes)
+        .marked(Trait::AwaitsEarlier)
         .marked(Trait::NotInTransactions)
         .marked(Trait::WhileSubscribed)
         .group(Group::PubSub)
@@ -117,6 +121,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "A confirmation per channel.",
         ),
     Spec::new("sunsubscribe", -1, Node)
+        .marked(Trait::Unsubscribes)
         .marked(Trait::AwaitsEarlier)
         .marked(Trait::NotInTransactions)
         .marked(Trait::WhileSubscribed)
