@@ -138,7 +138,10 @@ impl Frontend {
         while begin < resolved.len() {
             let rest = &resolved[begin..];
             let cuts = |pair: &[Resolved<'_>]| {
-                pair[0].affects_later() || pair[1].has(Trait::AwaitsEarlier)
+                // Consecutive commands that unsubscribe share one read barrier.
+                pair[0].affects_later()
+                    || pair[1].has(Trait::AwaitsEarlier)
+                        && !pair.iter().all(|it| it.has(Trait::Unsubscribes))
             };
             let count = rest.windows(2).position(cuts).map_or(rest.len(), |last| last + 1);
             let places = run.start + begin..run.start + begin + count;

@@ -152,3 +152,12 @@ fn connection_without_subscriptions_needs_no_leader() {
     cluster.run_for(Duration::from_millis(20));
     assert_eq!(cluster.replies(client).len(), 3);
 }
+
+#[test]
+fn pipelined_commands_share_one_round_trip() {
+    let (mut cluster, [_, follower, _]) = start(4);
+    let subscriber = subscribe(&mut cluster, follower, "SUBSCRIBE orders");
+    cluster.send(subscriber, &["UNSUBSCRIBE invoices"; 1000]);
+    cluster.run_for(Duration::from_millis(20));
+    assert_eq!(cluster.replies(subscriber).len(), 1000);
+}
