@@ -33,7 +33,11 @@ pub(super) struct Listening {
 
 impl Listening {
     pub fn is_empty(&self) -> bool {
-        self.watches.is_empty() && self.names.iter().all(BTreeMap::is_empty)
+        self.watches.is_empty() && !self.has_subscriptions()
+    }
+
+    pub fn has_subscriptions(&self) -> bool {
+        self.names.iter().any(|names| !names.is_empty())
     }
 
     /// Whether the client gets the invalidations of a connection that redirects them by client ID.

@@ -83,8 +83,9 @@ pub struct Client {
     pub barrier: Option<(Barrier, usize)>,
     /// The read index of the barrier that its current command has waited for, if any.
     pub barrier_index: Option<LogIndex>,
-    /// Its parked `UNSUBSCRIBE` waits for the delivery of the messages before this position.
-    pub unsubscribes_at: Option<Position>,
+    /// The last entry whose messages it needed before it could unsubscribe, and a position after
+    /// those messages.
+    pub unsubscribes_at: Option<(LogIndex, Position)>,
     /// Reads that wait for their read index.
     pub reading: usize,
     /// Commands in unapplied batches: writes, and the reads that follow them.

@@ -94,6 +94,11 @@ fn gate_unusual(
     {
         // These commands are not logged, so this is the only check of their permissions.
         Some(Reason::Refusal)
+    } else if command.has(Trait::Unsubscribes) {
+        // The connection's own earlier writes may publish messages.
+        let waits = backend.subscriptions.is_subscriber(id) && (!has_passed || client.writing > 0);
+        let runs_during_scripts = command.flags.contains(Flags::ALLOW_BUSY);
+        waits.then_some(if runs_during_scripts { Reason::Delivery } else { Reason::Freshness })
     } else if has_passed {
         // The connection's own earlier writes may free memory.
         (client.writing > 0 && lacks_memory()).then_some(Reason::Refusal)
@@ -103,8 +108,6 @@ fn gate_unusual(
         Some(Reason::Refusal)
     } else if subscribes(command) {
         (!is_on(Mutation::SubscribesAtOnce)).then_some(Reason::Freshness)
-    } else if command.has(Trait::Unsubscribes) {
-        backend.subscriptions.is_subscriber(id).then_some(Reason::Freshness)
     } else {
         (command.has(Trait::ShowsUsers) || command.has(Trait::Resumes)).then_some(Reason::Freshness)
     };
@@ -126,15 +129,16 @@ fn gate_unusual(
 pub fn awaits_messages(backend: &mut Backend, id: ClientId) -> bool {
     let is_visible = backend.has_visible_state();
     let Some(client) = backend.clients.find(id) else { return false };
-    let history = backend.replica.store().history();
-    // The position is kept, so that later messages cannot prolong the wait.
-    let end = client.unsubscribes_at.take().unwrap_or(history.end());
-    let waits = is_visible
-        && matches!(client.barrier, Some((Barrier::Passed(_), _)))
-        && backend.subscriptions.is_subscriber(id)
-        && backend.subscriptions.delivered_to(id, history) < end;
-    client.unsubscribes_at = waits.then_some(end);
-    waits
+    let Some((Barrier::Passed(index), _)) = client.barrier else { return false };
+    if !is_visible || !backend.subscriptions.is_subscriber(id) {
+        return false;
+    }
+    // All commands that need the same entries share one position, so that later messages cannot
+    // prolong the wait.
+    let (index, history) = (index.max(client.last_write), backend.replica.store().history());
+    let kept = client.unsubscribes_at.filter(|(needed, _)| *needed == index);
+    let (_, end) = *client.unsubscribes_at.insert(kept.unwrap_or((index, history.end())));
+    backend.subscriptions.delivered_to(id, history) < end
 }
 
 /// Whether this node leads and has applied every change of users in its log. If it has been deposed

@@ -201,10 +201,7 @@ impl Frontend {
             is_node_usual && client.login != Login::Rejected && client.barrier.is_none();
         for (position, request) in places.clone().zip(resolved) {
             let rest = position..places.end;
-            if request.needs_budget()
-                && (self.lacks_budget(backend, request)
-                    || request.has(Trait::Unsubscribes) && awaits_messages(backend, id))
-            {
+            if request.needs_budget() && self.lacks_budget(backend, request) {
                 return backend.clients.postpone(id, (batch, rest), &mut backend.notices, effects);
             }
             if let Resolved::Command(command, args) = request
@@ -220,6 +217,8 @@ impl Frontend {
                 during(Task::Serve(*args), || {
                     self.dispatch(backend, now, (id, true, None), call, in_batch, effects)
                 });
+            } else if request.has(Trait::Unsubscribes) && awaits_messages(backend, id) {
+                return backend.clients.postpone(id, (batch, rest), &mut backend.notices, effects);
             } else if let Err(reason) = during(request.task(), || {
                 self.route_request(backend, now, id, request, in_batch, effects)
             }) {

@@ -239,6 +239,7 @@ impl Connection {
             exec_class: self.setup.exec_class(),
             has_shortened_wait: false,
             is_half_closed: false,
+            is_unsubscribing: false,
             is_tainted: false,
             backlog: 0,
         });

@@ -122,6 +122,8 @@ struct Link {
     has_shortened_wait: bool,
     /// Its sending side is closed, so that the node cancels the blocked command.
     is_half_closed: bool,
+    /// The client has sent `QUIT`, and the node has been asked to end its subscriptions.
+    is_unsubscribing: bool,
     /// The node may still be in a transaction that has ended for the client.
     is_tainted: bool,
     /// Bytes of its output that the kernel has not accepted.
@@ -350,6 +352,7 @@ impl Connection {
             self.check_deadline(shared),
             self.reply_deadline(shared),
             self.stop_deadline(shared),
+            self.quit_deadline(shared).unwrap_or(Instant::NEVER),
         ];
         deadlines.into_iter().fold(stall.unwrap_or(Instant::NEVER), Instant::min)
     }
@@ -357,11 +360,36 @@ impl Connection {
     /// Closes the connection once nothing precedes its `QUIT`, protocol error or end of input.
     fn answer_last(&mut self, shared: &mut Shared) {
         if self.queue.front().is_some_and(|request| request.own_class == Class::Last) {
-            self.deliver(b"", Default::default());
-            self.close(shared);
+            if !self.awaits_messages(shared) {
+                self.deliver(b"", Default::default());
+                self.close(shared);
+            }
         } else if self.queue.is_empty() && self.input.is_ended {
             self.close(shared);
         }
+    }
+
+    /// Until when the oldest command may wait for messages, if it is a subscriber's `QUIT`.
+    fn quit_deadline(&self, shared: &Shared) -> Option<Instant> {
+        let quit = self.queue.front().filter(|it| it.own_class == Class::Last)?;
+        let is_subscriber = self.setup.listening.has_subscriptions();
+        let until = quit.since.max(self.progress_at).after(shared.settings.timeout);
+        (quit.name() == "quit" && is_subscriber).then_some(until)
+    }
+
+    /// Whether `QUIT` must wait, because acknowledged messages may still arrive. The link is sent
+    /// a `RESET`, which the node answers after those messages.
+    fn awaits_messages(&mut self, shared: &Shared) -> bool {
+        let has_time = self.quit_deadline(shared).is_some_and(|until| shared.now < until);
+        if !has_time || shared.stop.is_some() || shared.cluster.usable_count() == 0 {
+            return false;
+        }
+        let Some(link) = self.link.as_mut().filter(|link| link.is_ready) else { return true };
+        if !std::mem::replace(&mut link.is_unsubscribing, true) {
+            link.wire.send_own(&[b"RESET"]);
+            link.expected.push_back(Expected::Ignored);
+        }
+        !link.expected.is_empty()
     }
 
     /// Closes a connection for which the proxy cannot keep its promise.

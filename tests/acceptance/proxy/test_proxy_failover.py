@@ -595,6 +595,24 @@ def test_resent_subscription_gets_what_its_own_pipeline_has_caused(scene, listen
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("end", ["UNSUBSCRIBE", "RESET", "QUIT"])
+def test_subscriber_that_leaves_a_failed_node_gets_its_messages_first(scene, end):
+    scene.client.call("SUBSCRIBE", "news")
+    with scene.links.cut([scene.home], (REPLIES,)):
+        scene.other.call("PUBLISH", "news", "during")
+        assert scene.client.call(end) == [b"message", b"news", b"during"]
+        assert scene.client.read() in ("OK", "RESET", [b"unsubscribe", b"news", 0])
+
+
+@pytest.mark.slow
+def test_subscriber_can_quit_when_no_node_answers(scene):
+    scene.client.call("SUBSCRIBE", "news")
+    with scene.links.cut(scene.cluster.nodes):
+        assert scene.client.call("QUIT") == "OK"
+        assert scene.client.recv(1) == b""
+
+
+@pytest.mark.slow
 def test_subscription_in_a_transaction_is_carried_over(scene):
     scene.client.call("HELLO", 3)
     scene.other.call("PUBLISH", "news", "too early")

@@ -202,6 +202,17 @@ def test_half_closed_client_gets_the_same_bytes_as_from_a_node(leader, proxy, re
     assert expected[0] and exchange(proxy) == expected
 
 
+@pytest.mark.parametrize("end", ["UNSUBSCRIBE", "RESET", "QUIT"])
+def test_subscriber_gets_acknowledged_messages_before_it_leaves(cluster, proxy, end):
+    message = b"x" * 256 * KIB
+    for publisher in cluster.nodes * 20:
+        with proxy.connect() as subscriber:
+            subscriber.call("SUBSCRIBE", "orders")
+            publisher.call("PUBLISH", "orders", message)
+            assert subscriber.call(end) == [b"message", b"orders", message]
+            assert subscriber.read() in ("OK", "RESET", [b"unsubscribe", b"orders", 0])
+
+
 def test_client_cannot_send_the_proxy_s_own_commands(proxy):
     assert codes(proxy.pipeline(*split("PROXY OPEN", "proxy status 1"))) == ["ERR", "ERR"]
 

@@ -1,5 +1,5 @@
-//! A subscriber receives every message that was acknowledged before it sent `UNSUBSCRIBE`, and
-//! receives it before the confirmation.
+//! A subscriber receives every message that was acknowledged before it ended its subscription,
+//! and receives it before the confirmation. `RESET` and `QUIT` end subscriptions too.
 
 use std::time::Duration;
 
@@ -12,13 +12,19 @@ use raftkv::types::ServerId;
 use super::values::{bootstrapped_with, bulk};
 
 /// The commands that subscribe, publish and unsubscribe.
-const KINDS: [[&str; 3]; 6] = [
+const KINDS: [[&str; 3]; 12] = [
     ["SUBSCRIBE orders", "PUBLISH", "UNSUBSCRIBE orders"],
     ["SUBSCRIBE orders", "PUBLISH", "UNSUBSCRIBE"],
     ["PSUBSCRIBE order*", "PUBLISH", "PUNSUBSCRIBE order*"],
     ["PSUBSCRIBE order*", "PUBLISH", "PUNSUBSCRIBE"],
     ["SSUBSCRIBE orders", "SPUBLISH", "SUNSUBSCRIBE orders"],
     ["SSUBSCRIBE orders", "SPUBLISH", "SUNSUBSCRIBE"],
+    ["SUBSCRIBE orders", "PUBLISH", "RESET"],
+    ["PSUBSCRIBE order*", "PUBLISH", "RESET"],
+    ["SSUBSCRIBE orders", "SPUBLISH", "RESET"],
+    ["SUBSCRIBE orders", "PUBLISH", "QUIT"],
+    ["PSUBSCRIBE order*", "PUBLISH", "QUIT"],
+    ["SSUBSCRIBE orders", "SPUBLISH", "QUIT"],
 ];
 
 /// A cluster, with its leader first among the nodes.
@@ -40,7 +46,8 @@ fn words(value: &Value) -> &[Value] {
     if let Value::Push(words) = value { words } else { &[] }
 }
 
-/// Returns the payloads of the messages that precede the push whose name ends in `suffix`.
+/// Returns the payloads of the messages that precede a confirmation. That is the push whose name
+/// ends in `suffix`, or a simple string.
 fn receive_until(cluster: &mut Cluster, subscriber: Connection, suffix: &str) -> Vec<Value> {
     let is = |words: &[Value], suffix: &str| match words.first() {
         Some(Value::Bulk(name)) => name.ends_with(suffix.as_bytes()),
@@ -49,14 +56,15 @@ fn receive_until(cluster: &mut Cluster, subscriber: Connection, suffix: &str) ->
     let mut payloads = Vec::new();
     for _ in 0..100_000 {
         cluster.step();
-        for words in cluster.replies(subscriber).iter().map(words) {
-            if is(words, suffix) {
+        for value in cluster.replies(subscriber) {
+            let words = words(&value);
+            if is(words, suffix) || matches!(value, Value::Simple(_)) {
                 return payloads;
             }
             payloads.extend(words.last().filter(|_| is(words, "message")).cloned());
         }
     }
-    panic!("no push ends in {suffix}");
+    panic!("no confirmation of {suffix}");
 }
 
 /// Returns as soon as the last command is answered.
@@ -114,33 +122,38 @@ fn own_pipelined_message_precedes_the_confirmation() {
 #[test]
 fn messages_that_take_several_turns_to_deliver_precede_the_confirmation() {
     const MESSAGES: usize = 16;
-    let (mut cluster, [leader, follower, _]) = start(1);
-    let subscribers: Vec<_> =
-        (0..16).map(|_| subscribe(&mut cluster, follower, "SUBSCRIBE orders")).collect();
-    // One message to all subscribers uses a turn's budget.
-    let size = limits::PUBLISH_TURN_BYTES / subscribers.len();
-    let line = format!("PUBLISH orders {}", "x".repeat(size));
-    cluster.cut(leader, follower);
-    publish(&mut cluster, leader, &[&*line; MESSAGES]);
-    cluster.send(subscribers[0], &["UNSUBSCRIBE"]);
-    cluster.heal();
-    assert_eq!(receive_until(&mut cluster, subscribers[0], "unsubscribe").len(), MESSAGES);
+    for end in ["UNSUBSCRIBE", "RESET", "QUIT"] {
+        let (mut cluster, [leader, follower, _]) = start(1);
+        let subscribers: Vec<_> =
+            (0..16).map(|_| subscribe(&mut cluster, follower, "SUBSCRIBE orders")).collect();
+        // One message to all subscribers uses a turn's budget.
+        let size = limits::PUBLISH_TURN_BYTES / subscribers.len();
+        let line = format!("PUBLISH orders {}", "x".repeat(size));
+        cluster.cut(leader, follower);
+        publish(&mut cluster, leader, &[&*line; MESSAGES]);
+        cluster.send(subscribers[0], &[end]);
+        cluster.heal();
+        let received = receive_until(&mut cluster, subscribers[0], "unsubscribe");
+        assert_eq!(received.len(), MESSAGES, "{end}");
+    }
 }
 
 #[test]
-fn steady_messages_do_not_delay_the_confirmation() {
+fn steady_messages_do_not_delay_the_confirmations() {
+    const COMMANDS: usize = 1000;
     let (mut cluster, [leader, follower, _]) = start(2);
     let subscriber = subscribe(&mut cluster, follower, "SUBSCRIBE orders");
-    let publisher = cluster.connect(leader);
-    let is_confirmed = (0..1000).any(|round| {
+    let (publisher, mut confirmed) = (cluster.connect(leader), 0);
+    let is_confirmation = |it: &&Value| words(it).first() == Some(&bulk("unsubscribe"));
+    for round in 0..300 {
         cluster.send(publisher, &["PUBLISH orders paid"]);
         if round == 100 {
-            cluster.send(subscriber, &["UNSUBSCRIBE"]);
+            cluster.send(subscriber, &["UNSUBSCRIBE invoices"; COMMANDS]);
         }
         cluster.run_for(Duration::from_micros(100));
-        cluster.replies(subscriber).iter().any(|it| words(it).first() == Some(&bulk("unsubscribe")))
-    });
-    assert!(is_confirmed);
+        confirmed += cluster.replies(subscriber).iter().filter(is_confirmation).count();
+    }
+    assert_eq!(confirmed, COMMANDS);
 }
 
 #[test]
@@ -148,9 +161,40 @@ fn connection_without_subscriptions_needs_no_leader() {
     let (mut cluster, [leader, follower, _]) = start(3);
     cluster.cut(leader, follower);
     let client = cluster.connect(follower);
-    cluster.send(client, &["UNSUBSCRIBE", "PUNSUBSCRIBE", "SUNSUBSCRIBE"]);
+    cluster.send(client, &["UNSUBSCRIBE", "PUNSUBSCRIBE", "SUNSUBSCRIBE", "RESET", "QUIT"]);
     cluster.run_for(Duration::from_millis(20));
-    assert_eq!(cluster.replies(client).len(), 3);
+    assert_eq!(cluster.replies(client).len(), 5);
+}
+
+#[test]
+fn subscriber_is_not_refused_without_a_quorum() {
+    for (seed, [begin, _, end]) in (0..).zip(KINDS) {
+        let (mut cluster, [leader, follower, other]) = start(seed);
+        let subscriber = subscribe(&mut cluster, follower, begin);
+        cluster.kill(leader);
+        cluster.kill(other);
+        cluster.send(subscriber, &[end]);
+        assert_eq!(receive_until(&mut cluster, subscriber, "unsubscribe"), [], "{end}");
+    }
+}
+
+#[test]
+fn reset_and_quit_are_answered_during_a_long_script() {
+    for end in ["RESET", "QUIT"] {
+        let (mut cluster, nodes) = start(5);
+        let subscribers = nodes.map(|node| subscribe(&mut cluster, node, "SUBSCRIBE orders"));
+        publish(&mut cluster, nodes[0], &["PUBLISH orders paid"]);
+        let busy = cluster.connect(nodes[0]);
+        cluster.send(busy, &["EVAL repeat\tuntil(false) 0"]);
+        cluster.run_for(Duration::from_secs(1));
+        for subscriber in subscribers {
+            let sent_at = cluster.now();
+            cluster.send(subscriber, &[end]);
+            assert_eq!(receive_until(&mut cluster, subscriber, "unsubscribe"), [bulk("paid")]);
+            assert!(cluster.now().since(sent_at) < Duration::from_millis(100), "{end}");
+        }
+        assert_eq!(cluster.replies(busy), [], "the script must still be running");
+    }
 }
 
 #[test]

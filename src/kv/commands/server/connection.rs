@@ -28,6 +28,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .marked(Trait::InScripts)
         .doc("message", "Echo the given string", "The message."),
     Spec::new("quit", -1, Node)
+        .marked(Trait::Unsubscribes)
         .marked(Trait::NeverQueued)
         .marked(Trait::WhileSubscribed)
         .group(Group::Connection)

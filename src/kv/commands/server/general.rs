@@ -71,6 +71,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         )
         .differs("Users and passwords set with ACL SETUSER are replicated to all nodes."),
     Spec::new("reset", 1, Node)
+        .marked(Trait::Unsubscribes)
         .marked(Trait::DiscardsTransaction)
         .marked(Trait::NeverQueued)
         .marked(Trait::WhileSubscribed)

@@ -28,6 +28,9 @@ pub enum Reason {
     Refusal,
     /// Its result must reflect acknowledged changes. Without a quorum, it runs on the local state.
     Freshness,
+    /// It ends subscriptions, whose acknowledged messages must arrive first. Without a quorum, or
+    /// during a long script, it runs at once.
+    Delivery,
     /// It must not run on an outdated state. Without a quorum, it fails as a read does.
     Safety,
 }
@@ -38,6 +41,7 @@ impl Reason {
         match self {
             Reason::Safety => false,
             Reason::Freshness => backend.health.is_out_of_service(),
+            Reason::Delivery => refuses_at_once(data, backend),
             Reason::Refusal => refuses_at_once(data, backend) || is_on(Mutation::RefusesAtOnce),
         }
     }
