@@ -107,6 +107,30 @@ fn follower_that_lacks_the_message_catches_up_first() {
 }
 
 #[test]
+fn message_acknowledged_by_a_leader_that_then_fails_precedes_the_confirmation() {
+    for (seed, [begin, command, end]) in (0..).zip(KINDS) {
+        for is_after_election in [false, true] {
+            let (mut cluster, [leader, lagging, successor]) = start(seed);
+            let subscribers = [lagging, successor].map(|node| subscribe(&mut cluster, node, begin));
+            cluster.cut(leader, lagging);
+            publish(&mut cluster, leader, &[&format!("{command} orders paid")]);
+            cluster.kill(leader);
+            if is_after_election {
+                let is_elected = |it: &Cluster| it.leader() == Some(successor);
+                cluster.run_until(Duration::from_secs(5), "a new leader", is_elected);
+            }
+            for subscriber in subscribers {
+                cluster.send(subscriber, &[end]);
+            }
+            for subscriber in subscribers {
+                let received = receive_until(&mut cluster, subscriber, "unsubscribe");
+                assert_eq!(received, [bulk("paid")], "{end}, after election: {is_after_election}");
+            }
+        }
+    }
+}
+
+#[test]
 fn own_pipelined_message_precedes_the_confirmation() {
     for (seed, [begin, command, end]) in (0..).zip(KINDS) {
         let (mut cluster, nodes) = start(seed);
