@@ -138,7 +138,8 @@ impl Connection {
                 self.link().awaited -= 1;
                 let sent = self.link().sent;
                 match integer(reply) {
-                    Some(id) => self.session = Some(Session::new(SessionId(id as u64))),
+                    Some(id @ 1..) => self.session = Some(Session::new(SessionId(id as u64))),
+                    Some(_) => return self.lose_link(shared, false),
                     // A user who may not write has no sessions. The node will say so itself.
                     None => {
                         if let Some(request) = self.queue.get_mut(sent) {

@@ -100,6 +100,26 @@ fn node_seeds_reach_the_client() {
     }
 }
 
+/// A session's ID is positive. With any other, the proxy would send frames that a node rejects.
+#[test]
+fn write_is_served_on_a_new_link_after_an_invalid_session_id() {
+    for id in [0, -1, i64::MIN] {
+        let mut driver = proxy_driver::Driver::new(usize::MAX);
+        driver.deliver(driver.client.unwrap(), b"INCR orders\r\n");
+        let link = driver.waiting_link().unwrap();
+        while driver.links[&link].unanswered[0].1[1] != b"OPEN" {
+            driver.answer(link);
+        }
+        driver.execute(link);
+        driver.deliver(link, &proxy_driver::reply_frame(1, 0, format!(":{id}\r\n").as_bytes()));
+        assert!(!driver.links.contains_key(&link), "the link stays open after {id}");
+        driver.wait(Duration::from_millis(100));
+        driver.answer_all();
+        assert_eq!(driver.output, b"$11\r\nINCR orders\r\n", "{id}");
+        assert_eq!(driver.executed.len(), 1, "{id}");
+    }
+}
+
 /// `PROXY RESUME` must name each subscription that has started at a position of its own.
 #[test]
 fn only_a_client_whose_resumption_exceeds_a_command_is_closed() {
