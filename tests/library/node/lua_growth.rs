@@ -5,8 +5,10 @@
 #![cfg(feature = "lua")]
 #![allow(unsafe_code, reason = "allocators are an unsafe interface")]
 
-use std::alloc::{GlobalAlloc, Layout, System};
+use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
+
+use raftkv::storage::pages::StorePages;
 
 use super::lua_limits::{eval_on, leader};
 
@@ -20,6 +22,7 @@ thread_local! {
     static LARGEST_BY_NODE: Cell<usize> = const { Cell::new(0) };
 }
 
+/// Wraps the server's allocator, which uses the C allocator until a thread takes its heap.
 struct Observer;
 
 #[global_allocator]
@@ -28,22 +31,22 @@ static ALLOCATOR: Observer = Observer;
 // SAFETY: every call is passed on unchanged.
 unsafe impl GlobalAlloc for Observer {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        unsafe { System.alloc(layout) }
+        unsafe { StorePages.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        unsafe { System.alloc_zeroed(layout) }
+        unsafe { StorePages.alloc_zeroed(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        unsafe { System.dealloc(pointer, layout) }
+        unsafe { StorePages.dealloc(pointer, layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, new_bytes: usize) -> *mut u8 {
         if layout.size() < new_bytes.min(MAPPED_BYTES) {
             LARGEST_MOVE.set(LARGEST_MOVE.get().max(layout.size()));
         }
-        unsafe { System.realloc(pointer, layout, new_bytes) }
+        unsafe { StorePages.realloc(pointer, layout, new_bytes) }
     }
 }
 

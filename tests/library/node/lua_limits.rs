@@ -4,11 +4,14 @@
 #![cfg(feature = "lua")]
 
 use std::cell::Cell;
+use std::process::Command;
 use std::time::Duration;
 
 use raftkv::node::{Input, Requests};
 use raftkv::proto::args::push_arg;
 use raftkv::proto::message::{Message, Vote};
+use raftkv::storage::allocator;
+use raftkv::storage::pages::StorePages;
 use raftkv::types::ClientId;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -157,6 +160,34 @@ fn every_function_can_be_abandoned() {
     check_cases(16, restart, "scripts.time_limit_ms");
 }
 
+const SCRIPT: &str = "RAFTKV_TEST_SCRIPT";
+
+/// Not a test of its own: runs one script with the allocator set up as in `raftkvd`.
+#[test]
+#[ignore = "run by huge_result_or_call_does_not_stall_the_loop, in a process of its own"]
+fn script_process() {
+    let Ok(script) = std::env::var(SCRIPT) else { return };
+    allocator::keep_freed();
+    StorePages::serve_this_thread();
+    eval(&script);
+    println!("\nlongest turn in microseconds: {}", LONGEST.get().as_micros());
+}
+
+/// The longest turn of a script in a new process.
+///
+/// Only one thread of a process can own the server's heap. Any other thread frees small blocks to
+/// the C allocator, which may then place a large buffer in their space and copy it when it grows.
+fn longest_turn_in_server(script: &str) -> Duration {
+    let output = Command::new(std::env::current_exe().unwrap())
+        .args(["--exact", "node::lua_limits::script_process", "--ignored", "--nocapture"])
+        .env(SCRIPT, script)
+        .output()
+        .unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let micros = stdout.lines().find_map(|it| it.strip_prefix("longest turn in microseconds: "));
+    Duration::from_micros(micros.unwrap_or_else(|| panic!("{output:?}")).parse().unwrap())
+}
+
 #[test]
 #[ignore = "slow"]
 fn huge_result_or_call_does_not_stall_the_loop() {
@@ -173,11 +204,12 @@ fn huge_result_or_call_does_not_stall_the_loop() {
     for ending in endings {
         // As in `check_cases`, a stall in the code repeats.
         let is_within_limit = (0..3).any(|_| {
-            eval(&format!("local s = ('a'):rep(48 * 2^20) {ending}"));
-            println!("turn {:.0?}: {ending}", LONGEST.get());
-            LONGEST.get() < LONGEST_TURN
+            let script = format!("local s = ('a'):rep(48 * 2^20) {ending}");
+            let longest = longest_turn_in_server(&script);
+            println!("turn {longest:.0?}: {ending}");
+            longest < LONGEST_TURN
         });
-        assert!(is_within_limit, "{ending}: {:?}", LONGEST.get());
+        assert!(is_within_limit, "{ending}");
     }
 }
 
