@@ -61,7 +61,8 @@ pub const WATCH_SLICE_BYTES: usize = 128 * 1024;
 /// clients are told to flush their whole cache.
 pub const BROADCASTS: usize = 32 * 1024;
 
-/// The bytes of history scanned per turn for all lagging watchers together.
+/// The bytes of history scanned per turn for all lagging watchers together. Each watcher and each
+/// search for a revision adds a fixed cost.
 pub const WATCH_CATCH_UP_BYTES: usize = 1024 * 1024;
 
 /// The memory for all watches on a node, each counting [`WATCH_BYTES`] plus its prefix. Further
@@ -70,16 +71,31 @@ pub const WATCHES_BYTES: usize = 32 * 1024 * 1024;
 /// See [`WATCHES_BYTES`].
 pub const WATCH_BYTES: usize = 256;
 
-/// The watches of one client; further ones get an error. All of them must be removed in one turn
-/// when the client closes.
+/// The work charged for starting or ending a subscription or a watch, for each byte that it counts
+/// towards [`WATCHES_BYTES`]. A turn's work thus covers about 1,900 short names.
+pub(crate) const SUBSCRIPTION_WORK: usize = 4;
+
+/// The commands with more names than a turn can handle that are in progress at once. Further ones
+/// wait, because each keeps a copy of its names.
+pub(crate) const SLICED_SUBSCRIBES: usize = 4;
+
+/// The lagging watches that a turn makes ready to catch up.
+pub(crate) const WOKEN_WATCHES: usize = 2 * 1024;
+
+/// The prefixes that learn of a flush in the turn that applies it. If there are more, all watches
+/// catch up from the history instead.
+pub(crate) const FLUSHED_PREFIXES: usize = 4 * 1024;
+
+/// The watches of one client; further ones get an error.
 pub const CLIENT_WATCHES: usize = 16 * 1024;
 
 /// The watchers that get a progress notification per turn.
 pub const WATCH_MARKS: usize = 4 * 1024;
 
 /// The bytes delivered to subscribers per turn. Each message counts its size plus [`WATCH_BYTES`],
-/// and each pattern match [`PATTERN_COST_BYTES`] plus the bytes examined. The rest follows in later
-/// turns, and a subscriber whose messages have left the history is closed.
+/// each pattern match [`PATTERN_COST_BYTES`] plus the bytes examined, and each subscriber that is
+/// passed over a few bytes. The rest follows in later turns, and a subscriber whose messages have
+/// left the history is closed.
 pub const PUBLISH_TURN_BYTES: usize = 16 * 1024 * 1024;
 /// See [`PUBLISH_TURN_BYTES`].
 pub const PATTERN_COST_BYTES: usize = 64;

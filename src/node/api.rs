@@ -146,7 +146,12 @@ impl Node {
     /// The IDs of this node's own clients, each with whether it subscribes to `channel`.
     pub(crate) fn own_clients(&self, channel: &[u8]) -> Vec<(u64, bool)> {
         let Backend { clients, subscriptions, .. } = &self.backend;
-        let subscribes = |id| subscriptions.subscribers().all_of(id).any(|(_, it)| it == channel);
+        let subscribes = |id| {
+            subscriptions
+                .subscribers()
+                .names(super::subscriptions::Kind::Channel, id)
+                .any(|it| it == channel)
+        };
         let open = clients.iter_with_ids().filter(|(_, client)| !client.is_cut_off());
         open.map(|(id, client)| (client.info.id, subscribes(id))).collect()
     }
@@ -331,6 +336,7 @@ impl Node {
         let has_left_nothing = !backend.replica.is_mid_entry() && !backend.clients.has_scheduled();
         let is_done = has_left_nothing
             && self.frontend.is_idle()
+            && !backend.subscriptions.owes_replies()
             && backend.members.is_idle()
             && !backend.snapshots.is_exporting();
         let has_handed_over = !(backend.replica.raft().is_leader() && has_successor);

@@ -25,11 +25,7 @@ impl Node {
         {
             return Instant::ZERO;
         }
-        // Nothing is delivered without a visible state, and a past deadline would spin the loop.
-        let subscriptions = match backend.has_visible_state() {
-            false => Instant::NEVER,
-            true => backend.subscriptions.deadline(),
-        };
+        let subscriptions = backend.subscriptions.deadline(backend.has_visible_state());
         let deadlines = [
             self.frontend.deadline(backend, self.stopping.has_begun()),
             backend.replica.raft().deadline(),
@@ -53,7 +49,11 @@ impl Node {
             if is_exiting { Duration::ZERO } else { backend.config.client.request_timeout };
         backend.members.time_out(&mut backend.clients, now, timeout, effects);
         // These replies may have released parked commands, which are answered in the next turns.
-        if is_exiting && !backend.clients.has_scheduled() && !self.frontend.data.has_long_read() {
+        if is_exiting
+            && !backend.subscriptions.owes_replies()
+            && !backend.clients.has_scheduled()
+            && !self.frontend.data.has_long_read()
+        {
             self.stopping.abandon();
         }
     }
@@ -85,6 +85,8 @@ impl Node {
         self.backend.adopt_unstored_events();
         self.frontend.run_scheduled(&mut self.backend, now, effects);
         self.frontend.data.advance_listings(&mut self.backend, effects);
+        let Backend { subscriptions, config, clients, .. } = &mut self.backend;
+        subscriptions.advance_changes(config, clients, effects);
         self.frontend.data.observe_work(&mut self.backend, now, effects);
         self.frontend.seal_turn(&mut self.backend, now);
         let log_space = if self.backend.snapshots.is_loading_full(&self.backend.replica) {

@@ -112,6 +112,9 @@ pub struct Client {
     pub credentials: Option<Box<Credentials>>,
     /// The client has closed its side of the connection, and can still receive replies.
     pub is_half_closed: bool,
+    /// It is unsubscribing over several turns. Pushes then precede the reply, because the client
+    /// would take a later one for the reply to its next command.
+    pub is_unsubscribing: bool,
     pub scripts: ScriptWindow,
     pub profile: Profile,
     parked: Parked,
@@ -275,6 +278,7 @@ impl Clients {
             waited_ms: 0,
             storing_events: None,
             is_half_closed: false,
+            is_unsubscribing: false,
             scripts: ScriptWindow::default(),
             login: Login::Anonymous,
             credentials: None,
@@ -550,7 +554,7 @@ impl Clients {
             return;
         };
         client.outbox.pushed_bytes += length;
-        if client.outbox.slots.is_empty() {
+        if client.outbox.slots.len() <= usize::from(client.is_unsubscribing) {
             client.outbox.messages = client.outbox.messages.wrapping_add(1);
             effects.push(Effect::Push { client: id, bytes });
         } else {
@@ -558,6 +562,13 @@ impl Clients {
             client.outbox.slots.push_back(Slot::Push(bytes));
         }
         self.pushed_bytes += length;
+    }
+
+    /// Records whether a client's only unanswered command is one that ends subscriptions.
+    pub fn set_unsubscribing(&mut self, id: ClientId, is_unsubscribing: bool) {
+        if let Some(client) = self.find(id) {
+            client.is_unsubscribing = is_unsubscribing;
+        }
     }
 
     /// Whether a proxy has opened this connection.

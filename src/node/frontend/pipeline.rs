@@ -168,7 +168,8 @@ impl Frontend {
         let is_node_usual = growth_refusal.is_none()
             && !backend.is_halted()
             && backend.replica.has_newest_command_set()
-            && access::is_unprotected(backend);
+            && access::is_unprotected(backend)
+            && !backend.subscriptions.has_unfinished_changes();
         let taken = resolved.iter().filter(|request| !(is_disk_full && request.grows()));
         let Some(client) = backend.clients.find(id) else {
             return;
@@ -201,7 +202,9 @@ impl Frontend {
             is_node_usual && client.login != Login::Rejected && client.barrier.is_none();
         for (position, request) in places.clone().zip(resolved) {
             let rest = position..places.end;
-            if request.needs_budget() && self.lacks_budget(backend, request) {
+            if request.needs_budget() && self.lacks_budget(backend, request)
+                || !skips_gate && awaits_subscriptions(backend, id, request)
+            {
                 return backend.clients.postpone(id, (batch, rest), &mut backend.notices, effects);
             }
             if let Resolved::Command(command, args) = request
@@ -250,6 +253,18 @@ impl Frontend {
             }
         }
     }
+}
+
+/// Whether a command must wait until an earlier change of subscriptions is complete.
+#[inline]
+fn awaits_subscriptions(backend: &Backend, id: ClientId, request: &Resolved<'_>) -> bool {
+    let call = match request {
+        Resolved::Command(command, args) | Resolved::InSession(_, command, args) => {
+            Some((*command, *args))
+        }
+        _ => None,
+    };
+    backend.subscriptions.has_unfinished_changes() && backend.subscriptions.delays(id, call)
 }
 
 /// A proxy numbers only the `EXEC` of a transaction. If `MULTI` is refused, the commands after it

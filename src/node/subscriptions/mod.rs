@@ -5,16 +5,21 @@
 
 mod audience;
 mod backlogs;
+mod catch_up;
+mod changes;
 mod events;
 mod monitors;
 mod patterns;
 mod peers;
 mod pubsub;
 mod resumption;
+mod shared_scan;
 mod tracking;
 mod watches;
 
 pub use audience::Reachable;
+pub use changes::Action;
+use changes::{Changes, charge};
 use events::EventSetting;
 use monitors::Monitors;
 pub use peers::Announcement;
@@ -39,7 +44,7 @@ use crate::kv::state::history::{History, Position};
 use crate::kv::table::TABLE;
 use crate::limits;
 use crate::proto::args::Args;
-use crate::proto::reply::Reply;
+use crate::proto::reply::{Protocol, Reply};
 use crate::types::{ClientId, Instant, LogIndex, Revision, ServerId};
 
 /// All clients that receive pushes, and the progress of delivery.
@@ -50,6 +55,7 @@ pub struct Subscriptions {
     /// Subscriptions to channels.
     subscribers: Subscribers,
     shard_subscribers: Subscribers,
+    changes: Changes,
     pub peers: PeerCounts,
     /// Client-side caching.
     trackers: Trackers,
@@ -79,6 +85,8 @@ impl Subscriptions {
         self.is_subscriber(client)
             || self.watches.of_client(client) > 0
             || self.monitors.has(client)
+            || self.subscribers.is_paused(client)
+            || self.shard_subscribers.is_paused(client)
     }
 
     /// Whether the client listens to a channel or a pattern.
@@ -92,43 +100,48 @@ impl Subscriptions {
         both.map(|it| it.position_of(client, history)).fold(self.position, Position::min)
     }
 
-    /// Ends all subscriptions of a client.
-    pub fn leave(&mut self, client: ClientId) {
-        self.watches.end_all(client);
-        self.subscribers.end_all(client);
-        self.shard_subscribers.end_all(client);
-        self.trackers.end(client);
-        self.monitors.end(client);
-        self.proxied.listeners.remove(&client);
-        self.proxied.history_keepers.remove(&client);
+    /// Whether this client receives messages as arrays, which it could mistake for replies.
+    pub fn listens_in_resp2(&mut self, clients: &mut Clients, id: ClientId) -> bool {
+        let listens = self.is_subscriber(id) || self.watches.of_client(id) > 0;
+        listens && clients.protocol(id) == Some(Protocol::Resp2)
     }
 
     /// Whether `user` could still start everything that this client listens to.
     pub fn are_permitted(&self, client: ClientId, user: &User) -> bool {
-        let may_read = |command, prefix| {
-            user.rule_sets().any(|rules| {
-                rules.may_run_by_name(&TABLE, command, None)
-                    && rules.may_access(Target::Prefix(prefix), Access::Read)
-            })
+        // The rules are filtered once per command, because a client may have very many names.
+        let rules_for = |command| -> Vec<_> {
+            user.rule_sets().filter(|rules| rules.may_run_by_name(&TABLE, command, None)).collect()
         };
-        (!self.monitors.has(client) || may_read("monitor", b""))
-            && self.watches.prefixes(client).all(|prefix| may_read("kwatch", prefix))
-            && self
-                .trackers
-                .broadcast_prefixes(client)
-                .into_iter()
-                .all(|prefix| may_read("client|tracking", prefix))
-            && self
-                .subscribers
-                .all_of(client)
-                .chain(self.shard_subscribers.all_of(client).map(|(_, name)| ("ssubscribe", name)))
-                .all(|(command, name)| {
-                    let usage = TABLE.lookup(command.as_bytes()).and_then(|spec| spec.channels);
-                    user.rule_sets().any(|rules| {
-                        rules.may_run_by_name(&TABLE, command, None)
-                            && usage.is_some_and(|it| rules.may_use_channel(&TABLE, it, name))
-                    })
+        let may_read = |command, prefixes: &mut dyn Iterator<Item = &[u8]>| {
+            let mut rules = None;
+            for prefix in prefixes {
+                let rules = rules.get_or_insert_with(|| rules_for(command));
+                if !rules.iter().any(|it| it.may_access(Target::Prefix(prefix), Access::Read)) {
+                    return false;
+                }
+            }
+            true
+        };
+        let may_subscribe = |command, kind, is_sharded| {
+            let pending = self.changes.names(client, Action { kind, is_sharded, is_start: true });
+            let mut names = self.audience(is_sharded).names(kind, client).chain(pending).peekable();
+            names.peek().is_none() || {
+                let rules = rules_for(command);
+                let usage = TABLE.lookup(command.as_bytes()).and_then(|spec| spec.channels);
+                usage.is_some_and(|usage| {
+                    names.all(|name| rules.iter().any(|it| it.may_use_channel(&TABLE, usage, name)))
                 })
+            }
+        };
+        may_read("monitor", &mut self.monitors.has(client).then_some(&b""[..]).into_iter())
+            && may_read("kwatch", &mut self.watches.prefixes(client))
+            && may_read(
+                "client|tracking",
+                &mut self.trackers.broadcast_prefixes(client).into_iter(),
+            )
+            && may_subscribe("subscribe", Kind::Channel, false)
+            && may_subscribe("psubscribe", Kind::Pattern, false)
+            && may_subscribe("ssubscribe", Kind::Channel, true)
     }
 
     /// Whether so many changes are undelivered that the history could drop some within this turn.
@@ -184,20 +197,33 @@ impl Subscriptions {
         if is_sharded { &self.shard_subscribers } else { &self.subscribers }
     }
 
+    fn audience_mut(&mut self, is_sharded: bool) -> &mut Subscribers {
+        self.shard_subscribers.is_sharded = true;
+        if is_sharded { &mut self.shard_subscribers } else { &mut self.subscribers }
+    }
+
+    #[inline]
+    fn has_changed_counts(&self) -> bool {
+        self.subscribers.has_changed_counts() || self.shard_subscribers.has_changed_counts()
+    }
+
     /// The notes with the subscriber counts that have changed in this turn.
     #[inline]
     pub fn announce_changes(&mut self) -> Vec<Announcement> {
-        let both = [&mut self.subscribers, &mut self.shard_subscribers];
-        if !both.iter().any(|it| it.has_changed_counts()) {
+        if !self.has_changed_counts() {
             return Vec::new();
         }
-        self.peers.announce(None, both.into_iter().flat_map(Subscribers::take_changed_counts))
+        let mut counts = self.subscribers.take_changed_counts(self.changes.slice);
+        counts.append(&mut self.shard_subscribers.take_changed_counts(self.changes.slice));
+        self.peers.announce(None, counts)
     }
 
-    /// The notes with all counts, for a peer that has none.
+    /// The first notes for a peer that has no counts. If there are many counts, the others follow
+    /// with the changes of the next turns.
     pub fn announce_all(&mut self, to: ServerId, boot: u64) -> Vec<Announcement> {
         self.peers.restart(to, boot);
-        let counts = self.subscribers.all_counts().chain(self.shard_subscribers.all_counts());
+        let mut counts = self.subscribers.first_counts(self.changes.slice);
+        counts.append(&mut self.shard_subscribers.first_counts(self.changes.slice));
         self.peers.announce(Some(to), counts)
     }
 
@@ -222,9 +248,14 @@ impl Subscriptions {
         self.watches.drained(client);
     }
 
-    /// When there is something to deliver even if nothing else happens.
-    pub fn deadline(&self) -> Instant {
-        if self.subscribers.has_more() || self.shard_subscribers.has_more() {
+    /// When there is something to do even if nothing else happens. Deliveries count only if the
+    /// state `is_visible`. Otherwise none is made, and a past deadline would spin the loop.
+    pub fn deadline(&self, is_visible: bool) -> Instant {
+        if self.has_unfinished_changes() || self.has_changed_counts() {
+            Instant::ZERO
+        } else if !is_visible {
+            Instant::NEVER
+        } else if self.subscribers.has_more() || self.shard_subscribers.has_more() {
             Instant::ZERO
         } else {
             self.watches.deadline()
@@ -358,6 +389,7 @@ impl Subscriptions {
 
         self.events.follow(replica);
         self.watches.reset(self.delivered);
+        self.changes.abandon();
         self.subscribers.reset(clients, effects);
         self.shard_subscribers.reset(clients, effects);
         self.invalidate_caches(clients, effects);
@@ -368,12 +400,21 @@ impl Subscriptions {
     }
 
     /// KUNWATCH. Returns the number of watches that it has ended.
-    pub fn end_watches(&mut self, id: ClientId, database: u8, args: Args<'_>) -> usize {
-        if args.len() == 1 {
-            return self.watches.end_all(id);
-        }
-        let prefixes = args.iter().skip(1);
-        prefixes.filter(|prefix| self.watches.end(id, &[&[database], *prefix].concat())).count()
+    pub fn end_watches(
+        &mut self,
+        replica: &Replica,
+        id: ClientId,
+        database: u8,
+        args: Args<'_>,
+    ) -> usize {
+        let (prefixes, watches) = (args.iter().skip(1), &mut self.watches);
+        let count = match args.len() {
+            1 => watches.end_all(id),
+            _ => prefixes.filter(|it| watches.end_one(id, &[&[database], *it].concat())).count(),
+        };
+        charge(replica, args.len() * limits::WATCH_BYTES);
+        self.remove_ended(Some(id));
+        count
     }
 
     /// KWATCH. Replies with the revision after which changes are delivered.
@@ -400,6 +441,7 @@ impl Subscriptions {
             );
             return Reply::Error(text.into());
         }
+        charge(replica, limits::WATCH_BYTES + watch.prefix.len());
         let watches = &mut self.watches;
         if watches.of_client(id) >= limits::CLIENT_WATCHES {
             return Reply::Error(

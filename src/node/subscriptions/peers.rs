@@ -3,7 +3,8 @@
 //! Asking for them would cost every `PUBLISH` a round trip. Each node instead sends its peers the
 //! counts that have changed, in the turn that confirms the subscriptions and ahead of those
 //! confirmations. A count is therefore out of date for no longer than a message takes between two
-//! nodes. Delivery does not depend on it, because messages go through the log.
+//! nodes. Delivery does not depend on it, because messages go through the log. A peer that has no
+//! counts gets them over several turns if there are many.
 //!
 //! The notes to a peer are numbered in series, and the first note of a series starts over. A node
 //! ignores notes from a peer that it has not admitted yet, so it may miss some. It then drops that

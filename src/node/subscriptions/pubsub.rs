@@ -7,10 +7,10 @@
 //! If its node fails, it can therefore continue on another: see [`super::resumption`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::Subscriptions;
 use super::patterns::Patterns;
 use super::peers::Count;
 use super::resumption::Cursors;
@@ -24,13 +24,15 @@ use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::clients::Clients;
 use crate::node::effect::Effect;
-use crate::node::replica::Replica;
 use crate::proto::args::Args;
 use crate::proto::proxy::Note;
-use crate::proto::reply::{Protocol, Reply, push_bulk, push_count, push_nil, push_number};
+use crate::proto::reply::{Protocol, Reply, push_bulk, push_count};
 use crate::types::ClientId;
 
-type Name = Box<[u8]>;
+pub(super) type Name = Box<[u8]>;
+
+/// What it costs a delivery to pass over a subscriber that does not get the message.
+const SKIPPED_BYTES: usize = 16;
 
 /// The subscribers, each with the end of the history when it subscribed. Undelivered messages
 /// before that position are not for it.
@@ -43,14 +45,20 @@ pub struct Subscribers {
     patterns: Patterns<Audience>,
     /// The channels and patterns whose counts the other nodes have yet to be sent.
     changed: BTreeSet<(Kind, Name)>,
+    /// The channels from this one on have yet to be sent to a node that lacked all counts.
+    unannounced: Option<Name>,
     of_clients: BTreeMap<ClientId, ClientChannels>,
+    /// The subscriptions that have ended and are not removed yet. They get no messages.
+    ended: BTreeMap<ClientId, ClientChannels>,
     bytes: usize,
     /// Where to resume, if the last turn ran out of budget.
     left_at: Option<Position>,
     /// The clients that have resumed, and the position up to which each has caught up.
     resuming: BTreeMap<ClientId, Position>,
+    /// The clients that get no messages for now, and the position from which each will catch up.
+    paused: BTreeMap<ClientId, Position>,
     /// These are shard channels, whose messages and confirmations start with `s`.
-    is_sharded: bool,
+    pub(super) is_sharded: bool,
 }
 
 /// One turn's delivery of messages.
@@ -70,6 +78,19 @@ struct ClientChannels {
     patterns: BTreeSet<Name>,
 }
 
+impl ClientChannels {
+    fn of(&mut self, kind: Kind) -> &mut BTreeSet<Name> {
+        match kind {
+            Kind::Channel => &mut self.channels,
+            Kind::Pattern => &mut self.patterns,
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.channels.is_empty() && self.patterns.is_empty()
+    }
+}
+
 /// Channels, or patterns of channels.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Kind {
@@ -77,27 +98,12 @@ pub enum Kind {
     Pattern,
 }
 
-impl Kind {
-    fn begun(self) -> &'static [u8] {
-        match self {
-            Kind::Channel => b"subscribe",
-            Kind::Pattern => b"psubscribe",
-        }
-    }
-
-    fn ended(self) -> &'static [u8] {
-        match self {
-            Kind::Channel => b"unsubscribe",
-            Kind::Pattern => b"punsubscribe",
-        }
-    }
-}
-
-fn name_bytes(name: &[u8]) -> usize {
+/// The size that a subscription counts towards the limit, and towards the budget of a turn.
+pub(super) fn name_bytes(name: &[u8]) -> usize {
     limits::WATCH_BYTES + name.len()
 }
 
-fn begin(out: &mut Vec<u8>, protocol: Protocol, count: usize) {
+pub(super) fn begin(out: &mut Vec<u8>, protocol: Protocol, count: usize) {
     let marker = if protocol == Protocol::Resp3 { b'>' } else { b'*' };
     push_count(out, marker, count);
 }
@@ -126,7 +132,7 @@ fn message(
 
 impl Subscribers {
     pub fn is_empty(&self) -> bool {
-        self.of_clients.is_empty()
+        self.of_clients.is_empty() && self.paused.is_empty()
     }
 
     /// How many channels and patterns a client listens to.
@@ -141,14 +147,13 @@ impl Subscribers {
         subscriptions.map_or((0, 0), |one| (one.channels.len(), one.patterns.len()))
     }
 
-    /// Each subscription with the command that made it.
-    pub fn all_of(&self, client: ClientId) -> impl Iterator<Item = (&'static str, &[u8])> {
-        let kinds = self
-            .of_clients
-            .get(&client)
-            .into_iter()
-            .flat_map(|own| [("subscribe", &own.channels), ("psubscribe", &own.patterns)]);
-        kinds.flat_map(|(command, names)| names.iter().map(move |name| (command, &**name)))
+    /// The channels or the patterns that a client listens to.
+    pub fn names(&self, kind: Kind, client: ClientId) -> impl Iterator<Item = &[u8]> {
+        let own = self.of_clients.get(&client).map(|own| match kind {
+            Kind::Channel => &own.channels,
+            Kind::Pattern => &own.patterns,
+        });
+        own.into_iter().flatten().map(|name| &**name)
     }
 
     /// The numbers of channels and patterns with a subscriber.
@@ -156,7 +161,7 @@ impl Subscribers {
         (self.channels.len(), self.patterns.len())
     }
 
-    fn label(&self, plain: &[u8]) -> Vec<u8> {
+    pub(super) fn label(&self, plain: &[u8]) -> Vec<u8> {
         [&b"s"[..usize::from(self.is_sharded)], plain].concat()
     }
 
@@ -207,20 +212,40 @@ impl Subscribers {
         }
     }
 
-    pub(super) fn all_counts(&self) -> impl Iterator<Item = Count> {
-        let channels = self.channels.keys().map(|name| self.count_of(Kind::Channel, name));
-        channels.chain(self.patterns.keys().map(|name| self.count_of(Kind::Pattern, name)))
+    /// The counts of all patterns, and of as many channels as `budget` allows. The other channels
+    /// follow with the changed counts.
+    pub(super) fn first_counts(&mut self, budget: usize) -> Vec<Count> {
+        self.unannounced = Some(Name::default());
+        let mut counts = self.next_counts(budget);
+        counts.extend(self.patterns.keys().map(|name| self.count_of(Kind::Pattern, name)));
+        counts
+    }
+
+    fn next_counts(&mut self, budget: usize) -> Vec<Count> {
+        let (mut counts, mut spent) = (Vec::new(), 0);
+        let Some(from) = self.unannounced.take() else { return counts };
+        let rest = self.channels.range::<[u8], _>((Bound::Included(&*from), Bound::Unbounded));
+        for (name, listeners) in rest {
+            if spent > budget {
+                self.unannounced = Some(name.clone());
+                break;
+            }
+            spent += name_bytes(name);
+            counts.push(Count::of_channel(self.is_sharded, name, listeners.len()));
+        }
+        counts
     }
 
     #[inline]
     pub(super) fn has_changed_counts(&self) -> bool {
-        !self.changed.is_empty()
+        !self.changed.is_empty() || self.unannounced.is_some()
     }
 
-    /// The counts that have changed since the last call.
-    pub(super) fn take_changed_counts(&mut self) -> Vec<Count> {
-        let changed = std::mem::take(&mut self.changed);
-        changed.iter().map(|(kind, name)| self.count_of(*kind, name)).collect()
+    /// The counts that have changed since the last call, and the next of those that a node lacks.
+    pub(super) fn take_changed_counts(&mut self, budget: usize) -> Vec<Count> {
+        let (mut counts, changed) = (self.next_counts(budget), std::mem::take(&mut self.changed));
+        counts.extend(changed.iter().map(|(kind, name)| self.count_of(*kind, name)));
+        counts
     }
 
     pub fn patterns(&self) -> impl Iterator<Item = &[u8]> {
@@ -236,17 +261,69 @@ impl Subscribers {
         }
     }
 
-    /// Ends all subscriptions of a client.
-    pub fn end_all(&mut self, client: ClientId) {
-        let Some(subscriptions) = self.of_clients.remove(&client) else {
-            return;
-        };
-        self.resuming.remove(&client);
-        for name in subscriptions.channels {
-            self.leave(Kind::Channel, client, &name);
+    /// Ends all subscriptions of a client. The numbers of subscribers include them until
+    /// [`Subscribers::remove_ended`] has removed them, and the client must not subscribe before that.
+    pub(super) fn end_all(&mut self, client: ClientId) {
+        if let Some(subscriptions) = self.of_clients.remove(&client) {
+            self.ended.insert(client, subscriptions);
         }
-        for name in subscriptions.patterns {
-            self.leave(Kind::Pattern, client, &name);
+        self.paused.remove(&client);
+        self.forget_position(client);
+    }
+
+    /// Must be called once a client has no subscriptions.
+    fn forget_position(&mut self, client: ClientId) {
+        self.resuming.remove(&client);
+        if self.of_clients.is_empty() {
+            // No subscriber is left for the undelivered messages.
+            self.left_at = None;
+        }
+    }
+
+    /// Removes one subscription that has ended, of this client or of any, and returns its size.
+    pub(super) fn remove_ended(&mut self, client: Option<ClientId>) -> Option<usize> {
+        let client = client.or_else(|| self.ended.keys().next().copied())?;
+        let own = self.ended.get_mut(&client)?;
+        let kind = if own.channels.is_empty() { Kind::Pattern } else { Kind::Channel };
+        let name = own.of(kind).pop_first().expect("a client without subscriptions has no entry");
+        if own.is_empty() {
+            self.ended.remove(&client);
+        }
+        self.leave(kind, client, &name);
+        Some(name_bytes(&name))
+    }
+
+    #[inline]
+    pub(super) fn has_ended(&self) -> bool {
+        !self.ended.is_empty()
+    }
+
+    /// Whether a change of this client's subscriptions is not complete yet.
+    pub(super) fn is_changing(&self, client: ClientId) -> bool {
+        self.ended.contains_key(&client) || self.is_paused(client)
+    }
+
+    pub(super) fn is_paused(&self, client: ClientId) -> bool {
+        self.paused.contains_key(&client)
+    }
+
+    /// The position up to which a subscriber has its messages. `fed` is that of the last delivery.
+    pub(super) fn reached(&self, client: ClientId, fed: Position) -> Position {
+        let own = self.paused.get(&client).or(self.resuming.get(&client));
+        own.copied().or(self.left_at).unwrap_or(fed)
+    }
+
+    /// Withholds a client's messages after `position`, until [`Subscribers::unpause`].
+    pub(super) fn pause(&mut self, client: ClientId, position: Position) {
+        self.resuming.remove(&client);
+        self.paused.insert(client, position);
+    }
+
+    /// Lets a paused client catch up on the subscriptions that it has now.
+    pub(super) fn unpause(&mut self, client: ClientId) {
+        match self.paused.remove(&client).filter(|_| self.count(client) > 0) {
+            Some(position) => _ = self.resuming.insert(client, position),
+            None => self.forget_position(client),
         }
     }
 
@@ -259,11 +336,6 @@ impl Subscribers {
             Kind::Pattern => self.patterns.remove(name),
         }
         self.bytes -= name_bytes(name);
-        if self.of_clients.is_empty() {
-            // No subscriber is left for the undelivered messages.
-            self.left_at = None;
-            self.resuming.clear();
-        }
     }
 
     /// Moves the start of each of a client's subscriptions to the position that `start` returns for
@@ -273,66 +345,73 @@ impl Subscribers {
         client: ClientId,
         mut start: impl FnMut(Kind, &[u8]) -> Result<Position, E>,
     ) -> Result<(), E> {
-        for kind in [Kind::Channel, Kind::Pattern] {
-            for name in self.names(kind, client) {
-                let position = start(kind, &name)?;
-                self.listeners(kind, &name).insert(client, position);
-                let earliest = self.resuming.entry(client).or_insert(position);
-                *earliest = position.min(*earliest);
+        let Subscribers { channels, patterns, of_clients, resuming, .. } = self;
+        let Some(own) = of_clients.get(&client) else { return Ok(()) };
+        let mut earliest = Position::END;
+        let mut restart = |kind, name: &[u8], listeners: Option<&mut Audience>| {
+            if let Some(since) = listeners.and_then(|listeners| listeners.get_mut(&client)) {
+                *since = start(kind, name)?;
+                if *since < earliest {
+                    earliest = resuming.get(&client).map_or(*since, |at| (*since).min(*at));
+                    resuming.insert(client, earliest);
+                }
+            }
+            Ok(())
+        };
+        // A lookup by name costs as much as passing over about eight channels.
+        if own.channels.len() > channels.len() / 8 {
+            for (name, listeners) in channels {
+                restart(Kind::Channel, name, Some(listeners))?;
+            }
+        } else {
+            for name in &own.channels {
+                restart(Kind::Channel, name, channels.get_mut(name))?;
             }
         }
-        Ok(())
+        own.patterns.iter().try_for_each(|it| restart(Kind::Pattern, it, Some(patterns.entry(it))))
     }
 
     /// The position up to which a subscriber has its messages, after a [`Subscribers::feed`].
     pub(super) fn position_of(&self, client: ClientId, history: &History) -> Position {
-        self.resuming.get(&client).copied().or(self.left_at).unwrap_or(history.end())
+        self.reached(client, history.end())
     }
 
-    /// Subscribes from `end`, the current end of the history. Returns `false` at a limit.
-    fn begin(&mut self, kind: Kind, client: ClientId, name: &[u8], end: Position) -> bool {
-        let is_full = self.patterns.len() >= limits::PATTERNS;
-        if self.bytes + name_bytes(name) > limits::WATCHES_BYTES
-            || kind == Kind::Pattern && is_full && !self.patterns.contains_key(name)
-        {
+    /// Subscribes to the messages after the position `end`. Returns `false` at a limit.
+    pub(super) fn begin(
+        &mut self,
+        kind: Kind,
+        client: ClientId,
+        name: &[u8],
+        end: Position,
+    ) -> bool {
+        if !self.has_space_for(kind, name) {
             return false;
         }
-        let own = self.of_clients.entry(client).or_default();
-        let own = match kind {
-            Kind::Channel => &mut own.channels,
-            Kind::Pattern => &mut own.patterns,
-        };
-        if own.insert(name.into()) {
+        if self.of_clients.entry(client).or_default().of(kind).insert(name.into()) {
             self.listeners(kind, name).insert(client, end);
             self.bytes += name_bytes(name);
         }
         true
     }
 
-    fn end(&mut self, kind: Kind, client: ClientId, name: &[u8]) {
-        let Some(subscriptions) = self.of_clients.get_mut(&client) else {
+    fn has_space_for(&self, kind: Kind, name: &[u8]) -> bool {
+        let is_full = kind == Kind::Pattern && self.patterns.len() >= limits::PATTERNS;
+        self.bytes + name_bytes(name) <= limits::WATCHES_BYTES
+            && (!is_full || self.patterns.contains_key(name))
+    }
+
+    pub(super) fn end(&mut self, kind: Kind, client: ClientId, name: &[u8]) {
+        let Some(own) = self.of_clients.get_mut(&client) else {
             return;
         };
-        let own = match kind {
-            Kind::Channel => &mut subscriptions.channels,
-            Kind::Pattern => &mut subscriptions.patterns,
-        };
-        let was_there = own.remove(name);
-        if subscriptions.channels.is_empty() && subscriptions.patterns.is_empty() {
+        let was_there = own.of(kind).remove(name);
+        if own.is_empty() {
             self.of_clients.remove(&client);
+            self.forget_position(client);
         }
         if was_there {
             self.leave(kind, client, name);
         }
-    }
-
-    fn names(&self, kind: Kind, client: ClientId) -> Vec<Name> {
-        let subscriptions = self.of_clients.get(&client);
-        let names = subscriptions.map(|one| match kind {
-            Kind::Channel => &one.channels,
-            Kind::Pattern => &one.patterns,
-        });
-        names.into_iter().flatten().cloned().collect()
     }
 
     /// Sends a message to the clients that subscribed before `after`, the position that follows the
@@ -346,11 +425,15 @@ impl Subscribers {
         delivery: &mut Delivery<'_>,
     ) -> usize {
         let Delivery { clients, effects, live, proxied } = delivery;
-        let lacks_it =
-            |client| after > *live || self.resuming.get(client).is_some_and(|at| *at < after);
+        let lacks_it = |client| {
+            (after > *live || self.resuming.get(client).is_some_and(|at| *at < after))
+                && !self.ended.contains_key(client)
+                // `END` marks an announcement, which a paused client could not get from the history.
+                && (after == Position::END || !self.paused.contains_key(client))
+        };
         let likely = self.patterns.likely(channel);
         let mut steps = likely.len() * limits::PATTERN_COST_BYTES;
-        let mut cost = 0;
+        let (mut cost, mut skipped) = (0, 0);
         // The bytes that each client of a proxy does not get, because of the node's limit.
         let mut withheld = BTreeMap::<ClientId, usize>::new();
         let by_name = self.channels.get(channel).map(|listeners| (None, listeners));
@@ -360,9 +443,11 @@ impl Subscribers {
         let by_pattern = matching.map(|(pattern, listeners)| (Some(pattern), listeners));
         for (pattern, listeners) in by_name.into_iter().chain(by_pattern) {
             let mut encoded: [Option<Bytes>; 2] = [None, None];
-            for (client, _) in
-                listeners.iter().filter(|(id, since)| **since < after && lacks_it(*id))
-            {
+            for (client, since) in listeners {
+                if *since >= after || !lacks_it(client) {
+                    skipped += SKIPPED_BYTES;
+                    continue;
+                }
                 let Some(protocol) = clients.protocol(*client) else { continue };
                 let encoded = &mut encoded[protocol as usize];
                 let bytes = encoded
@@ -393,7 +478,7 @@ impl Subscribers {
                 effects,
             );
         }
-        cost + steps
+        cost + steps + skipped
     }
 
     /// Sends a channel's subscribers a message that is not in the history. Clients of a proxy do
@@ -420,7 +505,8 @@ impl Subscribers {
     pub fn reset(&mut self, clients: &mut Clients, effects: &mut Vec<Effect>) {
         self.left_at = None;
         self.resuming.clear();
-        self.of_clients.keys().for_each(|client| clients.cut_off(*client, effects));
+        let paused = std::mem::take(&mut self.paused);
+        self.of_clients.keys().chain(paused.keys()).for_each(|id| clients.cut_off(*id, effects));
         let audiences = self.channels.values_mut().chain(self.patterns.values_mut());
         audiences.flat_map(Audience::values_mut).for_each(|since| *since = Position::default());
     }
@@ -543,117 +629,6 @@ impl Subscribers {
     }
 }
 
-impl Subscriptions {
-    /// Starts a client's subscriptions to the names in `args`, or ends them unless `is_start`.
-    pub fn change_subscriptions(
-        &mut self,
-        replica: &Replica,
-        clients: &mut Clients,
-        id: ClientId,
-        (kind, is_sharded): (Kind, bool),
-        is_start: bool,
-        args: Args<'_>,
-    ) -> Reply {
-        let Some(protocol) = clients.protocol(id) else {
-            return Reply::OK;
-        };
-        let history = replica.store().history();
-        let end = clients.find(id).map_or(history.end(), |client| self.start_for(client, history));
-        let subscribers =
-            if is_sharded { &mut self.shard_subscribers } else { &mut self.subscribers };
-        subscribers.is_sharded = is_sharded;
-        if !is_start {
-            return unsubscribe(subscribers, kind, id, protocol, args);
-        }
-        match subscribe(subscribers, kind, id, protocol, end, args) {
-            Reply::Encoded(confirmations) if clients.is_proxied(id) => {
-                self.proxied.add_subscriber(id);
-                // If the start has been dropped already, the next delivery disconnects the client.
-                let cursor = history.has_for_subscribers(end).then(|| Cursors::of(replica).at(end));
-                let note = Note::Subscribed(cursor.unwrap_or_default()).encode();
-                Reply::Encoded([&note[..], &confirmations].concat().into())
-            }
-            reply => reply,
-        }
-    }
-
-    /// Whether this client receives messages as arrays, which it could mistake for replies.
-    pub fn listens_in_resp2(&mut self, clients: &mut Clients, id: ClientId) -> bool {
-        let listens = self.subscribers.count(id)
-            + self.shard_subscribers.count(id)
-            + self.watches.of_client(id)
-            > 0;
-        listens && clients.protocol(id) == Some(Protocol::Resp2)
-    }
-}
-
-/// Subscribes to each name. All confirmations together form the command's reply.
-fn subscribe(
-    subscribers: &mut Subscribers,
-    kind: Kind,
-    id: ClientId,
-    protocol: Protocol,
-    end: Position,
-    args: Args<'_>,
-) -> Reply {
-    let mut out = Vec::new();
-    for name in args.iter().skip(1) {
-        if !subscribers.begin(kind, id, name, end) {
-            let (mib, patterns) = (limits::WATCHES_BYTES >> 20, limits::PATTERNS);
-            let limit = format!("at most {mib} MiB and {patterns} patterns");
-            return Reply::Error(
-                format!("ERR too many subscriptions on this node ({limit})").into(),
-            );
-        }
-        confirm(
-            &mut out,
-            protocol,
-            &subscribers.label(kind.begun()),
-            Some(name),
-            subscribers.count(id),
-        );
-    }
-    Reply::Encoded(Bytes::from(out))
-}
-
-fn unsubscribe(
-    subscribers: &mut Subscribers,
-    kind: Kind,
-    id: ClientId,
-    protocol: Protocol,
-    args: Args<'_>,
-) -> Reply {
-    let names = match args.len() {
-        1 => subscribers.names(kind, id),
-        _ => args.iter().skip(1).map(Name::from).collect(),
-    };
-    let mut out = Vec::new();
-    for name in &names {
-        subscribers.end(kind, id, name);
-        confirm(
-            &mut out,
-            protocol,
-            &subscribers.label(kind.ended()),
-            Some(name),
-            subscribers.count(id),
-        );
-    }
-    if names.is_empty() {
-        confirm(&mut out, protocol, &subscribers.label(kind.ended()), None, subscribers.count(id));
-    }
-    Reply::Encoded(Bytes::from(out))
-}
-
-fn confirm(out: &mut Vec<u8>, protocol: Protocol, label: &[u8], name: Option<&[u8]>, count: usize) {
-    begin(out, protocol, 3);
-    push_bulk(out, label);
-    match name {
-        Some(name) => push_bulk(out, name),
-        None => push_nil(out, protocol, b"$-1\r\n"),
-    }
-    push_number(out, i64::try_from(count).expect("subscriptions are bounded"));
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -717,6 +692,20 @@ mod tests {
         let mut effects = Vec::new();
         subscribers.feed(cursors(&store), start, flags, &mut clients, &mut effects);
         assert!(matches!(effects[..], [Effect::Close { .. }]), "{effects:?}");
+    }
+
+    /// Leftover work would keep waking the process, because nothing is fed without a subscriber.
+    #[test]
+    fn nothing_is_left_to_deliver_after_the_last_paused_client() {
+        for end in [Subscribers::unpause, Subscribers::end_all] {
+            let (mut clients, mut subscribers) = (Clients::default(), Subscribers::default());
+            let (store, client) = (Store::new(), clients.arrive_at(0));
+            let (start, flags) = (store.history().end(), NotifyFlags::default());
+            subscribers.pause(client, start);
+            subscribers.feed_early(cursors(&store), start, flags, &mut clients, &mut Vec::new());
+            end(&mut subscribers, client);
+            assert!(subscribers.is_empty() && !subscribers.has_more());
+        }
     }
 
     /// Without a limit, 200 PUBLISH commands against 100,000 patterns block the loop for 1.9 s.

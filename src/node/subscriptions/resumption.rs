@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::changes::charge;
 use super::{Kind, Subscriptions};
 use crate::compact::VecMap;
 use crate::config::{NotifyFlags, Settings};
@@ -109,9 +110,11 @@ impl Subscriptions {
         let history = replica.store().history();
         let end = Cursors::of(replica).at(history.end());
         self.proxied.marked_cursor = None;
-        let mut positions = BTreeMap::new();
+        // Most subscriptions have the cursor of the one before.
+        let (mut positions, mut last) = (BTreeMap::new(), None);
         let audiences = [&mut self.subscribers, &mut self.shard_subscribers];
         for (is_sharded, subscribers) in [false, true].into_iter().zip(audiences) {
+            charge(replica, subscribers.count(id) * limits::WATCH_BYTES);
             subscribers.rewind(id, |kind, name| {
                 let command: &[u8] = match kind {
                     Kind::Pattern => b"psubscribe",
@@ -120,11 +123,15 @@ impl Subscriptions {
                 };
                 let shared = &resumption.cursors[usize::from(is_sharded)];
                 let cursor = *resumption.newer.get(&(command, name)).unwrap_or(shared);
+                if let Some((_, position)) = last.filter(|(known, _)| *known == cursor) {
+                    return Ok(position);
+                }
                 if cursor > end {
                     return Err(not_executed("this node is behind the subscriber"));
                 }
                 let position =
                     positions.entry(cursor).or_insert_with(|| history.after_cursor(cursor));
+                last = position.map(|position| (cursor, position));
                 position.ok_or(Reply::Error(
                     "COMPACTED this node no longer has the subscriber's next messages".into(),
                 ))

@@ -12,6 +12,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::backlogs::{Backlogs, Saved};
+use super::catch_up::{Prefix, Queue};
+use super::shared_scan::SharedScan;
 use crate::kv::commands::server::watches::{
     as_arrays, push_change, push_compacted, push_progress, push_update,
 };
@@ -23,8 +25,8 @@ use crate::proto::reply::Protocol;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{ClientId, Instant, Revision};
 
-/// The number of a database, followed by the watched prefix.
-type Prefix = Box<[u8]>;
+/// What it costs to find a revision in the history, which means scanning a chunk.
+const SEARCH_BYTES: usize = limits::HISTORY_CHUNK_BYTES / 32;
 
 /// The watchers of one prefix.
 #[derive(Default, Debug)]
@@ -56,26 +58,10 @@ enum Pace {
         after: Revision,
         /// The history position after that revision, once it has been looked up.
         position: Option<Position>,
-        /// Its key in the catch-up queue; `None` while it waits for its socket.
+        /// Its place in the catch-up queue; `None` while it waits for its socket or for
+        /// [`Watches::requeue`], and once it has ended.
         place: Option<u64>,
     },
-}
-
-/// Lagging watchers that can receive more, longest waiting first. It is keyed so that removal needs
-/// no scan, because a closing client may have thousands of watches.
-#[derive(Default, Debug)]
-struct Queue {
-    waiting: BTreeMap<u64, (ClientId, Prefix)>,
-    next_place: u64,
-}
-
-impl Queue {
-    fn push(&mut self, client: ClientId, prefix: Prefix) -> u64 {
-        let place = self.next_place;
-        self.next_place += 1;
-        self.waiting.insert(place, (client, prefix));
-        place
-    }
 }
 
 /// All watches of this node's clients.
@@ -85,7 +71,13 @@ pub struct Watches {
     /// How many prefixes of each length there are: a key is looked up once for each length.
     lengths: BTreeMap<usize, usize>,
     of_clients: BTreeMap<ClientId, BTreeSet<Prefix>>,
+    /// The watches that have ended and are not removed from their groups yet. They get nothing.
+    ended: BTreeMap<ClientId, BTreeSet<Prefix>>,
     queue: Queue,
+    /// Whether a pass over all watches must begin, to queue those that lag without a place.
+    must_requeue: bool,
+    /// The prefix at which such a pass continues.
+    requeue_from: Option<Prefix>,
     backlogs: Backlogs,
     /// The prefixes whose backlogs may hold changes that are no longer needed.
     advanced: BTreeSet<Prefix>,
@@ -150,6 +142,14 @@ fn watch_bytes(prefix: &[u8]) -> usize {
     limits::WATCH_BYTES + prefix.len() - 1
 }
 
+fn has_ended(
+    ended: &BTreeMap<ClientId, BTreeSet<Prefix>>,
+    client: ClientId,
+    prefix: &[u8],
+) -> bool {
+    ended.get(&client).is_some_and(|prefixes| prefixes.contains(prefix))
+}
+
 /// The groups whose prefixes a changed key starts with. `key` is a buffer.
 fn matching<'a>(
     groups: &'a BTreeMap<Prefix, Group>,
@@ -175,8 +175,7 @@ impl Watches {
 
     /// Whether a client has watches, and each has received everything that was delivered.
     pub fn are_live(&self, client: ClientId) -> bool {
-        let is_live = |prefix| self.groups[prefix].members[&client] == Pace::Live;
-        self.of_clients.get(&client).is_some_and(|prefixes| prefixes.iter().all(is_live))
+        self.of_clients.contains_key(&client) && !self.queue.is_lagging(client)
     }
 
     pub fn prefixes(&self, client: ClientId) -> impl Iterator<Item = &[u8]> {
@@ -227,8 +226,10 @@ impl Watches {
         prefix: &[u8],
         after: Revision,
     ) -> bool {
-        if self.bytes + watch_bytes(prefix) > limits::WATCHES_BYTES {
-            return false;
+        while self.bytes + watch_bytes(prefix) > limits::WATCHES_BYTES {
+            if self.remove_ended(None).is_none() {
+                return false;
+            }
         }
         self.end(client, prefix);
         let group = self.groups.entry(prefix.into()).or_default();
@@ -240,7 +241,8 @@ impl Watches {
             false => after,
         };
         // It becomes live at the end of the turn if it has nothing to catch up on.
-        let place = Some(self.queue.push(client, prefix.into()));
+        let place = Some(self.queue.push(client, prefix.into(), Revision::ZERO));
+        self.queue.note_lagging(client);
         group.members.insert(client, Pace::Lagging { after, position: None, place });
         self.of_clients.entry(client).or_default().insert(prefix.into());
         self.bytes += watch_bytes(prefix);
@@ -248,21 +250,32 @@ impl Watches {
         true
     }
 
-    /// Ends a watch. Returns whether it existed.
-    pub fn end(&mut self, client: ClientId, prefix: &[u8]) -> bool {
-        let Some(prefixes) = self.of_clients.get_mut(&client) else {
-            return false;
-        };
-        if !prefixes.remove(prefix) {
-            return false;
-        }
+    /// Ends a watch and removes it. Returns whether it existed.
+    fn end(&mut self, client: ClientId, prefix: &[u8]) -> bool {
+        self.take(client, prefix).inspect(|prefix| self.remove(client, prefix)).is_some()
+    }
+
+    /// Ends a watch, and leaves its removal to [`Watches::remove_ended`]. Returns whether it existed.
+    pub fn end_one(&mut self, client: ClientId, prefix: &[u8]) -> bool {
+        let prefix = self.take(client, prefix);
+        prefix.is_some_and(|prefix| self.ended.entry(client).or_default().insert(prefix))
+    }
+
+    fn take(&mut self, client: ClientId, prefix: &[u8]) -> Option<Prefix> {
+        let prefixes = self.of_clients.get_mut(&client)?;
+        let prefix = prefixes.take(prefix)?;
         if prefixes.is_empty() {
             self.of_clients.remove(&client);
+            self.queue.forget(client);
         }
+        Some(prefix)
+    }
+
+    fn remove(&mut self, client: ClientId, prefix: &[u8]) {
         let group = self.groups.get_mut(prefix).expect("each watch is in its prefix's group");
-        let pace = group.members.remove(&client);
-        if let Some(Pace::Lagging { place: Some(place), .. }) = pace {
-            self.queue.waiting.remove(&place);
+        if let Some(Pace::Lagging { after, place, .. }) = group.members.remove(&client) {
+            place.inspect(|place| self.queue.remove(*place, after));
+            self.queue.note_done(client, prefix);
         }
         if group.members.is_empty() {
             self.groups.remove(prefix);
@@ -282,29 +295,46 @@ impl Watches {
             self.has_more = false;
             self.marks_at = None;
             self.marks_from = None;
+            (self.must_requeue, self.requeue_from) = (false, None);
         }
-        true
     }
 
-    /// Ends all watches of a client, and returns their number.
+    /// Ends all watches of a client, and returns their number. The client must not watch again
+    /// before [`Watches::remove_ended`] has removed them.
     pub fn end_all(&mut self, client: ClientId) -> usize {
-        let prefixes = self.of_clients.get(&client).cloned().unwrap_or_default();
-        for prefix in &prefixes {
-            self.end(client, prefix);
-        }
-        prefixes.len()
+        let Some(mut prefixes) = self.of_clients.remove(&client) else { return 0 };
+        let count = prefixes.len();
+        self.queue.forget(client);
+        prefixes.extend(self.ended.remove(&client).into_iter().flatten());
+        self.ended.insert(client, prefixes);
+        count
     }
 
-    /// Requeues a client's lagging watches after its socket has accepted data.
-    pub fn drained(&mut self, client: ClientId) {
-        for prefix in self.of_clients.get(&client).into_iter().flatten() {
-            let group = self.groups.get_mut(prefix).expect("each watch is in its prefix's group");
-            if let Some(Pace::Lagging { place, .. }) = group.members.get_mut(&client)
-                && place.is_none()
-            {
-                *place = Some(self.queue.push(client, prefix.clone()));
-            }
+    /// Removes one watch that has ended, of this client or of any, and returns its size.
+    pub fn remove_ended(&mut self, client: Option<ClientId>) -> Option<usize> {
+        let client = client.or_else(|| self.ended.keys().next().copied())?;
+        let prefixes = self.ended.get_mut(&client)?;
+        let prefix = prefixes.pop_first().expect("a client without watches has no entry");
+        if prefixes.is_empty() {
+            self.ended.remove(&client);
         }
+        self.remove(client, &prefix);
+        Some(watch_bytes(&prefix))
+    }
+
+    #[inline]
+    pub fn has_ended(&self) -> bool {
+        !self.ended.is_empty()
+    }
+
+    /// Whether some watches of this client have ended and are not removed yet.
+    pub fn is_ending(&self, client: ClientId) -> bool {
+        self.ended.contains_key(&client)
+    }
+
+    /// Lets a client's lagging watches continue after its socket has accepted data.
+    pub fn drained(&mut self, client: ClientId) {
+        self.queue.note_drained(client);
     }
 
     /// When there is something to deliver even if nothing else happens.
@@ -332,7 +362,16 @@ impl Watches {
             // The history may have dropped this turn's first changes.
             false => self.reset(delivered),
         }
+        self.requeue();
+        for (client, prefix) in self.queue.wake(revision, limits::WOKEN_WATCHES) {
+            let pace = self.groups.get_mut(&prefix).and_then(|it| it.members.get_mut(&client));
+            if let Some(Pace::Lagging { place: place @ None, .. }) = pace {
+                *place = Some(self.queue.push(client, prefix, Revision::ZERO));
+            }
+        }
         self.deliver_lagging((history, saved_after), revision, clients, effects);
+        self.has_more |=
+            self.must_requeue || self.requeue_from.is_some() || self.queue.can_wake(revision);
         for prefix in std::mem::take(&mut self.advanced) {
             let floor = self.backlogs.floor(&prefix).max(saved_after);
             self.backlogs.release(&prefix, self.groups[&prefix].needs_after(revision, floor));
@@ -352,6 +391,7 @@ impl Watches {
         let mut key = Vec::new();
         // Each prefix gets its own copy of a change.
         let mut free_bytes = 4 * limits::PUBLISH_TURN_BYTES;
+        let mut flushed = 0;
         while free_bytes > 0
             && let Some((change, detail)) = history.next_detailed(&mut position)
         {
@@ -359,11 +399,14 @@ impl Watches {
                 continue;
             }
             if change.kind == ChangeKind::Cleared {
-                for prefix in self
-                    .groups
-                    .keys()
-                    .filter(|prefix| !detail.is_special || prefix[0] == detail.database)
-                {
+                let first = [if detail.is_special { detail.database } else { 0 }];
+                let from = (Bound::Included(&first[..]), Bound::Unbounded);
+                let prefixes = self.groups.range::<[u8], _>(from).map(|(prefix, _)| prefix);
+                for prefix in prefixes.take_while(|it| !detail.is_special || it[0] == first[0]) {
+                    flushed += 1;
+                    if flushed > limits::FLUSHED_PREFIXES {
+                        return self.reset(delivered);
+                    }
                     let added = messages.entry(prefix).or_default().add(prefix, &change, detail);
                     free_bytes = free_bytes.saturating_sub(added);
                 }
@@ -403,7 +446,7 @@ impl Watches {
         let is_slice = messages.bytes.len() <= limits::WATCH_SLICE_BYTES;
         let mut shared = Shared::default();
         for (client, pace) in &mut group.members {
-            if *pace != Pace::Live {
+            if *pace != Pace::Live || has_ended(&self.ended, *client, prefix) {
                 continue;
             }
             match clients.pushes_in(*client) {
@@ -415,7 +458,12 @@ impl Watches {
                     // A client with nothing unsent is blocked only by other clients, so no drain
                     // event will requeue it.
                     let waits = takes.is_none() && clients.has_unsent_pushes(*client);
-                    let place = (!waits).then(|| self.queue.push(*client, prefix.into()));
+                    if waits {
+                        self.queue.stall(*client, prefix.into());
+                    }
+                    let place =
+                        (!waits).then(|| self.queue.push(*client, prefix.into(), Revision::ZERO));
+                    self.queue.note_lagging(*client);
                     *pace = Pace::Lagging { after: delivered, position: None, place };
                 }
             }
@@ -431,7 +479,9 @@ impl Watches {
     ) {
         self.has_more = false;
         let mut budget = limits::WATCH_CATCH_UP_BYTES;
-        for _ in 0..self.queue.waiting.len() {
+        // Watches that fell behind together continue after the same revision.
+        let (mut found, mut shared) = (None, None::<SharedScan<'_>>);
+        for _ in 0..self.queue.len() {
             if budget == 0 {
                 self.has_more = true;
                 return;
@@ -440,20 +490,32 @@ impl Watches {
                 // A drain event starts the turn in which there is space again.
                 return;
             }
-            let Some((_, (client, prefix))) = self.queue.waiting.pop_first() else {
+            let Some((client, prefix)) = self.queue.pop() else {
                 return;
             };
-            let group = self.groups.get_mut(&prefix).expect("ended watches leave the queue");
-            let pace = group.members.get_mut(&client).expect("ended watches leave the queue");
+            let next = self.queue.peek().map(|(id, prefix)| self.groups[prefix].members[id]);
+            let group = self.groups.get_mut(&prefix).expect("removed watches leave the queue");
+            let pace = group.members.get_mut(&client).expect("removed watches leave the queue");
             let Pace::Lagging { after, position, place } = pace else {
                 unreachable!("live watchers are not queued");
             };
             *place = None;
-            let Some(protocol) = clients.pushes_in(client) else {
+            let mut cost = limits::WATCH_BYTES;
+            let has_ended = has_ended(&self.ended, client, &prefix);
+            let Some(protocol) = clients.pushes_in(client).filter(|_| !has_ended) else {
+                if !has_ended {
+                    self.queue.stall(client, prefix);
+                }
+                budget = budget.saturating_sub(cost);
                 continue;
             };
-            let known = position.filter(|position| history.has(*position));
-            *position = known.or_else(|| history.after_revision(*after));
+            if !position.is_some_and(|position| history.has(position)) {
+                if found.is_none_or(|(revision, _)| revision != *after) {
+                    cost += SEARCH_BYTES;
+                    found = Some((*after, history.after_revision(*after)));
+                }
+                *position = found.and_then(|(_, position)| position);
+            }
             let is_too_slow = position.is_none() && *after < self.backlogs.floor(&prefix);
             if is_too_slow || position.is_none() && *after < saved_after {
                 let mut outgoing = Messages { bytes: Vec::new(), starts: vec![0] };
@@ -464,13 +526,30 @@ impl Watches {
                     clients.report(client, "ended a watch of", reason);
                 }
                 self.end(client, &prefix);
+                budget = budget.saturating_sub(cost);
                 continue;
             }
-            let outgoing = match position {
-                Some(position) => {
+            if let (Some(position), Some(Pace::Lagging { after: next, .. })) = (*position, next)
+                && next == *after
+                && shared.as_ref().is_none_or(|scan| scan.after != next)
+            {
+                cost += shared.insert(SharedScan::new(history, next, position)).cost;
+            }
+            let scan = shared.as_ref().filter(|scan| scan.after == *after);
+            let outgoing = match (&mut *position, scan) {
+                (Some(_), Some(scan)) => {
+                    let mut own = scan.changes_of(&prefix).into_iter();
+                    let outgoing = read_slice(|_| own.next(), &prefix, after, &mut budget);
+                    // If the slice has ended early, the position is looked up again.
+                    cost += own.len() * limits::PASSED_WORK;
+                    *position = (own.len() == 0).then_some(scan.end.1);
+                    *after = position.map_or(*after, |_| scan.end.0);
+                    outgoing
+                }
+                (Some(position), None) => {
                     read_slice(|_| history.next_detailed(position), &prefix, after, &mut budget)
                 }
-                None => {
+                (None, _) => {
                     let next = |after| self.backlogs.next(&prefix, after);
                     let outgoing = read_slice(next, &prefix, after, &mut budget);
                     if next(*after).is_none() {
@@ -479,6 +558,7 @@ impl Watches {
                     outgoing
                 }
             };
+            budget = budget.saturating_sub(cost);
             if self.backlogs.has_changes(&prefix) {
                 self.advanced.insert(prefix.clone());
             }
@@ -488,12 +568,13 @@ impl Watches {
             }
             if position.is_none_or(|next| next < history.end()) {
                 self.has_more = true;
-                *place = Some(self.queue.push(client, prefix));
+                *place = Some(self.queue.push(client, prefix, Revision::ZERO));
             } else if *after <= revision {
                 *pace = Pace::Live;
+                self.queue.note_done(client, &prefix);
             } else {
                 // It has seen a later revision than this node, which will catch up.
-                *place = Some(self.queue.push(client, prefix));
+                (*position, *place) = (None, Some(self.queue.push(client, prefix, *after)));
             }
         }
     }
@@ -533,6 +614,7 @@ impl Watches {
             let mut shared = Shared::default();
             for (client, pace) in &group.members {
                 if *pace == Pace::Live
+                    && !has_ended(&self.ended, *client, prefix)
                     && let Some(protocol) = clients.pushes_in(*client)
                 {
                     clients.push(*client, shared.of(&outgoing, protocol), effects);
@@ -544,15 +626,45 @@ impl Watches {
     /// Discards all history positions, for example after a snapshot was installed. Each watcher
     /// resumes after its last revision, or ends if the history no longer reaches back to it.
     pub fn reset(&mut self, delivered: Revision) {
-        for (prefix, group) in &mut self.groups {
+        let mut was_any_live = false;
+        for pace in self.groups.values_mut().flat_map(|group| group.members.values_mut()) {
+            match pace {
+                Pace::Live if is_on(Mutation::WatchOutlivesInstall) => {}
+                Pace::Live => {
+                    was_any_live = true;
+                    *pace = Pace::Lagging { after: delivered, position: None, place: None };
+                }
+                Pace::Lagging { position, .. } => *position = None,
+            }
+        }
+        if was_any_live {
+            for (client, prefixes) in &self.of_clients {
+                let ended = self.ended.get(client).map_or(0, BTreeSet::len);
+                self.queue.note_all_lagging(*client, prefixes.len() + ended);
+            }
+            // A pass that has begun continues, so that it reaches the last prefixes too.
+            self.must_requeue = true;
+            self.has_more = true;
+        }
+    }
+
+    /// Queues the next of the watches that [`Watches::reset`] has left without a place.
+    fn requeue(&mut self) {
+        let from = match self.requeue_from.take() {
+            Some(prefix) => prefix,
+            None if std::mem::take(&mut self.must_requeue) => Prefix::default(),
+            None => return,
+        };
+        let (rest, mut looked_at) = ((Bound::Included(&*from), Bound::Unbounded), 0);
+        for (prefix, group) in self.groups.range_mut::<[u8], _>(rest) {
+            if looked_at >= limits::WOKEN_WATCHES {
+                self.requeue_from = Some(prefix.clone());
+                return;
+            }
+            looked_at += group.members.len();
             for (client, pace) in &mut group.members {
-                match pace {
-                    Pace::Live if is_on(Mutation::WatchOutlivesInstall) => {}
-                    Pace::Live => {
-                        let place = Some(self.queue.push(*client, prefix.clone()));
-                        *pace = Pace::Lagging { after: delivered, position: None, place };
-                    }
-                    Pace::Lagging { position, .. } => *position = None,
+                if let Pace::Lagging { place: place @ None, .. } = pace {
+                    *place = Some(self.queue.push(*client, prefix.clone(), Revision::ZERO));
                 }
             }
         }
@@ -605,14 +717,13 @@ mod tests {
             let prefix = format!("{number:05}");
             assert!(watches.begin(Instant::ZERO, client, prefix.as_bytes(), revision));
         }
-        watches.feed(
-            (history, Revision::ZERO),
-            history.end(),
-            revision,
-            revision,
-            &mut clients,
-            &mut effects,
-        );
+        loop {
+            let (end, history) = (history.end(), (history, Revision::ZERO));
+            watches.feed(history, end, revision, revision, &mut clients, &mut effects);
+            if watches.are_live(client) {
+                break;
+            }
+        }
         assert_eq!(watches.deadline(), Instant::ZERO.after(limits::WATCH_MARK_INTERVAL));
 
         let now = watches.deadline();
@@ -637,12 +748,13 @@ mod tests {
             assert!(watches.begin(Instant::ZERO, client, prefix, Revision::ZERO));
         }
         let waiting = |watches: &Watches| -> Vec<u8> {
-            watches.queue.waiting.values().map(|(_, prefix)| prefix[0]).collect()
+            watches.queue.ready_prefixes().map(|prefix| prefix[0]).collect()
         };
         assert_eq!(waiting(&watches), b"acb", "a restarted watch is queued once");
         assert!(watches.end(client, b"c"));
         assert_eq!(waiting(&watches), b"ab");
         assert_eq!(watches.end_all(client), 2);
+        while watches.remove_ended(None).is_some() {}
         assert_eq!(waiting(&watches), b"");
     }
 
@@ -670,6 +782,37 @@ mod tests {
         );
         assert_eq!(watches.deadline(), Instant::ZERO, "catching up takes several turns");
         assert_eq!(watches.end_all(client), 1);
+        while watches.remove_ended(None).is_some() {}
+        assert_eq!(watches.deadline(), Instant::NEVER);
+    }
+
+    #[test]
+    fn compacting_the_last_watches_clears_the_deadline() {
+        let (mut clients, mut effects) = (Clients::default(), Vec::new());
+        let (client, store, mut watches) = (clients.arrive_at(0), Store::new(), Watches::default());
+        let (history, zero) = (store.history(), Revision::ZERO);
+        for number in 0..=limits::WOKEN_WATCHES {
+            assert!(watches.begin(Instant::ZERO, client, format!("{number:05}").as_bytes(), zero));
+            if number == 0 {
+                watches.feed(
+                    (history, zero),
+                    history.end(),
+                    zero,
+                    zero,
+                    &mut clients,
+                    &mut effects,
+                );
+            }
+        }
+        let mut later = Store::new();
+        for _ in 0..=limits::HISTORY_BYTES / limits::HISTORY_CHUNK_BYTES {
+            later.set(b"news", &[b'x'; limits::HISTORY_CHUNK_BYTES], None);
+        }
+        watches.reset(zero);
+        let (history, revision) = (later.history(), later.revision());
+        let saved = (history, history.floor());
+        watches.feed(saved, history.end(), revision, revision, &mut clients, &mut effects);
+        assert!(watches.is_empty());
         assert_eq!(watches.deadline(), Instant::NEVER);
     }
 

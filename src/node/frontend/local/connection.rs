@@ -1,6 +1,6 @@
 //! The commands that start, check and end a connection.
 
-use super::{Handlers, NodeCall};
+use super::{Handlers, NodeCall, now_or_later};
 use crate::config::Redirect;
 use crate::kv::commands::server::connection;
 use crate::kv::dispatch::{Credentials, Outcome, ReadMode};
@@ -70,7 +70,7 @@ fn hello(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
 /// Restores the connection's initial state, except for what `CLIENT SETINFO` has set.
 fn reset(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     call.backend.clients.take_block(call.id);
-    call.backend.subscriptions.leave(call.id);
+    let reply = call.backend.subscriptions.reset_client(call.slot()?);
     let read_mode = ReadMode::of_node(&call.backend.config);
     let client = call.client();
     (client.protocol, client.login, client.credentials) = (Protocol::Resp2, Login::Anonymous, None);
@@ -80,7 +80,7 @@ fn reset(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     (settings.takes_redirects, settings.is_no_evict, settings.is_no_touch) = (false, false, false);
     client.enable_replies();
     client.retag_last_slot();
-    Ok(Reply::Simple("RESET"))
+    now_or_later(reply)
 }
 
 fn quit(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {

@@ -1,9 +1,10 @@
 //! The commands that start, end and inspect subscriptions, watches, tracking and monitors.
 
-use super::{Handlers, NodeCall};
+use super::{Handlers, NodeCall, now_or_later};
 use crate::kv::dispatch::Outcome;
 use crate::kv::error::CommandError;
 use crate::node::backend::Backend;
+use crate::node::subscriptions::Action;
 use crate::node::subscriptions::Kind::{self, Channel, Pattern};
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
@@ -36,8 +37,9 @@ const SHARDED: (Kind, bool) = (Channel, true);
 fn change(call: &mut NodeCall<'_>, names: (Kind, bool), is_start: bool, args: Args<'_>) -> Outcome {
     // In Redis the confirmations are pushes, which CLIENT REPLY does not suppress.
     call.client().force_reply();
+    let (origin, action) = (call.slot()?, Action { kind: names.0, is_sharded: names.1, is_start });
     let Backend { subscriptions, replica, clients, .. } = &mut *call.backend;
-    Ok(subscriptions.change_subscriptions(replica, clients, call.id, names, is_start, args))
+    now_or_later(subscriptions.change_subscriptions(replica, clients, origin, action, args))
 }
 
 fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
@@ -51,7 +53,8 @@ fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
 
 fn unwatch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let database = call.client().settings.database;
-    Ok(Reply::count(call.backend.subscriptions.end_watches(call.id, database, args)))
+    let Backend { subscriptions, replica, .. } = &mut *call.backend;
+    Ok(Reply::count(subscriptions.end_watches(replica, call.id, database, args)))
 }
 
 fn monitor(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {

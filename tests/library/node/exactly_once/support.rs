@@ -43,6 +43,8 @@ pub struct World {
     pub round_begun: ReadRound,
     /// Runs each call of the node, so that a test can measure the node without this harness.
     pub observer: fn(&mut dyn FnMut()),
+    /// What has been pushed to each client's slot, if the test has clients that listen.
+    pub pushes: Option<Vec<(u32, Bytes)>>,
     written: WalSeq,
     sent: Vec<(u64, Message)>,
     replies: Vec<(u32, String)>,
@@ -107,6 +109,7 @@ impl World {
             node: Node::recover(config, recovered, 1, now),
             now,
             observer: |handle| handle(),
+            pushes: None,
             disk_works: true,
             log: vec![bootstrap_entry()],
             refuses_growth: None,
@@ -266,7 +269,9 @@ impl World {
                     }
                     self.sent.push((packet.envelope.to.0, packet.message));
                 }
-                Effect::Push { .. } => panic!("no client of these tests listens"),
+                Effect::Push { client, bytes, .. } => {
+                    self.pushes.as_mut().expect("no client listens").push((client.slot, bytes));
+                }
                 Effect::Close { client } => self.closed.push(client.slot),
                 Effect::Reply { client, protocol, reply } => {
                     let mut bytes = Vec::new();
@@ -574,6 +579,6 @@ impl World {
     }
 }
 
-fn client(slot: u32) -> ClientId {
+pub fn client(slot: u32) -> ClientId {
     ClientId { slot, generation: 1 }
 }

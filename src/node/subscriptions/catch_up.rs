@@ -1,0 +1,136 @@
+//! The watches that lag, and what each of them waits for.
+//!
+//! A lagging watch waits to read the history, for its client's socket, or for this node to reach its
+//! revision. Only the first kind costs any time, and a turn moves a bounded number of watches between
+//! the three.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::types::{ClientId, Revision};
+
+/// The number of a database, followed by the watched prefix.
+pub type Prefix = Box<[u8]>;
+
+/// Watches by the revision that they wait for and by their place. They are keyed so that removal
+/// needs no scan, because a closing client may have thousands of watches.
+type Line = BTreeMap<(Revision, u64), (ClientId, Prefix)>;
+
+#[derive(Default, Debug)]
+pub struct Queue {
+    /// The watches that can receive more, longest waiting first. The revision in their keys is zero.
+    ready: Line,
+    /// The watches that have seen a later revision than this node.
+    ahead: Line,
+    next_place: u64,
+    /// The watches that wait for their client's socket. They have no place.
+    stalled: BTreeMap<ClientId, BTreeSet<Prefix>>,
+    /// The clients in `stalled` whose sockets have accepted data since.
+    drained: BTreeSet<ClientId>,
+    /// How many of each client's watches lag.
+    lagging: BTreeMap<ClientId, usize>,
+}
+
+impl Queue {
+    /// The number of watches that can receive more.
+    pub fn len(&self) -> usize {
+        self.ready.len()
+    }
+
+    /// Adds a watch that can continue once this node has `revision`, and returns its place.
+    pub fn push(&mut self, client: ClientId, prefix: Prefix, revision: Revision) -> u64 {
+        let line = if revision == Revision::ZERO { &mut self.ready } else { &mut self.ahead };
+        self.next_place += 1;
+        line.insert((revision, self.next_place), (client, prefix));
+        self.next_place
+    }
+
+    pub fn pop(&mut self) -> Option<(ClientId, Prefix)> {
+        self.ready.pop_first().map(|(_, watch)| watch)
+    }
+
+    /// The watch that [`Queue::pop`] would return.
+    pub fn peek(&self) -> Option<&(ClientId, Prefix)> {
+        self.ready.values().next()
+    }
+
+    /// Removes the watch at `place`, which has the changes up to `after`.
+    pub fn remove(&mut self, place: u64, after: Revision) {
+        self.ready.remove(&(Revision::ZERO, place));
+        self.ahead.remove(&(after, place));
+    }
+
+    /// Makes a watch wait until its client's socket accepts data.
+    pub fn stall(&mut self, client: ClientId, prefix: Prefix) {
+        self.stalled.entry(client).or_default().insert(prefix);
+        self.drained.remove(&client);
+    }
+
+    pub fn note_drained(&mut self, client: ClientId) {
+        if self.stalled.contains_key(&client) {
+            self.drained.insert(client);
+        }
+    }
+
+    /// Makes up to `most` watches ready whose revision this node has reached. Also removes and returns
+    /// about `most` stalled watches whose sockets have drained, an equal number for each client.
+    pub fn wake(&mut self, revision: Revision, most: usize) -> Vec<(ClientId, Prefix)> {
+        for _ in 0..most {
+            let Some(due) = self.ahead.first_entry().filter(|it| it.key().0 <= revision) else {
+                break;
+            };
+            let ((_, place), watch) = due.remove_entry();
+            self.ready.insert((Revision::ZERO, place), watch);
+        }
+        let (mut woken, share) = (Vec::new(), most.div_ceil(self.drained.len().max(1)));
+        for client in std::mem::take(&mut self.drained) {
+            let Some(prefixes) = self.stalled.get_mut(&client) else { continue };
+            woken.extend((0..share).map_while(|_| prefixes.pop_first()).map(|it| (client, it)));
+            match prefixes.is_empty() {
+                true => _ = self.stalled.remove(&client),
+                false => _ = self.drained.insert(client),
+            }
+        }
+        woken
+    }
+
+    /// Whether another call of [`Queue::wake`] would find a watch.
+    pub fn can_wake(&self, revision: Revision) -> bool {
+        !self.drained.is_empty() || self.ahead.keys().next().is_some_and(|it| it.0 <= revision)
+    }
+
+    /// Counts a watch that has begun to lag.
+    pub fn note_lagging(&mut self, client: ClientId) {
+        *self.lagging.entry(client).or_default() += 1;
+    }
+
+    /// Notes that a lagging watch has caught up or ended.
+    pub fn note_done(&mut self, client: ClientId, prefix: &[u8]) {
+        if let Some(count) = self.lagging.get_mut(&client) {
+            *count -= 1;
+        }
+        if let Some(prefixes) = self.stalled.get_mut(&client) {
+            prefixes.remove(prefix);
+        }
+    }
+
+    pub fn is_lagging(&self, client: ClientId) -> bool {
+        self.lagging.get(&client).is_some_and(|count| *count > 0)
+    }
+
+    /// Notes that all `count` watches of a client lag.
+    pub fn note_all_lagging(&mut self, client: ClientId, count: usize) {
+        self.lagging.insert(client, count);
+    }
+
+    /// Forgets a client that has no watches any more. Their places are removed one by one.
+    pub fn forget(&mut self, client: ClientId) {
+        self.lagging.remove(&client);
+        self.stalled.remove(&client);
+        self.drained.remove(&client);
+    }
+
+    #[cfg(test)]
+    pub fn ready_prefixes(&self) -> impl Iterator<Item = &Prefix> {
+        self.ready.values().map(|(_, prefix)| prefix)
+    }
+}

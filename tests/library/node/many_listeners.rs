@@ -1,0 +1,536 @@
+//! No event stalls the event loop of a node that has nearly as many subscriptions or watches as it
+//! allows, whether one client holds them or a thousand do.
+//!
+//! Times are this thread's CPU time, so other processes hardly affect them.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use raftkv::limits;
+use raftkv::node::{Input, Requests};
+use raftkv::proto::admin::{AdminId, encode_args};
+use raftkv::proto::args::{Args, push_arg};
+use raftkv::proto::message::{Message, Vote};
+use raftkv::types::{Boot, Incarnation, ServerId, Term};
+use rustix::time::{ClockId, clock_gettime};
+
+use super::exactly_once::support::{World, client};
+
+/// Half of the shortest election timeout. A release build needs less than half the time of this one.
+const LONGEST_TURN: Duration = Duration::from_millis(75);
+/// The names that nearly fill [`limits::WATCHES_BYTES`].
+const COUNT: usize = 120_000;
+/// The most names that one command can have.
+const MOST_NAMES: usize = 65_535;
+/// The slot of the client that asks and publishes. Listener `n` has the slot `FIRST + n`.
+const OTHER: u32 = 1;
+const FIRST: u32 = 10;
+
+thread_local! {
+    /// The time that the node has spent in the current turn.
+    static SPENT: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
+
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap()
+}
+
+fn name(number: usize) -> String {
+    format!("orders:customer:{number}")
+}
+
+/// The commands that subscribe, unsubscribe and publish.
+type Commands = [&'static str; 3];
+const PLAIN: Commands = ["SUBSCRIBE", "UNSUBSCRIBE", "PUBLISH"];
+const SHARDED: Commands = ["SSUBSCRIBE", "SUNSUBSCRIBE", "SPUBLISH"];
+
+/// A leader with listeners.
+struct Scene {
+    world: World,
+    listeners: u32,
+    longest: Duration,
+    /// The bytes that each listener has been pushed.
+    pushed: Vec<Vec<u8>>,
+}
+
+impl Scene {
+    fn new(listeners: u32) -> Scene {
+        let mut world = World::leading_with_all_commands();
+        world.pushes = Some(Vec::new());
+        world.observer = |handle| {
+            let start = cpu_time();
+            handle();
+            SPENT.set(SPENT.get() + (cpu_time() - start));
+        };
+        // Node 2 connects only in the test that needs it.
+        world.peer_down(2);
+        (0..listeners).for_each(|number| world.arrive(FIRST + number));
+        let pushed = vec![Vec::new(); listeners as usize];
+        Scene { world, listeners, longest: Duration::ZERO, pushed }
+    }
+
+    fn subscribed(listeners: u32, [subscribe, ..]: Commands) -> Scene {
+        let mut scene = Scene::new(listeners);
+        let share = COUNT / listeners as usize;
+        let names: Vec<_> = (0..COUNT).map(name).collect();
+        for (slot, names) in (FIRST..).zip(names.chunks(share)) {
+            for names in names.chunks(5000) {
+                scene.call(slot, &format!("{subscribe} {}", names.join(" ")));
+            }
+        }
+        scene.longest = Duration::ZERO;
+        scene
+    }
+
+    fn watching(listeners: u32, options: &str) -> Scene {
+        let mut scene = Scene::new(listeners);
+        let lines: Vec<_> =
+            (0..COUNT).map(|it| format!("KWATCH {}: {options}", name(it))).collect();
+        for (slot, lines) in (FIRST..).zip(lines.chunks(COUNT / listeners as usize)) {
+            for lines in lines.chunks(1000) {
+                assert!(scene.call(slot, &lines.join(";")).iter().all(|it| it.starts_with(':')));
+            }
+        }
+        scene.longest = Duration::ZERO;
+        scene
+    }
+
+    fn slots(&self) -> std::ops::Range<u32> {
+        FIRST..FIRST + self.listeners
+    }
+
+    /// Runs one turn that starts with `inputs`.
+    fn turn(&mut self, inputs: impl FnOnce(&mut World)) {
+        SPENT.take();
+        let pushes = self.world.pushes.replace(Vec::new()).unwrap();
+        let mut sizes = vec![0; self.pushed.len()];
+        for (slot, bytes) in pushes {
+            self.pushed[(slot - FIRST) as usize].extend_from_slice(&bytes);
+            sizes[(slot - FIRST) as usize] += bytes.len();
+        }
+        for (slot, bytes) in (FIRST..).zip(sizes).filter(|(_, bytes)| *bytes > 0) {
+            self.world.input(Input::Drained { client: client(slot), bytes });
+        }
+        inputs(&mut self.world);
+        self.longest = self.longest.max(SPENT.take());
+    }
+
+    /// Runs turns until the node has nothing left to do.
+    fn settle(&mut self) {
+        let mut before = None;
+        for _ in 0..10_000 {
+            self.turn(World::confirm);
+            let World { node, now, round_begun, pushes, .. } = &self.world;
+            let after = Some((node.raft().log().last_index(), *round_begun));
+            if std::mem::replace(&mut before, after) == after
+                && node.deadline(*now) > *now
+                && pushes.as_ref().is_some_and(Vec::is_empty)
+            {
+                return;
+            }
+        }
+        panic!("the node does not become idle");
+    }
+
+    fn call(&mut self, slot: u32, commands: &str) -> Vec<String> {
+        self.turn(|world| world.request(slot, commands));
+        self.settle();
+        self.world.take_sent();
+        self.world.replies(slot)
+    }
+
+    /// All listeners send these commands in the same turn. Returns the replies.
+    fn call_all(&mut self, commands: &str) -> Vec<String> {
+        let (slots, mut batch) = (self.slots(), Requests::default());
+        for (slot, command) in slots.flat_map(|it| commands.split(';').map(move |c| (it, c))) {
+            command.split(' ').for_each(|arg| push_arg(batch.arena(), arg.as_bytes()));
+            batch.push_command(client(slot), command.split(' ').count() as u32);
+        }
+        self.turn(|world| {
+            world.input(Input::Requests { batch });
+            world.turn();
+        });
+        self.settle();
+        self.world.take_replies().into_iter().map(|(_, reply)| reply).collect()
+    }
+
+    /// All listeners disconnect in the same turn.
+    fn disconnect_all(&mut self) {
+        let slots = self.slots();
+        self.turn(|world| {
+            slots.for_each(|slot| world.leave(slot));
+            world.turn();
+        });
+    }
+
+    /// The receivers of a message to the first channel and of one to the last.
+    fn receivers(&mut self, [.., publish]: Commands) -> Vec<String> {
+        self.call(OTHER, &format!("{publish} {} paid;{publish} {} paid", name(0), name(COUNT - 1)))
+    }
+
+    fn times_pushed(&self, text: &str) -> usize {
+        self.pushed.iter().map(|bytes| String::from_utf8_lossy(bytes).matches(text).count()).sum()
+    }
+
+    /// Runs one turn that connects node 2. Returns the notes with subscriber counts that it gets.
+    fn connect_peer(&mut self) -> Vec<Message> {
+        self.turn(|world| {
+            world.input(Input::PeerUp { peer: ServerId(2), incarnation: Incarnation(22) });
+            world.turn();
+        });
+        self.notes_to_peer()
+    }
+
+    fn notes_to_peer(&mut self) -> Vec<Message> {
+        self.settle();
+        let is_note = |message: &Message| match message {
+            Message::Admin { words, .. } => words.windows(8).take(16).any(|it| it == b"audience"),
+            _ => false,
+        };
+        let sent = self.world.take_sent().into_iter();
+        sent.filter(|(to, message)| *to == 2 && is_note(message)).map(|(_, note)| note).collect()
+    }
+}
+
+/// Checks the longest turn of a case. Even CPU time varies, so the case gets three attempts.
+fn check(what: &str, case: impl Fn() -> Scene) {
+    let mut longest = Vec::new();
+    while longest.len() < 3 {
+        longest.push(case().longest);
+        if longest.last() < Some(&LONGEST_TURN) {
+            return;
+        }
+    }
+    panic!("{what}: the longest turns of three attempts took {longest:?}");
+}
+
+#[test]
+fn subscribers_disconnect() {
+    for (listeners, commands) in [(1, PLAIN), (1000, PLAIN), (1, SHARDED)] {
+        check(&format!("{listeners} clients of {} disconnect", commands[0]), || {
+            let mut scene = Scene::subscribed(listeners, commands);
+            assert_eq!(scene.receivers(commands), [":1", ":1"]);
+            scene.disconnect_all();
+            assert_eq!(scene.receivers(commands), [":0", ":0"]);
+            scene
+        });
+    }
+}
+
+#[test]
+fn subscribers_end_all_their_subscriptions() {
+    for (listeners, commands) in [(1, PLAIN), (1000, PLAIN), (1, SHARDED)] {
+        for (command, confirmations) in [(commands[1], COUNT), ("RESET", 0)] {
+            check(&format!("{listeners} clients send {command}"), || {
+                let mut scene = Scene::subscribed(listeners, commands);
+                let replies = scene.call_all(command).concat();
+                assert_eq!(replies.matches("orders:customer:").count(), confirmations);
+                assert_eq!(scene.receivers(commands), [":0", ":0"]);
+                assert_eq!(scene.times_pushed("paid"), 0);
+                scene
+            });
+        }
+    }
+}
+
+#[test]
+fn one_command_has_the_most_names() {
+    // The order of the names is not that of the node's tables.
+    let names: Vec<_> = (0..MOST_NAMES).map(|it| name(it * 7919 % MOST_NAMES)).collect();
+    for (command, first) in [("SUBSCRIBE", ":1"), ("UNSUBSCRIBE", ":0")] {
+        check(&format!("the longest {command}"), || {
+            let is_start = command == "SUBSCRIBE";
+            let mut scene = if is_start { Scene::new(1) } else { Scene::subscribed(1, PLAIN) };
+            let reply = scene.call(FIRST, &format!("{command} {}", names.join(" "))).concat();
+            assert_eq!(reply.matches("orders:customer:").count(), MOST_NAMES);
+            assert_eq!(scene.receivers(PLAIN)[0], first);
+            scene
+        });
+    }
+}
+
+#[test]
+fn subscriber_returns_at_once_and_finds_space() {
+    for first in [0, COUNT] {
+        check(&format!("subscribing again from {first}"), || {
+            let mut scene = Scene::subscribed(1, PLAIN);
+            scene.disconnect_all();
+            let slot = FIRST + 1;
+            scene.world.arrive(slot);
+            scene.pushed.push(Vec::new());
+            let names: Vec<_> = (first..first + COUNT - 1000).map(name).collect();
+            for names in names.chunks(20_000) {
+                scene.turn(|world| world.request(slot, &format!("SUBSCRIBE {}", names.join(" "))));
+                scene.turn(World::confirm);
+            }
+            scene.settle();
+            let replies = scene.world.replies(slot).concat();
+            assert_eq!(replies.matches("orders:customer:").count(), names.len());
+            assert_eq!(scene.call(OTHER, &format!("PUBLISH {} paid", name(first))), [":1"]);
+            scene
+        });
+    }
+}
+
+#[test]
+fn subscriber_of_a_proxy_resumes() {
+    check("PROXY RESUME", || {
+        let mut scene = Scene::subscribed(1, PLAIN);
+        assert_eq!(scene.receivers(PLAIN), [":1", ":1"]);
+        let start = "\0".repeat(16);
+        assert_eq!(scene.call(FIRST, &format!("PROXY RESUME 0 {start} {start}")), ["+OK"]);
+        assert_eq!(scene.times_pushed("paid"), 4, "both messages are sent again");
+        scene
+    });
+}
+
+#[test]
+fn users_change() {
+    check("ACL SETUSER", || {
+        let mut scene = Scene::subscribed(1, PLAIN);
+        let command = "ACL SETUSER default resetchannels &orders:*";
+        assert_eq!(scene.call(OTHER, command), ["+OK"]);
+        assert_eq!(scene.receivers(PLAIN), [":1", ":1"]);
+        scene
+    });
+}
+
+#[test]
+fn peer_gets_all_counts_and_then_their_end() {
+    let note = |words: &[&[u8]]| {
+        let mut encoded = Vec::new();
+        words.iter().for_each(|word| push_arg(&mut encoded, word));
+        let words = encode_args(Args::new(words.len() as u32, &encoded));
+        Message::Admin { id: AdminId { boot: Boot(0), number: 0 }, term: Term::ZERO, words }
+    };
+    check("sending counts", || {
+        let mut scene = Scene::subscribed(1, PLAIN);
+        let first = scene.connect_peer();
+        scene.turn(|world| world.receive(2, note(&[b"audience-lost"])));
+        assert_eq!(scene.notes_to_peer().len(), first.len());
+        scene
+    });
+    let mut sender = Scene::subscribed(1, PLAIN);
+    let counts = sender.connect_peer();
+    sender.disconnect_all();
+    let ends = sender.notes_to_peer();
+    check("receiving counts", || {
+        let mut scene = Scene::new(0);
+        scene.world.peer_up(2);
+        // A client of a proxy counts the subscribers of all nodes.
+        assert_eq!(scene.call(OTHER, "PROXY ATTACH").len(), 1);
+        for (notes, expected) in [(&counts, ":1"), (&ends, ":0")] {
+            // The event loop reads this much from a peer per turn. A note has about 4 KiB.
+            for notes in notes.chunks(limits::READ_BUDGET_BYTES / 4096) {
+                scene.turn(|world| notes.iter().for_each(|it| world.receive(2, it.clone())));
+            }
+            assert_eq!(scene.receivers(PLAIN), [expected, expected]);
+        }
+        scene
+    });
+}
+
+#[test]
+fn watchers_end_all_their_watches() {
+    for listeners in [8, 1000] {
+        for command in ["disconnect", "KUNWATCH", "RESET"] {
+            check(&format!("{listeners} watchers: {command}"), || {
+                let mut scene = Scene::watching(listeners, "");
+                match command {
+                    "disconnect" => scene.disconnect_all(),
+                    _ => assert_eq!(scene.call_all(command).len(), listeners as usize),
+                }
+                // The space is free at once, and only the new watch gets the change.
+                scene.world.arrive(FIRST + listeners);
+                scene.pushed.push(Vec::new());
+                let last = format!("{}:", name(COUNT - 1));
+                let lines: Vec<_> = (0..2000).map(|it| format!("KWATCH invoices:{it}:")).collect();
+                let replies =
+                    scene.call(FIRST + listeners, &format!("{};KWATCH {last}", lines.join(";")));
+                assert!(replies.iter().all(|it| it.starts_with(':')));
+                scene.call(OTHER, &format!("SET {last}status paid"));
+                assert_eq!(scene.times_pushed("paid"), 1);
+                scene
+            });
+        }
+    }
+}
+
+#[test]
+fn flush_reaches_every_watch() {
+    for listeners in [8, 1000] {
+        check(&format!("FLUSHALL with {listeners} watchers"), || {
+            let mut scene = Scene::watching(listeners, "");
+            let writes: Vec<_> = (0..500).map(|it| format!("SET session:{it} open")).collect();
+            scene.call(OTHER, &writes.join(";"));
+            assert_eq!(scene.call(OTHER, "FLUSHALL"), ["+OK"]);
+            assert_eq!(scene.times_pushed("orders:customer:"), COUNT);
+            scene
+        });
+    }
+}
+
+#[test]
+fn channels_are_listed() {
+    check("PUBSUB CHANNELS", || {
+        let mut scene = Scene::subscribed(1, PLAIN);
+        // The node would otherwise wait for the list of its peer.
+        scene.world.peer_down(3);
+        let reply = scene.call(OTHER, "PUBSUB CHANNELS").concat();
+        assert_eq!(reply.matches("orders:customer:").count(), COUNT);
+        scene
+    });
+}
+
+#[test]
+fn named_watches_end() {
+    check("the longest KUNWATCH", || {
+        let mut scene = Scene::watching(8, "");
+        let prefixes: Vec<_> = (0..MOST_NAMES).map(|it| name(it) + ":").collect();
+        assert_eq!(scene.call(FIRST, &format!("KUNWATCH {}", prefixes.join(" "))), [":15000"]);
+        scene
+    });
+}
+
+#[test]
+fn watches_wait_for_a_later_revision() {
+    check("watches from a later revision", || {
+        let mut scene = Scene::watching(8, "FROM 3");
+        for _ in 0..5 {
+            scene.call(OTHER, &format!("SET {}:status paid", name(COUNT - 1)));
+        }
+        assert_eq!(scene.times_pushed("paid"), 2, "the revisions 4 and 5");
+        scene
+    });
+}
+
+#[test]
+fn watches_get_nothing_while_they_are_being_removed() {
+    for ends in ["KUNWATCH", "RESET", "KUNWATCH of all but one"] {
+        let mut scene = Scene::watching(8, "");
+        let (kept, last) = (name(0), name(9999));
+        let prefixes: Vec<_> = (1..COUNT / 8).map(|it| name(it) + ":").collect();
+        let command = ends.replace("of all but one", &prefixes.join(" "));
+        scene.turn(|world| world.request(FIRST, &command));
+        scene.turn(World::confirm);
+        scene.call(OTHER, &format!("SET {last}:status paid;SET {kept}:status shipped;FLUSHALL"));
+        let pushed = String::from_utf8_lossy(&scene.pushed[0]);
+        let expected = usize::from(command != ends);
+        assert_eq!(pushed.matches("kwatch").count(), 2 * expected, "{ends}");
+        assert_eq!(pushed.matches("shipped").count(), expected, "{ends}");
+    }
+}
+
+#[test]
+fn watches_catch_up_while_writes_continue() {
+    let writes: Vec<_> = (0..50).map(|it| format!("SET session:{it} open")).collect();
+    check("catching up", || {
+        let mut scene = Scene::watching(8, "");
+        scene.world.request(OTHER, "SET session:0 open;FLUSHALL");
+        // A few watches have changes after the flush, among many that concern none.
+        for turn in 0..400 {
+            let numbers = (turn * 1000..COUNT).step_by(997).take(2);
+            let own: String = numbers.map(|it| format!(";SET {}:total {turn}", name(it))).collect();
+            scene.turn(|world| world.request(OTHER, &(writes.join(";") + &own)));
+            scene.turn(World::confirm);
+        }
+        assert_eq!(
+            scene.times_pushed("orders:customer:") - scene.times_pushed(":total"),
+            COUNT + 240
+        );
+        assert_eq!(scene.times_pushed(":total"), 240);
+        scene.turn(|world| world.request(OTHER, &format!("SET {}:status paid", name(COUNT - 1))));
+        scene.turn(World::confirm);
+        scene.turn(|_| {});
+        assert_eq!(scene.times_pushed("paid"), 1, "the last watch is still behind");
+        scene
+    });
+}
+
+#[test]
+fn stopping_node_finishes_the_command() {
+    for command in ["UNSUBSCRIBE", "RESET"] {
+        let mut scene = Scene::subscribed(1, PLAIN);
+        scene.turn(|world| world.request(FIRST, command));
+        scene.turn(World::confirm);
+        // The node stops as a follower, so it need not wait for a successor.
+        let vote =
+            Vote { term: Term(9), pre_vote: false, granted: false, cluster_time: None, wall: None };
+        scene.world.receive(3, Message::Vote(vote));
+        scene.world.input(Input::Stop);
+        assert_eq!(scene.world.replies(FIRST).len(), 0, "{command} takes many turns");
+        assert!((0..1000).any(|_| {
+            scene.world.turn();
+            scene.world.node.may_exit()
+        }));
+        assert_eq!(scene.world.replies(FIRST).len(), 1, "{command}");
+    }
+}
+
+#[test]
+fn invalidation_precedes_the_last_confirmation() {
+    let mut scene = Scene::subscribed(1, PLAIN);
+    scene.call(FIRST, "SUBSCRIBE __redis__:invalidate");
+    assert_eq!(scene.call(OTHER, &format!("CLIENT TRACKING on REDIRECT {FIRST} BCAST")), ["+OK"]);
+    scene.turn(|world| world.request(FIRST, "UNSUBSCRIBE"));
+    scene.turn(World::confirm);
+    scene.turn(|world| world.request(OTHER, "SET price 17"));
+    scene.turn(World::confirm);
+    scene.turn(|_| {});
+    assert_eq!((scene.times_pushed("price"), scene.world.replies(FIRST).len()), (1, 0));
+}
+
+#[test]
+fn client_with_one_watch_does_not_wait_for_the_removal_of_others() {
+    let mut scene = Scene::watching(8, "");
+    let slot = FIRST + scene.listeners;
+    scene.world.arrive(slot);
+    scene.call(slot, "KWATCH invoices:");
+    scene.disconnect_all();
+    scene.world.request(slot, "KUNWATCH;PING");
+    assert_eq!(scene.world.replies(slot), [":1", "+PONG"]);
+}
+
+/// The watches share their passes over the history, although some need several slices for one.
+#[test]
+fn watches_from_one_revision_each_get_their_own_changes_in_order() {
+    let mut scene = Scene::new(6);
+    let keys = ["orders:1", "orders:12", "orders:2", "order", "payments:1"];
+    let prefixes = ["o", "orders:", "orders:1", "orders:3", "payments:", "orders:"];
+    let mut expected = vec![Vec::new(); prefixes.len()];
+    for round in 0..40 {
+        let database = round % 2;
+        let mut lines = vec![format!("SELECT {database}")];
+        for number in round * 1000..(round + 1) * 1000 {
+            let (key, is_flush) = (keys[number * number % 7 % 5], number % 7001 == 7000);
+            lines.push(if is_flush { "FLUSHDB".into() } else { format!("SET {key} #{number}#") });
+            // Only the last listener watches database 1.
+            for listener in (0..prefixes.len()).filter(|it| it / 5 == database) {
+                if is_flush || key.starts_with(prefixes[listener]) {
+                    expected[listener].push(if is_flush {
+                        "clear".into()
+                    } else {
+                        number.to_string()
+                    });
+                }
+            }
+        }
+        scene.call(OTHER, &lines.join(";"));
+        if round == 0 {
+            // The node keeps a long history only while it has a listener.
+            scene.call(OTHER + 1, "SUBSCRIBE news");
+        }
+    }
+    scene.turn(|world| {
+        for (listener, prefix) in prefixes.iter().enumerate() {
+            let commands = format!("SELECT {};KWATCH {prefix} FROM 0", listener / 5);
+            world.request_without_end(FIRST + listener as u32, &commands);
+        }
+    });
+    scene.settle();
+    for (pushed, expected) in scene.pushed.iter().zip(expected) {
+        let lines = str::from_utf8(pushed).unwrap().lines();
+        let events = lines.filter(|it| it.starts_with(['#', 'c'])).map(|it| it.trim_matches('#'));
+        assert!(events.eq(expected.iter()), "{}", &str::from_utf8(pushed).unwrap()[..200]);
+    }
+}
