@@ -8,7 +8,7 @@
 //! A node without subscribers keeps only a short history. A proxy that has subscribers therefore
 //! asks every node to keep the full one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::changes::charge;
 use super::{Kind, Subscriptions};
@@ -111,7 +111,7 @@ impl Subscriptions {
         let end = Cursors::of(replica).at(history.end());
         self.proxied.marked_cursor = None;
         // Most subscriptions have the cursor of the one before.
-        let (mut positions, mut last) = (BTreeMap::new(), None);
+        let (mut positions, mut last) = (VecMap::new(), None);
         let audiences = [&mut self.subscribers, &mut self.shard_subscribers];
         for (is_sharded, subscribers) in [false, true].into_iter().zip(audiences) {
             charge(replica, subscribers.count(id) * limits::WATCH_BYTES);
