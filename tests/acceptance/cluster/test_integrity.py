@@ -5,6 +5,7 @@ import shlex
 import shutil
 import struct
 import zlib
+from contextlib import suppress
 
 import pytest
 import requests
@@ -36,9 +37,13 @@ def snapshots(node):
 
 def segments(node):
     """The segments that hold records, and the unused one."""
-    every = sorted(node.data.glob("log/*.wal"))
-    used = [path for path in every if any(path.read_bytes()[4096:])]
-    return used, every[len(used) :]
+    has_records = {}
+    for path in sorted(node.data.glob("log/*.wal")):
+        # The node removes old segments in the background after a snapshot.
+        with suppress(FileNotFoundError):
+            has_records[path] = any(path.read_bytes()[4096:])
+    used = [path for path in has_records if has_records[path]]
+    return used, list(has_records)[len(used) :]
 
 
 def with_files(cluster):
