@@ -6,9 +6,9 @@ export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 logs=$(mktemp -d)
 trap 'jobs -p | xargs -r kill 2>/dev/null || true; rm -rf "$logs"' EXIT
 
-# Releases 0.1.0, 0.2.0, 0.3.0 and 0.4.0.
+# Releases 0.1.0, 0.2.0, 0.3.0, 0.4.0 and 0.5.0.
 # shellcheck disable=SC2034
-released_commits=(972fdd5 50ea855 978354d a02ee56)
+released_commits=(972fdd5 50ea855 978354d a02ee56 150c3b6)
 
 step() { printf '\n== %s (after %d:%02d)\n' "$*" $((SECONDS / 60)) $((SECONDS % 60)); }
 
