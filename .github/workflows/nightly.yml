@@ -15,7 +15,7 @@ jobs:
       matrix:
         # Keep this list equal to all_parts in .ci/extended.
         part: [sweep, fuzz, soak, acceptance, snapshots, suites, upgrade, partition, kubernetes,
-          install, packages, portable, macos, instructions, size, msrv]
+          install, packages, portable, macos, instructions, features, msrv]
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     # The partition test needs the runner's Docker engine, so it runs without a container.
