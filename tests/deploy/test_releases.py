@@ -14,6 +14,7 @@ from namespaces import IPV4, Network
 
 # Release 0.4.0, whose chart has neither the cluster view nor zones.
 OLD_RELEASE = "a02ee56"
+RELEASE_050 = "150c3b6"
 PODS = [f"raftkv-{ordinal}" for ordinal in range(3)]
 DOMAIN = "raftkv-headless.default.svc.cluster.local"
 ZONE = "topology.kubernetes.io/zone"
@@ -68,12 +69,15 @@ def clean_namespace(control_plane):
     run("kubectl", "delete", "pvc", "--all")
 
 
-@pytest.fixture(scope="module")
-def old_chart(tmp_path_factory):
-    root = tmp_path_factory.mktemp("released")
-    run("git", "-C", DEPLOY.parent, "archive", "-o", root / "tar", OLD_RELEASE, "deploy/helm")
+def released_chart(commit, root):
+    run("git", "-C", DEPLOY.parent, "archive", "-o", root / "tar", commit, "deploy/helm")
     run("tar", "-xf", root / "tar", "-C", root)
     return root / "deploy/helm/raftkv"
+
+
+@pytest.fixture(scope="module")
+def old_chart(tmp_path_factory):
+    return released_chart(OLD_RELEASE, tmp_path_factory.mktemp("released"))
 
 
 def test_new_installation_gets_the_new_defaults_and_keeps_them():
@@ -111,6 +115,25 @@ def test_upgrade_keeps_the_old_defaults(old_chart, flag):
     values = "--set=settings.client.cluster_view=true,spreadOverZones=true"
     run("helm", "upgrade", "raftkv", CHART, flag, values)
     assert features(pod_spec()) == (True, True)
+
+
+@pytest.mark.parametrize("flag", ["--reuse-values", "--reset-then-reuse-values", "--install"])
+def test_upgrade_from_050_warns_and_keeps_the_pods_and_claims(tmp_path, flag):
+    chart = released_chart(RELEASE_050, tmp_path)
+    # Helm stores these integers as JSON, and an upgrade reads them back as floats.
+    numbers = "--set=image.tag=20261231,persistence.size=10000000000"
+    run("helm", "install", "raftkv", chart, numbers, "--set=persistence.storageClassName=fast")
+    installed = get("statefulset/raftkv")["spec"]
+    notes = run("helm", "upgrade", "raftkv", CHART, flag)
+    assert get("statefulset/raftkv")["spec"]["template"] == installed["template"]
+    assert "WARNING: persistence.storageClassName " in notes
+
+    remedy = "--set=persistence.storageClassName=null", "--set-string=image.tag=20261231"
+    notes = run("helm", "upgrade", "raftkv", CHART, "--reset-then-reuse-values", *remedy)
+    assert "WARNING" not in notes
+    assert "raftkv/warnings" not in get("statefulset/raftkv")["metadata"]["annotations"]
+    run("helm", "rollback", "raftkv", "1")
+    assert get("statefulset/raftkv")["spec"] == installed
 
 
 def test_rendering_without_a_cluster_keeps_the_old_defaults():

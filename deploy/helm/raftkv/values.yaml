@@ -1,6 +1,6 @@
 image:
   repository: raftkv
-  tag: ""  # Defaults to the chart's appVersion.
+  tag: ""  # Defaults to the chart's appVersion. Quote a tag that looks like a number.
   pullPolicy: IfNotPresent
   pullSecrets: []
 
@@ -16,7 +16,7 @@ settings:
     # Celery and RQ workers wait out LOADING, but exit on CLUSTERDOWN.
     unavailable_error: loading
     # A terminating pod keeps serving while Kubernetes removes it from the Service.
-    # The pod's grace period is 25 s longer.
+    # The pod's grace period is 25 s longer. A duration such as 60s also works.
     drain_ms: 5000
     # Unless it is set, `helm install` turns this on, `helm upgrade` keeps the installation's
     # default, and `helm template` leaves it off.

@@ -57,13 +57,15 @@ records that, because a restore deletes the StatefulSet. `.Release.IsInstall` al
 {{- $settings := merge (deepCopy .Values.settings) (dict "cluster" $cluster) }}
 {{- /* `merge` would overwrite an explicit false. */}}
 {{- $client := $settings.client | default dict }}
-{{- if and (not (hasKey $client "cluster_view")) (include "raftkv.hasNewDefaults" .) }}
+{{- if and (kindIs "invalid" $client.cluster_view) (include "raftkv.hasNewDefaults" .) }}
 {{- $_ := set $settings "client" (set $client "cluster_view" true) }}
 {{- end }}
 {{- range $section, $keys := $settings }}
 {{- range $key, $value := $keys }}
+{{- if not (kindIs "invalid" $value) }}
 - name: RAFTKV_{{ upper $section }}_{{ upper $key }}
   value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -119,7 +121,7 @@ tolerations: {{ toJson .Values.tolerations }}
 {{- end }}
 
 {{- define "raftkv.container" -}}
-image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+image: "{{ include "raftkv.text" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion | include "raftkv.text" }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 securityContext:
   allowPrivilegeEscalation: false

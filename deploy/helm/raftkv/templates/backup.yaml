@@ -1,4 +1,4 @@
-{{- if .Values.backup.enabled }}
+{{- if include "raftkv.isOn" .Values.backup.enabled }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -17,7 +17,7 @@ spec:
           containers:
             - name: backup
               {{- include "raftkv.container" . | nindent 14 }}
-              command: [rkv-cli, snapshot, save, "/backup/{{ .Values.backup.file }}", --force]
+              command: [rkv-cli, snapshot, save, "/backup/{{ include "raftkv.text" .Values.backup.file }}", --force]
               env:
                 {{- include "raftkv.clientEnv" . | nindent 16 }}
                 - {name: RAFTKV_ENDPOINTS, value: {{ include "raftkv.serviceHost" . }}}
@@ -27,6 +27,6 @@ spec:
           volumes:
             - name: backup
               persistentVolumeClaim:
-                claimName: {{ required "backup.enabled needs backup.existingClaim" .Values.backup.existingClaim | quote }}
+                claimName: {{ required "backup.enabled needs backup.existingClaim" .Values.backup.existingClaim | include "raftkv.text" | quote }}
             {{- include "raftkv.secretVolumes" . | indent 12 }}
 {{- end }}

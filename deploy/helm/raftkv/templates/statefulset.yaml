@@ -10,6 +10,11 @@ kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {{- include "raftkv.labels" . | nindent 4 }}
+  {{- /* `helm template` does not print the notes. This annotation restarts no pod. */}}
+  {{- with include "raftkv.warnings" . }}
+  annotations:
+    raftkv/warnings: | {{- nindent 6 . }}
+  {{- end }}
 spec:
   serviceName: {{ $name }}-headless
   replicas: {{ .Values.replicas }}
@@ -25,7 +30,8 @@ spec:
     spec:
       {{- include "raftkv.pod" . | nindent 6 }}
       {{- /* After the drain, a node needs up to 3 s to stop. The rest is a margin. */}}
-      {{- $drainMs := dig "client" "drain_ms" 0 .Values.settings }}
+      {{- $maxDrainMs := 600000 }}
+      {{- $drainMs := dig "client" "drain_ms" 0 .Values.settings | include "raftkv.millis" | default $maxDrainMs }}
       terminationGracePeriodSeconds: {{ add (div $drainMs 1000) 25 }}
       {{- $selector := dict "matchLabels" (include "raftkv.labels" . | fromYaml) }}
       {{- $term := dict "topologyKey" .Values.topologyKey "labelSelector" $selector | toJson }}
