@@ -68,10 +68,11 @@ def remote(new_cluster, store, monkeypatch):
     return backup
 
 
-def test_objects_of_release_0_4_0_are_restored(remote):
-    remote.store.client("copy", remote.prefix, source=FIXTURES / "v5/s3")
+@pytest.mark.parametrize("version", ["v5", "v6"])
+def test_objects_of_a_release_are_restored(remote, version):
+    remote.store.client("copy", remote.prefix, source=FIXTURES / version / "s3")
     assert len(remote.describe()["restorable"]) == 1
-    assert_replies(remote.restore(), FIXTURES / "v5/s3.expected")
+    assert_replies(remote.restore(), FIXTURES / version / "s3.expected")
 
 
 def test_continuous_backup_is_inspected_restored_and_imported(remote, node):

@@ -1,10 +1,12 @@
-"""A node answers the recorded frames of release 0.4.0's proxy as a node of that release did."""
+"""A node answers the recorded frames of a released proxy as a node of that release did."""
 
 import re
 import socket
 from collections import defaultdict
 
+import pytest
 from frames import HELLO, PREFACE, Frame
+from harness import wait_for
 from recordings import FIXTURES
 
 # A push has neither a session nor a sequence number.
@@ -42,9 +44,10 @@ def masked(frame):
     return frame._replace(payload=VARYING.sub(b"?", CURSOR.sub(rb"\1", frame.payload)))
 
 
-def test_node_answers_the_proxy_of_release_0_4_0(node):
+@pytest.mark.parametrize("version", ["v5", "v6"])
+def test_node_answers_a_released_proxy(node, version):
     links, cursors = defaultdict(lambda: Link(node)), {}
-    lines = (FIXTURES / "v5/proxy.transcript").read_text().splitlines()
+    lines = (FIXTURES / version / "proxy.transcript").read_text().splitlines()
     for number, line in enumerate(lines, 1):
         name, direction, text = line.split(" ", 2)
         link = links[name]
@@ -53,6 +56,9 @@ def test_node_answers_the_proxy_of_release_0_4_0(node):
             continue
         recorded = Frame.parse(text)
         if direction == ">":
+            if b"CHECK\r\n$16\r\n" in recorded.payload:
+                # The command that this check asks about was sent on another link.
+                wait_for("the blocked client", lambda: node.info()["blocked_clients"])
             payload = re.sub(
                 rb"(?s)(?<=\$16\r\n).{16}", lambda it: cursors.get(it[0], it[0]), recorded.payload
             )

@@ -12,9 +12,11 @@ use raftkv::types::ServerId;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const VERSIONS: [&str; 6] = ["v1", "v2", "v3", "v3-0.2.0", "v4", "v5"];
+const VERSIONS: [&str; 7] = ["v1", "v2", "v3", "v3-0.2.0", "v4", "v5", "v6"];
 /// The versions that also have a continuous backup.
-const CONTINUOUS_VERSIONS: [&str; 2] = ["v4", "v5"];
+const CONTINUOUS_VERSIONS: [&str; 3] = ["v4", "v5", "v6"];
+/// The versions that also have the objects of a backup in S3.
+const S3_VERSIONS: [&str; 2] = ["v5", "v6"];
 
 fn fixture(version: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(version).join(name)
@@ -107,7 +109,9 @@ fn continuous_backups_restore_to_a_time_and_to_a_revision() {
 /// The acceptance tests also restore these objects from an S3 server.
 #[test]
 fn downloaded_objects_restore() {
-    start_and_check(restore("v5", "s3", &[]), cases("v5", "s3.expected"));
+    for version in S3_VERSIONS {
+        start_and_check(restore(version, "s3", &[]), cases(version, "s3.expected"));
+    }
 }
 
 /// A running node would expire these sessions at once, so the log is replayed offline.
