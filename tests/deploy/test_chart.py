@@ -87,6 +87,7 @@ def test_grace_period_outlasts_the_drain(values, drain_ms, grace_s):
     ("values", "cause"),
     [
         ("replicas=1", "below initialMembers"),
+        ("join={raftkv-1:7201}", "only for initialMembers=1"),
         ("replicaCount=5", "not allowed"),
         ("tls.enabled=true", "not allowed"),
         ("backup.enabled=true", "needs backup.existingClaim"),

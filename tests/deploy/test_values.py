@@ -131,6 +131,22 @@ def test_quoted_booleans_take_effect(value, is_on):
     assert ("CronJob" in objects, "ServiceMonitor" in objects) == (is_on, is_on)
 
 
+def test_join_keeps_the_first_pod_of_a_grown_cluster_from_bootstrapping():
+    peers = [f"raftkv-{n}.raftkv-headless.default.svc.cluster.local:7201" for n in range(3)]
+
+    def joined_by(ordinal, *assignments):
+        rendered = Rendered("initialMembers: 1", *assignments, flags=["-n", "default"])
+        assert rendered.warnings == ""
+        variables = environment(rendered.container) | {"RAFTKV_HOSTNAME": f"raftkv-{ordinal}"}
+        shown = run("env", *map("=".join, variables.items()), BIN / "raftkvd", "check")
+        return re.findall(r"^\s*join\W+(.*)", shown, re.MULTILINE)
+
+    assert joined_by(0) == []
+    assert joined_by(0, f"join: {peers[1:]}") == [", ".join(peers[1:])]
+    # A node refuses a list that has its own address.
+    assert joined_by(1, f"join: {peers[1:]}") == peers[:1]
+
+
 def test_null_setting_is_unset():
     rendered = Rendered("settings: {log: {file: null}, client: {cluster_view: null}}")
     assert "null" not in environment(rendered.container).values()

@@ -7,6 +7,9 @@ image:
 replicas: 3
 # The pods that bootstrap the cluster. Further pods wait for RAFT ADD. Never raise it later.
 initialMembers: 3
+# Once a cluster with one initial member has grown, list the added pods as HOST:7201. The first pod
+# then never bootstraps, so it cannot start a second cluster after losing its volume.
+join: []
 clusterDomain: cluster.local
 
 # Sections and keys as in docs/CONFIGURATION.md.

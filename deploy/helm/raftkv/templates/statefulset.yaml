@@ -2,6 +2,9 @@
 {{- if lt (int .Values.replicas) (int .Values.initialMembers) }}
 {{- fail "replicas is below initialMembers, so the cluster could not bootstrap; set both" }}
 {{- end }}
+{{- if and .Values.join (gt (int .Values.initialMembers) 1) }}
+{{- fail "join is only for initialMembers=1, because several initial members know each other; remove it" }}
+{{- end }}
 {{- if and .Values.tls.requireClientCertificates (not .Values.tls.existingSecret) }}
 {{- fail "tls.requireClientCertificates needs tls.existingSecret" }}
 {{- end }}
@@ -60,6 +63,10 @@ spec:
             {{- include "raftkv.clientEnv" . | nindent 12 }}
             - {name: RAFTKV_ENDPOINTS, value: "$(POD_NAME).{{ include "raftkv.domain" . }}"}
             {{- include "raftkv.nodeEnv" . | nindent 12 }}
+            {{- /* On all pods but the first, discovery replaces this list. */}}
+            {{- with .Values.join }}
+            - {name: RAFTKV_JOIN, value: {{ join "," . | quote }}}
+            {{- end }}
             - {name: TMPDIR, value: /data}
           ports:
             - {name: client, containerPort: 7101}
