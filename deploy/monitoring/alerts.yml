@@ -109,6 +109,13 @@ groups:
           summary: The node refuses a command that has made it panic.
           runbook_url: docs/MONITORING.md#raftkvcommandpanicked
 
+      - alert: RaftkvTaskPanicked
+        expr: raftkv_panicked_tasks > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The node postpones a background task that has made it panic.
+          runbook_url: docs/MONITORING.md#raftkvtaskpanicked
+
       - alert: RaftkvRequestsFailing
         expr: rate(raftkv_errors_total{error=~"CLUSTERDOWN|INDOUBT|OOM|MISCONF"}[2m]) > 0
         for: 5m

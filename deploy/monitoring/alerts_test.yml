@@ -391,3 +391,16 @@ tests:
             exp_annotations:
               summary: The node refuses a command that has made it panic.
               runbook_url: docs/MONITORING.md#raftkvcommandpanicked
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_panicked_tasks{instance="bad"}', values: '1x30'}
+      - {series: 'raftkv_panicked_tasks{instance="good"}', values: '0x30'}
+    alert_rule_test:
+      - alertname: RaftkvTaskPanicked
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: warning}
+            exp_annotations:
+              summary: The node postpones a background task that has made it panic.
+              runbook_url: docs/MONITORING.md#raftkvtaskpanicked
