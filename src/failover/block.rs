@@ -3,9 +3,13 @@
 //! Both are lost with the connection. On a new one, a queued command would run immediately and EXEC
 //! would ignore the watched keys. After a loss, no command is therefore sent until the caller ends
 //! the transaction or the watch.
+//!
+//! A node keeps the watch of a refused transaction for its resend (`kv/resend.rs`). If that
+//! connection is lost, the next transaction counts as lost too, unless it has a WATCH of its own.
 
 use super::command::Kind;
-use super::error::ClientError;
+use super::error::{ClientError, Outcome};
+use crate::kv::resend::invites_resend;
 use crate::proto::reply_decoder::Value;
 
 /// The client's view of its connection's MULTI and WATCH state.
@@ -17,6 +21,20 @@ pub struct Block {
     pub is_watching: bool,
     /// The connection was lost while a transaction or watch was active.
     pub is_lost: bool,
+    last_watch: LastWatch,
+}
+
+/// What has become of the last watch. Unlike the other fields, this follows the replies.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+enum LastWatch {
+    #[default]
+    Ended,
+    /// Its transaction has no result yet.
+    Undecided,
+    /// Its transaction was refused, so the node keeps it.
+    Kept,
+    /// It was kept on a connection that has been lost.
+    Lost,
 }
 
 impl Block {
@@ -28,18 +46,50 @@ impl Block {
     /// Records that the connection was lost.
     pub(super) fn lose(&mut self) {
         self.is_lost = self.is_open || self.is_watching;
+        if self.last_watch == LastWatch::Kept {
+            self.last_watch = LastWatch::Lost;
+        }
+    }
+
+    /// Whether a command would open a transaction that may rely on a lost watch.
+    pub(super) fn needs_lost_watch(self, kind: Kind) -> bool {
+        kind == Kind::Multi && self.last_watch == LastWatch::Lost
+    }
+
+    /// Whether a command must get its result from [`Block::answer`].
+    pub(super) fn intercepts(self, kind: Kind) -> bool {
+        self.is_lost || self.needs_lost_watch(kind)
+    }
+
+    /// Records the result of a command between MULTI and EXEC, or of that EXEC.
+    pub(super) fn note_queued_result(&mut self, result: &Outcome, is_connected: bool) {
+        self.last_watch = match result {
+            _ if self.last_watch == LastWatch::Ended => return,
+            Err(ClientError::Reply(reply)) if invites_resend(reply.text.as_bytes()) => {
+                if is_connected {
+                    LastWatch::Kept
+                } else {
+                    LastWatch::Lost
+                }
+            }
+            // A later WATCH of the same pipeline may have been sent already.
+            Ok(Value::Array(_) | Value::Nil) if !self.is_watching => LastWatch::Ended,
+            _ => return,
+        };
     }
 
     /// Updates the state after a command has finished, successfully if `is_done`.
     pub(super) fn note(&mut self, kind: Kind, is_done: bool) {
+        let ended = Block { last_watch: self.last_watch, ..Block::default() };
         match kind {
             // EXEC ends the transaction even if it fails.
-            Kind::Exec => *self = Block::default(),
+            Kind::Exec => *self = ended,
             _ if !is_done => {}
-            Kind::Discard | Kind::Reset => *self = Block::default(),
+            Kind::Discard => *self = ended,
+            Kind::Reset => *self = Block::default(),
             Kind::Unwatch if !self.is_open => *self = Block::default(),
             Kind::Multi => self.is_open = true,
-            Kind::Watch => self.is_watching = true,
+            Kind::Watch => (self.is_watching, self.last_watch) = (true, LastWatch::Undecided),
             _ => {}
         }
     }
@@ -58,6 +108,9 @@ impl Block {
     /// # Errors
     /// [`ClientError::BlockLost`], unless the command only discards the lost state.
     pub(super) fn answer(&mut self, kind: Kind) -> Result<Value, ClientError> {
+        if self.needs_lost_watch(kind) {
+            *self = Block { is_open: true, is_lost: true, ..Block::default() };
+        }
         assert!(self.is_lost, "only a lost transaction is answered locally");
         let result = match kind {
             Kind::Reset => Ok("RESET"),

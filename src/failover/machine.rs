@@ -375,7 +375,7 @@ impl Failover {
     fn start(&mut self, command: Command, is_pipelined: bool, now: Instant) {
         self.follow_redirection();
         let is_queued = self.block.is_lost && self.block.is_open;
-        let result = if self.block.is_lost {
+        let result = if self.block.intercepts(command.kind) {
             self.block.answer(command.kind)
         } else if self.pipeline.is_stopped() {
             Err(ClientError::NotSent)
@@ -402,7 +402,9 @@ impl Failover {
                 (true, None) => break,
                 (takes_number, next) => next.filter(|_| takes_number),
             };
-            if !self.pipeline.push(command, mark, self.block) {
+            if self.block.needs_lost_watch(command.kind)
+                || !self.pipeline.push(command, mark, self.block)
+            {
                 break;
             }
             next = mark.map(|mark| SessionMark { number: mark.number.next(), ..mark }).or(next);
@@ -442,7 +444,7 @@ impl Failover {
         let (command, deadline) = (pending.command, *deadline);
         let is_in_doubt = pending.doubt.is_some();
         // A command in doubt was sent before the transaction state was lost, and is not part of it.
-        if self.block.is_lost && !is_in_doubt {
+        if self.block.intercepts(command.kind) && !is_in_doubt {
             self.alone = None;
             let is_queued = self.block.is_open;
             let result = self.block.answer(command.kind);
@@ -571,6 +573,9 @@ impl Failover {
     }
 
     fn deliver(&mut self, result: Outcome, is_queued: bool) {
+        if is_queued {
+            self.block.note_queued_result(&result, matches!(self.link, Link::Open));
+        }
         self.actions.push_back(Action::Deliver { result, is_queued });
         if self.is_idle() {
             self.pipeline.reset();

@@ -19,6 +19,7 @@ pub mod manual;
 pub mod panic_site;
 #[doc(hidden)]
 pub mod rdb_export;
+pub(crate) mod resend;
 pub mod rng;
 pub mod salvage;
 pub(crate) mod script;

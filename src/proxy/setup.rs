@@ -12,6 +12,7 @@ use crate::compact::VecMap;
 use crate::kv::commands::server::clients::ReplyMode;
 use crate::kv::commands::server::connection::hello;
 use crate::kv::dispatch::args::is;
+use crate::kv::resend::{KeySample, invites_resend};
 use crate::proto::integer::parse_integer;
 use crate::proto::proxy::Cursor;
 use crate::proto::reply::Protocol;
@@ -27,6 +28,10 @@ struct Transaction {
     class: Class,
     /// A command was refused, so `EXEC` must fail on any node.
     is_aborted: bool,
+    /// A command has got an error after which the client may resend the transaction.
+    invites_resend: bool,
+    /// Under `WATCH`, some keys of its commands, including the refused ones.
+    keys: KeySample,
 }
 
 #[derive(Default, Debug)]
@@ -46,6 +51,8 @@ pub(super) struct Setup {
     pub listening: Listening,
     transaction: Option<Transaction>,
     pub watched: Watched,
+    /// The watch and the keys of a refused transaction. No link has this watch.
+    refused: Option<Box<(Watched, KeySample)>>,
     is_silent: bool,
     skips_next: bool,
     /// Why a new link cannot get the same state, if there is a reason besides tracking.
@@ -84,7 +91,40 @@ impl Setup {
     }
 
     pub fn bytes(&self) -> usize {
-        self.transaction.as_ref().map_or(0, |transaction| transaction.bytes) + self.watched.bytes()
+        let refused = self.refused.as_ref().map_or(0, |refused| refused.0.bytes());
+        self.transaction.as_ref().map_or(0, |it| it.bytes) + self.watched.bytes() + refused
+    }
+
+    /// Whether queueing this command shows its transaction to be the resend of a refused one.
+    pub fn is_resend(&self, request: &Request) -> bool {
+        let both = self.refused.as_deref().zip(request.spec);
+        both.is_some_and(|((_, keys), spec)| keys.overlaps((spec, request.command.args())))
+    }
+
+    /// Puts the open transaction under the refused one's watch, from the next link on.
+    pub fn guard_resend(&mut self) {
+        if let (Some(refused), Some(transaction)) = (self.refused.take(), &mut self.transaction) {
+            (self.watched, transaction.keys) = *refused;
+            self.watched.is_kept = true;
+        }
+    }
+
+    /// Makes the resend of a refused transaction abort, because its revisions are no longer valid.
+    pub fn lose_kept_watch(&mut self) {
+        self.refused.iter_mut().for_each(|refused| refused.0.lose());
+    }
+
+    pub fn open_transaction(&mut self) {
+        let (queued, bytes, is_aborted, invites_resend, keys) = Default::default();
+        let class = Class::Read;
+        self.transaction.get_or_insert(Transaction {
+            queued,
+            bytes,
+            class,
+            is_aborted,
+            invites_resend,
+            keys,
+        });
     }
 
     /// Forgets what only a connected client needs.
@@ -97,6 +137,13 @@ impl Setup {
     pub fn record(&mut self, request: Request, reply: &[u8], start: Cursor) -> bool {
         let (name, is_done) = (request.name(), !reply.starts_with(b"-"));
         let is_shown = !(self.is_silent | std::mem::take(&mut self.skips_next));
+        if let Some(transaction) = &mut self.transaction {
+            transaction.invites_resend |= !is_done && invites_resend(&reply[1..]);
+            if let Some(spec) = request.spec.filter(|_| !self.watched.is_empty()) {
+                transaction.keys.add((spec, request.command.args()));
+            }
+            self.refused.take_if(|_| name == "discard" && is_done && !transaction.invites_resend);
+        }
         match &mut self.transaction {
             Some(transaction) if name == "discard" && !is_done => {
                 transaction.is_aborted = true;
@@ -132,6 +179,7 @@ impl Setup {
                 // After NOPERM or NOAUTH, no key is watched.
                 if name == "watch" && !reply.starts_with(b"-NO") {
                     self.watched.record(self.database, &request.command);
+                    self.refused = None;
                 }
                 let is_forced = is_done && self.apply(&request, reply, start);
                 let is_suppressed =
@@ -142,8 +190,13 @@ impl Setup {
     }
 
     fn end_transaction(&mut self, is_executed: bool, reply: &[u8]) {
-        let queued = self.transaction.take().map(|it| it.queued).unwrap_or_default();
-        (self.watched, self.caching) = Default::default();
+        let Transaction { queued, invites_resend, keys, .. } =
+            self.transaction.take().expect("a transaction is open");
+        let watched = std::mem::take(&mut self.watched);
+        self.caching = None;
+        if invites_resend && !watched.is_empty() && !is_on(Mutation::RefusalEndsWatch) {
+            self.refused = Some(Box::new((watched, keys)));
+        }
         let changes = |it: &Request| {
             matches!(it.own_class, Class::Stateful | Class::Alone)
                 && !matches!(it.name(), "unwatch" | "config|set")
@@ -208,11 +261,8 @@ impl Setup {
                 }
                 return true;
             }
-            "multi" => {
-                let (queued, class) = (Vec::new(), Class::Read);
-                self.transaction = Some(Transaction { queued, bytes: 0, class, is_aborted: false });
-            }
-            "unwatch" => self.watched = Watched::default(),
+            "multi" => self.open_transaction(),
+            "unwatch" => (self.watched, self.refused) = Default::default(),
             "monitor" => self.obstacle = Some("MONITOR shows the commands of one node"),
             "reset" => {
                 let mut settings = std::mem::take(&mut self.settings);

@@ -16,6 +16,8 @@ pub(super) struct Watched {
     /// The revisions that have come with the reply which is being delivered.
     revisions: Option<Command>,
     pub is_lost: bool,
+    /// It was kept after a refusal, and now guards the resend; see `kv/resend.rs`.
+    pub is_kept: bool,
 }
 
 impl Watched {
@@ -45,7 +47,7 @@ impl Watched {
 
     /// Makes the transaction abort if the link is replaced.
     pub fn lose(&mut self) {
-        *self = Watched { is_lost: true, ..Watched::default() };
+        *self = Watched { is_lost: true, is_kept: self.is_kept, ..Watched::default() };
     }
 
     /// The commands that repeat the watches on a link that is in database 0, and leave it there.

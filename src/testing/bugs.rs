@@ -203,6 +203,8 @@ mutations! {
         "Reads wait only for the leader's commit index, although a follower's may be higher.",
     WatchMissesCreation = "watch-misses-creation":
         "Only the client's own node checks whether a watched key was created and deleted again.",
+    RefusalEndsWatch = "refusal-ends-watch":
+        "A transaction that is resent after a refusal runs without its WATCH.",
     HashSkipsChangedRecords = "hash-skips-changed-records":
         "the hash of the contents omits records that change before its cursor reaches them",
     RepairKeepsDamage = "repair-keeps-damage":

@@ -91,7 +91,9 @@ impl Response {
             "NOPERM" => (403, "forbidden"),
             "WRONGTYPE" => (409, "wrong_type"),
             "COMPACTED" => (410, "compacted"),
-            "CLUSTERDOWN" | "TRYAGAIN" | "READONLY" | "PANICKED" => (503, "unavailable"),
+            // Clients and load balancers would take a 5xx status to the next node, and crash that.
+            "PANICKED" => (422, "panicked"),
+            "CLUSTERDOWN" | "TRYAGAIN" | "READONLY" => (503, "unavailable"),
             "LOADING" => (503, "loading"),
             "INDOUBT" => (504, "indoubt"),
             "OOM" => (507, "out_of_memory"),
@@ -167,6 +169,7 @@ fn status_line(status: u16) -> &'static str {
         412 => "412 Precondition Failed",
         413 => "413 Request Entity Too Large",
         414 => "414 URI Too Long",
+        422 => "422 Unprocessable Content",
         431 => "431 Request Header Fields Too Large",
         503 => "503 Service Unavailable",
         504 => "504 Gateway Timeout",

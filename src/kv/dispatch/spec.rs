@@ -144,6 +144,12 @@ pub enum Target<'a> {
 
 impl Target<'_> {
     pub const EVERYTHING: Target<'static> = Target::Prefix(b"");
+
+    /// The first key that it can include.
+    pub fn start(&self) -> &[u8] {
+        let (Target::Key(key) | Target::Range(key, _) | Target::Prefix(key)) = self;
+        key
+    }
 }
 
 /// How a command uses a [`Target`].

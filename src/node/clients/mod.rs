@@ -4,6 +4,7 @@
 //! commands whatever order they complete in. [`state`] describes when a command has to wait.
 
 mod absent_keys;
+pub mod guard;
 mod keyspace_events;
 mod links;
 mod login;
@@ -34,6 +35,7 @@ use super::replies::SILENCE;
 use crate::config::{NotifyFlags, Settings};
 use crate::kv::acl::Proof;
 use crate::kv::dispatch::{ConnectionSettings, Spec};
+use crate::kv::resend::invites_resend;
 use crate::kv::state::history::History;
 use crate::kv::state::history::Position;
 use crate::kv::state::scope::Scope;
@@ -83,6 +85,8 @@ pub struct Client {
     pub barrier: Option<(Barrier, usize)>,
     /// The read index of the barrier that its current command has waited for, if any.
     pub barrier_index: Option<LogIndex>,
+    /// The command that is being routed has passed a barrier, so a read needs no read index.
+    pub is_covered: bool,
     /// The last entry whose messages it needed before it could unsubscribe, and a position after
     /// those messages.
     pub unsubscribes_at: Option<(LogIndex, Position)>,
@@ -92,6 +96,7 @@ pub struct Client {
     pub writing: usize,
     /// Its MULTI queue and watched keys.
     pub block: Block,
+    guarded_exec: Option<guard::GuardedExec>,
     /// The session mark of the current command, until that command joins a batch.
     pub mark: Option<SessionMark>,
     /// No more commands are accepted, and the connection closes after its last reply.
@@ -268,6 +273,8 @@ impl Clients {
             reading: 0,
             writing: 0,
             block: Block::default(),
+            guarded_exec: None,
+            is_covered: false,
             mark: None,
             closing: false,
             generation: id.generation,
@@ -434,6 +441,10 @@ impl Clients {
                 false => self.finish_error(origin, error),
             }
         }
+        let guarded = self.get(origin.client).and_then(|client| client.guarded_exec);
+        if guarded.is_some_and(|exec| exec.slot == origin.slot) {
+            self.settle_guard(origin.client, &mut reply);
+        }
         let Some(client) = self.find(origin.client) else { return };
         // This holds for a client that was cut off too: its waiter stays until the attempt ends.
         if client.is_attempt(origin) {
@@ -484,6 +495,9 @@ impl Clients {
         });
         let command = if let Some(Slot::Command { command, .. }) = slot { *command } else { None };
         self.stats.count_error(command, error.strip_prefix(EXECUTED).unwrap_or(error));
+        if let Some(open) = self.find(origin.client).and_then(|it| it.block.transaction.as_mut()) {
+            open.invites_resend |= invites_resend(error.as_bytes());
+        }
         if let Some(loading) = self.as_loading(origin.client, command, error) {
             *error = loading.into();
         }

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use super::guard::Guard;
 use crate::kv::dispatch::logged::Effect;
 use crate::kv::dispatch::{CommandArgs, Spec};
 use crate::kv::error::CommandError;
+use crate::kv::resend::KeySample;
 use crate::kv::table::TABLE;
 use crate::limits;
 use crate::proto::args::Args;
@@ -19,6 +21,10 @@ pub struct Block {
     pub watched: BTreeMap<Box<[u8]>, Revision>,
     /// A watched key that was missing has been created, even if it was deleted again.
     pub has_changed: bool,
+    /// A revision up to which `has_changed` covers all creations of the missing keys.
+    pub checked: Revision,
+    /// The watch of an earlier transaction that is unanswered or was refused.
+    pub guard: Option<Box<Guard>>,
     /// Where the next WATCH starts, if a proxy repeats it.
     pub carried: Option<Box<CarriedWatch>>,
 }
@@ -42,6 +48,12 @@ pub struct Transaction {
     pub effect: Effect,
     /// A command was refused, so EXEC will fail.
     pub is_aborted: bool,
+    /// A command has got an error after which the client may resend the transaction.
+    pub invites_resend: bool,
+    /// Under `WATCH`, some keys of its commands, including the refused ones.
+    pub keys: KeySample,
+    /// It shares a key with the refused transaction whose watch is kept.
+    pub is_resend: bool,
 }
 
 #[derive(Debug)]
@@ -69,6 +81,22 @@ impl Block {
         self.transaction.as_ref().is_some_and(|transaction| transaction.effect == Effect::Grows)
     }
 
+    /// Whether the next transaction is under a `WATCH` of its own.
+    pub fn is_watching(&self) -> bool {
+        !self.watched.is_empty() || self.has_changed
+    }
+
+    /// Records a command that is about to be queued or refused, if a transaction is open.
+    #[inline]
+    pub fn note_keys(&mut self, command: CommandArgs<'_>) {
+        let Some(transaction) = &mut self.transaction else { return };
+        match &self.guard {
+            Some(guard) => transaction.is_resend |= guard.is_kept && guard.keys.overlaps(command),
+            None if self.watched.is_empty() => {}
+            None => transaction.keys.add(command),
+        }
+    }
+
     /// Makes EXEC fail, if a transaction is open.
     pub fn abort(&mut self) {
         if let Some(transaction) = &mut self.transaction {
@@ -91,7 +119,8 @@ impl Block {
     pub fn bytes(&self) -> usize {
         let queued = self.transaction.as_ref().map_or(0, |transaction| transaction.bytes());
         let carried = self.carried.as_deref().map_or(0, CarriedWatch::bytes);
-        queued + carried + self.watched.keys().map(|key| watched_bytes(key)).sum::<usize>()
+        let guard = self.guard.as_deref().map_or(0, Guard::bytes);
+        queued + carried + guard + self.watched.keys().map(|key| watched_bytes(key)).sum::<usize>()
     }
 }
 

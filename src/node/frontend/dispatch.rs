@@ -138,12 +138,17 @@ impl Frontend {
         match gate(&self.data, backend, id, call) {
             Gate::Wait(reason) => return Err(reason),
             Gate::Open { is_permitted } => {
+                if let Some(client) = backend.clients.find(id) {
+                    client.is_covered = matches!(client.barrier, Some((Barrier::Passed(_), _)));
+                }
                 begin_request(backend, id);
                 let refusal = backend.clients.get(id).and_then(|it| backend.growth_refusal_for(it));
                 self.dispatch(backend, now, (id, is_permitted, refusal), call, in_batch, effects);
+                backend.clients.find(id).into_iter().for_each(|it| it.is_covered = false);
             }
             Gate::Refuse(reply) => {
                 begin_request(backend, id);
+                backend.clients.find(id).into_iter().for_each(|it| it.block.note_keys(call));
                 let reply = refuse_in_transaction(&mut backend.clients, id, call.0, reply);
                 if let Some(origin) = backend.clients.open_command(id, Some(call.0)) {
                     backend.clients.answer(origin, reply, effects);
@@ -173,6 +178,7 @@ impl Frontend {
             return;
         }
         client.profile.last_command = command.name;
+        client.block.note_keys((command, args));
         let (read_mode, is_http) = (client.settings.read_mode, client.is_http);
         let is_in_session = client.mark.is_some();
         let Some(origin) = backend.clients.open_command(id, Some(command)) else {

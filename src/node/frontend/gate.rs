@@ -3,7 +3,7 @@
 //! A permitted data command usually needs none, because the log or its read index orders it anyway.
 //! A command waits if this node would decide it on its local state, and an acknowledged change
 //! could alter that decision: a refusal for permissions, memory or the command set, a change of
-//! users, members or the stored keyspace events, and the start or end of a subscription.
+//! users, members or the stored keyspace events, the start or end of a subscription, and `WATCH`.
 //! `waiting/barrier.rs` explains the mechanism.
 
 use super::access;
@@ -106,6 +106,9 @@ fn gate_unusual(
         Some(Reason::Safety)
     } else if lacks_memory() {
         Some(Reason::Refusal)
+    } else if is_watch(command) {
+        // A proxy repeats a watch with the revisions at which it started.
+        (client.block.queued().is_none() && client.block.carried.is_none()).then_some(Reason::Watch)
     } else if subscribes(command) {
         (!is_on(Mutation::SubscribesAtOnce)).then_some(Reason::Freshness)
     } else {
@@ -158,6 +161,10 @@ fn needs_current_state((command, args): CommandArgs<'_>) -> bool {
         || command.is_user_change(args)
         || command.has(Trait::ChangesMembership)
         || command.name == "raft|log"
+}
+
+pub fn is_watch(command: &Spec) -> bool {
+    command.name == "watch"
 }
 
 fn subscribes(command: &Spec) -> bool {

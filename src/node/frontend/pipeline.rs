@@ -11,7 +11,7 @@
 
 use std::ops::Range;
 
-use super::gate::{Gate, awaits_messages, gate};
+use super::gate::{Gate, awaits_messages, gate, is_watch};
 use super::resolved::{Resolved, resolve};
 use super::transaction::has_write;
 use super::{Frontend, access};
@@ -138,10 +138,11 @@ impl Frontend {
         while begin < resolved.len() {
             let rest = &resolved[begin..];
             let cuts = |pair: &[Resolved<'_>]| {
-                // Consecutive commands that unsubscribe share one read barrier.
+                // Consecutive commands that unsubscribe, or that watch, share one read barrier.
                 pair[0].affects_later()
                     || pair[1].has(Trait::AwaitsEarlier)
                         && !pair.iter().all(|it| it.has(Trait::Unsubscribes))
+                        && !pair.iter().all(|it| it.command().is_some_and(is_watch))
             };
             let count = rest.windows(2).position(cuts).map_or(rest.len(), |last| last + 1);
             let places = run.start + begin..run.start + begin + count;
@@ -225,9 +226,7 @@ impl Frontend {
             } else if let Err(reason) = during(request.task(), || {
                 self.route_request(backend, now, id, request, in_batch, effects)
             }) {
-                if let Some(client) = backend.clients.find(id) {
-                    self.waits.barriers.begin(&mut self.data, now, (id, client), Some(reason));
-                }
+                self.waits.barriers.begin(&mut self.data, backend, now, id, Some(reason));
                 let obstacle = Obstacle::Barrier { commands: rest.len() };
                 return backend.clients.park(
                     id,

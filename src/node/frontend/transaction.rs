@@ -159,8 +159,7 @@ pub(super) fn refuse_in_transaction(
 ) -> Reply {
     let is_open = clients.get(id).is_some_and(|client| client.block.transaction.is_some());
     if is_open && command.has(Trait::RunsTransaction) {
-        clients.take_block(id);
-        return abort_because(&error);
+        return clients.refuse_transaction(id, abort_because(&error));
     }
     abort_transaction(clients, id);
     error

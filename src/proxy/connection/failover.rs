@@ -359,6 +359,7 @@ impl Connection {
     pub fn change_cluster(&mut self, shared: &mut Shared) {
         self.drop_link(shared);
         (self.session, self.claim) = (None, None);
+        self.setup.lose_kept_watch();
         let has_state = self.queue.iter().any(|request| request.is_in_doubt)
             || self.setup.expects_pushes()
             || self.setup.obstacle().is_some()

@@ -19,6 +19,7 @@
 use super::send::holds_back_numbers;
 use super::{Connection, Expected, Link, Phase, Shared};
 use crate::kv::dispatch::Trait;
+use crate::kv::resend::CONFLICT;
 use crate::limits;
 use crate::proto::proxy::{CANCELLED, Cursor, Note};
 use crate::proxy::answer::{Answer, error, integer, is_nil};
@@ -373,8 +374,10 @@ impl Connection {
         self.numbered -= usize::from(request.number.is_some());
         let own_reply = request.own_reply.take();
         let reply = own_reply.as_deref().unwrap_or(reply);
+        let is_conflict = self.setup.watched.is_kept && request.name() == "exec" && is_nil(reply);
+        let conflict = is_conflict.then(|| error(CONFLICT.as_bytes()));
         if self.setup.record(request, reply, start) && self.phase == Phase::Open {
-            self.output.extend_from_slice(reply);
+            self.output.extend_from_slice(conflict.as_deref().unwrap_or(reply));
         }
         if self.queue.is_empty() && self.input.bytes() == 0 {
             (self.has_written, self.window) = (false, limits::PROXY_WINDOW);

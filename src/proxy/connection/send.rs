@@ -86,6 +86,15 @@ impl Connection {
         if class == Class::Last || class.is_sent_alone() && link.sent > 0 {
             return None;
         }
+        // The replies in flight may still end the kept watch. If they do not, a new link repeats it
+        // before MULTI.
+        if link.exec_class.is_some() && self.setup.is_resend(request) {
+            if link.sent == 0 {
+                self.setup.guard_resend();
+                self.replace_link(shared);
+            }
+            return None;
+        }
         // Inside the transaction, closing the sessions would take a new link.
         if request.session_refusal.is_none()
             && shared.pool.has_doubtful(self.setup.user())

@@ -13,7 +13,7 @@ use crate::limits;
 use crate::proto::proxy::Cursor;
 use crate::proxy::answer::{Answer, error};
 use crate::proxy::pool::Claim;
-use crate::proxy::request::{Class, Command};
+use crate::proxy::request::{Class, Command, Request};
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::Instant;
 
@@ -55,8 +55,10 @@ impl Connection {
     /// Some libraries resend a whole pipeline after `LOADING`. As on a node, every command
     /// therefore gets `INDOUBT` if any write in the pipeline may have run.
     pub(super) fn fail_queue(&mut self, shared: &mut Shared) {
+        let ends_watch =
+            !self.setup.watched.is_empty() && self.queue.iter().any(Request::ends_transaction);
         if let Some(link) = &mut self.link
-            && (link.sent + link.awaited > 0 || link.exec_class.is_some())
+            && (link.sent + link.awaited > 0 || link.exec_class.is_some() || ends_watch)
         {
             link.silence.is_dead = true;
             self.lose_link(shared, false);
@@ -92,8 +94,12 @@ impl Connection {
         while let Some(request) = self.queue.front().filter(|it| it.own_class != Class::Last) {
             // The rest of a pipeline may still be on its way, and would run in the wrong state.
             match request.name() {
-                "multi" => is_in_multi = true,
-                "exec" if !is_in_multi || self.setup.watched.is_empty() => is_in_multi = false,
+                "multi" => {
+                    // Its EXEC then ends or keeps the watch, as that of any refused transaction.
+                    self.setup.open_transaction();
+                    is_in_multi = true;
+                }
+                "exec" => is_in_multi = false,
                 _ => is_misleading |= matches!(request.own_class, Class::Stateful | Class::Alone),
             }
             *count += 1;

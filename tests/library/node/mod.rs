@@ -23,6 +23,7 @@ mod panics;
 mod priority;
 mod recording;
 mod redis_replies;
+mod resent_transactions;
 mod round_trips;
 mod script_state;
 mod scripts;

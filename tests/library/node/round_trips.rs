@@ -7,7 +7,7 @@ use raftkv::sim::script::Settings;
 use raftkv::sim::{Cluster, Connection};
 use raftkv::types::ServerId;
 
-use super::values::{bootstrapped_with, bulk, ok};
+use super::values::{ask, bootstrapped_with, bulk, ok};
 
 const ROUND_TRIP: Duration = Duration::from_millis(4);
 const SETTLE: Duration = Duration::from_millis(200);
@@ -227,4 +227,23 @@ fn commands_after_a_push_find_its_waiters_served() {
     cluster.run_for(SETTLE);
     assert_eq!(cluster.replies(pusher), [Value::Integer(2), Value::Integer(0), Value::Nil]);
     assert_eq!([first, second].map(|it| cluster.replies(it)), [[popped("1")], [popped("2")]]);
+}
+
+#[test]
+fn watch_adds_no_round_trip_to_a_pipelined_read() {
+    for (mode, trips_on_leader) in [("linearizable", 1), ("lease", 0)] {
+        let (mut cluster, ids) = distant(3, Settings { lease: 1, ..Cluster::calm() });
+        for (node, trips) in [(ids[0], trips_on_leader), (ids[1], 1)] {
+            let client = client(&mut cluster, node);
+            assert_eq!(ask(&mut cluster, client, &[&format!("CLIENT READMODE {mode}")]), [ok()]);
+            let [local, watched] =
+                [&["PING"][..], &["WATCH balance", "WATCH frozen", "GET balance"]].map(|lines| {
+                    let start = cluster.now();
+                    ask(&mut cluster, client, lines);
+                    cluster.now().since(start)
+                });
+            let difference = watched.abs_diff(local + ROUND_TRIP * trips);
+            assert!(difference < ROUND_TRIP / 2, "{mode} on n{node}: {local:?}, {watched:?}");
+        }
+    }
 }

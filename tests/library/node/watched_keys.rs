@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftkv::proto::reply_decoder::Value;
 use raftkv::sim::script::Kind;
 
-use super::values::{ask, assert_fails_with, await_replies, bootstrapped, followers, ok};
+use super::values::{ask, assert_fails_with, await_replies, bootstrapped, bulk, followers, ok};
 
 /// Ways to create the key `k` and to remove it again.
 const WRITES: &[&[&str]] = &[
@@ -81,6 +81,41 @@ fn exec_aborts_after_a_write_that_is_pipelined_before_it() {
     let client = cluster.connect(leader);
     let lines = ["SELECT 2", "WATCH k", "SET k 1", "DEL k", "MULTI", "SET done 1", "EXEC"];
     assert_eq!(ask(&mut cluster, client, &lines)[6], Value::Nil);
+}
+
+#[test]
+fn watch_starts_after_every_acknowledged_write() {
+    let (mut cluster, _) = bootstrapped(4);
+    let ids = cluster.ids();
+    for (writer, watcher) in ids.iter().flat_map(|a| ids.iter().map(move |b| (*a, *b))) {
+        let client = cluster.connect(watcher);
+        for round in 0..20 {
+            if Some(watcher) != cluster.leader() {
+                cluster.strike(Kind::Pause, watcher.0, 5, 0);
+            }
+            assert_eq!(cluster.call(writer, &format!("SET balance {round}")), ok());
+            let replies = ask(&mut cluster, client, &["WATCH balance", "GET balance"]);
+            assert_eq!(replies, [ok(), bulk(&round.to_string())]);
+            let replies = ask(&mut cluster, client, &["MULTI", "SET balance 90", "EXEC"]);
+            assert_eq!(replies[2], Value::Array(vec![ok()]), "n{writer}, then n{watcher}");
+        }
+    }
+}
+
+#[test]
+fn watch_without_a_quorum_starts_from_the_local_state() {
+    for is_leader in [false, true] {
+        let (mut cluster, leader) = bootstrapped(5);
+        let node = if is_leader { leader } else { followers(&cluster, leader)[0] };
+        let (client, others) = (cluster.connect(node), followers(&cluster, node));
+        others.iter().for_each(|id| cluster.cut(node, *id));
+        let replies = ask(&mut cluster, client, &["WATCH balance", "GET balance"]);
+        assert!(replies[0] == ok() && matches!(replies[1], Value::Error(_)), "{replies:?}");
+        assert_eq!(cluster.call(others[0], "SET balance 150"), ok());
+        cluster.heal();
+        cluster.run_for(Duration::from_secs(10));
+        assert_eq!(ask(&mut cluster, client, &["MULTI", "SET balance 90", "EXEC"])[2], Value::Nil);
+    }
 }
 
 /// The watch outlasts far more creations than the store remembers.

@@ -73,8 +73,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "`ERR WATCH inside MULTI is not allowed`, `ERR a client can watch at most 65536 keys`",
         )
         .differs(
-            "On a node that lags behind the leader, EXEC can abort because of a change from just \
-             before WATCH. See [the other differences](COMPATIBILITY.md#watch).",
+            "It costs a round trip to a majority, which the reads that are pipelined after it \
+             share. See [the other differences](COMPATIBILITY.md#watch).",
         ),
     Spec::new("unwatch", 1, Node)
         .group(Group::Transactions)

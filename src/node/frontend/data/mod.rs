@@ -6,7 +6,8 @@
 //!   batch ([`writes`]).
 //! - A read joins this turn's group, and is answered when this node has applied the group's read
 //!   index ([`reads`]).
-//! - A stale read, or a read under the leader's lease, is answered from the local state.
+//! - A read that is stale, is under the leader's lease or has passed a read barrier is answered from
+//!   the local state.
 //! - A read after an unapplied write of its connection waits beside the batch. In `SET a 1`,
 //!   `GET a`, `SET a 2`, the read is evaluated between the two writes while the batch is applied.
 //!   It needs no read index, and is not logged.
@@ -45,10 +46,11 @@ use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::{Client, Clients, Origin};
 use crate::node::effect::Effect;
+use crate::node::replica::Replica;
 use crate::node::replies::{loading, not_done, not_executed};
 use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::{Mark, reached};
-use crate::types::{Boot, ClientId, Instant};
+use crate::types::{Boot, ClientId, Instant, LogIndex};
 
 /// All data commands between their routing and their reply.
 #[derive(Debug)]
@@ -197,13 +199,10 @@ impl DataPath {
         let Some(client) = backend.clients.get(origin.client) else { return };
         let (follows_read, read_mode) = (client.reading > 0, client.settings.read_mode);
         let replica = &mut backend.replica;
-        let has_lease = read_mode == ReadMode::Lease && {
-            replica.raft_mut().note_lease_read(now);
-            replica.raft().has_lease(now) && replica.overdue(now).is_none()
-        };
-        let is_at_once =
-            read_mode == ReadMode::Stale || has_lease && !follows_read && !replica.has_unapplied();
-        if is_at_once && read_mode == ReadMode::Lease {
+        let leased = leased_index(replica, now, read_mode);
+        let is_current = client.is_covered || leased.is_some() && !replica.has_unapplied();
+        let is_at_once = read_mode == ReadMode::Stale || is_current && !follows_read;
+        if is_at_once && leased.is_some() {
             reached(Mark::LeaseRead);
         }
         // The connection's deferred reads go first.
@@ -227,10 +226,7 @@ impl DataPath {
             }
             match is_at_once {
                 true => self.reads.defer(now, origin, command, args),
-                false => {
-                    let index = has_lease.then(|| backend.replica.raft().commit_index());
-                    self.reads.push(now, index, origin, (command, args));
-                }
+                false => self.reads.push(now, leased, origin, (command, args)),
             }
         }
     }
@@ -362,6 +358,17 @@ impl DataPath {
             clients.answer(read.origin, loading(0), effects);
         }
     }
+}
+
+/// The commit index, if the leader's lease covers a read in this mode now.
+#[inline]
+pub fn leased_index(replica: &mut Replica, now: Instant, mode: ReadMode) -> Option<LogIndex> {
+    if mode != ReadMode::Lease {
+        return None;
+    }
+    replica.raft_mut().note_lease_read(now);
+    let has_lease = replica.raft().has_lease(now) && replica.overdue(now).is_none();
+    has_lease.then(|| replica.raft().commit_index())
 }
 
 fn count_in_batch(clients: &mut Clients, id: ClientId) {

@@ -174,23 +174,27 @@ impl Reads {
         origin: Origin,
         (command, args): (&'static Spec, Args<'_>),
     ) {
+        self.join_group(now, leased).reads.push(origin, command, args, 0);
+    }
+
+    fn join_group(&mut self, now: Instant, leased: Option<LogIndex>) -> &mut Group {
         let state = leased.map_or(State::Fresh, State::Confirmed);
         let group = self.open_group.get_or_insert_with(|| Group::new(now, state));
         if group.state != State::Fresh {
             group.state = state;
         }
-        group.reads.push(origin, command, args, 0);
+        group
     }
 
-    /// Makes this turn's group a read barrier, and returns its number.
-    pub fn begin_barrier(&mut self, now: Instant) -> u64 {
-        let group = self.open_group.get_or_insert_with(|| Group::new(now, State::Fresh));
-        group.state = State::Fresh;
+    /// Makes this turn's group a read barrier, and returns its number. `leased` is as for a read.
+    pub fn begin_barrier(&mut self, now: Instant, leased: Option<LogIndex>) -> u64 {
+        let next = self.last_barrier + 1;
+        let group = self.join_group(now, leased);
         if group.barrier == 0 {
-            self.last_barrier += 1;
-            group.barrier = self.last_barrier;
+            group.barrier = next;
+            self.last_barrier = next;
         }
-        group.barrier
+        self.last_barrier
     }
 
     /// Takes the next barrier that has ended. Its outcome also applies to earlier ones.

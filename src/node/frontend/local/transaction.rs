@@ -4,9 +4,10 @@
 //! revision of `a`, the command `INCR a` and the reply `PONG`. Every node that applies it compares
 //! the revision, so all agree on whether the transaction runs.
 //!
-//! `WATCH` records local revisions. On a lagging node `EXEC` may abort needlessly, but never misses
-//! a change. For a missing key, `clients/absent_keys.rs` detects a creation up to the state that
-//! this node has applied, and `kv/state/creations.rs` from there to the transaction's entry.
+//! `WATCH` waits for a read barrier and records local revisions. Without a quorum it does not wait,
+//! so `EXEC` may abort needlessly, but never misses a change. For a missing key,
+//! `clients/absent_keys.rs` detects a creation up to the state that this node has applied, and
+//! `kv/state/creations.rs` from there to the transaction's entry.
 //!
 //! Revisions mean the same on every node. A proxy therefore gets them with the reply, and repeats
 //! the `WATCH` with them after a failover. The table of creations covers the time in between.
@@ -18,7 +19,8 @@ use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::backend::Backend;
-use crate::node::clients::transaction::{Block, Transaction, watched_bytes};
+use crate::node::clients::guard::Guard;
+use crate::node::clients::transaction::{Transaction, watched_bytes};
 use crate::node::frontend::access;
 use crate::node::frontend::monitor::{show_invalid, show_monitors};
 use crate::node::frontend::transaction::abort_because;
@@ -49,8 +51,12 @@ fn multi(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
 }
 
 fn discard(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
-    call.client().block.queued().ok_or(CommandError::DiscardWithoutMulti)?;
-    unwatch(call, args)
+    let open = call.client().block.transaction.as_ref();
+    // Some libraries send DISCARD by themselves when a command is refused.
+    match open.ok_or(CommandError::DiscardWithoutMulti)?.invites_resend {
+        true => Ok(call.backend.clients.refuse_transaction(call.id, Reply::OK)),
+        false => unwatch(call, args),
+    }
 }
 
 fn unwatch(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
@@ -72,6 +78,10 @@ fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     }
     let Backend { replica, clients, .. } = &mut *call.backend;
     let store = replica.store();
+    clients.take_guard(id);
+    if let Some(client) = clients.find(id).filter(|client| client.block.watched.is_empty()) {
+        client.block.checked = store.committed_revision();
+    }
     let (mut revisions, mut missing) = (vec![store.committed_revision()], Vec::new());
     for (position, key) in args.iter().skip(1).enumerate() {
         let key = store.within(scope, || store.locate(key));
@@ -112,27 +122,33 @@ fn exec(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     let refused = backend.clients.get(call.id).and_then(|it| backend.growth_refusal_for(it));
     if !backend.snapshots.is_loading() {
         backend.clients.check_absent_keys(backend.replica.store().history());
+        call.client().block.checked = backend.replica.store().committed_revision();
     }
-    let mut block = backend.clients.take_block(call.id);
-    let transaction = block.transaction.take().expect("it was open");
-    match find_refusal(call, &transaction, refused) {
-        _ if transaction.is_aborted => return Err(CommandError::Aborted.into()),
-        Some(why) => return Ok(abort_because(&why)),
-        None => {}
+    let transaction = call.client().block.transaction.take().expect("it was open");
+    let refusal = match find_refusal(call, &transaction, refused) {
+        _ if transaction.is_aborted => Some(CommandError::Aborted.reply()),
+        why => why.as_ref().map(abort_because),
+    };
+    call.client().block.transaction = Some(transaction);
+    if let Some(reply) = refusal {
+        return Ok(call.backend.clients.refuse_transaction(call.id, reply));
     }
+    let (transaction, guard) = call.backend.clients.end_transaction(call.id);
     // The queued local commands must reply at once.
     call.origin = None;
-    let composite = build_composite(call, &transaction, &block);
+    let composite = build_composite(call, &transaction, guard.as_deref());
     let oldest = call.client().oldest();
     call.backend.subscriptions.trackers_mut().note_exec(origin, oldest);
     let whole = (TABLE.exec(transaction.effect), composite.args());
     if composite.args().encoded().len() > limits::COMMAND_BYTES {
         return Err(CommandError::TransactionTooLong.into());
     }
+    let is_guarded = guard.is_some();
+    guard.into_iter().for_each(|guard| call.backend.clients.hold_guard(origin, guard));
     call.data.route(call.backend, call.now, origin, whole, call.in_batch, call.effects);
     // Under WATCH the pushes may not run, and a waiter that was handed off would lose its turn.
     let Waits { blocking, timers, .. } = &mut *call.waits;
-    if !blocking.is_empty() && block.watched.is_empty() && !block.has_changed {
+    if !blocking.is_empty() && !is_guarded {
         for push in transaction.valid_commands() {
             let push = (origin.scope.database, push);
             blocking.hand_off(timers, call.data, call.backend, call.now, push, call.effects);
@@ -167,11 +183,18 @@ fn find_refusal(
 }
 
 /// Encodes the transaction as one command. Local commands in it are executed now.
-fn build_composite(call: &mut NodeCall<'_>, transaction: &Transaction, block: &Block) -> Composite {
-    let mut composite = match block.has_changed && block.watched.is_empty() {
+fn build_composite(
+    call: &mut NodeCall<'_>,
+    transaction: &Transaction,
+    guard: Option<&Guard>,
+) -> Composite {
+    let mut composite = match guard {
+        None => Composite::watching(std::iter::empty()),
         // The client's proxy has lost its watches with another node.
-        true => Composite::watching(std::iter::once((&b""[..], Watched::Changed))),
-        false => Composite::watching(requirements(&call.backend.replica, block)),
+        Some(guard) if guard.watched.is_empty() => {
+            Composite::watching(std::iter::once((&b""[..], Watched::Changed)))
+        }
+        Some(guard) => Composite::watching(requirements(&call.backend.replica, guard)),
     };
     composite.reserve(transaction.queued.len(), transaction.arena.len());
     let database = call.client().settings.database;
@@ -213,21 +236,20 @@ fn build_composite(call: &mut NodeCall<'_>, transaction: &Transaction, block: &B
     composite
 }
 
-/// What the transaction requires of each watched key. The watches on missing keys must have been
-/// checked against everything that this node has applied.
+/// What the transaction requires of each watched key.
 fn requirements<'a>(
     replica: &Replica,
-    block: &'a Block,
+    guard: &'a Guard,
 ) -> impl ExactSizeIterator<Item = (&'a [u8], Watched)> + use<'a> {
-    let checked = replica.store().committed_revision();
     let log_knows_creations =
         replica.machine().command_set().tracks_creations() && !is_on(Mutation::WatchMissesCreation);
-    block.watched.iter().map(move |(key, revision)| {
+    guard.watched.iter().map(move |(key, revision)| {
         let required = match *revision {
             // The abort must still be decided in the log, because a retried EXEC in a session may
             // already have been executed.
-            _ if block.has_changed => Watched::Changed,
-            Revision::ZERO if log_knows_creations => Watched::MissingSince(checked),
+            _ if guard.has_changed => Watched::Changed,
+            Revision::ZERO if log_knows_creations => Watched::MissingSince(guard.checked),
+            Revision::ZERO if guard.is_kept => Watched::Changed,
             revision => Watched::At(revision),
         };
         (&**key, required)

@@ -5,7 +5,7 @@
 //! on a node that has not applied that entry. A refusal would be wrong. The command is therefore
 //! parked while the node gets a read index (dissertation §6.4) and applies it, and is decided after
 //! that. The barrier covers the commands that were parked with it, because they arrived before it
-//! began.
+//! began. The reads among them need no read index of their own.
 //!
 //! `frontend/gate.rs` lists the commands that wait. Each costs one round trip to the leader.
 //! Nothing is logged, and no acknowledgement waits for a lagging node.
@@ -16,7 +16,7 @@ use crate::node::backend::Backend;
 use crate::node::clients::{Barrier, Client, Confirmation};
 use crate::node::effect::Effect;
 use crate::node::frontend::access;
-use crate::node::frontend::data::DataPath;
+use crate::node::frontend::data::{DataPath, leased_index};
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{ClientId, Instant};
 
@@ -31,6 +31,9 @@ pub enum Reason {
     /// It ends subscriptions, whose acknowledged messages must arrive first. Without a quorum, or
     /// during a long script, it runs at once.
     Delivery,
+    /// It starts a watch, which an acknowledged write must not abort. Without a quorum, it starts
+    /// from the local state. The leader's lease can stand in for the round trip.
+    Watch,
     /// It must not run on an outdated state. Without a quorum, it fails as a read does.
     Safety,
 }
@@ -40,7 +43,7 @@ impl Reason {
     pub fn is_waived(self, data: &DataPath, backend: &Backend) -> bool {
         match self {
             Reason::Safety => false,
-            Reason::Freshness => backend.health.is_out_of_service(),
+            Reason::Freshness | Reason::Watch => backend.health.is_out_of_service(),
             Reason::Delivery => refuses_at_once(data, backend),
             Reason::Refusal => refuses_at_once(data, backend) || is_on(Mutation::RefusesAtOnce),
         }
@@ -79,11 +82,15 @@ impl Barriers {
     pub fn begin(
         &mut self,
         data: &mut DataPath,
+        backend: &mut Backend,
         now: Instant,
-        (id, client): (ClientId, &mut Client),
+        id: ClientId,
         reason: Option<Reason>,
     ) {
-        let barrier = data.reads.begin_barrier(now);
+        let Some(client) = backend.clients.find(id) else { return };
+        let leased = (reason == Some(Reason::Watch))
+            .then(|| leased_index(&mut backend.replica, now, client.settings.read_mode));
+        let barrier = data.reads.begin_barrier(now, leased.flatten());
         if let Some(credentials) = &mut client.credentials
             && credentials.confirmation == Confirmation::Needed
         {
@@ -99,8 +106,8 @@ impl Barriers {
             return;
         }
         while let Some(id) = backend.clients.logins.pop_first() {
-            if let Some(client) = backend.clients.find(id).filter(|it| it.is_unconfirmed()) {
-                self.begin(data, now, (id, client), None);
+            if backend.clients.get(id).is_some_and(Client::is_unconfirmed) {
+                self.begin(data, backend, now, id, None);
             }
         }
     }
