@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use raftkv::config::{NodeConfig, Overrides, Settings, Sources};
-use raftkv::diagnosis::quoted;
+use raftkv::diagnosis::{JOIN_MISSING, join_remedy, quoted};
 use raftkv::types::ServerId;
 use toml::{Table, Value};
 
@@ -112,6 +112,11 @@ pub fn run(arguments: &AddNodeArguments) -> Result<()> {
     let flags = raftkv::tls::login_flags(&member, base);
     let flags: String = flags.iter().map(|word| format!(" {}", quoted(word))).collect();
     print_steps(change, &flags, (&path, &file), &members, &node);
+    if let ([founder], [], None) = (&listed[..], &member.join[..], replaced) {
+        println!("Node {} {JOIN_MISSING}.", founder.id);
+        println!("Finally, {}, and run:", join_remedy(&[&node.peer]));
+        println!("  rkv-cli -c {}{flags} CONFIG RELOAD", quoted(&founder.client));
+    }
     Ok(())
 }
 

@@ -56,6 +56,7 @@ impl NodeArguments {
         }
         let mut settings = Settings::from_sources(&text, &self.overrides(), &sources)
             .map_err(|error| anyhow!("{file}{error}{}", hint(&text, &error)))?;
+        settings.has_empty_file = is_blank(&text);
         settings.holds_upgrade = holds_upgrade()?;
         expand_home(&mut settings.data_dir)?;
         settings.log.file.as_mut().map_or(Ok(()), expand_home)?;

@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, Result, anyhow};
 use log::LevelFilter;
 use raftkv::config::{Config, Settings};
+use raftkv::sys::owner;
 use signal_hook::consts::SIGHUP;
 use simplelog::{ConfigBuilder, WriteLogger};
 
@@ -101,7 +102,7 @@ pub fn check(config: &Config) -> Result<()> {
 }
 
 fn open(path: &Path) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).open(path)
+    OpenOptions::new().create(true).append(true).open(path).inspect(|it| owner::inherit(it, path))
 }
 
 fn describe_log_file(path: &Path) -> String {

@@ -4,7 +4,7 @@
 
 use super::members::{Cluster, is_lack_of_space};
 use super::report::Report;
-use super::{Findings, duration, nodes, size};
+use super::{Findings, JOIN_MISSING, duration, join_remedy, nodes, size};
 use crate::compact::{VecMap, VecSet};
 use crate::proto::trust::Trust;
 
@@ -24,6 +24,7 @@ pub(super) fn run(cluster: &Cluster<'_>, now_seconds: u64, found: &mut Findings)
     for member in &cluster.evidence {
         if let Ok(report) = member.report {
             node(report, &member.listed.client, now_seconds, found);
+            join(report, &member.listed.client, found);
         }
     }
     backup(cluster.view, now_seconds, found);
@@ -130,6 +131,18 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
                  run `raftkvd cert -c FILE --dir DIR`"
             ),
         );
+    }
+}
+
+fn join(Report { id, missing_join, .. }: &Report, address: &str, found: &mut Findings) {
+    if !missing_join.is_empty() {
+        let action = format!(
+            "{}, and run `rkv-cli -c {address} CONFIG RELOAD`; if it has no file, always start it \
+             with RAFTKV_JOIN={}",
+            join_remedy(missing_join),
+            missing_join.join(",")
+        );
+        found.note("join_missing", format!("node {id} {JOIN_MISSING}"), Some(action));
     }
 }
 

@@ -25,6 +25,15 @@ pub use report::{Report, explain_found, is_compared};
 /// The health error of a node whose files are gone.
 pub const FILES_LOST: &str = "the files in this node's data directory were deleted while it ran";
 
+/// What is wrong with a member whose configuration lists only itself.
+pub const JOIN_MISSING: &str = "would start a second cluster if it lost its disk, because its \
+                                configuration lists no other node and has no `join`";
+
+/// How to fix [`JOIN_MISSING`], given the other members' peer addresses.
+pub fn join_remedy(peers: &[impl std::fmt::Debug]) -> String {
+    format!("add the line `join = {peers:?}` at the top of its configuration file")
+}
+
 /// The code of the note that a member was judged by the report that another has passed on.
 pub const RELAYED: &str = "unreachable_from_here";
 

@@ -52,6 +52,9 @@ pub struct Report {
     pub(super) known_command_set: u64,
     pub(super) upgrade_held_by: Vec<u64>,
     pub(super) claimed_by: Option<u64>,
+    /// The peer addresses that it needs as its `join` key, if it needs one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) missing_join: Vec<String>,
     #[serde(default)]
     pub(super) leader_priority: u64,
     /// Whether it leads by an operator's choice, and so ignores priorities.
@@ -195,6 +198,7 @@ impl Report {
             known_command_set: number("raft_command_set_known")?,
             upgrade_held_by: ids("raft_upgrade_held_by"),
             claimed_by: number("raft_claimed_by").ok(),
+            missing_join: Vec::new(),
             leader_priority: number("raft_leader_priority").unwrap_or(0),
             is_pinned: text("raft_leader_pinned") == Ok("yes"),
             halted_by: optional("raft_halted_by"),
@@ -221,6 +225,11 @@ impl Report {
     /// Adds the node's settings.
     pub fn with_settings(self, settings: BTreeMap<String, String>) -> Report {
         Report { settings: Some(settings), ..self }
+    }
+
+    /// Adds the addresses that the node needs as its `join` key.
+    pub(crate) fn with_missing_join(self, peers: &[&str]) -> Report {
+        Report { missing_join: peers.iter().map(|peer| (*peer).to_owned()).collect(), ..self }
     }
 
     /// Adds whether the node takes anonymous commands, and its CAs.

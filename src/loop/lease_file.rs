@@ -10,6 +10,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use crate::config::Settings;
+use crate::sys::owner;
 
 const NAME: &str = "lease-wait";
 
@@ -49,5 +50,6 @@ fn record(directory: &Path, wait_ms: u64) -> io::Result<()> {
     }
     let temporary = directory.join(NAME).with_extension("tmp");
     fs::write(&temporary, format!("{wait_ms}\n"))?;
+    owner::inherit(&fs::File::open(&temporary)?, &temporary);
     fs::rename(temporary, directory.join(NAME))
 }

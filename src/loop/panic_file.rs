@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::kv::panic_site::Site;
 use crate::node::Panics;
+use crate::sys::owner;
 use crate::sys::process::open_executable;
 use crate::types::Incarnation;
 
@@ -82,6 +83,7 @@ impl PanicFile {
         }
         let contents = Contents { binary: BINARY.clone(), incarnation: self.incarnation.0, panics };
         let mut file = tempfile::NamedTempFile::with_prefix_in(NAME, &self.directory)?;
+        owner::inherit(file.as_file(), file.path());
         file.write_all(&serde_json::to_vec_pretty(&contents)?)?;
         Ok(file.persist(path).map(drop)?)
     }

@@ -20,8 +20,10 @@ impl Server {
         // Renewed files change no setting, so they get their own log line.
         self.watch_certificates();
         let Some(loader) = &self.loader else { return };
-        let loaded =
-            loader().and_then(|loaded| self.load_certificates(&loaded.tls).map(|()| loaded));
+        let loaded = loader().and_then(|loaded| {
+            self.node.check_reload(&loaded)?;
+            self.load_certificates(&loaded.tls).map(|()| loaded)
+        });
         match self.node.reload(loaded, &mut self.effects) {
             Ok(changes) => {
                 log::set_max_level(self.node.settings().log.level);

@@ -200,6 +200,13 @@ impl Node {
         })
     }
 
+    /// Fails if reloaded settings cannot be meant for this node.
+    pub(crate) fn check_reload(&self, loaded: &Settings) -> Result<(), String> {
+        let members = self.backend.replica.raft().membership().members();
+        let peers: Vec<_> = members.iter().map(|member| &*member.peer).collect();
+        self.backend.config.check_reload(loaded, &peers)
+    }
+
     /// Sets the source of `ACL GENPASS`.
     pub(crate) fn set_entropy(&mut self, fill: fn(&mut [u8]) -> bool) {
         self.backend.auth.entropy = Some(fill);

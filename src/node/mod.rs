@@ -301,12 +301,9 @@ impl Node {
                 notes::repeat_lease_promises(&self.backend, effects);
                 self.backend.maintain_checks(now, effects);
                 self.backend.announce_priority(now, self.stopping.has_begun(), effects);
-                self.backend.members.check_own_addresses(
-                    &self.backend.config,
-                    &self.backend.replica,
-                    &mut self.backend.notices,
-                    now,
-                );
+                let Backend { members, config, replica, notices, .. } = &mut self.backend;
+                members.check_own_addresses(config, replica, notices, now);
+                members.log_missing_join(config, replica, notices);
             }
             Input::EndOfTurn => {
                 self.end_turn(now, effects);

@@ -14,6 +14,7 @@ use rustix::fs::{FlockOperation, OFlags, flock};
 
 use super::error::{DiskError, StorageError};
 use crate::limits;
+use crate::sys::owner;
 
 /// Exclusive ownership of a data directory, released on drop.
 #[derive(Debug)]
@@ -46,6 +47,7 @@ pub fn acquire(directory: &Path) -> Result<Lock, StorageError> {
     if !file.metadata().map_err(failed("stat"))?.is_file() {
         return Err(StorageError::corrupt(&path, 0, "not a regular file"));
     }
+    owner::inherit(&file, &path);
     wait_for(&file, FlockOperation::NonBlockingLockExclusive, &path)?;
     let _directory = acquire_directory(directory)?;
     check_mounts(directory)?;

@@ -5,6 +5,7 @@
 //! there. `build.rs` makes that choice, and sets `cfg(portable)`.
 
 pub(crate) mod clock;
+pub mod owner;
 pub mod process;
 pub mod service;
 pub(crate) mod sockets;

@@ -72,6 +72,11 @@ pub struct Settings {
     /// cluster.
     #[doc(hidden)]
     pub awaits_restore: bool,
+    /// The configuration file is missing or sets nothing.
+    #[doc(hidden)]
+    pub has_empty_file: bool,
+    /// [`Settings::would_bootstrap_alone`] of the configuration that was last reloaded.
+    reloaded_bootstraps_alone: Option<bool>,
     /// This node keeps the cluster at its command set. It has no key in node.toml, because the
     /// previous release would refuse such a file, and going back to that release is its purpose.
     #[doc(hidden)]
@@ -170,6 +175,8 @@ impl From<Config> for Settings {
             compare_interval: limits::INTEGRITY_INTERVAL,
             reports_loading: false,
             awaits_restore: false,
+            has_empty_file: false,
+            reloaded_bootstraps_alone: None,
             holds_upgrade: false,
             config,
             slowlog_threshold_us: 10_000,

@@ -27,6 +27,43 @@ pub(crate) struct Changes {
 }
 
 impl Settings {
+    /// Whether the next start would create a cluster of one if the data directory were empty.
+    pub(crate) fn would_bootstrap_alone(&self) -> bool {
+        let at_start = self.join.is_empty() && self.cluster.nodes.len() == 1;
+        self.reloaded_bootstraps_alone.unwrap_or(at_start)
+    }
+
+    /// Fails if `loaded` cannot be meant for this node. Its missing keys would take their defaults,
+    /// which turns TLS and passwords off. `member_peers` has the current members' peer addresses.
+    pub(crate) fn check_reload(
+        &self,
+        loaded: &Settings,
+        member_peers: &[&str],
+    ) -> Result<(), String> {
+        let (old, new) = (&self.cluster, &loaded.cluster);
+        let shares_node = new.nodes.iter().any(|node| {
+            member_peers.contains(&&*node.peer)
+                || old.nodes.iter().any(|it| it.peer == node.peer || it.client == node.client)
+        });
+        let moves_lone_node =
+            old.nodes.len() == 1 && new.nodes.len() == 1 && self.data_dir == loaded.data_dir;
+        let problem = if loaded.has_empty_file && !self.has_empty_file {
+            "has become empty".to_owned()
+        } else if loaded.id != self.id {
+            format!("is for node {}, but this is node {}", loaded.id, self.id)
+        } else if new.name != old.name {
+            format!("is for cluster {:?}, but this node belongs to {:?}", new.name, old.name)
+        } else if !shares_node && !moves_lone_node {
+            "lists no address of this cluster's nodes".to_owned()
+        } else {
+            return Ok(());
+        };
+        Err(format!(
+            "the configuration file {problem}, so nothing was changed; correct the file before \
+             this node restarts"
+        ))
+    }
+
     /// `max_clients` is the number of connections that the process has file descriptors for.
     pub(crate) fn reload(&mut self, loaded: &Settings, max_clients: usize) -> Changes {
         let topology = [
@@ -62,6 +99,8 @@ impl Settings {
                 changes.applied.push(key);
             }
         }
+        self.has_empty_file = loaded.has_empty_file;
+        self.reloaded_bootstraps_alone = Some(loaded.would_bootstrap_alone());
         self.has_explicit_timeout = loaded.has_explicit_timeout;
         self.has_explicit_max_memory = loaded.has_explicit_max_memory;
         self.auth = loaded.auth.clone();

@@ -23,6 +23,8 @@ use proxy::DemoProxy;
 
 /// The polling interval for child processes and signals.
 const POLL: Duration = Duration::from_millis(20);
+/// The polling interval for the nodes that the user has restarted.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for a leader before pointing the user to the logs.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -72,6 +74,10 @@ pub fn demo(arguments: &DemoArguments) -> ExitCode {
         print_flushed("\nStopping the nodes.\n");
     }
     nodes::stop_all(&mut running, || stop_signals.received() > 1);
+    for node in running.iter().filter(|node| node.is_restarted()) {
+        let id = node.files.config.id;
+        print_flushed(&format!("Node {id} still runs. Stop it where you restarted it.\n"));
+    }
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(problem) => fail_with(FAULT, &problem),
@@ -100,10 +106,11 @@ impl StopSignals {
 }
 
 /// Waits for a leader and prints it, then waits for a stop signal. Fails if a node exits before
-/// there is a leader, or if all nodes exit.
+/// there is a leader, or if no node runs any more, not even a restarted one.
 fn watch(running: &mut [DemoNode], started: Instant, stop_signals: &mut StopSignals) -> Result<()> {
     let mut ready = false;
     let mut warn_at = started + LEADER_TIMEOUT;
+    let (mut probe_at, mut failed_probes) = (started, 0);
     while stop_signals.received() == 0 {
         for node in running.iter_mut() {
             let Some(status) = node.poll_exit() else {
@@ -115,15 +122,17 @@ fn watch(running: &mut [DemoNode], started: Instant, stop_signals: &mut StopSign
                 let last = last_line(&node.files.log);
                 bail!("node {id} {}: {last} ({log})", describe_exit(status));
             }
-            let file = node.files.file.display();
-            let data = node.files.data.display();
-            print_flushed(&format!(
-                "Node {id} {}. To restart it: raftkvd -c {file} --data-dir {data}\n",
-                describe_exit(status)
-            ));
+            let (exit, command) = (describe_exit(status), node.restart_command());
+            print_flushed(&format!("Node {id} {exit}. To restart it: {command}\n"));
         }
-        if !running.iter().any(DemoNode::is_running) {
-            bail!("all nodes have exited");
+        if !running.iter().any(DemoNode::is_running) && Instant::now() >= probe_at {
+            probe_at = Instant::now() + PROBE_INTERVAL;
+            let is_up = running.iter().any(DemoNode::is_restarted);
+            failed_probes = if is_up { 0 } else { failed_probes + 1 };
+            // At the first probe, a restarted node may not be listening yet.
+            if failed_probes > 1 {
+                bail!("all nodes have exited");
+            }
         }
         if !ready && let Some(leader) = running.iter().find_map(DemoNode::leader) {
             ready = true;

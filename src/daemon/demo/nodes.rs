@@ -5,7 +5,7 @@
 
 use std::fs::OpenOptions;
 use std::io;
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use raftkv::client::{Builder, Client};
 use raftkv::config::Settings;
+use raftkv::diagnosis::quoted;
 use raftkv::proto::reply_decoder::Value;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -90,6 +91,21 @@ impl DemoNode {
 
     pub fn is_running(&self) -> bool {
         !self.has_exited
+    }
+
+    /// Whether the user has started this node again, in a process that is not the demo's child.
+    pub fn is_restarted(&self) -> bool {
+        self.has_exited && TcpStream::connect(&self.files.config.own().client).is_ok()
+    }
+
+    /// The command that starts this node. It names the program as the user did, because `cargo run`
+    /// does not put it on the `PATH`.
+    pub fn restart_command(&self) -> String {
+        let program = std::env::args_os().next().unwrap_or("raftkvd".into());
+        let [program, file, data] =
+            [&*program, self.files.file.as_os_str(), self.files.data.as_os_str()]
+                .map(|word| quoted(&word.to_string_lossy()));
+        format!("{program} -c {file} --data-dir {data}")
     }
 
     /// The leader's ID, if this node can serve a linearizable write now.

@@ -6,11 +6,12 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use log::warn;
 use raftkv::storage::restore::AWAITS_RESTORE;
+use raftkv::sys::owner;
 
 /// Marks the directory durably, and creates it if it is missing.
 pub fn mark(directory: &Path) -> io::Result<()> {
@@ -18,14 +19,12 @@ pub fn mark(directory: &Path) -> io::Result<()> {
     let created: Vec<_> = directory.ancestors().take_while(|path| !path.exists()).collect();
     let existing = directory.ancestors().nth(created.len()).unwrap_or(&directory);
     DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
-    File::create(directory.join(AWAITS_RESTORE))?.sync_all()?;
-    let owner = existing.metadata()?;
-    for path in created {
-        // The node would have created it, so it must stay usable if root runs the restore.
-        if rustix::process::geteuid().is_root() {
-            std::os::unix::fs::chown(path, Some(owner.uid()), Some(owner.gid()))?;
-        }
-        File::open(path)?.sync_all()?;
+    let mark = directory.join(AWAITS_RESTORE);
+    File::create(&mark)?;
+    for path in created.into_iter().rev().chain([&*mark]) {
+        let file = File::open(path)?;
+        owner::inherit(&file, path);
+        file.sync_all()?;
     }
     File::open(existing)?.sync_all()
 }

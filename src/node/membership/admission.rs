@@ -4,6 +4,7 @@
 use super::Members;
 use crate::compact::VecMap;
 use crate::config::{NodeConfig, Settings};
+use crate::diagnosis::{JOIN_MISSING, join_remedy};
 use crate::limits;
 use crate::node::notices::Notices;
 use crate::node::replica::Replica;
@@ -41,6 +42,8 @@ pub struct Admission {
     wrong_nodes: VecMap<ServerId, (&'static str, Instant)>,
     /// Whether its configured addresses have been compared with those in the membership.
     has_checked_addresses: bool,
+    /// Whether the lack of a `join` key has been logged, while that lasts.
+    has_logged_missing_join: bool,
 }
 
 impl Admission {
@@ -276,6 +279,28 @@ impl Members {
             member.is_some_and(|member| replica.raft().link(id) == Some(member.incarnation))
         };
         membership.is_quorum(|id| id == own || is_linked(id))
+    }
+
+    /// The peer addresses that this node needs as its `join` key, or none if it needs no such key.
+    /// A node that has lost its disk has only its configuration to tell that from a first start.
+    pub fn missing_join<'a>(&self, config: &Settings, replica: &'a Replica) -> Vec<&'a str> {
+        let members = replica.raft().membership().members().iter();
+        let others = members.filter(|it| config.would_bootstrap_alone() && it.id != replica.id());
+        others.map(|member| &*member.peer).collect()
+    }
+
+    pub fn log_missing_join(
+        &mut self,
+        config: &Settings,
+        replica: &Replica,
+        notices: &mut Notices,
+    ) {
+        let peers = self.missing_join(config, replica);
+        if !peers.is_empty() && !self.admission.has_logged_missing_join {
+            let remedy = join_remedy(&peers);
+            notices.push(format!("this node {JOIN_MISSING}; {remedy}, and run CONFIG RELOAD"));
+        }
+        self.admission.has_logged_missing_join = !peers.is_empty();
     }
 
     /// Compares this node's configured and replicated addresses once its log has caught up.

@@ -134,6 +134,8 @@ pub struct RaftMetrics<'a> {
     pub recovering_reason: Option<&'a str>,
     /// A node of another cluster that counts this lone node as its member.
     pub claimed_by: Option<ServerId>,
+    /// The peer addresses that this node needs as its `join` key, if it needs one.
+    pub missing_join: Vec<&'a str>,
     /// The panic that has halted this node.
     pub halted_by: Option<&'a Site>,
     /// The last entry that a halted node applies.

@@ -80,6 +80,7 @@ pub fn node(metrics: &Metrics<'_>, health: &Reply) -> Result<Report, String> {
     });
     Report::from_replies(&stats, &info::raft_section(metrics), &info::node_lines(metrics), error)
         .map(|report| report.with_settings(compact::collect(settings)))
+        .map(|report| report.with_missing_join(&metrics.raft.missing_join))
 }
 
 fn cluster(metrics: &Metrics<'_>, diagnosis: &Diagnosis) -> Value {

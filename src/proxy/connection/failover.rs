@@ -76,32 +76,6 @@ impl Connection {
         }
     }
 
-    /// Leaves a working node for a near leader that serves lease reads. Only a connection with
-    /// nothing in progress moves, and its next command opens the new link. If the leader turns it
-    /// away, it waits twice as long before the next attempt.
-    #[inline]
-    pub(super) fn return_to_leader(&mut self, shared: &mut Shared) {
-        let (Some(leader), Some(link)) = (shared.cluster.lease_leader, &self.link) else { return };
-        let setup = &self.setup;
-        if link.node == leader && link.is_ready {
-            self.returns = 0;
-        } else if link.is_ready
-            && link.expected.is_empty()
-            && shared.now.since(link.since) >= limits::PROXY_RETURN * (1 << self.returns)
-            && self.phase == Phase::Open
-            && self.queue.is_empty()
-            && self.claim.is_none()
-            && !setup.expects_pushes()
-            && setup.obstacle().is_none()
-            && setup.exec_class().is_none()
-            && setup.watched.is_empty()
-        {
-            self.returns = (self.returns + 1).min(limits::PROXY_RETURN_DOUBLINGS);
-            self.retries = Retries::default();
-            self.drop_link(shared);
-        }
-    }
-
     /// Leaves a node that has failed, and acts on the deadlines that have passed.
     pub(super) fn supervise(&mut self, shared: &mut Shared) {
         if matches!(self.phase, Phase::Settling(until) if shared.now >= until) {
@@ -248,6 +222,7 @@ impl Connection {
     pub(super) fn finish_setup(&mut self, shared: &mut Shared) {
         self.link.iter_mut().for_each(|link| link.is_ready = true);
         self.retries.compacted.clear();
+        self.close_previous_link(shared);
         if std::mem::replace(&mut self.was_ready, true) {
             shared.counters.failovers += u64::from(self.phase == Phase::Open);
             self.invalidate_cache();
@@ -256,6 +231,9 @@ impl Connection {
 
     /// A repeated command was refused, so the link is not in the state that the client expects.
     pub(super) fn fail_setup(&mut self, shared: &mut Shared, refusal: &[u8]) {
+        if self.cancel_move(shared) {
+            return;
+        }
         if refusal.starts_with(b"COMPACTED ") {
             let Retries { compacted, failing_since, .. } = &mut self.retries;
             compacted
@@ -290,6 +268,9 @@ impl Connection {
 
     /// Gives up a link that has failed. `is_broken` means that no reply has said so.
     pub(super) fn lose_link(&mut self, shared: &mut Shared, is_broken: bool) {
+        if self.cancel_move(shared) {
+            return;
+        }
         let Some(link) = &self.link else { return };
         let node = link.node;
         if is_broken && link.is_ready && shared.now.since(link.since) >= limits::PROXY_STABLE {
@@ -325,6 +306,7 @@ impl Connection {
 
     /// Closes the link. The commands in flight are then in doubt.
     pub(super) fn drop_link(&mut self, shared: &mut Shared) {
+        self.close_previous_link(shared);
         self.mark_in_doubt(0);
         let Some(link) = self.link.take() else { return };
         if link.expected.contains(&Expected::Discarded) && self.numbered == 0 {

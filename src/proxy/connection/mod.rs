@@ -19,12 +19,14 @@
 //! | `send` | Decides which commands may be sent, and numbers them. |
 //! | `receive` | Decides what each reply means. |
 //! | `failover` | Opens and replaces links. |
+//! | `moving` | Moves to a leader that serves lease reads. |
 //! | `silence` | Finds a link that has died although its node is healthy. |
 //! | `timeout` | Ends the wait for a reply, and keeps the unanswered writes from running late. |
 //! | `stop` | Closes the connection between two pipelines when the proxy stops. |
 
 mod failover;
 mod input;
+mod moving;
 mod receive;
 mod send;
 mod silence;
@@ -189,6 +191,9 @@ pub(super) struct Connection {
     /// The doubtful sessions that it closes before its next write.
     claim: Option<Box<Claim>>,
     link: Option<Link>,
+    /// The working link that it is leaving for one to the leader.
+    previous_link: Option<Box<Link>>,
+    move_cancelled_at: Instant,
     /// The socket of the last link.
     last_socket: SocketId,
     /// Whether a link has been ready, so that the next must resume.
@@ -223,6 +228,8 @@ impl Connection {
             session: None,
             claim: None,
             link: None,
+            previous_link: None,
+            move_cancelled_at: Instant::ZERO,
             last_socket: client,
             was_ready: false,
             returns: 0,
@@ -290,6 +297,7 @@ impl Connection {
 
     pub fn receive(&mut self, shared: &mut Shared, socket: SocketId, bytes: &[u8]) {
         if socket != self.client {
+            self.cancel_move_from(shared, socket);
             self.link.iter().for_each(|link| shared.cluster.heard_from(link.node, shared.now));
             self.receive_from_node(shared, socket, bytes);
         } else if let Phase::Closing(until) = &mut self.phase {
@@ -306,6 +314,7 @@ impl Connection {
     }
 
     pub fn lose_socket(&mut self, shared: &mut Shared, socket: SocketId, cause: &str) {
+        self.cancel_move_from(shared, socket);
         if socket == self.client {
             self.end_input(shared);
             self.close(shared);

@@ -21,7 +21,7 @@ use super::thread::{Helper, LogThread, ScrubThread};
 use super::uring::{Direct, Uring};
 use crate::config::SyncMode;
 use crate::storage::error::DiskError;
-use crate::sys::files;
+use crate::sys::{files, owner};
 
 /// The filesystem of the operating system.
 pub struct RealDisk {
@@ -236,6 +236,7 @@ pub fn make_directory(path: &Path) -> Result<(), DiskError> {
     // Another node on this machine may create a shared parent at the same time.
     let made = DirBuilder::new().mode(0o700).create(path);
     let made = made.or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) });
+    let made = made.and_then(|()| File::open(path)).map(|made| owner::inherit(&made, path));
     made.map_err(|source| DiskError::new("mkdir", path, source))?;
     let synced = File::open(parent).and_then(|names| names.sync_all());
     synced.map_err(|source| DiskError::new("fsync", parent, source))
@@ -257,6 +258,9 @@ pub(in crate::storage) fn open_file(path: &Path, how: Open) -> io::Result<File> 
         }
     }
     let file = options.open(path)?;
+    if matches!(how, Open::New | Open::NewSegment) {
+        owner::inherit(&file, path);
+    }
     // `NONBLOCK` was only for the open. It would fail ring operations that have to wait.
     let flags = rustix::fs::fcntl_getfl(&file)?;
     rustix::fs::fcntl_setfl(&file, flags - OFlags::NONBLOCK)?;

@@ -28,6 +28,7 @@ use super::buffer::BlockBuffer;
 use super::disk::{Open, Operation, Token};
 use super::real::{Ended, EngineOutput};
 use crate::storage::error::DiskError;
+use crate::sys::owner;
 
 /// The ring's size: at most eight operations are in flight, each with at most two entries.
 const ENTRIES: u32 = 16;
@@ -379,7 +380,10 @@ impl InFlight {
                 bytes.truncate(filled);
                 EngineOutput::Bytes(bytes)
             }
-            (_, Some(file)) => EngineOutput::File(file),
+            (_, Some(file)) => {
+                owner::inherit(&file, &path);
+                EngineOutput::File(file)
+            }
             (_, None) => EngineOutput::Nothing,
         };
         Ended { token, path, result: failure.map_or(Ok(output), Err) }

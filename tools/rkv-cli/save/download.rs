@@ -14,6 +14,7 @@ use anyhow::{Result, anyhow, bail};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use raftkv::backup::snapshot::Copier;
 use raftkv::client::{Connection, Connector, Options};
+use raftkv::diagnosis::FILES_LOST;
 use raftkv::failover::{Backoff, Endpoints, Next};
 use raftkv::limits;
 use raftkv::proto::reply_decoder::Value;
@@ -38,6 +39,7 @@ struct Source {
     bytes: u64,
     cluster_name: String,
     is_halted: bool,
+    warnings: Vec<String>,
 }
 
 /// A complete download.
@@ -49,6 +51,8 @@ pub struct Downloaded {
     pub is_migrating: bool,
     /// Whether the node was halted.
     pub is_incomplete: bool,
+    /// What the node knows to be missing or wrong in the snapshot.
+    pub warnings: Vec<String>,
 }
 
 /// Downloads a current snapshot of this lineage without showing progress.
@@ -109,6 +113,7 @@ fn fetch(node: &mut Node, source: &Source, to: &mut Destination<'_>) -> Result<O
         end,
         is_migrating,
         is_incomplete: source.is_halted,
+        warnings: source.warnings.clone(),
     }))
 }
 
@@ -194,6 +199,8 @@ impl Node {
             Some(index) => index.min(number(&info, "raft_commit_index")?),
             None => number(&info, "raft_applied_index")?,
         };
+        // Without `stale`, the later entries had not been acknowledged when this began.
+        let logged = if stale { number(&info, "raft_last_log_index")? } else { 0 };
         let mut since = Instant::now();
         let mut last = String::new();
         loop {
@@ -205,28 +212,67 @@ impl Node {
                     term: Term(number(&info, "raft_snapshot_term")?),
                 };
                 let cluster_name = value(&info, "raft_cluster").unwrap_or_default().to_owned();
+                let unapplied = (logged > index).then(|| {
+                    let advice = self.advice_for_unapplied(halted_after.is_some());
+                    let count = match logged - index {
+                        1 => "1 entry".to_owned(),
+                        count => format!("{count} entries"),
+                    };
+                    format!(
+                        "the file lacks {count} of the node's log, which may hold acknowledged \
+                         writes; {advice}"
+                    )
+                });
                 return Ok(Source {
                     id,
                     bytes: number(&info, "raft_snapshot_bytes")?,
                     cluster_name,
                     is_halted: halted_after.is_some(),
+                    warnings: unapplied.into_iter().chain(contents_warning(&info)).collect(),
                 });
             }
             let state = value(&info, "raft_snapshot_state")?.to_owned();
-            if state == "idle" {
-                self.call(&["RAFT", "SNAPSHOT"])?;
+            if state == "idle"
+                && let Value::Error(text) = self.call(&["RAFT", "SNAPSHOT"])?
+                && text.starts_with("PANICKED")
+            {
+                bail!("{}: {text}", self.endpoint);
             }
             if state != last && state != "idle" {
                 since = Instant::now();
             }
             last = state;
             if since.elapsed() > PROGRESS_TIMEOUT {
+                if logged > 0 && number(&info, "raft_applied_index")? == 0 {
+                    let advice = self.advice_for_unapplied(halted_after.is_some());
+                    bail!(
+                        "{}: there is nothing to save, because the node has applied none of the \
+                         {logged} entries of its log; {advice}",
+                        self.endpoint
+                    );
+                }
                 let seconds = PROGRESS_TIMEOUT.as_secs();
                 let text =
                     "the node has not completed a snapshot; check its log and free disk space";
                 bail!("{}: after {seconds} seconds, {text}", self.endpoint);
             }
             std::thread::sleep(INTERVAL);
+        }
+    }
+
+    /// How to get the entries that the node has in its log but has not applied.
+    fn advice_for_unapplied(&mut self, is_halted: bool) -> &'static str {
+        let health = self.connection.call(&["RAFT", "HEALTH"], self.timeout);
+        if matches!(health, Ok(Value::Error(text)) if text.ends_with(FILES_LOST)) {
+            "this node has lost its files, so save the other nodes too, and use the file with the \
+             highest entry"
+        } else if is_halted {
+            "to get them, keep the data directory, and use a binary without the bug or \
+             `raftkvd recover-panic`; see docs/RECOVERY.md"
+        } else {
+            "to get them, keep the data directory, and save again without --stale while a majority \
+             runs. If a majority is lost for good, first stop this node, run \
+             `raftkvd recover-quorum -c FILE`, and start it"
         }
     }
 
@@ -255,6 +301,14 @@ impl Node {
             _ => Err(anyhow!("{}: snapshot chunk has an unexpected length", self.endpoint)),
         }
     }
+}
+
+/// A warning if a comparison has found the node's contents to be wrong.
+fn contents_warning(info: &str) -> Option<String> {
+    let id = value(info, "raft_node_id").ok()?;
+    value(info, "raft_compare_differing").ok()?.split(',').any(|other| other == id).then(|| {
+        format!("the contents of node {id} differ from those of the majority; save another node")
+    })
 }
 
 fn value<'a>(info: &'a str, name: &str) -> Result<&'a str> {

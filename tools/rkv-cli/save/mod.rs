@@ -123,6 +123,7 @@ pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<Str
     if saved.is_incomplete {
         eprintln!("warning: {INCOMPLETE_WARNING}");
     }
+    saved.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     if saved.is_migrating {
         eprintln!("warning: {MIGRATION_WARNING}");
     }
