@@ -32,6 +32,12 @@ pub(crate) const PANIC_RECORDS: usize = 1024;
 /// For how long after its start a node refuses a command that has made it panic once. This is
 /// longer than clients keep resending one.
 pub(crate) const PANIC_REFUSAL: Duration = Duration::from_secs(300);
+/// On how many different keys a command must have panicked before it is refused on all.
+pub(crate) const PANIC_KEYS: usize = 3;
+/// For how long after its start a node postpones snapshots, or other maintenance, after a panic in
+/// one. Each further panic doubles that, up to [`PANIC_DOUBLINGS`] times.
+pub(crate) const PANIC_POSTPONEMENT: Duration = Duration::from_secs(600);
+pub(crate) const PANIC_DOUBLINGS: u32 = 7;
 
 /// The number of databases that `SELECT` chooses from.
 pub const DATABASES: u8 = 16;

@@ -7,20 +7,23 @@ use std::fmt;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 
-use crate::kv::panic_site::Site;
+use crate::kv::panic_site::{Similar, Site};
 
-/// A panic during a command or an entry.
+/// A panic at a known [`Site`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Caught {
     /// What was running.
     pub site: Site,
+    /// For the simulator, which records the panic as a node does.
+    pub(crate) similar: Option<Similar>,
     /// The place in the source. The message is left out, because it may quote a value.
     pub location: String,
 }
 
 impl fmt::Display for Caught {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "this binary panics at {} while {}", self.location, self.site)
+        write!(f, "this binary panics at {} while {}", self.location, self.site)?;
+        self.site.describe_key().map_or(Ok(()), |key| write!(f, ", on the {key}"))
     }
 }
 
@@ -31,10 +34,11 @@ thread_local! {
     static CAUGHT: RefCell<Option<Caught>> = const { RefCell::new(None) };
 }
 
-/// Runs `work`. A panic outside any command or entry is not caught.
+/// Runs `work`. A panic that has no [`Site`] is not caught.
 ///
 /// # Errors
-/// A command or an entry has panicked.
+/// It has panicked.
+#[allow(clippy::result_large_err, reason = "it is returned once per entry")]
 pub fn catch<T>(work: impl FnOnce() -> T) -> Result<T, Caught> {
     install_hook();
     let was_catching = IS_CATCHING.replace(true);
@@ -52,7 +56,7 @@ pub(crate) fn install_hook() {
             match IS_CATCHING.get().then(Site::current).flatten() {
                 Some(site) => {
                     let location = info.location().map(ToString::to_string).unwrap_or_default();
-                    CAUGHT.set(Some(Caught { site, location }));
+                    CAUGHT.set(Some(Caught { site, similar: Similar::current(), location }));
                 }
                 None => usual(info),
             }

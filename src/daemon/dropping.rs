@@ -1,19 +1,20 @@
-//! Finds the commands that make a replay panic, and asks the operator whether to drop them.
+//! Finds the commands and keys that cause a panic, and asks the operator whether to drop them.
 //!
 //! A panic may leave the state half changed, so the replay starts again after each one. The time
-//! therefore grows with the number of such commands.
+//! therefore grows with the number of panics.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use anyhow::{Result, anyhow, bail};
-use raftkv::backup::panics::Caught;
+use anyhow::{Result, anyhow};
+use raftkv::backup::panics::{Caught, catch};
 use raftkv::kv::machine::StateMachine;
 use raftkv::kv::panic_site::{Site, Stage};
-use raftkv::kv::salvage::{Losses, Salvage, deny};
+use raftkv::kv::salvage::{Losses, Salvage, deny, drop_key, expire_everything, scratch_copy};
 use raftkv::types::WallClock;
 
+use super::snapshot::state::try_snapshot;
 use super::{FAULT, USAGE, fail_with};
 
 #[derive(clap::Args, Debug)]
@@ -23,7 +24,7 @@ pub struct DropArguments {
     #[arg(long)]
     pub deny_command: bool,
 
-    /// Drop the commands that panic without a confirmation prompt
+    /// Drop the commands and keys that panic without a confirmation prompt
     #[arg(long)]
     pub yes: bool,
 }
@@ -43,7 +44,8 @@ pub fn finish(result: Result<String>) -> ExitCode {
     }
 }
 
-/// The commands to drop, and the consequences.
+/// The commands and keys to drop, and the consequences.
+#[derive(Default)]
 pub struct Plan {
     pub sites: Vec<Site>,
     losses: Losses,
@@ -61,15 +63,48 @@ impl Plan {
                 Err(error) => error.downcast::<Caught>()?,
             };
             let is_command = matches!(caught.site.stage, Stage::Applying { position: Some(_), .. });
-            if !is_command || sites.iter().any(|site| site.stage == caught.site.stage) {
-                bail!(
-                    "{caught}, and dropping a command does not prevent that. Use another binary, \
-                     or restore a backup from before that entry"
-                );
+            let Site { stage, key, .. } = &caught.site;
+            let is_repeated = sites.iter().any(|site| (&site.stage, &site.key) == (stage, key));
+            if !is_command && key.is_none() || is_repeated {
+                return Err(cannot_drop(caught));
             }
-            eprintln!("{caught}; replaying again without that command");
+            let dropped = if is_command { "command" } else { "key" };
+            eprintln!("{caught}; replaying again without that {dropped}");
             sites.push(caught.site);
         }
+    }
+
+    /// Also drops the keys that would make the new cluster panic, when they expire or in a snapshot.
+    /// This takes memory for a second copy of the data if any key has a deadline.
+    pub fn look_ahead(&mut self, machine: &mut StateMachine) -> Result<()> {
+        if machine.store().next_deadline().is_some() {
+            // The copy only finds keys, so it can be used on after a panic.
+            let mut copy = scratch_copy(machine);
+            while let Err(caught) = catch(|| expire_everything(&mut copy)) {
+                catch(|| drop_key(&mut copy, &caught.site)).map_err(cannot_drop)?;
+                self.add_key(machine, caught)?;
+            }
+        }
+        while let Err(error) = try_snapshot(machine) {
+            self.add_key(machine, error.downcast()?)?;
+        }
+        Ok(())
+    }
+
+    fn add_key(&mut self, machine: &mut StateMachine, caught: Caught) -> Result<()> {
+        let key = caught.site.describe_key().filter(|_| self.sites.last() != Some(&caught.site));
+        let Some(key) = key else { return Err(cannot_drop(caught)) };
+        catch(|| drop_key(machine, &caught.site)).map_err(cannot_drop)?;
+        self.losses.dropped.push(format!("the {key}, because of a panic while {}", caught.site));
+        self.sites.push(caught.site);
+        Ok(())
+    }
+
+    /// For example `commands dropped: 1`.
+    pub fn summary(&self) -> String {
+        let keys = self.sites.iter().filter(|site| site.key.is_some()).count();
+        let commands = format!("commands dropped: {}", self.sites.len() - keys);
+        if keys == 0 { commands } else { format!("{commands}; keys dropped: {keys}") }
     }
 
     /// Denies the commands in `machine` if that is asked for, prints the plan, and fails unless the
@@ -93,11 +128,14 @@ impl Plan {
                     );
                 }
             }
-        } else if !self.sites.is_empty() {
+        } else if self.sites.iter().any(|site| site.key.is_none()) {
             eprintln!(
                 "CAUTION: the cluster halts again if an application repeats such a command. \
                  --deny-command prevents that."
             );
+        }
+        if self.sites.iter().any(|site| site.key.is_some()) {
+            eprintln!("CAUTION: nodes panic again if an application writes such a key again.");
         }
         if arguments.yes || is_confirmed(cluster)? { Ok(()) } else { Err(NotConfirmed.into()) }
     }
@@ -109,8 +147,12 @@ impl Plan {
                 "This binary applies the whole log, so nothing will be dropped or denied."
             );
         }
+        let dropped_heading = match self.sites.iter().any(|site| site.key.is_some()) {
+            true => "These keys and commands will be DROPPED",
+            false => "These commands will be DROPPED",
+        };
         for (heading, lines) in [
-            ("These commands will be DROPPED", dropped),
+            (dropped_heading, dropped),
             ("These later commands FAIL, which some may have done anyway", failed),
             (
                 "These later commands are kept, but use those keys, so their results may differ",
@@ -128,6 +170,13 @@ impl Plan {
              command. Try it first, because nothing is lost if it applies the log."
         );
     }
+}
+
+fn cannot_drop(caught: Caught) -> anyhow::Error {
+    anyhow!(
+        "{caught}, and dropping a command or a key does not prevent that; nothing was changed. Use \
+         another binary. A backup helps only if it is older than the data that causes the panic"
+    )
 }
 
 /// Asks the operator to type the cluster's name. Without a terminal, the answer is no.

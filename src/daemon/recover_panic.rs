@@ -1,10 +1,11 @@
-//! `raftkvd recover-panic`: brings a cluster back when a committed command halts every node.
+//! `raftkvd recover-panic`: brings a cluster back when a committed entry halts every node.
 //!
 //! Like `recover-quorum`, it starts a new lineage from one node, so no two nodes of a lineage ever
 //! disagree on whether the command ran. Unlike that command, it must lose no acknowledged write. It
 //! therefore applies Raft's election rule (§3.6.1) to the stopped nodes: a log that is at least as
 //! up to date as those of a majority holds every committed entry.
 
+use std::cmp::Reverse;
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -14,7 +15,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use raftkv::config::{Config, NodeConfig};
 use raftkv::raft::membership::{Member, Membership};
 use raftkv::storage::inspection::{StoredState, stored_state};
-use raftkv::storage::restore::DirectoryBuilder;
+use raftkv::storage::restore::undo_unfinished;
 use raftkv::storage::{Storage, check_owner};
 use raftkv::types::ServerId;
 
@@ -22,7 +23,6 @@ use super::arguments::NodeArguments;
 use super::dropping::{self, DropArguments, Plan};
 use super::inspect::json::hex;
 use super::replay::{LogSummary, membership, replay_stored};
-use super::snapshot::restore::{new_cluster, new_lineage};
 use super::snapshot::state;
 use super::{USAGE, fail, fail_with, storage_options};
 
@@ -65,6 +65,7 @@ pub fn run(arguments: &RecoverPanicArguments) -> ExitCode {
 
 fn recover(arguments: &RecoverPanicArguments, config: &Config) -> Result<String> {
     let options = storage_options(config);
+    undo_unfinished(&options.dir)?;
     let stored = stored_state(&options.dir)?;
     check_owner(&stored.meta, &options)?;
     if let Some(why) = &stored.rejection {
@@ -86,14 +87,16 @@ fn recover(arguments: &RecoverPanicArguments, config: &Config) -> Result<String>
     for path in &arguments.reports {
         logs.push(read_report(path, &own, &members).with_context(|| path.display().to_string())?);
     }
-    compare_logs(&own, &logs, &members, arguments)?;
-    let (mut machine, plan) = Plan::find(|salvage| replay_stored(&stored, salvage))?;
+    require_reports(&own, &logs, &members, arguments)?;
+    require_newest_log(&stored, &own, &logs[1..], &members)?;
+    let (mut machine, mut plan) = Plan::find(|salvage| replay_stored(&stored, salvage))?;
     let first_panic = plan.sites.first().and_then(|site| site.applied_index());
     let others: Vec<_> = logs.into_iter().filter(|log| log.node != own.node).collect();
     if let Some(index) = first_panic {
-        refuse_if_applied(&stored, index, &others)?;
+        refuse_if_applied(&stored, (index, own.last_term), &others, &members)?;
     }
     break_tie(&own, first_panic.map_or(own.last_index, |index| index - 1), &others, &members)?;
+    plan.look_ahead(&mut machine)?;
     warn_of_doubts(&own, &others, &members, first_panic.is_some());
     eprintln!(
         "WARNING: recover-panic starts a new cluster \"{}\" from the data of node {}.\n\
@@ -108,13 +111,10 @@ fn recover(arguments: &RecoverPanicArguments, config: &Config) -> Result<String>
         storage.close()?;
         bail!("this node was started in the meantime; stop all nodes and begin again");
     }
-    let lineage = new_lineage()?;
-    let (mut directory, old_files) = DirectoryBuilder::begin_over(storage, &options, lineage)?;
-    let new = (new_cluster(config, &directory), &voters(&members)[..]);
-    state::write(&mut directory, new, &header, &mut machine)?;
-    directory.finish()?;
+    let (lineage, _, old_files) =
+        state::replace(storage, (config, &voters(&members)), &header, &mut machine)?;
     Ok(format!(
-        "node {} has the data of a new cluster \"{}\" (lineage {:016x}); commands dropped: {}\n\
+        "node {} has the data of a new cluster \"{}\" (lineage {:016x}); {}\n\
          the old files are in {}\n\
          move the data directory of every other node away, and then start all nodes, the others \
          with --join {}\n\
@@ -122,7 +122,7 @@ fn recover(arguments: &RecoverPanicArguments, config: &Config) -> Result<String>
         config.id,
         config.cluster.name,
         lineage.0,
-        plan.sites.len(),
+        plan.summary(),
         old_files.display(),
         config.own().peer,
     ))
@@ -194,25 +194,45 @@ fn read_report(path: &Path, own: &LogSummary, members: &Membership) -> Result<Lo
     Ok(log)
 }
 
-/// Fails unless this node's log must hold every committed entry.
-fn compare_logs(
+/// Orders the nodes by how well they suit the recovery. Among nodes that would do equally well, it
+/// prefers a voter and then the lowest ID. The same reports thus allow the recovery on only one
+/// node, so running it everywhere cannot create several clusters.
+fn rank(log: &LogSummary, members: &Membership) -> impl Ord + use<> {
+    let is_voter = members.is_voter(ServerId(log.node));
+    (log.last_term, log.last_index, log.applied_index, is_voter, Reverse(log.node))
+}
+
+/// Fails if another log is more up to date. The error has the advice that holds on that node too.
+fn require_newest_log(
+    stored: &StoredState,
+    own: &LogSummary,
+    reports: &[LogSummary],
+    members: &Membership,
+) -> Result<()> {
+    let end = |log: &LogSummary| (log.last_term, log.last_index);
+    let newer = reports.iter().filter(|log| end(log) > end(own));
+    let Some(best) = newer.max_by_key(|log| rank(log, members)) else { return Ok(()) };
+    if best.applied_index < best.last_index {
+        refuse_if_applied(stored, (best.applied_index + 1, best.last_term), reports, members)?;
+    }
+    bail!(
+        "the log of node {0} is more up to date: it ends with entry {1} of term {2}, and this \
+         one with entry {3} of term {4}. Run this command on node {0}",
+        best.node,
+        best.last_index,
+        best.last_term,
+        own.last_index,
+        own.last_term
+    )
+}
+
+/// Fails unless the most up-to-date of these logs must hold every committed entry.
+fn require_reports(
     own: &LogSummary,
     logs: &[LogSummary],
     members: &Membership,
     arguments: &RecoverPanicArguments,
 ) -> Result<()> {
-    let end = |log: &LogSummary| (log.last_term, log.last_index);
-    if let Some(best) = logs.iter().filter(|log| end(log) > end(own)).max_by_key(|log| end(log)) {
-        bail!(
-            "the log of node {0} is more up to date: it ends with entry {1} of term {2}, and this \
-             one with entry {3} of term {4}. Run this command on node {0}",
-            best.node,
-            best.last_index,
-            best.last_term,
-            own.last_index,
-            own.last_term
-        );
-    }
     let is_compared =
         |id: ServerId| logs.iter().any(|log| log.node == id.0 && is_admitted(log, members));
     for id in members.members().iter().map(|member| member.id) {
@@ -237,19 +257,16 @@ fn compare_logs(
     Ok(())
 }
 
-/// Among nodes that would do equally well, prefers a voter and then the lowest ID. The same reports
-/// thus allow the recovery on only one node, so running it everywhere cannot create several
-/// clusters.
+/// Fails if a node with the same log has a higher [`rank`].
 fn break_tie(
     own: &LogSummary,
     applied_index: u64,
     others: &[LogSummary],
     members: &Membership,
 ) -> Result<()> {
-    let rank = (own.last_term, own.last_index, applied_index);
-    let equal = others.iter().filter(|it| (it.last_term, it.last_index, it.applied_index) == rank);
-    let nodes = equal.chain([own]).map(|log| ServerId(log.node));
-    match nodes.min_by_key(|id| (!members.is_voter(*id), *id)).filter(|id| id.0 != own.node) {
+    let own = LogSummary { applied_index, ..own.clone() };
+    let best = others.iter().chain([&own]).max_by_key(|log| rank(log, members));
+    match best.map(|log| log.node).filter(|id| *id != own.node) {
         Some(id) => {
             bail!("node {id} has the same log and comes first. Run this command on node {id} only")
         }
@@ -257,11 +274,19 @@ fn break_tie(
     }
 }
 
-/// Fails if another node, or another binary, can apply the entry at `index`.
-fn refuse_if_applied(stored: &StoredState, index: u64, logs: &[LogSummary]) -> Result<()> {
-    let term = stored.entries.iter().find(|it| it.index.0 == index).map_or(0, |it| it.term.0);
+/// Fails if another node, or another binary, can apply the entry at `index`. If this node lacks
+/// that entry, `last_term` stands in for its term.
+fn refuse_if_applied(
+    stored: &StoredState,
+    (index, last_term): (u64, u64),
+    logs: &[LogSummary],
+    members: &Membership,
+) -> Result<()> {
+    let entry = stored.entries.iter().find(|it| it.index.0 == index);
+    let term = entry.map_or(last_term, |it| it.term.0);
     // A log that ends in an earlier term has a different entry at that index.
-    match logs.iter().find(|log| log.applied_index >= index && log.last_term >= term) {
+    let able = logs.iter().filter(|log| log.applied_index >= index && log.last_term >= term);
+    match able.max_by_key(|log| rank(log, members)) {
         None => Ok(()),
         Some(LogSummary { node, .. }) => bail!(
             "node {node} can apply entry {index} and may have acknowledged it, so it must not be \

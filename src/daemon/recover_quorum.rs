@@ -18,14 +18,12 @@ use raftkv::proto::entry::Recovered;
 use raftkv::proto::snapshot::SnapshotHeader;
 use raftkv::raft::membership::{Member, Membership};
 use raftkv::storage::inspection::{self, Start};
-use raftkv::storage::restore::DirectoryBuilder;
 use raftkv::storage::{Storage, StorageError, aside, shelf};
 use raftkv::types::WallClock;
 
 use super::arguments::RecoverArguments;
 use super::dropping::is_confirmed;
 use super::replay::{membership, replay};
-use super::snapshot::restore::{new_cluster, new_lineage};
 use super::snapshot::state;
 use super::{FAULT, USAGE, fail, fail_with, storage_options};
 
@@ -84,12 +82,8 @@ fn recover(arguments: &RecoverArguments, config: &Config) -> Result<String, Reco
         return Err(RecoverError::NotConfirmed);
     }
     let (header, mut machine) = load(config, &recovered)?;
-    let lineage = new_lineage()?;
-    let begun = DirectoryBuilder::begin_over(storage, &options, lineage)?;
-    let (mut founding, quarantine_dir) = begun;
-    let new = new_cluster(config, &founding);
-    let revision = state::write(&mut founding, (new, &[]), &header, &mut machine)?;
-    founding.finish()?;
+    let (lineage, revision, quarantine_dir) =
+        state::replace(storage, (config, &[]), &header, &mut machine)?;
     Ok(format!(
         "server {} is the only member of a new cluster \"{}\" (lineage {:016x}): {} records\n\
          revisions continue after {}\n\
@@ -188,15 +182,15 @@ fn contents(path: &Path) -> String {
 fn load(config: &Config, recovered: &Recovered) -> Result<(SnapshotHeader, StateMachine)> {
     let snapshot = recovered.snapshot.as_ref();
     let path = snapshot.map(|(header, _)| shelf::path(&config.data_dir.join("snap"), header.id));
-    let mut machine = replay(
-        path.as_deref(),
-        &recovered.entries,
-        &mut Salvage::new(&[], WallClock(0)),
-    )
-    .map_err(|error| match error.is::<Caught>() {
-        true => anyhow!("{error}; nothing was changed. Use `raftkvd recover-panic` instead"),
-        false => error,
-    })?;
+    let mut machine =
+        replay(path.as_deref(), &recovered.entries, &mut Salvage::new(&[], WallClock(0)))
+            .and_then(|mut machine| state::try_snapshot(&mut machine).map(|()| machine))
+            .map_err(|error| match error.is::<Caught>() {
+                true => {
+                    anyhow!("{error}; nothing was changed. Use `raftkvd recover-panic` instead")
+                }
+                false => error,
+            })?;
     // This refuses an unknown command set before any file moves, so a newer build can still
     // recover.
     Ok((state::header_of(&mut machine, recovered.identity.cluster)?, machine))

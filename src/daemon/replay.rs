@@ -21,6 +21,7 @@ use raftkv::types::WallClock;
 use serde::{Deserialize, Serialize};
 
 use super::inspect::json::hex;
+use super::snapshot::state::try_snapshot;
 
 /// Loads the snapshot and applies the entries after it. A panic is returned as a [`Caught`].
 pub fn replay(
@@ -94,12 +95,14 @@ impl LogSummary {
         }
     }
 
-    /// Replays the log up to its end or its first panic.
+    /// Replays the log and encodes a snapshot, up to the first panic.
     pub fn by_replay(dir: &Path, stored: &StoredState) -> Result<LogSummary> {
         let mut summary = LogSummary::of(dir, stored);
-        if let Err(error) = replay_stored(stored, &mut Salvage::new(&[], WallClock(0))) {
+        let replayed = replay_stored(stored, &mut Salvage::new(&[], WallClock(0)));
+        if let Err(error) = replayed.and_then(|mut machine| try_snapshot(&mut machine)) {
             let caught = error.downcast::<Caught>()?;
-            summary.applied_index = caught.site.applied_index().map_or(0, |index| index - 1);
+            summary.applied_index =
+                caught.site.applied_index().map_or(summary.last_index, |index| index - 1);
             summary.panic = Some(caught.to_string());
         }
         Ok(summary)

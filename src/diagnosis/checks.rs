@@ -85,14 +85,29 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
         problem("disk_stalled", message, "check its disk with `dmesg` and `iostat -x 1`");
     }
     if let Some(site) = &report.refusing_after {
+        let refused = report.refusing.as_deref().unwrap_or("that command");
         problem(
             "command_panicked",
-            format!("node {id} has panicked while {site}, and refuses that command"),
+            format!("node {id} has panicked while {site}, and refuses {refused}"),
             &format!(
                 "report the panic in its log as a bug, and stop sending the command; \
                  `rkv-cli -c {address} RAFT RETRY` ends the refusal"
             ),
         );
+    }
+    if let Some(site) = &report.postponing_after {
+        let mut message = format!("node {id} has panicked while {site}, and postpones that work");
+        let mut action =
+            "report the panic in its log as a bug, and install a binary without it".to_owned();
+        if site.contains("snapshot") {
+            message +=
+                &format!("; its log has grown to {}, and {free} is free", size(report.log_bytes));
+            action += &format!(
+                "; or stop it, find the key with `raftkvd verify -c FILE --replay`, start it, delete \
+                 that key, and run `rkv-cli -c {address} RAFT RETRY`"
+            );
+        }
+        problem("task_panicked", message, &action);
     }
     if report.diverging_peers > 0 {
         problem(

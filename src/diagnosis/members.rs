@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::report::{Listed, Report, explain_found};
-use super::{ACCESS, Answer, Findings, Missing, RELAYED, nodes};
+use super::{ACCESS, Answer, CONTRADICTED, Findings, Missing, RELAYED, nodes};
 
 /// A member that lacks more entries than this is catching up. The alert rule has the same value.
 const LAG_ENTRIES: u64 = 1000;
@@ -345,7 +345,8 @@ impl<'a> Cluster<'a> {
                 let cause = cause.split_once("halted: ").map_or(cause, |(_, cause)| cause);
                 let other_way = match self.is_available() {
                     true => format!("try again with `rkv-cli -c {client} RAFT RETRY`"),
-                    false => "drop the command with `raftkvd recover-panic`".to_owned(),
+                    false => "drop the command or the expiring key with `raftkvd recover-panic`"
+                        .to_owned(),
                 };
                 (
                     "member_halted",
@@ -355,6 +356,8 @@ impl<'a> Cluster<'a> {
                     ),
                 )
             }
+            // `integrity.rs` reports this, with its remedy.
+            State::NotReady if cause.ends_with(CONTRADICTED) => return,
             State::Failing | State::NotReady => (
                 "member_failing",
                 format!("node {id} fails its health check: {cause}"),

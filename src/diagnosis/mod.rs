@@ -25,6 +25,9 @@ pub use report::{Report, explain_found, is_compared};
 /// The health error of a node whose files are gone.
 pub const FILES_LOST: &str = "the files in this node's data directory were deleted while it ran";
 
+/// The health error of a node that a comparison has named.
+pub const CONTRADICTED: &str = "this node's contents differ from those of the majority";
+
 /// What is wrong with a member whose configuration lists only itself.
 pub const JOIN_MISSING: &str = "would start a second cluster if it lost its disk, because its \
                                 configuration lists no other node and has no `join`";

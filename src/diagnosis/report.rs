@@ -64,6 +64,13 @@ pub struct Report {
     pub(super) halted_by: Option<String>,
     /// The same for the last panic because of which it refuses a command.
     pub(super) refusing_after: Option<String>,
+    /// Which commands it refuses after that panic.
+    pub(super) refusing: Option<String>,
+    /// What it was doing in the panics because of which it postpones maintenance.
+    pub(super) postponing_after: Option<String>,
+    /// The size of its log since the last snapshot.
+    #[serde(default)]
+    pub(super) log_bytes: u64,
     pub(super) members: Vec<Listed>,
     /// `None` if the node is too old to report them.
     pub(super) settings: Option<BTreeMap<String, String>>,
@@ -203,6 +210,9 @@ impl Report {
             is_pinned: text("raft_leader_pinned") == Ok("yes"),
             halted_by: optional("raft_halted_by"),
             refusing_after: optional("raft_refusing_after"),
+            refusing: optional("raft_refusing"),
+            postponing_after: optional("raft_postponing_after"),
+            log_bytes: metric("log_bytes").unwrap_or(0),
             members: (nodes.lines().filter(|line| !line.is_empty()))
                 .map(listed)
                 .collect::<Result<_, _>>()?,

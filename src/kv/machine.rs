@@ -5,7 +5,9 @@
 use bytes::Bytes;
 
 use super::acl;
-use super::dispatch::{Audience, Executor, Nobody, Resume, Task, logged, prefetch_keys};
+use super::dispatch::{
+    Audience, Executor, Maintenance, Nobody, Resume, Task, during, logged, prefetch_keys,
+};
 use super::engine::work::Until;
 use super::error::OUT_OF_MEMORY;
 use super::state::capture::SnapshotProgress;
@@ -286,7 +288,7 @@ impl StateMachine {
             command_set: self.command_set(),
             gateways: record.row().into_iter().chain(gateways).collect(),
         };
-        self.store.begin_capture(&header, out);
+        during(Task::Maintain(Maintenance::Snapshot), || self.store.begin_capture(&header, out));
         id
     }
 
@@ -297,7 +299,7 @@ impl StateMachine {
     /// # Panics
     /// If no snapshot is in progress.
     pub fn snapshot_slice(&mut self, max_bytes: usize, out: &mut Vec<u8>) -> Option<SnapshotEnd> {
-        self.store.capture_slice(max_bytes, out)
+        during(Task::Maintain(Maintenance::Snapshot), || self.store.capture_slice(max_bytes, out))
     }
 
     /// Abandons the snapshot in progress, if any.
@@ -313,14 +315,14 @@ impl StateMachine {
     /// Starts hashing the present contents; see `state/contents.rs`. Must be called between entries.
     #[doc(hidden)]
     pub fn begin_hash(&mut self) {
-        self.store.begin_hash();
+        during(Task::Maintain(Maintenance::Comparison), || self.store.begin_hash());
     }
 
     /// Continues the hash for about `work`, and returns it once it is complete. Must be called in
     /// every turn while the store is hashing, if only with no work.
     #[doc(hidden)]
     pub fn hash_slice(&mut self, work: usize) -> Option<u64> {
-        self.store.hash_slice(work)
+        during(Task::Maintain(Maintenance::Comparison), || self.store.hash_slice(work))
     }
 
     pub(crate) fn abandon_hash(&mut self) {
@@ -369,7 +371,9 @@ impl StateMachine {
 
     /// Moves data to free memory, until about `work` is done. Changes no replicated state.
     pub(crate) fn compact(&mut self, tolerated_bytes: usize, work: u64) {
-        self.store.compact(tolerated_bytes, work);
+        during(Task::Maintain(Maintenance::Compaction), || {
+            self.store.compact(tolerated_bytes, work)
+        });
     }
 
     /// Creates a state machine from a snapshot header. Its records are restored afterwards.

@@ -1,14 +1,22 @@
-//! Describes what was running when a panic began, without any of the client's data.
+//! Describes what was running when a panic began.
+//!
+//! What a node logs and stores of it has none of the client's data. Only offline tools show a key.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::dispatch::{Task, Trait, logged, with_tasks};
+pub use super::dispatch::Maintenance;
+use super::dispatch::{CommandArgs, Spec, Task, Trait, logged, with_tasks};
+use super::script::cache::digest;
+use super::state::current_key::current_key;
+use super::state::scope;
 use super::table::TABLE;
+use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::batch::BatchCommand;
+use crate::proto::reply::escape_echo;
 
 /// The error for a command that is refused because it has caused a panic.
 pub const REFUSAL: &str = "PANICKED this command has crashed a node, so it is refused and was not \
@@ -32,7 +40,73 @@ impl Fingerprint {
     }
 }
 
-/// What a node was doing with a command.
+/// Hashes by which commands are recognised that are similar to one that has panicked.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Similar {
+    /// The same script, or the same command on the same keys.
+    pub(crate) narrow: u64,
+    /// Any script on the same keys, or the same command on any key. A script without keys has its
+    /// `narrow` hash here, so that no hash covers all scripts.
+    pub(crate) wide: u64,
+    pub(crate) is_script: bool,
+}
+
+impl Similar {
+    /// `None` for a login, which an operator needs to end a refusal, and for a whole transaction.
+    pub(crate) fn of((spec, args): CommandArgs<'_>) -> Option<Similar> {
+        if spec.credentials.is_some() || logged::is_exec(spec.code) || !spec.takes(args.len()) {
+            return None;
+        }
+        let mut keys = 0;
+        TABLE.visit_targets(spec, args, &mut |it, _| keys = xxh3_64_with_seed(it.start(), keys));
+        let (name, first) = (spec.name.as_bytes(), args.get(1).unwrap_or_default());
+        if !spec.has(Trait::RunsScript) {
+            let (narrow, wide) = (xxh3_64_with_seed(name, keys), xxh3_64(name));
+            return Some(Similar { narrow, wide, is_script: false });
+        }
+        let narrow = match spec.name.trim_end_matches("_ro") {
+            "eval" => xxh3_64(digest(first).as_bytes()),
+            "evalsha" | "fcall" => xxh3_64(&first.to_ascii_lowercase()),
+            _ => return None,
+        };
+        Some(Similar { narrow, wide: if keys == 0 { narrow } else { keys }, is_script: true })
+    }
+
+    /// The hashes of the command that this thread is running now. Unlike [`Site::current`], this
+    /// parses the arguments, which may be what has panicked.
+    pub fn current() -> Option<Similar> {
+        with_tasks(|tasks| {
+            let (spec, args) = sent_command(&running_commands(tasks))?;
+            matches!(tasks[0], Task::Serve(_) | Task::Try(_)).then(|| Similar::of((spec?, args)))?
+        })
+    }
+}
+
+/// A running command. It has no spec if its name is unknown.
+type Running<'a> = (Option<&'static Spec>, Args<'a>);
+
+/// The commands among `tasks`, outermost first.
+fn running_commands<'a>(tasks: &[Task<'a>]) -> Vec<Running<'a>> {
+    let unwrapped = |command| {
+        let BatchCommand { code, args } = logged::sent(command);
+        Some((TABLE.by_code(code), args))
+    };
+    let commands = tasks.iter().filter_map(|task| match *task {
+        Task::Serve(args) => Some((TABLE.named(args).ok(), args)),
+        Task::Try(command) | Task::Logged(_, command) => unwrapped(command),
+        Task::Nested(spec, args) => unwrapped(spec.logged(args)),
+        Task::Replay(_) | Task::Apply { .. } | Task::Maintain(_) => None,
+    });
+    commands.collect()
+}
+
+/// The command that a client would resend: a script, and not the calls that the script makes.
+fn sent_command<'a>(running: &[Running<'a>]) -> Option<Running<'a>> {
+    let script = running.iter().find(|(spec, _)| spec.is_some_and(|it| it.has(Trait::RunsScript)));
+    script.or(running.last()).copied()
+}
+
+/// What a node was doing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {
@@ -51,42 +125,32 @@ pub enum Stage {
         /// The index and the term of the last entry that is safe to apply.
         after: (u64, u64),
     },
+    /// It was working on the store outside any command or entry.
+    Maintaining(Maintenance),
 }
 
-/// The command, or the entry, during which a panic began.
+/// The command, the entry or the maintenance during which a panic began.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Site {
     /// What the node was doing.
     pub stage: Stage,
     /// The names of the running commands, outermost first, such as `exec`, `evalsha`, `xadd`.
     pub commands: Vec<String>,
+    /// The stored form of the client's key that was being expired or written to a snapshot.
+    #[serde(skip)]
+    pub key: Option<Vec<u8>>,
 }
 
 impl Site {
-    /// What this thread is running now; `None` if that is neither a command nor an entry.
+    /// What this thread is running now; `None` if that is no [`Stage`].
     pub fn current() -> Option<Site> {
         with_tasks(|tasks| {
-            let unwrapped = |command| {
-                let BatchCommand { code, args } = logged::sent(command);
-                (TABLE.by_code(code), args)
-            };
-            let (mut running, mut position) = (Vec::new(), None);
-            for task in tasks {
-                match *task {
-                    Task::Serve(args) => running.push((TABLE.named(args).ok(), args)),
-                    Task::Try(command) => running.push(unwrapped(command)),
-                    Task::Nested(spec, args) => running.push(unwrapped(spec.logged(args))),
-                    Task::Logged(at, command) => {
-                        position = Some(at);
-                        running.push(unwrapped(command));
-                    }
-                    Task::Replay(_) | Task::Apply { .. } => {}
-                }
-            }
-            // A client resends a script, and not the calls that the script makes.
-            let script =
-                running.iter().find(|(spec, _)| spec.is_some_and(|it| it.has(Trait::RunsScript)));
-            let sent = script.or(running.last()).map(|(_, args)| *args);
+            let running = running_commands(tasks);
+            let sent = sent_command(&running).map(|(_, args)| args);
+            let position = tasks.iter().find_map(|task| match task {
+                Task::Logged(position, _) => Some(*position),
+                _ => None,
+            });
             let stage = match *tasks.first()? {
                 Task::Serve(_) => Stage::Serving(Fingerprint::of_request(sent?)),
                 Task::Try(_) => Stage::Trying(Fingerprint::of(sent?)),
@@ -96,14 +160,22 @@ impl Site {
                     position,
                     after: (after.index.0, after.term.0),
                 },
+                Task::Maintain(work) => Stage::Maintaining(work),
                 Task::Logged(..) | Task::Nested(..) => return None,
             };
             let specs = running.iter().filter_map(|(spec, _)| *spec);
             let names = specs.map(|it| if logged::is_exec(it.code) { "exec" } else { it.name });
             let mut commands: Vec<_> = names.map(str::to_owned).collect();
             commands.dedup();
-            Some(Site { stage, commands })
+            let key = current_key().filter(|key| scope::split(key).0 < limits::DATABASES);
+            Some(Site { stage, commands, key })
         })
+    }
+
+    /// For example `key "session:7" in database 0`.
+    pub fn describe_key(&self) -> Option<String> {
+        let (database, key) = scope::split(self.key.as_ref()?);
+        Some(format!("key \"{}\" in database {database}", escape_echo(key, limits::KEY_BYTES)))
     }
 
     /// The index of the committed entry that was being applied.
@@ -123,6 +195,12 @@ impl fmt::Display for Site {
         match self.stage {
             Stage::Serving(_) => write!(f, "serving a command"),
             Stage::Trying(_) => write!(f, "trying a command"),
+            Stage::Maintaining(Maintenance::Snapshot) => write!(f, "writing a snapshot"),
+            Stage::Maintaining(Maintenance::Comparison) => write!(f, "hashing for a comparison"),
+            Stage::Maintaining(Maintenance::Compaction) => write!(f, "compacting its memory"),
+            Stage::Maintaining(Maintenance::Expiry) => {
+                write!(f, "expiring a key that is due later")
+            }
             Stage::Replaying(index) => write!(f, "replaying entry {index} before a script"),
             Stage::Applying { index, position: None, .. } => write!(f, "applying entry {index}"),
             Stage::Applying { index, position: Some(position), .. } => {

@@ -1,4 +1,4 @@
-//! Replays a log without the commands that make it panic, and reports what else that changes.
+//! Replays a log without the commands and keys that make it panic, and reports what else changes.
 //!
 //! Only an offline tool does this, and the result starts a new lineage. The later entries were
 //! written for a history that includes the dropped command, so three things need care:
@@ -12,13 +12,15 @@
 //!   If it names a revision from after the dropped command, it fails and is reported. Only a node
 //!   that has applied that command can have issued one. A session's ID is a revision too, so such a
 //!   session is opened when it is first used.
+//!
+//! A key whose expiry panics is removed just before that entry, and counts as a dropped command.
 
 use std::collections::BTreeSet;
 
 use super::acl::{self, User};
 use super::dispatch::args::is;
 use super::dispatch::logged::{self, Logged};
-use super::dispatch::{Spec, Target, Trait};
+use super::dispatch::{Maintenance, Spec, Target, Task, Trait, during};
 use super::machine::StateMachine;
 use super::panic_site::{Site, Stage, spelled};
 use super::state::scope::SESSION_OWNERS;
@@ -43,7 +45,7 @@ const SHOWN_COMMANDS: usize = 50;
 /// What dropping commands has changed. Each line describes one command, without its values.
 #[derive(Default, Debug)]
 pub struct Losses {
-    /// The dropped commands, each with its whole transaction or script.
+    /// The dropped keys and commands, each command with its whole transaction or script.
     pub dropped: Vec<String>,
     /// The later commands that failed, wholly or in part. Some would have failed anyway.
     pub failed: Vec<String>,
@@ -118,6 +120,18 @@ impl<'a> Salvage<'a> {
         *self = Salvage::new(self.sites, self.now);
     }
 
+    /// Drops the keys whose expiry makes the next entry panic.
+    pub(crate) fn drop_keys(&mut self, machine: &mut StateMachine) {
+        let index = machine.last_applied().next().0;
+        for site in self.sites.iter().filter(|site| site.applied_index() == Some(index)) {
+            let Some((key, name)) = site.key.as_ref().zip(site.describe_key()) else { continue };
+            self.skipped.get_or_insert_with(|| jump(&mut machine.store, self.now));
+            machine.store.drop_record(key);
+            self.keys.add(Target::Key(machine.store.split(key).1));
+            self.losses.dropped.push(format!("entry {index}: the expiring {name}"));
+        }
+    }
+
     /// Executes or drops the command at `position` of the entry that `machine` has begun.
     pub fn execute(
         &mut self,
@@ -180,6 +194,32 @@ impl<'a> Salvage<'a> {
             }
             None => {}
         }
+    }
+}
+
+/// A copy of a state, on which to find the keys that will cause a panic when they expire.
+pub fn scratch_copy(machine: &StateMachine) -> StateMachine {
+    let mut copy = StateMachine::default();
+    copy.store = machine.store.clone();
+    copy
+}
+
+/// Moves the clock from one deadline to the next until everything has expired.
+pub fn expire_everything(StateMachine { store, .. }: &mut StateMachine) {
+    while let Some(deadline) = store.next_deadline() {
+        store.advance_clock(deadline);
+        if store.clock() < deadline {
+            return;
+        }
+        during(Task::Maintain(Maintenance::Expiry), || store.expire_due(limits::EXPIRE_KEYS));
+        store.free_slice();
+    }
+}
+
+/// Removes the key of a panic outside the log, if it has one.
+pub fn drop_key(machine: &mut StateMachine, site: &Site) {
+    if let (Some(key), Stage::Maintaining(work)) = (&site.key, site.stage) {
+        during(Task::Maintain(work), || machine.store.drop_record(key));
     }
 }
 

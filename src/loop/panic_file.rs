@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::kv::panic_site::Site;
+use crate::kv::panic_site::{Similar, Site};
 use crate::node::Panics;
 use crate::sys::owner;
 use crate::sys::process::open_executable;
@@ -64,13 +64,17 @@ impl PanicFile {
             .unwrap_or_default()
     }
 
-    /// Adds a panic to the records.
+    /// Adds the panic that this thread is handling to the records.
     ///
     /// # Errors
     /// The file cannot be written.
     pub fn record(&self, site: Site) -> io::Result<()> {
         let mut panics = self.load();
         panics.add(site);
+        // The record must survive if the next step panics too.
+        self.save(panics.clone())?;
+        let Some(similar) = Similar::current() else { return Ok(()) };
+        panics.widen(similar);
         self.save(panics)
     }
 

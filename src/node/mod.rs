@@ -223,6 +223,9 @@ impl Node {
                 notes::restart_audience(&mut self.backend, peer, effects);
                 self.backend.replica.raft_mut().set_respects_lease(peer, false);
                 notes::promise_lease(&self.backend, peer, effects);
+                if !self.backend.replica.raft().can_serve(peer) {
+                    self.backend.share_hashes(effects);
+                }
             }
             Input::PeerDown { peer } => {
                 self.backend.replica.raft_mut().peer_down(now, peer);
@@ -359,6 +362,7 @@ impl Node {
                 [b"report", report] => backend.telemetry.peer_reports.receive(now, from, report),
                 [name @ (b"compare" | b"extend"), index] => backend.serve_check(now, name, index),
                 [b"contents", hashes] => backend.receive_hashes(from, hashes),
+                [b"your-contents", hashes] => backend.receive_hashes(envelope.to, hashes),
                 [b"priority", note] => backend.receive_priority(now, from, note),
                 [b"lease", wait_ms] => notes::receive_lease_promise(backend, from, wait_ms),
                 [b"chosen"] => backend.receive_choice(now),

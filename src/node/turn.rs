@@ -7,6 +7,7 @@ use super::backend::{Backend, notes};
 use super::effect::Effect;
 use super::frontend::report_scripts;
 use super::subscriptions::Reachable;
+use crate::kv::panic_site::Maintenance;
 use crate::raft::Action;
 use crate::types::{DiskSpace, Instant, SnapshotReader};
 
@@ -67,6 +68,7 @@ impl Node {
         self.frontend.data.advance_long_read(&mut self.backend, now, effects);
         self.apply_committed(now, effects);
         self.backend.replica.review_panics(now);
+        self.backend.replica.raft_mut().hand_over_contradicted(now);
         self.backend.members.adopt_identity(self.backend.replica.machine().identity());
         self.backend.replica.stop_if_outdated(effects);
         self.frontend.release_reads(&mut self.backend, now, effects);
@@ -126,7 +128,9 @@ impl Node {
             effects,
         );
         let turn_work = self.backend.config.limits.turn_work;
-        self.compactor.advance(self.backend.replica.machine_mut(), now, turn_work);
+        if !self.backend.replica.panics().postpones(Maintenance::Compaction) {
+            self.compactor.advance(self.backend.replica.machine_mut(), now, turn_work);
+        }
         self.backend.advance_comparison(now, effects);
         let is_store_free = self.is_store_free();
         if self.backend.replica.can_advance_scripts(is_store_free) {

@@ -23,6 +23,7 @@ mod catch_up;
 pub mod change;
 pub mod clock;
 mod compat;
+mod contradicted;
 mod disk_space;
 pub mod durability;
 mod election;

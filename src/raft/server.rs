@@ -199,6 +199,8 @@ pub struct Raft {
     pub(super) is_over_quota: bool,
     /// The nodes that are known to be halted; see `halted.rs`.
     pub(super) halted: Vec<ServerId>,
+    /// See `contradicted.rs`.
+    pub(super) contradicted: Vec<ServerId>,
     /// Why the leader refuses writes that grow the store, as of its newest AppendEntries.
     pub(super) leader_refuses_growth: Option<GrowthRefusal>,
     /// The term, the cluster time and the commit index of that message.
@@ -269,6 +271,7 @@ impl Raft {
             disk_space: LocalSpace::default(),
             is_over_quota: false,
             halted: Vec::new(),
+            contradicted: Vec::new(),
             leader_refuses_growth: None,
             refusal_sent: (Term(0), ClusterTime(0), LogIndex::ZERO),
             refused_messages: 0,

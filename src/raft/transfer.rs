@@ -52,11 +52,7 @@ impl Raft {
             return if has_successor { Ok(()) } else { Err(ChangeRefused::NotSuccessor(self.id)) };
         };
         let member = self.membership().member(to).ok_or(ChangeRefused::NotMember(to))?;
-        if to == self.id
-            || !member.voter
-            || !self.is_reachable(now, to)
-            || self.halted.contains(&to)
-        {
+        if to == self.id || !member.voter || !self.is_reachable(now, to) || !self.can_serve(to) {
             return Err(ChangeRefused::NotSuccessor(to));
         }
         if let Role::Leader(leading) = &mut self.role {
@@ -103,6 +99,8 @@ impl Raft {
         fit: impl Fn(&Progress) -> bool,
     ) -> bool {
         let deadline = now.after(self.config.election_timeout.1);
+        // A halted leader serves nothing, so even a contradicted successor is better.
+        let is_halted = self.is_halted();
         let Role::Leader(leading) = &mut self.role else { return false };
         if leading.transfer.is_some() {
             return true;
@@ -113,6 +111,7 @@ impl Raft {
             .iter()
             .filter(|(id, _)| membership.member(**id).is_some_and(|member| member.voter))
             .filter(|(id, _)| self.links.contains_key(id) && !self.halted.contains(id))
+            .filter(|(id, _)| is_halted || !self.contradicted.contains(id))
             .filter(|(_, progress)| fit(progress))
             .max_by_key(|(_, progress)| (progress.match_index, Reverse(progress.room)))
             .map(|(id, _)| *id);

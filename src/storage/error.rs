@@ -170,9 +170,10 @@ impl fmt::Display for StorageError {
             ),
             StorageError::Unfinished { file } => write!(
                 f,
-                "{} shows that a restore or recover-quorum was interrupted. Empty the directory \
-                 and restore again; if there is a directory before-* in it, move meta, log and \
-                 snap from there back, and run recover-quorum again",
+                "{} shows that a restore or recover-quorum was interrupted. If the directory has no \
+                 folder before-*, empty it and restore again. Otherwise that folder has the old \
+                 data: run the recovery again or start the node, which puts it back. If they print \
+                 this too, replace meta, log and snap with those in the newest before-*",
                 file.display()
             ),
             StorageError::NotEmpty { directory, name } => {

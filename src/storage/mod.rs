@@ -145,7 +145,8 @@ impl Storage {
         // The directory must exist before it can be locked.
         io::real::make_directory(&options.dir)?;
         let lock = lock::acquire(&options.dir)?;
-        let disk = RealDisk::open(options.sync, &options.dir, &lock.file)?;
+        let mut disk = RealDisk::open(options.sync, &options.dir, &lock.file)?;
+        restore::put_back(&mut disk, &options.dir)?;
         let engine = disk.engine();
         let (mut storage, recovered) = Storage::recover_on(Box::new(disk), options, purpose)?;
         storage.engine = engine;

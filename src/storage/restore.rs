@@ -3,16 +3,22 @@
 //! The directory is marked unfinished until the snapshot is durable under its final name, so
 //! startup cannot mistake an interrupted restore for an empty directory. Previous contents are
 //! quarantined, never deleted. These operations block and require the node to be stopped.
+//!
+//! If the new contents are not finished, the previous ones are put back: by the tool, or after a
+//! crash when the directory is next opened. An empty file beside the previous contents shows whose
+//! files `log` and `snap` hold, so that this can itself be interrupted and repeated. It only renames
+//! and removes files, and so works on a full disk.
 
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
 use super::error::{DiskError, StorageError};
-use super::io::disk::Disk;
+use super::io::disk::{Disk, FileKind, Open};
 use super::io::real;
 use super::io::real::RealDisk;
-use super::meta::{DirectoryState, Meta, sync_directory};
+use super::meta::{self, DirectoryState, Meta, sync_directory};
+use super::quarantine::move_files;
 use super::snapshot::files::SnapshotEvent;
 use super::{Options, Purpose, Storage, lock};
 use crate::limits;
@@ -21,6 +27,10 @@ use crate::types::{ClusterId, Identity, Incarnation, Lineage, SnapshotId, Snapsh
 /// The empty file that marks a directory whose data will come from a restored node.
 #[doc(hidden)]
 pub const AWAITS_RESTORE: &str = "awaits-restore";
+
+/// The names of the empty file in `before-*` while `log` and `snap` have only old files, and only new ones.
+const MOVING: &str = "moving";
+const MOVED: &str = "moved";
 
 /// Builds a data directory from a snapshot.
 pub struct DirectoryBuilder {
@@ -79,14 +89,17 @@ impl DirectoryBuilder {
             None => lock::acquire(&options.dir)?,
         };
         let mut disk = RealDisk::open(options.sync, &options.dir, &lock.file)?;
-        let backup = options.dir.join(format!("before-{:016x}", lineage.0));
+        let backup = backup_path(&options.dir, lineage);
         disk.create_directory(&backup)?;
+        let mark = disk.open(&backup.join(MOVING), Open::New)?;
+        disk.close(mark);
         old_meta.replace(&mut disk, &backup)?;
         let meta = Meta::new(&mut disk, options, lineage, DirectoryState::Unfinished)?;
         meta.replace(&mut disk, &options.dir)?;
         for name in ["log", "snap"] {
-            super::quarantine::move_files(&mut disk, &options.dir.join(name), &backup.join(name))?;
+            move_files(&mut disk, &options.dir.join(name), &backup.join(name))?;
         }
+        disk.rename(&backup.join(MOVING), &backup.join(MOVED))?;
         sync_directory(&mut disk, &backup)?;
         sync_directory(&mut disk, &options.dir)?;
         Ok((DirectoryBuilder::open_storage(disk, options, lock)?, backup))
@@ -144,6 +157,8 @@ impl DirectoryBuilder {
         self.storage.meta.standing = DirectoryState::Sound;
         let Storage { meta, disk, dir, .. } = &mut self.storage;
         meta.replace(&mut **disk, dir)?;
+        // The mark has no meaning in a finished directory, and a restore has none.
+        let _ = disk.remove(&backup_path(dir, meta.lineage).join(MOVED));
         self.storage.close()
     }
 
@@ -172,6 +187,68 @@ impl DirectoryBuilder {
             self.storage.complete()?;
         }
     }
+}
+
+fn backup_path(directory: &Path, lineage: Lineage) -> PathBuf {
+    directory.join(format!("before-{:016x}", lineage.0))
+}
+
+/// Puts the old files back if [`DirectoryBuilder::begin_over`] was not followed by a successful
+/// [`DirectoryBuilder::finish`]. Returns whether that was the case.
+///
+/// # Errors
+/// A lock error or a disk error.
+#[doc(hidden)]
+pub fn undo_unfinished(directory: &Path) -> Result<bool, StorageError> {
+    let mut disk = RealDisk::blocking(directory)?;
+    if unfinished_backup(&mut disk, directory).is_none() {
+        return Ok(false);
+    }
+    let _lock = lock::acquire(directory)?;
+    put_back(&mut disk, directory)
+}
+
+/// Where the old files are, if the directory is unfinished. Opening it reports any other problem.
+fn unfinished_backup(disk: &mut dyn Disk, directory: &Path) -> Option<PathBuf> {
+    let meta = Meta::read(disk, directory).ok()??;
+    (meta.standing == DirectoryState::Unfinished).then(|| backup_path(directory, meta.lineage))
+}
+
+/// [`undo_unfinished`] for a caller that holds the lock.
+pub(super) fn put_back(disk: &mut dyn Disk, directory: &Path) -> Result<bool, StorageError> {
+    let Some(backup) = unfinished_backup(disk, directory) else { return Ok(false) };
+    let folders = ["log", "snap"].map(|name| (backup.join(name), directory.join(name)));
+    // An operator may have begun to move the old files back.
+    if disk.kind(&meta::path(&backup))?.is_none()
+        || disk.kind(&backup.join(MOVED))?.is_some() && !folders.iter().all(|(old, _)| old.is_dir())
+    {
+        return Ok(false);
+    }
+    if disk.kind(&backup.join(MOVED))?.is_some() {
+        for (_, folder) in &folders {
+            for (name, _) in disk.list(folder)?.iter().filter(|it| it.1 == FileKind::Regular) {
+                disk.remove(&folder.join(name))?;
+            }
+            sync_directory(disk, folder)?;
+        }
+        disk.rename(&backup.join(MOVED), &backup.join(MOVING))?;
+    }
+    // Releases before 0.6.0 leave no mark.
+    if disk.kind(&backup.join(MOVING))?.is_none() {
+        return Ok(false);
+    }
+    sync_directory(disk, &backup)?;
+    folders.iter().try_for_each(|(old, folder)| move_files(disk, old, folder))?;
+    disk.rename(&meta::path(&backup), &meta::path(directory))?;
+    sync_directory(disk, directory)?;
+    disk.remove(&backup.join(MOVING))?;
+    for empty in folders.iter().map(|(old, _)| old).chain([&backup]) {
+        let _best_effort = std::fs::remove_dir(empty);
+    }
+    log::warn!(
+        "a recovery of this data directory was interrupted; its old files are back in place"
+    );
+    Ok(true)
 }
 
 fn expect_empty(directory: &Path) -> Result<(), StorageError> {

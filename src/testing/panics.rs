@@ -9,6 +9,9 @@
 //! | `apply` | the same, but not in a trial |
 //! | `rollback` | when its trial is rolled back; any argument counts as a key |
 //!
+//! With `expire`, `snapshot` or `compare`, the key itself causes a panic: when it or one of its fields
+//! expires, when a snapshot includes it, or when a comparison hashes it.
+//!
 //! A node that is not armed stands for a binary without the bug.
 
 use std::cell::Cell;

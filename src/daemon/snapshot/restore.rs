@@ -60,7 +60,7 @@ pub fn restore(arguments: &RestoreArguments) -> ExitCode {
     arguments.until.iter().for_each(|moment| eprintln!("{}", moment.explain()));
     let backup = match point {
         Some(point) => open_directory(&location, point, arguments, &config),
-        None => open_file(&location, arguments.allow_incomplete, &config),
+        None => open_file(&location, arguments, &config),
     };
     dropping::finish(backup.and_then(|backup| restore_into(backup, arguments.cluster, &config)))
 }
@@ -82,7 +82,7 @@ fn open_directory(
     arguments: &RestoreArguments,
     config: &Config,
 ) -> Result<(Source, SnapshotHeader)> {
-    let (Restored { mut machine, header }, plan) = Plan::find(|salvage| {
+    let (Restored { machine, header }, plan) = Plan::find(|salvage| {
         let replayed = with_histories(location, |histories| {
             let history = only_lineage(histories)?;
             let restored = history.salvage_at(point, salvage);
@@ -96,10 +96,25 @@ fn open_directory(
         });
         Ok(replayed??)
     })?;
+    warn(snapshot::is_migrating(&machine).then_some(MIGRATION_WARNING));
+    prepare_state((machine, &header), plan, arguments, config)
+}
+
+/// With `--drop-panicking`, drops the keys that would cause a panic, and confirms the whole plan.
+fn prepare_state(
+    (mut machine, header): (StateMachine, &SnapshotHeader),
+    mut plan: Plan,
+    arguments: &RestoreArguments,
+    config: &Config,
+) -> Result<(Source, SnapshotHeader)> {
+    match arguments.drop_panicking {
+        true => plan.look_ahead(&mut machine)?,
+        false => state::try_snapshot(&mut machine)
+            .map_err(|error| anyhow!("{error}. Use another binary, or --drop-panicking"))?,
+    }
     if !plan.sites.is_empty() {
         plan.confirm(&mut machine, &arguments.dropping, &config.cluster.name)?;
     }
-    warn(snapshot::is_migrating(&machine).then_some(MIGRATION_WARNING));
     let header = state::header_of(&mut machine, header.cluster)?;
     Ok((Source::State(machine.into()), header))
 }
@@ -107,7 +122,7 @@ fn open_directory(
 /// The file is read twice, so standard input and a remote file are copied first.
 fn open_file(
     location: &Location,
-    allows_incomplete: bool,
+    arguments: &RestoreArguments,
     config: &Config,
 ) -> Result<(Source, SnapshotHeader)> {
     let is_stdin = matches!(location, Location::Local(path) if path == Path::new("-"));
@@ -127,12 +142,16 @@ fn open_file(
     let local = copy.as_ref().map_or(location.clone(), |copy| Location::Local(copy.path()));
     let contents = snapshot::verify(&local, Some("verifying"))
         .map_err(|error| anyhow!(error.message.replacen(&local.to_string(), &name, 1)))?;
-    if contents.header.is_incomplete() && !allows_incomplete {
+    if contents.header.is_incomplete() && !arguments.allow_incomplete {
         bail!("{name}: {INCOMPLETE_WARNING}; --allow-incomplete restores it anyway");
     }
     warn(contents.header.is_incomplete().then_some(INCOMPLETE_WARNING));
     warn(name_warning(&contents.header, None, &config.cluster.name));
     warn(contents.is_migrating.then_some(MIGRATION_WARNING));
+    if arguments.drop_panicking {
+        let (header, machine) = snapshot::load(&local, Some("loading"))?;
+        return prepare_state((machine, &header), Plan::default(), arguments, config);
+    }
     Ok((Source::File(local, copy), contents.header))
 }
 

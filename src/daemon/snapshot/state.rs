@@ -1,8 +1,11 @@
 //! Writes a state machine outside a node as a new cluster's snapshot.
 
-use anyhow::Result;
+use std::path::PathBuf;
+
+use anyhow::{Result, anyhow};
+use raftkv::backup::panics::catch;
 use raftkv::backup::progress::Progress;
-use raftkv::config::NodeConfig;
+use raftkv::config::{Config, NodeConfig};
 use raftkv::kv::command_set::THIS;
 use raftkv::kv::machine::StateMachine;
 use raftkv::limits;
@@ -11,8 +14,12 @@ use raftkv::node::restore::{
 };
 use raftkv::proto::snapshot::SnapshotHeader;
 use raftkv::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
-use raftkv::storage::restore::DirectoryBuilder;
-use raftkv::types::{ClusterId, Revision};
+use raftkv::storage::Storage;
+use raftkv::storage::restore::{DirectoryBuilder, undo_unfinished};
+use raftkv::types::{ClusterId, Lineage, Revision};
+
+use super::restore::{new_cluster, new_lineage};
+use crate::daemon::{storage_options, with_causes};
 
 /// The header that a snapshot of `machine` would have. Fails for an unknown command set.
 pub fn header_of(machine: &mut StateMachine, cluster: ClusterId) -> Result<SnapshotHeader> {
@@ -26,6 +33,43 @@ pub fn header_of(machine: &mut StateMachine, cluster: ClusterId) -> Result<Snaps
         Ok(Some(SnapshotItem::Header(header))) => Ok(header),
         other => unreachable!("a snapshot begins with its header: {other:?}"),
     }
+}
+
+/// Encodes a snapshot and discards it. A panic is returned as a `Caught`, and leaves `machine`
+/// usable, because a snapshot only reads it.
+pub fn try_snapshot(machine: &mut StateMachine) -> Result<()> {
+    let mut bytes = Vec::new();
+    Ok(catch(|| {
+        begin_snapshot_of(machine, ClusterId::ZERO, &mut bytes);
+        while machine.snapshot_slice(limits::SNAPSHOT_SLICE_BYTES, &mut bytes).is_none() {
+            bytes.clear();
+        }
+    })?)
+}
+
+/// Replaces the contents of a node's directory with a new cluster that also has these `nodes`.
+/// Returns its lineage, its initial revision and the folder with the old files.
+pub fn replace(
+    old: Storage,
+    (config, nodes): (&Config, &[NodeConfig]),
+    header: &SnapshotHeader,
+    machine: &mut StateMachine,
+) -> Result<(Lineage, Revision, PathBuf)> {
+    let (lineage, options) = (new_lineage()?, storage_options(config));
+    let build = || {
+        let (mut directory, old_files) = DirectoryBuilder::begin_over(old, &options, lineage)?;
+        let new = (new_cluster(config, &directory), nodes);
+        let revision = write(&mut directory, new, header, machine)?;
+        directory.finish()?;
+        Ok((lineage, revision, old_files))
+    };
+    build().map_err(|error| {
+        let outcome = match undo_unfinished(&options.dir) {
+            Ok(true) => "the old files are back in place, so the command can be run again",
+            _ => "no data is lost, and the command can be run again",
+        };
+        anyhow!("{}; {outcome}", with_causes(&error))
+    })
 }
 
 /// Writes the first snapshot of a new cluster that also has these `nodes`. Returns its initial

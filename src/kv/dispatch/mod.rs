@@ -51,7 +51,7 @@ pub use call::{Call, Job, Open, Outcome, Resume, SYNTAX, Stop, WRONG_TYPE};
 pub use executor::{Executor, ReadContext, prefetch_keys, string_at};
 pub use local::{ConnectionSettings, LocalCall, ReadMode, RunLocal, do_nothing, list_subcommands};
 pub use output::{Output, format_double};
-pub use running::{Task, during, with_tasks};
+pub use running::{Maintenance, Task, during, with_tasks};
 pub use signature::{Flags, Group, Keys};
 pub use spec::{
     Access, Channels, Check, CommandArgs, Credentials, Events, Expansion, Handler, Run, Spec,

@@ -5,6 +5,8 @@
 //! thread-local list. That costs a few instructions and copies no argument. Only a panic hook reads
 //! the list, so it affects no result.
 
+use serde::{Deserialize, Serialize};
+
 use super::Spec;
 use crate::proto::args::Args;
 use crate::proto::batch::BatchCommand;
@@ -24,6 +26,22 @@ pub enum Task<'a> {
     Logged(usize, BatchCommand<'a>),
     /// A command inside a wrapper, a transaction or a script.
     Nested(&'static Spec, Args<'a>),
+    /// Work on the store outside any command or entry.
+    Maintain(Maintenance),
+}
+
+/// Work on the store outside any command or entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Maintenance {
+    /// Encoding a snapshot.
+    Snapshot,
+    /// Hashing the contents for a comparison of the replicas.
+    Comparison,
+    /// Moving records to free memory.
+    Compaction,
+    /// Expiring keys ahead of time, which only an offline tool does.
+    Expiry,
 }
 
 #[derive(Clone, Copy)]

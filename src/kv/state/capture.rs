@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::current_key::on_key;
 use super::leases::Lease;
 use super::sections::Captured;
 use super::sessions::Session;
@@ -401,7 +402,7 @@ impl Capture {
     }
 
     fn write(&mut self, record: SnapshotRecord<'_>, out: &mut Vec<u8>) -> usize {
-        self.encoder.record(record, out);
+        on_key("snapshot", record.key, || self.encoder.record(record, out));
         record.encoded_len()
     }
 

@@ -66,6 +66,8 @@ impl ContentsHash {
         for record in records.iter_after(self.cursor.as_deref()) {
             work = work.saturating_sub(limits::HASH_RECORD_WORK);
             if untagged(record.revision) <= self.revision {
+                #[cfg(feature = "testing")]
+                crate::testing::panics::trip("compare", std::iter::once(record.key));
                 self.sum = self.sum.wrapping_add(hash_of(record));
                 work = work.saturating_sub(record.key.len() + record.value.len());
             }

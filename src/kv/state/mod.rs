@@ -8,6 +8,7 @@ pub mod capture;
 pub(crate) mod collection;
 mod contents;
 pub(super) mod creations;
+pub(in crate::kv) mod current_key;
 pub mod dedup;
 pub(super) mod digest;
 pub(crate) mod fields;

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use super::capture::Capture;
 use super::contents::ContentsHash;
 use super::creations::{Creations, KeyHash};
+use super::current_key::on_key;
 use super::history::{ChangeKind, Detail, History};
 use super::leases::Leases;
 use super::scope::{self, Scope};
@@ -325,8 +326,10 @@ impl Store {
             }
             self.work.touch(0);
             let (deadline, key) = self.deadlines.first().cloned().expect("checked above");
-            self.move_deadline(&key, deadline, NEVER);
-            self.remove_expired(&key);
+            on_key("expire", &key, || {
+                self.move_deadline(&key, deadline, NEVER);
+                self.remove_expired(&key);
+            });
             removed += 1;
         }
         while removed < limit
@@ -335,7 +338,7 @@ impl Store {
             removed += 1;
             self.work.touch(0);
             if let Some(key) = key {
-                self.expire_leased(&key);
+                on_key("expire", &key, || self.expire_leased(&key));
             }
         }
         if self.has_field_deadlines() {
@@ -701,6 +704,16 @@ impl Store {
         self.remove(key);
         self.log_change(ChangeKind::Deleted, key, b"", None);
         true
+    }
+
+    /// Removes a record for an offline tool, whether it is live, has expired, or has lost its place
+    /// in `deadlines` to an expiry that panicked. Uses no revision.
+    pub(in crate::kv) fn drop_record(&mut self, key: &[u8]) {
+        if let Some(deadline) = self.remove_record(key)
+            && self.deadlines.contains(&(deadline, key.into()))
+        {
+            self.move_deadline(key, deadline, NEVER);
+        }
     }
 
     /// Consumes a revision without changing a key, for use as a unique ID.

@@ -1,8 +1,9 @@
 //! Connects the background checks to the snapshots, the leader and the other members.
 //!
-//! They use three notes. `compare` asks the leader for a comparison after an index, `contents`
-//! carries a member's hashes, and `extend` asks the leader for entries up to an index: a repair needs
-//! a snapshot that is newer than the damaged files, and an idle cluster has no newer entry.
+//! They use four notes. `compare` asks the leader for a comparison after an index. `contents` carries
+//! the sender's hashes, and `your-contents` those of a receiver that the majority contradicts.
+//! `extend` asks the leader for entries up to an index: a repair needs a snapshot that is newer than
+//! the damaged files, and an idle cluster has no newer entry.
 
 use bytes::Bytes;
 
@@ -81,16 +82,34 @@ impl Backend {
         }
     }
 
-    fn share_hashes(&self, effects: &mut Vec<Effect>) {
-        let raft = self.replica.raft();
-        let Some(note) = self.comparison.hashes.encode(raft.id()) else { return };
+    pub fn share_hashes(&mut self, effects: &mut Vec<Effect>) {
+        let differing = self.contents_verdict().differing;
+        let (raft, hashes) = (self.replica.raft(), &self.comparison.hashes);
+        let own = hashes.encode(raft.id());
         for member in raft.membership().members().iter().filter(|it| raft.has_link(it.id)) {
-            notes::send(self, member.id, &[b"contents", &note], effects);
+            own.iter().for_each(|note| notes::send(self, member.id, &[b"contents", note], effects));
+            if let Some(note) = hashes.encode(member.id).filter(|_| differing.contains(&member.id))
+            {
+                notes::send(self, member.id, &[b"your-contents", &note], effects);
+            }
         }
+        self.replica.raft_mut().set_contradicted(differing);
     }
 
-    pub fn receive_hashes(&mut self, from: ServerId, note: &[u8]) {
-        self.comparison.hashes.receive(self.replica.raft().membership(), from, note);
+    /// Takes a note with the hashes of `owner`, which is this node in a reminder.
+    pub fn receive_hashes(&mut self, owner: ServerId, note: &[u8]) {
+        let raft = self.replica.raft();
+        self.comparison.hashes.receive(raft.membership(), owner, note, owner == raft.id());
+        let differing = self.contents_verdict().differing;
+        self.replica.raft_mut().set_contradicted(differing);
+    }
+
+    /// Whether a majority contradicts this node's contents, and another voter can serve its clients.
+    pub fn should_be_avoided(&self) -> bool {
+        let raft = self.replica.raft();
+        raft.is_contradicted()
+            && !raft.is_leader()
+            && raft.membership().voters().any(|id| raft.can_serve(id) && self.is_reachable(id))
     }
 
     pub fn contents_verdict(&self) -> ContentsVerdict {

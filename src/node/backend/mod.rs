@@ -247,6 +247,8 @@ impl Backend {
                 halted_members: raft.halted_members(),
                 halted_after: self.replica.panics().halt().map(|(after, _)| after.index),
                 refused_after: self.replica.panics().refusals().collect(),
+                refused: self.replica.panics().describe_refusal(),
+                postponed_after: self.replica.panics().postponements().collect(),
                 missing_join: self.members.missing_join(&self.config, &self.replica),
                 claimed_by: self.members.claimed_by(&self.replica, now),
             },

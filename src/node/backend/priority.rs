@@ -25,6 +25,7 @@ impl Backend {
         let due_index = std::mem::replace(&mut self.priorities.due_index, raft.leader_commit());
         let is_fit = !is_stopping
             && !self.health.is_draining
+            && !raft.is_contradicted()
             && self.impairment(now).is_none()
             && !self.snapshots.is_loading()
             && !raft.is_disk_stalled(now)

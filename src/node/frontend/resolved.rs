@@ -16,7 +16,7 @@ pub enum Resolved<'a> {
     InSession(SessionMark, &'static Spec, Args<'a>),
     /// The command is unknown, or its arguments are invalid.
     Invalid(CommandError, Args<'a>),
-    /// The same command has made this node panic.
+    /// The same or a similar command has made this node panic.
     Panicked(Option<SessionMark>, &'static Spec),
     /// The decoder has skipped the command, for example because it is too large.
     Refused(&'a str),
@@ -29,7 +29,7 @@ pub fn resolve<'a>(batch: &'a Requests, position: usize, panics: &Panics) -> Res
     let (_, request) = batch.get(position).expect("a run lies within its batch");
     let found = |mark: Option<SessionMark>, args| {
         if !panics.is_empty()
-            && let Some(command) = find_panicked(panics, args)
+            && let Some(command) = during(Task::Serve(args), || find_panicked(panics, args))
         {
             return Resolved::Panicked(mark, command);
         }

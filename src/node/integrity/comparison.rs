@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use super::hashes::Hashes;
 use crate::config::Settings;
+use crate::kv::panic_site::Maintenance;
 use crate::limits;
 use crate::node::replica::Replica;
 use crate::proto::compare_note::CompareNote;
@@ -86,7 +87,8 @@ impl Comparison {
         (self.last_index, self.last_time) = (entry.index, Some(entry.time));
         let was_requested = self.requested_after.take_if(|after| *after < entry.index).is_some();
         let note = CompareNote { is_requested: note.is_requested || was_requested };
-        if note.is_requested || !config.compare_interval.is_zero() {
+        let is_wanted = note.is_requested || !config.compare_interval.is_zero();
+        if is_wanted && !replica.panics().postpones(Maintenance::Comparison) {
             replica.machine_mut().begin_hash();
             self.hashing = Some((entry.index, note));
         }

@@ -3,7 +3,8 @@
 //! Only hashes of the same log index are compared, so a member that was down, lagged or installed a
 //! snapshot merely has no result. A member is named only if a majority of the voters share another
 //! hash. The finding lasts until a later comparison includes that member, or until it gets a new
-//! data directory: a restart may reload the wrong data from the member's own snapshot.
+//! data directory: a restart may reload the wrong data from the member's own snapshot. The other
+//! members therefore remind a named member of its hashes.
 
 use crate::compact::{VecMap, VecSet};
 use crate::limits;
@@ -46,13 +47,23 @@ impl Hashes {
         Some([incarnation.0].into_iter().chain(results).flat_map(u64::to_le_bytes).collect())
     }
 
-    pub fn receive(&mut self, membership: &Membership, from: ServerId, note: &[u8]) {
+    /// Records the results of the member `from`. A reminder adds only those that are missing, because
+    /// this node may have hashed the same index again since its restart.
+    pub fn receive(
+        &mut self,
+        membership: &Membership,
+        from: ServerId,
+        note: &[u8],
+        is_reminder: bool,
+    ) {
         self.0.retain(|id, _| membership.member(*id).is_some());
         let Some((incarnation, results)) = note.as_chunks().0.split_first() else { return };
         let incarnation = Incarnation(u64::from_le_bytes(*incarnation));
         if membership.member(from).is_some_and(|member| member.incarnation == incarnation) {
             for [index, hash] in results.as_chunks().0.iter().map(|it| it.map(u64::from_le_bytes)) {
-                self.record(from, incarnation, LogIndex(index), hash);
+                if !is_reminder || self.of(from).all(|(known, _)| known.0 != index) {
+                    self.record(from, incarnation, LogIndex(index), hash);
+                }
             }
         }
     }

@@ -22,10 +22,15 @@ impl Replica {
                  docs/RECOVERY.md"
             ));
         }
-        if let Some(site) = panics.refusals().last() {
+        if let Some((site, refused)) = panics.refusals().last().zip(panics.describe_refusal()) {
             notices.push(format!(
-                "this node has panicked while {site}, and refuses that command if it has the same \
-                 arguments; see docs/RECOVERY.md"
+                "this node has panicked while {site}, and refuses {refused}; see docs/RECOVERY.md"
+            ));
+        }
+        for site in panics.postponements() {
+            notices.push(format!(
+                "this node has panicked while {site}, and postpones that work for at least ten \
+                 minutes or until RAFT RETRY; see docs/RECOVERY.md"
             ));
         }
         self.panics = panics;
@@ -48,7 +53,7 @@ impl Replica {
     #[inline]
     pub fn review_panics(&mut self, now: Instant) {
         if !self.panics.is_empty() {
-            self.panics.review(now, self.last_applied());
+            self.panics.review(now, self.id, self.last_applied());
             self.raft.set_halted(self.id, self.panics.halt().is_some());
             self.raft.hand_over_halted(now);
         }

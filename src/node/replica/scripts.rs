@@ -252,6 +252,8 @@ impl Replica {
         let synced = self.raft.durable_index().max(self.raft.commit_index());
         !self.is_mid_entry()
             && !self.is_outdated()
+            // A contradicted leader learns from its first commit whether another can take over.
+            && (!self.raft.is_contradicted() || self.raft.is_ready())
             && self.last_applied() >= self.scripts.awaits_applied
             && self.last_applied() >= self.scripts.last_tried.min(self.raft.commit_index())
             && synced >= self.scripts.awaits_synced

@@ -256,6 +256,7 @@ fn apply(
     salvage: &mut Salvage<'_>,
     mut observe: impl FnMut(&StateMachine, usize) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
+    salvage.drop_keys(machine);
     machine.begin(entry);
     observe(machine, 0)?;
     match entry.kind {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::Snapshots;
 use crate::config::Settings;
+use crate::kv::panic_site::Maintenance;
 use crate::limits;
 use crate::node::replica::Replica;
 use crate::node::replies::loading;
@@ -34,6 +35,9 @@ impl Snapshots {
         if self.last_save.0 == 0 && replica.raft().cluster_time(now).is_some() {
             // As in Redis, LASTSAVE starts at the time when the process did.
             self.last_save = replica.unix_time(now);
+        }
+        if replica.panics().postpones(Maintenance::Snapshot) {
+            return false;
         }
         let snapshots = &*self;
         let is_amid_entry = replica.is_mid_entry();
@@ -100,9 +104,14 @@ impl Snapshots {
     }
 
     /// `RAFT SNAPSHOT`: takes one now.
-    pub fn raft_snapshot(&mut self) -> Reply {
+    pub fn raft_snapshot(&mut self, replica: &Replica) -> Reply {
         if let Some(percent) = self.loading_percent() {
             return loading(percent);
+        }
+        if replica.panics().postpones(Maintenance::Snapshot) {
+            let text = "PANICKED a snapshot has crashed this node, so snapshots are postponed; see \
+                        `rkv-cli status`";
+            return Reply::Error(text.into());
         }
         match self.ask_for_snapshot() {
             None => Reply::OK,

@@ -98,6 +98,11 @@ fn scalars(metrics: &Metrics<'_>) -> Vec<Family> {
             "Commands that this node refuses because they have made it panic.",
             raft.refused_after.len() as u64,
         ),
+        (
+            "panicked_tasks",
+            "Background tasks, such as snapshots, that this node postpones after a panic.",
+            raft.postponed_after.len() as u64,
+        ),
         ("halted_members", "Members that are known to be halted.", raft.halted_members as u64),
         ("revision", "The store revision.", store.revision.0),
         ("keys", "Keys in all databases.", store.keys as u64),

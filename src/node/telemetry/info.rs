@@ -288,6 +288,8 @@ pub fn raft_section(metrics: &Metrics<'_>) -> String {
         ("raft_halted_by", describe_panic(metrics.raft.halted_by)),
         ("raft_halted_after", metrics.raft.halted_after.map_or("-".into(), |it| it.to_string())),
         ("raft_refusing_after", describe_panic(metrics.raft.refused_after.last().copied())),
+        ("raft_refusing", metrics.raft.refused.unwrap_or("-").to_owned()),
+        ("raft_postponing_after", describe_panics(&metrics.raft.postponed_after)),
         ("raft_incarnation", status.incarnation.to_string()),
         ("raft_boot", metrics.identity.boot.to_string()),
         ("raft_revision", metrics.store.revision.to_string()),
@@ -427,6 +429,11 @@ fn run_id(metrics: &Metrics<'_>) -> String {
     let Incarnation(incarnation) = metrics.identity.incarnation;
     let (boot, nonce) = (metrics.identity.boot.0, metrics.identity.nonce.0);
     format!("{incarnation:016x}{:08x}{nonce:016x}", boot & 0xffff_ffff)
+}
+
+fn describe_panics(sites: &[&Site]) -> String {
+    let texts: Vec<_> = sites.iter().map(ToString::to_string).collect();
+    if texts.is_empty() { "-".to_owned() } else { texts.join(" and while ") }
 }
 
 fn describe_panic(site: Option<&Site>) -> String {

@@ -143,6 +143,10 @@ pub struct RaftMetrics<'a> {
     pub halted_members: usize,
     /// The panics because of which this node refuses a command, oldest first.
     pub refused_after: Vec<&'a Site>,
+    /// Which commands the last of them refuses.
+    pub refused: Option<&'static str>,
+    /// The panics because of which this node postpones maintenance.
+    pub postponed_after: Vec<&'a Site>,
     pub log_bytes: usize,
 }
 

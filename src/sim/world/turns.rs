@@ -113,6 +113,7 @@ impl World {
             let Err(caught) = result else { return true };
             assert!(caught.location.contains("testing/panics.rs"), "n{id}: {caught}");
             server.panics.add(caught.site);
+            caught.similar.into_iter().for_each(|similar| server.panics.widen(similar));
             self.count_fault("panic");
             self.kill(id);
             let delay = Duration::from_millis(self.random.random_range(20..1000));

@@ -88,8 +88,50 @@ fn a_node_is_named_only_against_a_majority_and_nothing_stops() {
             assert_eq!(verdict(&mut cluster, id), expected, "on n{id}");
             assert_eq!(cluster.call(id, "GET config:region"), bulk("eu-west-1"));
         }
-        assert_eq!(cluster.leader(), Some(leader));
+        let is_named = |id: ServerId| is_faulty(&id.0) && !expected.starts_with('-');
+        let current = cluster.leader().expect("there is a leader");
+        assert!(!is_named(current) && (current == leader || is_named(leader)), "{expected}");
+        for id in cluster.ids() {
+            assert_eq!(cluster.call(id, "RAFT HEALTH") != ok(), is_named(id), "n{id}: {expected}");
+        }
     }
+}
+
+#[test]
+fn a_named_node_runs_no_script_even_after_a_restart_or_an_election() {
+    let read = "EVAL return(redis.call('GET',KEYS[1])) 1 config:region";
+    for seed in 0..8 {
+        let (mut cluster, wrong) = filled(3, seed, 20);
+        cluster.flip_bit(wrong, REGION);
+        cluster.set_leader_priority(wrong, 10);
+        compare(&mut cluster, wrong);
+        cluster.run_for(Duration::from_secs(15));
+        assert!(cluster.leader().is_some_and(|leader| leader != wrong));
+        assert_ne!(cluster.call(wrong, &format!("RAFT TRANSFER {wrong}")), ok());
+        assert_eq!(cluster.call(wrong, "SAVE"), ok());
+        cluster.kill(wrong);
+        cluster.start(wrong);
+        cluster.run_for(Duration::from_secs(1));
+        assert_ne!(cluster.call(wrong, "RAFT HEALTH"), ok());
+        cluster.kill(cluster.leader().expect("there is a leader"));
+        assert_eq!(cluster.call(wrong, read), bulk("eu-west-1"), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_named_node_serves_if_no_other_can() {
+    let (mut cluster, wrong) = filled(3, 1, 20);
+    for id in followers(&cluster, wrong) {
+        cluster.replace_binary(id, true);
+        cluster.run_for(Duration::from_secs(2));
+    }
+    cluster.flip_bit(wrong, REGION);
+    compare(&mut cluster, wrong);
+    assert_ne!(cluster.call(wrong, "RAFT HEALTH"), ok());
+    cluster.call(wrong, "INCR panic:run:orders");
+    cluster.run_for(Duration::from_secs(15));
+    assert_eq!((cluster.leader(), cluster.call(wrong, "RAFT HEALTH")), (Some(wrong), ok()));
+    assert_eq!(cluster.call(wrong, "EVAL return(7) 0"), Value::Integer(7));
 }
 
 #[test]

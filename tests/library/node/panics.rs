@@ -85,6 +85,62 @@ fn refusal_ends_after_one_panic_and_lasts_after_two() {
     assert_eq!(attempt(&mut cluster, id, &[read]), []);
 }
 
+/// `{}` stands for an argument that changes, such as a timestamp.
+#[test]
+fn repeated_panics_widen_the_refusal_only_as_far_as_needed_and_for_a_limited_time() {
+    let read = "ZRANGEBYSCORE jobs:due 0 1";
+    let script = "EVAL return(redis.call('get',KEYS[1])) 1 config:region";
+    let on_key = "EVAL return(7) 1 panic:run:counter";
+    for (pattern, panics_per_node, refused) in [
+        ("ZRANGEBYSCORE panic:run:due 0 {}", 2, None),
+        ("ZRANGEBYSCORE panic:run:due:{} 0 1", 3, Some(read)),
+        ("EVAL return(redis.call('get',KEYS[1])) 1 panic:run:job:{}", 2, Some(script)),
+        ("EVAL return(redis.call('incrby',KEYS[1],{})) 1 panic:run:counter", 3, Some(on_key)),
+    ] {
+        let mut cluster = cluster(1, 3);
+        let mut replies = Vec::new();
+        for (time, id) in cluster.ids().repeat(6).into_iter().enumerate() {
+            replies = attempt(&mut cluster, id, &[&pattern.replace("{}", &time.to_string())]);
+        }
+        assert!(is_error(&replies[0], "PANICKED"), "{pattern}: {replies:?}");
+        assert!(cluster.struck("panic") <= 3 * panics_per_node, "{pattern}");
+        for refused in [refused, None] {
+            for line in [read, script, on_key, "EVAL return(8) 0", "INCR orders"] {
+                let reply = cluster.call(ServerId(1), line);
+                assert_eq!(is_error(&reply, ""), Some(line) == refused, "{pattern}: {line}");
+            }
+            cluster.run_for(if refused.is_some() { 310 * SECOND } else { SECOND });
+        }
+    }
+}
+
+#[test]
+fn node_serves_after_a_panic_in_a_snapshot_and_tries_again_ever_later() {
+    let (mut cluster, id) = (cluster(1, 1), ServerId(1));
+    assert_eq!(cluster.call(id, "SET panic:snapshot:report 1"), ok());
+    for (panics, minutes) in [(1, 11), (2, 22)] {
+        assert_eq!(attempt(&mut cluster, id, &["SAVE"]), []);
+        assert_eq!(cluster.call(id, "INCR orders"), Value::Integer(panics));
+        cluster.run_for((minutes - 1) * 60 * SECOND);
+        assert!(is_error(&cluster.call(id, "SAVE"), "PANICKED"));
+        assert_eq!(cluster.struck("panic"), panics as u64);
+        cluster.run_for(60 * SECOND);
+    }
+    assert_eq!(cluster.call(id, "DEL panic:snapshot:report"), Value::Integer(1));
+    assert_eq!(cluster.call(id, "SAVE"), ok());
+}
+
+/// A restarted node applies the entry that starts the comparison again.
+#[test]
+fn panic_in_a_comparison_crashes_each_node_once() {
+    let (mut cluster, id) = (cluster(1, 3), ServerId(1));
+    assert_eq!(cluster.call(id, "SET panic:compare:report 1"), ok());
+    attempt(&mut cluster, id, &["RAFT COMPARE"]);
+    cluster.run_for(20 * SECOND);
+    assert_eq!(cluster.struck("panic"), 3);
+    assert_eq!(cluster.call(id, "INCR orders"), Value::Integer(1));
+}
+
 #[test]
 fn halted_majority_votes_and_stores_for_the_node_that_can_serve() {
     for seed in SEEDS {

@@ -8,6 +8,7 @@ use byteorder::{BigEndian, ByteOrder as _};
 
 use super::{RootHeader, Store};
 use crate::kv::state::collection::{Collection, Kind};
+use crate::kv::state::current_key::on_key;
 use crate::kv::state::scope::{FIELD_DEADLINES, Scope};
 use crate::proto::batch::NEVER_LOGGED;
 use crate::types::ClusterTime;
@@ -85,26 +86,36 @@ impl Store {
         while limit > 0 {
             let due = self.due_hashes().next().map(|(deadline, key)| (deadline, key.to_vec()));
             let Some((deadline, stored)) = due else { return };
-            let hash = self.hash_at(&stored).filter(|hash| hash.has_expired_fields(self));
-            let Some(mut hash) = hash else {
-                // The key itself has expired, and awaits removal.
-                self.unindex_fields(&stored, deadline);
-                limit -= 1;
-                continue;
-            };
-            while limit > 0 && hash.has_expired_fields(self) {
-                let bytes = hash.remove_soonest_field(self);
-                limit = limit.saturating_sub(1 + bytes / LARGE_FIELD_BYTES);
-            }
-            let (database, key) = self.split(&stored);
-            let outer = self.enter(Scope { database, ..Scope::default() });
-            self.begin_command(NEVER_LOGGED);
-            self.set_root(key, &hash.encode(), None);
-            self.log_event(key, Kind::Hash.event_class(), "hexpired");
-            if hash.count() == 0 {
-                self.delete(key);
-            }
-            self.enter(outer);
+            limit = on_key("expire", &stored, || self.expire_fields_of(&stored, deadline, limit));
         }
+    }
+
+    /// The same for one hash. Returns what is left of `limit`.
+    fn expire_fields_of(
+        &mut self,
+        stored: &[u8],
+        deadline: ClusterTime,
+        mut limit: usize,
+    ) -> usize {
+        let hash = self.hash_at(stored).filter(|hash| hash.has_expired_fields(self));
+        let Some(mut hash) = hash else {
+            // The key itself has expired, and awaits removal.
+            self.unindex_fields(stored, deadline);
+            return limit - 1;
+        };
+        while limit > 0 && hash.has_expired_fields(self) {
+            let bytes = hash.remove_soonest_field(self);
+            limit = limit.saturating_sub(1 + bytes / LARGE_FIELD_BYTES);
+        }
+        let (database, key) = self.split(stored);
+        let outer = self.enter(Scope { database, ..Scope::default() });
+        self.begin_command(NEVER_LOGGED);
+        self.set_root(key, &hash.encode(), None);
+        self.log_event(key, Kind::Hash.event_class(), "hexpired");
+        if hash.count() == 0 {
+            self.delete(key);
+        }
+        self.enter(outer);
+        limit
     }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{Handlers, LATER, NodeCall};
-use crate::diagnosis::Report;
+use crate::diagnosis::{CONTRADICTED, Report};
 use crate::kv::dispatch::Outcome;
 use crate::limits;
 use crate::node::backend::health::Impairment;
@@ -23,7 +23,7 @@ pub const HANDLERS: Handlers = &[
     ("raft|nodes", |call, _| Ok(info::nodes(&call.metrics()))),
     ("raft|health", |call, _| Ok(health(call.data, call.backend, call.now))),
     ("raft|report", render_report),
-    ("raft|snapshot", |call, _| Ok(call.backend.snapshots.raft_snapshot())),
+    ("raft|snapshot", |call, _| Ok(call.backend.snapshots.raft_snapshot(&call.backend.replica))),
     ("raft|retry", |call, _| Ok(Reply::count(call.backend.replica.retry_after_panics()))),
     ("raft|scrub", request_scrub),
     ("raft|compare", request_comparison),
@@ -136,6 +136,9 @@ pub(super) fn health(data: &DataPath, backend: &Backend, now: Instant) -> Reply 
         (Some(Impairment::DiskFull), _) => return left_behind(),
         (Some(cause), _) => return refused(format!("CLUSTERDOWN {cause}")),
         (None, _) => {}
+    }
+    if backend.should_be_avoided() {
+        return refused(format!("CLUSTERDOWN {CONTRADICTED}"));
     }
     if backend.replica.raft().is_leader() && !backend.replica.raft().is_ready() {
         let text = "CLUSTERDOWN this leader has not committed an entry of its term yet";

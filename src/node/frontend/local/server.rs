@@ -66,7 +66,7 @@ pub(super) fn wait_aof_reply(replicas: usize) -> Reply {
 
 fn save(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     let origin = call.slot()?;
-    match call.backend.snapshots.raft_snapshot() {
+    match call.backend.snapshots.raft_snapshot(&call.backend.replica) {
         Reply::OK => call.waits.progress.begin_save(call.backend, origin),
         refused => return Ok(refused),
     }
@@ -74,7 +74,7 @@ fn save(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
 }
 
 fn save_in_background(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
-    Ok(match call.backend.snapshots.raft_snapshot() {
+    Ok(match call.backend.snapshots.raft_snapshot(&call.backend.replica) {
         Reply::OK => Reply::Simple("Background saving started"),
         refused => refused,
     })

@@ -1,0 +1,40 @@
+//! Keeps leadership away from nodes whose contents a majority contradicts. This extends Raft.
+//!
+//! A leader runs scripts and sends snapshots, and so would copy its wrong values to the other nodes.
+//! Its log is intact, so such a node votes and campaigns as usual, and leads while no other can. No
+//! leader transfers leadership to it.
+
+use super::server::Raft;
+use crate::types::{DiskSpace, Instant, ServerId};
+
+impl Raft {
+    /// Records which nodes are contradicted. This one may be among them.
+    pub(crate) fn set_contradicted(&mut self, ids: Vec<ServerId>) {
+        self.contradicted = ids;
+    }
+
+    #[inline]
+    pub(crate) fn is_contradicted(&self) -> bool {
+        !self.contradicted.is_empty() && self.contradicted.contains(&self.id)
+    }
+
+    /// Whether a node is neither halted nor contradicted.
+    pub(crate) fn can_serve(&self, id: ServerId) -> bool {
+        !self.halted.contains(&id) && !self.contradicted.contains(&id)
+    }
+
+    /// Starts a transfer if this node is a contradicted leader and another voter can take over. A
+    /// voter that lags cannot: writes would pause until it has caught up.
+    #[inline]
+    pub(crate) fn hand_over_contradicted(&mut self, now: Instant) {
+        if self.is_contradicted() {
+            let (timeout, committed) = (self.config.election_timeout.1, self.commit_index);
+            self.hand_over_where(now, |it| {
+                it.has_answered
+                    && now.since(it.last_heard) < timeout
+                    && it.match_index >= committed
+                    && it.room != DiskSpace::Exhausted
+            });
+        }
+    }
+}
