@@ -189,19 +189,23 @@ def test_snapshot_holds_a_session_with_many_short_errors(node):
     assert node.call("SESSION", "DO", session, 3, 1, "INCR", "n") == 3
 
 
-def test_upgrade_saves_a_stream_entry_that_release_0_4_0_cannot(new_cluster, old_bin):
-    if release_of(old_bin) != "0.4.0":
-        pytest.skip("needs release 0.4.0")
+def test_upgrade_saves_the_largest_stream_entry_of_an_earlier_release(new_cluster, old_bin):
+    release = release_of(old_bin)
+    if tuple(map(int, release.split("."))) < (0, 4, 0):
+        pytest.skip("needs release 0.4.0 or later")
     (node,) = new_cluster(1, SETTINGS, old_bin).start().nodes
-    assert node.call("EVAL", LARGE_XADD, 0) == b"1-1"
-    with pytest.raises(ConnectionError):
-        node.call("SAVE")
-    assert node.process.wait(TIMEOUT_S) != 0
-    wait_for_log(node.log, "the frame limit bounds keys and values")
+    # Release 0.4.0 accepts an entry that it cannot save.
+    last = 8 * MIB if release == "0.4.0" else 7 * MIB - 64
+    node.call(*script(f"redis.call('XADD', 'k', '1-1', v, v, v, v:sub(1, {last}))"))
+    if release == "0.4.0":
+        with pytest.raises(ConnectionError):
+            node.call("SAVE")
+        assert node.process.wait(TIMEOUT_S) != 0
+        wait_for_log(node.log, "the frame limit bounds keys and values")
     node.bin = BIN
     restart(node)
     reload_from_snapshot(node)
-    assert entry_sizes(node) == [8 * MIB] * 4
+    assert entry_sizes(node) == [8 * MIB] * 3 + [last]
 
 
 # One command's memory and work are bounded.

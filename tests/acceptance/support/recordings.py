@@ -9,6 +9,7 @@ FIXTURES = ROOT / "tests/fixtures"
 ESCAPES = {9: r"\t", 10: r"\n", 13: r"\r", 34: r"\"", 39: r"\'", 92: r"\\"}
 # This is below the ports that the kernel and the other tests choose.
 FIXED_BASE_PORT = 9470
+HOLD = {"RAFTKV_UPGRADE_HOLD": "true"}
 
 
 def escape(data: bytes) -> str:
@@ -40,6 +41,20 @@ def assert_replies(node: Node, expected: Path) -> None:
     lines = expected.read_text().splitlines()
     assert lines
     assert transcript(node, [line[2:] for line in lines[::2]]).splitlines() == lines
+
+
+def start_at_command_set_5(cluster: Cluster) -> Cluster:
+    """Start new nodes from a backup of release 0.4.0, and hold its command set."""
+    for node in cluster.nodes:
+        node.restore(FIXTURES / "v5/backup.snap", "--cluster")
+        node.env = dict(HOLD)
+    for node in cluster.nodes:
+        node.start()
+    wait_for("all voters", lambda: len(cluster.nodes[0].voters()) == len(cluster.nodes))
+    for node in cluster.nodes:
+        node.wait_healthy()
+        assert node.info()["raft_command_set"] == 5
+    return cluster
 
 
 def use_fixed_ports(cluster: Cluster) -> None:

@@ -22,7 +22,8 @@ from harness import (
     wait_for,
 )
 from keyspace import HOUR_MS, block, populate, run, select
-from test_upgrade import HOLD, Load, restart, transfer_snapshot, upgrade
+from recordings import HOLD
+from test_upgrade import Load, compare_contents, restart, transfer_snapshot, upgrade
 from transfer import libraries, read_page, release_of
 from verdicts import dashboard, eventually, status
 
@@ -30,6 +31,8 @@ pytestmark = pytest.mark.slow
 
 # Small segments let SAVE discard the log. The debug level logs why each peer connection ended.
 SETTINGS = LONG_REQUESTS | {"storage.segment_bytes": 64 * KIB, "log.level": "debug"}
+# A long lease keeps the result independent of the machine's speed.
+LEASES = {"raft.lease": True, "client.read_mode": "lease", "raft.election_timeout_ms": [2000, 2500]}
 FAULT_COUNTERS = (
     "raft_peer_rejects",
     "raft_malformed_batches",
@@ -154,11 +157,35 @@ def use_groups(gateway, other, name):
         assert waiter.read().code == "NOGROUP"
 
 
+def use_claims(gateway, other, name):
+    """The first CLAIM builds the group's index of deliveries by time, and the second reads it."""
+    key = f"{name}:claims"
+    read = f"XREADGROUP GROUP workers worker-1 CLAIM {HOUR_MS} STREAMS {key} >".split()
+    run(gateway, *(["XADD", key, number, "job", number] for number in range(1, 51)))
+    run(gateway, ["XGROUP", "CREATE", key, "workers", 0], read)
+    gateway.call("XCLAIM", key, "workers", "departed", 0, 7, "TIME", 1000)
+    assert [entry[0] for entry in other.call(*read)[0][1]] == [b"7-0"]
+
+
+def use_tracked_scripts(gateway, other, name):
+    """The script does not declare the key that it reads, so only its outcome names that key."""
+    key = f"{name}:tracked"
+    script = "redis.call('GET', ARGV[1]) return redis.call('INCR', 'tracked-scripts')"
+    with gateway.connect() as client:
+        run(client, ["HELLO", 3], ["CLIENT", "TRACKING", "ON"], ["EVAL", script, 0, key])
+        other.call("SET", key, 1)
+        assert client.read() == [b"invalidate", [key.encode()]]
+
+
 def use_features(cluster, name):
     """Use each feature through every node, and observe it through the next."""
+    uses = [use_watches, use_scripts, use_deadlines, use_users, use_messages, use_groups]
+    if cluster.nodes[0].info()["raft_command_set"] >= 6:
+        uses += [use_claims, use_tracked_scripts]
     for gateway, other in itertools.pairwise([*cluster.nodes, cluster.nodes[0]]):
-        for use in (use_watches, use_scripts, use_deadlines, use_users, use_messages, use_groups):
+        for use in uses:
             use(gateway, other, f"{name}:{gateway.id}")
+    compare_contents(cluster)
 
 
 def use_memory_limit(cluster):
@@ -432,16 +459,69 @@ def test_proxy_hides_an_upgrade_and_the_way_back(new_cluster, old_bin, build):
     assert_no_faults(cluster.nodes)
 
 
-def test_node_of_0_4_0_that_crashes_in_a_mixed_cluster_is_upgraded(new_cluster, old_bin):
-    if release_of(old_bin) != "0.4.0":
-        pytest.skip("needs release 0.4.0")
+@pytest.fixture
+def cluster_since_0_5_0(new_cluster, old_bin):
+    cluster = new_cluster(3, SETTINGS, old_bin).start()
+    if cluster.nodes[0].info()["raft_command_set"] < 6:
+        pytest.skip("needs release 0.5.0 or later")
+    return cluster
+
+
+@pytest.mark.parametrize("build", ["old", "new"])
+def test_proxy_carries_a_watch_between_releases(cluster_since_0_5_0, old_bin, build):
+    cluster = cluster_since_0_5_0
+    proxy = Proxy(cluster, binaries=old_bin if build == "old" else BIN).start()
+    watchers = {"unchanged": proxy.connect(), "changed": proxy.connect()}
+    for binaries in (BIN, old_bin):
+        for key, watcher in watchers.items():
+            run(watcher, ["SET", key, 100], ["WATCH", key, "missing"])
+        proxy.call("INCRBY", "changed", 50)
+        for node in cluster.nodes:
+            node.env = HOLD
+            restart(cluster, node, binaries)
+        for key, expected in (("unchanged", [90]), ("changed", None)):
+            assert run(watchers[key], ["MULTI"], ["DECRBY", key, 10], ["EXEC"])[-1] == expected
+
+
+@pytest.mark.parametrize("build", ["old", "new"])
+def test_priority_and_leases_work_between_releases(cluster_since_0_5_0, old_bin, build):
+    """The preferred node has `build`, and both other nodes have the other release."""
+    cluster = cluster_since_0_5_0
+    preferred, *others = cluster.nodes
+    cluster.kill()
+    for node in cluster.nodes:
+        node.bin = old_bin if (node is preferred) == (build == "old") else BIN
+        node.settings |= LEASES
+    # A leader from RAFT TRANSFER would ignore priorities, so the others elect one first.
+    for node in others:
+        node.start()
+    wait_for("a leader", lambda: others[0].call("SET", "region", "eu-west-1"))
+    preferred.settings["cluster.leader_priority"] = 10
+    preferred.start()
+    wait_for("the transfer", lambda: preferred.info()["raft_role"] == "leader", 2 * TIMEOUT_S)
+    with preferred.connect() as client:
+        client.call("INCR", "visits")
+        client.call("GET", "region")
+        with paused(others):
+            assert client.call("GET", "region") == b"eu-west-1"
+    assert_no_faults(cluster.nodes)
+
+
+def test_group_with_a_long_name_is_destroyed_in_a_mixed_cluster(new_cluster, old_bin):
+    """A node of release 0.4.0 crashes, and an upgrade recovers it."""
     cluster = new_cluster(3, LONG_REQUESTS)
     new, _, old = cluster.nodes
     old.bin = old_bin
     cluster.start()
+    if old.info()["raft_command_set"] < 5:
+        pytest.skip("needs release 0.4.0 or later")
     new.call("XGROUP", "CREATE", "jobs", "consumers", "$", "MKSTREAM")
     assert new.call("XGROUP", "DESTROY", "jobs", "consumers") == 1
-    assert old.process.wait(TIMEOUT_S) != 0
+    if release_of(old_bin) == "0.4.0":
+        assert old.process.wait(TIMEOUT_S) != 0
+    else:
+        assert old.call("XINFO", "GROUPS", "jobs") == []
+        old.kill()
     # The old release never applies an entry that a snapshot covers.
     for binaries in (BIN, old_bin):
         old.bin, old.env = binaries, HOLD

@@ -14,6 +14,7 @@ from harness import BIN, KIB, SMALL_LOG, TIMEOUT_S, Node, ReplyError, wait_for
 from keyspace import HOUR_MS, TYPES, add, dump, run, select
 from payloads import seal, string
 from random_commands import Generator
+from recordings import HOLD, start_at_command_set_5
 from transfer import release_of
 
 INCR = "return redis.call('INCR', KEYS[1])"
@@ -187,6 +188,21 @@ def transfer_snapshot(leader, follower):
     assert follower.info()["raft_snapshot_index"] >= needed
 
 
+def compare_contents(cluster):
+    """From command set 6, nodes of both releases must compute the same hash of their contents."""
+    if cluster.nodes[0].info()["raft_command_set"] < 6:
+        return
+    leader, follower, _ = cluster.leader_first()
+    start = leader.info()["raft_compare_index"]
+    assert follower.call("RAFT", "COMPARE") == "OK"
+
+    def agrees(node):
+        info = node.info()
+        return info["raft_compare_index"] > start and info["raft_compare_equal"] == "1,2,3"
+
+    wait_for("equal contents", lambda: all(map(agrees, cluster.nodes)))
+
+
 def check_oversized_transaction(cluster, gateway):
     """Its outcome depends on the command set, and must not depend on the build."""
     gateway.call("SET", "large", b"x" * 100 * KIB)
@@ -221,6 +237,7 @@ def test_both_builds_apply_collections_and_permissions_alike(new_cluster, old_bi
             connection.pipeline(*commands)
         # A revision counts every page that a collection has allocated.
         assert old.call("KRANGE", "", "", "VALUES") == new.call("KRANGE", "", "", "VALUES")
+    compare_contents(cluster)
 
 
 @pytest.mark.slow
@@ -247,8 +264,7 @@ def test_rolling_upgrade_under_load(new_cluster, old_bin, new_command_set, clean
     check_oversized_transaction(cluster, third)
     load.advance()
     # Each release has applied a different part of the log on each node.
-    assert third.call("RAFT", "COMPARE") == "OK"
-    wait_for("equal contents", lambda: third.info()["raft_compare_equal"] == "1,2,3")
+    compare_contents(cluster)
 
     cluster.kill()
     cluster.start()
@@ -273,9 +289,6 @@ def test_rolling_upgrade_under_load(new_cluster, old_bin, new_command_set, clean
         assert info["raft_diverging_peers"] == 0
     states = [node.call("KRANGE", "", "", "VALUES")[1] for node in cluster.nodes]
     assert states[0] == states[1] == states[2]
-
-
-HOLD = {"RAFTKV_UPGRADE_HOLD": "true"}
 
 
 def restart(cluster, node, binaries):
@@ -336,6 +349,7 @@ def test_upgrade_is_taken_back_under_load(new_cluster, old_bin, new_command_set,
     states = [node.call("KRANGE", "", "", "VALUES")[1] for node in cluster.nodes]
     assert states[0] == states[1] == states[2]
     assert command_sets(cluster) == old_sets
+    compare_contents(cluster)
 
 
 @pytest.mark.slow
@@ -344,22 +358,28 @@ def test_one_member_holds_an_upgrade_until_it_is_finalized(
     new_cluster, old_bin, new_command_set, is_holder_last
 ):
     cluster = new_cluster(3, SMALL_LOG, old_bin).start()
+    adds_command_set = command_sets(cluster) != {new_command_set}
+    if not adds_command_set:
+        # The only upgrade to finalize is one that the old release was already holding.
+        cluster.kill()
+        cluster = start_at_command_set_5(new_cluster(3, SMALL_LOG, old_bin))
     first, second, third = cluster.nodes
     first.call("SET", "key", "value")
     old_sets = command_sets(cluster)
-    if old_sets == {new_command_set}:
-        pytest.skip("needs a release with an earlier command set")
-    code, output = finalize(first)
-    assert (code, "node 1 does not support command set" in output) == (1, True), output
+    if adds_command_set:
+        code, output = finalize(first)
+        assert (code, "node 1 does not support command set" in output) == (1, True), output
     holder = third if is_holder_last else second
-    holder.env = HOLD
+    for node in cluster.nodes:
+        node.env = HOLD if node is holder else {}
     restart(cluster, first, BIN)
     restart(cluster, second, BIN)
     first.lead()
-    code, output = finalize(first)
-    assert code == 1
-    assert "node 3 does not support command set" in output
-    assert "nothing was changed" in output
+    if adds_command_set:
+        code, output = finalize(first)
+        assert code == 1
+        assert "node 3 does not support command set" in output
+        assert "nothing was changed" in output
 
     restart(cluster, third, BIN)
     wait_for("the hold", lambda: first.info()["raft_upgrade_held_by"] == holder.id)
