@@ -185,8 +185,8 @@ pub struct RestoreArguments {
     #[arg(long)]
     pub cluster: bool,
 
-    /// From a directory: leave out the commands that make this binary panic. Prints what will be
-    /// lost and asks for confirmation
+    /// Leave out the commands and keys that make this binary panic. Prints what will be lost and
+    /// asks for confirmation
     #[arg(long, conflicts_with = "before_revision")]
     pub drop_panicking: bool,
 

@@ -100,7 +100,8 @@ fn recover(arguments: &RecoverPanicArguments, config: &Config) -> Result<String>
     warn_of_doubts(&own, &others, &members, first_panic.is_some());
     eprintln!(
         "WARNING: recover-panic starts a new cluster \"{}\" from the data of node {}.\n\
-         No node may have run since its report. The others can never rejoin with their data.",
+         No node may have run since its report. The others can never rejoin with their data.\n\
+         Do not use a node that RAFT COMPARE has named, because its contents are wrong.",
         config.cluster.name, config.id
     );
     plan.confirm(&mut machine, &arguments.dropping, &config.cluster.name)?;
@@ -268,7 +269,10 @@ fn break_tie(
     let best = others.iter().chain([&own]).max_by_key(|log| rank(log, members));
     match best.map(|log| log.node).filter(|id| *id != own.node) {
         Some(id) => {
-            bail!("node {id} has the same log and comes first. Run this command on node {id} only")
+            bail!(
+                "node {id} has the same log and comes first. Run this command on node {id} only. \
+                 If RAFT COMPARE has named that node, omit its report and pass --without-node {id}"
+            )
         }
         None => Ok(()),
     }

@@ -126,7 +126,8 @@ fn warning(config: &Config, recovered: &Recovered, membership: &Membership) -> S
          {members}  This server's log ends with entry {} of term {}. Writes acknowledged after \
          that entry will be LOST;\n  \
          entries that were never acknowledged may be committed. If another member survives,\n  \
-         recover the one with the highest term, then the highest entry.\n\
+         recover the one with the highest term, then the highest entry, unless RAFT COMPARE has \
+         named it.\n\
          {directory}  The other members of the old cluster can never rejoin with their data.\n",
         config.id, config.cluster.name, last.0, last.1,
     )
@@ -146,7 +147,8 @@ fn describe_quarantined(config: &Config) -> String {
             "  This server has quarantined files, which will not be used:\n\
              {text}  To recover from one of these instead, copy it to a directory of its own, and \
              run\n    \
-             raftkvd recover-quorum -c node.toml --id {} --data-dir COPY\n",
+             raftkvd recover-quorum -c node.toml --id {} --data-dir COPY\n  \
+             From then on, start the server with --data-dir COPY too.\n",
             config.id
         );
     }

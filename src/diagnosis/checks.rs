@@ -113,8 +113,9 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
         problem(
             "diverged",
             format!("the data of node {id} differs from that of a peer"),
-            "find the diverged node with `grep DIVERGENCE` in the logs, and back up another one \
-             with `rkv-cli -c ADDRESS snapshot save FILE`; then restart the diverged node and readmit it",
+            "start any node that is down, so that a majority decides and the diverged node exits; \
+             `grep DIVERGENCE` in the logs names it. Back up another node with \
+             `rkv-cli -c ADDRESS snapshot save FILE`; then restart the diverged node and readmit it",
         );
     }
     if is_near(report.clients, report.clients_limit) {
@@ -123,7 +124,7 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
             format!("node {id} has {} of at most {} clients", report.clients, report.clients_limit),
             &format!(
                 "look for leaked connections with `rkv-cli -c {address} CLIENT LIST`, or raise \
-                 limits.max_clients"
+                 limits.max_clients and restart it"
             ),
         );
     }
@@ -142,8 +143,9 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
             "certificate_expiring",
             format!("a certificate of node {id} {when}"),
             &format!(
-                "replace its files; with raftkv's own CA, delete node{id}.pem and node{id}.key and \
-                 run `raftkvd cert -c FILE --dir DIR`"
+                "replace its files; with raftkv's own CA, move node{id}.pem and node{id}.key out of \
+                 the directory that has ca.key, run `raftkvd cert -c FILE --dir DIR` there, and copy \
+                 the new files to the node"
             ),
         );
     }

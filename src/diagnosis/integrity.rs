@@ -49,7 +49,8 @@ fn contents(cluster: &Cluster<'_>, found: &mut Findings) {
         members.into_iter().collect()
     };
     let (differing, undecided) = (named(|it| &it.differing), named(|it| &it.undecided));
-    for id in differing.iter().copied() {
+    let is_wiped = |id: u64| cluster.reports().any(|it| it.id == id && it.role == "recovering");
+    for id in differing.iter().copied().filter(|id| !is_wiped(*id)) {
         let message = format!("the contents of node {id} differ from those of the majority");
         let action = format!(
             "while all other voters are ok, stop it, move its data directory away, start it, and \
@@ -64,7 +65,9 @@ fn contents(cluster: &Cluster<'_>, found: &mut Findings) {
             nodes(&undecided)
         );
         let action = format!(
-            "wipe no node; start any that is down, and compare again with {}",
+            "wipe no node, and save each with `snapshot save FILE --stale`; then start any that is \
+             down, and compare again with {}. A node that catches up from a snapshot copies the \
+             leader's contents, so check the saved files before you trust that majority",
             cluster.command("RAFT COMPARE")
         );
         found.problem("contents_differ", None, message, action);

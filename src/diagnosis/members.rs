@@ -111,7 +111,14 @@ impl<'a> Cluster<'a> {
     /// `None` if no node has reported.
     pub fn new(answers: &'a [Answer]) -> Option<Cluster<'a>> {
         let all = || answers.iter().filter_map(|answer| answer.report.as_ref().ok());
-        let first = all().find(|report| report.lineage.is_some()).or_else(|| all().next())?;
+        // A member that has started a second cluster must not pass for the real one.
+        let is_stray = |report: &Report| {
+            let own = report.member(report.id).map(|own| &own.client);
+            let lists =
+                |it: &Report| it.member(report.id).is_some_and(|it| Some(&it.client) == own);
+            report.claimed_by.is_some() && all().any(|it| !is_same_cluster(report, it) && lists(it))
+        };
+        let first = all().min_by_key(|report| (report.lineage.is_none(), is_stray(report)))?;
         let relayed = relayed(answers).filter(|report| is_relayable(report, answers));
         // A deposed leader may still claim its role, but it has an older term.
         let known = relayed.chain(all()).filter(|report| is_same_cluster(first, report));
@@ -303,6 +310,9 @@ impl<'a> Cluster<'a> {
                         _ => format!("RAFT REPLACE {id} NEW_ID PEER_ADDRESS CLIENT_ADDRESS"),
                     });
                     action += &format!("; if it is lost for good, {command}");
+                    if member.listed.vote != "no" {
+                        action += " once the new node runs with --join";
+                    }
                 }
                 ("member_down", format!("node {id} at {client} is down: {cause}"), action)
             }
@@ -313,7 +323,8 @@ impl<'a> Cluster<'a> {
                      {cause}"
                 ),
                 format!(
-                    "check its load and the firewall; if the address is wrong, {}",
+                    "check its load, its number of clients and the firewall; if the address is \
+                     wrong, {}",
                     self.command(&format!("RAFT MOVE {id} PEER_ADDRESS CLIENT_ADDRESS"))
                 ),
             ),
@@ -321,6 +332,9 @@ impl<'a> Cluster<'a> {
                 let add = self.command(&format!("RAFT ADD {id}"));
                 let action = match member.listed.role == "recovering" || member.listed.is_reachable
                 {
+                    _ if !self.is_available() => {
+                        format!("check its disk; once a majority works again, {add}")
+                    }
                     true => format!("check its disk, then {add}"),
                     false => format!(
                         "check its disk and the network to its peer address; once node {observer} \
@@ -344,8 +358,12 @@ impl<'a> Cluster<'a> {
             State::Halted => {
                 let cause = cause.split_once("halted: ").map_or(cause, |(_, cause)| cause);
                 let other_way = match self.is_available() {
-                    true => format!("try again with `rkv-cli -c {client} RAFT RETRY`"),
-                    false => "drop the command or the expiring key with `raftkvd recover-panic`"
+                    true => format!(
+                        "try again with `rkv-cli -c {client} RAFT RETRY`, on which it exits if it \
+                         panics again"
+                    ),
+                    false => "stop all nodes if every voter halts, and drop the command or the \
+                              expiring key with `raftkvd recover-panic -c FILE`"
                         .to_owned(),
                 };
                 (
@@ -417,7 +435,10 @@ impl<'a> Cluster<'a> {
                 return found.skip("no_report", None, message, "check the addresses given with -c");
             }
             Ok(report) if !is_same_cluster(self.view, report) => {
-                format!("node {} at {address} belongs to another cluster", report.id)
+                let message = format!("node {} at {address} belongs to another cluster", report.id);
+                let action = "ask each address for its status alone, and send clients only to the \
+                              cluster that has your data";
+                return found.problem("not_a_member", None, message, action.to_owned());
             }
             Ok(report) if self.view.member(report.id).is_none() => {
                 format!("node {} at {address} is not a member", report.id)

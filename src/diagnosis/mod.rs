@@ -25,6 +25,9 @@ pub use report::{Report, explain_found, is_compared};
 /// The health error of a node whose files are gone.
 pub const FILES_LOST: &str = "the files in this node's data directory were deleted while it ran";
 
+/// The health error of a node that was recovered or restored while its old cluster still runs.
+pub const FOREIGN_PEERS: &str = "this node's configured peers belong to another cluster";
+
 /// The health error of a node that a comparison has named.
 pub const CONTRADICTED: &str = "this node's contents differ from those of the majority";
 
@@ -160,10 +163,15 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
             _ if cluster.reports().any(Report::has_lost_files) => {
                 "stop no node yet, and follow the advice for those that have lost their files"
             }
+            _ if cluster.reports().any(Report::has_foreign_peers) => {
+                "two clusters share these addresses, so recover nothing; ask the other nodes for \
+                 their status too, and decide which cluster has the data to keep"
+            }
             true => "start any missing node, and follow the advice for the halted ones",
             false => {
-                "start or reconnect the missing nodes; only if a majority is lost for good, run \
-                 `raftkvd recover-quorum -c FILE` on one survivor"
+                "start or reconnect the missing nodes; only if a majority is lost for good, or has \
+                 lost its data, stop the survivors and run `raftkvd recover-quorum -c FILE` on the \
+                 one with the newest log; see docs/RECOVERY.md"
             }
         };
         let message = "no node that answered is part of a working majority".to_owned();

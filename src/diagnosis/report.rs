@@ -123,8 +123,9 @@ pub fn explain_found(found: &str) -> [&'static str; 2] {
         "other_cluster" => [
             "the node at its peer address belongs to another cluster",
             "check the address; if that node was started without `join`, stop it, move its data \
-             directory away, and start it with --join; if it was just recovered or restored, do \
-             that to the other nodes instead",
+             directory away, and start it with --join, after which a former member needs RAFT ADD; \
+             if it was just recovered or restored, do that to the other nodes instead, but only if \
+             you mean to discard their data, which may be newer",
         ],
         "other_cluster_name" => [
             "the node at its peer address has another cluster.name",
@@ -266,6 +267,10 @@ impl Report {
     /// The client addresses of the members that the node knows.
     pub fn addresses(&self) -> impl Iterator<Item = &str> {
         self.members.iter().map(|member| member.client.as_str())
+    }
+
+    pub(super) fn has_foreign_peers(&self) -> bool {
+        self.health_error.as_ref().is_some_and(|error| error.ends_with(super::FOREIGN_PEERS))
     }
 
     pub(super) fn has_lost_files(&self) -> bool {

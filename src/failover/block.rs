@@ -72,9 +72,12 @@ impl Block {
                     LastWatch::Lost
                 }
             }
+            // This may be an unrelated transaction, after which the node still keeps the watch.
+            _ if self.last_watch != LastWatch::Undecided => return,
             // A later WATCH of the same pipeline may have been sent already.
-            Ok(Value::Array(_) | Value::Nil) if !self.is_watching => LastWatch::Ended,
-            _ => return,
+            _ if self.is_watching => return,
+            Ok(Value::Simple(text)) if text == "QUEUED" => return,
+            _ => LastWatch::Ended,
         };
     }
 
@@ -109,7 +112,7 @@ impl Block {
     /// [`ClientError::BlockLost`], unless the command only discards the lost state.
     pub(super) fn answer(&mut self, kind: Kind) -> Result<Value, ClientError> {
         if self.needs_lost_watch(kind) {
-            *self = Block { is_open: true, is_lost: true, ..Block::default() };
+            *self = Block { is_lost: true, ..Block::default() };
         }
         assert!(self.is_lost, "only a lost transaction is answered locally");
         let result = match kind {

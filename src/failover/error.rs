@@ -159,6 +159,8 @@ pub enum ClientError {
     NotSent,
     /// The connection was lost after MULTI or WATCH, along with its queued commands and watches.
     /// The command was not executed, and later ones fail too until EXEC, DISCARD or UNWATCH.
+    ///
+    /// `MULTI` also fails in this way if the lost connection kept the watch of a refused transaction.
     BlockLost,
     /// The server refused the command, which was not executed.
     Reply(ErrorReply),

@@ -458,3 +458,43 @@ fn command_never_overtakes_an_earlier_write_that_is_resent() {
         }
     }
 }
+
+/// Sends one command, which gets `reply` if it reaches a node.
+fn exchange(machine: &mut Failover, line: &'static str, reply: Value) -> Outcome {
+    machine.submit(Command::new(&args(line)));
+    loop {
+        match machine.poll(Instant::ZERO).expect("the command has no result yet") {
+            Action::Connect(_) => machine.connected(),
+            Action::Send { .. } => machine.reply(reply.clone(), Instant::ZERO),
+            Action::Deliver { result, .. } => return result,
+            action => assert!(matches!(action, Action::Close), "{action:?}"),
+        }
+    }
+}
+
+#[test]
+fn refused_transaction_is_not_resent_on_a_connection_without_its_watch() {
+    let simple = |text: &str| Value::Simple(text.to_owned());
+    let transaction = |machine: &mut Failover, reply: Value| {
+        exchange(machine, "MULTI", simple("OK"))?;
+        exchange(machine, "SET balance 90", simple("QUEUED"))?;
+        exchange(machine, "EXEC", reply)
+    };
+    let (done, refused) = (Value::Array(Vec::new()), error("LOADING"));
+    for (replies, is_kept) in [
+        (vec![&refused], true),
+        (vec![&error("EXECABORT Transaction discarded because of: OOM")], true),
+        (vec![&refused, &done], true),
+        (vec![&done, &refused], false),
+        (vec![&Value::Nil], false),
+    ] {
+        let mut machine = machine(false);
+        exchange(&mut machine, "WATCH balance", simple("OK")).unwrap();
+        replies.iter().for_each(|reply| _ = transaction(&mut machine, (*reply).clone()));
+        machine.connection_lost(LinkError::Closed, Instant::ZERO, |_| Vec::new());
+        let result = transaction(&mut machine, done.clone());
+        assert_eq!(matches!(result, Err(ClientError::BlockLost)), is_kept, "{replies:?}");
+        exchange(&mut machine, "UNWATCH", simple("OK")).unwrap();
+        assert_eq!(transaction(&mut machine, done.clone()).unwrap(), done);
+    }
+}

@@ -136,7 +136,7 @@ pub struct Site {
     pub stage: Stage,
     /// The names of the running commands, outermost first, such as `exec`, `evalsha`, `xadd`.
     pub commands: Vec<String>,
-    /// The stored form of the client's key that was being expired or written to a snapshot.
+    /// The stored key of the client's record or page that was expiring or being written to a snapshot.
     #[serde(skip)]
     pub key: Option<Vec<u8>>,
 }
@@ -167,7 +167,7 @@ impl Site {
             let names = specs.map(|it| if logged::is_exec(it.code) { "exec" } else { it.name });
             let mut commands: Vec<_> = names.map(str::to_owned).collect();
             commands.dedup();
-            let key = current_key().filter(|key| scope::split(key).0 < limits::DATABASES);
+            let key = current_key().filter(|key| scope::split(key).0 <= scope::PAGES);
             Some(Site { stage, commands, key })
         })
     }

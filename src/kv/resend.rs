@@ -5,11 +5,11 @@
 //! keep the watch of a refused transaction.
 //!
 //! A pool may pass the connection to code that knows nothing of that watch. The watch therefore
-//! guards only a transaction that shares a key with the refused one. Other arguments are not
-//! compared, because a resend may have a new timestamp. Such a transaction may still be unrelated,
-//! and its client would not look for a nil reply, so a conflict is reported as an error.
+//! guards only a transaction that repeats a command of the refused one on the same key. Other
+//! arguments are not compared, because a resend may have a new timestamp. Such a transaction may
+//! still be unrelated, and its client would not look for a nil reply, so a conflict is an error.
 
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::dispatch::{CommandArgs, Trait};
 use super::table::TABLE;
@@ -28,7 +28,8 @@ pub fn invites_resend(error: &[u8]) -> bool {
     matches!(code, b"CLUSTERDOWN" | b"LOADING" | b"OOM" | b"MISCONF" | b"READONLY" | b"INDOUBT")
 }
 
-/// Hashes of the first keys of a transaction. A command without keys counts by its name.
+/// Hashes of the first keys of a transaction, each with the name of its command. A command without
+/// keys counts by its name alone.
 #[derive(Default, Debug)]
 pub struct KeySample(Vec<u64>);
 
@@ -52,12 +53,14 @@ fn visit_hashes((spec, args): CommandArgs<'_>, mut visit: impl FnMut(u64)) {
     if spec.has(Trait::NeverQueued) {
         return;
     }
+    // A library may send the source of a script in place of its digest.
+    let name = if spec.has(Trait::RunsScript) { 0 } else { xxh3_64(spec.name.as_bytes()) };
     let mut has_key = false;
     TABLE.visit_targets(spec, args, &mut |target, _| {
         has_key = true;
-        visit(xxh3_64(target.start()));
+        visit(xxh3_64_with_seed(target.start(), name));
     });
     if !has_key {
-        visit(xxh3_64(spec.name.as_bytes()));
+        visit(name);
     }
 }

@@ -216,10 +216,18 @@ pub fn expire_everything(StateMachine { store, .. }: &mut StateMachine) {
     }
 }
 
+/// If the panic was on a page of a collection, attributes it to that collection's key.
+pub fn resolve_page(machine: &StateMachine, site: &mut Site) {
+    site.key = site.key.as_ref().and_then(|key| machine.store.owner_of(key)).map(<[u8]>::to_vec);
+}
+
 /// Removes the key of a panic outside the log, if it has one.
 pub fn drop_key(machine: &mut StateMachine, site: &Site) {
     if let (Some(key), Stage::Maintaining(work)) = (&site.key, site.stage) {
-        during(Task::Maintain(work), || machine.store.drop_record(key));
+        during(Task::Maintain(work), || {
+            machine.store.drop_record(key);
+            machine.store.sweep_pages(usize::MAX);
+        });
     }
 }
 

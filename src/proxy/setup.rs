@@ -142,7 +142,6 @@ impl Setup {
             if let Some(spec) = request.spec.filter(|_| !self.watched.is_empty()) {
                 transaction.keys.add((spec, request.command.args()));
             }
-            self.refused.take_if(|_| name == "discard" && is_done && !transaction.invites_resend);
         }
         match &mut self.transaction {
             Some(transaction) if name == "discard" && !is_done => {

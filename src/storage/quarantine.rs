@@ -248,6 +248,11 @@ pub(super) fn move_files(disk: &mut dyn Disk, from: &Path, to: &Path) -> Result<
         disk.create_directory(to)?;
         for (name, kind) in disk.list(from)? {
             let (old, new) = (from.join(&name), to.join(&name));
+            // An interrupted move in the other direction has left this partial copy.
+            if name == "copying" {
+                disk.remove(&old)?;
+                continue;
+            }
             if disk.kind(&new)?.is_some() {
                 // A crash can leave both a complete copy and its original.
                 if kind != FileKind::Regular || !are_equal(disk, &old, &new)? {

@@ -6,8 +6,8 @@
 //!
 //! If the new contents are not finished, the previous ones are put back: by the tool, or after a
 //! crash when the directory is next opened. An empty file beside the previous contents shows whose
-//! files `log` and `snap` hold, so that this can itself be interrupted and repeated. It only renames
-//! and removes files, and so works on a full disk.
+//! files `log` and `snap` hold, so that this can itself be interrupted and repeated. On one mount, it
+//! only renames and removes files, and so works on a full disk.
 
 use std::path::{Path, PathBuf};
 
@@ -28,9 +28,8 @@ use crate::types::{ClusterId, Identity, Incarnation, Lineage, SnapshotId, Snapsh
 #[doc(hidden)]
 pub const AWAITS_RESTORE: &str = "awaits-restore";
 
-/// The names of the empty file in `before-*` while `log` and `snap` have only old files, and only new ones.
+/// The name of the empty file in `before-*` while `log` and `snap` have only old files.
 const MOVING: &str = "moving";
-const MOVED: &str = "moved";
 
 /// Builds a data directory from a snapshot.
 pub struct DirectoryBuilder {
@@ -99,7 +98,8 @@ impl DirectoryBuilder {
         for name in ["log", "snap"] {
             move_files(&mut disk, &options.dir.join(name), &backup.join(name))?;
         }
-        disk.rename(&backup.join(MOVING), &backup.join(MOVED))?;
+        let moved = moved_mark(&mut disk, &backup)?;
+        disk.rename(&backup.join(MOVING), &moved)?;
         sync_directory(&mut disk, &backup)?;
         sync_directory(&mut disk, &options.dir)?;
         Ok((DirectoryBuilder::open_storage(disk, options, lock)?, backup))
@@ -158,7 +158,8 @@ impl DirectoryBuilder {
         let Storage { meta, disk, dir, .. } = &mut self.storage;
         meta.replace(&mut **disk, dir)?;
         // The mark has no meaning in a finished directory, and a restore has none.
-        let _ = disk.remove(&backup_path(dir, meta.lineage).join(MOVED));
+        let mark = moved_mark(&mut **disk, &backup_path(dir, meta.lineage));
+        let _best_effort = mark.and_then(|mark| disk.remove(&mark));
         self.storage.close()
     }
 
@@ -193,6 +194,16 @@ fn backup_path(directory: &Path, lineage: Lineage) -> PathBuf {
     directory.join(format!("before-{:016x}", lineage.0))
 }
 
+/// The path of the empty file in `before-*` while `log` and `snap` have only new files. It includes
+/// the number of old files, and so no longer matches once an operator has moved one of them back.
+fn moved_mark(disk: &mut dyn Disk, backup: &Path) -> Result<PathBuf, DiskError> {
+    let mut count = 0;
+    for folder in ["log", "snap"].map(|name| backup.join(name)) {
+        count += if disk.kind(&folder)?.is_some() { disk.list(&folder)?.len() } else { 0 };
+    }
+    Ok(backup.join(format!("moved-{count}")))
+}
+
 /// Puts the old files back if [`DirectoryBuilder::begin_over`] was not followed by a successful
 /// [`DirectoryBuilder::finish`]. Returns whether that was the case.
 ///
@@ -218,20 +229,18 @@ fn unfinished_backup(disk: &mut dyn Disk, directory: &Path) -> Option<PathBuf> {
 pub(super) fn put_back(disk: &mut dyn Disk, directory: &Path) -> Result<bool, StorageError> {
     let Some(backup) = unfinished_backup(disk, directory) else { return Ok(false) };
     let folders = ["log", "snap"].map(|name| (backup.join(name), directory.join(name)));
-    // An operator may have begun to move the old files back.
-    if disk.kind(&meta::path(&backup))?.is_none()
-        || disk.kind(&backup.join(MOVED))?.is_some() && !folders.iter().all(|(old, _)| old.is_dir())
-    {
+    let moved = moved_mark(disk, &backup)?;
+    if disk.kind(&meta::path(&backup))?.is_none() {
         return Ok(false);
     }
-    if disk.kind(&backup.join(MOVED))?.is_some() {
+    if disk.kind(&moved)?.is_some() {
         for (_, folder) in &folders {
             for (name, _) in disk.list(folder)?.iter().filter(|it| it.1 == FileKind::Regular) {
                 disk.remove(&folder.join(name))?;
             }
             sync_directory(disk, folder)?;
         }
-        disk.rename(&backup.join(MOVED), &backup.join(MOVING))?;
+        disk.rename(&moved, &backup.join(MOVING))?;
     }
     // Releases before 0.6.0 leave no mark.
     if disk.kind(&backup.join(MOVING))?.is_none() {

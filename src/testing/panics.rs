@@ -10,7 +10,8 @@
 //! | `rollback` | when its trial is rolled back; any argument counts as a key |
 //!
 //! With `expire`, `snapshot` or `compare`, the key itself causes a panic: when it or one of its fields
-//! expires, when a snapshot includes it, or when a comparison hashes it.
+//! expires, when a snapshot includes it, or when a comparison hashes it. A snapshot also panics on
+//! a value or an element that contains `panic:page:`.
 //!
 //! A node that is not armed stands for a binary without the bug.
 

@@ -8,6 +8,7 @@ use raftkv::backup::progress::Progress;
 use raftkv::config::{Config, NodeConfig};
 use raftkv::kv::command_set::THIS;
 use raftkv::kv::machine::StateMachine;
+use raftkv::kv::salvage::resolve_page;
 use raftkv::limits;
 use raftkv::node::restore::{
     NewCluster, RestoreError, SnapshotRewriter, begin_snapshot_of, restored_header,
@@ -39,12 +40,16 @@ pub fn header_of(machine: &mut StateMachine, cluster: ClusterId) -> Result<Snaps
 /// usable, because a snapshot only reads it.
 pub fn try_snapshot(machine: &mut StateMachine) -> Result<()> {
     let mut bytes = Vec::new();
-    Ok(catch(|| {
+    let result = catch(|| {
         begin_snapshot_of(machine, ClusterId::ZERO, &mut bytes);
         while machine.snapshot_slice(limits::SNAPSHOT_SLICE_BYTES, &mut bytes).is_none() {
             bytes.clear();
         }
-    })?)
+    });
+    result.map_err(|mut caught| {
+        resolve_page(machine, &mut caught.site);
+        caught.into()
+    })
 }
 
 /// Replaces the contents of a node's directory with a new cluster that also has these `nodes`.

@@ -402,7 +402,11 @@ impl Capture {
     }
 
     fn write(&mut self, record: SnapshotRecord<'_>, out: &mut Vec<u8>) -> usize {
-        on_key("snapshot", record.key, || self.encoder.record(record, out));
+        on_key("snapshot", record.key, || {
+            #[cfg(feature = "testing")]
+            crate::testing::panics::trip("page", record.value.windows("panic:page:".len()));
+            self.encoder.record(record, out);
+        });
         record.encoded_len()
     }
 

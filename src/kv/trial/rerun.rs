@@ -31,8 +31,7 @@ impl StateMachine {
     }
 
     /// Runs the scripts in `command` and rolls them back. Returns their effects, or the error of a
-    /// script that exceeded a limit. `lacks_memory` means that the leader has reached a memory
-    /// limit that it has not logged yet.
+    /// script that exceeded a limit. `lacks_memory` means that a memory limit refuses its writes.
     pub(crate) fn rerun(
         &mut self,
         mut command: BatchCommand<'_>,
@@ -52,7 +51,7 @@ impl StateMachine {
         self.store.scripts.recording = Some(Recording {
             outcomes: Outcomes::default(),
             budget_bytes: settings.limits.effects_bytes,
-            refusal: (lacks_memory || self.store.is_full()).then_some(refusal),
+            refusal: lacks_memory.then_some(refusal),
             forced_error: None,
             cache_hints,
         });

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::Backend;
 use super::notes;
-use crate::diagnosis::FILES_LOST;
+use crate::diagnosis::{FILES_LOST, FOREIGN_PEERS};
 use crate::kv::panic_site::Site;
 use crate::limits;
 use crate::node::contacts::Alive;
@@ -53,9 +53,7 @@ impl fmt::Display for Impairment {
             Impairment::Inactive => f.write_str("this node is inactive"),
             Impairment::Removed => f.write_str("this node was removed from the cluster"),
             Impairment::FilesLost => f.write_str(FILES_LOST),
-            Impairment::ForeignPeers => {
-                f.write_str("this node's configured peers belong to another cluster")
-            }
+            Impairment::ForeignPeers => f.write_str(FOREIGN_PEERS),
             Impairment::Claimed => {
                 write!(f, "another cluster has added this node, but this node {STRAY}")
             }

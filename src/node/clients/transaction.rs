@@ -52,7 +52,7 @@ pub struct Transaction {
     pub invites_resend: bool,
     /// Under `WATCH`, some keys of its commands, including the refused ones.
     pub keys: KeySample,
-    /// It shares a key with the refused transaction whose watch is kept.
+    /// It repeats a command of the refused transaction whose watch is kept.
     pub is_resend: bool,
 }
 

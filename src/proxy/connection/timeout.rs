@@ -99,6 +99,12 @@ impl Connection {
                     self.setup.open_transaction();
                     is_in_multi = true;
                 }
+                // The transaction has ended with its link.
+                "discard" if self.setup.exec_class().is_some() => {
+                    is_in_multi = false;
+                    self.deliver(b"+OK\r\n", Cursor::default());
+                    continue;
+                }
                 "exec" => is_in_multi = false,
                 _ => is_misleading |= matches!(request.own_class, Class::Stateful | Class::Alone),
             }

@@ -256,7 +256,10 @@ impl Checkers {
             None => holders.truncates(directory, index),
         });
         let known = Known { memberships: &self.memberships, committed: &self.committed };
-        tracked.snapshots.scan(id, media, &mut self.digests, &known);
+        // A test has corrupted a distrusted node's contents on purpose.
+        let digests =
+            if self.distrusted.contains(&id) { &mut VecMap::new() } else { &mut self.digests };
+        tracked.snapshots.scan(id, media, digests, &known);
         *reached = tracked.snapshots.newest().index.max(*reached);
     }
 

@@ -27,6 +27,8 @@ pub(super) struct ReferenceStore {
     taken: VecMap<(GatewayId, Boot), u64>,
     /// The cached digest of the store after the last entry.
     digest: Option<u32>,
+    /// Whether the store has been below its memory limit since the end of the last batch.
+    had_space: bool,
     /// The committed entries, and whether each is a batch that takes effect.
     pub(super) log: Vec<(Entry, bool)>,
     /// The published messages in order: the entry, the channel and the payload of each.
@@ -43,6 +45,7 @@ impl ReferenceStore {
             builds: VecMap::new(),
             taken: VecMap::new(),
             digest: None,
+            had_space: true,
             log: Vec::new(),
             messages: Vec::new(),
             hashes: VecMap::new(),
@@ -65,6 +68,7 @@ impl ReferenceStore {
     /// Applies the next committed entry.
     pub fn apply(&mut self, entry: &Entry) {
         self.digest = None;
+        self.had_space |= !self.store().is_full();
         super::leases::begin_entry(&mut self.machine, entry);
         let mut takes_effect = false;
         match entry.kind {
@@ -114,11 +118,12 @@ impl ReferenceStore {
                 }
             }
         }
+        self.had_space &= entry.kind != EntryKind::Batch;
         self.log.push((entry.clone(), takes_effect));
     }
 
     fn execute(&mut self, index: LogIndex, command: BatchCommand<'_>) {
-        super::scripts::check(&mut self.machine, command);
+        super::scripts::check(&mut self.machine, command, self.had_space);
         let mut position = self.store().history().end();
         self.machine.execute(command);
         while let Some((change, _)) = self.machine.store().history().next_detailed(&mut position) {

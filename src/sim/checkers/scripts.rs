@@ -33,8 +33,9 @@ pub(super) fn is_interruption(error: &str) -> bool {
     error.starts_with("OOM") || error.starts_with("MISCONF") || error.contains("Script killed")
 }
 
-/// Checks a command that `machine` is about to execute.
-pub(super) fn check(machine: &mut StateMachine, command: BatchCommand<'_>) {
+/// Checks a command that `machine` is about to execute. `had_space` means that the store was below
+/// its memory limit at some point between the previous batch and this one.
+pub(super) fn check(machine: &mut StateMachine, command: BatchCommand<'_>, had_space: bool) {
     let sent = logged::sent(command);
     // An empty script replaces a command that had no effect. Random numbers depend on the revision,
     // and so on the leader's hints about the script cache.
@@ -51,13 +52,20 @@ pub(super) fn check(machine: &mut StateMachine, command: BatchCommand<'_>) {
         return;
     }
     let shown = || sent.args.get(1).unwrap_or_default().escape_ascii().to_string();
-    match machine.rerun(command, &SETTINGS, false) {
+    let is_logged =
+        |stopped: &String| error.is_some_and(|text| text == stopped) && logged[0].writes.is_empty();
+    match machine.rerun(command, &SETTINGS, machine.store().is_full()) {
         Ok(effects) if effects == logged => {}
         // A script can catch the error of a leader that is out of memory.
         Ok(_) if machine.rerun(command, &SETTINGS, true).as_ref() == Ok(&logged) => {}
+        // A stopped script has no effect, and does not run again. After its rollback, the leader can
+        // log a lower memory limit before it logs the error.
+        Ok(_)
+            if had_space
+                && machine.rerun(command, &SETTINGS, false).is_err_and(|it| is_logged(&it)) => {}
         Ok(effects) => assert_eq!(logged, effects, "script-state: {:.200}", shown()),
         Err(stopped) => assert!(
-            error.is_some_and(|text| *text == stopped) && logged[0].writes.is_empty(),
+            is_logged(&stopped),
             "script-state: '{stopped}', but the log has {logged:?} for {:.200}",
             shown()
         ),

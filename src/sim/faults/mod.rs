@@ -280,7 +280,7 @@ impl World {
     pub(super) fn replace_disk(&mut self, id: ServerId) {
         self.kill(id);
         self.checkers.mark_disk_lost(id);
-        self.joins_if_no_member(id);
+        self.configure_join(id);
         let server = self.servers.get_mut(&id).expect("the node exists");
         server.has_corrupt_snapshot = false;
         server.disk.with(|state| state.media = super::world::media::Media::default());
@@ -290,12 +290,15 @@ impl World {
         server.met.clear();
     }
 
-    /// Configures a removed node to join rather than bootstrap. No peer would dial it to announce
-    /// the cluster, and its own config may list it as an initial member, even the only one.
-    fn joins_if_no_member(&mut self, id: ServerId) {
-        let newest = self.checkers.newest_committed();
-        let is_member = newest.is_none_or(|newest| newest.member(id).is_some());
-        self.servers.get_mut(&id).expect("the node exists").joins |= !is_member;
+    /// Configures a node to join rather than bootstrap, where the manual asks for that. No peer would
+    /// dial a removed node to announce the cluster. The only initial member of a cluster that has
+    /// grown has been warned with `join_missing`, and may be cut off when it starts.
+    fn configure_join(&mut self, id: ServerId) {
+        let is_sole_founder = self.script.settings.nodes == 1;
+        let needs_join = self.checkers.newest_committed().is_some_and(|newest| {
+            newest.member(id).is_none() || is_sole_founder && newest.members().len() > 1
+        });
+        self.servers.get_mut(&id).expect("the node exists").joins |= needs_join;
     }
 
     fn save(&mut self, id: ServerId) -> bool {
@@ -341,7 +344,7 @@ impl World {
         }
         self.kill(id);
         self.checkers.mark_damaged(id);
-        self.joins_if_no_member(id);
+        self.configure_join(id);
         let server = self.servers.get_mut(&id).expect("the node exists");
         server.disk.with(|state| state.media = media);
         server.has_corrupt_snapshot = false;

@@ -93,6 +93,8 @@ fn check_conflict(refusal: Refusal, before: &[&str], after: &[&str]) {
     payer.get_refused(refusal);
     payer.other_client(after);
     assert_eq!(payer.ask(&UNRELATED), committed());
+    assert!(matches!(payer.ask(&["MULTI", "GET balance", "EXEC"]), Value::Array(_)));
+    assert_eq!(payer.ask(&["MULTI", UNRELATED[1], "DISCARD"]), ok());
     payer.get_refused(refusal);
     // The arguments of a resend may differ.
     let reply = payer.ask(&["MULTI", "SET balance 90 EX 86400", "EXEC"]);
@@ -127,7 +129,9 @@ fn resend_commits_and_ends_the_watch_if_no_watched_key_has_changed() {
 
 #[test]
 fn client_can_end_the_kept_watch() {
-    for lines in [&["WATCH balance"][..], &["UNWATCH"], &["RESET"], &["MULTI", "DISCARD"]] {
+    for lines in
+        [&["WATCH balance"][..], &["UNWATCH"], &["RESET"], &["MULTI", PAYMENT[1], "DISCARD"]]
+    {
         let mut payer = Payer::new();
         payer.get_refused(Refusal::MemoryAtExec);
         payer.other_client(&["INCRBY balance 50"]);

@@ -70,3 +70,28 @@ fn a_burst_of_scripts_runs_in_order_and_lets_reads_through() {
         assert_eq!(await_replies(&mut cluster, writer, SCRIPTS as usize), expected);
     }
 }
+
+/// A script that exceeds a limit is rolled back, and its error is logged without another run. The
+/// leader can log a new memory limit in between, under which the script would have failed earlier.
+#[test]
+fn error_of_a_stopped_script_can_follow_a_new_memory_limit() {
+    let script = "EVAL redis.call('INCR','orders');for\ti=1,20000\tdo\tend;string.rep('x',2^40) 0";
+    let mut errors = std::collections::BTreeSet::new();
+    for delay_us in (0..1000).step_by(50) {
+        let (mut cluster, leader) =
+            bootstrapped_with(delay_us, Settings { turn_work: 1500, ..Cluster::calm() });
+        assert_eq!(cluster.call(leader, "CONFIG SET maxmemory 1gb"), ok());
+        let [client, operator] = [(); 2].map(|()| cluster.connect(leader));
+        for connection in [client, operator] {
+            cluster.send(connection, &["SET config:region eu-west-1"]);
+            assert_eq!(await_replies(&mut cluster, connection, 1), [ok()]);
+        }
+        cluster.send(client, &[script]);
+        cluster.run_for(Duration::from_micros(delay_us));
+        cluster.send(operator, &["CONFIG SET maxmemory 1"]);
+        let [Value::Error(text)] = &await_replies(&mut cluster, client, 1)[..] else { panic!() };
+        errors.insert(text[..3].to_owned());
+        assert_eq!(cluster.call(leader, "GET orders"), Value::Nil);
+    }
+    assert!(errors.iter().eq(["ERR", "OOM"]), "{errors:?}");
+}

@@ -205,6 +205,13 @@ impl Store {
         }
     }
 
+    /// The stored key of the collection that owns a page, or else `stored` itself. It scans the store.
+    pub(in crate::kv) fn owner_of<'a>(&'a self, stored: &'a [u8]) -> Option<&'a [u8]> {
+        let (PAGES, page) = self.split(stored) else { return Some(stored) };
+        let owns = |root: &RecordRef<'_>| pages_of(*root).is_some_and(|id| page.starts_with(&id));
+        self.records.iter_after(None).find(owns).map(|root| root.key)
+    }
+
     /// Queues the pages with this key prefix for removal by `sweep_pages`.
     pub(in crate::kv) fn discard_pages(&mut self, prefix: [u8; ID_BYTES]) {
         self.set_internal(GARBAGE, &prefix, Some(b""));

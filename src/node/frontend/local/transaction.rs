@@ -13,6 +13,7 @@
 //! the `WATCH` with them after a failover. The table of creations covers the time in between.
 
 use super::{Handlers, LATER, NodeCall};
+use crate::kv::commands::data::mirror;
 use crate::kv::dispatch::logged::{Composite, Effect, Logged, Watched};
 use crate::kv::dispatch::{Outcome, Task, during};
 use crate::kv::error::CommandError;
@@ -50,13 +51,10 @@ fn multi(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     Ok(Reply::OK)
 }
 
-fn discard(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
-    let open = call.client().block.transaction.as_ref();
-    // Some libraries send DISCARD by themselves when a command is refused.
-    match open.ok_or(CommandError::DiscardWithoutMulti)?.invites_resend {
-        true => Ok(call.backend.clients.refuse_transaction(call.id, Reply::OK)),
-        false => unwatch(call, args),
-    }
+/// Some libraries send it by themselves when a command is refused, so it can keep the watch too.
+fn discard(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
+    call.client().block.queued().ok_or(CommandError::DiscardWithoutMulti)?;
+    Ok(call.backend.clients.refuse_transaction(call.id, Reply::OK))
 }
 
 fn unwatch(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
@@ -173,6 +171,11 @@ fn find_refusal(
     }
     if let Some(refused) = growth_refusal.filter(|_| transaction.effect == Effect::Grows) {
         return Some(refusal(refused));
+    }
+    if backend.replica.store().is_mirror()
+        && transaction.valid_commands().any(|(spec, args)| mirror::is_refused(spec, args))
+    {
+        return Some(Reply::Error(mirror::REFUSAL.into()));
     }
     if access::is_unprotected(backend) {
         return None;

@@ -1,4 +1,5 @@
-//! Applications that rely on the proxy's promise: they never resend, and expect no failure.
+//! Applications that rely on the proxy's promise: they expect no failure, and resend only a
+//! transaction under `WATCH`.
 //!
 //! Each has one connection and one [`Role`], which knows what its replies must be. A *director*
 //! connects to the nodes directly. It feeds the applications with jobs, messages and changes, and

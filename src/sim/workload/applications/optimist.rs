@@ -2,11 +2,12 @@
 //!
 //! Every transaction that increments the counter also changes the watched key. A transaction that
 //! commits must therefore find the value that it has read. Without a rival, it must not abort in a
-//! calm run, whichever link fails.
+//! calm run, whichever link fails. After a timeout, it resends the transaction without `WATCH`.
 
 use super::roles::{Context, Role, is_error, number};
 use crate::proto::reply_decoder::Value;
 use crate::proxy::SocketId;
+use crate::sim::world::proxy::is_timeout;
 use crate::types::Instant;
 
 /// What the director does to the watched key.
@@ -68,6 +69,9 @@ impl Role for Optimist {
         (line, _): (&str, Instant),
         value: &Value,
     ) -> bool {
+        if self.seen.is_some() && is_timeout(value) {
+            return true;
+        }
         if line.starts_with("GET") {
             self.seen = Some(number(value));
         } else if let Some(seen) = self.seen.take_if(|_| line == "EXEC") {
