@@ -99,7 +99,10 @@ def test_last_copy_refuses_writes_and_can_be_saved(new_cluster, monkeypatch, los
     with pytest.raises(ReplyError, match="deleted"):
         node.call("SAVE")
     monkeypatch.chdir(cluster.root)
-    assert cli(*printed_command(found["problems"][1])).returncode == 0
+    saved = cli(*printed_command(found["problems"][1]))
+    assert saved.returncode == 0
+    # That tool needs the files, and stopping the node for it would lose the last copy.
+    assert "recover-quorum" not in saved.stdout + saved.stderr
     node.process.terminate()
     assert node.process.wait(TIMEOUT_S) == 1
     assert set(node.data.glob("**/*")) == files

@@ -5,6 +5,8 @@ A job returns the square of its argument, which the producer reads from the queu
 
 import asyncio
 import sys
+import time
+from pathlib import Path
 
 import bullmq
 import celery
@@ -14,6 +16,25 @@ import rq
 
 def square(number):
     return number * number
+
+
+class Invoice:
+    """A job's result. RQ pickles it between WATCH and EXEC, which waits while `gate` exists."""
+
+    def __init__(self, gate):
+        self.gate = gate
+
+    def __reduce__(self):
+        self.gate.with_suffix(".reached").touch()
+        while self.gate.exists():
+            time.sleep(0.01)
+        return str, ("invoice sent",)
+
+
+def send_invoice(gate):
+    with Path(gate).with_suffix(".runs").open("a") as runs:
+        runs.write("sent\n")
+    return Invoice(Path(gate))
 
 
 class Celery:

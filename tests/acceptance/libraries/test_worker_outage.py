@@ -10,6 +10,8 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 import requests
+from client_proxy import Proxy
+from faults import lost_quorum
 from harness import TIMEOUT_S, ReplyError, encode, paused, wait_for
 
 SETTINGS = {"client.unavailable_error": "loading"}
@@ -30,9 +32,9 @@ def killed(nodes):
 class Worker:
     """A worker process and a producer, both connected to one node."""
 
-    def __init__(self, cluster, node, name, case):
+    def __init__(self, cluster, node, name, case, database=0):
         job_queues = pytest.importorskip("job_queues")
-        url = f"redis://{node.address}"
+        url = f"redis://{node.address}/{database}"
         self.queue = job_queues.QUEUES[name](url)
         self.log = cluster.root / f"{name}-{case}.log"
         with self.log.open("wb") as log:
@@ -97,6 +99,34 @@ def test_idle_workers_survive_a_lost_quorum(new_cluster):
             # Celery may print the error only when it has finished shutting down.
             if not worker.was_writing():
                 raise
+
+
+@pytest.mark.slow
+def test_rq_worker_finishes_its_job_during_an_outage(new_cluster):
+    cluster = new_cluster(3, SETTINGS).start()
+    node, proxy = cluster.leader_first()[0], Proxy(cluster, "--timeout", "2s").start()
+    cases = []
+    for database, (route, server) in enumerate({"node": node, "proxy": proxy}.items()):
+        worker, gate = Worker(cluster, server, "default-rq", route, database), cluster.root / route
+        gate.touch()
+        job = worker.queue.queue.enqueue("job_queues.send_invoice", str(gate))
+        follow_up = worker.queue.queue.enqueue("job_queues.square", 3, depends_on=job)
+        cases.append((gate, job, follow_up))
+    for gate, *_ in cases:
+        wait_for("the job's transaction", gate.with_suffix(".reached").exists)
+
+    with lost_quorum(cluster, node, proxy):
+        for gate, *_ in cases:
+            gate.unlink()
+        # EXEC is refused first, and then the read after the next WATCH.
+        wait_for("a refused EXEC", lambda: proxy.metrics()["timeouts_total"])
+        refused = proxy.metrics()["timeouts_total"]
+        wait_for("a refused retry", lambda: proxy.metrics()["timeouts_total"] > refused)
+    for gate, job, follow_up in cases:
+        assert wait_for(f"the next job by the {gate.name}", follow_up.return_value) == 9
+        assert job.is_finished
+        assert [result.return_value for result in job.results()] == ["invoice sent"]
+        assert gate.with_suffix(".runs").read_text() == "sent\n"
 
 
 def test_only_commands_that_did_not_run_get_loading(new_cluster):

@@ -8,31 +8,15 @@ import signal
 import socket
 import subprocess
 import tomllib
-from contextlib import contextmanager
 
 import pytest
 from consumers import CONSUMERS, GROUPS, STREAM, consume, consuming
+from demos import Demo, demo
 from faults import own_network
 from harness import BIN, HOST, TIMEOUT_S, Connection, wait_for
 from keyspace import pairs, read
 from security import free_demo_base_port
 from verdicts import cli, eventually
-
-
-@contextmanager
-def demo(directory, base, *flags):
-    """Run the demo until Ctrl-C. The value maps each node's ID to its process ID."""
-    directory.mkdir(exist_ok=True)
-    output = directory / "demo.log"
-    command = [BIN / "raftkvd", "demo", f"--dir={directory}", f"--base-port={base}", *flags]
-    with output.open("w") as file, subprocess.Popen(command, stdout=file) as process:
-        try:
-            wait_for("a leader", lambda: "Ready after" in output.read_text())
-            assert "--secure" in flags or f"redis://{HOST}:{base}" in output.read_text()
-            yield dict(re.findall(r"(?m)^  (\d) +(\d+) ", output.read_text()))
-        finally:
-            process.send_signal(signal.SIGINT)
-        assert process.wait(TIMEOUT_S) == 0
 
 
 def replay_in_temporary_group(client, group):
@@ -115,3 +99,33 @@ def test_the_files_of_a_copied_demo_name_the_copy(tmp_path):
             settings = tomllib.loads((copy / f"node{id}.toml").read_text())
             assert settings["data_dir"] == str(copy / f"node{id}")
     assert (copy / "node1.toml").read_text().endswith("# An operator's note.\n")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("folder", "end"), [("demo", "last node"), ("my demo", "Ctrl-C")])
+def test_demo_and_proxy_run_while_any_node_does(tmp_path, cleanup, folder, end):
+    base = wait_for("free ports", free_demo_base_port)
+    running = cleanup.enter_context(Demo(tmp_path / folder, base)).start()
+    client = cleanup.enter_context(Connection())
+    wait_for("the proxy", lambda: client.connect_ex((HOST, base)) == 0)
+    for count, node in enumerate("123", 1):
+        running.kill(node)
+        assert client.call("INCR", "counter") == count
+        running.restart(node)
+        running.wait_healthy()
+    for node in "12":
+        running.kill(node)
+    # This outlasts two of the probes with which the demo finds restarted nodes.
+    with pytest.raises(subprocess.TimeoutExpired):
+        running.process.wait(2.5)
+    running.restart("1")
+    assert wait_for("a majority", lambda: client.call("GET", "counter")) == b"3"
+
+    if end == "Ctrl-C":
+        running.interrupt()
+    else:
+        for node in "13":
+            running.kill(node)
+        assert running.process.wait(TIMEOUT_S) == 1
+        assert "all nodes have exited" in running.output.read_text()
+    assert client.recv(1) == b""

@@ -2,12 +2,13 @@
 
 import json
 import signal
+import subprocess
 from datetime import datetime
 
 import pytest
 import requests
-from harness import MIB, TIMEOUT_S, ReplyError, wait_for
-from security import password_file
+from harness import HOST, MIB, TIMEOUT_S, Node, ReplyError, wait_for
+from security import CA, PASSWORD, install, issue, password_file, trusting
 
 
 def edit(node, settings):
@@ -84,13 +85,96 @@ def test_reload_reports_a_password_file_without_effect(node, command):
 
 
 def test_reload_logs_warnings_about_files(node):
-    path = edit(node, password_file(node, "spaced "))
+    edit(node, password_file(node, "spaced "))
     reload(node)
     wait_logged(node.log, "starts or ends with whitespace")
-    node.credentials = ["spaced "]
+
+
+@pytest.fixture
+def secure_node(node, tmp_path):
+    ca = issue(tmp_path / "ca.pem", None, CA)
+    node.stop()
+    install(node, issue(tmp_path / "node.pem", ca), ca)
+    node.settings |= password_file(node, PASSWORD) | {"limits.max_memory": 64 * MIB}
+    node.tls, node.credentials = trusting(ca), [PASSWORD]
+    node.start()
+    node.wait_healthy()
+    return node
+
+
+def file_of_another_member(node, stranger):
+    stranger.id, stranger.members = 2, [node, stranger]
+    return stranger.write_config().read_text()
+
+
+def file_with_another_name(node, stranger):
+    stranger.members = [node]
+    return edit(stranger, {"cluster.name": "staging"}).read_text()
+
+
+# Each of these files is valid, and has neither TLS nor a password.
+WRONG_FILES = {
+    "empty": lambda *_: "",
+    "blank": lambda *_: " \r\n\t\n",
+    "comments": lambda *_: "# Managed by Ansible.\n\n  # id = 1\n",
+    "another id": file_of_another_member,
+    "another name": file_with_another_name,
+    "other addresses": lambda _, stranger: stranger.write_config().read_text(),
+    "cut off before the members": lambda *_: "id = 1\n",
+}
+
+
+@pytest.mark.parametrize("kind", WRONG_FILES)
+def test_empty_or_foreign_file_changes_nothing(secure_node, new_cluster, kind):
+    node, admin = secure_node, secure_node.connect()
+    path = node.write_config()
+    path.write_text(WRONG_FILES[kind](node, Node(new_cluster(0), node.id)))
+    node.process.send_signal(signal.SIGUSR1)
+    with pytest.raises(ReplyError, match="nothing was changed"):
+        admin.call("CONFIG", "RELOAD")
+    wait_logged(node.log, "configuration not reloaded")
+    with pytest.raises(ReplyError, match="NOAUTH"):
+        node.connect_anonymously().call("SET", "config:region", "eu-west-1")
+    assert max_memory(node) == 64 * MIB
+    node.write_config()
+    assert reload(node) == [[], []]
+
+
+def test_reload_turns_the_password_and_tls_off_on_purpose(secure_node):
+    node = secure_node
+    for section, attribute in ("auth.", "credentials"), ("tls.", "tls"):
+        node.settings = {k: v for k, v in node.settings.items() if not k.startswith(section)}
+        node.write_config()
+        reload(node)
+        setattr(node, attribute, None)
+        assert node.call("SET", "config:region", "eu-west-1") == "OK"
+
+
+def test_reload_accepts_an_updated_list_of_members(node, new_cluster):
+    node.members = [node, Node(new_cluster(0), 2)]
+    edit(node, {"limits.max_memory": MIB})
+    assert b"limits.max_memory" in reload(node)[0]
+
+
+def test_node_started_on_an_empty_file_reloads_it_until_it_has_had_settings(node, cleanup):
+    node.stop()
+    path = node.write_config()
     path.write_text("")
-    reload(node)
+    flags = ["--id=1", f"--data-dir={node.data}", f"--members={HOST}:{node.peer_port}:{node.port}"]
+    with node.log.open("wb") as log:
+        node.process = subprocess.Popen([node.bin / "raftkvd", "-c", path, *flags], stderr=log)
+    cleanup.callback(node.kill)
+    node.wait_healthy()
+    assert reload(node) == [[], []]
     wait_logged(node.log, "the file is empty")
+    path.write_text(f"limits.max_memory = {MIB}\n")
+    assert reload(node) == [[b"limits.max_memory"], []]
+
+    # The flags name the node and its cluster, so the empty file describes no other one.
+    path.write_text("")
+    with pytest.raises(ReplyError, match="empty"):
+        reload(node)
+    assert max_memory(node) == MIB
 
 
 def test_sigusr1_reloads_and_changes_the_log_level(new_node):

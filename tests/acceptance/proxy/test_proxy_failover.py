@@ -341,7 +341,6 @@ def test_xread_gets_the_entry_that_was_added_during_the_failover(scene):
 @pytest.mark.parametrize("key", ["k", "missing"])
 @pytest.mark.parametrize("failovers", [1, 2])
 def test_watched_transaction_commits_after_a_failover(scene, key, failovers):
-    # On a follower, WATCH could start before a write that was sent to another node.
     scene.client.pipeline(*split("SELECT 3", "SET k elsewhere"))
     scene.client.pipeline(*split("SELECT 3", "WATCH k", "SELECT 0", f"WATCH {key}", f"GET {key}"))
     for _ in range(failovers):

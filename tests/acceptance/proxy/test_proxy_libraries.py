@@ -22,8 +22,10 @@ from pathlib import Path
 
 import pytest
 from client_proxy import REPLIES, Links, Proxy
+from demos import Demo
 from faults import Network
-from harness import NODE_ENV, TIMEOUT_S, paused, wait_for
+from harness import HOST, NODE_ENV, TIMEOUT_S, Connection, paused, wait_for
+from security import free_demo_base_port
 
 HERE = Path(__file__).parent
 NODE_PACKAGES = {"ioredis": ["ioredis"], "node-redis": ["redis"], "bullmq": ["bullmq", "ioredis"]}
@@ -74,8 +76,8 @@ class Application:
         assert progress["errors"] == []
         return progress["batches"]
 
-    def advance(self, when):
-        goals = {name: count + STEP for name, count in self.batches().items()}
+    def advance(self, when, step=STEP):
+        goals = {name: count + step for name, count in self.batches().items()}
         for name, goal in goals.items():
             wait_for(f"{name} to advance {when}", lambda n=name, g=goal: self.batches()[n] >= g)
 
@@ -156,3 +158,24 @@ def test_redis_py_sees_no_kill_or_lost_reply(new_cluster):
 @pytest.mark.parametrize("library", [*NODE_PACKAGES, *PYTHON_MODULES])
 def test_library_sees_no_fault(new_cluster, library):
     check(new_cluster(3), library, 2 * list(itertools.product(FAULTS, ROLES)))
+
+
+@pytest.mark.slow
+def test_demo_completes_each_bullmq_job_once_while_every_node_is_killed_twice(tmp_path, cleanup):
+    port = wait_for("free ports", free_demo_base_port)
+    demo = cleanup.enter_context(Demo(tmp_path / "demo", port)).start()
+    client = cleanup.enter_context(Connection())
+    wait_for("the proxy", lambda: client.connect_ex((HOST, port)) == 0)
+    application = Application(demo, "bullmq", port)
+    application.advance("at the start", step=1)
+    for node in 2 * list(demo.processes):
+        demo.kill(node)
+        application.advance(f"without node {node}", step=2)
+        demo.restart(node)
+        demo.wait_healthy()
+    report = application.finish()
+    assert report["errors"] == []
+    for queue, count in report["sent"].items():
+        assert report["seen"][queue] == list(range(count))
+        assert client.call("ZCARD", f"bull:{queue}:completed") == count
+    demo.interrupt()

@@ -5,6 +5,7 @@ import shutil
 import socket
 import subprocess
 import threading
+import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -26,9 +27,11 @@ class Network:
     """Relays the peer links of a cluster. Create it before the nodes start.
 
     A cut link holds bytes and closes back until it heals, as TCP does when packets are dropped.
+    Each read is passed on after `delay_s`.
     """
 
-    def __init__(self, cluster):
+    def __init__(self, cluster, delay_s=0):
+        self._delay_s = delay_s
         self._cuts = set()
         self._changed = threading.Condition()
         for node in cluster.nodes:
@@ -69,6 +72,8 @@ class Network:
         with suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while data := data or source.recv(64 * KIB):
+                if self._delay_s:
+                    time.sleep(self._delay_s)
                 self._wait_until_open(link)
                 sink.sendall(data)
                 data = b""
@@ -79,6 +84,21 @@ class Network:
     def _wait_until_open(self, link):
         with self._changed:
             self._changed.wait_for(lambda: link not in self._cuts)
+
+
+@contextmanager
+def lost_quorum(cluster, survivor, proxy=None):
+    """Only `survivor` runs. It and the proxy have noticed that, so no write is left in doubt."""
+    others = [node for node in cluster.nodes if node is not survivor]
+    for node in others:
+        node.kill()
+    wait_for("the loss of the leader", lambda: survivor.info()["raft_leader_id"] == 0)
+    if proxy:
+        wait_for("the proxy to notice", lambda: not proxy.get("/readyz").ok)
+    yield
+    for node in others:
+        node.start()
+    cluster.wait_ready()
 
 
 @contextmanager
