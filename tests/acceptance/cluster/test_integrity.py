@@ -9,8 +9,10 @@ from contextlib import suppress
 
 import pytest
 import requests
-from harness import KIB, SMALL_LOG, TIMEOUT_S, wait_for, wait_for_log
+from client_proxy import Proxy
+from harness import KIB, SMALL_LOG, TIMEOUT_S, ReplyError, wait_for, wait_for_log
 from keyspace import dump, no_election, populate
+from panicking import arm, supervised, wait_halted
 from verdicts import cli, dashboard, eventually, outline, status
 
 
@@ -224,30 +226,116 @@ def replace_in_snapshot(path, old, new):
     path.write_bytes(data)
 
 
-def test_comparison_names_the_node_and_the_advice_fixes_it(new_cluster):
+BALANCE = "account:1001:balance"
+WITHDRAW = "return redis.call('set', KEYS[1], redis.call('get', KEYS[1]) - 1)"
+
+
+def give_wrong_balance(node):
+    node.call("SET", BALANCE, "250000")
+    node.call("DBSIZE")
+    node.save()
+    node.stop()
+    replace_in_snapshot(snapshots(node)[-1], b"250000", b"950000")
+    node.start()
+    eventually(lambda: status([node]), "healthy")
+
+
+def http_status(node, path):
+    return requests.get(node.url + path, timeout=TIMEOUT_S).status_code
+
+
+def wait_serving_but_unready(node):
+    def is_so():
+        assert node.call("GET", BALANCE)
+        (health,) = node.pipeline(("RAFT", "HEALTH"))
+        return "differ" in str(health) and node.info()["raft_role"] == "follower"
+
+    wait_for(f"{node} to be an unready follower", is_so)
+    assert [http_status(node, path) for path in ("/livez", "/readyz")] == [200, 503]
+
+
+@pytest.mark.parametrize("priority", [{}, {"cluster.leader_priority": 9}], ids=["equal", "highest"])
+def test_contradicted_leader_hands_over_and_is_unready(new_cluster, priority):
+    cluster = new_cluster(3)
+    wrong, *others = cluster.nodes
+    wrong.settings |= priority
+    cluster.start()
+    give_wrong_balance(wrong)
+    wrong.lead()
+    client = Proxy(cluster).start().connect()
+    client.call("GET", BALANCE)
+    wrong.call("RAFT", "COMPARE")
+    for is_restarted in (False, True):
+        if is_restarted:
+            wrong.kill()
+            wrong.start()
+        wait_serving_but_unready(wrong)
+        wait_for("the proxy to leave", lambda: client.call("GET", BALANCE) == b"250000")
+        with pytest.raises(ReplyError):
+            others[0].call("RAFT", "TRANSFER", wrong.id)
+        for node in others:
+            node.lead()
+            node.call("RAFT", "TRANSFER")
+            assert cluster.leader_first()[0] is not wrong
+        assert wrong.call("INCR", "orders") == 1 + is_restarted
+
+    for node in cluster.nodes:
+        saved = cli("-c", node.address, "snapshot", "save", cluster.root / f"node{node.id}.rkv")
+        assert (saved.returncode, "differ" in saved.stderr) == (0, node is wrong), saved
+    wrong.call("EVAL", WITHDRAW, 1, BALANCE)
+    assert [node.call("GET", BALANCE) for node in others] == [b"249999"] * 2
+
+
+def test_contradicted_node_keeps_the_majority_even_with_the_longest_log(new_cluster):
+    leader, wrong, behind = new_cluster(3).start().leader_first()
+    give_wrong_balance(wrong)
+    leader.call("RAFT", "COMPARE")
+    wait_serving_but_unready(wrong)
+    behind.stop()
+    assert leader.call("INCR", "orders") == 1
+    leader.kill()
+    behind.start()
+    wait_for("the intact node to lead", lambda: behind.info()["raft_role"] == "leader")
+    assert behind.call("INCR", "orders") == 2
+    wait_serving_but_unready(wrong)
+
+
+def test_contradicted_node_is_ready_if_no_other_voter_can_serve(new_cluster):
+    cluster = new_cluster(3)
+    wrong, *others = cluster.nodes
+    arm(others)
+    cluster.start()
+    give_wrong_balance(wrong)
+    wrong.call("RAFT", "COMPARE")
+    wait_serving_but_unready(wrong)
+    with supervised(others):
+        wrong.pipeline(("INCR", "panic:apply:orders"))
+        wait_halted(others)
+    wrong.wait_healthy()
+    assert Proxy(cluster).start().call("INCR", "orders") == 1
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_comparison_names_the_node_and_the_advice_fixes_it(new_cluster, role):
     cluster = new_cluster(3).start()
-    leader, wrong, other = cluster.leader_first()
-    populate(leader)
-    leader.call("SET", "account:1001:balance", "250000")
-    wrong.call("DBSIZE")
-    wrong.save()
-    wrong.stop()
-    replace_in_snapshot(snapshots(wrong)[-1], b"250000", b"350000")
-    wrong.start()
-    eventually(lambda: status([leader]), "healthy")
+    intact, wrong, other = cluster.leader_first()
+    populate(intact)
+    give_wrong_balance(wrong)
+    if role == "leader":
+        wrong.lead()
 
     assert other.call("RAFT", "COMPARE") == "OK"
-    for probe in (lambda: dashboard(wrong), lambda: status([leader])):
+    for probe in (lambda: dashboard(wrong), lambda: status([intact])):
         eventually(probe, "degraded", "contents_differ")
     for node in cluster.nodes:
         wait_for("all results", lambda node=node: node.info()["raft_compare_undecided"] == "-")
         wait_for("the metric", lambda node=node: stats(node)["contents_mismatch"] == 1)
-    (problem,) = status([leader])["problems"]
+    (problem,) = status([intact])["problems"]
     assert problem["node"] == wrong.id
-    assert stats(leader)["member_contents_differ"] == {
+    assert stats(intact)["member_contents_differ"] == {
         str(node.id): int(node is wrong) for node in cluster.nodes
     }
-    wait_for_log(leader.log, f'against_majority="{wrong.id}"')
+    wait_for_log(intact.log, f'against_majority="{wrong.id}"')
     assert wrong.call("INCR", "orders") == 1
 
     wrong.stop()
@@ -255,9 +343,10 @@ def test_comparison_names_the_node_and_the_advice_fixes_it(new_cluster):
     wrong.start()
     command = shlex.split(problem["action"].split("`")[1])[1:]
     wait_for("the readmission", lambda: cli(*command).returncode == 0)
-    eventually(lambda: status([leader]), "healthy")
-    leader.call("RAFT", "COMPARE")
-    wait_for("equal contents", lambda: leader.info()["raft_compare_equal"] == "1,2,3")
+    eventually(lambda: status([intact]), "healthy")
+    intact.call("RAFT", "COMPARE")
+    wait_for("equal contents", lambda: intact.info()["raft_compare_equal"] == "1,2,3")
+    wrong.lead()
 
 
 def test_periodic_checks_find_nothing_under_load_and_can_be_turned_off(new_cluster):

@@ -1,12 +1,11 @@
 """Dropping a committed command that makes every node panic, from a data directory or a backup."""
 
-import json
 import re
 
 import pytest
 from client_proxy import Proxy
 from harness import ReplyError, encode, wait_for
-from panicking import VARIABLE, arm, supervised, wait_halted
+from panicking import arm, files, log_end, rejoin, report, supervised, tool, wait_halted
 from transfer import cli, execute, text_of
 
 SECRET = "card-4111111111111111"
@@ -15,36 +14,7 @@ INCREMENT = "return redis.call('incr', KEYS[1])"
 SCRIPT = ("EVAL", "return redis.call(unpack(ARGV))", 0)
 
 
-@pytest.fixture
-def tool(monkeypatch):
-    """Runs a subcommand for a node, by default with the bug."""
-    arm([])
-
-    def run(node, *arguments, code=0, has_bug=True):
-        with monkeypatch.context() as patch:
-            if has_bug:
-                patch.setenv(VARIABLE, "1")
-            return execute("raftkvd", *arguments, "-c", node.write_config(), code=code)
-
-    return run
-
-
-def report(tool, node, code=1, **options):
-    path = node.log.with_suffix(".json")
-    path.write_bytes(tool(node, "verify", "--replay", "--json", code=code, **options).stdout)
-    return path
-
-
-def log_end(path):
-    log = json.loads(path.read_text())["replay"]
-    return log["last_term"], log["last_index"]
-
-
-def files(node):
-    return {path: path.stat().st_mtime_ns for path in node.data.rglob("*") if path.is_file()}
-
-
-def test_halted_cluster_returns_without_a_fixed_binary(new_cluster, tool):
+def test_halted_cluster_returns_without_a_fixed_binary(new_cluster):
     cluster = new_cluster(3)
     arm(cluster.nodes)
     leader = cluster.start().leader_first()[0]
@@ -62,7 +32,7 @@ def test_halted_cluster_returns_without_a_fixed_binary(new_cluster, tool):
     assert "still running" in text_of(tool(leader, "recover-panic", "--yes", code=1))
     cluster.kill()
 
-    reports = {node: report(tool, node) for node in cluster.nodes}
+    reports = {node: report(node) for node in cluster.nodes}
     best = max(reports, key=lambda node: log_end(reports[node]))
     assert "panicked twice" in text_of(tool(best, "verify"))
     refusal = tool(best, "recover-quorum", "--yes-i-lost-the-majority-for-good", code=1)
@@ -80,12 +50,7 @@ def test_halted_cluster_returns_without_a_fixed_binary(new_cluster, tool):
     (old_files,) = best.data.glob("before-*")
     execute("raftkvd", "verify", "--replay", old_files)
 
-    best.start()
-    for node in set(cluster.nodes) - {best}:
-        node.data.rename(node.data.with_suffix(".old"))
-        node.start("--join", best.peer_address)
-    wait_for("three voters", lambda: best.voters() == {1, 2, 3})
-    cluster.wait_ready()
+    rejoin(cluster, best)
     assert wait_for("the proxy", lambda: proxy.call("INCR", "orders:count")) == 3
     for node in cluster.nodes:
         assert node.call("DBSIZE") == 2001
@@ -97,7 +62,7 @@ def test_halted_cluster_returns_without_a_fixed_binary(new_cluster, tool):
     assert best.call("APPEND", "audit-trail", "ok") == 2
 
 
-def test_recovery_needs_the_best_log_of_a_majority(new_cluster, tool, node):
+def test_recovery_needs_the_best_log_of_a_majority(new_cluster, node):
     cluster = new_cluster(3).start()
     leader, follower, behind = cluster.leader_first()
     behind.stop()
@@ -115,14 +80,14 @@ def test_recovery_needs_the_best_log_of_a_majority(new_cluster, tool, node):
     before = files(leader)
     assert "no report from node" in text_of(tool(leader, "recover-panic", "--yes", code=1))
     assert "majority" in refusal(leader)
-    assert "majority" in refusal(leader, report(tool, leader), report(tool, leader))
-    assert f"on node {leader.id}" in refusal(behind, report(tool, leader))
-    assert "does not list" in refusal(leader, report(tool, node, code=0))
+    assert "majority" in refusal(leader, report(leader), report(leader))
+    assert f"on node {leader.id}" in refusal(behind, report(leader))
+    assert "does not list" in refusal(leader, report(node, code=0))
     assert "expected the output" in refusal(leader, follower.write_config())
-    assert "must not be dropped" in refusal(leader, report(tool, follower, code=0, has_bug=False))
+    assert "must not be dropped" in refusal(leader, report(follower, code=0, has_bug=False))
     assert files(leader) == before
 
-    done = tool(follower, "recover-panic", "--yes", *lost, report(tool, leader), has_bug=False)
+    done = tool(follower, "recover-panic", "--yes", *lost, report(leader), has_bug=False)
     assert "nothing will be dropped" in text_of(done)
     follower.start()
     follower.wait_healthy()
@@ -130,6 +95,29 @@ def test_recovery_needs_the_best_log_of_a_majority(new_cluster, tool, node):
     plan = text_of(tool(leader, "recover-panic", "--yes", *lost, "--without-majority"))
     for caution in ("will be LOST", "seems to be running", "not known to have halted"):
         assert caution in plan
+
+
+@pytest.mark.parametrize("fixed_id", [None, 3], ids=["same binary", "node 3 has no bug"])
+def test_every_wrong_node_names_the_one_on_which_the_recovery_works(new_cluster, fixed_id):
+    cluster = new_cluster(3).start()
+    behind, second, third = cluster.nodes
+    second.lead()
+    behind.stop()
+    second.call(*POISON)
+    # The write has reached both nodes, so their logs are equal.
+    cluster.kill()
+    has_bug = {node: node.id != fixed_id for node in cluster.nodes}
+    reports = [report(behind, code=0)]
+    reports += [report(it, code=int(has_bug[it]), has_bug=has_bug[it]) for it in (second, third)]
+
+    def named_by(node, reports):
+        refusal = tool(node, "recover-panic", *reports, "--yes", code=1, has_bug=has_bug[node])
+        return cluster.nodes[int(re.findall(r"node (\d)", text_of(refusal))[-1]) - 1]
+
+    best = named_by(behind, reports)
+    for node in set(cluster.nodes) - {best}:
+        assert named_by(node, reports) is named_by(node, reports[::-1]) is best
+    tool(best, "recover-panic", *reports, "--yes", has_bug=has_bug[best])
 
 
 def write_history(node):
@@ -180,7 +168,7 @@ def check_history(node, plan):
         assert node.call("KEYS", f"{prefix}:*") == []
 
 
-def test_later_commands_are_kept_or_listed(node, tool):
+def test_later_commands_are_kept_or_listed(node):
     write_history(node)
     node.stop()
     assert "(APPEND)" in text_of(tool(node, "verify", "--replay", code=1))
@@ -188,7 +176,7 @@ def test_later_commands_are_kept_or_listed(node, tool):
 
 
 @pytest.mark.parametrize("wrapper", [(), SCRIPT], ids=["direct", "script"])
-def test_write_whose_condition_no_longer_holds_is_listed(node, tool, wrapper):
+def test_write_whose_condition_no_longer_holds_is_listed(node, wrapper):
     node.call(*POISON)
     revision = node.call("SET", "config:region", "eu-west-1", "REV")
     assert node.call(*wrapper, "SET", "config:region", "us-east-1", "IFREV", revision) == "OK"
@@ -209,7 +197,7 @@ def test_write_whose_condition_no_longer_holds_is_listed(node, tool, wrapper):
         (("KDEL", "locks:a", "locks:p"), ("KDEL", "locks:m", "")),
     ],
 )
-def test_later_command_in_the_range_of_a_dropped_one_is_listed(node, tool, dropped, later):
+def test_later_command_in_the_range_of_a_dropped_one_is_listed(node, dropped, later):
     node.call("SET", "locks:nightly-report", "worker-1")
     node.pipeline(("MULTI",), dropped, POISON, ("EXEC",))
     node.call(*later)
@@ -221,7 +209,7 @@ def test_later_command_in_the_range_of_a_dropped_one_is_listed(node, tool, dropp
 
 
 @pytest.mark.parametrize("wrapper", [(), SCRIPT], ids=["direct", "script"])
-def test_the_command_that_was_sent_is_denied(node, tool, wrapper):
+def test_the_command_that_was_sent_is_denied(node, wrapper):
     # MSETNX continues as MSET.
     node.call(*wrapper, "MSETNX", "panic:apply:order", "paid")
     node.stop()
@@ -233,7 +221,7 @@ def test_the_command_that_was_sent_is_denied(node, tool, wrapper):
         node.call(*wrapper, "MSETNX", "orders:2", "paid")
 
 
-def test_restore_drops_the_same_commands(node, tool, backup, new_cluster):
+def test_restore_drops_the_same_commands(node, backup, new_cluster):
     backup.start(node)
     write_history(node)
     backup.stop(node)

@@ -1,6 +1,7 @@
 """Reads the verdict of `rkv-cli status` and of the dashboard."""
 
 import json
+import shlex
 import subprocess
 
 import requests
@@ -44,3 +45,17 @@ def eventually(probe, *expected):
     except AssertionError as error:
         raise AssertionError(f"{error}: {last}") from None
     return last
+
+
+def problem(nodes, code):
+    """Wait until `status` reports a problem with this code, and return it."""
+    return wait_for(code, lambda: [it for it in status(nodes)["problems"] if it["code"] == code])[0]
+
+
+def follow(problem, ending):
+    """Run the `rkv-cli` command of the problem's action that has this ending, as printed."""
+    (line,) = (it for it in problem["action"].split("`")[1::2] if it.endswith(ending))
+    program, *arguments = shlex.split(line)
+    assert program == "rkv-cli", line
+    result = cli(*arguments)
+    assert result.returncode == 0, result
