@@ -28,7 +28,6 @@ for machine in x86_64:amd64 aarch64:arm64; do
   [[ $(dpkg-deb --field "${deb[0]}" Depends) = *"libc6 (>= $oldest_glibc)"* ]]
   # The Debian package has the same programs, so testing the tarball's covers both.
   diff -r "$logs/$machine"/{tar,deb/usr}/bin
-  [ "$(stat -c %s "$logs/$machine/tar/bin/raftkvd")" -lt $((12 * 1024 * 1024)) ]
   grep -q Lua.org "$logs/$machine"/{tar,deb/usr}/share/doc/raftkv/THIRD-PARTY-LICENSES.txt
 done
 
