@@ -153,7 +153,7 @@ fn warn_of_doubts(own: &LogSummary, others: &[LogSummary], members: &Membership,
     }
 }
 
-fn accepts_connections(address: &str) -> bool {
+pub(super) fn accepts_connections(address: &str) -> bool {
     let mut resolved = address.to_socket_addrs().into_iter().flatten();
     resolved.any(|address| TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_ok())
 }

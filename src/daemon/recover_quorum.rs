@@ -23,6 +23,7 @@ use raftkv::types::WallClock;
 
 use super::arguments::RecoverArguments;
 use super::dropping::is_confirmed;
+use super::recover_panic::accepts_connections;
 use super::replay::{membership, replay};
 use super::snapshot::state;
 use super::{FAULT, USAGE, fail, fail_with, storage_options};
@@ -109,8 +110,12 @@ fn warning(config: &Config, recovered: &Recovered, membership: &Membership) -> S
     let role = |member: &Member| if member.is_learner() { "learner" } else { "voter" };
     let mut members = String::new();
     for member in membership.members() {
-        let own = if member.id == config.id { ", this one" } else { "" };
-        members += &format!("    {} {}, peer {}{own}\n", role(member), member.id, member.peer);
+        let remark = match member.id == config.id {
+            true => ", this one",
+            false if accepts_connections(&member.peer) => ": CAUTION, it seems to be RUNNING",
+            false => "",
+        };
+        members += &format!("    {} {}, peer {}{remark}\n", role(member), member.id, member.peer);
     }
     let directory = match (&recovered.recovering, membership.member(config.id)) {
         (Some(why), _) => format!("  CAUTION: {why}.\n"),

@@ -21,7 +21,7 @@ use raftkv::types::WallClock;
 use serde::{Deserialize, Serialize};
 
 use super::inspect::json::hex;
-use super::snapshot::state::try_snapshot;
+use super::snapshot::state::{try_hash, try_snapshot};
 
 /// Loads the snapshot and applies the entries after it. A panic is returned as a [`Caught`].
 pub fn replay(
@@ -95,11 +95,13 @@ impl LogSummary {
         }
     }
 
-    /// Replays the log and encodes a snapshot, up to the first panic.
+    /// Replays the log, encodes a snapshot and hashes the contents, up to the first panic.
     pub fn by_replay(dir: &Path, stored: &StoredState) -> Result<LogSummary> {
         let mut summary = LogSummary::of(dir, stored);
         let replayed = replay_stored(stored, &mut Salvage::new(&[], WallClock(0)));
-        if let Err(error) = replayed.and_then(|mut machine| try_snapshot(&mut machine)) {
+        if let Err(error) = replayed.and_then(|mut machine| {
+            try_snapshot(&mut machine).and_then(|()| try_hash(&mut machine))
+        }) {
             let caught = error.downcast::<Caught>()?;
             summary.applied_index =
                 caught.site.applied_index().map_or(summary.last_index, |index| index - 1);

@@ -102,9 +102,12 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
         if site.contains("snapshot") {
             message +=
                 &format!("; its log has grown to {}, and {free} is free", size(report.log_bytes));
+        }
+        let checks = [("snapshot", "SAVE"), ("comparison", "RAFT COMPARE")];
+        if let Some((_, check)) = checks.iter().find(|(task, _)| site.contains(task)) {
             action += &format!(
                 "; or stop it, find the key with `raftkvd verify -c FILE --replay`, start it, delete \
-                 that key, and run `rkv-cli -c {address} RAFT RETRY`"
+                 that key, and run `rkv-cli -c {address} RAFT RETRY`; then confirm with {check}"
             );
         }
         problem("task_panicked", message, &action);

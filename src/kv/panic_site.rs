@@ -136,7 +136,7 @@ pub struct Site {
     pub stage: Stage,
     /// The names of the running commands, outermost first, such as `exec`, `evalsha`, `xadd`.
     pub commands: Vec<String>,
-    /// The stored key of the client's record or page that was expiring or being written to a snapshot.
+    /// The stored key of the client's record or page that was being expired, hashed or saved.
     #[serde(skip)]
     pub key: Option<Vec<u8>>,
 }

@@ -24,7 +24,6 @@
 //! node still votes and stores entries; see `raft/halted.rs`.
 
 use std::collections::BTreeSet;
-use std::mem::discriminant;
 
 use serde::{Deserialize, Serialize};
 
@@ -79,11 +78,6 @@ impl Record {
         !self.is_expired && matches!(self.site.stage, Stage::Maintaining(_))
     }
 
-    /// Its hashes, if it is of the same kind as `stage`.
-    fn similar_at(&self, stage: Stage) -> Option<Similar> {
-        self.similar.filter(|_| discriminant(&self.site.stage) == discriminant(&stage))
-    }
-
     fn entry(&self) -> Option<LogIndex> {
         match self.site.stage {
             Stage::Replaying(index) | Stage::Applying { index, .. } => Some(LogIndex(index)),
@@ -107,7 +101,7 @@ impl Panics {
     /// Widens the refusal after the panic that was just added, if similar commands have panicked.
     pub fn widen(&mut self, similar: Similar) {
         let Some((last, earlier)) = self.records.split_last_mut() else { return };
-        let of = |record: &Record| record.similar_at(last.site.stage);
+        let of = |record: &Record| record.similar;
         let recent = earlier.iter().filter(|record| !record.is_expired).filter_map(of);
         let related = recent.chain([similar]).filter(|other| other.wide == similar.wide);
         if related.map(|other| other.narrow).collect::<BTreeSet<_>>().len() >= limits::PANIC_KEYS {
@@ -158,10 +152,14 @@ impl Panics {
     }
 
     fn refuses(&self, stage: Stage, spec: Option<&'static Spec>, args: Args<'_>) -> bool {
+        // The refusal of a trial goes through the log, which knows whether an earlier copy has run.
+        let awaits_trial = matches!(stage, Stage::Serving(_)) && spec.is_some_and(Spec::is_write);
         // The arguments are parsed only if there is something to compare them with.
         let mut cached = None;
         let is_similar = |record: &Record| {
-            let known = record.similar_at(stage).filter(|_| record.width != Width::Identical)?;
+            let is_left_to_trial = awaits_trial && matches!(record.site.stage, Stage::Trying(_));
+            let known =
+                record.similar.filter(|_| record.width != Width::Identical && !is_left_to_trial)?;
             let own = (*cached.get_or_insert_with(|| Similar::of((spec?, args))))?;
             let is_wide = record.width == Width::Wide && own.wide == known.wide;
             Some(own.is_script == known.is_script && (own.narrow == known.narrow || is_wide))

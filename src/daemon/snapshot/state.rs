@@ -40,13 +40,24 @@ pub fn header_of(machine: &mut StateMachine, cluster: ClusterId) -> Result<Snaps
 /// usable, because a snapshot only reads it.
 pub fn try_snapshot(machine: &mut StateMachine) -> Result<()> {
     let mut bytes = Vec::new();
-    let result = catch(|| {
+    try_reading(machine, |machine| {
         begin_snapshot_of(machine, ClusterId::ZERO, &mut bytes);
         while machine.snapshot_slice(limits::SNAPSHOT_SLICE_BYTES, &mut bytes).is_none() {
             bytes.clear();
         }
-    });
-    result.map_err(|mut caught| {
+    })
+}
+
+/// The same for the hash with which replicas are compared.
+pub fn try_hash(machine: &mut StateMachine) -> Result<()> {
+    try_reading(machine, |machine| {
+        machine.begin_hash();
+        machine.hash_slice(usize::MAX);
+    })
+}
+
+fn try_reading(machine: &mut StateMachine, read: impl FnOnce(&mut StateMachine)) -> Result<()> {
+    catch(|| read(machine)).map_err(|mut caught| {
         resolve_page(machine, &mut caught.site);
         caught.into()
     })

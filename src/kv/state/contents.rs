@@ -13,6 +13,7 @@
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::capture::Sections;
+use super::current_key::on_key;
 use super::digest::fold;
 use crate::kv::engine::record::{RecordRef, untagged};
 use crate::kv::engine::records::Records;
@@ -66,9 +67,7 @@ impl ContentsHash {
         for record in records.iter_after(self.cursor.as_deref()) {
             work = work.saturating_sub(limits::HASH_RECORD_WORK);
             if untagged(record.revision) <= self.revision {
-                #[cfg(feature = "testing")]
-                crate::testing::panics::trip("compare", std::iter::once(record.key));
-                self.sum = self.sum.wrapping_add(hash_of(record));
+                self.sum = self.sum.wrapping_add(on_key("compare", record.key, || hash_of(record)));
                 work = work.saturating_sub(record.key.len() + record.value.len());
             }
             if work == 0 {

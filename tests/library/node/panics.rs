@@ -104,6 +104,13 @@ fn repeated_panics_widen_the_refusal_only_as_far_as_needed_and_for_a_limited_tim
         }
         assert!(is_error(&replies[0], "PANICKED"), "{pattern}: {replies:?}");
         assert!(cluster.struck("panic") <= 3 * panics_per_node, "{pattern}");
+        if refused == Some(script) {
+            let leader = cluster.leader().expect("there is a leader");
+            assert!(is_error(
+                &cluster.call(leader, &script.replace("EVAL", "EVAL_RO")),
+                "PANICKED"
+            ));
+        }
         for refused in [refused, None] {
             for line in [read, script, on_key, "EVAL return(8) 0", "INCR orders"] {
                 let reply = cluster.call(ServerId(1), line);
