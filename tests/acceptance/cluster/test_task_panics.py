@@ -244,6 +244,11 @@ def test_comparisons_are_postponed_until_the_key_is_deleted(new_cluster, role):
     assert CUSTOMER not in panic_records(node)
     (found,) = eventually(lambda: status([node]), "degraded", "task_panicked")["problems"]
     assert found["node"] == node.id and "compar" in found["message"]
+    assert "--replay" in found["action"]
+    node.stop()
+    assert UNHASHABLE in report(node).read_text()
+    node.start()
+    cluster.wait_ready()
 
     def compare(expected):
         before = other.info()["raft_compare_index"]
