@@ -176,8 +176,9 @@ mod tests {
     #[test]
     fn state_describes_each_step() {
         let nodes = |fields: &str| format!("id=1 role=leader vote=yes\r\nid=4 {fields}\r\n");
-        let advice = "with --join; if it was just recovered or restored, do that to the other \
-                      nodes instead";
+        let advice = "with --join, after which a former member needs RAFT ADD; if it was just \
+                      recovered or restored, do that to the other nodes instead, but only if you \
+                      mean to discard their data, which may be newer";
         let steps = [
             ("role=learner vote=no met=no caught_up=-", "waiting for its first handshake", false),
             ("role=learner vote=no met=no caught_up=- found=other_cluster", advice, false),
