@@ -61,6 +61,8 @@ def command_flags(server):
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     settings = SLOW_SCRIPTS | {"client.cluster_view": True}
+    # A leader that loses its majority, even briefly on a busy machine, invalidates all caches.
+    settings["raft.election_timeout_ms"] = [1000, 2000]
     with Cluster(tmp_path_factory.mktemp("parity") / "cluster", 3, settings) as cluster:
         for node in cluster.start().nodes:
             prepare(node)
