@@ -260,3 +260,27 @@ def test_other_endings_of_a_transaction_end_its_watch(new_cluster, node):
         payment.perform("deposit")
         payment.send(ending)
         payment.perform("resend=commits")
+
+
+@pytest.mark.slow
+def test_resend_is_guarded_whatever_its_keys(new_cluster):
+    cluster = new_cluster(3).start()
+    node, proxy = cluster.leader_first()[1], Proxy(cluster, *PROXY_TIMEOUT).start()
+    many = [f"account:{number}:balance" for number in range(1000)]
+    key_sets = [[b""], [bytes(range(256))], ["€" * 1000], many]
+    cases = [(server.connect(), keys) for server in (node, proxy) for keys in key_sets]
+
+    def send(client, keys):
+        return client.pipeline(["MULTI"], *(["SET", key, 90] for key in keys), ["EXEC"])[-1]
+
+    for client, keys in cases:
+        client.call("WATCH", *keys)
+    with lost_quorum(cluster, node, proxy), ThreadPoolExecutor(len(cases)) as pool:
+        refusals = list(pool.map(lambda case: send(*case), cases))
+    assert all(isinstance(it, ReplyError) for it in refusals), refusals
+    for server in node, proxy:
+        wait_for("writes to resume", lambda server=server: server.call("INCR", "health-checks"))
+    for client, keys in cases:
+        node.call("SET", keys[-1], 150)
+        assert outcome(send(client, keys[::-1])) == "aborts"
+        assert node.call("GET", keys[-1]) == b"150"
