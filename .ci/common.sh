@@ -76,42 +76,44 @@ install_node_packages() {
     echo "could not install the Node packages $*; their tests will be skipped"
 }
 
+# Usage: build_released COMMIT [OPT_LEVEL].
 # Builds raftkvd and rkv-cli of a released commit into target/released/COMMIT. It shares the
 # dependencies in target/release and replaces the programs there, so build this version afterwards.
 build_released() {
   local released=$PWD/target/released/$1 target=$PWD/target
-  [ ! -x "$released/rkv-cli" ] || return 0
+  [ ! -e "$released/opt-level-${2:-1}" ] || return 0
   mkdir -p "$released/source"
   git archive "$1" | tar -x -C "$released/source"
   # Dependencies are only shared if they have the same settings.
   sed -n '/^\[profile.release/,/^$/p' Cargo.toml >"$released/profile.toml"
   cargo build --quiet --release --locked --manifest-path "$released/source/Cargo.toml" \
     --target-dir "$target" --config "$released/profile.toml" \
-    --config profile.release.package.raftkv.opt-level=1 --bin raftkvd --bin rkv-cli
+    --config "profile.release.package.raftkv.opt-level=${2:-1}" --bin raftkvd --bin rkv-cli
   cp "$target/release/raftkvd" "$target/release/rkv-cli" "$released"
+  rm -f "$released"/opt-level-*
+  touch "$released/opt-level-${2:-1}"
 }
 
 # Runs acceptance tests with the given pytest arguments, and records the result in $logs/python.
-acceptance() {
-  local status=0
+# Their data is kept in memory if there is space, unless they have the marker `disk`.
+acceptance() (
+  status=0
+  free_gib=$(df -BG --output=avail /dev/shm | tr -dc 0-9)
+  if [ "$free_gib" -ge $(($(nproc) * 6)) ] && [[ $(findmnt -no OPTIONS /dev/shm) != *noexec* ]]; then
+    export PYTEST_DEBUG_TEMPROOT=/dev/shm
+  fi
   pytest -q -rfEs --durations=5 --dist worksteal "$@" | tee "$logs/pytest" || status=$?
   tail -n 1 "$logs/pytest" >>"$logs/python"
   # Exit code 5 means that the selection has no test.
   [ "$status" = 0 ] || [ "$status" = 5 ]
-}
-
-# Usage: acceptance_in_parallel MARKS [ARGUMENT ...]. Most of these tests wait, so several share a core.
-# Their data is kept in memory if there is space, so that one test cannot stall another's disk.
-acceptance_in_parallel() (
-  workers=$(($(nproc) * 2))
-  free_gib=$(df -BG --output=avail /dev/shm | tr -dc 0-9)
-  if [ "$free_gib" -ge $((workers * 3)) ] && ! findmnt -O noexec /dev/shm >/dev/null; then
-    export PYTEST_DEBUG_TEMPROOT=/dev/shm
-  fi
-  acceptance -n "$workers" -m "($1) and not measures" "${@:2}"
 )
 
-# The same for the tests that measure, which get the real disk, and a core each or the whole machine.
+# Usage: acceptance_in_parallel MARKS [ARGUMENT ...]. Most of these tests wait, so several share a core.
+acceptance_in_parallel() {
+  acceptance -n $(($(nproc) * 2)) -m "($1) and not measures" "${@:2}"
+}
+
+# The same for the tests that measure, which get a core each or the whole machine.
 # Nothing else should run meanwhile.
 acceptance_apart() {
   local status=0

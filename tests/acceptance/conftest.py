@@ -10,6 +10,7 @@ import itertools
 import os
 import shutil
 import subprocess
+import tempfile
 from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
@@ -31,6 +32,10 @@ def pytest_collection_modifyitems(config, items):
             item.add_marker(pytest.mark.upgrade)
             # .ci/run builds the earlier release while the quick tests run.
             item.add_marker(pytest.mark.slow)
+        # The tests of commands measure the event loop. A slow disk write would fail them too,
+        # because the leader then hands over on purpose.
+        if item.get_closest_marker("measures") and item.path.parent.name != "commands":
+            item.add_marker(pytest.mark.disk)
     if not config.getoption("--sample"):
         return
     # The first case always stays, so every test function runs.
@@ -42,6 +47,16 @@ def pytest_collection_modifyitems(config, items):
         (kept if is_kept else left_out).append(item)
     items[:] = kept
     config.hook.pytest_deselected(items=left_out)
+
+
+@pytest.fixture
+def tmp_path(request, tmp_path):
+    """CI moves pytest's directory into memory, so a test that needs a disk gets one in TMPDIR."""
+    if not request.node.get_closest_marker("disk"):
+        yield tmp_path
+        return
+    with tempfile.TemporaryDirectory(prefix="raftkv-") as directory:
+        yield Path(directory)
 
 
 @pytest.fixture

@@ -33,6 +33,8 @@ from harness import (
     wait_for_log,
 )
 
+pytestmark = pytest.mark.disk
+
 # Each limit includes a margin for a busy machine.
 DETECTION_S = 1.5 + 1.5
 REPLY_S = 2.5 + 2

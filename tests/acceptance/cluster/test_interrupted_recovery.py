@@ -15,6 +15,8 @@ from keyspace import dump
 from panicking import VARIABLE, can_panic
 from transfer import text_of
 
+pytestmark = pytest.mark.disk
+
 POISON = "panic:apply:audit-trail"
 TOOLS = {"recover-panic": "--yes", "recover-quorum": "--yes-i-lost-the-majority-for-good"}
 # A full disk stays full, so the call also fails while the tool cleans up.

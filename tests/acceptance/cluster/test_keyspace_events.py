@@ -121,6 +121,7 @@ def test_before_command_set_6_it_applies_to_one_node(new_cluster):
     wait_for_log(first.log, "command set 6 is not active")
 
 
+@pytest.mark.release_0_4_0
 def test_setting_reaches_an_earlier_release_only_under_command_set_6(new_cluster, old_bin):
     cluster = new_cluster(3, None, old_bin).start()
     first = cluster.nodes[0]

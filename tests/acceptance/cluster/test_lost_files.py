@@ -17,6 +17,8 @@ from harness import (
 from keyspace import dump
 from verdicts import cli, eventually, status
 
+pytestmark = pytest.mark.disk
+
 NOTICED = "was deleted, moved or replaced"
 
 

@@ -8,6 +8,8 @@ import time
 import pytest
 from harness import KIB, MIB, TIMEOUT_S, ReplyError, wait_for
 
+pytestmark = pytest.mark.disk
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize(

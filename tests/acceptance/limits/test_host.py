@@ -20,6 +20,8 @@ from harness import (
     wait_for,
 )
 
+pytestmark = pytest.mark.disk
+
 
 def test_log_is_not_opened_with_o_sync(node):
     if node.info()["raft_storage"] != "uring":

@@ -189,6 +189,7 @@ def test_snapshot_holds_a_session_with_many_short_errors(node):
     assert node.call("SESSION", "DO", session, 3, 1, "INCR", "n") == 3
 
 
+@pytest.mark.release_0_4_0
 def test_upgrade_saves_the_largest_stream_entry_of_an_earlier_release(new_cluster, old_bin):
     release = release_of(old_bin)
     if tuple(map(int, release.split("."))) < (0, 4, 0):

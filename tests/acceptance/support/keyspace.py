@@ -122,3 +122,21 @@ def no_election(nodes):
     term = max(node.info()["raft_term"] for node in nodes)
     yield
     assert {node.info()["raft_term"] for node in nodes} == {term}, "there was an election"
+
+
+def transfer_snapshot(leader, follower):
+    """Keep the follower down until the leader has discarded the entries that it needs."""
+    follower.kill()
+    leader.lead()
+    needed = leader.info()["raft_last_log_index"] + 1
+
+    def compacted():
+        leader.fill(200)
+        leader.save()
+        return leader.info()["raft_first_log_index"] > needed
+
+    wait_for("log compaction", compacted, timeout_s=60)
+    leader.lead()
+    follower.start()
+    follower.wait_healthy()
+    assert follower.info()["raft_snapshot_index"] >= needed

@@ -21,9 +21,9 @@ from harness import (
     paused,
     wait_for,
 )
-from keyspace import HOUR_MS, block, populate, run, select
+from keyspace import HOUR_MS, block, populate, run, select, transfer_snapshot
 from recordings import HOLD
-from test_upgrade import Load, compare_contents, restart, transfer_snapshot, upgrade
+from test_upgrade import Load, compare_contents, restart, upgrade
 from transfer import libraries, read_page, release_of
 from verdicts import dashboard, eventually, status
 
@@ -507,6 +507,7 @@ def test_priority_and_leases_work_between_releases(cluster_since_0_5_0, old_bin,
     assert_no_faults(cluster.nodes)
 
 
+@pytest.mark.release_0_4_0
 def test_group_with_a_long_name_is_destroyed_in_a_mixed_cluster(new_cluster, old_bin):
     """A node of release 0.4.0 crashes, and an upgrade recovers it."""
     cluster = new_cluster(3, LONG_REQUESTS)
@@ -532,6 +533,7 @@ def test_group_with_a_long_name_is_destroyed_in_a_mixed_cluster(new_cluster, old
         old.stop()
 
 
+@pytest.mark.release_0_4_0
 def test_status_of_a_mixed_cluster(new_cluster, old_bin, new_command_set):
     cluster = new_cluster(3, binaries=old_bin)
     new, old, _ = cluster.nodes

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from client_proxy import Proxy
 from harness import BIN, KIB, SMALL_LOG, TIMEOUT_S, Node, ReplyError, wait_for
-from keyspace import HOUR_MS, TYPES, add, dump, run, select
+from keyspace import HOUR_MS, TYPES, add, dump, run, select, transfer_snapshot
 from payloads import seal, string
 from random_commands import Generator
 from recordings import HOLD, start_at_command_set_5
@@ -168,24 +168,6 @@ def upgrade(cluster, node):
     node.bin = BIN
     node.start()
     cluster.wait_ready()
-
-
-def transfer_snapshot(leader, follower):
-    """Keep the follower down until the leader has discarded the entries that it needs."""
-    follower.kill()
-    leader.lead()
-    needed = leader.info()["raft_last_log_index"] + 1
-
-    def compacted():
-        leader.fill(200)
-        leader.save()
-        return leader.info()["raft_first_log_index"] > needed
-
-    wait_for("log compaction", compacted, timeout_s=60)
-    leader.lead()
-    follower.start()
-    follower.wait_healthy()
-    assert follower.info()["raft_snapshot_index"] >= needed
 
 
 def compare_contents(cluster):
@@ -354,6 +336,7 @@ def test_upgrade_is_taken_back_under_load(new_cluster, old_bin, new_command_set,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_holder_last", [False, True])
+@pytest.mark.release_0_4_0
 def test_one_member_holds_an_upgrade_until_it_is_finalized(
     new_cluster, old_bin, new_command_set, is_holder_last
 ):
@@ -406,6 +389,7 @@ def test_one_member_holds_an_upgrade_until_it_is_finalized(
 
 
 @pytest.mark.slow
+@pytest.mark.release_0_4_0
 def test_single_node_holds_its_upgrade(new_cluster, old_bin):
     cluster = new_cluster(1, SMALL_LOG, old_bin).start()
     (node,) = cluster.nodes
