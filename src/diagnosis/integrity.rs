@@ -61,13 +61,13 @@ fn contents(cluster: &Cluster<'_>, found: &mut Findings) {
     }
     if differing.is_empty() && !undecided.is_empty() {
         let message = format!(
-            "the contents differ among {}, and no majority shows which are right",
+            "the contents differ among {}, and no independent majority shows which are right",
             nodes(&undecided)
         );
         let action = format!(
             "wipe no node, and save each with `snapshot save FILE --stale`; then start any that is \
-             down, and compare again with {}. A node that catches up from a snapshot copies the \
-             leader's contents, so check the saved files before you trust that majority",
+             down, and compare again with {}. If that names no node, choose the correct one as \
+             described in docs/RECOVERY.md#when-no-majority-decides",
             cluster.command("RAFT COMPARE")
         );
         found.problem("contents_differ", None, message, action);

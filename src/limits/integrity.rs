@@ -25,8 +25,10 @@ pub(crate) const REPAIR_SNAPSHOTS: usize = 8;
 pub(crate) const REPAIR_ENTRIES: u64 = 64;
 
 /// A leader starts no periodic comparison until its process has run for this long, or for one
-/// interval if that is less.
+/// interval if that is less. This is also the interval after a member has received a snapshot.
 pub(crate) const COMPARE_UPTIME: Duration = Duration::from_secs(600);
+/// A majority shows a member to be wrong only if this many of its voters are not unconfirmed copies.
+pub(crate) const INDEPENDENT_VOTERS: usize = 2;
 /// The comparisons of each member for which the results of all members are kept.
 pub(crate) const COMPARE_RESULTS: usize = 4;
 /// The time between two slices of a hash of the contents.

@@ -114,7 +114,7 @@ impl Server {
              snapshot save FILE --stale` unless another node is intact; see docs/RECOVERY.md",
             lost.path.display()
         );
-        (self.lost_files, self.panic_file) = (Some(lost), None);
+        (self.lost_files, self.panic_file, self.copy_file) = (Some(lost), None, None);
         self.node.lose_files(self.now, &mut self.effects);
         self.listeners.peer.close();
         self.peers.close_all(self.now);

@@ -6,6 +6,7 @@
 mod backlog;
 mod client;
 mod clients;
+mod copy_file;
 mod drain;
 mod lease_file;
 mod listener;
@@ -35,6 +36,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook_mio::v1_0::Signals;
 
 use self::clients::Clients;
+use self::copy_file::CopyFile;
 pub use self::listener::Listeners;
 #[doc(hidden)]
 pub use self::panic_file::PanicFile;
@@ -186,6 +188,7 @@ pub struct Server {
     certificates_stamp: security::Stamp,
     bootstrap_problem: Option<String>,
     panic_file: Option<PanicFile>,
+    copy_file: Option<CopyFile>,
 }
 
 /// The leadership state that appears in the log.
@@ -280,6 +283,7 @@ impl Server {
             loader: None,
             bootstrap_problem: None,
             panic_file: None,
+            copy_file: None,
             certificates_stamp: Default::default(),
             exporter: None,
         };
@@ -310,11 +314,14 @@ impl Server {
         lease_file::keep_promise(&options.dir, settings);
         let clock = Clock::start();
         let panic_file = PanicFile::new(&options.dir, recovered.identity.incarnation);
+        let newest = recovered.snapshot.as_ref().map(|(header, _)| header.id.index);
+        let copy_file = CopyFile::open(&options.dir, newest.unwrap_or_default());
         let mut node =
             Node::with_prefix(settings, recovered, Some(storage.take_prefix()), seed, clock.now());
         node.recall_panics(panic_file.load());
+        node.recall_copy(copy_file.index);
         let server = Server::new(settings, clock, node, storage, listeners)?;
-        Ok(Server { panic_file: Some(panic_file), ..server })
+        Ok(Server { panic_file: Some(panic_file), copy_file: Some(copy_file), ..server })
     }
 
     /// The file in which the process's panic hook must record a panic.
@@ -323,7 +330,11 @@ impl Server {
         self.panic_file.clone()
     }
 
-    fn save_panics(&mut self) {
+    /// Saves what the next process must know besides the log and the snapshots.
+    fn save_for_restart(&mut self) {
+        if let Some(file) = &mut self.copy_file {
+            file.update(self.node.copied_at());
+        }
         if let Some((panics, file)) = self.node.take_unsaved_panics().zip(self.panic_file.as_ref())
             && let Err(error) = file.save(panics.clone())
         {

@@ -44,7 +44,7 @@ impl Server {
         self.accept();
         turn::poll_inputs(self)?;
         turn::process_inputs(self);
-        self.save_panics();
+        self.save_for_restart();
         if self.node.wants_reload() {
             self.reload();
         }

@@ -47,6 +47,20 @@ impl Node {
         self.backend.replica.take_unsaved_panics()
     }
 
+    /// The index of the received snapshot of which this node's state is an unconfirmed copy, or 0.
+    /// The driver must save it before it executes the turn's effects.
+    #[inline]
+    pub(crate) fn copied_at(&self) -> LogIndex {
+        self.backend.comparison.hashes.copied_at(self.backend.replica.id())
+    }
+
+    /// Passes on what [`Node::copied_at`] was in the previous process.
+    pub(crate) fn recall_copy(&mut self, index: LogIndex) {
+        if index > LogIndex::ZERO {
+            self.backend.mark_copied(index);
+        }
+    }
+
     /// Takes a reading of the wall clock: at start-up, then about once a second.
     pub(crate) fn observe_wall(
         &mut self,

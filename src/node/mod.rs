@@ -218,14 +218,15 @@ impl Node {
             Input::PeerUp { peer, incarnation } => {
                 self.peer_up(peer, incarnation);
                 self.backend.contacts.peer_up(now, peer);
+                // The peer must know that this node is a copy before it counts the checkpoint.
+                if self.copied_at().0 > 0 || !self.backend.replica.raft().can_serve(peer) {
+                    self.backend.share_hashes(effects);
+                }
                 self.send_checkpoint(peer, effects);
                 self.frontend.waits.blocking.peer_up(&self.backend, peer, effects);
                 notes::restart_audience(&mut self.backend, peer, effects);
                 self.backend.replica.raft_mut().set_respects_lease(peer, false);
                 notes::promise_lease(&self.backend, peer, effects);
-                if !self.backend.replica.raft().can_serve(peer) {
-                    self.backend.share_hashes(effects);
-                }
             }
             Input::PeerDown { peer } => {
                 self.backend.replica.raft_mut().peer_down(now, peer);
@@ -285,6 +286,9 @@ impl Node {
                     id,
                 ) {
                     self.install(now, &header, total, effects);
+                    self.backend.mark_copied(id.index);
+                    // The members in the snapshot must learn that this node is a copy.
+                    self.backend.share_hashes(effects);
                 }
             }
             Input::SnapshotFull { kind, id } => self.backend.snapshots.snapshot_full(

@@ -198,12 +198,7 @@ impl Node {
                     let reader = SnapshotReader::Peer(to);
                     effects.push(Effect::ReadSnapshot { id, offset, length, reader });
                 }
-                Action::WriteSnapshot(chunk) => backend.snapshots.receive_chunk(
-                    &mut backend.replica,
-                    &backend.members,
-                    chunk,
-                    effects,
-                ),
+                Action::WriteSnapshot(chunk) => backend.receive_snapshot_chunk(chunk, effects),
                 Action::AbandonSnapshot => backend.snapshots.abandon_received(effects),
             }
         }

@@ -1,7 +1,7 @@
 //! Connects the background checks to the snapshots, the leader and the other members.
 //!
 //! They use four notes. `compare` asks the leader for a comparison after an index. `contents` carries
-//! the sender's hashes, and `your-contents` those of a receiver that the majority contradicts.
+//! the sender's hashes, and `your-contents` reminds the receiver of its own while a member is named.
 //! `extend` asks the leader for entries up to an index: a repair needs a snapshot that is newer than
 //! the damaged files, and an idle cluster has no newer entry.
 
@@ -13,6 +13,7 @@ use crate::node::effect::Effect;
 use crate::node::integrity::Progress;
 use crate::node::telemetry::metrics::{ContentsVerdict, IntegrityMetrics};
 use crate::proto::scrub::ScrubStatus;
+use crate::raft::SnapshotChunk;
 use crate::types::{Instant, LogIndex, ServerId};
 
 impl Backend {
@@ -82,14 +83,35 @@ impl Backend {
         }
     }
 
+    /// Handles a chunk of the leader's snapshot. The last chunk makes this node a copy, because a
+    /// restart may find the file. An earlier mark moves only when the snapshot is installed.
+    pub fn receive_snapshot_chunk(&mut self, chunk: SnapshotChunk, effects: &mut Vec<Effect>) {
+        let is_copy = self.comparison.hashes.copied_at(self.replica.id()) > LogIndex::ZERO;
+        if !is_copy && chunk.offset + chunk.bytes.len() as u64 == chunk.total {
+            self.mark_copied(chunk.snapshot.index);
+        }
+        self.snapshots.receive_chunk(&mut self.replica, &self.members, chunk, effects);
+    }
+
+    pub fn mark_copied(&mut self, index: LogIndex) {
+        let own = self.members.identity();
+        self.comparison.hashes.set_copied_at(own.server, own.incarnation, index);
+    }
+
     pub fn share_hashes(&mut self, effects: &mut Vec<Effect>) {
+        let replica = &self.replica;
+        self.comparison.hashes.confirm(replica.raft().membership(), replica.id(), |voter| {
+            replica.has_other_digest(voter)
+        });
         let differing = self.contents_verdict().differing;
         let (raft, hashes) = (self.replica.raft(), &self.comparison.hashes);
         let own = hashes.encode(raft.id());
         for member in raft.membership().members().iter().filter(|it| raft.has_link(it.id)) {
             own.iter().for_each(|note| notes::send(self, member.id, &[b"contents", note], effects));
-            if let Some(note) = hashes.encode(member.id).filter(|_| differing.contains(&member.id))
-            {
+            // A restarted copy needs its earlier hashes to see that a voter is already named.
+            let needs_reminder = differing.contains(&member.id)
+                || !differing.is_empty() && hashes.copied_at(member.id) > LogIndex::ZERO;
+            if let Some(note) = hashes.encode(member.id).filter(|_| needs_reminder) {
                 notes::send(self, member.id, &[b"your-contents", &note], effects);
             }
         }
@@ -99,7 +121,9 @@ impl Backend {
     /// Takes a note with the hashes of `owner`, which is this node in a reminder.
     pub fn receive_hashes(&mut self, owner: ServerId, note: &[u8]) {
         let raft = self.replica.raft();
+        self.comparison.hashes.retain(raft.membership(), raft.id());
         self.comparison.hashes.receive(raft.membership(), owner, note, owner == raft.id());
+        self.replica.note_copy(owner, self.comparison.hashes.copied_at(owner));
         let differing = self.contents_verdict().differing;
         self.replica.raft_mut().set_contradicted(differing);
     }

@@ -144,6 +144,9 @@ impl Comparison {
         now: Instant,
         phase: u64,
     ) {
+        // A copy is confirmed soon, so that it can help to decide a later difference.
+        let has_new_copy = self.hashes.newest_copy() > self.last_index;
+        let interval = if has_new_copy { interval.min(limits::COMPARE_UPTIME) } else { interval };
         let interval_ms = interval.as_millis() as u64;
         let Some(last) = self.last_time.filter(|_| interval_ms > 0) else { return };
         let period = |time: ClusterTime| time.0.saturating_add(phase % interval_ms) / interval_ms;

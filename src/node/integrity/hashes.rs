@@ -5,6 +5,10 @@
 //! hash. The finding lasts until a later comparison includes that member, or until it gets a new
 //! data directory: a restart may reload the wrong data from the member's own snapshot. The other
 //! members therefore remind a named member of its hashes.
+//!
+//! A member that receives a snapshot copies the leader's faults too, so its agreement with that leader
+//! proves nothing. It is an unconfirmed copy until it agrees with every voter that is not already
+//! named. A majority names a member only if two of its voters are not such copies.
 
 use crate::compact::{VecMap, VecSet};
 use crate::limits;
@@ -12,39 +16,109 @@ use crate::node::telemetry::metrics::ContentsVerdict;
 use crate::raft::membership::Membership;
 use crate::types::{Incarnation, LogIndex, ServerId};
 
-/// The last results of one data directory.
-type Results = VecMap<LogIndex, u64>;
+/// What is known of one data directory.
+#[derive(Debug, Default)]
+struct Results {
+    incarnation: Incarnation,
+    /// The last hashes.
+    hashes: VecMap<LogIndex, u64>,
+    /// The index of the snapshot of which it is an unconfirmed copy, or 0.
+    copied_at: LogIndex,
+}
+
+impl Results {
+    fn is_copy_at(&self, index: LogIndex) -> bool {
+        self.copied_at > LogIndex::ZERO && index >= self.copied_at
+    }
+}
+
+/// What one comparison shows about one member.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Finding {
+    Equal,
+    Differs,
+    NoMajority,
+    /// The hashes differ, and the majority depends on unconfirmed copies.
+    CopiedMajority,
+}
 
 #[derive(Debug, Default)]
-pub struct Hashes(VecMap<ServerId, (Incarnation, Results)>);
+pub struct Hashes(VecMap<ServerId, Results>);
 
 impl Hashes {
-    pub fn record(&mut self, id: ServerId, incarnation: Incarnation, index: LogIndex, hash: u64) {
-        let (known, results) = self.0.entry(id).or_default();
-        if std::mem::replace(known, incarnation) != incarnation {
-            results.clear();
+    fn results_mut(&mut self, id: ServerId, incarnation: Incarnation) -> &mut Results {
+        let results = self.0.entry(id).or_default();
+        if results.incarnation != incarnation {
+            *results = Results { incarnation, ..Results::default() };
         }
-        results.insert(index, hash);
+        results
+    }
+
+    pub fn record(&mut self, id: ServerId, incarnation: Incarnation, index: LogIndex, hash: u64) {
+        self.results_mut(id, incarnation).hashes.insert(index, hash);
         // A member that misses comparisons is still judged by the last ones that included it.
-        let last = |(_, results): &(_, Results)| -> Vec<LogIndex> {
-            results.keys().rev().take(limits::COMPARE_RESULTS).copied().collect()
+        let last = |results: &Results| -> Vec<LogIndex> {
+            results.hashes.keys().rev().take(limits::COMPARE_RESULTS).copied().collect()
         };
         let kept: VecSet<_> = self.0.values().flat_map(last).collect();
-        for (_, results) in self.0.values_mut() {
-            results.retain(|index, _| kept.contains(index));
+        for results in self.0.values_mut() {
+            results.hashes.retain(|index, _| kept.contains(index));
         }
     }
 
     pub fn of(&self, id: ServerId) -> impl DoubleEndedIterator<Item = (LogIndex, u64)> {
-        let results = self.0.get(&id).into_iter().flat_map(|(_, results)| results);
-        results.map(|(index, hash)| (*index, *hash))
+        let hashes = self.0.get(&id).into_iter().flat_map(|results| &results.hashes);
+        hashes.map(|(index, hash)| (*index, *hash))
     }
 
-    /// The payload of a note with a member's results: its incarnation, then each index and hash.
+    #[inline]
+    pub fn copied_at(&self, id: ServerId) -> LogIndex {
+        self.0.get(&id).map_or(LogIndex::ZERO, |results| results.copied_at)
+    }
+
+    pub fn newest_copy(&self) -> LogIndex {
+        self.0.values().map(|results| results.copied_at).max().unwrap_or_default()
+    }
+
+    pub fn set_copied_at(&mut self, id: ServerId, incarnation: Incarnation, index: LogIndex) {
+        let results = self.results_mut(id, incarnation);
+        let earlier = std::mem::replace(&mut results.copied_at, index);
+        if earlier > LogIndex::ZERO {
+            // The hashes of the earlier copy would now pass for independent ones.
+            results.hashes.retain(|at, _| !(earlier..index).contains(at));
+        }
+    }
+
+    /// Forgets former members. This node may be a new one, which its own log does not list yet.
+    pub fn retain(&mut self, membership: &Membership, own: ServerId) {
+        self.0.retain(|id, _| *id == own || membership.member(*id).is_some());
+    }
+
+    /// Confirms a copy whose last hash and running digest are those of every other voter that is not named.
+    pub fn confirm(
+        &mut self,
+        membership: &Membership,
+        id: ServerId,
+        has_other_digest: impl Fn(ServerId) -> bool,
+    ) {
+        let is_copy =
+            |(index, _): &(_, u64)| self.0.get(&id).is_some_and(|it| it.is_copy_at(*index));
+        let Some(last) = self.of(id).next_back().filter(is_copy) else { return };
+        let named = self.judge(membership).differing;
+        let agrees = |voter| self.of(voter).any(|it| it == last) && !has_other_digest(voter);
+        if membership.voters().all(|voter| named.contains(&voter) || agrees(voter)) {
+            self.0.entry(id).or_default().copied_at = LogIndex::ZERO;
+        }
+    }
+
+    /// The payload of a note with a member's results: its incarnation, each index and hash, and for
+    /// an unconfirmed copy the snapshot's index, which release 0.5.0 ignores.
     pub fn encode(&self, id: ServerId) -> Option<Vec<u8>> {
-        let (incarnation, _) = self.0.get(&id)?;
-        let results = self.of(id).flat_map(|(index, hash)| [index.0, hash]);
-        Some([incarnation.0].into_iter().chain(results).flat_map(u64::to_le_bytes).collect())
+        let results = self.0.get(&id)?;
+        let mut numbers = vec![results.incarnation.0];
+        numbers.extend(self.of(id).flat_map(|(index, hash)| [index.0, hash]));
+        numbers.extend(Some(results.copied_at.0).filter(|index| *index > 0));
+        Some(numbers.into_iter().flat_map(u64::to_le_bytes).collect())
     }
 
     /// Records the results of the member `from`. A reminder adds only those that are missing, because
@@ -56,48 +130,80 @@ impl Hashes {
         note: &[u8],
         is_reminder: bool,
     ) {
-        self.0.retain(|id, _| membership.member(*id).is_some());
-        let Some((incarnation, results)) = note.as_chunks().0.split_first() else { return };
-        let incarnation = Incarnation(u64::from_le_bytes(*incarnation));
-        if membership.member(from).is_some_and(|member| member.incarnation == incarnation) {
-            for [index, hash] in results.as_chunks().0.iter().map(|it| it.map(u64::from_le_bytes)) {
-                if !is_reminder || self.of(from).all(|(known, _)| known.0 != index) {
-                    self.record(from, incarnation, LogIndex(index), hash);
-                }
+        let numbers: Vec<_> = note.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
+        let Some((incarnation, rest)) = numbers.split_first() else { return };
+        let incarnation = Incarnation(*incarnation);
+        if membership.member(from).is_none_or(|member| member.incarnation != incarnation) {
+            return;
+        }
+        let (hashes, copied_at) = rest.as_chunks();
+        let copied_at = LogIndex(*copied_at.first().unwrap_or(&0));
+        if !is_reminder {
+            self.set_copied_at(from, incarnation, copied_at);
+        } else if copied_at != self.copied_at(from) {
+            // The reminder may have the hashes of an earlier copy.
+            return;
+        }
+        for &[index, hash] in hashes {
+            if !is_reminder || self.of(from).all(|(known, _)| known.0 != index) {
+                self.record(from, incarnation, LogIndex(index), hash);
             }
         }
     }
 
-    /// Judges each member by its newest result for which another member has one too.
+    /// Judges each member by its newest result for which another member has one too. A majority that
+    /// depends on copies neither makes nor ends a finding.
     pub fn judge(&self, membership: &Membership) -> ContentsVerdict {
         let members: VecMap<ServerId, &Results> = (membership.members().iter())
             .filter_map(|member| {
-                let (incarnation, results) = self.0.get(&member.id)?;
-                (*incarnation == member.incarnation).then_some((member.id, results))
+                let results = self.0.get(&member.id)?;
+                (results.incarnation == member.incarnation).then_some((member.id, results))
             })
             .collect();
-        let at = |index: LogIndex| members.values().filter_map(move |results| results.get(&index));
         let mut verdict = ContentsVerdict::default();
         for (id, results) in &members {
-            let Some((index, own)) = results.iter().rev().find(|(it, _)| at(**it).count() > 1)
-            else {
-                continue;
-            };
-            let has_majority = |hash: &&u64| {
-                membership.is_quorum(|voter| {
-                    members.get(&voter).is_some_and(|results| results.get(index) == Some(hash))
-                })
-            };
-            if *index > verdict.index {
-                (verdict.index, verdict.equal) = (*index, Vec::new());
+            let mut findings = (results.hashes.iter().rev())
+                .filter_map(|(at, own)| Some((*at, compare(membership, &members, *at, *own)?)));
+            let Some((index, newest)) = findings.next() else { continue };
+            if index > verdict.index {
+                (verdict.index, verdict.equal) = (index, Vec::new());
             }
-            match at(*index).find(has_majority) {
-                Some(hash) if hash != own => verdict.differing.push(*id),
-                None if at(*index).any(|hash| hash != own) => verdict.undecided.push(*id),
-                _ if *index == verdict.index => verdict.equal.push(*id),
-                _ => {}
+            let earlier = findings.map(|(_, it)| it).find(|it| *it != Finding::CopiedMajority);
+            match (newest, earlier) {
+                (Finding::Differs, _) | (Finding::CopiedMajority, Some(Finding::Differs)) => {
+                    verdict.differing.push(*id)
+                }
+                (Finding::NoMajority | Finding::CopiedMajority, _) => verdict.undecided.push(*id),
+                (Finding::Equal, _) => {
+                    verdict.equal.extend((index == verdict.index).then_some(*id))
+                }
             }
         }
         verdict
     }
+}
+
+/// Compares a member's hash at `index` with the others; `None` if there is no other.
+fn compare(
+    membership: &Membership,
+    members: &VecMap<ServerId, &Results>,
+    index: LogIndex,
+    own: u64,
+) -> Option<Finding> {
+    let hashes = || members.values().filter_map(|results| results.hashes.get(&index).copied());
+    if hashes().all(|hash| hash == own) {
+        return (hashes().count() > 1).then_some(Finding::Equal);
+    }
+    let holder = |id, hash| members.get(&id).filter(|it| it.hashes.get(&index) == Some(&hash));
+    let majority = hashes().find(|hash| membership.is_quorum(|id| holder(id, *hash).is_some()));
+    let Some(majority) = majority else { return Some(Finding::NoMajority) };
+    let holders = membership.voters().filter_map(|id| holder(id, majority));
+    let independent = holders.filter(|results| !results.is_copy_at(index)).count();
+    Some(if independent < limits::INDEPENDENT_VOTERS.min(membership.voters().count()) {
+        Finding::CopiedMajority
+    } else if majority == own {
+        Finding::Equal
+    } else {
+        Finding::Differs
+    })
 }

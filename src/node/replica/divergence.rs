@@ -7,6 +7,10 @@
 //! leader. Without such a majority it is unknown which node is wrong, so the difference is only
 //! logged.
 //!
+//! A snapshot carries the leader's digest, right or wrong. The majority must therefore include two
+//! voters that are not unconfirmed copies (`integrity/hashes.rs`). Earlier agreement of the digests
+//! confirms nothing, because a wrong value shows in them only when it changes a size.
+//!
 //! A checkpoint costs one small message to each member. Nodes apply the log at different speeds, so
 //! each keeps the recent checkpoints of every member to compare them later.
 
@@ -31,6 +35,7 @@ struct Checkpoint {
 #[derive(Default, Debug)]
 struct Track {
     kept: VecDeque<Checkpoint>,
+    is_unconfirmed_copy: bool,
 }
 
 impl Track {
@@ -92,6 +97,17 @@ impl Replica {
         true
     }
 
+    /// Records the index of the snapshot of which a peer is an unconfirmed copy, or 0.
+    pub fn note_copy(&mut self, peer: ServerId, index: LogIndex) {
+        self.checkpoints.peers.entry(peer).or_default().is_unconfirmed_copy =
+            index > LogIndex::ZERO;
+    }
+
+    /// Whether a peer's last compared digest differed from this node's.
+    pub fn has_other_digest(&self, peer: ServerId) -> bool {
+        self.checkpoints.differing.contains(&peer)
+    }
+
     /// Records and compares a peer's checkpoint.
     pub fn receive_checkpoint(
         &mut self,
@@ -126,7 +142,13 @@ impl Replica {
             digests.values().copied().filter(|digest| *digest != own).collect();
         // This node has no entry in the map, so it never counts towards a majority against itself.
         let has_majority = |digest: &u64| {
-            self.raft.membership().is_quorum(|voter| digests.get(&voter) == Some(digest))
+            let (membership, peers) = (self.raft.membership(), &self.checkpoints.peers);
+            let agrees = |voter| digests.get(&voter) == Some(digest);
+            let tracks =
+                membership.voters().filter(|id| agrees(*id)).filter_map(|id| peers.get(&id));
+            let independent = tracks.filter(|track| !track.is_unconfirmed_copy).count();
+            membership.is_quorum(agrees)
+                && independent >= limits::INDEPENDENT_VOTERS.min(membership.voters().count())
         };
         if let Some(majority) = others.into_iter().find(has_majority) {
             effects.push(Effect::Diverged(Divergence { index, own, majority }));

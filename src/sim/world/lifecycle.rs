@@ -145,6 +145,8 @@ impl World {
         node.set_script_timer(scripts::SETTINGS.timer);
         node.set_part_bytes(PART_BYTES);
         node.recall_panics(server.panics.saved());
+        let newest = node.raft().snapshot().map(|(id, _)| id.index);
+        node.recall_copy(server.copied_at.min(newest.unwrap_or_default()));
         node.set_upgrade_hold(holds_upgrade);
         let limit = coordinators::memory_limit(self.script.seed, &self.script.settings);
         limit.filter(|_| !self.is_healing).inspect(|limit| node.set_max_memory(*limit));

@@ -9,7 +9,7 @@ use crate::compact::VecMap;
 use crate::kv::versions::Build;
 use crate::node::Panics;
 use crate::sim::script::Fault;
-use crate::types::{Boot, Incarnation, Instant, ServerId, WallClock};
+use crate::types::{Boot, Incarnation, Instant, LogIndex, ServerId, WallClock};
 
 /// The wall clock time at the start of a run, in milliseconds.
 const WALL_BEGIN_MS: u64 = 1_700_000_000_000;
@@ -119,6 +119,8 @@ pub(crate) struct Server {
     pub has_panicking_commands: bool,
     /// What its processes have recorded of their panics.
     pub panics: Panics,
+    /// What its last process has saved of `Node::copied_at`.
+    pub copied_at: LogIndex,
 }
 
 /// A node's peer address after `moves` moves.
@@ -166,6 +168,7 @@ impl Server {
             #[cfg(feature = "testing")]
             has_panicking_commands: false,
             panics: Panics::default(),
+            copied_at: LogIndex::ZERO,
         }
     }
 

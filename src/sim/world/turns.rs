@@ -9,7 +9,7 @@ use rand::RngExt;
 
 use super::drive::State;
 use super::network::{Host, StreamId};
-use super::process::{Output, PendingInput, Stage};
+use super::process::{Output, PendingInput, Process, Stage};
 use super::server::MidTurnPause;
 use super::{Event, World};
 use crate::limits;
@@ -50,9 +50,11 @@ impl World {
             }
         }
         if stage.is_none_or(|stage| stage == Stage::Polled) {
-            let server = self.servers.get_mut(&id).expect("the node exists");
-            let process = server.process.as_mut().expect("the node is running during its turn");
-            if let Err(error) = process.read_inputs(local, &mut server.pending) {
+            let Some(read) = self.supervise(id, |it, pending| it.read_inputs(local, pending))
+            else {
+                return;
+            };
+            if let Err(error) = read {
                 return self.die(id, &error);
             }
             stage = Some(Stage::Heard);
@@ -61,7 +63,8 @@ impl World {
             }
         }
         if stage == Some(Stage::Heard) {
-            if !self.process_inputs(id) {
+            let wall = self.servers[&id].clock.wall(now);
+            if self.supervise(id, |process, _| process.process_inputs(local, wall)).is_none() {
                 return;
             }
             self.check_decisions(id);
@@ -99,18 +102,21 @@ impl World {
         true
     }
 
-    /// Returns `false` if the process has ended with an injected panic. A supervisor then restarts
-    /// it.
-    fn process_inputs(&mut self, id: ServerId) -> bool {
+    /// Runs a step of a turn. Returns `None` if the process has ended with an injected panic. A
+    /// supervisor then restarts it.
+    fn supervise<T>(
+        &mut self,
+        id: ServerId,
+        step: impl FnOnce(&mut Process, &mut Vec<PendingInput>) -> T,
+    ) -> Option<T> {
         let server = self.servers.get_mut(&id).expect("the node exists");
         let process = server.process.as_mut().expect("the node is running during its turn");
-        let (now, wall) = (server.clock.local(self.now), server.clock.wall(self.now));
         #[cfg(feature = "testing")]
         if server.has_panicking_commands {
             crate::testing::panics::arm(true);
-            let result = crate::backup::panics::catch(|| process.process_inputs(now, wall));
+            let result = crate::backup::panics::catch(|| step(process, &mut server.pending));
             crate::testing::panics::arm(false);
-            let Err(caught) = result else { return true };
+            let Err(caught) = result else { return result.ok() };
             assert!(caught.location.contains("testing/panics.rs"), "n{id}: {caught}");
             server.panics.add(caught.site);
             caught.similar.into_iter().for_each(|similar| server.panics.widen(similar));
@@ -118,10 +124,9 @@ impl World {
             self.kill(id);
             let delay = Duration::from_millis(self.random.random_range(20..1000));
             self.schedule(delay, Event::Start { server: id });
-            return false;
+            return None;
         }
-        process.process_inputs(now, wall);
-        true
+        Some(step(process, &mut server.pending))
     }
 
     fn check_decisions(&mut self, id: ServerId) {
@@ -131,6 +136,7 @@ impl World {
         if let Some(panics) = process.node.take_unsaved_panics() {
             server.panics = panics.saved();
         }
+        server.copied_at = process.node.copied_at();
         server.met.extend(process.met.drain(..));
         if let Some(role) = self.checkers.after_turn(now, id, &process.node) {
             let term = process.node.status().current_term;

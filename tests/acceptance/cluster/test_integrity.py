@@ -11,9 +11,11 @@ import pytest
 import requests
 from client_proxy import Proxy
 from harness import KIB, SMALL_LOG, TIMEOUT_S, ReplyError, wait_for, wait_for_log
-from keyspace import dump, no_election, populate
+from keyspace import dump, no_election, populate, transfer_snapshot
 from panicking import arm, supervised, wait_halted
 from verdicts import cli, dashboard, eventually, outline, status
+
+pytestmark = pytest.mark.disk
 
 
 def stats(node):
@@ -347,6 +349,40 @@ def test_comparison_names_the_node_and_the_advice_fixes_it(new_cluster, role):
     intact.call("RAFT", "COMPARE")
     wait_for("equal contents", lambda: intact.info()["raft_compare_equal"] == "1,2,3")
     wrong.lead()
+
+
+def test_copy_of_a_wrong_leader_does_not_outvote_the_correct_node(new_cluster):
+    cluster = new_cluster(3, SMALL_LOG).start()
+    correct, wrong, copy = cluster.leader_first()
+    give_wrong_balance(wrong)
+    transfer_snapshot(wrong, copy)
+    assert copy.call("GET", BALANCE) == b"950000"
+    for is_restarted in (False, True):
+        if is_restarted:
+            cluster.kill()
+            cluster.start()
+        correct.call("RAFT", "COMPARE")
+        for node in cluster.nodes:
+            wait_for("all results", lambda it=node: it.info()["raft_compare_undecided"] == "1,2,3")
+        found = eventually(lambda: status([correct]), "degraded", "contents_differ")
+        assert "wipe no node" in found["problems"][0]["action"]
+
+    # The steps of "When no majority decides" in docs/RECOVERY.md.
+    correct.lead()
+    correct.save()
+    for node in (wrong, copy):
+        node.stop()
+        node.data.rename(node.data.with_suffix(".old"))
+        correct.lead()
+        node.start()
+        wait_for("the readmission", lambda it=node: correct.call("RAFT", "ADD", it.id))
+        node.wait_healthy()
+        wait_for("three voters", lambda: len(correct.voters()) == 3)
+    correct.call("RAFT", "COMPARE")
+    wait_for("equal contents", lambda: correct.info()["raft_compare_equal"] == "1,2,3")
+    assert [node.call("GET", BALANCE) for node in cluster.nodes] == [b"250000"] * 3
+    marks = [node.data / "unconfirmed-copy" for node in cluster.nodes]
+    wait_for("the confirmation", lambda: not any(path.exists() for path in marks))
 
 
 def test_periodic_checks_find_nothing_under_load_and_can_be_turned_off(new_cluster):

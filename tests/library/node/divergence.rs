@@ -8,15 +8,18 @@ use std::time::Duration;
 use raftkv::proto::reply_decoder::Value;
 use raftkv::sim::Cluster;
 use raftkv::sim::mutants::{hunt, invariant};
+use raftkv::sim::script::Settings;
 use raftkv::testing::mutation::{Mutation, with};
 use raftkv::types::ServerId;
+
+use super::values::copy_leader;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const WRONG: ServerId = ServerId(1);
 
 /// A cluster led by `leader`, in which node 1 will diverge.
 fn cluster(nodes: u64, leader: ServerId) -> Cluster {
-    let mut cluster = Cluster::new(nodes, 7);
+    let mut cluster = Cluster::with(7, Settings { nodes, snapshot_kib: 16, ..Cluster::calm() });
     cluster.distrust(WRONG);
     cluster.run_until(WAIT_TIMEOUT, "a leader", |cluster| cluster.leader().is_some());
     if cluster.leader() != Some(leader) {
@@ -101,6 +104,59 @@ fn partitioned_node_detects_its_divergence_after_healing() {
         write(&mut cluster, 2);
         assert_eq!(cluster.struck("diverged"), 1);
     });
+}
+
+#[test]
+fn copy_of_a_diverged_leader_does_not_make_the_correct_node_exit() {
+    with(Some(Mutation::LosesForeignWrite), || {
+        let mut cluster = cluster(3, WRONG);
+        cluster.kill(ServerId(3));
+        write(&mut cluster, 2);
+        copy_leader(&mut cluster, ServerId(3));
+        for restarted in [ServerId(3), ServerId(2)] {
+            cluster.kill(restarted);
+            cluster.start(restarted);
+            cluster.run_for(Duration::from_secs(2));
+            cluster.call(WRONG, "INCR orders");
+            cluster.run_for(Duration::from_secs(2));
+            assert_eq!(cluster.struck("diverged"), 0);
+            assert_eq!(info(&mut cluster, ServerId(2), "raft_diverging_peers"), "2");
+        }
+        assert_eq!(cluster.call(ServerId(2), "GET key1"), Value::Bulk(b"value".to_vec()));
+    });
+}
+
+#[test]
+fn confirmed_copy_counts_against_a_node_that_diverges_later() {
+    let mut cluster = cluster(3, ServerId(2));
+    copy_leader(&mut cluster, ServerId(3));
+    cluster.call(WRONG, "RAFT COMPARE");
+    write(&mut cluster, 3);
+    with(Some(Mutation::LosesForeignWrite), || write(&mut cluster, 4));
+    assert_eq!(cluster.struck("diverged"), 1);
+}
+
+/// The digests agree at first, and the contents agree in the end.
+#[test]
+fn copy_of_a_wrong_value_does_not_make_the_correct_node_exit() {
+    let mut cluster = cluster(3, WRONG);
+    cluster.call(WRONG, "SET lock:invoices worker-1");
+    cluster.flip_bit(WRONG, "lock:invoices");
+    copy_leader(&mut cluster, ServerId(3));
+    write(&mut cluster, 2);
+    let steps = [
+        "TXN IF VALUE lock:invoices worker-1 THEN 3 SET report:state running ELSE 3 SET report:state idle",
+        "DEL lock:invoices report:state",
+        "RAFT COMPARE",
+    ];
+    for step in steps {
+        let reply = cluster.call(ServerId(2), step);
+        assert!(!matches!(reply, Value::Error(_)), "{reply:?}");
+        write(&mut cluster, 4);
+        assert_eq!(cluster.struck("diverged"), 0, "{step}");
+        assert_eq!(info(&mut cluster, ServerId(2), "raft_diverging_peers"), "2");
+    }
+    assert_eq!(info(&mut cluster, ServerId(2), "raft_compare_equal"), "1,2,3");
 }
 
 #[test]

@@ -8,7 +8,9 @@ use raftkv::sim::Cluster;
 use raftkv::sim::script::{Kind, Settings};
 use raftkv::types::ServerId;
 
-use super::values::{await_replies, bootstrapped, bootstrapped_with, bulk, followers, ok};
+use super::values::{
+    await_replies, bootstrapped, bootstrapped_with, bulk, copy_leader, followers, ok,
+};
 
 const WAIT: Duration = Duration::from_secs(60);
 const REGION: &str = "config:region";
@@ -158,6 +160,83 @@ fn a_finding_lasts_until_the_node_is_compared_again_or_replaced() {
         cluster.run_for(Duration::from_secs(5));
         assert_eq!(compare(&mut cluster, leader), "1,2,3 - -");
     }
+}
+
+/// A cluster whose log is soon compacted.
+fn with_short_log(nodes: u64, seed: u64) -> (Cluster, ServerId) {
+    let settings = Settings { nodes, snapshot_kib: 16, ..Cluster::calm() };
+    let (mut cluster, leader) = bootstrapped_with(seed, settings);
+    cluster.run_for(Duration::from_secs(2));
+    assert_eq!(cluster.call(leader, "SET balance:acme 250000"), ok());
+    cluster.converge(WAIT);
+    (cluster, leader)
+}
+
+#[test]
+fn copies_of_a_wrong_leader_never_outvote_a_correct_node() {
+    for (nodes, copies) in [(3, 1), (5, 2), (5, 3)] {
+        let (mut cluster, wrong) = with_short_log(nodes, copies as u64);
+        cluster.flip_bit(wrong, "balance:acme");
+        let undecided = format!("- - {}", list(1..=nodes));
+        // The second round replaces copies that were never confirmed.
+        for _ in 0..2 {
+            for id in cluster.ids().into_iter().filter(|id| *id != wrong).take(copies) {
+                copy_leader(&mut cluster, id);
+            }
+            assert_eq!(compare(&mut cluster, wrong), undecided);
+        }
+        cluster.ids().into_iter().for_each(|id| cluster.kill(id));
+        cluster.ids().into_iter().for_each(|id| cluster.start(id));
+        cluster.converge(WAIT);
+        for id in cluster.ids() {
+            assert_eq!(compare(&mut cluster, id), undecided, "after a restart, on n{id}");
+            assert_eq!(cluster.call(id, "RAFT HEALTH"), ok());
+        }
+    }
+}
+
+#[test]
+fn a_copy_counts_once_all_voters_have_agreed_with_it() {
+    for is_complete in [false, true] {
+        let (mut cluster, leader) = with_short_log(3, 1);
+        let [copy, wrong] = followers(&cluster, leader);
+        copy_leader(&mut cluster, copy);
+        if !is_complete {
+            cluster.cut(wrong, leader);
+        }
+        compare(&mut cluster, leader);
+        cluster.kill(copy);
+        cluster.start(copy);
+        cluster.flip_bit(wrong, "balance:acme");
+        cluster.heal();
+        cluster.converge(WAIT);
+        let expected = if is_complete { format!(" {wrong} -") } else { "- - 1,2,3".to_owned() };
+        let found = compare(&mut cluster, leader);
+        assert!(found.ends_with(&expected), "{found}");
+    }
+}
+
+#[test]
+fn a_finding_outlasts_a_snapshot_between_the_other_nodes() {
+    let (mut cluster, leader) = with_short_log(3, 2);
+    let [copy, wrong] = followers(&cluster, leader);
+    cluster.flip_bit(wrong, "balance:acme");
+    let finding = compare(&mut cluster, leader);
+    assert!(finding.ends_with(&format!(" {wrong} -")), "{finding}");
+    copy_leader(&mut cluster, copy);
+    assert_eq!(verdict(&mut cluster, leader), finding);
+    for _ in 0..6 {
+        assert_eq!(compare(&mut cluster, leader), finding);
+    }
+}
+
+#[test]
+fn a_wrong_copy_is_named() {
+    let (mut cluster, leader) = with_short_log(3, 3);
+    let [copy, _] = followers(&cluster, leader);
+    copy_leader(&mut cluster, copy);
+    cluster.flip_bit(copy, "balance:acme");
+    assert!(compare(&mut cluster, leader).ends_with(&format!(" {copy} -")));
 }
 
 #[test]

@@ -70,3 +70,20 @@ pub fn assert_fails_with(mutation: &str, test: impl FnOnce() + std::panic::Unwin
     let result = std::panic::catch_unwind(|| bugs::with(Some(mutant), test));
     assert!(result.is_err(), "{mutation} goes unnoticed");
 }
+
+/// Keeps a follower down until it needs the leader's snapshot, and lets it catch up. The cluster must
+/// take snapshots often. The leader may be wrong, so the checkers then ignore that follower.
+pub fn copy_leader(cluster: &mut Cluster, id: ServerId) {
+    let leader = cluster.leader().expect("there is a leader");
+    cluster.kill(id);
+    cluster.distrust(id);
+    let needed = cluster.node(leader).unwrap().raft().log().last_index().next();
+    let deadline = cluster.now().after(Duration::from_secs(120));
+    while cluster.node(leader).unwrap().raft().log().first_index() <= needed {
+        assert!(cluster.now() < deadline, "the log is not compacted");
+        assert_eq!(cluster.call(leader, &format!("SET report:daily {}", "x".repeat(4000))), ok());
+        cluster.run_for(Duration::from_millis(100));
+    }
+    cluster.start(id);
+    cluster.run_for(Duration::from_secs(5));
+}
