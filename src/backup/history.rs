@@ -23,7 +23,7 @@ use crate::kv::salvage::Salvage;
 use crate::node::restore::{replay_commands, replay_salvaging, unix_ms_of};
 use crate::proto::entry::Entry;
 use crate::proto::snapshot::SnapshotHeader;
-use crate::types::{LogIndex, Revision, WallClock};
+use crate::types::{LogIndex, Revision};
 
 /// How often an operation starts, if files keep disappearing.
 const ATTEMPTS: usize = 20;
@@ -228,9 +228,35 @@ impl History {
         &self,
         file: &SnapshotFile,
         activity: Option<&'static str>,
+        apply: impl FnMut(&mut StateMachine, &Entry) -> ControlFlow<()>,
+    ) -> Result<(StateMachine, bool)> {
+        self.replay_on(self.load(file, activity, &mut Salvage::none())?, file, apply)
+    }
+
+    fn load(
+        &self,
+        file: &SnapshotFile,
+        activity: Option<&'static str>,
+        salvage: &mut Salvage<'_>,
+    ) -> Result<StateMachine> {
+        let location = self.archive.locate(&file.file);
+        let loaded = catch(|| snapshot::load(&location, activity, salvage)).map_err(|caught| {
+            let problem = format!(
+                "{caught}. Use a binary without that bug, or run `raftkvd snapshot restore` with \
+                 --drop-panicking"
+            );
+            self.panic.replace(Some(caught));
+            Error::new(ErrorKind::Refused, &location, problem)
+        })?;
+        Ok(loaded?.1)
+    }
+
+    fn replay_on(
+        &self,
+        mut machine: StateMachine,
+        file: &SnapshotFile,
         mut apply: impl FnMut(&mut StateMachine, &Entry) -> ControlFlow<()>,
     ) -> Result<(StateMachine, bool)> {
-        let (_, mut machine) = snapshot::load(&self.archive.locate(&file.file), activity)?;
         let end = self.walk(file.index, |entry| {
             let before = machine.unix_ms(entry.time).saturating_sub(1);
             let flow = catch(|| apply(&mut machine, entry)).map_err(|caught| {
@@ -253,7 +279,7 @@ impl History {
     /// Rebuilds the state at `point`. If the backup cannot do that exactly, the error lists the
     /// periods that it can restore.
     pub fn state_at(&self, point: Point) -> Result<Restored> {
-        self.salvage_at(point, &mut Salvage::new(&[], WallClock(0)))
+        self.salvage_at(point, &mut Salvage::none())
     }
 
     /// The panic that has caused the last error, if one has.
@@ -311,7 +337,8 @@ impl History {
         // not.
         let mut stop = None;
         salvage.restart();
-        let (machine, is_passed) = self.replay(file, Some("loading"), |machine, entry| {
+        let loaded = self.load(file, Some("loading"), salvage)?;
+        let (machine, is_passed) = self.replay_on(loaded, file, |machine, entry| {
             if matches!(point, Point::Until(ms) if machine.unix_ms(entry.time) > ms) {
                 return Break(());
             }

@@ -6,8 +6,8 @@ use std::ops::ControlFlow::{Break, Continue};
 use super::location::Location;
 use super::progress::Progress;
 use super::{Error, ErrorKind, Result};
-use crate::kv::loader::Loader;
 use crate::kv::machine::StateMachine;
+use crate::kv::salvage::Salvage;
 use crate::kv::state::scope::{self, MIRROR};
 use crate::kv::versions::THIS;
 use crate::node::restore::RestoreError;
@@ -125,17 +125,20 @@ pub(super) fn require_known(location: &Location, command_set: CommandSet) -> Res
     }
 }
 
-/// Loads a snapshot into a state machine.
+/// Loads a snapshot into a state machine, without the keys that `salvage` drops.
 pub fn load(
     location: &Location,
     activity: Option<&'static str>,
+    salvage: &mut Salvage<'_>,
 ) -> Result<(SnapshotHeader, StateMachine)> {
     require_known(location, read_header(location)?.command_set)?;
-    let mut loader = Loader::new();
+    let mut loader = salvage.loader();
     for_each_chunk(location, activity, |bytes| {
         loader.feed(bytes).map_err(damaged(location, true))
     })?;
-    loader.finish().map_err(damaged(location, true))
+    let (header, mut machine) = loader.finish().map_err(damaged(location, true))?;
+    salvage.drop_unloaded(&mut machine);
+    Ok((header, machine))
 }
 
 /// A warning if a backup is known to be from a cluster that is not called `name`.

@@ -114,7 +114,10 @@ pub fn run(arguments: &AddNodeArguments) -> Result<()> {
     print_steps(change, &flags, (&path, &file), &members, &node);
     if let ([founder], [], None) = (&listed[..], &member.join[..], replaced) {
         println!("Node {} {JOIN_MISSING}.", founder.id);
-        println!("Finally, {}, and run:", join_remedy(&[&node.peer]));
+        println!(
+            "Finally, unless it already has a `join` line, {}, and run:",
+            join_remedy(&[&node.peer])
+        );
         println!("  rkv-cli -c {}{flags} CONFIG RELOAD", quoted(&founder.client));
     }
     Ok(())

@@ -14,7 +14,7 @@ use raftkv::kv::panic_site::{Site, Stage};
 use raftkv::kv::salvage::{Losses, Salvage, deny, drop_key, expire_everything, scratch_copy};
 use raftkv::types::WallClock;
 
-use super::snapshot::state::try_snapshot;
+use super::snapshot::state::try_loading;
 use super::{FAULT, USAGE, fail_with};
 
 #[derive(clap::Args, Debug)]
@@ -45,7 +45,6 @@ pub fn finish(result: Result<String>) -> ExitCode {
 }
 
 /// The commands and keys to drop, and the consequences.
-#[derive(Default)]
 pub struct Plan {
     pub sites: Vec<Site>,
     losses: Losses,
@@ -75,7 +74,7 @@ impl Plan {
     }
 
     /// Also drops the keys that would make the new cluster panic, when they expire or in a snapshot.
-    /// This takes memory for a second copy of the data if any key has a deadline.
+    /// This takes memory for a second copy of the data.
     pub fn look_ahead(&mut self, machine: &mut StateMachine) -> Result<()> {
         if machine.store().next_deadline().is_some() {
             // The copy only finds keys, so it can be used on after a panic.
@@ -85,7 +84,7 @@ impl Plan {
                 self.add_key(machine, caught)?;
             }
         }
-        while let Err(error) = try_snapshot(machine) {
+        while let Err(error) = try_loading(machine) {
             self.add_key(machine, error.downcast()?)?;
         }
         Ok(())

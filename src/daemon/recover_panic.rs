@@ -90,7 +90,7 @@ fn recover(arguments: &RecoverPanicArguments, config: &Config) -> Result<String>
     require_reports(&own, &logs, &members, arguments)?;
     require_newest_log(&stored, &own, &logs[1..], &members)?;
     let (mut machine, mut plan) = Plan::find(|salvage| replay_stored(&stored, salvage))?;
-    let first_panic = plan.sites.first().and_then(|site| site.applied_index());
+    let first_panic = plan.sites.first().and_then(|site| site.first_blocked_index());
     let others: Vec<_> = logs.into_iter().filter(|log| log.node != own.node).collect();
     if let Some(index) = first_panic {
         refuse_if_applied(&stored, (index, own.last_term), &others, &members)?;
@@ -114,18 +114,28 @@ fn recover(arguments: &RecoverPanicArguments, config: &Config) -> Result<String>
     }
     let (lineage, _, old_files) =
         state::replace(storage, (config, &voters(&members)), &header, &mut machine)?;
+    let learners =
+        members.members().iter().filter(|it| !it.voter && !it.promote && it.id != config.id);
+    let add_learner = |Member { id, peer, client, http, .. }: &Member| {
+        let (own, addresses) = (&config.own().client, format!("{peer} {client} {http}"));
+        format!(
+            "add learner {id} again with `rkv-cli -c {own} RAFT ADD {id} {} LEARNER`\n",
+            addresses.trim_end()
+        )
+    };
     Ok(format!(
         "node {} has the data of a new cluster \"{}\" (lineage {:016x}); {}\n\
          the old files are in {}\n\
          move the data directory of every other node away, and then start all nodes, the others \
          with --join {}\n\
-         the voters rejoin by themselves; add any learner again with RAFT ADD\n",
+         the voters rejoin by themselves\n{}",
         config.id,
         config.cluster.name,
         lineage.0,
         plan.summary(),
         old_files.display(),
         config.own().peer,
+        learners.map(add_learner).collect::<String>(),
     ))
 }
 
@@ -292,6 +302,13 @@ fn refuse_if_applied(
     let able = logs.iter().filter(|log| log.applied_index >= index && log.last_term >= term);
     match able.max_by_key(|log| rank(log, members)) {
         None => Ok(()),
+        Some(LogSummary { node, .. }) if index == 1 && !members.is_voter(ServerId(*node)) => {
+            bail!("only a learner can load its snapshot. Run this command on node {node}")
+        }
+        Some(LogSummary { node, .. }) if index == 1 => bail!(
+            "node {node} can load its snapshot, so nothing needs to be dropped from the log. Start \
+             all nodes again, and follow the advice of `rkv-cli status`"
+        ),
         Some(LogSummary { node, .. }) => bail!(
             "node {node} can apply entry {index} and may have acknowledged it, so it must not be \
              dropped. Start all nodes again: node {node} will lead if it is a voter. To bring the \

@@ -19,7 +19,6 @@ use raftkv::proto::snapshot::SnapshotHeader;
 use raftkv::raft::membership::{Member, Membership};
 use raftkv::storage::inspection::{self, Start};
 use raftkv::storage::{Storage, StorageError, aside, shelf};
-use raftkv::types::WallClock;
 
 use super::arguments::RecoverArguments;
 use super::dropping::is_confirmed;
@@ -189,15 +188,14 @@ fn contents(path: &Path) -> String {
 fn load(config: &Config, recovered: &Recovered) -> Result<(SnapshotHeader, StateMachine)> {
     let snapshot = recovered.snapshot.as_ref();
     let path = snapshot.map(|(header, _)| shelf::path(&config.data_dir.join("snap"), header.id));
-    let mut machine =
-        replay(path.as_deref(), &recovered.entries, &mut Salvage::new(&[], WallClock(0)))
-            .and_then(|mut machine| state::try_snapshot(&mut machine).map(|()| machine))
-            .map_err(|error| match error.is::<Caught>() {
-                true => {
-                    anyhow!("{error}; nothing was changed. Use `raftkvd recover-panic` instead")
-                }
-                false => error,
-            })?;
+    let mut machine = replay(path.as_deref(), &recovered.entries, &mut Salvage::none())
+        .and_then(|mut machine| state::try_snapshot(&mut machine).map(|()| machine))
+        .map_err(|error| match error.is::<Caught>() {
+            true => {
+                anyhow!("{error}; nothing was changed. Use `raftkvd recover-panic` instead")
+            }
+            false => error,
+        })?;
     // This refuses an unknown command set before any file moves, so a newer build can still
     // recover.
     Ok((state::header_of(&mut machine, recovered.identity.cluster)?, machine))

@@ -17,7 +17,6 @@ use raftkv::proto::entry::{Entry, EntryKind};
 use raftkv::proto::snapshot::SnapshotHeader;
 use raftkv::raft::membership::Membership;
 use raftkv::storage::inspection::StoredState;
-use raftkv::types::WallClock;
 use serde::{Deserialize, Serialize};
 
 use super::inspect::json::hex;
@@ -29,8 +28,8 @@ pub fn replay(
     entries: &[Entry],
     salvage: &mut Salvage<'_>,
 ) -> Result<StateMachine> {
-    let mut machine = match snapshot {
-        Some(path) => snapshot::load(&Location::Local(path.to_owned()), Some("loading"))?.1,
+    let mut machine = match snapshot.map(|path| Location::Local(path.to_owned())) {
+        Some(file) => catch(|| snapshot::load(&file, Some("loading"), salvage))??.1,
         None => StateMachine::default(),
     };
     for entry in entries {
@@ -98,13 +97,13 @@ impl LogSummary {
     /// Replays the log, encodes a snapshot and hashes the contents, up to the first panic.
     pub fn by_replay(dir: &Path, stored: &StoredState) -> Result<LogSummary> {
         let mut summary = LogSummary::of(dir, stored);
-        let replayed = replay_stored(stored, &mut Salvage::new(&[], WallClock(0)));
+        let replayed = replay_stored(stored, &mut Salvage::none());
         if let Err(error) = replayed.and_then(|mut machine| {
             try_snapshot(&mut machine).and_then(|()| try_hash(&mut machine))
         }) {
             let caught = error.downcast::<Caught>()?;
             summary.applied_index =
-                caught.site.applied_index().map_or(summary.last_index, |index| index - 1);
+                caught.site.first_blocked_index().map_or(summary.last_index, |index| index - 1);
             summary.panic = Some(caught.to_string());
         }
         Ok(summary)

@@ -4,7 +4,7 @@
 
 use super::members::{Cluster, is_lack_of_space};
 use super::report::Report;
-use super::{Findings, JOIN_MISSING, duration, join_remedy, nodes, size};
+use super::{AWAIT_PAGES, Findings, JOIN_MISSING, duration, join_remedy, nodes, size};
 use crate::compact::{VecMap, VecSet};
 use crate::proto::trust::Trust;
 
@@ -82,7 +82,10 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
     }
     if report.is_disk_stalled {
         let message = format!("a disk write on node {id} does not complete");
-        problem("disk_stalled", message, "check its disk with `dmesg` and `iostat -x 1`");
+        let action = "on its host, check the disk with `dmesg` and `iostat -x 1` (package sysstat); the \
+                      node resumes when the write completes. If the disk has failed, replace the \
+                      node; see docs/MEMBERSHIP.md";
+        problem("disk_stalled", message, action);
     }
     if let Some(site) = &report.refusing_after {
         let refused = report.refusing.as_deref().unwrap_or("that command");
@@ -106,8 +109,8 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
         let checks = [("snapshot", "SAVE"), ("comparison", "RAFT COMPARE")];
         if let Some((_, check)) = checks.iter().find(|(task, _)| site.contains(task)) {
             action += &format!(
-                "; or stop it, find the key with `raftkvd verify -c FILE --replay`, start it, delete \
-                 that key, and run `rkv-cli -c {address} RAFT RETRY`; then confirm with {check}"
+                "; or stop it, find the key with `raftkvd verify -c FILE --replay`, start it, \
+                 delete that key, {AWAIT_PAGES}, and run `rkv-cli -c {address} RAFT RETRY`; then confirm with {check}"
             );
         }
         problem("task_panicked", message, &action);
@@ -118,7 +121,8 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
             format!("the data of node {id} differs from that of a peer"),
             "start any node that is down, so that a majority decides and the diverged node exits; \
              `grep DIVERGENCE` in the logs names it. Back up another node with \
-             `rkv-cli -c ADDRESS snapshot save FILE`; then restart the diverged node and readmit it",
+             `rkv-cli -c ADDRESS snapshot save FILE`; then restart the diverged node and readmit it. \
+             If no node exits, see docs/RECOVERY.md#when-no-majority-decides",
         );
     }
     if is_near(report.clients, report.clients_limit) {
@@ -134,7 +138,9 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
     if report.clock_offset_ms.unsigned_abs() > CLOCK_OFFSET_MS {
         let offset = report.clock_offset_ms;
         let message = format!("the clock of node {id} is {offset:+} ms from the cluster's time");
-        problem("clock_offset", message, "turn on NTP there, as with `timedatectl set-ntp true`");
+        let action = "compare `date -u` on every node, because the cluster's time follows the majority, \
+                      which may be wrong; turn on NTP where it is off, as with `timedatectl set-ntp true`";
+        problem("clock_offset", message, action);
     }
     let soon = now_seconds.saturating_add(CERTIFICATE_SECONDS);
     if let Some(expiry) = report.certificate_expiry.filter(|at| *at < soon) {
@@ -147,8 +153,8 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
             format!("a certificate of node {id} {when}"),
             &format!(
                 "replace its files; with raftkv's own CA, move node{id}.pem and node{id}.key out of \
-                 the directory that has ca.key, run `raftkvd cert -c FILE --dir DIR` there, and copy \
-                 the new files to the node"
+                 the directory that has ca.key, run `raftkvd cert -c FILE --dir .` in that directory, \
+                 and copy the new files to the node"
             ),
         );
     }
@@ -184,7 +190,8 @@ fn backup(view: &Report, now_seconds: u64, found: &mut Findings) {
             "backup_gap",
             None,
             format!("{} ago, the backup found a period that it cannot restore", duration(ago)),
-            "read its log; `raftkvd snapshot inspect DIR` lists what can be restored".to_owned(),
+            "read its log; `raftkvd snapshot inspect DIR` lists what can be restored. The gap cannot \
+             be filled, and this problem clears an hour after it was found".to_owned(),
         );
     }
 }
@@ -260,7 +267,9 @@ fn upgrade(cluster: &Cluster<'_>, found: &mut Findings) {
     if let Some(versions) = difference(cluster.reports().map(|it| (it.id, &it.version))) {
         let action = match cluster.has_halted_member() {
             true => "give the halted nodes the version of a node that serves".to_owned(),
-            false => "upgrade the remaining nodes one at a time".to_owned(),
+            false => {
+                "upgrade the remaining nodes one at a time, and wait until each is ok".to_owned()
+            }
         };
         found.note("versions_differ", format!("the version is {versions}"), Some(action));
     }
@@ -271,9 +280,13 @@ fn upgrade(cluster: &Cluster<'_>, found: &mut Findings) {
     let newest = cluster.reports().map(|it| it.known_command_set).max().unwrap_or(active);
     if !holders.is_empty() {
         let message = format!("the upgrade is held at command set {active} by {}", nodes(&holders));
-        let action = format!("to end the hold, {}", cluster.command("raft finalize"));
+        let action = format!(
+            "once every node runs the new release, end the hold with {}; after that, no node can be \
+             downgraded",
+            cluster.command("raft finalize")
+        );
         found.note("upgrade_held", message, Some(action));
-    } else if newest > active {
+    } else if newest > active && cluster.view.applied_index > 0 {
         let message = format!(
             "an upgrade is in progress: command set {newest} replaces {active} once every member \
              supports it"

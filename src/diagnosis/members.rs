@@ -3,7 +3,9 @@
 use serde::Serialize;
 
 use super::report::{Listed, Report, explain_found};
-use super::{ACCESS, Answer, CONTRADICTED, Findings, Missing, RELAYED, nodes};
+use super::{
+    ACCESS, AWAIT_PAGES, Answer, CONTRADICTED, Findings, LAGGING, Missing, RELAYED, nodes,
+};
 
 /// A member that lacks more entries than this is catching up. The alert rule has the same value.
 const LAG_ENTRIES: u64 = 1000;
@@ -124,7 +126,9 @@ impl<'a> Cluster<'a> {
         let known = relayed.chain(all()).filter(|report| is_same_cluster(first, report));
         let view = known.max_by_key(|report| {
             let term = if report.is_available { report.term } else { 0 };
-            (report.is_available, term, report.role == "leader", report.commit_index)
+            // A restarted node may know no commit index, but knows more than one without data.
+            let has_data = !report.members.is_empty();
+            (report.is_available, has_data, term, report.role == "leader", report.commit_index)
         })?;
         let evidence = view.members.iter().map(|listed| Evidence::new(view, listed, answers));
         Some(Cluster { view, evidence: evidence.collect(), answers })
@@ -183,6 +187,14 @@ impl<'a> Cluster<'a> {
     /// followers whose disks have failed, so its own report is not enough.
     pub fn is_available(&self) -> bool {
         self.reports().any(|it| it.is_available) && self.spare_voters(State::may_vote).is_some()
+    }
+
+    /// The voters that must return before another one can stop without an outage.
+    pub fn needed_voters(&self) -> Vec<u64> {
+        let has_no_spare = self.spare_voters(State::may_vote) == Some(0);
+        let absent =
+            self.evidence.iter().filter(|it| it.listed.vote != "no" && !it.state.may_vote());
+        absent.filter(|_| has_no_spare).map(|it| it.listed.id).collect()
     }
 
     pub fn has_halted_member(&self) -> bool {
@@ -263,7 +275,8 @@ impl<'a> Cluster<'a> {
             );
             let action = format!(
                 "if it was meant to join, stop it, move its data directory away, and start it with \
-                 --join; otherwise run `RAFT REMOVE {id}` on the other cluster"
+                 --join, and if it was a member before, run `RAFT ADD {id}` on the other cluster; \
+                 otherwise run `RAFT REMOVE {id}` there"
             );
             found.problem("cluster_mismatch", node, message, action);
         }
@@ -357,13 +370,25 @@ impl<'a> Cluster<'a> {
             ),
             State::Halted => {
                 let cause = cause.split_once("halted: ").map_or(cause, |(_, cause)| cause);
-                let other_way = match self.is_available() {
+                let serves = |it: &Evidence<'_>| {
+                    it.listed.vote != "no" && it.state != State::Halted && it.state.may_vote()
+                };
+                let other_way = match self.is_available() && self.evidence.iter().any(serves) {
+                    true if cause.contains("loading a snapshot") => format!(
+                        "delete the keys that cannot be loaded, and restart no other node until then: \
+                         run {}, list them with `raftkvd snapshot restore check.rkv --drop-panicking \
+                         --data-dir check`, and do not confirm; delete them, {AWAIT_PAGES}, and run \
+                         SAVE on each node that serves; then stop this node, move its data directory \
+                         away, start it, and readmit it with {}",
+                        self.command("snapshot save check.rkv"),
+                        self.command(&format!("RAFT ADD {id}"))
+                    ),
                     true => format!(
                         "try again with `rkv-cli -c {client} RAFT RETRY`, on which it exits if it \
                          panics again"
                     ),
                     false => "stop all nodes if every voter halts, and drop the command or the \
-                              expiring key with `raftkvd recover-panic -c FILE`"
+                              key with `raftkvd recover-panic -c FILE`"
                         .to_owned(),
                 };
                 (
@@ -527,6 +552,9 @@ fn state(
         () if !listed.is_reachable && view.is_available => State::CutOff,
         () if report.halted_by.is_some() => State::Halted,
         () if is_installing(&report.snapshot_state) => State::CatchingUp,
+        () if report.health_error.as_ref().is_some_and(|it| it.ends_with(LAGGING)) => {
+            State::CatchingUp
+        }
         () if !report.is_available => State::Failing,
         () if lag.is_some_and(|lag| lag > allowed_lag) => State::CatchingUp,
         () if report.applied_index < report.due_index => State::CatchingUp,

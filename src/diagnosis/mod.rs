@@ -31,6 +31,9 @@ pub const FOREIGN_PEERS: &str = "this node's configured peers belong to another 
 /// The health error of a node that a comparison has named.
 pub const CONTRADICTED: &str = "this node's contents differ from those of the majority";
 
+/// The health error of a follower that only needs time.
+pub const LAGGING: &str = "this node's log is behind the leader's";
+
 /// What is wrong with a member whose configuration lists only itself.
 pub const JOIN_MISSING: &str = "would start a second cluster if it lost its disk, because its \
                                 configuration lists no other node and has no `join`";
@@ -147,7 +150,36 @@ impl Findings {
     fn note(&mut self, code: &'static str, message: String, action: Option<String>) {
         self.notes.push(Finding { code, node: None, message, action });
     }
+
+    /// Puts a warning before each remedy that may stop a voter, if the cluster cannot spare one.
+    fn protect_majority(&mut self, absent: &[u64]) {
+        const MAY_STOP_A_NODE: [&str; 7] = [
+            "clients_near_limit",
+            "contents_differ",
+            "diverged",
+            "member_halted",
+            "setting_differs",
+            "task_panicked",
+            "versions_differ",
+        ];
+        for Finding { code, node, action, .. } in self.problems.iter_mut().chain(&mut self.notes) {
+            if !absent.is_empty()
+                && MAY_STOP_A_NODE.contains(code)
+                && node.is_none_or(|id| !absent.contains(&id))
+                && let Some(action) = action
+            {
+                *action = format!(
+                    "bring back {} before you stop another voter, or the cluster loses its \
+                     majority; {action}",
+                    nodes(absent)
+                );
+            }
+        }
+    }
 }
+
+/// The pages of a collection outlast its key for a while, and may be what causes a panic.
+const AWAIT_PAGES: &str = "wait until lazyfree_pending_objects in INFO is 0";
 
 const ACCESS: &str = "check the login and the TLS flags; the user needs +raft|report, and for nodes \
                       before 0.4.0 also +raft|info and +raft|nodes";
@@ -167,6 +199,13 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
                 "two clusters share these addresses, so recover nothing; ask the other nodes for \
                  their status too, and decide which cluster has the data to keep"
             }
+            _ if cluster.view.members.is_empty() => {
+                "the nodes that answered have no data, so recover nothing yet; start any missing \
+                 node, or run `rkv-cli -c ADDRESS status` with another member's address"
+            }
+            _ if cluster.view.claimed_by.is_some() => {
+                "recover nothing, and follow the advice for the node that is a cluster of its own"
+            }
             true => "start any missing node, and follow the advice for the halted ones",
             false => {
                 "start or reconnect the missing nodes; only if a majority is lost for good, or has \
@@ -180,6 +219,7 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
     cluster.check(&mut found);
     checks::run(&cluster, now_seconds, &mut found);
     integrity::run(&cluster, &mut found);
+    found.protect_majority(&cluster.needed_voters());
 
     let verdict = match () {
         () if !is_available => Verdict::Unavailable,
@@ -234,8 +274,8 @@ fn without_reports(answers: &[Answer]) -> Diagnosis {
                 "member_halted",
                 None,
                 format!("{address} gave no report: {why}"),
-                "install a binary without the bug or, if a majority is halted, drop the command \
-                 with `raftkvd recover-panic`; see docs/RECOVERY.md"
+                "install a binary without the bug or, if every voter is halted, drop the command \
+                 or the key with `raftkvd recover-panic`; see docs/RECOVERY.md"
                     .to_owned(),
             ),
             Err(Missing::Silent(why) | Missing::Unreachable(why)) => found.problem(

@@ -399,3 +399,78 @@ fn report_needs_every_field_except_the_optional_ones() {
     assert!(Report::from_replies(&json!({}), info, nodes, None).is_err());
     assert!(Report::from_replies(&stats, info, "id=1", None).is_err());
 }
+
+fn action_of(survey: &Survey, code: &str) -> String {
+    let found = diagnose(&survey.0, NOW);
+    let finding = found.problems.iter().chain(&found.notes).find(|it| it.code == code);
+    finding.and_then(|it| it.action.clone()).unwrap_or_else(|| panic!("no {code} in {found:#?}"))
+}
+
+#[test]
+fn advice_to_stop_a_node_warns_if_no_voter_is_spare() {
+    type Change = fn(&mut Report);
+    let cases: [(&str, Change); 6] = [
+        ("clients_near_limit", |it| it.clients = 100),
+        ("contents_differ", |it| it.integrity.differing = vec![2]),
+        ("diverged", |it| it.diverging_peers = 1),
+        ("member_halted", |it| it.halted_by = Some("applying entry 7".to_owned())),
+        ("task_panicked", |it| it.postponing_after = Some("writing a snapshot".to_owned())),
+        ("versions_differ", |it| it.version = "0.5.0".to_owned()),
+    ];
+    for (code, change) in cases {
+        for (survey, warns) in [
+            (Survey::voters(3), false),
+            (Survey::voters(3).dead(3), true),
+            (Survey::voters(5).dead(3), false),
+            (Survey::voters(5).dead(3).dead(4), true),
+            (Survey::new(&["yes", "yes", "no"]).dead(3), false),
+        ] {
+            let action = action_of(&survey.with(2, change), code);
+            assert_eq!(action.starts_with("bring back node"), warns, "{code}: {action}");
+        }
+    }
+}
+
+fn lose_data(report: &mut Report) {
+    (report.role, report.lineage, report.members) = ("recovering".to_owned(), None, Vec::new());
+}
+
+#[test]
+fn restarted_survivor_is_trusted_over_nodes_without_data() {
+    for survivor in 1..=3 {
+        let survey = Survey::voters(3).with_all(|it| {
+            lose_leader(it);
+            (it.role, it.commit_index, it.applied_index) = ("follower".to_owned(), 0, 0);
+            it.command_set = 1;
+            if it.id != survivor {
+                lose_data(it);
+            }
+        });
+        let found = diagnose(&survey.0, NOW);
+        assert_eq!((found.members.len(), found.notes.len()), (3, 0), "{found:#?}");
+    }
+}
+
+#[test]
+fn wiped_or_stray_node_alone_is_no_reason_for_a_recovery() {
+    for change in [lose_data, |it: &mut Report| it.claimed_by = Some(2)] {
+        let action =
+            action_of(&Survey::voters(1).with(1, lose_leader).with(1, change), "no_quorum");
+        assert!(action.contains("recover nothing"), "{action}");
+    }
+}
+
+#[test]
+fn follower_that_fetches_the_log_is_catching_up() {
+    let error = Some(format!("CLUSTERDOWN {LAGGING}"));
+    let survey =
+        Survey::voters(3).with(2, |it| (it.is_available, it.health_error) = (false, error));
+    survey.is(Verdict::Degraded, &["member_catching_up"]);
+}
+
+#[test]
+fn learner_that_serves_is_no_reason_to_wipe_a_halted_voter() {
+    let survey = Survey::new(&["yes", "no"])
+        .with(1, |it| it.halted_by = Some("loading a snapshot".to_owned()));
+    assert!(action_of(&survey, "member_halted").contains("recover-panic"));
+}

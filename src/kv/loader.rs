@@ -2,7 +2,9 @@
 //!
 //! Input arrives in chunks, so a node loading ten million keys still responds to its peers.
 
+use super::dispatch::{Task, during};
 use super::machine::StateMachine;
+use super::state::store::Store;
 use crate::proto::snapshot::{SnapshotError, SnapshotFault, SnapshotHeader};
 use crate::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
 
@@ -11,11 +13,13 @@ use crate::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
 pub struct Loader {
     decoder: SnapshotDecoder,
     state: Option<(SnapshotHeader, StateMachine)>,
+    /// The stored keys that are loaded without their values, because a tool is about to drop them.
+    pub(super) emptied: Vec<Vec<u8>>,
 }
 
 impl Default for Loader {
     fn default() -> Loader {
-        Loader { decoder: SnapshotDecoder::of_store(), state: None }
+        Loader { decoder: SnapshotDecoder::of_store(), state: None, emptied: Vec::new() }
     }
 }
 
@@ -30,7 +34,11 @@ impl Loader {
     ///
     /// # Errors
     /// The bytes are not a valid snapshot. The loader is unusable after an error.
-    pub fn feed(&mut self, mut bytes: &[u8]) -> Result<(), SnapshotError> {
+    pub fn feed(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
+        during(Task::Load, || self.restore(bytes))
+    }
+
+    fn restore(&mut self, mut bytes: &[u8]) -> Result<(), SnapshotError> {
         loop {
             match self.decoder.decode(&mut bytes)? {
                 None => return Ok(()),
@@ -46,7 +54,10 @@ impl Loader {
                         return Err(SnapshotError { offset, fault });
                     }
                 }
-                Some(SnapshotItem::Record(record)) => {
+                Some(SnapshotItem::Record(mut record)) => {
+                    if self.emptied.iter().any(|key| key == record.key) {
+                        record = Store::emptied(record);
+                    }
                     let (_, machine) =
                         self.state.as_mut().expect("the decoder gives the header first");
                     machine.restore(record).map_err(|fault| self.decoder.reject_record(fault))?;
@@ -74,7 +85,7 @@ impl Loader {
         self.decoder.finish()?;
         let state = self.state.expect("the decoder saw a whole file, its header included");
         let (header, mut machine) = state;
-        machine.finish_restore();
+        during(Task::Load, || machine.finish_restore());
         Ok((header, machine))
     }
 }

@@ -95,7 +95,7 @@ fn running_commands<'a>(tasks: &[Task<'a>]) -> Vec<Running<'a>> {
         Task::Serve(args) => Some((TABLE.named(args).ok(), args)),
         Task::Try(command) | Task::Logged(_, command) => unwrapped(command),
         Task::Nested(spec, args) => unwrapped(spec.logged(args)),
-        Task::Replay(_) | Task::Apply { .. } | Task::Maintain(_) => None,
+        Task::Replay(_) | Task::Apply { .. } | Task::Maintain(_) | Task::Load => None,
     });
     commands.collect()
 }
@@ -127,6 +127,8 @@ pub enum Stage {
     },
     /// It was working on the store outside any command or entry.
     Maintaining(Maintenance),
+    /// It was loading a snapshot.
+    Loading,
 }
 
 /// The command, the entry or the maintenance during which a panic began.
@@ -136,7 +138,7 @@ pub struct Site {
     pub stage: Stage,
     /// The names of the running commands, outermost first, such as `exec`, `evalsha`, `xadd`.
     pub commands: Vec<String>,
-    /// The stored key of the client's record or page that was being expired, hashed or saved.
+    /// The stored key of the client's record or page that was being expired, hashed, saved or loaded.
     #[serde(skip)]
     pub key: Option<Vec<u8>>,
 }
@@ -161,6 +163,7 @@ impl Site {
                     after: (after.index.0, after.term.0),
                 },
                 Task::Maintain(work) => Stage::Maintaining(work),
+                Task::Load => Stage::Loading,
                 Task::Logged(..) | Task::Nested(..) => return None,
             };
             let specs = running.iter().filter_map(|(spec, _)| *spec);
@@ -172,10 +175,17 @@ impl Site {
         })
     }
 
-    /// For example `key "session:7" in database 0`.
+    /// For example `key "session:7" in database 0`. A page has no name.
     pub fn describe_key(&self) -> Option<String> {
         let (database, key) = scope::split(self.key.as_ref()?);
-        Some(format!("key \"{}\" in database {database}", escape_echo(key, limits::KEY_BYTES)))
+        (database < scope::PAGES).then(|| {
+            format!("key \"{}\" in database {database}", escape_echo(key, limits::KEY_BYTES))
+        })
+    }
+
+    /// The first entry whose result this panic keeps a node from reaching.
+    pub fn first_blocked_index(&self) -> Option<u64> {
+        if self.stage == Stage::Loading { Some(1) } else { self.applied_index() }
     }
 
     /// The index of the committed entry that was being applied.
@@ -201,6 +211,7 @@ impl fmt::Display for Site {
             Stage::Maintaining(Maintenance::Expiry) => {
                 write!(f, "expiring a key that is due later")
             }
+            Stage::Loading => write!(f, "loading a snapshot"),
             Stage::Replaying(index) => write!(f, "replaying entry {index} before a script"),
             Stage::Applying { index, position: None, .. } => write!(f, "applying entry {index}"),
             Stage::Applying { index, position: Some(position), .. } => {

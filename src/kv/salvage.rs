@@ -14,6 +14,7 @@
 //!   session is opened when it is first used.
 //!
 //! A key whose expiry panics is removed just before that entry, and counts as a dropped command.
+//! So does one that cannot be loaded from the snapshot, before the first entry.
 
 use std::collections::BTreeSet;
 
@@ -21,6 +22,7 @@ use super::acl::{self, User};
 use super::dispatch::args::is;
 use super::dispatch::logged::{self, Logged};
 use super::dispatch::{Maintenance, Spec, Target, Task, Trait, during};
+use super::loader::Loader;
 use super::machine::StateMachine;
 use super::panic_site::{Site, Stage, spelled};
 use super::state::scope::SESSION_OWNERS;
@@ -115,6 +117,11 @@ impl<'a> Salvage<'a> {
         Salvage { sites, now, skipped: None, opened, keys, losses }
     }
 
+    /// Prepares a replay that drops nothing.
+    pub fn none() -> Salvage<'a> {
+        Salvage::new(&[], WallClock(0))
+    }
+
     /// Forgets an unfinished replay.
     pub(crate) fn restart(&mut self) {
         *self = Salvage::new(self.sites, self.now);
@@ -124,12 +131,35 @@ impl<'a> Salvage<'a> {
     pub(crate) fn drop_keys(&mut self, machine: &mut StateMachine) {
         let index = machine.last_applied().next().0;
         for site in self.sites.iter().filter(|site| site.applied_index() == Some(index)) {
-            let Some((key, name)) = site.key.as_ref().zip(site.describe_key()) else { continue };
-            self.skipped.get_or_insert_with(|| jump(&mut machine.store, self.now));
-            machine.store.drop_record(key);
-            self.keys.add(Target::Key(machine.store.split(key).1));
-            self.losses.dropped.push(format!("entry {index}: the expiring {name}"));
+            self.drop_key_of(machine, site, &format!("entry {index}: the expiring"));
         }
+    }
+
+    fn load_sites(&self) -> impl Iterator<Item = &'a Site> + use<'a> {
+        self.sites.iter().filter(|site| site.stage == Stage::Loading)
+    }
+
+    /// A loader that leaves out the values that make it panic. [`Salvage::drop_unloaded`] must follow.
+    pub(crate) fn loader(&self) -> Loader {
+        let mut loader = Loader::new();
+        loader.emptied = self.load_sites().filter_map(|site| site.key.clone()).collect();
+        loader
+    }
+
+    /// Drops the keys whose values that loader has left out.
+    pub(crate) fn drop_unloaded(&mut self, machine: &mut StateMachine) {
+        for mut site in self.load_sites().cloned() {
+            resolve_page(machine, &mut site);
+            during(Task::Load, || self.drop_key_of(machine, &site, "the snapshot's"));
+        }
+    }
+
+    fn drop_key_of(&mut self, machine: &mut StateMachine, site: &Site, place: &str) {
+        let Some((key, name)) = site.key.as_ref().zip(site.describe_key()) else { return };
+        self.skipped.get_or_insert_with(|| jump(&mut machine.store, self.now));
+        machine.store.drop_record(key);
+        self.keys.add(Target::Key(machine.store.split(key).1));
+        self.losses.dropped.push(format!("{place} {name}"));
     }
 
     /// Executes or drops the command at `position` of the entry that `machine` has begun.
@@ -223,8 +253,10 @@ pub fn resolve_page(machine: &StateMachine, site: &mut Site) {
 
 /// Removes the key of a panic outside the log, if it has one.
 pub fn drop_key(machine: &mut StateMachine, site: &Site) {
-    if let (Some(key), Stage::Maintaining(work)) = (&site.key, site.stage) {
-        during(Task::Maintain(work), || {
+    let task =
+        if let Stage::Maintaining(work) = site.stage { Task::Maintain(work) } else { Task::Load };
+    if let Some(key) = &site.key {
+        during(task, || {
             machine.store.drop_record(key);
             machine.store.sweep_pages(usize::MAX);
         });

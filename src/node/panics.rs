@@ -10,6 +10,7 @@
 //! | trying a command | logs an error in its place, so that its session stays in sequence |
 //! | replaying an entry in a trial | lets scripts wait until that entry is applied |
 //! | applying an entry | tries once more, and after a second panic *halts* before that entry |
+//! | loading a snapshot | tries once more, and after a second panic halts with no state |
 //! | writing a snapshot, or doing other maintenance | postpones that work, for longer each time |
 //!
 //! A resent command thus crashes each node once, whatever resends it, and then gets an error. One
@@ -81,6 +82,8 @@ impl Record {
     fn entry(&self) -> Option<LogIndex> {
         match self.site.stage {
             Stage::Replaying(index) | Stage::Applying { index, .. } => Some(LogIndex(index)),
+            // A process applies nothing until it has loaded its snapshot.
+            Stage::Loading => Some(LogIndex(1)),
             Stage::Serving(_) | Stage::Trying(_) | Stage::Maintaining(_) => None,
         }
     }
@@ -129,6 +132,7 @@ impl Panics {
             Stage::Applying { after: (index, term), .. } if record.repeats > 0 => {
                 Some((SnapshotId { index: LogIndex(index), term: Term(term) }, &record.site))
             }
+            Stage::Loading if record.repeats > 0 => Some((SnapshotId::default(), &record.site)),
             _ => None,
         });
         halts.min_by_key(|(after, _)| after.index)

@@ -32,7 +32,7 @@ impl Node {
             backend.replica.raft().deadline(),
             backend.replica.expiry_deadline(now),
             backend.members.deadline(&backend.config),
-            backend.snapshots.deadline(backend.replica.machine().snapshot_progress()),
+            backend.snapshots.deadline(&backend.replica),
             self.stopping.deadline(),
             self.compactor.deadline(),
             backend.comparison.deadline(),

@@ -9,9 +9,11 @@
 //! | `apply` | the same, but not in a trial |
 //! | `rollback` | when its trial is rolled back; any argument counts as a key |
 //!
-//! With `expire`, `snapshot` or `compare`, the key itself causes a panic: when it or one of its fields
-//! expires, when a snapshot includes it, or when a comparison hashes it. A snapshot also panics on
-//! a value or an element that contains `panic:page:`.
+//! With `expire`, `snapshot`, `restore` or `compare`, the key itself causes a panic: when it or one of
+//! its fields expires, when a snapshot with it is written or loaded, or when a comparison hashes it.
+//! A value or an element causes a panic when it is written to a snapshot if it contains `panic:page:`,
+//! and when it is loaded if it contains `panic:load:`. Compaction panics while the key `panic:compact:`
+//! exists.
 //!
 //! A node that is not armed stands for a binary without the bug.
 

@@ -14,6 +14,7 @@ use rand::rngs::SysRng;
 
 use raftkv::backup::history::{Point, Restored, only_lineage, with_histories};
 use raftkv::backup::location::Location;
+use raftkv::backup::panics::catch;
 use raftkv::backup::snapshot::{
     self, INCOMPLETE_WARNING, MIGRATION_WARNING, for_each_chunk, name_warning,
 };
@@ -149,8 +150,9 @@ fn open_file(
     warn(name_warning(&contents.header, None, &config.cluster.name));
     warn(contents.is_migrating.then_some(MIGRATION_WARNING));
     if arguments.drop_panicking {
-        let (header, machine) = snapshot::load(&local, Some("loading"))?;
-        return prepare_state((machine, &header), Plan::default(), arguments, config);
+        let ((header, machine), plan) =
+            Plan::find(|salvage| Ok(catch(|| snapshot::load(&local, Some("loading"), salvage))??))?;
+        return prepare_state((machine, &header), plan, arguments, config);
     }
     Ok((Source::File(local, copy), contents.header))
 }

@@ -7,6 +7,7 @@ use raftkv::backup::panics::catch;
 use raftkv::backup::progress::Progress;
 use raftkv::config::{Config, NodeConfig};
 use raftkv::kv::command_set::THIS;
+use raftkv::kv::loader::Loader;
 use raftkv::kv::machine::StateMachine;
 use raftkv::kv::salvage::resolve_page;
 use raftkv::limits;
@@ -39,16 +40,29 @@ pub fn header_of(machine: &mut StateMachine, cluster: ClusterId) -> Result<Snaps
 /// Encodes a snapshot and discards it. A panic is returned as a `Caught`, and leaves `machine`
 /// usable, because a snapshot only reads it.
 pub fn try_snapshot(machine: &mut StateMachine) -> Result<()> {
+    try_encoding(machine, |_| {})
+}
+
+/// The same, but the snapshot is also loaded.
+pub fn try_loading(machine: &mut StateMachine) -> Result<()> {
+    let mut loader = Loader::new();
+    try_encoding(machine, |bytes| loader.feed(bytes).expect("a new snapshot is valid"))
+        .inspect_err(|_| machine.abandon_snapshot())
+}
+
+fn try_encoding(machine: &mut StateMachine, mut consume: impl FnMut(&[u8])) -> Result<()> {
     let mut bytes = Vec::new();
     try_reading(machine, |machine| {
         begin_snapshot_of(machine, ClusterId::ZERO, &mut bytes);
         while machine.snapshot_slice(limits::SNAPSHOT_SLICE_BYTES, &mut bytes).is_none() {
+            consume(&bytes);
             bytes.clear();
         }
+        consume(&bytes);
     })
 }
 
-/// The same for the hash with which replicas are compared.
+/// Like [`try_snapshot`], for the hash with which replicas are compared.
 pub fn try_hash(machine: &mut StateMachine) -> Result<()> {
     try_reading(machine, |machine| {
         machine.begin_hash();

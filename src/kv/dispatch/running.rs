@@ -28,6 +28,8 @@ pub enum Task<'a> {
     Nested(&'static Spec, Args<'a>),
     /// Work on the store outside any command or entry.
     Maintain(Maintenance),
+    /// Rebuilding the store from a snapshot.
+    Load,
 }
 
 /// Work on the store outside any command or entry.

@@ -1,4 +1,4 @@
-//! Tracks the key that is being expired, hashed or written to a snapshot, so a panic can name it.
+//! Tracks the key that is being expired, hashed, saved or loaded, so a panic can name it.
 //!
 //! It works like `dispatch/running.rs`, which tracks the commands.
 

@@ -30,6 +30,8 @@ pub enum Impairment {
     Claimed,
     /// It does not apply the entry with this index, which has made it panic.
     Halted(LogIndex),
+    /// It does not load its snapshot, which has made it panic.
+    CannotLoad,
     NoLeader,
     NoQuorum(ServerId),
     /// It receives this leader's messages, but the leader does not receive this node's.
@@ -60,6 +62,9 @@ impl fmt::Display for Impairment {
             Impairment::Halted(index) => {
                 write!(f, "this node is halted because applying entry {index} makes it panic")
             }
+            Impairment::CannotLoad => {
+                f.write_str("this node is halted because loading a snapshot makes it panic")
+            }
             Impairment::NoLeader => f.write_str("this node knows no leader"),
             Impairment::NoQuorum(leader) => write!(
                 f,
@@ -71,7 +76,7 @@ impl fmt::Display for Impairment {
             }
             Impairment::DiskFull => f.write_str("this node's disk is full and it can't replicate"),
             Impairment::DiskStalled => f.write_str("this node's disk is stalled"),
-            Impairment::Lagging => f.write_str("this node's log is behind the leader's"),
+            Impairment::Lagging => f.write_str(crate::diagnosis::LAGGING),
         }
     }
 }
@@ -124,6 +129,7 @@ impl Backend {
             _ if self.health.has_lost_files => return Some(Impairment::FilesLost),
             Role::Recovering => return Some(Impairment::Inactive),
             Role::Removed => return Some(Impairment::Removed),
+            _ if self.replica.cannot_load() => return Some(Impairment::CannotLoad),
             _ => {}
         }
         if let Some(index) = self.replica.halt_cause().and_then(Site::applied_index) {

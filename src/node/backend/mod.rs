@@ -209,6 +209,7 @@ impl Backend {
                 expiring_hashes: totals.expiring_hashes,
                 expiring: totals.expiring,
                 expired: totals.expired.saturating_sub(self.clients.stats.expired_baseline),
+                discarded: self.replica.store().discarded_collections(),
                 leases: totals.leases,
                 is_mirror: self.replica.store().is_mirror(),
                 backup_time_ms: self.replica.store().backup_time(),

@@ -62,9 +62,15 @@ impl Admission {
             Refusal::Lineage => "other_cluster",
             Refusal::Cluster => "other_cluster_name",
             Refusal::Receiver => "other_id",
+            Refusal::ReceiverIncarnation => return self.forget_wrong_node(peer),
             _ => return,
         };
         self.wrong_nodes.insert(peer, (cause, now));
+    }
+
+    /// Records that `peer` has shown this cluster's name, and no other cluster's data.
+    pub fn forget_wrong_node(&mut self, peer: ServerId) {
+        self.wrong_nodes.remove(&peer);
     }
 
     /// Why the node at `peer`'s address is not that member, if this node has just found that out.

@@ -74,6 +74,7 @@ impl Members {
             && !is_on(Mutation::LostDiskTakesPart)
         {
             self.requested.note_stray(now, peer, Refusal::LostDisk);
+            self.admission.forget_wrong_node(peer);
             reached(Mark::LostDiskTold);
             let mut text = format!(
                 "server {peer} is a member on data directory {known}, not on {incarnation}: it \

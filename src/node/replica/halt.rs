@@ -1,7 +1,7 @@
 //! Halts and resumes the replica as its [`Panics`] require.
 
 use super::Replica;
-use crate::kv::panic_site::Site;
+use crate::kv::panic_site::{Site, Stage};
 use crate::node::notices::Notices;
 use crate::node::panics::Panics;
 use crate::types::Instant;
@@ -18,8 +18,8 @@ impl Replica {
             self.raft.set_halted(self.id, true);
             notices.push(format!(
                 "this node is halted: it has panicked twice while {site}. It votes and stores \
-                 entries, but serves no data until its binary changes or it gets RAFT RETRY; see \
-                 docs/RECOVERY.md"
+                 entries, but serves no data until its binary changes, it gets RAFT RETRY, or it \
+                 starts without panics.json; see docs/RECOVERY.md"
             ));
         }
         if let Some((site, refused)) = panics.refusals().last().zip(panics.describe_refusal()) {
@@ -39,6 +39,11 @@ impl Replica {
     /// The panic that has halted this node.
     pub fn halt_cause(&self) -> Option<&Site> {
         self.panics.halt().map(|(_, site)| site)
+    }
+
+    /// Whether this node is halted because it cannot load its snapshot.
+    pub fn cannot_load(&self) -> bool {
+        self.halt_cause().is_some_and(|site| site.stage == Stage::Loading)
     }
 
     /// Whether this node is halted, and has applied everything that it may.

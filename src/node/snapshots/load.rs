@@ -25,9 +25,10 @@ impl Snapshots {
         }
     }
 
-    /// Whether the log has reached its size limit for the time that a snapshot is loading.
+    /// Whether the log has reached its size limit for the time that a snapshot is loading. A node
+    /// that cannot load must keep storing entries, like any halted node.
     pub fn is_loading_full(&self, replica: &Replica) -> bool {
-        let Some(loading) = &self.loading else {
+        let Some(loading) = self.loading.as_ref().filter(|_| !replica.cannot_load()) else {
             return false;
         };
         let most_bytes = loading.total.max(loading.log_bytes + limits::LOADING_LOG_BYTES as u64);
@@ -85,7 +86,9 @@ impl Snapshots {
         if replica.machine().has_pending_frees() {
             return;
         }
-        let Some(loading) = self.loading.as_mut().filter(|held| !held.is_reading) else {
+        let Some(loading) =
+            self.loading.as_mut().filter(|held| !held.is_reading && !replica.cannot_load())
+        else {
             return;
         };
         let offset = loading.loader.bytes();

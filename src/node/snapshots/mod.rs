@@ -24,7 +24,6 @@ use super::telemetry::metrics::SnapshotMetrics;
 use crate::config::{Config, Settings};
 use crate::kv::loader::Loader;
 use crate::kv::machine::SnapshotContext;
-use crate::kv::state::capture::SnapshotProgress;
 use crate::limits;
 use crate::proto::entry::Entry;
 use crate::proto::snapshot::{SnapshotEnd, SnapshotHeader};
@@ -205,12 +204,12 @@ impl Snapshots {
     }
 
     /// When the next slice can be made or loaded without waiting for the driver.
-    pub fn deadline(&self, progress: Option<SnapshotProgress>) -> Instant {
-        if self.loading.as_ref().is_some_and(|loading| !loading.is_reading) {
+    pub fn deadline(&self, replica: &Replica) -> Instant {
+        if self.loading.as_ref().is_some_and(|it| !it.is_reading && !replica.cannot_load()) {
             return Instant::ZERO;
         }
         let taking = self.taking.as_ref().filter(|taking| taking.is_ready());
-        let next = taking.zip(progress);
+        let next = taking.zip(replica.machine().snapshot_progress());
         next.map_or(Instant::NEVER, |(taking, progress)| {
             taking.pace.next_at(progress, self.logged_bytes)
         })

@@ -236,7 +236,7 @@ pub(crate) fn replay_commands(
     entry: &Entry,
     observe: impl FnMut(&StateMachine, usize) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
-    replay_salvaging(machine, entry, &mut Salvage::new(&[], WallClock(0)), observe)
+    replay_salvaging(machine, entry, &mut Salvage::none(), observe)
 }
 
 /// Like [`replay_commands`], but without the commands that `salvage` drops.

@@ -104,6 +104,7 @@ fn section_body(metrics: &Metrics<'_>, section: &str) -> String {
                     "used_memory_peak_perc",
                     format!("{:.2}%", 100.0 * facts.resident_bytes as f64 / peak.max(1) as f64),
                 ),
+                ("lazyfree_pending_objects", metrics.store.discarded.to_string()),
                 ("used_memory_dataset", used.to_string()),
                 ("total_system_memory", host.system_bytes.to_string()),
                 ("total_system_memory_human", human(host.system_bytes)),

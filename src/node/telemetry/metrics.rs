@@ -96,6 +96,8 @@ pub struct StoreMetrics {
     /// The last entry that was applied at least in part.
     pub offset: LogIndex,
     pub expired: u64,
+    /// Removed collections whose pages are still stored.
+    pub discarded: usize,
     pub leases: usize,
     pub is_mirror: bool,
     /// The Unix time up to which the continuous backup is complete, if one has reported.

@@ -262,3 +262,35 @@ def test_comparisons_are_postponed_until_the_key_is_deleted(new_cluster, role):
     assert node.call("RAFT", "RETRY") == 1
     compare("1,2,3")
     eventually(lambda: status([node]), "healthy")
+
+
+def test_compaction_is_postponed(node):
+    restart_armed(node).call("SET", "panic:compact:", 1)
+    sessions = [f"session:{number}" for number in range(30_000)]
+    for part in range(10):
+        node.call("MSET", *(it for key in sessions[part::10] for it in (key, "x" * 500)))
+    with suppress(ConnectionError):
+        node.call("DEL", *(key for number, key in enumerate(sessions) if number % 7))
+    restart_after_panic(node)
+    assert "compacting" in problem([node], "task_panicked")["message"]
+    assert node.call("DEL", "panic:compact:") == 1
+    assert node.call("RAFT", "RETRY") == 1
+    eventually(lambda: status([node]), "healthy")
+
+
+def test_recovery_prints_the_command_that_brings_a_learner_back(new_cluster):
+    cluster = new_cluster(1).start()
+    node, learner = cluster.nodes[0], Node(cluster, 2)
+    learner.start("--join", node.peer_address)
+    node.call("RAFT", "ADD", learner.id, learner.peer_address, learner.address, "LEARNER")
+    learner.wait_healthy()
+    node.call("SET", UNSAVABLE, "3 items")
+    learner.stop()
+    node.stop()
+    advice = tool(node, "recover-panic", "--without-node", learner.id, "--yes").stdout.decode()
+    learner.data.rename(learner.data.with_suffix(".old"))
+    cluster.start()
+    learner.start("--join", node.peer_address)
+    follow({"action": advice}, "LEARNER")
+    learner.wait_healthy()
+    assert len(node.voters()) == 1

@@ -227,3 +227,24 @@ fn halted_cluster_is_quiet_and_loses_nothing() {
         assert_eq!(cluster.call(gateway, "GET locks:nightly-report"), Value::Nil);
     }
 }
+
+#[test]
+fn node_that_cannot_load_its_snapshot_halts_and_keeps_the_majority() {
+    for seed in SEEDS {
+        let mut cluster = cluster(seed, 1);
+        let [faulty, serving, lost] = [1, 2, 3].map(ServerId);
+        assert_eq!(cluster.call(faulty, "SET cart:1001 panic:load:3-items"), ok());
+        assert_eq!(cluster.call(faulty, "SAVE"), ok());
+        cluster.kill(faulty);
+        cluster.start(faulty);
+        cluster.run_for(10 * SECOND);
+        assert!(is_halted(&mut cluster, faulty), "seed {seed}");
+        assert!(is_error(&cluster.call(faulty, "GET config:region"), "loading a snapshot"));
+        cluster.kill(lost);
+        cluster.run_for(5 * SECOND);
+        assert_eq!(cluster.call(serving, "INCR orders"), Value::Integer(1));
+        cluster.replace_binary(faulty, false);
+        cluster.converge(WAIT);
+        assert_eq!(cluster.call(faulty, "INCR orders"), Value::Integer(2));
+    }
+}

@@ -76,6 +76,11 @@ impl Store {
 
     /// Compacts until about `work` is done. One slab page or table entry may exceed it.
     pub(in crate::kv) fn compact(&mut self, tolerated_bytes: usize, work: u64) {
+        #[cfg(feature = "testing")]
+        crate::testing::panics::trip(
+            "compact",
+            self.find(b"panic:compact:").iter().map(|it| it.key),
+        );
         let mut budget = Budget(work.max(1));
         while !budget.is_spent() && self.compaction_need(tolerated_bytes) != Need::None {
             let Waste { in_slab, on_heap } = self.waste();

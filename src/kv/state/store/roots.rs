@@ -89,6 +89,13 @@ impl Store {
                 && (self.split(record.key).0 < PAGES || RootHeader::expiring(root).next.is_none())
     }
 
+    /// Reduces a snapshot's record to what its removal needs, which for a root is the header.
+    pub(in crate::kv) fn emptied(record: SnapshotRecord<'_>) -> SnapshotRecord<'_> {
+        let is_root = record.revision.0 & COLLECTION != 0;
+        let kept = if is_root { RootHeader::bytes(record.value) } else { 0 };
+        SnapshotRecord { value: &record.value[..kept], deadline: None, ..record }
+    }
+
     /// The root of the collection at `key`.
     pub(in crate::kv) fn root(&self, key: &[u8]) -> Option<&[u8]> {
         let record = self.has_collections().then(|| self.find(&self.locate(key)))??;
@@ -219,7 +226,12 @@ impl Store {
 
     /// Whether any discarded pages await removal.
     pub(super) fn has_garbage(&self) -> bool {
-        self.count_in(GARBAGE).0 > 0
+        self.discarded_collections() > 0
+    }
+
+    /// The number of removed collections whose pages are still stored, and so still in snapshots.
+    pub(crate) fn discarded_collections(&self) -> usize {
+        self.count_in(GARBAGE).0
     }
 
     /// Removes up to `limit` records: discarded pages, then the `GARBAGE` record that lists them.

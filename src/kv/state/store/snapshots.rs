@@ -9,6 +9,7 @@ use crate::kv::engine::lazy_free::LazyFreeQueue;
 use crate::kv::engine::record::{NEVER, Record, RecordRef};
 use crate::kv::engine::records::Records;
 use crate::kv::state::capture::{Capture, Sections, SnapshotProgress};
+use crate::kv::state::current_key::on_key;
 use crate::kv::state::history::History;
 use crate::proto::snapshot::{SnapshotEnd, SnapshotHeader, SnapshotRecord};
 use crate::testing::bugs::{Mutation, is_on};
@@ -104,11 +105,15 @@ impl Store {
     pub(in crate::kv) fn restore(&mut self, record: SnapshotRecord<'_>) -> bool {
         let SnapshotRecord { key, value, revision, deadline, .. } = record;
         let deadline = deadline.unwrap_or(NEVER);
-        if !self.records.restore(RecordRef { key, value, revision, deadline }) {
-            return false;
-        }
-        self.count_new(RecordRef { key, value, revision, deadline });
-        true
+        on_key("restore", key, || {
+            #[cfg(feature = "testing")]
+            crate::testing::panics::trip("load", (0..value.len()).map(|at| &value[at..]));
+            if !self.records.restore(RecordRef { key, value, revision, deadline }) {
+                return false;
+            }
+            self.count_new(RecordRef { key, value, revision, deadline });
+            true
+        })
     }
 
     /// Must be called after the last record is restored and before the store is used.

@@ -18,6 +18,7 @@ use raftkv::backup::time::show_time;
 use raftkv::backup::{Error, ErrorKind};
 use raftkv::client::Wire;
 use raftkv::kv::machine::StateMachine;
+use raftkv::kv::salvage::Salvage;
 use raftkv::proto::snapshot::{BLOCK_HEADER_BYTES, MAGIC, SnapshotHeader};
 
 use crate::connect::connector;
@@ -93,7 +94,7 @@ pub fn load(
         let rule = "--until and --before-revision need the directory of a continuous backup";
         bail!("{rule}, and {location} is not one");
     } else {
-        let (header, machine) = snapshot::load(location, Some("loading"))?;
+        let (header, machine) = snapshot::load(location, Some("loading"), &mut Salvage::none())?;
         if header.is_incomplete() {
             let advice = "restore it with --allow-incomplete, and import from that cluster";
             bail!("{location}: {}; {advice}", snapshot::INCOMPLETE_WARNING);
