@@ -1,12 +1,12 @@
-//! Checks that every coverage mark is reached by a script in `tests/library/sim/` or by a fixed set
-//! of seeds.
+//! Checks that the scripts in `tests/library/sim/` pass, and that every coverage mark is reached by
+//! one of them or by a fixed set of seeds.
 //!
 //! A script's header may list the marks that it `Reaches:` and the mutations that it `Fails with:`.
 //! Both are verified, because a change to the server can make a script miss the situation that it
 //! was written for.
 //!
 //! Prints which scenario reached which mark first
-//! (`cargo test --test library marks -- --ignored --nocapture`).
+//! (`cargo test --test library marks -- --nocapture`).
 
 use std::collections::BTreeMap;
 
@@ -14,11 +14,10 @@ use raftkv::sim::{self, script::Script};
 use raftkv::testing::bugs::{self, Mutation};
 use raftkv::testing::{Mark, mark};
 
-/// The seeds of `tests/library/sim/mod.rs`, plus three from a sweep: a multi-record write is torn,
-/// a leader empties a batch that would grow the store, and a snapshot is corrupted during its
-/// transfer.
+/// The seeds of `tests/library/sim/mod.rs`, after three that reach what no script does: a stalled
+/// leader hands over, a multi-record write is torn, and a snapshot turns out to be unnecessary.
 const SEEDS: std::ops::Range<u64> = 0..300;
-const MORE_SEEDS: [u64; 3] = [396, 1223, 1302];
+const MORE_SEEDS: [u64; 3] = [16, 36, 1302];
 
 /// A saved script, with the marks and mutations that its header lists.
 struct SavedScript {
@@ -76,14 +75,14 @@ fn note(first: &mut BTreeMap<Mark, String>, scenario: &str) -> Vec<Mark> {
 }
 
 #[test]
-#[ignore = "slow"]
-fn every_rare_branch_is_reached() {
+fn regression_scripts_pass_and_every_rare_branch_is_reached() {
     let mut first: BTreeMap<Mark, String> = BTreeMap::new();
     let mut missed = Vec::new();
     mark::take();
-    // `tests/library/sim/mod.rs` checks the invariants of these runs.
     for SavedScript { name, script, reaches, .. } in scripts() {
-        let _ = sim::run(&script);
+        if let Err(failure) = sim::run(&script) {
+            panic!("{name}: {}\n  at {}", failure.what, failure.at);
+        }
         let reached = note(&mut first, &name);
         let is_missed = |promised: &&String| !reached.iter().any(|mark| mark.name() == *promised);
         let promises = reaches.iter().filter(is_missed);

@@ -81,15 +81,6 @@ fn scripts() -> Vec<(PathBuf, Script)> {
     paths.into_iter().map(read).collect()
 }
 
-#[test]
-fn regression_scripts_pass() {
-    for (path, script) in scripts() {
-        if let Err(failure) = sim::run(&script) {
-            panic!("{}: {}\n  at {}", path.display(), failure.what, failure.at);
-        }
-    }
-}
-
 /// A script with a `.story` file must produce exactly that trace and hash on any machine.
 /// `UPDATE_STORIES=1` rewrites the files. Commit a changed one only if you understand the change.
 #[test]
