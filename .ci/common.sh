@@ -3,6 +3,8 @@
 
 export PATH="$PWD/target/ci-python/bin:$PATH:$PWD/target/ci-cargo/bin:/usr/sbin:/sbin"
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
+# Without cached bytecode, every pytest worker compiles all tests again.
+unset PYTHONDONTWRITEBYTECODE
 logs=$(mktemp -d)
 trap 'jobs -p | xargs -r kill 2>/dev/null || true; rm -rf "$logs"' EXIT
 
@@ -38,7 +40,7 @@ install_acceptance_tools() {
   # Newer Debian releases package it separately.
   command -v promtool >/dev/null || install_packages promtool
   install_python_tools
-  pip install -q --no-compile -r tests/acceptance/requirements-libraries.txt
+  pip install -q -r tests/acceptance/requirements-libraries.txt
   install_node_packages bullmq ioredis redis redlock@5.0.0-beta.2 \
     socket.io socket.io-client @socket.io/redis-adapter
   # Debian lacks these servers or their versions. The tests that need one are skipped without it.
@@ -62,7 +64,7 @@ install_python_tools() {
   python3 -c 'import venv, ensurepip' 2>/dev/null || install_packages python3-venv
   [ -x target/ci-python/bin/pip ] || python3 -m venv target/ci-python
   hash -r
-  pip install -q --no-compile -r tests/acceptance/requirements.txt -r .ci/requirements.txt
+  pip install -q -r tests/acceptance/requirements.txt -r .ci/requirements.txt
 }
 
 install_nightly() {
