@@ -148,6 +148,11 @@ impl Node {
         self.backend.config.leader_priority = priority;
     }
 
+    /// Like a reload that gives `storage.compare_interval_ms` its default.
+    pub(crate) fn enable_comparisons(&mut self) {
+        self.backend.config.compare_interval = crate::limits::INTEGRITY_INTERVAL;
+    }
+
     /// Like a reload that sets `client.cluster_view`.
     pub(crate) fn enable_cluster_view(&mut self) {
         self.backend.config.cluster_view = true;

@@ -113,6 +113,11 @@ impl Cluster {
         self.world.node_mut(id).expect("a running server").set_leader_priority(priority);
     }
 
+    /// Turns on a running node's daily comparison until it restarts.
+    pub fn enable_comparisons(&mut self, id: ServerId) {
+        self.world.node_mut(id).expect("a running server").enable_comparisons();
+    }
+
     /// Makes a running node fail its health check, as at the start of `client.drain_ms`.
     pub fn drain(&mut self, id: ServerId) {
         self.world.node_mut(id).expect("a running server").begin_draining();

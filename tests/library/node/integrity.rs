@@ -231,6 +231,19 @@ fn a_finding_outlasts_a_snapshot_between_the_other_nodes() {
 }
 
 #[test]
+fn a_snapshot_causes_one_early_comparison() {
+    let (mut cluster, leader) = with_short_log(3, 4);
+    let [copy, _] = followers(&cluster, leader);
+    copy_leader(&mut cluster, copy);
+    cluster.ids().into_iter().for_each(|id| cluster.enable_comparisons(id));
+    cluster.run_for(Duration::from_secs(605));
+    assert_eq!(verdict(&mut cluster, leader), "1,2,3 - -");
+    let index = info(&mut cluster, leader, "raft_compare_index");
+    cluster.run_for(Duration::from_secs(605));
+    assert_eq!(info(&mut cluster, leader, "raft_compare_index"), index);
+}
+
+#[test]
 fn a_wrong_copy_is_named() {
     let (mut cluster, leader) = with_short_log(3, 3);
     let [copy, _] = followers(&cluster, leader);
