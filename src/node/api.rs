@@ -149,6 +149,7 @@ impl Node {
     }
 
     /// Like a reload that gives `storage.compare_interval_ms` its default.
+    #[cfg(feature = "testing")]
     pub(crate) fn enable_comparisons(&mut self) {
         self.backend.config.compare_interval = crate::limits::INTEGRITY_INTERVAL;
     }
