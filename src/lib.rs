@@ -7,8 +7,6 @@
 #![warn(missing_docs)]
 
 mod command_sets;
-#[doc(hidden)]
-pub mod compact;
 mod cpu;
 #[cfg(feature = "lua")]
 mod fiber;

@@ -11,7 +11,6 @@
 
 use super::location::{Listed, Location};
 use super::{Error, ErrorKind, Result};
-use crate::compact;
 use crate::proto::entry::Entry;
 use crate::proto::{log_archive, record};
 use crate::types::LogIndex;
@@ -113,8 +112,8 @@ impl Archive {
                 _ => {}
             }
         }
-        compact::sort_by_key(&mut archive.snapshots, |snapshot| snapshot.index);
-        compact::sort_by_key(&mut archive.logs, |log| (log.first, log.last));
+        archive.snapshots.sort_by_key(|snapshot| snapshot.index);
+        archive.logs.sort_by_key(|log| (log.first, log.last));
         Ok(archive)
     }
 

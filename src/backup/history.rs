@@ -9,7 +9,7 @@
 //! therefore read together with the listing, and if another file disappears, the work starts again.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow::{self, Break, Continue};
 
 use super::archive::{Archive, LogContents, SnapshotFile};
@@ -17,7 +17,6 @@ use super::location::Location;
 use super::panics::{Caught, catch};
 use super::time::{Moment, show_time};
 use super::{Error, ErrorKind, Result, snapshot};
-use crate::compact::VecMap;
 use crate::kv::machine::StateMachine;
 use crate::kv::salvage::Salvage;
 use crate::node::restore::{replay_commands, replay_salvaging, unix_ms_of};
@@ -62,7 +61,7 @@ pub struct Restored {
 pub struct History {
     pub(super) archive: Archive,
     /// The contents of the open log files, by name.
-    open_logs: VecMap<String, LogContents>,
+    open_logs: BTreeMap<String, LogContents>,
     /// A message for each damaged file that has been met.
     damage: RefCell<BTreeSet<String>>,
     /// The same for the files in a storage class such as Glacier.
@@ -122,7 +121,7 @@ impl History {
     /// `None` if the directory has neither snapshots nor entries.
     fn open(location: Location) -> Result<Option<History>> {
         let mut archive = Archive::list(location)?;
-        let mut open_logs = VecMap::new();
+        let mut open_logs = BTreeMap::new();
         for place in 0..archive.logs.len() {
             if archive.logs[place].is_open() {
                 let contents = archive.read_log(&archive.logs[place])?;

@@ -11,7 +11,6 @@ use std::time::SystemTime;
 
 pub use super::s3::Bucket;
 use super::{Error, ErrorKind, Result};
-use crate::compact;
 
 /// The bytes that are read from a local file at a time.
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -129,8 +128,8 @@ impl Location {
             Location::Local(path) => list_local(path).map_err(|it| Error::of_io(self, &it))?,
             Location::Remote(bucket, key) => bucket.list(key)?,
         };
-        compact::sort(&mut listing.files);
-        compact::sort(&mut listing.directories);
+        listing.files.sort();
+        listing.directories.sort();
         Ok(listing)
     }
 
@@ -187,7 +186,7 @@ fn list_local(path: &Path) -> io::Result<Listing> {
     let names = || -> io::Result<Vec<_>> {
         let names = fs::read_dir(path)?.map(|entry| Ok(entry?.file_name()));
         let mut names = names.collect::<io::Result<Vec<_>>>()?;
-        compact::sort(&mut names);
+        names.sort();
         Ok(names)
     };
     let mut before = names()?;

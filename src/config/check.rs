@@ -14,7 +14,6 @@ use super::{
     ClientConfig, ClusterConfig, Config, ConfigError, LimitsConfig, ListenConfig, LogConfig,
     NodeConfig, Overrides, RaftConfig, Readmit, StorageConfig, address,
 };
-use crate::compact;
 use crate::limits;
 use crate::types::ServerId;
 
@@ -206,7 +205,7 @@ impl Checker<'_> {
             }
             nodes.push(node);
         }
-        compact::sort_by_key(&mut nodes, |node| node.id);
+        nodes.sort_by_key(|node| node.id);
         Ok(nodes)
     }
 

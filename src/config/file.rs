@@ -2,6 +2,7 @@
 //!
 //! Syntax errors and unknown keys are reported here.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::{Range, RangeInclusive};
 
@@ -11,7 +12,6 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue, ValueDeserializer};
 
 use super::ConfigError;
-use crate::compact::VecMap;
 
 #[derive(Deserialize, Default)]
 #[serde(default, expecting = "a table")]
@@ -192,12 +192,12 @@ impl Value<'_> {
 pub(super) fn values<'a>(
     text: &'a str,
     known: &[&'static str],
-) -> Result<VecMap<String, Value<'a>>, ConfigError> {
+) -> Result<BTreeMap<String, Value<'a>>, ConfigError> {
     let split = || known.iter().filter_map(|key| key.split_once('.'));
     let mut sections = vec!["id", "data_dir", "join", "cluster", "listen"];
     sections.extend(split().map(|(section, _)| section).filter(|section| *section != "cluster"));
     sections.dedup();
-    let mut values = VecMap::new();
+    let mut values = BTreeMap::new();
     for (section, content) in DeTable::parse_recoverable(text).0.into_inner() {
         let (span, section) = (section.span(), section.into_inner());
         if !sections.contains(&&*section) {

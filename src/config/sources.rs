@@ -1,10 +1,11 @@
 //! Settings from flags and the environment, and members from a host list or from DNS names.
 
+use std::collections::BTreeMap;
+
 use toml::Spanned;
 
 use super::file::{File, NodeTable, Number};
 use super::{ConfigError, Overrides, settings};
-use crate::compact::VecMap;
 use crate::config::Settings;
 
 /// The keys that are not in the settings table.
@@ -16,7 +17,7 @@ const DEFAULT_PORTS: [&str; 3] = ["7201", "7101", "7301"];
 #[derive(Debug, Default, Clone)]
 pub struct Sources {
     /// Per key: where its value came from, and the value.
-    values: VecMap<&'static str, (String, String)>,
+    values: BTreeMap<&'static str, (String, String)>,
     /// The host name, from which a node can derive its ID.
     pub hostname: String,
     pub(super) memory_bytes: Option<u64>,

@@ -1,5 +1,6 @@
 //! `raftkvd proxy`: its flags, and its start.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -7,7 +8,6 @@ use std::time::Duration;
 use anyhow::{Error, Result, anyhow, bail, ensure};
 use clap::Args;
 use log::{LevelFilter, info, warn};
-use raftkv::compact::VecSet;
 use raftkv::event_loop::proxy::{Address, Options, ProxyServer, Secrets};
 use raftkv::event_loop::{notify_ready, take_inherited};
 use raftkv::failover::is_endpoint;
@@ -149,7 +149,7 @@ impl ProxyArguments {
     fn resolve(&self) -> Result<(Settings, Options)> {
         let mut nodes =
             self.nodes.iter().map(|text| node_address(text)).collect::<Result<Vec<_>>>()?;
-        let mut seen = VecSet::new();
+        let mut seen = BTreeSet::new();
         nodes.retain(|address| seen.insert(address.clone()));
         let (login, tls) = self.read_secrets().map_err(Error::msg)?;
         let settings = Settings {

@@ -4,7 +4,6 @@
 //! exits the process so that nothing is acknowledged after a failed assertion.
 
 use std::cell::Cell;
-use std::mem::ManuallyDrop;
 use std::net::ToSocketAddrs as _;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -108,8 +107,7 @@ fn serve(
 
     let seed = SysRng.try_next_u64().context("system randomness is unavailable")?;
     wait_for_own_names(config);
-    // A destructor in this function would compile those of all the node's parts a second time.
-    let server = Server::open(config, &storage_options(config), seed).map(ManuallyDrop::new);
+    let server = Server::open(config, &storage_options(config), seed);
     // Ready means listening. Waiting for a quorum would block the first node of a cluster.
     if server.is_ok()
         && let Err(error) = notify_ready()
@@ -122,7 +120,6 @@ fn serve(
     let loader = Box::new(move || arguments.load().map_err(|error| with_causes(&error)));
     let ended = server.and_then(|server| {
         PANIC_FILE.set(server.panic_file());
-        let server = ManuallyDrop::into_inner(server);
         server.with_loader(loader).with_dropped_log_lines(log_queue::dropped_lines).run()
     });
     let (ended, storage) = ended.map_err(|error| anyhow!(describe_loop_error(config, &error)))?;

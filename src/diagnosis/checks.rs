@@ -2,10 +2,11 @@
 //!
 //! The thresholds are those of deploy/monitoring/alerts.yml.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::members::{Cluster, is_lack_of_space};
 use super::report::Report;
 use super::{AWAIT_PAGES, Findings, JOIN_MISSING, duration, join_remedy, nodes, size};
-use crate::compact::{VecMap, VecSet};
 use crate::proto::trust::Trust;
 
 const DISK_MARGIN_BYTES: u64 = 256 << 20;
@@ -198,7 +199,7 @@ fn backup(view: &Report, now_seconds: u64, found: &mut Findings) {
 
 /// `a on node 1; b on nodes 2, 3`, if the nodes have different values.
 fn difference<'a>(values: impl Iterator<Item = (u64, &'a String)>) -> Option<String> {
-    let mut holders = VecMap::<_, Vec<_>>::new();
+    let mut holders = BTreeMap::<_, Vec<_>>::new();
     values.for_each(|(id, value)| holders.entry(value).or_default().push(id));
     let parts: Vec<_> = holders.iter().map(|(it, ids)| format!("{it} on {}", nodes(ids))).collect();
     (parts.len() > 1).then(|| parts.join("; "))
@@ -213,7 +214,7 @@ fn settings(cluster: &Cluster<'_>, found: &mut Findings) {
         found.skip("settings", None, message, "compare the configuration files");
     }
     let all = || cluster.reports().filter_map(|it| Some((it.id, it.settings.as_ref()?)));
-    for key in all().flat_map(|(_, settings)| settings.keys()).collect::<VecSet<_>>() {
+    for key in all().flat_map(|(_, settings)| settings.keys()).collect::<BTreeSet<_>>() {
         let values = all().filter_map(|(id, settings)| Some((id, settings.get(key)?)));
         let Some(values) = difference(values) else { continue };
         let message = format!("{key} is {values}");
@@ -274,7 +275,7 @@ fn upgrade(cluster: &Cluster<'_>, found: &mut Findings) {
         found.note("versions_differ", format!("the version is {versions}"), Some(action));
     }
     // An old leader does not know of a hold.
-    let holders: VecSet<_> = cluster.reports().flat_map(|it| &it.upgrade_held_by).collect();
+    let holders: BTreeSet<_> = cluster.reports().flat_map(|it| &it.upgrade_held_by).collect();
     let holders: Vec<_> = holders.into_iter().copied().collect();
     let active = cluster.view.command_set;
     let newest = cluster.reports().map(|it| it.known_command_set).max().unwrap_or(active);

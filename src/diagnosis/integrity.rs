@@ -1,9 +1,10 @@
 //! The findings of the background checks. A check that is off or unfinished finds nothing.
 
+use std::collections::BTreeSet;
+
 use super::members::Cluster;
 use super::report::Integrity;
 use super::{Findings, nodes};
-use crate::compact::VecSet;
 
 pub(super) fn run(cluster: &Cluster<'_>, found: &mut Findings) {
     files(cluster, found);
@@ -45,7 +46,7 @@ fn files(cluster: &Cluster<'_>, found: &mut Findings) {
 fn contents(cluster: &Cluster<'_>, found: &mut Findings) {
     let named = |list: fn(&Integrity) -> &[u64]| -> Vec<u64> {
         let ids = cluster.reports().flat_map(|it| list(&it.integrity)).copied();
-        let members: VecSet<_> = ids.filter(|id| cluster.view.member(*id).is_some()).collect();
+        let members: BTreeSet<_> = ids.filter(|id| cluster.view.member(*id).is_some()).collect();
         members.into_iter().collect()
     };
     let (differing, undecided) = (named(|it| &it.differing), named(|it| &it.undecided));

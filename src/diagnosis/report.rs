@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::Diagnosis;
-use crate::compact::VecMap;
 use crate::proto::trust::Trust;
 
 /// One node's state at one moment.
@@ -162,7 +161,7 @@ impl Report {
         health_error: Option<String>,
     ) -> Result<Report, String> {
         let lacks = |name: &str| format!("its replies lack a valid {name}");
-        let info: VecMap<_, _> = info.lines().filter_map(|line| line.split_once(':')).collect();
+        let info: BTreeMap<_, _> = info.lines().filter_map(|line| line.split_once(':')).collect();
         let text = |name: &str| info.get(name).copied().ok_or_else(|| lacks(name));
         let number = |name: &str| text(name)?.parse::<u64>().map_err(|_| lacks(name));
         let metric = |name: &str| stats[name].as_u64().ok_or_else(|| lacks(name));
@@ -285,7 +284,7 @@ impl Report {
 
 impl Listed {
     fn parse(line: &str, stats: &Value) -> Option<Listed> {
-        let fields: VecMap<_, _> = line.split(' ').filter_map(|it| it.split_once('=')).collect();
+        let fields: BTreeMap<_, _> = line.split(' ').filter_map(|it| it.split_once('=')).collect();
         let field = |name| fields.get(name).copied();
         Some(Listed {
             id: field("id")?.parse().ok()?,

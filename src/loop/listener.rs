@@ -15,7 +15,6 @@ use rustix::io::Errno;
 
 use super::LoopError;
 use super::unix_socket::UnixSocket;
-use crate::compact;
 use crate::config::{Config, Settings};
 use crate::limits;
 use crate::node::ClientInfo;
@@ -298,7 +297,7 @@ impl Listener {
 fn bind_first(address: &str) -> io::Result<TcpListener> {
     let mut last = io::Error::new(ErrorKind::NotFound, "the name has no address");
     let mut candidates: Vec<SocketAddr> = address.to_socket_addrs()?.collect();
-    compact::sort_by_key(&mut candidates, SocketAddr::is_ipv6);
+    candidates.sort_by_key(SocketAddr::is_ipv6);
     for candidate in candidates {
         match TcpListener::bind(candidate) {
             Ok(listener) => {

@@ -3,14 +3,13 @@
 //! The storage is not used again, because files that were created in place would make the next start
 //! a voter without its vote and log. A snapshot for `snapshot save --stale` stays in memory.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::PathBuf;
 
 use bytes::Bytes;
 
 use super::{LoopError, Server};
-use crate::compact::VecMap;
 use crate::node::{Effect, Input};
 use crate::storage::{DiskError, Storage, StorageError};
 use crate::types::SnapshotId;
@@ -21,7 +20,7 @@ pub(super) struct LostFiles {
     path: PathBuf,
     snapshot: Option<SnapshotId>,
     /// That snapshot's bytes, by their offset.
-    chunks: VecMap<u64, Bytes>,
+    chunks: BTreeMap<u64, Bytes>,
     /// The results for the node's next turn.
     pub results: VecDeque<Input>,
 }
@@ -37,7 +36,7 @@ impl LostFiles {
         let result = match effect {
             Effect::WriteSnapshot { kind, id, offset, bytes } => {
                 if offset == 0 {
-                    (self.snapshot, self.chunks) = (Some(id), VecMap::new());
+                    (self.snapshot, self.chunks) = (Some(id), BTreeMap::new());
                 }
                 let through = offset + bytes.len() as u64;
                 self.chunks.insert(offset, bytes);

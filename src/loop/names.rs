@@ -4,19 +4,19 @@
 //! collects the result later. A name is resolved again when all of its addresses fail: a container
 //! gets a new address with each start, and after a power cut nodes may start before DNS does.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::thread;
 
-use crate::compact::VecMap;
 use crate::limits;
 use crate::types::Instant;
 
 /// All names that this node dials.
 #[derive(Default, Debug)]
 pub(super) struct Names {
-    known: VecMap<String, Name>,
+    known: BTreeMap<String, Name>,
 }
 
 /// The attempts at an address that has worked before, until the name's other addresses are tried.

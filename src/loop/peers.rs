@@ -3,7 +3,7 @@
 //! Raft uses a closed connection as a failure detector, so the loss of an established connection is
 //! reported to the caller immediately. Each outage of a peer is logged only once.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,7 +21,6 @@ use super::names::Names;
 use super::output::Spares;
 use super::peer::{Fault, PeerConnection, Stage};
 use super::security::{HANDSHAKES_PER_TURN, Refusals};
-use crate::compact::{VecMap, VecSet};
 use crate::config::TlsMode;
 use crate::driver::peers::{self as rules, PeerEvent};
 use crate::limits;
@@ -40,12 +39,12 @@ pub(super) struct Peers {
     /// The token of slot 0.
     first_token: usize,
     /// The established connection of each peer.
-    established: VecMap<ServerId, usize>,
+    established: BTreeMap<ServerId, usize>,
     /// The peers that this node dials.
-    dials: VecMap<ServerId, Dial>,
+    dials: BTreeMap<ServerId, Dial>,
     /// When each disconnected peer is first dialled. This outlives `dials`, which changes with the
     /// leader; otherwise the larger ID's initial delay would restart each time.
-    first_dials: VecMap<ServerId, Instant>,
+    first_dials: BTreeMap<ServerId, Instant>,
     names: Names,
     /// The addresses through which this node tries to join.
     join_targets: Vec<JoinTarget>,
@@ -57,7 +56,7 @@ pub(super) struct Peers {
     lost: Vec<ServerId>,
     /// Peers that refused our last handshake. They reconnect several times a second, which is
     /// logged only once.
-    refusing: VecSet<ServerId>,
+    refusing: BTreeSet<ServerId>,
     spares: Spares,
     /// Connections that were closed for a violation since the start.
     violations: u64,
@@ -85,15 +84,15 @@ impl Peers {
             own,
             slots: Slab::new(),
             first_token,
-            established: VecMap::new(),
-            dials: VecMap::new(),
-            first_dials: VecMap::new(),
+            established: BTreeMap::new(),
+            dials: BTreeMap::new(),
+            first_dials: BTreeMap::new(),
             names: Names::default(),
             join_targets: Vec::new(),
             ready: VecDeque::new(),
             dirty: Vec::new(),
             lost: Vec::new(),
-            refusing: VecSet::new(),
+            refusing: BTreeSet::new(),
             spares: Spares::default(),
             violations: 0,
             tls: None,

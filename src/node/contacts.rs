@@ -4,9 +4,9 @@
 //! Every node therefore sends each peer an `alive` note several times a second, which reports
 //! whether it receives that peer's messages.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::compact::VecMap;
 use crate::config::Settings;
 use crate::raft::Raft;
 use crate::types::{Boot, Instant, ServerId};
@@ -73,9 +73,9 @@ struct Contact {
 
 #[derive(Debug, Default)]
 pub struct Contacts {
-    connected: VecMap<ServerId, Contact>,
+    connected: BTreeMap<ServerId, Contact>,
     /// Kept while a member is down, because it must still fit the data when it returns.
-    memories: VecMap<ServerId, Memory>,
+    memories: BTreeMap<ServerId, Memory>,
     /// See [`Memory::machine`].
     pub machine: u64,
 }

@@ -8,9 +8,9 @@
 //! A leader that an operator has chosen with `RAFT TRANSFER` is *pinned*: it starts no move in its
 //! term, unless a changed priority is reloaded afterwards.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::compact::VecMap;
 use crate::limits;
 use crate::types::{Instant, LogIndex, ServerId, Term};
 
@@ -25,7 +25,7 @@ struct Announced {
 
 #[derive(Debug, Default)]
 pub struct Priorities {
-    members: VecMap<ServerId, Announced>,
+    members: BTreeMap<ServerId, Announced>,
     /// A term that this node wins before this time was given to it by an operator.
     chosen_until: Instant,
     /// The pinned term, and when it was pinned.

@@ -3,11 +3,10 @@
 //! Every push of messages comes with the cursor after it, and every event of a watch has its
 //! revision. A new link continues from there, so the client misses nothing and gets nothing twice.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::answer::{integer, values};
 use super::request::{Command, Request};
-use crate::compact::VecSet;
 use crate::limits;
 use crate::proto::proxy::Cursor;
 use crate::proto::reply_decoder::Value;
@@ -63,7 +62,7 @@ impl Listening {
             let before = self.watches.insert(prefix, (database, revision));
             return before.is_none_or(|(other, _)| other == database);
         } else if name == "kunwatch" {
-            let named: VecSet<&[u8]> = operands.iter().collect();
+            let named: BTreeSet<&[u8]> = operands.iter().collect();
             self.watches.retain(|prefix, (own, _)| {
                 !(operands.is_empty() || *own == database && named.contains(prefix.as_slice()))
             });

@@ -9,7 +9,8 @@
 //! the user's next write gets a number, one connection closes the doubtful sessions, and the others
 //! wait for that.
 
-use crate::compact::VecMap;
+use std::collections::BTreeMap;
+
 use crate::limits;
 use crate::types::{RequestSeq, SessionId};
 
@@ -50,8 +51,8 @@ pub(super) struct Claim {
 
 #[derive(Default, Debug)]
 pub(super) struct Pool {
-    by_user: VecMap<Vec<u8>, Vec<Session>>,
-    doubtful: VecMap<Vec<u8>, Doubtful>,
+    by_user: BTreeMap<Vec<u8>, Vec<Session>>,
+    doubtful: BTreeMap<Vec<u8>, Doubtful>,
 }
 
 impl Pool {

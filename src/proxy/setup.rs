@@ -4,11 +4,12 @@
 //! the subscriptions and an open transaction. Unanswered commands are not part of it. They are sent
 //! again afterwards.
 
+use std::collections::BTreeMap;
+
 use super::answer::{is_nil, values};
 use super::listening::Listening;
 use super::request::{Class, Command, Request};
 use super::watched::Watched;
-use crate::compact::VecMap;
 use crate::kv::commands::server::clients::ReplyMode;
 use crate::kv::commands::server::connection::hello;
 use crate::kv::dispatch::args::is;
@@ -41,7 +42,7 @@ pub(super) struct Setup {
     pub is_resp3: bool,
     database: u8,
     /// The last command that has changed each of the simple settings.
-    settings: VecMap<&'static str, Command>,
+    settings: BTreeMap<&'static str, Command>,
     /// Each `CLIENT TRACKING ON` since tracking was last off. They can add prefixes.
     tracking: Vec<Command>,
     /// Tracking sends its invalidations to a client ID, which is valid on one node only.

@@ -5,12 +5,12 @@
 //! the log, so a new leader continues where the previous one stopped. A turn takes at most one
 //! step, because each must commit before the next.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::membership::{Member, Membership};
 use super::progress::Progress;
 use super::server::{Raft, Role};
-use crate::compact::{VecMap, VecSet};
 use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::{Mark, reached};
 use crate::types::{Incarnation, Instant, LogIndex, ServerId};
@@ -40,14 +40,14 @@ struct Farewell {
 #[derive(Default, Debug)]
 pub(super) struct Turnover {
     /// The round of each learner that awaits promotion.
-    rounds: VecMap<ServerId, Round>,
+    rounds: BTreeMap<ServerId, Round>,
     /// Removed members that have yet to learn of their removal.
-    farewells: VecMap<ServerId, Farewell>,
+    farewells: BTreeMap<ServerId, Farewell>,
     /// Whether this leader has started a transfer because it was removed.
     is_leaving: bool,
     /// Members being readmitted because their old incarnation does not respond. A hung process
     /// keeps its connection open, so only a new handshake reveals their current incarnation.
-    dismissed: VecSet<ServerId>,
+    dismissed: BTreeSet<ServerId>,
 }
 
 impl Raft {

@@ -24,6 +24,7 @@
 //! `reached(Mark::..)` records test coverage, and `is_on(Mutation::..)` injects a bug for the
 //! simulator to catch. In shipped builds the first does nothing and the second is always false.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::append::Following;
@@ -31,7 +32,6 @@ use super::clock::LastEntry;
 use super::membership::{Member, Membership};
 use super::replication::Leading;
 use super::server::{Raft, Role};
-use crate::compact::VecMap;
 use crate::limits;
 use crate::proto::clock_note::ClockNote;
 use crate::proto::entry::EntryKind;
@@ -58,7 +58,7 @@ const FAST_CAMPAIGN_RETRY: (Duration, Duration) =
 #[derive(Default, Debug)]
 pub(super) struct Ballot {
     /// The nodes that granted their vote, each with its incarnation.
-    granted: VecMap<ServerId, Incarnation>,
+    granted: BTreeMap<ServerId, Incarnation>,
     /// The highest cluster time among those votes.
     time: Option<ClusterTime>,
     /// The wall clocks of the nodes that have just started.
@@ -374,7 +374,7 @@ impl Raft {
     }
 
     /// A new cluster's first membership: the initial members, with the incarnations that voted.
-    fn initial_membership(&self, granted: &VecMap<ServerId, Incarnation>) -> Membership {
+    fn initial_membership(&self, granted: &BTreeMap<ServerId, Incarnation>) -> Membership {
         let to_member = |member: &super::server::InitialMember| Member {
             id: member.id,
             incarnation: granted[&member.id],

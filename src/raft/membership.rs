@@ -8,7 +8,6 @@ use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use crate::compact;
 use crate::limits;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{Incarnation, LogIndex, ServerId};
@@ -72,7 +71,7 @@ const REPLACES: u8 = 8;
 const FLAGS: u8 = VOTER | OUTGOING_VOTER | PROMOTE | REPLACES;
 
 pub(super) fn sort_by_id(members: &mut [Member]) {
-    compact::sort_by_key(members, |member| member.id);
+    members.sort_by_key(|member| member.id);
 }
 
 impl Membership {

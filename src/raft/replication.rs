@@ -3,7 +3,7 @@
 //! The leader sends entries before they are durable on its own disk, but counts itself towards a
 //! majority only once they are.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
@@ -12,7 +12,6 @@ use super::catch_up::Turnover;
 use super::progress::Progress;
 use super::server::{Raft, Role};
 use super::transfer::Transfer;
-use crate::compact::{VecMap, VecSet};
 use crate::limits;
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{AppendEntries, AppendEntriesResponse, AppendOutcome, Message};
@@ -24,12 +23,12 @@ use crate::types::{ClusterTime, Instant, LogIndex, ReadRound, ServerId, Term};
 #[derive(Debug)]
 pub(super) struct Leading {
     /// All other members, including learners.
-    pub followers: VecMap<ServerId, Progress>,
+    pub followers: BTreeMap<ServerId, Progress>,
     /// The index of this term's first entry: reads wait until it is committed (§6.4).
     pub term_start: LogIndex,
     pub heartbeat_deadline: Instant,
     /// The followers that get a heartbeat in the next flush.
-    pub heartbeat_due: VecSet<ServerId>,
+    pub heartbeat_due: BTreeSet<ServerId>,
     /// The newest read round.
     pub read_round: ReadRound,
     /// Whether reads wait for a round that begins with the next flush.
@@ -54,10 +53,10 @@ pub(super) struct Leading {
 impl Leading {
     pub fn new(term_start: LogIndex, now: Instant) -> Leading {
         Leading {
-            followers: VecMap::new(),
+            followers: BTreeMap::new(),
             term_start,
             heartbeat_deadline: now,
-            heartbeat_due: VecSet::new(),
+            heartbeat_due: BTreeSet::new(),
             read_round: ReadRound::ZERO,
             round_requested: false,
             rounds_sent: VecDeque::new(),

@@ -3,7 +3,7 @@
 //! The other files in `raft/` add methods to [`Raft`], one file per part of the dissertation. None
 //! of them does I/O or reads a clock: [`Raft::flush`] returns the I/O as [`Action`]s.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,7 +22,6 @@ use super::membership::Membership;
 use super::replication::Leading;
 use super::silence::Punctuality;
 use super::snapshot::{Snapshot, SnapshotChunk, Snapshots};
-use crate::compact::{self, VecMap, VecSet};
 use crate::config::RaftConfig;
 use crate::limits;
 use crate::proto::entry::{Entry, EntryKind, HardState, LogWrite};
@@ -172,7 +171,7 @@ pub struct Raft {
     /// cleared, because a lease confirmed at that time may still hold (§6.4.1).
     pub(super) leader_contact: Instant,
     /// See [`Raft::set_respects_lease`].
-    pub(super) ignoring_lease: VecSet<ServerId>,
+    pub(super) ignoring_lease: BTreeSet<ServerId>,
     /// When this node last had every entry that its leader reported as committed, or its start.
     pub(super) up_to_date: Instant,
     /// Until then, failed elections are retried within milliseconds: the leader's connection has
@@ -180,7 +179,7 @@ pub struct Raft {
     pub(super) fast_election_until: Instant,
     pub(super) punctuality: Punctuality,
     /// The connected peers, each with the incarnation from its handshake.
-    pub(super) links: VecMap<ServerId, Incarnation>,
+    pub(super) links: BTreeMap<ServerId, Incarnation>,
     pub(super) withheld: VecDeque<Withheld>,
     /// Messages that need not wait for the disk.
     pub(super) outbox: Vec<(ServerId, Message)>,
@@ -259,7 +258,7 @@ impl Raft {
             up_to_date: now,
             fast_election_until: Instant::ZERO,
             punctuality: Punctuality::default(),
-            links: VecMap::new(),
+            links: BTreeMap::new(),
             withheld: VecDeque::new(),
             outbox: Vec::new(),
             snapshots: Snapshots::new(snapshot.map(|snapshot| (snapshot.id, snapshot.bytes))),
@@ -388,7 +387,7 @@ impl Raft {
         let Role::Leader(leading) = &self.role else {
             return BTreeMap::new();
         };
-        compact::collect(leading.followers.iter().map(|(id, progress)| (*id, progress.match_index)))
+        leading.followers.iter().map(|(id, progress)| (*id, progress.match_index)).collect()
     }
 
     /// On a leader, the committed entries that a follower lacks. For one that has not answered in

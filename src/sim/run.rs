@@ -17,7 +17,6 @@ use super::workload::clients::{Client, CommandArgs, shared_keys};
 use super::workload::transactions::transaction_keys;
 use super::workload::watchers::Watcher;
 use super::world::{BEGIN, World};
-use crate::compact::{self, VecMap};
 use crate::limits;
 use crate::proto::reply_decoder::Value;
 use crate::types::{Instant, LogIndex, ServerId};
@@ -412,7 +411,7 @@ fn check_cluster_view(world: &mut World, timeout: Duration) {
             let reachable = nodes.filter(|it| node.is_reachable(it.status().server));
             let mut clients: Vec<_> =
                 reachable.flat_map(|it| it.own_clients(channel.as_bytes())).collect();
-            compact::sort(&mut clients);
+            clients.sort();
             let subscribers = clients.iter().filter(|(_, subscribes)| *subscribes).count();
             let expected: Vec<_> = clients.iter().map(|(id, _)| format!("id={id}")).collect();
             if let [Value::Integer(count), Value::Bulk(lines)] = &replies[..]
@@ -440,7 +439,7 @@ fn converge(world: &mut World, timeout: Duration) {
     let began = world.now;
     let mut deadline = world.now.after(timeout);
     let end = world.now.after(timeout * LONGEST_CONVERGENCE);
-    let mut received = VecMap::new();
+    let mut received = BTreeMap::new();
     let late = world.now.after(timeout / 2);
     let mut has_looked = !world.changes_members;
     while !has_converged(world) {

@@ -12,7 +12,6 @@ use super::faults::{
 use super::script::{Fault, Kind, Script, Settings};
 use super::workload::{coordinators, misc_clients, watchers};
 use super::world::proxy;
-use crate::compact;
 
 /// Makes this RNG independent of the world's, which uses the same seed.
 const SALT: u64 = 0x5eed_5eed_5eed_5eed;
@@ -99,7 +98,7 @@ pub fn script(seed: u64) -> Script {
         // A read fails either while the node runs or during its startup.
         fault.c = settings.rough_disks * (fault.at_ms % 2);
     }
-    compact::sort_by_key(&mut faults, |fault| fault.at_ms);
+    faults.sort_by_key(|fault| fault.at_ms);
     let mut script = Script { seed, settings, faults };
     proxy::configure(&mut script);
     script
@@ -229,7 +228,7 @@ impl Plan<'_> {
                 self.add(kind);
             }
         }
-        compact::sort_by_key(&mut self.faults, |fault| fault.at_ms);
+        self.faults.sort_by_key(|fault| fault.at_ms);
         self.faults
     }
 

@@ -11,7 +11,6 @@ mod tests;
 
 use super::file::Value;
 use super::{ClientConfig, Config, ConfigError, Overrides, check};
-use crate::compact;
 use crate::limits;
 pub(crate) use parameter::Parameter;
 pub(super) use parameter::memory_bytes;
@@ -259,6 +258,6 @@ pub(super) fn keys() -> impl Iterator<Item = &'static Key> {
 /// The parameters of CONFIG GET and SET, sorted by name.
 pub(crate) fn parameters() -> Vec<&'static Parameter> {
     let mut all: Vec<_> = TABLE.iter().filter_map(|setting| setting.parameter.as_ref()).collect();
-    compact::sort_by_key(&mut all, |parameter| parameter.name);
+    all.sort_by_key(|parameter| parameter.name);
     all
 }

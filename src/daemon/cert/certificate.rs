@@ -1,5 +1,6 @@
 //! Reads what `cert` needs to know from existing certificates.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -11,7 +12,6 @@ use x509_parser::extensions::GeneralName;
 
 use super::names::{Names, canonical};
 use crate::daemon::configuration::read_text;
-use raftkv::compact::VecSet;
 
 /// A certificate that is known to parse.
 #[derive(PartialEq)]
@@ -77,7 +77,7 @@ impl Certificate {
 }
 
 /// The files in `dir` that are named like `node1.pem`.
-pub fn node_files(dir: &Path) -> VecSet<PathBuf> {
+pub fn node_files(dir: &Path) -> BTreeSet<PathBuf> {
     let is_numbered = |path: &PathBuf| {
         let name = path.file_name().and_then(|name| name.to_str());
         let number = name.and_then(|name| name.strip_prefix("node")?.strip_suffix(".pem"));

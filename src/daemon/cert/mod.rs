@@ -8,10 +8,10 @@ mod authority;
 mod certificate;
 mod names;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use raftkv::compact::VecMap;
 use raftkv::config::NodeConfig;
 
 use super::arguments::NodeArguments;
@@ -212,8 +212,8 @@ fn plan_nodes(
     nodes: &[NodeConfig],
     requested: &Names,
     added: &Names,
-) -> Result<VecMap<PathBuf, Action>> {
-    let mut plan = VecMap::new();
+) -> Result<BTreeMap<PathBuf, Action>> {
+    let mut plan = BTreeMap::new();
     for node in nodes {
         let (path, own) = (dir.join(format!("node{}.pem", node.id)), names::of_node(node));
         let action = match path.exists().then(|| Certificate::read(&path)) {
@@ -252,7 +252,7 @@ fn plan_existing(old: Certificate, requested: &Names, added: &Names) -> Action {
 }
 
 /// Writes the certificates. Writes none if one that lacks a `requested` name cannot be replaced.
-fn execute(plan: &VecMap<PathBuf, Action>, ca: &Authority, requested: &Names) -> Result<()> {
+fn execute(plan: &BTreeMap<PathBuf, Action>, ca: &Authority, requested: &Names) -> Result<()> {
     for (path, action) in plan {
         if let Action::Reissue(old, _) = action
             && !ca.can_reissue(old)

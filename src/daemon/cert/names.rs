@@ -4,11 +4,11 @@
 //! Releases up to 0.3.0 did not write that file. Without it, the added names are those that all
 //! remaining node certificates share, apart from the members' own hosts.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use raftkv::compact::VecSet;
 use raftkv::config::NodeConfig;
 use rustls::pki_types::ServerName;
 
@@ -18,7 +18,7 @@ use crate::daemon::configuration::read_text;
 const LIST: &str = "san.txt";
 
 /// Host names and IP addresses, each in its [`canonical`] form.
-pub type Names = VecSet<String>;
+pub type Names = BTreeSet<String>;
 
 /// The one spelling under which a name is compared and put in a certificate.
 pub fn canonical(name: &str) -> String {
@@ -81,7 +81,7 @@ fn read_list(path: &Path) -> Result<Names> {
 }
 
 /// The valid names that all generated node certificates among `files` have.
-fn shared_by(files: &VecSet<PathBuf>) -> Names {
+fn shared_by(files: &BTreeSet<PathBuf>) -> Names {
     let certificates = files.iter().filter_map(|path| Certificate::read(path).ok());
     let all = certificates.filter(Certificate::is_generated_for_node).map(|it| it.names());
     let mut shared = all.reduce(|shared, names| &shared & &names).unwrap_or_default();
@@ -99,7 +99,7 @@ pub fn record(dir: &Path, names: &Names) -> Result<()> {
             true => (read_text(&path)?, read_list(&path)?),
             false => (header.to_owned(), Names::new()),
         };
-        let new: String = (names - &listed).iter().map(|name| format!("{name}\n")).collect();
+        let new: String = names.difference(&listed).map(|name| format!("{name}\n")).collect();
         if !new.is_empty() || !path.exists() {
             std::fs::write(&path, format!("{}\n{new}", text.trim_end()))?;
         }

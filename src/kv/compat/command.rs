@@ -1,9 +1,9 @@
 //! The command table as releases 0.1.0 and 0.2.0 exported it, derived from the server's own.
 
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 pub use super::connection_command::ConnectionCommand;
-use crate::compact::VecMap;
 use crate::kv::dispatch::{self, Call, Executor, HELP, Spec, Stop, Trait, logged};
 pub use crate::kv::dispatch::{CODE_LIMIT, Check, Flags, Group, Keys, NEVER_LOGGED, ReadContext};
 use crate::kv::engine::work::Until;
@@ -75,8 +75,8 @@ impl Command {
     }
 
     pub(super) fn of(spec: &Spec) -> &'static Command {
-        static BY_NAME: LazyLock<VecMap<&str, &Command>> = LazyLock::new(|| {
-            let mut by_name = VecMap::new();
+        static BY_NAME: LazyLock<BTreeMap<&str, &Command>> = LazyLock::new(|| {
+            let mut by_name = BTreeMap::new();
             // A container precedes its subcommands, so these are found in its slice.
             for spec in SPECS.iter().copied().chain([&HELP]) {
                 let command = by_name.entry(spec.name);

@@ -3,8 +3,9 @@
 //! The answers differ between nodes. That is safe because a logged script runs only once, on the
 //! leader, and other nodes replay its outcome.
 
+use std::collections::BTreeSet;
+
 use super::{Channels, Spec, Table};
-use crate::compact::VecSet;
 use crate::kv::glob;
 use crate::limits;
 use crate::proto::args::Args;
@@ -78,7 +79,7 @@ pub fn describe(audience: &dyn Audience, spec: &Spec, args: Args<'_>, steps: &mu
     *steps += names.len() * limits::PASSED_WORK;
     let is_wanted =
         |name: &&[u8]| args.get(2).is_none_or(|it| glob::matches_counted(it, name, steps));
-    let names: VecSet<_> = names.into_iter().filter(is_wanted).collect();
+    let names: BTreeSet<_> = names.into_iter().filter(is_wanted).collect();
     match spec.short_name() {
         "numpat" => Reply::count(names.len()),
         _ => Reply::Array(names.into_iter().map(Reply::bulk).collect()),

@@ -6,6 +6,7 @@
 //! inside them, so that a caller can ask which keys a command names, or whether it runs a script,
 //! without knowing those encodings.
 
+use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 use super::clauses::{self, Clause};
@@ -13,7 +14,6 @@ use super::{
     Access, Flags, Group, Handler, Keys, NEVER_LOGGED, Spec, Target, Trait, Visitor,
     list_subcommands, logged,
 };
-use crate::compact::VecMap;
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::proto::args::Args;
@@ -157,7 +157,7 @@ impl Table {
     /// The name for messages and permissions, which for [`HELP`] is `container|help`.
     #[cold]
     pub fn full_name(&self, spec: &Spec, args: Args<'_>) -> &'static str {
-        static NAMES: OnceLock<VecMap<&str, String>> = OnceLock::new();
+        static NAMES: OnceLock<BTreeMap<&str, String>> = OnceLock::new();
         let names = NAMES.get_or_init(|| {
             self.all().map(|spec| (spec.name, format!("{}|help", spec.name))).collect()
         });

@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::relocation::{Budget, Cursor};
 use super::slab::Handle;
-use crate::compact;
 use crate::limits;
 
 /// On average one key in this many is a pivot.
@@ -69,7 +68,7 @@ impl Pivots {
             shared.insert(handle);
         } else if let Some(other) = self.handles.insert(cursor, handle) {
             self.handles.remove(&cursor);
-            self.shared.insert(cursor, compact::collect([handle, other]));
+            self.shared.insert(cursor, [handle, other].into());
         }
     }
 

@@ -3,7 +3,8 @@
 //! A gateway numbers its batches from 1 after each boot and may resend them. Each takes effect
 //! exactly once, in order.
 
-use crate::compact::VecMap;
+use std::collections::BTreeMap;
+
 use crate::proto::message::{BatchId, GatewayId};
 use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::{Mark, reached};
@@ -25,7 +26,7 @@ pub enum Verdict {
 /// The last applied batch of each member's gateway, including learners.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Gateways {
-    newest: VecMap<GatewayId, (Boot, BatchSeq)>,
+    newest: BTreeMap<GatewayId, (Boot, BatchSeq)>,
 }
 
 impl Gateways {

@@ -1,9 +1,8 @@
 //! A user and the rules of `ACL SETUSER`. Passwords arrive here already hashed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 
-use crate::compact::VecSet;
 use crate::config::PasswordHash;
 
 pub const DEFAULT: &str = "default";
@@ -277,7 +276,7 @@ impl Users {
     }
 
     pub fn all(&self) -> impl Iterator<Item = &Arc<User>> {
-        let names: VecSet<&[u8]> =
+        let names: BTreeSet<&[u8]> =
             self.0.keys().map(Vec::as_slice).chain([DEFAULT.as_bytes()]).collect();
         names.into_iter().filter_map(|name| self.get(name))
     }

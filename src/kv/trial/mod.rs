@@ -33,10 +33,11 @@
 mod growth;
 pub(crate) mod rerun;
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 pub use growth::Growth;
 
-use crate::compact::VecMap;
 use crate::kv::acl::RECOVERY;
 use crate::kv::dispatch::logged::{self, Logged, Owned};
 use crate::kv::dispatch::{Audience, Task, Trait, during};
@@ -110,7 +111,7 @@ pub struct Attempt {
     pub refusal: Option<Refusal>,
     /// The commands that earlier attempts found to be void, by their position in the batch. Each
     /// gets the recorded error instead of running.
-    pub voided: VecMap<usize, String>,
+    pub voided: BTreeMap<usize, String>,
     /// The largest outcomes that stay in the batch's entry. Larger ones are logged before it, in
     /// parts.
     pub inline_bytes: usize,
@@ -148,7 +149,7 @@ struct Running {
     /// their limit, grows larger than this many bytes.
     ceiling: u64,
     /// The commands that are run and logged in place of void ones, by position.
-    substitutes: VecMap<usize, Owned>,
+    substitutes: BTreeMap<usize, Owned>,
 }
 
 /// An open savepoint on the store, and the state outside the store that running entries would
@@ -253,7 +254,7 @@ impl Trial {
             outcome_bytes: Vec::new(),
             recorded_bytes: 0,
             ceiling: u64::MAX,
-            substitutes: VecMap::new(),
+            substitutes: BTreeMap::new(),
         });
     }
 

@@ -4,7 +4,6 @@
 //! it.
 
 use super::Backend;
-use crate::compact;
 use crate::limits;
 use crate::node::effect::Effect;
 use crate::node::subscriptions::Announcement;
@@ -155,6 +154,6 @@ pub fn receive_progress(backend: &mut Backend, from: ServerId, lags: &[u8]) {
             .0
             .iter()
             .map(|[id, lag]| (ServerId(u64::from_le_bytes(*id)), u64::from_le_bytes(*lag)));
-        backend.telemetry.reported_lags = compact::collect(lags.chain([(from, 0)]));
+        backend.telemetry.reported_lags = lags.chain([(from, 0)]).collect();
     }
 }

@@ -3,7 +3,6 @@
 //! The upper bits identify the node, and the lower ones count its connections. An ID stays below
 //! 2^53, because JavaScript and Lua read it as a float.
 
-use crate::compact;
 use crate::types::ServerId;
 
 const COUNT_BITS: u32 = 40;
@@ -20,7 +19,7 @@ pub fn client_id(own: ServerId, members: impl Iterator<Item = ServerId>, count: 
 fn shared_prefix(own: ServerId, members: impl Iterator<Item = ServerId>) -> u64 {
     let mut nodes: Vec<_> =
         members.map(|id| id.0).filter(|id| (FIXED + 1..own.0).contains(id)).collect();
-    compact::sort(&mut nodes);
+    nodes.sort();
     let mut taken = Vec::new();
     for id in nodes.into_iter().chain([own.0]) {
         let mut candidates = (id % FIXED..).map(|at| FIXED + at % FIXED);

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::compact::VecMap;
 use crate::kv::dispatch::{NEVER_LOGGED, Spec};
 use crate::kv::table::TABLE;
 use crate::proto::args::Args;
@@ -21,7 +20,7 @@ pub struct Calls {
 #[derive(Debug, Default)]
 pub struct CommandStats {
     by_code: Vec<Calls>,
-    local: VecMap<&'static str, Calls>,
+    local: BTreeMap<&'static str, Calls>,
     pub errors: BTreeMap<String, u64>,
     pub hits: u64,
     pub misses: u64,

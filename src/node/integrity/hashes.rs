@@ -10,7 +10,8 @@
 //! proves nothing. It is an unconfirmed copy until it agrees with every voter that is not already
 //! named. A majority names a member only if two of its voters are not such copies.
 
-use crate::compact::{VecMap, VecSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use crate::limits;
 use crate::node::telemetry::metrics::ContentsVerdict;
 use crate::raft::membership::Membership;
@@ -21,7 +22,7 @@ use crate::types::{Incarnation, LogIndex, ServerId};
 struct Results {
     incarnation: Incarnation,
     /// The last hashes.
-    hashes: VecMap<LogIndex, u64>,
+    hashes: BTreeMap<LogIndex, u64>,
     /// The index of the snapshot of which it is an unconfirmed copy, or 0.
     copied_at: LogIndex,
 }
@@ -43,7 +44,7 @@ enum Finding {
 }
 
 #[derive(Debug, Default)]
-pub struct Hashes(VecMap<ServerId, Results>);
+pub struct Hashes(BTreeMap<ServerId, Results>);
 
 impl Hashes {
     fn results_mut(&mut self, id: ServerId, incarnation: Incarnation) -> &mut Results {
@@ -60,7 +61,7 @@ impl Hashes {
         let last = |results: &Results| -> Vec<LogIndex> {
             results.hashes.keys().rev().take(limits::COMPARE_RESULTS).copied().collect()
         };
-        let kept: VecSet<_> = self.0.values().flat_map(last).collect();
+        let kept: BTreeSet<_> = self.0.values().flat_map(last).collect();
         for results in self.0.values_mut() {
             results.hashes.retain(|index, _| kept.contains(index));
         }
@@ -154,7 +155,7 @@ impl Hashes {
     /// Judges each member by its newest result for which another member has one too. A majority that
     /// depends on copies neither makes nor ends a finding.
     pub fn judge(&self, membership: &Membership) -> ContentsVerdict {
-        let members: VecMap<ServerId, &Results> = (membership.members().iter())
+        let members: BTreeMap<ServerId, &Results> = (membership.members().iter())
             .filter_map(|member| {
                 let results = self.0.get(&member.id)?;
                 (results.incarnation == member.incarnation).then_some((member.id, results))
@@ -186,7 +187,7 @@ impl Hashes {
 /// Compares a member's hash at `index` with the others; `None` if there is no other.
 fn compare(
     membership: &Membership,
-    members: &VecMap<ServerId, &Results>,
+    members: &BTreeMap<ServerId, &Results>,
     index: LogIndex,
     own: u64,
 ) -> Option<Finding> {

@@ -3,13 +3,12 @@
 //! Any node accepts them, the leader executes them, and the reply follows the commit of the
 //! concluding entry. Each requests a target state, so resending one is harmless.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::Members;
-use crate::compact::VecMap;
 use crate::config::{Readmit, Settings};
 use crate::kv::commands::server::membership::parse;
 use crate::limits;
@@ -80,7 +79,7 @@ pub struct Requested {
     held: Vec<Held>,
     answered: VecDeque<(ServerId, AdminId, Answer)>,
     /// Members seen on a data directory other than the admitted one, and when each was last seen.
-    strays: VecMap<ServerId, (Refusal, Instant)>,
+    strays: BTreeMap<ServerId, (Refusal, Instant)>,
     /// Whether a `RAFT TRANSFER` has started, or has named this leader, in this turn.
     has_chosen_leader: bool,
 }
@@ -93,7 +92,7 @@ impl Requested {
             own: Vec::new(),
             held: Vec::new(),
             answered: VecDeque::new(),
-            strays: VecMap::new(),
+            strays: BTreeMap::new(),
             has_chosen_leader: false,
         }
     }

@@ -1,8 +1,9 @@
 //! This node's status in the cluster, and the peers that it connects to and accepts messages
 //! from.
 
+use std::collections::BTreeMap;
+
 use super::Members;
-use crate::compact::VecMap;
 use crate::config::{NodeConfig, Settings};
 use crate::diagnosis::{JOIN_MISSING, join_remedy};
 use crate::limits;
@@ -34,12 +35,12 @@ pub struct Admission {
     /// Whether a peer lists this node on another data directory, although its own log has this one.
     pub has_logged_conflict: bool,
     /// Guests: peers that knew a later membership than this node, with that membership's index.
-    pub guests: VecMap<ServerId, LogIndex>,
+    pub guests: BTreeMap<ServerId, LogIndex>,
     /// Peers that were sent a liveness probe because a newer process claims their data directory,
     /// and when.
-    pub liveness_probes: VecMap<ServerId, Instant>,
+    pub liveness_probes: BTreeMap<ServerId, Instant>,
     /// The peers whose address has recently led to the wrong node, with the cause and the time.
-    wrong_nodes: VecMap<ServerId, (&'static str, Instant)>,
+    wrong_nodes: BTreeMap<ServerId, (&'static str, Instant)>,
     /// Whether its configured addresses have been compared with those in the membership.
     has_checked_addresses: bool,
     /// Whether the lack of a `join` key has been logged, while that lasts.

@@ -4,8 +4,9 @@
 //! cluster derives one from its log when command set 2 comes into force, and is zero until then. An
 //! empty node adopts the lineage of the member that admits it.
 
+use std::collections::BTreeSet;
+
 use super::Members;
-use crate::compact::VecSet;
 use crate::config::Settings;
 use crate::limits;
 use crate::node::notices::{CLUSTER_MISMATCH, Notices};
@@ -25,7 +26,7 @@ pub const STRAY: &str = "has formed a cluster of its own, probably because it wa
 pub struct LineageState {
     pub lineage: Lineage,
     /// The nodes of another lineage that have been logged.
-    foreign_nodes: VecSet<ServerId>,
+    foreign_nodes: BTreeSet<ServerId>,
     /// When a configured peer or a dialled node last turned out to belong to another cluster.
     mismatch_seen: Option<Instant>,
     /// The node of another cluster that has last dialled this one as its member, and when.
@@ -35,7 +36,7 @@ pub struct LineageState {
 impl LineageState {
     /// Starts with the lineage stored in the data directory.
     pub fn new(lineage: Lineage) -> LineageState {
-        LineageState { lineage, foreign_nodes: VecSet::new(), mismatch_seen: None, claimed: None }
+        LineageState { lineage, foreign_nodes: BTreeSet::new(), mismatch_seen: None, claimed: None }
     }
 }
 

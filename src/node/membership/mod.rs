@@ -9,6 +9,7 @@ mod versions;
 
 pub(super) use lineage::STRAY;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use admin::Requested;
@@ -22,7 +23,6 @@ use super::clients::Clients;
 use super::effect::Effect;
 use super::queues::{Queue, queue};
 use super::replica::Replica;
-use crate::compact::VecMap;
 use crate::config::Settings;
 use crate::limits;
 use crate::proto::message::{Envelope, Message, Packet};
@@ -33,7 +33,7 @@ pub struct Members {
     identity: Identity,
     lineage_state: LineageState,
     /// The newest process of every peer that this data directory has met.
-    known_peers: VecMap<ServerId, Identity>,
+    known_peers: BTreeMap<ServerId, Identity>,
     admission: Admission,
     versions: Versions,
     /// Membership commands in progress.

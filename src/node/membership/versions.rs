@@ -8,10 +8,11 @@
 //! therefore waits for such a note. A hold is remembered while its member is down. A new cluster
 //! ignores holds, because it has no earlier release to return to.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 use super::Members;
-use crate::compact::VecMap;
 use crate::config::Settings;
 use crate::kv::versions;
 use crate::node::replica::Replica;
@@ -24,7 +25,7 @@ use crate::types::{Boot, CommandSet, Incarnation, Instant, LogIndex, ServerId, T
 /// The state of the version negotiation.
 #[derive(Default, Debug)]
 pub struct Versions {
-    announced: VecMap<ServerId, Announced>,
+    announced: BTreeMap<ServerId, Announced>,
     /// The term and index of the entry with which this node, as leader, raised the version.
     raised: Option<(Term, LogIndex)>,
 }

@@ -14,10 +14,9 @@
 //! A checkpoint costs one small message to each member. Nodes apply the log at different speeds, so
 //! each keeps the recent checkpoints of every member to compare them later.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::Replica;
-use crate::compact::{VecMap, VecSet};
 use crate::limits;
 use crate::node::effect::Effect;
 use crate::node::notices::Notices;
@@ -61,9 +60,9 @@ impl Track {
 #[derive(Default, Debug)]
 pub struct Checkpoints {
     own: Track,
-    peers: VecMap<ServerId, Track>,
+    peers: BTreeMap<ServerId, Track>,
     /// Peers whose divergence has been logged.
-    differing: VecSet<ServerId>,
+    differing: BTreeSet<ServerId>,
 }
 
 impl Checkpoints {
@@ -136,9 +135,9 @@ impl Replica {
             return;
         };
         let tracks = self.checkpoints.peers.iter();
-        let digests: VecMap<ServerId, u64> =
+        let digests: BTreeMap<ServerId, u64> =
             tracks.filter_map(|(id, track)| Some((*id, track.digest_at(index)?))).collect();
-        let others: VecSet<u64> =
+        let others: BTreeSet<u64> =
             digests.values().copied().filter(|digest| *digest != own).collect();
         // This node has no entry in the map, so it never counts towards a majority against itself.
         let has_majority = |digest: &u64| {

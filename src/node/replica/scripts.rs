@@ -23,13 +23,12 @@
 //! entries twice. To replay less, one trial runs a burst of batches over several turns, and the next
 //! begins only once those of them that are committed have been applied.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::Replica;
-use crate::compact::VecMap;
 use crate::kv::dispatch::{Audience, Task, during};
 use crate::kv::engine::work::Until;
 use crate::kv::machine::StateMachine;
@@ -67,7 +66,7 @@ struct Held {
     payload: Bytes,
     needs_trial: bool,
     /// See [`Attempt::voided`].
-    voided: VecMap<usize, String>,
+    voided: BTreeMap<usize, String>,
 }
 
 /// A trial that has begun and is not fully rolled back yet. It can run several batches in a row.
@@ -178,7 +177,7 @@ impl Replica {
         }
         if scripts.keys.insert(key_of(&payload)) {
             scripts.is_turn_spent |= payload.len() > HUGE_BATCH_BYTES;
-            scripts.held.push_back(Held { payload, needs_trial, voided: VecMap::new() });
+            scripts.held.push_back(Held { payload, needs_trial, voided: BTreeMap::new() });
         }
         None
     }

@@ -17,12 +17,12 @@
 //! needs no majority: if the leader's wall clock is wrongly ahead, the logged lag is too large, and
 //! keys only expire late.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::Replica;
-use crate::compact::VecMap;
 use crate::node::notices::Notices;
 use crate::proto::clock_note::ClockNote;
 use crate::proto::entry::{Entry, EntryKind, Recovered};
@@ -49,7 +49,7 @@ const LAG_DECLINE_MS: i64 = 100;
 #[derive(Default, Debug)]
 pub struct SkewReports {
     /// The offset that would fit each skewed member's wall clock, and when it was reported.
-    offsets: VecMap<ServerId, (i64, Instant)>,
+    offsets: BTreeMap<ServerId, (i64, Instant)>,
     /// Whether this node's wall clock was skewed at its last reading.
     is_skewed: bool,
     /// The term in which this node last appended an offset or a lag, and the value of

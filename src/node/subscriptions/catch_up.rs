@@ -30,7 +30,6 @@ pub struct Queue {
     lagging: BTreeMap<ClientId, usize>,
 }
 
-// The methods with several callers are not inlined, because each copy of a map operation is large.
 impl Queue {
     /// The number of watches that can receive more.
     pub fn len(&self) -> usize {
@@ -38,7 +37,6 @@ impl Queue {
     }
 
     /// Adds a watch that can continue once this node has `revision`, and returns its place.
-    #[inline(never)]
     pub fn push(&mut self, client: ClientId, prefix: Prefix, revision: Revision) -> u64 {
         let line = if revision == Revision::ZERO { &mut self.ready } else { &mut self.ahead };
         self.next_place += 1;
@@ -62,7 +60,6 @@ impl Queue {
     }
 
     /// Makes a watch wait until its client's socket accepts data.
-    #[inline(never)]
     pub fn stall(&mut self, client: ClientId, prefix: Prefix) {
         self.stalled.entry(client).or_default().insert(prefix);
         self.drained.remove(&client);
@@ -102,13 +99,11 @@ impl Queue {
     }
 
     /// Counts a watch that has begun to lag.
-    #[inline(never)]
     pub fn note_lagging(&mut self, client: ClientId) {
         *self.lagging.entry(client).or_default() += 1;
     }
 
     /// Notes that a lagging watch has caught up or ended.
-    #[inline(never)]
     pub fn note_done(&mut self, client: ClientId, prefix: &[u8]) {
         if let Some(count) = self.lagging.get_mut(&client) {
             *count -= 1;
@@ -128,7 +123,6 @@ impl Queue {
     }
 
     /// Forgets a client that has no watches any more. Their places are removed one by one.
-    #[inline(never)]
     pub fn forget(&mut self, client: ClientId) {
         self.lagging.remove(&client);
         self.stalled.remove(&client);

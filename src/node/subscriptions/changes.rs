@@ -226,7 +226,6 @@ impl Subscriptions {
     }
 
     /// Removes ended subscriptions and watches, of one client or of all, until the slice is full.
-    #[inline(never)]
     pub(super) fn remove_ended(&mut self, client: Option<ClientId>) {
         while self.changes.removed <= self.changes.slice
             && let Some(bytes) = (self.subscribers.remove_ended(client))
@@ -252,7 +251,6 @@ impl Subscriptions {
             || self.watches.has_ended()
     }
 
-    #[inline(never)]
     fn is_changing(&self, client: ClientId) -> bool {
         self.subscribers.is_changing(client)
             || self.shard_subscribers.is_changing(client)
@@ -285,7 +283,6 @@ impl Subscriptions {
         self.changes.removed = 0;
     }
 
-    #[inline(never)]
     fn continue_changes(&mut self, clients: &mut Clients, effects: &mut Vec<Effect>) {
         self.changes.removed = 0;
         self.remove_ended(None);

@@ -17,7 +17,6 @@
 use std::collections::BTreeMap;
 
 use super::patterns::Patterns;
-use crate::compact::VecMap;
 use crate::kv::glob;
 use crate::limits;
 use crate::proto::varint::{pack, unpack};
@@ -83,9 +82,9 @@ struct Counts {
 
 #[derive(Default, Debug)]
 pub struct PeerCounts {
-    received: VecMap<ServerId, Counts>,
+    received: BTreeMap<ServerId, Counts>,
     /// The number of the next note to each connected peer.
-    sent: VecMap<ServerId, u64>,
+    sent: BTreeMap<ServerId, u64>,
     /// The number of series that this process has begun.
     series: u64,
 }

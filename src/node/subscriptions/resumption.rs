@@ -8,11 +8,10 @@
 //! A node without subscribers keeps only a short history. A proxy that has subscribers therefore
 //! asks every node to keep the full one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::changes::charge;
 use super::{Kind, Subscriptions};
-use crate::compact::VecMap;
 use crate::config::{NotifyFlags, Settings};
 use crate::kv::state::history::{Position, Retained};
 use crate::kv::state::store::Store;
@@ -73,7 +72,7 @@ pub struct Resumption<'a> {
     /// The cursor of its channels and patterns, and that of its shard channels.
     pub cursors: [Cursor; 2],
     /// The subscriptions that started after their cursor, by command and name.
-    pub newer: VecMap<(&'a [u8], &'a [u8]), Cursor>,
+    pub newer: BTreeMap<(&'a [u8], &'a [u8]), Cursor>,
 }
 
 impl Subscriptions {
@@ -111,7 +110,7 @@ impl Subscriptions {
         let end = Cursors::of(replica).at(history.end());
         self.proxied.marked_cursor = None;
         // Most subscriptions have the cursor of the one before.
-        let (mut positions, mut last) = (VecMap::new(), None);
+        let (mut positions, mut last) = (BTreeMap::new(), None);
         let audiences = [&mut self.subscribers, &mut self.shard_subscribers];
         for (is_sharded, subscribers) in [false, true].into_iter().zip(audiences) {
             charge(replica, subscribers.count(id) * limits::WATCH_BYTES);

@@ -4,7 +4,6 @@
 //! each of them read all later changes, they would never catch up while writes continue. The changes
 //! are therefore read once and sorted by key, and each watch looks up its own.
 
-use crate::compact;
 use crate::kv::state::history::{Change, ChangeKind, Detail, History, Position};
 use crate::limits;
 use crate::types::Revision;
@@ -40,7 +39,7 @@ impl<'a> SharedScan<'a> {
                 _ => changes.push((change, detail)),
             }
         }
-        compact::sort_by_key(&mut changes, |(change, detail)| (detail.database, change.key));
+        changes.sort_by_key(|(change, detail)| (detail.database, change.key));
         // The other half of the turn's budget is for the watches.
         SharedScan { after, end: (last, position), cost: bytes / 2, changes, flushes }
     }
@@ -55,7 +54,7 @@ impl<'a> SharedScan<'a> {
             .iter()
             .take_while(|(it, detail)| detail.database == database && it.key.starts_with(prefix));
         let mut own: Vec<_> = own.chain(&self.flushes).copied().collect();
-        compact::sort_by_key(&mut own, |(change, _)| change.revision);
+        own.sort_by_key(|(change, _)| change.revision);
         own
     }
 }

@@ -10,7 +10,6 @@ use bytes::Bytes;
 
 use super::Subscriptions;
 use super::pubsub::Subscribers;
-use crate::compact;
 use crate::kv::commands::server::tracking;
 use crate::kv::commands::server::tracking::{Mode, Tracking};
 use crate::kv::dispatch::CommandArgs;
@@ -258,7 +257,7 @@ impl Trackers {
                 ChangeKind::Cleared => {
                     invalidations = Invalidations {
                         keys: BTreeMap::new(),
-                        all: compact::collect(self.of_clients.keys().copied()),
+                        all: self.of_clients.keys().copied().collect(),
                         broadcast: invalidations.broadcast,
                     };
                     // One pass for the first flush and one for the last bound the work of a turn.

@@ -1,11 +1,10 @@
 //! The recent elections, membership changes, snapshots and outages that this node has seen.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Display;
 
 use serde::Serialize;
 
-use crate::compact::VecMap;
 use crate::raft::Raft;
 use crate::types::{LogIndex, ServerId, Term};
 
@@ -28,7 +27,7 @@ pub struct Events {
     snapshot: Option<LogIndex>,
     log_line: Option<String>,
     /// Whether each peer is reachable, from the first time that it was.
-    peers: VecMap<ServerId, bool>,
+    peers: BTreeMap<ServerId, bool>,
     /// The same for this node's availability.
     is_available: Option<bool>,
     outage_lines: Vec<(log::Level, String)>,

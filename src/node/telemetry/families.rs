@@ -1,8 +1,9 @@
 //! The list of exported metrics. A name that ends in `_total` is a counter.
 
+use std::collections::BTreeMap;
+
 use super::latencies::Histogram;
 use super::metrics::{MemberMetrics, Metrics};
-use crate::compact::VecMap;
 
 pub enum Sample {
     Integer(u64),
@@ -174,7 +175,7 @@ fn breakdowns(metrics: &Metrics<'_>) -> Vec<Family> {
     };
     let commands = || metrics.commands.commands();
     // These start at zero so that a rate shows their first occurrence.
-    let mut errors = VecMap::from_iter(
+    let mut errors = BTreeMap::from_iter(
         ["ERR", "CLUSTERDOWN", "INDOUBT", "OOM", "MISCONF", "WRONGPASS"].map(|prefix| (prefix, 0)),
     );
     errors.extend(metrics.commands.errors.iter().map(|(prefix, count)| (prefix.as_str(), *count)));

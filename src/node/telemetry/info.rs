@@ -1,11 +1,11 @@
 //! Renders the metrics snapshot as INFO, ROLE, RAFT INFO and RAFT NODES.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use bytes::Bytes;
 
 use super::metrics::{ClientMetrics, MemberMetrics, Metrics};
-use crate::compact::{self, VecMap};
 use crate::config::Redirect;
 use crate::kv::panic_site::Site;
 use crate::node::clients::stats::Calls;
@@ -175,7 +175,7 @@ fn stats_section(metrics: &Metrics<'_>) -> String {
 }
 
 fn commandstats_section(metrics: &Metrics<'_>) -> String {
-    let latencies: VecMap<_, _> = metrics.process.latencies.by_name().collect();
+    let latencies: BTreeMap<_, _> = metrics.process.latencies.by_name().collect();
     let line = |(name, Calls { calls, rejected, failed })| {
         let calls = calls.saturating_sub(rejected);
         let usec = latencies.get(name).map_or(0, |histogram| histogram.sum_us);
@@ -220,7 +220,7 @@ fn replication_section(metrics: &Metrics<'_>) -> String {
         let connected = followers.iter().filter(|(peer, _)| peer.is_reachable).count();
         text += &lines(&[("connected_slaves", connected.to_string())]);
         // Connected followers come first, because a script may read only `connected_slaves` lines.
-        compact::sort_by_key(&mut followers, |(peer, _)| !peer.is_reachable);
+        followers.sort_by_key(|(peer, _)| !peer.is_reachable);
         for (place, (peer, match_index)) in followers.into_iter().enumerate() {
             let member = peer.member;
             let (host, port) = split_address(&member.client);

@@ -1,15 +1,16 @@
 //! The reports that members send each other once a second, so that any node's dashboard can judge
 //! the whole cluster. They are decoded only when a dashboard or `status` asks.
 
+use std::collections::BTreeMap;
+
 use super::metrics::Metrics;
-use crate::compact::VecMap;
 use crate::diagnosis::{Answer, Diagnosis, Missing, Report, diagnose};
 use crate::limits;
 use crate::types::{Instant, ServerId};
 
 /// Each member's last report as JSON, and when it arrived.
 #[derive(Debug, Default)]
-pub struct PeerReports(VecMap<ServerId, (Vec<u8>, Instant)>);
+pub struct PeerReports(BTreeMap<ServerId, (Vec<u8>, Instant)>);
 
 fn is_fresh(now: Instant, arrived: Instant) -> bool {
     now.since(arrived) < limits::PEER_REPORT_LIFETIME

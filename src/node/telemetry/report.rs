@@ -8,7 +8,6 @@ use super::info;
 use super::latencies::Histogram;
 use super::metrics::Metrics;
 use super::peer_reports::PeerReports;
-use crate::compact;
 use crate::diagnosis::{self, Diagnosis, Report};
 use crate::kv::commands::server::latency::bucket_end_us;
 use crate::kv::error::CommandError;
@@ -35,7 +34,7 @@ pub fn render(
                     .into(),
             );
         }
-        b"stats" => Value::Object(compact::collect(families::all(metrics).map(json_family))),
+        b"stats" => Value::Object(families::all(metrics).map(json_family).collect()),
         b"status" => status(metrics),
         b"cluster" => cluster(metrics, &peers.diagnose(now, metrics, own())),
         b"node" => match own() {
@@ -67,7 +66,7 @@ pub fn node(metrics: &Metrics<'_>, health: &Reply) -> Result<Report, String> {
     let gauges = families::all(metrics).filter(|family| {
         !family.name.ends_with("_total") && !family.name.ends_with("_duration_seconds")
     });
-    let stats = Value::Object(compact::collect(gauges.map(json_family)));
+    let stats = Value::Object(gauges.map(json_family).collect());
     let error = match health {
         Reply::Error(text) => Some(text.to_string()),
         _ => None,
@@ -79,7 +78,7 @@ pub fn node(metrics: &Metrics<'_>, health: &Reply) -> Result<Report, String> {
         (key.to_owned(), if is_derived { "unset".to_owned() } else { value })
     });
     Report::from_replies(&stats, &info::raft_section(metrics), &info::node_lines(metrics), error)
-        .map(|report| report.with_settings(compact::collect(settings)))
+        .map(|report| report.with_settings(settings.collect()))
         .map(|report| report.with_missing_join(&metrics.raft.missing_join))
 }
 
@@ -124,7 +123,7 @@ fn json_family(family: Family) -> (String, Value) {
         }
     };
     let mut samples: Map<_, _> =
-        compact::collect(family.samples.into_iter().map(|(key, sample)| (key, value(sample))));
+        family.samples.into_iter().map(|(key, sample)| (key, value(sample))).collect();
     (family.name.to_owned(), samples.remove("").unwrap_or(Value::Object(samples)))
 }
 

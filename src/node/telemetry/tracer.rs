@@ -6,7 +6,6 @@ use std::time::Duration;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-use crate::compact::VecMap;
 use crate::kv::dispatch::Spec;
 use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
@@ -124,7 +123,7 @@ impl Tracer {
         self.parents.clear();
         self.finished.clear();
         // Each reply released one slot, so counting back from the oldest finds the trace's.
-        let mut slots: VecMap<_, _> =
+        let mut slots: BTreeMap<_, _> =
             self.active.keys().filter_map(|id| Some((*id, clients.get(*id)?.oldest()))).collect();
         for effect in effects.iter().rev() {
             let Effect::Reply { client, reply, .. } = effect else { continue };

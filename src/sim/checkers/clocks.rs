@@ -6,9 +6,9 @@
 //! *ttl-not-late*: while a deadline is pending, an idle leader's last entry is recent. Any successor's
 //! clock starts at that entry or later, so it cannot lag by the time that the cluster was idle.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::compact::{VecMap, VecSet};
 use crate::sim::script::{Kind, Script};
 use crate::sim::world::World;
 use crate::types::{ServerId, Term};
@@ -27,9 +27,9 @@ pub(crate) struct ClockAgreement {
     /// Whether wall clocks jump in this run. If not, falling back on them is harmless.
     has_jumps: bool,
     /// The last term in which each server had no estimate.
-    no_estimate_in: VecMap<ServerId, Term>,
+    no_estimate_in: BTreeMap<ServerId, Term>,
     /// Terms in which a leader was observed.
-    led: VecSet<Term>,
+    led: BTreeSet<Term>,
     is_agreed: bool,
 }
 
@@ -37,8 +37,8 @@ impl ClockAgreement {
     pub fn new(script: &Script) -> ClockAgreement {
         ClockAgreement {
             has_jumps: has_jumps(script),
-            no_estimate_in: VecMap::new(),
-            led: VecSet::new(),
+            no_estimate_in: BTreeMap::new(),
+            led: BTreeSet::new(),
             is_agreed: true,
         }
     }

@@ -2,9 +2,9 @@
 //!
 //! Tokens appended to one key verify *exactly-once*. Keys must expire neither early nor twice.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::compact::{VecMap, VecSet};
 use crate::limits;
 use crate::proto::reply_decoder::Value;
 use crate::sim::linearizability;
@@ -84,8 +84,8 @@ pub(crate) struct Recorder {
     connections: Vec<ServerId>,
     history: History,
     /// Each token's outcome, and the journal length that its APPEND returned.
-    tokens: VecMap<Vec<u8>, (Outcome, Option<i64>)>,
-    expiring: VecMap<Vec<u8>, Expiring>,
+    tokens: BTreeMap<Vec<u8>, (Outcome, Option<i64>)>,
+    expiring: BTreeMap<Vec<u8>, Expiring>,
     /// How much earlier a key may expire than expected by its writer's clock.
     expiry_slack: Duration,
     /// Since when all nodes have agreed on the time, if they do. Earlier deadlines are not checked.
@@ -96,9 +96,9 @@ pub(crate) struct Recorder {
     pub refused: u64,
     pub in_doubt: u64,
     /// The keys that each connection has watched since its last EXEC.
-    watched: VecMap<u32, Watched>,
+    watched: BTreeMap<u32, Watched>,
     /// Connections between MULTI and EXEC.
-    queueing: VecSet<u32>,
+    queueing: BTreeSet<u32>,
     /// Aborted EXECs.
     discards: Vec<Discard>,
     /// Whether clients may close each other's sessions, or the cluster clock may jump past their
@@ -114,8 +114,8 @@ impl Recorder {
         Recorder {
             connections: Vec::new(),
             history: History::new(),
-            tokens: VecMap::new(),
-            expiring: VecMap::new(),
+            tokens: BTreeMap::new(),
+            expiring: BTreeMap::new(),
             expiry_slack,
             agreed_since: Some(Instant::ZERO),
             kept: None,
@@ -123,8 +123,8 @@ impl Recorder {
             answered: 0,
             refused: 0,
             in_doubt: 0,
-            watched: VecMap::new(),
-            queueing: VecSet::new(),
+            watched: BTreeMap::new(),
+            queueing: BTreeSet::new(),
             discards: Vec::new(),
             sessions_may_end: false,
             executed: 0,
@@ -430,7 +430,7 @@ impl Recorder {
     /// Checks *exactly-once*: the final journal holds each acknowledged token once, at the position
     /// given by its reply. Any other token in it must be in doubt.
     pub fn check_journal(&self, journal: &[u8]) {
-        let mut count: VecMap<&[u8], (u32, i64)> = VecMap::new();
+        let mut count: BTreeMap<&[u8], (u32, i64)> = BTreeMap::new();
         let mut end = 0;
         for token in journal.split_inclusive(|byte| *byte == b';') {
             end += token.len() as i64;

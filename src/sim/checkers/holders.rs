@@ -4,16 +4,17 @@
 //! copy that is gone (dissertation §3.5, §5.4). A directory restored to an older state is handled
 //! differently; see [`Holders::forgets`].
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::Directory;
-use crate::compact::{VecMap, VecSet};
 use crate::types::{LogIndex, Term};
 
 /// The directories that hold each entry.
 #[derive(Default)]
 pub(super) struct Holders {
-    of: VecMap<(LogIndex, Term), VecSet<Directory>>,
+    of: BTreeMap<(LogIndex, Term), BTreeSet<Directory>>,
     /// Directories that may have lost state.
-    forgetful: VecSet<Directory>,
+    forgetful: BTreeSet<Directory>,
 }
 
 impl Holders {
@@ -37,13 +38,13 @@ impl Holders {
         if self.forgetful.contains(&directory) {
             return;
         }
-        for (_, holders) in self.of.iter_mut().rev().take_while(|((index, _), _)| *index >= from) {
+        for (_, holders) in self.of.range_mut((from, Term::ZERO)..) {
             holders.remove(&directory);
         }
     }
 
     /// The directories that hold the entry, or whose acknowledgement of it still counts.
-    pub fn of(&self, index: LogIndex, term: Term) -> VecSet<Directory> {
+    pub fn of(&self, index: LogIndex, term: Term) -> BTreeSet<Directory> {
         self.of.get(&(index, term)).cloned().unwrap_or_default()
     }
 }
@@ -67,8 +68,8 @@ mod tests {
         holders.truncates(directory(3), LogIndex(5));
         holders.holds(directory(3), LogIndex(5), Term(3));
         assert_eq!(holders.of(LogIndex(4), Term(2)).len(), 3);
-        assert_eq!(*holders.of(LogIndex(5), Term(2)), [directory(1), directory(2)]);
-        assert_eq!(*holders.of(LogIndex(5), Term(3)), [directory(3)]);
+        assert_eq!(holders.of(LogIndex(5), Term(2)), [directory(1), directory(2)].into());
+        assert_eq!(holders.of(LogIndex(5), Term(3)), [directory(3)].into());
     }
     #[test]
     fn an_old_copy_neither_adds_nor_removes_holders() {
@@ -87,15 +88,15 @@ mod tests {
         holders.truncates(directory(3), LogIndex(2));
         holders.holds(directory(3), LogIndex(2), Term(3));
         let [one, two, three] = [1, 2, 3].map(directory);
-        assert_eq!(*holders.of(LogIndex(3), Term(1)), [one, two, three]);
-        assert_eq!(*holders.of(LogIndex(4), Term(2)), [one, two, three]);
-        assert_eq!(*holders.of(LogIndex(4), Term(1)), []);
-        assert_eq!(*holders.of(LogIndex(2), Term(3)), []);
+        assert_eq!(holders.of(LogIndex(3), Term(1)), [one, two, three].into());
+        assert_eq!(holders.of(LogIndex(4), Term(2)), [one, two, three].into());
+        assert_eq!(holders.of(LogIndex(4), Term(1)), [].into());
+        assert_eq!(holders.of(LogIndex(2), Term(3)), [].into());
         // Truncations still count for the other nodes, and for node 3 on a new directory.
         holders.truncates(two, LogIndex(4));
         let anew = (ServerId(3), Incarnation(8));
         holders.holds(anew, LogIndex(4), Term(2));
         holders.truncates(anew, LogIndex(4));
-        assert_eq!(*holders.of(LogIndex(4), Term(2)), [one, three]);
+        assert_eq!(holders.of(LogIndex(4), Term(2)), [one, three].into());
     }
 }

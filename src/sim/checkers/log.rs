@@ -2,9 +2,10 @@
 //!
 //! Each node's log and store are compared with everything observed earlier at the same index.
 
+use std::collections::BTreeMap;
+
 use super::fingerprints::Fingerprints;
 use super::{Checkers, fingerprint};
-use crate::compact::VecMap;
 use crate::node::Node;
 use crate::proto::entry::{Entry, EntryKind};
 use crate::types::{Instant, LogIndex, ServerId, Term};
@@ -135,7 +136,7 @@ impl Checkers {
 }
 
 /// The node's entry at `index`. If it is only on disk, it was seen in memory before.
-fn logged(payloads: &VecMap<(LogIndex, Term), Entry>, node: &Node, index: LogIndex) -> Entry {
+fn logged(payloads: &BTreeMap<(LogIndex, Term), Entry>, node: &Node, index: LogIndex) -> Entry {
     let log = node.raft().log();
     let seen = || payloads.get(&(index, log.term_at(index)?));
     log.entry(index).or_else(seen).expect("log-matching: an entry that no node appended").clone()

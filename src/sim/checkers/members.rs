@@ -4,9 +4,10 @@
 //! directories, in both halves of a joint membership. Fault injection uses the same counts to leave
 //! a majority that can recover.
 
+use std::collections::BTreeSet;
+
 use super::fingerprints::Fingerprints;
 use super::{Checkers, Directory};
-use crate::compact::VecSet;
 use crate::node::{Node, Role};
 use crate::proto::entry::Entry;
 use crate::raft::membership::{Member, Membership};
@@ -25,11 +26,11 @@ pub(super) fn has_majority(membership: &Membership, holds: impl Fn(Directory) ->
     half(|member| member.voter) && (!membership.is_joint() || half(|member| member.outgoing_voter))
 }
 
-fn voters(membership: &Membership) -> VecSet<ServerId> {
+fn voters(membership: &Membership) -> BTreeSet<ServerId> {
     membership.members().iter().filter(|m| m.voter).map(|m| m.id).collect()
 }
 
-fn outgoing(membership: &Membership) -> VecSet<ServerId> {
+fn outgoing(membership: &Membership) -> BTreeSet<ServerId> {
     membership.members().iter().filter(|m| m.outgoing_voter).map(|m| m.id).collect()
 }
 
@@ -189,7 +190,7 @@ impl Checkers {
     /// Whether the cluster could recover if `ids` lost their persistent state. Every membership
     /// that is or may become committed must keep a majority of voters on the directories that they
     /// were admitted with.
-    pub fn keeps_majority_without(&self, ids: &VecSet<ServerId>) -> bool {
+    pub fn keeps_majority_without(&self, ids: &BTreeSet<ServerId>) -> bool {
         let Some(newest) = self.newest else {
             return false;
         };

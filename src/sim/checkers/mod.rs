@@ -30,6 +30,8 @@ mod ttl;
 mod users;
 mod watches;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use fingerprints::Fingerprints;
 use holders::Holders;
 use once::ReferenceStore;
@@ -39,7 +41,6 @@ use stable::StableLog;
 
 use super::script::Settings;
 use super::world::media::Media;
-use crate::compact::{VecMap, VecSet};
 use crate::kv::state::store::Store;
 use crate::kv::versions::Build;
 use crate::node::{Node, Role};
@@ -90,11 +91,11 @@ pub(super) struct Checkers {
     /// The number of initial members.
     initial_members: usize,
     rules: Rules,
-    servers: VecMap<ServerId, TrackedNode>,
+    servers: BTreeMap<ServerId, TrackedNode>,
     /// election-safety
-    leaders: VecMap<Term, ServerId>,
+    leaders: BTreeMap<Term, ServerId>,
     /// log-matching: the digest of each entry, and the term of the entry before it.
-    entries: VecMap<(LogIndex, Term), (u32, Term)>,
+    entries: BTreeMap<(LogIndex, Term), (u32, Term)>,
     /// The committed entries that some node has applied.
     committed: Vec<Fingerprint>,
     /// When each of those entries was first seen applied.
@@ -109,34 +110,34 @@ pub(super) struct Checkers {
     /// The directories that hold each entry on stable storage.
     holders: Holders,
     /// The highest index that each directory ever stored durably.
-    reached: VecMap<Directory, LogIndex>,
+    reached: BTreeMap<Directory, LogIndex>,
     /// one-change: the memberships that any log ever held, by index and term.
-    memberships: VecMap<(LogIndex, Term), Membership>,
+    memberships: BTreeMap<(LogIndex, Term), Membership>,
     /// The latest committed membership.
     newest: Option<(LogIndex, Term)>,
     /// The directories that any membership names.
-    admitted: VecSet<Directory>,
+    admitted: BTreeSet<Directory>,
     /// The directory that each node last started on.
-    directories: VecMap<ServerId, Incarnation>,
+    directories: BTreeMap<ServerId, Incarnation>,
     /// state-machine-safety: the store's digest at each index where one was observed.
-    digests: VecMap<LogIndex, u32>,
+    digests: BTreeMap<LogIndex, u32>,
     /// state-machine-safety: the state machine's running digest at those indexes.
-    running: VecMap<LogIndex, u64>,
+    running: BTreeMap<LogIndex, u64>,
     /// exactly-once: a store in which each batch takes effect once.
     once: ReferenceStore,
     /// hard-state: each node's vote in each term.
-    votes: VecMap<(ServerId, Incarnation, Term), ServerId>,
+    votes: BTreeMap<(ServerId, Incarnation, Term), ServerId>,
     /// Nodes whose disk was corrupted, replaced or rolled back, with the affected directory. A node
     /// stays here until it is readmitted on a new one.
-    pub damaged: VecMap<ServerId, Incarnation>,
+    pub damaged: BTreeMap<ServerId, Incarnation>,
     /// Nodes to which a test gave forged inputs.
-    pub forged_inputs: VecSet<ServerId>,
+    pub forged_inputs: BTreeSet<ServerId>,
     /// Nodes whose state a test corrupted, to check that the others detect it.
-    pub distrusted: VecSet<ServerId>,
+    pub distrusted: BTreeSet<ServerId>,
     /// Nodes whose files or reads were made faulty while they ran, so that a scrub may find that.
-    pub may_find_damage: VecSet<ServerId>,
+    pub may_find_damage: BTreeSet<ServerId>,
     /// Every entry that was in any log.
-    payloads: VecMap<(LogIndex, Term), Entry>,
+    payloads: BTreeMap<(LogIndex, Term), Entry>,
     pub ttl: ttl::TtlCheck,
     pub passwords: users::Passwords,
 }
@@ -155,31 +156,31 @@ impl Checkers {
         Checkers {
             ttl: ttl::TtlCheck::new(settings),
             passwords: Default::default(),
-            payloads: VecMap::new(),
+            payloads: BTreeMap::new(),
             initial_members: settings.nodes as usize,
             rules: Rules::default(),
-            servers: VecMap::new(),
-            leaders: VecMap::new(),
-            entries: VecMap::new(),
+            servers: BTreeMap::new(),
+            leaders: BTreeMap::new(),
+            entries: BTreeMap::new(),
             committed: Vec::new(),
             applied_at: Vec::new(),
             replaced: Vec::new(),
             decided: Vec::new(),
             commit: LogIndex::ZERO,
             holders: Holders::default(),
-            reached: VecMap::new(),
-            memberships: VecMap::new(),
+            reached: BTreeMap::new(),
+            memberships: BTreeMap::new(),
             newest: None,
-            admitted: VecSet::new(),
-            directories: VecMap::new(),
-            digests: VecMap::new(),
-            running: VecMap::new(),
+            admitted: BTreeSet::new(),
+            directories: BTreeMap::new(),
+            digests: BTreeMap::new(),
+            running: BTreeMap::new(),
             once: ReferenceStore::new(),
-            votes: VecMap::new(),
-            damaged: VecMap::new(),
-            forged_inputs: VecSet::new(),
-            distrusted: VecSet::new(),
-            may_find_damage: VecSet::new(),
+            votes: BTreeMap::new(),
+            damaged: BTreeMap::new(),
+            forged_inputs: BTreeSet::new(),
+            distrusted: BTreeSet::new(),
+            may_find_damage: BTreeSet::new(),
         }
     }
 
@@ -258,7 +259,7 @@ impl Checkers {
         let known = Known { memberships: &self.memberships, committed: &self.committed };
         // A test has corrupted a distrusted node's contents on purpose.
         let digests =
-            if self.distrusted.contains(&id) { &mut VecMap::new() } else { &mut self.digests };
+            if self.distrusted.contains(&id) { &mut BTreeMap::new() } else { &mut self.digests };
         tracked.snapshots.scan(id, media, digests, &known);
         *reached = tracked.snapshots.newest().index.max(*reached);
     }

@@ -4,7 +4,8 @@
 //! match the result. Batches are deduplicated by (gateway, epoch, seq) here, independently of the
 //! nodes' own deduplication.
 
-use crate::compact::{VecMap, VecSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use crate::kv::machine::StateMachine;
 use crate::kv::state::history::ChangeKind;
 use crate::kv::state::store::Store;
@@ -20,11 +21,11 @@ use crate::types::{BatchSeq, Boot, LogIndex, ServerId};
 /// The state produced by applying each committed batch once.
 pub(super) struct ReferenceStore {
     machine: StateMachine,
-    members: VecSet<GatewayId>,
+    members: BTreeSet<GatewayId>,
     /// The build of each node's latest process.
-    pub(super) builds: VecMap<ServerId, Build>,
+    pub(super) builds: BTreeMap<ServerId, Build>,
     /// The number of applied batches in each epoch. Their sequence numbers start at 1.
-    taken: VecMap<(GatewayId, Boot), u64>,
+    taken: BTreeMap<(GatewayId, Boot), u64>,
     /// The cached digest of the store after the last entry.
     digest: Option<u32>,
     /// Whether the store has been below its memory limit since the end of the last batch.
@@ -34,21 +35,21 @@ pub(super) struct ReferenceStore {
     /// The published messages in order: the entry, the channel and the payload of each.
     pub(super) messages: Vec<(LogIndex, Vec<u8>, Vec<u8>)>,
     /// The hash of the contents at each entry that starts a comparison.
-    pub(super) hashes: VecMap<LogIndex, u64>,
+    pub(super) hashes: BTreeMap<LogIndex, u64>,
 }
 
 impl ReferenceStore {
     pub fn new() -> ReferenceStore {
         ReferenceStore {
             machine: StateMachine::default(),
-            members: VecSet::new(),
-            builds: VecMap::new(),
-            taken: VecMap::new(),
+            members: BTreeSet::new(),
+            builds: BTreeMap::new(),
+            taken: BTreeMap::new(),
             digest: None,
             had_space: true,
             log: Vec::new(),
             messages: Vec::new(),
-            hashes: VecMap::new(),
+            hashes: BTreeMap::new(),
         }
     }
 

@@ -7,9 +7,10 @@
 //! Both must also be timely. A node delivers what it has applied at the end of that turn, so those
 //! pushes precede the reply to any command that is sent afterwards.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::Checkers;
 use super::replies::was_written;
-use crate::compact::{VecMap, VecSet};
 use crate::node::Node;
 use crate::proto::reply_decoder::Value;
 use crate::types::{LogIndex, Revision};
@@ -33,9 +34,9 @@ pub(crate) struct PushCheck {
     /// The entry that the node had applied when the last pipeline was sent.
     applied: LogIndex,
     /// Each cached key with its revision, and the store's revision when the reply arrived.
-    cached: VecMap<Vec<u8>, (Revision, Revision)>,
+    cached: BTreeMap<Vec<u8>, (Revision, Revision)>,
     /// The cached keys that had changed on the node when the last pipeline was sent.
-    outdated: VecSet<Vec<u8>>,
+    outdated: BTreeSet<Vec<u8>>,
 }
 
 impl PushCheck {

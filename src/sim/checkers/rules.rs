@@ -3,7 +3,8 @@
 //! The checks observe nodes from outside and fail at the violation itself. Each assertion is named
 //! after the invariant that depends on it.
 
-use crate::compact::VecMap;
+use std::collections::BTreeMap;
+
 use crate::node::{Node, Role};
 use crate::proto::message::{AppendOutcome, Message, Packet, ReadId};
 use crate::types::{LogIndex, ServerId, Term};
@@ -29,11 +30,11 @@ struct Seen {
 /// The observations that the rules are checked against.
 #[derive(Default)]
 pub(crate) struct Rules {
-    servers: VecMap<ServerId, Seen>,
+    servers: BTreeMap<ServerId, Seen>,
     /// The committed index at the time of each follower's read index request.
-    asked: VecMap<(ServerId, ReadId), LogIndex>,
+    asked: BTreeMap<(ServerId, ReadId), LogIndex>,
     /// The most up-to-date log that each candidate advertised, by requested term.
-    candidate_logs: VecMap<(ServerId, Term), LogEnd>,
+    candidate_logs: BTreeMap<(ServerId, Term), LogEnd>,
 }
 
 impl Rules {

@@ -2,10 +2,10 @@
 //!
 //! Each file is loaded once, with the real decoder. *durable-before-ack* relies on the results.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::Fingerprint;
-use crate::compact::VecMap;
 use crate::kv::loader::Loader;
 use crate::proto::snapshot::SnapshotHeader;
 use crate::raft::membership::Membership;
@@ -16,7 +16,7 @@ use crate::types::{LogIndex, ServerId, SnapshotId, Term};
 
 /// The committed history that snapshots must match.
 pub(super) struct Known<'a> {
-    pub memberships: &'a VecMap<(LogIndex, Term), Membership>,
+    pub memberships: &'a BTreeMap<(LogIndex, Term), Membership>,
     pub committed: &'a [Fingerprint],
 }
 
@@ -45,7 +45,7 @@ impl Known<'_> {
 /// The snapshots seen on one node's disk, by inode.
 #[derive(Default)]
 pub(super) struct StableSnapshots {
-    seen: VecMap<usize, SnapshotId>,
+    seen: BTreeMap<usize, SnapshotId>,
     newest: SnapshotId,
     /// The disk's count of name changes at the last scan.
     looked_at: Option<u64>,
@@ -62,7 +62,7 @@ impl StableSnapshots {
         &mut self,
         id: ServerId,
         media: &Media,
-        digests: &mut VecMap<LogIndex, u32>,
+        digests: &mut BTreeMap<LogIndex, u32>,
         known: &Known<'_>,
     ) {
         if self.looked_at.replace(media.name_changes) == Some(media.name_changes) {

@@ -4,12 +4,12 @@
 //! The WAL on stable storage is read with the real record codec: incrementally as it grows, and
 //! from the beginning at each start.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use super::fingerprints::Fingerprints;
 use super::snapshots::StableSnapshots;
 use super::{Checkers, Fingerprint, TrackedNode, fingerprint};
-use crate::compact::{VecMap, VecSet};
 use crate::node::Node;
 use crate::proto::entry::HardState;
 use crate::proto::message::{AppendOutcome, Message, Packet};
@@ -33,7 +33,7 @@ pub(super) struct StableLog {
     log: Fingerprints,
     hard_state: HardState,
     /// A digest of each complete write, by write number.
-    writes: VecMap<u64, u32>,
+    writes: BTreeMap<u64, u32>,
 }
 
 impl StableLog {
@@ -46,7 +46,7 @@ impl StableLog {
             pending: Vec::new(),
             log: Fingerprints::default(),
             hard_state: HardState::default(),
-            writes: VecMap::new(),
+            writes: BTreeMap::new(),
         }
     }
 
@@ -211,7 +211,7 @@ impl Checkers {
     /// Checks that the vote or acknowledgement in an outgoing message is already durable.
     pub fn sends(&mut self, id: ServerId, packet: &Packet) {
         let committed = LogIndex(self.committed());
-        let lost: VecSet<ServerId> =
+        let lost: BTreeSet<ServerId> =
             self.damaged.keys().copied().filter(|server| self.is_lost(*server)).collect();
         // Lost state is harmless if the receiver does not count the sender as a voter: a learner's
         // replies do not count, and a new learner is known by address before its directory is
@@ -223,7 +223,7 @@ impl Checkers {
                 membership.member(id).is_some_and(|member| member.voter || member.outgoing_voter)
             })
         });
-        let lost = if counts { lost } else { VecSet::new() };
+        let lost = if counts { lost } else { BTreeSet::new() };
         self.rules.sends(id, packet, committed, |server| lost.contains(&server));
         let tracked = self.servers.get_mut(&id).expect("the node has started");
         let state = tracked.stable.hard_state;

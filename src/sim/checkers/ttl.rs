@@ -8,9 +8,9 @@
 //!
 //! Locks are also checked directly: two clients never hold one within its TTL.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::compact::VecMap;
 use crate::proto::entry::Entry;
 use crate::sim::script::Settings;
 use crate::types::{Instant, LogIndex, Term};
@@ -37,7 +37,7 @@ pub(crate) struct TtlCheck {
     /// The most cluster time that may pass in a unit of true time.
     rate: f64,
     /// When each entry first appeared in a log.
-    appended: VecMap<(LogIndex, Term), Instant>,
+    appended: BTreeMap<(LogIndex, Term), Instant>,
     /// For each committed entry, its timestamp minus the scaled true time at which it was appended.
     offsets: Vec<f64>,
     /// The lowest such offset of any write, counted from when it was sent, and its entry.
@@ -45,19 +45,19 @@ pub(crate) struct TtlCheck {
     /// When a leader last took the time from wall clocks, and when it last did so from wrong ones.
     reset_at: Option<Instant>,
     voided_at: Option<Instant>,
-    holds: VecMap<&'static str, Vec<Hold>>,
+    holds: BTreeMap<&'static str, Vec<Hold>>,
 }
 
 impl TtlCheck {
     pub fn new(settings: &Settings) -> TtlCheck {
         TtlCheck {
             rate: (1.0 + settings.skew_ppm as f64 / 1e6) * (1.0 + SLEW),
-            appended: VecMap::new(),
+            appended: BTreeMap::new(),
             offsets: Vec::new(),
             bound: None,
             reset_at: None,
             voided_at: None,
-            holds: VecMap::new(),
+            holds: BTreeMap::new(),
         }
     }
 

@@ -4,11 +4,11 @@
 //! password must log in on any node that can reach a quorum. An earlier one may log in on a lagging
 //! node, but must not be able to read or write.
 
-use crate::compact::VecMap;
+use std::collections::BTreeMap;
 
 /// The passwords of each user, numbered from 1.
 #[derive(Debug, Default)]
-pub(crate) struct Passwords(VecMap<String, Progress>);
+pub(crate) struct Passwords(BTreeMap<String, Progress>);
 
 #[derive(Debug, Default, Clone, Copy)]
 struct Progress {

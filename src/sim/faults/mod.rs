@@ -18,6 +18,7 @@ pub(super) mod scrubbing;
 pub(super) mod targeted;
 pub(super) mod upgrades;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use corruption::Damage;
@@ -28,7 +29,6 @@ use super::world::network::Host;
 use super::world::process::{PendingInput, Process};
 use super::world::server::Saved;
 use super::world::{Event, World};
-use crate::compact::VecSet;
 use crate::types::{Boot, Instant, ServerId};
 
 impl World {
@@ -256,14 +256,14 @@ impl World {
                     || self.servers[&id].joins
             });
         let doubtful = self.servers.iter().filter(|(_, server)| server.has_corrupt_snapshot);
-        let doubtful: VecSet<ServerId> = doubtful.map(|(id, _)| *id).chain([id]).collect();
+        let doubtful: BTreeSet<ServerId> = doubtful.map(|(id, _)| *id).chain([id]).collect();
         if self.changes_members {
             return is_bootstrapped
                 && !self.has_forced
                 && self.checkers.keeps_majority_without(&doubtful);
         }
         let damaged = self.checkers.damaged.keys().copied();
-        let others = damaged.chain(doubtful).filter(|other| *other != id).collect::<VecSet<_>>();
+        let others = damaged.chain(doubtful).filter(|other| *other != id).collect::<BTreeSet<_>>();
         let others = others.len();
         is_bootstrapped && others < budget
     }

@@ -3,12 +3,12 @@
 //! With no other copy of the data, startup must reject the directory and leave every file unchanged
 //! for manual recovery. This fault comes last, because the run cannot continue after it.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use rand::RngExt;
 
 use super::corruption::Damage;
-use crate::compact::VecMap;
 use crate::sim::world::World;
 use crate::sim::world::media::{META, Media};
 use crate::types::ServerId;
@@ -42,7 +42,7 @@ pub(crate) fn is_refused(world: &mut World) {
 }
 
 /// The contents of the meta file, WAL segments and snapshots.
-fn data(media: &Media) -> VecMap<PathBuf, Vec<u8>> {
+fn data(media: &Media) -> BTreeMap<PathBuf, Vec<u8>> {
     let is_data = |path: &Path| {
         let suffix = path.extension().and_then(|suffix| suffix.to_str());
         path == Path::new(META) || matches!(suffix, Some("wal" | "snap"))

@@ -3,12 +3,12 @@
 //! The other servers have one-way links, hang, flap or keep restarting, so they request votes and
 //! reply late. Pre-vote and check-quorum (dissertation §9.6, §6.2) must let the majority progress.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-use crate::compact::VecSet;
 use crate::sim::run::write_through;
 use crate::sim::script::Settings;
 use crate::sim::world::World;
@@ -237,7 +237,7 @@ fn connect(world: &mut World, timeout: Duration) -> (ServerId, Vec<ServerId>) {
 
 /// Chooses the largest possible minority, including every node that lost state. Returns `None`
 /// before bootstrap, which needs every node.
-fn choose(world: &mut World) -> Option<VecSet<ServerId>> {
+fn choose(world: &mut World) -> Option<BTreeSet<ServerId>> {
     if world.checkers.newest_committed().is_none() || world.changes_members {
         return None;
     }
@@ -260,7 +260,7 @@ fn choose(world: &mut World) -> Option<VecSet<ServerId>> {
         let place = world.random.random_range(0..healthy.len());
         healthy.remove(place);
     }
-    let minority: VecSet<ServerId> =
+    let minority: BTreeSet<ServerId> =
         world.ids().into_iter().filter(|id| !healthy.contains(id)).collect();
     (!minority.is_empty()).then_some(minority)
 }

@@ -3,10 +3,10 @@
 //! These are Herlihy and Wing's histories of invocations and responses. This module classifies
 //! replies but does not check them.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use super::transaction::{Transaction, answer_to_transaction};
-use crate::compact::VecMap;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply_decoder::Value;
 
@@ -182,7 +182,7 @@ pub(super) struct Operation {
 pub struct History {
     pub(super) operations: Vec<Operation>,
     /// Each client's operations that no answered write has followed yet.
-    unwritten: VecMap<ClientId, Vec<usize>>,
+    unwritten: BTreeMap<ClientId, Vec<usize>>,
     events: usize,
     latest_us: u64,
 }

@@ -16,6 +16,7 @@ mod report;
 mod search;
 mod transaction;
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 pub use history::{Answer, ClientId, Command, History, OperationId, Word};
@@ -26,8 +27,6 @@ use history::Ending;
 use model::{Action, Values};
 use problem::{End, Known, Problem, Unknown};
 use search::{Outcome, search};
-
-use crate::compact::VecMap;
 
 /// The search budget for a whole history, in operations tried. A linearizable history of thousands
 /// of operations takes tens to hundreds of steps per operation.
@@ -136,7 +135,7 @@ fn counts(operation: &history::Operation) -> bool {
 }
 
 fn components(history: &History) -> Vec<Component> {
-    let mut places: VecMap<&[u8], usize> = VecMap::new();
+    let mut places: BTreeMap<&[u8], usize> = BTreeMap::new();
     let counted = || history.operations.iter().enumerate().filter(|(_, one)| counts(one));
     for key in counted().flat_map(|(_, operation)| operation.command.keys()) {
         places.insert(key, 0);
@@ -160,7 +159,7 @@ fn components(history: &History) -> Vec<Component> {
             group[one.max(other)] = one.min(other);
         }
     }
-    let mut components: VecMap<usize, Component> = VecMap::new();
+    let mut components: BTreeMap<usize, Component> = BTreeMap::new();
     for (key, place) in &places {
         let component = components
             .entry(first_of(&group, *place))
@@ -212,10 +211,10 @@ fn problem(
     visibility: impl Fn(usize) -> Visibility,
 ) -> Problem {
     let keys = component.keys.iter().enumerate();
-    let places: VecMap<&[u8], usize> = keys.map(|(place, key)| (key.as_slice(), place)).collect();
+    let places: BTreeMap<&[u8], usize> = keys.map(|(place, key)| (key.as_slice(), place)).collect();
     let mut values = Values::new();
     let (mut known, mut unknown) = (Vec::new(), Vec::new());
-    let mut latest: VecMap<ClientId, usize> = VecMap::new();
+    let mut latest: BTreeMap<ClientId, usize> = BTreeMap::new();
     let mut doubtful: Vec<(usize, usize)> = Vec::new();
     for &id in &component.operations {
         let operation = &history.operations[id];

@@ -8,7 +8,6 @@ use std::rc::Rc;
 
 use super::history::{Answer, Command};
 use super::transaction::Transaction;
-use crate::compact::VecMap;
 use crate::proto::integer::{parse_integer, push_integer};
 
 /// An interned value, or [`ABSENT`].
@@ -110,7 +109,7 @@ pub(super) enum Action {
 
 impl Action {
     /// `places` maps each key to its index in the state.
-    pub fn new(command: &Command, places: &VecMap<&[u8], usize>, values: &mut Values) -> Action {
+    pub fn new(command: &Command, places: &BTreeMap<&[u8], usize>, values: &mut Values) -> Action {
         let at = |key: &[u8]| places[key];
         let all = |keys: &[Vec<u8>]| keys.iter().map(|key| places[key.as_slice()]).collect();
         match command {

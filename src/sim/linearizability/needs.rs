@@ -3,11 +3,10 @@
 //! This is the read mapping of Gibbons and Korach's "Testing shared memories" (1997), used only for
 //! pruning. It never prunes a configuration that leads to a valid order.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::model::{ABSENT, Action, Result, ValueId, Values};
 use super::problem::{Class, Known, Problem};
-use crate::compact::{self, VecMap, VecSet};
 
 /// The maximum number of sums of unknown increments tracked per key. Beyond that, a value is
 /// assumed to be reachable from any other.
@@ -51,10 +50,10 @@ pub(super) struct Remaining<Past, Open, Left> {
 impl Needs {
     pub fn new(problem: &mut Problem, classes: &[Class], sums: &Sums) -> Needs {
         let mut order: Vec<usize> = (0..problem.known.len()).collect();
-        compact::sort_by_key(&mut order, |operation| problem.known[*operation].answered);
+        order.sort_by_key(|operation| problem.known[*operation].answered);
         let mut producer_index = Producers::default();
         let mut observed_by = vec![Vec::new(); problem.known.len()];
-        let mut observers: VecMap<(usize, ValueId), Vec<usize>> = VecMap::new();
+        let mut observers: BTreeMap<(usize, ValueId), Vec<usize>> = BTreeMap::new();
         for operation in order {
             let known = &problem.known[operation];
             producer_index.look(&known.action);
@@ -148,9 +147,9 @@ struct Producers {
     known: HashMap<(usize, ValueId), Vec<usize>>,
     unknown: HashMap<(usize, ValueId), Vec<u32>>,
     /// Keys touched by anything other than reads and increments.
-    is_written: VecSet<usize>,
+    is_written: BTreeSet<usize>,
     /// Keys that are appended to. Their values are not tracked.
-    is_appended: VecSet<usize>,
+    is_appended: BTreeSet<usize>,
 }
 
 impl Producers {
@@ -169,7 +168,7 @@ impl Producers {
         let places = || from.iter().map(|source| (key, *source));
         let of = |place| self.known.get(&place).into_iter().flatten().copied();
         let mut producers: Vec<usize> = places().flat_map(of).collect();
-        compact::sort_by_key(&mut producers, |operation| known[*operation].answered);
+        producers.sort_by_key(|operation| known[*operation].answered);
         let of = |place| self.unknown.get(&place).into_iter().flatten().copied();
         let classes = places().flat_map(of).collect();
         Need { observers, producers, classes, from }
@@ -177,14 +176,14 @@ impl Producers {
 }
 
 /// The possible sums of the unknown increments to each key.
-pub(super) struct Sums(VecMap<usize, Option<VecSet<i64>>>);
+pub(super) struct Sums(BTreeMap<usize, Option<BTreeSet<i64>>>);
 
 impl Sums {
     pub fn new(classes: &[Class]) -> Sums {
-        let mut sums: VecMap<usize, Option<VecSet<i64>>> = VecMap::new();
+        let mut sums: BTreeMap<usize, Option<BTreeSet<i64>>> = BTreeMap::new();
         for class in classes {
             if let Action::Add(key, by) = class.action {
-                let of_key = sums.entry(key).or_insert_with(|| Some(VecSet::new()));
+                let of_key = sums.entry(key).or_insert_with(|| Some(BTreeSet::new()));
                 for _ in 0..class.invoked.len() {
                     *of_key = of_key.take().and_then(|sums| with_one_more(sums, by));
                 }
@@ -195,7 +194,7 @@ impl Sums {
 
     /// The subset sums of the unknown increments to `key`. Returns `None` if there are no such
     /// increments, and `Some(None)` if there are too many sums.
-    pub fn of(&self, key: usize) -> Option<&Option<VecSet<i64>>> {
+    pub fn of(&self, key: usize) -> Option<&Option<BTreeSet<i64>>> {
         self.0.get(&key)
     }
 
@@ -213,7 +212,7 @@ impl Sums {
     }
 }
 
-fn with_one_more(sums: VecSet<i64>, by: i64) -> Option<VecSet<i64>> {
+fn with_one_more(sums: BTreeSet<i64>, by: i64) -> Option<BTreeSet<i64>> {
     let more: Option<Vec<i64>> = sums.iter().map(|sum| sum.checked_add(by)).collect();
     let mut sums = sums;
     sums.extend(more?);

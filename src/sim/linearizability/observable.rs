@@ -8,12 +8,11 @@
 //! CAS that names it, or an INCR that started from it. All other values collapse to
 //! [`SOME_INTEGER`] or [`SOME_TEXT`].
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use super::model::{ABSENT, Action, Result, SOME_INTEGER, SOME_TEXT, ValueId, Values};
 use super::needs::Sums;
 use super::problem::{Class, End, Problem};
-use crate::compact::VecMap;
 
 /// The limit on a key's values plus their sources under unknown increments. Beyond it, the key's
 /// values are not simplified.
@@ -47,7 +46,7 @@ pub(super) struct Groups {
     /// For each class, the first equivalent class, or `None` if it is unobservable.
     first: Vec<Option<u32>>,
     /// Keyed by that first class.
-    groups: VecMap<u32, Group>,
+    groups: BTreeMap<u32, Group>,
 }
 
 /// Unknown commands with the same effect and the same end.
@@ -64,7 +63,7 @@ impl Observability {
         let whole = Key { is_whole: !problem.gives_up_early, ..Key::default() };
         let mut keys = vec![whole; problem.keys];
         let until: HashMap<(usize, ValueId), usize> = HashMap::new();
-        let mut observable: VecMap<(usize, ValueId), usize> = VecMap::new();
+        let mut observable: BTreeMap<(usize, ValueId), usize> = BTreeMap::new();
         for known in &problem.known {
             let at = known.answered;
             look(&mut keys, &known.action);
@@ -121,8 +120,8 @@ impl Observability {
 
     /// Groups the unknown commands at reply `now`.
     pub fn groups(&self, classes: &[Class], now: usize, values: &Values) -> Groups {
-        let mut first_of: VecMap<(Action, End), u32> = VecMap::new();
-        let mut groups: VecMap<u32, Group> = VecMap::new();
+        let mut first_of: BTreeMap<(Action, End), u32> = BTreeMap::new();
+        let mut groups: BTreeMap<u32, Group> = BTreeMap::new();
         let mut first = Vec::with_capacity(classes.len());
         for (class, number) in classes.iter().zip(0..) {
             let action = self.simplify_action(&class.action, now, values);
@@ -145,7 +144,7 @@ impl Observability {
         let simple = |key: usize, value| self.simplify(key, value, now, values);
         match action {
             Action::Put(pairs) => {
-                let last: VecMap<usize, ValueId> = pairs.iter().copied().collect();
+                let last: BTreeMap<usize, ValueId> = pairs.iter().copied().collect();
                 Action::Put(
                     last.into_iter().map(|(key, value)| (key, simple(key, value))).collect(),
                 )

@@ -2,9 +2,10 @@
 //!
 //! Preprocessing drops only unknown operations that no valid order needs.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::history::ClientId;
 use super::model::{ABSENT, Action, Result, ValueId, Values};
-use crate::compact::{self, VecMap, VecSet};
 
 /// An answered operation.
 pub(super) struct Known {
@@ -68,12 +69,12 @@ pub(super) struct Class {
 
 /// Rule 2: unknown operations with the same command and the same end.
 pub(super) fn classes(unknown: &[Unknown]) -> Vec<Class> {
-    let mut classes: VecMap<(&Action, End), Vec<usize>> = VecMap::new();
+    let mut classes: BTreeMap<(&Action, End), Vec<usize>> = BTreeMap::new();
     for one in unknown {
         classes.entry((&one.action, one.end)).or_default().push(one.invoked);
     }
     let class = |((action, end), mut invoked): ((&Action, End), Vec<usize>)| {
-        compact::sort(&mut invoked);
+        invoked.sort();
         Class { action: action.clone(), end, invoked }
     };
     classes.into_iter().map(class).collect()
@@ -103,7 +104,7 @@ pub(super) fn drop_unobserved(problem: &mut Problem) -> Vec<bool> {
             known.action.keys().into_iter().for_each(|key| observers[key].push(operation));
         }
     }
-    let mut observable: VecMap<(usize, ValueId), bool> = VecMap::new();
+    let mut observable: BTreeMap<(usize, ValueId), bool> = BTreeMap::new();
     let (known, values) = (&problem.known, &mut problem.values);
     let mut is_observable = |action: &Action| {
         let mut writes = written(action).into_iter().flatten();
@@ -121,7 +122,7 @@ pub(super) fn drop_unobserved(problem: &mut Problem) -> Vec<bool> {
     let is_put =
         |known: &Known| matches!((&known.action, &known.result), (Action::Put(_), Result::Ok));
     // A write that others must precede cannot be ordered early.
-    let ends: VecSet<usize> = problem.unknown.iter().flat_map(|one| one.end.all()).collect();
+    let ends: BTreeSet<usize> = problem.unknown.iter().flat_map(|one| one.end.all()).collect();
     let is_unobservable = |(number, known): (usize, &Known)| {
         is_put(known) && !ends.contains(&number) && !is_observable(&known.action)
     };
@@ -132,7 +133,7 @@ pub(super) fn drop_unobserved(problem: &mut Problem) -> Vec<bool> {
 fn written(action: &Action) -> Option<Vec<(usize, ValueId)>> {
     match action {
         Action::Put(pairs) => {
-            let last: VecMap<usize, ValueId> = pairs.iter().copied().collect();
+            let last: BTreeMap<usize, ValueId> = pairs.iter().copied().collect();
             Some(last.into_iter().collect())
         }
         Action::Delete(keys) => Some(keys.iter().map(|key| (*key, ABSENT)).collect()),

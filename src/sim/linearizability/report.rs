@@ -4,6 +4,7 @@
 //! removed by letting it take effect at any time or never, so the remaining operations contradict
 //! each other whatever the removed ones did. Reporting never changes the verdict.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use super::history::{Answer, Command, Ending, History, OperationId, Word, show};
@@ -11,7 +12,6 @@ use super::problem::Problem;
 use super::search::{Outcome, search};
 use super::transaction::Transaction;
 use super::{Broken, Component, Visibility, problem};
-use crate::compact::{self, VecSet};
 
 /// The step budgets for the whole minimization and for each attempt. An operation stays in the
 /// report if the budget runs out.
@@ -65,7 +65,7 @@ type State = Vec<Option<Word>>;
 pub(super) fn first(history: &History, component: &Component, whole: &Problem) -> (usize, usize) {
     let mut ends: Vec<(usize, usize)> =
         whole.known.iter().map(|known| (known.answered, known.id)).collect();
-    compact::sort(&mut ends);
+    ends.sort();
     let has_order = |&(end, _): &(usize, usize)| {
         let visibility = |id: usize| match answered(history, id) {
             _ if history.operations[id].invoked > end => Visibility::Hidden,
@@ -88,14 +88,18 @@ fn answered(history: &History, operation: usize) -> usize {
 }
 
 /// The operations that cannot be removed, including `last`.
-fn minimize(history: &History, component: &Component, last: usize) -> (VecSet<usize>, Vec<State>) {
+fn minimize(
+    history: &History,
+    component: &Component,
+    last: usize,
+) -> (BTreeSet<usize>, Vec<State>) {
     let end = answered(history, last);
     let before = |id: usize| history.operations[id].invoked < end;
     let all = component.operations.iter().copied().filter(|id| before(*id));
-    let mut remaining: VecSet<usize> = all.collect();
+    let mut remaining: BTreeSet<usize> = all.collect();
     let mut left = REPORT_STEPS;
     let mut states = Vec::new();
-    let mut is_contradiction = |kept: &VecSet<usize>, reported: Option<&mut Vec<State>>| {
+    let mut is_contradiction = |kept: &BTreeSet<usize>, reported: Option<&mut Vec<State>>| {
         let visibility = |id: usize| match id {
             _ if !before(id) => Visibility::Hidden,
             _ if !kept.contains(&id) => Visibility::Anytime,

@@ -47,7 +47,6 @@ use super::needs::{Needs, Remaining, Sums};
 use super::node::{Loose, Node, Used, chain, is_no_more};
 use super::observable::{Groups, Observability};
 use super::problem::{Class, End, Known, Problem, classes, drop_unobserved};
-use crate::compact;
 
 /// The result of a search.
 pub(super) enum Outcome {
@@ -555,7 +554,7 @@ enum Entered {
 /// concurrently pending ones, and the number of 64-bit words that the slots need.
 fn levels(known: &[Known]) -> (Vec<Level>, Vec<usize>, usize) {
     let mut order: Vec<usize> = (0..known.len()).collect();
-    compact::sort_by_key(&mut order, |operation| known[*operation].answered);
+    order.sort_by_key(|operation| known[*operation].answered);
     let mut slots = vec![0; known.len()];
     let mut free: Vec<usize> = Vec::new();
     let mut highest = 0;

@@ -3,7 +3,8 @@
 //! Every job is unique. No job may be popped twice, and an acknowledged one may leave the queues
 //! only through a pop whose reply showed it or is unknown.
 
-use crate::compact::VecSet;
+use std::collections::BTreeSet;
+
 use crate::kv::commands::collections::preview;
 use crate::kv::state::store::Store;
 use crate::proto::reply_decoder::Value;
@@ -98,7 +99,7 @@ pub struct Ledger {
     acknowledged: usize,
     /// Pops that were sent and are not known to have found nothing.
     pops: usize,
-    popped: VecSet<Vec<u8>>,
+    popped: BTreeSet<Vec<u8>>,
 }
 
 impl Ledger {

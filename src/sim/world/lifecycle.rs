@@ -1,5 +1,6 @@
 //! The lifecycle of a simulated process: startup from disk, shutdown, kills and fatal faults.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -9,7 +10,6 @@ use super::network::Host;
 use super::process::Process;
 use super::server::client_address;
 use super::{DIR, Event, World};
-use crate::compact::VecSet;
 use crate::config::Settings;
 use crate::config::{NodeConfig, SyncMode};
 use crate::node::Node;
@@ -167,7 +167,7 @@ impl World {
     /// was tolerable when injected, but members have been removed since, and Raft guarantees
     /// nothing without a majority. This models a disk that recovers the data from a mirror.
     fn spare_last_majority(&mut self, id: ServerId) {
-        let is_needed = || !self.checkers.keeps_majority_without(&VecSet::from_iter([id]));
+        let is_needed = || !self.checkers.keeps_majority_without(&BTreeSet::from_iter([id]));
         if self.servers[&id].has_corrupt_snapshot && self.changes_members && is_needed() {
             let server = self.servers.get_mut(&id).expect("checked above");
             server.disk.with(|state| state.media.restore_snapshots());

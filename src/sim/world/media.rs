@@ -3,13 +3,13 @@
 //! A file has cached contents, stable contents and unsynced writes. A name is durable once its
 //! directory is synced. Errors and latency are modelled in [`super::drive`].
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use rand::RngExt;
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use super::sparse_file::Content;
-use crate::compact::VecMap;
 use crate::limits;
 use crate::storage::io::buffer::ZEROS;
 use crate::types::Boot;
@@ -84,8 +84,8 @@ pub(crate) struct Losses {
 #[derive(Clone, Default)]
 pub(crate) struct Media {
     pub inodes: Vec<Inode>,
-    pub names: VecMap<PathBuf, usize>,
-    pub stable_names: VecMap<PathBuf, usize>,
+    pub names: BTreeMap<PathBuf, usize>,
+    pub stable_names: BTreeMap<PathBuf, usize>,
     /// Counts possible changes to `stable_names`, so that a checker can skip rescanning them.
     pub name_changes: u64,
     /// The number of partial writes left by a process, and of files that were longer than their
@@ -404,7 +404,7 @@ impl Media {
     }
 }
 
-fn apply(names: &mut VecMap<PathBuf, usize>, change: NameChange) {
+fn apply(names: &mut BTreeMap<PathBuf, usize>, change: NameChange) {
     match change {
         NameChange::Created(path, inode) => {
             names.insert(path, inode);

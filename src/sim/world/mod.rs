@@ -46,7 +46,6 @@ use super::workload::clients::Client;
 use super::workload::misc_clients::Visitor;
 use super::workload::operators::Request;
 use super::workload::watchers::Watcher;
-use crate::compact::VecMap;
 use crate::config::{Config, NodeConfig, Overrides, Readmit};
 use crate::limits;
 use crate::node::{Node, Role};
@@ -178,7 +177,7 @@ pub struct World {
     /// The true simulated time. Nodes see only their own clocks.
     pub now: Instant,
     pub(super) script: Script,
-    pub(super) servers: VecMap<ServerId, Server>,
+    pub(super) servers: BTreeMap<ServerId, Server>,
     pub(super) network: Network,
     pub(super) response_log: ResponseLog,
     pub(super) clients: Vec<Client>,
@@ -233,7 +232,7 @@ impl World {
         let mut world = World {
             now: BEGIN,
             script: script.clone(),
-            servers: VecMap::new(),
+            servers: BTreeMap::new(),
             network,
             response_log: ResponseLog::new(script),
             clients,

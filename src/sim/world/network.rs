@@ -3,13 +3,13 @@
 //! As with TCP, bytes in each direction arrive in order or not at all. A partitioned path holds
 //! data until it heals or the sender's kernel drops the connection. The world schedules deliveries.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use rand::RngExt;
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-use crate::compact::{VecMap, VecSet};
 use crate::limits;
 use crate::types::{Instant, ServerId};
 
@@ -84,23 +84,23 @@ impl Stream {
 
 /// The network between all hosts.
 pub(crate) struct Network {
-    streams: VecMap<StreamId, Stream>,
+    streams: BTreeMap<StreamId, Stream>,
     next_stream: u64,
     /// Blocked (sender, receiver) pairs.
-    pub cut: VecSet<(ServerId, ServerId)>,
+    pub cut: BTreeSet<(ServerId, ServerId)>,
     /// Clients that cannot send, and clients that cannot receive.
-    pub send_blocked: VecSet<usize>,
-    pub receive_blocked: VecSet<usize>,
+    pub send_blocked: BTreeSet<usize>,
+    pub receive_blocked: BTreeSet<usize>,
     /// Blocked (sender, receiver) pairs of the proxy and a node.
-    pub proxy_cuts: VecSet<(Host, Host)>,
+    pub proxy_cuts: BTreeSet<(Host, Host)>,
     /// Rate limits towards clients, in bytes per second.
-    pub slow_clients: VecMap<usize, u64>,
+    pub slow_clients: BTreeMap<usize, u64>,
     /// Machines without power.
-    pub powered_off: VecSet<ServerId>,
+    pub powered_off: BTreeSet<ServerId>,
     /// Maps a node to the other node that answers at its address.
-    pub misrouted: VecMap<ServerId, ServerId>,
+    pub misrouted: BTreeMap<ServerId, ServerId>,
     /// Rate limits by (sender, receiver), in bytes per second.
-    pub slow: VecMap<(ServerId, ServerId), u64>,
+    pub slow: BTreeMap<(ServerId, ServerId), u64>,
     pub delay: (Duration, Duration),
     pub loss_pm: u64,
     random: Xoshiro256PlusPlus,
@@ -114,16 +114,16 @@ pub(crate) struct Network {
 impl Network {
     pub fn new(random: Xoshiro256PlusPlus, delay: (Duration, Duration), loss_pm: u64) -> Network {
         Network {
-            streams: VecMap::new(),
+            streams: BTreeMap::new(),
             next_stream: 0,
-            cut: VecSet::new(),
-            send_blocked: VecSet::new(),
-            receive_blocked: VecSet::new(),
-            proxy_cuts: VecSet::new(),
-            slow_clients: VecMap::new(),
-            powered_off: VecSet::new(),
-            misrouted: VecMap::new(),
-            slow: VecMap::new(),
+            cut: BTreeSet::new(),
+            send_blocked: BTreeSet::new(),
+            receive_blocked: BTreeSet::new(),
+            proxy_cuts: BTreeSet::new(),
+            slow_clients: BTreeMap::new(),
+            powered_off: BTreeSet::new(),
+            misrouted: BTreeMap::new(),
+            slow: BTreeMap::new(),
             delay,
             loss_pm,
             random,

@@ -3,6 +3,7 @@
 //! In a run with a proxy, the clients, the visitors and the applications connect to it instead of a
 //! node, and keep their checks. `faults/proxy.rs` adds its own faults to those of the script.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,7 +15,6 @@ use super::network::{Arrival, Host, StreamId};
 use super::process::PendingInput;
 use super::server::client_address;
 use super::{Event, World};
-use crate::compact::{VecMap, VecSet};
 use crate::limits;
 use crate::proto::reply_decoder::Value;
 use crate::proxy::{self, Effect, Proxy, SocketId};
@@ -110,14 +110,14 @@ pub(crate) fn is_calm(script: &Script) -> bool {
 
 pub(crate) struct ProxyHost {
     /// The process that accepts clients, and its predecessor while that stops, by their numbers.
-    processes: VecMap<u64, Proxy>,
+    processes: BTreeMap<u64, Proxy>,
     pub settings: proxy::Settings,
     /// The connections that were still open when their process exited.
-    forced: VecSet<u64>,
-    pub streams: VecMap<SocketId, StreamId>,
-    pub sockets: VecMap<StreamId, SocketId>,
+    forced: BTreeSet<u64>,
+    pub streams: BTreeMap<SocketId, StreamId>,
+    pub sockets: BTreeMap<StreamId, SocketId>,
     /// The output of the sockets whose node has not been reached yet.
-    dialling: VecMap<SocketId, Vec<u8>>,
+    dialling: BTreeMap<SocketId, Vec<u8>>,
     /// The node that the proxy has last opened a client's link to.
     pub busiest: ServerId,
     tick_at: Instant,

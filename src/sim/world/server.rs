@@ -1,11 +1,11 @@
 //! A simulated machine: its disk, its clocks relative to world time, and its process, if running.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::disk::SimDisk;
 use super::media::Media;
 use super::process::{PendingInput, Process, Stage};
-use crate::compact::VecMap;
 use crate::kv::versions::Build;
 use crate::node::Panics;
 use crate::sim::script::Fault;
@@ -86,7 +86,7 @@ pub(crate) struct Server {
     /// The newest boot of its directory.
     pub boot: Boot,
     /// The peers' incarnations and boots, as recorded in its meta file.
-    pub met: VecMap<ServerId, (Incarnation, Boot)>,
+    pub met: BTreeMap<ServerId, (Incarnation, Boot)>,
     /// A copy of its disk.
     pub saved: Option<Saved>,
     /// It runs on an old copy of its disk.
@@ -149,7 +149,7 @@ impl Server {
             kill_after: None,
             mid_turn_pause: None,
             boot: Boot::ZERO,
-            met: VecMap::new(),
+            met: BTreeMap::new(),
             saved: None,
             is_copy: false,
             corruption: None,

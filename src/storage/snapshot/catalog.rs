@@ -5,7 +5,6 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::compact;
 use crate::limits;
 use crate::proto::snapshot::{SnapshotError, SnapshotFault, SnapshotHeader};
 use crate::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
@@ -68,7 +67,7 @@ pub fn ids(disk: &mut dyn Disk, directory: &Path) -> Result<Vec<SnapshotId>, Sto
     }
     let names = disk.list(directory)?.into_iter();
     let mut ids: Vec<SnapshotId> = names.filter_map(|(name, _)| parse(&name)).collect();
-    compact::sort(&mut ids);
+    ids.sort();
     Ok(ids)
 }
 
@@ -107,7 +106,7 @@ impl SnapshotCatalog {
         let mut found = list(disk, &catalog.directory)?;
         // A crash may have left a name that is not durable yet, and the log may come to rely on it.
         disk.sync(catalog.names)?;
-        compact::sort(&mut found);
+        found.sort();
         while let Some(id) = found.pop() {
             let path = path(&catalog.directory, id);
             match verify(disk, &path, id, cluster) {
@@ -176,7 +175,7 @@ impl SnapshotCatalog {
         let names = disk.list(&self.directory)?.into_iter().map(|(name, _)| name);
         let id = |name: &str| parse(name.strip_suffix(QUARANTINE_SUFFIX)?.strip_suffix('.')?);
         let mut quarantined: Vec<SnapshotId> = names.filter_map(|name| id(&name)).collect();
-        compact::sort(&mut quarantined);
+        quarantined.sort();
         let surplus = quarantined.len().saturating_sub(limits::DAMAGED_KEPT);
         for id in quarantined.drain(..surplus) {
             let path = self.directory.join(format!("{}.{QUARANTINE_SUFFIX}", name(id)));

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 
 use byteorder::{ByteOrder, LittleEndian};
 
-use crate::compact;
 use crate::limits;
 use crate::proto::record::SegmentKey;
 use crate::storage::error::StorageError;
@@ -80,7 +79,7 @@ pub fn numbers(disk: &mut dyn Disk, log: &Path) -> Result<Vec<u64>, StorageError
     }
     let names = disk.list(log)?.into_iter();
     let mut numbers: Vec<u64> = names.filter_map(|(name, _)| number(&name)).collect();
-    compact::sort(&mut numbers);
+    numbers.sort();
     Ok(numbers)
 }
 

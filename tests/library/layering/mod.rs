@@ -11,7 +11,7 @@ use scan::{Found, paths, words};
 /// The layers, lowest first. A module may import from itself and from lower layers, and within its
 /// own layer if that is marked `true`.
 const LAYERS: [(&[&str], bool); 8] = [
-    (&["types", "command_sets", "limits", "testing", "fiber", "cpu", "compact"], true),
+    (&["types", "command_sets", "limits", "testing", "fiber", "cpu"], true),
     (&["proto", "config"], true),
     (&["raft", "kv", "diagnosis", "sys", "tls"], false),
     (&["node", "storage"], false),

@@ -8,7 +8,6 @@ use Delivery::{Counted, Returned, Stored};
 use Operation::{Difference, Intersection, Union};
 
 use super::{members, sorted_ranges, sorted_set};
-use crate::compact;
 use crate::kv::dispatch::Job;
 use crate::kv::dispatch::args::float;
 use crate::kv::dispatch::prelude::*;
@@ -395,7 +394,7 @@ impl<'a> Plan<'a> {
         // Redis unites plain sets in the order of the arguments, which a small result shows.
         let keeps_order = kind == Set && operation == Union && is_small(sets);
         if !is_difference && !keeps_order {
-            compact::sort_by_key(sources, |source| members::count(&sets[source.set]));
+            sources.sort_by_key(|source| members::count(&sets[source.set]));
         }
         // Leave out the sources that cannot change the result.
         let (mut is_seen, mut is_first) = (vec![false; sets.len()], true);

@@ -3,8 +3,9 @@
 //! They follow Redis 7 and never enter the log. LIST, KILL and UNBLOCK can also reach the clients
 //! of other nodes.
 
+use std::collections::BTreeSet;
+
 use super::general::timeout_ms;
-use crate::compact::VecSet;
 use crate::kv::dispatch::prelude::*;
 use crate::limits;
 use crate::proto::integer::parse_integer;
@@ -233,7 +234,7 @@ pub enum List {
     /// Clients of one type.
     Kind(ClientKind),
     /// Clients with these IDs.
-    Ids(VecSet<u64>),
+    Ids(BTreeSet<u64>),
 }
 
 /// Parses CLIENT LIST.

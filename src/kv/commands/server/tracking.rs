@@ -1,6 +1,5 @@
 //! Declarations and parsers for client-side caching: `CLIENT TRACKING` and `CLIENT CACHING`.
 
-use crate::compact;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::Store;
 use crate::limits;
@@ -145,7 +144,7 @@ pub fn add_prefixes(tracking: &mut Tracking, before: &[Box<[u8]>]) -> Result<(),
         tracking.prefixes.push(Box::default());
     }
     tracking.prefixes.extend_from_slice(before);
-    compact::sort(&mut tracking.prefixes);
+    tracking.prefixes.sort();
     tracking.prefixes.dedup();
     match tracking.prefixes.len() > limits::TRACKED_PREFIXES {
         true => Err(CommandError::TooManyPrefixes),

@@ -4,11 +4,11 @@
 //! a later turn.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use super::{Interpreter, fail};
-use crate::compact::VecMap;
 use crate::fiber::{self, Fiber};
 use crate::kv::rng::Rng;
 use crate::kv::script::Halt;
@@ -60,7 +60,7 @@ thread_local! {
     /// A node needs one interpreter. The simulator runs many nodes on a thread.
     static IDLE: RefCell<Vec<Interpreter>> = const { RefCell::new(Vec::new()) };
     /// The last ticket's number, and the runs that wait for another turn.
-    static PARKED: RefCell<(u64, VecMap<u64, Run>)> = RefCell::default();
+    static PARKED: RefCell<(u64, BTreeMap<u64, Run>)> = RefCell::default();
     /// Stopped runs that would have taken too long to end at once. The next run ends them.
     static ABANDONED: RefCell<Vec<Run>> = const { RefCell::new(Vec::new()) };
 }

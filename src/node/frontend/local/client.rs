@@ -1,10 +1,11 @@
 //! The `CLIENT` subcommands that inspect or control this node's connections. `cluster_view.rs` runs
 //! `CLIENT LIST` and `CLIENT KILL` on several nodes.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use super::{Handlers, NodeCall};
-use crate::compact::{self, VecSet};
 use crate::kv::commands::server::clients::{self, List, ReplyMode};
 use crate::kv::dispatch::Outcome;
 use crate::kv::dispatch::args::{ensure, is};
@@ -31,9 +32,9 @@ pub const HANDLERS: Handlers = &[
 /// `CLIENT LIST`, in the order of arrival.
 pub fn list(backend: &Backend, now: Instant, list: &List) -> Reply {
     charge_client_scan(backend);
-    let wanted: VecSet<u64> = match list {
+    let wanted: BTreeSet<u64> = match list {
         List::Ids(ids) => ids.iter().copied().collect(),
-        _ => VecSet::new(),
+        _ => BTreeSet::new(),
     };
     let is_listed = |(id, client): &(ClientId, &Client)| match list {
         List::All => true,
@@ -42,7 +43,7 @@ pub fn list(backend: &Backend, now: Instant, list: &List) -> Reply {
     };
     let there = backend.clients.iter_with_ids().filter(|(_, client)| !client.is_cut_off());
     let mut clients: Vec<(ClientId, &Client)> = there.filter(is_listed).collect();
-    compact::sort_by_key(&mut clients, |(_, client)| client.info.id);
+    clients.sort_by_key(|(_, client)| client.info.id);
     let line = |(id, client): &(ClientId, &Client)| client_line(backend, *id, client, now);
     let lines: String = clients.iter().map(line).collect();
     Reply::Text(Bytes::from(lines))

@@ -3,8 +3,9 @@
 //! Each node runs such a command on its own clients, and `waiting/census.rs` merges the replies. In
 //! a transaction the reply is needed at once, so it covers only this node.
 
+use std::collections::BTreeSet;
+
 use super::{Handlers, NodeCall, client, now_or_later};
-use crate::compact::VecSet;
 use crate::kv::commands::server::clients::{self, Nodes};
 use crate::kv::dispatch::Outcome;
 use crate::kv::error::CommandError;
@@ -140,7 +141,7 @@ fn count_patterns(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     let (backend, subscriptions) = (&*call.backend, &call.backend.subscriptions);
     let includes = |peer| backend.has_cluster_view(call.id) && backend.contacts.is_reachable(peer);
     let all = subscriptions.subscribers().patterns().chain(subscriptions.peers.patterns(includes));
-    let distinct: VecSet<_> = all.collect();
+    let distinct: BTreeSet<_> = all.collect();
     backend.replica.store().work().add(distinct.len() * crate::limits::PASSED_WORK);
     Ok(Reply::count(distinct.len()))
 }

@@ -26,13 +26,13 @@ mod server;
 mod subscriptions;
 mod transaction;
 
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 pub(super) use cluster_view::answer_peer;
 
 use super::data::DataPath;
 use super::waiting::Waits;
-use crate::compact::VecMap;
 use crate::kv::dispatch::{Handler, LocalCall, Outcome, Spec, Stop};
 use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
@@ -65,7 +65,7 @@ const FILES: [Handlers; 11] = [
 ];
 
 /// The length comes first in the key, so that most comparisons need not look at the text.
-static BY_NAME: LazyLock<VecMap<(usize, &str), RunOnNode>> = LazyLock::new(|| {
+static BY_NAME: LazyLock<BTreeMap<(usize, &str), RunOnNode>> = LazyLock::new(|| {
     FILES.into_iter().flatten().map(|(name, run)| ((name.len(), *name), *run)).collect()
 });
 

@@ -7,12 +7,11 @@
 //! A peer answers at once, outside its work budget. So after a command that goes through all of a
 //! peer's clients or channels, the next one is sent only when the answers have arrived.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
 use super::{Timer, Timers};
-use crate::compact::{VecMap, VecSet};
 use crate::kv::error::CommandError;
 use crate::limits;
 use crate::node::backend::{Backend, notes};
@@ -75,7 +74,7 @@ pub struct Census {
     scan: Option<u64>,
     /// Starts at random, so that an answer to an earlier process matches nothing.
     next_id: u64,
-    incoming: VecMap<ServerId, Vec<u8>>,
+    incoming: BTreeMap<ServerId, Vec<u8>>,
 }
 
 pub fn is_reachable(backend: &Backend, peer: ServerId) -> bool {
@@ -94,7 +93,7 @@ impl Census {
             unsent: VecDeque::new(),
             scan: None,
             next_id: seed / 2,
-            incoming: VecMap::new(),
+            incoming: BTreeMap::new(),
         }
     }
 
@@ -259,7 +258,7 @@ impl Tally {
             (Reply::Text(_), _) if is_on(Mutation::CensusSkipsPeers) => {}
             (Reply::Text(own), Reply::Text(other)) => *own = join_lines(own, &other),
             (Reply::Array(own), Reply::Array(other)) if self.merge == Merge::Names => {
-                let names: VecSet<_> = own
+                let names: BTreeSet<_> = own
                     .drain(..)
                     .chain(other)
                     .filter_map(|name| if let Reply::Bulk(name) = name { Some(name) } else { None })

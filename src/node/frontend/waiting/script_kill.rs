@@ -3,8 +3,9 @@
 //! A follower sends the leader a `kill` note with a number, and the leader returns that number in a
 //! `killed` note. Notes may be lost, so the reply after a timeout is `INDOUBT`.
 
+use std::collections::BTreeMap;
+
 use super::{Timer, Timers};
-use crate::compact::VecMap;
 use crate::kv::error::CommandError;
 use crate::kv::script::Halt;
 use crate::node::backend::{Backend, notes};
@@ -17,7 +18,7 @@ use crate::types::{Instant, ServerId};
 /// The commands that wait for the leader's answer, by the number of their note.
 #[derive(Debug, Default)]
 pub struct ScriptKills {
-    asked: VecMap<u64, Origin>,
+    asked: BTreeMap<u64, Origin>,
 }
 
 fn reply(has_killed: bool) -> Reply {
@@ -113,7 +114,7 @@ impl ScriptKills {
         backend: &mut Backend,
         effects: &mut Vec<Effect>,
     ) {
-        for number in self.asked.keys().copied().collect::<Vec<_>>() {
+        while let Some(&number) = self.asked.keys().next() {
             self.time_out(timers, backend, number, effects);
         }
     }

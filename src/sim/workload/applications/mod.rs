@@ -15,14 +15,13 @@ mod optimist;
 mod roles;
 mod writer;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use roles::{Context, Role};
 
-use crate::compact::VecSet;
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
 use crate::proxy::{Effect, SocketId};
@@ -72,8 +71,8 @@ pub(crate) struct Applications {
     warning: String,
     /// The connections whose client has left, and those that have not written since their link
     /// broke or fell silent.
-    left: VecSet<u64>,
-    broken: VecSet<u64>,
+    left: BTreeSet<u64>,
+    broken: BTreeSet<u64>,
     /// The connection that has last received bytes from a node, and when.
     last_heard: (u64, Instant),
 }
@@ -100,8 +99,8 @@ impl Applications {
             random,
             is_calm: is_calm(script),
             warning: String::new(),
-            left: VecSet::new(),
-            broken: VecSet::new(),
+            left: BTreeSet::new(),
+            broken: BTreeSet::new(),
             last_heard: (0, Instant::ZERO),
         }
     }

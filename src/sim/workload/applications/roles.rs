@@ -1,5 +1,6 @@
 //! What each application sends, and what its replies and pushes must be.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rand::RngExt;
@@ -8,7 +9,6 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use super::contains;
 use super::optimist::{Optimist, Rival};
 use super::writer::Writer;
-use crate::compact::VecMap;
 use crate::proto::reply_decoder::Value;
 use crate::proxy::SocketId;
 use crate::sim::checkers::Checkers;
@@ -427,7 +427,7 @@ impl Role for Watcher {
 /// Caches keys, each of which the director changes soon after it was read.
 #[derive(Default)]
 struct Cache {
-    cached: VecMap<String, Value>,
+    cached: BTreeMap<String, Value>,
     keys: u64,
     /// When the cache was first seen to be outdated.
     stale_since: Option<Instant>,

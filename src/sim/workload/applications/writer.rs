@@ -5,12 +5,12 @@
 //! director keeps changing. After an unknown outcome it moves on to a new key, and the old one must
 //! end up between what was acknowledged and what may have run.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rand::RngExt;
 
 use super::roles::{Context, Role, is_error};
-use crate::compact::VecSet;
 use crate::proto::reply_decoder::Value;
 use crate::proxy::SocketId;
 use crate::sim::checkers::replies::read;
@@ -32,7 +32,7 @@ pub(super) struct Writer {
     /// The commands that were queued, and whether one was refused.
     queued: Option<(Vec<String>, bool)>,
     /// The elements that the proxy has sent to a node.
-    sent: VecSet<Vec<u8>>,
+    sent: BTreeSet<Vec<u8>>,
 }
 
 impl Writer {

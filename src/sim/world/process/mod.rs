@@ -7,12 +7,13 @@ mod foreign;
 mod peers;
 mod steps;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
 use peers::{Dial, JoinProbe};
 
 use super::link::{self, Conversation, PeerLink, Port};
 use super::network::StreamId;
-use crate::compact::{VecMap, VecSet};
 use crate::driver::turn;
 use crate::kv::engine::work::Until;
 use crate::node::{ClientInfo, Effect, Facts, Input, Node, PeersStamp, Requests};
@@ -96,15 +97,15 @@ pub(crate) struct Process {
     pub node: Node,
     pub storage: Storage,
     own: ServerId,
-    peers: VecMap<StreamId, PeerLink>,
-    clients: VecMap<StreamId, Conversation>,
-    by_client: VecMap<ClientId, StreamId>,
+    peers: BTreeMap<StreamId, PeerLink>,
+    clients: BTreeMap<StreamId, Conversation>,
+    by_client: BTreeMap<ClientId, StreamId>,
     slots: Vec<bool>,
     generation: u32,
-    established: VecMap<ServerId, StreamId>,
-    dials: VecMap<ServerId, Dial>,
+    established: BTreeMap<ServerId, StreamId>,
+    dials: BTreeMap<ServerId, Dial>,
     /// When each unconnected peer is first dialled; see `loop/peers.rs`.
-    first_dials: VecMap<ServerId, Instant>,
+    first_dials: BTreeMap<ServerId, Instant>,
     probes: Vec<JoinProbe>,
     /// Identifies the set of peers that `dials` was built from.
     peers_stamp: Option<PeersStamp>,
@@ -169,14 +170,14 @@ impl Process {
             node,
             storage,
             own,
-            peers: VecMap::new(),
-            clients: VecMap::new(),
-            by_client: VecMap::new(),
+            peers: BTreeMap::new(),
+            clients: BTreeMap::new(),
+            by_client: BTreeMap::new(),
             slots: Vec::new(),
             generation: 0,
-            established: VecMap::new(),
-            dials: VecMap::new(),
-            first_dials: VecMap::new(),
+            established: BTreeMap::new(),
+            dials: BTreeMap::new(),
+            first_dials: BTreeMap::new(),
             probes: Vec::new(),
             peers_stamp: None,
             lost: Vec::new(),
@@ -262,7 +263,7 @@ impl Process {
             PendingInput::Bytes(stream, _) | PendingInput::Accepted(stream, _) => Some(*stream),
             _ => None,
         });
-        let read: VecSet<StreamId> = reported.collect();
+        let read: BTreeSet<StreamId> = reported.collect();
         let readable = pending
             .extract_if(.., |one| matches!(one, PendingInput::Bytes(id, _) if read.contains(id)));
         self.inbox.extend(readable);

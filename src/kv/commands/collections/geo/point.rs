@@ -9,7 +9,6 @@ use std::ops::Range;
 use libm::{asin, cos, sin};
 
 use super::polygon::Polygon;
-use crate::compact;
 
 /// The radius of the Earth that Redis uses.
 const EARTH_METERS: f64 = 6_372_797.560_856;
@@ -182,7 +181,7 @@ impl Shape {
         if across[0] <= 0 || across[1] >= CELLS - 1 || along[1] == CELLS - 1 {
             ranges.push(1 << (2 * BITS)..1 << (2 * BITS + 2));
         }
-        compact::sort_by_key(&mut ranges, |scores| !scores.contains(&(center.score() as u64)));
+        ranges.sort_by_key(|scores| !scores.contains(&(center.score() as u64)));
         ranges
     }
 }

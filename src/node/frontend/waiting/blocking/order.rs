@@ -10,7 +10,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::compact;
 use crate::types::{LogIndex, ServerId};
 
 /// Announcements that are kept at most. Further waiters race for their elements.
@@ -75,7 +74,7 @@ impl WaiterOrder {
 
     /// The announcements for a node that has just connected.
     pub fn all(&self) -> Vec<u8> {
-        self.announce(compact::collect(self.own.iter().map(|(queue, ..)| *queue)))
+        self.announce(self.own.iter().map(|(queue, ..)| *queue).collect())
     }
 
     fn announce(&self, queues: BTreeSet<QueueId>) -> Vec<u8> {
