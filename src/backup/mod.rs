@@ -35,7 +35,8 @@ pub enum ErrorKind {
 }
 
 /// A failure, with a message that names the file.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{message}")]
 pub struct Error {
     /// What a caller can do about it.
     pub kind: ErrorKind,
@@ -69,14 +70,6 @@ impl Error {
         Error::new(kind, place, error)
     }
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for Error {}
 
 impl From<Error> for String {
     fn from(error: Error) -> String {

@@ -10,7 +10,7 @@ use std::sync::Once;
 use crate::kv::panic_site::{Similar, Site};
 
 /// A panic at a known [`Site`].
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub struct Caught {
     /// What was running.
     pub site: Site,
@@ -26,8 +26,6 @@ impl fmt::Display for Caught {
         self.site.describe_key().map_or(Ok(()), |key| write!(f, ", on the {key}"))
     }
 }
-
-impl std::error::Error for Caught {}
 
 thread_local! {
     static IS_CATCHING: Cell<bool> = const { Cell::new(false) };

@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Range;
 
 /// An error in a configuration.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub struct ConfigError {
     /// The 1-based line in the file. `None` for a missing key or a command-line option.
     pub line: Option<usize>,
@@ -43,8 +43,6 @@ impl fmt::Display for ConfigError {
         f.write_str(&self.problem)
     }
 }
-
-impl std::error::Error for ConfigError {}
 
 fn line_of(text: &str, offset: usize) -> usize {
     let before = &text.as_bytes()[..offset.min(text.len())];

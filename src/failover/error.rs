@@ -2,7 +2,6 @@
 //!
 //! The key distinction is whether a command was *definitely not executed* or is *in doubt*.
 
-use std::error::Error;
 use std::fmt;
 use std::io;
 
@@ -12,68 +11,41 @@ use crate::proto::hello::{HelloError, HelloRefused};
 use crate::proto::reply_decoder::{ReplyError, Value};
 
 /// Why a connection could not be made, or broke.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum LinkError {
     /// The endpoint's name could not be resolved.
+    #[error("no address: {0}")]
     Resolve(io::Error),
     /// Connecting failed.
+    #[error("cannot connect: {0}")]
     Connect(io::Error),
     /// Reading or writing failed.
+    #[error("connection lost: {0}")]
     Io(io::Error),
     /// The server closed the connection.
+    #[error("the server closed the connection")]
     Closed,
     /// The operation timed out.
+    #[error("timed out waiting for a reply")]
     TimedOut,
     /// The server refused the handshake.
+    #[error("refused: {}", .0.text)]
     Refused(HelloRefused),
     /// The server's handshake is invalid or unsupported.
-    Hello(HelloError),
+    #[error(transparent)]
+    Hello(#[from] HelloError),
     /// The server sent an invalid frame.
-    Frame(FrameError),
+    #[error(transparent)]
+    Frame(#[from] FrameError),
     /// The server sent a frame of an unexpected kind.
+    #[error("unexpected frame {0:?}")]
     UnexpectedFrame(FrameKind),
     /// The reply does not match the oldest outstanding request.
+    #[error("reply does not match the request")]
     UnexpectedTag,
     /// The server sent an invalid reply.
-    Reply(ReplyError),
-}
-
-impl fmt::Display for LinkError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            LinkError::Resolve(error) => write!(f, "no address: {error}"),
-            LinkError::Connect(error) => write!(f, "cannot connect: {error}"),
-            LinkError::Io(error) => write!(f, "connection lost: {error}"),
-            LinkError::Closed => write!(f, "the server closed the connection"),
-            LinkError::TimedOut => write!(f, "timed out waiting for a reply"),
-            LinkError::Refused(refused) => write!(f, "refused: {}", refused.text),
-            LinkError::Hello(error) => write!(f, "{error}"),
-            LinkError::Frame(error) => write!(f, "{error}"),
-            LinkError::UnexpectedFrame(kind) => write!(f, "unexpected frame {kind:?}"),
-            LinkError::UnexpectedTag => write!(f, "reply does not match the request"),
-            LinkError::Reply(error) => write!(f, "{error}"),
-        }
-    }
-}
-
-impl Error for LinkError {}
-
-impl From<FrameError> for LinkError {
-    fn from(error: FrameError) -> LinkError {
-        LinkError::Frame(error)
-    }
-}
-
-impl From<HelloError> for LinkError {
-    fn from(error: HelloError) -> LinkError {
-        LinkError::Hello(error)
-    }
-}
-
-impl From<ReplyError> for LinkError {
-    fn from(error: ReplyError) -> LinkError {
-        LinkError::Reply(error)
-    }
+    #[error(transparent)]
+    Reply(#[from] ReplyError),
 }
 
 /// An error reply from the server.
@@ -139,7 +111,7 @@ impl Doubt {
 }
 
 /// Why a command failed. Only after [`InDoubt`](ClientError::InDoubt) may it have been executed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// No node could be reached. The command was not executed.
     Unreachable {
@@ -216,5 +188,3 @@ impl fmt::Display for ClientError {
         }
     }
 }
-
-impl Error for ClientError {}

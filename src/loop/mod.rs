@@ -24,10 +24,9 @@ mod snapshots;
 mod turn;
 mod unix_socket;
 
-use std::error::Error;
+use std::io;
 use std::os::fd::AsRawFd;
 use std::time::Duration;
-use std::{fmt, io};
 
 use mio::event::Source;
 use mio::unix::SourceFd;
@@ -67,48 +66,26 @@ const FIRST_CLIENT: usize = FIRST_PEER + limits::PEER_CONNECTIONS + limits::MEMB
 const EVENTS: usize = 1024;
 
 /// An error that ends the loop.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum LoopError {
     /// An address of the configuration cannot be listened on.
+    #[error("cannot listen on {address}: {error}")]
     Bind {
         /// The address as configured.
         address: String,
         /// The operating system's error.
+        #[source]
         error: io::Error,
     },
     /// Polling, or setting up the poll, failed.
-    Poll(io::Error),
+    #[error("the poll loop failed: {0}")]
+    Poll(#[source] io::Error),
     /// A write, a sync or the directory failed; nothing was acknowledged after it.
-    Storage(StorageError),
+    #[error("{0}")]
+    Storage(#[from] StorageError),
     /// A second signal arrived during a graceful shutdown.
+    #[error("shutdown interrupted by a second signal")]
     Interrupted,
-}
-
-impl fmt::Display for LoopError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            LoopError::Bind { address, error } => write!(f, "cannot listen on {address}: {error}"),
-            LoopError::Poll(error) => write!(f, "the poll loop failed: {error}"),
-            LoopError::Storage(error) => write!(f, "{error}"),
-            LoopError::Interrupted => write!(f, "shutdown interrupted by a second signal"),
-        }
-    }
-}
-
-impl Error for LoopError {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
-        match self {
-            LoopError::Bind { error, .. } | LoopError::Poll(error) => Some(error),
-            LoopError::Storage(error) => Some(error),
-            LoopError::Interrupted => None,
-        }
-    }
-}
-
-impl From<StorageError> for LoopError {
-    fn from(error: StorageError) -> LoopError {
-        LoopError::Storage(error)
-    }
 }
 
 /// Why the loop ended without an error.

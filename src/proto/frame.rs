@@ -6,9 +6,6 @@
 //! [`Hello`](super::hello::Hello). The decoder never allocates based on a declared length, and
 //! never parses a peer message.
 
-use std::error::Error;
-use std::fmt;
-
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
 
@@ -82,51 +79,36 @@ pub struct Frame<'a> {
 }
 
 /// Why a frame is invalid. This is always the sender's fault, and closes the connection.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FrameError {
     /// The connection doesn't begin with `00 'R' 'K' 'V'`.
+    #[error("the connection does not begin with a preface")]
     BadPreface,
     /// The preface has an unsupported version.
+    #[error("frame version {0}, expected {FRAME_VERSION}")]
     UnknownVersion(u8),
     /// The declared length is over [`limits::FRAME_BYTES`].
+    #[error("frame too large: {0} bytes, limit {limit}", limit = limits::FRAME_BYTES)]
     TooLarge(u32),
     /// The declared length is zero; no kind has an empty payload.
+    #[error("frame has no payload")]
     Empty,
     /// The reserved field is not zero.
+    #[error("reserved field is {0}, expected 0")]
     ReservedNotZero(u16),
     /// No kind has this code.
+    #[error("unknown frame kind {0}")]
     UnknownKind(u8),
     /// The checksum doesn't match the bytes.
+    #[error("frame checksum mismatch")]
     BadChecksum,
     /// The payload is shorter than its kind's fixed prefix.
+    #[error("truncated payload")]
     Truncated,
     /// A session command has a zero session ID or sequence number.
+    #[error("command has no session ID or sequence number")]
     BadMark,
 }
-
-impl fmt::Display for FrameError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            FrameError::BadPreface => write!(f, "the connection does not begin with a preface"),
-            FrameError::UnknownVersion(version) => {
-                write!(f, "frame version {version}, expected {FRAME_VERSION}")
-            }
-            FrameError::TooLarge(length) => {
-                write!(f, "frame too large: {length} bytes, limit {}", limits::FRAME_BYTES)
-            }
-            FrameError::Empty => write!(f, "frame has no payload"),
-            FrameError::ReservedNotZero(value) => {
-                write!(f, "reserved field is {value}, expected 0")
-            }
-            FrameError::UnknownKind(code) => write!(f, "unknown frame kind {code}"),
-            FrameError::BadChecksum => write!(f, "frame checksum mismatch"),
-            FrameError::BadMark => write!(f, "command has no session ID or sequence number"),
-            FrameError::Truncated => write!(f, "truncated payload"),
-        }
-    }
-}
-
-impl Error for FrameError {}
 
 /// Appends one frame. `payload` writes to the same buffer, after a header that is filled in later,
 /// so no second buffer is needed.

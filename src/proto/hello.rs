@@ -3,9 +3,6 @@
 //! A hello is the payload of the first frame in each direction. This module only encodes and
 //! decodes it; the caller decides whether to accept it.
 
-use std::error::Error;
-use std::fmt;
-
 use crate::limits;
 use crate::types::{Boot, CommandSet, Incarnation, Lineage, LogIndex, Nonce, ServerId};
 
@@ -64,41 +61,30 @@ pub struct Hello {
 }
 
 /// Why a hello is invalid. This is always the sender's fault.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum HelloError {
     /// The version is not [`PROTOCOL_VERSION`]. The rest was not parsed.
+    #[error("protocol version {0}, expected {PROTOCOL_VERSION}")]
     Version(u16),
     /// The payload ends too early.
+    #[error("invalid handshake: truncated")]
     Truncated,
     /// Bytes follow the last field.
+    #[error("invalid handshake: trailing bytes")]
     TrailingBytes,
     /// A flag is neither 0 nor 1.
+    #[error("invalid handshake: flag is neither 0 nor 1")]
     BadFlag,
     /// No role has this code.
+    #[error("invalid handshake: unknown role {0}")]
     UnknownRole(u8),
     /// The cluster's name or the explanation is longer than its bound.
+    #[error("invalid handshake: text is too long")]
     TextTooLong,
     /// The cluster's name or the explanation is not UTF-8.
+    #[error("invalid handshake: text is not UTF-8")]
     TextNotUtf8,
 }
-
-impl fmt::Display for HelloError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            HelloError::Version(version) => {
-                write!(f, "protocol version {version}, expected {PROTOCOL_VERSION}")
-            }
-            HelloError::Truncated => write!(f, "invalid handshake: truncated"),
-            HelloError::TrailingBytes => write!(f, "invalid handshake: trailing bytes"),
-            HelloError::BadFlag => write!(f, "invalid handshake: flag is neither 0 nor 1"),
-            HelloError::UnknownRole(code) => write!(f, "invalid handshake: unknown role {code}"),
-            HelloError::TextTooLong => write!(f, "invalid handshake: text is too long"),
-            HelloError::TextNotUtf8 => write!(f, "invalid handshake: text is not UTF-8"),
-        }
-    }
-}
-
-impl Error for HelloError {}
 
 impl Hello {
     /// A client's hello, which accepts any cluster and any node.

@@ -20,30 +20,21 @@ use crate::types::{
 };
 
 /// Why a packet was refused.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PeerError {
     /// The packet ends before its last field.
+    #[error("truncated message")]
     Truncated,
     /// Bytes follow its last field.
+    #[error("trailing bytes after the message")]
     TrailingBytes,
     /// A kind that this version doesn't know.
+    #[error("unknown message kind {0}")]
     UnknownKind(u8),
     /// A field has an invalid value.
+    #[error("invalid value for {0}")]
     BadField(&'static str),
 }
-
-impl std::fmt::Display for PeerError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            PeerError::Truncated => f.write_str("truncated message"),
-            PeerError::TrailingBytes => f.write_str("trailing bytes after the message"),
-            PeerError::UnknownKind(kind) => write!(f, "unknown message kind {kind}"),
-            PeerError::BadField(field) => write!(f, "invalid value for {field}"),
-        }
-    }
-}
-
-impl std::error::Error for PeerError {}
 
 const REQUEST_VOTE: u8 = 1;
 const VOTE: u8 = 2;

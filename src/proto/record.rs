@@ -87,33 +87,24 @@ pub enum Decoded {
 }
 
 /// Why bytes are not a valid record of their segment.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RecordError {
     /// The declared length is over [`limits::RECORD_BYTES`].
+    #[error("record length exceeds the limit")]
     TooLong,
     /// The record has another segment's number.
+    #[error("record has the wrong segment number")]
     OtherSegment,
     /// The checksum doesn't match.
+    #[error("record checksum mismatch")]
     BadChecksum,
     /// The checksum matches, but this version doesn't know the kind or a flag.
+    #[error("unknown record kind")]
     UnknownKind,
     /// The checksum matches, but the payload is invalid for its kind.
+    #[error("record payload is invalid for its kind")]
     BadPayload,
 }
-
-impl std::fmt::Display for RecordError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            RecordError::TooLong => "record length exceeds the limit",
-            RecordError::OtherSegment => "record has the wrong segment number",
-            RecordError::BadChecksum => "record checksum mismatch",
-            RecordError::UnknownKind => "unknown record kind",
-            RecordError::BadPayload => "record payload is invalid for its kind",
-        })
-    }
-}
-
-impl std::error::Error for RecordError {}
 
 impl Body {
     fn payload_len(&self) -> usize {

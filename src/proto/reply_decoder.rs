@@ -4,9 +4,6 @@
 //! is incremental and bounded: a declared length or count allocates nothing, and nesting is limited
 //! to [`limits::REPLY_DEPTH`].
 
-use std::error::Error;
-use std::fmt;
-
 use crate::limits;
 
 /// One reply.
@@ -41,41 +38,30 @@ pub enum Value {
 }
 
 /// Why a reply is invalid. This is always the server's fault, and closes the connection.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReplyError {
     /// No reply begins with this byte.
+    #[error("invalid reply: unexpected type byte '{}'", .0.escape_ascii())]
     UnknownType(u8),
     /// A length or count is negative or not a number.
+    #[error("invalid reply: bad length")]
     BadLength,
     /// A number, boolean or nil is malformed.
+    #[error("invalid reply: malformed number")]
     BadNumber,
     /// A line or a bulk that doesn't end in CRLF.
+    #[error("invalid reply: missing CRLF")]
     BadLineEnd,
     /// A line over [`limits::INLINE_BYTES`].
+    #[error("invalid reply: unterminated line")]
     LineTooLong,
     /// The nesting exceeds [`limits::REPLY_DEPTH`].
+    #[error("invalid reply: nested too deeply")]
     TooDeep,
     /// A reply over [`limits::REPLY_BYTES`].
+    #[error("reply exceeds {} bytes", limits::REPLY_BYTES)]
     TooLarge,
 }
-
-impl fmt::Display for ReplyError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ReplyError::UnknownType(byte) => {
-                write!(f, "invalid reply: unexpected type byte '{}'", byte.escape_ascii())
-            }
-            ReplyError::BadLength => write!(f, "invalid reply: bad length"),
-            ReplyError::BadNumber => write!(f, "invalid reply: malformed number"),
-            ReplyError::BadLineEnd => write!(f, "invalid reply: missing CRLF"),
-            ReplyError::LineTooLong => write!(f, "invalid reply: unterminated line"),
-            ReplyError::TooDeep => write!(f, "invalid reply: nested too deeply"),
-            ReplyError::TooLarge => write!(f, "reply exceeds {} bytes", limits::REPLY_BYTES),
-        }
-    }
-}
-
-impl Error for ReplyError {}
 
 /// A string whose length is known and whose bytes are still coming.
 #[derive(Debug)]

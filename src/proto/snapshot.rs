@@ -149,7 +149,8 @@ pub struct SnapshotEnd {
 }
 
 /// Where and why a snapshot is invalid.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("at byte {offset}: {fault}")]
 pub struct SnapshotError {
     /// The file offset: usually of the corrupt block, otherwise of the invalid field.
     pub offset: u64,
@@ -192,12 +193,6 @@ pub enum SnapshotFault {
     TrailingBytes,
 }
 
-impl fmt::Display for SnapshotError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "at byte {}: {}", self.offset, self.fault)
-    }
-}
-
 impl fmt::Display for SnapshotFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -223,8 +218,6 @@ impl fmt::Display for SnapshotFault {
         }
     }
 }
-
-impl std::error::Error for SnapshotError {}
 
 impl SnapshotRecord<'_> {
     /// How many bytes it takes in its block.

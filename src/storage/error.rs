@@ -9,7 +9,8 @@ use std::{fmt, io};
 use crate::types::{CommandSet, Divergence};
 
 /// A file operation that failed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{operation} failed on {file}: {source}")]
 pub struct DiskError {
     /// The system call, or a description of the operation.
     pub operation: &'static str,
@@ -36,25 +37,14 @@ impl DiskError {
     }
 }
 
-impl fmt::Display for DiskError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let file = self.file.display();
-        write!(f, "{} failed on {file}: {}", self.operation, self.source)
-    }
-}
-
-impl std::error::Error for DiskError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(&self.source)
-    }
-}
-
 /// Why a data directory cannot be opened or written. Every error is fatal.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum StorageError {
     /// A file operation failed.
-    Disk(DiskError),
+    #[error("{0}")]
+    Disk(#[from] DiskError),
     /// A file is corrupt. It is never repaired, truncated or skipped.
+    #[error("{file} is corrupt at offset {offset}: {what}")]
     Corrupt {
         /// The corrupt file.
         file: PathBuf,
@@ -64,6 +54,7 @@ pub enum StorageError {
         what: String,
     },
     /// A file is intact, but belongs to another cluster or node, or has a newer format.
+    #[error("{file} does not belong to this node (offset {offset}): {what}")]
     Foreign {
         /// The foreign file.
         file: PathBuf,
@@ -73,6 +64,13 @@ pub enum StorageError {
         what: String,
     },
     /// This node's state differs from that of a majority of the voters.
+    #[error(
+        "DIVERGENCE: at entry {} this node's state digest is {:016x}, but the majority's is \
+         {:016x}: nothing in its data directory can be trusted, as recorded in {file}. The next \
+         start quarantines the files and starts empty: then run RAFT ADD with this server's ID on \
+         any member. If it happens again, check this machine's memory",
+        .divergence.index, .divergence.own, .divergence.majority
+    )]
     Diverged {
         /// The meta file, which records the divergence.
         file: PathBuf,
@@ -80,6 +78,10 @@ pub enum StorageError {
         divergence: Divergence,
     },
     /// The log or a snapshot uses a newer command set than this build supports.
+    #[error(
+        "version {in_force} of the command set is active in this cluster, and this build \
+         of raftkvd supports up to version {known}: start a newer one. Nothing is lost"
+    )]
     Outdated {
         /// The active version.
         in_force: CommandSet,
@@ -87,11 +89,18 @@ pub enum StorageError {
         known: CommandSet,
     },
     /// A restore or quorum recovery was interrupted.
+    #[error(
+        "{file} shows that a restore or recover-quorum was interrupted. If the directory has no \
+         folder before-*, empty it and restore again. Otherwise that folder has the old \
+         data: run the recovery again or start the node, which puts it back. If they print \
+         this too, replace meta, log and snap with those in the newest before-*"
+    )]
     Unfinished {
         /// The meta file, which marks the directory as unfinished.
         file: PathBuf,
     },
     /// A directory that must be empty is not.
+    #[error("{directory} is not empty: it has {name:?}")]
     NotEmpty {
         /// The directory.
         directory: PathBuf,
@@ -99,11 +108,16 @@ pub enum StorageError {
         name: String,
     },
     /// The disk has no space for the snapshot being restored.
+    #[error("no space left in {directory}")]
     NoSpace {
         /// The data directory.
         directory: PathBuf,
     },
     /// Another process uses the data directory.
+    #[error(
+        "{file} is held by {}: the data directory is in use",
+        .pid.map_or("another process".to_owned(), |pid| format!("process {pid}"))
+    )]
     Locked {
         /// The lock file.
         file: PathBuf,
@@ -111,6 +125,7 @@ pub enum StorageError {
         pid: Option<u32>,
     },
     /// More than [`KNOWN_PEERS`](crate::limits::KNOWN_PEERS) peers.
+    #[error("{file} cannot record more peers")]
     TooManyPeers {
         /// The meta file.
         file: PathBuf,
@@ -124,76 +139,5 @@ impl StorageError {
 
     pub(super) fn foreign(file: &Path, offset: u64, what: impl fmt::Display) -> StorageError {
         StorageError::Foreign { file: file.to_path_buf(), offset, what: what.to_string() }
-    }
-}
-
-impl From<DiskError> for StorageError {
-    fn from(error: DiskError) -> StorageError {
-        StorageError::Disk(error)
-    }
-}
-
-impl fmt::Display for StorageError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            StorageError::Disk(error) => error.fmt(f),
-            StorageError::Corrupt { file, offset, what } => {
-                write!(f, "{} is corrupt at offset {offset}: {what}", file.display())
-            }
-            StorageError::Foreign { file, offset, what } => {
-                let file = file.display();
-                write!(f, "{file} does not belong to this node (offset {offset}): {what}")
-            }
-            StorageError::Locked { file, pid } => {
-                write!(f, "{} is held by ", file.display())?;
-                match pid {
-                    Some(pid) => write!(f, "process {pid}: the data directory is in use"),
-                    None => f.write_str("another process: the data directory is in use"),
-                }
-            }
-            StorageError::Diverged { file, divergence } => {
-                let Divergence { index, own, majority } = divergence;
-                write!(
-                    f,
-                    "DIVERGENCE: at entry {index} this node's state digest is {own:016x}, but the \
-                     majority's is {majority:016x}: nothing in its data directory can be trusted, \
-                     as recorded in {}. The next start quarantines the files and starts empty: \
-                     then run RAFT ADD with this server's ID on any member. If it happens again, \
-                     check this machine's memory",
-                    file.display()
-                )
-            }
-            StorageError::Outdated { in_force, known } => write!(
-                f,
-                "version {in_force} of the command set is active in this cluster, and this build \
-                 of raftkvd supports up to version {known}: start a newer one. Nothing is lost"
-            ),
-            StorageError::Unfinished { file } => write!(
-                f,
-                "{} shows that a restore or recover-quorum was interrupted. If the directory has no \
-                 folder before-*, empty it and restore again. Otherwise that folder has the old \
-                 data: run the recovery again or start the node, which puts it back. If they print \
-                 this too, replace meta, log and snap with those in the newest before-*",
-                file.display()
-            ),
-            StorageError::NotEmpty { directory, name } => {
-                write!(f, "{} is not empty: it has {name:?}", directory.display())
-            }
-            StorageError::NoSpace { directory } => {
-                write!(f, "no space left in {}", directory.display())
-            }
-            StorageError::TooManyPeers { file } => {
-                write!(f, "{} cannot record more peers", file.display())
-            }
-        }
-    }
-}
-
-impl std::error::Error for StorageError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            StorageError::Disk(error) => Some(error),
-            _ => None,
-        }
     }
 }

@@ -52,30 +52,18 @@ pub struct NewCluster {
 }
 
 /// Why a snapshot cannot be restored as a new cluster.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RestoreError {
     /// It is corrupt.
+    #[error(transparent)]
     Damaged(SnapshotError),
     /// It needs a command set that this version does not know.
+    #[error("it needs command set {0}, this version supports {known}", known = THIS.known)]
     CommandSet(CommandSet),
     /// Its index, term or revision cannot be raised any more.
+    #[error("its counters are too close to overflow")]
     Exhausted,
 }
-
-impl std::fmt::Display for RestoreError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            RestoreError::Damaged(error) => error.fmt(f),
-            RestoreError::CommandSet(version) => {
-                let known = THIS.known;
-                write!(f, "it needs command set {version}, this version supports {known}")
-            }
-            RestoreError::Exhausted => f.write_str("its counters are too close to overflow"),
-        }
-    }
-}
-
-impl std::error::Error for RestoreError {}
 
 /// Returns the new cluster's first snapshot header. It represents one more entry, in a new term,
 /// that makes this node the only member.

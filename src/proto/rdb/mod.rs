@@ -14,7 +14,7 @@ pub(crate) mod primitives;
 mod skip;
 mod stream;
 
-use std::{fmt, io};
+use std::io;
 
 use byteorder::{ByteOrder as _, LittleEndian};
 use crc::{CRC_64_REDIS, Crc, Digest, Table};
@@ -156,20 +156,26 @@ pub enum Element {
 }
 
 /// Why a value cannot be decoded.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The input ends inside it.
+    #[error("the data is truncated")]
     Truncated,
     /// It breaks the format in this way.
+    #[error("invalid {0}")]
     Malformed(&'static str),
     /// One of its strings exceeds the decoder's limit.
+    #[error("a string is too long (at most 512 MiB)")]
     TooLarge,
     /// It has this tag, which belongs to a module or to a type that raftkv does not have.
+    #[error("unknown type {0}")]
     Unsupported(u8),
     /// This key of a file has an unknown tag. Values have no length, so the next key cannot be
     /// found.
+    #[error("unknown type {1}")]
     UnknownType(Box<file::Key>, u8),
     /// The input failed.
+    #[error("{0}")]
     Io(io::Error),
 }
 
@@ -182,22 +188,6 @@ impl From<io::Error> for Error {
         }
     }
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Error::Truncated => write!(out, "the data is truncated"),
-            Error::Malformed(what) => write!(out, "invalid {what}"),
-            Error::TooLarge => write!(out, "a string is too long (at most 512 MiB)"),
-            Error::Unsupported(tag) | Error::UnknownType(_, tag) => {
-                write!(out, "unknown type {tag}")
-            }
-            Error::Io(error) => error.fmt(out),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
 
 type Result<T> = std::result::Result<T, Error>;
 

@@ -17,7 +17,6 @@ mod search;
 mod transaction;
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 pub use history::{Answer, ClientId, Command, History, OperationId, Word};
 pub use report::Contradiction;
@@ -44,11 +43,17 @@ pub struct Verdict {
 }
 
 /// Why a history does not pass.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Failure {
     /// No valid order exists.
+    #[error("{0}")]
     Contradiction(Contradiction),
     /// The search exhausted its budget without a verdict.
+    #[error(
+        "linearizable: undecided after {steps} steps, which counts as a failure: \
+         {operations} operations on {}",
+        report::list(.keys)
+    )]
     OutOfBudget {
         /// The keys that were checked together.
         keys: Vec<Word>,
@@ -58,22 +63,6 @@ pub enum Failure {
         steps: u64,
     },
 }
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Failure::Contradiction(contradiction) => contradiction.fmt(f),
-            Failure::OutOfBudget { keys, operations, steps } => write!(
-                f,
-                "linearizable: undecided after {steps} steps, which counts as a failure: \
-                 {operations} operations on {}",
-                report::list(keys)
-            ),
-        }
-    }
-}
-
-impl std::error::Error for Failure {}
 
 /// Searches for an order of the operations in `history` that respects real time, each client's
 /// order and all replies, in at most `steps` steps (usually [`STEPS`]).
