@@ -12,7 +12,7 @@ use crate::raft::Action;
 use crate::types::{DiskSpace, Instant, SnapshotReader};
 
 impl Node {
-    /// When the next [`Input::Tick`] and [`Input::EndOfTurn`] are wanted.
+    /// When the next `Input::Tick` and `Input::EndOfTurn` are wanted.
     pub fn deadline(&self, now: Instant) -> Instant {
         let backend = &self.backend;
         if backend.replica.has_entry_ready() && backend.snapshots.may_apply(&backend.replica)
@@ -59,8 +59,22 @@ impl Node {
         }
     }
 
-    /// Applies committed entries, answers confirmed reads, and sends this turn's requests.
+    /// Does the work that this turn's inputs have made possible. Each phase states why it has its
+    /// place in the order.
     pub(super) fn end_turn(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+        self.update_store(now, effects);
+        self.resume_clients(now, effects);
+        self.submit_requests(now, effects);
+        self.maintain_store(now, effects);
+        self.run_trial(now, effects);
+        self.flush_raft(now, effects);
+        self.finish_replies(now, effects);
+    }
+
+    /// Applies committed entries. This comes first so that every later phase sees the newest state.
+    /// A trial that can no longer be appended and a long read both keep entries from being applied,
+    /// so they get their chance to end beforehand.
+    fn update_store(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         self.note_leadership(now, effects);
         self.backend.replica.check_held();
         self.backend.snapshots.compact_log(&mut self.backend.replica, now);
@@ -71,6 +85,12 @@ impl Node {
         self.backend.replica.raft_mut().hand_over_contradicted(now);
         self.backend.members.adopt_identity(self.backend.replica.machine().identity());
         self.backend.replica.stop_if_outdated(effects);
+    }
+
+    /// Continues the commands that waited for the new state, and then those parked after them. A
+    /// parked `EXEC` must see its watches invalidated first. All of these may add writes and reads,
+    /// so this precedes [`Self::submit_requests`].
+    fn resume_clients(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         self.frontend.release_reads(&mut self.backend, now, effects);
         self.check_absent_watches();
         if self.backend.health.is_due(now) && self.backend.check_health(now, effects) {
@@ -89,6 +109,11 @@ impl Node {
         self.frontend.data.advance_listings(&mut self.backend, effects);
         let Backend { subscriptions, config, clients, .. } = &mut self.backend;
         subscriptions.advance_changes(config, clients, effects);
+    }
+
+    /// Passes this turn's writes, reads and admin requests to the leader. Raft must first know
+    /// whether disk or memory is full, and whether to hand over, because it then refuses writes.
+    fn submit_requests(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         self.frontend.data.observe_work(&mut self.backend, now, effects);
         self.frontend.seal_turn(&mut self.backend, now);
         let log_space = if self.backend.snapshots.is_loading_full(&self.backend.replica) {
@@ -119,6 +144,11 @@ impl Node {
             effects,
         );
         self.backend.announce_choice(now, effects);
+    }
+
+    /// Runs a slice of each background task. Expiry follows the writes, because any new entry also
+    /// expires keys. These tasks use the store, so they run before a new trial hides it.
+    fn maintain_store(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         self.backend.replica.expire_keys(now);
         self.backend.snapshots.advance(
             &self.backend.config,
@@ -132,16 +162,50 @@ impl Node {
             self.compactor.advance(self.backend.replica.machine_mut(), now, turn_work);
         }
         self.backend.advance_comparison(now, effects);
+    }
+
+    /// Runs a slice of the leader's script. A trial ends if any other entry is appended, so this is
+    /// the last phase that appends.
+    fn run_trial(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         let is_store_free = self.is_store_free();
         if self.backend.replica.can_advance_scripts(is_store_free) {
             // A trial run can hide the store for several turns.
             self.publish_changes(now, effects);
-            let Backend { replica, subscriptions, contacts, .. } = &mut self.backend;
+            let Backend { config, replica, subscriptions, contacts, .. } = &mut self.backend;
             let audience = Reachable { subscriptions, contacts };
+            let turn_work = config.limits.turn_work;
             replica.advance_scripts(now, turn_work, is_store_free, &audience);
         }
-        self.flush_raft(now, effects);
-        self.backend.snapshots.compact_covered(effects);
+    }
+
+    /// Emits Raft's log writes and messages. Doing so once, after every phase that appends, gives
+    /// all entries of the turn one sync. The log is compacted only after those writes.
+    fn flush_raft(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+        let backend = &mut self.backend;
+        let mut actions = std::mem::take(&mut self.actions);
+        backend.replica.raft_mut().flush(now, &mut actions);
+        for action in actions.drain(..) {
+            match action {
+                Action::Persist { seq, write } => effects.push(Effect::Persist { seq, write }),
+                Action::Send { to, message } => {
+                    backend.members.send(&backend.replica, to, message, effects)
+                }
+                Action::ReadSnapshot { to, snapshot: id, offset, length } => {
+                    let reader = SnapshotReader::Peer(to);
+                    effects.push(Effect::ReadSnapshot { id, offset, length, reader });
+                }
+                Action::WriteSnapshot(chunk) => backend.receive_snapshot_chunk(chunk, effects),
+                Action::AbandonSnapshot => backend.snapshots.abandon_received(effects),
+            }
+        }
+        self.actions = actions;
+        notes::announce_synced(backend, now, effects);
+        backend.snapshots.compact_covered(effects);
+    }
+
+    /// Adds the last replies and notifications. `prevent_resends` and the telemetry examine all
+    /// effects of the turn, so no reply may follow them.
+    fn finish_replies(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         // If this node is a majority by itself, the read round that just started is already
         // confirmed.
         self.frontend.release_reads(&mut self.backend, now, effects);
@@ -182,27 +246,5 @@ impl Node {
             &mut backend.clients,
             effects,
         );
-    }
-
-    fn flush_raft(&mut self, now: Instant, effects: &mut Vec<Effect>) {
-        let backend = &mut self.backend;
-        let mut actions = std::mem::take(&mut self.actions);
-        backend.replica.raft_mut().flush(now, &mut actions);
-        for action in actions.drain(..) {
-            match action {
-                Action::Persist { seq, write } => effects.push(Effect::Persist { seq, write }),
-                Action::Send { to, message } => {
-                    backend.members.send(&backend.replica, to, message, effects)
-                }
-                Action::ReadSnapshot { to, snapshot: id, offset, length } => {
-                    let reader = SnapshotReader::Peer(to);
-                    effects.push(Effect::ReadSnapshot { id, offset, length, reader });
-                }
-                Action::WriteSnapshot(chunk) => backend.receive_snapshot_chunk(chunk, effects),
-                Action::AbandonSnapshot => backend.snapshots.abandon_received(effects),
-            }
-        }
-        self.actions = actions;
-        notes::announce_synced(backend, now, effects);
     }
 }
