@@ -8,57 +8,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::config::Settings;
+use crate::proto::peer_note::{Alive, Memory};
 use crate::raft::Raft;
 use crate::types::{Boot, Instant, ServerId};
-
-/// The contents of an `alive` note.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Alive {
-    hears_receiver: bool,
-    memory: Memory,
-    /// Whether the sender holds an upgrade, and which of its processes says so. Release 0.3.0 omits
-    /// it.
-    pub hold: Option<(bool, Boot)>,
-    /// Whether the sender is halted. The field is omitted unless it is.
-    pub is_halted: bool,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Memory {
-    /// A node's memory limit if that was derived from its RAM, or else 0.
-    default_limit: u64,
-    /// Equal on the nodes that share one machine's RAM; 0 for a node with a cgroup limit.
-    machine: u64,
-}
-
-impl Alive {
-    pub fn encode(self) -> Vec<u8> {
-        let numbers = [self.memory.default_limit, self.memory.machine].map(u64::to_le_bytes);
-        let mut bytes = [&[u8::from(self.hears_receiver)], numbers.as_flattened()].concat();
-        if let Some((holds, boot)) = self.hold {
-            bytes.push(u8::from(holds));
-            bytes.extend(boot.0.to_le_bytes());
-            bytes.extend(self.is_halted.then_some(1));
-        }
-        bytes
-    }
-
-    /// Ignores trailing bytes, so that later releases can add fields.
-    pub fn decode(bytes: &[u8]) -> Option<Alive> {
-        let (hears, rest) = bytes.split_first()?;
-        let [default_limit, machine] = rest.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
-        let memory = Memory { default_limit, machine };
-        let hold = rest[16..].split_first().and_then(|(holds, boot)| {
-            Some((*holds == 1, Boot(u64::from_le_bytes(*boot.first_chunk()?))))
-        });
-        Some(Alive {
-            hears_receiver: *hears == 1,
-            memory,
-            hold,
-            is_halted: rest.get(25) == Some(&1),
-        })
-    }
-}
 
 #[derive(Debug)]
 struct Contact {

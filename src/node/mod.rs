@@ -67,6 +67,7 @@ use crate::config::{Config, Settings};
 use crate::kv::commands::server::connection::ReadMode;
 use crate::proto::entry::Recovered;
 use crate::proto::message::{Message, Packet};
+use crate::proto::peer_note::PeerNote;
 use crate::proto::stored_log::RecoveredPrefix;
 use crate::raft::{Action, InitialMember, Raft, Setup};
 pub use crate::types::SnapshotReader;
@@ -354,24 +355,11 @@ impl Node {
             Message::ReadIndexResponse { id, index } => {
                 self.frontend.data.reads.answered(id, index)
             }
-            Message::Admin { term: Term::ZERO, words, .. } => match notes::parse(&words)[..] {
-                [b"alive", note] => backend.receive_alive(from, note),
-                [b"synced", term, index] => notes::receive_synced(backend, from, term, index),
-                [b"audience", number, counts] => {
-                    notes::receive_audience(backend, from, number, counts, effects)
+            Message::Admin { term: Term::ZERO, words, .. } => {
+                if let Some(note) = PeerNote::decode(&words) {
+                    self.receive_note(now, from, note, effects);
                 }
-                [b"audience-lost"] => notes::restart_audience(backend, from, effects),
-                [b"links", names] => notes::receive_links(backend, names, effects),
-                [b"lags", lags] => notes::receive_progress(backend, from, lags),
-                [b"report", report] => backend.telemetry.peer_reports.receive(now, from, report),
-                [name @ (b"compare" | b"extend"), index] => backend.serve_check(now, name, index),
-                [b"contents", hashes] => backend.receive_hashes(from, hashes),
-                [b"your-contents", hashes] => backend.receive_hashes(envelope.to, hashes),
-                [b"priority", note] => backend.receive_priority(now, from, note),
-                [b"lease", wait_ms] => notes::receive_lease_promise(backend, from, wait_ms),
-                [b"chosen"] => backend.receive_choice(now),
-                ref note => self.frontend.receive_note(backend, now, from, note, effects),
-            },
+            }
             Message::Admin { id, term, words } => {
                 if backend.replica.raft().is_leader()
                     && term == backend.replica.raft().current_term()
@@ -402,6 +390,52 @@ impl Node {
                 );
             }
             message => backend.replica.raft_mut().receive(now, from, message),
+        }
+    }
+
+    fn receive_note(
+        &mut self,
+        now: Instant,
+        from: ServerId,
+        note: PeerNote<'_>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let backend = &mut self.backend;
+        let Frontend { data, waits, .. } = &mut self.frontend;
+        match note {
+            PeerNote::Alive(alive) => backend.receive_alive(from, alive),
+            PeerNote::Synced { term, index } => {
+                backend.replica.raft_mut().receive_announcement(from, term, index)
+            }
+            PeerNote::Lease { wait_ms } => notes::receive_lease_promise(backend, from, wait_ms),
+            PeerNote::Lags(lags) => notes::receive_progress(backend, from, lags),
+            PeerNote::Report(json) => backend.telemetry.peer_reports.receive(now, from, json),
+            PeerNote::Priority(priority) => backend.receive_priority(now, from, priority),
+            PeerNote::Chosen => backend.receive_choice(now),
+            PeerNote::Compare { after } => {
+                backend.comparison.serve_request(&mut backend.replica, now, after)
+            }
+            PeerNote::Extend { through } => backend.extend_log(now, through),
+            PeerNote::Contents(hashes) => backend.receive_hashes(from, hashes),
+            PeerNote::YourContents(hashes) => backend.receive_hashes(backend.replica.id(), hashes),
+            PeerNote::Audience { number, counts } => {
+                notes::receive_audience(backend, from, number, counts, effects)
+            }
+            PeerNote::AudienceLost => notes::restart_audience(backend, from, effects),
+            PeerNote::Links(names) => notes::receive_links(backend, names, effects),
+            PeerNote::Waiters(waiters) => waits.blocking.receive_announcements(from, &waiters),
+            PeerNote::Busy { holds_writes } => {
+                waits.leader_is_busy(data, backend, now, from, holds_writes)
+            }
+            PeerNote::Kill { number } => {
+                waits.kills.requested(data, backend, from, number, effects)
+            }
+            PeerNote::Killed { number, has_killed } => {
+                waits.kills.answered(&mut waits.timers, backend, number, has_killed, effects)
+            }
+            PeerNote::Census(chunk) => {
+                self.frontend.receive_census(backend, now, from, chunk, effects)
+            }
         }
     }
 }

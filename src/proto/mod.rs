@@ -3,7 +3,7 @@
 //! - Types: [`entry`] (the log), [`batch`] (gateways), [`message`] and [`admin`] (between nodes),
 //!   [`args`] and [`reply`] (clients).
 //! - Disk formats: [`record`] and [`snapshot`], with [`snapshot_encoder`] and [`snapshot_decoder`].
-//! - Peer protocol: [`frame`], [`hello`] and [`peer_message`].
+//! - Peer protocol: [`frame`], [`hello`], [`peer_message`] and `peer_note`.
 //! - Client protocol: [`resp`], [`inline`] and [`integer`] for requests, [`reply_decoder`] for
 //!   replies, [`kept_reply`] for the replies that sessions cache, and `proxy` for what a node tells
 //!   a proxy.
@@ -34,6 +34,8 @@ pub mod message;
 pub(crate) mod otlp;
 pub(crate) mod part;
 pub mod peer_message;
+#[doc(hidden)]
+pub mod peer_note;
 pub(crate) mod proxy;
 #[doc(hidden)]
 pub mod rdb;
@@ -47,6 +49,7 @@ pub mod snapshot_decoder;
 pub mod snapshot_encoder;
 mod snapshot_order;
 pub(crate) mod stored_log;
+pub(crate) mod subscriber_count;
 pub(crate) mod trust;
 pub(crate) mod varint;
 

@@ -16,6 +16,7 @@ use raftkv::proto::entry::EntryKind;
 use raftkv::proto::hello::{Hello, HelloRefused, Refusal};
 use raftkv::proto::message::{Message, Packet, ReadId, RequestVote};
 use raftkv::proto::peer_message;
+use raftkv::proto::peer_note::PeerNote;
 use raftkv::types::{
     Boot, ClusterId, CommandSet, DiskSpace, Incarnation, Instant, Lineage, LogIndex, Nonce,
     ServerId, Term, WallClock,
@@ -91,7 +92,7 @@ steps! {
     Misdirect,
     /// A possibly invalid handshake arrives, or the node's own is refused.
     Hello,
-    /// A peer frame with arbitrary bytes goes through the decoder.
+    /// Arbitrary bytes go through the decoder of notes, or else through that of messages.
     Raw,
 }
 
@@ -366,8 +367,11 @@ impl World {
         match step {
             Step::Hello => self.forge_hello(reader, from),
             Step::Raw => {
-                let decoded = peer_message::decode(&Bytes::copy_from_slice(reader.bytes(96)));
-                if let Ok(Packet { message, .. }) = decoded
+                let bytes = Bytes::copy_from_slice(reader.bytes(96));
+                if let Some(note) = PeerNote::decode(&bytes) {
+                    assert_eq!(PeerNote::decode(&note.encode()).as_ref(), Some(&note));
+                    self.receive_from(from, note.to_message());
+                } else if let Ok(Packet { message, .. }) = peer_message::decode(&bytes)
                     && !matches!(message, Message::AppendEntries(_))
                 {
                     self.receive_from(from, message);

@@ -11,10 +11,10 @@ use super::notes;
 use crate::diagnosis::{FILES_LOST, FOREIGN_PEERS};
 use crate::kv::panic_site::Site;
 use crate::limits;
-use crate::node::contacts::Alive;
 use crate::node::effect::Effect;
 use crate::node::membership::STRAY;
 use crate::node::status::Role;
+use crate::proto::peer_note::{Alive, PeerNote};
 use crate::types::{Instant, LogIndex, ServerId};
 
 /// Why a node cannot serve.
@@ -181,7 +181,7 @@ impl Backend {
         self.health.next_check = now.after(self.config.raft.heartbeat / 2);
         let boot = self.members.identity().boot;
         for (peer, note) in self.contacts.check(&self.config, self.replica.raft(), boot, now) {
-            notes::send(self, peer, &[b"alive", &note.encode()], effects);
+            notes::send(self, peer, &PeerNote::Alive(note), effects);
         }
         self.update_memory_limit();
         let raft = self.replica.raft();
@@ -221,19 +221,17 @@ impl Backend {
         }
     }
 
-    pub fn receive_alive(&mut self, from: ServerId, note: &[u8]) {
-        if let Some(note) = Alive::decode(note) {
-            let was_deaf = self.contacts.is_deaf(from);
-            self.contacts.receive(from, note);
-            if from != self.replica.id() {
-                self.replica.raft_mut().set_halted(from, note.is_halted);
-            }
-            if let Some((holds, boot)) = note.hold {
-                self.members.note_hold(from, boot, holds);
-            }
-            if self.contacts.is_deaf(from) != was_deaf {
-                self.health.check_soon();
-            }
+    pub fn receive_alive(&mut self, from: ServerId, note: Alive) {
+        let was_deaf = self.contacts.is_deaf(from);
+        self.contacts.receive(from, note);
+        if from != self.replica.id() {
+            self.replica.raft_mut().set_halted(from, note.is_halted);
+        }
+        if let Some((holds, boot)) = note.hold {
+            self.members.note_hold(from, boot, holds);
+        }
+        if self.contacts.is_deaf(from) != was_deaf {
+            self.health.check_soon();
         }
     }
 

@@ -1,9 +1,4 @@
 //! Connects the background checks to the snapshots, the leader and the other members.
-//!
-//! They use four notes. `compare` asks the leader for a comparison after an index. `contents` carries
-//! the sender's hashes, and `your-contents` reminds the receiver of its own while a member is named.
-//! `extend` asks the leader for entries up to an index: a repair needs a snapshot that is newer than
-//! the damaged files, and an idle cluster has no newer entry.
 
 use bytes::Bytes;
 
@@ -12,6 +7,7 @@ use crate::limits;
 use crate::node::effect::Effect;
 use crate::node::integrity::Progress;
 use crate::node::telemetry::metrics::{ContentsVerdict, IntegrityMetrics};
+use crate::proto::peer_note::{Contents, PeerNote};
 use crate::proto::scrub::ScrubStatus;
 use crate::raft::SnapshotChunk;
 use crate::types::{Instant, LogIndex, ServerId};
@@ -49,35 +45,31 @@ impl Backend {
         }
         self.repeat_compare_request(now, effects);
         let last = self.replica.raft().log().last_index();
-        if let Some(wanted) = self.scrubber.status().wanted_snapshot.filter(|it| *it > last) {
-            self.ask_leader(now, b"extend", wanted, effects);
+        if let Some(through) = self.scrubber.status().wanted_snapshot.filter(|it| *it > last) {
+            match self.replica.leader_in_reach() {
+                Some(leader) if leader == self.replica.id() => self.extend_log(now, through),
+                Some(leader) => notes::send(self, leader, &PeerNote::Extend { through }, effects),
+                None => {}
+            }
         }
         self.share_hashes(effects);
         self.log_mismatch();
     }
 
     pub fn repeat_compare_request(&mut self, now: Instant, effects: &mut Vec<Effect>) {
-        if let Some(after) = self.comparison.requested_after(&self.replica) {
-            self.ask_leader(now, b"compare", after, effects);
-        }
-    }
-
-    fn ask_leader(&mut self, now: Instant, name: &[u8], at: LogIndex, effects: &mut Vec<Effect>) {
-        let index = at.0.to_le_bytes();
+        let Some(after) = self.comparison.requested_after(&self.replica) else { return };
         match self.replica.leader_in_reach() {
-            Some(leader) if leader == self.replica.id() => self.serve_check(now, name, &index),
-            Some(leader) => notes::send(self, leader, &[name, &index], effects),
+            Some(leader) if leader == self.replica.id() => {
+                self.comparison.serve_request(&mut self.replica, now, after)
+            }
+            Some(leader) => notes::send(self, leader, &PeerNote::Compare { after }, effects),
             None => {}
         }
     }
 
-    /// Handles a `compare` or `extend` note.
-    pub fn serve_check(&mut self, now: Instant, name: &[u8], index: &[u8]) {
-        let Ok(index) = index.try_into().map(u64::from_le_bytes) else { return };
-        if name == b"compare" {
-            return self.comparison.serve_request(&mut self.replica, now, LogIndex(index));
-        }
-        let missing = index.saturating_sub(self.replica.raft().log().last_index().0);
+    /// Appends empty entries up to `through`, if this node is the leader.
+    pub fn extend_log(&mut self, now: Instant, through: LogIndex) {
+        let missing = through.0.saturating_sub(self.replica.raft().log().last_index().0);
         for _ in 0..missing.min(limits::REPAIR_ENTRIES) {
             self.replica.append_empty(now, Bytes::new());
         }
@@ -105,21 +97,21 @@ impl Backend {
         });
         let differing = self.contents_verdict().differing;
         let (raft, hashes) = (self.replica.raft(), &self.comparison.hashes);
-        let own = hashes.encode(raft.id());
+        let own = hashes.contents(raft.id()).map(PeerNote::Contents);
         for member in raft.membership().members().iter().filter(|it| raft.has_link(it.id)) {
-            own.iter().for_each(|note| notes::send(self, member.id, &[b"contents", note], effects));
+            own.iter().for_each(|note| notes::send(self, member.id, note, effects));
             // A restarted copy needs its earlier hashes to see that a voter is already named.
             let needs_reminder = differing.contains(&member.id)
                 || !differing.is_empty() && hashes.copied_at(member.id) > LogIndex::ZERO;
-            if let Some(note) = hashes.encode(member.id).filter(|_| needs_reminder) {
-                notes::send(self, member.id, &[b"your-contents", &note], effects);
+            if let Some(note) = hashes.contents(member.id).filter(|_| needs_reminder) {
+                notes::send(self, member.id, &PeerNote::YourContents(note), effects);
             }
         }
         self.replica.raft_mut().set_contradicted(differing);
     }
 
     /// Takes a note with the hashes of `owner`, which is this node in a reminder.
-    pub fn receive_hashes(&mut self, owner: ServerId, note: &[u8]) {
+    pub fn receive_hashes(&mut self, owner: ServerId, note: Contents) {
         let raft = self.replica.raft();
         self.comparison.hashes.retain(raft.membership(), raft.id());
         self.comparison.hashes.receive(raft.membership(), owner, note, owner == raft.id());

@@ -1,39 +1,25 @@
-//! Unreplicated, best-effort messages between members.
-//!
-//! A note travels as an admin request of term 0, which every release ignores if it does not know
-//! it.
+//! Sends a [`PeerNote`], and handles those about replication and subscribers.
 
 use super::Backend;
 use crate::limits;
 use crate::node::effect::Effect;
 use crate::node::subscriptions::Announcement;
-use crate::proto::admin::{AdminId, decode_args, encode_args};
-use crate::proto::args::{Args, push_arg};
-use crate::proto::message::Message;
+use crate::proto::peer_note::PeerNote;
 use crate::proto::proxy::LinkName;
-use crate::types::{Boot, Instant, LogIndex, ServerId, Term};
+use crate::types::{Instant, ServerId};
 
-pub fn send(backend: &Backend, to: ServerId, parts: &[&[u8]], effects: &mut Vec<Effect>) {
-    let mut encoded = Vec::new();
-    parts.iter().for_each(|part| push_arg(&mut encoded, part));
-    let words = encode_args(Args::new(parts.len() as u32, &encoded));
-    let id = AdminId { boot: Boot::ZERO, number: 0 };
-    backend.members.send(
-        &backend.replica,
-        to,
-        Message::Admin { id, term: Term::ZERO, words },
-        effects,
-    );
+pub fn send(backend: &Backend, to: ServerId, note: &PeerNote<'_>, effects: &mut Vec<Effect>) {
+    backend.members.send(&backend.replica, to, note.to_message(), effects);
 }
 
 /// Sends every member's lag from the leader to its followers, so that any node can report it.
 pub fn share_progress(backend: &Backend, effects: &mut Vec<Effect>) {
     let raft = backend.replica.raft();
     let matches = raft.match_indexes();
-    let lags = matches.keys().flat_map(|id| [id.0, raft.lag_of(*id).unwrap_or(0)]);
-    let lags: Vec<u8> = lags.flat_map(u64::to_le_bytes).collect();
+    let note =
+        PeerNote::Lags(matches.keys().map(|id| (*id, raft.lag_of(*id).unwrap_or(0))).collect());
     for id in matches.keys() {
-        send(backend, *id, &[b"lags", &lags], effects);
+        send(backend, *id, &note, effects);
     }
 }
 
@@ -41,15 +27,9 @@ pub fn share_progress(backend: &Backend, effects: &mut Vec<Effect>) {
 pub fn announce_synced(backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
     let raft = backend.replica.raft_mut();
     let Some((index, followers)) = raft.take_announcement(now) else { return };
-    let [term, index] = [raft.current_term().0, index.0].map(u64::to_le_bytes);
+    let note = PeerNote::Synced { term: raft.current_term(), index };
     for id in followers {
-        send(backend, id, &[b"synced", &term, &index], effects);
-    }
-}
-
-pub fn receive_synced(backend: &mut Backend, from: ServerId, term: &[u8], index: &[u8]) {
-    if let [Ok(term), Ok(index)] = [term, index].map(|it| it.try_into().map(u64::from_le_bytes)) {
-        backend.replica.raft_mut().receive_announcement(from, Term(term), LogIndex(index));
+        send(backend, id, &note, effects);
     }
 }
 
@@ -58,7 +38,7 @@ pub fn receive_synced(backend: &mut Backend, from: ServerId, term: &[u8], index:
 pub fn promise_lease(backend: &Backend, peer: ServerId, effects: &mut Vec<Effect>) {
     if backend.config.raft.lease && !backend.replica.raft().is_recovering() {
         let wait_ms = backend.config.raft.election_timeout.0.as_millis() as u64;
-        send(backend, peer, &[b"lease", &wait_ms.to_le_bytes()], effects);
+        send(backend, peer, &PeerNote::Lease { wait_ms }, effects);
     }
 }
 
@@ -69,15 +49,14 @@ pub fn repeat_lease_promises(backend: &Backend, effects: &mut Vec<Effect>) {
     }
 }
 
-pub fn receive_lease_promise(backend: &mut Backend, from: ServerId, wait_ms: &[u8]) {
+pub fn receive_lease_promise(backend: &mut Backend, from: ServerId, wait_ms: u64) {
     let own_ms = backend.config.raft.election_timeout.0.as_millis() as u64;
-    let is_enough = wait_ms.try_into().is_ok_and(|bytes| u64::from_le_bytes(bytes) >= own_ms);
-    backend.replica.raft_mut().set_respects_lease(from, is_enough);
+    backend.replica.raft_mut().set_respects_lease(from, wait_ms >= own_ms);
 }
 
 fn send_audience(backend: &Backend, notes: Vec<Announcement>, effects: &mut Vec<Effect>) {
     for (peer, number, counts) in notes {
-        send(backend, peer, &[b"audience", &number.to_le_bytes(), &counts], effects);
+        send(backend, peer, &PeerNote::Audience { number, counts: &counts }, effects);
     }
 }
 
@@ -98,16 +77,16 @@ fn announce_links(backend: &mut Backend, effects: &mut Vec<Effect>) {
     let (names, raft) = (std::mem::take(&mut backend.clients.new_links), backend.replica.raft());
     for member in raft.membership().members().iter().filter(|it| raft.has_link(it.id)) {
         for chunk in names.chunks(limits::ADMIN_BYTES / 2 / size_of::<LinkName>()) {
-            send(backend, member.id, &[b"links", chunk.as_flattened()], effects);
+            send(backend, member.id, &PeerNote::Links(chunk), effects);
         }
     }
-    receive_links(backend, names.as_flattened(), effects);
+    receive_links(backend, &names, effects);
 }
 
 /// Closes the subscribers that have moved to these links. If a proxy's close was lost with its other
 /// packets, `PUBLISH` would otherwise count them twice for many minutes.
-pub fn receive_links(backend: &mut Backend, names: &[u8], effects: &mut Vec<Effect>) {
-    for name in names.as_chunks().0 {
+pub fn receive_links(backend: &mut Backend, names: &[LinkName], effects: &mut Vec<Effect>) {
+    for name in names {
         for id in backend.clients.replaced_by(*name) {
             if backend.subscriptions.has(id) {
                 backend.subscriptions.leave(id);
@@ -130,30 +109,17 @@ pub fn confirm_audience(backend: &mut Backend, effects: &mut Vec<Effect>) {
 pub fn receive_audience(
     backend: &mut Backend,
     from: ServerId,
-    number: &[u8],
+    number: u64,
     counts: &[u8],
     effects: &mut Vec<Effect>,
 ) {
-    if let Ok(number) = number.try_into().map(u64::from_le_bytes)
-        && backend.subscriptions.peers.receive(from, number, counts)
-    {
-        send(backend, from, &[b"audience-lost"], effects);
+    if backend.subscriptions.peers.receive(from, number, counts) {
+        send(backend, from, &PeerNote::AudienceLost, effects);
     }
 }
 
-pub fn parse(words: &[u8]) -> Vec<&[u8]> {
-    decode_args(words).iter().flat_map(Args::iter).collect()
-}
-
-pub fn receive_progress(backend: &mut Backend, from: ServerId, lags: &[u8]) {
+pub fn receive_progress(backend: &mut Backend, from: ServerId, lags: Vec<(ServerId, u64)>) {
     if backend.replica.raft().leader() == Some(from) {
-        let lags = lags
-            .as_chunks()
-            .0
-            .as_chunks()
-            .0
-            .iter()
-            .map(|[id, lag]| (ServerId(u64::from_le_bytes(*id)), u64::from_le_bytes(*lag)));
-        backend.telemetry.reported_lags = lags.chain([(from, 0)]).collect();
+        backend.telemetry.reported_lags = lags.into_iter().chain([(from, 0)]).collect();
     }
 }

@@ -1,13 +1,10 @@
 //! Exchanges the notes of `node/priority.rs`, and starts its transfers.
-//!
-//! A `priority` note holds the sender's priority, 1 if it is fit to lead or else 0, the milliseconds
-//! since a reload changed the priority, and the voters that it cannot reach. A `chosen` note
-//! precedes an operator's transfer.
 
 use std::time::Duration;
 
 use super::{Backend, notes};
 use crate::node::effect::Effect;
+use crate::proto::peer_note::{PeerNote, Priority};
 use crate::types::{DiskSpace, Instant, ServerId};
 
 impl Backend {
@@ -34,33 +31,28 @@ impl Backend {
         let unreachable = raft.membership().voters().filter(|id| !self.is_reachable(*id));
         let age_ms =
             self.priorities.changed_at.map_or(u64::MAX, |at| now.since(at).as_millis() as u64);
-        let numbers =
-            [priority, is_fit.into(), age_ms].into_iter().chain(unreachable.map(|id| id.0));
-        let note: Vec<u8> = numbers.flat_map(u64::to_le_bytes).collect();
-        self.broadcast(&[b"priority", &note], effects);
+        let note = Priority { priority, is_fit, age_ms, unreachable_voters: unreachable.collect() };
+        self.broadcast(&PeerNote::Priority(note), effects);
         self.priorities.record(now, self.replica.id(), priority, None);
     }
 
-    fn broadcast(&self, parts: &[&[u8]], effects: &mut Vec<Effect>) {
+    fn broadcast(&self, note: &PeerNote<'_>, effects: &mut Vec<Effect>) {
         let raft = self.replica.raft();
         for voter in raft.membership().voters().filter(|id| raft.has_link(*id)) {
-            notes::send(self, voter, parts, effects);
+            notes::send(self, voter, note, effects);
         }
     }
 
-    pub fn receive_priority(&mut self, now: Instant, from: ServerId, note: &[u8]) {
-        let mut numbers = note.as_chunks().0.iter().copied().map(u64::from_le_bytes);
-        let [Some(priority), Some(is_fit), Some(age_ms)] = [(); 3].map(|()| numbers.next()) else {
-            return;
-        };
+    pub fn receive_priority(&mut self, now: Instant, from: ServerId, note: Priority) {
+        let Priority { priority, is_fit, age_ms, unreachable_voters } = note;
         self.priorities.note_change(now, Duration::from_millis(age_ms));
         let (raft, term) = (self.replica.raft(), self.replica.raft().current_term());
         // A new leader must not lose a voter that the present one serves.
-        let is_fit = is_fit == 1
+        let is_fit = is_fit
             && raft.is_leader()
             && raft.membership().is_voter(from)
             && self.is_reachable(from)
-            && !numbers.any(|id| self.is_reachable(ServerId(id)));
+            && !unreachable_voters.iter().any(|id| self.is_reachable(*id));
         self.priorities.record(now, from, priority, is_fit.then_some(term));
         // A transfer would restart a running script, and interrupt a membership change.
         let is_free = raft.accepts_proposals()
@@ -86,7 +78,7 @@ impl Backend {
             return;
         }
         match self.replica.raft().is_handing_over() {
-            true => self.broadcast(&[b"chosen"], effects),
+            true => self.broadcast(&PeerNote::Chosen, effects),
             false => self.priorities.pin(now, self.replica.raft().current_term()),
         }
     }

@@ -44,6 +44,7 @@ use crate::config::Settings;
 use crate::kv::engine::work::Until;
 use crate::limits;
 use crate::node::clients::Clients;
+use crate::proto::peer_note::CensusChunk;
 use crate::types::{Boot, ClientId, Instant, ServerId};
 
 /// All client commands between their arrival and their reply.
@@ -167,33 +168,21 @@ impl Frontend {
         }
     }
 
-    /// Handles a note from a peer, unless it is not about client commands.
-    pub fn receive_note(
+    /// Handles a `census` note, and answers a peer's question once it is complete.
+    pub fn receive_census(
         &mut self,
         backend: &mut Backend,
         now: Instant,
         from: ServerId,
-        note: &[&[u8]],
+        chunk: CensusChunk<'_>,
         effects: &mut Vec<Effect>,
     ) {
-        let Frontend { data, waits, .. } = self;
-        match *note {
-            [b"busy", &[holds]] => waits.leader_is_busy(data, backend, now, from, holds == 1),
-            [b"kill", number] => waits.kills.requested(data, backend, from, number, effects),
-            [b"killed", number, &[has_killed]] => {
-                waits.kills.answered(&mut waits.timers, backend, number, has_killed == 1, effects)
-            }
-            [b"waiters", changes] => waits.blocking.receive_announcements(from, changes),
-            [b"census", &[flags], chunk] => {
-                if let Some(query) = waits.census.receive(&mut waits.timers, from, flags, chunk)
-                    && let Some(reply) = query
-                        .args()
-                        .and_then(|args| local::answer_peer(waits, backend, now, args, effects))
-                {
-                    query.answer(backend, from, reply, effects);
-                }
-            }
-            _ => {}
+        let waits = &mut self.waits;
+        if let Some(query) = waits.census.receive(&mut waits.timers, from, chunk)
+            && let Some(args) = query.args()
+            && let Some(reply) = local::answer_peer(waits, backend, now, args, effects)
+        {
+            query.answer(backend, from, reply, effects);
         }
     }
 

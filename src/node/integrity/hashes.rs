@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::limits;
 use crate::node::telemetry::metrics::ContentsVerdict;
+use crate::proto::peer_note::Contents;
 use crate::raft::membership::Membership;
 use crate::types::{Incarnation, LogIndex, ServerId};
 
@@ -112,14 +113,10 @@ impl Hashes {
         }
     }
 
-    /// The payload of a note with a member's results: its incarnation, each index and hash, and for
-    /// an unconfirmed copy the snapshot's index, which release 0.5.0 ignores.
-    pub fn encode(&self, id: ServerId) -> Option<Vec<u8>> {
-        let results = self.0.get(&id)?;
-        let mut numbers = vec![results.incarnation.0];
-        numbers.extend(self.of(id).flat_map(|(index, hash)| [index.0, hash]));
-        numbers.extend(Some(results.copied_at.0).filter(|index| *index > 0));
-        Some(numbers.into_iter().flat_map(u64::to_le_bytes).collect())
+    /// A member's results, for a note.
+    pub fn contents(&self, id: ServerId) -> Option<Contents> {
+        let &Results { incarnation, copied_at, .. } = self.0.get(&id)?;
+        Some(Contents { incarnation, hashes: self.of(id).collect(), copied_at })
     }
 
     /// Records the results of the member `from`. A reminder adds only those that are missing, because
@@ -128,26 +125,21 @@ impl Hashes {
         &mut self,
         membership: &Membership,
         from: ServerId,
-        note: &[u8],
+        Contents { incarnation, hashes, copied_at }: Contents,
         is_reminder: bool,
     ) {
-        let numbers: Vec<_> = note.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
-        let Some((incarnation, rest)) = numbers.split_first() else { return };
-        let incarnation = Incarnation(*incarnation);
         if membership.member(from).is_none_or(|member| member.incarnation != incarnation) {
             return;
         }
-        let (hashes, copied_at) = rest.as_chunks();
-        let copied_at = LogIndex(*copied_at.first().unwrap_or(&0));
         if !is_reminder {
             self.set_copied_at(from, incarnation, copied_at);
         } else if copied_at != self.copied_at(from) {
             // The reminder may have the hashes of an earlier copy.
             return;
         }
-        for &[index, hash] in hashes {
-            if !is_reminder || self.of(from).all(|(known, _)| known.0 != index) {
-                self.record(from, incarnation, LogIndex(index), hash);
+        for (index, hash) in hashes {
+            if !is_reminder || self.of(from).all(|(known, _)| known != index) {
+                self.record(from, incarnation, index, hash);
             }
         }
     }

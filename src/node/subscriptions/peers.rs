@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use super::patterns::Patterns;
 use crate::kv::glob;
 use crate::limits;
-use crate::proto::varint::{pack, unpack};
+use crate::proto::subscriber_count::{self, Count, Subject, hash};
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::ServerId;
 
@@ -34,39 +34,18 @@ const SERIES_PER_BOOT: u64 = 1024;
 /// A peer's counts expire after this many calls of [`PeerCounts::confirm`] without a note from it.
 const UNCONFIRMED_ROUNDS: u8 = 5;
 
-const CHANNEL: u8 = 0;
-const PATTERN: u8 = 1;
-
-/// A count as it is sent: the number of subscribers (`u32`), and then [`CHANNEL`] and the hash of
-/// a name (`u64`), or [`PATTERN`] and a pattern. Before the hash there can be a byte that is 1 for a
-/// shard channel, and the name. Release 0.4.0 omits and ignores both.
-pub struct Count(Vec<u8>);
-
-fn hash(is_sharded: bool, channel: &[u8]) -> [u8; 8] {
-    xxhash_rust::xxh3::xxh3_64_with_seed(channel, is_sharded.into()).to_le_bytes()
-}
-
-impl Count {
-    pub fn of_channel(is_sharded: bool, name: &[u8], subscribers: usize) -> Count {
-        let mut count = [&(subscribers as u32).to_le_bytes()[..], &[CHANNEL]].concat();
-        if subscribers > 0 && name.len() <= limits::PATTERN_BYTES {
-            count.push(is_sharded.into());
-            count.extend(name);
-        }
-        count.extend(hash(is_sharded, name));
-        Count(count)
-    }
-
-    pub fn of_pattern(pattern: &[u8], subscribers: usize) -> Count {
-        Count([&(subscribers as u32).to_le_bytes()[..], &[PATTERN], pattern].concat())
-    }
-}
-
 /// A note's receiver, its number and its counts.
 pub type Announcement = (ServerId, u64, Vec<u8>);
 
 fn starts_series(number: u64) -> bool {
     number.trailing_zeros() >= POSITION_BITS
+}
+
+#[derive(Debug)]
+struct Channel {
+    subscribers: u32,
+    is_sharded: bool,
+    name: Option<Box<[u8]>>,
 }
 
 /// One peer's counts.
@@ -75,8 +54,8 @@ struct Counts {
     /// The number of the note that must come next.
     next: u64,
     unconfirmed_rounds: u8,
-    /// By hash: the count, and the bytes before the hash.
-    channels: BTreeMap<[u8; 8], (u32, Box<[u8]>)>,
+    /// By the hash of the name.
+    channels: BTreeMap<[u8; 8], Channel>,
     patterns: Patterns<u32>,
 }
 
@@ -99,8 +78,8 @@ impl PeerCounts {
         let mut notes = Vec::<Vec<u8>>::new();
         for Count(count) in counts {
             match notes.last_mut().filter(|note| note.len() < NOTE_BYTES) {
-                Some(note) => note.extend(pack([count])),
-                None => notes.push(pack([count])),
+                Some(note) => note.extend(count),
+                None => notes.push(count),
             }
         }
         let mut announcements = Vec::new();
@@ -141,16 +120,17 @@ impl PeerCounts {
             return note.is_empty();
         };
         (counts.next, counts.unconfirmed_rounds) = (number.wrapping_add(1), 0);
-        for (count, subject) in unpack(note).filter_map(<[u8]>::split_first_chunk) {
-            match (u32::from_le_bytes(*count), subject, subject.split_last_chunk()) {
-                (0, ..) if is_on(Mutation::KeepsSubscriberCounts) => {}
-                (0, [CHANNEL, ..], Some((_, hash))) => _ = counts.channels.remove(hash),
-                (count, _, Some(([CHANNEL, name @ ..], hash))) => {
-                    counts.channels.insert(*hash, (count, name.into()));
+        for count in subscriber_count::decode(note) {
+            match count {
+                (_, 0) if is_on(Mutation::KeepsSubscriberCounts) => {}
+                (Subject::Channel { hash, .. }, 0) => _ = counts.channels.remove(&hash),
+                (Subject::Channel { hash, name }, subscribers) => {
+                    let is_sharded = name.is_some_and(|(is_sharded, _)| is_sharded);
+                    let name = name.map(|(_, name)| name.into());
+                    counts.channels.insert(hash, Channel { subscribers, is_sharded, name });
                 }
-                (0, [PATTERN, pattern @ ..], _) => counts.patterns.remove(pattern),
-                (count, [PATTERN, pattern @ ..], _) => *counts.patterns.entry(pattern) = count,
-                _ => {}
+                (Subject::Pattern(pattern), 0) => counts.patterns.remove(pattern),
+                (Subject::Pattern(pattern), count) => *counts.patterns.entry(pattern) = count,
             }
         }
         false
@@ -191,7 +171,10 @@ impl PeerCounts {
         (is_sharded, channel): (bool, &[u8]),
     ) -> usize {
         let hash = hash(is_sharded, channel);
-        self.of(includes).filter_map(|it| it.channels.get(&hash)).map(|it| it.0 as usize).sum()
+        self.of(includes)
+            .filter_map(|it| it.channels.get(&hash))
+            .map(|it| it.subscribers as usize)
+            .sum()
     }
 
     /// The channels that the peers which `includes` accepts have announced by name.
@@ -201,7 +184,7 @@ impl PeerCounts {
         is_sharded: bool,
     ) -> impl Iterator<Item = &[u8]> {
         let all = self.of(includes).flat_map(|counts| counts.channels.values());
-        all.filter_map(move |(_, name)| name.strip_prefix(&[is_sharded.into()]))
+        all.filter(move |it| it.is_sharded == is_sharded).filter_map(|it| it.name.as_deref())
     }
 
     /// The patterns of the peers that `includes` accepts.

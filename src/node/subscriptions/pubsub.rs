@@ -12,7 +12,6 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::patterns::Patterns;
-use super::peers::Count;
 use super::resumption::Cursors;
 use crate::config::NotifyFlags;
 use crate::kv::commands::data::swap;
@@ -27,6 +26,7 @@ use crate::node::effect::Effect;
 use crate::proto::args::Args;
 use crate::proto::proxy::Note;
 use crate::proto::reply::{Protocol, Reply, push_bulk, push_count};
+use crate::proto::subscriber_count::Count;
 use crate::types::ClientId;
 
 pub(super) type Name = Box<[u8]>;

@@ -8,6 +8,7 @@ mod http_request;
 mod mutation;
 mod node_input;
 mod peer_message;
+mod peer_note;
 mod proxy;
 mod rdb_file;
 mod resp_decoder;

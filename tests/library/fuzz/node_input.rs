@@ -3,7 +3,9 @@
 #[path = "../../../fuzz/checks/node_input.rs"]
 mod checks;
 
+use raftkv::proto::peer_note::PeerNote;
 use raftkv::testing::{Mark, mark};
+use raftkv::types::LogIndex;
 
 use checks::{FLOOD, SNAPSHOTS, Step};
 
@@ -17,8 +19,21 @@ const QUOTA: u8 = 16;
 
 #[test]
 fn node_input_corpus_holds() {
-    crate::fuzz::corpus::replay("node_input", &seeds(), 200, |input| {
+    crate::fuzz::corpus::replay("node_input", &[seeds(), note_seeds()].concat(), 200, |input| {
         assert_eq!(checks::check(input), checks::check(input), "reproducible");
+    });
+}
+
+#[test]
+fn a_node_survives_mutated_notes() {
+    let plain = checks::check(&with_note(&[]));
+    let extend = PeerNote::Extend { through: LogIndex(plain.applied + 9) }.encode();
+    assert!(checks::check(&with_note(&extend)).applied > plain.applied, "notes reach the leader");
+    let notes = super::peer_note::samples().into_iter().map(|(name, _, bytes)| (name, bytes));
+    super::mutation::run(&notes.collect(), 20_000, |note| {
+        if PeerNote::decode(note).is_some() {
+            checks::check(&with_note(note));
+        }
     });
 }
 
@@ -60,6 +75,31 @@ fn input(first: u8, steps: &[(Step, &[u8])]) -> Vec<u8> {
 const OWN: u8 = 0;
 const NEXT: u8 = 80;
 
+/// Node 2 becomes leader of the next term, bootstraps the cluster and appends its own batch.
+fn bootstrap() -> Vec<u8> {
+    [
+        &[0, NEXT, 224, 0, 2][..],
+        &[0, 0, 0, 0, 0, 0, 9],
+        &[0, 0, 0, 4, 1, 0, 0, 1, 0, 0, 8, 9],
+        &[0, 8, 9, 0],
+    ]
+    .concat()
+}
+
+/// The node receives a note from node 2 as its follower, and again once it has become the leader.
+fn with_note(note: &[u8]) -> Vec<u8> {
+    use Step::*;
+    let note = [&[0, note.len() as u8], note].concat();
+    let (set, calm) = ((Commands, &[0, 0, 1, 0, 1][..]), (Calm, &[23][..]));
+    let receive = [set, (EndTurn, &[]), (Raw, &note), (EndTurn, &[]), calm, calm];
+    input(HOSTILE | LEASE, &[&[(Append, &bootstrap()[..])][..], &receive, &receive].concat())
+}
+
+fn note_seeds() -> crate::fuzz::corpus::Seeds {
+    let samples = super::peer_note::samples().into_iter();
+    samples.map(|(name, _, bytes)| (name, with_note(&bytes))).collect()
+}
+
 fn seeds() -> crate::fuzz::corpus::Seeds {
     use Step::*;
     // Enough fault-free rounds for an election.
@@ -74,15 +114,8 @@ fn seeds() -> crate::fuzz::corpus::Seeds {
     let set: (Step, &[u8]) = (Commands, &[0, 0, 1, 0, 1]);
     let reads: (Step, &[u8]) = (Commands, &[0, 0, 1, 3, 5]);
     let honest_set: (Step, &[u8]) = (Commands, &[0, 0, 0, 1, 0, 1]);
-    // Node 2 becomes leader of the next term, bootstraps the cluster and appends its own batch.
-    let bootstrap = [
-        &[0, NEXT, 224, 0, 2][..],
-        &[0, 0, 0, 0, 0, 0, 9],
-        &[0, 0, 0, 4, 1, 0, 0, 1, 0, 0, 8, 9],
-        &[0, 8, 9, 0],
-    ]
-    .concat();
-    // Then it appends the batch that the node has forwarded.
+    let bootstrap = bootstrap();
+    // Then node 2 appends the batch that the node has forwarded.
     let forwarded = [&[0, OWN, 0, 0, 1][..], &[0, 0, 0, 0, 1, 9], &[0, 16, 9, 0]].concat();
     let at = |server: u8| [server, 0];
     vec![

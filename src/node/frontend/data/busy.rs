@@ -19,6 +19,7 @@ use crate::limits;
 use crate::node::backend::{Backend, notes};
 use crate::node::clients::Clients;
 use crate::node::effect::Effect;
+use crate::proto::peer_note::PeerNote;
 use crate::types::{ClientId, Instant, ServerId};
 
 #[derive(Debug, Default)]
@@ -103,7 +104,7 @@ impl Busy {
             let is_heard =
                 |id: &ServerId| raft.last_contact(now, *id).is_some_and(|ago| ago < timeout);
             for id in raft.match_indexes().into_keys().filter(is_heard) {
-                notes::send(backend, id, &[b"busy", &[u8::from(holds)]], effects);
+                notes::send(backend, id, &PeerNote::Busy { holds_writes: holds }, effects);
             }
         }
     }

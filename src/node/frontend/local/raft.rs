@@ -15,6 +15,7 @@ use crate::node::snapshots::log_export;
 use crate::node::telemetry::metrics::Metrics;
 use crate::node::telemetry::{info, report};
 use crate::proto::args::Args;
+use crate::proto::peer_note::PeerNote;
 use crate::proto::reply::Reply;
 use crate::types::Instant;
 
@@ -69,7 +70,9 @@ pub fn share_report(data: &DataPath, backend: &Backend, now: Instant, effects: &
     let report = serde_json::to_vec(&report).expect("a report has only string keys");
     // A peer closes the connection if a note, with its name and lengths, is too long.
     if report.len() + 64 <= limits::ADMIN_BYTES {
-        peers.into_iter().for_each(|id| notes::send(backend, id, &[b"report", &report], effects));
+        peers
+            .into_iter()
+            .for_each(|id| notes::send(backend, id, &PeerNote::Report(&report), effects));
     }
 }
 

@@ -21,15 +21,13 @@ use crate::proto::admin::{decode_args, encode_args};
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 use crate::proto::kept_reply::{decode_reply, encode_reply, stable_size};
+use crate::proto::peer_note::{CensusChunk, PeerNote};
 use crate::proto::reply::Reply;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{Instant, ServerId};
 
-/// A message is split into notes of this size, which carry these flags.
+/// A message is split into notes of this size.
 const CHUNK_BYTES: usize = limits::ADMIN_BYTES - 64;
-const FIRST: u8 = 1;
-const LAST: u8 = 2;
-const IS_ANSWER: u8 = 4;
 /// Raft shares the connection, so larger messages are refused. This is about 50,000 clients.
 const MESSAGE_BYTES: usize = 16 * 1024 * 1024;
 /// The most that release 0.3.0 accepts as a question.
@@ -139,7 +137,7 @@ impl Census {
             && let Some((id, message)) = self.unsent.pop_front()
         {
             let Some((_, tally)) = self.queries.get(&id) else { continue };
-            tally.awaited.iter().for_each(|peer| send(backend, *peer, 0, &message, effects));
+            tally.awaited.iter().for_each(|peer| send(backend, *peer, false, &message, effects));
             timers.set(Timer::Census(id), now.after(2 * backend.config.raft.election_timeout.1));
             self.scan = (tally.merge != Merge::Counts).then_some(id);
         }
@@ -151,21 +149,20 @@ impl Census {
         &mut self,
         timers: &mut Timers,
         from: ServerId,
-        flags: u8,
-        chunk: &[u8],
+        chunk: CensusChunk<'_>,
     ) -> Option<Question> {
         let earlier = self
             .incoming
             .remove(&from)
-            .filter(|earlier| flags & FIRST == 0 && earlier.len() <= 2 * MESSAGE_BYTES);
+            .filter(|earlier| !chunk.is_first && earlier.len() <= 2 * MESSAGE_BYTES);
         let mut message = earlier.unwrap_or_default();
-        message.extend_from_slice(chunk);
-        if flags & LAST == 0 {
+        message.extend_from_slice(chunk.bytes);
+        if !chunk.is_last {
             self.incoming.insert(from, message);
             return None;
         }
         let (id, body) = message.split_first_chunk()?;
-        if flags & IS_ANSWER == 0 {
+        if !chunk.is_answer {
             return Some(Question(message));
         }
         let id = u64::from_le_bytes(*id);
@@ -217,16 +214,22 @@ impl Question {
         let mut answer = self.0[..size_of::<u64>()].to_vec();
         let fits = stable_size(&reply) <= MESSAGE_BYTES;
         encode_reply(&if fits { reply } else { Reply::Error(TOO_LARGE.into()) }, &mut answer);
-        send(backend, to, IS_ANSWER, &answer, effects);
+        send(backend, to, true, &answer, effects);
     }
 }
 
-fn send(backend: &Backend, to: ServerId, kind: u8, message: &[u8], effects: &mut Vec<Effect>) {
+fn send(
+    backend: &Backend,
+    to: ServerId,
+    is_answer: bool,
+    message: &[u8],
+    effects: &mut Vec<Effect>,
+) {
     let last = (message.len() - 1) / CHUNK_BYTES;
-    for (number, chunk) in message.chunks(CHUNK_BYTES).enumerate() {
-        let flags =
-            kind | if number == 0 { FIRST } else { 0 } | if number == last { LAST } else { 0 };
-        notes::send(backend, to, &[b"census", &[flags], chunk], effects);
+    for (number, bytes) in message.chunks(CHUNK_BYTES).enumerate() {
+        let chunk =
+            CensusChunk { is_first: number == 0, is_last: number == last, is_answer, bytes };
+        notes::send(backend, to, &PeerNote::Census(chunk), effects);
     }
 }
 

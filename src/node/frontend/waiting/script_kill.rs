@@ -12,6 +12,7 @@ use crate::node::backend::{Backend, notes};
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
 use crate::node::frontend::data::DataPath;
+use crate::proto::peer_note::PeerNote;
 use crate::proto::reply::Reply;
 use crate::types::{Instant, ServerId};
 
@@ -62,7 +63,7 @@ impl ScriptKills {
         let number = next.max(backend.replica.estimate(now).0 << 16);
         self.asked.insert(number, origin);
         timers.set(Timer::ScriptKill(number), now.after(backend.config.client.request_timeout));
-        notes::send(backend, leader, &[b"kill", &number.to_le_bytes()], effects);
+        notes::send(backend, leader, &PeerNote::Kill { number }, effects);
         None
     }
 
@@ -72,11 +73,11 @@ impl ScriptKills {
         data: &DataPath,
         backend: &Backend,
         from: ServerId,
-        number: &[u8],
+        number: u64,
         effects: &mut Vec<Effect>,
     ) {
         let has_killed = kill_own_script(data, backend);
-        notes::send(backend, from, &[b"killed", number, &[u8::from(has_killed)]], effects);
+        notes::send(backend, from, &PeerNote::Killed { number, has_killed }, effects);
     }
 
     /// Handles a `killed` note.
@@ -84,11 +85,10 @@ impl ScriptKills {
         &mut self,
         timers: &mut Timers,
         backend: &mut Backend,
-        number: &[u8],
+        number: u64,
         has_killed: bool,
         effects: &mut Vec<Effect>,
     ) {
-        let number = number.try_into().map_or(0, u64::from_le_bytes);
         if let Some(origin) = self.remove(timers, number) {
             backend.clients.answer(origin, reply(has_killed), effects);
         }

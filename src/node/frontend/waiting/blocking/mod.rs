@@ -30,7 +30,6 @@ use std::time::Duration;
 
 pub use deferrals::Deferral;
 pub use index::Waiters;
-use order::ANNOUNCEMENT_BYTES;
 use waiter::{Key, Waiter, Waker};
 
 use super::Timers;
@@ -42,6 +41,7 @@ use crate::node::clients::{Client, Clients, Event, Origin};
 use crate::node::effect::Effect;
 use crate::node::frontend::data::{DataPath, KEY_EXISTS, probe};
 use crate::node::replies::SILENCE;
+use crate::proto::peer_note::{OldestWaiter, PeerNote};
 use crate::proto::proxy::Note;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant, LogIndex, ServerId};
@@ -50,8 +50,8 @@ use crate::types::{ClientId, Instant, LogIndex, ServerId};
 /// the next. Without a limit, busy queues could delay it forever.
 const CHAINED_MOVES: u8 = 3;
 
-/// The size of the announcements in one note.
-const NOTE_BYTES: usize = 256 * ANNOUNCEMENT_BYTES;
+/// The number of announcements in one note.
+const NOTE_WAITERS: usize = 256;
 
 impl Waiters {
     /// Blocks the client of a command and starts its first attempt. Returns `false` if the command
@@ -346,7 +346,7 @@ impl Waiters {
     }
 
     /// Handles a `waiters` note.
-    pub fn receive_announcements(&mut self, from: ServerId, announcements: &[u8]) {
+    pub fn receive_announcements(&mut self, from: ServerId, announcements: &[OldestWaiter]) {
         self.order.receive(from, announcements, |queue| {
             self.marked.extend(self.deferrals.of(queue).map(|(key, class)| (key, Some(class))))
         });
@@ -379,8 +379,13 @@ fn begin_probe(
     true
 }
 
-fn announce(backend: &Backend, peer: ServerId, announcements: &[u8], effects: &mut Vec<Effect>) {
-    for chunk in announcements.chunks(NOTE_BYTES) {
-        notes::send(backend, peer, &[b"waiters", chunk], effects);
+fn announce(
+    backend: &Backend,
+    peer: ServerId,
+    announcements: &[OldestWaiter],
+    effects: &mut Vec<Effect>,
+) {
+    for chunk in announcements.chunks(NOTE_WAITERS) {
+        notes::send(backend, peer, &PeerNote::Waiters(chunk.to_vec()), effects);
     }
 }

@@ -10,14 +10,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::proto::peer_note::OldestWaiter;
 use crate::types::{LogIndex, ServerId};
 
 /// Announcements that are kept at most. Further waiters race for their elements.
 const REMOTE_WAITERS: usize = 256 * 1024;
-/// In an announcement: the node has no waiter for this queue.
-const NONE: u64 = u64::MAX;
-/// An announcement is the queue's ID and its oldest waiter's arrival, both little-endian.
-pub const ANNOUNCEMENT_BYTES: usize = 16;
 
 /// A hash of what waiters compete for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,34 +64,37 @@ impl WaiterOrder {
         !self.changed.is_empty()
     }
 
-    pub fn take_changes(&mut self) -> Vec<u8> {
+    pub fn take_changes(&mut self) -> Vec<OldestWaiter> {
         let changed = std::mem::take(&mut self.changed);
         self.announce(changed)
     }
 
     /// The announcements for a node that has just connected.
-    pub fn all(&self) -> Vec<u8> {
+    pub fn all(&self) -> Vec<OldestWaiter> {
         self.announce(self.own.iter().map(|(queue, ..)| *queue).collect())
     }
 
-    fn announce(&self, queues: BTreeSet<QueueId>) -> Vec<u8> {
-        let pair = |queue: QueueId| [queue.0, self.oldest(queue).map_or(NONE, |index| index.0)];
-        queues.into_iter().flat_map(pair).flat_map(u64::to_le_bytes).collect()
+    fn announce(&self, queues: BTreeSet<QueueId>) -> Vec<OldestWaiter> {
+        let oldest =
+            |queue: QueueId| OldestWaiter { queue_hash: queue.0, arrival: self.oldest(queue) };
+        queues.into_iter().map(oldest).collect()
     }
 
     /// Passes each queue that was announced to `visit`.
     pub fn receive(
         &mut self,
         from: ServerId,
-        announcements: &[u8],
+        announcements: &[OldestWaiter],
         mut visit: impl FnMut(QueueId),
     ) {
-        for pair in announcements.as_chunks().0.as_chunks().0 {
-            let [queue, arrival] = pair.map(u64::from_le_bytes);
-            visit(QueueId(queue));
-            self.remote.remove(&(QueueId(queue), from));
-            if arrival != NONE && self.remote.len() < REMOTE_WAITERS {
-                self.remote.insert((QueueId(queue), from), LogIndex(arrival));
+        for waiter in announcements {
+            let queue = QueueId(waiter.queue_hash);
+            visit(queue);
+            self.remote.remove(&(queue, from));
+            if let Some(arrival) = waiter.arrival
+                && self.remote.len() < REMOTE_WAITERS
+            {
+                self.remote.insert((queue, from), arrival);
             }
         }
     }
