@@ -6,6 +6,7 @@ mod fuzz;
 mod layering;
 mod linearizability;
 mod node;
+mod proxy;
 mod public_api;
 mod raft;
 mod raft_paper;
