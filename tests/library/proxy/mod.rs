@@ -42,7 +42,9 @@ const REQUESTS: &[(&str, &str)] = &[
     ("WATCH full; LPOP full; MULTI; RPUSH log a", "EXEC"),
     ("", "WATCH log; MULTI; RPUSH log a; EXEC"),
     ("", "RPUSH log a; MULTI; RPUSH log b; EXEC; RPUSH log c"),
+    ("", "WATCH log; RPUSH log a; KEYS l*; MULTI; EXEC"),
     ("", "BLPOP full 0"),
+    ("RPUSH log a", "BLPOP log 0.2"),
     ("", "BLPOP missing 0.2"),
     ("", "BLMOVE empty log LEFT RIGHT 0; RPUSH log a"),
     ("", "XREAD BLOCK 0 STREAMS stream 0"),
@@ -184,6 +186,11 @@ impl Checker {
         endings: &[Ending],
     ) -> usize {
         let mut network = Network::new();
+        if pipeline.contains(&target) {
+            // This puts a session into the pool, so that opening one does not split the pipeline.
+            network.send(&["DEL missing"]);
+            network.receive(1);
+        }
         network.send(before);
         let mut replies = network.receive(before.len());
         network.plan = Some((target.split(' ').map(Vec::from).collect(), endings.to_vec()));
