@@ -16,7 +16,27 @@ step() { printf '\n== %s (after %d:%02d)\n' "$*" $((SECONDS / 60)) $((SECONDS % 
 
 as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
 
-# Installs the given Debian packages that are missing, without starting their services.
+# Prints the paths of the links that enable systemd units, and the names of the enabled SysV services.
+enabled_services() {
+  {
+    find /etc/systemd/{system,user} -type l -xtype f || true
+    find /etc/rc?.d/ -name 'S[0-9][0-9]*' -printf '%f\n' | cut -c 4- || true
+  } 2>/dev/null | sort -u
+}
+
+# Disables every service that is not in the argument, an earlier output of enabled_services.
+disable_new_services() {
+  local service
+  enabled_services | comm -13 <(echo "$1") - | while read -r service; do
+    case $service in
+      /*) as_root rm "$service" ;;
+      # Without the variable, this would also disable an existing systemd unit of the same name.
+      *) as_root env _SKIP_SYSTEMD_NATIVE=1 update-rc.d "$service" disable ;;
+    esac
+  done
+}
+
+# Installs the given Debian packages that are missing, and leaves their services stopped and disabled.
 install_packages() (
   local missing=() package
   for package in "$@"; do
@@ -24,14 +44,18 @@ install_packages() (
       missing+=("$package")
   done
   [ ${#missing[@]} -gt 0 ] || return 0
+  services=$(enabled_services)
+  # An installation that fails or is interrupted may have enabled services too.
+  trap 'disable_new_services "$services"' EXIT
   if [ ! -e /usr/sbin/policy-rc.d ]; then
-    trap 'as_root rm -f /usr/sbin/policy-rc.d' EXIT
+    trap 'as_root rm -f /usr/sbin/policy-rc.d; disable_new_services "$services"' EXIT
     printf '#!/bin/sh\nexit 101\n' >"$logs/policy-rc.d"
     as_root install "$logs/policy-rc.d" /usr/sbin/
   fi
   as_root apt-get update -q
-  as_root env DEBIAN_FRONTEND=noninteractive apt-get install -qy --no-install-recommends \
-    "${missing[@]}"
+  # APT must neither restart an existing service nor remove it because of a conflict.
+  as_root env DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 \
+    apt-get install -qy --no-install-recommends --no-remove "${missing[@]}"
 )
 
 install_acceptance_tools() {
