@@ -7,12 +7,29 @@ export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 unset PYTHONDONTWRITEBYTECODE
 logs=$(mktemp -d)
 trap 'jobs -p | xargs -r kill 2>/dev/null || true; rm -rf "$logs"' EXIT
+# Each skipped test or linter adds a line "SKIPPED NAME: REASON".
+touch "$logs/skipped"
 
 # Releases 0.1.0, 0.2.0, 0.3.0, 0.4.0 and 0.5.0.
 # shellcheck disable=SC2034
 released_commits=(972fdd5 50ea855 978354d a02ee56 150c3b6)
 
 step() { printf '\n== %s (after %d:%02d)\n' "$*" $((SECONDS / 60)) $((SECONDS % 60)); }
+
+# Fails if a skip is neither expected nor allowed by the caller.
+check_skips() {
+  local line unexpected=() reasons
+  reasons=$(sed -E '/^(#|$)/d' .ci/expected-skips.txt | paste -sd '|')
+  while read -r line; do
+    [[ $line =~ :\ ($reasons)$ || $line =~ ${RAFTKV_ALLOW_SKIPS:-^$} ]] || unexpected+=("$line")
+  done < <(sort -u "$logs/skipped")
+  [ ${#unexpected[@]} -gt 0 ] || return 0
+  echo "These checks were skipped unexpectedly:"
+  printf '  %s\n' "${unexpected[@]}"
+  echo "Provide what they need, or set RAFTKV_ALLOW_SKIPS to a regular expression that matches"
+  echo "these lines. RAFTKV_ALLOW_SKIPS=. allows every skip; see docs/TESTING.md."
+  return 1
+}
 
 as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
 
@@ -98,8 +115,7 @@ install_nightly() {
 install_node_packages() {
   command -v npm >/dev/null || return 0
   mkdir -p target/ci-node
-  npm install --silent --no-fund --no-audit --fetch-retries 0 --prefix target/ci-node "$@" ||
-    echo "could not install the Node packages $*; their tests will be skipped"
+  npm install --loglevel error --no-fund --no-audit --prefix target/ci-node "$@"
 }
 
 # Usage: build_released COMMIT [OPT_LEVEL].
@@ -128,7 +144,8 @@ acceptance() (
   if [ "$free_gib" -ge $(($(nproc) * 6)) ] && [[ $(findmnt -no OPTIONS /dev/shm) != *noexec* ]]; then
     export PYTEST_DEBUG_TEMPROOT=/dev/shm
   fi
-  pytest -q -rfEs --durations=5 --dist worksteal "$@" | tee "$logs/pytest" || status=$?
+  pytest -q -rfEs --color=no --durations=5 --dist worksteal "$@" | tee "$logs/pytest" || status=$?
+  sed -n '/^=* short test summary info =*$/,$ { /^SKIPPED /p }' "$logs/pytest" >>"$logs/skipped"
   tail -n 1 "$logs/pytest" >>"$logs/python"
   # Exit code 5 means that the selection has no test.
   [ "$status" = 0 ] || [ "$status" = 5 ]

@@ -28,3 +28,6 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: .ci/run
+        env:
+          # With cgroup v2, a group that contains processes cannot limit the memory of its children.
+          RAFTKV_ALLOW_SKIPS: needs the privilege to create a memory cgroup
