@@ -6,9 +6,10 @@ export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 # Without cached bytecode, every pytest worker compiles all tests again.
 unset PYTHONDONTWRITEBYTECODE
 logs=$(mktemp -d)
-trap 'jobs -p | xargs -r kill 2>/dev/null || true; rm -rf "$logs"' EXIT
-# Each skipped test or linter adds a line "SKIPPED NAME: REASON".
-touch "$logs/skipped"
+# Each skipped test or linter adds a line "SKIPPED NAME: REASON" to the first file.
+# The second file is printed when the script exits.
+touch "$logs/skipped" "$logs/last"
+trap 'jobs -p | xargs -r kill 2>/dev/null || true; cat "$logs/last" || true; rm -rf "$logs"' EXIT
 
 # Releases 0.1.0, 0.2.0, 0.3.0, 0.4.0 and 0.5.0.
 # shellcheck disable=SC2034
