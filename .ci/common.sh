@@ -120,21 +120,43 @@ install_node_packages() {
 }
 
 # Usage: build_released COMMIT [OPT_LEVEL].
-# Builds raftkvd and rkv-cli of a released commit into target/released/COMMIT. It shares the
-# dependencies in target/release and replaces the programs there, so build this version afterwards.
+# Puts raftkvd and rkv-cli of a released commit into target/released/COMMIT, from the user's cache
+# if possible. A build shares the dependencies in target/release and replaces the programs there,
+# so build this version afterwards.
 build_released() {
-  local released=$PWD/target/released/$1 target=$PWD/target
-  [ ! -e "$released/opt-level-${2:-1}" ] || return 0
-  mkdir -p "$released/source"
-  git archive "$1" | tar -x -C "$released/source"
-  # Dependencies are only shared if they have the same settings.
-  sed -n '/^\[profile.release/,/^$/p' Cargo.toml >"$released/profile.toml"
+  local released=$PWD/target/released/$1 level=${2:-1} program
+  local cache=${XDG_CACHE_HOME:-~/.cache}/raftkv/$1-opt-level-$level
+  rm -rf "$released"
+  mkdir -p "$released"
+  if [ -s "$cache/raftkvd" ] && [ -s "$cache/rkv-cli" ]; then
+    install "$cache"/{raftkvd,rkv-cli} "$released"
+    return
+  fi
+  git archive --prefix=source/ "$1" | tar -x -C "$released"
+  # Dependencies are only shared if they have the same settings, so the release gets our profiles.
+  {
+    git show "$1:Cargo.toml" | awk '/^\[/ { is_profile = /^\[profile[].]/ } !is_profile'
+    awk '/^\[/ { is_profile = /^\[profile[].]/ } is_profile' Cargo.toml
+  } >"$released/source/Cargo.toml"
   cargo build --quiet --release --locked --manifest-path "$released/source/Cargo.toml" \
-    --target-dir "$target" --config "$released/profile.toml" \
-    --config "profile.release.package.raftkv.opt-level=${2:-1}" --bin raftkvd --bin rkv-cli
-  cp "$target/release/raftkvd" "$target/release/rkv-cli" "$released"
-  rm -f "$released"/opt-level-*
-  touch "$released/opt-level-${2:-1}"
+    --target-dir "$PWD/target" --config "profile.release.package.raftkv.opt-level=$level" \
+    --bin raftkvd --bin rkv-cli
+  rm -rf "$released/source"
+  for program in raftkvd rkv-cli; do
+    install "target/release/$program" "$released"
+    copy_atomically "$released/$program" "$cache/$program" ||
+      echo "cannot write $cache/$program; the next run will build it again"
+  done
+}
+
+# Usage: copy_atomically FROM TO. Neither a concurrent reader nor a crash finds TO incomplete.
+copy_atomically() {
+  local partial
+  mkdir -p "${2%/*}" && partial=$(mktemp "$2.XXXXXX") || return
+  if ! { cp -p "$1" "$partial" && sync "$partial" && mv "$partial" "$2"; }; then
+    rm -f "$partial"
+    return 1
+  fi
 }
 
 # Runs acceptance tests with the given pytest arguments, and records the result in $logs/python.
