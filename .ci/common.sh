@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Functions shared by .ci/run and .ci/extended. Source it from the repository root.
+# Functions shared by the scripts in .ci. Source it from the repository root.
 
 export PATH="$PWD/target/ci-python/bin:$PATH:$PWD/target/ci-cargo/bin:/usr/sbin:/sbin"
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
