@@ -11,6 +11,8 @@ pub mod compat;
 pub mod mark;
 #[cfg(feature = "testing")]
 pub mod panics;
+#[doc(hidden)]
+pub mod steps;
 
 // Released paths. New code imports from `bugs` instead.
 #[doc(hidden)]

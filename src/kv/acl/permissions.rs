@@ -14,6 +14,7 @@ use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::{Reply, escape_echo};
+use crate::testing::steps;
 use crate::types::SessionId;
 
 /// The channels on which Sentinel clients expect to hear only from a Sentinel.
@@ -293,6 +294,7 @@ impl User {
     }
 
     pub fn may_run_by_name(&self, table: &Table, name: &str, first_arg: Option<&[u8]>) -> bool {
+        steps::count();
         table.find(name.as_bytes()).is_some_and(|spec| self.may_run(spec, first_arg))
     }
 

@@ -18,6 +18,7 @@ pub(crate) use remnants::Retained;
 use crate::limits;
 use crate::proto::batch::NEVER_LOGGED;
 use crate::proto::proxy::Cursor;
+use crate::testing::steps;
 use crate::types::{ClusterTime, LogIndex, Revision};
 
 /// What happened to a key.
@@ -497,6 +498,7 @@ fn message_number(bytes: &[u8]) -> u64 {
 
 /// Decodes the first change in `bytes`, and returns it with its encoded length.
 fn read(bytes: &[u8]) -> Option<(Change<'_>, usize)> {
+    steps::count();
     let (header, rest) = bytes.split_at_checked(HEADER_BYTES)?;
     let deadline = LittleEndian::read_u64(&header[11..19]);
     let (key, rest) = rest.split_at(LittleEndian::read_u32(&header[19..23]) as usize);

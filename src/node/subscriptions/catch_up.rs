@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::testing::steps;
 use crate::types::{ClientId, Revision};
 
 /// The number of a database, followed by the watched prefix.
@@ -38,6 +39,7 @@ impl Queue {
 
     /// Adds a watch that can continue once this node has `revision`, and returns its place.
     pub fn push(&mut self, client: ClientId, prefix: Prefix, revision: Revision) -> u64 {
+        steps::count();
         let line = if revision == Revision::ZERO { &mut self.ready } else { &mut self.ahead };
         self.next_place += 1;
         line.insert((revision, self.next_place), (client, prefix));

@@ -27,6 +27,7 @@ use crate::proto::args::Args;
 use crate::proto::proxy::Note;
 use crate::proto::reply::{Protocol, Reply, push_bulk, push_count};
 use crate::proto::subscriber_count::Count;
+use crate::testing::steps;
 use crate::types::ClientId;
 
 pub(super) type Name = Box<[u8]>;
@@ -254,6 +255,7 @@ impl Subscribers {
 
     /// The subscribers of a channel or a pattern, which is added if it has none.
     fn listeners(&mut self, kind: Kind, name: &[u8]) -> &mut Audience {
+        steps::count();
         self.changed.insert((kind, name.into()));
         match kind {
             Kind::Channel => self.channels.entry(name.into()).or_default(),

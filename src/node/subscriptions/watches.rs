@@ -23,6 +23,7 @@ use crate::node::clients::Clients;
 use crate::node::effect::Effect;
 use crate::proto::reply::Protocol;
 use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::steps;
 use crate::types::{ClientId, Instant, Revision};
 
 /// What it costs to find a revision in the history, which means scanning a chunk.
@@ -272,6 +273,7 @@ impl Watches {
     }
 
     fn remove(&mut self, client: ClientId, prefix: &[u8]) {
+        steps::count();
         let group = self.groups.get_mut(prefix).expect("each watch is in its prefix's group");
         if let Some(Pace::Lagging { after, place, .. }) = group.members.remove(&client) {
             place.inspect(|place| self.queue.remove(*place, after));
