@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::common::cluster::WAIT_TIMEOUT;
 use crate::common::history::{self, Action, Operation};
 use crate::common::load::Load;
 use crate::common::{Cluster, Reply, eventually};
@@ -25,12 +26,13 @@ fn killing_all_nodes_loses_no_acknowledged_write() {
                 Action::Put(1_000 * round + connection, position)
             }
         });
-        eventually("the load is running", crate::common::cluster::WAIT_TIMEOUT, || {
-            (load.answered() > 600).then_some(())
-        });
+        eventually("the load is running", WAIT_TIMEOUT, || (load.answered() > 600).then_some(()));
 
         // 2. Kill and restart all nodes.
         cluster.kill_all();
+        // A client may have all its replies in its socket. If it were told to stop now, it would
+        // read them and never notice that its node is dead.
+        eventually("every connection breaks", WAIT_TIMEOUT, || load.has_stopped().then_some(()));
         for outcome in load.finish() {
             assert!(outcome.broken.is_some(), "its node is dead");
             all.extend(outcome.operations);

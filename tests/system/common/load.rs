@@ -66,6 +66,11 @@ impl Load {
         self.answered.load(Ordering::SeqCst)
     }
 
+    /// Whether every client has stopped. Before [`Load::finish`], only a broken connection stops one.
+    pub fn has_stopped(&self) -> bool {
+        self.threads.iter().all(JoinHandle::is_finished)
+    }
+
     /// Stops sending, waits for in-flight commands and returns each client's history.
     pub fn finish(self) -> Vec<Outcome> {
         self.stop.store(true, Ordering::SeqCst);
