@@ -107,7 +107,6 @@ fn log_stays_bounded_and_lagging_node_catches_up_from_snapshot() {
         rounds += 1;
         (cluster.info_number(leader, "raft_first_log_index") > reached + 1).then_some(())
     });
-    let before = rounds;
 
     // 3. It comes back under load, and is brought up to date by a snapshot.
     cluster.restart(away);
@@ -118,7 +117,9 @@ fn log_stays_bounded_and_lagging_node_catches_up_from_snapshot() {
     assert!(log.contains("received"), "by a snapshot:\n{log}");
     assert!(log.contains("loaded the state up to entry"), "{log}");
     let expected: Vec<Reply> = (0..KEYS).map(|key| Reply::bulk(&value(key, rounds - 1))).collect();
-    assert!(before < rounds);
+    // The later rounds have overwritten every key. Only the counter shows that the node has both
+    // the rounds in the snapshot and those since its return.
+    assert_eq!(cluster.client(away).must(&["GET", "rounds"]), Reply::bulk(&rounds.to_string()));
     for position in 0..3 {
         assert!(dump(&cluster, position) == expected, "node {position} holds the last round");
     }
