@@ -9,10 +9,24 @@ use std::path::{Path, PathBuf};
 #[derive(Clone, Debug)]
 pub struct Call {
     pub name: String,
-    /// When it returned, in seconds since the Unix epoch.
+    /// When it began and when it returned, in seconds since the Unix epoch.
+    pub began: f64,
     pub ended: f64,
     /// The whole line.
     pub line: String,
+}
+
+impl Call {
+    /// The first argument. With the option `-y`, a descriptor looks like `5</data/file>`.
+    pub fn first_argument(&self) -> &str {
+        self.line.split(['(', ',', ')']).nth(1).unwrap_or_default()
+    }
+
+    /// The returned value, without an error's name or the duration.
+    pub fn result(&self) -> &str {
+        let (_, rest) = self.line.rsplit_once(" = ").unwrap_or_default();
+        rest.split(' ').next().unwrap_or_default()
+    }
 }
 
 /// The command line that traces `calls` into `prefix.TID`, with the extra options in `more`.
@@ -58,9 +72,6 @@ fn parse(line: &str) -> Option<Call> {
     let (name, _) = rest.split_once('(')?;
     let took = rest.rsplit_once('<').and_then(|(_, took)| took.strip_suffix('>'));
     let took: f64 = took.and_then(|took| took.parse().ok()).unwrap_or(0.0);
-    Some(Call {
-        name: name.to_owned(),
-        ended: began.parse::<f64>().ok()? + took,
-        line: line.to_owned(),
-    })
+    let began: f64 = began.parse().ok()?;
+    Some(Call { name: name.to_owned(), began, ended: began + took, line: line.to_owned() })
 }
