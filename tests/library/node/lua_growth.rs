@@ -3,51 +3,16 @@
 //! An allocator cannot pause. How long it takes to move a block depends on the machine's page
 //! faults, so this measures sizes instead of times.
 #![cfg(feature = "lua")]
-#![allow(unsafe_code, reason = "allocators are an unsafe interface")]
 
-use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 
-use raftkv::storage::pages::StorePages;
-
+use super::allocations::LARGEST_MOVE;
 use super::lua_limits::{eval_on, leader};
 
 const MIB: usize = 1024 * 1024;
-/// From this size an allocation is a mapping of its own, which grows without a copy.
-const MAPPED_BYTES: usize = 32 * MIB;
 
 thread_local! {
-    /// The largest allocation that this thread has asked to grow, where that may copy it.
-    static LARGEST_MOVE: Cell<usize> = const { Cell::new(0) };
     static LARGEST_BY_NODE: Cell<usize> = const { Cell::new(0) };
-}
-
-/// Wraps the server's allocator, which uses the C allocator until a thread takes its heap.
-struct Observer;
-
-#[global_allocator]
-static ALLOCATOR: Observer = Observer;
-
-// SAFETY: every call is passed on unchanged.
-unsafe impl GlobalAlloc for Observer {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        unsafe { StorePages.alloc(layout) }
-    }
-
-    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        unsafe { StorePages.alloc_zeroed(layout) }
-    }
-
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        unsafe { StorePages.dealloc(pointer, layout) }
-    }
-
-    unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, new_bytes: usize) -> *mut u8 {
-        if layout.size() < new_bytes.min(MAPPED_BYTES) {
-            LARGEST_MOVE.set(LARGEST_MOVE.get().max(layout.size()));
-        }
-        unsafe { StorePages.realloc(pointer, layout, new_bytes) }
-    }
 }
 
 #[test]

@@ -1,23 +1,23 @@
 //! No event stalls the event loop of a node that has nearly as many subscriptions or watches as it
 //! allows, whether one client holds them or a thousand do.
 //!
-//! Times are this thread's CPU time, so other processes hardly affect them.
+//! The work of a turn is counted in two ways, neither of which relies on the node's own budgets.
+//! Nearly everything that a node does with a name calls the allocator, and [`steps`] counts the
+//! costly operations that need not.
 
 use std::cell::Cell;
-use std::time::Duration;
 
 use raftkv::limits;
 use raftkv::node::{Input, Requests};
 use raftkv::proto::admin::{AdminId, encode_args};
 use raftkv::proto::args::{Args, push_arg};
 use raftkv::proto::message::{Message, Vote};
+use raftkv::testing::steps;
 use raftkv::types::{Boot, Incarnation, ServerId, Term};
-use rustix::time::{ClockId, clock_gettime};
 
+use super::allocations;
 use super::exactly_once::support::{World, client};
 
-/// Half of the shortest election timeout. A release build needs less than half the time of this one.
-const LONGEST_TURN: Duration = Duration::from_millis(75);
 /// The names that nearly fill [`limits::WATCHES_BYTES`].
 const COUNT: usize = 120_000;
 /// The most names that one command can have.
@@ -26,13 +26,19 @@ const MOST_NAMES: usize = 65_535;
 const OTHER: u32 = 1;
 const FIRST: u32 = 10;
 
-thread_local! {
-    /// The time that the node has spent in the current turn.
-    static SPENT: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+#[derive(Clone, Copy, Default, Debug)]
+struct Work {
+    allocator_calls: usize,
+    steps: usize,
 }
 
-fn cpu_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap()
+/// The most work in a turn that handles only a slice of the names. Both counts are below [`COUNT`],
+/// so a turn exceeds them if it does anything that is counted for every name.
+const SLICE: Work = Work { allocator_calls: 100_000, steps: COUNT / 4 };
+
+thread_local! {
+    /// The work that the node has done in the current turn.
+    static SPENT: Cell<Work> = Cell::default();
 }
 
 fn name(number: usize) -> String {
@@ -48,7 +54,8 @@ const SHARDED: Commands = ["SSUBSCRIBE", "SUNSUBSCRIBE", "SPUBLISH"];
 struct Scene {
     world: World,
     listeners: u32,
-    longest: Duration,
+    /// The highest counts of any turn.
+    most: Work,
     /// The bytes that each listener has been pushed.
     pushed: Vec<Vec<u8>>,
 }
@@ -58,15 +65,19 @@ impl Scene {
         let mut world = World::leading_with_all_commands();
         world.pushes = Some(Vec::new());
         world.observer = |handle| {
-            let start = cpu_time();
+            allocations::CALLS.take();
+            steps::take();
             handle();
-            SPENT.set(SPENT.get() + (cpu_time() - start));
+            let mut spent = SPENT.get();
+            spent.allocator_calls += allocations::CALLS.take();
+            spent.steps += steps::take();
+            SPENT.set(spent);
         };
         // Node 2 connects only in the test that needs it.
         world.peer_down(2);
         (0..listeners).for_each(|number| world.arrive(FIRST + number));
         let pushed = vec![Vec::new(); listeners as usize];
-        Scene { world, listeners, longest: Duration::ZERO, pushed }
+        Scene { world, listeners, most: Work::default(), pushed }
     }
 
     fn subscribed(listeners: u32, [subscribe, ..]: Commands) -> Scene {
@@ -78,7 +89,7 @@ impl Scene {
                 scene.call(slot, &format!("{subscribe} {}", names.join(" ")));
             }
         }
-        scene.longest = Duration::ZERO;
+        scene.most = Work::default();
         scene
     }
 
@@ -91,7 +102,7 @@ impl Scene {
                 assert!(scene.call(slot, &lines.join(";")).iter().all(|it| it.starts_with(':')));
             }
         }
-        scene.longest = Duration::ZERO;
+        scene.most = Work::default();
         scene
     }
 
@@ -112,7 +123,19 @@ impl Scene {
             self.world.input(Input::Drained { client: client(slot), bytes });
         }
         inputs(&mut self.world);
-        self.longest = self.longest.max(SPENT.take());
+        let spent = SPENT.take();
+        self.most.allocator_calls = self.most.allocator_calls.max(spent.allocator_calls);
+        self.most.steps = self.most.steps.max(spent.steps);
+    }
+
+    #[track_caller]
+    fn assert_turns_within(&self, limit: Work, what: &str) {
+        let most = self.most;
+        assert!(most.allocator_calls > 0, "{what}: no work was counted");
+        assert!(
+            most.allocator_calls <= limit.allocator_calls && most.steps <= limit.steps,
+            "{what}: a turn did {most:?}, and the limit is {limit:?}"
+        );
     }
 
     /// Runs turns until the node has nothing left to do.
@@ -192,28 +215,17 @@ impl Scene {
     }
 }
 
-/// Checks the longest turn of a case. Even CPU time varies, so the case gets three attempts.
-fn check(what: &str, case: impl Fn() -> Scene) {
-    let mut longest = Vec::new();
-    while longest.len() < 3 {
-        longest.push(case().longest);
-        if longest.last() < Some(&LONGEST_TURN) {
-            return;
-        }
-    }
-    panic!("{what}: the longest turns of three attempts took {longest:?}");
-}
-
 #[test]
 fn subscribers_disconnect() {
     for (listeners, commands) in [(1, PLAIN), (1000, PLAIN), (1, SHARDED)] {
-        check(&format!("{listeners} clients of {} disconnect", commands[0]), || {
-            let mut scene = Scene::subscribed(listeners, commands);
-            assert_eq!(scene.receivers(commands), [":1", ":1"]);
-            scene.disconnect_all();
-            assert_eq!(scene.receivers(commands), [":0", ":0"]);
-            scene
-        });
+        let mut scene = Scene::subscribed(listeners, commands);
+        assert_eq!(scene.receivers(commands), [":1", ":1"]);
+        scene.disconnect_all();
+        assert_eq!(scene.receivers(commands), [":0", ":0"]);
+        scene.assert_turns_within(
+            SLICE,
+            &format!("{listeners} clients of {} disconnect", commands[0]),
+        );
     }
 }
 
@@ -221,14 +233,12 @@ fn subscribers_disconnect() {
 fn subscribers_end_all_their_subscriptions() {
     for (listeners, commands) in [(1, PLAIN), (1000, PLAIN), (1, SHARDED)] {
         for (command, confirmations) in [(commands[1], COUNT), ("RESET", 0)] {
-            check(&format!("{listeners} clients send {command}"), || {
-                let mut scene = Scene::subscribed(listeners, commands);
-                let replies = scene.call_all(command).concat();
-                assert_eq!(replies.matches("orders:customer:").count(), confirmations);
-                assert_eq!(scene.receivers(commands), [":0", ":0"]);
-                assert_eq!(scene.times_pushed("paid"), 0);
-                scene
-            });
+            let mut scene = Scene::subscribed(listeners, commands);
+            let replies = scene.call_all(command).concat();
+            assert_eq!(replies.matches("orders:customer:").count(), confirmations);
+            assert_eq!(scene.receivers(commands), [":0", ":0"]);
+            assert_eq!(scene.times_pushed("paid"), 0);
+            scene.assert_turns_within(SLICE, &format!("{listeners} clients send {command}"));
         }
     }
 }
@@ -238,61 +248,53 @@ fn one_command_has_the_most_names() {
     // The order of the names is not that of the node's tables.
     let names: Vec<_> = (0..MOST_NAMES).map(|it| name(it * 7919 % MOST_NAMES)).collect();
     for (command, first) in [("SUBSCRIBE", ":1"), ("UNSUBSCRIBE", ":0")] {
-        check(&format!("the longest {command}"), || {
-            let is_start = command == "SUBSCRIBE";
-            let mut scene = if is_start { Scene::new(1) } else { Scene::subscribed(1, PLAIN) };
-            let reply = scene.call(FIRST, &format!("{command} {}", names.join(" "))).concat();
-            assert_eq!(reply.matches("orders:customer:").count(), MOST_NAMES);
-            assert_eq!(scene.receivers(PLAIN)[0], first);
-            scene
-        });
+        let is_start = command == "SUBSCRIBE";
+        let mut scene = if is_start { Scene::new(1) } else { Scene::subscribed(1, PLAIN) };
+        let reply = scene.call(FIRST, &format!("{command} {}", names.join(" "))).concat();
+        assert_eq!(reply.matches("orders:customer:").count(), MOST_NAMES);
+        assert_eq!(scene.receivers(PLAIN)[0], first);
+        scene.assert_turns_within(SLICE, &format!("the longest {command}"));
     }
 }
 
 #[test]
 fn subscriber_returns_at_once_and_finds_space() {
     for first in [0, COUNT] {
-        check(&format!("subscribing again from {first}"), || {
-            let mut scene = Scene::subscribed(1, PLAIN);
-            scene.disconnect_all();
-            let slot = FIRST + 1;
-            scene.world.arrive(slot);
-            scene.pushed.push(Vec::new());
-            let names: Vec<_> = (first..first + COUNT - 1000).map(name).collect();
-            for names in names.chunks(20_000) {
-                scene.turn(|world| world.request(slot, &format!("SUBSCRIBE {}", names.join(" "))));
-                scene.turn(World::confirm);
-            }
-            scene.settle();
-            let replies = scene.world.replies(slot).concat();
-            assert_eq!(replies.matches("orders:customer:").count(), names.len());
-            assert_eq!(scene.call(OTHER, &format!("PUBLISH {} paid", name(first))), [":1"]);
-            scene
-        });
+        let mut scene = Scene::subscribed(1, PLAIN);
+        scene.disconnect_all();
+        let slot = FIRST + 1;
+        scene.world.arrive(slot);
+        scene.pushed.push(Vec::new());
+        let names: Vec<_> = (first..first + COUNT - 1000).map(name).collect();
+        for names in names.chunks(20_000) {
+            scene.turn(|world| world.request(slot, &format!("SUBSCRIBE {}", names.join(" "))));
+            scene.turn(World::confirm);
+        }
+        scene.settle();
+        let replies = scene.world.replies(slot).concat();
+        assert_eq!(replies.matches("orders:customer:").count(), names.len());
+        assert_eq!(scene.call(OTHER, &format!("PUBLISH {} paid", name(first))), [":1"]);
+        scene.assert_turns_within(SLICE, &format!("subscribing again from {first}"));
     }
 }
 
 #[test]
 fn subscriber_of_a_proxy_resumes() {
-    check("PROXY RESUME", || {
-        let mut scene = Scene::subscribed(1, PLAIN);
-        assert_eq!(scene.receivers(PLAIN), [":1", ":1"]);
-        let start = "\0".repeat(16);
-        assert_eq!(scene.call(FIRST, &format!("PROXY RESUME 0 {start} {start}")), ["+OK"]);
-        assert_eq!(scene.times_pushed("paid"), 4, "both messages are sent again");
-        scene
-    });
+    let mut scene = Scene::subscribed(1, PLAIN);
+    assert_eq!(scene.receivers(PLAIN), [":1", ":1"]);
+    let start = "\0".repeat(16);
+    assert_eq!(scene.call(FIRST, &format!("PROXY RESUME 0 {start} {start}")), ["+OK"]);
+    assert_eq!(scene.times_pushed("paid"), 4, "both messages are sent again");
+    scene.assert_turns_within(SLICE, "PROXY RESUME");
 }
 
 #[test]
 fn users_change() {
-    check("ACL SETUSER", || {
-        let mut scene = Scene::subscribed(1, PLAIN);
-        let command = "ACL SETUSER default resetchannels &orders:*";
-        assert_eq!(scene.call(OTHER, command), ["+OK"]);
-        assert_eq!(scene.receivers(PLAIN), [":1", ":1"]);
-        scene
-    });
+    let mut scene = Scene::subscribed(1, PLAIN);
+    let command = "ACL SETUSER default resetchannels &orders:*";
+    assert_eq!(scene.call(OTHER, command), ["+OK"]);
+    assert_eq!(scene.receivers(PLAIN), [":1", ":1"]);
+    scene.assert_turns_within(SLICE, "ACL SETUSER");
 }
 
 #[test]
@@ -303,55 +305,49 @@ fn peer_gets_all_counts_and_then_their_end() {
         let words = encode_args(Args::new(words.len() as u32, &encoded));
         Message::Admin { id: AdminId { boot: Boot(0), number: 0 }, term: Term::ZERO, words }
     };
-    check("sending counts", || {
-        let mut scene = Scene::subscribed(1, PLAIN);
-        let first = scene.connect_peer();
-        scene.turn(|world| world.receive(2, note(&[b"audience-lost"])));
-        assert_eq!(scene.notes_to_peer().len(), first.len());
-        scene
-    });
+    let mut scene = Scene::subscribed(1, PLAIN);
+    let first = scene.connect_peer();
+    scene.turn(|world| world.receive(2, note(&[b"audience-lost"])));
+    assert_eq!(scene.notes_to_peer().len(), first.len());
+    scene.assert_turns_within(SLICE, "sending counts");
     let mut sender = Scene::subscribed(1, PLAIN);
     let counts = sender.connect_peer();
     sender.disconnect_all();
     let ends = sender.notes_to_peer();
-    check("receiving counts", || {
-        let mut scene = Scene::new(0);
-        scene.world.peer_up(2);
-        // A client of a proxy counts the subscribers of all nodes.
-        assert_eq!(scene.call(OTHER, "PROXY ATTACH").len(), 1);
-        for (notes, expected) in [(&counts, ":1"), (&ends, ":0")] {
-            // The event loop reads this much from a peer per turn. A note has about 4 KiB.
-            for notes in notes.chunks(limits::READ_BUDGET_BYTES / 4096) {
-                scene.turn(|world| notes.iter().for_each(|it| world.receive(2, it.clone())));
-            }
-            assert_eq!(scene.receivers(PLAIN), [expected, expected]);
+    let mut scene = Scene::new(0);
+    scene.world.peer_up(2);
+    // A client of a proxy counts the subscribers of all nodes.
+    assert_eq!(scene.call(OTHER, "PROXY ATTACH").len(), 1);
+    for (notes, expected) in [(&counts, ":1"), (&ends, ":0")] {
+        // The event loop reads this much from a peer per turn. A note has about 4 KiB.
+        for notes in notes.chunks(limits::READ_BUDGET_BYTES / 4096) {
+            scene.turn(|world| notes.iter().for_each(|it| world.receive(2, it.clone())));
         }
-        scene
-    });
+        assert_eq!(scene.receivers(PLAIN), [expected, expected]);
+    }
+    scene.assert_turns_within(SLICE, "receiving counts");
 }
 
 #[test]
 fn watchers_end_all_their_watches() {
     for listeners in [8, 1000] {
         for command in ["disconnect", "KUNWATCH", "RESET"] {
-            check(&format!("{listeners} watchers: {command}"), || {
-                let mut scene = Scene::watching(listeners, "");
-                match command {
-                    "disconnect" => scene.disconnect_all(),
-                    _ => assert_eq!(scene.call_all(command).len(), listeners as usize),
-                }
-                // The space is free at once, and only the new watch gets the change.
-                scene.world.arrive(FIRST + listeners);
-                scene.pushed.push(Vec::new());
-                let last = format!("{}:", name(COUNT - 1));
-                let lines: Vec<_> = (0..2000).map(|it| format!("KWATCH invoices:{it}:")).collect();
-                let replies =
-                    scene.call(FIRST + listeners, &format!("{};KWATCH {last}", lines.join(";")));
-                assert!(replies.iter().all(|it| it.starts_with(':')));
-                scene.call(OTHER, &format!("SET {last}status paid"));
-                assert_eq!(scene.times_pushed("paid"), 1);
-                scene
-            });
+            let mut scene = Scene::watching(listeners, "");
+            match command {
+                "disconnect" => scene.disconnect_all(),
+                _ => assert_eq!(scene.call_all(command).len(), listeners as usize),
+            }
+            // The space is free at once, and only the new watch gets the change.
+            scene.world.arrive(FIRST + listeners);
+            scene.pushed.push(Vec::new());
+            let last = format!("{}:", name(COUNT - 1));
+            let lines: Vec<_> = (0..2000).map(|it| format!("KWATCH invoices:{it}:")).collect();
+            let replies =
+                scene.call(FIRST + listeners, &format!("{};KWATCH {last}", lines.join(";")));
+            assert!(replies.iter().all(|it| it.starts_with(':')));
+            scene.call(OTHER, &format!("SET {last}status paid"));
+            assert_eq!(scene.times_pushed("paid"), 1);
+            scene.assert_turns_within(SLICE, &format!("{listeners} watchers: {command}"));
         }
     }
 }
@@ -359,49 +355,44 @@ fn watchers_end_all_their_watches() {
 #[test]
 fn flush_reaches_every_watch() {
     for listeners in [8, 1000] {
-        check(&format!("FLUSHALL with {listeners} watchers"), || {
-            let mut scene = Scene::watching(listeners, "");
-            let writes: Vec<_> = (0..500).map(|it| format!("SET session:{it} open")).collect();
-            scene.call(OTHER, &writes.join(";"));
-            assert_eq!(scene.call(OTHER, "FLUSHALL"), ["+OK"]);
-            assert_eq!(scene.times_pushed("orders:customer:"), COUNT);
-            scene
-        });
+        let mut scene = Scene::watching(listeners, "");
+        let writes: Vec<_> = (0..500).map(|it| format!("SET session:{it} open")).collect();
+        scene.call(OTHER, &writes.join(";"));
+        assert_eq!(scene.call(OTHER, "FLUSHALL"), ["+OK"]);
+        assert_eq!(scene.times_pushed("orders:customer:"), COUNT);
+        scene.assert_turns_within(SLICE, &format!("FLUSHALL with {listeners} watchers"));
     }
 }
 
 #[test]
 fn channels_are_listed() {
-    check("PUBSUB CHANNELS", || {
-        let mut scene = Scene::subscribed(1, PLAIN);
-        // The node would otherwise wait for the list of its peer.
-        scene.world.peer_down(3);
-        let reply = scene.call(OTHER, "PUBSUB CHANNELS").concat();
-        assert_eq!(reply.matches("orders:customer:").count(), COUNT);
-        scene
-    });
+    let mut scene = Scene::subscribed(1, PLAIN);
+    // The node would otherwise wait for the list of its peer.
+    scene.world.peer_down(3);
+    let reply = scene.call(OTHER, "PUBSUB CHANNELS").concat();
+    assert_eq!(reply.matches("orders:customer:").count(), COUNT);
+    // The reply is built in one turn, with one copy of each name.
+    scene.assert_turns_within(Work { allocator_calls: COUNT + 1000, ..SLICE }, "PUBSUB CHANNELS");
 }
 
 #[test]
 fn named_watches_end() {
-    check("the longest KUNWATCH", || {
-        let mut scene = Scene::watching(8, "");
-        let prefixes: Vec<_> = (0..MOST_NAMES).map(|it| name(it) + ":").collect();
-        assert_eq!(scene.call(FIRST, &format!("KUNWATCH {}", prefixes.join(" "))), [":15000"]);
-        scene
-    });
+    let mut scene = Scene::watching(8, "");
+    let prefixes: Vec<_> = (0..MOST_NAMES).map(|it| name(it) + ":").collect();
+    assert_eq!(scene.call(FIRST, &format!("KUNWATCH {}", prefixes.join(" "))), [":15000"]);
+    // One turn copies and frees each argument, but it removes only some of the watches.
+    let limit = Work { allocator_calls: 3 * MOST_NAMES, steps: 15_000 / 2 };
+    scene.assert_turns_within(limit, "the longest KUNWATCH");
 }
 
 #[test]
 fn watches_wait_for_a_later_revision() {
-    check("watches from a later revision", || {
-        let mut scene = Scene::watching(8, "FROM 3");
-        for _ in 0..5 {
-            scene.call(OTHER, &format!("SET {}:status paid", name(COUNT - 1)));
-        }
-        assert_eq!(scene.times_pushed("paid"), 2, "the revisions 4 and 5");
-        scene
-    });
+    let mut scene = Scene::watching(8, "FROM 3");
+    for _ in 0..5 {
+        scene.call(OTHER, &format!("SET {}:status paid", name(COUNT - 1)));
+    }
+    assert_eq!(scene.times_pushed("paid"), 2, "the revisions 4 and 5");
+    scene.assert_turns_within(SLICE, "watches from a later revision");
 }
 
 #[test]
@@ -424,27 +415,22 @@ fn watches_get_nothing_while_they_are_being_removed() {
 #[test]
 fn watches_catch_up_while_writes_continue() {
     let writes: Vec<_> = (0..50).map(|it| format!("SET session:{it} open")).collect();
-    check("catching up", || {
-        let mut scene = Scene::watching(8, "");
-        scene.world.request(OTHER, "SET session:0 open;FLUSHALL");
-        // A few watches have changes after the flush, among many that concern none.
-        for turn in 0..400 {
-            let numbers = (turn * 1000..COUNT).step_by(997).take(2);
-            let own: String = numbers.map(|it| format!(";SET {}:total {turn}", name(it))).collect();
-            scene.turn(|world| world.request(OTHER, &(writes.join(";") + &own)));
-            scene.turn(World::confirm);
-        }
-        assert_eq!(
-            scene.times_pushed("orders:customer:") - scene.times_pushed(":total"),
-            COUNT + 240
-        );
-        assert_eq!(scene.times_pushed(":total"), 240);
-        scene.turn(|world| world.request(OTHER, &format!("SET {}:status paid", name(COUNT - 1))));
+    let mut scene = Scene::watching(8, "");
+    scene.world.request(OTHER, "SET session:0 open;FLUSHALL");
+    // A few watches have changes after the flush, among many that concern none.
+    for turn in 0..400 {
+        let numbers = (turn * 1000..COUNT).step_by(997).take(2);
+        let own: String = numbers.map(|it| format!(";SET {}:total {turn}", name(it))).collect();
+        scene.turn(|world| world.request(OTHER, &(writes.join(";") + &own)));
         scene.turn(World::confirm);
-        scene.turn(|_| {});
-        assert_eq!(scene.times_pushed("paid"), 1, "the last watch is still behind");
-        scene
-    });
+    }
+    assert_eq!(scene.times_pushed("orders:customer:") - scene.times_pushed(":total"), COUNT + 240);
+    assert_eq!(scene.times_pushed(":total"), 240);
+    scene.turn(|world| world.request(OTHER, &format!("SET {}:status paid", name(COUNT - 1))));
+    scene.turn(World::confirm);
+    scene.turn(|_| {});
+    assert_eq!(scene.times_pushed("paid"), 1, "the last watch is still behind");
+    scene.assert_turns_within(SLICE, "catching up");
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //!
 //! The tests play its peers, disk, clock and clients, so there are no sockets or sleeps.
 
+mod allocations;
 mod cluster_clock;
 mod compaction;
 mod delays;
