@@ -19,6 +19,7 @@
 use super::send::holds_back_numbers;
 use super::{Connection, Expected, Link, Phase, Shared};
 use crate::kv::dispatch::Trait;
+use crate::kv::error::CommandError;
 use crate::kv::resend::CONFLICT;
 use crate::limits;
 use crate::proto::proxy::{CANCELLED, Cursor, Note};
@@ -32,6 +33,11 @@ use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{Lineage, SessionId};
 
 const UNSETTLED: &[u8] = b"-INDOUBT the node failed, and the cluster cannot tell any more whether the command was executed\r\n";
+
+/// Whether an earlier node may have accepted a command that is now refused with this error.
+fn depends_on_node(error: &[u8]) -> bool {
+    !error.starts_with(b"ERR ") || error == CommandError::TransactionsFull.message().as_bytes()
+}
 
 impl Connection {
     pub(super) fn receive_from_node(
@@ -218,9 +224,18 @@ impl Connection {
                     && self.numbered > 0
                     && self.setup.exec_class().is_some()
                     && class == Class::Stateful
-                    && !text.starts_with(b"ERR ") =>
+                    && depends_on_node(text) =>
             {
                 self.succeed(shared, b"+QUEUED\r\n", start);
+            }
+            // An earlier node may have accepted it, and run the next writes in that database.
+            Answer::Refused(text)
+                if was_in_doubt
+                    && self.numbered > 0
+                    && request.name() == "select"
+                    && depends_on_node(text) =>
+            {
+                return self.give_up(shared, "SELECT was refused when it was sent again");
             }
             Answer::Refused(_)
                 if request.name() == "multi" && self.setup.exec_class().is_none() =>

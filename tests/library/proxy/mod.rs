@@ -16,6 +16,7 @@ use network::Ending::{self, *};
 use network::Fate::*;
 use network::Network;
 use network::Symptom::{self, *};
+use raftkv::kv::error::CommandError;
 use server::Server;
 
 /// The commands that are answered beforehand, and the pipeline whose attempts fail.
@@ -101,6 +102,10 @@ fn endings_after(earlier: &[Ending]) -> Vec<Ending> {
     }
 }
 
+fn plan(command: &str, endings: &[Ending]) -> (Vec<Vec<u8>>, Vec<Ending>) {
+    (command.split(' ').map(Vec::from).collect(), endings.to_vec())
+}
+
 fn error_code(reply: &str) -> Option<&str> {
     let text = reply.strip_prefix('-')?;
     text.trim_start_matches("EXECABORT Transaction discarded because of: ").split(' ').next()
@@ -142,8 +147,6 @@ fn has_known_bug(before: &[&str], pipeline: &[&str], target: &str, endings: &[En
         ("EXEC", [Failure(_, AtOnce), NoPermission | OutOfMemory | DiskFull]) => {
             before.contains(&"PUBLISH news a")
         }
-        // The client gets the refusal, although the next write has run in the other database.
-        ("SELECT 1", [Failure(_, AtOnce), NoPermission]) => true,
         // Without a session, the script's own `LOADING` is retried until the timeout.
         ("PROXY OPEN", [NoPermission]) => pipeline[0].starts_with("EVAL_RO"),
         _ => false,
@@ -193,7 +196,7 @@ impl Checker {
         }
         network.send(before);
         let mut replies = network.receive(before.len());
-        network.plan = Some((target.split(' ').map(Vec::from).collect(), endings.to_vec()));
+        network.plan = vec![plan(target, endings)];
         network.send(pipeline);
         network.server.feed();
         replies.extend(network.receive(pipeline.len()));
@@ -201,7 +204,7 @@ impl Checker {
         assert!(!is_closed || allows_close(endings, pipeline, target), "closed after {replies:?}");
         assert!(target != ADMINISTRATIVE || network.attempts == 1, "it was resent");
 
-        network.plan = None;
+        network.plan.clear();
         network.release(AfterReply);
         network.send(&[NEXT_WRITE]);
         let next_reply = network.receive(1).pop().expect("the connection stays open");
@@ -272,4 +275,37 @@ fn each_request_keeps_the_promise_however_its_attempts_end() {
     }
     let codes = ["EXECABORT", "INDOUBT", "LOADING", "MISCONF", "NOPERM", "OOM"];
     assert_eq!(Vec::from_iter(checker.errors), codes, "an ending no longer has its effect");
+}
+
+/// Runs a transaction whose link is then lost, and whose write the next node refuses to queue.
+fn resend_transaction(refusal: &'static str, exec_endings: &[Ending]) -> Vec<String> {
+    let mut network = Network::new();
+    network.send(&["DEL missing"]);
+    network.receive(1);
+    let write_endings = [Failure(Reset, AtOnce), NotQueued(refusal)];
+    network.plan = vec![plan("RPUSH log a", &write_endings), plan("EXEC", exec_endings)];
+    network.send(&["MULTI", "RPUSH log a", "EXEC"]);
+    let replies = network.receive(3);
+    assert_eq!(network.server.operate("LLEN log"), ":1\r\n");
+    replies
+}
+
+#[test]
+fn a_transaction_that_has_run_shows_no_refusal_of_its_resend() {
+    let full = CommandError::TransactionsFull.message().into_owned().leak();
+    for refusal in ["OOM no memory", "MISCONF no disk space", "NOPERM no rights", full] {
+        let replies = resend_transaction(refusal, &[]);
+        assert_eq!(replies.concat(), "+OK\r\n+QUEUED\r\n*1\r\n:1\r\n", "{refusal}");
+    }
+}
+
+#[test]
+fn a_transaction_that_has_run_stays_in_doubt_until_it_is_answered() {
+    let outage = Failure(Outage, Never);
+    for refusal in ["OOM no memory", "ERR unknown command"] {
+        for endings in [&[outage][..], &[Failure(Reset, Never), outage]] {
+            let replies = resend_transaction(refusal, endings);
+            assert_eq!(error_code(&replies[2]), Some("INDOUBT"), "{refusal}, {endings:?}");
+        }
+    }
 }

@@ -32,6 +32,8 @@ pub enum Ending {
     ReplyEvicted,
     /// The session expects a lower number.
     Gap,
+    /// The node refuses to queue the command with this error, which aborts its transaction.
+    NotQueued(&'static str),
 }
 
 /// What the proxy sees of a failure.
@@ -107,8 +109,8 @@ pub struct Network {
     links: BTreeMap<SocketId, (usize, Link)>,
     delayed: Vec<(Fate, usize, Link)>,
     outage_until: Instant,
-    /// The command whose attempts fail, and how each of them ends.
-    pub plan: Option<(Command, Vec<Ending>)>,
+    /// The commands whose attempts fail, one after another, and how each attempt ends.
+    pub plan: Vec<(Command, Vec<Ending>)>,
     pub attempts: usize,
 }
 
@@ -234,8 +236,12 @@ impl Network {
 
     /// `PROXY SETTLE` counts as an attempt, because the proxy sends it in place of the command.
     fn next_ending(&mut self, command: &Command) -> Option<Ending> {
+        if self.plan.len() > 1 && self.attempts == self.plan[0].1.len() {
+            self.plan.remove(0);
+            self.attempts = 0;
+        }
         let is_settle = command.get(1).is_some_and(|it| it == b"SETTLE");
-        let (_, endings) = self.plan.as_ref().filter(|it| it.0 == *command || is_settle)?;
+        let (_, endings) = self.plan.first().filter(|it| it.0 == *command || is_settle)?;
         self.attempts += 1;
         endings.get(self.attempts - 1).copied()
     }
@@ -281,6 +287,12 @@ impl Network {
             (Ending::ReplyEvicted, Some(SessionMark { session, number, .. })) => {
                 let owner = server.connect();
                 server.call(owner, &format!("PROXY RELEASE {} {}", session.0, number.0 + 1));
+            }
+            (Ending::NotQueued(text), _) => {
+                server.send(connection, mark, &["UNKNOWN"]);
+                let reply = Output::Reply(format!("-{text}\r\n").into());
+                *server.outputs[connection].last_mut().unwrap() = reply;
+                return;
             }
             (Ending::Gap, Some(mark)) => mark.number.0 += 100,
             _ => {}
