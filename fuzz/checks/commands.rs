@@ -11,21 +11,25 @@
 #[path = "commands/choices.rs"]
 mod choices;
 #[path = "commands/clients.rs"]
-mod clients;
+pub mod clients;
 #[path = "commands/generator.rs"]
 mod generator;
 #[path = "commands/grammar.rs"]
-mod grammar;
+pub mod grammar;
 #[path = "commands/replay.rs"]
-mod replay;
+pub mod replay;
 #[path = "commands/server.rs"]
 mod server;
 
 use clients::{Clients, Observer};
 use generator::Generator;
+use grammar::Rules;
 
 /// Separates the steps of an input, so that a mutation of one step leaves the others unchanged.
 pub const SEPARATOR: u8 = 0xff;
+
+/// An input with this prefix starts from the deep trees and large values of `commands/large.txt`.
+pub const LARGE_PREFIX: &[u8] = b"large";
 
 /// Bounds the time that one input takes.
 const STEPS: usize = 500;
@@ -38,12 +42,26 @@ pub fn check(data: &[u8], observer: Observer<'_>) {
 
 /// Like [`check`], but starts with `template`, which is in the syntax of the grammar.
 pub fn run(template: &str, data: &[u8], observer: Observer<'_>) {
+    let (rules, data) = match data.strip_prefix(LARGE_PREFIX) {
+        Some(rest) => (&grammar::LARGE, rest),
+        None => (&grammar::BASE, data),
+    };
+    replay::check(&generate(rules, template, data, observer).finish());
+}
+
+/// Sends `template` and the steps that `data` selects to a new node.
+pub fn generate<'o>(
+    rules: &Rules,
+    template: &str,
+    data: &[u8],
+    observer: Observer<'o>,
+) -> Clients<'o> {
     let mut parts = data.split(|byte| *byte == SEPARATOR);
     let first = parts.next().unwrap_or_default();
     let mut clients = Clients::new(observer);
-    let mut generator = Generator::new(first, &mut clients);
+    let mut generator = Generator::new(rules, first, &mut clients);
     generator.run(&grammar::parse(template), first);
     let step = grammar::parse(".on main ; <step>");
     parts.filter(|part| !part.is_empty()).take(STEPS).for_each(|part| generator.run(&step, part));
-    replay::check(&clients.finish());
+    clients
 }

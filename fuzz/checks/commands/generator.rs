@@ -7,12 +7,13 @@ use raftkv::proto::rdb;
 
 use super::choices::Choices;
 use super::clients::{Clients, Command, number};
-use super::grammar::{Group, Item, Part, RULES, Template, unescape};
+use super::grammar::{Group, Item, Part, Rules, Template, unescape};
 
 /// One in this many `?( ... )` groups is mutated.
 const MUTATION_RATE: usize = 10;
 
 pub struct Generator<'a, 'o> {
+    rules: &'a Rules,
     clients: &'a mut Clients<'o>,
     /// Determines the values of the pools.
     seed: &'a [u8],
@@ -26,9 +27,13 @@ pub struct Generator<'a, 'o> {
 }
 
 impl<'a, 'o> Generator<'a, 'o> {
-    pub fn new(seed: &'a [u8], clients: &'a mut Clients<'o>) -> Generator<'a, 'o> {
+    pub fn new(
+        rules: &'a Rules,
+        seed: &'a [u8],
+        clients: &'a mut Clients<'o>,
+    ) -> Generator<'a, 'o> {
         let choices = Choices::new(seed);
-        Generator { clients, seed, choices, command: Vec::new(), counted: 0, iteration: 0 }
+        Generator { rules, clients, seed, choices, command: Vec::new(), counted: 0, iteration: 0 }
     }
 
     pub fn run(&mut self, template: &Template, choices: &'a [u8]) {
@@ -115,7 +120,7 @@ impl<'a, 'o> Generator<'a, 'o> {
     }
 
     fn reference(&mut self, name: &str) {
-        let Some(rule) = RULES.get(name) else {
+        let Some(rule) = self.rules.get(name) else {
             let argument = self.built_in(name);
             return self.command.push(argument);
         };

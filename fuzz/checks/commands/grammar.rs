@@ -3,9 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-pub static RULES: LazyLock<BTreeMap<&str, Rule>> =
-    LazyLock::new(|| include_str!("grammar.txt").split("\n== ").skip(1).map(rule).collect());
+pub const BASE_TEXT: &str = include_str!("grammar.txt");
+pub const LARGE_TEXT: &str = include_str!("large.txt");
 
+pub static BASE: LazyLock<Rules> = LazyLock::new(|| rules(&[BASE_TEXT]));
+pub static LARGE: LazyLock<Rules> = LazyLock::new(|| rules(&[BASE_TEXT, LARGE_TEXT]));
+
+pub type Rules = BTreeMap<&'static str, Rule>;
+
+#[derive(Default)]
 pub struct Rule {
     /// The number of different values that the rule has in one run, if that is limited.
     pub pool: Option<usize>,
@@ -42,17 +48,27 @@ pub enum Group {
     Mutated,
 }
 
-fn rule(section: &str) -> (&str, Rule) {
-    let (title, body) = section.split_once('\n').expect("a rule has lines");
-    let (name, pool) = title.split_once(' ').unwrap_or((title, ""));
-    let mut rule = Rule { pool: pool.parse().ok(), lines: Vec::new(), weighted: Vec::new() };
+/// A later text can replace or extend the rules of an earlier one.
+pub fn rules(texts: &[&'static str]) -> Rules {
+    let mut rules = Rules::new();
+    for section in texts.iter().flat_map(|text| text.split("\n== ").skip(1)) {
+        let (title, body) = section.split_once('\n').expect("a rule has lines");
+        let (name, suffix) = title.split_once(' ').unwrap_or((title, ""));
+        if suffix != "+" {
+            rules.insert(name, Rule { pool: suffix.parse().ok(), ..Rule::default() });
+        }
+        add_lines(rules.get_mut(name).expect("an extended rule exists"), body);
+    }
+    rules
+}
+
+fn add_lines(rule: &mut Rule, body: &str) {
     for line in body.replace("\n  ", " ").lines().filter(|line| has_content(line)) {
         let weighted = line.split_once(": ").and_then(|(it, rest)| Some((it.parse().ok()?, rest)));
         let (weight, line) = weighted.unwrap_or((1, line));
         rule.weighted.extend(std::iter::repeat_n(rule.lines.len(), weight));
         rule.lines.push(parse(line));
     }
-    (name, rule)
 }
 
 fn has_content(line: &str) -> bool {

@@ -86,7 +86,9 @@ fn snapshot(machine: &mut StateMachine, like: &SnapshotHeader) -> Vec<u8> {
     let SnapshotHeader { cluster, membership_index, membership, .. } = like.clone();
     let mut file = Vec::new();
     machine.begin_snapshot(SnapshotContext { cluster, membership_index, membership }, &mut file);
-    while machine.snapshot_slice(1 << 20, &mut file).is_none() {}
+    // The records must not depend on the size of a slice.
+    let slice_bytes = [1, 1000, 1 << 16, 1 << 20][like.id.index.0 as usize % 4];
+    while machine.snapshot_slice(slice_bytes, &mut file).is_none() {}
     file
 }
 
@@ -109,7 +111,7 @@ fn records(mut file: &[u8]) -> Contents {
 }
 
 /// The keys as clients see them, in case snapshots omit something.
-fn keys(machine: &StateMachine) -> Contents {
+pub fn keys(machine: &StateMachine) -> Contents {
     let mut contents = Contents::new();
     for database in 0..limits::DATABASES {
         for key in key_export::keys(machine.store(), database, b"") {

@@ -3,6 +3,10 @@
 
 #[path = "../../../fuzz/checks/commands.rs"]
 mod checks;
+mod differences;
+mod large;
+mod redis;
+mod slices;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -34,6 +38,26 @@ fn input(seed: u64, steps: usize) -> Vec<u8> {
     let rng = Rng::new(seed);
     let step = |_| rng.draw().to_le_bytes().map(|byte| byte % checks::SEPARATOR);
     (0..=steps).map(step).collect::<Vec<_>>().join(&checks::SEPARATOR)
+}
+
+fn large_input(seed: u64, steps: usize) -> Vec<u8> {
+    [checks::LARGE_PREFIX, &input(seed, steps)].concat()
+}
+
+fn requested_seeds() -> Option<Range<u64>> {
+    let range = std::env::var("RAFTKV_COMMAND_SEEDS").ok()?;
+    let (start, end) = range.split_once("..").expect("a range such as 1000..2000");
+    Some(start.parse().unwrap()..end.parse().unwrap())
+}
+
+/// The output appears only on failure, where its last line reproduces the run.
+fn print_seed(seed: u64) {
+    println!("RAFTKV_TRACE=1 RAFTKV_COMMAND_SEEDS={seed}..{}", seed + 1);
+}
+
+/// The title and the template of each case in a file.
+fn cases(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    text.split("\n== ").skip(1).map(|case| case.split_once('\n').unwrap())
 }
 
 /// The keywords in the documented syntax of a command.
@@ -99,14 +123,11 @@ impl Coverage {
 fn generated_commands_pass_the_check_and_cover_the_table() {
     let mut coverage = Coverage::new();
     let run = |seed: u64, coverage: &mut Coverage| {
-        // Printed only on failure, where the last line reproduces it.
-        println!("RAFTKV_TRACE=1 RAFTKV_COMMAND_SEEDS={seed}..{}", seed + 1);
+        print_seed(seed);
         checks::check(&input(seed, STEPS), &mut |command, reply| coverage.record(command, reply));
     };
-    if let Ok(range) = std::env::var("RAFTKV_COMMAND_SEEDS") {
-        let (start, end) = range.split_once("..").expect("a range such as 1000..2000");
-        return (start.parse().unwrap()..end.parse().unwrap())
-            .for_each(|it| run(it, &mut coverage));
+    if let Some(seeds) = requested_seeds() {
+        return seeds.for_each(|it| run(it, &mut coverage));
     }
     SEEDS.for_each(|seed| run(seed, &mut coverage));
     // Any change of the grammar changes all runs, so a rare option may need more of them.
@@ -121,8 +142,7 @@ fn generated_commands_pass_the_check_and_cover_the_table() {
 
 #[test]
 fn fixed_cases_pass_the_check() {
-    for case in include_str!("../../../fuzz/checks/commands/cases.txt").split("\n== ").skip(1) {
-        let (title, commands) = case.split_once('\n').unwrap();
+    for (title, commands) in cases(include_str!("../../../fuzz/checks/commands/cases.txt")) {
         for (turn_work, protocol) in [(1, 2), (2000, 3), (raftkv::limits::TURN_WORK, 2)] {
             println!("{title}: turn work {turn_work}, RESP{protocol}");
             let template = format!(
@@ -152,6 +172,7 @@ fn the_check_notices_an_incomplete_snapshot() {
 #[test]
 fn the_corpus_passes_the_check() {
     let seeds = [("steps-5", 5), ("steps-10", 10), ("steps-20", 20), ("steps-40", 40)];
-    let seeds = seeds.map(|(name, steps)| (name, input(steps as u64, steps))).into();
-    corpus::replay("commands", &seeds, 4, |data| checks::check(data, &mut |_, _| {}));
+    let mut seeds = Vec::from(seeds.map(|(name, steps)| (name, input(steps as u64, steps))));
+    seeds.push(("large-5", large_input(5, 5)));
+    corpus::replay("commands", &seeds, 5, |data| checks::check(data, &mut |_, _| {}));
 }
