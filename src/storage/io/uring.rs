@@ -496,6 +496,7 @@ impl Drop for Uring {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::storage::io::disk::FileId;
     use crate::storage::{StorageError, lock};
 
     #[test]
@@ -507,6 +508,34 @@ mod tests {
         let is_synced = |file: &File| rustix::fs::fcntl_getfl(file).unwrap().contains(DSYNC);
         assert!(is_synced(&direct.synced));
         assert!(direct.unsynced.as_ref().is_none_or(|file| !is_synced(file)));
+    }
+
+    /// strace cannot see the ring's operations. `/dev/null` accepts writes and refuses syncs, so it
+    /// shows which descriptor was written and whether a sync was awaited.
+    #[test]
+    #[ignore = "needs io_uring"]
+    fn durable_write_of_any_size_is_synchronous_or_awaits_a_sync() {
+        let path = Path::new("/dev/null");
+        let null = || OpenOptions::new().write(true).open(path).unwrap();
+        let mut uring = Uring::new(&null()).unwrap();
+        for bytes in (12..=crate::limits::LOG_WRITE_BYTES.ilog2()).map(|power| 1 << power) {
+            for writes_through in [true, false] {
+                let (synced, unsynced) = (Arc::new(tempfile::tempfile().unwrap()), Some(null()));
+                let direct = Direct { synced, unsynced, writes_through, has_device: true };
+                let blocks = BlockBuffer::build(bytes, |out| out.resize(out.len() + bytes, 1));
+                let write = Operation::WriteDurable { file: FileId(0), offset: 0, blocks };
+                let (file, mut done) = (Arc::new(null()), Vec::new());
+                uring.submit(Token::Log, write, path, &file, Some(&direct)).unwrap();
+                while done.is_empty() {
+                    uring.wait().unwrap();
+                    uring.reap(&mut done).unwrap();
+                }
+                let failed = done.remove(0).result.err().map(|error| error.operation);
+                let written = direct.synced.metadata().unwrap().len() as usize;
+                let expected = if writes_through { (bytes, None) } else { (0, Some("fdatasync")) };
+                assert_eq!((written, failed), expected, "{bytes} bytes");
+            }
+        }
     }
 
     #[test]
