@@ -84,7 +84,7 @@ impl Connection {
         let request = self.queue.get_mut(link.sent)?;
         let (class, exec_class) = request.classify(link.exec_class, link.wire.is_newer);
         // A resent EXEC may have run with a write that a later node has refused to queue.
-        let class = if request.number.is_some() { request.class } else { class };
+        let class = if request.number.is_some() { class.max(request.class) } else { class };
         if class == Class::Last || class.is_sent_alone() && link.sent > 0 {
             return None;
         }
