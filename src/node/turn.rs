@@ -112,7 +112,8 @@ impl Node {
     }
 
     /// Passes this turn's writes, reads and admin requests to the leader. Raft must first know
-    /// whether disk or memory is full, and whether to hand over, because it then refuses writes.
+    /// whether disk or memory is full, and whether to hand over, because both decide which writes
+    /// the leader appends.
     fn submit_requests(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         self.frontend.data.observe_work(&mut self.backend, now, effects);
         self.frontend.seal_turn(&mut self.backend, now);
@@ -164,8 +165,8 @@ impl Node {
         self.backend.advance_comparison(now, effects);
     }
 
-    /// Runs a slice of the leader's script. A trial ends if any other entry is appended, so this is
-    /// the last phase that appends.
+    /// Runs a slice of the leader's script. A trial ends if any other entry is appended, so it
+    /// starts after this turn's writes and background entries.
     fn run_trial(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         let is_store_free = self.is_store_free();
         if self.backend.replica.can_advance_scripts(is_store_free) {
@@ -179,7 +180,7 @@ impl Node {
     }
 
     /// Emits Raft's log writes and messages. Doing so once, after every phase that appends, gives
-    /// all entries of the turn one sync. The log is compacted only after those writes.
+    /// all entries of the turn one sync. The log on disk is compacted only after those writes.
     fn flush_raft(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         let backend = &mut self.backend;
         let mut actions = std::mem::take(&mut self.actions);

@@ -331,7 +331,7 @@ fn add(
     };
     set_addresses(&mut member, addresses);
     members.push(member);
-    super::membership::sort_by_id(members);
+    members.sort_by_key(|member| member.id);
     Ok(())
 }
 

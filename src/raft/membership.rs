@@ -70,14 +70,10 @@ const PROMOTE: u8 = 4;
 const REPLACES: u8 = 8;
 const FLAGS: u8 = VOTER | OUTGOING_VOTER | PROMOTE | REPLACES;
 
-pub(super) fn sort_by_id(members: &mut [Member]) {
-    members.sort_by_key(|member| member.id);
-}
-
 impl Membership {
     /// A membership that is not joint.
     pub fn new(mut members: Vec<Member>) -> Membership {
-        sort_by_id(&mut members);
+        members.sort_by_key(|member| member.id);
         Membership { members, joint: false }
     }
 
@@ -136,7 +132,7 @@ impl Membership {
                 }
             }
         }
-        sort_by_id(&mut joint.members);
+        joint.members.sort_by_key(|member| member.id);
         joint
     }
 
