@@ -31,6 +31,7 @@ mod scripts;
 mod sliced_subscriptions;
 mod tracking;
 mod transactions;
+mod truncation;
 mod unsubscribing;
 mod values;
 mod versions;
