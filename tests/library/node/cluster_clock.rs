@@ -7,7 +7,9 @@ use raftkv::sim::Cluster;
 use raftkv::sim::script::{Kind, Settings};
 use raftkv::types::{Instant, ServerId};
 
-use super::values::{assert_fails_with, bootstrapped, bootstrapped_with, followers, ok};
+use super::values::{
+    assert_fails_with, bootstrapped, bootstrapped_with, copy_leader, followers, ok,
+};
 
 const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(10);
@@ -129,6 +131,37 @@ fn ordinary_elections_delay_a_ttl_by_one_network_delay_each() {
     let late = asked.since(taken).saturating_sub(counted);
     // Each estimate is also rounded down to a millisecond.
     assert!(late <= (delay + Duration::from_millis(2)) * ELECTIONS, "{late:?}");
+}
+
+/// Absolute times depend on the logged offset between the cluster clock and wall clocks.
+#[test]
+fn absolute_times_are_the_same_however_a_node_recovers() {
+    let restart: fn(&mut Cluster, ServerId) = |cluster, id| {
+        cluster.kill(id);
+        cluster.start(id);
+    };
+    let sources = [
+        ("its log", "PING", restart),
+        ("its snapshot", "SAVE", restart),
+        ("the leader's snapshot", "PING", copy_leader),
+    ];
+    for (source, preparation, recover) in sources {
+        for (ahead, back) in [(60, 0), (0, 60)] {
+            let settings = Settings { snapshot_kib: 16, ..Cluster::calm() };
+            let (mut cluster, leader) = bootstrapped_with(8, settings);
+            let [id, _] = followers(&cluster, leader);
+            assert_eq!(cluster.call(leader, "SET lock x EX 1000"), ok());
+            let original = cluster.call(leader, "PEXPIRETIME lock");
+            (1..=3).for_each(|id| cluster.strike(Kind::WallJump, id, ahead, back));
+            cluster.run_for(2 * SECOND);
+            let corrected = cluster.call(leader, "PEXPIRETIME lock");
+            assert_ne!(corrected, original, "the offset must have been logged");
+            assert!(matches!(cluster.call(id, preparation), Value::Simple(_)));
+            recover(&mut cluster, id);
+            cluster.converge(5 * SECOND);
+            assert_eq!(cluster.call(id, "PEXPIRETIME lock"), corrected, "from {source}");
+        }
+    }
 }
 
 /// When the cluster is idle, relative to the election of the leader that then dies.
