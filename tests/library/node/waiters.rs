@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use raftkv::limits;
 use raftkv::proto::admin::{AdminId, encode_args};
 use raftkv::proto::args::{Args, push_arg};
 use raftkv::proto::message::Message;
@@ -286,6 +287,24 @@ fn large_write_to_another_key_does_not_visit_the_waiters() {
         crowd.cost()[0] - before
     });
     assert!(many <= few, "{few} and {many}");
+}
+
+#[test]
+fn change_that_the_history_has_lost_still_serves_the_waiters() {
+    // One change that is too large to record, or several that evict the earlier ones.
+    for (case, count) in CASES.into_iter().flat_map(|case| [(case, 1), (case, 8)]) {
+        let writes =
+            format!("SETRANGE other {} v;", limits::HISTORY_IDLE_BYTES / count).repeat(count);
+        let mut crowd = Crowd::new(case, "k#", 3);
+        crowd.block();
+        let before = crowd.world.node.machine().store().revision();
+        // A push in a script hands nothing off.
+        let pushes = crowd.all(&format!("EVAL redis.call(unpack(ARGV)) 0 {}", case.2));
+        crowd.produce(&format!("MULTI;{pushes};{writes}EXEC"));
+        let history = crowd.world.node.machine().store().history();
+        assert!(history.after_revision(before).is_none(), "the history must have overflowed");
+        crowd.check_answers(is_element);
+    }
 }
 
 #[test]
