@@ -1,5 +1,7 @@
 """Numbered databases are isolated, pub/sub spans the cluster, and any node can act as a primary."""
 
+from itertools import product
+
 import pytest
 from harness import ReplyError, paused, wait_for
 from keyspace import HOUR_MS, TYPES, block, dump, fill, pairs, read, run, select
@@ -56,6 +58,39 @@ def test_move_and_copy_keep_value_and_ttl(trio, kind):
     info = node.info()
     assert "db0" not in info
     assert info["db2"].startswith("keys=1,expires=1")
+
+
+@pytest.mark.parametrize(("source", "other"), [(0, 1), (1, 0), (15, 2)])
+def test_lease_follows_a_value_that_is_copied_or_moved(trio, source, other):
+    here, there = select(trio[1], source), select(trio[1], other)
+    # Each command, and the keys that are attached to the lease of `key` afterwards.
+    cases = {
+        "RENAME key taken": {(source, b"taken")},
+        "RENAMENX key new": {(source, b"new")},
+        "RENAMENX key taken": {(source, b"key")},
+        f"MOVE key {other}": {(other, b"key")},
+        "COPY key new": {(source, b"key"), (source, b"new")},
+        "COPY key taken REPLACE": {(source, b"key"), (source, b"taken")},
+        f"COPY key key DB {other}": {(source, b"key"), (other, b"key")},
+        f"COPY key new DB {other}": {(source, b"key"), (other, b"new")},
+        f"COPY key taken DB {other}": {(source, b"key")},
+        f"COPY key taken DB {other} REPLACE": {(source, b"key"), (other, b"taken")},
+    }
+
+    def keys():
+        connections = {source: here, other: there}
+        return {(db, key) for db, it in connections.items() for key in it.call("KEYS", "*")}
+
+    for (command, attached), kind in product(cases.items(), TYPES):
+        lease, unrelated = run(here, *[["LEASE", "GRANT", HOUR_MS]] * 2)
+        for connection in (here, there):
+            connection.call("SET", "taken", 1, "LEASE", unrelated)
+        fill(here, kind, "key", 3)
+        run(here, ["LEASE", "ATTACH", lease, "key"], command.split())
+        here.call("LEASE", "REVOKE", unrelated)
+        assert keys() == attached, (command, kind)
+        assert here.call("LEASE", "REVOKE", lease) == len(attached), (command, kind)
+        assert not keys(), (command, kind)
 
 
 @pytest.mark.parametrize(("first", "second"), [(0, 1), (15, 2)])
