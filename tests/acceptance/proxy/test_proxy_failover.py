@@ -579,6 +579,24 @@ def test_kwatch_gets_each_change_once_in_its_database(scene):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("selected", [0, 1])
+@pytest.mark.parametrize("watched", [(0, 2), (2, 0), (2, 1)], ids=str)
+def test_connection_and_each_kwatch_keep_their_own_database(scene, watched, selected):
+    scene.client.call("HELLO", 3)
+    for prefix, database in zip("ab", watched):
+        scene.client.pipeline(*split(f"SELECT {database}", f"KWATCH {prefix}"))
+    scene.client.pipeline(*split(f"SELECT {selected}", "SET here 1"))
+    scene.fail_over()
+    for database in range(3):
+        scene.other.pipeline(*split(f"SELECT {database}", f"MSET a{database} 1 b{database} 1"))
+    frames = iter(scene.client.read, None)
+    frames = (it for it in frames if isinstance(it, int) or it[2] != b"progress")
+    assert {next(frames)[4] for _ in watched} == {b"a%d" % watched[0], b"b%d" % watched[1]}
+    scene.client.sendall(encode(["EXISTS", "here"]))
+    assert next(frames) == 1
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("listen", "cause"), [("SUBSCRIBE c", "PUBLISH c {}"), ("KWATCH c", "SET c {}")]
 )
