@@ -169,7 +169,7 @@ pub enum CommandError {
     Aborted,
     /// A transaction that is longer than [`limits::COMMAND_BYTES`].
     TransactionTooLong,
-    /// The client would watch more than [`limits::LOCAL_COMMAND_ARGS`] keys.
+    /// The client would watch more than `limits::LOCAL_COMMAND_ARGS` keys.
     WatchTooWide,
     /// A transaction has more than [`limits::ARGS`] arguments in total.
     TransactionTooWide,

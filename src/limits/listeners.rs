@@ -45,7 +45,7 @@ pub const PUSH_WINDOW_BYTES: usize = 256 * 1024;
 pub const PUSH_LIMIT_BYTES: usize = 8 * 1024 * 1024;
 
 /// The same limit across a node's clients. At the limit, watches pause, and a client is closed if
-/// it would have more than [`PUSH_RESERVE_BYTES`] unread.
+/// it would have more than `PUSH_RESERVE_BYTES` unread.
 pub const PUSHED_BYTES: usize = 256 * 1024 * 1024;
 /// See [`PUSHED_BYTES`].
 pub(crate) const PUSH_RESERVE_BYTES: usize = 4 * 1024;

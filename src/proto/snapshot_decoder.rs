@@ -1,7 +1,7 @@
 //! Decodes and validates a snapshot file from chunks of any size.
 //!
 //! [`super::snapshot`] describes the format. The decoder holds one block at a time, plus the state
-//! of [`super::snapshot_order`], and never allocates based on a declared length.
+//! of `super::snapshot_order`, and never allocates based on a declared length.
 
 use std::ops::Range;
 

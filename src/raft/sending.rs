@@ -1,6 +1,6 @@
 //! The leader's state for sending one snapshot to one follower (§5.1).
 //!
-//! Chunks are pipelined through a byte window ([`super::flow`]), and the follower reports how much
+//! Chunks are pipelined through a byte window (`super::flow`), and the follower reports how much
 //! it has *written*. When that is unknown (at the start, after a reconnect or after a timeout), a
 //! single chunk acts as a probe, and its response gives the offset to continue from.
 

@@ -228,7 +228,7 @@ impl Table {
 }
 
 /// A `MULTI` transaction as the arguments of one command: `exec`, the number of watched keys (u64),
-/// each key and its [`Watched`] (u64), and then the statements. A statement is a header, with its
+/// each key and its `Watched` (u64), and then the statements. A statement is a header, with its
 /// code (u16) and its number of arguments (u32), followed by those arguments.
 #[derive(Debug)]
 pub struct Composite {

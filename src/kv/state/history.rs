@@ -3,7 +3,7 @@
 //! Every node derives the same changes from the log. The history is excluded from snapshots and the
 //! digest, and restarts after a snapshot is installed.
 //!
-//! A [`Position`] is valid only on one node. To resume on another, a subscriber has a [`Cursor`].
+//! A [`Position`] is valid only on one node. To resume on another, a subscriber has a `Cursor`.
 //! Messages use no revision, so each is numbered by its log entry and its order in that entry. The
 //! number is stored in place of a deadline.
 

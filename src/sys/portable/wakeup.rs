@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mio::{Registry, Token};
 
-/// A descriptor that is readable from a [`signal`] until the next [`clear`].
+/// A descriptor that is readable from a `signal` until the next `clear`.
 #[derive(Debug)]
 pub struct Event {
     reader: UnixStream,
