@@ -2,6 +2,7 @@
 //!
 //! They share one executable so that generic code is compiled and linked once.
 
+mod failover;
 mod fuzz;
 mod layering;
 mod linearizability;

@@ -7,6 +7,7 @@
 //! connection, only where `docs/PROXY.md` allows that.
 
 mod network;
+mod scenarios;
 mod server;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -109,7 +109,7 @@ pub struct Network {
     links: BTreeMap<SocketId, (usize, Link)>,
     delayed: Vec<(Fate, usize, Link)>,
     outage_until: Instant,
-    /// The commands whose attempts fail, one after another, and how each attempt ends.
+    /// The start of each command whose attempts fail, one after another, and how each attempt ends.
     pub plan: Vec<(Command, Vec<Ending>)>,
     pub attempts: usize,
 }
@@ -153,6 +153,11 @@ impl Network {
                 self.server.send(connection, mark, &command);
             }
         }
+    }
+
+    /// Starts a graceful stop of the proxy.
+    pub fn stop(&mut self) {
+        self.proxy.stop(self.server.now, TIMEOUT);
     }
 
     fn tick(&mut self) {
@@ -212,14 +217,24 @@ impl Network {
             Effect::Send(socket, bytes) => {
                 self.links.entry(socket).and_modify(|(_, link)| link.receive(&bytes));
             }
-            Effect::Close(socket) if socket.is_client() => self.client = None,
+            Effect::Close(socket) | Effect::CloseWrite(socket) if socket.is_client() => {
+                self.client = None;
+            }
             Effect::Close(socket) | Effect::Reset(socket) => {
                 if let Some((connection, _)) = self.links.remove(&socket) {
                     self.server.turn(Input::ClientGone { client: client(connection) });
                 }
             }
+            // A half-close is not an `Input`, so this imitates the node's end of a wait.
+            Effect::CloseWrite(socket) => {
+                let connection = self.links[&socket].0;
+                self.server.turn(Input::ClientGone { client: client(connection) });
+                let reply =
+                    Output::Reply(b"-UNBLOCKED the client has closed its connection\r\n".into());
+                self.server.outputs[connection].extend([reply, Output::Close]);
+            }
             Effect::Connect(..) | Effect::Log(..) => {}
-            Effect::CloseWrite(_) | Effect::Exit(_) => panic!("unexpected {effect:?}"),
+            Effect::Exit(_) => panic!("unexpected {effect:?}"),
         }
     }
 
@@ -241,7 +256,8 @@ impl Network {
             self.attempts = 0;
         }
         let is_settle = command.get(1).is_some_and(|it| it == b"SETTLE");
-        let (_, endings) = self.plan.first().filter(|it| it.0 == *command || is_settle)?;
+        let (_, endings) =
+            self.plan.first().filter(|it| command.starts_with(&it.0) || is_settle)?;
         self.attempts += 1;
         endings.get(self.attempts - 1).copied()
     }

@@ -123,3 +123,19 @@ fn section_6_2_check_quorum_answers_of_an_older_term_do_not_count() {
     }
     assert!(!leader.raft.is_leader());
 }
+
+#[test]
+fn follower_with_a_longer_log_campaigns_as_soon_as_another_notices_the_leaders_silence() {
+    for (silence, campaigns) in [(HEARTBEAT, false), (MIN_TIMEOUT, true)] {
+        let mut server = Start::member(1, &[1, 1]).start();
+        for _ in 0..30 {
+            server.wait(HEARTBEAT);
+            server.answer(2, append(1, (2, 1), &[], 0));
+        }
+        server.wait(silence);
+        assert_eq!(server.raft.role(), RoleName::Follower);
+        assert_eq!(votes(&server.answer(3, ask_pre_vote(2, (1, 1)))), [(3, 1, false)]);
+        server.raft.tick(server.now, server.wall);
+        assert_eq!(vote_requests(&server.flush()).contains(&(3, 2, true)), campaigns);
+    }
+}

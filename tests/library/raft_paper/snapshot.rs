@@ -8,6 +8,7 @@ use raftkv::proto::message::{InstallOutcome, InstallSnapshot, Message};
 use raftkv::raft::RoleName;
 use raftkv::types::{LogIndex, ServerId, SnapshotId, Term};
 
+use crate::raft_paper::membership::{change, remove};
 use crate::raft_paper::support::*;
 
 /// A leader of term 2 with a snapshot at entry 8 of term 1, entries 9 and 10 of that term, and its
@@ -695,4 +696,50 @@ fn section_5_1_malformed_install_snapshot_is_dropped() {
         let messages = server.answer(2, Message::InstallSnapshot(malformed));
         assert_eq!((messages.len(), server.chunks.len(), server.term()), (0, 0, 1));
     }
+}
+
+#[test]
+fn section_5_1_chunk_is_dropped_if_its_follower_leaves_or_catches_up_during_the_read() {
+    let events: [fn(&mut Server); 3] = [
+        |leader| leader.peer_down(2),
+        |leader| leader.deliver(2, matched(2, 11)),
+        |leader| {
+            leader.peer_down(2);
+            change(leader, &remove(2)).unwrap();
+            leader.settle();
+            leader.answer(3, matched(2, 12));
+            leader.answer(3, matched(2, 13));
+            assert_eq!((leader.commit(), leader.raft.membership().members().len()), (13, 2));
+        },
+    ];
+    for event in events {
+        let mut leader = leader_of_a_lagging_follower();
+        leader.answer(3, matched(2, 11));
+        assert_eq!(leader.reads.len(), 1);
+        event(&mut leader);
+        assert!(installs(&leader.read_chunks(&file(1000)), 2).is_empty());
+    }
+}
+
+#[test]
+fn section_5_1_late_results_for_an_abandoned_snapshot_do_not_affect_the_next() {
+    let mut server = Start::member(1, &[1]).start();
+    server.answer(2, install(2, (8, 1), 0, 600));
+    server.answer(3, install(3, (9, 1), 0, 400));
+    server.raft.chunk_written(snapshot_id((8, 1)), 600);
+    server.raft.snapshot_refused(snapshot_id((8, 1)));
+    assert_eq!(install_outcomes(&server.flush()), []);
+    assert_eq!(install_outcomes(&server.write_chunks()), [InstallOutcome::Next { offset: 400 }]);
+}
+
+#[test]
+fn section_5_1_offset_beyond_the_snapshot_is_ignored() {
+    let mut leader = leader_of_a_lagging_follower();
+    leader.flush();
+    leader.read_chunks(&file(1000));
+    leader.answer(2, installed(2, (8, 1), 0, 1001));
+    leader.peer_down(2);
+    leader.peer_up(2);
+    leader.flush();
+    assert_eq!(ranges(&installs(&leader.read_chunks(&file(1000)), 2)), [(0, 1000)]);
 }

@@ -1,0 +1,102 @@
+//! Situations that the table cannot express: the proxy's own commands fail, another client
+//! interferes, or the connection's state decides whether it survives its link.
+
+use super::network::Ending::*;
+use super::network::Fate::*;
+use super::network::Network;
+use super::network::Symptom::*;
+use super::{error_code, plan};
+
+/// Sends a pipeline, and returns its replies.
+fn call(network: &mut Network, pipeline: &str) -> String {
+    let commands = Vec::from_iter(pipeline.split("; "));
+    network.send(&commands);
+    network.receive(commands.len()).concat()
+}
+
+/// Resets the client's link under a command, and returns whether that command is answered.
+fn survives_reset(network: &mut Network) -> bool {
+    (network.plan, network.attempts) = (vec![plan("PING a", &[Failure(Reset, Never)])], 0);
+    !call(network, "PING a").is_empty()
+}
+
+#[test]
+fn a_repeated_watch_keeps_its_database_and_aborts_if_it_is_refused() {
+    for (meanwhile, commits) in [
+        (&["SET one a", "SELECT 1", "SET zero a"][..], true),
+        (&["SET zero a"], false),
+        (&["SELECT 1", "SET one a"], false),
+        (&["ACL SETUSER default -watch", "SET zero a"], false),
+    ] {
+        let mut network = Network::new();
+        call(&mut network, "WATCH zero; SELECT 1; WATCH one; SELECT 0");
+        meanwhile.iter().for_each(|command| _ = network.server.operate(command));
+        assert!(survives_reset(&mut network), "{meanwhile:?}");
+        call(&mut network, "MULTI; RPUSH full a");
+        let expected = if commits { "*1\r\n:4\r\n" } else { "*-1\r\n" };
+        assert_eq!(call(&mut network, "EXEC"), expected, "{meanwhile:?}");
+    }
+}
+
+/// Leaves a write in doubt, whose copy reaches the node only after the next acknowledged write.
+fn check_late_write(in_between: impl FnOnce(&mut Network)) {
+    let mut network = Network::new();
+    network.plan = vec![plan("RPUSH log late", &[Failure(Outage, AfterNextWrite)])];
+    assert_eq!(error_code(&call(&mut network, "RPUSH log late")), Some("INDOUBT"));
+    in_between(&mut network);
+    // The first connection stays open, and must not hold up the second.
+    network.client = None;
+    assert_eq!(call(&mut network, "RPUSH log next"), ":1\r\n");
+    network.release(AfterNextWrite);
+    assert_eq!(network.server.operate("LLEN log"), ":1\r\n");
+}
+
+#[test]
+fn a_doubtful_session_is_closed_later_if_a_subscriber_cannot_close_it() {
+    check_late_write(|network| {
+        call(network, "SUBSCRIBE other");
+        let reply = call(network, "RPUSH log refused");
+        assert!(reply.starts_with("-ERR Can't execute 'rpush'"), "{reply}");
+    });
+}
+
+#[test]
+fn a_doubtful_session_is_closed_later_if_closing_it_times_out() {
+    check_late_write(|network| {
+        network.plan.push(plan("SESSION CLOSE", &[Failure(Outage, Never)]));
+        assert_eq!(error_code(&call(network, "RPUSH log refused")), Some("LOADING"));
+    });
+}
+
+#[test]
+fn a_connection_is_closed_with_its_link_only_if_its_state_cannot_be_repeated() {
+    for (pipeline, survives) in [
+        ("CLIENT TRACKING ON REDIRECT ID", false),
+        ("CLIENT TRACKING ON REDIRECT ID; CLIENT TRACKING OFF", true),
+        ("HELLO 3; KWATCH a; SELECT 1; KWATCH a", false),
+        ("HELLO 3; KWATCH a; SELECT 1; KWATCH b", true),
+    ] {
+        let mut network = Network::new();
+        let id = network.server.operate("CLIENT ID");
+        let replies = call(&mut network, &pipeline.replace("ID", id[1..].trim()));
+        assert!(!replies.lines().any(|line| line.starts_with('-')), "{replies}");
+        assert_eq!(survives_reset(&mut network), survives, "{pipeline}");
+    }
+}
+
+#[test]
+fn a_client_that_kills_itself_gets_its_reply_and_is_closed() {
+    let mut network = Network::new();
+    let id = call(&mut network, "CLIENT ID");
+    let kill = format!("CLIENT KILL ID {} SKIPME no", id[1..].trim());
+    assert_eq!(call(&mut network, &kill), ":1\r\n");
+    assert_eq!(network.client, None);
+}
+
+#[test]
+fn a_stop_answers_a_blocked_command_if_a_write_of_its_pipeline_has_run() {
+    let mut network = Network::new();
+    network.send(&["RPUSH log a", "BLPOP empty 0"]);
+    network.stop();
+    assert_eq!(network.receive(2), [":1\r\n", "-UNBLOCKED the proxy is stopping\r\n"]);
+}
