@@ -69,6 +69,15 @@ fn a_doubtful_session_is_closed_later_if_closing_it_times_out() {
 }
 
 #[test]
+fn a_doubtful_session_is_closed_later_if_its_user_was_briefly_without_rights() {
+    check_late_write(|network| {
+        network.server.operate("ACL SETUSER default -@all");
+        assert_eq!(error_code(&call(network, "RPUSH log refused")), Some("NOPERM"));
+        network.server.operate("ACL SETUSER default +@all");
+    });
+}
+
+#[test]
 fn a_connection_is_closed_with_its_link_only_if_its_state_cannot_be_repeated() {
     for (pipeline, survives) in [
         ("CLIENT TRACKING ON REDIRECT ID", false),
