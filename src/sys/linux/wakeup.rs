@@ -12,7 +12,7 @@ use rustix::time::{
     timerfd_settime,
 };
 
-/// A descriptor that is readable from a [`signal`] until the next [`clear`].
+/// A descriptor that is readable from a `signal` until the next `clear`.
 pub type Event = OwnedFd;
 
 pub(crate) fn event() -> io::Result<Event> {
