@@ -151,13 +151,12 @@ impl Connection {
         }
     }
 
-    /// Handles the reply to one `SESSION CLOSE`. A user who may not close a session may not write
-    /// either, so a late copy would be refused too.
+    /// Handles the reply to one `SESSION CLOSE`.
     pub(super) fn session_closed(&mut self, shared: &mut Shared, answer: Answer<'_>, reply: &[u8]) {
         let link = self.link.as_mut().expect("it has replied");
         link.awaited -= 1;
-        // Other refusals are about this connection, which may be subscribed or not logged in.
-        if matches!(answer, Answer::Refused(text) if !text.starts_with(b"NOPERM ")) {
+        // The session stays doubtful even after `NOPERM`, because the user's rights may return.
+        if matches!(answer, Answer::Refused(_)) {
             self.queue.iter_mut().take(1).for_each(|it| it.session_refusal = Some(reply.into()));
             self.end_claim(shared, false);
         } else if link.awaited == 0 {
