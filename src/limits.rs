@@ -80,6 +80,9 @@ pub(crate) const DRAIN_SILENCE: Duration = Duration::from_millis(40);
 /// Work that keeps other commands waiting for this long stops their timeouts.
 pub(crate) const LONG_WORK: Duration = Duration::from_millis(100);
 
+/// How long commands wait for a node to replay its log. After that they get `LOADING`.
+pub(crate) const REPLAY_WAIT: Duration = Duration::from_millis(500);
+
 /// The maximum size of a value or any other argument. A command with a longer one is refused.
 pub const VALUE_BYTES: usize = 8 * 1024 * 1024;
 

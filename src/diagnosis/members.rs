@@ -546,15 +546,14 @@ fn state(
         Ok(report) => report,
     };
     let is_unready = report.health_error.as_deref().is_some_and(|it| !is_lack_of_space(it));
+    let is_behind = |error: &str| error.ends_with(LAGGING) || error.starts_with("LOADING ");
     let allowed_lag = if report.staleness_ms > LAG_MS { 0 } else { LAG_ENTRIES };
     match () {
         () if report.has_lost_files() => State::Failing,
         () if !listed.is_reachable && view.is_available => State::CutOff,
         () if report.halted_by.is_some() => State::Halted,
         () if is_installing(&report.snapshot_state) => State::CatchingUp,
-        () if report.health_error.as_ref().is_some_and(|it| it.ends_with(LAGGING)) => {
-            State::CatchingUp
-        }
+        () if report.health_error.as_deref().is_some_and(is_behind) => State::CatchingUp,
         () if !report.is_available => State::Failing,
         () if lag.is_some_and(|lag| lag > allowed_lag) => State::CatchingUp,
         () if report.applied_index < report.due_index => State::CatchingUp,

@@ -74,3 +74,8 @@ pub(crate) const PRIORITY_CALM: Duration = Duration::from_secs(1800);
 pub(crate) const PRIORITY_SILENCE: Duration = Duration::from_millis(2500);
 /// The time that is allowed for a note about a changed priority to arrive.
 pub(crate) const PRIORITY_TRANSIT: Duration = Duration::from_millis(250);
+
+/// The election timeouts for which a voter is avoided after a transfer to it has failed.
+pub(crate) const TRANSFER_RETRY_TIMEOUTS: u32 = 10;
+/// That time doubles with each further failure, up to this many times.
+pub(crate) const TRANSFER_RETRY_DOUBLINGS: u32 = 3;

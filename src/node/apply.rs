@@ -142,6 +142,7 @@ impl Node {
             during(applying.task, || self.resume_entry(now, applying, Until::UNLIMITED, effects));
         }
         self.backend.snapshots.begin_loading(&mut self.backend.replica, header, total, effects);
+        self.backend.replay.fall_behind();
         self.frontend.data.overtaken_by(&mut self.backend.clients, header, effects);
     }
 

@@ -103,6 +103,7 @@ impl Contacts {
         config: &Settings,
         raft: &Raft,
         boot: Boot,
+        backlog: u64,
         now: Instant,
     ) -> Vec<(ServerId, Alive)> {
         let is_member = |id: ServerId| raft.membership().member(id).is_some();
@@ -134,6 +135,7 @@ impl Contacts {
                         memory,
                         hold: Some((config.holds_upgrade, boot)),
                         is_halted: raft.is_halted(),
+                        backlog,
                     },
                 ));
             }

@@ -162,6 +162,7 @@ impl Node {
             contacts: Default::default(),
             priorities: Default::default(),
             health: Default::default(),
+            replay: Default::default(),
             memory: Default::default(),
         };
         Node {
@@ -309,6 +310,9 @@ impl Node {
                 notes::repeat_lease_promises(&self.backend, effects);
                 self.backend.maintain_checks(now, effects);
                 self.backend.announce_priority(now, self.stopping.has_begun(), effects);
+                if !self.stopping.has_begun() {
+                    self.backend.regain_lease(now);
+                }
                 let Backend { members, config, replica, notices, .. } = &mut self.backend;
                 members.check_own_addresses(config, replica, notices, now);
                 members.log_missing_join(config, replica, notices);

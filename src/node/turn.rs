@@ -82,6 +82,10 @@ impl Node {
         self.frontend.data.advance_long_read(&mut self.backend, now, effects);
         self.apply_committed(now, effects);
         self.backend.replica.review_panics(now);
+        if self.backend.replay.is_behind() {
+            self.backend.track_replay(now);
+            self.frontend.data.refuse_while_replaying(&mut self.backend, now, effects);
+        }
         self.backend.replica.raft_mut().hand_over_contradicted(now);
         self.backend.members.adopt_identity(self.backend.replica.machine().identity());
         self.backend.replica.stop_if_outdated(effects);

@@ -81,8 +81,10 @@ pub struct Alive {
     /// Whether the sender holds an upgrade, and which of its processes says so. Release 0.3.0 omits
     /// it.
     pub hold: Option<(bool, Boot)>,
-    /// Whether the sender is halted. The field is omitted unless it is.
+    /// Whether the sender is halted. The field is omitted unless it is, or a backlog follows.
     pub is_halted: bool,
+    /// The entries that the sender must replay before it can serve. The field is omitted if it is 0.
+    pub backlog: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -213,7 +215,12 @@ impl Alive {
         if let Some((holds, boot)) = self.hold {
             fields.put_u8(holds.into());
             fields.put_u64_le(boot.0);
-            fields.extend(self.is_halted.then_some(1));
+            if self.is_halted || self.backlog > 0 {
+                fields.put_u8(self.is_halted.into());
+            }
+            if self.backlog > 0 {
+                fields.put_u64_le(self.backlog);
+            }
         }
         fields
     }
@@ -225,7 +232,7 @@ impl Alive {
         let memory = Memory { default_limit: take(fields)?, machine: take(fields)? };
         let hold = take_flag(fields).zip(take(fields).map(Boot));
         let is_halted = hold.is_some() && take_flag(fields) == Some(true);
-        Some(Alive { hears_receiver, memory, hold, is_halted })
+        Some(Alive { hears_receiver, memory, hold, is_halted, backlog: take(fields).unwrap_or(0) })
     }
 }
 

@@ -5,6 +5,7 @@
 //! leader transfers leadership to it.
 
 use super::server::Raft;
+use super::successor::Urgency;
 use crate::types::{DiskSpace, Instant, ServerId};
 
 impl Raft {
@@ -29,7 +30,7 @@ impl Raft {
     pub(crate) fn hand_over_contradicted(&mut self, now: Instant) {
         if self.is_contradicted() {
             let (timeout, committed) = (self.config.election_timeout.1, self.commit_index);
-            self.hand_over_where(now, |it| {
+            self.hand_over_where(now, Urgency::MayStay, |it| {
                 it.has_answered
                     && now.since(it.last_heard) < timeout
                     && it.match_index >= committed

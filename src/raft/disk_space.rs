@@ -8,6 +8,7 @@
 use super::log::entry_bytes;
 use super::progress::Progress;
 use super::server::{Raft, Role};
+use super::successor::Urgency;
 use crate::proto::entry::Entry;
 use crate::proto::message::{AppendEntries, GrowthRefusal};
 use crate::testing::{Mark, reached};
@@ -130,7 +131,7 @@ impl Raft {
                 && now.since(progress.last_heard) < timeout
                 && progress.room < space
         };
-        let is_transferring = self.hand_over_where(now, is_fit);
+        let is_transferring = self.hand_over_where(now, Urgency::MustGo, is_fit);
         if let Role::Leader(leading) = &mut self.role
             && is_transferring
         {

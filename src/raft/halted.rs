@@ -6,6 +6,7 @@
 //! not halted responds. No leader transfers leadership to a halted node.
 
 use super::server::Raft;
+use super::successor::Urgency;
 use crate::types::{Instant, ServerId, SnapshotId};
 
 impl Raft {
@@ -45,7 +46,9 @@ impl Raft {
     pub(crate) fn hand_over_halted(&mut self, now: Instant) {
         let timeout = self.config.election_timeout.1;
         if self.is_halted() {
-            self.hand_over_where(now, |it| it.has_answered && now.since(it.last_heard) < timeout);
+            self.hand_over_where(now, Urgency::MustGo, |it| {
+                it.has_answered && now.since(it.last_heard) < timeout
+            });
         }
     }
 }

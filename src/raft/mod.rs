@@ -41,6 +41,7 @@ pub mod sending;
 mod server;
 mod silence;
 mod snapshot;
+mod successor;
 mod transfer;
 
 pub use server::{Action, InitialMember, Raft, RoleName, Setup};

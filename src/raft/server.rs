@@ -22,6 +22,7 @@ use super::membership::Membership;
 use super::replication::Leading;
 use super::silence::Punctuality;
 use super::snapshot::{Snapshot, SnapshotChunk, Snapshots};
+use super::successor::Successors;
 use crate::config::RaftConfig;
 use crate::limits;
 use crate::proto::entry::{Entry, EntryKind, HardState, LogWrite};
@@ -200,6 +201,7 @@ pub struct Raft {
     pub(super) halted: Vec<ServerId>,
     /// See `contradicted.rs`.
     pub(super) contradicted: Vec<ServerId>,
+    pub(super) successors: Successors,
     /// Why the leader refuses writes that grow the store, as of its newest AppendEntries.
     pub(super) leader_refuses_growth: Option<GrowthRefusal>,
     /// The term, the cluster time and the commit index of that message.
@@ -271,6 +273,7 @@ impl Raft {
             is_over_quota: false,
             halted: Vec::new(),
             contradicted: Vec::new(),
+            successors: Successors::default(),
             leader_refuses_growth: None,
             refusal_sent: (Term(0), ClusterTime(0), LogIndex::ZERO),
             refused_messages: 0,
@@ -487,6 +490,7 @@ impl Raft {
     /// Handles the loss of the connection to `peer`.
     pub fn peer_down(&mut self, now: Instant, peer: ServerId) {
         self.links.remove(&peer);
+        self.successors.forget(peer);
         self.end_dismissal(peer);
         if let Role::Leader(leading) = &mut self.role
             && let Some(progress) = leading.followers.get_mut(&peer)

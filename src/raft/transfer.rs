@@ -1,14 +1,12 @@
-//! Leadership transfer (§3.10), used when a leader shuts down cleanly or its disk is stalled or
-//! full.
+//! Leadership transfer (§3.10). `successor.rs` chooses the target.
 //!
 //! The leader appends no new entries during a transfer. If the successor has not taken over within
 //! an election timeout, the transfer is aborted.
 
-use std::cmp::Reverse;
-
 use super::change::ChangeRefused;
 use super::progress::Progress;
 use super::server::{Raft, Role};
+use super::successor::Urgency;
 use crate::proto::message::Message;
 use crate::testing::{Mark, reached};
 use crate::types::{Instant, ServerId, Term};
@@ -23,13 +21,13 @@ pub(super) struct Transfer {
 }
 
 impl Raft {
-    /// Starts a transfer to the most up-to-date connected voter, and returns whether there is one.
+    /// Starts a transfer to the voter that can serve soonest, and returns whether there is one.
     /// Does nothing unless this node is the leader.
     pub fn hand_over(&mut self, now: Instant) -> bool {
-        self.hand_over_where(now, |_| true)
+        self.hand_over_where(now, Urgency::MustGo, |_| true)
     }
 
-    /// Starts a transfer to `successor`, or by default to the most up-to-date voter. Within an
+    /// Starts a transfer to `successor`, or by default to the best voter. Within an
     /// election timeout, either [`leader`](Raft::leader) changes or
     /// [`is_handing_over`](Raft::is_handing_over) becomes false.
     ///
@@ -40,7 +38,6 @@ impl Raft {
         now: Instant,
         successor: Option<ServerId>,
     ) -> Result<(), ChangeRefused> {
-        let deadline = now.after(self.config.election_timeout.1);
         let Role::Leader(leading) = &self.role else {
             return Err(ChangeRefused::NotLeader);
         };
@@ -55,9 +52,7 @@ impl Raft {
         if to == self.id || !member.voter || !self.is_reachable(now, to) || !self.can_serve(to) {
             return Err(ChangeRefused::NotSuccessor(to));
         }
-        if let Role::Leader(leading) = &mut self.role {
-            leading.transfer = Some(Transfer { to, deadline, timeout_now_sent: false });
-        }
+        self.begin_transfer(now, to);
         Ok(())
     }
 
@@ -83,51 +78,63 @@ impl Raft {
     pub(super) fn hand_over_stalled(&mut self, now: Instant) {
         if self.is_disk_stalled(now) {
             let durable_index = self.durability.durable_index();
-            let is_transferring =
-                self.hand_over_where(now, |progress| progress.match_index > durable_index);
+            let is_transferring = self.hand_over_where(now, Urgency::MayStay, |progress| {
+                progress.match_index > durable_index
+            });
             if is_transferring {
                 reached(Mark::StalledDiskHandsOver);
             }
         }
     }
 
-    /// Starts a transfer to the most up-to-date connected voter that satisfies `fit`. Ties go to
-    /// the voter with the most disk space.
+    /// Starts a transfer to the best voter that satisfies `fit`, unless one is in progress. Returns
+    /// whether one is in progress afterwards.
     pub(super) fn hand_over_where(
         &mut self,
         now: Instant,
+        urgency: Urgency,
         fit: impl Fn(&Progress) -> bool,
     ) -> bool {
-        let deadline = now.after(self.config.election_timeout.1);
-        // A halted leader serves nothing, so even a contradicted successor is better.
-        let is_halted = self.is_halted();
-        let Role::Leader(leading) = &mut self.role else { return false };
-        if leading.transfer.is_some() {
-            return true;
+        if !self.is_handing_over()
+            && let Some(to) = self.successor_where(now, urgency, fit)
+        {
+            self.begin_transfer(now, to);
         }
-        let (_, membership) = self.memberships.last().expect("a leader has a membership");
-        let successor = leading
-            .followers
-            .iter()
-            .filter(|(id, _)| membership.member(**id).is_some_and(|member| member.voter))
-            .filter(|(id, _)| self.links.contains_key(id) && !self.halted.contains(id))
-            .filter(|(id, _)| is_halted || !self.contradicted.contains(id))
-            .filter(|(_, progress)| fit(progress))
-            .max_by_key(|(_, progress)| (progress.match_index, Reverse(progress.room)))
-            .map(|(id, _)| *id);
-        let Some(to) = successor else { return false };
-        leading.transfer = Some(Transfer { to, deadline, timeout_now_sent: false });
-        true
+        self.is_handing_over()
+    }
+
+    fn begin_transfer(&mut self, now: Instant, to: ServerId) {
+        let deadline = now.after(self.config.election_timeout.1);
+        if let Role::Leader(leading) = &mut self.role {
+            leading.transfer = Some(Transfer { to, deadline, timeout_now_sent: false });
+        }
     }
 
     /// Aborts a transfer that has passed its deadline, so that proposals are accepted again.
     #[inline]
     pub(crate) fn abort_overdue_transfer(&mut self, now: Instant) {
         if let Role::Leader(leading) = &mut self.role
-            && leading.transfer.take_if(|transfer| now >= transfer.deadline).is_some()
+            && let Some(failed) = leading.transfer.take_if(|transfer| now >= transfer.deadline)
         {
             reached(Mark::TransferAborted);
+            self.note_failed_transfer(now, failed.to);
         }
+    }
+
+    /// Campaigns for the next term if a failed transfer has cost this leader its lease, and returns
+    /// whether it did. No timer can restore the lease, because TimeoutNow may arrive at any time in
+    /// its term. The voters need not wait for a lease either: only this node could hold one.
+    pub(crate) fn campaign_for_lease(&mut self, now: Instant) -> bool {
+        let is_due = self.config.lease
+            && matches!(&self.role, Role::Leader(leading) if leading.lease_forfeited)
+            && self.accepts_proposals()
+            && self.membership().is_voter(self.id)
+            && self.has_quorum_contact(now)
+            && !self.is_disk_stalled(now);
+        if is_due {
+            self.campaign(now, true);
+        }
+        is_due
     }
 
     /// Sends TimeoutNow once the successor has caught up, or aborts an overdue transfer.

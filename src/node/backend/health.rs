@@ -179,8 +179,10 @@ impl Backend {
     /// It needs no deadline: a heartbeat or an election timeout starts a turn often enough.
     pub fn check_health(&mut self, now: Instant, effects: &mut Vec<Effect>) -> bool {
         self.health.next_check = now.after(self.config.raft.heartbeat / 2);
-        let boot = self.members.identity().boot;
-        for (peer, note) in self.contacts.check(&self.config, self.replica.raft(), boot, now) {
+        let (boot, backlog) = (self.members.identity().boot, self.backlog());
+        for (peer, note) in
+            self.contacts.check(&self.config, self.replica.raft(), boot, backlog, now)
+        {
             notes::send(self, peer, &PeerNote::Alive(note), effects);
         }
         self.update_memory_limit();
@@ -204,6 +206,9 @@ impl Backend {
         // The leader stops sending to a follower whose disk is stalled long before the check fails.
         let stalling = (raft.disk_stall(now) > timeout).then_some(Impairment::DiskStalled);
         health.holds_writes = impairment.or(stalling);
+        if health.is_out_of_service || impairment == Some(Impairment::Lagging) {
+            self.replay.fall_behind();
+        }
         self.report_health(now, impairment, now.since(since));
         let must_disconnect = impairment.is_some()
             && now.since(since) >= limits::UNAVAILABLE_GRACE.max(4 * timeout)
@@ -226,6 +231,7 @@ impl Backend {
         self.contacts.receive(from, note);
         if from != self.replica.id() {
             self.replica.raft_mut().set_halted(from, note.is_halted);
+            self.replica.raft_mut().set_backlog(from, note.backlog);
         }
         if let Some((holds, boot)) = note.hold {
             self.members.note_hold(from, boot, holds);

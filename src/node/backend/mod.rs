@@ -1,11 +1,12 @@
 //! The components that the frontend dispatches to, and the decisions that need several of them:
-//! whether this node can serve ([`health`]) and whether the store may grow ([`memory`]).
+//! whether this node can serve ([`health`], [`replay`]) and whether the store may grow ([`memory`]).
 
 pub mod health;
 mod integrity;
+mod leadership;
 mod memory;
 pub mod notes;
-mod priority;
+mod replay;
 
 use std::time::Duration;
 
@@ -45,6 +46,7 @@ pub struct Backend {
     pub contacts: super::contacts::Contacts,
     pub priorities: super::priority::Priorities,
     pub health: health::Health,
+    pub replay: replay::Replay,
     pub memory: memory::MemoryLimit,
 }
 
@@ -241,7 +243,8 @@ impl Backend {
                 is_pinned: self.priorities.is_in_use()
                     && self.priorities.is_pinned(raft.current_term()),
                 has_quorum: self.has_quorum(now),
-                is_available: self.impairment(now).is_none() && !self.snapshots.is_loading(),
+                is_available: self.impairment(now).is_none() && !self.replay.is_behind(),
+                replay_percent: self.replay_percent(),
                 is_disk_stalled: raft.is_disk_stalled(now) && !self.health.has_lost_files,
                 recovering_reason: self.members.recovering_reason(),
                 halted_by: self.replica.halt_cause(),

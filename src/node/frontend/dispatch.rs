@@ -24,7 +24,7 @@ use crate::kv::table::TABLE;
 use crate::node::backend::Backend;
 use crate::node::clients::{Barrier, Clients, Origin};
 use crate::node::effect::Effect;
-use crate::node::replies::{left_behind, loading, refusal};
+use crate::node::replies::{left_behind, refusal};
 use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
 use crate::testing::{Mark, reached};
@@ -170,7 +170,6 @@ impl Frontend {
     ) {
         #[cfg(feature = "testing")]
         crate::testing::panics::trip("route", args.iter());
-        let loading_percent = backend.snapshots.loading_percent();
         let Some(client) = backend.clients.find(id) else {
             return;
         };
@@ -240,8 +239,10 @@ impl Frontend {
             let oldest = backend.clients.find(id).map_or(0, |client| client.oldest());
             backend.subscriptions.trackers_mut().note_command(origin, oldest);
         }
-        if let Some(percent) = loading_percent.filter(|_| command.is_data()) {
-            return backend.clients.answer(origin, loading(percent), effects);
+        if command.is_data()
+            && let Some(loading) = backend.loading_refusal(read_mode, command.is_write())
+        {
+            return backend.clients.answer(origin, loading, effects);
         }
         if command.is_data() && backend.replica.is_out_of_reach(read_mode, command.is_write()) {
             return backend.clients.answer(origin, left_behind(), effects);

@@ -116,6 +116,13 @@ fn gate_unusual(
     };
     let is_over = matches!(barrier, Some(Barrier::Abandoned | Barrier::Failed));
     let percent = backend.snapshots.loading_percent();
+    // A subscription waits for the replay instead. Libraries would not repeat a refused one.
+    if matches!(reason, Some(Reason::Safety | Reason::Watch))
+        && backend.replay.is_long()
+        && let Some(percent) = percent.or(backend.replay_percent())
+    {
+        return Gate::Refuse(loading(percent));
+    }
     match (reason, percent) {
         (Some(Reason::Safety), Some(percent)) => Gate::Refuse(loading(percent)),
         (Some(Reason::Safety), None) if barrier == Some(Barrier::Failed) => {

@@ -11,7 +11,7 @@ use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::transaction::Queued;
 use crate::node::clients::{Client, Clients};
-use crate::node::replies::{loading, refusal};
+use crate::node::replies::refusal;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::types::ClientId;
@@ -38,7 +38,8 @@ fn queue_in_transaction(
 ) -> Option<Reply> {
     let refused =
         backend.growth_refusal_for(backend.clients.get(id)?).filter(|_| TABLE.grows(command, args));
-    let loading_percent = backend.snapshots.loading_percent();
+    let loading =
+        backend.loading_refusal(backend.clients.get(id)?.settings.read_mode, command.is_write());
     let queued = backend.clients.find(id)?.block.transaction.as_ref()?;
     let queued_bytes = queued.arena.len();
     // A watched key costs EXEC as much as an argument.
@@ -48,8 +49,8 @@ fn queue_in_transaction(
     }
     let is_wide = queued_args + args.len() > limits::COMMAND_ARGS;
     let too_early = backend.replica.refuses_many_args("multi").filter(|_| is_wide);
-    let problem = match (loading_percent, refused) {
-        (Some(percent), _) if command.is_data() => Some(loading(percent)),
+    let problem = match (loading, refused) {
+        (Some(loading), _) if command.is_data() => Some(loading),
         (_, Some(refused)) => Some(refusal(refused)),
         _ if command.has(Trait::NotInTransactions) || command.is_user_change(args) => {
             Some(CommandError::NotInMulti.reply())

@@ -116,7 +116,7 @@ impl Members {
                 return refused(ChangeRefused::NotMember(id));
             }
             Some(id) => able.iter().find(|one| **one == id).copied(),
-            None => able.iter().min_by_key(|id| behind(id)).copied(),
+            None => replica.raft().successor(now).filter(|id| able.contains(id)),
         };
         let Some(successor) = successor else {
             return refused(ChangeRefused::NotSuccessor(to.unwrap_or(own)));

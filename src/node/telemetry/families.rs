@@ -147,7 +147,11 @@ fn scalars(metrics: &Metrics<'_>) -> Vec<Family> {
             "Whether a comparison has found replicas with different contents.",
             u64::from(contents.differing.len() + contents.undecided.len() > 0),
         ),
-        ("loading", "Whether a snapshot is loading.", status.loading_percent.is_some().into()),
+        (
+            "loading",
+            "Whether a snapshot is loading or the log is being replayed.",
+            status.loading_percent.or(metrics.raft.replay_percent).is_some().into(),
+        ),
         ("clients", "Open client connections.", clients.connected as u64),
         ("clients_limit", "limits.max_clients.", metrics.config.limits.max_clients as u64),
         ("clients_blocked", "Clients in a blocking command.", clients.blocked as u64),

@@ -189,7 +189,7 @@ fn commandstats_section(metrics: &Metrics<'_>) -> String {
 }
 
 fn persistence_section(metrics: &Metrics<'_>) -> String {
-    let loading = metrics.status.loading_percent;
+    let loading = metrics.status.loading_percent.or(metrics.raft.replay_percent);
     let is_saving = metrics.snapshots.taking.is_some();
     let mut text = lines(&[("loading", u8::from(loading.is_some()).to_string())]);
     if let Some(percent) = loading {

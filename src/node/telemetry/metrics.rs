@@ -133,6 +133,8 @@ pub struct RaftMetrics<'a> {
     pub is_pinned: bool,
     pub has_quorum: bool,
     pub is_available: bool,
+    /// The progress of replaying the log, while this node catches up.
+    pub replay_percent: Option<u64>,
     pub recovering_reason: Option<&'a str>,
     /// A node of another cluster that counts this lone node as its member.
     pub claimed_by: Option<ServerId>,

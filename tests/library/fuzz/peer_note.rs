@@ -21,8 +21,8 @@ fn u64s(numbers: &[u64]) -> Vec<u8> {
 /// A name for each note, the note and its bytes.
 pub fn samples() -> Vec<(&'static str, PeerNote<'static>, Vec<u8>)> {
     let memory = Memory { default_limit: 1 << 30, machine: 7 };
-    let alive =
-        |hold, is_halted| PeerNote::Alive(Alive { hears_receiver: true, memory, hold, is_halted });
+    let usual = Alive { hears_receiver: true, memory, hold: None, is_halted: false, backlog: 0 };
+    let alive = |hold, is_halted| PeerNote::Alive(Alive { hold, is_halted, ..usual });
     let alive_bytes =
         |rest: &[u8]| args(&[b"alive", &[&[1], &*u64s(&[1 << 30, 7]), rest].concat()]);
     let contents = |incarnation, copied_at| Contents {
@@ -43,6 +43,11 @@ pub fn samples() -> Vec<(&'static str, PeerNote<'static>, Vec<u8>)> {
     let counts = b"\x0b\x02\0\0\0\x01jobs:*";
     vec![
         ("note-alive-of-0.3.0", alive(None, false), alive_bytes(b"")),
+        (
+            "note-alive-replaying",
+            PeerNote::Alive(Alive { hold: Some((false, Boot(4))), backlog: 9000, ..usual }),
+            alive_bytes(&[&[0], &*u64s(&[4]), &[0], &*u64s(&[9000])].concat()),
+        ),
         ("note-alive", alive(Some((true, Boot(2))), false), alive_bytes(b"\x01\x02\0\0\0\0\0\0\0")),
         (
             "note-halted",

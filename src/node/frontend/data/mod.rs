@@ -288,6 +288,21 @@ impl DataPath {
         may_fail
     }
 
+    /// Refuses the reads and unsent writes that have waited for a replay which turns out to be long.
+    pub fn refuse_while_replaying(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(percent) = backend.replay_percent().filter(|_| backend.replay.is_long()) else {
+            return;
+        };
+        let (reply, clients) = (|| loading(percent), &mut backend.clients);
+        self.gateway.refuse_unsent(now, Duration::ZERO, reply, clients, effects);
+        self.reads.refuse_unready(backend.replica.last_applied(), reply, clients, effects);
+    }
+
     /// Schedules everything pending to be sent to the leader again.
     pub fn resend_all(&mut self, backend: &Backend) {
         self.gateway.resend();

@@ -410,6 +410,28 @@ impl Reads {
         }
     }
 
+    /// Refuses the reads that cannot be answered now. Barriers keep waiting.
+    pub fn refuse_unready(
+        &mut self,
+        last_applied: LogIndex,
+        reply: impl Fn() -> Reply,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.groups.retain_mut(|group| {
+            if group.is_ready(last_applied) {
+                return true;
+            }
+            let reads = std::mem::take(&mut group.reads);
+            self.bytes -= reads.bytes();
+            for origin in reads.origins().skip(std::mem::take(&mut group.next)) {
+                clients.answer(origin, reply(), effects);
+            }
+            note_done(&reads, clients);
+            group.barrier > 0
+        });
+    }
+
     /// A follower asks for a read index.
     pub fn remote_asks(&mut self, from: ServerId, id: ReadId) {
         // At the limit the request is dropped, and the follower's timer resends it.

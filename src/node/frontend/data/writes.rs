@@ -246,6 +246,7 @@ impl DataPath {
         while backend.replica.leader_in_reach().is_some()
             && !self.busy.holds_writes()
             && backend.health.holds_writes().is_none()
+            && !backend.replay.is_running()
             && let Some(payload) = self.gateway.number_next(now)
         {
             backend.telemetry.tracer.enter("commit", now, self.gateway.newest_origins());

@@ -10,7 +10,7 @@ use crate::node::backend::health::Impairment;
 use crate::node::backend::{Backend, notes};
 use crate::node::effect::Effect;
 use crate::node::frontend::data::DataPath;
-use crate::node::replies::{DRAINING, left_behind, refusal};
+use crate::node::replies::{DRAINING, left_behind, loading, refusal};
 use crate::node::snapshots::log_export;
 use crate::node::telemetry::metrics::Metrics;
 use crate::node::telemetry::{info, report};
@@ -51,7 +51,7 @@ fn own_report(
     metrics: &Metrics<'_>,
 ) -> Result<Report, String> {
     // A node that is behind may not have the cluster's users yet.
-    let is_current = backend.auth.knows_users() && backend.impairment(now).is_none();
+    let is_current = backend.auth.knows_users() && metrics.raft.is_available;
     let is_open = backend.auth.is_open(&backend.config, backend.replica.store().users());
     let report = report::node(metrics, &health(data, backend, now))?;
     Ok(report.with_security(is_current.then_some(is_open), backend.telemetry.trust.clone()))
@@ -149,6 +149,9 @@ pub(super) fn health(data: &DataPath, backend: &Backend, now: Instant) -> Reply 
     }
     if data.gateway.id().is_none() {
         return refused("CLUSTERDOWN this node has not applied its admission yet".to_owned());
+    }
+    if backend.replay.is_behind() {
+        return loading(backend.replay_percent().unwrap_or(0));
     }
     if let Some(why) = backend.growth_refusal() {
         return refusal(why);

@@ -162,11 +162,13 @@ fn find_refusal(
     growth_refusal: Option<GrowthRefusal>,
 ) -> Option<Reply> {
     let (read_mode, backend) = (call.client().settings.read_mode, &mut *call.backend);
-    if let Some(percent) = backend.snapshots.loading_percent().filter(|_| transaction.uses_store())
+    let is_write = transaction.effect != Effect::Reads;
+    if transaction.uses_store()
+        && let Some(loading) = backend.loading_refusal(read_mode, is_write)
     {
-        return Some(loading(percent));
+        return Some(loading);
     }
-    if backend.replica.is_out_of_reach(read_mode, transaction.effect != Effect::Reads) {
+    if backend.replica.is_out_of_reach(read_mode, is_write) {
         return Some(left_behind());
     }
     if let Some(refused) = growth_refusal.filter(|_| transaction.effect == Effect::Grows) {

@@ -1,4 +1,5 @@
-//! Exchanges the notes of `node/priority.rs`, and starts its transfers.
+//! The changes of leader or term that a working leader starts: for a voter's priority (see
+//! `node/priority.rs`), while it replays its log, and to regain its lease.
 
 use std::time::Duration;
 
@@ -8,6 +9,41 @@ use crate::proto::peer_note::{PeerNote, Priority};
 use crate::types::{DiskSpace, Instant, ServerId};
 
 impl Backend {
+    /// A new term would restart a running script, and interrupt a membership change.
+    fn may_end_term(&self) -> bool {
+        self.replica.raft().accepts_proposals()
+            && !self.replica.is_running_script()
+            && !self.replica.raft().membership().is_joint()
+            && !self.members.has_admin_requests()
+    }
+
+    /// Transfers leadership to a voter that has nothing to replay, unless an operator has chosen
+    /// this leader.
+    pub(super) fn hand_over_replaying(&mut self, now: Instant) {
+        let raft = self.replica.raft_mut();
+        if !self.priorities.is_pinned(raft.current_term())
+            && let Some(to) = raft.successor(now).filter(|id| raft.is_ready_successor(now, *id))
+            && raft.hand_over_to(now, Some(to)).is_ok()
+        {
+            self.notices.push(format!(
+                "transferring leadership to server {to}, because this node is replaying its log"
+            ));
+        }
+    }
+
+    /// Starts a new term if a failed transfer has turned lease reads off. Runs about once a second.
+    pub fn regain_lease(&mut self, now: Instant) {
+        let is_pinned = self.priorities.is_pinned(self.replica.raft().current_term());
+        if self.may_end_term() && self.replica.raft_mut().campaign_for_lease(now) {
+            let text = "a failed leadership transfer has turned lease reads off; starting a new \
+                        term to restore them";
+            self.notices.push(text.to_owned());
+            if is_pinned {
+                self.receive_choice(now);
+            }
+        }
+    }
+
     /// Runs about once a second.
     pub fn announce_priority(
         &mut self,
@@ -24,7 +60,7 @@ impl Backend {
             && !self.health.is_draining
             && !raft.is_contradicted()
             && self.impairment(now).is_none()
-            && !self.snapshots.is_loading()
+            && !self.replay.is_behind()
             && !raft.is_disk_stalled(now)
             && self.replica.log_space().state == DiskSpace::Ample
             && self.replica.last_applied() >= due_index;
@@ -49,17 +85,11 @@ impl Backend {
         let (raft, term) = (self.replica.raft(), self.replica.raft().current_term());
         // A new leader must not lose a voter that the present one serves.
         let is_fit = is_fit
-            && raft.is_leader()
-            && raft.membership().is_voter(from)
+            && raft.is_ready_successor(now, from)
             && self.is_reachable(from)
             && !unreachable_voters.iter().any(|id| self.is_reachable(*id));
         self.priorities.record(now, from, priority, is_fit.then_some(term));
-        // A transfer would restart a running script, and interrupt a membership change.
-        let is_free = raft.accepts_proposals()
-            && !self.replica.is_running_script()
-            && !raft.membership().is_joint()
-            && !self.members.has_admin_requests();
-        if is_free
+        if self.may_end_term()
             && self.priorities.moves_to(now, term, self.config.leader_priority, from)
             && self.replica.raft_mut().hand_over_to(now, Some(from)).is_ok()
         {
