@@ -227,6 +227,17 @@ pub const GATEWAY_WINDOW_BYTES: usize = 16 * 1024 * 1024;
 /// The same in batches.
 pub const GATEWAY_WINDOW_BATCHES: usize = 4096;
 
+/// A node keeps the writes in flight that take the request timeout divided by this. Beyond that,
+/// the sockets of heavy writers are not read.
+pub(crate) const WRITE_WINDOW_TIMEOUT_SHARE: u32 = 12;
+/// The bytes of writes that may always be in flight.
+pub(crate) const WRITE_WINDOW_BYTES_MIN: usize = 256 * 1024;
+/// A larger window that is not used for this long starts over, because the links may have changed.
+pub(crate) const WRITE_WINDOW_LIFETIME: Duration = Duration::from_secs(5);
+/// A command or transaction below this size is read even while the window is full, if its
+/// connection has no write in flight.
+pub(crate) const SMALL_REQUEST_BYTES: usize = 8 * 1024;
+
 /// Bytes of commands that wait at a gateway without a number (no leader is known, or the window is
 /// full). At the bound client sockets are not read; commands that were read already still enter.
 pub const GATEWAY_WAITING_BYTES: usize = 16 * 1024 * 1024;

@@ -42,6 +42,10 @@ const REPLY_DROPPED: Reply = Reply::Error(Cow::Borrowed(
 ));
 const _: () = assert!(limits::CLIENT_OUTPUT_BYTES == 64 << 20, "REPLY_DROPPED names it");
 
+/// The signature of `Node::read_allowance`.
+pub(super) trait Allowance: Fn(ClientId, usize, usize) -> usize + Copy {}
+impl<F: Fn(ClientId, usize, usize) -> usize + Copy> Allowance for F {}
+
 /// A connection's progress from open to closed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Phase {
@@ -278,24 +282,29 @@ impl Client {
         !self.waits_writable && (ends || !self.is_flushed())
     }
 
-    /// Reads available input, up to one turn's budget.
+    /// How much may be read now. Input that is only buffered or discarded needs no allowance.
+    pub(super) fn read_budget(&self, allowance: impl Allowance, taken_bytes: usize) -> usize {
+        match self.phase == Phase::Open && self.skipped.is_none() && !self.is_paused() {
+            true => allowance(self.id, self.conversation.held_bytes(), taken_bytes),
+            false => usize::MAX,
+        }
+    }
+
+    /// Reads available input, up to `budget` and the limit for one turn.
     pub(super) fn read_query(
         &mut self,
         now: Instant,
         scratch: &mut [u8],
         inbox: &mut Inbox<'_>,
         shared: &mut Shared,
-        is_rationed: bool,
+        budget: usize,
     ) {
         let is_trusted = self.untrusted_since.is_none();
         if !is_trusted && self.phase == Phase::Open && self.buffered_bytes() > UNTRUSTED_BYTES {
             self.abort(TOO_MUCH_UNTRUSTED, now, shared);
         }
-        let mut budget = if is_trusted && !is_rationed {
-            limits::READ_BUDGET_BYTES
-        } else {
-            UNTRUSTED_READ_BYTES
-        };
+        let mut budget =
+            budget.min(if is_trusted { limits::READ_BUDGET_BYTES } else { UNTRUSTED_READ_BYTES });
         while budget > 0 && self.wants_read() {
             if let Some(cost) = self.process_backlog(now, inbox, shared) {
                 budget = budget.saturating_sub(cost);

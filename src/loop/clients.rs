@@ -16,7 +16,7 @@ use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 use slab::Slab;
 
-use super::client::{Client, Phase, Shared};
+use super::client::{Allowance, Client, Phase, Shared};
 use super::listener::Port;
 use super::security::HANDSHAKES_PER_TURN;
 use crate::config::Config;
@@ -218,8 +218,9 @@ impl Clients {
     }
 
     /// Whether a connection has bytes that could be read now.
-    pub(super) fn has_ready(&self) -> bool {
-        !self.ready.is_empty()
+    pub(super) fn has_ready(&self, allowance: impl Allowance) -> bool {
+        let mut ready = self.ready.iter().map(|id| self.slots.get(id.slot as usize));
+        ready.any(|client| client.is_none_or(|it| it.read_budget(allowance, 0) > 0))
     }
 
     /// Whether the last turn left connections unflushed.
@@ -253,7 +254,8 @@ impl Clients {
     }
 
     /// Reads each ready connection once, until the turn's budget is used; the rest go first in the
-    /// next turn. With `is_rationed`, reads only a little, and only from idle connections.
+    /// next turn. With `is_rationed`, reads only a little, and only from idle connections. Returns
+    /// the connections that had no allowance, which keep their place in the queue.
     pub(super) fn read_queries(
         &mut self,
         now: Instant,
@@ -261,23 +263,32 @@ impl Clients {
         requests: &mut Requests,
         is_rationed: bool,
         is_authenticated: impl Fn(ClientId) -> bool,
-    ) {
-        let mut handshakes = 0;
+        allowance: impl Allowance,
+    ) -> Vec<ClientId> {
+        let (mut handshakes, mut throttled) = (0, Vec::new());
         let before = self.shared.input_bytes;
         for _ in 0..self.ready.len() {
             // Incomplete commands count towards the budget too.
             let read = self.shared.input_bytes - before;
             if requests.cost() >= limits::TURN_BYTES || read >= limits::TURN_BYTES as u64 {
-                return;
+                break;
             }
             let Some(id) = self.ready.pop_front() else {
-                return;
+                break;
             };
             let Some(client) = lookup(&mut self.slots, id) else {
                 continue;
             };
             if is_rationed && !client.is_idle() {
                 self.ready.push_back(id);
+                continue;
+            }
+            let budget = match is_rationed {
+                true => limits::SMALL_REQUEST_BYTES,
+                false => client.read_budget(allowance, requests.bytes()),
+            };
+            if budget == 0 {
+                throttled.push(id);
                 continue;
             }
             if client.is_handshaking() {
@@ -295,10 +306,12 @@ impl Clients {
                 host: &self.host,
                 policy: &self.policy,
             };
-            client.read_query(now, scratch, &mut inbox, &mut self.shared, is_rationed);
+            client.read_query(now, scratch, &mut inbox, &mut self.shared, budget);
             self.settle(id);
             self.enforce_budget(now);
         }
+        throttled.iter().rev().for_each(|id| self.ready.push_front(*id));
+        throttled
     }
 
     /// Answers a client's oldest unanswered command, unless the client is gone.

@@ -143,7 +143,8 @@ impl Server {
     /// The poll timeout and the current time. The timeout is zero while work is left over.
     fn timeout(&self) -> (Option<Duration>, Instant) {
         let now = self.clock.now();
-        let clients_wait = self.clients.has_ready() && self.reads_clients();
+        let allowance = |id, partial, taken| self.node.read_allowance(id, partial, taken);
+        let clients_wait = self.clients.has_ready(allowance) && self.reads_clients();
         let has_result = match &self.lost_files {
             Some(lost) => !lost.results.is_empty(),
             None => self.storage.has_snapshot_event(),
@@ -568,13 +569,15 @@ impl Steps for Server {
         // A node whose requests wait for a script must still see health checks and SCRIPT KILL.
         let is_rationed = !self.reads_clients();
         if !is_rationed || self.node.is_blocked_by_script() {
-            self.clients.read_queries(
+            let throttled = self.clients.read_queries(
                 self.now,
                 &mut self.scratch,
                 &mut self.requests,
                 is_rationed,
                 |id| self.node.is_authenticated(id),
+                |id, partial, taken| self.node.read_allowance(id, partial, taken),
             );
+            throttled.into_iter().for_each(|id| self.node.client_throttled(id));
         }
     }
 

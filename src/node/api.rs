@@ -381,6 +381,23 @@ impl Node {
         self.frontend.has_capacity(&self.backend.clients) && !self.stopping.has_begun()
     }
 
+    /// How many bytes the driver may read from a client now. The client has sent `partial_bytes` of
+    /// its next command, and the commands that this turn has read have `taken_bytes`.
+    #[inline]
+    pub(crate) fn read_allowance(
+        &self,
+        client: ClientId,
+        partial_bytes: usize,
+        taken_bytes: usize,
+    ) -> usize {
+        self.frontend.data.read_allowance(&self.backend, client, partial_bytes, taken_bytes)
+    }
+
+    /// The driver has left a client's input unread, because its allowance was zero.
+    pub(crate) fn client_throttled(&mut self, client: ClientId) {
+        self.backend.clients.note_throttled(client);
+    }
+
     /// The Raft state, for tests and checkers.
     pub fn raft(&self) -> &Raft {
         self.backend.replica.raft()

@@ -145,6 +145,8 @@ pub struct Burst {
     pub may_park_write: bool,
     /// Writes of this burst that ran or may still run.
     writes: usize,
+    /// More of this burst waits in the socket, so it continues even if all replies have left.
+    is_throttled: bool,
 }
 
 /// A connection's replies and pushes, in order.

@@ -42,10 +42,22 @@ impl Clients {
         }
     }
 
+    /// Called when a connection's input is left in its socket.
+    pub fn note_throttled(&mut self, id: ClientId) {
+        self.note_arrival(id);
+        let Some(client) = self.find(id) else { return };
+        client.burst.is_throttled = true;
+        if client.outbox.slots.is_empty() {
+            // A proxy must not conclude that its command was lost.
+            self.note_part(id);
+        }
+    }
+
     /// Called for newly read requests: starts a burst if all earlier replies have left.
     pub fn note_arrival(&mut self, id: ClientId) {
         let turn = self.turn;
         if let Some(client) = self.find(id)
+            && !std::mem::take(&mut client.burst.is_throttled)
             && client.outbox.slots.is_empty()
             && client.parked.requests.is_empty()
             && client.outbox.left_in != turn

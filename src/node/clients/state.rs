@@ -112,6 +112,12 @@ impl Client {
         self.state
     }
 
+    /// The bytes of its parked commands, if their wait ends without the client or an operator.
+    #[inline]
+    pub fn bytes_parked_by_node(&self) -> usize {
+        if self.parked.is_caused_by_client { 0 } else { self.parked.requests.bytes() }
+    }
+
     /// The event that the connection is blocked on, if any.
     pub fn blocked_on(&self) -> Option<Event> {
         if let State::Blocked { event, .. } = self.state { Some(event) } else { None }

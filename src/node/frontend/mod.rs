@@ -147,7 +147,7 @@ impl Frontend {
         if !backend.clients.logins.is_empty() {
             self.waits.barriers.confirm_logins(&mut self.data, backend, now);
         }
-        self.data.seal_turn(backend);
+        self.data.seal_turn(backend, now);
     }
 
     /// Enforces a change of users. It runs after each applied entry, before its changes are

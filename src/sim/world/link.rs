@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::driver::conversation::{Conversation as Codec, Flow, Inbox};
 use crate::driver::peers::{PeerDecoder, PeerEvent, PeerProtocolError};
 use crate::limits;
-use crate::node::Requests;
+use crate::node::{Node, Requests};
 use crate::proto::frame::{FrameKind, PREFACE, encode_frame};
 use crate::proto::hello::{Hello, HelloRefused};
 use crate::proto::message::Packet;
@@ -210,10 +210,15 @@ impl Conversation {
         self.is_closed || self.is_finishing && is_done
     }
 
+    /// How much `node` allows to be read in a turn that has read `taken_bytes`.
+    pub fn allowance(&self, node: &Node, taken_bytes: usize) -> usize {
+        node.read_allowance(self.id, self.codec.held_bytes(), taken_bytes)
+    }
+
     /// Decodes buffered input into commands, within one turn's budget. Nothing is read after a
     /// protocol error.
-    pub fn read(&mut self, requests: &mut Requests, host: &Hello) -> Flow {
-        let budget = self.unread.len().min(limits::READ_BUDGET_BYTES);
+    pub fn read(&mut self, requests: &mut Requests, host: &Hello, allowance: usize) -> Flow {
+        let budget = self.unread.len().min(allowance).min(limits::READ_BUDGET_BYTES);
         let policy = &Default::default();
         let mut inbox = Inbox { policy, client: self.id, requests, host };
         let flow = self.codec.receive(&self.unread[..budget], &mut inbox, &mut self.out);

@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::pending_reads::HeldReads;
+use super::write_window::WriteWindow;
 use crate::kv::dispatch::Spec;
 use crate::kv::trial::has_script;
 use crate::limits;
@@ -59,6 +60,8 @@ pub struct Pending {
     /// Whether it timed out, and its clients were told that the outcome is unknown.
     pub is_given_up: bool,
     pub is_script: bool,
+    /// The bytes in flight once it was sent, its own included.
+    in_flight_bytes: usize,
 }
 
 /// All batches of this node's clients.
@@ -82,6 +85,9 @@ pub struct Gateway {
     resends: u32,
     /// The last batch's latency, from its first command until it was applied.
     took: Duration,
+    /// When a batch was last applied.
+    applied_at: Instant,
+    window: WriteWindow,
 }
 
 impl Gateway {
@@ -101,6 +107,8 @@ impl Gateway {
             sent: Instant::ZERO,
             resends: 0,
             took: Duration::ZERO,
+            applied_at: Instant::ZERO,
+            window: WriteWindow::default(),
         }
     }
 
@@ -145,6 +153,32 @@ impl Gateway {
             && self.waiting.len() < limits::GATEWAY_WINDOW_BATCHES
     }
 
+    #[inline]
+    pub fn window(&self) -> &WriteWindow {
+        &self.window
+    }
+
+    /// Must run in every turn, after its last write.
+    #[inline]
+    pub fn update_window(&mut self, now: Instant) {
+        let open_bytes = self.open.as_ref().map_or(0, UnsentBatch::bytes);
+        let held_bytes = self.pending_bytes + self.waiting_bytes + open_bytes;
+        self.window.end_turn(now, held_bytes, self.oldest_sealed());
+    }
+
+    /// When the first command of the oldest sealed batch arrived.
+    fn oldest_sealed(&self) -> Option<Instant> {
+        let oldest = self.pending.front().map(|pending| pending.since);
+        oldest.or(self.waiting.front().map(|unsent| unsent.since))
+    }
+
+    /// Whether the oldest batch has timed out, and nothing was applied for as long before the last
+    /// one was sent. A cluster that is only slow still applies batches.
+    pub fn is_stalled(&self, timeout: Duration) -> bool {
+        self.pending.front().is_some_and(|oldest| oldest.is_given_up)
+            && self.sent.since(self.applied_at) >= timeout
+    }
+
     /// The count and bytes of the numbered batches.
     pub fn pending_held(&self) -> (usize, usize) {
         (self.pending.len(), self.pending_bytes)
@@ -157,10 +191,8 @@ impl Gateway {
 
     /// Whether a write can join the open batch, and no earlier one has waited longer than `usual`.
     pub fn is_prompt(&self, now: Instant, usual: Duration) -> bool {
-        let oldest = self.pending.front().map(|pending| pending.since);
-        let oldest = oldest.or(self.waiting.front().map(|unsent| unsent.since));
         self.open.as_ref().is_some_and(|unsent| !unsent.is_script)
-            && oldest.is_none_or(|since| now.since(since) <= usual)
+            && self.oldest_sealed().is_none_or(|since| now.since(since) <= usual)
     }
 
     /// Whether it has no batch at all.
@@ -294,6 +326,7 @@ impl Gateway {
             reads,
             since,
             is_given_up: false,
+            in_flight_bytes: self.pending_bytes + next_bytes,
             is_script,
         };
         self.pending_bytes += pending.bytes();
@@ -364,13 +397,14 @@ impl Gateway {
     }
 
     /// Removes the oldest pending batch, which is being applied.
-    pub fn applied(&mut self, now: Instant, seq: BatchSeq) -> Pending {
+    pub fn applied(&mut self, now: Instant, seq: BatchSeq, timeout: Duration) -> Pending {
         let pending = self.pending.pop_front().expect("exactly-once: what is applied was pending");
         assert_eq!(pending.seq, seq, "exactly-once: batches take effect in order");
         self.pending_bytes -= pending.bytes();
         self.gap_since = None;
         self.resends = 0;
-        self.took = now.since(pending.since);
+        (self.took, self.applied_at) = (now.since(pending.since), now);
+        self.window.measure(now, pending.in_flight_bytes, self.took, timeout);
         pending
     }
 

@@ -22,6 +22,7 @@ mod listings;
 mod long_read;
 mod pending_reads;
 mod reads;
+mod write_window;
 mod writes;
 
 use std::time::Duration;
@@ -311,11 +312,41 @@ impl DataPath {
 
     /// Closes this turn's write batch and read group.
     #[inline]
-    pub fn seal_turn(&mut self, backend: &Backend) {
+    pub fn seal_turn(&mut self, backend: &Backend, now: Instant) {
         if !self.keeps_batch_open(backend) {
             self.gateway.end_batch();
         }
+        self.gateway.update_window(now);
         self.reads.end_turn(backend.replica.last_applied());
+    }
+
+    /// How many bytes may be read from a connection now; see [`write_window`]. The connection has
+    /// sent `partial_bytes` of its next command, and this turn has read `taken_bytes` in all.
+    #[inline]
+    pub fn read_allowance(
+        &self,
+        backend: &Backend,
+        id: ClientId,
+        partial_bytes: usize,
+        taken_bytes: usize,
+    ) -> usize {
+        let Some(client) = backend.clients.get(id) else { return usize::MAX };
+        let (window, parked_bytes) = (self.gateway.window(), client.bytes_parked_by_node());
+        if window.is_open(taken_bytes) && parked_bytes < window.bytes() {
+            return window.chunk_bytes();
+        }
+        // In an outage, commands must not time out one window after another. During a long script,
+        // a closed connection must be noticed.
+        if backend.health.is_out_of_service()
+            || self.gateway.is_stalled(backend.decision_timeout())
+            || self.busy.holds_writes()
+        {
+            return usize::MAX;
+        }
+        let queued_bytes = client.block.transaction.as_ref().map_or(0, |it| it.arena.len());
+        let is_light = client.writing == 0
+            && partial_bytes + parked_bytes + queued_bytes < limits::SMALL_REQUEST_BYTES;
+        if is_light { limits::SMALL_REQUEST_BYTES } else { 0 }
     }
 
     /// Notes whether this turn leaves work unfinished. It must run before batches are sent.

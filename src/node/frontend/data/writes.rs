@@ -265,7 +265,8 @@ impl DataPath {
         let is_own = self.gateway.is_own(batch.id);
         match backend.replica.machine_mut().admit(batch.id) {
             Verdict::Apply if is_own => {
-                let pending = self.gateway.applied(now, batch.id.seq);
+                let pending =
+                    self.gateway.applied(now, batch.id.seq, backend.config.client.request_timeout);
                 backend.telemetry.tracer.enter("apply", now, &pending.origins);
                 begin_own(&mut backend.clients, batch, &pending, effects);
                 self.own_batch = Some(OwnBatch { pending, next_read: 0 });

@@ -518,7 +518,8 @@ impl Process {
 
     /// The time of its next turn if no input arrives.
     pub fn deadline(&self, now: Instant) -> Instant {
-        let unread = self.clients.values().any(Conversation::wants_read);
+        let unread =
+            self.clients.values().any(|it| it.wants_read() && it.allowance(&self.node, 0) > 0);
         if unread && self.node.accepts_requests()
             || !self.lost.is_empty()
             || self.storage.has_snapshot_event()

@@ -39,18 +39,22 @@ impl Steps for Process {
         let behind = self.clients.range(self.next_client..).filter_map(wants_read);
         let before = self.clients.range(..self.next_client).filter_map(wants_read);
         let due: Vec<StreamId> = behind.chain(before).collect();
+        let mut first_throttled = None;
         for id in due {
-            self.next_client = id;
+            self.next_client = first_throttled.unwrap_or(id);
             if self.requests.cost() >= limits::TURN_BYTES {
                 return;
             }
-            if let Some(client) = self.clients.get_mut(&id)
-                && client.read(&mut self.requests, &self.host) != Flow::Open
-            {
+            let client = self.clients.get_mut(&id).expect("it was just listed");
+            let allowance = client.allowance(&self.node, self.requests.bytes());
+            if allowance == 0 {
+                first_throttled.get_or_insert(id);
+                self.node.client_throttled(client.id);
+            } else if client.read(&mut self.requests, &self.host, allowance) != Flow::Open {
                 self.fault_counts.push(("nonsense-from-client", 1));
             }
         }
-        self.next_client = StreamId(0);
+        self.next_client = first_throttled.unwrap_or(StreamId(0));
     }
 
     fn complete_writes(&mut self) -> Result<(), StorageError> {

@@ -1,0 +1,86 @@
+//! Flow control for writes: a node takes about as many bytes as the cluster commits in a fraction of
+//! the request timeout. The rest stays in the sockets, where no timeout runs, and TCP slows the
+//! senders down.
+//!
+//! Each applied batch is a measurement. If 1 MiB was in flight when it was sent and it took 400 ms,
+//! then 512 KiB take the target of 200 ms. It does not matter whether a link, a disk or a CPU is the
+//! limit. The window grows to at most twice what was in flight, so it doubles with each round trip.
+//!
+//! A connection with a small command and no write in flight is read even while the window is full.
+//! Such connections could keep it full, so it also opens once per round trip.
+
+use std::time::Duration;
+
+use crate::limits;
+use crate::types::Instant;
+
+#[derive(Debug)]
+pub struct WriteWindow {
+    bytes: usize,
+    /// When a measurement last confirmed at least half of that size.
+    confirmed_at: Instant,
+    /// What the next turn may take from all connections together.
+    free_bytes: usize,
+    /// The end of the last turn in which that was not zero.
+    open_at: Instant,
+}
+
+impl Default for WriteWindow {
+    fn default() -> WriteWindow {
+        let bytes = limits::WRITE_WINDOW_BYTES_MIN;
+        WriteWindow {
+            bytes,
+            confirmed_at: Instant::ZERO,
+            free_bytes: bytes,
+            open_at: Instant::ZERO,
+        }
+    }
+}
+
+impl WriteWindow {
+    #[inline]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// What one connection may send in one turn. With several batches in the window, the links
+    /// carry one while the disks write another.
+    #[inline]
+    pub fn chunk_bytes(&self) -> usize {
+        self.bytes / 4
+    }
+
+    /// Whether a turn that has read `taken_bytes` may read more.
+    #[inline]
+    pub fn is_open(&self, taken_bytes: usize) -> bool {
+        taken_bytes < self.free_bytes
+    }
+
+    /// Records that the cluster `took` this long to commit and apply `bytes`.
+    #[inline]
+    pub fn measure(&mut self, now: Instant, bytes: usize, took: Duration, timeout: Duration) {
+        let speed = (timeout / limits::WRITE_WINDOW_TIMEOUT_SHARE).div_duration_f64(took);
+        let fitting = (bytes as f64 * speed.min(2.0)) as usize;
+        let next = if speed < 1.0 { self.bytes.min(fitting) } else { self.bytes.max(fitting) };
+        self.bytes = next.clamp(limits::WRITE_WINDOW_BYTES_MIN, limits::GATEWAY_WINDOW_BYTES);
+        if fitting >= self.bytes / 2 {
+            self.confirmed_at = now;
+        }
+    }
+
+    /// Decides what the next turn may take. `oldest` is when the oldest of the `held_bytes` arrived.
+    #[inline]
+    pub fn end_turn(&mut self, now: Instant, held_bytes: usize, oldest: Option<Instant>) {
+        if now >= self.confirmed_at.after(limits::WRITE_WINDOW_LIFETIME) {
+            self.bytes = limits::WRITE_WINDOW_BYTES_MIN;
+        }
+        if self.free_bytes > 0 {
+            self.open_at = now;
+        }
+        self.free_bytes = match self.bytes.saturating_sub(held_bytes) {
+            free if free >= self.chunk_bytes() / 2 => free,
+            _ if oldest.is_none_or(|since| since > self.open_at) => self.chunk_bytes(),
+            _ => 0,
+        };
+    }
+}
