@@ -51,6 +51,16 @@ impl StoredLog {
         (run.first <= index).then_some(run.term)
     }
 
+    /// The first index and the size of each run of entries, newest first.
+    pub fn sizes(&self) -> impl Iterator<Item = (LogIndex, usize)> {
+        self.runs.iter().rev().map(|run| (run.first, run.bytes))
+    }
+
+    /// About the size of the entries up to `index`.
+    pub fn bytes_through(&self, index: LogIndex) -> usize {
+        self.runs.iter().take_while(|run| run.last <= index).map(|run| run.bytes).sum()
+    }
+
     pub fn push(&mut self, entry: &Entry) {
         let Entry { index, term, time, .. } = *entry;
         let bytes = limits::LOG_ENTRY_BYTES + entry.payload.len();

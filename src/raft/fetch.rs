@@ -50,8 +50,8 @@ impl Raft {
         fetches.in_flight
     }
 
-    /// The result of a read. It is empty if the segment was removed after a snapshot; the follower
-    /// then gets that snapshot.
+    /// The result of a read. It is empty if a snapshot covers the entry and its segment is gone or
+    /// damaged; the follower then gets that snapshot.
     pub(crate) fn fetched(&mut self, applied: LogIndex, entries: Vec<Entry>) {
         let from = self.fetches.as_mut().and_then(|fetches| fetches.in_flight.take());
         match from.expect("only a requested read completes") {
@@ -89,6 +89,28 @@ impl Raft {
             self.log.evict(self.log.index_past(surplus, count.min(limits::COMPACT_ENTRIES)));
         }
         let covered = snapshot.min(consumed).min(self.log.memory_base().last.index);
-        self.discard_through(self.passed_by_readers(covered));
+        if covered > self.log.base().last.index {
+            let covered = self.kept_for_absent().map_or(covered, |kept| kept.min(covered));
+            self.discard_through(self.passed_by_readers(covered));
+        }
+    }
+
+    /// The index after which entries stay readable for members that are away, because they are
+    /// cheaper to send than the snapshot. A follower keeps them too, since it may lead by then.
+    ///
+    /// That holds no disk space. Storage keeps the segments after the previous snapshot anyway, and
+    /// removes them without asking.
+    fn kept_for_absent(&self) -> Option<LogIndex> {
+        let break_even = self.snapshots.break_even?;
+        let Role::Leader(leading) = &self.role else {
+            let mut ids = self.membership().members().iter().map(|member| member.id);
+            return ids.any(|id| id != self.id && !self.has_link(id)).then_some(break_even);
+        };
+        let followers = leading.followers.values().filter(|it| it.snapshot_in_flight().is_none());
+        let needs = followers.map(|progress| match progress.match_index {
+            LogIndex::ZERO => break_even,
+            known => known,
+        });
+        needs.filter(|index| *index >= break_even).min()
     }
 }

@@ -94,6 +94,11 @@ impl Flow {
         self.resize((fitting as u64).min(self.window / 2));
     }
 
+    /// Stops timing a chunk that the follower has discarded, and so will not acknowledge.
+    pub fn forget_sent(&mut self) {
+        self.timed = None;
+    }
+
     /// Sets the window and discards the samples, which describe the old one.
     fn resize(&mut self, window: u64) {
         (self.late, self.least_late) = (0, Duration::MAX);

@@ -157,6 +157,22 @@ impl Log {
         self.bytes + self.stored.bytes()
     }
 
+    /// [`Log::total_bytes`] without the entries up to `index` that are only on disk.
+    pub(crate) fn bytes_after(&self, index: LogIndex) -> usize {
+        self.total_bytes() - self.stored.bytes_through(index)
+    }
+
+    /// About the lowest index after which the entries up to `through` have at most `bytes`.
+    pub(super) fn index_before(&self, through: LogIndex, bytes: u64) -> LogIndex {
+        let in_memory = self.entries.iter().rev().map(|entry| (entry.index, entry_bytes(entry)));
+        let sizes = in_memory.chain(self.stored.sizes()).filter(|(first, _)| *first <= through);
+        let fitting = sizes.scan(bytes, |left, (first, size)| {
+            *left = left.checked_sub(size as u64)?;
+            Some(first.prev())
+        });
+        fitting.last().unwrap_or(through)
+    }
+
     /// Frees the entries up to `through`, which must be durable. They remain part of the log.
     pub(super) fn evict(&mut self, through: LogIndex) {
         let count = through.0.saturating_sub(self.memory_base().last.index.0);

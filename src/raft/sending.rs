@@ -102,6 +102,7 @@ impl Sending {
         self.flow.acknowledged(now, offset, heartbeat / 2);
         if self.state == (OffsetState::Asked { offset: asked }) {
             self.state = OffsetState::Known;
+            self.flow.forget_sent();
             self.acknowledged = offset;
             self.sent = offset;
             self.since = now;

@@ -59,6 +59,9 @@ pub struct SnapshotChunk {
 pub(super) struct Snapshots {
     /// The newest durable snapshot, and its file's length.
     pub newest: Option<(SnapshotId, u64)>,
+    /// A follower that has this entry needs fewer bytes from the log than from that snapshot. `None`
+    /// unless this process has taken the snapshot.
+    pub break_even: Option<LogIndex>,
     /// The file that is being received.
     receiving: Option<Receiving>,
     /// The chunks received in this turn.
@@ -114,8 +117,9 @@ impl Snapshots {
         self.wants_another |= self.newest.is_some_and(|(newest, _)| newest == snapshot);
     }
 
-    fn note(&mut self, snapshot: SnapshotId, bytes: u64) {
+    fn note(&mut self, snapshot: SnapshotId, bytes: u64, break_even: Option<LogIndex>) {
         if self.newest.is_none_or(|(newest, _)| newest.index < snapshot.index) {
+            self.break_even = break_even;
             self.newest = Some((snapshot, bytes));
             self.wants_another = false;
         }
@@ -161,7 +165,7 @@ impl Raft {
     /// Records that this node's own snapshot is durable under its final name.
     pub fn snapshot_taken(&mut self, snapshot: SnapshotId, bytes: u64) {
         assert!(snapshot.index <= self.commit_index, "a snapshot includes only committed entries");
-        self.snapshots.note(snapshot, bytes);
+        self.snapshots.note(snapshot, bytes, Some(self.log.index_before(snapshot.index, bytes)));
     }
 
     /// The oldest snapshot that a follower is receiving, while the log may still grow to wait for
@@ -171,7 +175,7 @@ impl Raft {
             return None;
         };
         let taken = leading.followers.values().filter_map(|follower| follower.is_taking(now));
-        taken.min().filter(|_| self.log.total_bytes() < self.most_log_bytes())
+        taken.min().filter(|oldest| self.log.bytes_after(oldest.index) < self.most_log_bytes())
     }
 
     /// The most bytes of log that are kept for followers.
@@ -413,7 +417,7 @@ impl Raft {
     /// replaced, in which case the state machine must be loaded from the snapshot.
     pub fn install(&mut self, now: Instant, snapshot: &Snapshot) -> bool {
         self.snapshots.receiving.take_if(|held| held.snapshot == snapshot.id);
-        self.snapshots.note(snapshot.id, snapshot.bytes);
+        self.snapshots.note(snapshot.id, snapshot.bytes, None);
         let is_covered = snapshot.id.index <= self.commit_index;
         let replaces = !is_covered && !self.log.includes(snapshot.id);
         if replaces {

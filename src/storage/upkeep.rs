@@ -46,11 +46,12 @@ impl Storage {
 
     /// Starts reading a run of durable entries.
     pub(crate) fn read_log(&mut self, from: LogIndex) {
-        self.writer.compaction.reader.request(from);
+        self.writer.compaction.reader.request(from, self.snapshots.includes(from));
         self.attempt(|storage| storage.writer.go_on(&mut *storage.disk));
     }
 
-    /// The entries that [`Storage::read_log`] has read; empty if they were compacted away.
+    /// The entries that [`Storage::read_log`] has read; empty if a snapshot includes the first
+    /// one, and it was compacted away or is damaged.
     pub(crate) fn take_log_read(&mut self) -> Option<Vec<Entry>> {
         self.writer.compaction.reader.take_result()
     }

@@ -202,6 +202,11 @@ impl Snapshots {
         self.held.unwrap_or(usual)
     }
 
+    /// Whether a durable snapshot includes this entry.
+    pub(crate) fn includes(&self, index: LogIndex) -> bool {
+        self.kept.iter().any(|kept| kept.id.index >= index)
+    }
+
     /// Takes the oldest pending event.
     pub fn next_event(&mut self) -> Option<SnapshotEvent> {
         self.events.pop_front()

@@ -33,6 +33,8 @@ pub(crate) struct Reader {
     /// The requested extent; `first` is the wanted entry. It is looked up at once, because a later
     /// truncation would make the index point at a write in flight.
     wanted: Option<Extent>,
+    /// A snapshot includes the wanted entry, so damage to it is not fatal.
+    is_covered: bool,
     is_busy: bool,
     result: Option<Vec<Entry>>,
 }
@@ -81,7 +83,8 @@ impl Reader {
         }
     }
 
-    pub fn request(&mut self, from: LogIndex) {
+    pub fn request(&mut self, from: LogIndex, is_covered: bool) {
+        self.is_covered = is_covered;
         let found = self.extents.get(self.extents.partition_point(|extent| extent.last < from));
         self.wanted = found
             .filter(|extent| extent.first <= from)
@@ -139,7 +142,7 @@ impl Reader {
             disk.read_at(file, extent.start, &mut bytes)?;
             disk.close(file);
             entries = extent.decode(&bytes);
-            if entries.is_empty() {
+            if entries.is_empty() && !self.is_covered {
                 let problem = format!("entry {} cannot be read back", extent.first);
                 return Err(StorageError::corrupt(&path, extent.start, problem));
             }
