@@ -71,7 +71,14 @@ impl Bench {
             for event in &self.events {
                 self.clients.on_event(event.token().0 - FIRST_TOKEN, event);
             }
-            self.clients.read_queries(self.now, &mut self.scratch, &mut requests, false, |_| true);
+            self.clients.read_queries(
+                self.now,
+                &mut self.scratch,
+                &mut requests,
+                false,
+                |_| true,
+                |_, _, _| usize::MAX,
+            );
             if count > 0 && requests.len() >= count {
                 break;
             }
