@@ -141,13 +141,8 @@ fn allows_close(endings: &[Ending], pipeline: &[&str], target: &str) -> bool {
 
 /// Whether a case gives a wrong reply because of a known bug. Such a case must fail, so that its
 /// entry is removed with the fix.
-fn has_known_bug(before: &[&str], pipeline: &[&str], target: &str, endings: &[Ending]) -> bool {
+fn has_known_bug(pipeline: &[&str], target: &str, endings: &[Ending]) -> bool {
     match (target, endings) {
-        // A reply that `PROXY SETTLE` takes from the cache counts no subscribers.
-        ("PUBLISH news a", [Failure(_, AtOnce), NoPermission]) => true,
-        ("EXEC", [Failure(_, AtOnce), NoPermission | OutOfMemory | DiskFull]) => {
-            before.contains(&"PUBLISH news a")
-        }
         // Without a session, the script's own `LOADING` is retried until the timeout.
         ("PROXY OPEN", [NoPermission]) => pipeline[0].starts_with("EVAL_RO"),
         _ => false,
@@ -263,7 +258,7 @@ fn each_request_keeps_the_promise_however_its_attempts_end() {
                 let result = catch_unwind(AssertUnwindSafe(check));
                 assert_eq!(
                     result.is_err(),
-                    has_known_bug(&before, &pipeline, target, &endings),
+                    has_known_bug(&pipeline, target, &endings),
                     "{pipeline:?} after {before:?}, where {target} ends with {endings:?}"
                 );
                 let attempts = result.unwrap_or(0);
