@@ -134,6 +134,8 @@ pub enum Note<'a> {
     /// each key (u64, little-endian). `PROXY REWATCH` takes the same bytes. Only a link with a name
     /// gets this note.
     Watching(&'a [u8]),
+    /// This error is the result of a read-only script, even if it looks like a node's refusal.
+    ScriptError,
 }
 
 const MARKER: u8 = b'@';
@@ -148,6 +150,7 @@ impl<'a> Note<'a> {
             Note::Rewritten(args) => (4, &encode_args(args)),
             Note::Killed => (5, &[]),
             Note::Watching(revisions) => (6, revisions),
+            Note::ScriptError => (7, &[]),
         };
         [&[MARKER, kind][..], &(body.len() as u32).to_le_bytes(), body].concat()
     }
@@ -165,6 +168,7 @@ impl<'a> Note<'a> {
             4 => Note::Rewritten(decode_args(body)?),
             5 => Note::Killed,
             6 => Note::Watching(body),
+            7 => Note::ScriptError,
             _ => return Some((None, rest)),
         };
         Some((Some(note), rest))
@@ -186,6 +190,7 @@ mod tests {
             Note::Rewritten(Args::new(1, b"\x01\0\0\0a")),
             Note::Killed,
             Note::Watching(&[7; 16]),
+            Note::ScriptError,
         ] {
             let encoded = note.encode();
             let payload = [&encoded[..], b"+OK\r\n"].concat();

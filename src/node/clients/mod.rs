@@ -34,7 +34,7 @@ use super::notices::Notices;
 use super::replies::SILENCE;
 use crate::config::{NotifyFlags, Settings};
 use crate::kv::acl::Proof;
-use crate::kv::dispatch::{ConnectionSettings, Spec};
+use crate::kv::dispatch::{ConnectionSettings, Spec, Trait};
 use crate::kv::resend::invites_resend;
 use crate::kv::state::history::History;
 use crate::kv::state::history::Position;
@@ -484,6 +484,27 @@ impl Clients {
         if has_listed {
             self.read_done(origin.client);
         }
+    }
+
+    /// Answers a read that has run. A script can return any error, so a proxy gets a note with it.
+    #[inline]
+    pub fn answer_read(
+        &mut self,
+        origin: Origin,
+        command: &Spec,
+        mut reply: Reply,
+        effects: &mut Vec<Effect>,
+    ) {
+        if let Reply::Error(error) = &mut reply
+            && command.has(Trait::RunsScript)
+            && self.is_proxied(origin.client)
+        {
+            self.finish_error(origin, error);
+            let mut bytes = Note::ScriptError.encode();
+            reply.encode(Protocol::Resp2, &mut bytes);
+            reply = Reply::Encoded(bytes.into());
+        }
+        self.answer(origin, reply, effects);
     }
 
     /// Counts an error, and gives it the configured prefix.

@@ -130,6 +130,10 @@ impl Connection {
                 match note {
                     Some(Note::Subscribed(cursor)) => start = cursor,
                     Some(Note::Watching(revisions)) => self.setup.watched.note_revisions(revisions),
+                    // Without a session, a resend could not show whose error this is.
+                    Some(Note::ScriptError) if self.queue[0].session_refusal.is_some() => {
+                        return self.handle_answer(shared, Answer::Value, reply, start);
+                    }
                     _ => {}
                 }
                 return self.handle_answer(shared, answer, reply, start);

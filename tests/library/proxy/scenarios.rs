@@ -134,3 +134,16 @@ fn a_settled_publish_that_has_not_run_gets_the_exact_refusal() {
     assert_eq!(refusal(&endings[..2]), refusal(&[NoPermission]));
     assert_eq!(refusal(&endings), refusal(&[NoPermission]));
 }
+
+#[cfg(feature = "lua")]
+#[test]
+fn a_user_without_sessions_gets_the_error_of_a_script_but_not_that_of_a_node() {
+    // The second script takes several turns.
+    for (work, code) in [("", "LOADING"), ("for\ti=1,1e6\tdo\tend\t", "INDOUBT")] {
+        let mut network = Network::new();
+        network.server.operate("ACL SETUSER default -@all +eval_ro");
+        network.plan = vec![plan("EVAL_RO", &[Failure(Error("LOADING a snapshot"), Never); 2])];
+        let reply = call(&mut network, &format!("EVAL_RO {work}return{{err='{code}\\32own'}} 0"));
+        assert_eq!(reply, format!("-{code} own\r\n"));
+    }
+}

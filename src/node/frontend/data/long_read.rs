@@ -74,7 +74,7 @@ impl LongRead {
         let Some(reply) = context.store.within(self.origin.scope, run) else { return Some(self) };
         let reads = context.store.scripts.reads.take();
         backend.subscriptions.trackers_mut().note_script_reads(self.origin.client, reads);
-        backend.clients.answer(self.origin, reply, effects);
+        backend.clients.answer_read(self.origin, self.spec, reply, effects);
         None
     }
 }

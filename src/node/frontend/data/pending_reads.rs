@@ -242,7 +242,7 @@ impl Responder<'_> {
             }
         };
         if let Some(reply) = reply {
-            self.clients.answer(origin, reply, self.effects);
+            self.clients.answer_read(origin, command, reply, self.effects);
         }
     }
 }
