@@ -115,7 +115,7 @@ impl Raft {
     }
 
     /// Whether the log has space only for terms and votes, or too little for the next entry.
-    pub(super) fn log_is_full(&self) -> bool {
+    pub(crate) fn log_is_full(&self) -> bool {
         let refused_bytes = match &self.role {
             Role::Follower(following) => following.refused_bytes,
             _ => 0,

@@ -253,6 +253,14 @@ impl Frontend {
             reached(Mark::GrowthRefused);
             return backend.clients.answer(origin, refusal(refused), effects);
         }
+        // A proxy holds a write until it has a session, so its client would only see a timeout.
+        // While the log has any space, sessions are still needed for deletions.
+        if growth_refusal == Some(GrowthRefusal::Disk)
+            && command.name == "proxy|open"
+            && backend.replica.raft().log_is_full()
+        {
+            return backend.clients.answer(origin, refusal(GrowthRefusal::Disk), effects);
+        }
         // Invalid arguments are refused here instead of in the log. A command in a session must be
         // logged anyway, so that it uses up its sequence number.
         if command.version.prechecks_arguments() && !is_in_session {

@@ -153,7 +153,7 @@ impl Connection {
                 match integer(reply) {
                     Some(id @ 1..) => self.session = Some(Session::new(SessionId(id as u64))),
                     Some(_) => return self.lose_link(shared, false),
-                    // A user who may not write has no sessions. The node will say so itself.
+                    // The user may not write, or the log is full. The node will say so itself.
                     None => {
                         if let Some(request) = self.queue.get_mut(sent) {
                             request.session_refusal = Some(reply.into());
@@ -261,7 +261,13 @@ impl Connection {
                 if request.number.is_none() && request.session_refusal.is_some() =>
             {
                 let refusal = request.session_refusal.take().unwrap_or_default();
-                self.succeed(shared, &refusal, start);
+                if refusal.starts_with(b"-MISCONF ") {
+                    // The log has taken this copy, so it has space for a session again.
+                    request.is_in_doubt = false;
+                    self.lose_link_after_head(shared);
+                } else {
+                    self.succeed(shared, &refusal, start);
+                }
             }
             _ if request.number.is_none() => self.succeed(shared, reply, start),
             Answer::Value if class == Class::Pop && is_nil(reply) => {

@@ -1,6 +1,8 @@
 //! Situations that the table cannot express: the proxy's own commands fail, another client
 //! interferes, or the connection's state decides whether it survives its link.
 
+use raftkv::types::DiskSpace;
+
 use super::network::Ending::*;
 use super::network::Fate::*;
 use super::network::Network;
@@ -146,4 +148,17 @@ fn a_user_without_sessions_gets_the_error_of_a_script_but_not_that_of_a_node() {
         let reply = call(&mut network, &format!("EVAL_RO {work}return{{err='{code}\\32own'}} 0"));
         assert_eq!(reply, format!("-{code} own\r\n"));
     }
+}
+
+#[test]
+fn a_first_write_is_refused_for_a_full_disk_as_on_a_node() {
+    let mut network = Network::new();
+    network.server.set_disk_space(DiskSpace::Exhausted);
+    assert_eq!(error_code(&call(&mut network, "RPUSH log a")), Some("MISCONF"));
+    let replies = call(&mut network, "LLEN full; RPUSH log a");
+    assert!(replies.starts_with(":3\r\n-MISCONF "), "{replies}");
+    // A deletion waits until the log has space for it.
+    network.send(&["DEL full"]);
+    network.server.set_disk_space(DiskSpace::Scarce);
+    assert_eq!(network.receive(1), [":1\r\n"]);
 }
