@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::answer::{integer, values};
 use super::request::{Command, Request};
+use crate::kv::commands::server::watches::{as_arrays, push_compacted};
 use crate::limits;
 use crate::proto::proxy::Cursor;
 use crate::proto::reply_decoder::Value;
@@ -79,10 +80,11 @@ impl Listening {
         self.watches.values_mut().for_each(|(_, last)| *last = revision.max(*last));
     }
 
-    /// Records the events of watches among the pushes in `payload`.
-    pub fn pushed(&mut self, payload: &[u8]) {
+    /// Records the events of watches among the pushes in `payload`. Returns `false` if the node
+    /// has ended a watch that `can_move` to another node. A node sends that event by itself.
+    pub fn pushed(&mut self, payload: &[u8], can_move: bool) -> bool {
         if self.watches.is_empty() || is_on(Mutation::ProxyRepeatsEvents) {
-            return;
+            return true;
         }
         for value in values(payload) {
             let (Value::Push(parts) | Value::Array(parts)) = value else { continue };
@@ -97,11 +99,27 @@ impl Listening {
                 continue;
             };
             match self.watches.get_mut(prefix).filter(|_| label == b"kwatch") {
+                Some(_) if event == b"compacted" && can_move => return false,
                 Some(_) if event == b"compacted" => _ = self.watches.remove(prefix),
                 Some((_, last)) => *last = Revision(*revision as u64).max(*last),
                 None => {}
             }
         }
+        true
+    }
+
+    /// Ends the watches that need changes up to `floor`, and appends their last events to `output`.
+    pub fn end_watches_before(&mut self, floor: Revision, is_resp3: bool, output: &mut Vec<u8>) {
+        self.watches.retain(|prefix, (_, last)| {
+            if *last < floor {
+                let start = output.len();
+                push_compacted(output, prefix, floor);
+                if !is_resp3 {
+                    as_arrays(output, &[start]);
+                }
+            }
+            *last >= floor
+        });
     }
 
     /// The commands that repeat the watches and subscriptions on a link in `database`.

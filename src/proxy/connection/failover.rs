@@ -14,7 +14,7 @@ use crate::proxy::cluster::Usability;
 use crate::proxy::request::{Class, Command, Request};
 use crate::proxy::wire::Wire;
 use crate::testing::bugs::{Mutation, is_on};
-use crate::types::Instant;
+use crate::types::{Instant, Revision};
 
 /// Tells a client to drop its whole cache.
 const INVALIDATE_ALL: &[u8] = b">2\r\n$10\r\ninvalidate\r\n_\r\n";
@@ -234,22 +234,34 @@ impl Connection {
         if self.cancel_move(shared) {
             return;
         }
-        if refusal.starts_with(b"COMPACTED ") {
-            let Retries { compacted, failing_since, .. } = &mut self.retries;
-            compacted
-                .extend(self.link.as_ref().map(|it| it.node).filter(|it| !compacted.contains(it)));
+        let refusal = String::from_utf8_lossy(refusal);
+        if let Some(details) = refusal.strip_prefix("COMPACTED ") {
+            let Retries { compacted, failing_since, tried, .. } = &mut self.retries;
+            let floor = details.split(' ').next().and_then(|it| it.parse().ok()).map(Revision);
+            compacted.extend(self.link.as_ref().map(|link| (link.node, floor)));
+            let lowest_floor = compacted.values().flatten().min().copied();
             // Another node may have a longer history, even one that is not usable at this moment.
-            let may_wait =
-                failing_since.is_none_or(|it| shared.now.since(it) < shared.settings.timeout);
+            // A connection outlives its watches, so its commands must not time out meanwhile.
+            let patience = shared.settings.timeout / if floor.is_some() { 2 } else { 1 };
+            let may_wait = failing_since.is_none_or(|it| shared.now.since(it) < patience);
             let is_worth_trying = |node: u64| {
-                !compacted.contains(&node)
+                !compacted.contains_key(&node)
                     && (may_wait || shared.cluster.usability(node) == Usability::Usable)
             };
             if shared.cluster.keys().any(is_worth_trying) {
                 return self.lose_link(shared, false);
             }
+            if let Some(floor) = lowest_floor {
+                compacted.clear();
+                tried.clear();
+                self.setup.listening.end_watches_before(
+                    floor,
+                    self.setup.is_resp3,
+                    &mut self.output,
+                );
+                return self.replace_link(shared);
+            }
         }
-        let refusal = String::from_utf8_lossy(refusal);
         self.give_up(shared, &format!("it cannot be set up on another node: {refusal}"));
     }
 

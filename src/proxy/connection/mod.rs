@@ -33,7 +33,7 @@ mod silence;
 mod stop;
 mod timeout;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use input::Input;
 use send::ReplySizes;
@@ -50,7 +50,7 @@ use super::wire::Wire;
 use super::{Counters, Settings};
 use crate::failover::Backoff;
 use crate::limits;
-use crate::types::Instant;
+use crate::types::{Instant, Revision};
 
 /// What all connections use.
 pub(super) struct Shared {
@@ -141,8 +141,9 @@ struct Retries {
     paused_until: Instant,
     /// Since when the connection has needed a node and got no reply from one.
     failing_since: Option<Instant>,
-    /// The nodes that have lacked the history for resuming.
-    compacted: Vec<u64>,
+    /// The nodes that have lacked the history for resuming. One that has refused a watch has the
+    /// revision after which its history starts.
+    compacted: BTreeMap<u64, Option<Revision>>,
     /// How many links in a row have had no handshake in time.
     slow_links: u32,
 }

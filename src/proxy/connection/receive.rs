@@ -106,7 +106,13 @@ impl Connection {
             }
             Some(Note::Killed) => return self.close(shared),
             Some(_) => {}
-            None => self.setup.listening.pushed(push),
+            None => {
+                let can_move = !self.is_tied_to_link();
+                if !self.setup.listening.pushed(push, can_move) {
+                    // The next set-ups show whether any node has the watch's history.
+                    return self.lose_link(shared, false);
+                }
+            }
         }
         if self.phase == Phase::Open {
             self.output.extend_from_slice(push);

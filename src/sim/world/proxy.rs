@@ -139,6 +139,12 @@ impl ProxyHost {
         self.processes.get_mut(&(socket.owner() / OWNERS))
     }
 
+    /// How many nodes the newest process can use.
+    pub fn usable_nodes(&self) -> usize {
+        let nodes = self.processes[&self.newest()].report().nodes;
+        nodes.iter().filter(|node| node.problem.is_none()).count()
+    }
+
     /// Whether the socket's process has been told to stop.
     pub fn is_stopping(&self, socket: SocketId) -> bool {
         socket.owner() / OWNERS != self.newest()

@@ -14,6 +14,7 @@ from harness import (
     KIB,
     LONG_REQUESTS,
     MIB,
+    SMALL_LOG,
     Cluster,
     Node,
     ReplyError,
@@ -576,6 +577,34 @@ def test_kwatch_gets_each_change_once_in_its_database(scene):
     assert changed_keys(2) == [b"w:2", b"w:3"]
     change("w:4")
     assert changed_keys(1) == [b"w:4"]
+
+
+@pytest.mark.slow
+def test_kwatch_moves_when_its_node_installs_a_snapshot(new_cluster, cleanup):
+    cluster = new_cluster(3, SMALL_LOG | LONG_REQUESTS).start()
+    # The long timeout keeps the client on its node while that is paused.
+    scene = Scene(cluster, None, cleanup, "--node-timeout", "60s", "--timeout", "120s")
+    scene.client.call("KWATCH", "w:")
+    # This watch makes the other node keep its history, whenever the proxy's next probe comes.
+    scene.other.connect().call("KWATCH", "unused")
+    scene.others[1].lead()
+    with paused([scene.home]):
+        # A leader keeps its log for a follower that has recently made progress under it.
+        scene.other.lead()
+        scene.other.call("SET", "w:1", 1)
+        needed = scene.other.info()["raft_last_log_index"]
+
+        def compacted():
+            scene.other.fill(100)
+            for node in scene.others:
+                node.save()
+            return all(node.info()["raft_first_log_index"] > needed for node in scene.others)
+
+        wait_for("log compaction", compacted, timeout_s=60)
+    events = (it for it in iter(scene.client.read, None) if it[2] != b"progress")
+    assert next(events)[2::2] == [b"set", b"w:1"]
+    scene.other.call("SET", "w:2", 1)
+    assert next(events)[2::2] == [b"set", b"w:2"]
 
 
 @pytest.mark.slow

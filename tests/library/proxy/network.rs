@@ -116,7 +116,13 @@ pub struct Network {
 
 impl Network {
     pub fn new() -> Network {
-        let settings = Settings { timeout: TIMEOUT, ..Settings::new(vec!["node:1".into()]) };
+        Network::with_addresses(1)
+    }
+
+    /// The proxy takes each address of the node for another node.
+    pub fn with_addresses(count: usize) -> Network {
+        let addresses = (1..=count).map(|port| format!("node:{port}")).collect();
+        let settings = Settings { timeout: TIMEOUT, ..Settings::new(addresses) };
         let (server, proxy) = (Server::new(), Proxy::new(settings));
         let (client, replies, links, delayed, outage_until, plan, attempts) = Default::default();
         Network { server, proxy, client, replies, links, delayed, outage_until, plan, attempts }

@@ -7,6 +7,7 @@ use super::network::Ending::*;
 use super::network::Fate::*;
 use super::network::Network;
 use super::network::Symptom::*;
+use super::server::Output;
 use super::{error_code, plan};
 
 /// Sends a pipeline, and returns its replies.
@@ -161,4 +162,53 @@ fn a_first_write_is_refused_for_a_full_disk_as_on_a_node() {
     network.send(&["DEL full"]);
     network.server.set_disk_space(DiskSpace::Scarce);
     assert_eq!(network.receive(1), [":1\r\n"]);
+}
+
+/// The last event of a watch of `a`, in RESP2.
+const COMPACTED: &str = "*4\r\n$6\r\nkwatch\r\n$1\r\na\r\n$9\r\ncompacted\r\n:100\r\n";
+
+/// Makes the node of the newest link end the watch of `a` in place of its pending events, as it
+/// does after it has installed a snapshot.
+fn compact(network: &mut Network) {
+    *network.server.outputs.last_mut().unwrap() = vec![Output::Push(COMPACTED.into())];
+}
+
+#[test]
+fn a_compacted_watch_continues_on_a_node_that_has_its_history() {
+    let mut network = Network::with_addresses(3);
+    call(&mut network, "KWATCH a");
+    network.server.operate("SET a before");
+    let mut events = network.receive(1);
+    network.server.operate("SET a during");
+    compact(&mut network);
+    network.plan = vec![plan("KWATCH a", &[NotQueued("COMPACTED 100 changes"); 2])];
+    events.extend(network.receive(1));
+    assert_ne!(events[1], COMPACTED);
+    network.server.operate("SET a after");
+    events.extend(network.receive(1));
+    let values = Vec::from_iter(events.iter().filter_map(|event| event.lines().last()));
+    assert_eq!(values, ["before", "during", "after"]);
+}
+
+#[test]
+fn only_a_watch_whose_history_no_node_has_ends() {
+    for (protocol, marker) in [(2, "*"), (3, ">")] {
+        let mut network = Network::with_addresses(3);
+        call(&mut network, &format!("HELLO {protocol}; KWATCH a; KWATCH b FROM 100"));
+        compact(&mut network);
+        let refusals = ["COMPACTED 200 changes", "COMPACTED 100 changes", "COMPACTED 300 changes"];
+        network.plan = vec![plan("KWATCH a", &refusals.map(NotQueued))];
+        assert_eq!(network.receive(1), [COMPACTED.replace('*', marker)]);
+        assert_eq!(network.attempts, 3);
+        assert_eq!(call(&mut network, "KUNWATCH a; KUNWATCH b"), ":0\r\n:1\r\n");
+    }
+}
+
+#[test]
+fn a_compacted_watch_ends_if_its_connection_cannot_move() {
+    let mut network = Network::with_addresses(3);
+    call(&mut network, "KWATCH a; SUBSCRIBE __redis__:invalidate");
+    compact(&mut network);
+    assert_eq!(network.receive(1), [COMPACTED]);
+    assert_eq!(call(&mut network, "PING"), "*2\r\n$4\r\npong\r\n$0\r\n\r\n");
 }

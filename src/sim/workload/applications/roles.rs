@@ -382,12 +382,23 @@ impl Role for Subscriber {
 #[derive(Default)]
 struct Watcher {
     last: Option<i64>,
+    /// How often a node has refused to continue the watch.
+    refusals: usize,
+    /// Whether there has been a refusal for each node that the proxy could use.
+    may_end: bool,
 }
 
 impl Role for Watcher {
     fn connected(&mut self, _: &mut Context<'_>, _: SocketId) -> Vec<String> {
-        self.last = None;
+        *self = Watcher::default();
         lines(&["HELLO 3", "KWATCH p:watched"])
+    }
+
+    fn reached_proxy(&mut self, context: &mut Context<'_>, bytes: &[u8]) {
+        if contains(bytes, b"-COMPACTED ") {
+            self.refusals += 1;
+            self.may_end |= context.is_stopping || self.refusals >= context.proxy.usable_nodes();
+        }
     }
 
     fn direct(&mut self, context: &mut Context<'_>) -> Vec<String> {
@@ -407,7 +418,10 @@ impl Role for Watcher {
                     "watch-lossless: {value:?} after {before:?}"
                 );
             }
-            [_, _, Value::Bulk(event), _] if event == b"compacted" => self.last = None,
+            [_, _, Value::Bulk(event), _] if event == b"compacted" => {
+                assert!(self.may_end, "proxy-hides: a watch ended before all nodes were asked");
+                self.last = None;
+            }
             _ => {}
         }
     }
