@@ -37,6 +37,11 @@ use crate::types::{Lineage, SessionId};
 const UNSETTLED: &[u8] = b"-INDOUBT the node failed, and the cluster cannot tell any more whether the command was executed\r\n";
 
 /// Whether an earlier node may have accepted a command that is now refused with this error.
+///
+/// Any other `ERR` at queueing time follows from the command table and from fixed limits. A node
+/// that lags in its command set answers `CLUSTERDOWN`. The tables since 0.4.0 differ only in
+/// administrative commands, whose transactions are never resent. If a release lets another command
+/// be queued without a new command set, the older nodes' refusal of it belongs here.
 fn depends_on_node(error: &[u8]) -> bool {
     !error.starts_with(b"ERR ") || error == CommandError::TransactionsFull.message().as_bytes()
 }
