@@ -1,0 +1,180 @@
+//! Bulk loads and catching up over links with a limited rate.
+
+use std::time::Duration;
+
+use raftkv::proto::reply_decoder::Value;
+use raftkv::sim::script::{Kind, Settings};
+use raftkv::sim::{Cluster, Connection};
+use raftkv::types::ServerId;
+
+use super::values::{await_replies, bootstrapped_with, followers, ok};
+
+const SECOND: Duration = Duration::from_secs(1);
+/// What each of two followers gets from a leader that can send 3 MB/s.
+const LINK_KIB: u64 = 1465;
+
+fn with_delay(delay_us: u64) -> (Cluster, ServerId) {
+    let (delay_min_us, delay_max_us) = (delay_us, delay_us);
+    let settings = Settings {
+        delay_min_us,
+        delay_max_us,
+        request_timeout_ms: 2500,
+        segment_kib: 1024,
+        ..Cluster::calm()
+    };
+    let (mut cluster, leader) = bootstrapped_with(1, settings);
+    for (from, to) in [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)] {
+        cluster.strike(Kind::Slow, from, to, LINK_KIB);
+    }
+    (cluster, leader)
+}
+
+fn link_time(bytes: usize) -> Duration {
+    Duration::from_secs_f64(bytes as f64 / (LINK_KIB * 1024) as f64)
+}
+
+/// Sends a pipeline of `count` values, without waiting for the replies.
+fn load(cluster: &mut Cluster, id: ServerId, count: usize, bytes: usize) -> Connection {
+    let (client, value) = (cluster.connect(id), "x".repeat(bytes));
+    (0..count).for_each(|it| cluster.send(client, &[&format!("SET product:{it} {value}")]));
+    client
+}
+
+fn store(cluster: &mut Cluster, id: ServerId, count: usize) {
+    let client = load(cluster, id, count, 10_000);
+    assert_eq!(await_replies(cluster, client, count), vec![ok(); count]);
+}
+
+fn snapshot_all(cluster: &mut Cluster) {
+    cluster.alive().into_iter().for_each(|id| assert_eq!(cluster.call(id, "RAFT SNAPSHOT"), ok()));
+    cluster.run_for(2 * SECOND);
+}
+
+#[test]
+fn a_bulk_load_fills_the_link_and_delays_other_clients_little() {
+    let loads = [
+        (1, 800, 10_000, 1000),
+        (1, 800, 10_000, 20_000),
+        (16, 500, 1000, 1000),
+        (80, 1, 100_000, 1000),
+    ];
+    for case @ (writers, count, bytes, delay_us) in loads {
+        for is_forwarded in [false, true] {
+            let (mut cluster, leader) = with_delay(delay_us);
+            let id = if is_forwarded { followers(&cluster, leader)[0] } else { leader };
+            let (start, mut answered) = (cluster.now(), 0);
+            let clients: Vec<_> =
+                (0..writers).map(|_| load(&mut cluster, id, count, bytes)).collect();
+            for line in ["INCR orders", "GET orders", "RAFT HEALTH"].into_iter().cycle() {
+                let sent = cluster.now();
+                let (reply, took) = (cluster.call(id, line), cluster.now().since(sent));
+                assert!(
+                    !matches!(reply, Value::Error(_)) && took < SECOND / 2,
+                    "{case:?}: {line}: {reply:?} after {took:?}"
+                );
+                for reply in clients.iter().flat_map(|client| cluster.replies(*client)) {
+                    assert_eq!(reply, ok(), "{case:?}");
+                    answered += 1;
+                }
+                let used =
+                    link_time(writers * count * bytes).div_duration_f64(cluster.now().since(start));
+                assert!(used >= 0.7, "{case:?}, {is_forwarded}: only {answered} replies");
+                if answered == writers * count {
+                    break;
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn small_writes_that_fill_the_window_do_not_starve_a_large_one() {
+    let (mut cluster, leader) = with_delay(1000);
+    let line = format!("SET session:4821 {}", "x".repeat(4000));
+    let mut small = Vec::new();
+    let mut run = |cluster: &mut Cluster| {
+        for _ in 0..2000 {
+            cluster.run_for(SECOND / 1000);
+            if small.len() < 150 {
+                small.push(load(cluster, leader, 1, 4000));
+            }
+            for client in &small {
+                if let Some(reply) = cluster.replies(*client).pop() {
+                    assert_eq!(reply, ok());
+                    cluster.send(*client, &[&line]);
+                }
+            }
+        }
+    };
+    run(&mut cluster);
+    let large = load(&mut cluster, leader, 1, 100_000);
+    run(&mut cluster);
+    assert_eq!(cluster.replies(large), [ok()]);
+}
+
+#[test]
+fn a_throttled_pipeline_does_not_time_out_one_window_at_a_time() {
+    for (kind, seconds) in [(Kind::Isolate, 4), (Kind::Hang, 6)] {
+        let (mut cluster, leader) = with_delay(1000);
+        followers(&cluster, leader)
+            .into_iter()
+            .for_each(|id| cluster.strike(kind, id.0, 600_000, 0));
+        let client = load(&mut cluster, leader, 500, 10_000);
+        cluster.run_for(Duration::from_millis(2550));
+        let mut replies = cluster.replies(client);
+        assert!(!replies.is_empty(), "the first error comes after the request timeout");
+        cluster.run_for(seconds * SECOND - Duration::from_millis(2550));
+        replies.extend(cluster.replies(client));
+        assert_eq!(
+            replies.iter().filter(|it| matches!(it, Value::Error(_))).count(),
+            500,
+            "{kind:?}"
+        );
+    }
+}
+
+#[test]
+fn a_snapshot_transfer_keeps_its_speed_after_the_follower_restarts() {
+    for delay_us in [1000, 30_000] {
+        let (mut cluster, leader) = with_delay(delay_us);
+        let [away, _] = followers(&cluster, leader);
+        cluster.kill(away);
+        (0..2).for_each(|_| store(&mut cluster, leader, 500));
+        snapshot_all(&mut cluster);
+        cluster.start(away);
+        cluster.run_until(10 * SECOND, "most of the snapshot", |cluster| {
+            cluster.node(away).unwrap().status().receiving.is_some_and(|it| it.1 > 4_000_000)
+        });
+        cluster.kill(away);
+        cluster.start(away);
+        cluster.converge(link_time(5_000_000) * 3 / 2 + SECOND);
+    }
+}
+
+#[test]
+fn a_follower_gets_the_log_if_that_is_smaller_than_the_snapshot_and_still_there() {
+    for case in ["usual", "new leader", "larger", "removed"] {
+        let settings = Settings { snapshot_kib: 1024, ..Cluster::calm() };
+        let (mut cluster, leader) = bootstrapped_with(2, settings);
+        let [away, _] = followers(&cluster, leader);
+        store(&mut cluster, leader, 300);
+        cluster.run_for(2 * SECOND);
+        snapshot_all(&mut cluster);
+        cluster.kill(away);
+        cluster.run_for(35 * SECOND);
+        (0..if case == "larger" { 4 } else { 1 }).for_each(|_| store(&mut cluster, leader, 100));
+        snapshot_all(&mut cluster);
+        match case {
+            "new leader" => assert_eq!(cluster.call(leader, "RAFT TRANSFER"), ok()),
+            "removed" => {
+                store(&mut cluster, leader, 1);
+                snapshot_all(&mut cluster);
+            }
+            _ => {}
+        }
+        cluster.start(away);
+        cluster.converge(5 * SECOND);
+        let needs_snapshot = matches!(case, "larger" | "removed");
+        assert_eq!(cluster.struck("snapshot-received"), u64::from(needs_snapshot), "{case}");
+    }
+}
