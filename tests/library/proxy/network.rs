@@ -18,7 +18,7 @@ use raftkv::types::{DiskSpace, Instant, RequestSeq, ServerId, SessionId};
 use super::server::{Output, Server, client};
 
 /// The proxy's `--timeout`.
-const TIMEOUT: Duration = Duration::from_secs(4);
+pub const TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How an attempt ends, if not with the command's result.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -92,7 +92,7 @@ fn greeting() -> Vec<u8> {
 }
 
 /// A frame with a reply, or with a push if `sequence` is 0.
-fn reply_frame(sequence: u64, payload: &[u8]) -> Vec<u8> {
+pub fn reply_frame(sequence: u64, payload: &[u8]) -> Vec<u8> {
     let tag = ClientTag { session: SessionId::ZERO, sequence: RequestSeq(sequence) };
     let mut frame = Vec::new();
     encode_client_reply(tag, &mut frame, |out| out.extend(payload));
@@ -101,7 +101,7 @@ fn reply_frame(sequence: u64, payload: &[u8]) -> Vec<u8> {
 
 pub struct Network {
     pub server: Server,
-    proxy: Proxy,
+    pub proxy: Proxy,
     /// The client's socket, unless the proxy has closed it.
     pub client: Option<SocketId>,
     replies: Vec<String>,
@@ -112,20 +112,41 @@ pub struct Network {
     /// The start of each command whose attempts fail, one after another, and how each attempt ends.
     pub plan: Vec<(Command, Vec<Ending>)>,
     pub attempts: usize,
+    /// The link of the last attempt that has failed.
+    failed_link: Option<SocketId>,
+    /// A subcommand of `PROXY` that does not reach the node, and the reply that it gets instead.
+    pub stub: Option<(&'static str, Vec<u8>)>,
 }
 
 impl Network {
     pub fn new() -> Network {
-        Network::with_addresses(1)
+        Network::with(|_| {})
     }
 
     /// The proxy takes each address of the node for another node.
     pub fn with_addresses(count: usize) -> Network {
         let addresses = (1..=count).map(|port| format!("node:{port}")).collect();
-        let settings = Settings { timeout: TIMEOUT, ..Settings::new(addresses) };
+        Network::with(|it| *it = Settings { timeout: TIMEOUT, ..Settings::new(addresses) })
+    }
+
+    pub fn with(configure: impl FnOnce(&mut Settings)) -> Network {
+        let mut settings = Settings { timeout: TIMEOUT, ..Settings::new(vec!["node:1".into()]) };
+        configure(&mut settings);
         let (server, proxy) = (Server::new(), Proxy::new(settings));
         let (client, replies, links, delayed, outage_until, plan, attempts) = Default::default();
-        Network { server, proxy, client, replies, links, delayed, outage_until, plan, attempts }
+        Network {
+            server,
+            proxy,
+            client,
+            replies,
+            links,
+            delayed,
+            outage_until,
+            plan,
+            attempts,
+            failed_link: None,
+            stub: None,
+        }
     }
 
     /// Sends a pipeline once the node is reachable, on a new connection if the last one is closed.
@@ -161,12 +182,27 @@ impl Network {
         }
     }
 
+    /// Passes bytes to the proxy on the link that has fallen silent.
+    pub fn inject(&mut self, bytes: &[u8]) {
+        self.proxy.receive(self.server.now, self.failed_link.unwrap(), bytes);
+        self.exchange();
+    }
+
+    /// Resets every connection to the node, including the control connection.
+    pub fn reset_links(&mut self) {
+        for (socket, (connection, _)) in std::mem::take(&mut self.links) {
+            self.server.turn(Input::ClientGone { client: client(connection) });
+            self.proxy.lost(self.server.now, socket, "connection reset");
+        }
+    }
+
     /// Starts a graceful stop of the proxy.
     pub fn stop(&mut self) {
         self.proxy.stop(self.server.now, TIMEOUT);
     }
 
-    fn tick(&mut self) {
+    /// Lets 100 ms pass.
+    pub fn tick(&mut self) {
         assert!(self.server.now < Instant::ZERO.after(10 * TIMEOUT), "the client waits for ever");
         self.server.tick();
         self.proxy.tick(self.server.now, self.server.now);
@@ -189,6 +225,12 @@ impl Network {
             while let Some((_, link)) = self.links.get_mut(&socket)
                 && let Some((mark, command)) = link.requests.pop_front()
             {
+                if let Some((name, reply)) = &self.stub
+                    && command.starts_with(&["PROXY", name].map(Vec::from))
+                {
+                    self.server.outputs[connection].push(Output::Reply(reply.clone()));
+                    continue;
+                }
                 match self.next_ending(&command) {
                     None => self.server.send(connection, mark, &command),
                     Some(Ending::Failure(symptom, fate)) => {
@@ -269,6 +311,7 @@ impl Network {
     }
 
     fn fail(&mut self, socket: SocketId, connection: usize, symptom: Symptom) {
+        self.failed_link = Some(socket);
         self.forward_output(socket, connection);
         // A node closes a link when it sees the same client's next one. Under another name, the
         // link stays open, as it would on another node.

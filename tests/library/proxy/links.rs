@@ -1,0 +1,187 @@
+//! Links that are slow, that are replaced between commands, or that reach a node of another release,
+//! and the connections that the proxy closes by itself.
+
+use raftkv::limits;
+use raftkv::proto::args::push_arg;
+use raftkv::proto::frame::{FrameKind, encode_frame};
+
+use super::network::Ending::Failure;
+use super::network::Fate::{self, *};
+use super::network::Symptom::Silence;
+use super::network::{Network, TIMEOUT, reply_frame};
+use super::{error_code, plan};
+
+/// The number of ticks in twice the proxy's timeout.
+const TICKS: usize = 2 * TIMEOUT.as_millis() as usize / 100;
+
+fn call(network: &mut Network, commands: &[&str]) -> Vec<String> {
+    network.send(commands);
+    network.receive(commands.len())
+}
+
+/// Sends a command, after which its link delivers only what the test injects.
+fn send_unanswered(network: &mut Network, command: &str, fate: Fate) {
+    network.plan = vec![plan(command, &[Failure(Silence, fate)])];
+    network.send(&[command]);
+}
+
+/// Makes new control connections see a node of release 0.4.0.
+fn imitate_old_node(network: &mut Network) {
+    network.stub = Some(("CHECK", b"-ERR unknown subcommand 'CHECK'\r\n".into()));
+}
+
+#[test]
+fn a_reply_that_keeps_arriving_extends_the_timeout_only_if_it_is_large() {
+    for (length, is_awaited) in [(TICKS * 1024, true), (TICKS * 16, false)] {
+        let mut network = Network::new();
+        send_unanswered(&mut network, "GET a", Never);
+        let reply = format!("${length}\r\n{}\r\n", "x".repeat(length));
+        for chunk in reply_frame(1, reply.as_bytes()).chunks(length / TICKS) {
+            network.tick();
+            network.inject(chunk);
+        }
+        match is_awaited {
+            true => assert_eq!(network.receive(1), [reply]),
+            false => assert_eq!(error_code(&network.receive(1)[0]), Some("LOADING")),
+        }
+    }
+}
+
+#[test]
+fn a_command_is_neither_resent_nor_failed_while_its_node_receives_parts_of_it() {
+    let mut network = Network::new();
+    send_unanswered(&mut network, "RPUSH log a", Never);
+    for parts in 0..TICKS as u32 {
+        // See `LinkState`: the node knows the link, has no whole command, and has sent two replies.
+        let reply =
+            [&b"$9\r\n\x01"[..], &2u32.to_le_bytes(), &parts.to_le_bytes(), b"\r\n"].concat();
+        network.stub = Some(("CHECK", reply));
+        network.tick();
+    }
+    assert_eq!(network.attempts, 1);
+    // The transfer now stalls.
+    assert_eq!(network.receive(1), [":1\r\n"]);
+    assert_eq!(network.attempts, 2);
+}
+
+#[test]
+fn a_long_command_does_not_time_out_on_a_healthy_old_node() {
+    let mut network = Network::new();
+    imitate_old_node(&mut network);
+    send_unanswered(&mut network, "KEYS missing*", Never);
+    (0..TICKS).for_each(|_| network.tick());
+    network.inject(&reply_frame(1, b"*0\r\n"));
+    assert_eq!(network.receive(1), ["*0\r\n"]);
+    assert_eq!(network.attempts, 1);
+}
+
+#[test]
+fn a_watched_transaction_aborts_if_it_moves_to_an_old_node() {
+    for (is_old, expected) in [(false, "*1\r\n:1\r\n"), (true, "*-1\r\n")] {
+        let mut network = Network::new();
+        call(&mut network, &["WATCH log"]);
+        if is_old {
+            imitate_old_node(&mut network);
+        }
+        network.reset_links();
+        assert_eq!(call(&mut network, &["MULTI", "RPUSH log a", "EXEC"])[2], expected);
+    }
+}
+
+/// A node of release 0.4.0 does not refuse such a command itself.
+#[test]
+fn a_client_is_closed_if_stream_ids_make_its_xread_too_large_to_resend() {
+    for (key_bytes, stays_open) in [(1, true), (limits::KEY_BYTES, false)] {
+        let mut network = Network::new();
+        send_unanswered(&mut network, "XREAD BLOCK 0 STREAMS k $", Never);
+        let (key, count) = ("k".repeat(key_bytes), limits::COMMAND_BYTES / limits::KEY_BYTES);
+        let args = [vec!["XREAD", "BLOCK", "0", "STREAMS"], vec![&key; count], vec!["0-0"; count]];
+        let args = args.concat();
+        let mut encoded = (args.len() as u32).to_le_bytes().to_vec();
+        args.iter().for_each(|arg| push_arg(&mut encoded, arg.as_bytes()));
+        // This is a `Note::Rewritten`.
+        let note = [&b"@\x04"[..], &(encoded.len() as u32).to_le_bytes(), &encoded].concat();
+        network.inject(&reply_frame(0, &note));
+        assert_eq!(network.client.is_some(), stays_open);
+        assert_eq!(network.attempts, 1);
+    }
+}
+
+#[test]
+fn a_link_with_an_unexpected_frame_is_replaced_and_its_write_runs_once() {
+    let (mut network, mut frames) = (Network::new(), Vec::new());
+    send_unanswered(&mut network, "RPUSH log a", AtOnce);
+    encode_frame(FrameKind::ClientRequest, 0, &mut frames, |out| out.push(0));
+    frames.extend(reply_frame(1, b"+wrong\r\n"));
+    network.inject(&frames);
+    assert_eq!(network.receive(1), [":1\r\n"]);
+    assert_eq!(network.server.operate("LLEN log"), ":1\r\n");
+}
+
+#[test]
+fn discovery_skips_malformed_members_and_ignores_further_fields() {
+    let mut network = Network::new();
+    let status = "*4 $5 ready :1 :7 *3 *1 :2 :3 *3 :4 $6 node:4 +further ";
+    network.stub = Some(("STATUS", status.replace(' ', "\r\n").into()));
+    network.tick();
+    assert!(network.proxy.is_ready());
+    let addresses = network.proxy.report().nodes.into_iter().map(|node| node.address);
+    assert_eq!(Vec::from_iter(addresses), ["node:1", "node:4"]);
+}
+
+const INVALIDATE_ALL: &str = ">2\r\n$10\r\ninvalidate\r\n_\r\n";
+
+fn invalidation(key: &str) -> String {
+    format!(">2\r\n$10\r\ninvalidate\r\n*1\r\n${}\r\n{key}\r\n", key.len())
+}
+
+#[test]
+fn lettuce_gets_no_invalidation_of_a_key_that_it_read_before_it_turned_tracking_off() {
+    let mut network = Network::new();
+    call(&mut network, &["HELLO 3", "CLIENT SETINFO LIB-NAME Lettuce"]);
+    call(&mut network, &["CLIENT TRACKING ON", "GET old", "CLIENT TRACKING OFF"]);
+    call(&mut network, &["CLIENT TRACKING ON", "GET new"]);
+    network.reset_links();
+    assert_eq!(network.receive(3), [INVALIDATE_ALL, &invalidation("new"), INVALIDATE_ALL]);
+}
+
+#[test]
+fn a_watch_resumes_after_its_last_event_if_its_link_also_carries_invalidations() {
+    let mut network = Network::new();
+    call(&mut network, &["HELLO 3", "CLIENT TRACKING ON", "GET cached", "KWATCH job:"]);
+    network.server.operate("SET job:1 a");
+    assert!(network.receive(1)[0].contains("job:1"));
+    network.server.operate("SET cached a");
+    assert_eq!(network.receive(1), [invalidation("cached")]);
+    network.reset_links();
+    network.server.operate("SET job:2 a");
+    let mut events = network.receive(3);
+    events.retain(|push| push != INVALIDATE_ALL);
+    assert!(matches!(&events[..], [event] if event.contains("job:2")), "{events:?}");
+}
+
+#[test]
+fn a_silent_client_that_connects_during_a_stop_does_not_hold_it_up() {
+    let mut network = Network::new();
+    call(&mut network, &["PING"]);
+    network.stop();
+    let since = network.server.now;
+    network.proxy.accept(since);
+    while network.proxy.clients() > 0 {
+        assert!(network.server.now.since(since) < TIMEOUT / 4);
+        network.tick();
+    }
+}
+
+#[test]
+fn the_pop_of_a_client_that_exceeds_the_buffer_limit_takes_no_element() {
+    let mut network = Network::with(|settings| settings.max_buffer_bytes = 10_000);
+    send_unanswered(&mut network, "BLPOP empty 0", AtOnce);
+    network.send(&[&format!("RPUSH log {}", "x".repeat(10_000))]);
+    assert_eq!((network.client, network.proxy.clients()), (None, 1));
+    network.tick();
+    assert_eq!((network.attempts, network.proxy.clients()), (2, 0));
+    network.server.feed();
+    assert_eq!(network.server.operate("LLEN empty"), ":3\r\n");
+    assert_eq!(network.server.operate("LLEN log"), ":0\r\n");
+}
