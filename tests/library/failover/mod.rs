@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use raftkv::failover::{
-    Action, Backoff, ClientError, Command, Endpoints, Failover, LinkError, Outcome, Policy,
+    Action, Backoff, ClientError, Command, Doubt, Endpoints, Failover, LinkError, Outcome, Policy,
 };
+use raftkv::kv::in_session::SESSION_OVER;
 use raftkv::proto::reply_decoder::{ReplyDecoder, Value};
 use raftkv::types::{Instant, Lineage};
 
@@ -134,4 +135,29 @@ fn a_pipelined_transaction_that_is_refused_as_its_connection_breaks_is_not_resen
     while machine.poll(now).is_some() {}
     assert!(machine.is_idle());
     assert!(matches!(driver.run(command("MULTI"), &[]), Err(ClientError::BlockLost)));
+}
+
+#[test]
+fn a_command_in_the_callers_own_session_is_in_doubt_if_that_session_has_ended() {
+    let (mut driver, reply) = (Driver::new(Duration::from_secs(1)), format!("-{SESSION_OVER}"));
+    let result = driver.run(command("SESSION DO 9 1 1 INCR a"), &[("unnumbered", &reply)]);
+    assert!(matches!(result, Err(ClientError::InDoubt(Doubt::Server(it))) if it == SESSION_OVER));
+}
+
+#[test]
+fn an_empty_command_fails_without_a_request() {
+    let mut driver = Driver::new(Duration::from_secs(1));
+    assert!(matches!(driver.run(Command::new(&[""; 0]), &[]), Err(ClientError::NoCommand)));
+    driver.run(command("INCR a"), &[("open", ":5"), ("5.1", ":1")]).unwrap();
+}
+
+#[test]
+fn a_command_fails_at_once_without_endpoints() {
+    let policy = Policy { retry_timeout: Duration::from_secs(1), uses_sessions: true };
+    let machine = Failover::new(Endpoints::new(Vec::new(), Backoff::CLIENT), policy);
+    let mut driver = Driver { machine, now: Instant::ZERO, lineage: BOOTSTRAPPED };
+    for command in [command("GET a"), command("INCR a"), command("INCR a").persistent()] {
+        assert!(matches!(driver.run(command, &[]), Err(ClientError::NoEndpoint)));
+    }
+    assert_eq!(driver.now, Instant::ZERO);
 }
