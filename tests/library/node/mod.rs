@@ -13,6 +13,7 @@ mod hostile_peer;
 mod integrity;
 mod lineage;
 mod loading;
+mod log_readers;
 mod long_turns;
 mod lost_files;
 mod lua_growth;
