@@ -28,11 +28,18 @@ use grammar::Rules;
 /// Separates the steps of an input, so that a mutation of one step leaves the others unchanged.
 pub const SEPARATOR: u8 = 0xff;
 
-/// An input with this prefix starts from the deep trees and large values of `commands/large.txt`.
+/// An input starts from the deep trees and large values of `commands/large.txt` if it has this
+/// prefix, followed by the [`checksum`] of the rest.
 pub const LARGE_PREFIX: &[u8] = b"large";
 
 /// Bounds the time that one input takes.
 const STEPS: usize = 500;
+
+/// A run on large data is slow. Only one in 64 mutations of its input keeps this checksum valid, so
+/// such runs leave the fuzzer time for the others.
+pub fn checksum(data: &[u8]) -> u8 {
+    (crc32fast::hash(data) % 64) as u8
+}
 
 /// The first part of `data` selects the node's settings and the names in use. Each later part
 /// selects one step.
@@ -43,8 +50,8 @@ pub fn check(data: &[u8], observer: Observer<'_>) {
 /// Like [`check`], but starts with `template`, which is in the syntax of the grammar.
 pub fn run(template: &str, data: &[u8], observer: Observer<'_>) {
     let (rules, data) = match data.strip_prefix(LARGE_PREFIX) {
-        Some(rest) => (&grammar::LARGE, rest),
-        None => (&grammar::BASE, data),
+        Some([sum, rest @ ..]) if *sum == checksum(rest) => (&grammar::LARGE, rest),
+        _ => (&grammar::BASE, data),
     };
     replay::check(&generate(rules, template, data, observer).finish());
 }

@@ -41,7 +41,8 @@ fn input(seed: u64, steps: usize) -> Vec<u8> {
 }
 
 fn large_input(seed: u64, steps: usize) -> Vec<u8> {
-    [checks::LARGE_PREFIX, &input(seed, steps)].concat()
+    let rest = input(seed, steps);
+    [checks::LARGE_PREFIX, &[checks::checksum(&rest)], &rest].concat()
 }
 
 fn requested_seeds() -> Option<Range<u64>> {

@@ -15,7 +15,11 @@ const STEPS: usize = 40;
 fn commands_on_large_data_pass_the_check() {
     for seed in requested_seeds().unwrap_or(SEEDS) {
         print_seed(seed);
-        checks::check(&large_input(seed, STEPS), &mut |_, _| {});
+        let mut is_large = false;
+        checks::check(&large_input(seed, STEPS), &mut |command, _| {
+            is_large |= command.get(1).is_some_and(|key| key == b"deep:list");
+        });
+        assert!(is_large, "the input has not selected the large data");
     }
 }
 
