@@ -185,3 +185,16 @@ fn the_pop_of_a_client_that_exceeds_the_buffer_limit_takes_no_element() {
     assert_eq!(network.server.operate("LLEN empty"), ":3\r\n");
     assert_eq!(network.server.operate("LLEN log"), ":0\r\n");
 }
+
+#[test]
+fn a_pop_is_cancelled_even_if_its_own_size_keeps_the_buffers_over_the_limit() {
+    let mut network = Network::with(|settings| settings.max_buffer_bytes = 10_000);
+    send_unanswered(&mut network, &format!("BLPOP empty {} 0", "k".repeat(6000)), AtOnce);
+    // A second client connects. A write would close the pop's session, so it only reads.
+    network.client = None;
+    network.send(&[&format!("XREAD BLOCK 0 STREAMS {} 0", "k".repeat(5000))]);
+    (0..TICKS).for_each(|_| network.tick());
+    assert_eq!(network.proxy.report().counters.closed, 1);
+    network.server.feed();
+    assert_eq!(network.server.operate("LLEN empty"), ":3\r\n");
+}
