@@ -365,14 +365,13 @@ impl Proxy {
     fn enforce_buffer_limit(&mut self) {
         while self.buffer_bytes > self.shared.settings.max_buffer_bytes {
             let largest = self.connections.iter().max_by_key(|(_, entry)| entry.bytes);
-            let id = *largest.expect("the bytes belong to connections").0;
+            let (&id, entry) = largest.expect("the bytes belong to connections");
+            if entry.connection.is_settling() {
+                return;
+            }
             let cause =
                 "all connections together hold more than --max-buffer, and it holds the most";
             self.update(id, |connection, shared| connection.give_up(shared, cause));
-            if self.connections.contains_key(&id) {
-                // It stays until its blocking pop has been cancelled.
-                return;
-            }
         }
     }
 }

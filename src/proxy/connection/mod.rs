@@ -244,6 +244,11 @@ impl Connection {
         self.phase == Phase::Over
     }
 
+    /// Whether it is closed, but must stay until its blocking pop has been cancelled.
+    pub fn is_settling(&self) -> bool {
+        matches!(self.phase, Phase::Settling(_))
+    }
+
     pub fn is_listening(&self) -> bool {
         !self.setup.listening.is_empty()
     }
