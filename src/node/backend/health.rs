@@ -83,6 +83,7 @@ impl fmt::Display for Impairment {
 
 #[derive(Debug, Default)]
 pub struct Health {
+    checked_at: Instant,
     next_check: Instant,
     /// The last check's diagnosis, and since when every check has had one.
     impaired: Option<(Impairment, Instant)>,
@@ -178,6 +179,8 @@ impl Backend {
     ///
     /// It needs no deadline: a heartbeat or an election timeout starts a turn often enough.
     pub fn check_health(&mut self, now: Instant, effects: &mut Vec<Effect>) -> bool {
+        let checked_at = std::mem::replace(&mut self.health.checked_at, now);
+        let was_paused = now.since(checked_at) > self.stall_limit() && !self.replay.is_behind();
         self.health.next_check = now.after(self.config.raft.heartbeat / 2);
         let (boot, backlog) = (self.members.identity().boot, self.backlog());
         for (peer, note) in
@@ -206,7 +209,7 @@ impl Backend {
         // The leader stops sending to a follower whose disk is stalled long before the check fails.
         let stalling = (raft.disk_stall(now) > timeout).then_some(Impairment::DiskStalled);
         health.holds_writes = impairment.or(stalling);
-        if health.is_out_of_service || impairment == Some(Impairment::Lagging) {
+        if was_paused || health.is_out_of_service || impairment == Some(Impairment::Lagging) {
             self.replay.fall_behind();
         }
         self.report_health(now, impairment, now.since(since));

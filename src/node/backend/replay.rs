@@ -1,7 +1,7 @@
 //! Tracks whether this node has applied what the cluster committed while it was away.
 //!
-//! A node is *behind* from its start, and again after it has loaded a snapshot, lagged or been out of
-//! service. It then takes the leader's commit index as its target. The log may grow meanwhile, so it
+//! A node is *behind* from its start, and again after it has loaded a snapshot, lagged, or been paused
+//! or out of service. It then takes the leader's commit index as its target. The log may grow meanwhile, so it
 //! takes a new target each time, and has caught up once it reaches one within
 //! [`limits::REPLAY_WAIT`]. Until then it fails its health check.
 //!

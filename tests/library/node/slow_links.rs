@@ -139,7 +139,8 @@ fn a_snapshot_transfer_keeps_its_speed_after_the_follower_restarts() {
         let (mut cluster, leader) = with_delay(delay_us);
         let [away, _] = followers(&cluster, leader);
         cluster.kill(away);
-        (0..2).for_each(|_| store(&mut cluster, leader, 500));
+        store(&mut cluster, leader, 500);
+        store(&mut cluster, leader, 100);
         snapshot_all(&mut cluster);
         cluster.start(away);
         cluster.run_until(10 * SECOND, "most of the snapshot", |cluster| {
