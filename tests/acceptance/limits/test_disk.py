@@ -6,9 +6,14 @@ import subprocess
 import time
 
 import pytest
-from harness import KIB, MIB, TIMEOUT_S, ReplyError, wait_for
+from harness import KIB, LONG_REQUESTS, MIB, TIMEOUT_S, ReplyError, wait_for
+from verdicts import eventually, outline, status
 
 pytestmark = pytest.mark.disk
+
+SEGMENTS_OF_1_MIB = LONG_REQUESTS | {"storage.segment_bytes": MIB}
+# 256 keys with this value take 1 MiB.
+VALUE = b"v" * 4000
 
 
 @pytest.mark.slow
@@ -26,15 +31,63 @@ def test_four_times_the_data_plus_256_mib_is_enough(node_on_disk, keys, size, pa
     assert node.call("DBSIZE") == keys
 
 
+def leave_free(node, size):
+    """Fill the node's disk with an unrelated file, and return its path."""
+    path = node.data.with_name("other")
+    with path.open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(node.data).free - size)
+    return path
+
+
+def test_disk_of_the_recommended_size_is_healthy_throughout_snapshot_cycles(node_on_disk):
+    node = node_on_disk((4 * 16 + 4) * MIB, SEGMENTS_OF_1_MIB)
+    node.fill(16 * 256, VALUE)
+    for _ in range(40):
+        node.fill(4 * 256, VALUE)
+        assert outline(status([node])) == ["healthy"]
+
+
+def test_data_that_outgrows_the_disk_is_reported_while_writes_still_succeed(node_on_disk):
+    node = node_on_disk((3 * 32 + 4) * MIB, SEGMENTS_OF_1_MIB)
+    node.fill(30 * 256, VALUE)
+    eventually(lambda: status([node]), "healthy")
+    node.fill(34 * 256, VALUE)
+    eventually(lambda: status([node]), "degraded", "disk_low")
+    for _ in range(20):
+        node.fill(2 * 256, VALUE)
+    node.save()
+    eventually(lambda: status([node]), "degraded", "disk_low")
+    node.call("FLUSHALL")
+    eventually(lambda: status([node]), "healthy")
+
+
+def test_unrelated_file_that_takes_the_needed_space_is_reported(node_on_disk):
+    node = node_on_disk((4 * 16 + 4) * MIB, SEGMENTS_OF_1_MIB)
+    node.fill(16 * 256, VALUE)
+    other_file = leave_free(node, 24 * MIB)
+    eventually(lambda: status([node]), "degraded", "disk_low")
+    other_file.unlink()
+    eventually(lambda: status([node]), "healthy")
+
+
+def test_log_leaves_space_for_a_snapshot_that_began_with_ample_space(node_on_disk):
+    # The usual pace would let the log grow by half of this threshold during the snapshot.
+    node = node_on_disk(100 * MIB, SEGMENTS_OF_1_MIB | {"storage.snapshot_log_bytes": 1024 * MIB})
+    node.fill(32 * 256, VALUE)
+    node.call("BGSAVE")
+    for _ in range(50):
+        node.fill(20, b"v" * 100 * KIB)
+    node.save()
+    assert "the disk is full" not in node.log.read_text()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("remedy", ["FLUSHALL", "DEL", "free-space"])
 @pytest.mark.sample(every=2)
 def test_full_disk_clears_without_a_restart(node_on_disk, remedy):
     node = node_on_disk(717 * MIB)
-    other_file = node.data.with_name("other")
     if remedy == "free-space":
-        with other_file.open("wb") as file:
-            os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(node.data).free - MIB)
+        other_file = leave_free(node, MIB)
     with pytest.raises(ReplyError, match="MISCONF"):
         # Overwrites leave snapshots and a long log. The larger values then cannot fit.
         for size in [KIB] * 12 + [10 * KIB]:
