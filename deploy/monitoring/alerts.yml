@@ -141,11 +141,12 @@ groups:
           runbook_url: docs/MONITORING.md#raftkvslowfsync
 
       - alert: RaftkvDiskSpaceLow
-        expr: raftkv_disk_free_bytes < 2 * raftkv_memory_used_bytes + 256 * 1024 * 1024
+        # The estimate after `or` is for releases that do not report their need.
+        expr: raftkv_disk_free_bytes < (raftkv_disk_needed_bytes or 2 * raftkv_memory_used_bytes + 256 * 1024 * 1024)
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Free disk space is below twice the data size plus 256 MiB.
+          summary: The node has less free disk space than it needs.
           runbook_url: docs/MONITORING.md#raftkvdiskspacelow
 
       - alert: RaftkvSnapshotFailing

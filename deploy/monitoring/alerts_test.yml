@@ -230,7 +230,25 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "bad", severity: warning}
             exp_annotations:
-              summary: Free disk space is below twice the data size plus 256 MiB.
+              summary: The node has less free disk space than it needs.
+              runbook_url: docs/MONITORING.md#raftkvdiskspacelow
+
+  # Both the free space and the need fall during a snapshot cycle.
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_disk_free_bytes{instance="bad"}', values: '19e8-1e8x8 19e8-1e8x8 19e8-1e8x8'}
+      - {series: 'raftkv_disk_needed_bytes{instance="bad"}', values: '22e8-1e8x8 22e8-1e8x8 22e8-1e8x8'}
+      - {series: 'raftkv_memory_used_bytes{instance="bad"}', values: '1e9x30'}
+      - {series: 'raftkv_disk_free_bytes{instance="good"}', values: '22e8-1e8x8 22e8-1e8x8 22e8-1e8x8'}
+      - {series: 'raftkv_disk_needed_bytes{instance="good"}', values: '22e8-1e8x8 22e8-1e8x8 22e8-1e8x8'}
+      - {series: 'raftkv_memory_used_bytes{instance="good"}', values: '1e9x30'}
+    alert_rule_test:
+      - alertname: RaftkvDiskSpaceLow
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: warning}
+            exp_annotations:
+              summary: The node has less free disk space than it needs.
               runbook_url: docs/MONITORING.md#raftkvdiskspacelow
 
   - interval: 1m

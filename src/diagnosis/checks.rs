@@ -9,6 +9,7 @@ use super::report::Report;
 use super::{AWAIT_PAGES, Findings, JOIN_MISSING, duration, join_remedy, nodes, size};
 use crate::proto::trust::Trust;
 
+/// A node that is too old to report its need must have this much free beyond twice its data.
 const DISK_MARGIN_BYTES: u64 = 256 << 20;
 const CLOCK_OFFSET_MS: u64 = 1000;
 const CERTIFICATE_SECONDS: u64 = 14 * 86_400;
@@ -69,7 +70,8 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
     let mut problem = |code, message: String, action: &str| {
         found.problem(code, Some(id), message, action.to_owned());
     };
-    let needed = report.memory_used_bytes.saturating_mul(2).saturating_add(DISK_MARGIN_BYTES);
+    let estimate = report.memory_used_bytes.saturating_mul(2).saturating_add(DISK_MARGIN_BYTES);
+    let needed = report.disk_needed_bytes.unwrap_or(estimate);
     let free = size(report.disk_free_bytes);
     let add_disk = format!(
         "enlarge the disk or delete unrelated files, then confirm with `rkv-cli -c {address} SAVE`"

@@ -40,6 +40,8 @@ pub struct Report {
     /// 0 means none.
     pub(super) memory_limit_bytes: u64,
     pub(super) disk_free_bytes: u64,
+    /// The free space that it needs; `None` if the node is too old to report that.
+    pub(super) disk_needed_bytes: Option<u64>,
     pub(super) clients: u64,
     pub(super) clients_limit: u64,
     pub(super) clock_offset_ms: i64,
@@ -195,6 +197,7 @@ impl Report {
             memory_used_bytes: metric("memory_used_bytes")?,
             memory_limit_bytes: metric("memory_limit_bytes")?,
             disk_free_bytes: metric("disk_free_bytes")?,
+            disk_needed_bytes: metric("disk_needed_bytes").ok(),
             clients: metric("clients")?,
             clients_limit: metric("clients_limit")?,
             clock_offset_ms: (text("raft_clock_skew_ms")?.parse())

@@ -332,6 +332,18 @@ fn values_at_the_thresholds_are_healthy() {
 }
 
 #[test]
+fn free_disk_space_is_judged_by_the_need_that_the_node_reports() {
+    let needing = |bytes| {
+        Survey::voters(3).with_all(|report| {
+            (report.memory_used_bytes, report.disk_free_bytes) = (GIB, GIB);
+            report.disk_needed_bytes = Some(if report.id == 2 { bytes } else { 0 });
+        })
+    };
+    needing(GIB).is(Verdict::Healthy, &[]);
+    needing(GIB + 1).is(Verdict::Degraded, &["disk_low"]);
+}
+
+#[test]
 fn backup_is_judged_by_the_best_informed_node() {
     let stale = |report: &mut Report| report.backup_age_seconds = Some(301);
     Survey::voters(3).with_all(stale).is(Verdict::Degraded, &["backup_stale"]);

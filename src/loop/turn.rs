@@ -366,8 +366,10 @@ impl Server {
         self.log_bootstrap();
         self.watch_certificates();
         self.node.note_dropped_log_lines((self.dropped_log_lines)());
+        let data_bytes = self.node.machine().store().used_bytes() as u64;
         self.node.telemetry().host = HostMetrics {
             certificate_expiry: self.clients.tls.as_ref().map(|tls| tls.expiry),
+            disk_needed_bytes: self.storage.needed_bytes(data_bytes),
             disk_free_bytes: self.storage.free_bytes(),
             peak_resident_bytes: process::peak_resident_bytes(),
             system_bytes: process::ram_bytes(),

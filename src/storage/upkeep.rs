@@ -1,6 +1,8 @@
 //! Background duties: sealing an idle log, storing the cluster identity, and keeping disk space
 //! free for the next snapshot. Their errors are reported by [`Storage::check`].
 
+use std::os::unix::fs::MetadataExt as _;
+
 use super::Storage;
 use super::error::StorageError;
 use super::io::disk::Token;
@@ -42,6 +44,25 @@ impl Storage {
             .upkeep
             .free_bytes
             .get_or_insert_with(|| self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX))
+    }
+
+    /// The free space that a node with `data_bytes` of data needs now. It reads the real filesystem.
+    ///
+    /// On a tight disk, a snapshot cycle peaks at two snapshots, a log of 3/8 of the data, and up to
+    /// four segments. Rounding that up to three times the data gives the operator time to react. The
+    /// node's own files count towards that size, so the verdict is the same throughout the cycle.
+    /// But only a snapshot frees the log, so the next one must also fit beside the files that stay.
+    pub(crate) fn needed_bytes(&self, data_bytes: u64) -> u64 {
+        let (segment, compaction) = (self.writer.segment_bytes(), &self.writer.compaction);
+        let obsolete = (compaction.closed().count() - compaction.kept().count()) as u64 * segment;
+        let files = std::fs::read_dir(self.dir.join("log")).into_iter().flatten().flatten();
+        let listed: u64 = files.filter_map(|it| Some(it.metadata().ok()?.blocks() * 512)).sum();
+        // The segment that is being removed loses its name before its space is free.
+        let log = listed + obsolete.min(segment);
+        let kept: u64 = self.snapshots.kept().map(|(_, length)| length).sum();
+        let transient = self.snapshots.transient_bytes();
+        let for_cycle = (3 * data_bytes + 4 * segment).saturating_sub(log + kept + transient);
+        for_cycle.max(data_bytes.saturating_sub(transient + obsolete))
     }
 
     /// Starts reading a run of durable entries.

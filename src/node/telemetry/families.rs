@@ -122,6 +122,7 @@ fn scalars(metrics: &Metrics<'_>) -> Vec<Family> {
         ("memory_limit_bytes", "The memory limit in force; 0 means none.", store.limit_bytes),
         ("memory_resident_bytes", "The resident set size.", facts.resident_bytes),
         ("disk_free_bytes", "Free space for the data directory.", process.host.disk_free_bytes),
+        ("disk_needed_bytes", "Free space that the node needs.", process.host.disk_needed_bytes),
         ("disk_stalled", "Whether a log write is overdue.", raft.is_disk_stalled.into()),
         ("snapshots_total", "Snapshots taken or received.", process.events.snapshots),
         (

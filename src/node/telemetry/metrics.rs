@@ -53,6 +53,7 @@ pub struct ProcessMetrics<'a> {
 #[derive(Debug, Default)]
 pub struct HostMetrics {
     pub disk_free_bytes: u64,
+    pub disk_needed_bytes: u64,
     pub peak_resident_bytes: u64,
     /// The machine's RAM.
     pub system_bytes: u64,

@@ -64,6 +64,17 @@ impl Sweep {
         self.is_stopped = true;
     }
 
+    /// The bytes of the queued files that may not be free yet.
+    pub(crate) fn pending_bytes(&self) -> u64 {
+        let freed = match self.in_flight {
+            Some(Step::Release { through } | Step::Sync { through }) => {
+                through.saturating_sub(limits::SWEEP_STEP_BYTES)
+            }
+            _ => 0,
+        };
+        self.queue.iter().map(|file| file.length).sum::<u64>().saturating_sub(freed)
+    }
+
     /// Whether an operation is in flight.
     pub fn is_under_way(&self) -> bool {
         self.in_flight.is_some()

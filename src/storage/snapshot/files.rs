@@ -194,6 +194,15 @@ impl Snapshots {
         self.kept.iter().map(|kept| (kept.id, kept.length))
     }
 
+    /// The disk space of the snapshots that are being written or removed.
+    pub(crate) fn transient_bytes(&self) -> u64 {
+        let written = |slot: &Slot| match slot.in_flight {
+            Some(Step::Rename { length, .. } | Step::Name { length, .. }) => length,
+            _ => slot.writing.as_ref().map_or(0, |writing| writing.written),
+        };
+        written(&self.own) + written(&self.received) + self.sweep.pending_bytes()
+    }
+
     /// The index up to which the log may be compacted: the end of the second newest snapshot, or of
     /// the only one, or 0.
     pub fn covered(&self) -> LogIndex {
