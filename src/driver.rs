@@ -77,8 +77,8 @@ pub fn input(event: SnapshotEvent) -> Input {
 /// snapshot events; a disk error surfaces in [`Storage::check`].
 pub(crate) fn align(node: &mut Node, storage: &mut Storage, now: Instant) {
     storage.store_identity(node.lineage());
-    let is_tight = storage.make_space(node.machine().store().used_bytes() as u64);
-    node.set_disk_tight(is_tight);
+    let spare_bytes = storage.make_space(node.machine().store().used_bytes() as u64);
+    node.set_spare_disk(spare_bytes);
     while let Some(from) = node.exchange_log_read(storage.take_log_read()) {
         storage.read_log(from);
     }

@@ -323,8 +323,8 @@ impl Node {
         self.backend.replica.machine_mut().flip_bit(stored);
     }
 
-    pub(crate) fn set_disk_tight(&mut self, is_tight: bool) {
-        self.backend.snapshots.set_disk_tight(is_tight);
+    pub(crate) fn set_spare_disk(&mut self, bytes: u64) {
+        self.backend.snapshots.set_spare_disk(bytes);
     }
 
     pub(crate) fn note_dropped_log_lines(&mut self, count: u64) {

@@ -98,20 +98,20 @@ impl Storage {
         });
     }
 
-    /// Returns whether space is tight for a snapshot of `data_bytes` and the log written meanwhile.
-    /// If so, removes the fallback snapshot and the log that only it needs.
-    pub(crate) fn make_space(&mut self, data_bytes: u64) -> bool {
-        let free = self.free_bytes();
-        let is_tight = free < data_bytes + data_bytes / 2 + 3 * self.writer.segment_bytes()
-            || self.log_space().is_starved();
-        if is_tight {
+    /// Returns the free space beyond what a snapshot of `data_bytes` and the log written meanwhile
+    /// need. If there is none, removes the fallback snapshot and the log that only it needs.
+    pub(crate) fn make_space(&mut self, data_bytes: u64) -> u64 {
+        let reserve = data_bytes + data_bytes / 2 + 3 * self.writer.segment_bytes();
+        let free = if self.log_space().is_starved() { 0 } else { self.free_bytes() };
+        let spare = free.saturating_sub(reserve);
+        if spare == 0 {
             self.attempt(|storage| {
                 storage.snapshots.drop_surplus(1);
                 storage.snapshots.go_on_sweeping(&mut *storage.disk)?;
                 storage.compact(storage.snapshots.covered())
             });
         }
-        is_tight
+        spare
     }
 
     pub(super) fn attempt(&mut self, duty: impl FnOnce(&mut Storage) -> Result<(), StorageError>) {

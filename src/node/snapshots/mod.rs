@@ -54,8 +54,8 @@ pub struct Snapshots {
     last_save: ClusterTime,
     /// Whether the last attempt failed because the disk was full.
     lacks_space: bool,
-    /// Free space is low: snapshots start early, and writes may not outrun them.
-    is_disk_tight: bool,
+    /// How much more the disk can take before it is tight, once the driver has reported that.
+    spare_disk_bytes: Option<u64>,
     /// Log bytes applied since a snapshot was last started, whether or not it succeeded.
     bytes_since_attempt: u64,
     /// The store's size at that time, or in the snapshot that was loaded.
@@ -179,8 +179,13 @@ impl Snapshots {
         self.exports.held() > 0
     }
 
-    pub fn set_disk_tight(&mut self, is_tight: bool) {
-        self.is_disk_tight = is_tight;
+    pub fn set_spare_disk(&mut self, bytes: u64) {
+        self.spare_disk_bytes = Some(bytes);
+    }
+
+    /// Whether free space is low. Snapshots then start early, and writes may not outrun them.
+    fn is_disk_tight(&self) -> bool {
+        self.spare_disk_bytes == Some(0)
     }
 
     pub fn last_save(&self) -> ClusterTime {
@@ -232,7 +237,7 @@ impl Snapshots {
         let outruns_snapshot =
             self.taking.as_ref().zip(progress).is_some_and(|(taking, progress)| {
                 taking.pace.is_backlog_full(progress)
-                    || self.is_disk_tight
+                    || self.is_disk_tight()
                         && taking.pace.is_behind_schedule(progress, self.logged_bytes)
             });
         !self.is_loading() && !outruns_snapshot && !replica.machine().is_lazy_free_full()
@@ -286,13 +291,19 @@ impl Snapshots {
         };
         let mut encoded = Vec::new();
         let id = replica.machine_mut().begin_snapshot(context, &mut encoded);
+        let tight_bytes = schedule::tight_threshold(config, replica);
         let log_bytes = match replica.raft().wants_snapshot() {
             // A follower waits for this snapshot, and will need every entry appended while it is
             // taken and sent. Most of the in-memory log is reserved for the sending.
-            _ if self.is_disk_tight => schedule::tight_threshold(config, replica),
+            _ if self.is_disk_tight() => tight_bytes,
             true => replica.raft().most_log_bytes() as u64 / 2,
             false => snapshot_threshold(config, replica).max(last_doubled(replica)),
         };
+        // The log that is written meanwhile must not take the space that the snapshot needs.
+        let log_bytes = self.spare_disk_bytes.map_or(log_bytes, |spare| {
+            let extra = spare.saturating_mul(limits::SNAPSHOT_PACE_SHARE);
+            log_bytes.min(tight_bytes.saturating_add(extra))
+        });
         self.logged_bytes = 0;
         self.bytes_since_attempt = 0;
         self.used_at_attempt = replica.store().used_bytes() as u64;

@@ -77,7 +77,7 @@ impl Snapshots {
         if self.exports.is_active(now) {
             threshold = threshold.saturating_mul(limits::EXPORT_DEFERS);
         }
-        if self.is_disk_tight && !self.exports.is_active(now) {
+        if self.is_disk_tight() && !self.exports.is_active(now) {
             // A snapshot frees only the part of the log that did not add data.
             let growth = (replica.store().used_bytes() as u64).saturating_sub(self.used_at_attempt);
             threshold = threshold.min(tight_threshold(config, replica) + growth);
