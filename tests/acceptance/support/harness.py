@@ -145,6 +145,7 @@ class Node:
         self.credentials: Command = ()
         self.port, self.peer_port = cluster.reserve_port(), cluster.reserve_port()
         self.http_port = cluster.reserve_port()
+        self.peer_host = HOST
         # The client address in the membership, if that is not `address`.
         self.advertised: str | None = None
         self.data = cluster.root / f"node{node_id}"
@@ -161,7 +162,7 @@ class Node:
 
     @property
     def peer_address(self) -> str:
-        return f"{HOST}:{self.peer_port}"
+        return f"{self.peer_host}:{self.peer_port}"
 
     @property
     def http_address(self) -> str:
