@@ -1,0 +1,95 @@
+"""A client that writes faster than the peer links can carry is slowed down, and gets no errors."""
+
+import random
+import statistics
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from client_proxy import Proxy
+from faults import own_network
+from harness import ReplyError, encode
+from slow_network import SlowNetwork
+from slowness import ELECTIONS, FULL_SIZE, MB, Probe
+
+pytestmark = pytest.mark.slow
+
+VALUE = random.Random(0).randbytes(10_000)
+# The rate and the number of writes. Each load lasts more than two request timeouts.
+LOADS = [(3 * MB, 3000), (20 * MB, 8000)] if FULL_SIZE else [(3 * MB, 1000)]
+
+
+@pytest.fixture
+def cluster(cleanup, new_cluster):
+    cleanup.enter_context(own_network())
+    return new_cluster(3, ELECTIONS)
+
+
+@pytest.fixture
+def network(cluster):
+    network = SlowNetwork(cluster)
+    cluster.start()
+    return network
+
+
+@pytest.fixture(params=["leader", "follower", "proxy"])
+def server(request, cluster, network):
+    if request.param == "proxy":
+        return Proxy(cluster).start()
+    return cluster.leader_first()[request.param == "follower"]
+
+
+def send(client, commands):
+    for command in commands:
+        client.sendall(encode(command))
+
+
+def count_errors(client, commands):
+    replies = (client.read() for _ in commands)
+    return Counter(reply.code for reply in replies if isinstance(reply, ReplyError))
+
+
+@pytest.mark.parametrize(("rate", "writes"), LOADS)
+def test_bulk_load_causes_no_errors(cluster, network, server, rate, writes):
+    leader = cluster.leader_first()[0]
+    term = leader.info()["raft_term"]
+    network.limit(rate, loss=0.001)
+    client, commands = server.connect(), [("SET", key, VALUE) for key in range(writes)]
+    with (
+        Probe(server, "INCR", "n").running() as writer,
+        Probe(server, "GET", "n").running() as reader,
+        Probe(server, "RAFT", "HEALTH").running() as health,
+        ThreadPoolExecutor() as pool,
+    ):
+        before, start = network.sent(leader), time.monotonic()
+        sending = pool.submit(send, client, commands)
+        errors = count_errors(client, commands)
+        sending.result()
+        sent, took_s = network.sent(leader) - before, time.monotonic() - start
+    link_use, copies = sent / took_s / rate, sent / writes / len(VALUE)
+    print(f"{took_s:.1f} s, link use {link_use:.0%}, {copies:.2f} copies of each value")
+    print(writer, reader, health, sep="\n")
+    assert errors == {}
+    assert writer.errors + reader.errors + health.errors == []
+    assert server.call("DBSIZE") == writes + 1
+    assert int(server.call("GET", "n")) == len(writer.latencies_s)
+    assert leader.info()["raft_term"] == term
+    # Each follower needs one copy. More would mean that resends fill the link.
+    assert copies < 2.5
+    assert statistics.median(writer.latencies_s) < 0.5
+    if FULL_SIZE:
+        assert max(writer.latencies_s) < 0.5
+        assert link_use >= 0.7
+
+
+def test_client_may_send_its_whole_pipeline_before_it_reads(network, server):
+    network.limit(5 * MB)
+    # The sockets of this test's namespace must not absorb the requests or the replies.
+    for buffer in "tcp_rmem", "tcp_wmem":
+        Path("/proc/sys/net/ipv4", buffer).write_text("4096 131072 524288")
+    client = server.connect()
+    commands = [("SET", "k", VALUE, "GET")] * 1500
+    send(client, commands)
+    assert count_errors(client, commands) == {}
