@@ -109,10 +109,6 @@ pub(crate) const PROXY_STABLE: Duration = Duration::from_secs(1);
 /// How long the proxy tries to cancel the blocking pop of a client that has left.
 pub(crate) const PROXY_SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The longest list of publishing commands in a `PROXY SETTLE`, which is logged even if space is
-/// short. The messages beyond it count no receivers.
-pub(crate) const PROXY_PUBLISHED_BYTES: usize = 128 * 1024;
-
 /// A proxy that has only found nodes of an older release for this long exits. A new cluster needs a
 /// moment to activate its command set.
 pub(crate) const PROXY_OUTDATED_GRACE: Duration = Duration::from_secs(3);

@@ -18,11 +18,9 @@
 
 use super::send::holds_back_numbers;
 use super::{Connection, Expected, Link, Phase, Shared};
-use crate::kv::commands::data::proxy::list_published;
 use crate::kv::dispatch::Trait;
 use crate::kv::error::CommandError;
 use crate::kv::resend::CONFLICT;
-use crate::kv::table::TABLE;
 use crate::limits;
 use crate::proto::proxy::{CANCELLED, Cursor, Note};
 use crate::proxy::answer::{Answer, error, integer, is_nil};
@@ -296,10 +294,6 @@ impl Connection {
                     self.close(shared);
                 }
             }
-            Answer::Executed(text) if was_in_doubt => {
-                let text = text.strip_suffix(self.settle_suffix().as_bytes()).unwrap_or(text);
-                self.count_and_deliver(shared, &error(text));
-            }
             Answer::Executed(text) => self.count_and_deliver(shared, &error(text)),
             Answer::Forgotten => {
                 shared.counters.in_doubt += 1;
@@ -311,8 +305,7 @@ impl Connection {
                     && class != Class::Pop
                     && !is_on(Mutation::ProxyTrustsRefusal) =>
             {
-                self.queue[0].refusal =
-                    Some([text, self.settle_suffix().as_bytes()].concat().into());
+                request.refusal = Some(text.into());
                 self.rewind(shared, 1, false);
             }
             // A gap proves nothing if it is the number of a command whose outcome is unknown.
@@ -341,12 +334,6 @@ impl Connection {
         {
             self.replace_link(shared);
         }
-    }
-
-    /// What follows the refusal in a `PROXY SETTLE` for the oldest command.
-    fn settle_suffix(&self) -> String {
-        let queued = self.setup.queued().enumerate().map(|(at, it)| (Some(at), it.args()));
-        list_published(&TABLE, queued.chain([(None, self.queue[0].command.args())]))
     }
 
     /// Records that the session has counted the oldest command.

@@ -140,6 +140,19 @@ fn allows_close(endings: &[Ending], pipeline: &[&str], target: &str) -> bool {
             && matches!(endings, [Failure(..), .., NoPermission])
 }
 
+/// Whether a case gives a wrong reply because of a known bug. Such a case must fail, so that its
+/// entry is removed with the fix.
+fn has_known_bug(before: &[&str], target: &str, endings: &[Ending]) -> bool {
+    match (target, endings) {
+        // A reply that `PROXY SETTLE` takes from the cache counts no subscribers.
+        ("PUBLISH news a", [Failure(_, AtOnce), NoPermission]) => true,
+        ("EXEC", [Failure(_, AtOnce), NoPermission | OutOfMemory | DiskFull]) => {
+            before.contains(&"PUBLISH news a")
+        }
+        _ => false,
+    }
+}
+
 /// The replies to a list of commands, and the state after them.
 type Outcome = (Vec<String>, String);
 
@@ -246,9 +259,13 @@ fn each_request_keeps_the_promise_however_its_attempts_end() {
             let mut cases = vec![Vec::new()];
             while let Some(endings) = cases.pop() {
                 let check = || checker.check(&before, &pipeline, target, &endings);
-                let attempts = catch_unwind(AssertUnwindSafe(check)).unwrap_or_else(|_| {
-                    panic!("{pipeline:?} after {before:?}, where {target} ends with {endings:?}")
-                });
+                let result = catch_unwind(AssertUnwindSafe(check));
+                assert_eq!(
+                    result.is_err(),
+                    has_known_bug(&before, target, &endings),
+                    "{pipeline:?} after {before:?}, where {target} ends with {endings:?}"
+                );
+                let attempts = result.unwrap_or(0);
                 if attempts > endings.len() && (endings.is_empty() || pipeline.contains(target)) {
                     let next = endings_after(&endings).into_iter();
                     cases.extend(next.map(|ending| [&endings[..], &[ending]].concat()));

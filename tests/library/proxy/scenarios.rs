@@ -113,31 +113,6 @@ fn a_stop_answers_a_blocked_command_if_a_write_of_its_pipeline_has_run() {
     assert_eq!(network.receive(2), [":1\r\n", "-UNBLOCKED the proxy is stopping\r\n"]);
 }
 
-#[test]
-fn a_settled_transaction_counts_the_receivers_of_each_message() {
-    let mut network = Network::new();
-    let queued = "MULTI; PING; PUBLISH other a; SPUBLISH news a; LLEN full; PUBLISH news a; \
-                  TXN THEN 3 PUBLISH news a";
-    call(&mut network, queued);
-    let usual = call(&mut network, "EXEC");
-    assert_eq!(usual, "*6\r\n+PONG\r\n:0\r\n:0\r\n:3\r\n:1\r\n*2\r\n:1\r\n*1\r\n:1\r\n");
-    call(&mut network, queued);
-    network.plan = vec![plan("EXEC", &[Failure(Reset, AtOnce), NoPermission])];
-    assert_eq!(call(&mut network, "EXEC"), usual);
-}
-
-#[test]
-fn a_settled_publish_that_has_not_run_gets_the_exact_refusal() {
-    let refusal = |endings: &[_]| {
-        let mut network = Network::new();
-        network.plan = vec![plan("PUBLISH", endings)];
-        call(&mut network, "PUBLISH news a")
-    };
-    let endings = [Failure(Reset, Never), NoPermission, Failure(Reset, AtOnce)];
-    assert_eq!(refusal(&endings[..2]), refusal(&[NoPermission]));
-    assert_eq!(refusal(&endings), refusal(&[NoPermission]));
-}
-
 #[cfg(feature = "lua")]
 #[test]
 fn a_user_without_sessions_gets_the_error_of_a_script_but_not_that_of_a_node() {

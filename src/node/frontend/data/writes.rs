@@ -11,7 +11,6 @@ use super::DataPath;
 use super::gateway::Pending;
 use super::pending_reads::Responder;
 use crate::kv::acl::ANONYMOUS;
-use crate::kv::commands::data::proxy::count_settled_receivers;
 use crate::kv::dispatch::audience::count_receivers;
 use crate::kv::dispatch::logged::{self, Logged};
 use crate::kv::dispatch::{Audience, CommandArgs, Group, Spec, Task, Trait, during};
@@ -89,7 +88,6 @@ impl BatchObserver for Answering<'_> {
                 count
             };
             during(Task::Serve(sent.args), || {
-                count_settled_receivers(&TABLE, sent, &mut reply, &mut receivers);
                 count_receivers(&TABLE, sent, &mut reply, &mut receivers)
             });
         }
