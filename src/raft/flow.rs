@@ -2,8 +2,8 @@
 //! where heartbeats queue after the snapshot's chunks, and large on a fast one.
 //!
 //! The algorithm follows LEDBAT (RFC 6817). Queueing delay is a round trip's time minus the
-//! shortest one seen. While it is a small fraction of the heartbeat interval, the window doubles
-//! with each round trip; above that, the window shrinks in proportion. A jittery link looks slow
+//! shortest one seen. While it is a small fraction of the heartbeat interval, the window grows
+//! with each round trip; above that, it shrinks in proportion. A jittery link looks slow
 //! occasionally and a slow link always, so the minimum of several samples decides (the RFC's
 //! current delay filter), unless a single delay is extreme.
 
@@ -18,6 +18,10 @@ const LATE_ANSWERS: u32 = 16;
 /// A single delay of this many times the target shrinks the window at once, because heartbeats that
 /// late could trigger an election.
 const FAR_TOO_LONG: u32 = 4;
+
+/// The chunks of a window. The time to transmit one counts as queueing delay, so with fewer a window
+/// could not fill a long link.
+const WINDOW_CHUNKS: u64 = 8;
 
 /// The window of one transfer.
 #[derive(Debug)]
@@ -50,10 +54,10 @@ impl Flow {
         self.window
     }
 
-    /// The size of the next chunk. A window holds at least two, so that the link is never idle.
+    /// The size of the next chunk. A window holds several, so that the link is never idle.
     pub fn chunk_bytes(&self) -> u64 {
-        let half = self.window / 2;
-        half.clamp(limits::SNAPSHOT_WINDOW_BYTES_MIN, limits::SNAPSHOT_CHUNK_BYTES as u64)
+        let share = self.window / WINDOW_CHUNKS;
+        share.clamp(limits::SNAPSHOT_WINDOW_BYTES_MIN, limits::SNAPSHOT_CHUNK_BYTES as u64)
     }
 
     /// Records that a chunk ending at `through` was sent. Of chunks sent together the last is
@@ -67,7 +71,7 @@ impl Flow {
     }
 
     /// Adjusts the window after the follower has written everything before `through`. `target` is
-    /// the longest acceptable queueing delay.
+    /// the acceptable queueing delay on a short link; a long one may have twice that.
     pub fn acknowledged(&mut self, now: Instant, through: u64, target: Duration) {
         let Some((_, sent_at)) = self.timed.take_if(|(end, _)| *end <= through) else {
             return;
@@ -76,10 +80,15 @@ impl Flow {
         let quickest = self.quickest.map_or(took, |quickest| quickest.min(took));
         self.quickest = Some(quickest);
         let waited = took - quickest;
+        // TCP holds everything back for a round trip after a loss. A long link stays busy meanwhile
+        // only if more is in flight.
+        let target = quickest.clamp(target, 2 * target);
+        let window = self.window;
+        let fitting =
+            |delay| (window as f64 * (quickest + target).div_duration_f64(quickest + delay)) as u64;
         if waited <= target {
-            // Doubling the window doubles the delay.
-            let factor = if waited <= target / 2 { 2 } else { 1 };
-            return self.resize(self.window * factor);
+            let wanted = if waited <= target / 4 { u64::MAX } else { fitting(waited) };
+            return self.resize(wanted.min(2 * window));
         }
         self.late += 1;
         self.least_late = self.least_late.min(waited);
@@ -90,8 +99,7 @@ impl Flow {
         } else {
             return;
         };
-        let fitting = u128::from(self.window) * target.as_nanos() / delay.as_nanos();
-        self.resize((fitting as u64).min(self.window / 2));
+        self.resize(fitting(delay));
     }
 
     /// Stops timing a chunk that the follower has discarded, and so will not acknowledge.
@@ -178,6 +186,16 @@ mod tests {
             let chunk_time = Duration::from_nanos(LEAST * 1_000_000_000 / (rate * 1024));
             assert!(longest <= 2 * (TARGET + chunk_time), "{rate} KiB/s: {longest:?}");
             assert!(bytes >= 20 * rate * 1024 * 9 / 10, "{rate} KiB/s: {bytes}");
+        }
+    }
+
+    #[test]
+    fn a_long_link_is_saturated() {
+        for (delay_ms, rate) in [(30, 300_000), (30, 3_000_000), (30, 10_000_000), (80, 3_000_000)]
+        {
+            let (bytes, longest) = send(&mut Flow::new(), Duration::from_secs(30), delay_ms, rate);
+            assert!(bytes >= 30 * rate * 9 / 10, "{delay_ms} ms, {rate}: {bytes}");
+            assert!(longest <= 4 * TARGET, "{delay_ms} ms, {rate}: {longest:?}");
         }
     }
 

@@ -94,7 +94,7 @@ impl Sending {
 
     /// Handles the response to the chunk at `asked`: the follower has written the file up to
     /// `offset`. Responses may arrive late, so only the response to a probe can move the offset
-    /// back. The window is sized to delay heartbeats by at most half of `heartbeat`.
+    /// back. The window is sized to delay heartbeats by about half of `heartbeat`.
     pub fn answered(&mut self, now: Instant, asked: u64, offset: u64, heartbeat: Duration) {
         if offset > self.total {
             return;

@@ -13,6 +13,9 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use crate::limits;
 use crate::types::{Instant, ServerId};
 
+/// The most bytes that arrive at once over a link with a limited rate.
+const SLOW_CHUNK_BYTES: usize = 64 * 1024;
+
 /// The kernel's initial retransmission timeout.
 const RETRANSMISSION: Duration = Duration::from_millis(200);
 
@@ -272,7 +275,11 @@ impl Network {
     }
 
     /// Sends bytes from one end.
-    pub fn send(&mut self, now: Instant, id: StreamId, end: usize, bytes: Bytes) {
+    pub fn send(&mut self, now: Instant, id: StreamId, end: usize, mut bytes: Bytes) {
+        // A slow link delivers the start of a large write long before its end.
+        while bytes.len() > SLOW_CHUNK_BYTES && self.rate(id, end).is_some() {
+            self.push(now, id, end, Arrival::Bytes(bytes.split_to(SLOW_CHUNK_BYTES)));
+        }
         self.push(now, id, end, Arrival::Bytes(bytes));
     }
 
@@ -343,7 +350,18 @@ impl Network {
         self.fly(now, id, end, what);
     }
 
+    /// The bytes per second that one end can send, if that is limited.
+    fn rate(&self, id: StreamId, end: usize) -> Option<u64> {
+        let hosts = self.streams.get(&id)?.hosts;
+        match (hosts[end], hosts[1 - end]) {
+            (Host::Server(from), Host::Server(to)) => self.slow.get(&(from, to)).copied(),
+            (Host::Server(_), Host::Client(client)) => self.slow_clients.get(&client).copied(),
+            _ => None,
+        }
+    }
+
     fn fly(&mut self, now: Instant, id: StreamId, end: usize, what: Arrival) {
+        let rate = self.rate(id, end);
         let mut delay = self.draw_delay();
         if self.loss_pm > 0 && self.random.random_range(0..1000) < self.loss_pm {
             self.lost_segments += 1;
@@ -356,14 +374,9 @@ impl Network {
             Arrival::Ended | Arrival::Closed => 0,
         };
         let mut at = now.after(delay);
-        let rate = match (stream.hosts[end], stream.hosts[1 - end]) {
-            (Host::Server(from), Host::Server(to)) => self.slow.get(&(from, to)),
-            (Host::Server(_), Host::Client(client)) => self.slow_clients.get(&client),
-            _ => None,
-        };
         if let Some(rate) = rate {
             self.slowed += 1;
-            let takes = Duration::from_nanos(length as u64 * 1_000_000_000 / rate.max(&1));
+            let takes = Duration::from_nanos(length as u64 * 1_000_000_000 / rate.max(1));
             at = at.max(lane.last_arrival).after(takes);
         }
         lane.in_flight += length;

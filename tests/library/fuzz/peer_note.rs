@@ -128,7 +128,7 @@ fn notes_keep_their_released_bytes() {
 #[test]
 fn a_later_release_may_add_notes_and_fields() {
     assert_eq!(PeerNote::decode(&args(&[b"unknown", b"1"])), None);
-    let [known, longer] = [27, 40].map(|length| args(&[b"alive", &vec![1; length]]));
+    let [known, longer] = [35, 40].map(|length| args(&[b"alive", &vec![1; length]]));
     assert_eq!(PeerNote::decode(&longer).unwrap().encode(), known);
 }
 

@@ -193,14 +193,18 @@ fn guest_peer_stays_connected_until_the_log_reaches_its_membership() {
 fn isolated_leader_with_uncommitted_membership_is_reached_by_the_new_leader() {
     let (mut cluster, _) = bootstrapped(3, 6);
     transfer(&mut cluster, 2, 1);
+    let client = cluster.connect(server(1));
+    // Large enough that each is an entry of its own.
+    let large = "x".repeat(raftkv::limits::PENDING_BATCH_BYTES);
+    // A fast load widens the write window, so that the node takes the later writes at once.
+    cluster.send(client, &[format!("SET key {large}").as_str(); 400]);
+    cluster.run_for(SECOND);
+    let before = cluster.node(server(1)).unwrap().raft().commit_index();
     // 1. Node 1 is partitioned and asked to remove node 2, at an index far past the others' logs.
     for id in [2, 3] {
         cluster.cut(server(1), server(id));
     }
-    let client = cluster.connect(server(1));
-    // Large enough that each is an entry of its own.
-    let large = "x".repeat(raftkv::limits::PENDING_BATCH_BYTES);
-    for value in 0..200 {
+    for value in 0..80 {
         cluster.send(client, &[&format!("SET key{value} {large}")]);
         cluster.run_for(Duration::from_micros(100));
     }
@@ -208,7 +212,7 @@ fn isolated_leader_with_uncommitted_membership_is_reached_by_the_new_leader() {
     cluster.run_for(Duration::from_millis(20));
     let alone = cluster.node(server(1)).unwrap().raft();
     let wrong = alone.membership_index();
-    assert!(alone.membership().is_joint() && wrong > LogIndex(60), "{wrong}");
+    assert!(alone.membership().is_joint() && wrong > LogIndex(before.0 + 60), "{wrong}");
     // 2. The others continue without it. Node 4 joins and becomes leader.
     cluster.run_until(5 * SECOND, "a new leader is elected", |c| {
         c.leader().is_some_and(|l| l != server(1))
