@@ -15,5 +15,6 @@ WORKDIR /data
 VOLUME /data
 ENV RAFTKV_LISTEN_CLIENT=:7101 RAFTKV_LISTEN_PEER=:7201 RAFTKV_LISTEN_HTTP=:7301
 EXPOSE 7101 7201 7301
-HEALTHCHECK --interval=5s --timeout=5s --start-period=60s CMD ["raftkvd", "health"]
+# A node is unready until it has replayed its log, and Swarm replaces an unhealthy container.
+HEALTHCHECK --interval=5s --timeout=5s --start-period=15m CMD ["raftkvd", "health"]
 ENTRYPOINT ["raftkvd"]

@@ -35,7 +35,10 @@ groups:
           runbook_url: docs/MONITORING.md#raftkvnoleader
 
       - alert: RaftkvNodeUnavailable
-        expr: raftkv_available == 0 and raftkv_has_leader == 1
+        # A node has 15 minutes to load its snapshot and replay its log.
+        expr: >-
+          raftkv_available == 0 and raftkv_has_leader == 1
+          unless (raftkv_loading == 1 unless raftkv_available offset 15m == 0)
         for: 1m
         labels: {severity: warning}
         annotations:

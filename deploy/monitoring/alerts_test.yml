@@ -76,6 +76,25 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'raftkv_available{instance="stuck"}', values: '0x30'}
+      - {series: 'raftkv_has_leader{instance="stuck"}', values: '1x30'}
+      - {series: 'raftkv_loading{instance="stuck"}', values: '1x30'}
+      - {series: 'raftkv_available{instance="restarted"}', values: '1x9 0x20'}
+      - {series: 'raftkv_has_leader{instance="restarted"}', values: '1x30'}
+      - {series: 'raftkv_loading{instance="restarted"}', values: '0x9 1x20'}
+    alert_rule_test:
+      - alertname: RaftkvNodeUnavailable
+        eval_time: 10m
+      - alertname: RaftkvNodeUnavailable
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {instance: "stuck", severity: warning}
+            exp_annotations:
+              summary: The node knows a leader but cannot serve commands.
+              runbook_url: docs/MONITORING.md#raftkvnodeunavailable
+
+  - interval: 1m
+    input_series:
       - {series: 'raftkv_peer_reachable{peer="2",instance="bad"}', values: '0x30'}
       - {series: 'raftkv_is_leader{instance="bad"}', values: '1x30'}
       - {series: 'raftkv_peer_reachable{peer="2",instance="good"}', values: '0x30'}
