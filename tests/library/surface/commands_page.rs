@@ -30,7 +30,7 @@ Commands that do not access data take at most 65,536. |
 command was not executed. |
 | `INDOUBT ...` | The write may have been applied, or may still be applied later. |
 | `PANICKED ...` | The same command has crashed a node, and was not executed. |
-| `LOADING ... (NN%)` | This node is loading a snapshot. Try another node. |
+| `LOADING ... (NN%)` | This node is loading a snapshot or replaying its log. Try another node. |
 | `OOM ...` | The store has reached its memory limit. Commands marked *grows* are rejected. |
 | `MISCONF ...` | Too many nodes have full disks. Commands marked *grows* are rejected. |
 | `READONLY ...` | A live migration is running. Writes are rejected until its cut-over. |
