@@ -393,6 +393,11 @@ impl Node {
         self.frontend.data.read_allowance(&self.backend, client, partial_bytes, taken_bytes)
     }
 
+    /// Whether a client has input that was left unread for lack of an allowance.
+    pub(crate) fn is_throttled(&self, client: ClientId) -> bool {
+        self.backend.clients.get(client).is_some_and(|it| it.burst.is_throttled)
+    }
+
     /// The driver has left a client's input unread, because its allowance was zero.
     pub(crate) fn client_throttled(&mut self, client: ClientId) {
         self.backend.clients.note_throttled(client);

@@ -49,6 +49,11 @@ impl Contacts {
         self.connected.insert(peer, contact);
     }
 
+    /// Makes the next check send a note to every peer.
+    pub fn notify_soon(&mut self) {
+        self.connected.values_mut().for_each(|contact| contact.next_note = Instant::ZERO);
+    }
+
     pub fn peer_down(&mut self, peer: ServerId) {
         self.connected.remove(&peer);
     }

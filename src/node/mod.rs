@@ -326,6 +326,9 @@ impl Node {
             Input::Stop => {
                 self.stopping.begin(now);
                 self.frontend.stop(now);
+                // The successor must know of the stop before it leads, or it might hand back.
+                self.backend.contacts.notify_soon();
+                self.backend.health.check_soon();
             }
         }
         self.backend.replica.check_monotone();

@@ -97,10 +97,10 @@ impl Node {
     fn resume_clients(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         self.frontend.release_reads(&mut self.backend, now, effects);
         self.check_absent_watches();
-        if self.backend.health.is_due(now) && self.backend.check_health(now, effects) {
+        let is_stopping = self.stopping.has_begun();
+        if self.backend.health.is_due(now) && self.backend.check_health(now, is_stopping, effects) {
             self.frontend.disconnect_listeners(&mut self.backend, effects);
         }
-        let is_stopping = self.stopping.has_begun();
         self.frontend.waits.advance(
             &mut self.frontend.data,
             &mut self.backend,

@@ -70,7 +70,7 @@ pub enum AdminRequest {
     },
     /// `RAFT TRANSFER`: transfers leadership.
     Transfer {
-        /// The new leader, or `None` for the most up-to-date member.
+        /// The new leader, or `None` for the voter that can serve soonest.
         to: Option<ServerId>,
     },
 }

@@ -83,7 +83,8 @@ pub struct Alive {
     pub hold: Option<(bool, Boot)>,
     /// Whether the sender is halted. The field is omitted unless it is, or a backlog follows.
     pub is_halted: bool,
-    /// The entries that the sender must replay before it can serve. The field is omitted if it is 0.
+    /// The entries that the sender must replay before it can serve, or `u64::MAX` if it is about to
+    /// stop. The field is omitted if it is 0.
     pub backlog: u64,
 }
 

@@ -72,10 +72,12 @@ impl Raft {
         self.successor_where(now, Urgency::MustGo, |_| true)
     }
 
-    /// Whether this leader knows of nothing that would keep a voter from serving at once.
+    /// Whether this leader knows of nothing that would keep a voter from serving at once, or make
+    /// it hand the leadership on.
     pub(crate) fn is_ready_successor(&self, now: Instant, id: ServerId) -> bool {
-        self.candidates(now)
-            .any(|(other, _, drawbacks)| other == id && drawbacks == Drawbacks::default())
+        self.candidates(now).any(|(other, progress, drawbacks)| {
+            other == id && progress.room == DiskSpace::Ample && drawbacks == Drawbacks::default()
+        })
     }
 
     /// The best voter that satisfies `fit`. Ties go to the longest log, then the most disk space.

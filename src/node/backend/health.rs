@@ -178,11 +178,18 @@ impl Backend {
     /// Renews the diagnosis. Returns whether to disconnect blocked and subscribed clients.
     ///
     /// It needs no deadline: a heartbeat or an election timeout starts a turn often enough.
-    pub fn check_health(&mut self, now: Instant, effects: &mut Vec<Effect>) -> bool {
+    pub fn check_health(
+        &mut self,
+        now: Instant,
+        is_stopping: bool,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
         let checked_at = std::mem::replace(&mut self.health.checked_at, now);
         let was_paused = now.since(checked_at) > self.stall_limit() && !self.replay.is_behind();
         self.health.next_check = now.after(self.config.raft.heartbeat / 2);
-        let (boot, backlog) = (self.members.identity().boot, self.backlog());
+        let boot = self.members.identity().boot;
+        let backlog =
+            if self.health.is_draining || is_stopping { u64::MAX } else { self.backlog() };
         for (peer, note) in
             self.contacts.check(&self.config, self.replica.raft(), boot, backlog, now)
         {

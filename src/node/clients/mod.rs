@@ -146,7 +146,7 @@ pub struct Burst {
     /// Writes of this burst that ran or may still run.
     writes: usize,
     /// More of this burst waits in the socket, so it continues even if all replies have left.
-    is_throttled: bool,
+    pub is_throttled: bool,
 }
 
 /// A connection's replies and pushes, in order.

@@ -73,7 +73,8 @@ impl Clients {
                 && let Some(message) = retried_message(reply)
                 && let Some(client) = self.get(*client)
                 && (client.burst.writes > 0
-                    || client.burst.may_park_write && !client.parked.requests.is_empty())
+                    || client.burst.may_park_write
+                        && (client.burst.is_throttled || !client.parked.requests.is_empty()))
             {
                 let text = format!("INDOUBT {message}; other writes in this pipeline may have run");
                 *reply = Reply::Error(text.into());

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from client_proxy import Proxy
 from faults import own_network
-from harness import ReplyError, encode
+from harness import LONG_REQUESTS, ReplyError, encode, paused
 from slow_network import SlowNetwork
 from slowness import ELECTIONS, FULL_SIZE, MB, Probe
 
@@ -93,3 +93,20 @@ def test_client_may_send_its_whole_pipeline_before_it_reads(network, server):
     commands = [("SET", "k", VALUE, "GET")] * 1500
     send(client, commands)
     assert count_errors(client, commands) == {}
+
+
+def test_stopping_node_answers_the_rest_of_a_throttled_pipeline(new_cluster):
+    cluster = new_cluster(3, {"raft.election_timeout_ms": [2000, 2200]} | LONG_REQUESTS)
+    cluster.start()
+    leader, other, follower = cluster.leader_first()
+    client, commands = follower.connect(), [("SET", key, VALUE) for key in range(32)]
+    with paused([leader, other]):
+        send(client, commands)
+        # Each of these takes a turn, in which the node reads as much of the pipeline as it may.
+        for _ in range(10):
+            follower.call("PING")
+        follower.process.terminate()
+        time.sleep(0.1)
+    assert set(count_errors(client, commands)) <= {"INDOUBT"}
+    client.close()
+    assert follower.process.wait() == 0

@@ -209,3 +209,35 @@ fn a_failed_transfer_costs_the_lease_only_briefly_and_its_target_is_avoided() {
         assert_eq!(cluster.leader(), Some(others[1 - position]));
     }
 }
+
+#[test]
+fn a_replaying_successor_does_not_hand_back_to_a_leader_that_must_go() {
+    for kind in [Kind::Stop, Kind::Full] {
+        let (mut cluster, leader) = with_long_log(3, 6);
+        for id in followers(&cluster, leader) {
+            restart(&mut cluster, id);
+            cluster.run_for(SECOND / 2);
+        }
+        let (client, other) = (cluster.connect(leader), followers(&cluster, leader)[0]);
+        let before = term(&cluster, other);
+        // These keep a stopping node running for a while.
+        cluster.send(client, &["INCR orders"; 100]);
+        cluster.run_for(SECOND / 20);
+        cluster.strike(kind, leader.0, 0, 0);
+        cluster.send(client, &[&format!("SET report:daily {}", "x".repeat(50_000))]);
+        cluster.run_for(3 * SECOND);
+        assert_eq!(term(&cluster, other), before + 1, "{kind:?}");
+    }
+}
+
+#[test]
+fn a_login_does_not_wait_for_a_replay() {
+    let (mut cluster, leader) = with_long_log(3, 7);
+    let [id, _] = followers(&cluster, leader);
+    assert_eq!(cluster.call(leader, "ACL SETUSER order-workers on >s3cret ~* +@all"), ok());
+    cluster.converge(SECOND);
+    restart(&mut cluster, id);
+    for _ in 0..2 {
+        assert!(is_loading(&promptly(&mut cluster, id, &["AUTH order-workers s3cret"])));
+    }
+}

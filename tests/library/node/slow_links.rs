@@ -10,7 +10,7 @@ use raftkv::types::ServerId;
 use super::values::{await_replies, bootstrapped_with, followers, ok};
 
 const SECOND: Duration = Duration::from_secs(1);
-/// What each of two followers gets from a leader that can send 3 MB/s.
+/// What each of two followers gets from the leader if every node can send 3 MB/s.
 const LINK_KIB: u64 = 1465;
 
 fn with_delay(delay_us: u64) -> (Cluster, ServerId) {
@@ -24,7 +24,7 @@ fn with_delay(delay_us: u64) -> (Cluster, ServerId) {
     };
     let (mut cluster, leader) = bootstrapped_with(1, settings);
     for (from, to) in [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)] {
-        cluster.strike(Kind::Slow, from, to, LINK_KIB);
+        cluster.strike(Kind::Slow, from, to, if to == leader.0 { 2 * LINK_KIB } else { LINK_KIB });
     }
     (cluster, leader)
 }
@@ -133,12 +133,31 @@ fn a_throttled_pipeline_does_not_time_out_one_window_at_a_time() {
     }
 }
 
+/// A library resends the whole pipeline after `CLUSTERDOWN` or `LOADING`.
+#[test]
+fn no_error_invites_the_resend_of_a_pipeline_whose_rest_may_still_run() {
+    let settings = Settings { request_timeout_ms: 400, ..Cluster::calm() };
+    let (mut cluster, leader) = bootstrapped_with(1, settings);
+    let [id, other] = followers(&cluster, leader);
+    cluster.kill(leader);
+    cluster.kill(other);
+    cluster.run_for(SECOND / 100);
+    let client = load(&mut cluster, id, 3, 250_000);
+    let replies = await_replies(&mut cluster, client, 1);
+    assert!(replies.len() < 3, "the pipeline is throttled");
+    assert!(
+        matches!(&replies[0], Value::Error(text) if text.starts_with("INDOUBT")),
+        "{replies:?}"
+    );
+}
+
 #[test]
 fn a_snapshot_transfer_keeps_its_speed_after_the_follower_restarts() {
     for delay_us in [1000, 30_000] {
         let (mut cluster, leader) = with_delay(delay_us);
         let [away, _] = followers(&cluster, leader);
         cluster.kill(away);
+        cluster.run_for(35 * SECOND);
         store(&mut cluster, leader, 500);
         store(&mut cluster, leader, 100);
         snapshot_all(&mut cluster);

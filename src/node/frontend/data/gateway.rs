@@ -217,11 +217,9 @@ impl Gateway {
         args: Args<'_>,
     ) -> bool {
         let is_script = has_script(BatchCommand { code: command.code, args });
-        if self
-            .open
-            .as_ref()
-            .is_some_and(|unsent| is_script || unsent.is_script || !unsent.builder.fits(&args))
-        {
+        let is_full =
+            |it: &UnsentBatch| it.bytes() >= self.window.chunk_bytes() || !it.builder.fits(&args);
+        if self.open.as_ref().is_some_and(|it| is_script || it.is_script || is_full(it)) {
             self.end_batch();
         }
         let unsent = self.open_batch(now);

@@ -43,8 +43,8 @@ impl WriteWindow {
         self.bytes
     }
 
-    /// What one connection may send in one turn. With several batches in the window, the links
-    /// carry one while the disks write another.
+    /// What one connection may send in one turn, and the size at which a batch is sealed. With
+    /// several batches in the window, the links carry one while the disks write another.
     #[inline]
     pub fn chunk_bytes(&self) -> usize {
         self.bytes / 4

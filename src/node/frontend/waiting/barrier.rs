@@ -55,7 +55,10 @@ impl Reason {
 /// That includes the time of a long script, during which no reads are answered. Writes have been
 /// held back for a while by then, so this node has had time to apply the earlier ones.
 pub fn refuses_at_once(data: &DataPath, backend: &Backend) -> bool {
-    backend.health.is_out_of_service() || backend.snapshots.is_loading() || data.busy.holds_writes()
+    backend.health.is_out_of_service()
+        || backend.snapshots.is_loading()
+        || backend.replay.is_long()
+        || data.busy.holds_writes()
 }
 
 /// A client that waits for a barrier.
