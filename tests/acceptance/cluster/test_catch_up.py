@@ -7,7 +7,7 @@ import pytest
 from faults import own_network
 from harness import LONG_REQUESTS, MIB, wait_for
 from slow_network import SlowNetwork
-from slowness import ELECTIONS, FULL_SIZE, MB
+from slowness import ELECTIONS, FULL_SIZE, LATE_ELECTIONS, MB
 
 pytestmark = pytest.mark.slow
 
@@ -93,3 +93,25 @@ def test_follower_is_sent_what_it_missed_although_the_leader_took_a_snapshot(
     assert missed <= received < 1.5 * missed
     reads = [("GET", f"key:{key:06}") for key in range(KEYS // 10 + 1)]
     assert follower.pipeline(("READONLY",), *reads) == ["OK", *[VALUE[::-1]] * (KEYS // 10), VALUE]
+
+
+def test_follower_is_sent_the_snapshot_if_the_log_that_it_missed_is_damaged(new_cluster):
+    cluster = new_cluster(3, LATE_ELECTIONS | {"storage.snapshot_log_bytes": MIB})
+    cluster.start()
+    leader, _, follower = cluster.leader_first()
+    leader.fill(1000, VALUE)
+    cluster.wait_ready()
+    leader.save()
+    follower.stop()
+    leader.call("SET", "config:region", "eu-west-1")
+    # This is more than the leader keeps in memory, and less than its snapshot.
+    leader.fill(600, VALUE)
+    leader.save()
+    (segment,) = (it for it in leader.data.glob("log/*.wal") if b"eu-west-1" in it.read_bytes())
+    with segment.open("r+b") as file:
+        file.seek(file.read().index(b"eu-west-1"))
+        file.write(b"us")
+    follower.start()
+    follower.wait_healthy()
+    assert follower.call("GET", "config:region") == b"eu-west-1"
+    assert follower.info()["raft_snapshot_index"] == leader.info()["raft_snapshot_index"]
