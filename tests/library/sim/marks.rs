@@ -14,10 +14,10 @@ use raftkv::sim::{self, script::Script};
 use raftkv::testing::bugs::{self, Mutation};
 use raftkv::testing::{Mark, mark};
 
-/// The seeds of `tests/library/sim/mod.rs`, after three that reach what no script does: a stalled
-/// leader hands over, a multi-record write is torn, and a snapshot turns out to be unnecessary.
+/// The seeds of `tests/library/sim/mod.rs`, after two that reach what no script promises: a leader
+/// hands over because its disk is stalled, or full.
 const SEEDS: std::ops::Range<u64> = 0..300;
-const MORE_SEEDS: [u64; 3] = [16, 36, 1302];
+const MORE_SEEDS: [u64; 2] = [62, 129];
 
 /// A saved script, with the marks and mutations that its header lists.
 struct SavedScript {
