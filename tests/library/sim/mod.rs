@@ -5,6 +5,7 @@
 
 mod marks;
 mod mutants;
+mod slowness;
 
 use std::path::PathBuf;
 
