@@ -32,6 +32,9 @@ pub struct Flow {
     quickest: Option<Duration>,
     /// The end offset and send time of the one chunk that is being timed.
     timed: Option<(u64, Instant)>,
+    /// Chunks up to this offset may have been sent twice. A response may be for the first copy, so
+    /// it does not count as the shortest round trip (Karn's algorithm).
+    resent_through: u64,
     /// The number of consecutive late responses, and their smallest queueing delay.
     late: u32,
     least_late: Duration,
@@ -44,6 +47,7 @@ impl Flow {
             window: limits::SNAPSHOT_WINDOW_BYTES_MIN,
             quickest: None,
             timed: None,
+            resent_through: 0,
             late: 0,
             least_late: Duration::MAX,
         }
@@ -71,18 +75,20 @@ impl Flow {
     }
 
     /// Adjusts the window after the follower has written everything before `through`. `target` is
-    /// the acceptable queueing delay on a short link; a long one may have twice that.
+    /// the acceptable queueing delay on a short link; a long one may have three times that.
     pub fn acknowledged(&mut self, now: Instant, through: u64, target: Duration) {
-        let Some((_, sent_at)) = self.timed.take_if(|(end, _)| *end <= through) else {
+        let Some((end, sent_at)) = self.timed.take_if(|(end, _)| *end <= through) else {
             return;
         };
         let took = now.since(sent_at);
-        let quickest = self.quickest.map_or(took, |quickest| quickest.min(took));
-        self.quickest = Some(quickest);
-        let waited = took - quickest;
+        if end > self.resent_through {
+            self.quickest = Some(self.quickest.map_or(took, |quickest| quickest.min(took)));
+        }
+        let Some(quickest) = self.quickest else { return };
+        let waited = took.saturating_sub(quickest);
         // TCP holds everything back for a round trip after a loss. A long link stays busy meanwhile
         // only if more is in flight.
-        let target = quickest.clamp(target, 2 * target);
+        let target = (quickest * 3 / 2).clamp(target, 3 * target);
         let window = self.window;
         let fitting =
             |delay| (window as f64 * (quickest + target).div_duration_f64(quickest + delay)) as u64;
@@ -99,7 +105,18 @@ impl Flow {
         } else {
             return;
         };
+        if window == limits::SNAPSHOT_WINDOW_BYTES_MIN {
+            // One small chunk does not queue after itself, so the link or the disk has changed.
+            self.quickest = Some(took);
+        }
         self.resize(fitting(delay));
+    }
+
+    /// Halves the window after the chunks up to `sent` went unanswered. They may only be late.
+    pub fn time_out(&mut self, sent: u64) {
+        self.resent_through = self.resent_through.max(sent);
+        self.forget_sent();
+        self.resize(self.window / 2);
     }
 
     /// Stops timing a chunk that the follower has discarded, and so will not acknowledge.
@@ -197,6 +214,14 @@ mod tests {
             assert!(bytes >= 30 * rate * 9 / 10, "{delay_ms} ms, {rate}: {bytes}");
             assert!(longest <= 4 * TARGET, "{delay_ms} ms, {rate}: {longest:?}");
         }
+    }
+
+    #[test]
+    fn window_recovers_when_the_link_gets_longer() {
+        let mut flow = Flow::new();
+        send(&mut flow, Duration::from_secs(1), 1, 3_000_000);
+        let (bytes, _) = send(&mut flow, Duration::from_secs(30), 30, 3_000_000);
+        assert!(bytes >= 20 * 3_000_000, "{bytes}");
     }
 
     #[test]

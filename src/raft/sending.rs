@@ -136,7 +136,8 @@ impl Sending {
         let timeout = timeout * 2_u32.pow(self.asks.min(limits::INSTALL_ASK_DOUBLINGS));
         if now.since(self.since) >= timeout {
             self.asks += 1;
-            self.ask();
+            self.state = OffsetState::Unknown;
+            self.flow.time_out(self.sent);
         }
     }
 
