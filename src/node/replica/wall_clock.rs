@@ -109,6 +109,7 @@ impl Replica {
     pub fn skew_reported(&mut self, now: Instant, from: ServerId, offset_ms: i64) {
         let is_different = offset_ms.abs_diff(self.raft.clock.offset_ms()) > TOLERANCE_MS;
         if !is_different
+            || self.has_late_messages(now, from)
             || !self.raft.accepts_proposals()
             || self.is_log_reserved()
             || !self.machine.command_set().logs_wall_clock_offset()
@@ -125,6 +126,17 @@ impl Replica {
             self.append_note(now, ClockNote::WallOffset(offset_ms).encode(), offset_ms);
             self.log_grown_lag(now);
         }
+    }
+
+    /// Whether a follower has left an entry unacknowledged for long. Its messages may then be queued
+    /// on a slow link, and their old timestamps make its wall clock look ahead.
+    fn has_late_messages(&self, now: Instant, id: ServerId) -> bool {
+        let log = self.raft.log();
+        let matched = self.raft.match_indexes().remove(&id).filter(|_| id != self.id);
+        matched.filter(|index| *index < log.last_index()).is_some_and(|index| {
+            let times = log.entry(index.next()).zip(self.raft.cluster_time(now));
+            times.is_none_or(|(entry, time)| time.0.saturating_sub(entry.time.0) > TOLERANCE_MS / 2)
+        })
     }
 
     fn append_note(&mut self, now: Instant, note: Bytes, lagging_ms: i64) {
