@@ -410,6 +410,10 @@ pub const SPARE_BUFFER_BYTES: usize = 64 * 1024;
 /// The cap on a gateway's resend delay, as a multiple of the base delay. Within it, the delay is
 /// twice the recent command latency.
 pub const RESEND_SHARE: u32 = 8;
+/// The delay is also at least this much per pending byte, because a large batch takes longer than
+/// the recent ones did. That adds up to at most three base delays, so that a lost batch is still resent
+/// before it times out.
+pub(crate) const RESEND_BYTE_TIME: Duration = Duration::from_micros(2);
 
 /// The clients with only push messages that are flushed per turn; each costs a system call of a few
 /// microseconds. The rest follow in later turns, after new commands.

@@ -446,7 +446,10 @@ impl Gateway {
             Some(since) => since.after(gap_timeout),
             // High latency suggests a slow link, which copies would saturate.
             None => {
-                let usual = (2 * self.took).min(limits::RESEND_SHARE * resend_after);
+                let transfer = limits::RESEND_BYTE_TIME * self.pending_bytes as u32;
+                let usual = (2 * self.took)
+                    .max(transfer.min(3 * resend_after))
+                    .min(limits::RESEND_SHARE * resend_after);
                 self.sent.after(usual.max(resend_after * (1 << self.resends.min(2))))
             }
         }

@@ -6,6 +6,9 @@
 //! then 512 KiB take the target of 200 ms. It does not matter whether a link, a disk or a CPU is the
 //! limit. The window grows to at most twice what was in flight, so it doubles with each round trip.
 //!
+//! Between distant nodes or on slow disks, even a small batch takes much of the target, and a smaller
+//! window would not help. The target then grows by that latency, to at most 2.5 times as much.
+//!
 //! A connection with a small command and no write in flight is read even while the window is full.
 //! Such connections could keep it full, so it also opens once per round trip.
 
@@ -19,10 +22,19 @@ pub struct WriteWindow {
     bytes: usize,
     /// When a measurement last confirmed at least half of that size.
     confirmed_at: Instant,
+    /// The quickest of the recent small measurements.
+    quickest: Option<Measurement>,
     /// What the next turn may take from all connections together.
     free_bytes: usize,
     /// The end of the last turn in which that was not zero.
     open_at: Instant,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Measurement {
+    at: Instant,
+    bytes: usize,
+    took: Duration,
 }
 
 impl Default for WriteWindow {
@@ -31,6 +43,7 @@ impl Default for WriteWindow {
         WriteWindow {
             bytes,
             confirmed_at: Instant::ZERO,
+            quickest: None,
             free_bytes: bytes,
             open_at: Instant::ZERO,
         }
@@ -59,13 +72,34 @@ impl WriteWindow {
     /// Records that the cluster `took` this long to commit and apply `bytes`.
     #[inline]
     pub fn measure(&mut self, now: Instant, bytes: usize, took: Duration, timeout: Duration) {
-        let speed = (timeout / limits::WRITE_WINDOW_TIMEOUT_SHARE).div_duration_f64(took);
+        let usual = timeout / limits::WRITE_WINDOW_TIMEOUT_SHARE;
+        let target = match self.fixed_latency(Measurement { at: now, bytes, took }) {
+            latency if 3 * latency <= usual => usual,
+            latency => usual + latency.min(usual * 3 / 2),
+        };
+        let speed = target.div_duration_f64(took);
         let fitting = (bytes as f64 * speed.min(2.0)) as usize;
         let next = if speed < 1.0 { self.bytes.min(fitting) } else { self.bytes.max(fitting) };
         self.bytes = next.clamp(limits::WRITE_WINDOW_BYTES_MIN, limits::GATEWAY_WINDOW_BYTES);
         if fitting >= self.bytes / 2 {
             self.confirmed_at = now;
         }
+    }
+
+    /// Estimates how long a batch of no bytes would take, from the line through `new` and the
+    /// quickest small measurement.
+    #[inline]
+    fn fixed_latency(&mut self, new: Measurement) -> Duration {
+        if new.bytes <= limits::WRITE_WINDOW_BYTES_MIN / 2 {
+            let is_recent = |at| new.at.since(at) < limits::WRITE_WINDOW_LIFETIME;
+            let kept = self.quickest.filter(|old| old.took <= new.took && is_recent(old.at));
+            self.quickest = kept.or(Some(new));
+            return Duration::ZERO;
+        }
+        let Some(small) = self.quickest else { return Duration::ZERO };
+        let share = small.bytes as f64 / (new.bytes - small.bytes) as f64;
+        let transfer = new.took.saturating_sub(small.took).mul_f64(share);
+        small.took.min(new.took).saturating_sub(transfer)
     }
 
     /// Decides what the next turn may take. `oldest` is when the oldest of the `held_bytes` arrived.
