@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::entry::Entry;
 use crate::limits;
-use crate::types::{ClusterTime, LogIndex, Term};
+use crate::types::{ClusterTime, LogIndex, SnapshotId, Term};
 
 /// Entries of one term. Runs are bounded in size so that `bytes` stays close after a partial cut.
 #[derive(Debug, Clone)]
@@ -24,9 +24,12 @@ pub(crate) struct StoredLog {
     time: ClusterTime,
 }
 
-/// The part of a recovered log between the snapshot and the entries that recovery kept in memory.
+/// The part of a recovered log before the entries that recovery kept in memory.
 #[derive(Debug, Default)]
 pub(crate) struct RecoveredPrefix {
+    /// The entries that the snapshot includes. The first one may not be readable.
+    pub covered: StoredLog,
+    /// The part after the snapshot.
     pub stored: StoredLog,
     /// Its memberships, command sets, clock notes and ACL changes, which matter before they are
     /// applied.
@@ -34,6 +37,12 @@ pub(crate) struct RecoveredPrefix {
 }
 
 impl StoredLog {
+    /// Starts with an entry of which only the index and the term are known.
+    pub fn starting_with(SnapshotId { index, term }: SnapshotId) -> StoredLog {
+        let run = Run { first: index, last: index, term, bytes: 0 };
+        StoredLog { runs: [run].into(), ..StoredLog::default() }
+    }
+
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -73,6 +82,12 @@ impl StoredLog {
             }
             _ => self.runs.push_back(Run { first: index, last: index, term, bytes }),
         }
+    }
+
+    /// Adds the entries that directly precede these. No entry of either is later than `time`.
+    pub fn prepend(&mut self, mut earlier: StoredLog, time: ClusterTime) {
+        earlier.runs.append(&mut self.runs);
+        *self = StoredLog { runs: earlier.runs, bytes: earlier.bytes + self.bytes, time };
     }
 
     /// Removes the entry at `from` and all later ones.

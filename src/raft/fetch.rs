@@ -95,6 +95,20 @@ impl Raft {
         }
     }
 
+    /// A restarted node's log begins after its snapshot. If a follower needs earlier entries, this
+    /// extends the log by those that are still on disk and cheaper to send than the snapshot.
+    pub(super) fn restore_covered(&mut self) {
+        let (covered, base) = (std::mem::take(&mut self.snapshots.covered), self.log.base().last);
+        if let Some((snapshot, bytes)) = self.snapshots.newest
+            && covered.last() == Some((base.index, base.term))
+        {
+            self.log.prepend(covered);
+            let break_even = self.log.index_before(snapshot.index, bytes);
+            self.snapshots.break_even = Some(break_even);
+            self.discard_through(break_even);
+        }
+    }
+
     /// The index after which entries stay readable for members that are away, because they are
     /// cheaper to send than the snapshot. A follower keeps them too, since it may lead by then.
     ///

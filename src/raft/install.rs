@@ -37,6 +37,10 @@ impl Raft {
         if progress.next_index >= first_index {
             return false;
         }
+        if self.snapshots.covered.last().is_some() {
+            self.restore_covered();
+            return self.needs_snapshot(now, to);
+        }
         match newest {
             // The entries after the snapshot must still be in the log.
             Some((snapshot, bytes)) if snapshot.index.next() >= first_index => {

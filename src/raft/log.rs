@@ -144,6 +144,17 @@ impl Log {
         self.base = Base { last: SnapshotId { index: through, term }, time: self.stored.time() };
     }
 
+    /// Moves the base back to the first of the `earlier` entries. They must end
+    /// with the base, which proves that they belong to this log (§3.5, log matching).
+    pub(super) fn prepend(&mut self, mut earlier: StoredLog) {
+        assert_eq!(earlier.last(), Some((self.base.last.index, self.base.last.term)));
+        let (index, _) = earlier.sizes().last().expect("there is an entry");
+        let term = earlier.term_at(index).expect("it is the first entry");
+        earlier.discard_through(index);
+        self.stored.prepend(earlier, self.memory_base().time);
+        self.base.last = SnapshotId { index, term };
+    }
+
     /// The last entry before those that are kept in memory.
     pub(crate) fn memory_base(&self) -> Base {
         self.stored.last().map_or(self.base, |(index, term)| Base {

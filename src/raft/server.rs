@@ -220,7 +220,7 @@ impl Raft {
     /// [`Raft::next_fetch`].
     pub(crate) fn with_prefix(setup: Setup, prefix: Option<RecoveredPrefix>, now: Instant) -> Raft {
         let fetches = prefix.is_some().then(Fetches::default);
-        let RecoveredPrefix { stored, markers } = prefix.unwrap_or_default();
+        let RecoveredPrefix { covered, stored, markers } = prefix.unwrap_or_default();
         let memberships: Vec<Entry> = markers
             .iter()
             .chain(&setup.entries)
@@ -263,7 +263,10 @@ impl Raft {
             links: BTreeMap::new(),
             withheld: VecDeque::new(),
             outbox: Vec::new(),
-            snapshots: Snapshots::new(snapshot.map(|snapshot| (snapshot.id, snapshot.bytes))),
+            snapshots: Snapshots::new(
+                snapshot.map(|snapshot| (snapshot.id, snapshot.bytes)),
+                covered,
+            ),
             chunk_reads: Vec::new(),
             log_tail_bytes: setup.log_tail_bytes,
             fetches,

@@ -15,6 +15,7 @@ use super::membership::Membership;
 use super::server::{Raft, Role};
 use crate::limits;
 use crate::proto::message::{InstallOutcome, InstallSnapshot, InstallSnapshotResponse, Message};
+use crate::proto::stored_log::StoredLog;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::{Mark, reached};
 use crate::types::{ClusterTime, Instant, LogIndex, ServerId, SnapshotId, Term};
@@ -60,8 +61,10 @@ pub(super) struct Snapshots {
     /// The newest durable snapshot, and its file's length.
     pub newest: Option<(SnapshotId, u64)>,
     /// A follower that has this entry needs fewer bytes from the log than from that snapshot. `None`
-    /// unless this process has taken the snapshot.
+    /// unless the log has held entries that the snapshot includes.
     pub break_even: Option<LogIndex>,
+    /// The entries up to that snapshot that recovery found on disk; see [`Raft::restore_covered`].
+    pub covered: StoredLog,
     /// The file that is being received.
     receiving: Option<Receiving>,
     /// The chunks received in this turn.
@@ -95,8 +98,8 @@ impl Receiving {
 }
 
 impl Snapshots {
-    pub fn new(newest: Option<(SnapshotId, u64)>) -> Snapshots {
-        Snapshots { newest, ..Snapshots::default() }
+    pub fn new(newest: Option<(SnapshotId, u64)>, covered: StoredLog) -> Snapshots {
+        Snapshots { newest, covered, ..Snapshots::default() }
     }
 
     /// Records that a snapshot's file is missing.
@@ -120,6 +123,7 @@ impl Snapshots {
     fn note(&mut self, snapshot: SnapshotId, bytes: u64, break_even: Option<LogIndex>) {
         if self.newest.is_none_or(|(newest, _)| newest.index < snapshot.index) {
             self.break_even = break_even;
+            self.covered = StoredLog::default();
             self.newest = Some((snapshot, bytes));
             self.wants_another = false;
         }
@@ -130,6 +134,11 @@ impl Raft {
     /// The newest durable snapshot, and its file's length in bytes.
     pub fn snapshot(&self) -> Option<(SnapshotId, u64)> {
         self.snapshots.newest
+    }
+
+    /// The size of the log without the entries on disk that the newest snapshot includes.
+    pub(crate) fn log_bytes_after_snapshot(&self) -> usize {
+        self.log.bytes_after(self.snapshot().unwrap_or_default().0.index)
     }
 
     /// The membership in effect at `index`, and the index of its entry. `None` if `index` precedes

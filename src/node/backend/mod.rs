@@ -227,7 +227,7 @@ impl Backend {
             raft: RaftMetrics {
                 is_joint: raft.membership().is_joint(),
                 durable_index: raft.durable_index(),
-                log_bytes: raft.log().bytes_after(raft.snapshot().unwrap_or_default().0.index),
+                log_bytes: raft.log_bytes_after_snapshot(),
                 command_set: self.replica.machine().command_set(),
                 known_command_set: self.replica.known_command_set(),
                 awaited_for_upgrade: self.members.awaited_for_upgrade(&self.replica),

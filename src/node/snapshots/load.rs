@@ -20,7 +20,7 @@ impl Snapshots {
         match &self.loading {
             None => replica.store().committed_bytes() as u64,
             Some(loading) => {
-                loading.used_bytes.saturating_add(replica.raft().log().total_bytes() as u64)
+                loading.used_bytes.saturating_add(replica.raft().log_bytes_after_snapshot() as u64)
             }
         }
     }
@@ -32,7 +32,7 @@ impl Snapshots {
             return false;
         };
         let most_bytes = loading.total.max(loading.log_bytes + limits::LOADING_LOG_BYTES as u64);
-        replica.raft().log().total_bytes() as u64 >= most_bytes
+        replica.raft().log_bytes_after_snapshot() as u64 >= most_bytes
     }
 
     /// Handles a snapshot chunk from the leader. Each chunk is verified before it is written, and

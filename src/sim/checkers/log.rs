@@ -46,7 +46,7 @@ impl Checkers {
             let entry = &logged(payloads, node, index);
             payloads.entry((index, entry.term)).or_insert_with(|| entry.clone());
             ttl.appended(entry, now);
-            let prev_term = tracked.log.last().map_or(base.term, |fingerprint| fingerprint.term);
+            let prev_term = log.term_at(index.prev()).expect("the log has no gaps");
             let fingerprint = fingerprint(entry);
             let key = (index, fingerprint.term);
             let known = *entries.entry(key).or_insert((fingerprint.digest, prev_term));

@@ -14,7 +14,7 @@ use crate::proto::clock_note::ClockNote;
 use crate::proto::entry::{Entry, EntryKind, HardState};
 use crate::proto::lag_note;
 use crate::proto::record::{Body, RecordError};
-use crate::proto::stored_log::RecoveredPrefix;
+use crate::proto::stored_log::{RecoveredPrefix, StoredLog};
 use crate::storage::error::StorageError;
 use crate::storage::io::disk::Disk;
 use crate::types::{Boot, LogIndex, SnapshotId};
@@ -221,6 +221,12 @@ impl Replay {
         held.highest = held.highest.max(next);
         if next > self.covered {
             self.keep(entry);
+        } else {
+            // Term 0 means that the preceding entry is unknown, or that there is none.
+            if self.prefix.covered.last().is_none() && last.term.0 != 0 {
+                self.prefix.covered = StoredLog::starting_with(last);
+            }
+            self.prefix.covered.push(&entry);
         }
         Ok(())
     }
@@ -261,6 +267,7 @@ impl Replay {
 
     pub(crate) fn discard_from(&mut self, from: LogIndex) {
         self.entries.truncate(self.entries.partition_point(|entry| entry.index < from));
+        self.prefix.covered.truncate_from(from);
         self.prefix.stored.truncate_from(from);
         self.prefix.markers.retain(|entry| entry.index < from);
     }

@@ -70,7 +70,7 @@ def test_snapshot_is_sent_at_full_speed_after_its_receiver_restarts(
     assert follower.call("DBSIZE") == KEYS
 
 
-@pytest.mark.parametrize("event", ["long-absence", "new-leader"])
+@pytest.mark.parametrize("event", ["long-absence", "new-leader", "restarts"])
 def test_follower_is_sent_what_it_missed_although_the_leader_took_a_snapshot(
     cluster, network, event
 ):
@@ -88,6 +88,12 @@ def test_follower_is_sent_what_it_missed_although_the_leader_took_a_snapshot(
         time.sleep(32)
     elif event == "new-leader":
         other.lead()
+    else:
+        # Afterwards the missed entries exist only on disk.
+        for node in other, leader:
+            node.stop()
+            node.start()
+            node.wait_healthy()
     network.limit(RATE, loss=0.001)
     received, _ = catch_up(network, leader, follower)
     assert missed <= received < 1.5 * missed
