@@ -381,6 +381,15 @@ impl Clients {
         }
     }
 
+    /// Whether a connection may be in the middle of a pipeline.
+    pub(super) fn may_continue(&self, id: ClientId) -> bool {
+        let client = self.slots.get(id.slot as usize).filter(|client| client.id == id);
+        client.is_some_and(|client| {
+            client.phase() == Phase::Open
+                && (self.corked.contains_key(&id) || !client.is_answered())
+        })
+    }
+
     /// When [`Clients::close_answered`] next closes a connection.
     pub(super) fn next_close(&self) -> Instant {
         self.corked.values().copied().min().unwrap_or(Instant::NEVER)

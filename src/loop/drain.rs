@@ -4,7 +4,8 @@
 //! choosing it. Then it closes each connection together with a reply. That is the one moment at
 //! which a client that waits for its replies cannot have a command in flight. A client that
 //! sends a long pipeline in chunks is not waiting yet, so the reply is held back until the client
-//! has been silent for a moment.
+//! has been silent for a moment. A stopping node finds the end of an interrupted pipeline in the
+//! same way.
 
 use super::Server;
 use crate::limits;
@@ -31,7 +32,7 @@ impl Server {
 
     #[inline]
     pub(super) fn drain_deadline(&self) -> Instant {
-        self.drain.map_or(Instant::NEVER, |_| self.phase_deadline().min(self.clients.next_close()))
+        self.phase_deadline().min(self.clients.next_close())
     }
 
     fn phase_deadline(&self) -> Instant {
@@ -62,6 +63,9 @@ impl Server {
         if let Some(Drain::Closing { until }) = self.drain {
             let is_urgent = self.now.after(limits::DRAIN_CLOSING / 2) >= until;
             self.clients.close_answered(self.now, |id| self.node.can_reconnect(id, is_urgent));
+        } else if self.stop_deadline.is_some() {
+            self.clients.close_answered(self.now, |id| self.node.finishes_pipeline(id));
+            self.node.retain_pipelines(|id| self.clients.may_continue(id));
         }
     }
 }

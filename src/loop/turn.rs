@@ -232,19 +232,7 @@ impl Server {
         for listener in self.listeners.http.iter_mut().chain(&mut self.listeners.unix) {
             listener.close();
         }
-        self.read_throttled();
         self.handle(Input::Stop);
-    }
-
-    /// Reads one turn's worth of the pipelines that flow control has interrupted. A library resends
-    /// a whole pipeline if its connection closes before the last reply.
-    fn read_throttled(&mut self) {
-        let Server { clients, node, scratch, requests, now, .. } = self;
-        let allowance = |id, _, _| if node.is_throttled(id) { usize::MAX } else { 0 };
-        let is_authenticated = |id| node.is_authenticated(id);
-        for _ in 0..limits::TURN_BYTES / limits::READ_BUDGET_BYTES {
-            clients.read_queries(*now, scratch, requests, false, is_authenticated, allowance);
-        }
     }
 
     fn accept(&mut self) {
@@ -591,7 +579,7 @@ impl Steps for Server {
                 |id| self.node.is_authenticated(id),
                 |id, partial, taken| self.node.read_allowance(id, partial, taken),
             );
-            throttled.into_iter().for_each(|id| self.node.client_throttled(id));
+            throttled.into_iter().for_each(|id| self.node.client_throttled(self.now, id));
         }
     }
 

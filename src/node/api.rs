@@ -362,6 +362,7 @@ impl Node {
             backend.replica.raft().membership().voters().any(|id| id != backend.replica.id());
         let has_left_nothing = !backend.replica.is_mid_entry() && !backend.clients.has_scheduled();
         let is_done = has_left_nothing
+            && !self.stopping.has_pipelines()
             && self.frontend.is_idle()
             && !backend.subscriptions.owes_replies()
             && backend.members.is_idle()
@@ -376,9 +377,10 @@ impl Node {
     }
 
     /// Whether the driver should read client sockets. False while the gateway's window is full or
-    /// the node is stopping.
+    /// the node is stopping, unless it still finishes interrupted pipelines.
     pub fn accepts_requests(&self) -> bool {
-        self.frontend.has_capacity(&self.backend.clients) && !self.stopping.has_begun()
+        self.frontend.has_capacity(&self.backend.clients)
+            && (!self.stopping.has_begun() || self.stopping.has_pipelines())
     }
 
     /// How many bytes the driver may read from a client now. The client has sent `partial_bytes` of
@@ -390,17 +392,30 @@ impl Node {
         partial_bytes: usize,
         taken_bytes: usize,
     ) -> usize {
+        if self.stopping.has_begun() && !self.stopping.finishes_pipeline(client) {
+            return 0;
+        }
+        if self.stopping.is_refusing() {
+            return usize::MAX;
+        }
         self.frontend.data.read_allowance(&self.backend, client, partial_bytes, taken_bytes)
     }
 
-    /// Whether a client has input that was left unread for lack of an allowance.
-    pub(crate) fn is_throttled(&self, client: ClientId) -> bool {
-        self.backend.clients.get(client).is_some_and(|it| it.burst.is_throttled)
+    /// Whether this stopping node still reads the client's pipeline.
+    pub(crate) fn finishes_pipeline(&self, client: ClientId) -> bool {
+        self.stopping.finishes_pipeline(client)
+    }
+
+    /// The driver reports which of those pipelines may continue.
+    pub(crate) fn retain_pipelines(&mut self, continues: impl Fn(ClientId) -> bool) {
+        self.stopping.retain_pipelines(continues);
     }
 
     /// The driver has left a client's input unread, because its allowance was zero.
-    pub(crate) fn client_throttled(&mut self, client: ClientId) {
-        self.backend.clients.note_throttled(client);
+    pub(crate) fn client_throttled(&mut self, now: Instant, client: ClientId) {
+        if !self.stopping.has_begun() || self.stopping.finishes_pipeline(client) {
+            self.backend.clients.note_throttled(now, client);
+        }
     }
 
     /// The Raft state, for tests and checkers.

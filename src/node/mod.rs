@@ -251,7 +251,10 @@ impl Node {
                     client.settings.read_mode = ReadMode::of_node(&self.backend.config);
                 }
             }
-            Input::Requests { batch } => {
+            Input::Requests { mut batch } => {
+                if self.stopping.is_refusing() {
+                    batch = self.stopping.refuse(&batch);
+                }
                 self.frontend.handle_requests(&mut self.backend, now, &batch, effects)
             }
             Input::Drained { client, bytes } => {
@@ -324,7 +327,9 @@ impl Node {
                 }
             }
             Input::Stop => {
-                self.stopping.begin(now);
+                let is_held = |id| self.read_allowance(id, 0, 0) == 0;
+                let pipelines = self.backend.clients.interrupted_pipelines(now, is_held).collect();
+                self.stopping.begin(now, pipelines);
                 self.frontend.stop(now);
                 // The successor must know of the stop before it leads, or it might hand back.
                 self.backend.contacts.notify_soon();

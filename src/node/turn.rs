@@ -214,7 +214,8 @@ impl Node {
         // If this node is a majority by itself, the read round that just started is already
         // confirmed.
         self.frontend.release_reads(&mut self.backend, now, effects);
-        if self.stopping.ends_long_reads(now) {
+        self.stopping.advance(now);
+        if self.stopping.is_refusing() {
             self.frontend.data.refuse_long_reads(&mut self.backend.clients, effects);
         }
         self.publish_changes(now, effects);

@@ -146,7 +146,9 @@ pub struct Burst {
     /// Writes of this burst that ran or may still run.
     writes: usize,
     /// More of this burst waits in the socket, so it continues even if all replies have left.
-    pub is_throttled: bool,
+    is_throttled: bool,
+    /// When that was last the case.
+    throttled_at: Option<Instant>,
 }
 
 /// A connection's replies and pushes, in order.

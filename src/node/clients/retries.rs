@@ -6,9 +6,10 @@
 
 use super::{Clients, Origin, Slot};
 use crate::kv::dispatch::{Group, Spec};
+use crate::limits;
 use crate::node::effect::Effect;
 use crate::proto::reply::Reply;
-use crate::types::ClientId;
+use crate::types::{ClientId, Instant};
 
 /// The message of an error that client libraries retry, without its code.
 pub(super) fn retried_message(reply: &Reply) -> Option<&str> {
@@ -43,14 +44,31 @@ impl Clients {
     }
 
     /// Called when a connection's input is left in its socket.
-    pub fn note_throttled(&mut self, id: ClientId) {
+    pub fn note_throttled(&mut self, now: Instant, id: ClientId) {
         self.note_arrival(id);
         let Some(client) = self.find(id) else { return };
         client.burst.is_throttled = true;
+        client.burst.throttled_at = Some(now);
         if client.outbox.slots.is_empty() {
             // A proxy must not conclude that its command was lost.
             self.note_part(id);
         }
+    }
+
+    /// The connections that flow control holds back, or recently did, and whose writes a resend
+    /// would repeat. A proxy resends safely, and HTTP has no pipelines.
+    pub fn interrupted_pipelines(
+        &self,
+        now: Instant,
+        is_held: impl Fn(ClientId) -> bool,
+    ) -> impl Iterator<Item = ClientId> {
+        let is_recent = move |at| now.since(at) < limits::WRITE_WINDOW_LIFETIME;
+        self.iter_with_ids().filter_map(move |(id, client)| {
+            let burst = &client.burst;
+            let was_held = is_held(id) || burst.throttled_at.is_some_and(is_recent);
+            let has_write = burst.writes > 0 || burst.may_park_write;
+            (was_held && has_write && !client.is_proxied && !client.is_http).then_some(id)
+        })
     }
 
     /// Called for newly read requests: starts a burst if all earlier replies have left.

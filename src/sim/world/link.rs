@@ -203,6 +203,11 @@ impl Conversation {
             && self.codec.awaited() < limits::CLIENT_AWAITED_COMMANDS
     }
 
+    /// Whether a command is unread, incomplete or unanswered.
+    pub fn is_busy(&self) -> bool {
+        !self.unread.is_empty() || self.codec.held_bytes() > 0 || self.codec.awaited() > 0
+    }
+
     /// Whether the connection can be removed.
     pub fn is_over(&self) -> bool {
         let is_flushed = self.out.is_empty() || self.is_stuck;

@@ -31,6 +31,8 @@ impl Steps for Process {
 
     /// Reads clients round-robin within the turn's budget. The next turn resumes where this stops.
     fn read_clients(&mut self) {
+        let clients = &self.clients;
+        self.node.retain_pipelines(|id| clients.values().any(|it| it.id == id && it.is_busy()));
         if !self.node.accepts_requests() {
             return;
         }
@@ -49,7 +51,7 @@ impl Steps for Process {
             let allowance = client.allowance(&self.node, self.requests.bytes());
             if allowance == 0 {
                 first_throttled.get_or_insert(id);
-                self.node.client_throttled(client.id);
+                self.node.client_throttled(self.now, client.id);
             } else if client.read(&mut self.requests, &self.host, allowance) != Flow::Open {
                 self.fault_counts.push(("nonsense-from-client", 1));
             }
