@@ -14,11 +14,15 @@ const SECOND: Duration = Duration::from_secs(1);
 const LINK_KIB: u64 = 1465;
 
 fn with_delay(delay_us: u64) -> (Cluster, ServerId) {
+    with_timeout(delay_us, 2500)
+}
+
+fn with_timeout(delay_us: u64, request_timeout_ms: u64) -> (Cluster, ServerId) {
     let (delay_min_us, delay_max_us) = (delay_us, delay_us);
     let settings = Settings {
         delay_min_us,
         delay_max_us,
-        request_timeout_ms: 2500,
+        request_timeout_ms,
         segment_kib: 1024,
         ..Cluster::calm()
     };
@@ -88,6 +92,65 @@ fn a_bulk_load_fills_the_link_and_delays_other_clients_little() {
 }
 
 #[test]
+fn a_bulk_load_is_fast_although_every_commit_takes_long() {
+    for (delay_us, sync_ms) in [(125_000, 0), (100, 110)] {
+        let (delay_min_us, delay_max_us) = (delay_us, delay_us);
+        let settings = Settings {
+            delay_min_us,
+            delay_max_us,
+            election_min_ms: 1000,
+            election_max_ms: 2000,
+            request_timeout_ms: 2500,
+            segment_kib: 32 * 1024,
+            ..Cluster::calm()
+        };
+        let mut cluster = Cluster::with(1, settings);
+        cluster.run_for(10 * SECOND);
+        cluster.ids().into_iter().for_each(|id| cluster.slow_down(id, sync_ms * SECOND / 1000));
+        let leader = cluster.leader().unwrap();
+        let client = load(&mut cluster, leader, 1500, 10_000);
+        cluster.run_for(5 * SECOND);
+        let stored = cluster.replies(client).into_iter().filter(|reply| *reply == ok()).count();
+        assert_eq!(stored, 1500, "{delay_us} µs, {sync_ms} ms");
+    }
+}
+
+#[test]
+fn a_large_write_is_not_resent_while_it_is_on_its_way() {
+    for bytes in [800_000, 1_500_000] {
+        let (mut cluster, leader) = with_delay(1000);
+        let [follower, _] = followers(&cluster, leader);
+        store(&mut cluster, follower, 1);
+        let last = |cluster: &Cluster| cluster.node(leader).unwrap().status().last_log_index;
+        let before = last(&cluster);
+        let client = load(&mut cluster, follower, 1, bytes);
+        cluster.run_for(5 * SECOND);
+        assert_eq!((cluster.replies(client), last(&cluster)), (vec![ok()], before.next()));
+    }
+}
+
+/// Late messages make the cluster clock look slow to both followers, which are a majority.
+#[test]
+fn a_congested_link_does_not_move_the_time() {
+    let (mut cluster, leader) = with_timeout(1000, 25_000);
+    let ahead_ms = |cluster: &mut Cluster| {
+        let Value::Array(time) = cluster.call(leader, "TIME") else { panic!("not an array") };
+        let [seconds, micros] = [0, 1].map(|at| match &time[at] {
+            Value::Bulk(text) => str::from_utf8(text).unwrap().parse::<i64>().unwrap(),
+            other => panic!("{other:?}"),
+        });
+        seconds * 1000 + micros / 1000 - (cluster.now().0 / 1_000_000) as i64
+    };
+    let before = ahead_ms(&mut cluster);
+    load(&mut cluster, leader, 2500, 10_000);
+    for _ in 0..180 {
+        cluster.run_for(SECOND / 10);
+        let moved_ms = ahead_ms(&mut cluster) - before;
+        assert!(moved_ms.abs() < 100, "{moved_ms} ms");
+    }
+}
+
+#[test]
 fn small_writes_that_fill_the_window_do_not_starve_a_large_one() {
     let (mut cluster, leader) = with_delay(1000);
     let line = format!("SET session:4821 {}", "x".repeat(4000));
@@ -151,6 +214,30 @@ fn no_error_invites_the_resend_of_a_pipeline_whose_rest_may_still_run() {
     );
 }
 
+/// A library resends the whole pipeline if its connection closes before the last reply.
+#[test]
+fn a_stopping_node_answers_the_rest_of_a_throttled_pipeline() {
+    for case @ (is_leader, count) in [(true, 50), (false, 50), (true, 1000), (false, 1000)] {
+        let (mut cluster, leader) = with_delay(1000);
+        let [follower, other] = followers(&cluster, leader);
+        let id = if is_leader { leader } else { follower };
+        let client = load(&mut cluster, id, count, 10_000);
+        cluster.run_for(SECOND / 20);
+        cluster.stop(id);
+        cluster.run_for(SECOND * 5 / 4);
+        assert!(cluster.node(id).is_none(), "{case:?}: the node exits after the last reply");
+        let replies = cluster.replies(client);
+        assert_eq!(replies.len(), count, "{case:?}");
+        let stored = replies.iter().take_while(|reply| **reply == ok()).count();
+        assert!(stored >= 50, "{case:?}: a short rest is executed, but only {stored} were");
+        assert_eq!(cluster.call(other, "DBSIZE"), Value::Integer(stored as i64), "{case:?}");
+        for reply in &replies[stored..] {
+            let Value::Error(text) = reply else { panic!("{case:?}: {reply:?} after an error") };
+            assert!(text.starts_with("INDOUBT") && text.contains("not executed"), "{text}");
+        }
+    }
+}
+
 #[test]
 fn a_snapshot_transfer_keeps_its_speed_after_the_follower_restarts() {
     for delay_us in [1000, 30_000] {
@@ -172,8 +259,27 @@ fn a_snapshot_transfer_keeps_its_speed_after_the_follower_restarts() {
 }
 
 #[test]
+fn a_snapshot_transfer_keeps_its_speed_after_the_follower_pauses() {
+    for pause_ms in (250..=400).step_by(15) {
+        let (mut cluster, leader) = with_delay(30_000);
+        let [away, _] = followers(&cluster, leader);
+        cluster.kill(away);
+        cluster.run_for(35 * SECOND);
+        (0..2).for_each(|_| store(&mut cluster, leader, 300));
+        snapshot_all(&mut cluster);
+        cluster.start(away);
+        cluster.run_until(10 * SECOND, "a part of the snapshot", |cluster| {
+            cluster.node(away).unwrap().status().receiving.is_some_and(|it| it.1 > 1_000_000)
+        });
+        cluster.strike(Kind::Pause, away.0, pause_ms, 0);
+        cluster.converge(link_time(2_000_000) + SECOND);
+    }
+}
+
+#[test]
 fn a_follower_gets_the_log_if_that_is_smaller_than_the_snapshot_and_still_there() {
-    for case in ["usual", "new leader", "larger", "removed"] {
+    let cases = ["usual", "new leader", "larger", "removed"];
+    for (case, restarts) in cases.into_iter().flat_map(|case| [(case, false), (case, true)]) {
         let settings = Settings { snapshot_kib: 1024, ..Cluster::calm() };
         let (mut cluster, leader) = bootstrapped_with(2, settings);
         let [away, _] = followers(&cluster, leader);
@@ -192,9 +298,17 @@ fn a_follower_gets_the_log_if_that_is_smaller_than_the_snapshot_and_still_there(
             }
             _ => {}
         }
+        for id in cluster.alive().into_iter().filter(|_| restarts) {
+            cluster.kill(id);
+            cluster.start(id);
+        }
         cluster.start(away);
         cluster.converge(5 * SECOND);
         let needs_snapshot = matches!(case, "larger" | "removed");
-        assert_eq!(cluster.struck("snapshot-received"), u64::from(needs_snapshot), "{case}");
+        assert_eq!(
+            cluster.struck("snapshot-received"),
+            u64::from(needs_snapshot),
+            "{case}, {restarts}"
+        );
     }
 }
