@@ -1,5 +1,6 @@
 """A client that writes faster than the peer links can carry is slowed down, and gets no errors."""
 
+import itertools
 import random
 import statistics
 import time
@@ -10,7 +11,7 @@ from pathlib import Path
 import pytest
 from client_proxy import Proxy
 from faults import own_network
-from harness import LONG_REQUESTS, ReplyError, encode, paused
+from harness import LONG_REQUESTS, Node, ReplyError, encode, paused, wait_for
 from slow_network import SlowNetwork
 from slowness import ELECTIONS, FULL_SIZE, MB, Probe
 
@@ -93,6 +94,83 @@ def test_client_may_send_its_whole_pipeline_before_it_reads(network, server):
     commands = [("SET", "k", VALUE, "GET")] * 1500
     send(client, commands)
     assert count_errors(client, commands) == {}
+
+
+def appends(count):
+    """Each write has its own key, whose length shows how often it was applied."""
+    return [("APPEND", key, VALUE) for key in range(count)]
+
+
+def send_then_read(client, commands):
+    send(client, commands)
+    return [client.read() for _ in commands]
+
+
+def wait_for_load(node):
+    wait_for("the first writes", lambda: node.call("DBSIZE") >= 50)
+
+
+def assert_replies_are_true(node, replies):
+    node.wait_healthy()
+    lengths = node.pipeline(*(("STRLEN", key) for key in range(len(replies))))
+    for reply, length in zip(replies, lengths, strict=True):
+        if isinstance(reply, ReplyError):
+            # Any other code would make some libraries resend the pipeline.
+            assert reply.code == "INDOUBT"
+            assert length in ({0} if "not executed" in str(reply) else {0, len(VALUE)})
+        else:
+            assert reply == length == len(VALUE)
+
+
+@pytest.mark.parametrize("drain_ms", [0, 100])
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_stopping_node_answers_a_whole_throttled_pipeline(cluster, role, drain_ms):
+    for node in cluster.nodes:
+        node.settings["client.drain_ms"] = drain_ms
+    network = SlowNetwork(cluster)
+    nodes = cluster.start().leader_first()
+    stopping, survivor = nodes[role == "follower"], nodes[2]
+    network.limit(3 * MB)
+    with ThreadPoolExecutor() as pool:
+        load = pool.submit(send_then_read, stopping.connect(), appends(2000))
+        wait_for_load(stopping)
+        stopping.stop()
+    assert_replies_are_true(survivor, load.result())
+
+
+def test_client_that_never_stops_sending_does_not_keep_a_node_running(cluster, network):
+    follower = cluster.leader_first()[1]
+    network.limit(3 * MB)
+    with ThreadPoolExecutor() as pool:
+        commands = (("SET", key, VALUE) for key in itertools.count())
+        sending = pool.submit(send, follower.connect(), commands)
+        try:
+            wait_for_load(follower)
+            follower.stop()
+        finally:
+            follower.kill()
+    assert isinstance(sending.exception(), ConnectionError)
+
+
+@pytest.mark.parametrize("end", [Node.stop, Node.kill])
+def test_proxy_hides_the_loss_of_its_node_during_a_bulk_load(cluster, network, end):
+    def has_read_load(node):
+        return node.info()["total_net_input_bytes"] > MB / 2
+
+    proxy = Proxy(cluster).start()
+    network.limit(3 * MB)
+    commands = appends(1000)
+    with ThreadPoolExecutor() as pool:
+        load = pool.submit(send_then_read, proxy.connect(), commands)
+        (used,) = wait_for(
+            "the load", lambda: list(filter(has_read_load, cluster.nodes))
+        )
+        end(used)
+    assert load.result() == [len(VALUE)] * len(commands)
+    assert proxy.failovers() > 0
+    assert_replies_are_true(
+        next(node for node in cluster.nodes if node is not used), load.result()
+    )
 
 
 def test_stopping_node_answers_the_rest_of_a_throttled_pipeline(new_cluster):
