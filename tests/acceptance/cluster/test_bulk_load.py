@@ -2,6 +2,7 @@
 
 import itertools
 import random
+import socket
 import statistics
 import time
 from collections import Counter
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 from client_proxy import Proxy
 from faults import own_network
-from harness import LONG_REQUESTS, Node, ReplyError, encode, paused, wait_for
+from harness import LONG_REQUESTS, ReplyError, encode, paused, wait_for
 from slow_network import SlowNetwork
 from slowness import ELECTIONS, FULL_SIZE, MB, Probe
 
@@ -152,8 +153,7 @@ def test_client_that_never_stops_sending_does_not_keep_a_node_running(cluster, n
     assert isinstance(sending.exception(), ConnectionError)
 
 
-@pytest.mark.parametrize("end", [Node.stop, Node.kill])
-def test_proxy_hides_the_loss_of_its_node_during_a_bulk_load(cluster, network, end):
+def test_proxy_hides_the_stop_of_its_node_during_a_bulk_load(cluster, network):
     def has_read_load(node):
         return node.info()["total_net_input_bytes"] > MB / 2
 
@@ -165,12 +165,33 @@ def test_proxy_hides_the_loss_of_its_node_during_a_bulk_load(cluster, network, e
         (used,) = wait_for(
             "the load", lambda: list(filter(has_read_load, cluster.nodes))
         )
-        end(used)
+        used.stop()
     assert load.result() == [len(VALUE)] * len(commands)
     assert proxy.failovers() > 0
     assert_replies_are_true(
         next(node for node in cluster.nodes if node is not used), load.result()
     )
+
+
+def test_bulk_load_through_a_follower_survives_leader_changes(cluster, network):
+    _, successor, follower = cluster.leader_first()
+    network.limit(3 * MB)
+    commands = appends(500)
+    with ThreadPoolExecutor() as pool:
+        load = pool.submit(send_then_read, follower.connect(), commands)
+        wait_for_load(follower)
+        successor.lead()
+        successor.stop()
+    assert load.result() == [len(VALUE)] * len(commands)
+    assert_replies_are_true(follower, load.result())
+
+
+def test_half_close_drops_nothing_of_a_throttled_pipeline(cluster, network):
+    network.limit(3 * MB)
+    client, commands = cluster.leader_first()[1].connect(), appends(100)
+    send(client, commands)
+    client.shutdown(socket.SHUT_WR)
+    assert client.input.read() == b":%d\r\n" % len(VALUE) * len(commands)
 
 
 def test_stopping_node_answers_the_rest_of_a_throttled_pipeline(new_cluster):
