@@ -103,7 +103,8 @@ def appends(count):
 
 
 def send_then_read(client, commands):
-    send(client, commands)
+    # A stopping node takes a pause for the end of the pipeline, so all of it is encoded first.
+    client.sendall(encode(*commands))
     return [client.read() for _ in commands]
 
 
