@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from statistics import quantiles
 from typing import TypeVar
@@ -520,9 +521,25 @@ def proxy(run: Run) -> Iterator[Row]:
         run.cleanup.close()
 
 
+def limited(run: Run) -> Iterator[Row]:
+    # The other groups must run without the packages that this module needs.
+    import links
+
+    for name, part in links.PARTS.items():
+        if run.options.only in name:
+            try:
+                for row in part(run.tools, run.options, Valkey in run.kinds):
+                    measures.say(f"{row.name:<40} {row.cell(Raftkv.name)} {row.unit}")
+                    yield row
+            except links.Unavailable as reason:
+                run.skipped[name] = str(reason)
+            except links.FAILURES as error:
+                run.failed[name] = [str(error)]
+
+
 GROUPS = (
     queues, headline, followers, http, tls, script, distant, zones, faults, proxy, collections, commands, copies,
-    memory, large, checks,
+    memory, large, checks, limited,
 )
 ALL = {group.__name__: group for group in GROUPS}
 
@@ -531,6 +548,8 @@ def missing(group: str) -> str | None:
     """Return the reason why a group cannot run here, if any."""
     if group == "http" and not shutil.which("wrk"):
         return "no wrk (Debian: wrk)"
+    if group == "limited" and not (find_spec("pytest") and find_spec("requests")):
+        return "no pytest or no requests (pip install pytest requests)"
     if group == "proxy" and not shutil.which("haproxy"):
         return "no haproxy on PATH (Debian: haproxy, in /usr/sbin)"
     if group in ("distant", "zones", "faults", "proxy") and not shutil.which("cc"):
