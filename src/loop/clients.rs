@@ -360,7 +360,12 @@ impl Clients {
     /// Holds back the last outstanding reply of the selected connections, and closes those that
     /// then stay silent. The reply and the FIN travel in one segment, so a pool sees the end before
     /// it reuses the connection.
-    pub(super) fn close_answered(&mut self, now: Instant, is_selected: impl Fn(ClientId) -> bool) {
+    pub(super) fn close_answered(
+        &mut self,
+        now: Instant,
+        silence: Duration,
+        is_selected: impl Fn(ClientId) -> bool,
+    ) {
         for id in &self.dirty {
             let Some(client) = lookup(&mut self.slots, *id) else { continue };
             if self.corked.remove(id).is_some() {
@@ -368,7 +373,7 @@ impl Clients {
             }
             if is_selected(*id) && client.is_answered() {
                 client.set_cork(true);
-                self.corked.insert(*id, now.after(limits::DRAIN_SILENCE));
+                self.corked.insert(*id, now.after(silence));
             }
         }
         for (id, at) in std::mem::take(&mut self.corked) {

@@ -62,9 +62,11 @@ impl Server {
     pub(super) fn close_drained(&mut self) {
         if let Some(Drain::Closing { until }) = self.drain {
             let is_urgent = self.now.after(limits::DRAIN_CLOSING / 2) >= until;
-            self.clients.close_answered(self.now, |id| self.node.can_reconnect(id, is_urgent));
+            let can_reconnect = |id| self.node.can_reconnect(id, is_urgent);
+            self.clients.close_answered(self.now, limits::DRAIN_SILENCE, can_reconnect);
         } else if self.stop_deadline.is_some() {
-            self.clients.close_answered(self.now, |id| self.node.finishes_pipeline(id));
+            let is_finishing = |id| self.node.finishes_pipeline(id);
+            self.clients.close_answered(self.now, limits::SHUTDOWN_LINGER, is_finishing);
             self.node.retain_pipelines(|id| self.clients.may_continue(id));
         }
     }
