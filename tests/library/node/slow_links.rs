@@ -117,7 +117,7 @@ fn a_bulk_load_is_fast_although_every_commit_takes_long() {
 
 #[test]
 fn a_large_write_is_not_resent_while_it_is_on_its_way() {
-    for bytes in [800_000, 1_500_000] {
+    for bytes in [800_000, 1_500_000, 2_200_000] {
         let (mut cluster, leader) = with_delay(1000);
         let [follower, _] = followers(&cluster, leader);
         store(&mut cluster, follower, 1);

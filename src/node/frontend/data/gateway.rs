@@ -402,6 +402,7 @@ impl Gateway {
         self.gap_since = None;
         self.resends = 0;
         (self.took, self.applied_at) = (now.since(pending.since), now);
+        self.window.note_latency(now, pending.in_flight_bytes + self.pending_bytes, self.took);
         self.window.measure(now, pending.in_flight_bytes, self.took, timeout);
         pending
     }
@@ -446,10 +447,8 @@ impl Gateway {
             Some(since) => since.after(gap_timeout),
             // High latency suggests a slow link, which copies would saturate.
             None => {
-                let transfer = limits::RESEND_BYTE_TIME * self.pending_bytes as u32;
-                let usual = (2 * self.took)
-                    .max(transfer.min(3 * resend_after))
-                    .min(limits::RESEND_SHARE * resend_after);
+                let transfer = limits::RESEND_BYTE_TIME * self.pending[0].bytes() as u32;
+                let usual = (2 * self.took).max(transfer).min(limits::RESEND_SHARE * resend_after);
                 self.sent.after(usual.max(resend_after * (1 << self.resends.min(2))))
             }
         }

@@ -8,6 +8,7 @@
 //!
 //! Between distant nodes or on slow disks, even a small batch takes much of the target, and a smaller
 //! window would not help. The target then grows by that latency, to at most 2.5 times as much.
+//! If no small batch has shown that latency recently, the window sends one chunk alone to measure it.
 //!
 //! A connection with a small command and no write in flight is read even while the window is full.
 //! Such connections could keep it full, so it also opens once per round trip.
@@ -24,6 +25,8 @@ pub struct WriteWindow {
     confirmed_at: Instant,
     /// The quickest of the recent small measurements.
     quickest: Option<Measurement>,
+    /// Whether only one chunk may be in flight, to get such a measurement.
+    is_probing: bool,
     /// What the next turn may take from all connections together.
     free_bytes: usize,
     /// The end of the last turn in which that was not zero.
@@ -37,6 +40,15 @@ struct Measurement {
     took: Duration,
 }
 
+impl Measurement {
+    /// The most bytes of a small one.
+    const SMALL_BYTES: usize = limits::WRITE_WINDOW_BYTES_MIN / 2;
+
+    fn is_recent(&self, now: Instant) -> bool {
+        now.since(self.at) < limits::WRITE_WINDOW_LIFETIME
+    }
+}
+
 impl Default for WriteWindow {
     fn default() -> WriteWindow {
         let bytes = limits::WRITE_WINDOW_BYTES_MIN;
@@ -44,6 +56,7 @@ impl Default for WriteWindow {
             bytes,
             confirmed_at: Instant::ZERO,
             quickest: None,
+            is_probing: false,
             free_bytes: bytes,
             open_at: Instant::ZERO,
         }
@@ -73,7 +86,7 @@ impl WriteWindow {
     #[inline]
     pub fn measure(&mut self, now: Instant, bytes: usize, took: Duration, timeout: Duration) {
         let usual = timeout / limits::WRITE_WINDOW_TIMEOUT_SHARE;
-        let target = match self.fixed_latency(Measurement { at: now, bytes, took }) {
+        let target = match self.fixed_latency(bytes, took) {
             latency if 3 * latency <= usual => usual,
             latency => usual + latency.min(usual * 3 / 2),
         };
@@ -81,25 +94,34 @@ impl WriteWindow {
         let fitting = (bytes as f64 * speed.min(2.0)) as usize;
         let next = if speed < 1.0 { self.bytes.min(fitting) } else { self.bytes.max(fitting) };
         self.bytes = next.clamp(limits::WRITE_WINDOW_BYTES_MIN, limits::GATEWAY_WINDOW_BYTES);
+        self.is_probing = speed < 1.0
+            && next < limits::WRITE_WINDOW_BYTES_MIN
+            && !self.quickest.is_some_and(|small| small.is_recent(now));
         if fitting >= self.bytes / 2 {
             self.confirmed_at = now;
         }
     }
 
-    /// Estimates how long a batch of no bytes would take, from the line through `new` and the
-    /// quickest small measurement.
+    /// Records the latency of a batch that shared the cluster with at most `bytes`. Later batches
+    /// count too, because they may have travelled in the same message.
     #[inline]
-    fn fixed_latency(&mut self, new: Measurement) -> Duration {
-        if new.bytes <= limits::WRITE_WINDOW_BYTES_MIN / 2 {
-            let is_recent = |at| new.at.since(at) < limits::WRITE_WINDOW_LIFETIME;
-            let kept = self.quickest.filter(|old| old.took <= new.took && is_recent(old.at));
-            self.quickest = kept.or(Some(new));
-            return Duration::ZERO;
+    pub fn note_latency(&mut self, now: Instant, bytes: usize, took: Duration) {
+        if bytes <= Measurement::SMALL_BYTES
+            && self.quickest.is_none_or(|old| took < old.took || !old.is_recent(now))
+        {
+            self.quickest = Some(Measurement { at: now, bytes, took });
         }
-        let Some(small) = self.quickest else { return Duration::ZERO };
-        let share = small.bytes as f64 / (new.bytes - small.bytes) as f64;
-        let transfer = new.took.saturating_sub(small.took).mul_f64(share);
-        small.took.min(new.took).saturating_sub(transfer)
+    }
+
+    /// Estimates how long a batch of no bytes would take, from the line through this measurement
+    /// and the quickest small one.
+    #[inline]
+    fn fixed_latency(&self, bytes: usize, took: Duration) -> Duration {
+        let small = self.quickest.filter(|_| bytes > Measurement::SMALL_BYTES);
+        small.map_or(Duration::ZERO, |small| {
+            let share = small.bytes as f64 / (bytes - small.bytes) as f64;
+            small.took.min(took).saturating_sub(took.saturating_sub(small.took).mul_f64(share))
+        })
     }
 
     /// Decides what the next turn may take. `oldest` is when the oldest of the `held_bytes` arrived.
@@ -111,7 +133,8 @@ impl WriteWindow {
         if self.free_bytes > 0 {
             self.open_at = now;
         }
-        self.free_bytes = match self.bytes.saturating_sub(held_bytes) {
+        let most_bytes = if self.is_probing { self.chunk_bytes() } else { self.bytes };
+        self.free_bytes = match most_bytes.saturating_sub(held_bytes) {
             free if free >= self.chunk_bytes() / 2 => free,
             _ if oldest.is_none_or(|since| since > self.open_at) => self.chunk_bytes(),
             _ => 0,
