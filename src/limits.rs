@@ -410,10 +410,9 @@ pub const SPARE_BUFFER_BYTES: usize = 64 * 1024;
 /// The cap on a gateway's resend delay, as a multiple of the base delay. Within it, the delay is
 /// twice the recent command latency.
 pub const RESEND_SHARE: u32 = 8;
-/// The delay is also at least this much per pending byte, because a large batch takes longer than
-/// the recent ones did. That adds up to at most three base delays, so that a lost batch is still resent
-/// before it times out.
-pub(crate) const RESEND_BYTE_TIME: Duration = Duration::from_micros(2);
+/// The delay is also at least this much per byte of the oldest batch, because a large one takes
+/// longer than the recent ones did. That allows for three copies on links of 3 MB/s.
+pub(crate) const RESEND_BYTE_TIME: Duration = Duration::from_nanos(1200);
 
 /// The clients with only push messages that are flushed per turn; each costs a system call of a few
 /// microseconds. The rest follow in later turns, after new commands.
@@ -669,11 +668,12 @@ const _: () = assert!(APPEND_BYTES <= FRAME_BYTES);
 const _: () = assert!(SNAPSHOT_CHUNK_BYTES as u64 <= SNAPSHOT_WINDOW_BYTES);
 const _: () = assert!(SNAPSHOT_WINDOW_BYTES_MIN <= SNAPSHOT_CHUNK_BYTES as u64);
 const _: () =
-    assert!(SNAPSHOT_WINDOW_BYTES + 1024 < (PEER_OUTPUT_BYTES - PEER_WINDOW_BYTES) as u64);
+    assert!(SNAPSHOT_LONG_WINDOW_BYTES + 1024 < (PEER_OUTPUT_BYTES - PEER_WINDOW_BYTES) as u64);
 const _: () = assert!(INSTALL_RETRY_MIN.as_millis() < INSTALL_RETRY_MAX.as_millis());
 const _: () = assert!(LOADING_LOG_BYTES > PEER_WINDOW_BYTES + BATCH_BYTES);
-const _: () =
-    assert!(MEMBERS * (SNAPSHOT_WINDOW_BYTES as usize / SNAPSHOT_CHUNK_BYTES + 2) < SNAPSHOT_READS);
+const _: () = assert!(
+    MEMBERS * (SNAPSHOT_LONG_WINDOW_BYTES as usize / SNAPSHOT_CHUNK_BYTES + 2) < SNAPSHOT_READS
+);
 const _: () = assert!(SNAPSHOT_LOG_BYTES_MIN <= SNAPSHOT_LOG_BYTES);
 const _: () = assert!(SNAPSHOT_LOG_BYTES <= SNAPSHOT_LOG_BYTES_MAX);
 const _: () = assert!(FRAME_BUFFER_KEPT_BYTES < FRAME_BYTES);

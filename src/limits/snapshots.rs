@@ -44,8 +44,11 @@ pub const SNAPSHOT_RETRY: Duration = Duration::from_secs(5);
 pub const SNAPSHOT_CHUNK_BYTES: usize = 64 * 1024;
 
 /// The snapshot bytes in flight to one follower. At the limit, the leader waits for the follower to
-/// write them; a follower drops any excess.
-pub const SNAPSHOT_WINDOW_BYTES: u64 = 2 * 1024 * 1024;
+/// write them. A follower of 0.5.0 or earlier drops what waits for its disk beyond this.
+pub const SNAPSHOT_WINDOW_BYTES: u64 = 1024 * 1024;
+/// The same for a link with a long round trip, which holds most of those bytes itself. A follower
+/// drops any excess.
+pub const SNAPSHOT_LONG_WINDOW_BYTES: u64 = 4 * 1024 * 1024;
 /// The initial and minimum window. It delays heartbeats by 50 ms on a 20 KiB/s link.
 pub const SNAPSHOT_WINDOW_BYTES_MIN: u64 = 1024;
 
@@ -55,7 +58,7 @@ pub const SNAPSHOT_QUEUE_BYTES: usize = 8 * 1024 * 1024;
 
 /// Queued reads of snapshot chunks; more than all members' windows together. Further ones are
 /// dropped and requested again.
-pub const SNAPSHOT_READS: usize = 2048;
+pub const SNAPSHOT_READS: usize = 4096;
 
 /// An unfinished snapshot is synced after this many bytes, so that with buffered I/O no more than
 /// this is queued ahead of the log's writes.

@@ -23,6 +23,9 @@ const FAR_TOO_LONG: u32 = 4;
 /// could not fill a long link.
 const WINDOW_CHUNKS: u64 = 8;
 
+/// From this round trip on, a link may have the larger window.
+const LONG_ROUND_TRIP: Duration = Duration::from_millis(20);
+
 /// The window of one transfer.
 #[derive(Debug)]
 pub struct Flow {
@@ -127,8 +130,11 @@ impl Flow {
     /// Sets the window and discards the samples, which describe the old one.
     fn resize(&mut self, window: u64) {
         (self.late, self.least_late) = (0, Duration::MAX);
-        let (min, max) = (limits::SNAPSHOT_WINDOW_BYTES_MIN, limits::SNAPSHOT_WINDOW_BYTES);
-        self.window = window.clamp(min, max);
+        let max = match self.quickest >= Some(LONG_ROUND_TRIP) {
+            true => limits::SNAPSHOT_LONG_WINDOW_BYTES,
+            false => limits::SNAPSHOT_WINDOW_BYTES,
+        };
+        self.window = window.clamp(limits::SNAPSHOT_WINDOW_BYTES_MIN, max);
     }
 }
 
@@ -184,11 +190,12 @@ mod tests {
 
     #[test]
     fn a_fast_link_gets_the_whole_window() {
-        for delay_ms in [0, 1, 80] {
+        let (short, long) = (limits::SNAPSHOT_WINDOW_BYTES, limits::SNAPSHOT_LONG_WINDOW_BYTES);
+        for (delay_ms, whole) in [(0, short), (1, short), (80, long)] {
             let mut flow = Flow::new();
             let second = Duration::from_secs(5);
             let (bytes, _) = send(&mut flow, second, delay_ms, 1_000_000_000);
-            assert_eq!(flow.window(), limits::SNAPSHOT_WINDOW_BYTES, "{delay_ms} ms");
+            assert_eq!(flow.window(), whole, "{delay_ms} ms");
             assert_eq!(flow.chunk_bytes(), limits::SNAPSHOT_CHUNK_BYTES as u64);
             assert!(bytes > 20 * limits::SNAPSHOT_WINDOW_BYTES, "{delay_ms} ms: {bytes}");
         }

@@ -345,7 +345,7 @@ impl Raft {
         let new_bytes = known.and_then(|known| bytes.get(usize::try_from(known).ok()?..));
         match new_bytes {
             Some(new_bytes)
-                if !new_bytes.is_empty() && waiting <= limits::SNAPSHOT_WINDOW_BYTES =>
+                if !new_bytes.is_empty() && waiting <= limits::SNAPSHOT_LONG_WINDOW_BYTES =>
             {
                 let chunk = SnapshotChunk {
                     snapshot,

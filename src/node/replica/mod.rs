@@ -222,7 +222,8 @@ impl Replica {
     pub fn queues(&self) -> [Queue; 12] {
         let (withheld, in_flight, in_flight_bytes) = self.raft.held();
         let store = self.store();
-        let received_most = limits::SNAPSHOT_WINDOW_BYTES as usize + limits::SNAPSHOT_CHUNK_BYTES;
+        let received_most =
+            limits::SNAPSHOT_LONG_WINDOW_BYTES as usize + limits::SNAPSHOT_CHUNK_BYTES;
         // A single change that is larger than the whole history is kept alone.
         let history_most = limits::HISTORY_BYTES + limits::FRAME_BYTES;
         let in_flight_most = limits::PEER_WINDOW_BYTES + limits::FRAME_BYTES;

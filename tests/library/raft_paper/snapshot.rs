@@ -647,7 +647,7 @@ fn section_5_1_chunks_beyond_the_window_are_dropped() {
     }
     server.flush();
     let bytes: usize = server.chunks.iter().map(|chunk| chunk.bytes.len()).sum();
-    assert!(bytes as u64 <= limits::SNAPSHOT_WINDOW_BYTES + chunk_bytes, "{bytes}");
+    assert!(bytes as u64 <= limits::SNAPSHOT_LONG_WINDOW_BYTES + chunk_bytes, "{bytes}");
 }
 
 #[test]
