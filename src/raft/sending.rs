@@ -103,6 +103,9 @@ impl Sending {
         if self.state == (OffsetState::Asked { offset: asked }) {
             self.state = OffsetState::Known;
             self.flow.forget_sent();
+            if offset < self.acknowledged {
+                self.flow = Flow::new();
+            }
             self.acknowledged = offset;
             self.sent = offset;
             self.since = now;
@@ -145,6 +148,7 @@ impl Sending {
     /// link may have changed.
     pub fn ask(&mut self) {
         self.state = OffsetState::Unknown;
+        self.sent = self.acknowledged;
         self.flow = Flow::new();
     }
 }
@@ -211,6 +215,23 @@ mod tests {
         assert_eq!(chunks(&mut sending), [0_u64; 0], "not the probe's response");
         sending.answered(NOW, 998 * CHUNK, 0, HEARTBEAT);
         assert_eq!(chunks(&mut sending)[0], 0);
+    }
+
+    #[test]
+    fn the_window_opens_after_any_timeouts_around_a_reconnect() {
+        for case @ (timeouts, is_lost) in [(0, true), (1, true), (3, true), (1, false)] {
+            let mut sending = sending(1000 * CHUNK);
+            let begin = open_window(&mut sending);
+            sending.ask();
+            (0..timeouts).for_each(|_| sending.check_timeout(NOW, Duration::ZERO));
+            chunks(&mut sending);
+            sending.answered(NOW, begin, if is_lost { 0 } else { begin }, HEARTBEAT);
+            for _ in 0..12 {
+                let first = chunks(&mut sending)[0];
+                sending.answered(NOW, first, sending.sent, HEARTBEAT);
+            }
+            assert_eq!(sending.flow.window(), limits::SNAPSHOT_WINDOW_BYTES, "{case:?}");
+        }
     }
 
     #[test]
