@@ -525,9 +525,11 @@ pub const SEGMENT_BYTES_MULTIPLE: u64 = 4096;
 pub const RECORD_BYTES: usize = FRAME_BYTES;
 
 /// Bytes of one log write, unless a single [`LogWrite`](crate::proto::entry::LogWrite) is larger.
-/// The rest goes into the next write. A write is encoded within one turn, so the backlog after a slow
-/// sync would otherwise delay heartbeats.
-pub const LOG_WRITE_BYTES: u64 = 4 * 1024 * 1024;
+/// The rest goes into the next write.
+pub const LOG_WRITE_BYTES: u64 = 32 * 1024 * 1024;
+/// A write is encoded within one turn, so the whole backlog after a slow sync would delay heartbeats.
+/// A write takes this much, or a sixth of the backlog, so that a disk with slow syncs keeps up.
+pub(crate) const LOG_SLICE_BYTES: u64 = 4 * 1024 * 1024;
 
 /// How far ahead of its last record the log is filled with zeros. Once that is reached nothing more
 /// is filled, so that an idle node writes nothing.

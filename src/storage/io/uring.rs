@@ -518,7 +518,7 @@ mod tests {
         let path = Path::new("/dev/null");
         let null = || OpenOptions::new().write(true).open(path).unwrap();
         let mut uring = Uring::new(&null()).unwrap();
-        for bytes in (12..=crate::limits::GATEWAY_WINDOW_BYTES.ilog2()).map(|power| 1 << power) {
+        for bytes in (12..=crate::limits::LOG_WRITE_BYTES.ilog2()).map(|power| 1 << power) {
             for writes_through in [true, false] {
                 let (synced, unsynced) = (Arc::new(tempfile::tempfile().unwrap()), Some(null()));
                 let direct = Direct { synced, unsynced, writes_through, has_device: true };

@@ -210,15 +210,13 @@ fn a_backlog_is_encoded_a_few_mib_at_a_time() {
     options.segment_bytes = 32 << 20;
     let disk = MemoryDisk::new(BTreeMap::new());
     let (mut storage, _) = Storage::open_on(Box::new(disk), &options).unwrap();
-    (1..=20).for_each(|it| storage.append(WalSeq(it), &write(vec![entry(it, 1, 1_000_000)], 1)));
-    let mut durable = 0;
-    while durable < 20 {
+    (1..=39).for_each(|it| storage.append(WalSeq(it), &write(vec![entry(it, 1, 1_000_000)], 1)));
+    let mut ends = Vec::new();
+    while ends.last() != Some(&39) {
         storage.submit().unwrap();
-        if let Some(WalSeq(through)) = storage.complete().unwrap() {
-            assert_eq!(through - durable, 4);
-            durable = through;
-        }
+        ends.extend(storage.complete().unwrap().map(|seq| seq.0));
     }
+    assert_eq!(ends, [6, 11, 15, 19, 23, 27, 31, 35, 39]);
 }
 
 #[test]

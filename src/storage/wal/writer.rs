@@ -202,7 +202,8 @@ impl Writer {
 
     /// The number of queued log writes that fit in the next disk write.
     fn fitting(&self) -> usize {
-        let mut left = self.left().min(limits::LOG_WRITE_BYTES);
+        let most = (self.pending_bytes / 6).clamp(limits::LOG_SLICE_BYTES, limits::LOG_WRITE_BYTES);
+        let mut left = self.left().min(most);
         let mut count = 0;
         for pending in &self.pending {
             let alone = count == 0 && pending.bytes <= self.left();
