@@ -149,7 +149,7 @@ impl Snapshots {
         self.logged_bytes = 0;
         // Free the old state first: both might not fit in memory.
         let unfinished = self.loading.replace(Loading::new(header, total));
-        self.note_log_bytes(replica.raft().log().total_bytes() as u64);
+        self.note_log_bytes(replica.raft().log_bytes_after_snapshot() as u64);
         if let Some(machine) = unfinished.and_then(|loading| loading.loader.give_up()) {
             replica.machine_mut().free_lazily(machine);
         }
