@@ -386,6 +386,13 @@ impl Clients {
         }
     }
 
+    /// Gives the selected connections time to send more before [`Clients::close_answered`] closes
+    /// them.
+    pub(super) fn await_input(&mut self, until: Instant, is_selected: impl Fn(ClientId) -> bool) {
+        let ids = self.slots.iter().map(|(_, client)| client.id);
+        self.corked.extend(ids.filter(|id| is_selected(*id)).map(|id| (id, until)));
+    }
+
     /// Whether a connection may be in the middle of a pipeline.
     pub(super) fn may_continue(&self, id: ClientId) -> bool {
         let client = self.slots.get(id.slot as usize).filter(|client| client.id == id);

@@ -233,6 +233,8 @@ impl Server {
             listener.close();
         }
         self.handle(Input::Stop);
+        let until = self.now.after(limits::SHUTDOWN_LINGER);
+        self.clients.await_input(until, |id| self.node.finishes_pipeline(id));
     }
 
     fn accept(&mut self) {

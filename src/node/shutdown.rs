@@ -21,8 +21,8 @@ const GRACE_PERIOD: Duration = Duration::from_millis(1500);
 const LONG_WORK: Duration = Duration::from_millis(500);
 
 /// Libraries would resend the pipeline after `CLUSTERDOWN`.
-const REFUSAL: &str = "INDOUBT this node is stopping; the command was not executed; other writes in \
-                       this pipeline may have run";
+const REFUSAL: &str = "INDOUBT this node is stopping; this attempt was not executed; other writes \
+                       in this pipeline may have run";
 
 /// The progress of a shutdown.
 #[derive(Default, Debug)]

@@ -4,12 +4,16 @@
 //! cannot see where a pipeline ends, so it tracks bursts: a burst lasts until the client has no
 //! command outstanding. Writes in a session are safe to resend and do not count.
 
+use std::time::Duration;
+
 use super::{Clients, Origin, Slot};
 use crate::kv::dispatch::{Group, Spec};
-use crate::limits;
 use crate::node::effect::Effect;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant};
+
+/// Flow control holds a bulk load back at least this often, because it does so once per commit.
+const RECENTLY: Duration = Duration::from_millis(500);
 
 /// The message of an error that client libraries retry, without its code.
 pub(super) fn retried_message(reply: &Reply) -> Option<&str> {
@@ -62,7 +66,7 @@ impl Clients {
         now: Instant,
         is_held: impl Fn(ClientId) -> bool,
     ) -> impl Iterator<Item = ClientId> {
-        let is_recent = move |at| now.since(at) < limits::WRITE_WINDOW_LIFETIME;
+        let is_recent = move |at| now.since(at) < RECENTLY;
         self.iter_with_ids().filter_map(move |(id, client)| {
             let burst = &client.burst;
             let was_held = is_held(id) || burst.throttled_at.is_some_and(is_recent);
