@@ -32,8 +32,10 @@ def write_log(client):
     client.call("SET", "first", "value")
     if FULL_SIZE:
         draw = random.Random(0).randrange
-        for _ in range(20_000):
-            client.call("ZADD", "scores", *(draw(100_000) for _ in range(200)))
+        for _ in range(1000):
+            updates = [[draw(100_000) for _ in range(200)] for _ in range(10)]
+            replies = client.pipeline(*(("ZADD", "scores", *pairs) for pairs in updates))
+            assert all(isinstance(reply, int) for reply in replies)
         return
     # These commands use up a turn's budget quickly, so a throttled node still answers promptly.
     client.call("SET", "bits", b"x" * 256 * KIB)
