@@ -207,7 +207,7 @@ fn completions_in_any_order_and_crashes_at_any_point_lose_nothing_acknowledged()
 #[test]
 fn a_backlog_is_encoded_a_few_mib_at_a_time() {
     let mut options = options(false);
-    options.segment_bytes = 32 << 20;
+    options.segment_bytes = 48 << 20;
     let disk = MemoryDisk::new(BTreeMap::new());
     let (mut storage, _) = Storage::open_on(Box::new(disk), &options).unwrap();
     (1..=39).for_each(|it| storage.append(WalSeq(it), &write(vec![entry(it, 1, 1_000_000)], 1)));
