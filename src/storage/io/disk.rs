@@ -167,7 +167,7 @@ pub struct Done {
     pub result: Result<Outcome, DiskError>,
 }
 
-/// A filesystem. All methods but `submit` and `reap` block.
+/// A filesystem. All methods but `submit`, `submit_allocate` and `reap` block.
 pub trait Disk {
     /// The bytes available on the filesystem of `directory`, if known.
     fn free_bytes(&mut self, _directory: &Path) -> Option<u64> {
@@ -226,6 +226,11 @@ pub trait Disk {
 
     /// Starts an operation. Operations in flight may complete in any order.
     fn submit(&mut self, token: Token, operation: Operation) -> Result<(), DiskError>;
+    /// Starts an [`allocate`](Disk::allocate), and returns whether this disk can do that without
+    /// blocking. It completes with an unsupported error if the filesystem reserves no space.
+    fn submit_allocate(&mut self, _: Token, _: FileId, _length: u64) -> Result<bool, DiskError> {
+        Ok(false)
+    }
     /// Appends the completions since the last call.
     fn reap(&mut self, done: &mut Vec<Done>) -> Result<(), DiskError>;
     /// Blocks until there is a completion to reap. An operation must be in flight.

@@ -17,7 +17,7 @@ use slab::Slab;
 
 use super::buffer::{BLOCK_BYTES, BlockBuffer};
 use super::disk::{Disk, Done, FileId, FileKind, Open, Operation, Outcome, Token};
-use super::thread::{Helper, LogThread, ScrubThread};
+use super::thread::{Helper, Job, LogThread, ScrubThread};
 use super::uring::{Direct, Uring};
 use crate::config::SyncMode;
 use crate::storage::error::DiskError;
@@ -473,6 +473,21 @@ impl Disk for RealDisk {
             },
             Engine::Thread(helper) => helper.submit(token, operation, path, Some(file)),
         }
+    }
+
+    fn submit_allocate(
+        &mut self,
+        token: Token,
+        file: FileId,
+        length: u64,
+    ) -> Result<bool, DiskError> {
+        let OpenFile { path, file, .. } = &self.files[file.0];
+        let job = Job::allocate(token, path, file, length);
+        match &mut self.engine {
+            Engine::Uring(_, log) => log.enqueue(job)?,
+            Engine::Thread(helper) => helper.enqueue(job)?,
+        }
+        Ok(true)
     }
 
     fn reap(&mut self, done: &mut Vec<Done>) -> Result<(), DiskError> {

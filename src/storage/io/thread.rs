@@ -41,9 +41,15 @@ struct Worker {
     thread: Option<JoinHandle<()>>,
 }
 
-struct Job {
+enum Task {
+    Operation(Operation),
+    /// Reserves the space for this many bytes.
+    Allocate(u64),
+}
+
+pub(super) struct Job {
     token: Token,
-    operation: Operation,
+    task: Task,
     path: PathBuf,
     /// `None` for operations on paths.
     file: Option<Arc<File>>,
@@ -51,6 +57,13 @@ struct Job {
     is_synced: bool,
     /// Whether a read must come from the device.
     is_uncached: bool,
+}
+
+impl Job {
+    pub fn allocate(token: Token, path: &Path, file: &Arc<File>, length: u64) -> Job {
+        let (task, path, file) = (Task::Allocate(length), path.into(), Some(Arc::clone(file)));
+        Job { token, task, path, file, is_synced: false, is_uncached: false }
+    }
 }
 
 /// Performs WAL writes when io_uring would need two operations per durable write. Each operation
@@ -88,10 +101,11 @@ impl LogThread {
     ) -> Result<(), DiskError> {
         let file = Some(Arc::clone(file));
         let path = path.to_path_buf();
-        self.enqueue(Job { token, operation, path, file, is_synced, is_uncached: false })
+        let task = Task::Operation(operation);
+        self.enqueue(Job { token, task, path, file, is_synced, is_uncached: false })
     }
 
-    fn enqueue(&mut self, job: Job) -> Result<(), DiskError> {
+    pub(super) fn enqueue(&mut self, job: Job) -> Result<(), DiskError> {
         self.in_flight += 1;
         self.log.enqueue(job)
     }
@@ -129,7 +143,8 @@ impl ScrubThread {
         path: PathBuf,
         file: Option<Arc<File>>,
     ) -> Result<(), DiskError> {
-        self.0.enqueue(Job { token, operation, path, file, is_synced: false, is_uncached: true })
+        let task = Task::Operation(operation);
+        self.0.enqueue(Job { token, task, path, file, is_synced: false, is_uncached: true })
     }
 }
 
@@ -155,8 +170,12 @@ impl Helper {
         file: Option<&Arc<File>>,
     ) -> Result<(), DiskError> {
         let (path, file) = (path.to_path_buf(), file.cloned());
-        let job = Job { token, operation, path, file, is_synced: false, is_uncached: false };
-        let worker = match token {
+        let task = Task::Operation(operation);
+        self.enqueue(Job { token, task, path, file, is_synced: false, is_uncached: false })
+    }
+
+    pub(super) fn enqueue(&mut self, job: Job) -> Result<(), DiskError> {
+        let worker = match job.token {
             Token::Log | Token::Prepare => &self.log,
             Token::Fill | Token::Compact | Token::Snapshot(_) | Token::Sweep | Token::Read => {
                 &self.background
@@ -217,9 +236,9 @@ fn thread_exited(path: &Path) -> DiskError {
 fn work(inbox: &Receiver<Job>, outbox: &Sender<Ended>, event: &Event) {
     for job in inbox {
         let result = execute(&job);
-        let Job { token, path, operation, .. } = job;
+        let Job { token, path, task, .. } = job;
         // Free the buffer first: the loop may need the memory as soon as it sees the completion.
-        drop(operation);
+        drop(task);
         if outbox.send(Ended { token, path, result }).is_err() {
             return;
         }
@@ -229,8 +248,18 @@ fn work(inbox: &Receiver<Job>, outbox: &Sender<Ended>, event: &Event) {
 
 fn execute(job: &Job) -> Result<EngineOutput, DiskError> {
     let failed = |operation| move |source| DiskError::new(operation, &job.path, source);
+    let operation = match &job.task {
+        Task::Operation(operation) => operation,
+        Task::Allocate(length) => {
+            let file = job.file.as_ref().expect("an allocation has a file");
+            return match files::allocate(file, *length).map_err(failed("fallocate"))? {
+                Some(true) => Ok(EngineOutput::Nothing),
+                _ => Err(failed("fallocate")(io::ErrorKind::Unsupported.into())),
+            };
+        }
+    };
     let Some(file) = &job.file else {
-        return match &job.operation {
+        return match operation {
             Operation::Rename { from, to } => {
                 std::fs::rename(from, to).map(|()| EngineOutput::Nothing).map_err(failed("rename"))
             }
@@ -242,7 +271,7 @@ fn execute(job: &Job) -> Result<EngineOutput, DiskError> {
                 .map_err(failed("unlink")),
         };
     };
-    let done = match &job.operation {
+    let done = match operation {
         Operation::Read { offset, length, .. } => {
             let read = if job.is_uncached { read_uncached } else { read_at };
             let bytes = read(file, *offset, *length).map_err(failed("pread"))?;

@@ -37,6 +37,8 @@ pub struct Preallocator {
 
 enum Next {
     None,
+    /// Its space is being reserved. That can wait for a busy disk, to read which blocks are free.
+    Space(Segment),
     /// Its header is being written.
     Header(Segment),
     /// Its name is being made durable.
@@ -106,7 +108,8 @@ impl Preallocator {
 
     /// Whether an operation is in flight.
     pub fn is_under_way(&self) -> bool {
-        self.filling.is_some() || matches!(self.next, Next::Header(_) | Next::Name(_))
+        self.filling.is_some()
+            || matches!(self.next, Next::Space(_) | Next::Header(_) | Next::Name(_))
     }
 
     /// Whether the next segment exists and can hold `needed` bytes, including its header.
@@ -141,7 +144,9 @@ impl Preallocator {
         current: &Segment,
         needed: u64,
     ) -> Result<(), StorageError> {
-        if !self.may_allocate() || matches!(self.next, Next::Header(_) | Next::Name(_)) {
+        if !self.may_allocate()
+            || matches!(self.next, Next::Space(_) | Next::Header(_) | Next::Name(_))
+        {
             return Ok(());
         }
         let number = current.key.number + 1;
@@ -160,20 +165,39 @@ impl Preallocator {
             ));
             return Ok(());
         }
-        let made = match segment::allocate(disk, &self.log, number, capacity) {
+        let made = match segment::create_empty(disk, &self.log, number, capacity) {
+            Ok(empty) if disk.submit_allocate(Token::Prepare, empty.file, capacity)? => {
+                self.set_next(disk, Next::Space(empty));
+                return Ok(());
+            }
+            empty => empty.and_then(|empty| segment::reserve(disk, empty)),
+        };
+        self.write_header(disk, made)
+    }
+
+    fn write_header(
+        &mut self,
+        disk: &mut dyn Disk,
+        made: Result<Segment, StorageError>,
+    ) -> Result<(), StorageError> {
+        let made = match made {
             Err(StorageError::Disk(error)) if error.is_full() => {
                 self.starve(&error);
                 return Ok(());
             }
             made => made?,
         };
-        let blocks = segment::header(self.owner, made.key, capacity);
+        let blocks = segment::header(self.owner, made.key, made.capacity);
         let operation = Operation::WriteDurable { file: made.file, offset: 0, blocks };
         disk.submit(Token::Prepare, operation)?;
-        if let Next::Ready(small) = std::mem::replace(&mut self.next, Next::Header(made)) {
+        self.set_next(disk, Next::Header(made));
+        Ok(())
+    }
+
+    fn set_next(&mut self, disk: &mut dyn Disk, next: Next) {
+        if let Next::Ready(small) = std::mem::replace(&mut self.next, next) {
             disk.close(small.file);
         }
-        Ok(())
     }
 
     /// Handles the completion of a step of creating the next segment.
@@ -186,6 +210,15 @@ impl Preallocator {
         result: Result<(), DiskError>,
     ) -> Result<(), StorageError> {
         match std::mem::replace(&mut self.next, Next::None) {
+            Next::Space(empty) => {
+                let made = match result {
+                    Ok(()) => Ok(Segment { promised: empty.capacity, ..empty }),
+                    Err(error) if error.is_unsupported() => segment::reserve(disk, empty),
+                    Err(error) if error.is_full() => return self.give_up(disk, &empty, &error),
+                    Err(error) => Err(error.into()),
+                };
+                self.write_header(disk, made)?;
+            }
             Next::Header(segment) => match result {
                 Err(error) if error.is_full() => return self.give_up(disk, &segment, &error),
                 Err(error) => return Err(error.into()),

@@ -206,25 +206,34 @@ pub fn allocate(
     number: u64,
     capacity: u64,
 ) -> Result<Segment, StorageError> {
-    let salt = disk.random()?;
+    let segment = create_empty(disk, log, number, capacity)?;
+    reserve(disk, segment)
+}
+
+/// The first half of [`allocate`].
+pub(super) fn create_empty(
+    disk: &mut dyn Disk,
+    log: &Path,
+    number: u64,
+    capacity: u64,
+) -> Result<Segment, StorageError> {
+    let key = SegmentKey { number, salt: disk.random()? };
     let path = path(log, number).with_extension("tmp");
     let file = disk.open(&path, Open::NewSegment)?;
-    let promised = match disk.allocate(file, capacity) {
-        Ok(promised) => promised,
+    Ok(Segment { key, path, file, capacity, filled: FIRST_RECORD, promised: FIRST_RECORD })
+}
+
+/// The second half of [`allocate`].
+pub(super) fn reserve(disk: &mut dyn Disk, segment: Segment) -> Result<Segment, StorageError> {
+    match disk.allocate(segment.file, segment.capacity) {
+        Ok(true) => Ok(Segment { promised: segment.capacity, ..segment }),
+        Ok(false) => Ok(segment),
         Err(error) => {
-            disk.close(file);
-            disk.remove(&path)?;
-            return Err(error.into());
+            disk.close(segment.file);
+            disk.remove(&segment.path)?;
+            Err(error.into())
         }
-    };
-    Ok(Segment {
-        key: SegmentKey { number, salt },
-        path,
-        file,
-        capacity,
-        filled: FIRST_RECORD,
-        promised: if promised { capacity } else { FIRST_RECORD },
-    })
+    }
 }
 
 /// Creates a complete segment with blocking I/O, for a new data directory.

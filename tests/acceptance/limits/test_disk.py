@@ -6,7 +6,8 @@ import subprocess
 import time
 
 import pytest
-from harness import KIB, LONG_REQUESTS, MIB, TIMEOUT_S, ReplyError, wait_for
+from faults import stalled_disk
+from harness import KIB, LONG_REQUESTS, MIB, TIMEOUT_S, ReplyError, encode, wait_for
 from verdicts import eventually, outline, status
 
 pytestmark = pytest.mark.disk
@@ -220,3 +221,15 @@ def test_linked_subdirectory_is_refused_with_advice(node, tmp_path, name):
     node.start()
     assert node.process.wait(TIMEOUT_S) == 1
     assert "link the whole data directory instead" in node.log.read_text()
+
+
+@pytest.mark.parametrize("engine", ["auto", "thread"])
+def test_node_answers_while_it_reserves_the_next_log_file(new_cluster, engine):
+    (node,) = new_cluster(1, SEGMENTS_OF_1_MIB | {"storage.sync": engine}).start().nodes
+    node.fill(10)
+    client = node.connect()
+    with stalled_disk(node, "fallocate"):
+        client.sendall(encode(("SET", "report", b"v" * 2 * MIB)))
+        wait_for("the next log file", lambda: list(node.data.glob("log/*.tmp")))
+        assert node.call("PING") == "PONG"
+    assert client.read() == "OK"

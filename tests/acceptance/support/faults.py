@@ -102,11 +102,10 @@ def lost_quorum(cluster, survivor, proxy=None):
 
 
 @contextmanager
-def stalled_disk(node):
-    """No sync of the node returns. It must have been started with THREAD_SYNC."""
+def stalled_disk(node, calls="fdatasync,fsync"):
+    """None of these calls returns. For syncs, the node must have been started with THREAD_SYNC."""
     if not shutil.which("strace"):
         pytest.skip("needs strace")
-    calls = "fdatasync,fsync"
     options = ["-fq", "-o/dev/null", f"-etrace={calls}", f"-einject={calls}:delay_enter=600s"]
 
     def attached():
