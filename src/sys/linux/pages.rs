@@ -27,13 +27,7 @@ thread_local! {
     /// The heap, on the thread that owns it. It is taken out while it runs, so that its own tables
     /// come from the C allocator.
     static HEAP: Cell<Option<&'static mut Heap>> = const { Cell::new(None) };
-    /// What is left of the last large block of the C allocator that the heap's owner has freed.
-    /// Unmapping hundreds of MiB at once would delay heartbeats, so it shrinks in every turn.
-    static SHRINKING: Cell<Option<(*mut u8, Layout)>> = const { Cell::new(None) };
 }
-
-/// How much of that block a turn releases. That is more than a turn usually allocates.
-const SHRINK_BYTES: usize = 16 * 1024 * 1024;
 
 /// The heap's address range. It is set once, before the heap allocates anything.
 static BASE: AtomicUsize = AtomicUsize::new(0);
@@ -92,24 +86,7 @@ pub(crate) fn release_slice() -> bool {
         }
         heap.runs.release_surplus((limits::HEAP_RELEASE_BYTES / PAGE_BYTES) as u32)
     });
-    shrink_freed_block() || has_more == Some(true)
-}
-
-/// Releases a slice of the block in `SHRINKING`. Returns whether any of it is left.
-fn shrink_freed_block() -> bool {
-    let Some((block, layout)) = SHRINKING.take() else { return false };
-    let left = layout.size().saturating_sub(SHRINK_BYTES);
-    // SAFETY: the block came from `System` with this layout, and nothing else refers to it. A
-    // smaller size keeps the layout valid, and a failed `realloc` leaves the block as it was.
-    unsafe {
-        let rest = if left > 0 { System.realloc(block, layout, left) } else { ptr::null_mut() };
-        if rest.is_null() {
-            System.dealloc(block, layout);
-            return false;
-        }
-        SHRINKING.set(Some((rest, Layout::from_size_align_unchecked(left, layout.align()))));
-    }
-    true
+    has_more == Some(true)
 }
 
 /// Runs `action` if this thread owns the heap.
@@ -201,15 +178,8 @@ unsafe impl GlobalAlloc for StorePages {
             // SAFETY: it is one of our buffers, and the caller is done with it.
             return unsafe { huge_pages::give(pointer) };
         }
-        // With a larger alignment, `realloc` would copy the block.
-        let shrinks = layout.size() > MAPPED_BYTES
-            && layout.align() <= align_of::<usize>()
-            && with_heap(|_| ()).is_some();
-        let block = Some((pointer, layout));
-        if let Some((pointer, layout)) = if shrinks { SHRINKING.replace(block) } else { block } {
-            // SAFETY: the caller's promise is passed on; any other pointer came from `System`.
-            unsafe { System.dealloc(pointer, layout) }
-        }
+        // SAFETY: the caller's promise is passed on; any other pointer came from `System`.
+        unsafe { System.dealloc(pointer, layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, new_bytes: usize) -> *mut u8 {

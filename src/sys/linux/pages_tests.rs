@@ -158,13 +158,4 @@ fn blocks_are_aligned_disjoint_and_intact_on_any_thread_and_all_pages_come_back(
     (0..2).for_each(|_| end_interval());
     while release_slice() {}
     assert_eq!((spare_pages(), unused_bytes()), (all_pages, 0));
-
-    // A block that is too large for the heap comes back in slices, and only one at a time waits.
-    for slices in [20, 12] {
-        let layout = Layout::array::<u8>(slices * SHRINK_BYTES).unwrap();
-        // SAFETY: the size is not zero, and the block is freed once with its own layout.
-        unsafe { StorePages.dealloc(StorePages.alloc(layout), layout) };
-    }
-    assert_eq!((1..100).find(|_| !release_slice()), Some(12));
-    assert_eq!(SHRINKING.get(), None);
 }
