@@ -114,8 +114,16 @@ fn shutdown_delivers_all_replies_to_a_client_that_keeps_sending() {
     cluster.restart(0);
     cluster.wait_for_leader();
     let done = cluster.client(0).must(&["GET", "n"]).text();
-    let last = String::from_utf8_lossy(&replies[replies.len() - 20..]).into_owned();
-    assert!(last.ends_with(&format!(":{done}\r\n")), "{done}: {last:?}");
+    let replies = String::from_utf8(replies).unwrap();
+    let mut lines = replies.split_inclusive('\n');
+    for count in 1..=done.parse::<u64>().unwrap() {
+        assert_eq!(lines.next(), Some(format!(":{count}\r\n").as_str()));
+    }
+    // 4. If the node had throttled the client, it refused the rest of what it read.
+    for line in lines {
+        let is_refusal = line.starts_with("-INDOUBT") && line.contains("was not executed");
+        assert!(is_refusal && line.ends_with("\r\n"), "{line:?}");
+    }
 }
 
 /// When a terminal closes, both the shell and the kernel send SIGHUP to its jobs.
