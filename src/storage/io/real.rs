@@ -29,6 +29,8 @@ pub struct RealDisk {
     engine: Engine,
     /// Started by the first scrub.
     scrub: Option<ScrubThread>,
+    /// Reserves the space of new segments, so that no write to the current one waits for that.
+    allocator: LogThread,
     ended: Vec<Ended>,
     why: String,
     /// Whether a direct write has succeeded in this directory.
@@ -135,20 +137,22 @@ impl RealDisk {
     fn on_thread(directory: &Path, why: String) -> Result<RealDisk, DiskError> {
         let helper = Helper::start();
         let failed = |source| DiskError::new("starting the disk thread", directory, source);
-        let engine = Engine::Thread(helper.map_err(failed)?);
+        let helper = helper.map_err(failed)?;
+        let allocator = LogThread::allocator(&helper.event).map_err(failed)?;
+        let engine = Engine::Thread(helper);
         let (files, ended, has_direct) = (Slab::new(), Vec::new(), false);
-        Ok(RealDisk { files, engine, scrub: None, ended, why, has_direct })
+        Ok(RealDisk { files, engine, scrub: None, allocator, ended, why, has_direct })
     }
 
     fn try_uring(directory: &Path, lock: &File) -> Result<RealDisk, DiskError> {
         let setup = |source| DiskError::new("io_uring setup", directory, source);
         let uring = Uring::new(lock).map_err(setup)?;
         let log = LogThread::start(&uring.event).map_err(setup)?;
+        let allocator = LogThread::allocator(&uring.event).map_err(setup)?;
         let engine = Engine::Uring(Box::new(uring), log);
-        let (files, ended) = (Slab::new(), Vec::new());
+        let (files, ended, why) = (Slab::new(), Vec::new(), String::new());
         let has_direct = false;
-        let mut disk =
-            RealDisk { files, engine, scrub: None, ended, why: String::new(), has_direct };
+        let mut disk = RealDisk { files, engine, scrub: None, allocator, ended, why, has_direct };
         let path = directory.join("probe.tmp");
         let tried = disk.try_write(&path);
         // The probe file holds no data, and the next probe overwrites a leftover.
@@ -482,11 +486,7 @@ impl Disk for RealDisk {
         length: u64,
     ) -> Result<bool, DiskError> {
         let OpenFile { path, file, .. } = &self.files[file.0];
-        let job = Job::allocate(token, path, file, length);
-        match &mut self.engine {
-            Engine::Uring(_, log) => log.enqueue(job)?,
-            Engine::Thread(helper) => helper.enqueue(job)?,
-        }
+        self.allocator.enqueue(Job::allocate(token, path, file, length))?;
         Ok(true)
     }
 
@@ -499,6 +499,7 @@ impl Disk for RealDisk {
             }
             Engine::Thread(helper) => helper.reap(&mut ended),
         }
+        self.allocator.reap(&mut ended);
         let from_engine = ended.len();
         if let Some(ScrubThread(thread)) = &mut self.scrub {
             thread.reap(&mut ended);
@@ -528,6 +529,9 @@ impl Disk for RealDisk {
         if let Some(ScrubThread(thread)) = &mut self.scrub
             && thread.wait()?
         {
+            return Ok(());
+        }
+        if self.allocator.wait()? {
             return Ok(());
         }
         match &mut self.engine {

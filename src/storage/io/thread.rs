@@ -7,6 +7,7 @@
 //!
 //! With either engine, a scrub reads on a thread of its own, so that a sector that takes the disk
 //! seconds to read delays no write. It does delay the reading of snapshots for followers.
+//! Another thread reserves the space of new segments.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -82,6 +83,11 @@ impl LogThread {
     /// The process has reached its thread limit.
     pub fn start(event: &Arc<Event>) -> io::Result<LogThread> {
         LogThread::named("disk", event)
+    }
+
+    /// Starts a thread for [`Job::allocate`].
+    pub(super) fn allocator(event: &Arc<Event>) -> io::Result<LogThread> {
+        LogThread::named("disk-allocate", event)
     }
 
     fn named(name: &str, event: &Arc<Event>) -> io::Result<LogThread> {
@@ -171,11 +177,8 @@ impl Helper {
     ) -> Result<(), DiskError> {
         let (path, file) = (path.to_path_buf(), file.cloned());
         let task = Task::Operation(operation);
-        self.enqueue(Job { token, task, path, file, is_synced: false, is_uncached: false })
-    }
-
-    pub(super) fn enqueue(&mut self, job: Job) -> Result<(), DiskError> {
-        let worker = match job.token {
+        let job = Job { token, task, path, file, is_synced: false, is_uncached: false };
+        let worker = match token {
             Token::Log | Token::Prepare => &self.log,
             Token::Fill | Token::Compact | Token::Snapshot(_) | Token::Sweep | Token::Read => {
                 &self.background

@@ -233,3 +233,14 @@ def test_node_answers_while_it_reserves_the_next_log_file(new_cluster, engine):
         wait_for("the next log file", lambda: list(node.data.glob("log/*.tmp")))
         assert node.call("PING") == "PONG"
     assert client.read() == "OK"
+
+
+@pytest.mark.parametrize("engine", ["auto", "thread"])
+def test_write_that_fits_does_not_wait_for_the_next_log_file(new_cluster, engine):
+    (node,) = new_cluster(1, SEGMENTS_OF_1_MIB | {"storage.sync": engine}).start().nodes
+    node.fill(10)
+    wait_for("the second log file", lambda: len(list(node.data.glob("log/*.wal"))) == 2)
+    with stalled_disk(node, "fallocate"):
+        for _ in range(14):
+            assert node.call("SET", "report", b"v" * 100 * KIB) == "OK"
+        assert list(node.data.glob("log/*.tmp")), "the third log file was not being reserved"
