@@ -67,6 +67,8 @@ pub(crate) const MEMORY_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A log write that takes this long fails the health check.
 pub(crate) const STALL: Duration = Duration::from_secs(1);
+/// A leader with this much unsynced log waits for [`STALL`] before it hands over.
+pub(crate) const BUSY_DISK_BYTES: usize = 1024 * 1024;
 /// A node that has been unable to serve for this long disconnects its waiting clients.
 pub(crate) const UNAVAILABLE_GRACE: Duration = Duration::from_millis(2500);
 /// It does so again at this interval. Refusing new subscriptions instead would leave libraries that

@@ -411,7 +411,7 @@ impl Server {
         match is_stalled {
             true => log::warn!(
                 "disk stalled: a WAL write has exceeded the election timeout; if this node is \
-                 leader, it will transfer leadership"
+                 leader and the stall lasts, it will transfer leadership"
             ),
             false => log::info!("disk stall cleared; WAL writes resumed"),
         }

@@ -18,6 +18,7 @@ struct InFlightWrite {
     seq: WalSeq,
     /// The last index whose entry it makes durable.
     last_index: LogIndex,
+    payload_bytes: usize,
     since: Instant,
 }
 
@@ -80,6 +81,11 @@ impl Durability {
     /// How long the oldest unfinished write has been in flight.
     pub fn stall(&self, now: Instant) -> Duration {
         self.in_flight.front().map_or(Duration::ZERO, |write| now.since(write.since))
+    }
+
+    /// The size of the entries in the unfinished writes.
+    pub(super) fn in_flight_bytes(&self) -> usize {
+        self.in_flight.iter().map(|write| write.payload_bytes).sum()
     }
 
     /// How long the last completed write took, as an estimate of the disk's usual latency.
@@ -148,7 +154,8 @@ impl Durability {
             self.handed_out_index = last.index;
         }
         let (seq, last_index) = (self.last_seq, self.handed_out_index);
-        self.in_flight.push_back(InFlightWrite { seq, last_index, since: now });
+        let payload_bytes = write.entries.iter().map(|entry| entry.payload.len()).sum();
+        self.in_flight.push_back(InFlightWrite { seq, last_index, payload_bytes, since: now });
         Some((self.last_seq, write))
     }
 

@@ -7,6 +7,7 @@ use super::change::ChangeRefused;
 use super::progress::Progress;
 use super::server::{Raft, Role};
 use super::successor::Urgency;
+use crate::limits;
 use crate::proto::message::Message;
 use crate::testing::{Mark, reached};
 use crate::types::{Instant, ServerId, Term};
@@ -76,7 +77,7 @@ impl Raft {
     /// If the leader's disk has stalled, transfers leadership to a voter that has persisted more
     /// than the leader. Without that condition, leadership would circulate when all disks are slow.
     pub(super) fn hand_over_stalled(&mut self, now: Instant) {
-        if self.is_disk_stalled(now) {
+        if self.is_disk_stalled(now) && !self.is_disk_merely_busy(now) {
             let durable_index = self.durability.durable_index();
             let is_transferring = self.hand_over_where(now, Urgency::MayStay, |progress| {
                 progress.match_index > durable_index
@@ -85,6 +86,14 @@ impl Raft {
                 reached(Mark::StalledDiskHandsOver);
             }
         }
+    }
+
+    /// Whether the amount of data can explain a stall. A burst of large writes would delay the next
+    /// leader's disk just as much, and that leader would have to run an unfinished script again.
+    /// The followers commit without this disk meanwhile.
+    fn is_disk_merely_busy(&self, now: Instant) -> bool {
+        self.disk_stall(now) < limits::STALL
+            && self.durability.in_flight_bytes() >= limits::BUSY_DISK_BYTES
     }
 
     /// Starts a transfer to the best voter that satisfies `fit`, unless one is in progress. Returns

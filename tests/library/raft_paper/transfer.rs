@@ -1,5 +1,8 @@
 //! Leadership transfer: §3.10.
 
+use std::time::Duration;
+
+use raftkv::proto::entry::EntryKind;
 use raftkv::proto::message::{GrowthRefusal, Message};
 use raftkv::raft::RoleName;
 use raftkv::types::{DiskSpace, Term};
@@ -117,6 +120,47 @@ fn section_3_10_leader_does_not_transfer_if_every_disk_is_stalled() {
         assert_eq!(timeout_now_targets(&leader.flush()), [0_u64; 0]);
     }
     assert!(leader.propose().is_some(), "no transfer is in progress");
+}
+
+/// How long after its disk has stopped a leader sends TimeoutNow. It has submitted writes of these
+/// sizes, and node 2 has synced them all.
+fn time_until_transfer(mut leader: Server, writes: &[usize]) -> Duration {
+    let started = leader.now;
+    for bytes in writes {
+        leader.raft.propose(leader.now, EntryKind::Batch, vec![0; *bytes].into()).unwrap();
+        leader.flush();
+    }
+    let last = leader.raft.log().last_index().0;
+    for _ in 0..100 {
+        leader.wait(HEARTBEAT);
+        leader.deliver(2, matched(2, last));
+        if timeout_now_targets(&leader.flush()) == [2] {
+            return leader.now.since(started);
+        }
+    }
+    panic!("a leader with a dead disk did not transfer");
+}
+
+#[test]
+fn disk_gets_a_second_for_large_writes_before_its_leader_transfers() {
+    const MIB: usize = 1 << 20;
+    let cases: [(&[usize], u64); 5] = [
+        (&[100], 350),
+        (&[10_000; 20], 350),
+        (&[MIB; 8], 1000),
+        (&[100, 8 * MIB], 1000),
+        (&[100_000; 20], 1000),
+    ];
+    for (writes, expected_ms) in cases {
+        // A large write that has completed earns the disk no extra time.
+        let mut leader = elect(Start::member(1, &[1]));
+        leader.answer(2, matched(2, 2));
+        leader.raft.propose(leader.now, EntryKind::Batch, vec![0; 2 * MIB].into()).unwrap();
+        leader.settle();
+        leader.answer(2, matched(2, 3));
+        let expected = Duration::from_millis(expected_ms);
+        assert_eq!(time_until_transfer(leader, writes), expected, "{writes:?}");
+    }
 }
 
 const REFUSED: Option<GrowthRefusal> = Some(GrowthRefusal::Disk);
