@@ -117,3 +117,14 @@ fn redis_benchmark_runs_set_and_get_without_an_error() {
         }
     }
 }
+
+#[test]
+#[ignore = "needs redis-cli"]
+fn redis_cli_rdb_fails_and_names_the_export_command() {
+    let cluster = Cluster::start();
+    let file = cluster.directory().join("dump.rdb");
+    let output = command("redis-cli", &cluster, 0).arg("--rdb").arg(&file).output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(errors.trim_end().ends_with("use rkv-cli export to get an RDB file"), "{errors}");
+    assert!(!output.status.success() && !file.exists());
+}
