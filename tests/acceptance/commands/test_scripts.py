@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from harness import KIB, LONG_REQUESTS, MIB, SLOW_SCRIPTS, ReplyError, encode, wait_for
 from keyspace import TYPES, add, dump, fill, no_election, read, replace_leader, run
+from reference import REFERENCES
 
 INCR = "return redis.call('INCR', KEYS[1])"
 CALL = "return redis.call(unpack(ARGV))"
@@ -329,3 +330,26 @@ def test_memory_limit_holds_after_finalizers_at_the_deepest_call(new_node):
 def test_msgpack_converts_its_arguments_as_redis_does(node):
     script = "return {select('#', cmsgpack.unpack(0.1 + 0.2)), cmsgpack.unpack_one('ab', '1')}"
     assert node.call("EVAL", script, 0) == [3, -1, ord("b")]
+
+
+@pytest.mark.parametrize("reference", REFERENCES)
+def test_seeded_random_numbers_are_those_of_redis(shared_node, references, reference):
+    script = """
+        math.random()
+        math.randomseed(ARGV[1])
+        local numbers = {}
+        for _, bounds in ipairs{{1000000}, {}, {1}, {'6'}, {-50, 50}, {-2.5, 2.5}, {2^31 - 1}} do
+            for _ = 1, 20 do
+                numbers[#numbers + 1] = string.format('%.17g', math.random(unpack(bounds)))
+            end
+        end
+        return numbers"""
+    for seed in (1, 0, -1, "7.9", "-7.9", 2**31, 2**32 + 1, 1_798_761_600_123_456):
+        expected = references(reference).call("EVAL", script, 0, seed)
+        assert shared_node.call("EVAL", script, 0, seed) == expected, seed
+
+
+def test_seed_does_not_make_later_scripts_predictable(shared_node):
+    seeded = ["EVAL_RO", "math.randomseed(1) return math.random(1000000)", 0]
+    replies = run(shared_node, *[seeded, ["EVAL_RO", "return math.random(2^50)", 0]] * 5)
+    assert (set(replies[::2]), len(set(replies[1::2]))) == ({41631}, 5)

@@ -6,6 +6,7 @@ mod builder;
 mod calls;
 mod json;
 mod msgpack;
+mod random;
 mod run;
 mod values;
 
@@ -14,6 +15,7 @@ use std::rc::Rc;
 
 use mlua::chunk::ChunkMode;
 use mlua::{Function, Lua, LuaOptions, LuaString, StdLib, Table, Value};
+use random::Random;
 use run::Shared;
 pub use run::{Event, Run, Ticket};
 
@@ -22,7 +24,6 @@ use super::cache::SHA1;
 use super::host::{Role, Script};
 use super::shebang;
 use crate::fiber::native;
-use crate::kv::rng::Rng;
 use crate::proto::reply::{Reply, escape_echo};
 
 const SOURCE_BYTES: usize = 1024 * 1024;
@@ -152,14 +153,13 @@ fn natives(lua: &Lua) -> mlua::Result<Table> {
         (
             "random",
             lua.create_function(|_, ()| {
-                let bits = Shared::current().random.borrow().as_ref().map_or(0, Rng::draw);
-                Ok((bits >> 11) as f64 / (1_u64 << 53) as f64)
+                Ok(Shared::current().random.borrow_mut().as_mut().map_or(0.0, Random::draw))
             })?,
         ),
         (
             "seed",
             lua.create_function(|_, seed: f64| {
-                Shared::current().random.replace(Some(Rng::new(seed.to_bits())));
+                Shared::current().random.replace(Some(Random::seeded(seed)));
                 Ok(())
             })?,
         ),

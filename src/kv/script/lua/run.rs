@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use super::random::Random;
 use super::{Interpreter, fail};
 use crate::fiber::{self, Fiber};
 use crate::kv::rng::Rng;
@@ -51,7 +52,7 @@ pub(super) struct Shared {
     pub budget_bytes: Cell<usize>,
     /// Whether `redis.setresp(3)` is in force.
     pub is_resp3: Cell<bool>,
-    pub random: RefCell<Option<Rng>>,
+    pub random: RefCell<Option<Random>>,
 }
 
 thread_local! {
@@ -109,7 +110,7 @@ impl Run {
         let shared = Rc::new(Shared {
             memory_bytes: script.memory_bytes.into(),
             budget_bytes: script.budget_bytes.into(),
-            random: Some(Rng::new(script.seed)).into(),
+            random: Some(Random::Unseeded(Rng::new(script.seed))).into(),
             ..Shared::default()
         });
         let (job, thread) = (interpreter.job(script), Rc::clone(&interpreter.thread));

@@ -108,7 +108,7 @@ getmetatable("").__metatable = protect({})
 function math.random(low, high)
   if not low then return native.random() end
   if not high then low, high = 1, low end
-  low, high = math.floor(low), math.floor(high)
+  low, high = math.modf(low), math.modf(high)
   if low > high then error("bad argument to 'random' (interval is empty)", 2) end
   return low + math.floor(native.random() * (high - low + 1))
 end
