@@ -78,7 +78,6 @@ pub enum Halt {
     Time,
     /// A library's top level has run for too long.
     LoadTime,
-    #[cfg_attr(not(feature = "lua"), allow(dead_code))]
     Memory,
     Effects,
     DiskFull,

@@ -9,6 +9,8 @@ use crate::kv::commands::collections::type_name;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::glob;
 use crate::kv::rng::Rng;
+use crate::kv::state::buffer;
+use crate::kv::state::scripts::Halt;
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::integer::parse_integer;
@@ -81,12 +83,15 @@ fn is_wanted(store: &Store, pattern: &[u8], key: &[u8], steps: &mut usize) -> bo
 
 fn keys(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let pattern = args.get(1).unwrap_or_default();
+    if call.is_in_script && call.may_pause() {
+        return keys_in_script(call, pattern);
+    }
     let prefix = glob::literal_prefix(pattern);
     let keys = call.store().walk_from(&prefix);
     let mut found = Vec::new();
     let mut steps = 0;
     for (place, (key, item)) in keys.take_while(|(key, _)| key.starts_with(&prefix)).enumerate() {
-        // Only a transaction reaches this limit. Outside one, KEYS runs in much smaller slices.
+        // Only a transaction, or a script that must end for a snapshot, reaches this limit.
         if place == limits::TRANSACTION_KEYS {
             return Err(CommandError::TransactionKeys.into());
         }
@@ -98,6 +103,38 @@ fn keys(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         }
     }
     Ok(Reply::Array(found))
+}
+
+/// The progress of KEYS in a script.
+#[derive(Default)]
+struct Listing {
+    next: Option<Box<[u8]>>,
+    encoded: Vec<u8>,
+}
+
+/// Lists keys within the script's limits on time and memory. The script's time is checked at each
+/// pause. Nothing else changes the store during a pause, so the listing is atomic.
+fn keys_in_script(call: &mut Call<'_>, pattern: &[u8]) -> Outcome {
+    let store = call.executor.store();
+    let Listing { mut next, mut encoded } = std::mem::take(call.job.state());
+    while !store.scripts.is_stopped() {
+        buffer::prepare(&mut encoded);
+        let from = next.unwrap_or_else(|| first_listed(pattern));
+        let slice = list_slice(store, pattern, &from, &mut encoded);
+        call.job.total += slice.count;
+        next = slice.next;
+        // The names would take even more space as Lua strings.
+        if encoded.len() > store.scripts.limits().memory_bytes {
+            store.scripts.stop(Halt::Memory);
+        } else if next.is_none() {
+            return Ok(Reply::Items { count: call.job.total, encoded: encoded.into() });
+        } else if call.is_spent() {
+            *call.job.state() = Listing { next, encoded };
+            return Err(Stop::Pause);
+        }
+    }
+    // A stopped script does not use the reply.
+    Ok(Reply::Nil)
 }
 
 /// The result of one slice of KEYS.
