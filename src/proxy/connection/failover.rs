@@ -182,7 +182,8 @@ impl Connection {
         let name = shared.io.name_of(self.last_socket);
         let attach = [&b"PROXY"[..], b"ATTACH"].into_iter().chain(has_name.then_some(&name[..]));
         send(&Command::new(attach), Expected::Attach);
-        self.setup.login().inspect(|command| send(command, Expected::Setup));
+        let login = self.setup.login();
+        login.iter().for_each(|command| send(command, Expected::Setup));
         let closes = self.claim.as_ref().map_or(Vec::new(), |claim| close_commands(claim));
         closes.iter().for_each(|command| send(command, Expected::Close));
         if !is_on(Mutation::ProxyForgetsWatch) {
@@ -203,6 +204,7 @@ impl Connection {
             expected,
             is_attached: false,
             has_name,
+            has_repeated_login: login.is_some(),
             silence: Silence::new(shared.now),
             is_ready: false,
             sent: 0,

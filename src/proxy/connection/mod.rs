@@ -105,6 +105,8 @@ struct Link {
     is_attached: bool,
     /// Whether the node can be asked about it.
     has_name: bool,
+    /// Whether its set-up has repeated the client's login.
+    has_repeated_login: bool,
     silence: Silence,
     /// Whether its set-up has succeeded.
     is_ready: bool,

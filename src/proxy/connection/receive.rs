@@ -134,6 +134,11 @@ impl Connection {
     ) {
         let answer = Answer::of(reply);
         match (expected, answer) {
+            (Expected::Request, Answer::Refused(text)) if self.rejects_repeated_login(text) => {
+                self.has_failed = true;
+                let refusal = String::from_utf8_lossy(text);
+                return self.give_up(shared, &format!("its new node refuses its login: {refusal}"));
+            }
             (Expected::Request, _) => {
                 let mut start = Cursor::default();
                 match note {
@@ -197,6 +202,14 @@ impl Connection {
         if !self.link().is_ready && self.link().expected.is_empty() {
             self.finish_setup(shared);
         }
+    }
+
+    /// A lagging node accepts an old password at first, and then refuses every command. The client
+    /// has not seen its login fail, so it would keep using a connection that can never work again.
+    fn rejects_repeated_login(&self, refusal: &[u8]) -> bool {
+        self.link.as_ref().is_some_and(|link| link.has_repeated_login)
+            && refusal.ends_with(CommandError::WrongPassword.message().as_bytes())
+            && !matches!(self.queue[0].name(), "auth" | "hello")
     }
 
     /// Handles the reply to the oldest command.

@@ -309,3 +309,38 @@ fn a_transaction_that_has_run_stays_in_doubt_until_it_is_answered() {
         }
     }
 }
+
+/// A lagging node accepts an old password at first, and then refuses every command.
+#[test]
+fn a_repeated_login_that_is_refused_late_closes_the_connection() {
+    const REFUSAL: &str = "WRONGPASS invalid username-password pair or user is disabled.";
+    let aborted = format!("EXECABORT Transaction discarded because of: {REFUSAL}").leak();
+    let cases = [
+        ("RPUSH log a", REFUSAL, true),
+        ("LLEN log", REFUSAL, true),
+        ("BLPOP full 0", REFUSAL, true),
+        ("MULTI; RPUSH log a; EXEC", aborted, true),
+        ("AUTH operator mistyped", REFUSAL, false),
+        ("HELLO 2 AUTH operator mistyped", REFUSAL, false),
+    ];
+    for (pipeline, refusal, closes) in cases {
+        for fate in [Never, AtOnce, AfterNextWrite] {
+            let pipeline = Vec::from_iter(pipeline.split("; "));
+            let mut network = Network::new();
+            network.send(&["AUTH operator any", "DEL missing"]);
+            network.receive(2);
+            let endings = [Failure(Reset, fate), NotQueued(refusal), NotQueued(refusal)];
+            network.plan = vec![plan(pipeline.last().unwrap(), &endings)];
+            network.send(&pipeline);
+            let replies = network.receive(pipeline.len());
+            assert_eq!(network.client.is_none(), closes, "{pipeline:?}, {fate:?}: {replies:?}");
+
+            network.plan.clear();
+            network.send(&["AUTH operator any", NEXT_WRITE]);
+            network.receive(2);
+            let state = network.server.state();
+            network.release(AfterNextWrite);
+            assert_eq!(network.server.state(), state, "{pipeline:?} has run after a later write");
+        }
+    }
+}
