@@ -33,6 +33,7 @@ mod apply;
 mod divergence;
 mod expiry;
 mod halt;
+mod part_sizes;
 mod scripts;
 mod versions;
 mod wall_clock;

@@ -29,6 +29,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::Replica;
+use super::part_sizes::{PARTS_IN_FLIGHT, PartSizes};
 use crate::kv::dispatch::{Audience, Task, during};
 use crate::kv::engine::work::Until;
 use crate::kv::machine::StateMachine;
@@ -51,10 +52,7 @@ const REPLAYED_BYTES: usize = 256 * 1024;
 /// committed entries wait for its end.
 const TRIAL_TURNS: u32 = 8;
 const TRIAL_TIME: Duration = Duration::from_millis(10);
-/// The limit on uncommitted parts. It lets the leader notice that a disk is filling up while that
-/// disk still has space.
-const PARTS_IN_FLIGHT: u64 = 8;
-/// The size of a part. Outcomes of up to this size can stay in their batch's entry.
+/// The largest part. Outcomes of up to this size can stay in their batch's entry.
 const PART_BYTES: usize = 1024 * 1024;
 /// A batch of more bytes takes long to assemble or receive, and long again to start. Heartbeats are
 /// sent in between.
@@ -111,6 +109,7 @@ struct Spill {
     time: ClusterTime,
     outcomes: Outcomes,
     total_bytes: usize,
+    sizes: PartSizes,
     /// The entry that the next part must follow.
     after: LogIndex,
 }
@@ -222,9 +221,16 @@ impl Replica {
         self.scripts.is_running() || self.scripts.spill.is_some()
     }
 
-    /// Whether batches are held, and a trial has run or a part was appended less than `within` ago.
-    pub fn is_sequencing(&self, now: Instant, within: Duration) -> bool {
-        self.holds_batches() && now.since(self.scripts.progressed) < within
+    /// Whether batches are held, and a trial has run or a part was appended recently. While they
+    /// wait for large entries to commit, that may have been up to `commit_time` ago.
+    pub fn is_sequencing(&self, now: Instant, commit_time: impl FnOnce() -> Duration) -> bool {
+        if !self.holds_batches() {
+            return false;
+        }
+        let Sequencer { spill, awaits_applied, progressed, .. } = &self.scripts;
+        let awaits_commit = spill.is_some() || *awaits_applied > self.raft.commit_index();
+        let idle = now.since(*progressed);
+        idle < limits::LONG_WORK || awaits_commit && idle < commit_time()
     }
 
     pub fn set_part_bytes(&mut self, bytes: usize) {
@@ -383,7 +389,7 @@ impl Replica {
     fn append_part(&mut self, now: Instant) {
         let mut spill = self.scripts.spill.take().expect("the caller has checked");
         let mut part = Part::header(spill.total_bytes - spill.outcomes.len(), spill.total_bytes);
-        spill.outcomes.drain_into(self.scripts.part_bytes(), &mut part);
+        spill.outcomes.drain_into(spill.sizes.next(now, self.scripts.part_bytes()), &mut part);
         self.raft.append_at(spill.time, EntryKind::Empty, part.into());
         self.scripts.progressed = now;
         if spill.outcomes.is_empty() {
@@ -493,7 +499,9 @@ impl Replica {
             }
             Step::Resolved(payload, outcomes) if !outcomes.is_empty() => {
                 let (total_bytes, after) = (outcomes.len(), open.through);
-                self.scripts.spill = Some(Spill { payload, time, outcomes, total_bytes, after });
+                let sizes = PartSizes::default();
+                self.scripts.spill =
+                    Some(Spill { payload, time, outcomes, total_bytes, sizes, after });
                 open.is_ending = true;
                 return true;
             }

@@ -86,6 +86,30 @@ def test_bulk_load_causes_no_errors(cluster, network, server, rate, writes):
         assert link_use >= 0.7
 
 
+@pytest.mark.parametrize(("scripts", "size"), [(1, 12 * MB), (15, 800_000)])
+def test_short_scripts_that_write_much_cause_no_errors(cluster, network, server, scripts, size):
+    leader, _, other = cluster.leader_first()
+    term = leader.info()["raft_term"]
+    network.limit(3 * MB)
+    script = "for _ = 1, ARGV[1] do redis.call('RPUSH', 'pages', ('x'):rep(1e5)) end"
+    clients, command = [server.connect() for _ in range(scripts)], ("EVAL", script, 0, size / 1e5)
+    with (
+        Probe(other, "INCR", "orders").running() as writer,
+        Probe(server, "GET", "orders").running() as reader,
+        Probe(other, "RAFT", "HEALTH").running() as health,
+    ):
+        for client in clients:
+            client.sendall(encode(command))
+            # Scripts that arrive together would share one log entry.
+            time.sleep(0.02)
+        replies = [client.read() for client in clients]
+    print(writer, reader, health, sep="\n")
+    assert replies == [None] * scripts
+    assert writer.errors + reader.errors + health.errors == []
+    assert server.call("LLEN", "pages") == scripts * size // 100_000
+    assert leader.info()["raft_term"] == term
+
+
 def test_client_may_send_its_whole_pipeline_before_it_reads(network, server):
     network.limit(5 * MB)
     # The sockets of this test's namespace must not absorb the requests or the replies.

@@ -53,9 +53,7 @@ impl Busy {
         let Some(seen) = self.seen.filter(|_| !config.has_explicit_timeout) else {
             return Instant::ZERO;
         };
-        // The majority may have been lost this much earlier, without this node knowing.
-        let uncertainty = 2 * config.raft.election_timeout.1 + config.raft.heartbeat;
-        seen.after(timeout - uncertainty.min(timeout / 2))
+        seen.after(timeout - uncertainty(config, timeout))
     }
 
     /// Records a `busy` note from the leader.
@@ -125,6 +123,11 @@ impl Busy {
             clients.close(id, effects);
         }
     }
+}
+
+/// For how long the cluster may still count as busy after a majority has stopped committing.
+pub(super) fn uncertainty(config: &Settings, timeout: Duration) -> Duration {
+    (2 * config.raft.election_timeout.1 + config.raft.heartbeat).min(timeout / 2)
 }
 
 /// Updates the start of a period, and returns whether that period has become long.

@@ -352,8 +352,10 @@ impl DataPath {
     /// Notes whether this turn leaves work unfinished. It must run before batches are sent.
     #[inline]
     pub fn observe_work(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
+        // The other half is for the replies and notes that are on their way when commits stop.
+        let commit_time = || busy::uncertainty(&backend.config, backend.decision_timeout()) / 2;
         let is_working = self.is_store_busy(backend)
-            || backend.replica.is_sequencing(now, limits::LONG_WORK)
+            || backend.replica.is_sequencing(now, commit_time)
             || backend.replica.has_entry_ready() && backend.snapshots.may_apply(&backend.replica);
         if is_working || self.busy.is_tracking() {
             self.busy.drop_writes_of_closed(&mut self.gateway, &mut backend.clients, effects);
