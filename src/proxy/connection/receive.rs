@@ -134,7 +134,10 @@ impl Connection {
     ) {
         let answer = Answer::of(reply);
         match (expected, answer) {
-            (Expected::Request, Answer::Refused(text)) if self.rejects_repeated_login(text) => {
+            (Expected::Request, Answer::Refused(text))
+                if !matches!(note, Some(Note::ScriptError))
+                    && self.rejects_repeated_login(text) =>
+            {
                 self.has_failed = true;
                 let refusal = String::from_utf8_lossy(text);
                 return self.give_up(shared, &format!("its new node refuses its login: {refusal}"));

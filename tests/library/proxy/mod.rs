@@ -344,3 +344,16 @@ fn a_repeated_login_that_is_refused_late_closes_the_connection() {
         }
     }
 }
+
+#[test]
+#[cfg(feature = "lua")]
+fn the_error_of_a_script_is_no_refusal_of_the_login() {
+    let text = CommandError::WrongPassword.message();
+    let script = format!("EVAL_RO return{{err='{}'}} 0", text.replace(' ', "\\32"));
+    let mut network = Network::new();
+    network.plan = vec![plan(&script, &[Failure(Reset, Never)])];
+    network.send(&["AUTH operator any"]);
+    network.receive(1);
+    network.send(&[&script]);
+    assert_eq!(network.receive(1), [format!("-{text}\r\n")]);
+}
