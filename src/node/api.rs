@@ -126,7 +126,7 @@ impl Node {
         self.set_script_timer(Timer::Clock(clock));
     }
 
-    /// Makes script outcomes of more than `bytes` go into the log in parts of that size.
+    /// Makes script outcomes of more than `bytes` go into the log in parts of at most that size.
     pub(crate) fn set_part_bytes(&mut self, bytes: usize) {
         self.backend.replica.set_part_bytes(bytes);
     }

@@ -3,7 +3,7 @@
 //! A short script can write much, so its gateway's write window does not limit it. Heartbeats and
 //! reads queue after the parts that are in flight. The number of those is fixed: each part replaces
 //! one that has been committed. It is larger than that one if the commit was nearly as fast as the
-//! fastest so far, and smaller otherwise. The cost is three round trips to reach the full size.
+//! fastest so far, and smaller otherwise. The cost is a few round trips to reach the full size.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -35,7 +35,9 @@ impl PartSizes {
         {
             let took = now.since(appended);
             let fastest = *self.fastest.insert(self.fastest.unwrap_or(took).min(took));
-            let growth = (fastest + QUEUEING).div_duration_f64(took).min(MOST_GROWTH);
+            // Even a small part can wait for two syncs where the fastest has waited for one.
+            let allowed = fastest + QUEUEING.max(2 * fastest);
+            let growth = allowed.div_duration_f64(took).min(MOST_GROWTH);
             bytes = bytes.max((committed_bytes as f64 * growth) as usize);
         }
         bytes = bytes.min(most_bytes);
@@ -50,6 +52,20 @@ mod tests {
 
     const MIB: usize = 1024 * 1024;
 
+    /// The first parts find the disks idle. Later ones also wait for the sync that is under way.
+    #[test]
+    fn parts_reach_their_full_size_although_syncs_are_slow() {
+        for sync in [10, 150, 400].map(Duration::from_millis) {
+            let (mut sizes, mut bytes) = (PartSizes::default(), 0);
+            for syncs in [0, 1, 3, 5, 7, 9, 11, 13] {
+                for _ in 0..PARTS_IN_FLIGHT {
+                    bytes = sizes.next(Instant::ZERO.after(sync * syncs), MIB);
+                }
+            }
+            assert_eq!(bytes, MIB, "{sync:?}");
+        }
+    }
+
     #[test]
     fn parts_fill_any_link_and_queue_briefly() {
         for rate in [1.5e6, 10e6, 1e9] {
@@ -61,7 +77,8 @@ mod tests {
                     let bytes = sizes.next(now, MIB);
                     let link_time = Duration::from_secs_f64(bytes as f64 / rate);
                     link_free = link_free.max(now).after(link_time);
-                    assert!(link_free.since(now).as_millis() < 500, "{rate}, {round_trip:?}");
+                    let most = Duration::from_millis(400) + 2 * round_trip;
+                    assert!(link_free.since(now) < most, "{rate}, {round_trip:?}");
                     commits.push_back(link_free.after(round_trip));
                     sent += bytes;
                 }

@@ -106,6 +106,7 @@ def test_short_scripts_that_write_much_cause_no_errors(cluster, network, server,
     print(writer, reader, health, sep="\n")
     assert replies == [None] * scripts
     assert writer.errors + reader.errors + health.errors == []
+    assert statistics.median(reader.latencies_s) < 1
     assert server.call("LLEN", "pages") == scripts * size // 100_000
     assert leader.info()["raft_term"] == term
 

@@ -360,3 +360,37 @@ fn an_outage_during_the_outcome_of_a_script_is_reported_within_the_timeout() {
         assert!(matches!(&replies[..], [Value::Error(text)] if text.starts_with("INDOUBT")));
     }
 }
+
+#[test]
+fn a_leader_whose_disk_dies_under_load_hands_over_and_delays_no_write() {
+    let settings = Settings { segment_kib: 32 * 1024, ..Cluster::calm() };
+    let (mut cluster, leader) = bootstrapped_with(1, settings);
+    let [follower, _] = followers(&cluster, leader);
+    cluster.slow_down(leader, 60 * SECOND);
+    for _ in 0..24 {
+        let client = load(&mut cluster, follower, 5, 100_000);
+        cluster.run_for(SECOND / 20);
+        assert_eq!(cluster.replies(client), vec![ok(); 5]);
+    }
+    assert!(cluster.leader().is_some_and(|id| id != leader));
+}
+
+#[test]
+fn a_bulk_load_gets_no_error_when_the_processor_is_the_limit() {
+    for is_forwarded in [false, true] {
+        let (turn_work, turn_us, request_timeout_ms) = (1, 10_000, 2500);
+        let settings = Settings { turn_work, turn_us, request_timeout_ms, ..Cluster::calm() };
+        let (mut cluster, leader) = bootstrapped_with(1, settings);
+        let id = if is_forwarded { followers(&cluster, leader)[0] } else { leader };
+        let (start, client) = (cluster.now(), load(&mut cluster, id, 1200, 10_000));
+        let mut replies = Vec::new();
+        while replies.len() < 1200 {
+            let sent = cluster.now();
+            assert_eq!(cluster.call(id, "SET lock:orders worker-1"), ok());
+            assert!(cluster.now().since(sent) < SECOND / 2, "{:?}", cluster.now().since(sent));
+            replies.extend(cluster.replies(client));
+        }
+        assert_eq!(replies, vec![ok(); 1200]);
+        assert!(cluster.now().since(start) > 5 * SECOND, "the processor was not the limit");
+    }
+}
