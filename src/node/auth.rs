@@ -68,6 +68,7 @@ impl Auth {
     }
 
     /// Returns whether the users have changed since the last call.
+    #[inline]
     pub fn follow(&mut self, replica: &Replica) -> bool {
         if replica.raft().is_halted() {
             self.await_committed_changes(replica);

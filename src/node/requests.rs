@@ -10,6 +10,8 @@ use crate::proto::frame::SessionMark;
 use crate::proto::otlp::TraceParent;
 use crate::types::ClientId;
 
+const FIRST_ARENA_BYTES: usize = 512;
+
 /// The commands of one turn, in arrival order.
 #[derive(Default, Debug)]
 pub struct Requests {
@@ -74,6 +76,10 @@ pub enum Request<'a> {
 impl Requests {
     /// The buffer to which a decoder appends a command's encoded arguments before registering it.
     pub fn arena(&mut self) -> &mut Vec<u8> {
+        if self.arena.capacity() == 0 {
+            // Growing from nothing would reallocate for each argument of the first command.
+            self.arena.reserve(FIRST_ARENA_BYTES);
+        }
         &mut self.arena
     }
 

@@ -161,6 +161,7 @@ impl BatchBuilder {
     pub fn push(&mut self, code: u16, args: &Args<'_>) {
         let encoded = args.encoded();
         let length = u32::try_from(encoded.len()).expect("limits::COMMAND_BYTES is below 4 GiB");
+        self.bytes.reserve(COMMAND_HEADER_BYTES + encoded.len());
         self.bytes.extend_from_slice(&code.to_le_bytes());
         self.bytes.extend_from_slice(&(args.len() as u32).to_le_bytes());
         self.bytes.extend_from_slice(&length.to_le_bytes());

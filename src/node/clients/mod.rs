@@ -475,7 +475,9 @@ impl Clients {
         if *is_write && retries::retried_message(&reply).is_some() {
             client.burst.writes -= 1;
         }
-        let reply = if *is_silent { SILENCE } else { reply };
+        if *is_silent {
+            reply = SILENCE;
+        }
         client.outbox.held_bytes += reply.held_bytes();
         *answer = Some(reply);
         let has_listed = *is_listing;
@@ -489,7 +491,7 @@ impl Clients {
     }
 
     /// Answers a read that has run. A script can return any error, so a proxy gets a note with it.
-    #[inline]
+    #[inline(always)]
     pub fn answer_read(
         &mut self,
         origin: Origin,

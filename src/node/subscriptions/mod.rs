@@ -101,6 +101,7 @@ impl Subscriptions {
     }
 
     /// Whether this client receives messages as arrays, which it could mistake for replies.
+    #[inline]
     pub fn listens_in_resp2(&mut self, clients: &mut Clients, id: ClientId) -> bool {
         let listens = self.is_subscriber(id) || self.watches.of_client(id) > 0;
         listens && clients.protocol(id) == Some(Protocol::Resp2)
