@@ -40,6 +40,8 @@ pub struct Compaction {
     passed: VecDeque<SegmentSummary>,
     /// Snapshots cover the entries up to this index.
     covered: LogIndex,
+    /// See [`SegmentSummary::stands_alone`].
+    active_stands_alone: bool,
     in_flight: Option<Step>,
     pub(crate) reader: Reader,
 }
@@ -57,6 +59,7 @@ impl Compaction {
             dir_file,
             passed,
             covered: LogIndex::ZERO,
+            active_stands_alone: false,
             in_flight: None,
             reader: Reader::default(),
         }
@@ -75,6 +78,7 @@ impl Compaction {
     /// Registers a segment that the writer has closed.
     pub fn pass(&mut self, segment: SegmentSummary) {
         self.passed.push_back(segment);
+        self.active_stands_alone = false;
     }
 
     /// Marks the entries of all closed segments as obsolete, after a reset became durable.
@@ -86,7 +90,14 @@ impl Compaction {
 
     /// The closed segments that are not about to be removed, oldest first.
     pub fn kept(&self) -> impl Iterator<Item = SegmentSummary> {
-        self.passed.iter().copied().skip_while(|segment| segment.highest <= self.covered)
+        self.closed().skip((0..self.passed.len()).take_while(|at| self.is_obsolete(*at)).count())
+    }
+
+    /// Whether the closed segment at this position is removed once it is the oldest.
+    fn is_obsolete(&self, at: usize) -> bool {
+        self.covered > LogIndex::ZERO
+            && self.passed[at].highest <= self.covered
+            && self.passed.get(at + 1).map_or(self.active_stands_alone, |next| next.stands_alone)
     }
 
     /// All closed segments, oldest first.
@@ -108,6 +119,7 @@ impl Compaction {
         disk: &mut dyn Disk,
         current: SegmentSummary,
     ) -> Result<(), StorageError> {
+        self.active_stands_alone = current.stands_alone;
         if !self.is_under_way() {
             self.remove_oldest(disk, current)?;
         }
@@ -136,8 +148,7 @@ impl Compaction {
         };
         let next = *self.passed.get(1).unwrap_or(&current);
         assert_eq!(next.number, oldest.number + 1, "segment numbers are consecutive");
-        let is_due = oldest.highest <= self.covered && self.covered > LogIndex::ZERO;
-        if !is_due || !next.stands_alone {
+        if !self.is_obsolete(0) {
             return Ok(());
         }
         self.reader.forget(disk, oldest.number);
