@@ -145,3 +145,10 @@ since! {
     /// The leader logs the points at which nodes hash their contents.
     compares_contents,
 }
+
+since! {
+    SEVENTH:
+    /// A command can be logged in parts, and values, commands and replies have the limits of
+    /// `limits/sizes.rs`.
+    has_large_values,
+}

@@ -2,7 +2,7 @@
 //!
 //! Each limit documents what happens when it is reached. No other module hard-codes a limit. The
 //! submodules, re-exported here, hold the limits for notifications, free memory, peer connections,
-//! the proxy, sessions and leases, and snapshots.
+//! the proxy, sessions and leases, large values, and snapshots.
 
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ mod memory;
 mod peers;
 mod proxy;
 mod sessions;
+mod sizes;
 mod snapshots;
 
 pub use compat::*;
@@ -22,6 +23,7 @@ pub(crate) use memory::*;
 pub use peers::*;
 pub use proxy::*;
 pub use sessions::*;
+pub use sizes::*;
 pub use snapshots::*;
 
 /// A key's length in bytes. A longer one is an error reply; the connection stays.
@@ -85,7 +87,8 @@ pub(crate) const LONG_WORK: Duration = Duration::from_millis(100);
 /// How long commands wait for a node to replay its log. After that they get `LOADING`.
 pub(crate) const REPLAY_WAIT: Duration = Duration::from_millis(500);
 
-/// The maximum size of a value or any other argument. A command with a longer one is refused.
+/// The size of a value or any other argument that every cluster accepts. From command set 7 on,
+/// one with enough memory accepts [`LARGE_VALUE_BYTES`].
 pub const VALUE_BYTES: usize = 8 * 1024 * 1024;
 
 /// The maximum size of an inline command. A longer unterminated line is a protocol error.
@@ -107,9 +110,8 @@ pub(crate) const CHUNK_ARGS: usize = 512;
 /// The overhead per argument when a turn's commands are counted in bytes.
 pub const ARG_COST_BYTES: usize = 64;
 
-/// The maximum encoded size of a command. A larger one gets an error, and the connection stays
-/// open. It is below the frame size, so that a batch of one command always fits an entry and a
-/// frame.
+/// The encoded size of a command that every cluster accepts; see also [`LARGE_COMMAND_BYTES`]. It
+/// is below the frame size, so that a batch of one such command always fits an entry and a frame.
 pub const COMMAND_BYTES: usize = 12 * 1024 * 1024;
 
 /// A frame's payload in bytes. A larger declared length closes the connection before anything is

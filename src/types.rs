@@ -325,6 +325,8 @@ impl CommandSet {
     pub(crate) const FIFTH: CommandSet = CommandSet(5);
     /// The version of release 0.5.0.
     pub(crate) const SIXTH: CommandSet = CommandSet(6);
+    /// Adds large values, and commands that are logged in parts.
+    pub(crate) const SEVENTH: CommandSet = CommandSet(7);
 }
 
 impl Default for CommandSet {

@@ -34,6 +34,8 @@ pub struct Settings {
     pub(crate) latency_threshold_ms: u64,
     /// The budget in bytes for the buffers of all client connections.
     pub(crate) max_client_buffers: usize,
+    /// The further budget in bytes for large commands and replies.
+    pub(crate) large_command_memory: u64,
     /// No members are configured, so the node runs alone on the default ports.
     pub(crate) is_standalone: bool,
     pub(crate) allowed_hosts: Vec<String>,
@@ -139,11 +141,13 @@ impl Settings {
         [self.tls.ca_file.as_deref(), self.tls.cert_file.as_deref()]
     }
 
-    /// Lowers the defaults that a node with `memory_bytes` could not afford.
+    /// Sets the defaults that depend on a node's `memory_bytes`.
     pub(super) fn fit_defaults(&mut self, memory_bytes: u64) {
         let spare = memory_bytes.saturating_sub(limits::MEMORY_OVERHEAD_BYTES);
         self.limits.max_memory =
             (spare / 100 * limits::DEFAULT_MEMORY_PERCENT).max(memory_bytes / 4);
+        self.large_command_memory = memory_bytes.saturating_sub(limits::LARGE_MEMORY_FROM_BYTES)
+            / limits::LARGE_MEMORY_SHARE;
         let share = memory_bytes / limits::SCRIPT_MEMORY_SHARE;
         self.script_memory_bytes =
             share.clamp(limits::SCRIPT_MEMORY_BYTES_LOW as u64, self.script_memory_bytes);
@@ -154,6 +158,11 @@ impl Settings {
     /// The memory limit if it was derived from this node's RAM, or else 0.
     pub(crate) fn default_max_memory(&self) -> u64 {
         if self.has_explicit_max_memory { 0 } else { self.limits.max_memory }
+    }
+
+    /// The largest value and command that this node can afford. The cluster's may be smaller.
+    pub(crate) fn sizes(&self) -> limits::Sizes {
+        limits::Sizes::within(self.large_command_memory as usize / 2)
     }
 
     pub(crate) fn resend_after(&self) -> Duration {
@@ -198,6 +207,7 @@ impl From<Config> for Settings {
             tls: Default::default(),
             auth: Default::default(),
             max_client_buffers: limits::CLIENT_BUFFERS_BYTES,
+            large_command_memory: limits::LARGE_MEMORY_BYTES,
         }
     }
 }

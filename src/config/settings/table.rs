@@ -369,6 +369,15 @@ pub(super) static TABLE: &[Setting] = &[
         help: "The bytes of unread replies and undecoded requests of all clients together, at \
                least 32 MiB. Above it the largest consumer is disconnected.",
     },
+    key!(
+        "limits.large_command_memory",
+        large_command_memory,
+        u64::to_string,
+        |value| Value::bytes(value, 0..=1 << 40),
+        "The bytes of large commands and replies that this node holds for its clients. One command \
+         may take half of the lowest setting of any member. The default is a sixth of the RAM \
+         beyond 320 MiB."
+    ),
     Setting {
         key: Some(Key {
             name: "limits.max_clients",
@@ -629,7 +638,7 @@ pub(super) static TABLE: &[Setting] = &[
         }),
         help: "Only `noeviction` is accepted: a store for locks and queues must not drop keys.",
     },
-    fixed("proto-max-bulk-len", |_| limits::VALUE_BYTES.to_string()),
+    fixed("proto-max-bulk-len", |s| s.sizes().value_bytes.to_string()),
     fixed("save", |_| String::new()),
 ];
 

@@ -1,0 +1,87 @@
+//! The sizes of values, commands and replies from command set 7 on.
+//!
+//! A value or command is *large* if it exceeds [`VALUE_BYTES`] or [`COMMAND_BYTES`], which every
+//! cluster accepts. How much more a cluster takes depends on the memory of its smallest member, so
+//! the leader logs that; see `node/backend/large_data.rs`.
+
+use std::time::Duration;
+
+use super::{COMMAND_BYTES, KEY_BYTES, VALUE_BYTES};
+
+/// The maximum size of a value, element or message from command set 7 on.
+pub const LARGE_VALUE_BYTES: usize = 64 * 1024 * 1024;
+
+/// The maximum size of a command, transaction or reply from command set 7 on.
+pub const LARGE_COMMAND_BYTES: usize = 160 * 1024 * 1024;
+
+/// A longer reply or message is accounted for apart from the others, so that it displaces none of
+/// them. A value of [`VALUE_BYTES`] with its key stays below it.
+pub(crate) const LARGE_REPLY_BYTES: usize = VALUE_BYTES + 2 * KEY_BYTES;
+
+/// By default, `limits.large_command_memory` is this fraction of the RAM beyond
+/// [`LARGE_MEMORY_FROM_BYTES`].
+pub(crate) const LARGE_MEMORY_SHARE: u64 = 6;
+pub(crate) const LARGE_MEMORY_FROM_BYTES: u64 = 320 << 20;
+/// Its default if the RAM is unknown.
+pub(crate) const LARGE_MEMORY_BYTES: u64 = 4 * LARGE_COMMAND_BYTES as u64;
+
+/// A longer write is logged in parts. A value of 1 MiB with its key stays below it.
+pub(crate) const UNSPLIT_COMMAND_BYTES: usize = 1024 * 1024 + 2 * KEY_BYTES;
+
+/// How much longer a turn may take for each MiB of a large value or command that it copies. New
+/// pages take up to 2 ms per MiB, and some commands make several copies.
+pub(crate) const COPY_TIME_PER_MIB: Duration = Duration::from_millis(12);
+/// For how long a peer's announcement of such turns holds.
+pub(crate) const COPY_NOTE_LIFETIME: Duration = Duration::from_secs(3);
+
+/// The limits on an argument and on a whole command, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Sizes {
+    pub value_bytes: usize,
+    pub command_bytes: usize,
+}
+
+impl Sizes {
+    /// The limits up to command set 6, and the least that any cluster has.
+    pub const BASIC: Sizes = Sizes { value_bytes: VALUE_BYTES, command_bytes: COMMAND_BYTES };
+    pub const LARGEST: Sizes =
+        Sizes { value_bytes: LARGE_VALUE_BYTES, command_bytes: LARGE_COMMAND_BYTES };
+
+    /// The limits if a command may take `bytes`.
+    pub fn within(bytes: usize) -> Sizes {
+        Sizes {
+            value_bytes: bytes.clamp(VALUE_BYTES, LARGE_VALUE_BYTES),
+            command_bytes: bytes.clamp(COMMAND_BYTES, LARGE_COMMAND_BYTES),
+        }
+    }
+
+    /// The limit on a kind of reply that has the limit `basic_bytes` up to command set 6.
+    pub fn reply_bytes(self, basic_bytes: usize) -> usize {
+        basic_bytes.max(self.command_bytes)
+    }
+
+    /// The error for an argument that exceeds its limit.
+    pub fn value_error(self) -> String {
+        let remedy = if self.value_bytes < LARGE_VALUE_BYTES { REMEDY } else { "" };
+        format!("ERR argument is larger than {} bytes{remedy}", self.value_bytes)
+    }
+
+    /// The error for a command that exceeds its limit.
+    pub fn command_error(self) -> String {
+        format!("ERR command is larger than {} bytes{}", self.command_bytes, self.remedy())
+    }
+
+    /// The end of an error about a command or a reply, if an operator could raise its limit.
+    pub fn remedy(self) -> &'static str {
+        if self == Sizes::LARGEST { "" } else { REMEDY }
+    }
+}
+
+impl Default for Sizes {
+    fn default() -> Sizes {
+        Sizes::BASIC
+    }
+}
+
+const REMEDY: &str =
+    "; more needs command set 7 and enough limits.large_command_memory on every node";
