@@ -5,6 +5,7 @@
 use bytes::Bytes;
 
 use super::acl;
+use super::dispatch::logged::Logged;
 use super::dispatch::{
     Audience, Executor, Maintenance, Nobody, Resume, Task, during, logged, prefetch_keys,
 };
@@ -17,6 +18,7 @@ use super::state::digest::Digest;
 use super::state::history::History;
 use super::state::staged::Staged;
 use super::state::store::{Need, Store};
+use super::state::uploads::{Uploaded, Uploads};
 use super::table::TABLE;
 use crate::proto::batch::BatchCommand;
 use crate::proto::entry::{Entry, EntryKind};
@@ -26,10 +28,14 @@ use crate::proto::reply::Reply;
 use crate::proto::snapshot::{
     ClusterRecord, Section, SnapshotEnd, SnapshotFault, SnapshotHeader, SnapshotRecord,
 };
+use crate::proto::upload::UploadStep;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{
     ClusterId, ClusterTime, CommandSet, Lineage, LogIndex, Revision, SnapshotId, Term,
 };
+
+const UPLOAD_LOST: &str = "CLUSTERDOWN the leader has lost contact with this node during a large \
+                           command; the command was not executed";
 
 /// The state that results from applying the log.
 #[derive(Default, Debug)]
@@ -218,6 +224,56 @@ impl StateMachine {
         until: Until,
         audience: &dyn Audience,
     ) -> Option<Reply> {
+        match logged::upload_step(command).filter(|_| self.command_set().has_large_values()) {
+            Some(step) => self.upload_slice(step, command, until, audience),
+            None => self.command_slice(command, self.store.is_full(), until, audience),
+        }
+    }
+
+    /// The uploaded command that `command` runs, if it does. It must be the next to be executed.
+    #[inline]
+    pub(crate) fn uploaded(&self, command: BatchCommand<'_>) -> Option<Uploaded> {
+        let UploadStep::Run { id, .. } = logged::upload_step(command)? else { return None };
+        self.store.uploads.complete(id)
+    }
+
+    /// Applies one step of an upload. A trial only runs the command, and leaves the uploads as they are.
+    #[inline(never)]
+    fn upload_slice(
+        &mut self,
+        step: UploadStep<'_>,
+        command: BatchCommand<'_>,
+        until: Until,
+        audience: &dyn Audience,
+    ) -> Option<Reply> {
+        let reply = match self.uploaded(command) {
+            Some(uploaded) => {
+                if let Logged::Resolved { outcomes, .. } = Logged::decode(command)
+                    && self.unfinished.is_none()
+                {
+                    self.store.scripts.outcomes = Bytes::copy_from_slice(outcomes);
+                }
+                let command = uploaded.command();
+                let is_too_large = command.args.encoded().len() as u64 > self.store.allowance();
+                self.command_slice(command, self.store.is_full() || is_too_large, until, audience)?
+            }
+            None if matches!(step, UploadStep::Run { .. }) => Reply::Error(UPLOAD_LOST.into()),
+            None => Reply::OK,
+        };
+        if !self.store.has_savepoint() {
+            self.store.uploads.apply(step);
+        }
+        Some(reply)
+    }
+
+    #[inline(always)]
+    fn command_slice(
+        &mut self,
+        command: BatchCommand<'_>,
+        lacks_memory: bool,
+        until: Until,
+        audience: &dyn Audience,
+    ) -> Option<Reply> {
         let Some(spec) = TABLE.by_code(command.code) else {
             // Gateways send only commands of the active set, and a node that lacks that set exits
             // (`node/replica/versions.rs`). If an unknown command appears anyway, every node skips
@@ -228,7 +284,7 @@ impl StateMachine {
             return Some(Reply::Error("ERR a batch carries only writes".into()));
         }
         // A transaction or a script is one command here, so it is admitted or refused whole.
-        if self.store.is_full()
+        if lacks_memory
             && self.unfinished.is_none()
             && TABLE.grows(spec, command.args)
             && logged::mark(command)
@@ -398,6 +454,7 @@ impl StateMachine {
             Section::Sessions if Creations::is_block(bytes) => {
                 Creations::decode(bytes).map(|creations| self.store.creations = creations)
             }
+            Section::Sessions if Uploads::is_block(bytes) => self.store.uploads.restore(bytes),
             Section::Sessions => self.store.sessions.restore(bytes),
             Section::Leases => self.store.leases.restore(bytes),
         }

@@ -29,6 +29,7 @@ use super::state::scope::SESSION_OWNERS;
 use super::state::scripts::Unchecked;
 use super::state::sessions::Verdict;
 use super::state::store::Store;
+use super::state::uploads::Uploaded;
 use super::table::TABLE;
 use crate::limits;
 use crate::proto::admin::decode_args;
@@ -177,8 +178,10 @@ impl<'a> Salvage<'a> {
             machine.execute(command);
             return;
         }
-        let (names, keys) = describe(machine, command);
-        let (store, mark) = (&mut machine.store, logged::mark(command));
+        let uploaded = machine.uploaded(command);
+        let whole = uploaded.as_ref().map_or(command, Uploaded::command);
+        let (names, keys) = describe(machine, command, whole);
+        let (store, mark) = (&mut machine.store, logged::mark(whole));
         let skipped = *self.skipped.get_or_insert_with(|| jump(store, self.now));
         if let Some(SessionMark { session, .. }) = mark
             && let [first, last] = skipped
@@ -186,7 +189,7 @@ impl<'a> Salvage<'a> {
             && (first..=last).contains(&session)
             && self.opened.insert(session)
         {
-            open_session(store, session, command);
+            open_session(store, session, whole);
         }
         let line = || format!("entry {}, command {}: {names}", place.0, position + 1);
         if is_dropped {
@@ -212,7 +215,7 @@ impl<'a> Salvage<'a> {
             })?;
             Some(format!("in its script, {cause}"))
         };
-        match failure(logged::sent(command), &mut reply).or_else(in_script) {
+        match failure(logged::sent(whole), &mut reply).or_else(in_script) {
             _ if is_copy => {}
             Some(cause) => {
                 self.losses.failed.push(format!("{}: {cause}", line()));
@@ -286,8 +289,13 @@ fn open_session(store: &mut Store, id: SessionId, mut command: BatchCommand<'_>)
 }
 
 /// The names and keys of a command, of those in its transaction and of its scripts' writes, as
-/// text, and all those keys together with the watched ones.
-fn describe(machine: &StateMachine, command: BatchCommand<'_>) -> (String, KeySet) {
+/// text, and all those keys together with the watched ones. `whole` differs from `command` if that
+/// runs an upload.
+fn describe(
+    machine: &StateMachine,
+    command: BatchCommand<'_>,
+    whole: BatchCommand<'_>,
+) -> (String, KeySet) {
     let (mut parts, mut keys) = (Vec::new(), KeySet::default());
     let mut add = |spec: &'static Spec, args: Args<'_>| {
         if logged::is_exec(spec.code) {
@@ -315,7 +323,7 @@ fn describe(machine: &StateMachine, command: BatchCommand<'_>) -> (String, KeySe
         }
         parts.push(part);
     };
-    TABLE.visit_sent(command, &mut add);
+    TABLE.visit_sent(whole, &mut add);
     for effects in machine.logged_effects(command) {
         effects.commands().for_each(|write| TABLE.visit_sent(write, &mut add));
     }

@@ -4,7 +4,7 @@ use super::commands::collections;
 use super::commands::data::{
     bitfield, bits, bounded_counter, compare, conditional, counters, describe, expiry,
     get_and_modify, hyperloglog, keys, lcs, lease, mirror, object, proxy, range, rename, scan,
-    scoped, session, strings, substrings, swap, transaction, txn,
+    scoped, session, strings, substrings, swap, transaction, txn, upload,
 };
 use super::commands::server::{
     acl, cluster, config, connection, general, latency, monitor, pubsub, watches,
@@ -70,6 +70,7 @@ static INTERNAL: &[&[Spec]] = &[
     script::commands::INTERNAL,
     script::functions::INTERNAL,
     scoped::INTERNAL,
+    upload::INTERNAL,
     acl::INTERNAL,
     std::slice::from_ref(&config::STORE_EVENTS),
 ];

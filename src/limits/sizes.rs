@@ -28,10 +28,18 @@ pub(crate) const LARGE_MEMORY_BYTES: u64 = 4 * LARGE_COMMAND_BYTES as u64;
 /// A longer write is logged in parts. A value of 1 MiB with its key stays below it.
 pub(crate) const UNSPLIT_COMMAND_BYTES: usize = 1024 * 1024 + 2 * KEY_BYTES;
 
+/// The largest part of such a write.
+pub(crate) const UPLOAD_PART_BYTES: usize = 256 * 1024;
+/// A gateway whose uploads wait for the budget logs an empty part this often.
+pub(crate) const UPLOAD_KEEPALIVE: Duration = Duration::from_secs(1);
+/// The leader drops the uploads of a node that has logged nothing for this long. A reachable node
+/// gets the request timeout in addition.
+pub(crate) const UPLOAD_SILENCE: Duration = Duration::from_secs(3);
+
 /// How much longer a turn may take for each MiB of a large value or command that it copies. New
 /// pages take up to 2 ms per MiB, and some commands make several copies.
 pub(crate) const COPY_TIME_PER_MIB: Duration = Duration::from_millis(12);
-/// For how long a peer's announcement of such turns holds.
+/// For how long a node still announces such turns after it has last held that value or command.
 pub(crate) const COPY_NOTE_LIFETIME: Duration = Duration::from_secs(3);
 
 /// The limits on an argument and on a whole command, in bytes.
@@ -49,9 +57,12 @@ impl Sizes {
 
     /// The limits if a command may take `bytes`.
     pub fn within(bytes: usize) -> Sizes {
+        if bytes <= COMMAND_BYTES {
+            return Sizes::BASIC;
+        }
         Sizes {
-            value_bytes: bytes.clamp(VALUE_BYTES, LARGE_VALUE_BYTES),
-            command_bytes: bytes.clamp(COMMAND_BYTES, LARGE_COMMAND_BYTES),
+            value_bytes: bytes.min(LARGE_VALUE_BYTES),
+            command_bytes: bytes.min(LARGE_COMMAND_BYTES),
         }
     }
 

@@ -91,6 +91,32 @@ impl Node {
         self.backend.config.max_client_buffers
     }
 
+    /// The largest value and command that this node's decoders accept.
+    pub(crate) fn sizes(&self) -> crate::limits::Sizes {
+        self.backend.config.sizes()
+    }
+
+    pub(crate) fn large_command_memory(&self) -> usize {
+        self.backend.config.large_command_memory as usize
+    }
+
+    /// How much of that memory the commands take that have been decoded.
+    pub(crate) fn large_command_bytes(&self) -> usize {
+        let clients = &self.backend.clients;
+        self.frontend.data.uploader.bytes() + clients.block_bytes() + clients.parked_bytes().large
+    }
+
+    /// Reports that a command of this size is arriving.
+    pub(crate) fn expect_large_command(&mut self, bytes: usize) {
+        self.backend.expect_copy(bytes);
+    }
+
+    /// Makes writes of more than `bytes` go into the log in parts, for the simulator and the fuzzer.
+    #[doc(hidden)]
+    pub fn set_unsplit_bytes(&mut self, bytes: usize) {
+        self.frontend.data.uploader.unsplit_bytes = bytes;
+    }
+
     pub(crate) fn lineage(&self) -> Lineage {
         self.backend.members.lineage()
     }

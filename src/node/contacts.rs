@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::config::Settings;
-use crate::proto::peer_note::{Alive, Memory};
+use crate::proto::peer_note::{Alive, LargeNote, Memory};
 use crate::raft::Raft;
 use crate::types::{Boot, Instant, ServerId};
 
@@ -84,6 +84,17 @@ impl Contacts {
         note.is_some_and(|note| !note.hears_receiver)
     }
 
+    /// The largest command that a connected peer can afford.
+    pub fn command_bytes(&self, peer: ServerId) -> Option<usize> {
+        Some(self.connected.get(&peer)?.note?.large.command_bytes)
+    }
+
+    /// By how much the turns of any responsive peer may be longer than usual.
+    pub fn longest_delay(&self) -> Duration {
+        let notes = self.connected.values().filter(|it| !it.is_silent).filter_map(|it| it.note);
+        notes.map(|note| note.large.delay).max().unwrap_or_default()
+    }
+
     fn own_memory(&self, config: &Settings) -> Memory {
         Memory { default_limit: config.default_max_memory(), machine: self.machine }
     }
@@ -109,6 +120,7 @@ impl Contacts {
         raft: &Raft,
         boot: Boot,
         backlog: u64,
+        large: LargeNote,
         now: Instant,
     ) -> Vec<(ServerId, Alive)> {
         let is_member = |id: ServerId| raft.membership().member(id).is_some();
@@ -123,11 +135,12 @@ impl Contacts {
             if !expects_traffic && !contact.is_silent {
                 contact.heard = now;
             }
-            contact.is_silent = expects_traffic && now.since(contact.heard) >= silence(config);
+            contact.is_silent =
+                expects_traffic && now.since(contact.heard) >= silence(config) + raft.patience();
             // Followers answer every heartbeat, and must soon stop sending writes that do not
             // arrive.
-            let is_overdue =
-                raft.is_leader() && now.since(contact.heard) >= config.raft.election_timeout.1;
+            let is_overdue = raft.is_leader()
+                && now.since(contact.heard) >= config.raft.election_timeout.1 + raft.patience();
             let hears_receiver = !contact.is_silent && !is_overdue;
             let has_changed =
                 std::mem::replace(&mut contact.reported_heard, hears_receiver) != hears_receiver;
@@ -141,6 +154,7 @@ impl Contacts {
                         hold: Some((config.holds_upgrade, boot)),
                         is_halted: raft.is_halted(),
                         backlog,
+                        large,
                     },
                 ));
             }

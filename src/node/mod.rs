@@ -164,6 +164,7 @@ impl Node {
             health: Default::default(),
             replay: Default::default(),
             memory: Default::default(),
+            large_data: Default::default(),
         };
         Node {
             frontend: Frontend::new(config, identity.boot, seed),

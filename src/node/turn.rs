@@ -120,6 +120,7 @@ impl Node {
     /// the leader appends.
     fn submit_requests(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         self.frontend.data.observe_work(&mut self.backend, now, effects);
+        self.frontend.data.advance_uploads(&mut self.backend, now, effects);
         self.frontend.seal_turn(&mut self.backend, now);
         let log_space = if self.backend.snapshots.is_loading_full(&self.backend.replica) {
             DiskSpace::Exhausted.into()
@@ -173,7 +174,9 @@ impl Node {
     /// starts after this turn's writes and background entries.
     fn run_trial(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         let is_store_free = self.is_store_free();
-        if self.backend.replica.can_advance_scripts(is_store_free) {
+        if self.backend.replica.can_advance_scripts(is_store_free)
+            && !self.backend.large_data.take_has_risen()
+        {
             // A trial run can hide the store for several turns.
             self.publish_changes(now, effects);
             let Backend { config, replica, subscriptions, contacts, .. } = &mut self.backend;

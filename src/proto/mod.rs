@@ -51,6 +51,7 @@ mod snapshot_order;
 pub(crate) mod stored_log;
 pub(crate) mod subscriber_count;
 pub(crate) mod trust;
+pub(crate) mod upload;
 pub(crate) mod varint;
 
 /// The version of Redis that this server answers like.

@@ -6,6 +6,8 @@
 //! Any note may be lost. [`Synced`](PeerNote::Synced) and [`Lease`](PeerNote::Lease) are promises
 //! on which commits and reads rely, so a node must never send a false one.
 
+use std::time::Duration;
+
 use bytes::{Buf, BufMut, Bytes};
 use smallvec::SmallVec;
 
@@ -81,11 +83,28 @@ pub struct Alive {
     /// Whether the sender holds an upgrade, and which of its processes says so. Release 0.3.0 omits
     /// it.
     pub hold: Option<(bool, Boot)>,
-    /// Whether the sender is halted. The field is omitted unless it is, or a backlog follows.
+    /// Whether the sender is halted. The field is omitted unless it is, or another follows.
     pub is_halted: bool,
     /// The entries that the sender must replay before it can serve, or `u64::MAX` if it is about to
-    /// stop. The field is omitted if it is 0.
+    /// stop. The field is omitted if it is 0 and the last.
     pub backlog: u64,
+    /// The fields are omitted if they have their defaults.
+    pub large: LargeNote,
+}
+
+/// See `node/backend/large_data.rs`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LargeNote {
+    /// The largest command that the sender can afford.
+    pub command_bytes: usize,
+    /// By how much its turns may be longer than usual, in whole milliseconds.
+    pub delay: Duration,
+}
+
+impl Default for LargeNote {
+    fn default() -> LargeNote {
+        LargeNote { command_bytes: crate::limits::LARGE_COMMAND_BYTES, delay: Duration::ZERO }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -216,11 +235,16 @@ impl Alive {
         if let Some((holds, boot)) = self.hold {
             fields.put_u8(holds.into());
             fields.put_u64_le(boot.0);
-            if self.is_halted || self.backlog > 0 {
+            let has_large = self.large != LargeNote::default();
+            if self.is_halted || self.backlog > 0 || has_large {
                 fields.put_u8(self.is_halted.into());
             }
-            if self.backlog > 0 {
+            if self.backlog > 0 || has_large {
                 fields.put_u64_le(self.backlog);
+            }
+            if has_large {
+                fields.put_u64_le(self.large.command_bytes as u64);
+                fields.put_u64_le(self.large.delay.as_millis() as u64);
             }
         }
         fields
@@ -233,7 +257,19 @@ impl Alive {
         let memory = Memory { default_limit: take(fields)?, machine: take(fields)? };
         let hold = take_flag(fields).zip(take(fields).map(Boot));
         let is_halted = hold.is_some() && take_flag(fields) == Some(true);
-        Some(Alive { hears_receiver, memory, hold, is_halted, backlog: take(fields).unwrap_or(0) })
+        let backlog = take(fields).unwrap_or(0);
+        let large = take(fields).zip(take(fields)).map(|(bytes, ms)| LargeNote {
+            command_bytes: bytes as usize,
+            delay: Duration::from_millis(ms),
+        });
+        Some(Alive {
+            hears_receiver,
+            memory,
+            hold,
+            is_halted,
+            backlog,
+            large: large.unwrap_or_default(),
+        })
     }
 }
 

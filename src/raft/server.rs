@@ -422,7 +422,7 @@ impl Raft {
     /// Whether, within the last election timeout, this leader has heard from a majority or this
     /// follower has heard from its leader.
     pub(crate) fn has_quorum_contact(&self, now: Instant) -> bool {
-        let most = self.config.election_timeout.1;
+        let most = self.config.election_timeout.1 + self.patience();
         match &self.role {
             Role::Leader(leading) => self.membership().is_quorum(|id| {
                 let heard = leading.followers.get(&id).map(|progress| progress.last_heard);
@@ -469,7 +469,7 @@ impl Raft {
             self.clock.note_last_entry(now, self.last_entry());
             self.clock.slew(now);
             self.tick_leader(now);
-        } else if now >= self.election_deadline {
+        } else if now >= self.election_deadline && !self.awaits_long_turn(now) {
             self.election_timed_out(now);
         }
     }

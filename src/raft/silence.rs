@@ -23,9 +23,31 @@ pub(super) struct Punctuality {
     term: Term,
     /// From then on the leader counts as punctual, unless another of its messages is late.
     from: Instant,
+    /// How much longer than usual any node may be silent, because it copies large values.
+    patience: Duration,
 }
 
 impl Raft {
+    pub(crate) fn set_patience(&mut self, patience: Duration) {
+        self.punctuality.patience = patience;
+    }
+
+    #[inline]
+    pub(crate) fn patience(&self) -> Duration {
+        self.punctuality.patience
+    }
+
+    /// Postpones the election, and returns `true`, if the leader may only be in a long turn.
+    pub(super) fn awaits_long_turn(&mut self, now: Instant) -> bool {
+        let until = self.leader_contact.after(self.config.election_timeout.0 + self.patience());
+        let waits = self.leader.is_some() && !self.patience().is_zero() && now < until;
+        if waits {
+            self.election_deadline =
+                until.after(self.random_between(Duration::ZERO, self.config.heartbeat));
+        }
+        waits
+    }
+
     /// Records a message from the leader, before `leader_contact` is updated.
     pub(super) fn observe_punctuality(&mut self, now: Instant) {
         let delay = now.since(self.leader_contact).checked_sub(self.config.heartbeat);

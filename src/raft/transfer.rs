@@ -66,7 +66,7 @@ impl Raft {
     /// longer than usual for this disk. The factor allows for one write queueing after another.
     pub fn is_disk_stalled(&self, now: Instant) -> bool {
         let usual = 4 * self.durability.took();
-        self.durability.stall(now) > usual.max(self.config.election_timeout.1)
+        self.durability.stall(now) > usual.max(self.config.election_timeout.1) + self.patience()
     }
 
     /// How long the log write in flight has taken so far.

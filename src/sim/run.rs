@@ -375,6 +375,7 @@ fn run_phases(world: &mut World) {
     for id in world.healthy() {
         check_accepts_writes(world, id, Duration::from_millis(timeout_ms));
     }
+    check_uploads_freed(world, Duration::from_millis(timeout_ms));
     check_expiry(world, Duration::from_millis(timeout_ms));
     converge(world, Duration::from_millis(timeout_ms));
     await_watchers(world, Duration::from_millis(timeout_ms));
@@ -466,6 +467,21 @@ fn converge(world: &mut World, timeout: Duration) {
         world.run_for(Duration::from_millis(5));
     }
     world.convergence = world.convergence.max((world.now.since(began), timeout));
+}
+
+/// *bounded*: the parts of every command are freed, whatever has happened to its gateway.
+fn check_uploads_freed(world: &mut World, timeout: Duration) {
+    let held = |world: &World| -> Vec<_> {
+        let nodes = world.healthy().into_iter().filter_map(|id| world.node(id));
+        nodes
+            .flat_map(|node| node.machine().store().uploads().iter().map(|it| it.head.id))
+            .collect()
+    };
+    let (old, deadline) = (held(world), world.now.after(timeout));
+    while let Some(id) = held(world).iter().find(|id| old.contains(id)) {
+        assert!(world.now < deadline, "bounded: {id:?} is never freed");
+        world.run_for(Duration::from_millis(100));
+    }
 }
 
 /// Waits up to `timeout` for every watcher to receive all changes.

@@ -31,6 +31,7 @@ use crate::kv::state::scope::Scope;
 use crate::proto::args::{Args, push_arg};
 use crate::proto::batch::BatchCommand;
 use crate::proto::frame::SessionMark;
+use crate::proto::upload::UploadStep;
 use crate::types::{RequestSeq, Revision, SessionId};
 
 pub const EXEC_READS: u16 = 61;
@@ -90,13 +91,24 @@ impl<'a> Logged<'a> {
 
     /// The inverse of [`Logged::decode`], for a wrapper.
     pub fn encode(self, table: &Table) -> Owned {
+        self.encode_as(table, true)
+    }
+
+    /// Encodes only the wrapper's header, for [`Owned::wrap`].
+    pub fn header(self, table: &Table) -> Header {
+        Header(self.encode_as(table, false))
+    }
+
+    #[inline]
+    fn encode_as(self, table: &Table, is_whole: bool) -> Owned {
         let wrap = |[plain, growing]: [u16; 2], header: &[&[u8]], inner: BatchCommand<'_>| {
             let grows = table.by_code(inner.code).is_some_and(|it| table.grows(it, inner.args));
             let length: usize = header.iter().map(|part| part.len()).sum();
-            let mut bytes = Vec::with_capacity(4 + length + inner.args.encoded().len());
+            let rest = if is_whole { inner.args.encoded() } else { &[] };
+            let mut bytes = Vec::with_capacity(4 + length + rest.len());
             bytes.extend((length as u32).to_le_bytes());
             header.iter().for_each(|part| bytes.extend_from_slice(part));
-            bytes.extend_from_slice(inner.args.encoded());
+            bytes.extend_from_slice(rest);
             let spec = table.known(if grows { growing } else { plain });
             Owned { spec, count: inner.args.len() as u32 + 1, bytes }
         };
@@ -164,6 +176,19 @@ pub fn database(command: BatchCommand<'_>) -> u8 {
     if let Logged::Scoped { scope, .. } = Logged::decode(command) { scope.database } else { 0 }
 }
 
+/// The step of an upload that a command is. One that runs a script may be wrapped with its outcome.
+#[inline]
+pub fn upload_step(command: BatchCommand<'_>) -> Option<UploadStep<'_>> {
+    if command.code == RESOLVED {
+        UploadStep::of(unscoped(command))
+    } else {
+        UploadStep::of(command)
+    }
+}
+
+/// A wrapper without the arguments of its inner command.
+pub struct Header(Owned);
+
 /// A command that owns its arguments.
 #[derive(Debug, Clone)]
 pub struct Owned {
@@ -173,6 +198,24 @@ pub struct Owned {
 }
 
 impl Owned {
+    /// Copies a command, with space for the usual wrappers.
+    pub fn copy_of(spec: &'static Spec, args: Args<'_>) -> Owned {
+        let mut bytes = Vec::with_capacity(args.encoded().len() + 256);
+        bytes.extend_from_slice(args.encoded());
+        Owned { spec, count: args.len() as u32, bytes }
+    }
+
+    /// Adds a wrapper in place. Moving a long command is several times faster than copying it.
+    pub fn wrap(&mut self, Header(header): Header) {
+        (self.spec, self.count) = (header.spec, header.count);
+        self.bytes.splice(..0, header.bytes);
+    }
+
+    /// The encoded arguments.
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
     pub fn new(spec: &'static Spec, args: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Owned {
         let mut bytes = Vec::new();
         let count = args.into_iter().map(|arg| push_arg(&mut bytes, arg.as_ref())).count() as u32;
@@ -318,6 +361,11 @@ impl Composite {
     /// The whole transaction.
     pub fn args(&self) -> Args<'_> {
         Args::new(self.count, &self.bytes)
+    }
+
+    /// The transaction as a command of this form of `EXEC`.
+    pub(crate) fn into_command(self, spec: &'static Spec) -> Owned {
+        Owned { spec, count: self.count, bytes: self.bytes }
     }
 
     fn push_header(&mut self, code: u16, count: u32) {

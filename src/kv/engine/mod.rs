@@ -5,6 +5,7 @@
 pub(super) mod holes;
 pub(super) mod index;
 pub(super) mod key_prefixes;
+mod large_values;
 pub(super) mod lazy_free;
 pub(super) mod packed;
 pub(super) mod pivots;

@@ -42,6 +42,10 @@ pub(in crate::kv) struct Records {
 }
 
 impl Records {
+    pub(in crate::kv) fn largest_value_bytes(&self) -> usize {
+        self.slab.large.largest_bytes()
+    }
+
     /// The number of records.
     pub(in crate::kv) fn len(&self) -> usize {
         self.tree.len()

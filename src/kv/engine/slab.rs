@@ -10,6 +10,7 @@ use byteorder::{ByteOrder, LittleEndian};
 
 use self::compaction::FreeSlots;
 use super::holes::Holes;
+use super::large_values::LargeValues;
 use super::packed;
 use super::prefetch::prefetch;
 use super::record::{Record, RecordRef};
@@ -70,6 +71,7 @@ pub(in crate::kv) struct Slab {
     /// May still list entries that compaction has removed from the end of `standalone`.
     vacant_standalone: Vec<u32>,
     pub(super) holes: Holes,
+    pub(super) large: LargeValues,
 }
 
 #[derive(Clone, Debug)]
@@ -115,6 +117,7 @@ impl Slab {
         }
         self.holes.note_allocated(record.key.len());
         self.holes.note_allocated(record.value.len());
+        self.large.resize(0, record.value.len());
         self.add_standalone(Standalone { key: record.key.into(), record: record.to_record() })
     }
 
@@ -404,13 +407,15 @@ impl Slab {
         let standalone = self.standalone[index].take().expect("the handle is valid");
         self.holes.note_freed(standalone.key.len());
         self.holes.note_freed(standalone.record.value.capacity());
+        self.large.resize(standalone.record.value.len(), 0);
         standalone
     }
 
     fn edit_standalone<T>(&mut self, index: usize, edit: impl FnOnce(&mut Record) -> T) -> T {
         let record = &mut self.standalone[index].as_mut().expect("the handle is valid").record;
-        let before = record.value.capacity();
+        let (before, length) = (record.value.capacity(), record.value.len());
         let result = edit(record);
+        self.large.resize(length, record.value.len());
         if record.value.capacity() != before {
             self.holes.note_freed(before);
             self.holes.note_allocated(record.value.capacity());

@@ -11,6 +11,7 @@ use super::current_key::on_key;
 use super::leases::Lease;
 use super::sections::Captured;
 use super::sessions::Session;
+use super::uploads::CapturedUploads;
 use crate::kv::engine::lazy_free::LazyFreeQueue;
 use crate::kv::engine::record::{Record, RecordRef, known_deadline, untagged};
 use crate::kv::engine::records::Records;
@@ -96,13 +97,14 @@ struct OldVersion {
     deadline: ClusterTime,
 }
 
-/// The session and lease tables at the start of a snapshot, encoded on demand.
+/// The tables beside the records at the start of a snapshot, encoded on demand.
 #[derive(Clone, Debug)]
 pub(in crate::kv) struct Sections {
     /// The encoded table of recent creations, which is small enough to be encoded at once.
     creations: Option<Vec<u8>>,
     sessions: Captured<Session>,
     leases: Captured<Lease>,
+    uploads: CapturedUploads,
 }
 
 impl Sections {
@@ -110,14 +112,15 @@ impl Sections {
         creations: Option<Vec<u8>>,
         sessions: Captured<Session>,
         leases: Captured<Lease>,
+        uploads: CapturedUploads,
     ) -> Sections {
-        Sections { creations, sessions, leases }
+        Sections { creations, sessions, leases, uploads }
     }
 
     /// Encodes the next section.
     fn next(&mut self) -> Option<(Section, Vec<u8>)> {
-        if let Some(creations) = self.creations.take() {
-            return Some((Section::Sessions, creations));
+        if let Some(block) = self.creations.take().or_else(|| self.uploads.next()) {
+            return Some((Section::Sessions, block));
         }
         let sessions = self.sessions.next().map(|bytes| (Section::Sessions, bytes));
         let sessions = sessions.filter(|_| !is_on(Mutation::SnapshotForgetsSessions));
@@ -127,6 +130,7 @@ impl Sections {
     /// Encodes the next row for the hash of the contents.
     pub(super) fn next_without_replies(&mut self) -> Option<Vec<u8>> {
         (self.creations.take())
+            .or_else(|| self.uploads.next())
             .or_else(|| self.sessions.next_without_replies())
             .or_else(|| self.leases.next_without_replies())
     }

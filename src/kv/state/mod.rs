@@ -23,4 +23,5 @@ pub(super) mod sections;
 pub mod sessions;
 pub(super) mod staged;
 pub mod store;
+pub(crate) mod uploads;
 pub(crate) mod user;

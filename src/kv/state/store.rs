@@ -29,6 +29,7 @@ use super::history::{ChangeKind, Detail, History};
 use super::leases::Leases;
 use super::scope::{self, Scope};
 use super::sessions::Sessions;
+use super::uploads::Uploads;
 use crate::kv::engine::lazy_free::LazyFreeQueue;
 use crate::kv::engine::record::{COLLECTION, untagged};
 use crate::kv::engine::record::{NEVER, RecordRef, known_deadline};
@@ -96,6 +97,8 @@ pub struct Store {
     pub(in crate::kv) sessions: Sessions,
     pub(in crate::kv) leases: Leases,
     pub(in crate::kv) creations: Creations,
+    /// A savepoint does not cover it, so a trial must not change it.
+    pub(in crate::kv) uploads: Uploads,
     work: Work,
     pub(in crate::kv) reply_arena: ReplyArena,
     /// The version whose rules commands follow.
@@ -180,6 +183,26 @@ impl Store {
 
     pub(in crate::kv) fn command_set(&self) -> CommandSet {
         self.command_set
+    }
+
+    /// The cluster's limits on values and commands.
+    #[inline]
+    pub(crate) fn sizes(&self) -> limits::Sizes {
+        if self.command_set.has_large_values() {
+            self.uploads.sizes()
+        } else {
+            limits::Sizes::BASIC
+        }
+    }
+
+    #[inline]
+    pub(crate) fn uploads(&self) -> &Uploads {
+        &self.uploads
+    }
+
+    /// The size of the largest record if that exceeds [`limits::VALUE_BYTES`], or else 0.
+    pub(crate) fn largest_value_bytes(&self) -> usize {
+        self.records.largest_value_bytes()
     }
 
     /// Activates the command set `set`.
@@ -653,8 +676,9 @@ impl Store {
             return length;
         }
         let before = handle.map(|handle| self.records.at(handle));
-        let mut value = before.map_or(Vec::new(), |record| record.value.to_vec());
-        value.resize(length, 0);
+        // The zeros of a large allocation cost nothing until they are written.
+        let mut value = vec![0; length];
+        value[..length_before].copy_from_slice(before.map_or(&[], |record| record.value));
         value[offset..offset + patch.len()].copy_from_slice(patch);
         let deadline = before.and_then(|record| known_deadline(record.deadline));
         self.set(name, &value, deadline);

@@ -38,6 +38,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 pub use growth::Growth;
 
+use super::state::uploads::Uploaded;
 use crate::kv::acl::RECOVERY;
 use crate::kv::dispatch::logged::{self, Logged, Owned};
 use crate::kv::dispatch::{Audience, Task, Trait, during};
@@ -59,6 +60,7 @@ use crate::proto::batch::{
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::part::Part;
 use crate::proto::reply::Reply;
+use crate::proto::upload::UploadStep;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{ClusterTime, CommandSet, LogIndex, Term};
 
@@ -92,13 +94,31 @@ pub fn has_scripts(payload: &[u8]) -> bool {
 
 /// Whether a trial can replay an entry before it is applied. An entry that changes users cannot be
 /// replayed: permission checks read the user table during a trial, and would see the uncommitted
-/// change. Parts, memberships and command sets change state that a savepoint does not cover.
+/// change. Parts, memberships and command sets change state that a savepoint does not cover. So do
+/// the steps of uploads, but a trial can skip those that only add or drop bytes.
 pub fn is_replayable(entry: &Entry) -> bool {
     match entry.kind {
         EntryKind::Empty => Part::of(entry).is_none(),
-        EntryKind::Batch => !changes_users(entry),
+        EntryKind::Batch => {
+            !changes_users(entry)
+                && !matches!(
+                    upload_step(entry),
+                    Some(UploadStep::Run { .. } | UploadStep::Limit(_))
+                )
+        }
         EntryKind::Membership | EntryKind::CommandSet => false,
     }
+}
+
+/// The step of an upload that an entry has.
+pub fn upload_step(entry: &Entry) -> Option<UploadStep<'_>> {
+    let batch = (entry.kind == EntryKind::Batch).then_some(&entry.payload)?;
+    logged::upload_step(commands_of(batch).next()?)
+}
+
+/// Whether the leader must try an uploaded command, which it cannot examine when it appends it.
+pub fn needs_trial(command: BatchCommand<'_>) -> bool {
+    has_script(command) || Growth::of(command) > Growth::Small
 }
 
 /// A batch to be tried as the next entry.
@@ -316,18 +336,22 @@ impl Running {
         }
         let first = self.outcome_bytes.len();
         for (position, command) in commands_of(&payload).enumerate().skip(first) {
+            let uploaded = machine.uploaded(command);
+            let whole = uploaded.as_ref().map_or(command, Uploaded::command);
             if machine.unfinished.is_none() {
                 if position > first && machine.store.work().is_over(until) {
                     return Step::Paused;
                 }
-                self.begin_command(machine, position, command);
+                self.begin_command(machine, position, whole);
             }
-            let command = self.substitutes.get(&position).map_or(command, Owned::logged);
-            let reply = during(Task::Try(command), || machine.try_slice(command, until, audience));
+            let substitute = self.substitutes.get(&position).map(Owned::logged);
+            let (command, whole) = (substitute.unwrap_or(command), substitute.unwrap_or(whole));
+            let reply = during(Task::Try(whole), || machine.try_slice(command, until, audience));
             // A transaction never drops the reply of a pop, so its replies can exceed their limit.
             // The excess counts as memory that the command uses.
             let replies = machine.unfinished.as_ref().map_or(0, |job| job.reply_bytes());
-            let excess = replies.saturating_sub(limits::TRANSACTION_REPLY_BYTES);
+            let excess = replies
+                .saturating_sub(machine.store.sizes().reply_bytes(limits::TRANSACTION_REPLY_BYTES));
             if (machine.store.used_bytes() + excess) as u64 > self.ceiling {
                 return Step::Void(position, OUT_OF_MEMORY.to_owned());
             }
@@ -335,7 +359,7 @@ impl Running {
                 return Step::Paused;
             }
             if let Some(error) = machine.store.scripts.stop_error() {
-                return Step::Void(position, void_error(command, error));
+                return Step::Void(position, void_error(whole, error));
             }
             let recorded = recording(machine).outcomes.len();
             self.outcome_bytes
@@ -354,7 +378,13 @@ impl Running {
         command: BatchCommand<'_>,
     ) {
         machine.store.scripts.begin_command(&self.attempt.settings);
-        self.ceiling = machine.store.allowance().saturating_add(machine.store.used_bytes() as u64);
+        // A consumer must be able to drain a full store of large elements too.
+        let store = &machine.store;
+        let element_bytes = if store.is_full() { store.largest_value_bytes() } else { 0 };
+        self.ceiling = store
+            .allowance()
+            .max(2 * element_bytes as u64)
+            .saturating_add(store.used_bytes() as u64);
         let error = self.attempt.voided.get(&position).cloned();
         // A void script is normally logged with its own arguments, so that the slow log can show
         // them. An empty script replaces it if it did not fit the memory limit, if disks are full

@@ -160,7 +160,7 @@ impl Backend {
     }
 
     fn stall_limit(&self) -> Duration {
-        limits::STALL.max(2 * self.config.raft.election_timeout.1)
+        limits::STALL.max(2 * self.config.raft.election_timeout.1) + self.replica.raft().patience()
     }
 
     /// Whether this node leads a majority, or is in contact with a leader.
@@ -190,8 +190,9 @@ impl Backend {
         let boot = self.members.identity().boot;
         let backlog =
             if self.health.is_draining || is_stopping { u64::MAX } else { self.backlog() };
+        let large = self.check_large_data(now);
         for (peer, note) in
-            self.contacts.check(&self.config, self.replica.raft(), boot, backlog, now)
+            self.contacts.check(&self.config, self.replica.raft(), boot, backlog, large, now)
         {
             notes::send(self, peer, &PeerNote::Alive(note), effects);
         }
@@ -214,7 +215,8 @@ impl Backend {
         health.impaired = impairment.map(|impairment| (impairment, since));
         health.is_out_of_service = impairment.is_some() && now.since(since) >= 2 * timeout;
         // The leader stops sending to a follower whose disk is stalled long before the check fails.
-        let stalling = (raft.disk_stall(now) > timeout).then_some(Impairment::DiskStalled);
+        let stalling =
+            (raft.disk_stall(now) > timeout + raft.patience()).then_some(Impairment::DiskStalled);
         health.holds_writes = impairment.or(stalling);
         if was_paused || health.is_out_of_service || impairment == Some(Impairment::Lagging) {
             self.replay.fall_behind();
@@ -239,6 +241,7 @@ impl Backend {
     pub fn receive_alive(&mut self, from: ServerId, note: Alive) {
         let was_deaf = self.contacts.is_deaf(from);
         self.contacts.receive(from, note);
+        self.update_patience();
         if from != self.replica.id() {
             self.replica.raft_mut().set_halted(from, note.is_halted);
             self.replica.raft_mut().set_backlog(from, note.backlog);

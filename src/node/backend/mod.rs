@@ -3,6 +3,7 @@
 
 pub mod health;
 mod integrity;
+mod large_data;
 mod leadership;
 mod memory;
 pub mod notes;
@@ -48,6 +49,7 @@ pub struct Backend {
     pub health: health::Health,
     pub replay: replay::Replay,
     pub memory: memory::MemoryLimit,
+    pub large_data: large_data::LargeData,
 }
 
 impl Backend {
@@ -221,6 +223,8 @@ impl Backend {
                 limit_bytes: self.memory_limit(),
                 sessions: totals.sessions,
                 session_bytes: totals.session_bytes,
+                upload_bytes: self.replica.store().uploads().bytes(),
+                sizes: self.replica.store().sizes(),
                 revision: totals.revision,
                 offset: self.replica.machine().last_applied(),
             },

@@ -94,6 +94,8 @@ pub struct Client {
     pub reading: usize,
     /// Commands in unapplied batches: writes, and the reads that follow them.
     pub writing: usize,
+    /// One of those is still being sent in parts, so a later one would overtake it.
+    pub is_uploading: bool,
     /// Its MULTI queue and watched keys.
     pub block: Block,
     guarded_exec: Option<guard::GuardedExec>,
@@ -276,6 +278,7 @@ impl Clients {
             unsubscribes_at: None,
             reading: 0,
             writing: 0,
+            is_uploading: false,
             block: Block::default(),
             guarded_exec: None,
             is_covered: false,

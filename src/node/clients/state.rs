@@ -45,7 +45,8 @@ pub enum Obstacle {
     EarlierReads,
     /// The command depends on the results of all earlier ones, as `WATCH` does.
     EarlierCommands,
-    /// The connection has as many scripts in flight as it may; see [`super::script_window`].
+    /// The connection has as many scripts in flight as it may (see [`super::script_window`]), or
+    /// has just started an upload.
     ScriptWindow,
     /// This node must first apply a read index. The first `commands` parked commands arrived before
     /// it was requested, so they need no barrier of their own.
@@ -85,6 +86,15 @@ pub(super) struct Parked {
     pub requests: Requests,
     /// Whether their bytes count towards [`ParkedBytes::by_clients`].
     is_caused_by_client: bool,
+    /// Their share of [`ParkedBytes::large`].
+    large_bytes: usize,
+}
+
+impl Parked {
+    #[inline]
+    fn ordinary_bytes(&self) -> usize {
+        self.requests.bytes() - self.large_bytes
+    }
 }
 
 /// The bytes of all parked commands, by the cause of their wait.
@@ -92,6 +102,8 @@ pub(super) struct Parked {
 pub struct ParkedBytes {
     pub by_node: usize,
     pub by_clients: usize,
+    /// Large commands count only here, because `limits.large_command_memory` has admitted them.
+    pub large: usize,
 }
 
 impl ParkedBytes {
@@ -100,9 +112,9 @@ impl ParkedBytes {
     }
 
     fn reassign(&mut self, parked: &mut Parked, is_caused_by_client: bool) {
-        *self.of(parked) -= parked.requests.bytes();
+        *self.of(parked) -= parked.ordinary_bytes();
         parked.is_caused_by_client = is_caused_by_client;
-        *self.of(parked) += parked.requests.bytes();
+        *self.of(parked) += parked.ordinary_bytes();
     }
 }
 
@@ -168,9 +180,17 @@ impl Clients {
             // The commands now wait only for the turns of other clients.
             totals.reassign(parked, false);
         }
-        let before = parked.requests.bytes();
-        places.for_each(|position| parked.requests.push_from(batch, position));
-        let (bytes, limit) = (parked.requests.bytes(), limits::HELD_CLIENT_BYTES);
+        let before = parked.ordinary_bytes();
+        for position in places {
+            let start = parked.requests.bytes();
+            parked.requests.push_from(batch, position);
+            let bytes = parked.requests.bytes() - start;
+            if bytes > limits::COMMAND_BYTES {
+                parked.large_bytes += bytes;
+                totals.large += bytes;
+            }
+        }
+        let (bytes, limit) = (parked.ordinary_bytes(), limits::HELD_CLIENT_BYTES);
         *totals.of(parked) += bytes - before;
         if parked.is_caused_by_client && (bytes > limit || totals.by_clients > limits::HELD_BYTES) {
             let (address, wait) = (client.info.address, client.describe_wait());
@@ -262,7 +282,8 @@ impl Clients {
         if client.blocked_on().is_none() {
             client.state = State::Ready;
         }
-        *totals.of(&client.parked) -= client.parked.requests.bytes();
+        *totals.of(&client.parked) -= client.parked.ordinary_bytes();
+        totals.large -= std::mem::take(&mut client.parked.large_bytes);
         std::mem::take(&mut client.parked.requests)
     }
 

@@ -16,11 +16,12 @@ use super::waiting::barrier::Reason;
 use super::waiting::{Cause, Waits};
 use super::{Frontend, access};
 use crate::kv::commands::data::mirror;
-use crate::kv::dispatch::{CommandArgs, Executor, Flags, ReadMode, Trait};
+use crate::kv::dispatch::{CommandArgs, Executor, Expansion, Flags, ReadMode, Trait};
 use crate::kv::engine::work::Until;
 use crate::kv::error::CommandError;
 use crate::kv::panic_site::REFUSAL;
 use crate::kv::table::TABLE;
+use crate::limits::{self, Sizes};
 use crate::node::backend::Backend;
 use crate::node::clients::{Barrier, Clients, Origin};
 use crate::node::effect::Effect;
@@ -218,6 +219,17 @@ impl Frontend {
             };
             return backend.clients.answer(origin, reply, effects);
         }
+        if args.encoded().len() > limits::VALUE_BYTES
+            && let Some(error) = size_error(backend, (command, args))
+        {
+            abort_transaction(&mut backend.clients, id);
+            return backend.clients.answer(origin, Reply::Error(error.into()), effects);
+        }
+        if let Some(Expansion::Padding(bytes)) = command.expansion.map(|expansion| expansion(args))
+            && bytes <= limits::LARGE_VALUE_BYTES as u64
+        {
+            backend.expect_copy(bytes as usize);
+        }
         if backend.replica.store().is_mirror() && mirror::is_refused(command, args) {
             abort_transaction(&mut backend.clients, id);
             return backend.clients.answer(origin, Reply::Error(mirror::REFUSAL.into()), effects);
@@ -283,7 +295,7 @@ impl Frontend {
         } else {
             self.data.route(backend, now, origin, (command, args), in_batch, effects);
             let Waits { blocking, timers, .. } = &mut self.waits;
-            if !blocking.is_empty() {
+            if !blocking.is_empty() && !self.data.has_filled_window {
                 let push = (origin.scope.database, (command, args));
                 blocking.hand_off(timers, &mut self.data, backend, now, push, effects);
             }
@@ -327,6 +339,21 @@ impl Frontend {
         let Frontend { data, waits, process, .. } = self;
         NodeCall { data, waits, process, backend, now, id, origin: None, in_batch: false, effects }
     }
+}
+
+/// The error for a command that this node has decoded, but that exceeds the cluster's limits. A
+/// command that carries no data has the basic limits, because nothing bounds the copies of it.
+#[cold]
+fn size_error(backend: &Backend, (command, args): CommandArgs<'_>) -> Option<String> {
+    let exceeds = |sizes: Sizes| match args.iter().any(|arg| arg.len() > sizes.value_bytes) {
+        true => Some(sizes.value_error()),
+        false => (args.encoded().len() > sizes.command_bytes).then(|| sizes.command_error()),
+    };
+    if command.is_data() && !command.flags.contains(Flags::BLOCKING) {
+        return exceeds(backend.replica.store().sizes());
+    }
+    // No setting raises these limits, so the error must not suggest one.
+    exceeds(Sizes::BASIC).map(|error| error.replace(Sizes::BASIC.remedy(), ""))
 }
 
 /// Counts a request that is about to be routed. If a read barrier has covered it, that barrier now

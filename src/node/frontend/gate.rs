@@ -192,6 +192,9 @@ fn depends_on_command_set(
     let is_in_transaction = client.block.queued().is_some() && (is_exec || command.is_data());
     !replica.has_newest_command_set()
         && (replica.not_yet(command, args).is_some() && !is_exempt_read
+            || args.encoded().len() > crate::limits::UNSPLIT_COMMAND_BYTES
+                && in_force < replica.logged_command_set()
+            || args.encoded().len() > crate::limits::VALUE_BYTES
             || client.settings.database > 0 && !in_force.has_spaces()
             || is_exec && client.block.absent_keys().next().is_some()
             || is_in_transaction && in_force < replica.logged_command_set())

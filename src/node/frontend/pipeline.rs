@@ -289,7 +289,7 @@ fn find_obstacle(
         None
     } else if client.scripts.is_full() {
         Some(Obstacle::ScriptWindow)
-    } else if first.has(Trait::AwaitsEarlier) {
+    } else if first.has(Trait::AwaitsEarlier) || client.is_uploading {
         Some(Obstacle::EarlierCommands)
     } else {
         let follows_read = has_write && client.reading > 0 && !is_on(Mutation::WriteOvertakesRead);

@@ -47,6 +47,8 @@ fn queue_in_transaction(
     if command.has(Trait::NeverQueued) {
         return None;
     }
+    let sizes = backend.replica.store().sizes();
+    backend.expect_copy(queued_bytes + args.encoded().len());
     let is_wide = queued_args + args.len() > limits::COMMAND_ARGS;
     let too_early = backend.replica.refuses_many_args("multi").filter(|_| is_wide);
     let problem = match (loading, refused) {
@@ -55,14 +57,12 @@ fn queue_in_transaction(
         _ if command.has(Trait::NotInTransactions) || command.is_user_change(args) => {
             Some(CommandError::NotInMulti.reply())
         }
-        _ if queued_bytes + args.encoded().len() > limits::COMMAND_BYTES => {
-            Some(CommandError::TransactionTooLong.reply())
-        }
+        _ if queued_bytes + args.encoded().len() > sizes.command_bytes => Some(too_long(sizes)),
         _ if queued_args + args.len() > limits::ARGS => {
             Some(CommandError::TransactionTooWide.reply())
         }
         _ if too_early.is_some() => too_early.map(|error| error.reply()),
-        _ => reserve(&mut backend.clients, args.encoded().len()).err().map(|error| error.reply()),
+        _ => reserve(&mut backend.clients, args.encoded().len()).err(),
     };
     let transaction = backend.clients.find(id)?.block.transaction.as_mut()?;
     match problem {
@@ -78,11 +78,13 @@ fn queue_in_transaction(
 }
 
 /// Reserves memory for one more queued command with `args_bytes` of arguments.
-fn reserve(clients: &mut Clients, args_bytes: usize) -> Result<(), CommandError> {
-    match clients.reserve_block(args_bytes + size_of::<Queued>()) {
-        true => Ok(()),
-        false => Err(CommandError::TransactionsFull),
-    }
+fn reserve(clients: &mut Clients, args_bytes: usize) -> Result<(), Reply> {
+    clients.reserve_block(args_bytes + size_of::<Queued>()).map_err(|it| Reply::Error(it.into()))
+}
+
+pub(super) fn too_long(sizes: limits::Sizes) -> Reply {
+    let (bytes, remedy) = (sizes.command_bytes, sizes.remedy());
+    Reply::Error(format!("ERR the transaction is longer than {bytes} bytes{remedy}").into())
 }
 
 /// Handles an invalid command, which is queued or aborts the transaction if one is open.
@@ -102,7 +104,7 @@ pub(super) fn queue_invalid(
         return error.reply();
     }
     let refused = match error.is_found_early() {
-        true => Some(error.clone()),
+        true => Some(error.reply()),
         false => reserve(clients, args.encoded().len()).err(),
     };
     let Some(transaction) = clients.find(id).and_then(|client| client.block.transaction.as_mut())
@@ -112,7 +114,7 @@ pub(super) fn queue_invalid(
     match refused {
         Some(refused) => {
             transaction.is_aborted = true;
-            refused.reply()
+            refused
         }
         None => {
             transaction.push(Err(error), args);

@@ -10,6 +10,7 @@
 use super::Replica;
 use crate::kv::dispatch::{Task, during};
 use crate::kv::engine::work::Until;
+use crate::kv::state::uploads::Uploaded;
 use crate::limits;
 use crate::proto::batch::{Batch, BatchCommand};
 use crate::proto::entry::Entry;
@@ -114,6 +115,11 @@ impl Replica {
         until: Until,
         observer: &mut impl BatchObserver,
     ) -> bool {
+        // The step that runs an upload is alone in its batch.
+        let has_uploads = !self.store().uploads().is_empty();
+        let uploaded =
+            has_uploads.then(|| self.machine.uploaded(batch.commands().next()?)).flatten();
+        let uploaded = uploaded.as_ref().map(Uploaded::command);
         let mut rest = batch.commands().skip(*position);
         let mut chunk = Vec::with_capacity(batch.len().min(limits::WARMED_KEYS));
         while self.prefetch(&mut rest, &mut chunk) {
@@ -125,6 +131,7 @@ impl Replica {
                     self.revision_before = self.store().revision();
                 }
                 let run = || self.machine.execute_slice(command, until);
+                let command = uploaded.unwrap_or(command);
                 let Some(reply) = during(Task::Logged(*position, command), run) else {
                     return false;
                 };

@@ -35,13 +35,15 @@ use crate::kv::engine::work::Until;
 use crate::kv::machine::StateMachine;
 use crate::kv::panic_site::REFUSAL;
 use crate::kv::script::{Outcomes, Refusal};
-use crate::kv::trial::{Attempt, Growth, Step, Trial, has_scripts, is_replayable};
+use crate::kv::state::uploads::Uploaded;
+use crate::kv::trial::{Attempt, Growth, Step, Trial, has_scripts, is_replayable, upload_step};
 use crate::limits;
 use crate::node::replies::refusal;
 use crate::proto::batch::{Batch, BatchKey, BatchStatus, commands_of, key_of};
 use crate::proto::entry::EntryKind;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::part::Part;
+use crate::proto::upload::UploadStep;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{ClusterTime, Instant, LogIndex, Term};
 
@@ -93,6 +95,8 @@ impl OpenTrial {
     /// Rolls back until the budget is spent. Returns whether the trial is over.
     fn roll_back(&mut self, machine: &mut StateMachine, until: Until) -> bool {
         let command = self.suspect.as_ref().and_then(|(batch, at)| commands_of(batch).nth(*at));
+        let uploaded = command.and_then(|command| machine.uploaded(command));
+        let command = uploaded.as_ref().map(Uploaded::command).or(command);
         during(command.map_or(Task::Replay(self.through), Task::Try), || {
             #[cfg(feature = "testing")]
             crate::testing::panics::trip("rollback", command.iter().flat_map(|it| it.args.iter()));
@@ -165,7 +169,13 @@ impl Replica {
     /// the caller appends it at once.
     pub(super) fn hold(&mut self, payload: Bytes) -> Option<Bytes> {
         self.check_held();
-        let needs_trial = has_scripts(&payload) || self.may_not_fit(&payload);
+        let needs_trial = match UploadStep::in_batch(&payload) {
+            Some(UploadStep::Run { needs_trial, .. }) => {
+                self.scripts.last_large_growth = self.raft.log().last_index().next();
+                needs_trial
+            }
+            _ => has_scripts(&payload) || self.may_not_fit(&payload),
+        };
         let scripts = &mut self.scripts;
         if scripts.held.is_empty() {
             if !needs_trial {
@@ -422,7 +432,14 @@ impl Replica {
                     || self.panics.forbids_replay(*index)
             })
         });
-        if let Some(index) = obstacle {
+        // A trial sees the uploads as they were applied, so one that runs an upload waits for its parts.
+        let runs_upload = UploadStep::in_batch(&self.scripts.held[0].payload).is_some();
+        let last_step = || {
+            (applied.0 + 1..=log.last_index().0)
+                .map(LogIndex)
+                .rfind(|index| log.entry(*index).is_none_or(|entry| upload_step(entry).is_some()))
+        };
+        if let Some(index) = obstacle.max(runs_upload.then(last_step).flatten()) {
             self.scripts.awaits_applied = index;
             return false;
         }
@@ -452,7 +469,8 @@ impl Replica {
             self.raft.cluster_time(now).expect("a leader knows the time").max(log.last_time());
         let first = &mut self.scripts.held[0];
         for (position, command) in commands_of(&first.payload).enumerate() {
-            match self.panics.forbids_trial(command) {
+            let uploaded = self.machine.uploaded(command);
+            match self.panics.forbids_trial(uploaded.as_ref().map_or(command, Uploaded::command)) {
                 true => _ = first.voided.insert(position, REFUSAL.to_owned()),
                 false => open.suspect = Some((first.payload.clone(), position)),
             }

@@ -82,6 +82,9 @@ fn section_body(metrics: &Metrics<'_>, section: &str) -> String {
             ("blocked_clients", metrics.clients.blocked.to_string()),
             ("client_sessions", metrics.store.sessions.to_string()),
             ("client_session_bytes", metrics.store.session_bytes.to_string()),
+            ("upload_bytes", metrics.store.upload_bytes.to_string()),
+            ("max_value_bytes", metrics.store.sizes.value_bytes.to_string()),
+            ("max_command_bytes", metrics.store.sizes.command_bytes.to_string()),
         ]),
         "memory" => {
             let (used, host) = (metrics.store.used_bytes, metrics.process.host);

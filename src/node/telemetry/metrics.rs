@@ -93,6 +93,8 @@ pub struct StoreMetrics {
     pub limit_bytes: u64,
     pub sessions: usize,
     pub session_bytes: usize,
+    pub upload_bytes: usize,
+    pub sizes: crate::limits::Sizes,
     pub revision: Revision,
     /// The last entry that was applied at least in part.
     pub offset: LogIndex,

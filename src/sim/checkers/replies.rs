@@ -322,6 +322,8 @@ impl ReplyCheck {
         let mut others = Vec::new();
         loop {
             let is_candidate = self.replay.next_command(log).is_some_and(|(server, command)| {
+                let uploaded = self.replay.machine().uploaded(command);
+                let command = uploaded.as_ref().map_or(command, |it| it.command());
                 [server, ANY_NODE].contains(&self.connection.server)
                     && is_same(logged::sent(command), &self.replay)
             });

@@ -36,11 +36,13 @@ pub(super) fn is_interruption(error: &str) -> bool {
 /// Checks a command that `machine` is about to execute. `had_space` means that the store was below
 /// its memory limit at some point between the previous batch and this one.
 pub(super) fn check(machine: &mut StateMachine, command: BatchCommand<'_>, had_space: bool) {
-    let sent = logged::sent(command);
+    let uploaded = machine.uploaded(command);
+    let whole = uploaded.as_ref().map_or(command, |it| it.command());
+    let sent = logged::sent(whole);
     // An empty script replaces a command that had no effect. Random numbers depend on the revision,
     // and so on the leader's hints about the script cache.
     let is_random = || sent.args.iter().any(|arg| arg.windows(11).any(|it| it == b"math.random"));
-    if !has_script(command) || sent.args.get(1) == Some(b"") || is_random() {
+    if !has_script(whole) || sent.args.get(1) == Some(b"") || is_random() {
         return;
     }
     let logged = machine.logged_effects(command);

@@ -29,3 +29,4 @@ pub mod substrings;
 pub(crate) mod swap;
 pub mod transaction;
 pub mod txn;
+pub(crate) mod upload;

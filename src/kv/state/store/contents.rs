@@ -14,6 +14,7 @@ impl Store {
             self.creations.encode(),
             self.sessions.captured(),
             self.leases.captured(),
+            self.uploads.captured(),
         );
         self.hash = Some(Box::new(ContentsHash::new(self.revision, sections)));
     }

@@ -23,7 +23,12 @@ impl Store {
         assert_eq!(header.revision, self.revision, "the header must describe this state");
         let creations =
             self.creations.encode().filter(|_| !is_on(Mutation::SnapshotDropsCreations));
-        let sections = Sections::new(creations, self.sessions.captured(), self.leases.captured());
+        let sections = Sections::new(
+            creations,
+            self.sessions.captured(),
+            self.leases.captured(),
+            self.uploads.captured(),
+        );
         let capture = Capture::new(header, sections, self.records.len(), out);
         self.capture = Some(Box::new(capture));
     }
@@ -131,6 +136,7 @@ impl Store {
         self.free_records_lazily(records, deadlines);
         self.lazy_free.push_chunks(self.leases.detach_all());
         self.history.forget(self.revision);
+        self.uploads.clear();
         self.content_bytes = 0;
         self.counts = Default::default();
     }

@@ -13,7 +13,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::gateway::Gateway;
+use super::gateway::{Gateway, withdrawn};
+use super::uploads::Uploader;
 use crate::config::Settings;
 use crate::limits;
 use crate::node::backend::{Backend, notes};
@@ -110,6 +111,7 @@ impl Busy {
     pub(super) fn drop_writes_of_closed(
         &mut self,
         gateway: &mut Gateway,
+        uploader: &mut Uploader,
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) {
@@ -118,6 +120,7 @@ impl Busy {
             return;
         }
         gateway.withdraw(|id| closed.contains(&id), clients, effects);
+        uploader.refuse(|it| closed.contains(&it.origin.client), &withdrawn(), clients, effects);
         for id in closed {
             clients.take_parked(id);
             clients.close(id, effects);

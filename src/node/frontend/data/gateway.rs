@@ -28,6 +28,7 @@ use crate::proto::args::Args;
 use crate::proto::batch::{Batch, BatchBuilder, BatchCommand, BatchStatus};
 use crate::proto::message::{BatchId, GatewayId};
 use crate::proto::reply::Reply;
+use crate::proto::upload::{self, UploadStep};
 use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::{Mark, reached};
 use crate::types::{BatchSeq, Boot, ClientId, Instant, LogIndex};
@@ -43,6 +44,8 @@ struct UnsentBatch {
     open_until: Option<LogIndex>,
     /// It has one command, which contains a script.
     is_script: bool,
+    /// It has one step of the upload with this number.
+    upload: Option<u64>,
 }
 
 /// A numbered batch that this node has not applied yet.
@@ -60,6 +63,7 @@ pub struct Pending {
     /// Whether it timed out, and its clients were told that the outcome is unknown.
     pub is_given_up: bool,
     pub is_script: bool,
+    pub upload: Option<u64>,
     /// The bytes in flight once it was sent, its own included.
     in_flight_bytes: usize,
 }
@@ -88,6 +92,8 @@ pub struct Gateway {
     /// When a batch was last applied.
     applied_at: Instant,
     window: WriteWindow,
+    /// The uploads of which a step has timed out, each with the error for its client.
+    pub failed_uploads: Vec<(u64, Reply)>,
 }
 
 impl Gateway {
@@ -109,6 +115,7 @@ impl Gateway {
             took: Duration::ZERO,
             applied_at: Instant::ZERO,
             window: WriteWindow::default(),
+            failed_uploads: Vec::new(),
         }
     }
 
@@ -229,6 +236,40 @@ impl Gateway {
         is_script
     }
 
+    /// Adds a step of upload `number` in a batch of its own. Only the step that runs it has an origin.
+    pub fn push_step(
+        &mut self,
+        now: Instant,
+        number: u64,
+        step: UploadStep<'_>,
+        grows: bool,
+        origin: Option<Origin>,
+    ) {
+        let mut encoded = Vec::new();
+        step.encode(&mut encoded);
+        self.end_batch();
+        let unsent = self.open_batch(now);
+        let code = if grows { upload::GROWS_CODE } else { upload::CODE };
+        unsent.builder.push(code, &Args::new(UploadStep::ARGS, &encoded));
+        unsent.origins.extend(origin);
+        unsent.upload = Some(number);
+        self.end_batch();
+    }
+
+    /// The upload of each step that has not been applied yet.
+    pub fn unapplied_steps(&self) -> impl Iterator<Item = u64> {
+        self.pending
+            .iter()
+            .filter_map(|it| it.upload)
+            .chain(self.waiting.iter().filter_map(|it| it.upload))
+    }
+
+    /// Whether the write window would stay open for other clients after a part of this size.
+    pub fn has_space_for_part(&self, bytes: usize) -> bool {
+        self.pending_bytes + self.waiting_bytes + bytes
+            <= self.window.most_bytes() - self.window.chunk_bytes() * 3 / 4
+    }
+
     /// Removes the writes of some clients from the batches that have not been sent.
     pub fn withdraw(
         &mut self,
@@ -282,6 +323,7 @@ impl Gateway {
             since: now,
             open_until: None,
             is_script: false,
+            upload: None,
         })
     }
 
@@ -311,7 +353,7 @@ impl Gateway {
         if !has_capacity && !self.pending.is_empty() {
             return None;
         }
-        let UnsentBatch { builder, origins, reads, since, is_script, .. } =
+        let UnsentBatch { builder, origins, reads, since, is_script, upload, .. } =
             self.waiting.pop_front()?;
         self.waiting_bytes -= next_bytes;
         let seq = self.next_seq;
@@ -326,6 +368,7 @@ impl Gateway {
             is_given_up: false,
             in_flight_bytes: self.pending_bytes + next_bytes,
             is_script,
+            upload,
         };
         self.pending_bytes += pending.bytes();
         self.pending.push_back(pending);
@@ -473,6 +516,7 @@ impl Gateway {
             let unsent = self.waiting.pop_front().expect("just seen");
             self.waiting_bytes -= unsent.bytes();
             let reply = reply();
+            self.failed_uploads.extend(unsent.upload.map(|number| (number, reply.clone())));
             for origin in unsent.origins.iter().copied().chain(unsent.reads.origins()) {
                 clients.write_done(origin.client);
                 clients.answer(origin, reply.clone(), effects);
@@ -497,6 +541,7 @@ impl Gateway {
             }
             self.pending_bytes -= pending.bytes();
             pending.give_up(timeout, clients, effects);
+            self.failed_uploads.extend(pending.upload.map(|number| (number, not_done(timeout))));
             self.pending_bytes += pending.bytes();
         }
         if is_on(Mutation::GivenUpLeavesGap) {
@@ -554,7 +599,7 @@ fn left_cluster() -> Reply {
     Reply::Error(text.into())
 }
 
-fn withdrawn() -> Reply {
+pub(super) fn withdrawn() -> Reply {
     let text = "CLUSTERDOWN the connection was closed while a script was running; the command was \
                 not executed";
     Reply::Error(text.into())

@@ -3,7 +3,7 @@
 //! A command that gets here has passed all checks. It takes one of four ways:
 //!
 //! - A write joins the open batch of the [`gateway`], and is answered when this node applies that
-//!   batch ([`writes`]).
+//!   batch ([`writes`]). A long one is first sent in parts ([`uploads`]).
 //! - A read joins this turn's group, and is answered when this node has applied the group's read
 //!   index ([`reads`]).
 //! - A read that is stale, is under the leader's lease or has passed a read barrier is answered from
@@ -22,6 +22,7 @@ mod listings;
 mod long_read;
 mod pending_reads;
 mod reads;
+mod uploads;
 mod write_window;
 mod writes;
 
@@ -34,11 +35,12 @@ use long_read::LongRead;
 use pending_reads::Responder;
 pub use pending_reads::{KEY_EXISTS, probe};
 use reads::Reads;
+use uploads::Uploader;
 use writes::OwnBatch;
 
 use crate::config::Settings;
-use crate::kv::dispatch::logged::Logged;
-use crate::kv::dispatch::{CommandArgs, Executor, ReadMode, Trait};
+use crate::kv::dispatch::logged::{Logged, Owned};
+use crate::kv::dispatch::{CommandArgs, Executor, Flags, ReadMode, Spec, Trait};
 use crate::kv::engine::work::Until;
 use crate::kv::rng::Rng;
 use crate::kv::table::TABLE;
@@ -57,6 +59,7 @@ use crate::types::{Boot, ClientId, Instant, LogIndex};
 #[derive(Debug)]
 pub struct DataPath {
     pub gateway: Gateway,
+    pub uploader: Uploader,
     pub reads: Reads,
     pub busy: Busy,
     /// This node's own batch, while it is being applied.
@@ -65,8 +68,8 @@ pub struct DataPath {
     long_read: Option<LongRead>,
     /// This turn's work budget for commands that are answered immediately.
     immediate_until: Until,
-    /// Whether the last write was a script that has filled its connection's window. The caller that
-    /// routed it resets this.
+    /// Whether the last write was an upload, or a script that has filled its connection's window. The
+    /// caller that routed it resets this.
     pub has_filled_window: bool,
     pub rng: Rng,
 }
@@ -75,6 +78,7 @@ impl DataPath {
     pub fn new(config: &Settings, boot: Boot, seed: u64) -> DataPath {
         DataPath {
             gateway: Gateway::new(boot),
+            uploader: Uploader::default(),
             reads: Reads::new(boot, config.limits.turn_work),
             busy: Busy::default(),
             own_batch: None,
@@ -89,6 +93,7 @@ impl DataPath {
     /// Whether no data command waits for a reply.
     pub fn is_idle(&self) -> bool {
         self.gateway.is_idle()
+            && self.uploader.is_empty()
             && self.reads.is_idle()
             && self.listings.is_empty()
             && !self.has_long_read()
@@ -135,12 +140,11 @@ impl DataPath {
         in_batch: bool,
         effects: &mut Vec<Effect>,
     ) {
+        if self.needs_upload(backend, origin, (command, args)) {
+            return self.upload(backend, now, origin, Owned::copy_of(command, args));
+        }
         backend.telemetry.tracer.begin(now, origin, command);
-        let is_numbered_by_proxy =
-            |client: &Client| client.mark.is_some_and(|it| it.session.is_pooled());
-        if command.is_write()
-            || backend.clients.get(origin.client).is_some_and(is_numbered_by_proxy)
-        {
+        if is_logged(backend, origin, command) {
             count_in_batch(&mut backend.clients, origin.client);
             match backend.clients.find(origin.client).and_then(|client| client.mark.take()) {
                 None => {
@@ -165,6 +169,70 @@ impl DataPath {
         if command.has(Trait::ListsKeys) {
             backend.clients.note_listing(origin);
         }
+    }
+
+    /// Whether a command goes into the log in parts. The attempts of a blocking command never do.
+    #[inline]
+    pub fn needs_upload(
+        &self,
+        backend: &Backend,
+        origin: Origin,
+        (command, args): CommandArgs<'_>,
+    ) -> bool {
+        args.encoded().len() > self.uploader.unsplit_bytes
+            && backend.replica.machine().command_set().has_large_values()
+            && !command.flags.contains(Flags::BLOCKING)
+            && is_logged(backend, origin, command)
+    }
+
+    /// Like [`DataPath::route`], for a command that needs an upload.
+    #[cold]
+    pub fn upload(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        origin: Origin,
+        mut command: Owned,
+    ) {
+        let sent = command.spec;
+        backend.telemetry.tracer.begin(now, origin, sent);
+        count_in_batch(&mut backend.clients, origin.client);
+        if !sent.is_write() {
+            self.try_read(backend, now, origin, (sent, command.args()));
+        }
+        match backend.clients.find(origin.client).and_then(|client| client.mark.take()) {
+            None => backend.clients.note_write(origin),
+            Some(mark) => {
+                command.wrap(Logged::InSession { mark, inner: command.logged() }.header(&TABLE))
+            }
+        }
+        if let Some((scope, user)) = writes::needed_scope(backend, origin, command.logged(), sent) {
+            let wrapper = Logged::Scoped { scope, user: user.as_bytes(), inner: command.logged() };
+            command.wrap(wrapper.header(&TABLE));
+        }
+        self.uploader.start(backend, origin, command);
+        self.has_filled_window = true;
+    }
+
+    /// Continues the uploads, and frees those that were abandoned.
+    #[inline]
+    pub fn advance_uploads(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.uploader.is_empty()
+            && backend.replica.store().uploads().is_empty()
+            && backend.large_data.unlogged_limit.is_none()
+        {
+            return;
+        }
+        if !backend.replica.raft().is_leader() || self.busy.holds_writes() {
+            self.uploader.excuse_silence();
+        }
+        let applying = self.own_batch.as_ref().and_then(OwnBatch::upload);
+        self.uploader.advance(&mut self.gateway, backend, now, applying, effects);
     }
 
     /// Runs the start of a read that a proxy has numbered, and discards the result. Such a read is
@@ -267,6 +335,14 @@ impl DataPath {
         is_exiting: bool,
         effects: &mut Vec<Effect>,
     ) -> bool {
+        if is_exiting {
+            self.uploader.refuse(
+                |_| true,
+                &not_done(Duration::ZERO),
+                &mut backend.clients,
+                effects,
+            );
+        }
         if !self.has_timeouts() {
             return false;
         }
@@ -280,6 +356,7 @@ impl DataPath {
                 self.gateway.refuse_unsent(now, timeout, reply, &mut backend.clients, effects);
             }
             self.gateway.time_out(now, timeout, &mut backend.clients, effects);
+            self.uploader.time_out(&mut self.gateway, &mut backend.clients, effects);
             self.reads.time_out(now, timeout, &mut backend.clients, effects);
         }
         self.reads.ask_overdue_again(now, backend.config.resend_after());
@@ -332,6 +409,15 @@ impl DataPath {
     ) -> usize {
         let Some(client) = backend.clients.get(id) else { return usize::MAX };
         let (window, parked_bytes) = (self.gateway.window(), client.bytes_parked_by_node());
+        let queued_bytes = || client.block.transaction.as_ref().map_or(0, |it| it.arena.len());
+        // The next long command stays in its socket, where it takes no memory.
+        if !self.uploader.is_empty()
+            && partial_bytes + parked_bytes + queued_bytes() >= limits::READ_BUDGET_BYTES
+            && (client.is_uploading
+                || self.uploader.bytes() >= backend.config.sizes().command_bytes)
+        {
+            return 0;
+        }
         if window.is_open(taken_bytes) && parked_bytes < window.bytes() {
             return window.chunk_bytes();
         }
@@ -343,9 +429,9 @@ impl DataPath {
         {
             return usize::MAX;
         }
-        let queued_bytes = client.block.transaction.as_ref().map_or(0, |it| it.arena.len());
+
         let is_light = client.writing == 0
-            && partial_bytes + parked_bytes + queued_bytes < limits::SMALL_REQUEST_BYTES;
+            && partial_bytes + parked_bytes + queued_bytes() < limits::SMALL_REQUEST_BYTES;
         if is_light { limits::SMALL_REQUEST_BYTES } else { 0 }
     }
 
@@ -358,7 +444,12 @@ impl DataPath {
             || backend.replica.is_sequencing(now, commit_time)
             || backend.replica.has_entry_ready() && backend.snapshots.may_apply(&backend.replica);
         if is_working || self.busy.is_tracking() {
-            self.busy.drop_writes_of_closed(&mut self.gateway, &mut backend.clients, effects);
+            self.busy.drop_writes_of_closed(
+                &mut self.gateway,
+                &mut self.uploader,
+                &mut backend.clients,
+                effects,
+            );
             self.busy.track(backend, now, is_working, self.runs_script(backend), effects);
         }
     }
@@ -417,6 +508,14 @@ pub fn leased_index(replica: &mut Replica, now: Instant, mode: ReadMode) -> Opti
     replica.raft_mut().note_lease_read(now);
     let has_lease = replica.raft().has_lease(now) && replica.overdue(now).is_none();
     has_lease.then(|| replica.raft().commit_index())
+}
+
+/// Whether a command goes through the log. A read does if a proxy has numbered it.
+#[inline]
+fn is_logged(backend: &Backend, origin: Origin, command: &Spec) -> bool {
+    let is_numbered_by_proxy =
+        |client: &Client| client.mark.is_some_and(|it| it.session.is_pooled());
+    command.is_write() || backend.clients.get(origin.client).is_some_and(is_numbered_by_proxy)
 }
 
 fn count_in_batch(clients: &mut Clients, id: ClientId) {

@@ -76,6 +76,12 @@ impl WriteWindow {
         self.bytes / 4
     }
 
+    /// What may be in flight now.
+    #[inline]
+    pub fn most_bytes(&self) -> usize {
+        if self.is_probing { self.chunk_bytes() } else { self.bytes }
+    }
+
     /// Whether a turn that has read `taken_bytes` may read more.
     #[inline]
     pub fn is_open(&self, taken_bytes: usize) -> bool {
@@ -133,8 +139,7 @@ impl WriteWindow {
         if self.free_bytes > 0 {
             self.open_at = now;
         }
-        let most_bytes = if self.is_probing { self.chunk_bytes() } else { self.bytes };
-        self.free_bytes = match most_bytes.saturating_sub(held_bytes) {
+        self.free_bytes = match self.most_bytes().saturating_sub(held_bytes) {
             free if free >= self.chunk_bytes() / 2 => free,
             _ if oldest.is_none_or(|since| since > self.open_at) => self.chunk_bytes(),
             _ => 0,

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use super::DataPath;
 use super::gateway::Pending;
 use super::pending_reads::Responder;
+use super::uploads::Uploader;
 use crate::kv::acl::ANONYMOUS;
 use crate::kv::dispatch::audience::count_receivers;
 use crate::kv::dispatch::logged::{self, Logged};
@@ -18,6 +19,7 @@ use crate::kv::engine::work::Until;
 use crate::kv::rng::Rng;
 use crate::kv::state::dedup::Verdict;
 use crate::kv::state::scope::Scope;
+use crate::kv::state::uploads::Uploaded;
 use crate::kv::table::TABLE;
 use crate::kv::trial::has_script;
 use crate::node::backend::Backend;
@@ -29,7 +31,7 @@ use crate::node::replica::{BatchObserver, Executed, Replica};
 use crate::node::replies::{not_executed, refusal};
 use crate::node::subscriptions::Reachable;
 use crate::node::telemetry::latencies::{Latencies, Took};
-use crate::proto::batch::{ACL_CODE, Batch, BatchStatus};
+use crate::proto::batch::{ACL_CODE, Batch, BatchCommand, BatchStatus};
 use crate::proto::message::{GatewayId, GrowthRefusal, Message};
 use crate::proto::snapshot::SnapshotHeader;
 use crate::testing::bugs::{Mutation, is_on};
@@ -42,6 +44,14 @@ pub struct OwnBatch {
     pending: Pending,
     /// The next of its interleaved reads to answer.
     next_read: usize,
+    /// The command that it runs, if that was uploaded.
+    uploaded: Option<Uploaded>,
+}
+
+impl OwnBatch {
+    pub fn upload(&self) -> Option<u64> {
+        self.pending.upload
+    }
 }
 
 /// Answers the commands of an [`OwnBatch`], and the reads between them, as the batch runs.
@@ -60,7 +70,7 @@ struct Answering<'a> {
 
 impl BatchObserver for Answering<'_> {
     fn before(&mut self, replica: &Replica, position: usize) -> bool {
-        let OwnBatch { pending: Pending { reads, .. }, next_read } = self.own;
+        let OwnBatch { pending: Pending { reads, .. }, next_read, .. } = self.own;
         if !reads.is_due(*next_read, position) {
             return true;
         }
@@ -122,35 +132,13 @@ impl DataPath {
         (command, args): CommandArgs<'_>,
         sent: &Spec,
     ) {
-        let has_users = !backend.replica.store().users().is_empty();
-        let command_set = backend.replica.machine().command_set();
-        let needs_protocol = origin.scope.is_resp3
-            && (sent.group != Group::String || sent.has(Trait::RepliesWithFloats))
-            && command_set.logs_protocol_version();
-        // From command set 5 on, a logged write without a user counts as anonymous. Users may be
-        // created before this write is applied, so it names a logged-in client's user even if none
-        // exist yet.
-        let client = backend.clients.get(origin.client);
-        let is_anonymous = client.is_none_or(|client| client.login == Login::Anonymous);
-        let checks_logins = command_set.checks_logins_in_log();
-        let needs_user = has_users || checks_logins && !is_anonymous;
-        let tracks_reads =
-            backend.subscriptions.trackers().tracks(origin) && has_script(command.logged(args));
-        let is_plain =
-            origin.scope.database == 0 && !needs_user && !needs_protocol && !tracks_reads;
-        let is_script = if is_plain {
-            self.gateway.push_write(now, origin, command, args)
-        } else {
-            let name = client.filter(|_| needs_user).map_or("", |client| client.user());
-            let user: Cow<'_, str> = match client.and_then(Client::unconfirmed_proof) {
-                _ if !checks_logins => name.into(),
-                _ if is_anonymous => ANONYMOUS.into(),
-                Some(proof) => proof.after_name(name).into(),
-                None => name.into(),
-            };
-            let (scope, inner) = (Scope { tracks_reads, ..origin.scope }, command.logged(args));
-            let wrapped = Logged::Scoped { scope, user: user.as_bytes(), inner }.encode(&TABLE);
-            self.gateway.push_write(now, origin, wrapped.spec, wrapped.args())
+        let inner = command.logged(args);
+        let is_script = match needed_scope(backend, origin, inner, sent) {
+            None => self.gateway.push_write(now, origin, command, args),
+            Some((scope, user)) => {
+                let wrapped = Logged::Scoped { scope, user: user.as_bytes(), inner }.encode(&TABLE);
+                self.gateway.push_write(now, origin, wrapped.spec, wrapped.args())
+            }
         };
         if is_script && let Some(client) = backend.clients.find(origin.client) {
             client.scripts.sent();
@@ -197,7 +185,7 @@ impl DataPath {
         let is_finished = backend.replica.run_batch(batch, position, until, &mut answering);
         if let Some(own) = self.own_batch.take_if(|_| is_finished) {
             let index = backend.replica.machine().last_applied();
-            end_own(backend, now, index, batch, own.pending);
+            end_own(backend, now, index, batch, own);
         }
         is_finished
     }
@@ -263,13 +251,17 @@ impl DataPath {
         effects: &mut Vec<Effect>,
     ) -> bool {
         let is_own = self.gateway.is_own(batch.id);
+        self.uploader.note_batch(now, batch.id.gateway.server);
         match backend.replica.machine_mut().admit(batch.id) {
             Verdict::Apply if is_own => {
                 let pending =
                     self.gateway.applied(now, batch.id.seq, backend.config.client.request_timeout);
                 backend.telemetry.tracer.enter("apply", now, &pending.origins);
-                begin_own(&mut backend.clients, batch, &pending, effects);
-                self.own_batch = Some(OwnBatch { pending, next_read: 0 });
+                begin_own(&mut backend.clients, &mut self.uploader, batch, &pending, effects);
+                let uploaded = pending
+                    .upload
+                    .and_then(|_| backend.replica.machine().uploaded(batch.commands().next()?));
+                self.own_batch = Some(OwnBatch { pending, next_read: 0, uploaded });
                 true
             }
             Verdict::Apply => !(is_on(Mutation::LosesForeignWrite) && backend.replica.id().0 == 1),
@@ -309,10 +301,46 @@ impl DataPath {
     }
 }
 
+/// The scope and the user that a write must be logged with, if its result depends on them.
+#[inline(always)]
+pub(super) fn needed_scope<'a>(
+    backend: &'a Backend,
+    origin: Origin,
+    command: BatchCommand<'_>,
+    sent: &Spec,
+) -> Option<(Scope, Cow<'a, str>)> {
+    let has_users = !backend.replica.store().users().is_empty();
+    let command_set = backend.replica.machine().command_set();
+    let needs_protocol = origin.scope.is_resp3
+        && (sent.group != Group::String || sent.has(Trait::RepliesWithFloats))
+        && command_set.logs_protocol_version();
+    // From command set 5 on, a logged write without a user counts as anonymous. Users may be
+    // created before this write is applied, so it names a logged-in client's user even if none
+    // exist yet.
+    let client = backend.clients.get(origin.client);
+    let is_anonymous = client.is_none_or(|client| client.login == Login::Anonymous);
+    let checks_logins = command_set.checks_logins_in_log();
+    let needs_user = has_users || checks_logins && !is_anonymous;
+    let tracks_reads = backend.subscriptions.trackers().tracks(origin) && has_script(command);
+    let is_plain = origin.scope.database == 0 && !needs_user && !needs_protocol && !tracks_reads;
+    if is_plain {
+        return None;
+    }
+    let name = client.filter(|_| needs_user).map_or("", |client| client.user());
+    let user: Cow<'_, str> = match client.and_then(Client::unconfirmed_proof) {
+        _ if !checks_logins => name.into(),
+        _ if is_anonymous => ANONYMOUS.into(),
+        Some(proof) => proof.after_name(name).into(),
+        None => name.into(),
+    };
+    Some((Scope { tracks_reads, ..origin.scope }, user))
+}
+
 /// Starts applying one of this node's batches. If the leader emptied it, its writes are refused
 /// now. Otherwise commands and interleaved reads are answered as the batch runs.
 fn begin_own(
     clients: &mut Clients,
+    uploader: &mut Uploader,
     batch: Batch<'_>,
     pending: &Pending,
     effects: &mut Vec<Effect>,
@@ -327,6 +355,12 @@ fn begin_own(
         BatchStatus::RefusedMemory => Some(GrowthRefusal::Memory),
     };
     if let Some(refused) = refused {
+        uploader.refuse(
+            |it| Some(it.head.id.number) == pending.upload,
+            &refusal(refused),
+            clients,
+            effects,
+        );
         for origin in &pending.origins {
             clients.answer(*origin, refusal(refused), effects);
         }
@@ -334,15 +368,16 @@ fn begin_own(
 }
 
 /// Records the latency of a fully answered batch, and updates its clients.
-fn end_own(backend: &mut Backend, now: Instant, index: LogIndex, batch: Batch<'_>, own: Pending) {
-    let Pending { origins, reads, since, is_script, .. } = own;
+fn end_own(backend: &mut Backend, now: Instant, index: LogIndex, batch: Batch<'_>, own: OwnBatch) {
+    let Pending { origins, reads, since, is_script, .. } = own.pending;
     if is_script
         && let Some(client) = origins.first().and_then(|origin| backend.clients.find(origin.client))
     {
         client.scripts.answered(now);
     }
     let (took, estimate) = (now.since(since), backend.replica.unix_time(now));
-    note_slow_batch(backend, took, estimate, &batch, &origins);
+    let commands = batch.commands().map(|it| own.uploaded.as_ref().map_or(it, Uploaded::command));
+    note_slow_batch(backend, took, estimate, commands, &origins);
     let slowlog = backend.telemetry.slowlog();
     reads.note_time(took, estimate, &mut backend.clients, slowlog);
     for origin in origins.iter().copied().chain(reads.origins()) {
@@ -351,11 +386,11 @@ fn end_own(backend: &mut Backend, now: Instant, index: LogIndex, batch: Batch<'_
 }
 
 /// Adds a batch's commands to the slow log if the batch was slow.
-fn note_slow_batch(
+fn note_slow_batch<'a>(
     backend: &mut Backend,
     took: Duration,
     at: ClusterTime,
-    batch: &Batch<'_>,
+    commands: impl Iterator<Item = BatchCommand<'a>>,
     origins: &[Origin],
 ) {
     let slowlog = backend.telemetry.slowlog();
@@ -363,7 +398,7 @@ fn note_slow_batch(
         return;
     }
     let passed = slowlog.note_all(at, took, origins.len());
-    for (command, origin) in batch.commands().zip(origins).skip(passed) {
+    for (command, origin) in commands.zip(origins).skip(passed) {
         let sent = logged::sent(command);
         let Some(command) = TABLE.by_code(sent.code).filter(|_| sent.code != ACL_CODE) else {
             continue;

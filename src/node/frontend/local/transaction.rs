@@ -24,7 +24,7 @@ use crate::node::clients::guard::Guard;
 use crate::node::clients::transaction::{Transaction, watched_bytes};
 use crate::node::frontend::access;
 use crate::node::frontend::monitor::{show_invalid, show_monitors};
-use crate::node::frontend::transaction::abort_because;
+use crate::node::frontend::transaction::{abort_because, too_long};
 use crate::node::frontend::waiting::Waits;
 use crate::node::replica::Replica;
 use crate::node::replies::{left_behind, loading, refusal};
@@ -88,8 +88,8 @@ fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
         if is_new && watched.is_some_and(|watched| watched.len() >= limits::LOCAL_COMMAND_ARGS) {
             return Err(CommandError::WatchTooWide.into());
         }
-        if is_new && !clients.reserve_block(watched_bytes(&key)) {
-            return Err(CommandError::TransactionsFull.into());
+        if is_new {
+            clients.reserve_block(watched_bytes(&key))?;
         }
         let current = store.watched_revision(&key);
         let revision = carried.as_ref().map_or(current, |carried| carried.keys[position]);
@@ -138,11 +138,17 @@ fn exec(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     let oldest = call.client().oldest();
     call.backend.subscriptions.trackers_mut().note_exec(origin, oldest);
     let whole = (TABLE.exec(transaction.effect), composite.args());
-    if composite.args().encoded().len() > limits::COMMAND_BYTES {
-        return Err(CommandError::TransactionTooLong.into());
+    let sizes = call.backend.replica.store().sizes();
+    if whole.1.encoded().len() > sizes.command_bytes {
+        return Ok(too_long(sizes));
     }
     let is_guarded = guard.is_some();
     guard.into_iter().for_each(|guard| call.backend.clients.hold_guard(origin, guard));
+    if call.data.needs_upload(call.backend, origin, whole) {
+        let command = composite.into_command(TABLE.exec(transaction.effect));
+        call.data.upload(call.backend, call.now, origin, command);
+        return LATER;
+    }
     call.data.route(call.backend, call.now, origin, whole, call.in_batch, call.effects);
     // Under WATCH the pushes may not run, and a waiter that was handed off would lose its turn.
     let Waits { blocking, timers, .. } = &mut *call.waits;
@@ -233,7 +239,7 @@ fn build_composite(
         reply.encode(call.client().protocol, &mut encoded);
         call.backend.replica.store().work().add(encoded.len());
         composite.push_reply(&encoded);
-        if composite.args().encoded().len() > limits::COMMAND_BYTES {
+        if composite.args().encoded().len() > call.backend.replica.store().sizes().command_bytes {
             // It is already too long, and further replies would only use memory.
             break;
         }

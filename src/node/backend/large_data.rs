@@ -1,0 +1,94 @@
+//! What the members agree on so that large values and commands harm none of them.
+//!
+//! **Memory.** Every node holds every command, so the cluster's limit is that of its smallest member.
+//! Each node announces its own in its `alive` notes, and the leader logs the lowest.
+//!
+//! **Time.** Copying a value cannot pause, and for 64 MiB it takes about an election timeout. A node
+//! that holds a large value or command therefore announces how much longer its turns may be, and all
+//! nodes wait that much longer before they take silence for a failure. Waiting longer is always safe.
+//! The cost is a slower failover from a leader that hangs, but not from one whose connections close.
+
+use std::time::Duration;
+
+use super::Backend;
+use crate::limits;
+use crate::proto::peer_note::LargeNote;
+use crate::types::Instant;
+
+#[derive(Debug, Default)]
+pub struct LargeData {
+    /// The limit on a command that this leader has yet to log.
+    pub unlogged_limit: Option<usize>,
+    /// The largest command that has been reported since the last check.
+    expected_bytes: usize,
+    /// How much longer this node's turns may take, and until when it announces that.
+    delay: Duration,
+    until: Instant,
+    has_risen: bool,
+}
+
+impl LargeData {
+    /// Whether the delay has risen since the last call. Long work must then wait for the next turn,
+    /// so that the announcement leaves first.
+    pub fn take_has_risen(&mut self) -> bool {
+        std::mem::take(&mut self.has_risen)
+    }
+}
+
+fn copy_delay(bytes: usize) -> Duration {
+    let excess = bytes.min(limits::LARGE_COMMAND_BYTES).saturating_sub(limits::COMMAND_BYTES);
+    limits::COPY_TIME_PER_MIB * (excess >> 20) as u32
+}
+
+impl Backend {
+    /// Reports a command that will copy this many bytes at once.
+    #[inline]
+    pub fn expect_copy(&mut self, bytes: usize) {
+        if bytes > limits::COMMAND_BYTES {
+            self.large_data.expected_bytes = self.large_data.expected_bytes.max(bytes);
+            self.health.check_soon();
+        }
+    }
+
+    /// Updates both agreements, and returns what this node announces.
+    pub(super) fn check_large_data(&mut self, now: Instant) -> LargeNote {
+        let (store, large) = (self.replica.store(), &mut self.large_data);
+        let uploads = store.uploads().iter().map(|upload| upload.head.total_bytes);
+        let others = [
+            std::mem::take(&mut large.expected_bytes),
+            store.largest_value_bytes(),
+            self.clients.parked_bytes().large,
+            self.clients.block_bytes().min(store.sizes().command_bytes),
+        ];
+        let delay = copy_delay(uploads.chain(others).max().unwrap_or(0));
+        if delay > large.delay {
+            large.has_risen = true;
+            self.contacts.notify_soon();
+        }
+        if delay >= large.delay || now >= large.until {
+            (large.delay, large.until) = (delay, now.after(limits::COPY_NOTE_LIFETIME));
+        }
+        let note =
+            LargeNote { command_bytes: self.config.sizes().command_bytes, delay: large.delay };
+        self.large_data.unlogged_limit = self.unlogged_limit();
+        self.update_patience();
+        note
+    }
+
+    pub(super) fn update_patience(&mut self) {
+        let of_peers = self.contacts.longest_delay().min(copy_delay(usize::MAX));
+        self.replica.raft_mut().set_patience(self.large_data.delay.max(of_peers));
+    }
+
+    /// A member that this leader has not heard from may be the smallest, so the limit cannot rise.
+    fn unlogged_limit(&self) -> Option<usize> {
+        let (raft, logged) = (self.replica.raft(), self.replica.store().sizes().command_bytes);
+        if !raft.is_leader() || !self.replica.machine().command_set().has_large_values() {
+            return None;
+        }
+        let peers = raft.membership().members().iter().filter(|it| it.id != raft.id());
+        let of_peers = peers.map(|it| self.contacts.command_bytes(it.id).unwrap_or(logged));
+        let lowest = of_peers.fold(self.config.sizes().command_bytes, usize::min);
+        Some(limits::Sizes::within(lowest).command_bytes).filter(|lowest| *lowest != logged)
+    }
+}

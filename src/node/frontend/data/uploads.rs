@@ -1,0 +1,289 @@
+//! Sends a long write to the log in parts, so that other writes can commit between them.
+//!
+//! For example, a `SET` of 64 MiB becomes a few hundred batches with one part each, which use the
+//! write window like any other. Every node collects them (`kv/state/uploads.rs`). Once this node has
+//! applied the last one, it sends a short step that runs the command, and frees its own copy. That
+//! step is sent once, as an ordinary write of its client, so the usual guarantees hold for it. Before
+//! it, nothing has been executed. The connection's later commands are parked meanwhile.
+//!
+//! Every decision follows from the applied table of uploads, so no failure needs a case of its own:
+//!
+//! - If the table has less than was sent and no part is in flight, sending continues from there.
+//! - An upload gets parts only while it and those before it fit the budget. All gateways see the
+//!   same order, so they share one budget and none starves.
+//! - A gateway drops those of its node's uploads that it does not know, as after a timeout or a
+//!   restart. The leader drops those of a node that has gone silent.
+//!
+//! An upload has no timeout. It fails if one of its parts times out, and while it waits for the
+//! budget it sends empty ones. The cost is one more round trip, and one more copy on every node.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::gateway::Gateway;
+use crate::kv::dispatch::logged::Owned;
+use crate::kv::state::store::Store;
+use crate::kv::table::TABLE;
+use crate::kv::trial::needs_trial;
+use crate::limits;
+use crate::node::backend::Backend;
+use crate::node::clients::{Clients, Origin};
+use crate::node::effect::Effect;
+use crate::node::replies::refusal;
+use crate::proto::message::GrowthRefusal;
+use crate::proto::reply::Reply;
+use crate::proto::upload::{Head, UploadId, UploadStep};
+use crate::types::{Identity, Instant, ServerId};
+
+/// Stands for an upload's number in the steps that belong to no client.
+const UPKEEP: u64 = 0;
+
+/// A command that has not been sent completely.
+#[derive(Debug)]
+pub(super) struct Outgoing {
+    pub origin: Origin,
+    pub head: Head,
+    command: Owned,
+    grows: bool,
+    sent_bytes: usize,
+}
+
+impl Outgoing {
+    fn send_part(&mut self, gateway: &mut Gateway, now: Instant, most_bytes: usize) {
+        let offset = self.sent_bytes;
+        self.sent_bytes = self.head.total_bytes.min(offset + most_bytes);
+        let bytes = &self.command.bytes()[offset..self.sent_bytes];
+        let step = UploadStep::Part { head: self.head, offset, bytes };
+        gateway.push_step(now, self.head.id.number, step, self.grows, None);
+    }
+
+    fn unsent_bytes(&self) -> usize {
+        self.head.total_bytes - self.sent_bytes
+    }
+
+    /// Whether the budget covers it. Beside the largest command, a few ordinary ones fit.
+    fn is_admitted(&self, store: &Store) -> bool {
+        let earlier = store.uploads().iter().take_while(|it| it.head.id != self.head.id);
+        let earlier_bytes: usize = earlier.map(|it| it.head.total_bytes).sum();
+        let budget = store.sizes().command_bytes + limits::COMMAND_BYTES;
+        earlier_bytes == 0 || earlier_bytes + self.head.total_bytes <= budget
+    }
+}
+
+#[derive(Debug)]
+pub struct Uploader {
+    /// The first one that can take a part gets the next, and then moves to the end.
+    queue: VecDeque<Outgoing>,
+    bytes: usize,
+    last_number: u64,
+    /// When a part was last sent.
+    sent_at: Instant,
+    /// On the leader, when a batch was last applied from each node that has uploads.
+    heard: BTreeMap<ServerId, Instant>,
+    /// A longer command is uploaded. Tests lower it.
+    pub unsplit_bytes: usize,
+}
+
+impl Default for Uploader {
+    fn default() -> Uploader {
+        Uploader {
+            queue: VecDeque::new(),
+            bytes: 0,
+            last_number: UPKEEP,
+            sent_at: Instant::ZERO,
+            heard: BTreeMap::new(),
+            unsplit_bytes: limits::UNSPLIT_COMMAND_BYTES,
+        }
+    }
+}
+
+impl Uploader {
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    /// The size of the commands that it holds.
+    #[inline]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Takes a command in the form in which the log would carry it.
+    pub(super) fn start(&mut self, backend: &mut Backend, origin: Origin, command: Owned) {
+        let (Identity { server, nonce, .. }, args) = (backend.members.identity(), command.args());
+        self.last_number += 1;
+        let head = Head {
+            id: UploadId { server, nonce, number: self.last_number },
+            code: command.spec.code,
+            count: args.len() as u32,
+            total_bytes: args.encoded().len(),
+        };
+        let grows = TABLE.grows(command.spec, args);
+        self.bytes += head.total_bytes;
+        self.queue.push_back(Outgoing { origin, head, command, grows, sent_bytes: 0 });
+        backend.clients.find(origin.client).into_iter().for_each(|it| it.is_uploading = true);
+    }
+
+    fn take(
+        &mut self,
+        clients: &mut Clients,
+        is_meant: impl Fn(&Outgoing) -> bool,
+    ) -> Option<Outgoing> {
+        let upload = self.queue.remove(self.queue.iter().position(is_meant)?)?;
+        self.bytes -= upload.head.total_bytes;
+        clients.find(upload.origin.client).into_iter().for_each(|it| it.is_uploading = false);
+        Some(upload)
+    }
+
+    /// Ends some uploads with an error. They have certainly not run.
+    pub(super) fn refuse(
+        &mut self,
+        is_meant: impl Fn(&Outgoing) -> bool,
+        reply: &Reply,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        while let Some(Outgoing { origin, .. }) = self.take(clients, &is_meant) {
+            clients.write_done(origin.client);
+            clients.answer(origin, reply.clone(), effects);
+        }
+    }
+
+    /// Ends all uploads if a part of one has timed out. The others would only time out one by one.
+    pub(super) fn time_out(
+        &mut self,
+        gateway: &mut Gateway,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        for (number, reply) in std::mem::take(&mut gateway.failed_uploads) {
+            if self.queue.iter().any(|upload| upload.head.id.number == number) {
+                self.refuse(|_| true, &reply, clients, effects);
+            }
+        }
+    }
+
+    /// Records that a batch from this node is being applied.
+    #[inline]
+    pub(super) fn note_batch(&mut self, now: Instant, server: ServerId) {
+        if let Some(heard) = self.heard.get_mut(&server) {
+            *heard = now;
+        }
+    }
+
+    /// Records that no node's silence up to now counts, because the leader was busy or another led.
+    pub(super) fn excuse_silence(&mut self) {
+        self.heard.clear();
+    }
+
+    /// Passes this turn's steps to the gateway. `applying` is the upload of a half-applied step.
+    pub(super) fn advance(
+        &mut self,
+        gateway: &mut Gateway,
+        backend: &mut Backend,
+        now: Instant,
+        applying: Option<u64>,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.time_out(gateway, &mut backend.clients, effects);
+        let Backend { replica, clients, .. } = backend;
+        if replica.raft().growth_refusal() == Some(GrowthRefusal::Disk) {
+            // A deletion that cannot be logged completely would only take the space of others.
+            let fits = |bytes| {
+                bytes < limits::LOG_SCARCE_BYTES as usize && replica.raft().has_space_for(bytes)
+            };
+            self.refuse(
+                |it| !fits(it.unsent_bytes()),
+                &refusal(GrowthRefusal::Disk),
+                clients,
+                effects,
+            );
+        }
+        let store = replica.store();
+        let is_complete = |it: &Outgoing| store.uploads().complete(it.head.id).is_some();
+        while let Some(Outgoing { origin, head, command, grows, .. }) =
+            self.take(clients, is_complete)
+        {
+            let step = UploadStep::Run { id: head.id, needs_trial: needs_trial(command.logged()) };
+            gateway.push_step(now, head.id.number, step, grows, Some(origin));
+        }
+        let in_flight: BTreeSet<u64> = gateway.unapplied_steps().chain(applying).collect();
+        self.send_parts(gateway, store, now, &in_flight);
+        if !in_flight.contains(&UPKEEP) && !backend.replay.is_behind() {
+            self.drop_abandoned(gateway, backend, now, &in_flight);
+            if let Some(bytes) = backend
+                .large_data
+                .unlogged_limit
+                .take()
+                .filter(|it| *it != backend.replica.store().sizes().command_bytes)
+            {
+                gateway.push_step(now, UPKEEP, UploadStep::Limit(bytes), false, None);
+            }
+        }
+    }
+
+    fn send_parts(
+        &mut self,
+        gateway: &mut Gateway,
+        store: &Store,
+        now: Instant,
+        in_flight: &BTreeSet<u64>,
+    ) {
+        let mut is_idle = true;
+        for upload in &mut self.queue {
+            if in_flight.contains(&upload.head.id.number) {
+                is_idle = false;
+                continue;
+            }
+            let applied = store.uploads().get(upload.head.id);
+            upload.sent_bytes = applied.map_or(0, |it| it.received_bytes());
+            // An empty part takes a place in the order, and later shows that this node is alive.
+            let is_due = applied.is_none() || now.since(self.sent_at) >= limits::UPLOAD_KEEPALIVE;
+            if is_due && !upload.is_admitted(store) {
+                upload.send_part(gateway, now, 0);
+                self.sent_at = now;
+            }
+        }
+        let bytes = gateway.window().chunk_bytes().min(limits::UPLOAD_PART_BYTES);
+        for _ in 0..limits::TURN_BYTES / bytes {
+            // One part is always in flight, however much other clients write.
+            if !std::mem::take(&mut is_idle) && !gateway.has_space_for_part(bytes) {
+                break;
+            }
+            let is_next = |it: &Outgoing| it.unsent_bytes() > 0 && it.is_admitted(store);
+            let Some(next) = self.queue.iter().position(is_next) else { break };
+            // The short commands that tests upload get several parts too.
+            let third = self.queue[next].head.total_bytes.div_ceil(3);
+            self.queue[next].send_part(gateway, now, bytes.min(third));
+            self.queue.rotate_left(next + 1);
+            self.sent_at = now;
+        }
+    }
+
+    fn drop_abandoned(
+        &mut self,
+        gateway: &mut Gateway,
+        backend: &Backend,
+        now: Instant,
+        in_flight: &BTreeSet<u64>,
+    ) {
+        let own = backend.members.identity();
+        for id in backend.replica.store().uploads().iter().map(|upload| upload.head.id) {
+            let is_abandoned = if id.server == own.server {
+                id.nonce != own.nonce
+                    || !in_flight.contains(&id.number)
+                        && !self.queue.iter().any(|it| it.head.id == id)
+            } else {
+                let mut patience = limits::UPLOAD_SILENCE;
+                if backend.is_reachable(id.server) {
+                    patience += backend.config.client.request_timeout;
+                }
+                backend.replica.raft().is_leader()
+                    && now.since(*self.heard.entry(id.server).or_insert(now)) >= patience
+            };
+            if is_abandoned {
+                gateway.push_step(now, UPKEEP, UploadStep::Drop(id), false, None);
+            }
+        }
+    }
+}
