@@ -67,13 +67,13 @@ pub const SNAPSHOT_SYNC_BYTES: u64 = 4 * 1024 * 1024;
 /// Records of one block of a snapshot, in bytes; a single larger record has a block of its own.
 pub const SNAPSHOT_BLOCK_BYTES: usize = 64 * 1024;
 
-/// The largest snapshot section, and the largest record that a new command can create: a frame for
-/// its key and one for its value. Releases up to 0.4.0 cannot read a larger one.
+/// Up to command set 6, the largest snapshot section, and the largest record that a new command can
+/// create: a frame for its key and one for its value. Releases up to 0.4.0 cannot read a larger one.
 pub const SNAPSHOT_RECORD_BYTES: usize = 2 * FRAME_BYTES;
 
-/// The largest record that a snapshot can hold. Up to release 0.4.0, a script could add a stream
-/// entry as large as `scripts.max_effects`, which is at most 1 GiB. A larger declared length is
-/// corruption.
+/// The largest record or section that a snapshot can hold. Up to release 0.4.0, a script could add a
+/// stream entry as large as `scripts.max_effects`, which is at most 1 GiB. A larger declared length
+/// is corruption.
 pub(crate) const SNAPSHOT_RECORD_BYTES_MAX: usize = (1 << 30) + FRAME_BYTES;
 
 /// The largest snapshot header, far more than its membership and gateways need. A larger declared
@@ -84,7 +84,8 @@ pub const SNAPSHOT_HEADER_BYTES: usize = 64 * 1024;
 pub const SNAPSHOT_SLICE_KEYS: usize = 2048;
 
 /// The memory for old record versions that a snapshot in progress has yet to write. At the limit,
-/// the node stops applying entries until some are written.
+/// the node stops applying entries until some are written. While sections or a large record are
+/// being written, the limit is higher by the maximum size of a value.
 pub const SNAPSHOT_BACKLOG_BYTES: usize = 64 * 1024 * 1024;
 
 /// The same bound as a fraction of the store's size, if that is less.

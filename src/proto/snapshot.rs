@@ -57,8 +57,8 @@ pub(crate) const COLLECTION_FLAG: u64 = 1 << 63;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Section {
-    /// What commands in flight depend on: client sessions and, from command set 5, the keys that
-    /// were created last. A restore drops it.
+    /// What commands in flight depend on: client sessions, from command set 5 the keys that were
+    /// created last, and from command set 7 the parts of uploads. A restore drops it.
     Sessions = 1,
     /// Leases.
     Leases = 2,

@@ -8,6 +8,8 @@ pub(super) mod log_export;
 mod pace;
 pub mod restore;
 mod schedule;
+#[cfg(test)]
+mod tests;
 mod verify;
 
 use bytes::Bytes;
@@ -24,6 +26,7 @@ use super::telemetry::metrics::SnapshotMetrics;
 use crate::config::{Config, Settings};
 use crate::kv::loader::Loader;
 use crate::kv::machine::SnapshotContext;
+use crate::kv::state::capture::SnapshotProgress;
 use crate::limits;
 use crate::proto::entry::Entry;
 use crate::proto::snapshot::{SnapshotEnd, SnapshotHeader};
@@ -34,6 +37,9 @@ use crate::types::{ClusterTime, Instant, LogIndex, SnapshotId, SnapshotKind};
 
 /// The log bytes that an entry needs in addition to its payload.
 const ENTRY_BYTES: u64 = 64;
+
+/// The weight of a record in a snapshot's progress, in addition to its size.
+const RECORD_WEIGHT_BYTES: u64 = 1024;
 
 /// The state of the snapshots being taken, received, loaded and exported.
 #[derive(Default, Debug)]
@@ -72,7 +78,9 @@ pub struct Snapshots {
 #[derive(Debug)]
 struct Taking {
     id: SnapshotId,
-    /// Encoded bytes that have not been passed to the driver.
+    /// Whole writes that have not been passed to the driver. Splitting one off copies nothing.
+    sealed: Bytes,
+    /// The encoded bytes that follow them.
     encoded: Vec<u8>,
     submitted: u64,
     written: u64,
@@ -95,6 +103,23 @@ struct Loading {
 }
 
 impl Taking {
+    fn new(id: SnapshotId, encoded: Vec<u8>, pace: Pace) -> Taking {
+        Taking {
+            id,
+            sealed: Bytes::new(),
+            encoded,
+            submitted: 0,
+            written: 0,
+            end: None,
+            is_finishing: false,
+            pace,
+        }
+    }
+
+    fn unsubmitted_bytes(&self) -> usize {
+        self.sealed.len() + self.encoded.len()
+    }
+
     fn has_capacity(&self) -> bool {
         self.submitted - self.written < limits::SNAPSHOT_WRITE_AHEAD_BYTES
     }
@@ -103,9 +128,12 @@ impl Taking {
     /// large, whole blocks.
     fn submit_writes(&mut self, effects: &mut Vec<Effect>) {
         let least = if self.end.is_some() { 1 } else { limits::SNAPSHOT_WRITE_BYTES };
-        while self.encoded.len() >= least && self.has_capacity() {
-            let rest = self.encoded.split_off(self.encoded.len().min(limits::SNAPSHOT_WRITE_BYTES));
-            let bytes = Bytes::from(std::mem::replace(&mut self.encoded, rest));
+        while self.unsubmitted_bytes() >= least && self.has_capacity() {
+            if self.sealed.is_empty() {
+                let rest = self.encoded.split_off(self.encoded.len() / least * least);
+                self.sealed = Bytes::from(std::mem::replace(&mut self.encoded, rest));
+            }
+            let bytes = self.sealed.split_to(self.sealed.len().min(limits::SNAPSHOT_WRITE_BYTES));
             let (kind, id, offset) = (SnapshotKind::Own, self.id, self.submitted);
             self.submitted += bytes.len() as u64;
             effects.push(Effect::WriteSnapshot { kind, id, offset, bytes });
@@ -114,7 +142,17 @@ impl Taking {
 
     /// Whether only the pacing delays the next slice.
     fn is_ready(&self) -> bool {
-        self.end.is_none() && self.encoded.len() < limits::SNAPSHOT_WRITE_BYTES
+        self.end.is_none() && self.unsubmitted_bytes() < limits::SNAPSHOT_WRITE_BYTES
+    }
+
+    /// Whether the old records are at their memory limit. One large value can reach it, which
+    /// usually lasts only until the next slice. But no old record is encoded before the sections
+    /// and the current large record are written, so meanwhile the limit is `value_bytes` higher.
+    fn is_backlog_full(&self, mut progress: SnapshotProgress, value_bytes: usize) -> bool {
+        if progress.records == 0 || self.unsubmitted_bytes() > limits::VALUE_BYTES {
+            progress.backlog_bytes = progress.backlog_bytes.saturating_sub(value_bytes);
+        }
+        self.pace.is_backlog_full(progress)
     }
 }
 
@@ -236,7 +274,7 @@ impl Snapshots {
         let progress = replica.machine().snapshot_progress();
         let outruns_snapshot =
             self.taking.as_ref().zip(progress).is_some_and(|(taking, progress)| {
-                taking.pace.is_backlog_full(progress)
+                taking.is_backlog_full(progress, replica.store().sizes().value_bytes)
                     || self.is_disk_tight()
                         && taking.pace.is_behind_schedule(progress, self.logged_bytes)
             });
@@ -308,15 +346,8 @@ impl Snapshots {
         self.bytes_since_attempt = 0;
         self.used_at_attempt = replica.store().used_bytes() as u64;
         self.is_asked = false;
-        self.taking = Some(Taking {
-            id,
-            encoded,
-            submitted: 0,
-            written: 0,
-            end: None,
-            is_finishing: false,
-            pace: Pace::new(now, log_bytes).for_store(replica.store().used_bytes()),
-        });
+        let pace = Pace::new(now, log_bytes).for_store(replica.store().used_bytes());
+        self.taking = Some(Taking::new(id, encoded, pace));
     }
 
     /// Encodes at most one slice per turn, when the pacing allows and the driver keeps up.
@@ -340,7 +371,7 @@ impl Snapshots {
             taking.submit_writes(effects);
         }
         if let Some(end) = taking.end
-            && taking.encoded.is_empty()
+            && taking.unsubmitted_bytes() == 0
             && !taking.is_finishing
         {
             taking.is_finishing = true;
@@ -443,7 +474,7 @@ impl Snapshots {
         let percent = replica
             .machine()
             .snapshot_progress()
-            .map_or(100, |progress| progress.records * 100 / progress.total_records.max(1));
+            .map_or(100, |progress| percent_taken(progress, self.used_at_attempt));
         SnapshotMetrics {
             taking: self.taking().map(|id| (id.index, percent)),
             due_after_bytes: self.bytes_to_snapshot(config, replica),
@@ -452,6 +483,13 @@ impl Snapshots {
             rejected: self.bad_snapshots,
         }
     }
+}
+
+/// Estimates the progress of a snapshot of a store of `used_bytes`. Bytes count as well as records,
+/// because a backup gives up if the number stands still, as it would among a few large values.
+fn percent_taken(progress: SnapshotProgress, used_bytes: u64) -> u64 {
+    let done = progress.bytes.min(used_bytes) + progress.records * RECORD_WEIGHT_BYTES;
+    done * 100 / (used_bytes + progress.total_records * RECORD_WEIGHT_BYTES).max(1)
 }
 
 /// The minimum bytes of applied log that stay in memory.
