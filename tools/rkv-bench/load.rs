@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Args;
 use raftkv::client::{Options, Wire};
+use raftkv::limits;
 use raftkv::proto::reply_decoder::Value;
 use rand::SeedableRng;
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -49,7 +50,7 @@ pub struct LoadArguments {
 
     /// The length of the values in bytes
     #[arg(long, default_value_t = 100)]
-    #[arg(value_parser = clap::value_parser!(u32).range(0..=8_388_608))]
+    #[arg(value_parser = clap::value_parser!(u32).range(0..=limits::LARGE_VALUE_BYTES as i64))]
     value_bytes: u32,
 
     /// The number of keys

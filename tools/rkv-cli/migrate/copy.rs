@@ -9,6 +9,7 @@
 
 use super::extra::{self, SourceKeys};
 use super::server::{ByteStrings, Item, Result, Server};
+use super::sizes::Sizes;
 use super::{Arguments, Remote, Report};
 
 /// A key that exists on only one side is not a problem if its TTL there is below this, because it
@@ -18,6 +19,8 @@ const EXPIRING_MS: i64 = 2000;
 struct Migration<'a> {
     source: Server,
     target: Server,
+    /// The target's limits.
+    sizes: Sizes,
     replaces: bool,
     report: &'a mut Report,
     database: u64,
@@ -40,9 +43,11 @@ pub fn run(
     used.retain(is_wanted);
     let source_keys = (!used.is_empty() && !arguments.merge).then(SourceKeys::default);
     let (replaces, database) = (arguments.replace, 0);
+    let sizes = Sizes::read(&mut target)?;
     let mut run = Migration {
         source,
         target,
+        sizes,
         replaces,
         report,
         database,
@@ -110,7 +115,9 @@ impl Migration<'_> {
                     keys.iter().for_each(|key| all.insert(self.database, key));
                 }
                 keys.retain(|key| !self.report.keys.contains(&(self.database, key.clone())));
-                pass(self, &keys)?;
+                for chunk in self.source.chunks(keys)? {
+                    pass(self, &chunk)?;
+                }
             }
         }
         Ok(())
@@ -133,6 +140,11 @@ impl Migration<'_> {
                     self.report(key, &format!("not copied: at the destination: {problem}"))
                 }
                 (Ok(Some(item)), _) => {
+                    let obstacle = item.commands.iter().find_map(|it| self.sizes.obstacle(it, 0));
+                    if let Some(problem) = obstacle {
+                        self.report(key, &format!("not copied: {problem}"));
+                        continue;
+                    }
                     commands.extend(item.into_commands(key));
                     owners.resize(commands.len(), key);
                     self.copied += 1;

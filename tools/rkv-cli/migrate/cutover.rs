@@ -11,6 +11,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
+use raftkv::limits;
 use raftkv::proto::reply_decoder::Value;
 
 use super::follow::check_source;
@@ -28,6 +29,8 @@ const SETTLE: Duration = Duration::from_millis(200);
 /// The cut-over fails if the source keeps taking writes, or the position does not advance, for this
 /// long.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// The position stands still during a large write, which gets the time that it needs at this rate.
+const SLOWEST_BYTES_PER_S: u64 = 4 * 1024 * 1024;
 /// How long `--follow` gets to reconnect when it does not appear to be following this source.
 const RECONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 pub const POLL: Duration = Duration::from_millis(20);
@@ -89,7 +92,12 @@ impl Progress {
         self.mismatched = None;
         self.latest.take_if(|(latest, _)| latest != position);
         let (_, since) = self.latest.get_or_insert_with(|| (position.clone(), Instant::now()));
-        if since.elapsed() > TIMEOUT {
+        let missing_bytes = match position.replication_id {
+            Some(_) => target.offset()? - position.offset,
+            None => current.used_bytes(),
+        };
+        let write_s = missing_bytes.min(limits::LARGE_COMMAND_BYTES as u64) / SLOWEST_BYTES_PER_S;
+        if since.elapsed() > TIMEOUT + Duration::from_secs(write_s) {
             bail!("the import has not caught up, and is not advancing; is --follow running?");
         }
         Ok(false)

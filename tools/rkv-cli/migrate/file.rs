@@ -27,6 +27,7 @@ use super::copy::copy_libraries;
 use super::extra::{self, SourceKeys};
 use super::load::Survey;
 use super::server::{PAGE, Result, Server, byte_strings};
+use super::sizes::Sizes;
 use super::writer::Writer;
 use super::{Arguments, Report};
 use crate::save::{self, Save, Target};
@@ -86,11 +87,12 @@ pub fn import(
     let named = |error| unwritten(format!("{}: {error}", input::name_of(path)));
     let file = input::open(path).map_err(unwritten)?;
     let used = cluster.databases()?;
+    let sizes = Sizes::read(&mut cluster)?;
     let is_used: BTreeSet<_> = used.iter().map(|(database, _)| *database).collect();
     let (mut keys, mut conflicts) = (SourceKeys::default(), Conflicts::default());
     let mut duplicates = Duplicates::default();
     report.begin("verifying".into(), file.metadata()?.len(), true);
-    let survey = Survey::take(from_start(&file)?, report, |number, key| {
+    let survey = Survey::take(from_start(&file)?, sizes, report, |number, key| {
         duplicates.add(&key);
         if !is_used.contains(&key.database) {
             return Ok(());

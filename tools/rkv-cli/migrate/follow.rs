@@ -184,7 +184,8 @@ impl Follower<'_> {
         self.was_connected = true;
         let position = match start {
             Start::Snapshot(id, offset) => {
-                let snapshot = full_copy::receive(&mut replica, self.writer.report)?;
+                let sizes = self.writer.sizes()?;
+                let snapshot = full_copy::receive(&mut replica, sizes, self.writer.report)?;
                 let history = match () {
                     () if old.replication_id.as_ref() == Some(&id) => History::Same,
                     () if has_restarted_empty => History::Lost,

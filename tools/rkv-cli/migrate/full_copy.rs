@@ -20,6 +20,7 @@ use super::load::Survey;
 use super::position::{LastImport, Position};
 use super::replica::{Cursor, Replica};
 use super::server::{Result, Server, byte_strings, now_ms};
+use super::sizes::Sizes;
 use super::writer::Writer;
 
 /// What the operator has allowed, with `--replace` and `--force`.
@@ -78,7 +79,7 @@ pub struct Snapshot {
     problems: usize,
 }
 
-pub fn receive(replica: &mut Replica, report: &mut Report) -> Result<Snapshot> {
+pub fn receive(replica: &mut Replica, sizes: Sizes, report: &mut Report) -> Result<Snapshot> {
     let (size, input) = replica.begin_snapshot().map_err(lost)?;
     report.note("copying all keys");
     report.begin("receiving".into(), size.unwrap_or(0), true);
@@ -86,7 +87,7 @@ pub fn receive(replica: &mut Replica, report: &mut Report) -> Result<Snapshot> {
     // valid until that copy is replaced.
     let mut own = Report { bar: report.bar.clone(), problems: 0, keys: BTreeSet::new() };
     let mut keys = SourceKeys::default();
-    let survey = Survey::take(&mut replica.input, &mut own, |_, key| {
+    let survey = Survey::take(&mut replica.input, sizes, &mut own, |_, key| {
         keys.insert(key.database, &key.name);
         Ok(())
     });

@@ -12,12 +12,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail};
+use raftkv::kv::key_export;
 use raftkv::limits;
 use raftkv::proto::rdb::file::{Ending, FileReader, Item, Key};
 use raftkv::proto::rdb::{self, Element, StreamId, Type};
 
 use super::server::{ByteStrings, Result};
+use super::sizes::Sizes;
 use super::writer::Writer;
 use super::{Report, describe_key};
 
@@ -58,26 +60,39 @@ fn located<T, R: Read>(
     })
 }
 
-/// The reason why raftkv cannot store an element, if there is one.
-fn obstacle(element: &Element) -> Option<String> {
-    let (largest, total, limit) = match element {
-        Element::Bytes(bytes) | Element::Scored(bytes, _) => (bytes.len(), 0, limits::VALUE_BYTES),
-        Element::Field(name, value, _) => {
-            (name.len().max(value.len()), name.len() + value.len(), limits::VALUE_BYTES)
+/// The reason why a cluster with these limits cannot store an element, if there is one.
+pub fn obstacle(element: &Element, sizes: Sizes) -> Option<String> {
+    // The command that writes the element also needs space for the key and for its group's `TXN`.
+    let other_bytes = 2 * limits::KEY_BYTES;
+    match element {
+        Element::Bytes(bytes) | Element::Scored(bytes, _) => sizes.obstacle(&[bytes], other_bytes),
+        Element::Field(name, value, _) => sizes.obstacle(&[name, value], other_bytes),
+        Element::Entry(_, items) if items.len() > limits::ARGS - limits::COMMAND_ARGS => {
+            Some("a stream entry has too many fields".into())
         }
-        Element::Entry(_, items) => {
-            let largest = items.iter().map(Vec::len).max().unwrap_or(0);
-            (largest, items.iter().map(|item| 16 + item.len()).sum(), limits::VALUE_BYTES)
+        Element::Entry(_, items) => sizes.obstacle(items, other_bytes),
+        Element::Group { name, .. } | Element::Consumer(name, ..) => (name.len()
+            > limits::KEY_BYTES)
+            .then(|| format!("a value exceeds the limit of {} bytes", limits::KEY_BYTES)),
+        _ => None,
+    }
+}
+
+/// Adds the commands that replace `key` with the value of a `DUMP` payload.
+pub fn replace(key: &Key, payload: &[u8], sizes: Sizes, writer: &mut Writer<'_>) -> Result<()> {
+    let file = key_export::as_file(0, b"", payload);
+    let mut reader = FileReader::new(&file[..]);
+    let Some(Item::Key(_, of)) = reader.item()? else { bail!("its type is not supported") };
+    writer.push(&[b"DEL", &key.name])?;
+    let mut value = Value { key, of, writer, stream: Stream::default() };
+    while let Some(element) = reader.element()? {
+        match (obstacle(&element, sizes), element) {
+            (Some(problem), _) => bail!(problem),
+            (_, Element::Omitted(what)) => bail!("raftkv cannot store {what}"),
+            (_, element) => value.add(element)?,
         }
-        Element::Group { name, .. } | Element::Consumer(name, ..) => {
-            (name.len(), 0, limits::KEY_BYTES)
-        }
-        _ => return None,
-    };
-    // The command that writes the element also needs space for the key and for names such as a
-    // consumer group's.
-    let is_too_large = largest > limit || total > limits::COMMAND_BYTES - 4 * limits::KEY_BYTES;
-    is_too_large.then(|| format!("a value exceeds the limit of {limit} bytes"))
+    }
+    value.finish()
 }
 
 impl Survey {
@@ -85,6 +100,7 @@ impl Survey {
     /// each of the other keys and its sequence number in the file.
     pub fn take(
         input: impl Read,
+        sizes: Sizes,
         report: &mut Report,
         mut visit: impl FnMut(u64, Key) -> Result<()>,
     ) -> Result<Survey> {
@@ -99,7 +115,7 @@ impl Survey {
                         if let Element::Omitted(what) = element {
                             omitted.push(what);
                         }
-                        problem = problem.or_else(|| obstacle(&element));
+                        problem = problem.or_else(|| obstacle(&element, sizes));
                     }
                     if key.database >= limits::DATABASES.into() {
                         report.key_problem(key.database, b"*", "not copied: no such database");

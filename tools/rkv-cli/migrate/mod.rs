@@ -51,6 +51,7 @@ mod load;
 mod position;
 mod replica;
 mod server;
+mod sizes;
 mod source;
 mod stream;
 mod translate;

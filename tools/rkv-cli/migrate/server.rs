@@ -14,7 +14,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, anyhow, bail};
 use raftkv::client::{Client, ClientError, ErrorReply};
 use raftkv::limits;
-use raftkv::proto::reply_decoder::Value;
+use raftkv::proto::reply_decoder::{ReplyError, Value};
 
 use super::Report;
 
@@ -191,6 +191,25 @@ impl Server {
         Ok(deadlines.collect())
     }
 
+    /// Runs the command that asks for `count` items. It lowers `count` and tries again for as long
+    /// as the reply may have been too large for the server or for this client.
+    pub fn page(
+        &mut self,
+        count: &mut usize,
+        command: impl Fn(usize) -> ByteStrings,
+    ) -> Result<Value> {
+        let may_be_too_large = |error: &ClientError| match error {
+            ClientError::Reply(reply) => !reply.is_retryable(),
+            _ => error.to_string().contains(&ReplyError::TooLarge.to_string()),
+        };
+        loop {
+            match self.0.command(&command(*count)) {
+                Err(error) if *count > 1 && may_be_too_large(&error) => *count = count.div_ceil(4),
+                reply => return Ok(reply?),
+            }
+        }
+    }
+
     /// Returns the next page of a command such as `SCAN` or `HSCAN key`, or `None` after the last
     /// page. `cursor` must start as `None`.
     pub fn scan(
@@ -201,18 +220,32 @@ impl Server {
         if cursor.as_deref() == Some(b"0") {
             return Ok(None);
         }
-        let mut page = flatten(
-            self.0.command(
-                &[
-                    command,
-                    &[cursor.as_deref().unwrap_or(b"0"), b"COUNT", PAGE.to_string().as_bytes()],
-                ]
-                .concat(),
-            )?,
-        )
-        .into_iter();
+        let (start, mut count) = (cursor.as_deref().unwrap_or(b"0"), PAGE);
+        let reply = self.page(&mut count, |count| {
+            byte_strings(&[command, &[start, b"COUNT", count.to_string().as_bytes()]].concat())
+        })?;
+        let mut page = flatten(reply).into_iter();
         *cursor = Some(page.next().context("a scan returned no cursor")?);
         Ok(Some(page.collect()))
+    }
+
+    /// Splits keys into chunks for [`Server::read`], so that the strings of a chunk together take no
+    /// more memory than the largest value.
+    pub fn chunks(&mut self, keys: ByteStrings) -> Result<Vec<ByteStrings>> {
+        let commands: Vec<_> = keys.iter().map(|key| byte_strings(&[b"STRLEN", key])).collect();
+        let (mut chunks, mut bytes) = (Vec::<ByteStrings>::new(), 0);
+        for (key, reply) in keys.into_iter().zip(self.pipeline(&commands)?) {
+            let length = if let Ok(Value::Integer(length)) = reply { length as usize } else { 0 };
+            bytes += length;
+            match chunks.last_mut().filter(|_| bytes <= limits::LARGE_VALUE_BYTES) {
+                Some(chunk) => chunk.push(key),
+                None => {
+                    chunks.push(vec![key]);
+                    bytes = length;
+                }
+            }
+        }
+        Ok(chunks)
     }
 
     /// Reads each key; `None` means that it does not exist.
@@ -250,29 +283,23 @@ impl Server {
                         bail!("the type {} is not supported", other.escape_ascii());
                     }
                 };
-                if commands.iter().flatten().any(|arg| arg.len() > limits::VALUE_BYTES) {
-                    bail!("a value exceeds {} MiB", limits::VALUE_BYTES >> 20);
-                }
                 Ok(Some(Item { commands, expires_ms, error_ms }))
             });
         Ok(items.collect())
     }
 
     fn list(&mut self, key: &[u8]) -> Result<ByteStrings> {
-        let (mut elements, mut page) = (ByteStrings::new(), PAGE);
+        let (mut elements, mut count) = (ByteStrings::new(), PAGE);
         loop {
-            let [first, last] =
-                [elements.len(), elements.len() + page - 1].map(|index| index.to_string());
-            match self
-                .0
-                .command(&[&b"LRANGE"[..], key, first.as_bytes(), last.as_bytes()])
-                .map(flatten)
-            {
-                Ok(more) if more.is_empty() => return Ok(elements),
-                // The reply may have been too large.
-                Err(ClientError::Reply(_)) if page > 1 => page /= 4,
-                more => elements.extend(more?),
+            let more = flatten(self.page(&mut count, |count| {
+                let [first, last] =
+                    [elements.len(), elements.len() + count - 1].map(|index| index.to_string());
+                byte_strings(&[b"LRANGE", key, first.as_bytes(), last.as_bytes()])
+            })?);
+            if more.is_empty() {
+                return Ok(elements);
             }
+            elements.extend(more);
         }
     }
 
@@ -301,7 +328,7 @@ impl Server {
                 expiries.push(byte_strings(&[b"HPEXPIREAT", key, time, b"FIELDS", b"1", &row[0]]));
             }
         }
-        Ok([batches(b"HSET", key, rows), expiries].concat())
+        Ok(batches(b"HSET", key, rows).into_iter().chain(expiries).collect())
     }
 }
 
@@ -323,7 +350,7 @@ fn batches(
         match commands.last_mut().filter(|_| bytes + size <= COMMAND_BYTES) {
             Some(command) => command.extend(row),
             None => {
-                commands.push([byte_strings(&[name, key]), row].concat());
+                commands.push(byte_strings(&[name, key]).into_iter().chain(row).collect());
                 bytes = 0;
             }
         }

@@ -59,6 +59,11 @@ impl Status {
         Ok(self.required("master_repl_offset")?.parse()?)
     }
 
+    /// The source's memory use, or 0 if it does not report that.
+    pub fn used_bytes(&self) -> u64 {
+        self.field("used_memory").and_then(|bytes| bytes.parse().ok()).unwrap_or(0)
+    }
+
     /// Values to compare between two statuses, to detect that a client has written in between. The
     /// replication offset is only a fallback, because expiries and pings advance it too. The time
     /// of the last save is included because a save resets the count of changes.

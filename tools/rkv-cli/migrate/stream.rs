@@ -30,15 +30,13 @@ fn order(id: &[u8]) -> Vec<u64> {
 /// Reads all pages of `XRANGE` or `XPENDING`. The start ID goes between `command` and `end`. Each
 /// returned row begins with an entry's ID.
 fn rows(server: &mut Server, command: &[&[u8]], end: &[&[u8]]) -> Result<Vec<ByteStrings>> {
-    let mut rows: Vec<ByteStrings> = Vec::new();
+    let (mut rows, mut count) = (Vec::<ByteStrings>::new(), PAGE);
     loop {
         let start = rows.last().map_or(b"-".to_vec(), |row| [b"(", &row[0][..]].concat());
-        let page = items(
-            server
-                .0
-                .command(&[command, &[&start], end, &[PAGE.to_string().as_bytes()]].concat())?,
-        );
-        let is_last = page.len() < PAGE;
+        let page = items(server.page(&mut count, |count| {
+            byte_strings(&[command, &[&start], end, &[count.to_string().as_bytes()]].concat())
+        })?);
+        let is_last = page.len() < count;
         rows.extend(page.into_iter().map(flatten));
         if is_last {
             return Ok(rows);

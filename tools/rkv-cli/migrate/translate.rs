@@ -12,8 +12,11 @@ use raftkv::kv::command_set::THIS;
 use raftkv::limits;
 use raftkv::proto::args::{Args, push_arg};
 use raftkv::proto::batch::BatchCommand;
+use raftkv::proto::rdb::file::Key;
 
-use super::server::{ByteStrings, Result, byte_strings};
+use super::load;
+use super::server::{ByteStrings, Result, byte_strings, now_ms};
+use super::sizes::Sizes;
 use super::writer::Writer;
 
 /// Adds a command of the source's stream to the writer's current group. `database` is the database
@@ -48,7 +51,22 @@ pub fn apply(command: ByteStrings, database: &mut u64, writer: &mut Writer<'_>) 
         writer.report.key_problem(own, b"*", "not copied: no such database");
         return Ok(());
     }
-    if let Some(problem) = commands.iter().find_map(|command| obstacle(command, writer)) {
+    let is_large = commands.iter().any(|it| Sizes::BASIC.obstacle(it, limits::KEY_BYTES).is_some());
+    let sizes = if is_large { writer.sizes()? } else { Sizes::BASIC };
+    if let Some((key, payload)) = oversized_restore(&commands[0], own, sizes) {
+        writer.select(own)?;
+        if let Some(problem) =
+            writer.push_whole(sizes, |it| load::replace(&key, payload, sizes, it))?
+        {
+            writer.report.command_problem(
+                own,
+                &commands[0],
+                &format!("was not applied: {problem}"),
+            );
+        }
+        return Ok(());
+    }
+    if let Some(problem) = commands.iter().find_map(|command| obstacle(command, sizes, writer)) {
         writer.report.command_problem(own, &commands[0], &format!("was not applied: {problem}"));
         return Ok(());
     }
@@ -59,16 +77,30 @@ pub fn apply(command: ByteStrings, database: &mut u64, writer: &mut Writer<'_>) 
     writer.push_all(commands)
 }
 
+/// The key and the payload of a `RESTORE` whose payload is too long for an argument, as that of the
+/// largest value is. A source replicates it only if it succeeded, so `REPLACE` does not matter.
+fn oversized_restore(command: &[Vec<u8>], database: u64, sizes: Sizes) -> Option<(Key, &[u8])> {
+    let [verb, name, ttl, payload, options @ ..] = command else { return None };
+    if payload.len() <= sizes.value_bytes || !is(verb, "restore") || name.len() > limits::KEY_BYTES
+    {
+        return None;
+    }
+    let ms: i64 = str::from_utf8(ttl).ok()?.parse().ok()?;
+    let start_ms = if options.iter().any(|option| is(option, "absttl")) { 0 } else { now_ms() };
+    let expires_ms = (ms > 0).then_some(start_ms.saturating_add(ms));
+    Some((Key { database, name: name.clone(), expires_ms }, payload.as_slice()))
+}
+
 /// The reason, if any, for which the cluster would refuse a whole group that contains this command.
-fn obstacle(command: &[Vec<u8>], writer: &mut Writer<'_>) -> Option<String> {
-    let mut encoded = Vec::new();
-    command.iter().for_each(|arg| push_arg(&mut encoded, arg));
-    let is_too_large = encoded.len() > limits::COMMAND_BYTES - limits::KEY_BYTES
-        || command.len() > limits::ARGS - limits::COMMAND_ARGS
-        || command.iter().any(|arg| arg.len() > limits::VALUE_BYTES);
-    if is_too_large {
+fn obstacle(command: &[Vec<u8>], sizes: Sizes, writer: &mut Writer<'_>) -> Option<String> {
+    if let Some(problem) = sizes.obstacle(command, limits::KEY_BYTES) {
+        return Some(problem);
+    }
+    if command.len() > limits::ARGS - limits::COMMAND_ARGS {
         return Some("it exceeds the size limits".into());
     }
+    let mut encoded = Vec::new();
+    command.iter().for_each(|arg| push_arg(&mut encoded, arg));
     let args = Args::new(command.len() as u32, &encoded);
     let code = match command::resolve(args) {
         Ok(found) if found.code == NEVER_LOGGED => return Some("it is not a data command".into()),
@@ -77,7 +109,7 @@ fn obstacle(command: &[Vec<u8>], writer: &mut Writer<'_>) -> Option<String> {
     };
     // A live import needs command set 4.
     let needed = THIS.needed_in_log(BatchCommand { code, args })?.0;
-    (needed > 4 && writer.command_set() < needed)
+    (needed > 4 && !writer.has_command_set(needed))
         .then(|| format!("it needs command set {needed}; upgrade every node of the cluster"))
 }
 

@@ -119,12 +119,14 @@ impl Comparison<'_> {
         let mut cursor = None;
         while let Some(keys) = self.source.scan(&[b"SCAN"], &mut cursor)? {
             self.report.bar.inc(keys.len() as u64);
-            let (originals, copies) =
-                (read(&mut self.source, &keys)?, read(&mut self.cluster, &keys)?);
-            for ((key, original), copy) in keys.into_iter().zip(originals).zip(copies) {
-                match difference(&original, &copy) {
-                    None => self.verified += usize::from(matches!(original, Ok(Some(_)))),
-                    Some(_) => self.suspect(key)?,
+            for keys in self.source.chunks(keys)? {
+                let (originals, copies) =
+                    (read(&mut self.source, &keys)?, read(&mut self.cluster, &keys)?);
+                for ((key, original), copy) in keys.into_iter().zip(originals).zip(copies) {
+                    match difference(&original, &copy) {
+                        None => self.verified += usize::from(matches!(original, Ok(Some(_)))),
+                        Some(_) => self.suspect(key)?,
+                    }
                 }
             }
         }
@@ -146,7 +148,12 @@ impl Comparison<'_> {
     }
 
     fn compare_suspects(&mut self) -> Result<()> {
-        let suspects = self.suspects.drain(..).map(|key| Suspect { key, ..Suspect::default() });
+        let chunks = self.source.chunks(std::mem::take(&mut self.suspects))?;
+        chunks.into_iter().try_for_each(|keys| self.compare_in_rounds(keys))
+    }
+
+    fn compare_in_rounds(&mut self, keys: ByteStrings) -> Result<()> {
+        let suspects = keys.into_iter().map(|key| Suspect { key, ..Suspect::default() });
         let (mut suspects, hasher) = (suspects.collect::<Vec<_>>(), RandomState::new());
         for _ in 0..ROUNDS {
             if !suspects.is_empty() {

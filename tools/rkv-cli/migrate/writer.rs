@@ -24,11 +24,13 @@ use std::time::Duration;
 
 use raftkv::client::ClientError;
 use raftkv::failover::Backoff;
+use raftkv::limits;
 use raftkv::proto::reply_decoder::Value;
 
 use super::Report;
 use super::position::{Position, Superseded};
 use super::server::{ByteStrings, Result, Server, byte_strings};
+use super::sizes::Sizes;
 
 /// A group is sent once it has this size. Each argument counts as `ARG_BYTES` more.
 const GROUP_BYTES: usize = 1024 * 1024;
@@ -67,6 +69,8 @@ pub struct Writer<'a> {
     /// Whether `commands` has one that affects other databases, such as `SWAPDB`. The group must
     /// then be sent before a command for another database is added.
     is_ordered: bool,
+    /// Whether the open group must stay open, whatever its size.
+    is_held: bool,
     /// The size of the open group.
     bytes: usize,
     /// The cluster's command set, when it was last read.
@@ -96,20 +100,35 @@ impl<'a> Writer<'a> {
             commands,
             others: BTreeMap::new(),
             is_ordered: false,
+            is_held: false,
             bytes: 0,
             command_set: 0,
         }
     }
 
-    /// The cluster's command set. It counts as the newest if the user may not read it.
-    pub fn command_set(&mut self) -> u32 {
+    /// Whether the cluster has at least this command set. If the user may not read that, it has.
+    pub fn has_command_set(&mut self, needed: u32) -> bool {
         let newest = raftkv::kv::command_set::THIS.known.0;
-        if self.command_set < newest {
+        if self.command_set < needed {
             let info = self.cluster.info().unwrap_or_default();
             let active = super::server::info_field(&info, "raft_command_set");
             self.command_set = active.and_then(|it| it.parse().ok()).unwrap_or(newest);
         }
-        self.command_set
+        self.command_set >= needed
+    }
+
+    /// The cluster's current size limits. A live import waits for them during an outage.
+    pub fn sizes(&mut self) -> Result<Sizes> {
+        let (mut pauses, mut has_warned) = (RETRY_PAUSES, false);
+        loop {
+            match Sizes::read(&mut self.cluster) {
+                Err(error) if self.position.is_some() => {
+                    warn_once(self.report, &mut has_warned, error)
+                }
+                result => return Ok(result?),
+            }
+            std::thread::sleep(pauses.next_pause());
+        }
     }
 
     /// Sets the database of the following commands.
@@ -153,6 +172,30 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
+    /// Starts a group with all the commands that `add` adds. If it fails, or they do not fit in one
+    /// group, this drops them and returns the reason.
+    pub fn push_whole(
+        &mut self,
+        sizes: Sizes,
+        add: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<Option<String>> {
+        self.flush()?;
+        self.is_held = true;
+        let added = add(self);
+        self.is_held = false;
+        // `THEN` and a count precede each command.
+        let args: usize = self.commands.iter().map(|command| 2 + command.len()).sum();
+        let fits = self.bytes + limits::KEY_BYTES <= sizes.command_bytes
+            && args <= limits::ARGS - limits::COMMAND_ARGS;
+        let problem = match added {
+            Ok(()) if fits => return Ok(None),
+            Ok(()) => "it exceeds the size limits".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        (self.commands, self.bytes) = (Vec::new(), 0);
+        Ok(Some(problem))
+    }
+
     pub fn push(&mut self, command: &[&[u8]]) -> Result<()> {
         self.push_all(vec![byte_strings(command)])
     }
@@ -173,7 +216,7 @@ impl<'a> Writer<'a> {
     /// Counts `bytes` towards the open group, after sending that group if it would become too
     /// large.
     fn reserve(&mut self, bytes: usize) -> Result<()> {
-        if self.bytes > 0 && self.bytes + bytes > GROUP_BYTES {
+        if !self.is_held && self.bytes > 0 && self.bytes + bytes > GROUP_BYTES {
             self.flush()?;
         }
         self.bytes += bytes;
@@ -305,6 +348,44 @@ impl<'a> Writer<'a> {
                 Ok(Vec::new())
             }
             found => Err(Superseded(found).into()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftkv::client::Options;
+    use raftkv::proto::rdb::{self, file::Key};
+
+    use super::*;
+    use crate::connect::connector;
+    use crate::migrate::load;
+
+    #[test]
+    fn a_payload_above_the_value_limit_becomes_one_group_or_nothing() {
+        // A list of two elements, each of which fills a group.
+        let mut body = vec![1, 2];
+        for _ in 0..2 {
+            body.push(0x80);
+            body.extend((GROUP_BYTES as u32).to_be_bytes());
+            body.resize(body.len() + GROUP_BYTES, b'x');
+        }
+        let payload = rdb::payload(body, 9);
+        let key = Key { database: 0, name: "list".into(), expires_ms: Some(5) };
+        for (value_bytes, command_bytes, expected) in [
+            (GROUP_BYTES, 3 * GROUP_BYTES, "DEL RPUSH PEXPIREAT"),
+            (GROUP_BYTES, 2 * GROUP_BYTES, ""),
+            (GROUP_BYTES - 1, 3 * GROUP_BYTES, ""),
+        ] {
+            // Nothing is sent, so nobody needs to accept a connection.
+            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+            let options = Options::new(vec![listener.local_addr().unwrap().to_string()]);
+            let (sizes, mut report) = (Sizes { value_bytes, command_bytes }, Report::new());
+            let mut writer = Writer::new(Server(connector().client(options)), &mut report);
+            let problem = writer.push_whole(sizes, |it| load::replace(&key, &payload, sizes, it));
+            assert_eq!(problem.unwrap().is_some(), expected.is_empty());
+            let names = writer.commands.iter().map(|it| String::from_utf8_lossy(&it[0]));
+            assert_eq!(names.collect::<Vec<_>>().join(" "), expected);
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::migrate::server::{Result, Server, byte_strings};
 /// Deadlines that differ by at most this much are equal. They are stored in cluster time, so their
 /// Unix time shifts when the cluster corrects its clock offset.
 const DEADLINE_TOLERANCE_MS: u64 = 1000;
-/// The number of values that are read at a time. Each can have 64 MiB.
+/// The number of values that are read at a time. Each can have 160 MiB.
 const DUMPS_IN_FLIGHT: usize = 16;
 /// A payload ends with its format's version and a checksum.
 const FOOTER_BYTES: usize = 10;

@@ -21,6 +21,7 @@ use crate::connect::connector;
 use crate::migrate::Report;
 use crate::migrate::load::Survey;
 use crate::migrate::server::{Result, Server, byte_strings, flatten};
+use crate::migrate::sizes::Sizes;
 use crate::migrate::writer::Writer;
 
 const TEMPORARY_TTL_MS: &str = "600000";
@@ -36,13 +37,14 @@ pub enum Outcome {
 
 pub fn write(
     cluster: &mut Server,
+    options: &Options,
     database: u8,
     key: &Key<'_>,
     payload: Vec<u8>,
     replaces: bool,
 ) -> Result<Outcome> {
     let temporary = format!("raftkv:import:{:016x}", RandomState::new().hash_one(key.name));
-    let options = Options::new(cluster.0.endpoints().to_vec());
+    let options = Options { endpoints: cluster.0.endpoints().to_vec(), ..options.clone() };
     let connect = || connector().client(options.clone());
     let (stop, stopped) = mpsc::channel::<()>();
     let built = std::thread::scope(|scope| {
@@ -71,11 +73,11 @@ fn renew(mut client: Client, database: u8, name: &str, stopped: mpsc::Receiver<(
     }
 }
 
-fn build(cluster: Server, database: u8, name: &str, payload: &[u8]) -> Result<()> {
+fn build(mut cluster: Server, database: u8, name: &str, payload: &[u8]) -> Result<()> {
     let (file, mut report) =
         (key_export::as_file(database, name.as_bytes(), payload), Report::new());
     report.bar.set_draw_target(ProgressDrawTarget::hidden());
-    let survey = Survey::take(&file[..], &mut report, |_, _| Ok(()))?;
+    let survey = Survey::take(&file[..], Sizes::read(&mut cluster)?, &mut report, |_, _| Ok(()))?;
     survey.load(&file[..], &mut Writer::new(cluster, &mut report), false)?;
     if report.problems > 0 { Err(anyhow!("its temporary copy is incomplete")) } else { Ok(()) }
 }

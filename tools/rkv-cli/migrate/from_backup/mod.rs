@@ -33,13 +33,17 @@ use raftkv::limits;
 use raftkv::proto::reply_decoder::Value;
 
 use super::copy::copy_libraries;
+use super::load;
 use super::server::{ByteStrings, PAGE, Result, Server, byte_strings, flatten};
+use super::sizes::Sizes;
 use super::{Arguments, Report, describe_key};
 use crate::connect::connector;
 use compare::Found;
 
 /// Writes are sent once they have this size.
 const WRITE_BYTES: usize = 1024 * 1024;
+/// The encoded size of the name and the options of a `SET`, at most.
+const SET_BYTES: usize = 64;
 
 #[derive(Args)]
 #[command(next_help_heading = "From a raftkv backup")]
@@ -138,6 +142,7 @@ struct Write<'a> {
 
 struct Import<'a> {
     cluster: Server,
+    options: &'a Options,
     arguments: &'a Arguments,
     report: &'a mut Report,
     machine: &'a StateMachine,
@@ -162,7 +167,8 @@ pub fn run(
     }
     let pattern = pattern.clone().map_or(b"*".into(), std::ffi::OsString::into_encoded_bytes);
     let (machine, counts) = (&machine, Counts::default());
-    let mut import = Import { cluster, arguments, report, machine, pattern, database: 0, counts };
+    let mut import =
+        Import { cluster, options, arguments, report, machine, pattern, database: 0, counts };
     let databases = (0..limits::DATABASES).filter(|database| db.is_none_or(|db| db == *database));
     let total: usize = databases.clone().map(|database| import.keys(database).count()).sum();
     if total == 0 && arguments.prune && !dry_run && db.is_none() && import.pattern == b"*" {
@@ -318,11 +324,19 @@ impl<'a> Import<'a> {
     }
 
     /// Returns the one command that writes a key. If the key is too large for one command, this
-    /// writes it through `large` instead, and returns `None`.
+    /// writes it through `large` instead, and returns `None`. So it does after it has reported a
+    /// key that the cluster cannot store.
     fn command_for(&mut self, key: &Key<'_>) -> Result<Option<ByteStrings>> {
         let (replaces, deadline) =
             (self.arguments.replace, key.expires_ms.map(|ms| ms.to_string()));
         if let Some(value) = key.string() {
+            if value.len() > limits::VALUE_BYTES
+                && let Some(problem) =
+                    Sizes::read(&mut self.cluster)?.obstacle(&[key.name, value], SET_BYTES)
+            {
+                self.problem(key.name, &format!("not copied: {problem}"));
+                return Ok(None);
+            }
             let mut command = byte_strings(&[b"SET", key.name, value]);
             command.extend((!replaces).then(|| "NX".into()));
             command.extend(deadline.into_iter().flat_map(|ms| ["PXAT".into(), ms.into()]));
@@ -330,7 +344,22 @@ impl<'a> Import<'a> {
         }
         let payload = key.dump();
         if payload.len() > limits::VALUE_BYTES {
-            match large::write(&mut self.cluster, self.database, key, payload, replaces)? {
+            let sizes = Sizes::read(&mut self.cluster)?;
+            let obstacle = compare::elements(&payload)
+                .map_while(Result::ok)
+                .find_map(|it| load::obstacle(&it, sizes));
+            if let Some(problem) = obstacle {
+                self.problem(key.name, &format!("not copied: {problem}"));
+                return Ok(None);
+            }
+            match large::write(
+                &mut self.cluster,
+                self.options,
+                self.database,
+                key,
+                payload,
+                replaces,
+            )? {
                 large::Outcome::Written => self.counts.copied += 1,
                 large::Outcome::Expired => self.counts.expired += 1,
                 large::Outcome::Exists => self.keep(key.name),
