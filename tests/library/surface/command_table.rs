@@ -68,7 +68,8 @@ fn log_codes_are_stable() {
                      279 proxy|release, 280 hgetdel, 281 hgetex, 282 hsetex, 283 increx, \
                      284 xdelex, 285 xackdel, 286 xnack, 287 xcfgset, 288 xidmprecord";
     let sixth_set = "289 script|reads, 290 config|events";
-    let all = [expected, &third_set.join(", "), fourth_set, fifth_set, sixth_set];
+    let seventh_set = "291 upload|writes, 292 upload|grows";
+    let all = [expected, &third_set.join(", "), fourth_set, fifth_set, sixth_set, seventh_set];
     assert_eq!(codes.join(", "), all.join(", "));
 }
 
