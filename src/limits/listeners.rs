@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::{BATCH_BYTES, KEY_BYTES};
+use super::{BATCH_BYTES, KEY_BYTES, LARGE_COMMAND_BYTES};
 
 /// The memory for the change history, which bounds how far back a listener can resume. The oldest
 /// changes are dropped first. Up to as much again is kept of older messages and keyspace events.
@@ -34,6 +34,10 @@ pub const HISTORY_IDLE_SHARE: usize = 32;
 /// The minimum for [`HISTORY_IDLE_SHARE`].
 pub const HISTORY_IDLE_BYTES: usize = 1024 * 1024;
 
+/// For how long the history keeps a large value or message. Together, they may take as much memory
+/// as one command, and the oldest is dropped first. A listener that needs a dropped one ends.
+pub(crate) const LARGE_HISTORY_LIFETIME: Duration = Duration::from_secs(60);
+
 /// The size of a history chunk. A larger change gets its own chunk.
 pub const HISTORY_CHUNK_BYTES: usize = 64 * 1024;
 
@@ -51,8 +55,13 @@ pub const PUSHED_BYTES: usize = 256 * 1024 * 1024;
 pub(crate) const PUSH_RESERVE_BYTES: usize = 4 * 1024;
 
 /// If one message reaches that limit, a proxy's client whose own copies of it exceed this may not
-/// resume. It is more than a few copies of the largest message.
+/// resume. It is more than a few copies of any message that is not large.
 pub(crate) const PROXY_COPIES_BYTES: usize = PUSHED_BYTES / 8;
+
+/// Large pushes count towards neither [`PUSH_LIMIT_BYTES`] nor [`PUSHED_BYTES`]. Their budget is
+/// `limits.large_command_memory`, but at most this. At the budget, watches wait with their large
+/// values, and a large message closes the clients that have not read the oldest large push.
+pub(crate) const LARGE_OUTPUT_BYTES: usize = 4 * LARGE_COMMAND_BYTES;
 
 /// The bytes sent to a watcher at once. A single larger change may exceed it.
 pub const WATCH_SLICE_BYTES: usize = 128 * 1024;
@@ -107,6 +116,10 @@ pub const PATTERNS: usize = 4 * 1024;
 /// The MONITOR clients of a node; further ones get an error. Each receives every command, and a
 /// turn can have about ten thousand.
 pub const MONITORS: usize = 8;
+
+/// The arguments that a monitor is shown of a large command, and the bytes of each.
+pub(crate) const MONITORED_ARGS: usize = 32;
+pub(crate) const MONITORED_ARG_BYTES: usize = 128;
 
 /// The memory for keys that tracking clients have read, each counting its size plus
 /// [`WATCH_BYTES`]. At the limit, keys are evicted and their readers get invalidations.

@@ -7,11 +7,13 @@
 //! Messages use no revision, so each is numbered by its log entry and its order in that entry. The
 //! number is stored in place of a deadline.
 
+mod large_values;
 mod remnants;
 
 use std::collections::VecDeque;
 
 use byteorder::{ByteOrder, LittleEndian};
+use large_values::LargeValues;
 use remnants::Remnants;
 pub(crate) use remnants::Retained;
 
@@ -81,6 +83,8 @@ pub(crate) struct Detail {
     pub is_special: bool,
     /// A `Set` created its key.
     pub is_new: bool,
+    /// The change's value is only a reference for [`History::large_value`]. The history sets this.
+    pub is_large: bool,
 }
 
 /// A position between two changes.
@@ -117,6 +121,7 @@ pub struct History {
     /// The size of the messages in the chunks.
     message_bytes: usize,
     remnants: Remnants,
+    large: LargeValues,
     /// The size limit in bytes.
     max_bytes: usize,
     /// See [`History::defer_eviction`].
@@ -136,6 +141,9 @@ pub struct History {
 /// The header before a change's key and value: kind, command, revision, deadline and two lengths.
 const HEADER_BYTES: usize = 1 + 2 + 8 + 8 + 4 + 4;
 
+/// The bit of the stored key length that holds [`Detail::is_large`].
+const LARGE_BIT: u32 = 1 << 31;
+
 /// Means "no deadline", as in the store.
 const NO_DEADLINE: u64 = u64::MAX;
 
@@ -152,6 +160,7 @@ impl Default for History {
             bytes: 0,
             message_bytes: 0,
             remnants: Remnants::default(),
+            large: LargeValues::default(),
             max_bytes: limits::HISTORY_BYTES,
             defers_eviction: false,
             spare: None,
@@ -197,6 +206,7 @@ impl History {
     pub(in crate::kv) fn forget(&mut self, revision: Revision) {
         self.first += self.chunks.len() as u64;
         self.chunks.clear();
+        self.large.clear();
         (self.bytes, self.message_bytes) = (0, 0);
         (self.floor, self.message_floor) = (revision, self.last_message);
         self.remnants.forget(self.first, Cursor { revision, message: self.last_message });
@@ -204,7 +214,7 @@ impl History {
 
     /// Appends a change, evicting the oldest ones if the history is over its limit.
     #[cfg(test)]
-    pub(in crate::kv) fn push(
+    pub(crate) fn push(
         &mut self,
         kind: ChangeKind,
         revision: Revision,
@@ -218,6 +228,21 @@ impl History {
     #[inline]
     pub(in crate::kv) fn push_detailed(
         &mut self,
+        kind: (ChangeKind, Detail),
+        revision: Revision,
+        key: &[u8],
+        value: &[u8],
+        deadline: Option<ClusterTime>,
+    ) {
+        match value.len() > limits::LARGE_REPLY_BYTES {
+            true => self.push_large(kind, revision, key, value, deadline),
+            false => self.append(kind, revision, key, value, deadline),
+        }
+    }
+
+    #[inline(always)]
+    fn append(
+        &mut self,
         (kind, detail): (ChangeKind, Detail),
         revision: Revision,
         key: &[u8],
@@ -225,7 +250,7 @@ impl History {
         deadline: Option<ClusterTime>,
     ) {
         let needed = HEADER_BYTES + key.len() + value.len();
-        if !self.would_keep(needed) {
+        if !self.has_space_for(needed) {
             self.last_message += u64::from(kind == ChangeKind::Message);
             return self.forget(revision);
         }
@@ -245,7 +270,8 @@ impl History {
         LittleEndian::write_u16(&mut header[1..3], command);
         LittleEndian::write_u64(&mut header[3..11], revision.0);
         LittleEndian::write_u64(&mut header[11..19], deadline);
-        LittleEndian::write_u32(&mut header[19..23], key.len() as u32);
+        let large_bit = if detail.is_large { LARGE_BIT } else { 0 };
+        LittleEndian::write_u32(&mut header[19..23], key.len() as u32 | large_bit);
         LittleEndian::write_u32(&mut header[23..27], value.len() as u32);
         let chunk = self.chunks.back_mut().expect("a chunk was added above if needed");
         let is_new = chunk.last < revision || kind == ChangeKind::Message;
@@ -260,10 +286,16 @@ impl History {
         chunk.bytes.extend_from_slice(value);
     }
 
+    /// Whether a key's value of this size is copied.
+    #[inline]
+    pub(in crate::kv) fn would_keep(&self, bytes: usize) -> bool {
+        self.has_space_for(bytes) && (bytes <= limits::LARGE_REPLY_BYTES || self.large.are_watched)
+    }
+
     /// Whether a change of this size is recorded. It is not if there are no subscribers, and the
     /// next change would evict it.
     #[inline]
-    pub(in crate::kv) fn would_keep(&self, bytes: usize) -> bool {
+    fn has_space_for(&self, bytes: usize) -> bool {
         bytes <= self.max_bytes || self.max_bytes >= limits::HISTORY_BYTES
     }
 
@@ -334,7 +366,7 @@ impl History {
         self.floor
     }
 
-    /// The memory that the changes use, in bytes.
+    /// The memory that the changes use, in bytes, without their large values.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -437,17 +469,24 @@ impl History {
             }
             *position = self.start();
         }
-        let change = self.next(position)?;
+        let (change, _) = self.next_detailed(position)?;
         let start = position.offset - HEADER_BYTES - change.key.len() - change.value.len();
         Some(&self.chunks[(position.chunk - self.first) as usize].bytes[start..])
     }
 
     /// Returns the change after `position` and advances past it. Returns `None` at the end, or if
-    /// the change was dropped; see [`has`](History::has).
+    /// the change or its large value was dropped; see [`has`](History::has).
     pub fn next(&self, position: &mut Position) -> Option<Change<'_>> {
-        self.next_detailed(position).map(|(change, _)| change)
+        let mut after = *position;
+        let (mut change, detail) = self.next_detailed(&mut after)?;
+        if detail.is_large {
+            change.value = self.large_value(&change)?;
+        }
+        *position = after;
+        Some(change)
     }
 
+    /// Like [`next`](History::next), but it does not look up a large value.
     pub(crate) fn next_detailed(&self, position: &mut Position) -> Option<(Change<'_>, Detail)> {
         loop {
             let index = usize::try_from(position.chunk.checked_sub(self.first)?).ok()?;
@@ -469,7 +508,8 @@ impl History {
     pub(crate) fn bytes_after(&self, position: Position) -> usize {
         let passed = position.chunk.saturating_sub(self.first);
         let passed = usize::try_from(passed).unwrap_or(usize::MAX).min(self.chunks.len());
-        self.chunks.range(passed..).map(|chunk| chunk.bytes.capacity()).sum()
+        let chunks = self.chunks.range(passed..).map(|chunk| chunk.bytes.capacity());
+        chunks.sum::<usize>() + self.large.bytes_after(position)
     }
 
     /// Whether all changes after `position` are still available.
@@ -487,7 +527,8 @@ impl History {
 #[inline]
 fn detail_of(bytes: &[u8]) -> Detail {
     let tag = bytes[0];
-    Detail { database: tag >> 4, is_special: tag & 8 != 0, is_new: tag & 7 == CREATED }
+    let is_large = LittleEndian::read_u32(&bytes[19..23]) & LARGE_BIT != 0;
+    Detail { database: tag >> 4, is_special: tag & 8 != 0, is_new: tag & 7 == CREATED, is_large }
 }
 
 /// The number of the first change in `bytes` if it is a message, or else 0.
@@ -501,7 +542,8 @@ fn read(bytes: &[u8]) -> Option<(Change<'_>, usize)> {
     steps::count();
     let (header, rest) = bytes.split_at_checked(HEADER_BYTES)?;
     let deadline = LittleEndian::read_u64(&header[11..19]);
-    let (key, rest) = rest.split_at(LittleEndian::read_u32(&header[19..23]) as usize);
+    let key_bytes = LittleEndian::read_u32(&header[19..23]) & !LARGE_BIT;
+    let (key, rest) = rest.split_at(key_bytes as usize);
     let value = &rest[..LittleEndian::read_u32(&header[23..27]) as usize];
     let kind = KINDS[usize::from(header[0] & 7)];
     let has_deadline = deadline != NO_DEADLINE && kind != ChangeKind::Message;
@@ -608,7 +650,8 @@ mod tests {
         let large = vec![0; limits::HISTORY_BYTES + 1];
         history.push(ChangeKind::Set, Revision(2), b"large", &large, None);
         history.push(ChangeKind::Deleted, Revision(3), b"large", b"", None);
-        assert_eq!(history.floor(), Revision(2));
+        assert_eq!(history.floor(), Revision(0));
+        assert_eq!(revisions_after(&history, history.start()), [1, 2, 3]);
         assert_eq!(revisions_after(&history, history.after_revision(Revision(2)).unwrap()), [3]);
     }
 

@@ -6,6 +6,7 @@
 mod absent_keys;
 pub mod guard;
 mod keyspace_events;
+mod large_output;
 mod links;
 mod login;
 pub mod numbers;
@@ -22,6 +23,7 @@ use std::net::SocketAddr;
 use absent_keys::AbsentKeys;
 use bytes::Bytes;
 pub use keyspace_events::StoringEvents;
+use large_output::{LargeOutput, Unsent};
 pub use login::{Confirmation, Credentials, Login};
 use script_window::ScriptWindow;
 pub use state::{Barrier, Event, Obstacle, State};
@@ -168,6 +170,9 @@ struct Outbox {
     is_cut_off: bool,
     /// Bytes of pushes that its socket has not accepted yet.
     pushed_bytes: usize,
+    /// How much of that belongs to `large_pushes`.
+    large_bytes: usize,
+    large_pushes: Vec<Unsent>,
     /// The replies and pushes that have left. The count wraps around.
     messages: u32,
 }
@@ -183,11 +188,19 @@ enum Slot {
         is_listing: bool,
         /// Counted in [`Burst::writes`].
         is_write: bool,
+        /// Its reply is large, and does not count towards [`limits::CLIENT_OUTPUT_BYTES`].
+        is_exempt: bool,
         command: Option<&'static Spec>,
     },
     /// A push. It follows the replies to all earlier commands, so that an invalidation never
     /// precedes the reply that it invalidates.
     Push(Bytes),
+}
+
+/// What a push in a slot counts towards [`limits::CLIENT_OUTPUT_BYTES`]. Only the limits on pushes
+/// apply to a large one.
+fn held_by_push(bytes: &[u8]) -> usize {
+    if bytes.len() > limits::LARGE_REPLY_BYTES { 0 } else { bytes.len() }
 }
 
 /// All connections, by the driver's dense slots.
@@ -203,8 +216,9 @@ pub struct Clients {
     count: usize,
     /// Keys under WATCH that did not exist when they were watched.
     absent: AbsentKeys,
-    /// Bytes of pushes that the sockets of all clients have not accepted yet.
+    /// Bytes of pushes that the sockets of all clients have not accepted yet, except large ones.
     pushed_bytes: usize,
+    large: LargeOutput,
     /// The number of clients over the backpressure threshold.
     behind: usize,
     /// Turns so far.
@@ -232,7 +246,9 @@ pub struct Clients {
 impl Clients {
     pub fn new(config: &Settings) -> Clients {
         let unix_socket = config.unix_socket.clone().unwrap_or_default().replace(' ', "-");
-        Clients { reports_loading: config.reports_loading, unix_socket, ..Clients::default() }
+        let mut clients = Clients { unix_socket, ..Clients::default() };
+        clients.configure(config);
+        clients
     }
 
     /// One of a connection's addresses, as `CLIENT LIST` shows it.
@@ -253,6 +269,7 @@ impl Clients {
 
     pub fn configure(&mut self, config: &Settings) {
         self.reports_loading = config.reports_loading;
+        self.large.memory = config.large_command_memory as usize;
     }
 
     pub fn len(&self) -> usize {
@@ -311,7 +328,7 @@ impl Clients {
             return;
         };
         let (pushed_bytes, number) =
-            (std::mem::take(&mut client.outbox.pushed_bytes), client.info.id);
+            (client.outbox.pushed_bytes - client.outbox.large_bytes, client.info.id);
         client.link.take().inspect(|link| _ = self.links.remove(&link.name));
         self.note_behind(id, false);
         self.pushed_bytes -= pushed_bytes;
@@ -386,6 +403,7 @@ impl Clients {
             is_silent,
             is_listing: false,
             is_write: false,
+            is_exempt: false,
             command,
         };
         client.outbox.slots.push_back(command);
@@ -406,6 +424,9 @@ impl Clients {
     /// Ends the turn. Its replies now belong to the driver.
     pub fn end_turn(&mut self) {
         self.turn += 1;
+        if !self.large.replies.is_empty() {
+            self.forget_released_replies();
+        }
     }
 
     /// Records whether the client's unread output is over the backpressure threshold.
@@ -452,6 +473,8 @@ impl Clients {
         if guarded.is_some_and(|exec| exec.slot == origin.slot) {
             self.settle_guard(origin.client, &mut reply);
         }
+        let bytes = reply.held_bytes();
+        let has_exemption = bytes > limits::LARGE_REPLY_BYTES && self.exempt_reply(origin, bytes);
         let Some(client) = self.find(origin.client) else { return };
         // This holds for a client that was cut off too: its waiter stays until the attempt ends.
         if client.is_attempt(origin) {
@@ -471,7 +494,8 @@ impl Clients {
             origin.slot.checked_sub(client.outbox.first_slot).expect("a slot is answered once");
         let slot =
             client.outbox.slots.get_mut(place as usize).expect("an origin names an opened slot");
-        let Slot::Command { reply: answer, is_silent, is_listing, is_write, .. } = slot else {
+        let Slot::Command { reply: answer, is_silent, is_listing, is_write, is_exempt, .. } = slot
+        else {
             unreachable!("an origin names a command's slot");
         };
         assert!(answer.is_none(), "exactly-once: a command has one reply");
@@ -480,8 +504,11 @@ impl Clients {
         }
         if *is_silent {
             reply = SILENCE;
+        } else if has_exemption {
+            *is_exempt = true;
+        } else {
+            client.outbox.held_bytes += bytes;
         }
-        client.outbox.held_bytes += reply.held_bytes();
         *answer = Some(reply);
         let has_listed = *is_listing;
         client.release(origin.client, effects);
@@ -561,10 +588,11 @@ impl Clients {
     pub fn push_or_cut(&mut self, id: ClientId, bytes: Bytes, effects: &mut Vec<Effect>) {
         let is_full = self.pushed_bytes >= limits::PUSHED_BYTES;
         let Some(client) = self.find(id) else { return };
+        let unread = client.outbox.pushed_bytes - client.outbox.large_bytes;
         // A client that keeps up may exceed the node's limit by a little, so that it does not
         // pay for the others.
-        let is_prompt = client.outbox.pushed_bytes + bytes.len() <= limits::PUSH_RESERVE_BYTES;
-        if client.outbox.pushed_bytes > limits::PUSH_LIMIT_BYTES {
+        let is_prompt = unread + bytes.len() <= limits::PUSH_RESERVE_BYTES;
+        if unread > limits::PUSH_LIMIT_BYTES {
             let reason =
                 format!("it has over {} MiB of unread messages", limits::PUSH_LIMIT_BYTES >> 20);
             self.drop_listener(id, &reason, effects);
@@ -597,14 +625,7 @@ impl Clients {
         let Some(client) = self.find(id).filter(|client| !client.closing) else {
             return;
         };
-        client.outbox.pushed_bytes += length;
-        if client.outbox.slots.len() <= usize::from(client.is_unsubscribing) {
-            client.outbox.messages = client.outbox.messages.wrapping_add(1);
-            effects.push(Effect::Push { client: id, bytes });
-        } else {
-            client.outbox.held_bytes += length;
-            client.outbox.slots.push_back(Slot::Push(bytes));
-        }
+        client.push(id, bytes, effects);
         self.pushed_bytes += length;
     }
 
@@ -631,7 +652,7 @@ impl Clients {
         }
     }
 
-    /// Bytes of pushes that no socket has accepted yet.
+    /// Bytes of pushes that no socket has accepted yet, except large ones.
     pub fn pushed_bytes(&self) -> usize {
         self.pushed_bytes
     }
@@ -645,7 +666,9 @@ impl Clients {
         });
         let taken = bytes.min(client.outbox.pushed_bytes - held.sum::<usize>());
         client.outbox.pushed_bytes -= taken;
-        self.pushed_bytes -= taken;
+        let large =
+            if client.outbox.large_bytes > 0 { client.outbox.drain_large(taken) } else { 0 };
+        self.pushed_bytes -= taken - large;
     }
 
     /// Closes the client immediately, without answering its pending commands.
@@ -656,6 +679,8 @@ impl Clients {
         client.outbox.is_cut_off = true;
         client.closing = true;
         client.outbox.slots.clear();
+        client.outbox.large_pushes.clear();
+        client.outbox.pushed_bytes -= std::mem::take(&mut client.outbox.large_bytes);
         effects.push(Effect::Close { client: id });
     }
 
@@ -832,6 +857,19 @@ impl Client {
         }
     }
 
+    /// Sends a push, after the replies to all earlier commands.
+    #[inline]
+    fn push(&mut self, id: ClientId, bytes: Bytes, effects: &mut Vec<Effect>) {
+        self.outbox.pushed_bytes += bytes.len();
+        if self.outbox.slots.len() <= usize::from(self.is_unsubscribing) {
+            self.outbox.messages = self.outbox.messages.wrapping_add(1);
+            effects.push(Effect::Push { client: id, bytes });
+        } else {
+            self.outbox.held_bytes += held_by_push(&bytes);
+            self.outbox.slots.push_back(Slot::Push(bytes));
+        }
+    }
+
     /// Releases the completed slots at the front.
     fn release(&mut self, id: ClientId, effects: &mut Vec<Effect>) {
         while let Some(Slot::Command { reply: Some(_), .. } | Slot::Push(_)) =
@@ -840,13 +878,13 @@ impl Client {
             self.outbox.first_slot += 1;
             self.outbox.messages = self.outbox.messages.wrapping_add(1);
             let bytes = match self.outbox.slots.pop_front() {
-                Some(Slot::Command { protocol, reply: Some(reply), .. }) => {
-                    let bytes = reply.held_bytes();
+                Some(Slot::Command { protocol, reply: Some(reply), is_exempt, .. }) => {
+                    let bytes = if is_exempt { 0 } else { reply.held_bytes() };
                     effects.push(Effect::Reply { client: id, protocol, reply });
                     bytes
                 }
                 Some(Slot::Push(bytes)) => {
-                    let length = bytes.len();
+                    let length = held_by_push(&bytes);
                     effects.push(Effect::Push { client: id, bytes });
                     length
                 }

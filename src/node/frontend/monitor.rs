@@ -1,8 +1,6 @@
 //! Shows the commands that this node accepts to the clients in `MONITOR`, and reports what scripts
 //! have done.
 
-use bytes::Bytes;
-
 use super::client_list::script_line;
 use crate::kv::acl::Denial;
 use crate::kv::commands::server::monitor;
@@ -10,11 +8,12 @@ use crate::kv::dispatch::Spec;
 use crate::kv::error::CommandError;
 use crate::kv::state::scripts::Activity;
 use crate::kv::table::TABLE;
+use crate::limits;
 use crate::node::auth::LoggedDenial;
 use crate::node::backend::Backend;
 use crate::node::effect::Effect;
-use crate::proto::args::Args;
-use crate::types::{ClientId, Instant};
+use crate::proto::args::{Args, push_arg};
+use crate::types::{ClientId, ClusterTime, Instant};
 
 /// Shows monitors a command that failed validation. As in Redis, unknown commands and wrong arities
 /// are not shown.
@@ -50,14 +49,40 @@ pub fn show_monitors(
     let Some(client) = backend.clients.get(id) else {
         return;
     };
-    let line = monitor::line(
-        client.settings.database,
-        backend.replica.unix_time(now),
-        backend.clients.show_source(client),
-        command,
-        args,
-    );
-    monitors.show(&Bytes::from(line), &mut backend.clients, effects);
+    let (database, source) = (client.settings.database, backend.clients.show_source(client));
+    let time = backend.replica.unix_time(now);
+    let line = || format_line(database, time, &source, command, args);
+    monitors.show(line, &mut backend.clients, effects);
+}
+
+/// Formats a command. A large one is abbreviated as in the slow log, because quoting it would take
+/// seconds and up to four times its size.
+fn format_line(
+    database: u8,
+    time: ClusterTime,
+    source: &str,
+    command: &Spec,
+    args: Args<'_>,
+) -> Vec<u8> {
+    if args.encoded().len() <= limits::COMMAND_BYTES
+        && args.iter().all(|arg| arg.len() <= limits::VALUE_BYTES)
+    {
+        return monitor::line(database, time, source, command, args);
+    }
+    let (mut count, mut encoded) = (args.len().min(limits::MONITORED_ARGS), Vec::new());
+    for arg in args.iter().take(count) {
+        let (shown, rest) = arg.split_at(arg.len().min(limits::MONITORED_ARG_BYTES));
+        let suffix = match rest.len() {
+            0 => String::new(),
+            more => format!("... ({more} more bytes)"),
+        };
+        push_arg(&mut encoded, &[shown, suffix.as_bytes()].concat());
+    }
+    if count < args.len() {
+        push_arg(&mut encoded, format!("... ({} more arguments)", args.len() - count).as_bytes());
+        count += 1;
+    }
+    monitor::line(database, time, source, command, Args::new(count as u32, &encoded))
 }
 
 /// Passes what the scripts that ended in this turn have done to the monitors and to `ACL LOG`.
@@ -69,8 +94,8 @@ pub fn report_scripts(backend: &mut Backend, now: Instant, effects: &mut Vec<Eff
             Activity::Call(database, count, encoded) => {
                 let (args, time) = (Args::new(count, &encoded), backend.replica.unix_time(now));
                 let command = TABLE.named(args).expect("the script has called it");
-                let line = monitor::line(database, time, "lua", command, args).into();
-                backend.subscriptions.monitors().show(&line, &mut backend.clients, effects);
+                let line = || format_line(database, time, "lua", command, args);
+                backend.subscriptions.monitors().show(line, &mut backend.clients, effects);
             }
             Activity::Denied { user, reason, object } => backend.auth.log(LoggedDenial {
                 denial: Denial { reason, object },
@@ -81,5 +106,24 @@ pub fn report_scripts(backend: &mut Backend, now: Instant, effects: &mut Vec<Eff
                 count: 1,
             }),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_command_is_abbreviated() {
+        let mut encoded = Vec::new();
+        push_arg(&mut encoded, b"RPUSH");
+        push_arg(&mut encoded, b"jobs");
+        push_arg(&mut encoded, &vec![b'x'; limits::VALUE_BYTES + limits::MONITORED_ARG_BYTES]);
+        (3..40).for_each(|_| push_arg(&mut encoded, b"y"));
+        let command = TABLE.lookup(b"rpush").unwrap();
+        let line = format_line(0, ClusterTime(0), "lua", command, Args::new(40, &encoded));
+        let line = String::from_utf8(line).unwrap();
+        assert!(line.len() < 1024 && line.contains("x... (8388608 more bytes)\" \"y\""));
+        assert!(line.ends_with("\"y\" \"... (8 more arguments)\"\r\n"));
     }
 }

@@ -154,6 +154,7 @@ impl Subscriptions {
     #[inline]
     pub fn prepare_history(&self, config: &Settings, history: &mut History) {
         history.retain(self.retained(config));
+        history.retain_large(!self.watches.is_empty() || !self.proxied.history_keepers.is_empty());
         history.defer_eviction(!self.watches.is_empty() || !self.trackers.is_empty());
     }
 
@@ -434,7 +435,11 @@ impl Subscriptions {
         };
         let store = replica.store();
         let after = watch.from.unwrap_or(store.revision());
-        let floor = store.history().floor();
+        // A proxy moves a watch that has ended at a large value, until every node has refused it.
+        let lost = store.history().next_if_lost(after).filter(|(change, detail)| {
+            detail.database == database && change.key.starts_with(watch.prefix)
+        });
+        let floor = lost.map_or(store.history().floor(), |(change, _)| change.revision);
         if after < floor {
             let text = format!(
                 "COMPACTED {floor} changes up to this revision were discarded: read the keys \

@@ -29,8 +29,18 @@ impl Monitors {
         self.clients.remove(&client);
     }
 
-    /// Sends `line` to every monitor.
-    pub fn show(&self, line: &Bytes, clients: &mut Clients, effects: &mut Vec<Effect>) {
+    /// Sends a line to every monitor. It is not formatted if all of them are being closed, as they
+    /// are early in a long transaction.
+    pub fn show(
+        &self,
+        line: impl FnOnce() -> Vec<u8>,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.clients.iter().all(|monitor| clients.protocol(*monitor).is_none()) {
+            return;
+        }
+        let line = Bytes::from(line());
         for monitor in &self.clients {
             clients.push_or_cut(*monitor, line.clone(), effects);
         }

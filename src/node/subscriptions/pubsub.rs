@@ -5,6 +5,7 @@
 //!
 //! A proxy's subscriber gets each turn's messages in one push, together with the cursor after them.
 //! If its node fails, it can therefore continue on another: see [`super::resumption`].
+//! A large message has a push of its own, which its subscribers share.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -34,6 +35,10 @@ pub(super) type Name = Box<[u8]>;
 
 /// What it costs a delivery to pass over a subscriber that does not get the message.
 const SKIPPED_BYTES: usize = 16;
+
+/// The reasons for closing a subscriber.
+const BEHIND: &str = "its next messages have left the history";
+const TOO_MANY_COPIES: &str = "the copies of one message exceed the node's limit";
 
 /// The subscribers, each with the end of the history when it subscribed. Undelivered messages
 /// before that position are not for it.
@@ -118,17 +123,28 @@ fn message(
     parts: &[&[u8]],
 ) -> Bytes {
     let mut out = Vec::new();
-    begin(&mut out, protocol, if pattern.is_some() { 4 } else { 3 });
-    match pattern {
-        None => push_bulk(&mut out, name),
-        Some(pattern) => {
-            push_bulk(&mut out, b"pmessage");
-            push_bulk(&mut out, pattern);
-        }
-    }
-    push_bulk(&mut out, channel);
+    begin_message(&mut out, protocol, name, pattern, channel);
     push_bulk(&mut out, &parts.concat());
     Bytes::from(out)
+}
+
+/// Appends what precedes the text of a message.
+fn begin_message(
+    out: &mut Vec<u8>,
+    protocol: Protocol,
+    name: &[u8],
+    pattern: Option<&[u8]>,
+    channel: &[u8],
+) {
+    begin(out, protocol, if pattern.is_some() { 4 } else { 3 });
+    match pattern {
+        None => push_bulk(out, name),
+        Some(pattern) => {
+            push_bulk(out, b"pmessage");
+            push_bulk(out, pattern);
+        }
+    }
+    push_bulk(out, channel);
 }
 
 impl Subscribers {
@@ -416,6 +432,15 @@ impl Subscribers {
         }
     }
 
+    /// Whether a subscriber is due the message before `after`. See [`Delivery::live`].
+    #[inline]
+    fn lacks(&self, client: &ClientId, after: Position, live: Position) -> bool {
+        (after > live || self.resuming.get(client).is_some_and(|at| *at < after))
+            && !self.ended.contains_key(client)
+            // `END` marks an announcement, which a paused client could not get from the history.
+            && (after == Position::END || !self.paused.contains_key(client))
+    }
+
     /// Sends a message to the clients that subscribed before `after`, the position that follows the
     /// message. `parts` are only joined if there is a subscriber. Returns the cost that counts
     /// towards [`limits::PUBLISH_TURN_BYTES`].
@@ -427,12 +452,6 @@ impl Subscribers {
         delivery: &mut Delivery<'_>,
     ) -> usize {
         let Delivery { clients, effects, live, proxied } = delivery;
-        let lacks_it = |client| {
-            (after > *live || self.resuming.get(client).is_some_and(|at| *at < after))
-                && !self.ended.contains_key(client)
-                // `END` marks an announcement, which a paused client could not get from the history.
-                && (after == Position::END || !self.paused.contains_key(client))
-        };
         let likely = self.patterns.likely(channel);
         let mut steps = likely.len() * limits::PATTERN_COST_BYTES;
         let (mut cost, mut skipped) = (0, 0);
@@ -446,7 +465,7 @@ impl Subscribers {
         for (pattern, listeners) in by_name.into_iter().chain(by_pattern) {
             let mut encoded: [Option<Bytes>; 2] = [None, None];
             for (client, since) in listeners {
-                if *since >= after || !lacks_it(client) {
+                if *since >= after || !self.lacks(client, after, *live) {
                     skipped += SKIPPED_BYTES;
                     continue;
                 }
@@ -474,13 +493,89 @@ impl Subscribers {
             {
                 clients.notify_proxy(client, Note::Killed, effects);
             }
-            clients.drop_listener(
-                client,
-                "the copies of one message exceed the node's limit",
-                effects,
-            );
+            clients.drop_listener(client, TOO_MANY_COPIES, effects);
         }
         cost + steps + skipped
+    }
+
+    /// Like [`Subscribers::send_message`], for the large message between two positions.
+    ///
+    /// No cursor lies between the copies for a client's channel and patterns, so they form one push.
+    /// It starts with the note for a proxy, which other clients skip.
+    #[cold]
+    fn send_large(
+        &self,
+        cursors: Cursors<'_>,
+        [before, after]: [Position; 2],
+        change: &Change<'_>,
+        delivery: &mut Delivery<'_>,
+    ) -> usize {
+        let Delivery { clients, effects, live, proxied } = delivery;
+        let (channel, mut matching) = (change.key, self.patterns.likely(change.key));
+        let mut cost = matching.len() * limits::PATTERN_COST_BYTES;
+        matching.retain(|(pattern, _)| glob::matches_counted(pattern, channel, &mut cost));
+        let by_name = self.channels.get(channel).map(|listeners| (None, listeners));
+        let by_pattern = matching.into_iter().map(|(pattern, it)| (Some(pattern), it));
+        let mut receivers = BTreeMap::<ClientId, Vec<_>>::new();
+        for (pattern, listeners) in by_name.into_iter().chain(by_pattern) {
+            cost += listeners.len() * limits::WATCH_BYTES;
+            for (client, since) in listeners {
+                if *since < after && self.lacks(client, after, *live) {
+                    receivers.entry(*client).or_default().push(pattern);
+                }
+            }
+        }
+        let (label, note) = (self.label(b"message"), self.delivered(cursors, after));
+        let most_bytes = clients.large_push_limit().max(limits::PROXY_COPIES_BYTES);
+        let mut copied = 0;
+        for (client, patterns) in receivers {
+            if let Some(earlier) = proxied.remove(&client) {
+                let push = [self.delivered(cursors, before), earlier].concat();
+                clients.push_or_cut(client, push.into(), effects);
+            }
+            let Some(protocol) = clients.protocol(client) else { continue };
+            let text = match cursors.store.history().large_value(change) {
+                Some(text) if patterns.len() <= (most_bytes / text.len()).max(1) => text,
+                text => {
+                    // If the client resumed, it would end here again.
+                    clients.notify_proxy(client, Note::Killed, effects);
+                    let reason = if text.is_some() { TOO_MANY_COPIES } else { BEHIND };
+                    clients.drop_listener(client, reason, effects);
+                    continue;
+                }
+            };
+            let append = |out: &mut Vec<u8>, text: &[u8]| {
+                for pattern in &patterns {
+                    begin_message(out, protocol, &label, *pattern, channel);
+                    push_bulk(out, text);
+                }
+            };
+            // The name has the reference in place of the text.
+            let mut name = note.clone();
+            append(&mut name, change.value);
+            let push = match clients.find_large_push(&name) {
+                Some(push) => push,
+                None if copied > clients.large_budget().min(limits::PUSHED_BYTES) => {
+                    clients.drop_listener(client, TOO_MANY_COPIES, effects);
+                    continue;
+                }
+                None => {
+                    let mut bytes = Vec::with_capacity(name.len() + patterns.len() * text.len());
+                    bytes.extend_from_slice(&note);
+                    append(&mut bytes, text);
+                    copied += bytes.len();
+                    clients.add_large_push(name, bytes, effects)
+                }
+            };
+            let start = if clients.is_proxied(client) { 0 } else { note.len() };
+            clients.push_large(client, &push, start, effects);
+        }
+        cost + copied
+    }
+
+    /// The note that tells a proxy that its client has all messages up to `position`.
+    fn delivered(&self, cursors: Cursors<'_>, position: Position) -> Vec<u8> {
+        Note::Delivered { is_sharded: self.is_sharded, cursor: cursors.at(position) }.encode()
     }
 
     /// Sends a channel's subscribers a message that is not in the history. Clients of a proxy do
@@ -524,7 +619,6 @@ impl Subscribers {
         effects: &mut Vec<Effect>,
     ) {
         let (history, live) = (cursors.store.history(), self.left_at.take().unwrap_or(from));
-        const BEHIND: &str = "its next messages have left the history";
         self.resuming.retain(|client, position| {
             if !history.has_for_subscribers(*position) {
                 clients.drop_listener(*client, BEHIND, effects);
@@ -538,11 +632,21 @@ impl Subscribers {
         }
         let mut position = self.resuming.values().copied().fold(live, Position::min);
         let mut delivery = Delivery { clients, effects, live, proxied: BTreeMap::new() };
-        let mut cost = 0;
+        let (mut cost, mut before) = (0, position);
         while cost < limits::PUBLISH_TURN_BYTES
             && let Some((change, detail)) = history.next_for_subscribers(&mut position)
         {
-            cost += self.deliver_change(position, (&change, detail), flags, &mut delivery);
+            let is_own = change.kind == ChangeKind::Message && detail.is_special == self.is_sharded;
+            cost += match (is_own, detail.is_large) {
+                (true, true) => {
+                    self.send_large(cursors, [before, position], &change, &mut delivery)
+                }
+                (true, false) => {
+                    self.send_message(position, change.key, &[change.value], &mut delivery)
+                }
+                (false, _) => self.send_events(position, (&change, detail), flags, &mut delivery),
+            };
+            before = position;
         }
         let is_cut_short = cost >= limits::PUBLISH_TURN_BYTES;
         self.left_at = Some(position.max(live)).filter(|at| is_cut_short && *at < history.end());
@@ -551,9 +655,8 @@ impl Subscribers {
             is_cut_short && *at < live
         });
         for (client, messages) in delivery.proxied {
-            let cursor = cursors.at(self.position_of(client, history));
-            let note = Note::Delivered { is_sharded: self.is_sharded, cursor };
-            clients.push_or_cut(client, [note.encode(), messages].concat().into(), effects);
+            let note = self.delivered(cursors, self.position_of(client, history));
+            clients.push_or_cut(client, [note, messages].concat().into(), effects);
         }
     }
 
@@ -573,17 +676,14 @@ impl Subscribers {
         }
     }
 
-    /// Delivers one change. `after` is the position that follows it.
-    fn deliver_change(
+    /// Sends the keyspace events of one change. `after` is the position that follows it.
+    fn send_events(
         &self,
         after: Position,
         (change, detail): (&Change<'_>, Detail),
         flags: NotifyFlags,
         delivery: &mut Delivery<'_>,
     ) -> usize {
-        if change.kind == ChangeKind::Message && detail.is_special == self.is_sharded {
-            return self.send_message(after, change.key, &[change.value], delivery);
-        }
         // As in Redis, swapping databases emits no events.
         if change.command == swap::CODE {
             return 0;
@@ -634,8 +734,9 @@ impl Subscribers {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kv::machine::StateMachine;
     use crate::kv::state::store::Store;
-    use crate::types::LogIndex;
+    use crate::types::{LogIndex, Revision};
 
     fn cursors(store: &Store) -> Cursors<'_> {
         Cursors { store, next_entry: LogIndex(1) }
@@ -694,6 +795,46 @@ mod tests {
         let mut effects = Vec::new();
         subscribers.feed(cursors(&store), start, flags, &mut clients, &mut effects);
         assert!(matches!(effects[..], [Effect::Close { .. }]), "{effects:?}");
+    }
+
+    #[test]
+    fn subscribers_share_a_large_message_and_a_dropped_one_closes_only_its_subscriber() {
+        let (mut clients, mut subscribers) = (Clients::default(), Subscribers::default());
+        let (mut machine, start) = (StateMachine::default(), Position::default());
+        let ids = [0, 1, 2].map(|slot| clients.arrive_at(slot));
+        clients.find(ids[2]).unwrap().is_proxied = true;
+        for (id, channel) in ids.into_iter().zip([b"a", b"b", b"b"]) {
+            assert!(subscribers.begin(Kind::Channel, id, channel, start));
+        }
+        // The history has space for only the second large message.
+        let large = vec![0; limits::LARGE_REPLY_BYTES + 1];
+        let texts: [&[u8]; 4] = [&large, b"before", &large, b"after"];
+        for (channel, text) in [b"a", b"b", b"b", b"b"].into_iter().zip(texts) {
+            machine.history_mut().push(ChangeKind::Message, Revision::ZERO, channel, text, None);
+        }
+        let (store, mut effects) = (machine.store(), Vec::new());
+        subscribers.feed(cursors(store), start, NotifyFlags::default(), &mut clients, &mut effects);
+
+        assert_eq!(ids.map(|id| clients.get(id).unwrap().is_cut_off()), [true, false, false]);
+        let [_, direct, proxied] = ids.map(|id| {
+            let own = effects.iter().filter_map(|effect| match effect {
+                Effect::Push { client, bytes } if *client == id => Some(bytes),
+                _ => None,
+            });
+            own.collect::<Vec<_>>()
+        });
+        assert_eq!((direct.len(), proxied.len()), (3, 3));
+        assert_eq!(direct[1].as_ptr_range().end, proxied[1].as_ptr_range().end);
+        for (number, push) in proxied.into_iter().enumerate() {
+            let expected = message(Protocol::Resp2, b"message", None, b"b", &[texts[number + 1]]);
+            let Some((Some(Note::Delivered { cursor, .. }), rest)) = Note::split(push) else {
+                panic!("push {number} has no cursor");
+            };
+            assert!(expected == rest && expected == *direct[number]);
+            let mut position = store.history().after_cursor(cursor).unwrap();
+            let next = store.history().next(&mut position).map(|change| change.value);
+            assert!(next == texts.get(number + 2).copied());
+        }
     }
 
     /// Leftover work would keep waking the process, because nothing is fed without a subscriber.

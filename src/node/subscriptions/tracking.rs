@@ -251,7 +251,7 @@ impl Trackers {
             self.note_change(key, *revision, None, &mut invalidations);
         }
         let mut flushed = None;
-        while let Some(change) = history.next(&mut position) {
+        while let Some((change, _)) = history.next_detailed(&mut position) {
             match change.kind {
                 ChangeKind::Message => {}
                 ChangeKind::Cleared => {

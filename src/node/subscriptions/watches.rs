@@ -4,6 +4,8 @@
 //! history as its socket drains, and before that its prefix's [backlog](super::backlogs). It ends
 //! with COMPACTED if neither reaches back far enough. A slow watcher therefore holds bounded memory
 //! and delays no other client.
+//!
+//! A large value makes its watchers lag, and is sent in a push of its own that they share.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -96,11 +98,24 @@ pub struct Watches {
 struct Messages {
     bytes: Vec<u8>,
     starts: Vec<usize>,
+    /// A change with a large value is missing from them.
+    lacks_large: bool,
 }
 
 impl Messages {
+    /// The single event that `push` encodes.
+    fn event(push: fn(&mut Vec<u8>, &[u8], Revision), prefix: &[u8], revision: Revision) -> Self {
+        let mut bytes = Vec::new();
+        push(&mut bytes, &prefix[1..], revision);
+        Messages { bytes, starts: vec![0], lacks_large: false }
+    }
+
     /// Appends a message, and returns its size.
     fn add(&mut self, prefix: &[u8], change: &Change<'_>, detail: Detail) -> usize {
+        if detail.is_large {
+            self.lacks_large = true;
+            return 0;
+        }
         let start = self.bytes.len();
         self.starts.push(start);
         let push = if detail.is_special && change.kind == ChangeKind::Set {
@@ -445,7 +460,7 @@ impl Watches {
     ) {
         let group = self.groups.get_mut(prefix).expect("only watched prefixes have messages");
         group.was_notified = true;
-        let is_slice = messages.bytes.len() <= limits::WATCH_SLICE_BYTES;
+        let is_slice = messages.bytes.len() <= limits::WATCH_SLICE_BYTES && !messages.lacks_large;
         let mut shared = Shared::default();
         for (client, pace) in &mut group.members {
             if *pace != Pace::Live || has_ended(&self.ended, *client, prefix) {
@@ -520,8 +535,7 @@ impl Watches {
             }
             let is_too_slow = position.is_none() && *after < self.backlogs.floor(&prefix);
             if is_too_slow || position.is_none() && *after < saved_after {
-                let mut outgoing = Messages { bytes: Vec::new(), starts: vec![0] };
-                push_compacted(&mut outgoing.bytes, &prefix[1..], history.floor());
+                let outgoing = Messages::event(push_compacted, &prefix, history.floor());
                 clients.push(client, outgoing.in_protocol(protocol), effects);
                 if is_too_slow {
                     let reason = "more changes were waiting for it than this node can keep";
@@ -538,15 +552,15 @@ impl Watches {
                 cost += shared.insert(SharedScan::new(history, next, position)).cost;
             }
             let scan = shared.as_ref().filter(|scan| scan.after == *after);
-            let outgoing = match (&mut *position, scan) {
+            let (outgoing, large) = match (&mut *position, scan) {
                 (Some(_), Some(scan)) => {
                     let mut own = scan.changes_of(&prefix).into_iter();
-                    let outgoing = read_slice(|_| own.next(), &prefix, after, &mut budget);
+                    let (outgoing, large) = read_slice(|_| own.next(), &prefix, after, &mut budget);
                     // If the slice has ended early, the position is looked up again.
                     cost += own.len() * limits::PASSED_WORK;
-                    *position = (own.len() == 0).then_some(scan.end.1);
+                    *position = (own.len() == 0 && large.is_none()).then_some(scan.end.1);
                     *after = position.map_or(*after, |_| scan.end.0);
-                    outgoing
+                    (outgoing, large)
                 }
                 (Some(position), None) => {
                     read_slice(|_| history.next_detailed(position), &prefix, after, &mut budget)
@@ -568,7 +582,29 @@ impl Watches {
                 group.was_notified = true;
                 clients.push(client, outgoing.in_protocol(protocol), effects);
             }
-            if position.is_none_or(|next| next < history.end()) {
+            if let Some(change) = large {
+                let Some(value) = history.large_value(&change) else {
+                    // The progress event lets a proxy ask other nodes for exactly this change.
+                    let floor = history.floor().max(change.revision);
+                    let progress = Messages::event(push_progress, &prefix, *after);
+                    for event in [progress, Messages::event(push_compacted, &prefix, floor)] {
+                        clients.push(client, event.in_protocol(protocol), effects);
+                    }
+                    let reason = "its next large value is not in the history";
+                    clients.report(client, "ended a watch of", reason);
+                    self.end(client, &prefix);
+                    continue;
+                };
+                // If it must wait, a drain event starts the turn in which there is space again.
+                let change = Change { value, ..change };
+                if send_large(client, protocol, &prefix, &change, clients, effects) {
+                    *after = change.revision;
+                    budget = 0;
+                    group.was_notified = true;
+                    self.has_more = true;
+                }
+                (*position, *place) = (None, Some(self.queue.push(client, prefix, Revision::ZERO)));
+            } else if position.is_none_or(|next| next < history.end()) {
                 self.has_more = true;
                 *place = Some(self.queue.push(client, prefix, Revision::ZERO));
             } else if *after <= revision {
@@ -611,8 +647,7 @@ impl Watches {
             if std::mem::take(&mut group.was_notified) {
                 continue;
             }
-            let mut outgoing = Messages { bytes: Vec::new(), starts: vec![0] };
-            push_progress(&mut outgoing.bytes, &prefix[1..], revision);
+            let outgoing = Messages::event(push_progress, prefix, revision);
             let mut shared = Shared::default();
             for (client, pace) in &group.members {
                 if *pace == Pace::Live
@@ -673,14 +708,44 @@ impl Watches {
     }
 }
 
+/// Sends a change with a large value. Returns `false` if there is no memory for it yet.
+fn send_large(
+    client: ClientId,
+    protocol: Protocol,
+    prefix: &[u8],
+    change: &Change<'_>,
+    clients: &mut Clients,
+    effects: &mut Vec<Effect>,
+) -> bool {
+    let encode = |value: &[u8]| {
+        let capacity = watch_bytes(prefix) + change.key.len() + value.len();
+        let mut bytes = Vec::with_capacity(capacity);
+        push_change(&mut bytes, &prefix[1..], &Change { value, ..*change });
+        if protocol == Protocol::Resp2 {
+            as_arrays(&mut bytes, &[0]);
+        }
+        bytes
+    };
+    // The revision in the name identifies the value.
+    let name = encode(&[]);
+    let push = match clients.find_large_push(&name) {
+        Some(push) => push,
+        None if !clients.has_large_push_capacity() => return false,
+        None => clients.add_large_push(name, encode(change.value), effects),
+    };
+    clients.push_large(client, &push, 0, effects);
+    true
+}
+
 /// Reads one slice of a prefix's changes within `budget`, and advances `after`. `next` gets that
-/// revision, and returns the next change.
+/// revision, and returns the next change. A change with a large value ends the slice. It is returned
+/// separately, and `after` stops just before it.
 fn read_slice<'a>(
     mut next: impl FnMut(Revision) -> Option<(Change<'a>, Detail)>,
     prefix: &[u8],
     after: &mut Revision,
     budget: &mut usize,
-) -> Messages {
+) -> (Messages, Option<Change<'a>>) {
     let mut messages = Messages::default();
     while *budget > 0 && messages.bytes.len() < limits::WATCH_SLICE_BYTES {
         let Some((change, detail)) = next(*after) else {
@@ -693,18 +758,73 @@ fn read_slice<'a>(
             _ => prefix[0] == detail.database && change.key.starts_with(&prefix[1..]),
         };
         if concerns && change.revision > *after {
+            if detail.is_large {
+                *after = change.revision.prev();
+                return (messages, Some(change));
+            }
             messages.add(prefix, &change, detail);
             *budget = budget.saturating_sub(change.value.len());
         }
         *after = (*after).max(change.revision);
     }
-    messages
+    (messages, None)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::kv::state::store::Store;
+
+    #[test]
+    fn watchers_share_a_large_value_and_a_dropped_one_ends_only_its_watch() {
+        let (mut clients, mut effects) = (Clients::default(), Vec::new());
+        let (mut watches, mut store, zero) = (Watches::default(), Store::new(), Revision::ZERO);
+        let ids = [0, 1, 2].map(|slot| clients.arrive_at(slot));
+        for (id, prefix) in ids.into_iter().zip([b"\0a", b"\0b", b"\0b"]) {
+            assert!(watches.begin(Instant::ZERO, id, prefix, zero));
+        }
+        let (mut from, mut delivered) = (store.history().end(), zero);
+        let mut feed = |store: &Store, clients: &mut Clients| {
+            let (history, revision) = (store.history(), store.revision());
+            for _ in 0..4 {
+                watches.feed((history, zero), from, delivered, revision, clients, &mut effects);
+                (from, delivered) = (history.end(), revision);
+            }
+        };
+        feed(&store, &mut clients);
+        // The history has space for only the second large value.
+        let value = vec![0; limits::LARGE_REPLY_BYTES + 1];
+        store.set(b"a", &value, None);
+        store.set(b"b", b"before", None);
+        store.set(b"b", &value, None);
+        store.set(b"b", b"after", None);
+        feed(&store, &mut clients);
+        for id in ids {
+            clients.drained(id, usize::MAX);
+            watches.drained(id);
+        }
+        watches.feed(
+            (store.history(), zero),
+            from,
+            delivered,
+            delivered,
+            &mut clients,
+            &mut effects,
+        );
+
+        let [ended, one, other] = ids.map(|id| {
+            let own = effects.iter().filter_map(|effect| match effect {
+                Effect::Push { client, bytes } if *client == id => Some(bytes),
+                _ => None,
+            });
+            own.collect::<Vec<_>>()
+        });
+        assert!(ended.len() == 2 && ended[1].ends_with(b"compacted\r\n:1\r\n"));
+        assert!(one.len() == 3 && one == other && one[1].len() > value.len());
+        assert!(one[0].ends_with(b"before\r\n") && one[2].ends_with(b"after\r\n"));
+        assert_eq!(one[1].as_ptr(), other[1].as_ptr());
+        assert_eq!(ids.map(|id| watches.are_live(id)), [false, true, true]);
+    }
 
     /// Without a budget, 100,000 marks block the loop for 79 ms.
     #[test]
