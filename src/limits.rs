@@ -287,7 +287,8 @@ pub const TRANSACTION_WORK: u64 = 16 * 1024 * 1024;
 pub(crate) const TRANSACTION_REPLY_BYTES: usize = 64 * 1024 * 1024;
 
 /// Bytes of the commands that all clients of a node have queued between MULTI and EXEC, and of the
-/// keys that they watch. A command that would exceed it fails and aborts its transaction.
+/// keys that they watch. A command that would exceed it fails and aborts its transaction. A
+/// higher `limits.large_command_memory` replaces it.
 pub const TRANSACTIONS_BYTES: usize = 64 * 1024 * 1024;
 
 /// The overhead of a watched key in [`TRANSACTIONS_BYTES`]. The key's bytes count twice, because a

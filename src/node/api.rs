@@ -106,6 +106,12 @@ impl Node {
         self.frontend.data.uploader.bytes() + clients.block_bytes() + clients.parked_bytes().large
     }
 
+    #[cfg(feature = "testing")]
+    pub(crate) fn set_large_command_memory(&mut self, bytes: u64) {
+        self.backend.config.large_command_memory = bytes;
+        self.backend.clients.configure(&self.backend.config);
+    }
+
     /// Reports that a command of this size is arriving.
     pub(crate) fn expect_large_command(&mut self, bytes: usize) {
         self.backend.expect_copy(bytes);

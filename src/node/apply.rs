@@ -28,6 +28,7 @@ impl Node {
         let has_many_waiters = self.frontend.waits.blocking.is_large();
         self.backend.replica.machine_mut().bound_history(is_followed || has_many_waiters);
         let history = self.backend.replica.machine_mut().history_mut();
+        history.expire_large(now);
         self.backend.subscriptions.prepare_history(&self.backend.config, history);
         while self.backend.replica.can_apply(&budget)
             && !self.frontend.data.has_long_read()

@@ -115,7 +115,7 @@ settings! {
     think_ms = 20,
     /// Keys that the clients share.
     keys = 3,
-    /// The size of the largest value, in bytes.
+    /// The size of the largest value, in bytes. If it is odd, most writes are uploaded in parts.
     value_bytes = 8,
     /// Hellos per thousand that are lost, duplicated or delayed.
     hello_pm = 0,

@@ -101,8 +101,13 @@ pub fn script(seed: u64) -> Script {
     faults.sort_by_key(|fault| fault.at_ms);
     let mut script = Script { seed, settings, faults };
     proxy::configure(&mut script);
+    script.settings.value_bytes |= u64::from(seed % UPLOADS_IN >= UPLOADS_FROM);
     script
 }
+
+/// About a quarter of the seeds upload most of their writes in parts.
+const UPLOADS_IN: u64 = 185;
+const UPLOADS_FROM: u64 = 143;
 
 fn settings(random: &mut Xoshiro256PlusPlus) -> Settings {
     let mut settings = Settings::default();

@@ -63,7 +63,9 @@ impl Server {
             recovering: None,
         };
         let known = CommandSet((1..=THIS.known.0).nth_back(sets_behind).unwrap_or(1));
-        let node = Node::with_settings(&settings, recovered, self.boot.0, self.now());
+        let mut node = Node::with_settings(&settings, recovered, self.boot.0, self.now());
+        // About half of all writes are then uploaded in parts.
+        node.set_unsplit_bytes(48);
         self.node = Some(node.of_build(Build { known, ..THIS }));
         (self.inputs, self.requests) = Default::default();
     }

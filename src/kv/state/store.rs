@@ -323,6 +323,7 @@ impl Store {
         let share = self.used_bytes() / limits::HISTORY_IDLE_SHARE;
         let idle_limit = share.clamp(limits::HISTORY_IDLE_BYTES, limits::HISTORY_BYTES);
         self.history.bound(if has_subscribers { limits::HISTORY_BYTES } else { idle_limit });
+        self.history.bound_large(self.sizes().command_bytes);
     }
 
     pub(in crate::kv) fn history_mut(&mut self) -> &mut History {
@@ -524,7 +525,7 @@ impl Store {
             return self.revision;
         }
         let is_new = self.put_key(&self.locate(key), value, deadline, 0);
-        let detail = Detail { database: self.scope().database, is_special: false, is_new };
+        let detail = Detail { database: self.scope().database, is_new, ..Detail::default() };
         self.log_detailed(ChangeKind::Set, detail, key, value, reported_deadline);
         self.revision
     }
@@ -774,6 +775,10 @@ impl Store {
 
     /// Adds a published message to the change history. Uses no revision.
     pub(in crate::kv) fn publish(&mut self, channel: &[u8], message: &[u8], is_sharded: bool) {
+        // Nobody can subscribe to such a name, and it would empty the history.
+        if channel.len() > limits::VALUE_BYTES {
+            return;
+        }
         self.log_detailed(
             ChangeKind::Message,
             Detail { is_special: is_sharded, ..Detail::default() },

@@ -228,6 +228,7 @@ pub struct Clients {
     parked_bytes: ParkedBytes,
     /// Bytes of queued commands and watched keys, over all clients.
     block_bytes: usize,
+    large_command_memory: usize,
     pub stats: stats::CommandStats,
     /// The results of attempts by blocking commands.
     pub attempts: Vec<(ClientId, Reply)>,
@@ -269,6 +270,7 @@ impl Clients {
 
     pub fn configure(&mut self, config: &Settings) {
         self.reports_loading = config.reports_loading;
+        self.large_command_memory = config.large_command_memory as usize;
         self.large.memory = config.large_command_memory as usize;
     }
 
@@ -730,13 +732,26 @@ impl Clients {
         self.block_bytes
     }
 
-    /// Reserves `bytes` for queued commands or watched keys. Returns `false` at the limit.
-    pub fn reserve_block(&mut self, bytes: usize) -> bool {
-        let fits = self.block_bytes + bytes <= limits::TRANSACTIONS_BYTES;
-        if fits {
-            self.block_bytes += bytes;
+    /// Reserves `bytes` for queued commands or watched keys. Returns an error at the limit.
+    pub fn reserve_block(&mut self, bytes: usize) -> Result<(), String> {
+        let most = self.most_block_bytes();
+        if self.block_bytes + bytes > most {
+            let remedy = if most > limits::TRANSACTIONS_BYTES {
+                " (limits.large_command_memory)"
+            } else {
+                ""
+            };
+            return Err(format!(
+                "ERR queued commands and watched keys on this node exceed {} MiB{remedy}",
+                most >> 20
+            ));
         }
-        fits
+        self.block_bytes += bytes;
+        Ok(())
+    }
+
+    pub fn most_block_bytes(&self) -> usize {
+        self.large_command_memory.max(limits::TRANSACTIONS_BYTES)
     }
 
     /// Removes and returns the start of a client's next `WATCH`.

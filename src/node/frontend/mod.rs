@@ -270,7 +270,7 @@ impl Frontend {
             queue("LEADER_READ_REQUESTS", remote, limits::LEADER_READ_REQUESTS),
             // Each client may receive one turn's changes beyond the limit.
             queue("PUSHED_BYTES", clients.pushed_bytes(), 2 * limits::PUSHED_BYTES),
-            queue("TRANSACTIONS_BYTES", clients.block_bytes(), limits::TRANSACTIONS_BYTES),
+            queue("TRANSACTIONS_BYTES", clients.block_bytes(), clients.most_block_bytes()),
             // Each client waits for one thing at a time.
             queue(
                 "WAITING_CLIENTS",

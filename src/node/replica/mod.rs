@@ -220,7 +220,7 @@ impl Replica {
         ReadContext { store: self.store(), now: self.estimate(now), luck, is_logged: false }
     }
 
-    pub fn queues(&self) -> [Queue; 12] {
+    pub fn queues(&self) -> [Queue; 13] {
         let (withheld, in_flight, in_flight_bytes) = self.raft.held();
         let store = self.store();
         let received_most =
@@ -239,6 +239,11 @@ impl Replica {
                 "HISTORY_BYTES (remnants)",
                 store.history().remnant_bytes(),
                 limits::HISTORY_BYTES,
+            ),
+            queue(
+                "HISTORY_BYTES (large)",
+                store.history().large_bytes(),
+                limits::LARGE_COMMAND_BYTES,
             ),
             queue("SESSIONS", store.sessions().len() - pooled, limits::SESSIONS),
             queue(

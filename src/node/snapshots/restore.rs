@@ -262,7 +262,9 @@ fn apply(
                 && machine.admit(batch.id) == Verdict::Apply
             {
                 for (position, command) in batch.commands().enumerate() {
-                    during(Task::Logged(position, command), || {
+                    let uploaded = machine.uploaded(command);
+                    let whole = uploaded.as_ref().map_or(command, |it| it.command());
+                    during(Task::Logged(position, whole), || {
                         salvage.execute(machine, position, command)
                     });
                     observe(machine, position + 1)?;

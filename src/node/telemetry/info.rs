@@ -83,8 +83,6 @@ fn section_body(metrics: &Metrics<'_>, section: &str) -> String {
             ("client_sessions", metrics.store.sessions.to_string()),
             ("client_session_bytes", metrics.store.session_bytes.to_string()),
             ("upload_bytes", metrics.store.upload_bytes.to_string()),
-            ("max_value_bytes", metrics.store.sizes.value_bytes.to_string()),
-            ("max_command_bytes", metrics.store.sizes.command_bytes.to_string()),
         ]),
         "memory" => {
             let (used, host) = (metrics.store.used_bytes, metrics.process.host);
@@ -283,6 +281,8 @@ pub fn raft_section(metrics: &Metrics<'_>) -> String {
         ("raft_durable_index", metrics.raft.durable_index.to_string()),
         ("raft_commit_index", status.commit_index.to_string()),
         ("raft_applied_index", status.last_applied.to_string()),
+        ("raft_max_value_bytes", metrics.store.sizes.value_bytes.to_string()),
+        ("raft_max_command_bytes", metrics.store.sizes.command_bytes.to_string()),
         ("raft_command_set", metrics.raft.command_set.to_string()),
         ("raft_command_set_known", metrics.raft.known_command_set.to_string()),
         ("raft_command_set_awaits", list(&metrics.raft.awaited_for_upgrade)),

@@ -113,6 +113,11 @@ impl Cluster {
         self.world.node_mut(id).expect("a running server").set_leader_priority(priority);
     }
 
+    /// Sets a running node's `limits.large_command_memory` until it restarts.
+    pub fn set_large_command_memory(&mut self, id: ServerId, bytes: u64) {
+        self.world.node_mut(id).expect("a running server").set_large_command_memory(bytes);
+    }
+
     /// Turns on a running node's daily comparison until it restarts.
     pub fn enable_comparisons(&mut self, id: ServerId) {
         self.world.node_mut(id).expect("a running server").enable_comparisons();

@@ -27,6 +27,8 @@ const STARTS_PER_BACKOFF: u32 = 10;
 
 /// Parts are small here, so that a cheap script takes many entries.
 const PART_BYTES: usize = 2048;
+/// In the runs that upload most writes, only one as short as `INCR counter` stays whole.
+const UNSPLIT_BYTES: usize = 24;
 
 impl World {
     /// Starts a node from its disk.
@@ -144,6 +146,9 @@ impl World {
                 .of_build(server.build);
         node.set_script_timer(scripts::SETTINGS.timer);
         node.set_part_bytes(PART_BYTES);
+        if self.script.settings.value_bytes % 2 == 1 {
+            node.set_unsplit_bytes(UNSPLIT_BYTES);
+        }
         node.recall_panics(server.panics.saved());
         let newest = node.raft().snapshot().map(|(id, _)| id.index);
         node.recall_copy(server.copied_at.min(newest.unwrap_or_default()));

@@ -1,7 +1,7 @@
 //! The released bytes of every kind of peer note. They also seed the fuzz target `node_input`.
 
 use raftkv::proto::peer_note::{
-    Alive, CensusChunk, Contents, Memory, OldestWaiter, PeerNote, Priority,
+    Alive, CensusChunk, Contents, LargeNote, Memory, OldestWaiter, PeerNote, Priority,
 };
 use raftkv::types::{Boot, Incarnation, LogIndex, ServerId, Term};
 
@@ -21,7 +21,15 @@ fn u64s(numbers: &[u64]) -> Vec<u8> {
 /// A name for each note, the note and its bytes.
 pub fn samples() -> Vec<(&'static str, PeerNote<'static>, Vec<u8>)> {
     let memory = Memory { default_limit: 1 << 30, machine: 7 };
-    let usual = Alive { hears_receiver: true, memory, hold: None, is_halted: false, backlog: 0 };
+    let usual = Alive {
+        hears_receiver: true,
+        memory,
+        hold: None,
+        is_halted: false,
+        backlog: 0,
+        large: LargeNote::default(),
+    };
+    let large = LargeNote { command_bytes: 16 << 20, delay: std::time::Duration::from_millis(48) };
     let alive = |hold, is_halted| PeerNote::Alive(Alive { hold, is_halted, ..usual });
     let alive_bytes =
         |rest: &[u8]| args(&[b"alive", &[&[1], &*u64s(&[1 << 30, 7]), rest].concat()]);
@@ -47,6 +55,11 @@ pub fn samples() -> Vec<(&'static str, PeerNote<'static>, Vec<u8>)> {
             "note-alive-replaying",
             PeerNote::Alive(Alive { hold: Some((false, Boot(4))), backlog: 9000, ..usual }),
             alive_bytes(&[&[0], &*u64s(&[4]), &[0], &*u64s(&[9000])].concat()),
+        ),
+        (
+            "note-alive-large",
+            PeerNote::Alive(Alive { hold: Some((false, Boot(4))), large, ..usual }),
+            alive_bytes(&[&[0], &*u64s(&[4]), &[0], &*u64s(&[0, 16 << 20, 48])].concat()),
         ),
         ("note-alive", alive(Some((true, Boot(2))), false), alive_bytes(b"\x01\x02\0\0\0\0\0\0\0")),
         (

@@ -36,6 +36,7 @@ mod tracking;
 mod transactions;
 mod truncation;
 mod unsubscribing;
+mod uploads;
 mod values;
 mod versions;
 mod waiters;

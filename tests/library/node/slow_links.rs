@@ -13,7 +13,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// What each of two followers gets from the leader if every node can send 3 MB/s.
 const LINK_KIB: u64 = 1465;
 
-fn with_delay(delay_us: u64) -> (Cluster, ServerId) {
+pub(super) fn with_delay(delay_us: u64) -> (Cluster, ServerId) {
     with_timeout(delay_us, 2500)
 }
 
@@ -117,15 +117,17 @@ fn a_bulk_load_is_fast_although_every_commit_takes_long() {
 
 #[test]
 fn a_large_write_is_not_resent_while_it_is_on_its_way() {
-    for bytes in [800_000, 1_500_000, 2_200_000] {
+    for bytes in [800_000, 1_150_000, 1_500_000, 2_200_000] {
         let (mut cluster, leader) = with_delay(1000);
         let [follower, _] = followers(&cluster, leader);
         store(&mut cluster, follower, 1);
-        let last = |cluster: &Cluster| cluster.node(leader).unwrap().status().last_log_index;
-        let before = last(&cluster);
+        let logged = |cluster: &Cluster| cluster.node(leader).unwrap().raft().log().total_bytes();
+        let before = logged(&cluster);
         let client = load(&mut cluster, follower, 1, bytes);
         cluster.run_for(5 * SECOND);
-        assert_eq!((cluster.replies(client), last(&cluster)), (vec![ok()], before.next()));
+        assert_eq!(cluster.replies(client), [ok()]);
+        // The smallest part has 64 KiB, so not even one was logged twice.
+        assert!((bytes..bytes + 20_000).contains(&(logged(&cluster) - before)));
     }
 }
 

@@ -306,6 +306,7 @@ fn optimistic_locking_loses_no_update() {
 #[test]
 fn queued_commands_are_bounded_per_node_and_discard_frees_the_budget() {
     let (mut cluster, leader) = bootstrapped(6);
+    cluster.set_large_command_memory(leader, 0);
     let value = "v".repeat(7 << 20);
     let set = format!("SET a {value}");
     // Nine such commands are queued by clients that stay; the tenth does not fit.
@@ -428,6 +429,7 @@ fn watched_keys_are_limited_and_count_as_transaction_arguments() {
 #[test]
 fn revisions_for_a_repeated_watch_share_the_budget_of_transactions() {
     let (mut cluster, leader) = bootstrapped(6);
+    cluster.set_large_command_memory(leader, 0);
     let rewatch = format!("PROXY REWATCH {}", "\0".repeat(8 + (512 << 10)));
     let clients: Vec<Connection> = (0..129).map(|_| cluster.connect(leader)).collect();
     // A second command replaces the first one's revisions.

@@ -171,7 +171,8 @@ impl Store {
         if self.has_savepoint() {
             return;
         }
-        let detail = Detail { database: self.scope().database, is_special: true, is_new };
+        let detail =
+            Detail { database: self.scope().database, is_special: true, is_new, is_large: false };
         // An event can have any length, because it may carry the name of a consumer group.
         let value = [&[class], event.as_bytes()].concat();
         self.log_detailed(ChangeKind::Set, detail, key, &value, None);

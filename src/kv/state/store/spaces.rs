@@ -200,7 +200,7 @@ impl Store {
     /// Removes keys of the selected database, and returns whether it is empty now.
     pub(in crate::kv) fn flush_slice(&mut self) -> bool {
         let database = self.scope().database;
-        let detail = Detail { database, is_special: true, is_new: false };
+        let detail = Detail { database, is_special: true, ..Detail::default() };
         if (0..limits::DATABASES).all(|other| other == database || self.count_in(other).0 == 0) {
             self.clear_with(detail);
             return true;

@@ -100,9 +100,7 @@ fn rewatch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     }
     let carried = CarriedWatch { start, keys: keys.iter().map(revision).collect() };
     call.backend.clients.take_carried_watch(call.id);
-    if !call.backend.clients.reserve_block(carried.bytes()) {
-        return Err(CommandError::TransactionsFull.into());
-    }
+    call.backend.clients.reserve_block(carried.bytes())?;
     call.client().block.carried = Some(Box::new(carried));
     Ok(Reply::OK)
 }
