@@ -323,6 +323,25 @@ fn splice(node: &mut Vec<u8>, old: Range<usize>, new: &[u8]) {
     node.truncate(length + new.len() - old.len());
 }
 
+/// Like [`spliced`], but builds the result in the memory of `new` if that is large.
+fn merged(node: &[u8], old: Range<usize>, mut new: Vec<u8>) -> Vec<u8> {
+    if new.len() <= ROOT_ENTRY_BYTES {
+        return spliced(node, old, &new);
+    }
+    new.reserve_exact(node.len() - old.len() + END_PADDING_BYTES);
+    splice(&mut new, 0..0, &node[..old.start]);
+    new.extend_from_slice(&node[old.end..]);
+    new
+}
+
+/// The shortest lower bound for the leaf `right` that is above the keys of the leaf `left`.
+fn separator(left: &[u8], right: &[u8]) -> Vec<u8> {
+    let ends = Entries(left).last().zip(Entries(right).next());
+    let ((last, _), (first, _)) = ends.expect("no leaf is empty");
+    let shared = last.iter().zip(first).take_while(|(left, right)| left == right).count();
+    first[..first.len().min(shared + 1)].to_vec()
+}
+
 /// The position of an entry in its leaf.
 #[derive(Debug, Clone, Copy)]
 struct Place {
@@ -620,6 +639,9 @@ impl Collection {
         match change {
             Change::None => {}
             Change::Count(at, count) => root[at..][..COUNT_BYTES].copy_from_slice(&count),
+            Change::Entries(old, new) if new.len() > ROOT_ENTRY_BYTES => {
+                root = merged(&root, old, new)
+            }
             Change::Entries(old, new) => splice(&mut root, old, &new),
         }
         self.is_changed |= edit.removed > 0 || edit.insert.count > 0;
@@ -656,6 +678,12 @@ impl Collection {
         page.map_or(&self.root, |page| node_in(store, page))
     }
 
+    /// The lower bound in the entry at this offset of an inner node.
+    fn bound_at(&self, store: &Store, page: Option<Page>, offset: usize) -> Vec<u8> {
+        let entry = Entries(&self.node(store, page)[offset..]).next();
+        entry.expect("an entry starts there").0.to_vec()
+    }
+
     /// Edits the pages below a node, which is the root if `page` is `None`. The caller changes the
     /// node itself.
     fn edit_node(
@@ -690,15 +718,34 @@ impl Collection {
             Change::Entries(old, entry) if height == 1 && old.len() == entry.len() => {
                 store.patch_page(below, old.start, &entry)
             }
+            // Entries next to a large one get pages of their own, so that it is not copied.
+            Change::Entries(old, entries)
+                if height == 1
+                    && count == 1
+                    && old.is_empty()
+                    && node_in(store, below).len() > ROOT_ENTRY_BYTES
+                    && store.command_set().has_large_values() =>
+            {
+                let bound = self.bound_at(store, page, start);
+                if old.start == 0 {
+                    let middle = separator(&entries, node_in(store, below));
+                    self.write_split(store, entries, 0, (&bound, None), &mut new);
+                    push_child(&mut new, &middle, number, count);
+                } else {
+                    let middle = separator(node_in(store, below), &entries);
+                    push_child(&mut new, &bound, number, count);
+                    self.write_split(store, entries, 0, (&middle, None), &mut new);
+                }
+                return Change::Entries(entry, new);
+            }
             Change::Entries(old, entries) => {
-                let changed = spliced(node_in(store, below), old, &entries);
+                let changed = merged(node_in(store, below), old, entries);
                 if changed.is_empty() {
                     store.remove_page(below.key);
                     return Change::Entries(entry, new);
                 }
                 if is_oversized(&changed, height - 1) {
-                    let mut entries = Entries(&self.node(store, page)[start..]);
-                    let bound = entries.next().expect("it was just read").0.to_vec();
+                    let bound = self.bound_at(store, page, start);
                     self.write_split(store, changed, height - 1, (&bound, Some(number)), &mut new);
                     return Change::Entries(entry, new);
                 }
@@ -733,12 +780,29 @@ impl Collection {
     fn write_split(
         &self,
         store: &mut Store,
-        node: Vec<u8>,
+        mut node: Vec<u8>,
+        height: u8,
+        first: (&[u8], Option<u64>),
+        parent: &mut Vec<u8>,
+    ) {
+        node.reserve_exact(PADDING_BYTES);
+        node.extend_from_slice(&[0; PADDING_BYTES]);
+        self.write_pages(store, &mut node, height, first, parent);
+    }
+
+    /// [`Collection::write_split`] for a buffer with a node and [`PADDING_BYTES`] further bytes.
+    /// Those hold a page's padding while it is written, so that only the store copies the entries.
+    fn write_pages(
+        &self,
+        store: &mut Store,
+        buffer: &mut [u8],
         height: u8,
         (bound, number): (&[u8], Option<u64>),
         parent: &mut Vec<u8>,
     ) {
-        if !is_oversized(&node, height) {
+        let length = buffer.len() - PADDING_BYTES;
+        let node = &buffer[..length];
+        if !is_oversized(node, height) {
             // Freeing outpaces allocation, however fast collections are replaced.
             store.sweep_pages(SWEEP_PER_PAGE);
             let number = number.unwrap_or_else(|| store.take_revision().0);
@@ -746,21 +810,24 @@ impl Collection {
                 parent,
                 bound,
                 number,
-                Entries(&node).map(|(_, value)| if height == 0 { 1 } else { child(value).1 }).sum(),
+                Entries(node).map(|(_, value)| if height == 0 { 1 } else { child(value).1 }).sum(),
             );
-            let size = page_size(node.len());
-            return store.put_page(PageKey::new(self.id, number), &padded(node, size));
+            let size = page_size(length);
+            let mut padding = [(size - length) as u8; PADDING_BYTES];
+            buffer[length..].swap_with_slice(&mut padding);
+            store.put_page(PageKey::new(self.id, number), &buffer[..size]);
+            return buffer[length..].swap_with_slice(&mut padding);
         }
-        let mut rest = Entries(&node);
-        let (last, _) = rest.nth(rest.count() / 2 - 1).expect("it has several entries");
-        let (left, right) = node.split_at(node.len() - rest.0.len());
-        let (mut middle, _) = rest.next().expect("it has several entries");
-        if height == 0 {
-            let shared = last.iter().zip(middle).take_while(|(left, right)| left == right).count();
-            middle = &middle[..middle.len().min(shared + 1)];
-        }
-        self.write_split(store, left.to_vec(), height, (bound, number), parent);
-        self.write_split(store, right.to_vec(), height, (middle, None), parent);
+        let mut rest = Entries(node);
+        rest.nth(rest.count() / 2 - 1);
+        let half = length - rest.0.len();
+        let middle = match height {
+            0 => separator(&node[..half], rest.0),
+            _ => rest.next().expect("it has several entries").0.to_vec(),
+        };
+        let left = &mut buffer[..half + PADDING_BYTES];
+        self.write_pages(store, left, height, (bound, number), parent);
+        self.write_pages(store, &mut buffer[half..], height, (&middle, None), parent);
     }
 }
 
@@ -778,8 +845,12 @@ mod tests {
 
     #[test]
     fn runs_and_huge_elements_match_a_list_and_keep_the_root_small() {
+        [CommandSet::FIFTH, CommandSet::SEVENTH].into_iter().for_each(compare_with_a_list);
+    }
+
+    fn compare_with_a_list(set: CommandSet) {
         let (store, rng) = (&mut Store::new(), Rng::new(1));
-        store.raise(CommandSet::FIFTH);
+        store.raise(set);
         let (mut list, mut model) = (Collection::new(Kind::List), Vec::<Vec<u8>>::new());
         let below = |bound: usize| rng.draw() as usize % bound;
         for step in 0..3000_usize {
@@ -808,6 +879,23 @@ mod tests {
         }
         while list.remove_at(store, 0, 99) > 0 {}
         assert_eq!((list.count(), store.stored()), (0, 0));
+    }
+
+    #[test]
+    fn entries_next_to_a_large_one_do_not_copy_it() {
+        let (store, large) = (&mut Store::new(), vec![7; 1 << 20]);
+        store.raise(CommandSet::SEVENTH);
+        let mut tree = Collection::new(Kind::Stream);
+        tree.insert(store, (b"mm", &large));
+        let budget = store.work().until(large.len() as u64);
+        let keys = ["a", "z", "m", "mma", "ml", "mn"].map(str::as_bytes);
+        for key in keys {
+            tree.insert(store, (key, key));
+        }
+        assert!(keys.into_iter().all(|key| tree.get(store, key) == Some(key)));
+        assert!(tree.seek(store, b"mm") == (3, Some(&large[..])));
+        assert!(keys.into_iter().all(|key| tree.remove(store, key)));
+        assert!(!store.work().is_over(budget));
     }
 
     #[test]
