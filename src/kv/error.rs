@@ -57,7 +57,8 @@ pub enum CommandError {
     IncrementOverflow,
     /// The decrement cannot be negated.
     DecrementOverflow,
-    /// The value would grow past [`limits::VALUE_BYTES`].
+    /// The value would grow past [`limits::VALUE_BYTES`] or, from command set 7 on,
+    /// [`limits::LARGE_VALUE_BYTES`].
     ValueTooLong,
     /// A key is longer than [`limits::KEY_BYTES`].
     KeyTooLong,

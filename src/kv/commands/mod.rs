@@ -3,3 +3,5 @@
 pub(crate) mod collections;
 pub(crate) mod data;
 pub(crate) mod server;
+#[cfg(test)]
+mod sizes_tests;

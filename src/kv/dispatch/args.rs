@@ -3,7 +3,8 @@
 
 use super::{Access, Outcome, SYNTAX, Stop, Target, Visitor};
 use crate::kv::error::CommandError;
-use crate::proto::args::Args;
+use crate::limits;
+use crate::proto::args::{Args, push_arg};
 use crate::proto::integer::parse_integer;
 
 /// Arguments that can be indexed; see [`super::Call::operands`].
@@ -39,6 +40,18 @@ pub fn float(arg: &[u8]) -> Option<f64> {
 /// Takes an option's operand from the front of `rest`.
 pub fn operand<'a>(rest: &mut ArgSlice<'a>) -> Outcome<&'a [u8]> {
     rest.split_off_first().copied().ok_or(SYNTAX)
+}
+
+/// The three encoded arguments that `MONITOR` shows for a command of more than
+/// [`limits::COMMAND_BYTES`], which would take too long to format.
+pub fn abbreviate(args: Args<'_>) -> Vec<u8> {
+    let more = format!("... ({} more arguments)", args.len().saturating_sub(2));
+    let [name, first] = [0, 1].map(|position| args.get(position).unwrap_or_default());
+    let mut encoded = Vec::new();
+    for arg in [name, first, more.as_bytes()] {
+        push_arg(&mut encoded, &arg[..arg.len().min(limits::KEY_BYTES)]);
+    }
+    encoded
 }
 
 /// Visits the keys of a command such as `ZUNION numkeys key ...`, whose `numkeys` argument is at

@@ -428,7 +428,7 @@ impl<'s> Call<'s> {
                 break;
             };
             visit(&mut self.job, rank, entry);
-            self.job.out.check_size()?;
+            self.job.out.check_size(self.store())?;
             if self.executor.is_spent() && !self.job.left.is_empty() {
                 return Err(Stop::Pause);
             }

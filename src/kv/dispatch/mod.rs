@@ -43,6 +43,7 @@ pub mod logged;
 mod output;
 mod running;
 mod signature;
+pub mod sizes;
 mod spec;
 mod table;
 
@@ -67,7 +68,7 @@ pub mod prelude {
     pub use super::args::{ArgSlice, at_least, counted_keys, ensure, integer, is, operand};
     pub use super::{
         Access, Call, Expansion, Flags, Group, Keys, LocalCall, Open, Outcome, SYNTAX, Spec, Stop,
-        Target, Trait, Visitor, do_nothing, help, list_subcommands, string_at,
+        Target, Trait, Visitor, do_nothing, help, list_subcommands, sizes, string_at,
     };
     pub use crate::kv::error::CommandError;
     pub use crate::proto::args::Args;

@@ -3,6 +3,9 @@
 //! An [`Output`] encodes each item into one buffer as it is added, in the client's protocol. That
 //! avoids an allocation for each item, and lets a handler check the size of its reply as it grows.
 
+use super::Outcome;
+use super::sizes::ReplyLimit;
+use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::reply::{Protocol, Reply, push_bulk, push_count};
 
@@ -45,7 +48,7 @@ impl Output {
     pub fn nested(&mut self, length: usize, write: impl FnOnce(&mut Output)) {
         push_count(&mut self.bytes, b'*', length);
         write(self);
-        self.count -= length - 1;
+        self.count = self.count + 1 - length;
     }
 
     /// Adds two items, or one array of both if `is_nested`.
@@ -71,12 +74,13 @@ impl Output {
     }
 
     /// Fails if the reply is too large to send.
-    pub fn check_size(&self) -> Result<(), &'static str> {
-        if self.bytes.len() <= limits::CLIENT_OUTPUT_BYTES + self.extra_bytes {
-            Ok(())
-        } else {
-            Err("ERR the reply exceeds 64 MiB; read it in ranges or with a scan")
-        }
+    #[inline]
+    pub fn check_size(&self, store: &Store) -> Outcome<()> {
+        const LIMIT: ReplyLimit = ReplyLimit {
+            basic_bytes: limits::CLIENT_OUTPUT_BYTES,
+            error: ["ERR the reply exceeds", "; read it in ranges or with a scan"],
+        };
+        LIMIT.check(store, self.bytes.len().saturating_sub(self.extra_bytes), self.count == 1)
     }
 
     /// Takes the items as an array.

@@ -242,6 +242,7 @@ pub struct Spec {
     pub code: u16,
     pub version: CommandSet,
     pub check: Check,
+    pub(super) basic_size_check: Option<Check>,
     pub flags: Flags,
     traits: u64,
     pub keys: Keys,
@@ -296,6 +297,7 @@ impl Spec {
             code,
             version,
             check: |_| Ok(()),
+            basic_size_check: None,
             flags,
             traits: 0,
             keys: Keys::NONE,
@@ -330,6 +332,8 @@ impl Spec {
         /// `MULTI` such an error is reported at `EXEC`, and inside `TXN` it refuses the whole
         /// `TXN`. In a session, the refused command does not use up its sequence number.
         check: Check;
+        /// Sets the stricter `check` that applies before command set 7, while values are smaller.
+        basic_size_check: Check => Some;
         /// The positions of its keys.
         keys: Keys;
         /// Its group in `COMMAND DOCS`, which implies ACL categories. A command of the string or

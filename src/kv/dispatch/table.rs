@@ -19,6 +19,7 @@ use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::batch::BatchCommand;
 use crate::proto::reply::{Reply, escape_echo};
+use crate::types::CommandSet;
 
 /// Every log code is below this.
 pub const CODE_LIMIT: usize = 1024;
@@ -213,6 +214,26 @@ impl Table {
             return Err(CommandError::TooManyNames);
         }
         (spec.check)(args)
+    }
+
+    /// Refuses a resolved command that [`Table::check`] accepts only because command set 7 has
+    /// larger values, if `set` is earlier.
+    #[inline]
+    pub fn check_under(
+        &self,
+        set: CommandSet,
+        spec: &Spec,
+        args: Args<'_>,
+    ) -> Result<(), CommandError> {
+        if set.has_large_values() {
+            return Ok(());
+        }
+        let check =
+            |spec: &Spec, args: Args<'_>| spec.basic_size_check.map_or(Ok(()), |check| check(args));
+        if spec.code != logged::TXN {
+            return check(spec, args);
+        }
+        clauses::branches(args).try_for_each(|(_, args)| check(self.named(args)?, args))
     }
 
     /// A `TXN` is refused whole unless each of its commands is valid.

@@ -147,6 +147,15 @@ pub(super) fn arguments(args: Args<'_>, keys: i64) -> Outcome<(usize, Args<'_>)>
     Ok((keys, args.skip(3)))
 }
 
+/// Refuses a huge source before it is hashed or copied. The compiler has the exact limit, but does
+/// not count the shebang line, with which one script could displace the whole cache.
+pub(super) fn check_source(store: &Store, source: &[u8]) -> Outcome<()> {
+    ensure(
+        source.len() <= limits::VALUE_BYTES || !store.command_set().has_large_values(),
+        "ERR a script must be at most 1 MiB of source text",
+    )
+}
+
 fn run(call: &mut Call<'_>, args: Args<'_>, named: Named) -> Outcome {
     let (Some(first), Some(second), true) = (args.get(1), args.get(2), call.spec.takes(args.len()))
     else {
@@ -157,6 +166,9 @@ fn run(call: &mut Call<'_>, args: Args<'_>, named: Named) -> Outcome {
         _ => (first, Some(arguments(args, integer(second)?)?)),
     };
     let (is_by_digest, is_read_only) = (named == Named::ByDigest, !call.spec.is_write());
+    if !is_by_digest {
+        check_source(call.store(), name)?;
+    }
     drive::run(call, &Eval { name, is_by_digest, is_read_only, arguments })
 }
 

@@ -175,6 +175,7 @@ fn load(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     if let Some(unknown) = options.iter().find(|option| !is(option, REPLACE)) {
         return Err(format!("ERR Unknown option given: {}", shown(unknown)).into());
     }
+    commands::check_source(call.store(), input)?;
     shebang::library_name(input).map_err(|problem| format!("{problem:.400}"))?;
     let policy = if options.is_empty() { APPEND } else { REPLACE };
     drive::run(call, &Loading { input, is_payload: false, policy, bodies: Default::default() })

@@ -7,8 +7,9 @@ use super::lua::{Event, Run, Ticket};
 use super::outcome::{COPY_BYTES, push_write_head};
 use super::{Halt, Timer, shebang};
 use crate::kv::acl::{self, Denial};
+use crate::kv::dispatch::args::abbreviate;
 use crate::kv::dispatch::audience::{count_receivers, describe};
-use crate::kv::dispatch::{Executor, Flags, Group, Resume, Spec, Trait};
+use crate::kv::dispatch::{Executor, Flags, Group, Resume, Spec, Trait, sizes};
 use crate::kv::error::CommandError;
 use crate::kv::state::buffer;
 use crate::kv::state::collection::Kind;
@@ -17,7 +18,7 @@ use crate::kv::state::scope::Scope;
 use crate::kv::state::scripts::{Activity, Question, Usage};
 use crate::kv::state::store::Store;
 use crate::limits;
-use crate::proto::args::{Args, push_arg};
+use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::Reply;
 
@@ -28,8 +29,8 @@ const FULL_DISK_GROWTH_BYTES: usize = 16 * 1024;
 /// A line of `MONITOR` is at least this much longer than the encoded arguments of a short command.
 const MONITOR_LINE_BYTES: usize = 24;
 
-/// The largest `XADD`. A stream entry is one record, which must fit in a snapshot. Only a script
-/// can reach this size, because [`limits::COMMAND_BYTES`] bounds a client's commands.
+/// The largest `XADD`, unless a client's command may be larger. A stream entry is one record, and
+/// releases up to 0.4.0 cannot read a larger one from a snapshot.
 const STREAM_ENTRY_BYTES: usize = limits::SNAPSHOT_RECORD_BYTES - 1024 * 1024;
 
 /// The script time that one [`Question`] counts as.
@@ -227,14 +228,11 @@ impl Host {
         self.call = Some((command, request, None));
     }
 
-    /// A call that is longer than any client's command would take too long to format.
     fn report_call(&mut self, args: Args<'_>) {
-        let shown = args.first(2).filter(|_| args.encoded().len() > limits::COMMAND_BYTES);
-        let (mut count, mut encoded) = (args.len(), shown.unwrap_or(args).encoded().to_vec());
-        if shown.is_some() {
-            push_arg(&mut encoded, format!("... ({} more arguments)", count - 2).as_bytes());
-            count = 3;
-        }
+        let (count, encoded) = match args.encoded().len() > limits::COMMAND_BYTES {
+            true => (3, abbreviate(args)),
+            false => (args.len(), args.encoded().to_vec()),
+        };
         let bytes = encoded.len();
         self.report(Activity::Call(self.scope.database, count as u32, encoded), bytes);
     }
@@ -314,22 +312,14 @@ impl Host {
         if !is_data && !command.has(Trait::InScripts) {
             return Err(error("ERR This Redis command is not allowed from script"));
         }
-        if args.encoded().len() > limits::VALUE_BYTES
-            && args.iter().any(|arg| arg.len() > limits::VALUE_BYTES)
-        {
-            return Err(Reply::Error(
-                format!("ERR an argument exceeds {} MiB", limits::VALUE_BYTES >> 20).into(),
-            ));
-        }
-        let adds_entry = command.kind == Some(Kind::Stream) && command.has(Trait::Pushes);
-        if adds_entry && args.encoded().len() > STREAM_ENTRY_BYTES {
-            return Err(Reply::Error(
-                format!("ERR a stream entry exceeds {} MiB", STREAM_ENTRY_BYTES >> 20).into(),
-            ));
+        if args.encoded().len() > limits::VALUE_BYTES {
+            check_sizes(executor.store(), command, args)
+                .map_err(|text| Reply::Error(text.into()))?;
         }
         executor.table.resolve(args).map_err(|invalid| invalid.reply())?;
         let needed = command.newer_version(args).unwrap_or(command.version);
         let in_force = executor.store().command_set();
+        executor.table.check_under(in_force, command, args).map_err(|invalid| invalid.reply())?;
         if needed > in_force {
             return Err(CommandError::NotYet { name: command.name, needed, in_force }.reply());
         }
@@ -382,6 +372,22 @@ impl Host {
             _ => Reply::Error("LOADING this node is installing a snapshot".into()),
         })
     }
+}
+
+/// Refuses a call whose arguments, or whose stream entry, the store cannot hold.
+fn check_sizes(store: &Store, command: &Spec, args: Args<'_>) -> Result<(), String> {
+    let value_bytes = store.sizes().value_bytes;
+    if args.iter().any(|arg| arg.len() > value_bytes) {
+        let remedy = sizes::value_remedy(store);
+        return Err(format!("ERR an argument exceeds {} MiB{remedy}", value_bytes >> 20));
+    }
+    let entry_bytes = STREAM_ENTRY_BYTES.max(store.sizes().command_bytes);
+    let adds_entry = command.kind == Some(Kind::Stream) && command.has(Trait::Pushes);
+    if adds_entry && args.encoded().len() > entry_bytes {
+        let remedy = sizes::remedy(store);
+        return Err(format!("ERR a stream entry exceeds {} MiB{remedy}", entry_bytes >> 20));
+    }
+    Ok(())
 }
 
 /// Counts time against the turn's work budget and the command's time limit.

@@ -529,7 +529,7 @@ fn combine(
             next.inspect(|key| {
                 sorted_ranges::output(&mut call.job.out, sorted_set::split(key), plan.with_scores)
             });
-            return Ok(call.job.out.check_size()?);
+            return call.job.out.check_size(call.store());
         }
         let (next, is_last) = match &merged {
             Some(positions) => (plan.merge_next(call, positions), true),
@@ -561,7 +561,7 @@ fn combine(
                     .insert(sorted_set::ordered_key(sorted_set::ordinal(score), member));
             }
         }
-        Ok(call.job.out.check_size()?)
+        call.job.out.check_size(call.store())
     })?;
     let is_integer = |(key, _): Pair<'_>| parse_integer(members::name(key)).is_some();
     if copies_order && target.iter(call.store(), 0..count, false).all(is_integer) {

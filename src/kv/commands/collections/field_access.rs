@@ -137,7 +137,7 @@ fn get(call: &mut Call<'_>, mut hash: Open<'_>, names: ArgSlice<'_>, expiry: Exp
         let value = hash.get_live(call.executor.store(), &key);
         if step < names.len() {
             call.job.total += value.map_or(0, <[u8]>::len) + ITEM_BYTES;
-            return ensure(call.job.total <= limits::CLIENT_OUTPUT_BYTES, TOO_LARGE);
+            return REPLY_LIMIT.check(call.store(), call.job.total, names.len() == 1);
         }
         let Some(value) = value else {
             call.job.out.push(&Reply::Nil);
@@ -162,7 +162,10 @@ fn get(call: &mut Call<'_>, mut hash: Open<'_>, names: ArgSlice<'_>, expiry: Exp
 
 /// The most bytes that the protocol adds to a value.
 const ITEM_BYTES: usize = 16;
-const TOO_LARGE: &str = "ERR the reply exceeds 64 MiB; ask for fewer fields";
+const REPLY_LIMIT: sizes::ReplyLimit = sizes::ReplyLimit {
+    basic_bytes: limits::CLIENT_OUTPUT_BYTES,
+    error: ["ERR the reply exceeds", "; ask for fewer fields"],
+};
 
 fn event(expiry: Expiry) -> &'static str {
     match expiry {

@@ -57,8 +57,14 @@ pub fn get_many(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
     let args = &call.operands(args)?[..];
     call.steps(&mut call.open(args[0], kind)?, 1..args.len(), |call, tree, at| {
         let (store, out) = call.io();
-        out.push(&value(out, kind, tree.get_live(store, &key(args[at]))));
-        Ok(out.check_size()?)
+        match tree.get_live(store, &key(args[at])) {
+            Some(found) if kind == Kind::Hash => {
+                store.work().add(found.len());
+                out.bulk(found);
+            }
+            found => out.push(&value(out, kind, found)),
+        }
+        out.check_size(store)
     })?;
     Ok(call.job.out.array())
 }
@@ -103,11 +109,16 @@ pub fn list(
     tree: &Collection,
     visit: impl Fn(&mut Output, Pair<'_>),
 ) -> Outcome<()> {
-    let (store, out) = call.io();
+    let (store, job) = (call.executor.store(), &mut call.job);
     if let Some(entries) = small_listing(store, tree) {
-        for (key, value) in entries {
-            visit(out, (name(key), value));
-            out.check_size()?;
+        for (key, value) in entries.into_iter().skip(job.total) {
+            visit(&mut job.out, (name(key), value));
+            job.total += 1;
+            job.out.check_size(store)?;
+            // Each slice sorts the members again, so only a large reply is worth a pause.
+            if job.out.is_full() && call.executor.is_spent() {
+                return Err(Stop::Pause);
+            }
         }
         return Ok(());
     }
@@ -118,7 +129,7 @@ pub fn list(
             if !tree.is_expired(store, key) {
                 visit(out, (name(key), value));
             }
-            Ok(out.check_size()?)
+            out.check_size(store)
         });
         return each.map(drop);
     }
@@ -258,7 +269,7 @@ pub fn random(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
         let rank = if expired > 0 { call.job.state::<Picking>().live[position] } else { position };
         let (store, out) = call.io();
         push_pick(out, kind, tree.at(store, rank), args.len() == 3);
-        Ok(out.check_size()?)
+        out.check_size(store)
     })?;
     Ok(if args.len() == 1 { call.job.out.single() } else { call.job.out.array() })
 }

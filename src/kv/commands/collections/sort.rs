@@ -241,7 +241,7 @@ fn sort(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             }
             None => call.job.out.push(&value.map_or(Reply::Nil, |value| Reply::Bulk(value.into()))),
         }
-        Ok(call.job.out.check_size()?)
+        call.job.out.check_size(call.store())
     })?;
     if options.destination.is_none() {
         return Ok(call.job.out.array());

@@ -2,7 +2,7 @@
 
 use std::ops::{Range, RangeInclusive};
 
-use super::bits::{REDIS_BITS, check_bits};
+use super::bits::{REDIS_BITS, check_bits, check_written};
 use crate::config::NotifyFlags;
 use crate::kv::dispatch::WRONG_TYPE;
 use crate::kv::dispatch::prelude::*;
@@ -21,7 +21,9 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .keys(Keys::one(&["RW", "access", "update", "variable_flags"]))
         .marked(Trait::ParsesFirst)
         .notifies("setbit", NotifyFlags::STRING)
-        .expansion(|args| Expansion::Padding(written_by(args).map_or(0, |bytes| bytes.end as u64)))
+        .expansion(|args| {
+            Expansion::Padding(written_by(SET_7, args).map_or(0, |bytes| bytes.end as u64))
+        })
         .permissions(permissions)
         .accepts_any_type(|_| true)
         .doc(
@@ -33,7 +35,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .complexity("O(1) per operation.")
         .since("3.2.0")
         .errors(ERRORS)
-        .differs("A field must end within the first 8 MiB."),
+        .differs("A field must end within the first 64 MiB."),
     Spec::new("bitfield_ro", -2, Read(236, SET_4, run))
         .group(Group::Bitmap)
         .with(&[Flags::FAST])
@@ -43,7 +45,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .complexity("O(1) per operation.")
         .since("6.0.0")
         .errors(ERRORS)
-        .differs("A field must end within the first 8 MiB."),
+        .differs("A field must end within the first 64 MiB."),
 ];
 
 /// An integer's place in the value. Its most significant bit comes first.
@@ -156,13 +158,14 @@ fn written(operations: &[(Field, Action)]) -> Option<Range<usize>> {
     writes.map(|(field, _)| field.bytes()).reduce(|a, b| a.start.min(b.start)..a.end.max(b.end))
 }
 
-fn written_by(args: Args<'_>) -> Option<Range<usize>> {
-    written(&parse(SET_4, &args.iter().skip(2).collect::<Vec<_>>()).ok()?)
+fn written_by(set: CommandSet, args: Args<'_>) -> Option<Range<usize>> {
+    written(&parse(set, &args.iter().skip(2).collect::<Vec<_>>()).ok()?)
 }
 
 /// As in Redis, a BITFIELD that only gets needs only the permission to read.
-fn permissions(_: &Store, args: Args<'_>, visit: &mut dyn FnMut(Target<'_>, Access)) {
-    let access = if written_by(args).is_some() { Access::ReadWrite } else { Access::Read };
+fn permissions(store: &Store, args: Args<'_>, visit: &mut dyn FnMut(Target<'_>, Access)) {
+    let writes = written_by(store.command_set(), args).is_some();
+    let access = if writes { Access::ReadWrite } else { Access::Read };
     visit(Target::Key(args.get(1).unwrap_or_default()), access);
 }
 
@@ -177,6 +180,7 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     )?;
     call.require_store()?;
     let (store, out) = call.io();
+    check_written(store, span.end)?;
     store.work().add(operations.len() * limits::PASSED_WORK + span.len());
     ensure(store.root(args[0]).is_none(), WRONG_TYPE)?;
     let stored = store.get_part(args[0]).map_or(&b""[..], |item| item.value);

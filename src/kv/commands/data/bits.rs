@@ -5,6 +5,7 @@
 use super::substrings::clamp;
 use crate::config::NotifyFlags;
 use crate::kv::dispatch::prelude::*;
+use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::integer::parse_integer;
 use crate::types::CommandSet;
@@ -18,7 +19,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .notifies("setbit", NotifyFlags::STRING)
         .expansion(|args| {
             let bytes = bit_offset(args).map_or(0, |at| at / 8);
-            Expansion::Padding(if bytes < limits::VALUE_BYTES { bytes as u64 } else { 0 })
+            Expansion::Padding(if bytes < limits::LARGE_VALUE_BYTES { bytes as u64 } else { 0 })
         })
         .doc(
             "key offset value",
@@ -103,18 +104,27 @@ fn bit_offset(args: Args<'_>) -> Result<usize, CommandError> {
         .ok_or(CommandError::BitOffset)
 }
 
-/// Fails unless a value can have this many bits.
+/// Fails unless a stored value can have this many bits.
 pub(super) fn check_bits(set: CommandSet, bits: usize) -> Outcome<()> {
-    const MOST: usize = limits::VALUE_BYTES * 8;
-    match bits > MOST {
+    let max_bytes =
+        if set.has_large_values() { limits::LARGE_VALUE_BYTES } else { limits::VALUE_BYTES };
+    match bits > 8 * max_bytes {
         false => Ok(()),
         true if !set.explains_string_errors() => Err(CommandError::BitOffset.into()),
-        true => Err(format!(
-            "ERR bit offset is out of range: a string holds at most {} MiB, or {MOST} bits",
-            limits::VALUE_BYTES >> 20
-        )
-        .into()),
+        true => Err(offset_error(max_bytes, "")),
     }
+}
+
+/// Fails unless a write may end at this byte. A cluster with little memory allows less than
+/// [`check_bits`].
+pub(super) fn check_written(store: &Store, end: usize) -> Outcome<()> {
+    let max_bytes = store.sizes().value_bytes;
+    if end <= max_bytes { Ok(()) } else { Err(offset_error(max_bytes, sizes::value_remedy(store))) }
+}
+
+fn offset_error(max_bytes: usize, remedy: &str) -> Stop {
+    let limit = format!("{} MiB, or {} bits", max_bytes >> 20, 8 * max_bytes);
+    format!("ERR bit offset is out of range: a string holds at most {limit}{remedy}").into()
 }
 
 /// The byte that holds a bit, and the bit's mask in it.
@@ -137,6 +147,7 @@ fn setbit(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let (offset, is_set) = parse_setbit(args)?;
     let key = args.get(1).unwrap_or_default();
     let (byte, mask) = place(offset);
+    check_written(store, byte + 1)?;
     let value = store.get_part(key).map_or(&b""[..], |item| item.value);
     let before = value.get(byte).copied().unwrap_or(0);
     let after = if is_set { before | mask } else { before & !mask };
@@ -206,7 +217,7 @@ fn bitcount(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
 }
 
 fn ones(bytes: &[u8]) -> usize {
-    // A value can be 8 MiB, and the build cannot assume an instruction that counts bits. So three
+    // A value can be 64 MiB, and the build cannot assume an instruction that counts bits. So three
     // words are first added bit by bit, which leaves two to count.
     let (words, _) = bytes.as_chunks();
     let (first, rest) = words.split_at(words.len() / 3);
@@ -338,7 +349,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::kv::state::store::Store;
     use crate::kv::table::run_for_test;
 
     proptest! {

@@ -3,7 +3,6 @@
 use crate::kv::dispatch::Run;
 use crate::kv::dispatch::prelude::*;
 use crate::limits;
-use crate::proto::args::push_arg;
 
 const _: () = assert!(limits::CHUNK_ARGS.is_multiple_of(2), "a chunk holds whole pairs");
 
@@ -12,26 +11,25 @@ pub fn is_small(call: &Call<'_>, args: Args<'_>) -> bool {
     args.len() <= limits::CHUNK_ARGS && !is_huge(args) || call.is_legacy()
 }
 
-/// Whether it is longer than a client's command may be. A script's call can have hundreds of MiB in
-/// a few arguments, so its chunks are pairs.
+/// Whether the command may have hundreds of MiB in a few arguments. Its chunks are then pairs.
 fn is_huge(args: Args<'_>) -> bool {
     args.encoded().len() > limits::COMMAND_BYTES
 }
 
 /// Runs `handler` chunk by chunk. Integer replies are summed and arrays are concatenated.
+///
+/// The handler must ignore the command's name. A chunk has the preceding argument in that place, so
+/// that it need not be copied.
 pub fn in_chunks(call: &mut Call<'_>, args: Args<'_>, handler: Run) -> Outcome {
     if is_small(call, args) {
         return handler(call, args);
     }
-    let mut rest = call.resume_args(args.skip(1));
-    let mut bytes = Vec::new();
+    let mut rest = call.resume_args(args);
+    let operands = if is_huge(args) { 2 } else { limits::CHUNK_ARGS };
     loop {
-        let chunk = rest.first(if is_huge(args) { 2 } else { limits::CHUNK_ARGS }).unwrap_or(rest);
-        rest = rest.skip(chunk.len());
-        bytes.clear();
-        push_arg(&mut bytes, call.spec.name.as_bytes());
-        bytes.extend_from_slice(chunk.encoded());
-        let mut reply = handler(call, Args::new(chunk.len() as u32 + 1, &bytes))?;
+        let chunk = rest.first(1 + operands).unwrap_or(rest);
+        rest = rest.skip(chunk.len() - 1);
+        let mut reply = handler(call, chunk)?;
         let job = &mut call.job;
         match &mut reply {
             Reply::Integer(count) => job.total += *count as usize,
@@ -42,7 +40,7 @@ pub fn in_chunks(call: &mut Call<'_>, args: Args<'_>, handler: Run) -> Outcome {
             }
             _ => {}
         }
-        if rest.is_empty() {
+        if rest.len() == 1 {
             return Ok(match reply {
                 Reply::Integer(_) => Reply::count(job.total),
                 Reply::Array(_) => Reply::Array(std::mem::take(job.parts())),
@@ -50,7 +48,7 @@ pub fn in_chunks(call: &mut Call<'_>, args: Args<'_>, handler: Run) -> Outcome {
             });
         }
         if is_huge(args) {
-            call.store().work().add(bytes.len());
+            call.store().work().add(chunk.skip(1).encoded().len());
         }
         if call.is_spent() {
             return call.pause_before(rest);

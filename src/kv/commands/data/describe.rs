@@ -52,17 +52,22 @@ fn describe(call: &Call<'_>, key: &[u8], item: Item<'_>, with_value: bool) -> Re
 }
 
 fn kinfo(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
-    let (mut items, mut bytes) = (Vec::new(), 0);
-    for key in args.iter().skip(1) {
+    const LIMIT: sizes::ReplyLimit = sizes::ReplyLimit {
+        basic_bytes: limits::RANGE_REPLY_BYTES,
+        error: ["ERR the reply exceeds", "; ask for fewer keys"],
+    };
+    let mut rest = call.resume_args(args.skip(1));
+    while let Some(key) = rest.get(0) {
         let item = call.store().get(key).map_or(Reply::Nil, |item| describe(call, key, item, true));
-        bytes += stable_size(&item) + limits::PASSED_WORK;
-        if bytes > limits::RANGE_REPLY_BYTES {
-            let limit = limits::RANGE_REPLY_BYTES >> 20;
-            return Err(format!("ERR the reply exceeds {limit} MiB; ask for fewer keys").into());
+        call.job.total += stable_size(&item) + limits::PASSED_WORK;
+        LIMIT.check(call.store(), call.job.total, args.len() == 2)?;
+        call.job.parts().push(item);
+        rest = rest.skip(1);
+        if call.job.total > LIMIT.basic_bytes && call.is_spent() && !rest.is_empty() {
+            return call.pause_before(rest);
         }
-        items.push(item);
     }
-    Ok(Reply::Array(items))
+    Ok(Reply::Array(std::mem::take(call.job.parts())))
 }
 
 struct Listing<'a> {

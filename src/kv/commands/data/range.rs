@@ -124,11 +124,14 @@ fn krange(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let items = forwards.into_iter().flatten().chain(downwards.into_iter().flatten());
     let within = items.take_while(|(key, _)| *key >= range.start && !range.ends_before(key));
     let (mut out, mut bytes) = (Output::default(), 0);
+    // The first large value does not count, so that a client can page past it.
+    let mut admits_large = values && call.store().command_set().has_large_values();
     for next in living(within).take(limit.unwrap_or(usize::MAX)) {
         let (key, item) = next?;
         let cost = if values { 4 * ITEM_BYTES + item.value.len() } else { ITEM_BYTES } + key.len();
         call.store().work().add(cost);
-        bytes += cost;
+        let is_exempt = item.value.len() > limits::VALUE_BYTES && std::mem::take(&mut admits_large);
+        bytes += if is_exempt { 0 } else { cost };
         if out.count == limits::RANGE_REPLY_KEYS {
             return Err(CommandError::RangeKeys.into());
         }

@@ -9,6 +9,7 @@ use super::expiry::{Lifetime, Unit};
 use super::{keys, set};
 use crate::config::NotifyFlags;
 use crate::kv::dispatch::prelude::*;
+use crate::kv::state::store::Store;
 use crate::limits;
 
 /// MSET's code in the log.
@@ -45,7 +46,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .with(&[Flags::FAST])
         .keys(Keys::READS)
         .doc("key", "Get the value of a key", help::VALUE),
-    Spec::new("mget", -2, Read(5, SET_1, |call, args| in_chunks(call, args, mget)))
+    Spec::new("mget", -2, Read(5, SET_1, mget))
         .group(Group::String)
         .with(&[Flags::FAST])
         .keys(Keys::READS_ALL)
@@ -57,8 +58,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         )
         .complexity("O(N) where N is the number of keys to retrieve.")
         .tips(&["request_policy:multi_shard"])
-        .errors("`ERR the values exceed 16 MiB together: ask for fewer keys`")
-        .differs("All keys are read atomically. The reply is limited to 16 MiB."),
+        .errors("`ERR the values exceed 160 MiB together: ask for fewer keys`")
+        .differs("All keys are read atomically. The reply is limited to 160 MiB."),
     Spec::new("mset", -3, Write(MSET, SET_1, |call, args| in_chunks(call, args, mset)))
         .check(|args| check_pairs(args, "mset"))
         .group(Group::String)
@@ -69,7 +70,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .complexity("O(N) where N is the number of keys to set.")
         .since("1.0.1")
         .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
-        .differs("At most 12 MiB in one command."),
+        .differs("At most 160 MiB in one command."),
     Spec::new("setnx", 3, Write(7, SET_1, setnx))
         .group(Group::String)
         .with(&[Flags::DENYOOM, Flags::FAST])
@@ -154,28 +155,66 @@ fn get(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     })
 }
 
+/// Most replies fit [`limits::RANGE_REPLY_BYTES`]. For a larger one, the command starts over and
+/// copies one value at a time, so that it can pause after each.
 fn mget(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
-    // All values share one buffer. `ends` holds the end offset of each.
-    let (mut values, mut ends) = (Vec::new(), Vec::with_capacity(args.len() - 1));
+    const LIMIT: sizes::ReplyLimit = sizes::ReplyLimit {
+        basic_bytes: limits::RANGE_REPLY_BYTES,
+        error: ["ERR the values exceed", " together: ask for fewer keys"],
+    };
+    let is_large = call.job.is_resumed && *call.job.state::<bool>();
+    if !is_large {
+        let outcome = in_chunks(call, args, mget_chunk);
+        if !matches!(outcome, Err(Stop::Invalid(CommandError::ValuesReply)))
+            || !call.store().command_set().has_large_values()
+        {
+            return outcome;
+        }
+        *call.job.state::<bool>() = true;
+        call.job.total = 0;
+        call.job.parts().clear();
+    }
+    let mut rest = call.resume_args(args.skip(1));
+    while let Some(key) = rest.get(0) {
+        let store = call.executor.store();
+        let value = string_or_none(store, key);
+        call.job.total += value.map_or(0, <[u8]>::len) + Reply::Nil.size_hint();
+        LIMIT.check(store, call.job.total, args.len() == 2)?;
+        call.job.parts().push(value.map_or(Reply::Nil, Reply::bulk));
+        rest = rest.skip(1);
+        if call.is_spent() && !rest.is_empty() {
+            return call.pause_before(rest);
+        }
+    }
+    Ok(Reply::Array(std::mem::take(call.job.parts())))
+}
+
+/// For MGET, a collection counts as missing.
+#[inline]
+fn string_or_none<'a>(store: &'a Store, key: &[u8]) -> Option<&'a [u8]> {
+    store.get(key).filter(|_| store.root(key).is_none()).map(|item| item.value)
+}
+
+fn mget_chunk(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    let (mut values, mut bytes) = (Vec::with_capacity(args.len() - 1), 0);
     for key in keys::looked_up(call.store(), args) {
-        let value = call
-            .store()
-            .get(key)
-            .filter(|_| call.store().root(key).is_none())
-            .map(|item| item.value);
-        values.extend_from_slice(value.unwrap_or_default());
-        ends.push(value.map(|_| values.len()));
+        let value = string_or_none(call.store(), key);
+        bytes += value.map_or(0, <[u8]>::len);
+        values.push(value);
         // Bound the reply as it grows, because the same key may be named thousands of times.
-        if values.len() + ends.len() * Reply::Nil.size_hint() > limits::RANGE_REPLY_BYTES {
+        if bytes + values.len() * Reply::Nil.size_hint() > limits::RANGE_REPLY_BYTES {
             return Err(CommandError::ValuesReply.into());
         }
     }
-    let (values, mut start) = (Bytes::from(values), 0);
-    let value = |end: Option<usize>| match end {
-        Some(end) => Reply::Bulk(values.slice(std::mem::replace(&mut start, end)..end)),
+    // All values share one buffer.
+    let mut buffer = Vec::<u8>::with_capacity(bytes);
+    values.iter().flatten().for_each(|value| buffer.extend_from_slice(value));
+    let mut buffer = Bytes::from(buffer);
+    let reply = |value: Option<&[u8]>| match value {
+        Some(value) => Reply::Bulk(buffer.split_to(value.len())),
         None => Reply::Nil,
     };
-    Ok(Reply::Array(ends.into_iter().map(value).collect()))
+    Ok(Reply::Array(values.into_iter().map(reply).collect()))
 }
 
 fn check_pairs(args: Args<'_>, command: &'static str) -> Result<(), CommandError> {
@@ -253,9 +292,7 @@ fn append(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         return Err(CommandError::WrongArity("append").into());
     };
     let before = store.length_of(key);
-    if before + tail.len() > limits::VALUE_BYTES {
-        return Err(CommandError::ValueTooLong.into());
-    }
+    sizes::check_string(store, before + tail.len())?;
     let length = store.append(key, tail);
     Ok(Reply::count(length))
 }

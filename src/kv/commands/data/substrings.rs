@@ -4,7 +4,7 @@
 
 use crate::config::NotifyFlags;
 use crate::kv::dispatch::prelude::*;
-use crate::limits;
+use crate::limits::{LARGE_VALUE_BYTES, VALUE_BYTES};
 use crate::proto::integer::parse_integer;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
@@ -28,12 +28,15 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .complexity("O(N) where N is the length of the returned string.")
         .errors(help::NOT_AN_INTEGER),
     Spec::new("setrange", 4, Write(31, SET_1, setrange))
-        .check(|args| parse_patch(args).map(drop))
+        .check(|args| parse_patch(args, LARGE_VALUE_BYTES).map(drop))
+        .basic_size_check(|args| parse_patch(args, VALUE_BYTES).map(drop))
         .group(Group::String)
         .with(&[Flags::DENYOOM])
         .keys(Keys::one(&["RW", "update"]))
         .notifies("setrange", NotifyFlags::STRING)
-        .expansion(|args| Expansion::Padding(parse_patch(args).map_or(0, |(at, _)| at as u64)))
+        .expansion(|args| {
+            Expansion::Padding(parse_patch(args, LARGE_VALUE_BYTES).map_or(0, |(at, _)| at as u64))
+        })
         .doc(
             "key offset value",
             "Overwrite part of a string at key starting at the specified offset",
@@ -86,20 +89,23 @@ fn getrange(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     Ok(Reply::bulk(part))
 }
 
-/// Parses the offset and data of SETRANGE. Rejects a write that would end past the maximum value
-/// size, regardless of the key's current value.
-fn parse_patch(args: Args<'_>) -> Result<(usize, &[u8]), CommandError> {
+/// Parses the offset and data of SETRANGE. Rejects a write that would end past `max_bytes`,
+/// regardless of the key's current value.
+fn parse_patch(args: Args<'_>, max_bytes: usize) -> Result<(usize, &[u8]), CommandError> {
     let mut words = args.iter().skip(2);
     let offset = words.next().and_then(parse_integer).ok_or(CommandError::NotAnInteger)?;
     let patch = words.next().ok_or(CommandError::WrongArity("setrange"))?;
     let offset = usize::try_from(offset).map_err(|_| CommandError::OffsetRange)?;
-    let fits = offset.checked_add(patch.len()).is_some_and(|end| end <= limits::VALUE_BYTES);
+    let fits = offset.checked_add(patch.len()).is_some_and(|end| end <= max_bytes);
     if patch.is_empty() || fits { Ok((offset, patch)) } else { Err(CommandError::ValueTooLong) }
 }
 
 fn setrange(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let store = call.store_mut();
-    let (offset, patch) = parse_patch(args)?;
+    let (offset, patch) = parse_patch(args, LARGE_VALUE_BYTES)?;
+    if !patch.is_empty() {
+        sizes::check_string(store, offset + patch.len())?;
+    }
     let key = args.get(1).unwrap_or_default();
     let length = store.get_part(key).map_or(0, |item| item.value.len());
     if patch.is_empty() {

@@ -3,8 +3,6 @@
 //! The watched keys, their revisions and the queued commands form one [`logged::Composite`]. It
 //! runs at one log position, or as a single read if it contains no writes.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
 
 use crate::kv::commands::collections::field_access::HGETEX;
@@ -42,8 +40,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .since("1.2.0")
         .errors("`ERR EXEC without MULTI`, `EXECABORT ...`")
         .differs(
-            "A transaction is one log entry, so it is atomic even if nodes fail. It cannot contain \
-             CLIENT REPLY, SUBSCRIBE or similar commands. Once its replies exceed 64 MiB, \
+            "A transaction runs at one log index, so it is atomic even if nodes fail. It cannot \
+             contain CLIENT REPLY, SUBSCRIBE or similar commands. Once its replies exceed 160 MiB, \
              remaining reads return an error; all writes are still executed.",
         ),
     Spec::new("discard", 1, Node)
@@ -159,37 +157,47 @@ pub(super) fn run_statements<'a>(
     let is_legacy = call.is_legacy();
     let counts_memory = call.store().command_set().counts_transaction_memory();
     let legacy_limit = call.store().work().until(limits::TRANSACTION_WORK);
+    let keeps_pops = call.store().command_set().has_large_values();
+    let max_bytes = call.store().sizes().reply_bytes(limits::TRANSACTION_REPLY_BYTES);
     loop {
         let current = rest;
         let Some(statement) = next(&mut rest) else {
             return Ok(Reply::Array(std::mem::take(call.job.parts())));
         };
-        let is_full = !is_legacy && call.job.held_bytes > limits::TRANSACTION_REPLY_BYTES;
+        let is_full = !is_legacy && call.job.held_bytes > max_bytes;
         let reply = match statement {
             _ if is_legacy && call.store().work().is_over(legacy_limit) => {
                 CommandError::TransactionTakesLong.reply()
             }
             Statement::Answered(reply) => reply,
-            Statement::Run(spec, _) if is_full && !spec.is_write() => REPLY_DROPPED,
+            Statement::Run(spec, _) if is_full && !spec.is_write() => dropped(max_bytes),
             Statement::Run(spec, args) => match call.run_nested(spec, args) {
                 Err(_) => return call.pause_before(current),
-                Ok(Reply::Bulk(_) | Reply::Array(_)) if is_full => REPLY_DROPPED,
                 // Popped elements exist nowhere else, and their size is bounded by the store's.
+                Ok(reply)
+                    if is_full
+                        && keeps_pops
+                        && is_pop(call, spec, args)
+                        && !returns_copies(call, spec, args) =>
+                {
+                    reply
+                }
+                Ok(Reply::Bulk(_) | Reply::Array(_)) if is_full => dropped(max_bytes),
                 Ok(Reply::Items { .. } | Reply::Map(_))
                     if is_full && counts_memory && !is_pop(call, spec, args) =>
                 {
-                    REPLY_DROPPED
+                    dropped(max_bytes)
                 }
                 // No session caches replies of this total size, so dropping more changes no state.
                 Ok(Reply::Items { .. } | Reply::Encoded(_))
                     if is_full
-                        && call.job.total > limits::TRANSACTION_REPLY_BYTES
+                        && call.job.total > max_bytes
                         && returns_copies(call, spec, args) =>
                 {
                     if keeps_only_errors {
                         Reply::OK
                     } else {
-                        REPLY_DROPPED
+                        dropped(max_bytes)
                     }
                 }
                 Ok(reply) => reply,
@@ -232,7 +240,12 @@ fn items(reply: &Reply) -> usize {
     }
 }
 
-const REPLY_DROPPED: Reply = Reply::Error(Cow::Borrowed(
-    "ERR reply dropped: the transaction's replies exceed 64 MiB; all its writes were executed",
-));
-const _: () = assert!(limits::TRANSACTION_REPLY_BYTES == 64 << 20, "REPLY_DROPPED says 64 MiB");
+/// A transaction can have a million of these errors, so the smallest nodes do not allocate them.
+fn dropped(max_bytes: usize) -> Reply {
+    const TEXT: &str =
+        "ERR reply dropped: the transaction's replies exceed 64 MiB; all its writes were executed";
+    Reply::Error(match max_bytes >> 20 {
+        64 => TEXT.into(),
+        mib => TEXT.replace("64", &mib.to_string()).into(),
+    })
+}

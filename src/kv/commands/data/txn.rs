@@ -63,12 +63,15 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         rest = args.skip(1);
     }
     let (table, is_import) = (call.table, mirror::is_guarded(args));
+    let set = call.store().command_set();
     let mut replies = run_statements(call, rest, is_import, |rest| {
         loop {
             if let Clause::Branch { is_then, command } = clauses::next(rest).ok()??
                 && is_then != has_failed
             {
-                return Some(match table.resolve_branch(command) {
+                let check =
+                    |spec: &'static Spec| table.check_under(set, spec, command).map(|()| spec);
+                return Some(match table.resolve_branch(command).and_then(check) {
                     Ok(spec) => Statement::Run(spec, command),
                     Err(error) => Statement::Answered(error.reply()),
                 });

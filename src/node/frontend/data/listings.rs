@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use crate::kv::commands::data::scan;
-use crate::kv::dispatch::{Task, during};
+use crate::kv::dispatch::{Task, during, sizes};
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::node::clients::{Clients, Origin};
@@ -77,11 +77,10 @@ impl Listings {
         let list = || scan::list_slice(store, args.get(1).unwrap_or_default(), from, encoded);
         let slice = during(Task::Serve(args), || store.within(origin.scope, list));
         listing.count += slice.count;
-        if listing.encoded.len() > limits::CLIENT_OUTPUT_BYTES {
-            let text = format!(
-                "ERR the reply exceeds {} MiB: use SCAN",
-                limits::CLIENT_OUTPUT_BYTES >> 20
-            );
+        let max_bytes = store.sizes().reply_bytes(limits::CLIENT_OUTPUT_BYTES);
+        if listing.encoded.len() > max_bytes {
+            let (mib, remedy) = (max_bytes >> 20, sizes::remedy(store));
+            let text = format!("ERR the reply exceeds {mib} MiB: use SCAN{remedy}");
             clients.answer(listing.origin, Reply::Error(text.into()), effects);
             return;
         }

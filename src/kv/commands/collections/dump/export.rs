@@ -4,8 +4,9 @@ use std::ops::Range;
 
 use crate::kv::commands::collections::stream::layout::{self, ALL, Extent, Group, Id};
 use crate::kv::commands::collections::{elements, members, sorted_set};
-use crate::kv::state::collection::{Collection, Kind};
+use crate::kv::state::collection::{Collection, Kind, Pair};
 use crate::kv::state::store::Store;
+use crate::limits;
 use crate::proto::rdb::primitives::{push_length, push_string};
 use crate::proto::rdb::{self, tag};
 
@@ -30,6 +31,8 @@ pub fn tag(tree: &Collection) -> u8 {
 enum Part {
     Header,
     Elements,
+    /// The number of a stream's nodes, of which this many precede the ranks.
+    NodeCount(u64),
     Node,
     StreamState,
     Groups,
@@ -84,6 +87,11 @@ impl Exporter {
                 let count = push_elements(store, tree, ranks.clone(), out);
                 self.split_off(part, ranks, count);
             }
+            Part::NodeCount(count) if ranks.is_empty() => push_length(out, count),
+            Part::NodeCount(count) => {
+                let next = ranks.start + node_entries(store, tree, ranks.clone()).count();
+                self.0.push((Part::NodeCount(count + 1), next..ranks.end));
+            }
             Part::Node => {
                 let count = push_node(store, tree, ranks.clone(), out);
                 self.split_off(part, ranks, count);
@@ -130,8 +138,8 @@ impl Exporter {
         }
         if tree.kind == Kind::Stream {
             self.0.push((Part::StreamState, 0..0));
-            push_length(out, ranks.len().div_ceil(rdb::NODE_ENTRIES) as u64);
-            self.schedule(Part::Node, ranks);
+            self.schedule(Part::Node, ranks.clone());
+            self.0.push((Part::NodeCount(0), ranks));
         } else {
             push_length(out, (ranks.len() - tree.expired_fields(store)) as u64);
             self.schedule(Part::Elements, ranks);
@@ -200,9 +208,24 @@ fn push_elements(
     count
 }
 
+/// The first entries of `ranks`, which form one node. A node is built without a pause and its
+/// length has 32 bits, so from command set 7 it also ends once it is large.
+fn node_entries<'a>(
+    store: &'a Store,
+    tree: &'a Collection,
+    ranks: Range<usize>,
+) -> impl Iterator<Item = Pair<'a>> {
+    let mut bytes = 0;
+    tree.iter(store, ranks, false).take(rdb::NODE_ENTRIES).take_while(move |(_, value)| {
+        let has_space = bytes < limits::VALUE_BYTES || !store.command_set().has_large_values();
+        bytes += value.len();
+        has_space
+    })
+}
+
 /// Writes the first entries of `ranks` as a node, and returns their number.
 fn push_node(store: &Store, tree: &Collection, ranks: Range<usize>, out: &mut Vec<u8>) -> usize {
-    let entries = tree.iter(store, ranks, false).take(rdb::NODE_ENTRIES);
+    let entries = node_entries(store, tree, ranks);
     let entries: Vec<_> =
         entries.map(|(key, value)| (layout::id_of(key), layout::unpack(value).collect())).collect();
     rdb::push_stream_node(out, &entries);

@@ -12,10 +12,9 @@ use crate::kv::state::order::Order;
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::rdb::{Decoder, Element, Error, Type, tag};
-use crate::types::{ClusterTime, CommandSet};
+use crate::types::ClusterTime;
 
 const BAD_FORMAT: &str = "ERR Bad data format";
-const TOO_LARGE: &str = "ERR the payload has a string of more than 8 MiB";
 
 pub enum Value {
     String(Vec<u8>),
@@ -45,27 +44,30 @@ struct StreamProgress {
     unowned: BTreeMap<Id, (i64, i64)>,
 }
 
-impl From<Error> for Stop {
-    fn from(error: Error) -> Stop {
-        match error {
-            Error::TooLarge => TOO_LARGE.into(),
-            Error::Unsupported(tag) => {
-                format!("{BAD_FORMAT}: raftkv does not support values of type {tag}").into()
-            }
-            _ => BAD_FORMAT.into(),
+fn refusal(store: &Store, error: Error) -> Stop {
+    match error {
+        Error::TooLarge => {
+            let (mib, remedy) = (store.sizes().value_bytes >> 20, sizes::value_remedy(store));
+            format!("ERR the payload has a string of more than {mib} MiB{remedy}").into()
         }
+        Error::Unsupported(tag) => {
+            format!("{BAD_FORMAT}: raftkv does not support values of type {tag}").into()
+        }
+        _ => BAD_FORMAT.into(),
     }
 }
 
-fn check_size(bytes: &[u8]) -> Outcome<()> {
-    ensure(bytes.len() <= limits::VALUE_BYTES, TOO_LARGE)
+fn check_size(store: &Store, bytes: &[u8]) -> Outcome<()> {
+    let fits = bytes.len() <= store.sizes().value_bytes;
+    if fits { Ok(()) } else { Err(refusal(store, Error::TooLarge)) }
 }
 
 impl Importer {
     /// `body` is a payload without its footer.
-    pub fn new(body: &[u8], version: u16, set: CommandSet) -> Outcome<Importer> {
-        let decoder =
-            Decoder::new(*body.first().ok_or(BAD_FORMAT)?, version, limits::COMMAND_BYTES, set)?;
+    pub fn new(store: &Store, body: &[u8], version: u16) -> Outcome<Importer> {
+        let (set, max_bytes) = (store.command_set(), store.sizes().command_bytes);
+        let decoder = Decoder::new(*body.first().ok_or(BAD_FORMAT)?, version, max_bytes, set)
+            .map_err(|error| refusal(store, error))?;
         let collection = |kind| Value::Collection(Collection::new(kind));
         let value = match decoder.value_type() {
             Type::String => Value::String(Vec::new()),
@@ -102,7 +104,7 @@ impl Importer {
 
     fn try_advance(&mut self, store: &mut Store, body: &[u8]) -> Outcome<bool> {
         let mut rest = &body[self.offset..];
-        let element = self.decoder.next(&mut rest)?;
+        let element = self.decoder.next(&mut rest).map_err(|error| refusal(store, error))?;
         self.offset = body.len() - rest.len();
         store.work().add(limits::PASSED_WORK);
         if let Value::Collection(list) = &mut self.value
@@ -110,7 +112,7 @@ impl Importer {
         {
             let is_due = match &element {
                 Some(Element::Bytes(bytes)) => {
-                    check_size(bytes)?;
+                    check_size(store, bytes)?;
                     store.work().add(bytes.len());
                     self.tail.push(store, (b"", bytes))
                 }
@@ -131,7 +133,7 @@ impl Importer {
             }
             (Some(Element::Progress(bytes)), _) => store.work().add(bytes),
             (Some(Element::Bytes(bytes)), Value::String(value)) => {
-                check_size(&bytes)?;
+                check_size(store, &bytes)?;
                 *value = bytes;
             }
             (Some(element), Value::Collection(tree)) if tree.kind == Kind::Stream => {
@@ -152,7 +154,7 @@ fn add(store: &mut Store, tree: &mut Collection, element: Element) -> Outcome<bo
     else {
         return Ok(false);
     };
-    check_size(name)?;
+    check_size(store, name)?;
     store.work().add(name.len());
     match &element {
         Element::Scored(_, score) => {
@@ -163,7 +165,7 @@ fn add(store: &mut Store, tree: &mut Collection, element: Element) -> Outcome<bo
             Ok(true)
         }
         Element::Field(_, value, unix_ms) => {
-            check_size(value)?;
+            check_size(store, value)?;
             store.work().add(value.len());
             let key = members::key(name);
             let is_new = tree.put(store, &key, value);
@@ -183,7 +185,7 @@ impl StreamProgress {
     fn add(&mut self, store: &mut Store, stream: &mut Collection, element: Element) -> Outcome<()> {
         let is_valid = match (element, &self.group) {
             (Element::Entry(id, items), _) => {
-                items.iter().try_for_each(|item| check_size(item))?;
+                items.iter().try_for_each(|item| check_size(store, item))?;
                 let packed = layout::pack(&items);
                 store.work().add(packed.len() + items.len() * limits::PASSED_WORK);
                 stream.put(store, &layout::entry_key(id), &packed);

@@ -20,7 +20,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .complexity(help::PER_ELEMENT)
         .since("2.6.0")
         .tips(&["nondeterministic_output"])
-        .differs("The payload is not compressed, and has at most 64 MiB."),
+        .differs("The payload is not compressed, and has at most 160 MiB."),
     Spec::new("restore", -4, Write(250, SET_4, restore))
         .with(&[Flags::DENYOOM, Flags::CATEGORY_DANGEROUS])
         .keys(Keys::one(&["OW", "update"]))
@@ -39,7 +39,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
              wrong`, `ERR Bad data format`",
         )
         .differs(
-            "Accepts payloads from Redis 6 to 8 and Valkey, of up to 8 MiB like any argument. \
+            "Accepts payloads from Redis 6 to 8 and Valkey, of up to 64 MiB like any argument. \
              IDLETIME and FREQ have no effect.",
         ),
 ];
@@ -55,10 +55,27 @@ fn expansion(args: Args<'_>) -> Expansion {
     match decoder.map(|decoder| decoder.value_type()) {
         // Every entry can repeat the same long field names.
         Some(Type::Stream) => Expansion::Unbounded,
-        Some(Type::String) => Expansion::Padding(bytes.min(limits::VALUE_BYTES as u64)),
+        Some(Type::String) => {
+            let expanded = decompressed_bytes(&payload[1..]).unwrap_or(0);
+            Expansion::Padding(expanded.min(bytes).min(limits::LARGE_VALUE_BYTES as u64))
+        }
         _ => Expansion::Padding(bytes),
     }
 }
+
+/// The length that a compressed string declares. Such a string starts with a byte that is not a
+/// length, and then has its lengths with and without compression.
+fn decompressed_bytes(mut string: &[u8]) -> Option<u64> {
+    match [(); 3].map(|()| rdb::primitives::length(&mut string).ok()) {
+        [None, Some(_), expanded] => expanded,
+        _ => None,
+    }
+}
+
+const PAYLOAD_LIMIT: sizes::ReplyLimit = sizes::ReplyLimit {
+    basic_bytes: limits::CLIENT_OUTPUT_BYTES,
+    error: ["ERR the payload exceeds", "; use rkv-cli export"],
+};
 
 /// A payload that is being written.
 struct Dump {
@@ -73,7 +90,9 @@ fn dump(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let store = call.executor.store();
     let Some(root) = store.root(key) else {
         return Ok(store.get(key).map_or(Reply::Nil, |item| {
-            let mut body = vec![rdb::tag::STRING];
+            // The tag, the length and the footer take at most 16 bytes.
+            let mut body = Vec::with_capacity(item.value.len() + 16);
+            body.push(rdb::tag::STRING);
             rdb::primitives::push_string(&mut body, item.value);
             Reply::Bulk(rdb::payload(body, rdb::version_for(rdb::tag::STRING)).into())
         }));
@@ -93,10 +112,7 @@ fn dump(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         let has_more = exporter.advance(store, &tree, payload);
         checksum.update(&payload[before..]);
         store.work().add(payload.len() - before);
-        ensure(
-            payload.len() <= limits::CLIENT_OUTPUT_BYTES,
-            "ERR the payload exceeds 64 MiB; use rkv-cli export",
-        )?;
+        PAYLOAD_LIMIT.check(store, payload.len(), false)?;
         if !has_more {
             rdb::seal(payload, rdb::version_for(export::tag(&tree)), checksum.clone());
             return Ok(Reply::Bulk(std::mem::take(payload).into()));
@@ -146,8 +162,8 @@ fn restore(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     if !call.job.is_resumed {
         call.store().work().add(payload.len());
         ensure(rdb::is_intact(payload), BAD_FOOTER)?;
-        let set = call.store().command_set();
-        *call.job.state() = Some(Importer::new(body, version, set)?);
+        let importer = Importer::new(call.store(), body, version)?;
+        *call.job.state() = Some(importer);
     }
     let mut importer = call.job.state::<Option<Importer>>().take().expect("it was just created");
     while importer.advance(call.store_mut(), body)? {

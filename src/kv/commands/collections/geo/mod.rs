@@ -206,7 +206,7 @@ fn each_position(
     let args = &call.operands(args)?[..];
     call.steps(&mut call.open(args[0], SortedSet)?, 1..args.len(), |call, set, at| {
         call.job.out.push(&show(&call.job.out, position(call, set, args[at])));
-        Ok(call.job.out.check_size()?)
+        call.job.out.check_size(call.store())
     })?;
     Ok(call.job.out.array())
 }

@@ -308,7 +308,7 @@ pub fn search(call: &mut Call<'_>, args: Args<'_>, form: Form) -> Outcome {
                 query.with_position.then(|| out.push(&show_point(out, Point::of_score(score))));
             }),
         }
-        Ok(out.check_size()?)
+        call.job.out.check_size(call.store())
     })?;
     if query.destination.is_none() {
         return Ok(call.job.out.array());

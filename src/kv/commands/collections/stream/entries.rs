@@ -1,9 +1,7 @@
 //! Adding, reading and trimming the entries of a stream.
 
 use super::deletion::References;
-use super::layout::{
-    self, Extent, Group, Id, Meta, entry_key, id_of, parse_bound, parse_id, show, show_entry,
-};
+use super::layout::{self, Extent, Group, Id, Meta, entry_key, id_of, parse_bound, parse_id, show};
 use super::producers::Token;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Collection;
@@ -302,7 +300,7 @@ pub fn range(call: &mut Call<'_>, args: Args<'_>, is_reverse: bool) -> Outcome {
         layout::entries(call.store(), &stream, first, last),
         is_reverse,
         |job, _, entry| {
-            job.out.push(&show_entry(entry));
+            layout::push_entry(&mut job.out, entry);
             if job.out.count == count {
                 job.left = 0..0;
             }

@@ -44,7 +44,7 @@ pub fn groups(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             ("pending", Reply::count(group.pending(store, stream, None, ALL).len())),
         ];
         out.push(&map([counts, progress(&extent, &group)].concat()));
-        Ok(out.check_size()?)
+        out.check_size(store)
     })?;
     Ok(call.job.out.array())
 }
@@ -65,7 +65,7 @@ pub fn consumers(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             ("idle", idle),
             ("inactive", inactive),
         ]));
-        Ok(out.check_size()?)
+        out.check_size(store)
     })?;
     Ok(call.job.out.array())
 }

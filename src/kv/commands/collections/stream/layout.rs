@@ -19,6 +19,7 @@ use std::ops::Range;
 
 use byteorder::{BigEndian, ByteOrder as _};
 
+use crate::kv::dispatch::Output;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::{Collection, Kind, Pair};
 use crate::kv::state::store::Store;
@@ -143,6 +144,14 @@ pub fn fields(packed: &[u8]) -> impl Iterator<Item = Reply> {
 /// An entry as `[ID, [field, value, ...]]`.
 pub fn show_entry((key, value): Pair<'_>) -> Reply {
     Reply::Array(vec![show(id_of(key)), Reply::Array(fields(value).collect())])
+}
+
+/// Outputs what [`show_entry`] returns, with one copy of the fields instead of two.
+pub fn push_entry(out: &mut Output, (key, value): Pair<'_>) {
+    out.nested(2, |out| {
+        out.push(&show(id_of(key)));
+        out.nested(unpack(value).count(), |out| unpack(value).for_each(|item| out.bulk(item)));
+    });
 }
 
 /// What a stream remembers even when it has no entries.

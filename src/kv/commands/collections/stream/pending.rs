@@ -110,7 +110,7 @@ fn summary(call: &mut Call<'_>, args: ArgSlice<'_>) -> Outcome {
         if let count @ 1.. = group.pending(store, stream, Some(name), ALL).len() {
             out.pair(name, &Reply::Bulk(count.to_string().into()), true);
         }
-        Ok(out.check_size()?)
+        out.check_size(store)
     })?;
     let [first, last] =
         [all.start, all.end - 1].map(|rank| show(id_of(stream.at(call.store(), rank).0)));
@@ -153,7 +153,7 @@ pub fn list(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             call.job.left.start += next.take_while(is_recent).count();
         }
         call.stop_if(call.job.out.count as i64 == count);
-        Ok(call.job.out.check_size()?)
+        call.job.out.check_size(call.store())
     })?;
     Ok(call.job.out.array())
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use super::claims::{Claims, Search};
 use super::layout::{
     self, Delivery, Extent, Group, Id, Meta, entry_key, id_of, open_group, parse_id, show,
-    show_entry,
 };
 use crate::kv::commands::collections::blocking::Retry;
 use crate::kv::dispatch::Wait;
@@ -198,13 +197,11 @@ impl<'a> Request<'a> {
             } else {
                 stream.get(store, &entry_key(id))
             };
-            out.push(&value.map_or_else(
-                || Reply::Array(vec![show(id), Reply::NilArray]),
-                |value| match min_idle {
-                    Some(_) => show_claimed((key, value), 0, 0),
-                    None => show_entry((key, value)),
-                },
-            ));
+            match (value, min_idle) {
+                (None, _) => out.push(&Reply::Array(vec![show(id), Reply::NilArray])),
+                (Some(value), Some(_)) => out.push(&show_claimed((key, value), 0, 0)),
+                (Some(value), None) => layout::push_entry(out, (key, value)),
+            }
             delivered.extend(value.and(Some(id)));
             if out.is_full() {
                 break;
