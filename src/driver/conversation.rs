@@ -2,21 +2,26 @@
 //!
 //! The first byte distinguishes the framed protocol from text (RESP). Commands go straight into the
 //! turn's [`Requests`], and replies straight into the connection's output buffer.
+//!
+//! A command beyond the basic sizes reserves its declared length in `limits.large_command_memory`
+//! while it arrives. If it does not fit, it waits for the replies to the connection's earlier
+//! commands, which may be what holds the memory. If it still does not fit, it is refused.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::http::{Policy, Session};
-use crate::limits;
+use super::http::{NO_MEMORY, Policy, Session};
+use crate::limits::{self, Sizes};
 use crate::node::Requests;
+use crate::proto::args::Args;
 use crate::proto::frame::{
-    ClientTag, FLAG_IN_SESSION, Frame, FrameDecoder, FrameKind, PREFACE, PREFACE_BYTE, SessionMark,
-    encode_client_reply, encode_frame, frame_client_reply,
+    ClientTag, FLAG_CONTINUES, FLAG_IN_SESSION, Frame, FrameDecoder, FrameKind, PREFACE,
+    PREFACE_BYTE, SessionMark, encode_client_reply, encode_frame, frame_client_reply,
 };
 use crate::proto::hello::{Hello, HelloRefused, Refusal, Role};
 use crate::proto::http::Invalid;
-use crate::proto::reply::{Protocol, Reply};
+use crate::proto::reply::{OVER_LARGE_MEMORY, Protocol, Reply};
 use crate::proto::resp::{Decoded, RequestDecoder};
 use crate::types::{ClientId, RequestSeq, ServerId, SessionId};
 
@@ -42,6 +47,9 @@ pub(crate) struct Conversation {
     commands: RequestDecoder,
     /// The number of commands passed to the node and not yet answered.
     awaited: u32,
+    /// What the incomplete command has reserved, and whether it waits to reserve more.
+    reserved_bytes: usize,
+    awaits_memory: bool,
 }
 
 /// The connection's wire protocol.
@@ -63,6 +71,10 @@ struct Framed {
     greeted: bool,
     /// The tags of the unanswered requests, oldest first.
     tags: VecDeque<ClientTag>,
+    /// The prefix that the next frame must repeat, because its command continues.
+    continued: Option<(ClientTag, Option<SessionMark>)>,
+    /// Whether that command has been refused.
+    is_skipping: bool,
 }
 
 /// The destination and context for one connection's commands.
@@ -74,6 +86,26 @@ pub(crate) struct Inbox<'a> {
     /// The handshake that this node sends to a framed client.
     pub(crate) host: &'a Hello,
     pub(crate) policy: &'a Policy,
+    /// The largest value and command that the node affords.
+    pub(crate) sizes: Sizes,
+    /// What the node and its other connections leave of `limits.large_command_memory`. `None` for
+    /// a client that has not logged in: it reserves nothing, and its driver lets it buffer little.
+    pub(crate) free_bytes: Option<usize>,
+}
+
+impl Inbox<'_> {
+    /// Whether a large command of this size would exceed the budget.
+    pub(super) fn lacks_memory(&self, bytes: usize) -> bool {
+        self.free_bytes.is_some_and(|free| bytes > free.saturating_sub(self.requests.bytes()))
+    }
+
+    /// Whether a complete command that has reserved nothing is large and exceeds the budget.
+    pub(super) fn lacks_memory_for(&self, args: Args<'_>) -> bool {
+        let bytes = args.encoded().len();
+        self.lacks_memory(bytes)
+            && (bytes > limits::COMMAND_BYTES
+                || args.iter().any(|arg| arg.len() > limits::VALUE_BYTES))
+    }
 }
 
 impl Conversation {
@@ -90,7 +122,8 @@ impl Conversation {
 
     /// Whether more commands may be decoded before earlier ones are answered.
     pub(crate) fn can_decode_more(&self) -> bool {
-        self.awaited < if self.http().is_some() { 1 } else { limits::CLIENT_AWAITED_COMMANDS }
+        let is_serial = self.awaits_memory || self.http().is_some();
+        self.awaited < if is_serial { 1 } else { limits::CLIENT_AWAITED_COMMANDS }
     }
 
     /// Tells the client why the connection ends, unless it could mistake that for a reply.
@@ -112,12 +145,66 @@ impl Conversation {
         inbox: &mut Inbox<'_>,
         output: &mut Vec<u8>,
     ) -> Flow {
+        let (awaited, mut reserved_bytes) = (self.awaited, self.reserved_bytes());
+        let flow = self.decode(bytes, inbox, output);
+        (self.reserved_bytes, self.awaits_memory) = (0, false);
+        let large_bytes = self.large_bytes();
+        if large_bytes == 0 || flow != Flow::Open || inbox.free_bytes.is_none() {
+            return flow;
+        }
+        if self.awaited > awaited && self.http().is_none() {
+            // The reservation belonged to a command that has ended.
+            reserved_bytes = 0;
+        }
+        if large_bytes <= reserved_bytes || !inbox.lacks_memory(large_bytes) {
+            self.reserved_bytes = large_bytes;
+        } else if self.awaited > 0 {
+            (self.reserved_bytes, self.awaits_memory) = (reserved_bytes, true);
+        } else {
+            return self.refuse_for_memory(inbox, output);
+        }
+        Flow::Open
+    }
+
+    /// The declared size of the incomplete request, or 0 if it is within the basic sizes.
+    #[inline]
+    fn large_bytes(&self) -> usize {
+        self.http().map_or_else(|| self.commands.large_bytes(), Session::large_bytes)
+    }
+
+    /// What the incomplete request has reserved of `limits.large_command_memory`.
+    #[inline]
+    pub(crate) fn reserved_bytes(&self) -> usize {
+        if self.reserved_bytes == 0 { 0 } else { self.reserved_bytes.min(self.large_bytes()) }
+    }
+
+    /// Answers the incomplete request with an error, and discards the rest of it.
+    fn refuse_for_memory(&mut self, inbox: &mut Inbox<'_>, output: &mut Vec<u8>) -> Flow {
+        match &mut self.wire {
+            Wire::Http(session) => {
+                session.abort(NO_MEMORY, output);
+                return Flow::Ended;
+            }
+            Wire::Framed(framed) => {
+                let (tag, _) = framed.continued.expect("an incomplete command continues");
+                framed.tags.push_back(tag);
+                framed.is_skipping = true;
+                self.commands.restart();
+            }
+            Wire::Text | Wire::Fresh => self.commands.refuse_for_memory(),
+        }
+        self.refuse(OVER_LARGE_MEMORY, inbox);
+        Flow::Open
+    }
+
+    fn decode(&mut self, bytes: &[u8], inbox: &mut Inbox<'_>, output: &mut Vec<u8>) -> Flow {
         if let Wire::Http(session) = &mut self.wire {
             return session.receive(bytes, &mut self.awaited, inbox, output);
         }
         let Some(&first) = bytes.first() else {
             return Flow::Open;
         };
+        self.commands.set_sizes(inbox.sizes);
         if let Wire::Fresh = self.wire {
             self.wire = match first {
                 PREFACE_BYTE => Wire::Framed(Box::default()),
@@ -137,7 +224,8 @@ impl Conversation {
         assert!(self.awaited > 0, "the node answers each command once");
         self.awaited -= 1;
         if let Wire::Http(session) = &mut self.wire {
-            return session.answer(&reply, output);
+            let rest = session.answer(&reply, output);
+            return output.extend_from_slice(&rest);
         }
         let Wire::Framed(framed) = &mut self.wire else {
             reply.encode_and_free(protocol, output);
@@ -149,8 +237,8 @@ impl Conversation {
 
     /// Whether the reply needs [`answer_in_chunks`](Conversation::answer_in_chunks).
     #[inline]
-    pub(crate) fn is_long(&self, reply: &Reply) -> bool {
-        reply.ready_bytes() > limits::COPIED_REPLY_BYTES && !matches!(self.wire, Wire::Http(_))
+    pub(crate) fn is_long(reply: &Reply) -> bool {
+        reply.held_bytes() > limits::COPIED_REPLY_BYTES
     }
 
     /// Like [`answer`](Conversation::answer), but returns the output, which shares the reply's
@@ -158,6 +246,11 @@ impl Conversation {
     pub(crate) fn answer_in_chunks(&mut self, protocol: Protocol, reply: Reply) -> Vec<Bytes> {
         assert!(self.awaited > 0, "the node answers each command once");
         self.awaited -= 1;
+        if let Wire::Http(session) = &mut self.wire {
+            let mut head = Vec::new();
+            let rest = session.answer(&reply, &mut head);
+            return vec![head.into(), rest];
+        }
         let chunks = reply.into_chunks(protocol);
         let Wire::Framed(framed) = &mut self.wire else { return chunks };
         let tag = framed.tags.pop_front().expect("each framed request queued its tag");
@@ -176,11 +269,15 @@ impl Conversation {
     }
 
     /// Like [`push`](Conversation::push), but returns the output, which shares the memory of
-    /// `messages`. `None` if they are short enough to copy.
-    pub(crate) fn push_in_chunks(&self, messages: &Bytes) -> Option<Vec<Bytes>> {
-        match self.wire {
-            _ if messages.len() <= limits::COMMAND_BYTES => None,
-            Wire::Http(_) => None,
+    /// `messages` except over HTTP. `None` if they are short enough to copy.
+    pub(crate) fn push_in_chunks(&mut self, messages: &Bytes) -> Option<Vec<Bytes>> {
+        match &mut self.wire {
+            _ if messages.len() <= limits::COPIED_REPLY_BYTES => None,
+            Wire::Http(session) => {
+                let mut events = Vec::new();
+                session.push(messages, &mut events);
+                Some(vec![events.into()])
+            }
             Wire::Framed(_) => Some(frame_client_reply(PUSH_TAG, std::slice::from_ref(messages))),
             _ => Some(vec![messages.clone()]),
         }
@@ -203,7 +300,7 @@ impl Conversation {
     /// Bytes of an incomplete request.
     pub(crate) fn held_bytes(&self) -> usize {
         match &self.wire {
-            Wire::Framed(framed) => framed.frames.pending_bytes(),
+            Wire::Framed(framed) => framed.frames.pending_bytes() + self.commands.held_bytes(),
             Wire::Http(session) => session.held_bytes(),
             _ => self.commands.held_bytes(),
         }
@@ -212,6 +309,12 @@ impl Conversation {
     /// Discards text commands and returns how many ended in `bytes`. Each is owed a `refuse`.
     pub(crate) fn skip(&mut self, mut bytes: &[u8]) -> u64 {
         let (mut count, mut args) = (0, Vec::new());
+        if self.commands.large_bytes() > 0 {
+            self.commands.refuse_for_memory();
+            count += 1;
+        }
+        self.commands.set_sizes(Sizes::BASIC);
+        self.awaits_memory = false;
         loop {
             let (consumed, decoded) = self.commands.decode(bytes, &mut args);
             if decoded == Decoded::Incomplete {
@@ -230,14 +333,21 @@ impl Conversation {
     }
 
     fn receive_text(&mut self, mut bytes: &[u8], inbox: &mut Inbox<'_>) -> Flow {
+        let mut long = (self.commands.held_bytes() > limits::COPIED_COMMAND_BYTES).then(Vec::new);
         loop {
-            let (consumed, decoded) = self.commands.decode(bytes, inbox.requests.arena());
+            let out = if let Some(args) = &mut long { args } else { inbox.requests.arena() };
+            let (consumed, decoded) = self.commands.decode(bytes, out);
             bytes = &bytes[consumed..];
             let error = match decoded {
                 // All bytes are consumed; the decoder keeps the partial command.
                 Decoded::Incomplete => return Flow::Open,
                 Decoded::Command { count } => {
-                    inbox.requests.push_command(inbox.client, count);
+                    match long.take() {
+                        Some(args) => {
+                            inbox.requests.push_long(inbox.client, None, count, args.into())
+                        }
+                        None => inbox.requests.push_command(inbox.client, count),
+                    }
                     self.awaited += 1;
                     continue;
                 }
@@ -277,7 +387,7 @@ impl Framed {
             let frame = match self.frames.decode(&mut bytes) {
                 Ok(Some(frame)) => frame,
                 Ok(None) => {
-                    if self.frames.pending_bytes() > 0 {
+                    if self.frames.pending_bytes() > 0 || self.continued.is_some() {
                         inbox.requests.push_incomplete(inbox.client);
                     }
                     return Flow::Open;
@@ -294,10 +404,24 @@ impl Framed {
             let Some((tag, mark, command)) = parse_request(&frame) else {
                 return Flow::Violated;
             };
+            let continues = frame.flags & FLAG_CONTINUES != 0;
+            let earlier = std::mem::replace(&mut self.continued, continues.then_some((tag, mark)));
+            if earlier.is_some_and(|prefix| prefix != (tag, mark)) {
+                return Flow::Violated;
+            }
+            if self.is_skipping {
+                self.is_skipping = continues;
+                continue;
+            }
+            // A command in a single frame could not reserve memory while it arrived.
+            let checks_memory = earlier.is_none() && *awaited == 0;
+            let part = Part { bytes: command, mark, continues, checks_memory };
+            let Some(flow) = part.decode(commands, inbox) else { continue };
             self.tags.push_back(tag);
             *awaited += 1;
-            if !decode_one_command(command, mark, commands, inbox) {
-                return Flow::Ended;
+            self.is_skipping = continues;
+            if flow != Flow::Open {
+                return flow;
             }
         }
     }
@@ -305,7 +429,7 @@ impl Framed {
 
 /// Splits a request into its tag, its session mark (if any) and its command.
 fn parse_request<'a>(frame: &Frame<'a>) -> Option<(ClientTag, Option<SessionMark>, &'a [u8])> {
-    match (frame.kind, frame.flags) {
+    match (frame.kind, frame.flags & !FLAG_CONTINUES) {
         (FrameKind::ClientRequest, 0) => {
             let (tag, command) = ClientTag::decode(frame.payload).ok()?;
             Some((tag, None, command))
@@ -318,38 +442,54 @@ fn parse_request<'a>(frame: &Frame<'a>) -> Option<(ClientTag, Option<SessionMark
     }
 }
 
-/// Decodes a frame's single command. For any other payload it queues a protocol error and returns
-/// false, because replies could no longer be matched to requests.
-fn decode_one_command(
-    bytes: &[u8],
+/// What one frame holds of a command, which is usually all of it.
+struct Part<'a> {
+    bytes: &'a [u8],
     mark: Option<SessionMark>,
-    commands: &mut RequestDecoder,
-    inbox: &mut Inbox<'_>,
-) -> bool {
-    let start = inbox.requests.bytes();
-    let (consumed, decoded) = commands.decode(bytes, inbox.requests.arena());
-    let whole = consumed == bytes.len();
-    match decoded {
-        Decoded::Command { count } if whole => {
-            match mark {
-                Some(mark) => inbox.requests.push_in_session(inbox.client, mark, count),
-                None => inbox.requests.push_command(inbox.client, count),
+    continues: bool,
+    /// Whether the complete command is refused if it exceeds the budget.
+    checks_memory: bool,
+}
+
+impl Part<'_> {
+    /// Queues the command or its refusal, or returns `None` if that takes more frames. Anything but
+    /// a single command is a protocol error, because replies could no longer be matched to
+    /// requests.
+    #[inline]
+    fn decode(self, commands: &mut RequestDecoder, inbox: &mut Inbox<'_>) -> Option<Flow> {
+        let (client, start) = (inbox.client, inbox.requests.arena().len());
+        let is_long = commands.held_bytes() + self.bytes.len() > limits::COPIED_COMMAND_BYTES;
+        let mut long = is_long.then(Vec::new);
+        let out = if let Some(args) = &mut long { args } else { inbox.requests.arena() };
+        let (consumed, decoded) = commands.decode(self.bytes, out);
+        let is_whole = consumed == self.bytes.len() && !self.continues;
+        match decoded {
+            Decoded::Incomplete if self.continues => return None,
+            Decoded::Command { count } if is_whole => match (long, self.mark) {
+                (None, None) => inbox.requests.push_command(client, count),
+                (None, Some(mark)) => inbox.requests.push_in_session(client, mark, count),
+                (Some(args), _)
+                    if self.checks_memory && inbox.lacks_memory_for(Args::new(count, &args)) =>
+                {
+                    inbox.requests.push_refused(client, OVER_LARGE_MEMORY);
+                }
+                (Some(args), mark) => inbox.requests.push_long(client, mark, count, args.into()),
+            },
+            Decoded::Refused(refusal) => {
+                inbox.requests.push_refused(client, error_text(&commands.explain(refusal)));
+                // The frames delimit the command, so the decoder has nothing to skip.
+                commands.restart();
             }
-            return true;
+            _ => {
+                // Discard any partly decoded arguments.
+                inbox.requests.arena().truncate(start);
+                let error = "ERR Protocol error: a frame must contain exactly one command";
+                inbox.requests.push_malformed(client, error);
+                return Some(Flow::Ended);
+            }
         }
-        Decoded::Refused(refusal) => {
-            inbox.requests.push_refused(inbox.client, error_text(&commands.explain(refusal)));
-            // The frame delimits the command, so nothing is left to skip.
-            *commands = RequestDecoder::new();
-            return true;
-        }
-        _ => {}
+        Some(Flow::Open)
     }
-    // Discard any partly decoded arguments.
-    inbox.requests.arena().truncate(start);
-    let error = "ERR Protocol error: a frame must contain exactly one command";
-    inbox.requests.push_malformed(inbox.client, error);
-    false
 }
 
 /// Validates and answers a client's handshake. Returns whether it was accepted.
@@ -391,10 +531,13 @@ fn check_hello(frame: &Frame<'_>, host: &Hello) -> Result<(), (Refusal, &'static
 mod tests {
     use super::*;
     use crate::node::Request;
+    use crate::proto::frame::encode_client_request;
     use crate::types::{RequestSeq, SessionId};
 
     const CLIENT: ClientId = ClientId { slot: 3, generation: 9 };
     const PING: &[u8] = b"*1\r\n$4\r\nPING\r\n";
+    const MIB: usize = 1024 * 1024;
+    const SIZES: Sizes = Sizes { value_bytes: 17 * MIB, command_bytes: 18 * MIB };
 
     fn host() -> Hello {
         Hello { cluster: "main".to_owned(), sender: ServerId(1), ..Hello::client() }
@@ -402,9 +545,24 @@ mod tests {
 
     /// Feeds `bytes` as one read, and returns the flow, the requests and the output.
     fn feed(conversation: &mut Conversation, bytes: &[u8]) -> (Flow, Requests, Vec<u8>) {
+        feed_within(Some(usize::MAX), conversation, bytes)
+    }
+
+    fn feed_within(
+        free_bytes: Option<usize>,
+        conversation: &mut Conversation,
+        bytes: &[u8],
+    ) -> (Flow, Requests, Vec<u8>) {
         let (mut requests, mut output, host) = (Requests::default(), Vec::new(), host());
         let policy = &Policy::default();
-        let mut inbox = Inbox { policy, client: CLIENT, requests: &mut requests, host: &host };
+        let mut inbox = Inbox {
+            policy,
+            client: CLIENT,
+            requests: &mut requests,
+            host: &host,
+            sizes: SIZES,
+            free_bytes,
+        };
         let flow = conversation.receive(bytes, &mut inbox, &mut output);
         (flow, requests, output)
     }
@@ -492,7 +650,11 @@ mod tests {
         let whole = Reply::Encoded(long.clone());
         let transaction = Reply::Array(vec![Reply::Nil, whole.clone(), items.clone(), Reply::OK]);
         let medium = long.chunks(1000).map(|chunk| Reply::Encoded(long.slice_ref(chunk)));
-        let cases = [(whole, 0), (items, 0), (transaction, 0)];
+        let values = long[..4 * MIB].chunks(100_000).map(|it| Reply::Bulk(long.slice_ref(it)));
+        let nested =
+            (Reply::Array(vec![Reply::Array(values.collect())]), limits::COPIED_REPLY_BYTES);
+        let value = Reply::Bulk(long.slice(..3 * MIB));
+        let cases = [(whole, 0), (items, 0), (transaction, 0), (value, 0), nested];
         let many = (Reply::Array(medium.collect()), 2 * limits::COPIED_REPLY_BYTES);
         for (reply, most_copied) in cases.into_iter().chain([many]) {
             let mut expected = Vec::new();
@@ -501,7 +663,7 @@ mod tests {
                 [(Conversation::default(), PING.to_vec()), (framed(), request(5, PING))]
             {
                 feed(&mut conversation, &input);
-                assert!(conversation.is_long(&reply));
+                assert!(Conversation::is_long(&reply));
                 let chunks = conversation.answer_in_chunks(Protocol::Resp3, reply.clone());
                 assert_eq!(conversation.awaited(), 0);
                 let copies = chunks.iter().filter(|it| !long.as_ptr_range().contains(&it.as_ptr()));
@@ -521,6 +683,148 @@ mod tests {
             conversation.push(&long, &mut expected);
             assert!(conversation.push_in_chunks(&long).unwrap().concat() == expected);
         }
+    }
+
+    /// A command whose arguments have these lengths.
+    fn command_of(lengths: &[usize]) -> Vec<u8> {
+        let args = lengths.iter().map(|length| Reply::Bulk(vec![0_u8; *length].into()));
+        let mut bytes = Vec::new();
+        Reply::Array(args.collect()).encode(Protocol::Resp2, &mut bytes);
+        bytes
+    }
+
+    /// Feeds `bytes` in many reads, and returns each request's argument lengths or refusal.
+    fn outcomes(free_bytes: usize, conversation: &mut Conversation, bytes: &[u8]) -> Vec<String> {
+        let mut outcomes = Vec::new();
+        for chunk in bytes.chunks(limits::READ_SCRATCH_BYTES) {
+            let (flow, requests, _) = feed_within(Some(free_bytes), conversation, chunk);
+            assert_eq!(flow, Flow::Open);
+            for position in 0..requests.len() {
+                outcomes.push(match requests.get(position).unwrap().1 {
+                    Request::Command(args) | Request::InSession(_, args) => {
+                        format!("{:?}", args.iter().map(<[u8]>::len).collect::<Vec<_>>())
+                    }
+                    Request::Refused(error) | Request::Malformed(error) => error.to_owned(),
+                });
+            }
+        }
+        outcomes
+    }
+
+    /// Checks that a command gets exactly one outcome, as text and in frames, and that the
+    /// connection stays usable.
+    fn check_outcome(free_bytes: usize, lengths: &[usize], refusal: Option<&str>) {
+        let expected = refusal.map_or_else(|| format!("{lengths:?}"), str::to_owned);
+        let (mut text, mut frames) = (command_of(lengths), Vec::new());
+        encode_client_request(tag(1), None, &text, &mut frames);
+        text.extend_from_slice(PING);
+        frames.extend(request(2, PING));
+        for (mut conversation, input) in [(Conversation::default(), text), (framed(), frames)] {
+            assert_eq!(outcomes(free_bytes, &mut conversation, &input), [expected.as_str(), "[4]"]);
+            assert_eq!(conversation.awaited(), 2);
+            assert_eq!((conversation.held_bytes(), conversation.reserved_bytes()), (0, 0));
+            if let Wire::Framed(framed) = &conversation.wire {
+                assert_eq!(framed.tags, [tag(1), tag(2)]);
+            }
+        }
+    }
+
+    #[test]
+    fn commands_are_limited_by_the_sizes_of_the_node() {
+        check_outcome(usize::MAX, &[3, 17 * MIB], None);
+        check_outcome(usize::MAX, &[3, 17 * MIB + 1], Some(SIZES.value_error().as_str()));
+        check_outcome(usize::MAX, &[MIB, 17 * MIB], Some(SIZES.command_error().as_str()));
+    }
+
+    #[test]
+    fn only_large_commands_need_the_budget() {
+        check_outcome(0, &[3, limits::VALUE_BYTES], None);
+        check_outcome(0, &[3, limits::VALUE_BYTES + 1], Some(OVER_LARGE_MEMORY));
+        check_outcome(14 * MIB, &[MIB; 17], Some(OVER_LARGE_MEMORY));
+    }
+
+    #[test]
+    fn large_command_waits_for_earlier_replies_and_reserves_only_after_the_login() {
+        let mut conversation = Conversation::default();
+        feed_within(None, &mut conversation, b"AUTH secret\r\n*1\r\n$9000000\r\n");
+        assert_eq!((conversation.awaited(), conversation.reserved_bytes()), (1, 0));
+        feed_within(Some(0), &mut conversation, b"x");
+        assert!(!conversation.can_decode_more());
+        conversation.answer(Protocol::Resp2, Reply::OK, &mut Vec::new());
+        assert!(conversation.can_decode_more());
+        // The reservation lasts even if the budget then shrinks.
+        for free_bytes in [9_000_004, 0] {
+            feed_within(Some(free_bytes), &mut conversation, b"x");
+            assert_eq!((conversation.awaited(), conversation.reserved_bytes()), (0, 9_000_004));
+        }
+    }
+
+    #[test]
+    fn long_command_is_parked_without_a_copy() {
+        let mark =
+            SessionMark { session: SessionId(7), number: RequestSeq(2), awaited: RequestSeq(1) };
+        let mut bytes = request(1, PING);
+        encode_client_request(mark.tag(), Some(mark), &command_of(&[2 * MIB]), &mut bytes);
+        let (_, mut requests, _) = feed(&mut framed(), &bytes);
+        let address = |requests: &Requests, position: usize| match requests.get(position) {
+            Some((_, Request::InSession(it, args))) if it == mark => args.encoded().as_ptr(),
+            _ => panic!("expected the session's command"),
+        };
+        let before = address(&requests, 1);
+        let rest = requests.split_off_excess(1);
+        assert_eq!((address(&rest, 0), rest.bytes()), (before, 2 * MIB + 4));
+    }
+
+    #[test]
+    fn continued_command_repeats_its_tag_and_ends_in_its_last_frame() {
+        for (cut, sequence, expected) in
+            [(9, 1, Flow::Open), (9, 2, Flow::Violated), (PING.len(), 1, Flow::Ended)]
+        {
+            let mut bytes = Vec::new();
+            encode_frame(FrameKind::ClientRequest, FLAG_CONTINUES, &mut bytes, |out| {
+                tag(1).encode(out);
+                out.extend_from_slice(&PING[..cut]);
+            });
+            bytes.extend(request(sequence, &PING[cut..]));
+            let (flow, requests, _) = feed(&mut framed(), &bytes);
+            assert_eq!(flow, expected);
+            let has_command = matches!(requests.get(0), Some((_, Request::Command(_))));
+            assert_eq!(has_command, flow == Flow::Open);
+        }
+    }
+
+    #[test]
+    fn http_body_needs_the_budget_and_its_progress_shows() {
+        let put =
+            |length: usize| format!("PUT /kv/k?raw HTTP/1.1\r\nContent-Length: {length}\r\n\r\n");
+        for (length, status) in [(17 * MIB, b"HTTP/1.1 503"), (26 * MIB, b"HTTP/1.1 413")] {
+            let conversation = &mut Conversation::over_http(false);
+            let (flow, _, output) = feed_within(Some(MIB), conversation, put(length).as_bytes());
+            assert!(flow == Flow::Ended && output.starts_with(status));
+        }
+        let mut conversation = Conversation::over_http(false);
+        feed(&mut conversation, put(17 * MIB).as_bytes());
+        conversation.answer(Protocol::Resp2, Reply::Simple("PONG"), &mut Vec::new());
+        assert_eq!(conversation.reserved_bytes(), 17 * MIB);
+        let (body, before) = (vec![0_u8; 17 * MIB], conversation.http().unwrap().incomplete());
+        assert!(outcomes(0, &mut conversation, &body[..MIB]).is_empty());
+        assert_ne!(conversation.http().unwrap().incomplete(), before);
+        assert_eq!(outcomes(0, &mut conversation, &body[MIB..]), ["[3, 1, 17825792, 3]"]);
+        assert_eq!(conversation.reserved_bytes(), 0);
+    }
+
+    #[test]
+    fn large_http_value_is_not_copied_when_raw_and_not_escaped_in_json() {
+        let value = Bytes::from(vec![0_u8; limits::VALUE_BYTES + 1]);
+        let get = |target: &str| {
+            let mut conversation = Conversation::over_http(false);
+            feed(&mut conversation, format!("GET {target} HTTP/1.1\r\n\r\n").as_bytes());
+            let mut item = vec![Reply::Integer(1); 5];
+            item.push(Reply::Bulk(value.clone()));
+            conversation.answer_in_chunks(Protocol::Resp2, Reply::Array(vec![Reply::Array(item)]))
+        };
+        assert_eq!(get("/kv/k?raw")[1].as_ptr_range(), value.as_ptr_range());
+        assert!(get("/kv/k")[1].starts_with(br#"{"key":1,"value_base64":"AAAA"#));
     }
 
     /// The one reply in `frames`.
@@ -577,7 +881,7 @@ mod tests {
         let nameless = SessionMark { session: SessionId::ZERO, ..mark };
         let numberless = SessionMark { number: RequestSeq::ZERO, ..mark };
         for bytes in [
-            framed_as(FLAG_IN_SESSION << 1, mark),
+            framed_as(FLAG_CONTINUES << 1, mark),
             framed_as(FLAG_IN_SESSION, nameless),
             framed_as(FLAG_IN_SESSION, numberless),
         ] {

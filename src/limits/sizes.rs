@@ -18,6 +18,15 @@ pub const LARGE_COMMAND_BYTES: usize = 160 * 1024 * 1024;
 /// them. A value of [`VALUE_BYTES`] with its key stays below it.
 pub(crate) const LARGE_REPLY_BYTES: usize = VALUE_BYTES + 2 * KEY_BYTES;
 
+/// A longer command stays in the buffer in which it arrived, instead of being copied to the others.
+pub(crate) const COPIED_COMMAND_BYTES: usize = 1024 * 1024;
+
+/// The bytes of a command in each of its frames, if it does not fit in one.
+pub(crate) const REQUEST_CHUNK_BYTES: usize = 1024 * 1024;
+
+/// The time limit for an HTTP body starts over whenever this much more of it has arrived.
+pub(crate) const HTTP_PROGRESS_BYTES: usize = 64 * 1024;
+
 /// By default, `limits.large_command_memory` is this fraction of the RAM beyond
 /// [`LARGE_MEMORY_FROM_BYTES`].
 pub(crate) const LARGE_MEMORY_SHARE: u64 = 6;

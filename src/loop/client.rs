@@ -11,6 +11,7 @@ use bytes::Bytes;
 use mio::{Interest, Registry, Token};
 
 use super::backlog::Backlog;
+use super::large_memory::LargeMemory;
 use super::output::{Flushed, Output, Spares};
 use super::security::Refusals;
 use crate::driver::conversation::{Conversation, Flow, Inbox};
@@ -28,8 +29,12 @@ const SMALL_REPLY_BYTES: usize = 1024;
 const HTTP_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 const HTTP_BODY_TIMEOUT: Duration = Duration::from_secs(30);
 const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
-const HTTP_TIMED_OUT: Invalid =
-    Invalid(408, "timeout", "the headers must arrive within 10 s and the body within 30 s");
+const HTTP_TIMED_OUT: Invalid = Invalid(
+    408,
+    "timeout",
+    "the headers must arrive within 10 s, and each 64 KiB of the body within 30 s",
+);
+const _: () = assert!(limits::HTTP_PROGRESS_BYTES == 64 << 10, "HTTP_TIMED_OUT names it");
 
 /// The limits before a connection has authenticated.
 const UNTRUSTED_BYTES: usize = 64 * 1024;
@@ -74,7 +79,7 @@ pub(super) struct Client {
     /// Set once its backlog has exceeded the budget: the commands skipped and not yet answered. No
     /// later command runs either, because a skipped one may have been a MULTI.
     skipped: Option<u64>,
-    /// Its part of the total that is checked against the budget.
+    /// Its part of the total that is checked against the budget, without what is large.
     pub(super) counted_bytes: usize,
     phase: Phase,
     /// The socket may have input. Readiness is edge-triggered, so it is remembered here.
@@ -108,6 +113,7 @@ pub(super) struct Client {
 #[derive(Default, Debug)]
 pub(super) struct Shared {
     pub(super) spares: Spares,
+    pub(super) large: LargeMemory,
     /// Bytes read from clients since the start.
     pub(super) input_bytes: u64,
     /// Bytes written to clients since the start.
@@ -207,13 +213,28 @@ impl Client {
         !self.is_paused() && self.conversation.can_decode_more() && !may_log_in
     }
 
-    /// The bytes that count towards the budget. A backlog that is being discarded does not.
+    /// The bytes that count towards either budget. A backlog that is being discarded does not.
     pub(super) fn buffered_bytes(&self) -> usize {
         let backlog = if self.skipped.is_some() { 0 } else { self.backlog.held_bytes() };
         match self.phase {
             Phase::Gone => 0,
             _ => backlog + self.output.held_bytes() + self.conversation.held_bytes(),
         }
+    }
+
+    /// Updates its part of the memory for large commands and replies, and returns its other
+    /// buffered bytes.
+    #[inline]
+    pub(super) fn account(&mut self, shared: &mut Shared) -> usize {
+        if self.phase == Phase::Gone {
+            self.output.discard(&mut shared.spares);
+            shared.large.set_command(self.id, 0, 0);
+            return 0;
+        }
+        let reserved_bytes = self.conversation.reserved_bytes();
+        let received_bytes = if reserved_bytes > 0 { self.conversation.held_bytes() } else { 0 };
+        shared.large.set_command(self.id, reserved_bytes, received_bytes);
+        self.buffered_bytes() - received_bytes - self.output.charged_bytes()
     }
 
     /// Frees buffers because the budget is exceeded. The client gets errors where that is possible:
@@ -407,7 +428,7 @@ impl Client {
     }
 
     /// Ends a finished HTTP connection, and starts the time limit for each part of a request.
-    fn update_http_state(&mut self, before: Option<(u64, bool)>, now: Instant) {
+    fn update_http_state(&mut self, before: Option<(u64, Option<usize>)>, now: Instant) {
         let Some(session) = self.conversation.http() else { return };
         if session.is_closed() {
             self.phase = self.phase.max(Phase::Finishing);
@@ -415,8 +436,8 @@ impl Client {
         self.deadline = match session.incomplete() {
             None => Instant::NEVER,
             same if same == before => self.deadline,
-            Some((_, false)) => now.after(HTTP_HEAD_TIMEOUT),
-            Some((_, true)) => now.after(HTTP_BODY_TIMEOUT),
+            Some((_, None)) => now.after(HTTP_HEAD_TIMEOUT),
+            Some((_, Some(_))) => now.after(HTTP_BODY_TIMEOUT),
         };
     }
 
@@ -447,15 +468,24 @@ impl Client {
         }
         // Commands that are already in the log cannot be paused, and a disconnect would make
         // the client resend them.
-        let is_dropped = self.output.pending_bytes() > limits::CLIENT_OUTPUT_BYTES
-            && reply.held_bytes() > SMALL_REPLY_BYTES;
+        let is_dropped =
+            self.exceeds_output_limit(shared) && reply.held_bytes() > SMALL_REPLY_BYTES;
         let reply = if is_dropped { REPLY_DROPPED } else { reply };
-        if self.conversation.is_long(&reply) {
-            return self.output.share(self.conversation.answer_in_chunks(protocol, reply));
+        if Conversation::is_long(&reply) {
+            let chunks = self.conversation.answer_in_chunks(protocol, reply);
+            let charge = shared.large.charge(&chunks);
+            self.output.share(chunks, charge);
+        } else {
+            self.conversation.answer(protocol, reply, self.output.buffer(&mut shared.spares));
         }
-        let output = self.output.buffer(&mut shared.spares);
-        self.conversation.answer(protocol, reply, output);
         self.update_http_state(None, now);
+    }
+
+    /// Whether too much output is unread. Large replies count only beyond their own budget.
+    #[inline]
+    fn exceeds_output_limit(&self, shared: &Shared) -> bool {
+        let beyond = self.output.pending_bytes().saturating_sub(limits::CLIENT_OUTPUT_BYTES);
+        beyond > 0 && beyond + shared.large.excess_bytes() > self.output.charged_bytes()
     }
 
     /// Appends push messages.
@@ -467,10 +497,11 @@ impl Client {
         self.last_active = now;
         self.pushed_bytes += bytes.len();
         if let Some(chunks) = self.conversation.push_in_chunks(bytes) {
-            return self.output.share(chunks);
+            let charge = shared.large.charge_push(&chunks);
+            self.output.share(chunks, charge);
+        } else {
+            self.conversation.push(bytes, self.output.buffer(&mut shared.spares));
         }
-        let output = self.output.buffer(&mut shared.spares);
-        self.conversation.push(bytes, output);
         self.update_http_state(None, now);
     }
 

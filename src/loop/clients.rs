@@ -17,6 +17,7 @@ use mio::{Interest, Registry, Token};
 use slab::Slab;
 
 use super::client::{Allowance, Client, Phase, Shared};
+use super::large_memory::LargeMemory;
 use super::listener::Port;
 use super::security::HANDSHAKES_PER_TURN;
 use crate::config::Config;
@@ -41,7 +42,7 @@ pub(super) struct Clients {
     /// The token of slot 0.
     first_token: usize,
     max_clients: usize,
-    /// The buffers of all clients, and their limit.
+    /// The buffers of all clients without what [`LargeMemory`] counts, and their limit.
     buffered_bytes: usize,
     budget_bytes: usize,
     idle_timeout: Duration,
@@ -130,13 +131,27 @@ impl Clients {
         self.budget_bytes = budget_bytes;
     }
 
+    pub(super) fn large_memory(&mut self) -> &mut LargeMemory {
+        &mut self.shared.large
+    }
+
+    /// The bytes that count towards the budget.
+    fn used_bytes(&self) -> usize {
+        self.buffered_bytes + self.shared.large.excess_bytes()
+    }
+
     /// Evicts the largest consumers until the buffers fit the budget.
     pub(super) fn enforce_budget(&mut self, now: Instant) {
-        while self.buffered_bytes > self.budget_bytes {
+        while self.used_bytes() > self.budget_bytes {
+            // Freeing large commands and replies helps only as far as they exceed their own budget.
+            let excess = self.shared.large.excess_bytes();
             let (_, client) = self
                 .slots
                 .iter_mut()
-                .max_by_key(|(_, client)| client.counted_bytes)
+                .max_by_key(|(_, client)| {
+                    let bytes = client.buffered_bytes();
+                    (bytes.min(client.counted_bytes + excess), bytes)
+                })
                 .expect("the bytes belong to clients");
             client.evict(now, &mut self.shared);
             let id = client.id;
@@ -146,7 +161,7 @@ impl Clients {
 
     /// The unread bytes above which a client is paused.
     fn pause_bytes(&self) -> usize {
-        match self.buffered_bytes > self.budget_bytes / 2 {
+        match self.used_bytes() > self.budget_bytes / 2 {
             true => limits::CLIENT_OUTPUT_PAUSE_BYTES_LOW,
             false => limits::CLIENT_OUTPUT_PAUSE_BYTES,
         }
@@ -298,13 +313,16 @@ impl Clients {
                     continue;
                 }
             }
-            client.set_authenticated(!self.policy.requires_auth || is_authenticated(id), now);
+            let is_logged_in = !self.policy.requires_auth || is_authenticated(id);
+            client.set_authenticated(is_logged_in, now);
             client.in_ready = false;
             let mut inbox = Inbox {
                 client: id,
                 requests: &mut *requests,
                 host: &self.host,
                 policy: &self.policy,
+                sizes: self.shared.large.sizes,
+                free_bytes: is_logged_in.then(|| self.shared.large.free_bytes(id)),
             };
             client.read_query(now, scratch, &mut inbox, &mut self.shared, budget);
             self.settle(id);
@@ -531,7 +549,7 @@ impl Clients {
         let Some(client) = lookup(&mut self.slots, id) else {
             return;
         };
-        let bytes = client.buffered_bytes();
+        let bytes = client.account(&mut self.shared);
         self.buffered_bytes += bytes;
         self.buffered_bytes -= std::mem::replace(&mut client.counted_bytes, bytes);
         if client.phase() == Phase::Gone {

@@ -9,6 +9,8 @@ use mio::{Events, Poll};
 
 use super::*;
 use crate::config;
+use crate::node::Request;
+use crate::proto::reply::OVER_LARGE_MEMORY;
 use crate::types::ServerId;
 
 const FIRST_TOKEN: usize = 100;
@@ -183,6 +185,55 @@ fn client_that_does_not_read_is_paused_and_past_the_limit_cut_off() {
         bench.clients.enforce_budget(Instant::ZERO);
     }
     assert_eq!(bench.gone(), [id]);
+}
+
+#[test]
+fn declared_lengths_share_the_large_budget_until_their_clients_leave() {
+    let mut bench = Bench::new(10, Duration::ZERO);
+    bench.clients.large_memory().sizes = limits::Sizes::LARGEST;
+    bench.clients.large_memory().budget_bytes = 100_000_000;
+    let mut clients = [bench.connect(), bench.connect()];
+    for (outer, _) in &mut clients {
+        outer.write_all(b"*1\r\n$60000000\r\n").unwrap();
+    }
+    let requests = bench.commands(1);
+    assert_eq!(requests.len(), 1);
+    assert_eq!(requests.get(0).unwrap().1, Request::Refused(OVER_LARGE_MEMORY));
+    assert_eq!(bench.clients.large_memory().largest_command_bytes(), 60_000_004);
+
+    drop(clients);
+    bench.commands(0);
+    bench.flush();
+    assert_eq!(bench.clients.large_memory().largest_command_bytes(), 0);
+}
+
+#[test]
+fn large_output_is_neither_dropped_nor_evicted_while_its_budget_lasts() {
+    let value = Bytes::from(vec![0_u8; limits::LARGE_VALUE_BYTES]);
+    let mut bench = Bench::new(10, Duration::ZERO);
+    bench.clients.budget_bytes = limits::CLIENT_BUFFERS_BYTES_MIN as usize;
+    bench.clients.large_memory().budget_bytes = 4 * value.len();
+
+    // 1. A message counts once for all of its subscribers, which leaves space for three replies.
+    let subscribers: Vec<_> = (0..5).map(|_| bench.connect()).collect();
+    for (_, id) in &subscribers {
+        bench.clients.push(id.unwrap(), &value, bench.now);
+    }
+    let (mut outer, id) = bench.connect();
+    let id = id.unwrap();
+    outer.write_all(b"LPOP a\r\n".repeat(3).as_slice()).unwrap();
+    assert_eq!(bench.commands(3).len(), 3);
+    for _ in 0..3 {
+        bench.clients.reply(id, Protocol::Resp2, Reply::Bulk(value.clone()), bench.now);
+        bench.clients.enforce_budget(bench.now);
+    }
+    assert_eq!(bench.gone(), []);
+    assert_eq!(bench.clients.used_bytes(), 3 * "$67108864\r\n\r\n".len());
+
+    // 2. Beyond both budgets, the largest consumer is evicted.
+    bench.clients.large_memory().budget_bytes = 3 * value.len();
+    bench.clients.enforce_budget(bench.now);
+    assert_eq!((bench.gone(), bench.clients.used_bytes()), (vec![id], 0));
 }
 
 #[test]

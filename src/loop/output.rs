@@ -5,9 +5,11 @@
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Write};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::large_memory::Charge;
 use crate::limits;
 
 /// The largest chunk, and about the most that one flush writes of chunks.
@@ -19,8 +21,10 @@ const CALL_BYTES: usize = 4096;
 #[derive(Default, Debug)]
 pub(super) struct Output {
     /// The output before `bytes`, and its total size. No chunk is empty.
-    chunks: VecDeque<Bytes>,
+    chunks: VecDeque<(Bytes, Option<Arc<Charge>>)>,
     chunk_bytes: usize,
+    /// The size of the chunks that have a charge.
+    charged_bytes: usize,
     bytes: Vec<u8>,
     /// How much has been written of the first chunk, or else of `bytes`.
     written: usize,
@@ -66,15 +70,25 @@ impl Output {
         &mut self.bytes
     }
 
-    /// Appends chunks without copying them.
-    pub(super) fn share(&mut self, chunks: Vec<Bytes>) {
+    /// Appends chunks without copying them. The `charge` is kept until all of them are written.
+    pub(super) fn share(&mut self, chunks: Vec<Bytes>, charge: Option<Arc<Charge>>) {
         let buffered = Bytes::from(std::mem::take(&mut self.bytes));
-        for whole in std::iter::once(buffered).chain(chunks) {
-            self.chunk_bytes += whole.len();
-            // What has been written of the first one must stay within it.
-            let written = if self.chunks.is_empty() { self.written } else { 0 };
-            self.chunks.extend(whole.chunks(written + CHUNK_BYTES).map(|it| whole.slice_ref(it)));
-        }
+        self.queue(&buffered, None);
+        chunks.iter().for_each(|whole| self.queue(whole, charge.as_ref()));
+    }
+
+    fn queue(&mut self, whole: &Bytes, charge: Option<&Arc<Charge>>) {
+        self.chunk_bytes += whole.len();
+        self.charged_bytes += charge.map_or(0, |_| whole.len());
+        // What has been written of the first one must stay within it.
+        let written = if self.chunks.is_empty() { self.written } else { 0 };
+        let chunks = whole.chunks(written + CHUNK_BYTES);
+        self.chunks.extend(chunks.map(|chunk| (whole.slice_ref(chunk), charge.cloned())));
+    }
+
+    /// The held bytes that belong to large replies and pushes.
+    pub(super) fn charged_bytes(&self) -> usize {
+        self.charged_bytes
     }
 
     /// Bytes that were not written yet.
@@ -99,7 +113,7 @@ impl Output {
             if work >= CHUNK_BYTES {
                 return Ok(Flushed::Paused);
             }
-            let first = self.chunks.front().map_or(&self.bytes[..], |chunk| chunk);
+            let first = self.chunks.front().map_or(&self.bytes[..], |(chunk, _)| chunk);
             let pending = first.len() - self.written;
             match socket.write(&first[self.written..]) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
@@ -112,7 +126,8 @@ impl Output {
                         self.compact();
                         return Ok(Flushed::Partly);
                     }
-                    if let Some(chunk) = self.chunks.pop_front() {
+                    if let Some((chunk, charge)) = self.chunks.pop_front() {
+                        self.charged_bytes -= charge.map_or(0, |_| chunk.len());
                         (self.chunk_bytes, self.written) = (self.chunk_bytes - chunk.len(), 0);
                         work += chunk.len() + CALL_BYTES;
                     }
@@ -136,7 +151,7 @@ impl Output {
     pub(super) fn discard(&mut self, spares: &mut Spares) {
         self.written = 0;
         if self.chunks.capacity() > 0 {
-            (self.chunks, self.chunk_bytes) = Default::default();
+            (self.chunks, self.chunk_bytes, self.charged_bytes) = Default::default();
         }
         if self.bytes.capacity() > 0 {
             spares.give(std::mem::take(&mut self.bytes));
@@ -214,7 +229,7 @@ mod tests {
                 let next: Vec<u8> = (expected.len()..).take(length).map(|at| at as u8).collect();
                 match kind {
                     0 => output.buffer(&mut spares).extend_from_slice(&next),
-                    1 => output.share(next.chunks(5).map(Bytes::copy_from_slice).collect()),
+                    1 => output.share(next.chunks(5).map(Bytes::copy_from_slice).collect(), None),
                     _ => {
                         socket.capacity = length;
                         let flushed = output.flush(&mut socket, &mut spares, &mut counted).unwrap();
@@ -237,7 +252,7 @@ mod tests {
         for size in [long.len(), 600] {
             let (mut spares, mut output, mut counted) = (Spares::default(), Output::default(), 0);
             let mut socket = LimitedSocket { taken: Vec::new(), capacity: usize::MAX };
-            output.share(long.chunks(size).map(|chunk| long.slice_ref(chunk)).collect());
+            output.share(long.chunks(size).map(|chunk| long.slice_ref(chunk)).collect(), None);
             while output.pending_bytes() > 0 {
                 let before = counted;
                 let flushed = output.flush(&mut socket, &mut spares, &mut counted).unwrap();

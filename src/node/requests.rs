@@ -1,7 +1,10 @@
 //! All client commands of one turn, in one buffer.
 //!
 //! A decoder appends a command's arguments to [`Requests::arena`] and then registers it with
-//! [`Requests::push_command`]. No command needs an allocation of its own.
+//! [`Requests::push_command`]. No command needs an allocation of its own, but a long one keeps
+//! the buffer in which it arrived, so that neither adding nor parking it makes a copy.
+
+use bytes::Bytes;
 
 use crate::kv::dispatch::ReadMode;
 use crate::limits;
@@ -17,6 +20,9 @@ const FIRST_ARENA_BYTES: usize = 512;
 pub struct Requests {
     arena: Vec<u8>,
     heads: Vec<Head>,
+    /// The commands outside the arena, and their total size.
+    long: Vec<(Option<SessionMark>, Bytes)>,
+    long_bytes: usize,
     /// The total number of arguments.
     args: usize,
     http: Vec<(ClientId, HttpContext)>,
@@ -47,6 +53,7 @@ struct Head {
 enum Kind {
     Command { count: u32 },
     InSession { mark: SessionMark, count: u32 },
+    Long { index: usize, count: u32 },
     Refused,
     Malformed,
 }
@@ -54,7 +61,9 @@ enum Kind {
 impl Kind {
     fn args(self) -> usize {
         match self {
-            Kind::Command { count } | Kind::InSession { count, .. } => count as usize,
+            Kind::Command { count } | Kind::InSession { count, .. } | Kind::Long { count, .. } => {
+                count as usize
+            }
             Kind::Refused | Kind::Malformed => 0,
         }
     }
@@ -88,9 +97,33 @@ impl Requests {
         self.push_kind(client, Kind::Command { count });
     }
 
+    /// Adds a command whose encoded arguments are not in the arena.
+    pub(crate) fn push_long(
+        &mut self,
+        client: ClientId,
+        mark: Option<SessionMark>,
+        count: u32,
+        args: Bytes,
+    ) {
+        self.push_kind(client, Kind::Long { index: self.long.len(), count });
+        self.long_bytes += args.len();
+        self.long.push((mark, args));
+    }
+
     /// Adds the only command that this client has in flight.
-    pub(crate) fn push_http(&mut self, client: ClientId, count: u32, context: HttpContext) {
-        self.push_command(client, count);
+    pub(crate) fn push_http(
+        &mut self,
+        client: ClientId,
+        count: u32,
+        args: Vec<u8>,
+        context: HttpContext,
+    ) {
+        if args.len() > limits::COPIED_COMMAND_BYTES {
+            self.push_long(client, None, count, args.into());
+        } else {
+            self.arena().extend_from_slice(&args);
+            self.push_command(client, count);
+        }
         self.http.push((client, context));
     }
 
@@ -143,12 +176,12 @@ impl Requests {
 
     /// Bytes of arguments.
     pub fn bytes(&self) -> usize {
-        self.arena.len()
+        self.arena.len() + self.long_bytes
     }
 
     /// The argument bytes plus a fixed cost per argument. This is what bounds a turn.
     pub fn cost(&self) -> usize {
-        self.arena.len() + self.args * limits::ARG_COST_BYTES
+        self.bytes() + self.args * limits::ARG_COST_BYTES
     }
 
     /// Keeps requests until their [`cost`](Requests::cost) reaches `most`, and returns the rest.
@@ -182,6 +215,10 @@ impl Requests {
         let request = match head.kind {
             Kind::Command { count } => Request::Command(Args::new(count, bytes)),
             Kind::InSession { mark, count } => Request::InSession(mark, Args::new(count, bytes)),
+            Kind::Long { index, count } => match &self.long[index] {
+                (Some(mark), args) => Request::InSession(*mark, Args::new(count, args)),
+                (None, args) => Request::Command(Args::new(count, args)),
+            },
             Kind::Refused => Request::Refused(text()),
             Kind::Malformed => Request::Malformed(text()),
         };
@@ -191,6 +228,10 @@ impl Requests {
     /// Appends a copy of the request at `position` of `other`.
     pub fn push_from(&mut self, other: &Requests, position: usize) {
         let head = other.heads[position];
+        if let Kind::Long { index, count } = head.kind {
+            let (mark, args) = other.long[index].clone();
+            return self.push_long(head.client, mark, count, args);
+        }
         let start = self.end();
         self.arena.extend_from_slice(&other.arena[head.start..head.end]);
         self.args += head.kind.args();

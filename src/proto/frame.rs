@@ -35,6 +35,11 @@ pub const FLAG_MORE: u8 = 1;
 /// session support closes the connection, so it cannot misread the command.
 pub const FLAG_IN_SESSION: u8 = 1;
 
+/// A flag of [`FrameKind::ClientRequest`]: the command continues in the next frame, which repeats
+/// the tag or mark. A node understands it if its handshake names command set 7 or later. It may
+/// refuse the command before the last frame, which the client must still send.
+pub(crate) const FLAG_CONTINUES: u8 = 2;
+
 /// What a frame carries. The number is its code on the wire.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
@@ -47,7 +52,7 @@ pub enum FrameKind {
     /// One message between peers: see [`super::peer_message`].
     Peer = 3,
     /// A [`ClientTag`], or a [`SessionMark`] with [`FLAG_IN_SESSION`], then exactly one RESP
-    /// command.
+    /// command, or the next chunk of one: see `FLAG_CONTINUES`.
     ClientRequest = 4,
     /// The request's [`ClientTag`], then its RESP reply or the next chunk of it: see [`FLAG_MORE`].
     ClientReply = 5,
@@ -369,6 +374,37 @@ impl SessionMark {
         let mark = SessionMark { session: tag.session, number: tag.sequence, awaited };
         let is_named = mark.session != SessionId::ZERO && mark.number != RequestSeq::ZERO;
         if is_named { Ok((mark, rest)) } else { Err(FrameError::BadMark) }
+    }
+}
+
+/// Appends a command as one frame, or as several with [`FLAG_CONTINUES`] if it exceeds the frame
+/// limit. A `mark` replaces the tag.
+pub(crate) fn encode_client_request(
+    tag: ClientTag,
+    mark: Option<SessionMark>,
+    resp: &[u8],
+    out: &mut Vec<u8>,
+) {
+    let (flags, prefix_bytes) = match mark {
+        Some(_) => (FLAG_IN_SESSION, SessionMark::BYTES),
+        None => (0, ClientTag::BYTES),
+    };
+    let encode = |flags: u8, chunk: &[u8], out: &mut Vec<u8>| {
+        encode_frame(FrameKind::ClientRequest, flags, out, |out| {
+            match mark {
+                Some(mark) => mark.encode(out),
+                None => tag.encode(out),
+            }
+            out.extend_from_slice(chunk);
+        });
+    };
+    if prefix_bytes + resp.len() <= limits::FRAME_BYTES {
+        return encode(flags, resp, out);
+    }
+    let count = resp.len().div_ceil(limits::REQUEST_CHUNK_BYTES);
+    out.reserve(resp.len() + count * (HEADER_BYTES + prefix_bytes));
+    for (position, chunk) in resp.chunks(limits::REQUEST_CHUNK_BYTES).enumerate() {
+        encode(if position + 1 < count { flags | FLAG_CONTINUES } else { flags }, chunk, out);
     }
 }
 

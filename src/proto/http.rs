@@ -5,9 +5,11 @@ use std::ops::Range;
 
 use httparse::{Error, Status};
 
+use crate::limits::{self, Sizes};
+
 /// The request line and headers together.
 pub const HEAD_BYTES: usize = 64 * 1024;
-/// A body: the largest value fits, also in base64.
+/// A body that every node accepts: a value of the basic size fits, also in base64.
 pub const BODY_BYTES: usize = 16 * 1024 * 1024;
 const HEADERS: usize = 100;
 const CHUNK_LINE_BYTES: usize = 4096;
@@ -23,8 +25,23 @@ const fn malformed(message: &'static str) -> Invalid {
 const HEAD_TOO_LARGE: Invalid =
     Invalid(431, "headers_too_large", "the request line and headers exceed 64 KiB or 100 fields");
 const TARGET_TOO_LONG: Invalid = Invalid(414, "uri_too_long", "the request line exceeds 64 KiB");
-const BODY_TOO_LARGE: Invalid = Invalid(413, "too_large", "the body exceeds 16 MiB");
+const BODY_TOO_LARGE: Invalid = Invalid(413, "too_large", "the body exceeds 160 MiB");
+const _: () = assert!(limits::LARGE_COMMAND_BYTES == 160 << 20, "BODY_TOO_LARGE names it");
+const BODY_OVER_SETTING: Invalid = Invalid(
+    413,
+    "too_large",
+    "the body exceeds 16 MiB, and what this node's limits.large_command_memory allows",
+);
 const BAD_CHUNK: Invalid = malformed("invalid chunked encoding");
+
+/// Checks the length of a body. The largest value fits, also in base64.
+fn check_body(bytes: u64, sizes: Sizes) -> Result<(), Invalid> {
+    let limit = BODY_BYTES.max(sizes.command_bytes).max(sizes.value_bytes / 2 * 3);
+    if bytes > limits::LARGE_COMMAND_BYTES as u64 {
+        return Err(BODY_TOO_LARGE);
+    }
+    if bytes > limit as u64 { Err(BODY_OVER_SETTING) } else { Ok(()) }
+}
 
 /// A request, with its body once that is complete.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -133,7 +150,7 @@ impl Request {
         }
     }
 
-    fn framing(&self) -> Result<Stage, Invalid> {
+    fn framing(&self, sizes: Sizes) -> Result<Stage, Invalid> {
         let length = self.header("content-length");
         if self.headers("content-length").any(|other| Some(other) != length) {
             return Err(malformed("conflicting Content-Length headers"));
@@ -151,8 +168,8 @@ impl Request {
             }
             (Some(_), None) => Err(malformed("Transfer-Encoding must be chunked, with HTTP/1.1")),
             (None, Some(digits)) if !digits.is_empty() && digits.iter().all(u8::is_ascii_digit) => {
-                let length = String::from_utf8_lossy(digits).parse().ok();
-                length.filter(|length| *length <= BODY_BYTES).map(Stage::Body).ok_or(BODY_TOO_LARGE)
+                let length = String::from_utf8_lossy(digits).parse().unwrap_or(u64::MAX);
+                check_body(length, sizes).map(|()| Stage::Body(length as usize))
             }
             (None, Some(_)) => Err(malformed("Content-Length is not a number")),
             (None, None) => Ok(Stage::Body(0)),
@@ -179,6 +196,7 @@ pub struct Decoder {
     consumed: usize,
     stage: Stage,
     request: Request,
+    pub(crate) sizes: Sizes,
 }
 
 impl Decoder {
@@ -193,6 +211,14 @@ impl Decoder {
     /// The buffered part of the next requests.
     pub fn held_bytes(&self) -> usize {
         self.input.len() - self.consumed + self.request.held_bytes()
+    }
+
+    /// The length that the incomplete body has declared so far.
+    pub(crate) fn declared_bytes(&self) -> usize {
+        match self.stage {
+            Stage::Body(left) | Stage::Chunk(left) => self.request.body.len() + left,
+            _ => self.request.body.len(),
+        }
     }
 
     /// Whether the request that is being decoded is known to be a `HEAD`.
@@ -224,7 +250,7 @@ impl Decoder {
                     };
                     self.request = request;
                     self.request.check_host()?;
-                    (self.request.head.len(), self.request.framing()?)
+                    (self.request.head.len(), self.request.framing(self.sizes)?)
                 }
                 Stage::Body(left) | Stage::Chunk(left) => {
                     let used = left.min(input.len());
@@ -253,12 +279,10 @@ impl Decoder {
             (Stage::ChunkSize, [first, ..]) if first.is_ascii_hexdigit() => {
                 match httparse::parse_chunk_size(line) {
                     Ok(Status::Complete((_, 0))) => Ok(Stage::Trailers),
-                    Ok(Status::Complete((_, size)))
-                        if size <= (BODY_BYTES - self.request.body.len()) as u64 =>
-                    {
-                        Ok(Stage::Chunk(size as usize))
+                    Ok(Status::Complete((_, size))) => {
+                        let total = size.saturating_add(self.request.body.len() as u64);
+                        check_body(total, self.sizes).map(|()| Stage::Chunk(size as usize))
                     }
-                    Ok(Status::Complete(_)) => Err(BODY_TOO_LARGE),
                     _ => Err(BAD_CHUNK),
                 }
             }

@@ -13,6 +13,10 @@ use crate::limits::COPIED_REPLY_BYTES;
 pub(crate) const OVER_BUFFER_LIMIT: &str =
     "ERR not executed: client buffers exceed limits.max_client_buffers; reconnect and send less";
 
+/// The error for a large command that does not fit beside those that a node already holds.
+pub(crate) const OVER_LARGE_MEMORY: &str =
+    "ERR not executed: this node's limits.large_command_memory is in use; try again later";
+
 /// Which version of Redis's protocol a connection speaks.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Protocol {
@@ -153,37 +157,14 @@ impl Reply {
     }
 
     /// What [`encode`](Reply::encode) would write, in chunks that are not empty. Once
-    /// [`COPIED_REPLY_BYTES`] would be exceeded, encoded bytes become a chunk without a copy, unless
-    /// they are too few to be worth a system call.
+    /// [`COPIED_REPLY_BYTES`] would be exceeded, encoded bytes and bulk strings become chunks
+    /// without a copy, unless they are too short to be worth a system call.
     pub(crate) fn into_chunks(self, protocol: Protocol) -> Vec<Bytes> {
-        const SHARED_BYTES_MIN: usize = 512;
-        let (mut chunks, mut out) = (Vec::new(), Vec::new());
-        let replies = match self {
-            Reply::Array(replies) => {
-                push_count(&mut out, b'*', replies.len());
-                replies
-            }
-            reply => vec![reply],
-        };
-        let mut total_bytes = 0;
-        for reply in replies {
-            total_bytes += reply.ready_bytes();
-            let is_shared =
-                total_bytes > COPIED_REPLY_BYTES && reply.ready_bytes() > SHARED_BYTES_MIN;
-            match reply {
-                Reply::Encoded(encoded) if is_shared => {
-                    chunks.extend([std::mem::take(&mut out).into(), encoded]);
-                }
-                Reply::Items { count, encoded } if is_shared => {
-                    push_count(&mut out, b'*', count);
-                    chunks.extend([std::mem::take(&mut out).into(), encoded]);
-                }
-                reply => reply.encode_and_free(protocol, &mut out),
-            }
-        }
-        chunks.push(out.into());
-        chunks.retain(|chunk| !chunk.is_empty());
-        chunks
+        let mut chunks = Chunks::default();
+        chunks.push_reply(self, protocol);
+        chunks.complete.push(chunks.copied.into());
+        chunks.complete.retain(|chunk| !chunk.is_empty());
+        chunks.complete
     }
 
     /// Roughly how many bytes [`encode`](Reply::encode) would write: what a held reply counts
@@ -202,6 +183,51 @@ impl Reply {
                 let each = pairs.iter().map(|(key, value)| key.size_hint() + value.size_hint());
                 16 + each.sum::<usize>()
             }
+        }
+    }
+}
+
+/// The state of [`Reply::into_chunks`].
+#[derive(Default)]
+struct Chunks {
+    complete: Vec<Bytes>,
+    /// The output after `complete`.
+    copied: Vec<u8>,
+    /// The size of all encoded bytes and bulk strings so far.
+    total_bytes: usize,
+}
+
+impl Chunks {
+    const COPIED_ENCODED_BYTES: usize = 512;
+    /// This is higher, because the header of a shared bulk string takes a system call too.
+    const COPIED_BULK_BYTES: usize = 16 * 1024;
+
+    fn push_reply(&mut self, reply: Reply, protocol: Protocol) {
+        match reply {
+            Reply::Encoded(encoded) => self.push_bytes(encoded, Self::COPIED_ENCODED_BYTES),
+            Reply::Items { count, encoded } => {
+                push_count(&mut self.copied, b'*', count);
+                self.push_bytes(encoded, Self::COPIED_ENCODED_BYTES);
+            }
+            Reply::Bulk(bytes) => {
+                push_count(&mut self.copied, b'$', bytes.len());
+                self.push_bytes(bytes, Self::COPIED_BULK_BYTES);
+                self.copied.extend_from_slice(b"\r\n");
+            }
+            Reply::Array(replies) => {
+                push_count(&mut self.copied, b'*', replies.len());
+                replies.into_iter().for_each(|reply| self.push_reply(reply, protocol));
+            }
+            reply => reply.encode(protocol, &mut self.copied),
+        }
+    }
+
+    fn push_bytes(&mut self, bytes: Bytes, always_copied_bytes: usize) {
+        self.total_bytes += bytes.len();
+        if self.total_bytes > COPIED_REPLY_BYTES && bytes.len() > always_copied_bytes {
+            self.complete.extend([Bytes::from(std::mem::take(&mut self.copied)), bytes]);
+        } else {
+            self.copied.extend_from_slice(&bytes);
         }
     }
 }

@@ -8,8 +8,8 @@
 use super::args::{Args, push_arg};
 use super::inline::split_line;
 use super::integer::parse_integer;
-use super::reply::{Reply, escape_echo};
-use crate::limits;
+use super::reply::{OVER_LARGE_MEMORY, Reply, escape_echo};
+use crate::limits::{self, Sizes};
 
 /// What [`RequestDecoder::decode`] found.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -123,6 +123,8 @@ enum State {
 enum Exceeded {
     Value,
     Args,
+    /// See [`RequestDecoder::refuse_for_memory`].
+    Memory,
 }
 
 /// The longest argument that is skipped. As in Redis, a longer one is a protocol error.
@@ -141,8 +143,13 @@ pub struct RequestDecoder {
     /// The array's total and remaining argument counts.
     count: u32,
     left: u32,
-    /// Bytes that the arguments take in their encoded form.
+    /// Bytes that the arguments take in their encoded form, or `usize::MAX` once the command is
+    /// refused.
     command_bytes: usize,
+    /// Whether one of the arguments exceeds [`limits::VALUE_BYTES`].
+    has_large_value: bool,
+    /// `None` for the basic sizes, with errors that name no setting.
+    sizes: Option<Sizes>,
     /// Set while the rest of a command that was already refused is skipped.
     exceeded: Option<Exceeded>,
 }
@@ -232,6 +239,32 @@ impl RequestDecoder {
         RequestDecoder::default()
     }
 
+    /// Sets the limits for the following arguments.
+    pub(crate) fn set_sizes(&mut self, sizes: Sizes) {
+        self.sizes = Some(sizes);
+    }
+
+    /// The size that an incomplete command has declared so far, or 0 if it is within the basic
+    /// sizes.
+    #[inline]
+    pub(crate) fn large_bytes(&self) -> usize {
+        let is_large = self.has_large_value || self.command_bytes > limits::COMMAND_BYTES;
+        if is_large && !self.is_refused() { self.command_bytes } else { 0 }
+    }
+
+    /// Frees the incomplete large command and skips the rest of it. The caller must answer it.
+    pub(crate) fn refuse_for_memory(&mut self) {
+        assert!(self.large_bytes() > 0, "a large command is arriving");
+        self.exceeded = Some(Exceeded::Memory);
+        self.command_bytes = usize::MAX;
+        self.pending = Vec::new();
+    }
+
+    /// Forgets the current command, so that the next byte starts another.
+    pub(crate) fn restart(&mut self) {
+        *self = RequestDecoder { sizes: self.sizes, ..RequestDecoder::default() };
+    }
+
     /// The number of buffered bytes of an incomplete command.
     pub fn held_bytes(&self) -> usize {
         self.line.len() + self.pending.len()
@@ -239,7 +272,8 @@ impl RequestDecoder {
 
     /// Reads up to the end of the next command. Returns how much of `input` it consumed and what it
     /// found; call it again with the rest until it is [`Decoded::Incomplete`], which consumes all.
-    /// `out` is appended to for [`Decoded::Command`] only.
+    /// `out` is appended to for [`Decoded::Command`] only. If it is empty, it takes over the
+    /// buffer of a long command without a copy.
     pub fn decode(&mut self, input: &[u8], out: &mut Vec<u8>) -> (usize, Decoded) {
         if self.state == State::Start {
             let start = out.len();
@@ -266,6 +300,11 @@ impl RequestDecoder {
         let mut pending = std::mem::take(&mut self.pending);
         let decoded = self.advance(&mut input, &mut Target { bytes: &mut pending, start: 0 });
         match decoded {
+            Decoded::Command { .. }
+                if out.is_empty() && pending.len() > limits::COPIED_COMMAND_BYTES =>
+            {
+                *out = pending;
+            }
             Decoded::Command { .. } => out.extend_from_slice(&pending),
             // Keep nothing of a skipped command, not even its buffer.
             Decoded::Incomplete if self.is_refused() => {}
@@ -353,7 +392,6 @@ impl RequestDecoder {
             .filter(|count| i32::try_from(*count).is_ok())
             .ok_or(ProtocolError::InvalidMultibulkLength)?;
         self.left = self.count;
-        self.command_bytes = 0;
         self.state = State::BulkLine;
         if self.count as usize > limits::ARGS {
             return self.refuse_now(Exceeded::Args);
@@ -380,7 +418,7 @@ impl RequestDecoder {
             .filter(|length| *length <= SKIPPED_BYTES)
             .ok_or(ProtocolError::InvalidBulkLength)?;
         self.line = Vec::new();
-        if length > limits::VALUE_BYTES && self.exceeded.is_none() {
+        if length > self.sizes.unwrap_or_default().value_bytes && self.exceeded.is_none() {
             self.state = State::Bulk { left: length };
             return self.refuse_now(Exceeded::Value);
         }
@@ -391,7 +429,7 @@ impl RequestDecoder {
                 input.at += 2;
                 return self.end_of_argument();
             }
-            let length = u32::try_from(length).expect("limits::VALUE_BYTES is far below 4 GiB");
+            let length = u32::try_from(length).expect("a value is far below 4 GiB");
             target.bytes.extend_from_slice(&length.to_le_bytes());
         }
         self.state = State::Bulk { left: length };
@@ -435,11 +473,12 @@ impl RequestDecoder {
             return CONTINUE;
         }
         self.state = State::Start;
+        let is_refused = self.is_refused();
+        (self.command_bytes, self.has_large_value) = (0, false);
         if self.exceeded.take().is_some() {
-            self.command_bytes = 0;
             return CONTINUE;
         }
-        if self.is_refused() {
+        if is_refused {
             return Ok(Some(Decoded::Refused(Refusal::CommandTooLarge)));
         }
         Ok(Some(Decoded::Command { count: self.count }))
@@ -447,15 +486,16 @@ impl RequestDecoder {
 
     /// Adds an argument to the command's size, and discards the buffered arguments at the limit.
     fn count_bytes(&mut self, length: usize, target: &mut Target<'_>) {
-        // Saturate, because a refused command may continue for 2^20 arguments of 8 MiB.
+        self.has_large_value |= length > limits::VALUE_BYTES;
         self.command_bytes = self.command_bytes.saturating_add(length + size_of::<u32>());
-        if self.is_refused() {
+        if self.command_bytes > self.sizes.unwrap_or_default().command_bytes {
+            self.command_bytes = usize::MAX;
             target.bytes.truncate(target.start);
         }
     }
 
     fn is_refused(&self) -> bool {
-        self.command_bytes > limits::COMMAND_BYTES
+        self.command_bytes == usize::MAX
     }
 
     fn refuse_now(&mut self, limit: Exceeded) -> Step {
@@ -466,12 +506,15 @@ impl RequestDecoder {
 
     /// The error for the refusal that `decode` has just returned. It names the exceeded limit.
     pub(crate) fn explain(&self, refusal: Refusal) -> Reply {
-        Reply::Error(match self.exceeded {
-            None => return refusal.reply(),
-            Some(Exceeded::Value) => {
+        Reply::Error(match (self.exceeded, self.sizes) {
+            (None, None) => return refusal.reply(),
+            (None, Some(sizes)) => sizes.command_error().into(),
+            (Some(Exceeded::Memory), _) => OVER_LARGE_MEMORY.into(),
+            (Some(Exceeded::Value), Some(sizes)) => sizes.value_error().into(),
+            (Some(Exceeded::Value), None) => {
                 format!("ERR argument is larger than {} bytes", limits::VALUE_BYTES).into()
             }
-            Some(Exceeded::Args) => {
+            (Some(Exceeded::Args), _) => {
                 format!("ERR command has more than {} arguments", limits::ARGS).into()
             }
         })

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
+use serde::de::{Deserializer, IgnoredAny, SeqAccess, Visitor};
 
 use super::json::{self, Json};
 use super::render::{self, Shape};
@@ -16,7 +17,32 @@ const OPERATIONS: usize = 10_000;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Body {
-    operations: Vec<json::Object<Operation>>,
+    operations: Operations,
+}
+
+/// At most one more than [`OPERATIONS`]. All of them could take ten times the memory of the body.
+struct Operations(Vec<json::Object<Operation>>);
+
+impl<'de> Deserialize<'de> for Operations {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_seq(Operations(Vec::new()))
+    }
+}
+
+impl<'de> Visitor<'de> for Operations {
+    type Value = Operations;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("a sequence")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(mut self, mut items: A) -> Result<Operations, A::Error> {
+        while self.0.len() <= OPERATIONS {
+            let Some(operation) = items.next_element()? else { return Ok(self) };
+            self.0.push(operation);
+        }
+        IgnoredAny.visit_seq(items).map(|_| self)
+    }
 }
 
 #[derive(Debug, Deserialize, Clone, Copy, PartialEq)]
@@ -53,7 +79,8 @@ impl Operation {
 }
 
 pub(super) fn command(body: &[u8]) -> Result<HttpCommand, Response> {
-    let Body { operations } = json::parse(body, r#"{"operations":[{"type":"get","key":"a"}]}"#)?;
+    let Body { operations: Operations(operations) } =
+        json::parse(body, r#"{"operations":[{"type":"get","key":"a"}]}"#)?;
     if operations.len() > OPERATIONS {
         return Err(Response::error(
             413,

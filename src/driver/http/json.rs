@@ -9,6 +9,7 @@ use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
 
 use super::response::Response;
+use crate::limits;
 use crate::proto::reply::Reply;
 use crate::proto::reply_decoder::Value;
 
@@ -54,9 +55,9 @@ impl Serialize for Json<'_> {
             Json::Number(value) => return value.serialize(serializer),
             Json::List(items) => return items.serialize(serializer),
             Json::Bytes(bytes) => {
-                return match str::from_utf8(bytes) {
-                    Ok(text) => text.serialize(serializer),
-                    Err(_) => serializer.collect_map([("base64", BASE64_STANDARD.encode(bytes))]),
+                return match as_text(bytes) {
+                    Some(text) => text.serialize(serializer),
+                    None => serializer.collect_map([("base64", BASE64_STANDARD.encode(bytes))]),
                 };
             }
             Json::Object(fields) => fields,
@@ -65,9 +66,9 @@ impl Serialize for Json<'_> {
         for (name, value) in fields {
             match value {
                 Json::Absent => {}
-                Json::Bytes(bytes) => match str::from_utf8(bytes) {
-                    Ok(text) => map.serialize_entry(name, text)?,
-                    Err(_) => map.serialize_entry(
+                Json::Bytes(bytes) => match as_text(bytes) {
+                    Some(text) => map.serialize_entry(name, text)?,
+                    None => map.serialize_entry(
                         &format!("{name}_base64"),
                         &BASE64_STANDARD.encode(bytes),
                     )?,
@@ -77,6 +78,14 @@ impl Serialize for Json<'_> {
         }
         map.end()
     }
+}
+
+/// The bytes as a string, unless they need base64. A large value that is full of control
+/// characters, such as a sparse bitmap, needs it too: each would take six bytes.
+fn as_text(bytes: &[u8]) -> Option<&str> {
+    let text = str::from_utf8(bytes).ok()?;
+    let controls = bytes.iter().filter(|byte| **byte < b' ' && !byte.is_ascii_whitespace());
+    (bytes.len() <= limits::VALUE_BYTES || controls.count() <= bytes.len() / 16).then_some(text)
 }
 
 /// Parses a body. `expected` completes the error message.

@@ -15,9 +15,12 @@ mod response;
 mod routes;
 mod watch;
 
+use bytes::Bytes;
+
 use super::conversation::{Flow, Inbox};
-use crate::proto::http::{Decoder, Invalid, Request};
-use crate::proto::reply::Reply;
+use crate::limits;
+use crate::proto::http::{BODY_BYTES, Decoder, Invalid, Request};
+use crate::proto::reply::{OVER_LARGE_MEMORY, Reply};
 use conditions::Conditions;
 pub(crate) use guard::Policy;
 use render::Shape;
@@ -26,6 +29,10 @@ use routes::HttpCommand;
 
 /// How often a two-step write may lose a race for its key before it gets a 503.
 const WRITE_ATTEMPTS: u32 = 16;
+
+/// The refusal of a large body that exceeds the budget.
+pub(super) const NO_MEMORY: Invalid =
+    Invalid(503, "overloaded", OVER_LARGE_MEMORY.split_at("ERR ".len()).1);
 
 /// The state of one HTTP connection.
 #[derive(Debug, Default)]
@@ -68,6 +75,14 @@ impl Session {
         self.decoder.held_bytes() + self.two_step_write.as_ref().map_or(0, Request::held_bytes)
     }
 
+    /// The declared length of the body that is arriving or that a two-step write keeps, or 0 if
+    /// every node accepts such a body.
+    pub fn large_bytes(&self) -> usize {
+        let kept = self.two_step_write.as_ref().map_or(0, |request| request.body.len());
+        let bytes = kept + self.decoder.declared_bytes();
+        if bytes > BODY_BYTES && !self.is_closed() { bytes } else { 0 }
+    }
+
     pub fn has_input(&self) -> bool {
         self.has_input && matches!(self.state, State::Reading)
             || matches!(self.state, State::Resuming(_))
@@ -77,11 +92,13 @@ impl Session {
         matches!(self.state, State::Closed)
     }
 
-    /// The number of the partly received request, and whether its head is complete.
-    pub fn incomplete(&self) -> Option<(u64, bool)> {
+    /// The number of the partly received request and, once its head is complete, how many times
+    /// [`limits::HTTP_PROGRESS_BYTES`] of its body have arrived.
+    pub fn incomplete(&self) -> Option<(u64, Option<usize>)> {
         let is_waiting =
             matches!(self.state, State::Reading) && !self.has_input && self.held_bytes() > 0;
-        is_waiting.then_some((self.requests, self.is_admitted))
+        let progress = self.decoder.partial().map(|it| it.body.len() / limits::HTTP_PROGRESS_BYTES);
+        is_waiting.then_some((self.requests, progress))
     }
 
     /// Handles at most one request; `awaited` counts the command that it becomes.
@@ -96,6 +113,7 @@ impl Session {
             return Flow::Open;
         }
         assert_eq!(*awaited, 0, "the connection is not read while a request is in flight");
+        self.decoder.sizes = inbox.sizes;
         self.decoder.push(bytes);
         self.has_input = false;
         if let State::Resuming(observed) = self.state {
@@ -106,6 +124,8 @@ impl Session {
                 Err(invalid) => self.abort(invalid, out),
                 Ok(Some(request)) => self.start(request, inbox, out),
                 Ok(None) if self.is_admitted => {}
+                // A client that waits for `100 Continue` then does not send its body.
+                Ok(None) if inbox.lacks_memory(self.large_bytes()) => self.abort(NO_MEMORY, out),
                 Ok(None) => self.admit(inbox, out),
             }
         }
@@ -122,7 +142,7 @@ impl Session {
                 HttpCommand::new(Shape::Ok, &[b"PING"]).submit(context, inbox);
                 self.state = State::Admitting;
             }
-            Err(response) => self.respond(&response, out),
+            Err(response) => self.respond(response, out),
         }
     }
 
@@ -147,28 +167,42 @@ impl Session {
         self.has_input = self.decoder.held_bytes() > 0;
         let conditions = match Conditions::of(&request) {
             Ok(conditions) => conditions,
-            Err(response) => return self.respond(&response, out),
+            Err(response) => return self.respond(response, out),
         };
-        let routed = routes::route(&request, &conditions, observed, inbox.policy, self.is_loopback);
+        let routed = routes::route(
+            &request,
+            &conditions,
+            observed,
+            inbox.policy,
+            inbox.sizes,
+            self.is_loopback,
+        );
         if matches!(request.method(), b"GET" | b"HEAD") {
             self.read_conditions = conditions;
         }
         match routed {
+            // A longer body has reserved its memory.
+            Ok((command, _))
+                if request.body.len() <= BODY_BYTES && inbox.lacks_memory_for(command.args()) =>
+            {
+                self.respond(Response::from_error(OVER_LARGE_MEMORY), out);
+            }
             Ok((command, context)) => {
                 if observed.is_some() || matches!(command.shape, Shape::Revision) {
                     self.two_step_write = Some(request);
                 }
                 self.state = State::Executing(command.submit(context, inbox));
             }
-            Err(response) => self.respond(&response, out),
+            Err(response) => self.respond(response, out),
         }
     }
 
-    /// Writes the response for the reply to this connection's command.
-    pub fn answer(&mut self, reply: &Reply, out: &mut Vec<u8>) {
+    /// Writes the response for the reply to this connection's command. A body that may be long is
+    /// returned instead, and must follow.
+    pub fn answer(&mut self, reply: &Reply, out: &mut Vec<u8>) -> Bytes {
         match (std::mem::take(&mut self.state), reply) {
             (State::Admitting, Reply::Error(error)) => {
-                self.respond(&Response::from_error(error), out)
+                self.respond(Response::from_error(error), out)
             }
             (State::Admitting, _) => {
                 if self.decoder.partial().is_some_and(|request| {
@@ -181,7 +215,7 @@ impl Session {
                 if let Some(response) = self.read_conditions.check_read(None) {
                     // Closing the connection ends the watch.
                     self.framing = self.framing.closing();
-                    return self.respond(&response, out);
+                    return self.begin_response(response, out);
                 }
                 watch::begin(self.framing, *revision, out);
                 self.state = if self.framing.is_head { State::Closed } else { State::Streaming };
@@ -193,10 +227,11 @@ impl Session {
                 response if response.status == 412 && self.two_step_write.is_some() => {
                     self.restart_write(out)
                 }
-                response => self.respond(&response, out),
+                response => return self.begin_response(response, out),
             },
             (state, _) => self.state = state,
         }
+        Bytes::new()
     }
 
     fn restart_write(&mut self, out: &mut Vec<u8>) {
@@ -205,7 +240,7 @@ impl Session {
         if self.lost_races == WRITE_ATTEMPTS {
             let message =
                 "the key changes too often to check these conditions; nothing was changed";
-            self.respond(&Response::error(503, "unavailable", message), out);
+            self.respond(Response::error(503, "unavailable", message), out);
         }
     }
 
@@ -220,14 +255,20 @@ impl Session {
     pub fn abort(&mut self, Invalid(status, code, message): Invalid, out: &mut Vec<u8>) {
         self.framing = Framing { is_head: self.decoder.is_head(), ..Framing::default() };
         self.decoder = Decoder::default();
-        self.respond(&Response::error(status, code, message), out);
+        self.respond(Response::error(status, code, message), out);
     }
 
-    fn respond(&mut self, response: &Response, out: &mut Vec<u8>) {
+    fn respond(&mut self, response: Response, out: &mut Vec<u8>) {
+        let body = self.begin_response(response, out);
+        out.extend_from_slice(&body);
+    }
+
+    /// Writes the head of a response and returns its body.
+    fn begin_response(&mut self, response: Response, out: &mut Vec<u8>) -> Bytes {
         let conditions = std::mem::take(&mut self.read_conditions);
         let replacement = conditions.check_read(response.etag).filter(|_| response.status == 200);
-        replacement.as_ref().unwrap_or(response).write(self.framing, out);
         self.two_step_write = None;
         self.state = if self.framing.keeps_alive { State::Reading } else { State::Closed };
+        replacement.unwrap_or(response).write_head(self.framing, out)
     }
 }

@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use crate::proto::http::Request;
 use crate::proto::integer::push_integer;
+use crate::proto::reply::OVER_LARGE_MEMORY;
 
 pub(super) const JSON: &str = "application/json";
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
@@ -98,6 +99,13 @@ impl Response {
             "INDOUBT" => (504, "indoubt"),
             "OOM" => (507, "out_of_memory"),
             "MISCONF" => (507, "out_of_disk"),
+            _ if error == OVER_LARGE_MEMORY => (503, "overloaded"),
+            // The cluster's sizes may be below this node's.
+            _ if message.starts_with("argument is larger")
+                || message.starts_with("command is larger") =>
+            {
+                (413, "too_large")
+            }
             _ => (400, "invalid"),
         };
         Response::error(status, code, message)
@@ -111,7 +119,8 @@ impl Response {
         Response { etag: Some(revision as u64), ..self }
     }
 
-    pub fn write(&self, framing: Framing, out: &mut Vec<u8>) {
+    /// Writes the head, and returns the body that must follow it.
+    pub fn write_head(self, framing: Framing, out: &mut Vec<u8>) -> Bytes {
         write_common_head(self.status, out);
         if let Some(revision) = self.etag {
             out.extend_from_slice(b"ETag: \"");
@@ -129,14 +138,13 @@ impl Response {
             (true, false) => "",
         };
         if self.status == 304 {
-            return put(&[connection, "\r\n"]);
+            put(&[connection, "\r\n"]);
+            return Bytes::new();
         }
         put(&[connection, "Content-Type: ", self.content_type, "\r\nContent-Length: "]);
         push_integer(out, self.body.len() as i64);
         out.extend_from_slice(b"\r\n\r\n");
-        if !framing.is_head {
-            out.extend_from_slice(&self.body);
-        }
+        if framing.is_head { Bytes::new() } else { self.body }
     }
 }
 

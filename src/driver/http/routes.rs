@@ -13,7 +13,7 @@ use super::response::{JSON, Response, TEXT};
 use super::{batch, json};
 use crate::driver::conversation::Inbox;
 use crate::kv::dispatch::ReadMode;
-use crate::limits;
+use crate::limits::{self, Sizes};
 use crate::node::HttpContext;
 use crate::proto::args::{Args, push_arg};
 use crate::proto::http::Request;
@@ -66,22 +66,25 @@ impl HttpCommand {
     }
 
     pub fn submit(self, context: HttpContext, inbox: &mut Inbox<'_>) -> Shape {
-        inbox.requests.arena().extend_from_slice(&self.args);
-        inbox.requests.push_http(inbox.client, self.count, context);
+        inbox.requests.push_http(inbox.client, self.count, self.args, context);
         self.shape
     }
 
-    fn check_size(&self) -> Result<(), Response> {
+    pub fn args(&self) -> Args<'_> {
+        Args::new(self.count, &self.args)
+    }
+
+    fn check_size(&self, sizes: Sizes) -> Result<(), Response> {
         if matches!(self.shape, Shape::Ok) {
-            check_size(
-                "the key",
-                Args::new(self.count, &self.args).get(1).map_or(0, <[u8]>::len),
-                limits::KEY_BYTES,
-            )?;
+            check_size("the key", self.args().get(1).map_or(0, <[u8]>::len), limits::KEY_BYTES)?;
         }
-        let longest = Args::new(self.count, &self.args).iter().map(<[u8]>::len).max();
-        check_size("a value", longest.unwrap_or(0), limits::VALUE_BYTES)?;
-        check_size("the request", self.args.len(), limits::COMMAND_BYTES)
+        if self.args().iter().any(|arg| arg.len() > sizes.value_bytes) {
+            return Err(Response::from_error(&sizes.value_error()));
+        }
+        if self.args.len() > sizes.command_bytes {
+            return Err(Response::from_error(&sizes.command_error()));
+        }
+        Ok(())
     }
 }
 
@@ -201,6 +204,7 @@ pub(super) fn route(
     conditions: &Conditions,
     observed: Option<u64>,
     policy: &Policy,
+    sizes: Sizes,
     is_loopback: bool,
 ) -> Result<(HttpCommand, HttpContext), Response> {
     let (path, encoded_query) = split(request.path_and_query(), b'?');
@@ -248,7 +252,7 @@ pub(super) fn route(
     }
     let mut query = Query::default();
     query.add(encoded_query)?;
-    let command = data_route(request, conditions, observed, path, &mut query)?;
+    let command = data_route(request, conditions, observed, sizes, path, &mut query)?;
     context.database = query.number("db", 0..=u64::from(limits::DATABASES) - 1)?.unwrap_or(0) as u8;
     context.read_mode = match query.take("consistency").as_deref() {
         None => None,
@@ -257,7 +261,7 @@ pub(super) fn route(
         Some(_) => return Err(Response::invalid("consistency must be linearizable or stale")),
     };
     query.finish()?;
-    command.check_size()?;
+    command.check_size(sizes)?;
     Ok((command, context))
 }
 
@@ -265,6 +269,7 @@ fn data_route<'a>(
     request: &'a Request,
     conditions: &Conditions,
     observed: Option<u64>,
+    sizes: Sizes,
     path: &[u8],
     query: &mut Query<'a>,
 ) -> Result<HttpCommand, Response> {
@@ -287,7 +292,7 @@ fn data_route<'a>(
                 };
                 if needs_revision {
                     return write
-                        .check_size()
+                        .check_size(sizes)
                         .map(|()| HttpCommand::new(Shape::Revision, &[b"KINFO", &key]));
                 }
                 Ok(write)

@@ -2,6 +2,7 @@
 
 use super::json::Json;
 use super::response::{Framing, write_common_head};
+use crate::limits;
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
 
 pub(super) fn begin(framing: Framing, revision: i64, out: &mut Vec<u8>) {
@@ -14,7 +15,7 @@ pub(super) fn begin(framing: Framing, revision: i64, out: &mut Vec<u8>) {
     out.extend_from_slice(head.as_bytes());
     if !framing.is_head {
         // An id without data moves a client's resume point and fires no event.
-        chunk(framing, format!("retry: 500\nid: {revision}\n\n").as_bytes(), out);
+        chunk(framing, format!("retry: 500\nid: {revision}\n\n").into_bytes(), out);
     }
 }
 
@@ -48,20 +49,28 @@ pub(super) fn forward(framing: Framing, mut messages: &[u8], out: &mut Vec<u8>) 
             event.push(b'\n');
         }
         event.push(b'\n');
-        chunk(framing, &event, out);
+        chunk(framing, event, out);
         if is_last {
-            chunk(framing, b"", out);
+            chunk(framing, Vec::new(), out);
             return false;
         }
     }
     true
 }
 
-fn chunk(framing: Framing, bytes: &[u8], out: &mut Vec<u8>) {
-    if framing.is_http_10 {
-        return out.extend_from_slice(bytes);
+fn chunk(framing: Framing, mut bytes: Vec<u8>, out: &mut Vec<u8>) {
+    if !framing.is_http_10 {
+        out.extend_from_slice(format!("{:x}\r\n", bytes.len()).as_bytes());
     }
-    for part in [format!("{:x}\r\n", bytes.len()).as_bytes(), bytes, b"\r\n"] {
-        out.extend_from_slice(part);
+    if bytes.len() > out.len().max(limits::COPIED_REPLY_BYTES) {
+        // Moving a long event within its buffer is several times faster than filling new pages.
+        bytes.extend_from_slice(out);
+        bytes.rotate_right(out.len());
+        *out = bytes;
+    } else {
+        out.extend_from_slice(&bytes);
+    }
+    if !framing.is_http_10 {
+        out.extend_from_slice(b"\r\n");
     }
 }

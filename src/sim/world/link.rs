@@ -225,7 +225,9 @@ impl Conversation {
     pub fn read(&mut self, requests: &mut Requests, host: &Hello, allowance: usize) -> Flow {
         let budget = self.unread.len().min(allowance).min(limits::READ_BUDGET_BYTES);
         let policy = &Default::default();
-        let mut inbox = Inbox { policy, client: self.id, requests, host };
+        // Commands that exceed the larger sizes would take too long to simulate.
+        let (sizes, free_bytes) = (limits::Sizes::BASIC, None);
+        let mut inbox = Inbox { policy, client: self.id, requests, host, sizes, free_bytes };
         let flow = self.codec.receive(&self.unread[..budget], &mut inbox, &mut self.out);
         self.unread.drain(..budget);
         if flow != Flow::Open {

@@ -1,0 +1,104 @@
+//! The client connections' share of `limits.large_command_memory`.
+//!
+//! Large incomplete commands, replies and pushes use what the node itself leaves of that budget.
+//! Only their excess counts towards `limits.max_client_buffers`, so they normally get no client
+//! evicted. The lists here are short, because each item stands for at least 8 MiB.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+
+use crate::limits::{self, Sizes};
+use crate::types::ClientId;
+
+#[derive(Default, Debug)]
+pub(super) struct LargeMemory {
+    /// The largest value and command that the node affords.
+    pub(super) sizes: Sizes,
+    /// The setting, less what the node holds.
+    pub(super) budget_bytes: usize,
+    commands: Vec<Incomplete>,
+    /// The total of all charges.
+    output_bytes: Arc<AtomicUsize>,
+    /// The charges of pushes, each with the address at which its bytes end.
+    pushes: Vec<(usize, Weak<Charge>)>,
+}
+
+/// A large command that is arriving.
+#[derive(Debug)]
+struct Incomplete {
+    client: ClientId,
+    reserved_bytes: usize,
+    received_bytes: usize,
+}
+
+/// Counts a large reply or push until its last chunk is dropped, which is when its memory is freed.
+#[derive(Debug)]
+pub(super) struct Charge {
+    bytes: usize,
+    total: Arc<AtomicUsize>,
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+impl LargeMemory {
+    /// Records a client's incomplete command. Without a reservation, it has no large one.
+    #[inline]
+    pub(super) fn set_command(
+        &mut self,
+        client: ClientId,
+        reserved_bytes: usize,
+        received_bytes: usize,
+    ) {
+        if !self.commands.is_empty() {
+            self.commands.retain(|command| command.client != client);
+        }
+        if reserved_bytes > 0 {
+            self.commands.push(Incomplete { client, reserved_bytes, received_bytes });
+        }
+    }
+
+    /// What a client's command may reserve.
+    pub(super) fn free_bytes(&self, client: ClientId) -> usize {
+        let others = self.commands.iter().filter(|command| command.client != client);
+        self.budget_bytes.saturating_sub(others.map(|command| command.reserved_bytes).sum())
+    }
+
+    /// The declared size of the largest incomplete command, or 0.
+    pub(super) fn largest_command_bytes(&self) -> usize {
+        self.commands.iter().map(|command| command.reserved_bytes).max().unwrap_or(0)
+    }
+
+    /// The bytes that are held beyond the budget.
+    #[inline]
+    pub(super) fn excess_bytes(&self) -> usize {
+        let input_bytes: usize = self.commands.iter().map(|command| command.received_bytes).sum();
+        (input_bytes + self.output_bytes.load(Ordering::Relaxed)).saturating_sub(self.budget_bytes)
+    }
+
+    /// Counts a reply, if it is large.
+    pub(super) fn charge(&self, chunks: &[Bytes]) -> Option<Arc<Charge>> {
+        let bytes: usize = chunks.iter().map(Bytes::len).sum();
+        (bytes > limits::LARGE_REPLY_BYTES).then(|| {
+            self.output_bytes.fetch_add(bytes, Ordering::Relaxed);
+            Arc::new(Charge { bytes, total: Arc::clone(&self.output_bytes) })
+        })
+    }
+
+    /// Counts a large push once, however many clients share its memory.
+    pub(super) fn charge_push(&mut self, chunks: &[Bytes]) -> Option<Arc<Charge>> {
+        let end = chunks.last()?.as_ptr_range().end.addr();
+        self.pushes.retain(|(_, charge)| charge.strong_count() > 0);
+        if let Some((_, charge)) = self.pushes.iter().find(|(address, _)| *address == end) {
+            return charge.upgrade();
+        }
+        let charge = self.charge(chunks)?;
+        self.pushes.push((end, Arc::downgrade(&charge)));
+        Some(charge)
+    }
+}
