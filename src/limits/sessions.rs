@@ -3,7 +3,7 @@
 //! They apply to `kv/state/sessions.rs` and `kv/state/leases.rs`, and must be the same on every
 //! node of a cluster.
 
-use super::{KEY_BYTES, SNAPSHOT_BLOCK_BYTES, SNAPSHOT_RECORD_BYTES};
+use super::{KEY_BYTES, LARGE_COMMAND_BYTES, SNAPSHOT_BLOCK_BYTES, SNAPSHOT_RECORD_BYTES};
 
 /// A session expires after this long without use, by the cluster clock. A later command gets
 /// `-INDOUBT` and is not executed.
@@ -36,8 +36,12 @@ pub const SESSIONS_BYTES: usize = 16 * 1024 * 1024;
 /// without a write. At the limit, opening one evicts the least recently used.
 pub(crate) const POOLED_SESSIONS: usize = 100_000;
 
-/// [`SESSION_REPLY_BYTES`] for a pooled session: enough for the largest value.
+/// [`SESSION_REPLY_BYTES`] for a pooled session. From command set 7, a reply over
+/// [`super::LARGE_REPLY_BYTES`] counts neither here nor towards [`POOLED_SESSIONS_BYTES`].
 pub(crate) const POOLED_SESSION_REPLY_BYTES: usize = 16 * 1024 * 1024;
+
+/// A longer reply is not cached. Pops can take a transaction's reply beyond its usual limit.
+pub(crate) const KEPT_LARGE_REPLY_BYTES: usize = 2 * LARGE_COMMAND_BYTES;
 
 /// The bytes of all pooled sessions' replies, which count towards the memory limit. At the limit,
 /// the least recently used sessions lose their replies. So does one that is idle for
@@ -77,6 +81,11 @@ const _: () = assert!(LEASES_BYTES + SNAPSHOT_BLOCK_BYTES < SNAPSHOT_RECORD_BYTE
 const _: () = assert!(SESSION_REPLY_BYTES + SESSION_REPLY_COST <= SESSIONS_BYTES);
 const _: () = assert!(super::VALUE_BYTES + SNAPSHOT_BLOCK_BYTES <= POOLED_SESSION_REPLY_BYTES);
 const _: () = assert!(POOLED_SESSION_REPLY_BYTES + SNAPSHOT_BLOCK_BYTES <= SNAPSHOT_RECORD_BYTES);
+// A session fits into a snapshot section, even if its errors take more space than they count.
+const _: () = assert!(
+    2 * (POOLED_SESSION_REPLY_BYTES + LARGE_COMMAND_BYTES + KEPT_LARGE_REPLY_BYTES)
+        <= super::SNAPSHOT_RECORD_BYTES_MAX
+);
 const _: () = assert!(SESSION_TOUCH_MS < SESSION_IDLE_MS);
 const _: () = assert!(SESSION_REPLY_BYTES + SNAPSHOT_BLOCK_BYTES <= SNAPSHOT_RECORD_BYTES);
 const _: () = assert!(KEY_BYTES + SNAPSHOT_BLOCK_BYTES <= SNAPSHOT_RECORD_BYTES);

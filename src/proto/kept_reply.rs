@@ -59,8 +59,12 @@ pub fn encode_reply(reply: &Reply, out: &mut Vec<u8>) {
 }
 
 /// Decodes a reply, or returns `None` if the bytes, which may come from a snapshot, are malformed.
-pub fn decode_reply(mut bytes: &[u8]) -> Option<Reply> {
-    let reply = take_reply(&mut bytes, limits::KEPT_REPLY_DEPTH)?;
+pub fn decode_reply(bytes: &[u8]) -> Option<Reply> {
+    decode_whole(bytes, &Bytes::copy_from_slice)
+}
+
+fn decode_whole(mut bytes: &[u8], own: &impl Fn(&[u8]) -> Bytes) -> Option<Reply> {
+    let reply = take_reply(&mut bytes, limits::KEPT_REPLY_DEPTH, own)?;
     bytes.is_empty().then_some(reply)
 }
 
@@ -74,13 +78,47 @@ pub(crate) fn encode_reply_head(reply: &Reply, out: &mut Vec<u8>) -> Bytes {
     bytes.clone()
 }
 
-/// Like [`decode_reply`], but shares the bytes of a large encoded reply.
+/// Like [`decode_reply`], but shares the bytes of a long reply.
 pub(crate) fn decode_shared_reply(bytes: Bytes) -> Option<Reply> {
-    match &bytes[..] {
-        [ENCODED, rest @ ..] if rest.len() > limits::SESSION_REPLY_BYTES => {
-            take_bytes(&mut &*rest).map(|encoded| Reply::Encoded(bytes.slice_ref(encoded)))
+    match bytes.len() > limits::SESSION_REPLY_BYTES {
+        true => decode_whole(&bytes, &|string: &[u8]| bytes.slice_ref(string)),
+        false => decode_reply(&bytes),
+    }
+}
+
+/// What [`encode_reply`] and [`bound_errors`] would give, in chunks that share the long strings.
+pub(crate) fn encode_reply_in_chunks(reply: &Reply) -> Vec<Bytes> {
+    let (mut chunks, mut out) = (Vec::new(), Vec::new());
+    push_chunks(reply, &mut out, &mut chunks);
+    chunks.push(out.into());
+    if chunks.iter().map(Bytes::len).sum::<usize>() > stable_size(reply) * 3 / 2 {
+        return vec![bound_errors(chunks.concat().into()).into()];
+    }
+    chunks
+}
+
+/// `out` has the bytes that follow the last of `chunks`.
+fn push_chunks(reply: &Reply, out: &mut Vec<u8>, chunks: &mut Vec<Bytes>) {
+    const SHARED_BYTES_MIN: usize = 16 * 1024;
+    let string = match reply {
+        Reply::Bulk(bytes) | Reply::Encoded(bytes) => {
+            out.push(if matches!(reply, Reply::Bulk(_)) { BULK } else { ENCODED });
+            bytes
         }
-        _ => decode_reply(&bytes),
+        Reply::Items { count, encoded } => {
+            push_head(ITEMS, *count, out);
+            encoded
+        }
+        Reply::Array(replies) => {
+            push_head(ARRAY, replies.len(), out);
+            return replies.iter().for_each(|reply| push_chunks(reply, out, chunks));
+        }
+        _ => return encode_reply(reply, out),
+    };
+    out.extend_from_slice(&length(string.len()));
+    match string.len() < SHARED_BYTES_MIN {
+        true => out.extend_from_slice(string),
+        false => chunks.extend([Bytes::from(std::mem::take(out)), string.clone()]),
     }
 }
 
@@ -166,8 +204,8 @@ fn push_all(kind: u8, replies: &[Reply], out: &mut Vec<u8>) {
     replies.iter().for_each(|reply| encode_reply(reply, out));
 }
 
-/// Takes a reply from `rest`, nested at most `depth` levels deep.
-fn take_reply(rest: &mut &[u8], depth: usize) -> Option<Reply> {
+/// Takes a reply from `rest`, nested at most `depth` levels deep. `own` copies or shares a string.
+fn take_reply(rest: &mut &[u8], depth: usize, own: &impl Fn(&[u8]) -> Bytes) -> Option<Reply> {
     let kind = *rest.split_off_first()?;
     let depth = depth.checked_sub(1)?;
     Some(match kind {
@@ -181,20 +219,20 @@ fn take_reply(rest: &mut &[u8], depth: usize) -> Option<Reply> {
         }
         ERROR => Reply::Error(String::from_utf8(take_bytes(rest)?.to_vec()).ok()?.into()),
         INTEGER => Reply::Integer(LittleEndian::read_i64(rest.split_off(..8)?)),
-        BULK => Reply::bulk(take_bytes(rest)?),
-        TEXT => Reply::Text(Bytes::copy_from_slice(take_bytes(rest)?)),
+        BULK => Reply::Bulk(own(take_bytes(rest)?)),
+        TEXT => Reply::Text(own(take_bytes(rest)?)),
         NIL => Reply::Nil,
         NIL_ARRAY => Reply::NilArray,
-        ENCODED => Reply::Encoded(Bytes::copy_from_slice(take_bytes(rest)?)),
-        ARRAY => Reply::Array(take_all(rest, depth)?),
+        ENCODED => Reply::Encoded(own(take_bytes(rest)?)),
+        ARRAY => Reply::Array(take_all(rest, depth, own)?),
         ITEMS => {
             let count = take_length(rest)?;
-            Reply::Items { count, encoded: Bytes::copy_from_slice(take_bytes(rest)?) }
+            Reply::Items { count, encoded: own(take_bytes(rest)?) }
         }
-        SET => Reply::Set(take_all(rest, depth)?),
+        SET => Reply::Set(take_all(rest, depth, own)?),
         MAP => {
             let count = take_length(rest)?;
-            let pair = |_| Some((take_reply(rest, depth)?, take_reply(rest, depth)?));
+            let pair = |_| Some((take_reply(rest, depth, own)?, take_reply(rest, depth, own)?));
             Reply::Map((0..count).map(pair).collect::<Option<_>>()?)
         }
         _ => return None,
@@ -210,9 +248,9 @@ fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     rest.split_off(..length)
 }
 
-fn take_all(rest: &mut &[u8], depth: usize) -> Option<Vec<Reply>> {
+fn take_all(rest: &mut &[u8], depth: usize, own: &impl Fn(&[u8]) -> Bytes) -> Option<Vec<Reply>> {
     let count = take_length(rest)?;
-    (0..count).map(|_| take_reply(rest, depth)).collect()
+    (0..count).map(|_| take_reply(rest, depth, own)).collect()
 }
 
 #[cfg(test)]
@@ -259,6 +297,15 @@ mod tests {
         for protocol in [Protocol::Resp2, Protocol::Resp3] {
             assert_eq!(written(&again, protocol), written(&reply, protocol));
         }
+    }
+
+    #[test]
+    fn chunks_have_the_same_encoding_and_share_long_strings() {
+        let long = Bytes::from(vec![b'x'; 100_000]);
+        let reply = Reply::Array(vec![every_kind(), Reply::Bulk(long.clone()), Reply::Nil]);
+        let chunks = encode_reply_in_chunks(&reply);
+        assert!(chunks.concat() == kept(&reply));
+        assert_eq!(chunks[1].as_ptr(), long.as_ptr());
     }
 
     #[test]

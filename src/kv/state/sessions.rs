@@ -7,15 +7,23 @@
 //! would end, because it is idle or its replies use too much memory, a pooled one only loses its
 //! replies and becomes *dormant*. Its last number stays, so the proxy can still find out whether a
 //! blocking pop has run after days of waiting.
+//!
+//! From command set 7, a pooled session counts its *large* replies apart, so that they evict no
+//! others. They count towards the memory limit, and `commands/data/session.rs` bounds them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+
+use bytes::Bytes;
 
 use super::sections::{Captured, Row, fold, take_number};
 use crate::kv::engine::relocation::{Budget, Cursor};
 use crate::limits;
 use crate::proto::frame::SessionMark;
-use crate::proto::kept_reply::{bound_errors, decode_reply, encode_reply, stable_size_of_encoded};
+use crate::proto::kept_reply::{
+    bound_errors, decode_reply, decode_shared_reply, encode_reply, encode_reply_in_chunks,
+    stable_size, stable_size_of_encoded,
+};
 use crate::proto::reply::Reply;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::{Mark, reached};
@@ -36,6 +44,38 @@ pub enum Verdict {
     Over,
 }
 
+/// An encoded reply in a session's cache.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Cached {
+    /// It is empty in place of a large reply that was not kept.
+    Small(Box<[u8]>),
+    Large(Arc<LargeReply>),
+}
+
+/// A reply whose memory is shared with the command's client, and among the copies of its session.
+#[derive(Eq, Debug)]
+struct LargeReply {
+    chunks: Vec<Bytes>,
+    /// Its [`stable_size`]. A snapshot stores this in the upper half of the reply's length, which is
+    /// zero for every other reply.
+    size: usize,
+}
+
+impl PartialEq for LargeReply {
+    fn eq(&self, other: &LargeReply) -> bool {
+        self.size == other.size && self.chunks.concat() == other.chunks.concat()
+    }
+}
+
+impl Cached {
+    fn decode(&self) -> Option<Reply> {
+        match self {
+            Cached::Small(bytes) => decode_reply(bytes),
+            Cached::Large(reply) => decode_shared_reply(reply.chunks.concat().into()),
+        }
+    }
+}
+
 /// The state of one client session.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(in crate::kv) struct Session {
@@ -44,9 +84,10 @@ pub(in crate::kv) struct Session {
     /// The last command that took effect.
     last: RequestSeq,
     /// The cached replies to the most recent commands, ending with `last`.
-    replies: VecDeque<Box<[u8]>>,
-    /// The size of `replies`, including the overhead of each.
+    replies: VecDeque<Cached>,
+    /// The size of the small replies, including the overhead of each, and that of the large ones.
     bytes: usize,
+    large_bytes: usize,
     /// The token that the client opened it with, if any. Cleared by the first command.
     token: Option<Box<[u8]>>,
     is_dormant: bool,
@@ -72,6 +113,8 @@ pub struct Sessions {
     /// The size of the cached replies of ordinary sessions, and of pooled ones.
     bytes: usize,
     pooled_bytes: usize,
+    /// The size of the large replies, which `pooled_bytes` leaves out.
+    large_bytes: usize,
     /// Changes with every command that took effect.
     folded: u64,
     /// Decides how replies are counted towards the limits.
@@ -85,6 +128,7 @@ struct Savepoint {
     changed: BTreeMap<SessionId, Option<Arc<Session>>>,
     bytes: usize,
     pooled_bytes: usize,
+    large_bytes: usize,
     folded: u64,
 }
 
@@ -105,10 +149,20 @@ impl Sessions {
 
     /// The size of all cached replies in bytes.
     pub fn bytes(&self) -> usize {
-        self.bytes + self.pooled_bytes
+        self.bytes + self.pooled_bytes + self.large_bytes
     }
 
-    /// How many of the sessions are pooled, and the size of their cached replies.
+    /// The size of the large replies of all sessions.
+    pub(crate) fn large_bytes(&self) -> usize {
+        self.large_bytes
+    }
+
+    /// The size of one session's large replies.
+    pub(in crate::kv) fn large_bytes_of(&self, id: SessionId) -> usize {
+        self.table.get(&id).map_or(0, |session| session.large_bytes)
+    }
+
+    /// How many of the sessions are pooled, and the size of their cached replies that are not large.
     pub(crate) fn pooled_totals(&self) -> (usize, usize) {
         (self.pooled.len() + self.dormant.len(), self.pooled_bytes)
     }
@@ -131,12 +185,13 @@ impl Sessions {
     }
 
     pub(in crate::kv) fn open_savepoint(&mut self) {
-        let Sessions { bytes, pooled_bytes, folded, .. } = *self;
-        self.savepoint = Some(Savepoint { changed: BTreeMap::new(), bytes, pooled_bytes, folded });
+        let Sessions { bytes, pooled_bytes, large_bytes, folded, .. } = *self;
+        self.savepoint =
+            Some(Savepoint { changed: BTreeMap::new(), bytes, pooled_bytes, large_bytes, folded });
     }
 
     pub(in crate::kv) fn roll_back(&mut self) {
-        let Savepoint { changed, bytes, pooled_bytes, folded } =
+        let Savepoint { changed, bytes, pooled_bytes, large_bytes, folded } =
             self.savepoint.take().expect("a savepoint is open");
         // Close all of them first, because a token may have moved to another session.
         changed.keys().for_each(|id| _ = self.close(*id));
@@ -146,6 +201,7 @@ impl Sessions {
             self.table.insert(id, session);
         }
         (self.bytes, self.pooled_bytes, self.folded) = (bytes, pooled_bytes, folded);
+        self.large_bytes = large_bytes;
     }
 
     /// Must precede every change of a session.
@@ -203,6 +259,7 @@ impl Sessions {
             self.unused.remove(token);
         }
         *self.bytes_of(id) -= session.bytes;
+        self.large_bytes -= session.large_bytes;
         self.folded = fold(self.folded, id.0);
         true
     }
@@ -217,8 +274,9 @@ impl Sessions {
     pub(in crate::kv) fn release(&mut self, id: SessionId, awaited: RequestSeq) {
         self.remember(id);
         let Some(session) = self.table.get_mut(&id) else { return };
-        let released = Arc::make_mut(session).release(awaited, self.command_set);
-        *self.bytes_of(id) -= released;
+        let (small, large) = Arc::make_mut(session).release(awaited, self.command_set);
+        *self.bytes_of(id) -= small;
+        self.large_bytes -= large;
     }
 
     fn make_dormant(&mut self, (used, id): (ClusterTime, SessionId)) {
@@ -250,7 +308,9 @@ impl Sessions {
             session.used = now;
             order.insert((now, id));
         }
-        *bytes -= session.release(awaited.min(number), self.command_set);
+        let (small, large) = session.release(awaited.min(number), self.command_set);
+        *bytes -= small;
+        self.large_bytes -= large;
         if number > session.last.next() {
             reached(Mark::SessionGap);
             return Verdict::Gap(session.last.next());
@@ -262,12 +322,17 @@ impl Sessions {
         let position = number.0.checked_sub(session.first_kept().0);
         let kept =
             position.and_then(|position| session.replies.get(usize::try_from(position).ok()?));
-        // A reply that fails to decode came from a snapshot of unknown origin.
-        kept.and_then(|bytes| decode_reply(bytes)).map_or(Verdict::Forgotten, Verdict::Kept)
+        // A reply that fails to decode was not kept, or came from a snapshot of unknown origin.
+        kept.and_then(Cached::decode).map_or(Verdict::Forgotten, Verdict::Kept)
     }
 
     /// Records that the session's next command took effect, and caches its reply.
     pub(in crate::kv) fn keep(&mut self, id: SessionId, reply: &Reply) {
+        self.keep_within(id, reply, true);
+    }
+
+    /// Like [`keep`](Sessions::keep), but caches a large reply only if the store `has_space`.
+    pub(in crate::kv) fn keep_within(&mut self, id: SessionId, reply: &Reply, has_space: bool) {
         self.remember(id);
         // The command may have closed its own session.
         let Some(session) = self.table.get_mut(&id) else { return };
@@ -276,15 +341,22 @@ impl Sessions {
         if let Some(token) = session.token.take() {
             self.unused.remove(&token);
         }
-        let before = session.bytes;
-        if reply.ready_bytes() > cache_bytes(id) {
+        let (before, large_before, set) = (session.bytes, session.large_bytes, self.command_set);
+        let size = if set.has_large_values() { stable_size(reply) } else { reply.ready_bytes() };
+        if size > limits::LARGE_REPLY_BYTES && id.is_pooled() && set.has_large_values() {
+            match has_space && size <= limits::KEPT_LARGE_REPLY_BYTES {
+                true => session.push_large(id, encode_reply_in_chunks(reply), size, set),
+                false => session.push(id, Box::default(), set),
+            }
+        } else if size > cache_bytes(id) {
             // It would evict all others and then itself. Copying it first could stall every node.
             (session.replies, session.bytes) = Default::default();
         } else {
             let mut bytes = Vec::new();
             encode_reply(reply, &mut bytes);
-            session.push(id, bytes.into(), self.command_set);
+            session.push(id, bytes.into(), set);
         }
+        self.large_bytes = self.large_bytes + session.large_bytes - large_before;
         let (last, after) = (session.last, session.bytes);
         let total = self.bytes_of(id);
         *total = *total + after - before;
@@ -307,6 +379,7 @@ impl Sessions {
             let session = Arc::make_mut(session);
             self.bytes -= std::mem::take(&mut session.bytes);
             for reply in std::mem::take(&mut session.replies) {
+                let Cached::Small(reply) = reply else { unreachable!("the session is not pooled") };
                 session.push(*id, reply, set);
             }
             self.bytes += session.bytes;
@@ -360,11 +433,18 @@ impl Sessions {
             let used = ClusterTime(if is_dormant { used - DORMANT } else { used });
             let mut session = Session { is_dormant, ..Session::new(used, last) };
             for _ in 0..take_number(rest)? {
-                let length = usize::try_from(take_number(rest)?).ok()?;
+                let (head, set) = (take_number(rest)?, self.command_set);
+                let (size, length) = ((head >> 32) as usize, head as u32 as usize);
                 let bytes = rest.split_off(..length)?;
-                match last == RequestSeq::ZERO && session.token.is_none() {
-                    true => session.token = Some(bytes.into()),
-                    false => session.push(id, bytes.into(), self.command_set),
+                match size {
+                    0 if last == RequestSeq::ZERO && session.token.is_none() => {
+                        session.token = Some(bytes.into())
+                    }
+                    0 => session.push(id, bytes.into(), set),
+                    _ if id.is_pooled() && set.has_large_values() => {
+                        session.push_large(id, vec![Bytes::copy_from_slice(bytes)], size, set);
+                    }
+                    _ => return None,
                 }
             }
             let is_valid = session.replies.len() as u64 <= last.0
@@ -376,6 +456,7 @@ impl Sessions {
                 return None;
             }
             *self.bytes_of(id) += session.bytes;
+            self.large_bytes += session.large_bytes;
             self.unused.extend(session.token.clone().map(|token| (token, id)));
             self.table.insert(id, Arc::new(session));
             self.order_of(id, is_dormant).insert((used, id));
@@ -386,22 +467,36 @@ impl Sessions {
 
 impl Session {
     fn new(used: ClusterTime, last: RequestSeq) -> Session {
-        Session { used, last, replies: VecDeque::new(), bytes: 0, token: None, is_dormant: false }
+        Session {
+            used,
+            last,
+            replies: VecDeque::new(),
+            bytes: 0,
+            large_bytes: 0,
+            token: None,
+            is_dormant: false,
+        }
     }
 
     fn is_expired(&self, id: SessionId, now: ClusterTime) -> bool {
         !id.is_pooled() && is_expired(self.used, now)
     }
 
-    /// Drops the replies to the commands before `awaited`, and returns their size.
-    fn release(&mut self, awaited: RequestSeq, set: CommandSet) -> usize {
-        let before = self.bytes;
-        while self.first_kept() < awaited
-            && let Some(reply) = self.replies.pop_front()
-        {
-            self.bytes -= cost(&reply, set);
+    /// Drops the replies to the commands before `awaited`. Returns the size of the small ones, and
+    /// that of the large ones.
+    fn release(&mut self, awaited: RequestSeq, set: CommandSet) -> (usize, usize) {
+        let (small, large) = (self.bytes, self.large_bytes);
+        while self.first_kept() < awaited && !self.replies.is_empty() {
+            self.drop_oldest(set);
         }
-        before - self.bytes
+        (small - self.bytes, large - self.large_bytes)
+    }
+
+    fn drop_oldest(&mut self, set: CommandSet) {
+        match self.replies.pop_front().expect("the cache is not empty") {
+            Cached::Small(reply) => self.bytes -= cost(&reply, set),
+            Cached::Large(reply) => self.large_bytes -= reply.size,
+        }
     }
 
     /// The number of the first command with a cached reply, or of the next command if none has one.
@@ -413,11 +508,20 @@ impl Session {
         // A session must fit into one section of a snapshot. Command set 1 counts every byte.
         let reply = if set.has_stable_reply_sizes() { bound_errors(reply) } else { reply };
         self.bytes += cost(&reply, set);
-        self.replies.push_back(reply);
-        // Evict from the front, so that the cache always covers the most recent commands.
+        self.replies.push_back(Cached::Small(reply));
+        self.evict(id, set);
+    }
+
+    fn push_large(&mut self, id: SessionId, chunks: Vec<Bytes>, size: usize, set: CommandSet) {
+        self.large_bytes += size;
+        self.replies.push_back(Cached::Large(Arc::new(LargeReply { chunks, size })));
+        self.evict(id, set);
+    }
+
+    /// Evicts from the front, so that the cache always covers the most recent commands.
+    fn evict(&mut self, id: SessionId, set: CommandSet) {
         while self.bytes > cache_bytes(id) || self.replies.len() > limits::SESSION_REPLIES {
-            let evicted = self.replies.pop_front().expect("a cache over its limit is not empty");
-            self.bytes -= cost(&evicted, set);
+            self.drop_oldest(set);
         }
     }
 }
@@ -447,14 +551,26 @@ impl Sessions {
 impl Row for Session {
     fn encode(&self, id: u64, out: &mut Vec<u8>) {
         // A token is stored in place of the reply to command 0. Only an unused session has one.
-        let kept = self.token.iter().chain(&self.replies);
+        let token = self.token.clone().map(Cached::Small);
+        let kept = token.iter().chain(&self.replies);
         let used = self.used.0 | if self.is_dormant { DORMANT } else { 0 };
         for number in [id, used, self.last.0, kept.clone().count() as u64] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         for reply in kept {
-            out.extend_from_slice(&(reply.len() as u64).to_le_bytes());
-            out.extend_from_slice(reply);
+            match reply {
+                Cached::Small(reply) => {
+                    out.extend_from_slice(&(reply.len() as u64).to_le_bytes());
+                    out.extend_from_slice(reply);
+                }
+                Cached::Large(reply) => {
+                    let length: usize = reply.chunks.iter().map(Bytes::len).sum();
+                    let head = ((reply.size as u64) << 32) | length as u64;
+                    out.extend_from_slice(&head.to_le_bytes());
+                    out.reserve(length + limits::SNAPSHOT_BLOCK_BYTES);
+                    reply.chunks.iter().for_each(|chunk| out.extend_from_slice(chunk));
+                }
+            }
         }
     }
 

@@ -278,6 +278,7 @@ fn run_pooled(
 
 fn restored(sessions: &Sessions) -> Sessions {
     let mut copy = Sessions::default();
+    copy.raise(sessions.command_set);
     sessions.captured().for_each(|section| copy.restore(&section).unwrap());
     copy
 }
@@ -329,4 +330,39 @@ fn pooled_sessions_evict_only_each_other() {
         [true, false, true]
     );
     assert_eq!(restored(&sessions), sessions);
+}
+
+#[test]
+fn large_replies_evict_no_others() {
+    let large = Reply::bulk(&vec![b'x'; limits::LARGE_REPLY_BYTES]);
+    let mut sessions = Sessions::default();
+    sessions.raise(CommandSet::SEVENTH);
+    for id in (1..=10).map(pooled) {
+        sessions.open(id, None, ClusterTime(0));
+        sessions.keep(id, &Reply::Integer(1));
+        [true, false, true].into_iter().for_each(|it| sessions.keep_within(id, &large, it));
+    }
+    assert_eq!(sessions.large_bytes(), 20 * stable_size(&large));
+    assert!(sessions.bytes() > limits::POOLED_SESSIONS_BYTES);
+    let repeated = [1, 2, 3].map(|number| run_pooled(&mut sessions, pooled(1), number, 0, 0));
+    assert!(repeated == [kept(1), Verdict::Kept(large), Verdict::Forgotten]);
+    sessions.close(pooled(1));
+    sessions.expire(ClusterTime(limits::SESSION_IDLE_MS));
+    assert_eq!(sessions.bytes(), 0);
+}
+
+#[test]
+fn large_replies_keep_their_account_through_a_raise_a_rollback_and_a_snapshot() {
+    let (mut sessions, id) = (Sessions::default(), pooled(1));
+    sessions.open(id, None, ClusterTime(0));
+    for (number, set) in [(1, CommandSet::SIXTH), (2, CommandSet::SEVENTH)] {
+        sessions.raise(set);
+        run_pooled(&mut sessions, id, number, limits::LARGE_REPLY_BYTES, 0);
+    }
+    assert_eq!(sessions.large_bytes(), sessions.pooled_totals().1 - limits::SESSION_REPLY_COST);
+    sessions.open_savepoint();
+    sessions.release(id, RequestSeq(3));
+    assert_eq!(sessions.bytes(), 0);
+    sessions.roll_back();
+    assert!(restored(&sessions) == sessions);
 }

@@ -1,5 +1,9 @@
 //! SESSION, and the wrapper that runs a command exactly once. `state/sessions.rs` decides whether
 //! a command runs.
+//!
+//! Large replies evict nothing, so two rules bound them. A session that holds as much as a command
+//! may have runs nothing more until its proxy has acknowledged them. And once all sessions together
+//! hold that much, a full store caches only those whose data has left it.
 
 use byteorder::{ByteOrder, LittleEndian};
 
@@ -26,6 +30,11 @@ pub const REPLY_FORGOTTEN: &str =
 /// The error code for a command that skips a sequence number. The expected number follows the code.
 /// The command was not executed.
 pub const SESSION_GAP: &str = "SESSIONGAP";
+
+/// After this error, a proxy resends the command under the same number, which acknowledges the
+/// earlier replies. After `SESSIONGAP` it would renumber it, and a delayed copy could run as well.
+const SESSION_FULL: &str =
+    "CLUSTERDOWN too many large replies are unacknowledged; the command was not executed";
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("session", -2, Container)
     .group(Group::Connection)
@@ -116,7 +125,11 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let store = call.executor.store_mut();
     let verdict =
         if call.job.is_resumed { Verdict::Next } else { store.sessions.admit(mark, store.clock()) };
+    let large_limit = store.sizes().command_bytes;
+    let holds_much = store.sessions.large_bytes() >= large_limit;
+    let must_wait = holds_much && store.sessions.large_bytes_of(mark.session) >= large_limit;
     match verdict {
+        Verdict::Next if must_wait && !call.job.is_resumed => Err(SESSION_FULL.into()),
         Verdict::Next => {
             let is_nested = matches!(inner.code, logged::IN_SESSION | logged::IN_SESSION_GROWS);
             let is_pooled = mark.session.is_pooled();
@@ -129,7 +142,11 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             if is_pooled && spec.is_some_and(|spec| is_failed_attempt(spec, inner.args, &reply)) {
                 return Ok(reply);
             }
-            call.store_mut().sessions.keep(mark.session, &reply);
+            let store = call.store_mut();
+            let has_space = store.sessions.large_bytes() < large_limit
+                || !store.is_full()
+                || spec.is_some_and(removes_its_reply);
+            store.sessions.keep_within(mark.session, &reply, has_space);
             Ok(as_result(mark.session, reply))
         }
         Verdict::Kept(reply) => Ok(as_result(mark.session, reply)),
@@ -140,6 +157,11 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         .into()),
         Verdict::Over => Err(SESSION_OVER.into()),
     }
+}
+
+/// Whether a command deletes the data that it returns, so that caching its reply adds no memory.
+fn removes_its_reply(spec: &Spec) -> bool {
+    ["pop", "popmin", "popmax", "getdel"].iter().any(|end| spec.name.ends_with(*end))
 }
 
 /// Whether a command would have waited, and has found nothing or failed.
