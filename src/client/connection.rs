@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::command::encode_command;
-use crate::failover::LinkError;
+use crate::failover::{LinkError, encode_request};
 use crate::proto::frame::{
-    self, ClientTag, FLAG_IN_SESSION, FLAG_MORE, FrameDecoder, FrameKind, SessionMark, encode_frame,
+    self, ClientTag, FLAG_MORE, FrameDecoder, FrameKind, SessionMark, encode_frame,
 };
 use crate::proto::hello::{Hello, HelloRefused};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
@@ -48,8 +48,14 @@ pub struct Connection {
     /// Received bytes. Those before `input_used` are decoded.
     input: Vec<u8>,
     input_used: usize,
+    /// The bytes received since the last reply.
+    reply_bytes: usize,
+    /// When the last part of a long reply arrived.
+    pub(super) progress_at: Option<Instant>,
     /// Unsent bytes.
     output: Vec<u8>,
+    /// Whether the node predates commands of several frames.
+    is_older: bool,
     last_sent: RequestSeq,
     /// The tags of the outstanding replies, oldest first. Frames only.
     expected: VecDeque<ClientTag>,
@@ -121,7 +127,10 @@ impl Connection {
             replies: ReplyDecoder::new(),
             input: Vec::new(),
             input_used: 0,
+            reply_bytes: 0,
+            progress_at: None,
             output: Vec::new(),
+            is_older: false,
             last_sent: RequestSeq::ZERO,
             expected: VecDeque::new(),
             lineage: Lineage::ZERO,
@@ -149,18 +158,14 @@ impl Connection {
     }
 
     /// Buffers one command for [`flush`](Connection::flush). The caller must check that it fits in
-    /// [`COMMAND_BYTES`](crate::limits::COMMAND_BYTES).
+    /// [`LARGE_COMMAND_BYTES`](crate::limits::LARGE_COMMAND_BYTES).
     pub fn queue(&mut self, args: &[impl AsRef<[u8]>]) {
         match self.wire {
             Wire::Text => encode_command(args, &mut self.output),
             Wire::Frames => {
                 self.last_sent = self.last_sent.next();
                 let tag = ClientTag { session: SessionId::ZERO, sequence: self.last_sent };
-                self.expected.push_back(tag);
-                encode_frame(FrameKind::ClientRequest, 0, &mut self.output, |out| {
-                    tag.encode(out);
-                    encode_command(args, out);
-                });
+                self.queue_frames(tag, None, args);
             }
         }
     }
@@ -171,11 +176,17 @@ impl Connection {
     /// If the connection uses [`Wire::Text`].
     pub fn queue_in_session(&mut self, mark: SessionMark, args: &[impl AsRef<[u8]>]) {
         assert_eq!(self.wire, Wire::Frames, "the text protocol has no marks");
-        self.expected.push_back(mark.tag());
-        encode_frame(FrameKind::ClientRequest, FLAG_IN_SESSION, &mut self.output, |out| {
-            mark.encode(out);
-            encode_command(args, out);
-        });
+        self.queue_frames(mark.tag(), Some(mark), args);
+    }
+
+    fn queue_frames<A: AsRef<[u8]>>(
+        &mut self,
+        tag: ClientTag,
+        mark: Option<SessionMark>,
+        args: &[A],
+    ) {
+        self.expected.push_back(tag);
+        encode_request(tag, mark, args.iter().map(A::as_ref), self.is_older, &mut self.output);
     }
 
     /// The number of buffered, unsent bytes.
@@ -185,6 +196,12 @@ impl Connection {
 
     /// Sends all buffered commands. After an error, an unknown part of them has been sent.
     pub fn flush(&mut self, deadline: Instant) -> Result<(), LinkError> {
+        self.encrypt()?;
+        self.write_from(&mut 0, deadline)
+    }
+
+    /// Prepares the buffered commands for [`write_from`](Connection::write_from).
+    pub(super) fn encrypt(&mut self) -> Result<(), LinkError> {
         if let Some(tls) = &mut self.tls {
             tls.set_buffer_limit(None);
             tls.writer().write_all(&self.output).map_err(LinkError::Io)?;
@@ -193,16 +210,25 @@ impl Connection {
                 tls.write_tls(&mut self.output).map_err(LinkError::Io)?;
             }
         }
-        let mut sent = 0;
-        while sent < self.output.len() {
+        Ok(())
+    }
+
+    /// Sends the output after its first `sent` bytes. It can be called again after a timeout.
+    pub(super) fn write_from(
+        &mut self,
+        sent: &mut usize,
+        deadline: Instant,
+    ) -> Result<(), LinkError> {
+        while *sent < self.output.len() {
             option_set(self.stream.set_write_timeout(Some(remaining(deadline)?)))?;
-            match self.stream.write(&self.output[sent..]) {
+            match self.stream.write(&self.output[*sent..]) {
                 Ok(0) => return Err(LinkError::Closed),
-                Ok(count) => sent += count,
+                Ok(count) => *sent += count,
                 Err(error) => retry_or_fail(error)?,
             }
         }
         self.output.clear();
+        self.output.shrink_to(crate::limits::FRAME_BYTES);
         Ok(())
     }
 
@@ -214,6 +240,7 @@ impl Connection {
                 Some(Value::Push(_)) => {}
                 Some(value) => {
                     self.expected.pop_front();
+                    self.reply_bytes = 0;
                     return Ok(value);
                 }
                 None => self.fill(deadline)?,
@@ -269,7 +296,9 @@ impl Connection {
                 self.input_used += unread.len() - rest.len();
                 return match frame.kind {
                     FrameKind::Hello => {
-                        self.lineage = Hello::decode(frame.payload)?.lineage;
+                        let hello = Hello::decode(frame.payload)?;
+                        self.lineage = hello.lineage;
+                        self.is_older = !hello.command_set.has_large_values();
                         Ok(())
                     }
                     FrameKind::HelloRefused => {
@@ -304,6 +333,10 @@ impl Connection {
                 Ok(0) => return Err(LinkError::Closed),
                 Ok(count) => {
                     self.input.truncate(count);
+                    self.reply_bytes = self.reply_bytes.saturating_add(count);
+                    if self.reply_bytes > READ_BYTES {
+                        self.progress_at = Some(Instant::now());
+                    }
                     return Ok(());
                 }
                 Err(error) => retry_or_fail(error)?,

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use rand::TryRng;
 use rand::rngs::SysRng;
 
-use super::connection::{Connection, Wire, after};
+use super::connection::{Connection, Wire};
+use super::deadline::Deadline;
 use super::options::Options;
 use super::request::Request;
 use super::setup::Setup;
@@ -27,6 +28,8 @@ pub struct Client {
     pub(super) setup: Setup,
     pub(super) failover: Failover,
     connection: Option<Connection>,
+    /// The size of the commands that the node has queued for EXEC.
+    transaction_bytes: usize,
     /// The token of the last `SESSION OPEN`.
     token: String,
     /// The origin of the times that `failover` is given.
@@ -44,6 +47,7 @@ impl Client {
             setup: Setup::default(),
             failover: Failover::new(endpoints, policy),
             connection: None,
+            transaction_bytes: 0,
             token: String::new(),
             created: Instant::now(),
         }
@@ -250,10 +254,33 @@ impl Client {
     /// or the failure to the machine.
     fn receive<A: AsRef<[u8]>>(&mut self, request: Request<'_, A>, index: usize) {
         let timeout = self.options.reply_timeout.saturating_add(request.extra_timeout(index));
-        let (deadline, connection) = (after(timeout), self.connection());
-        let sent = if connection.queued_bytes() > 0 { connection.flush(deadline) } else { Ok(()) };
-        let answer = sent.and_then(|()| request.receive(connection, deadline));
+        let bytes = self.connection().queued_bytes() + self.transaction_bytes;
+        let answer = self.exchange(request, timeout, bytes);
+        let is_queued = matches!(&answer, Ok(Value::Simple(text)) if text == "QUEUED");
+        self.transaction_bytes = if is_queued { bytes } else { 0 };
         self.report(request, answer);
+    }
+
+    /// Sends what is buffered, and receives the reply to a request of `bytes`.
+    fn exchange<A: AsRef<[u8]>>(
+        &mut self,
+        request: Request<'_, A>,
+        timeout: Duration,
+        bytes: usize,
+    ) -> Result<Value, LinkError> {
+        let Client { options, setup, failover, connection, .. } = self;
+        let connection = connection.as_mut().expect("the machine connects before it sends");
+        let is_alive = |timeout: Duration| {
+            let second =
+                setup.connector.open(failover.endpoints().current(), options.wire, timeout);
+            second.and_then(|mut second| second.call(&["PING"], timeout)).is_ok()
+        };
+        let (mut deadline, mut sent) = (Deadline::new(timeout, bytes, &is_alive), 0);
+        if connection.queued_bytes() > 0 {
+            connection.encrypt()?;
+            deadline.run(connection, |connection, at| connection.write_from(&mut sent, at))?;
+        }
+        request.receive(|| deadline.run(connection, Connection::receive))
     }
 
     fn report<A: AsRef<[u8]>>(

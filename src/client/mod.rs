@@ -11,6 +11,7 @@
 mod builder;
 mod command;
 mod connection;
+mod deadline;
 mod driver;
 mod options;
 mod request;

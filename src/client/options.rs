@@ -14,7 +14,8 @@ pub struct Options {
     /// The timeout for connecting and the handshake, per endpoint.
     pub connect_timeout: Duration,
     /// The timeout for one reply. It should exceed the server's request timeout, so that the
-    /// server's error arrives first.
+    /// server's error arrives first. It starts again while a long reply arrives, and while a node
+    /// that is logging a long command answers on a second connection.
     pub reply_timeout: Duration,
     /// How long to keep retrying. Until a node has been reached once, each endpoint is tried only
     /// once, because wrong endpoints are more likely than a full outage.

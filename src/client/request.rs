@@ -6,7 +6,7 @@
 //! cannot run one by one on a node that refuses only the MULTI.
 
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::command::extra_timeout;
 use super::connection::Connection;
@@ -90,8 +90,7 @@ impl<'a, A: AsRef<[u8]>> Request<'a, A> {
     /// The connection failed.
     pub(super) fn receive(
         self,
-        connection: &mut Connection,
-        deadline: Instant,
+        mut next_reply: impl FnMut() -> Result<Value, LinkError>,
     ) -> Result<Value, LinkError> {
         let replies_before_exec = match self {
             Request::Command(_) | Request::Pipeline(_) => 0,
@@ -99,10 +98,10 @@ impl<'a, A: AsRef<[u8]>> Request<'a, A> {
         };
         let mut refused = None;
         for _ in 0..replies_before_exec {
-            let reply = connection.receive(deadline)?;
+            let reply = next_reply()?;
             refused = refused.or(Some(reply).filter(|reply| matches!(reply, Value::Error(_))));
         }
-        let answer = connection.receive(deadline)?;
+        let answer = next_reply()?;
         Ok(refused.unwrap_or(answer))
     }
 }
@@ -158,7 +157,7 @@ impl Client {
         }
         commands.iter().try_for_each(|args| Command::new(args).check_size())?;
         let bytes: usize = commands.iter().map(|args| encoded_bytes(args)).sum();
-        if bytes > limits::COMMAND_BYTES {
+        if bytes > limits::LARGE_COMMAND_BYTES {
             return Err(ClientError::TooLarge { bytes });
         }
         self.execute(Command::transaction(commands), Request::Transaction(commands))

@@ -4,7 +4,7 @@
 //! copy can have run. Both start from this classification.
 
 use crate::kv::commands::data::session::{REPLY_FORGOTTEN, SESSION_GAP, SESSION_OVER};
-use crate::proto::reply::OVER_BUFFER_LIMIT;
+use crate::proto::reply::{OVER_BUFFER_LIMIT, OVER_LARGE_MEMORY};
 
 /// The meaning of an error's text.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,11 +45,35 @@ impl ErrorClass {
     }
 }
 
+/// Whether an error refuses a command for its size. Those limits follow the nodes' memory, so an
+/// earlier copy may have been accepted.
+pub(crate) fn is_size_refusal(text: &[u8]) -> bool {
+    const STARTS: [&str; 5] = [
+        "ERR argument is larger than ",
+        "ERR command is larger than ",
+        "ERR the transaction is longer than ",
+        "ERR queued commands and watched keys on this node exceed ",
+        OVER_LARGE_MEMORY,
+    ];
+    STARTS.iter().any(|start| text.starts_with(start.as_bytes()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::kv::error::CommandError;
     use crate::proto::reply::Reply;
+
+    #[test]
+    fn refusals_for_size_are_recognized() {
+        let sizes = crate::limits::Sizes::within(20 << 20);
+        let [long, full] = [CommandError::TransactionTooLong, CommandError::TransactionsFull]
+            .map(|error| error.message().into_owned());
+        for text in [sizes.value_error(), sizes.command_error(), long, full] {
+            assert!(is_size_refusal(text.as_bytes()), "{text}");
+        }
+        assert!(!is_size_refusal(b"ERR syntax error"));
+    }
 
     #[test]
     fn errors_have_their_class() {

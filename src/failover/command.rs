@@ -91,14 +91,14 @@ impl Command {
         Command { is_persistent: true, ..self }
     }
 
-    /// Checks that a node would accept the command's size.
+    /// Checks that a cluster with enough memory would accept the command's size.
     ///
     /// # Errors
     /// [`ClientError::NoCommand`] or [`ClientError::TooLarge`].
     pub fn check_size(self) -> Result<(), ClientError> {
         match self {
             Command { kind: Kind::Empty, .. } => Err(ClientError::NoCommand),
-            Command { bytes, .. } if bytes > limits::COMMAND_BYTES => {
+            Command { bytes, .. } if bytes > limits::LARGE_COMMAND_BYTES => {
                 Err(ClientError::TooLarge { bytes })
             }
             _ => Ok(()),

@@ -122,7 +122,8 @@ pub enum ClientError {
     NoEndpoint,
     /// The command is empty, and was not sent.
     NoCommand,
-    /// The command exceeds [`COMMAND_BYTES`](crate::limits::COMMAND_BYTES), and was not sent.
+    /// The command exceeds [`LARGE_COMMAND_BYTES`](crate::limits::LARGE_COMMAND_BYTES), and was
+    /// not sent.
     TooLarge {
         /// Its length when encoded.
         bytes: usize,
@@ -172,7 +173,7 @@ impl fmt::Display for ClientError {
                 write!(
                     f,
                     "command too large: {bytes} bytes, limit {}",
-                    crate::limits::COMMAND_BYTES
+                    crate::limits::LARGE_COMMAND_BYTES
                 )
             }
             ClientError::NotSent => {

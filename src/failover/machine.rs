@@ -13,6 +13,7 @@ use super::error::{ClientError, LinkError, Outcome};
 use super::pending::{Pending, Verdict};
 use super::pipeline::{Pipeline, Settled};
 use super::session::{Numbering, Session};
+use crate::limits;
 use crate::proto::frame::SessionMark;
 use crate::proto::hello::{HelloRefused, Refusal};
 use crate::proto::reply_decoder::Value;
@@ -98,6 +99,9 @@ struct Alone {
     backoff: Backoff,
     /// Whether it was refused in a window, and is now offered to the other nodes.
     has_moved: bool,
+    /// Whether it is a long command that has had no answer yet. Its upload may outlast the retry
+    /// timeout, which therefore starts again at the first answer.
+    is_first_upload: bool,
 }
 
 /// Failover for one connection and its queue of commands.
@@ -434,7 +438,9 @@ impl Failover {
 
     fn begin_alone(&mut self, pending: Pending, has_moved: bool, now: Instant) {
         let deadline = now.after(self.policy.retry_timeout);
-        self.alone = Some(Alone { pending, deadline, backoff: Backoff::CLIENT, has_moved });
+        let is_first_upload = pending.command.bytes > limits::UNSPLIT_COMMAND_BYTES;
+        let backoff = Backoff::CLIENT;
+        self.alone = Some(Alone { pending, deadline, backoff, has_moved, is_first_upload });
     }
 
     /// Sends the next copy of the command in `alone`, or first gets a connection or a session.
@@ -500,6 +506,9 @@ impl Failover {
     fn handle_answer(&mut self, answer: Answer, now: Instant) {
         self.state = State::Ready;
         let alone = self.alone.as_mut().expect("a command is in flight");
+        if std::mem::take(&mut alone.is_first_upload) {
+            alone.deadline = now.after(self.policy.retry_timeout);
+        }
         match alone.pending.judge(answer, &mut self.numbering) {
             Verdict::Deliver(result) => self.finish(result),
             Verdict::Renumber if now < alone.deadline => self.retries += 1,

@@ -56,6 +56,7 @@
 //! | `session`, `block` | Session numbers; the MULTI and WATCH state that dies with a connection. |
 //! | `endpoints`, `backoff` | The choice of node, and the pauses. Streams use these on their own. |
 //! | `bulk` | When a load of many pipelines stops. |
+//! | `transfer` | The frames of a large command, and a node's time for it. The proxy shares both. |
 
 mod answer;
 mod backoff;
@@ -71,13 +72,15 @@ mod pipeline;
 mod session;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
 pub use backoff::Backoff;
 pub use block::Block;
 pub use bulk::{BulkLoad, LoadEnd};
-pub(crate) use classify::ErrorClass;
+pub(crate) use classify::{ErrorClass, is_size_refusal};
 pub use command::{Command, is_repeatable, overtaken};
 pub use endpoints::{Endpoints, Next, is_endpoint};
 pub use error::{ClientError, Doubt, ErrorReply, LinkError, Outcome};
 pub use machine::{Action, Failover, Policy};
 pub use session::Session;
+pub(crate) use transfer::{copy_time, encode_request};

@@ -14,6 +14,7 @@
 //! | the reply is no longer cached | in doubt | in doubt | in doubt |
 
 use super::answer::{Answer, is_refusal};
+use super::classify::is_size_refusal;
 use super::command::{Command, Kind};
 use super::error::{ClientError, Doubt, ErrorReply, Outcome};
 use super::session::Numbering;
@@ -116,10 +117,12 @@ impl Pending {
     }
 
     /// Whether an error may be the node's, and not the reply that the session has cached. A node
-    /// checks permissions and the mirror mode first, and queues a transaction's commands before
-    /// EXEC.
+    /// checks sizes, permissions and the mirror mode first, and queues a transaction's commands
+    /// before EXEC.
     fn may_precede_session(&self, reply: &ErrorReply) -> bool {
-        self.command.is_transaction || matches!(reply.code(), "NOPERM" | "READONLY")
+        self.command.is_transaction
+            || matches!(reply.code(), "NOPERM" | "READONLY")
+            || is_size_refusal(reply.text.as_bytes())
     }
 
     /// Whether a refusal may be the result of a script instead, which its session has counted.

@@ -498,3 +498,11 @@ fn refused_transaction_is_not_resent_on_a_connection_without_its_watch() {
         assert_eq!(transaction(&mut machine, done.clone()).unwrap(), done);
     }
 }
+
+#[test]
+fn refusal_of_a_resend_for_its_size_is_not_its_result() {
+    let refusal = Fate::Refused("ERR argument is larger than 16777216 bytes");
+    let (_, world, results) =
+        run_pipeline(&["INCR a"], &[Fate::Lost { has_arrived: true }, refusal], true);
+    assert!(results[0].is_ok() && world.executed.len() == 1, "{results:?}");
+}

@@ -1,4 +1,4 @@
-//! Limits and intervals of `raftkvd proxy`.
+//! Limits and intervals of `raftkvd proxy`, and of the Rust client's long transfers.
 
 use std::time::Duration;
 
@@ -40,12 +40,20 @@ pub(crate) const PROXY_STALL: Duration = Duration::from_millis(200);
 /// largest ones is closed.
 pub const PROXY_BUFFERS_BYTES_MAX: usize = 512 * 1024 * 1024;
 
+/// While the buffers hold more than this fraction of their limit, large commands and replies are
+/// read one at a time.
+pub(crate) const PROXY_LARGE_SHARE: usize = 4;
+
 /// While a client has this much unread output, the proxy does not read from its node.
 pub(crate) const PROXY_OUTPUT_BYTES: usize = 256 * 1024;
 
 /// A session that returns to the pool with this many bytes of cached replies releases them. Smaller
 /// ones stay until its next write, so that a short connection costs no extra log entry.
 pub(crate) const PROXY_RELEASE_BYTES: usize = 4 * 1024;
+
+/// Cached replies of this size are also released before a blocking command, which may log nothing
+/// for a long time.
+pub(crate) const PROXY_PROMPT_RELEASE_BYTES: usize = 1024 * 1024;
 
 /// How often each node is asked for its status. One that has just stopped being ready is asked more
 /// often, because that is usually an election.
@@ -130,3 +138,6 @@ pub(crate) const PROXY_CACHED_KEYS_BYTES: usize = 32 * 1024 * 1024;
 pub(crate) const PROXY_RETURN: Duration = Duration::from_secs(5);
 /// That age doubles with each failed move, up to this many times.
 pub(crate) const PROXY_RETURN_DOUBLINGS: u8 = 7;
+
+/// The longest that the Rust client waits for each MiB of a long command, while its node answers.
+pub(crate) const CLIENT_UPLOAD_TIME_PER_MIB: Duration = Duration::from_secs(10);

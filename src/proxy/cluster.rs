@@ -8,6 +8,8 @@
 //! The proxy serves one cluster at a time, identified by its lineage. Session IDs and cursors mean
 //! nothing in another.
 
+use std::time::Duration;
+
 use log::Level;
 
 use super::Settings;
@@ -54,6 +56,8 @@ pub(super) struct Cluster {
     has_explained_discovery: bool,
     /// Whether a client has subscriptions or watches.
     pub needs_history: bool,
+    /// Whether clients must log in, if the last usable node has reported that.
+    pub needs_login: Option<bool>,
 }
 
 impl Cluster {
@@ -67,6 +71,7 @@ impl Cluster {
             change: Change::None,
             has_explained_discovery: false,
             needs_history: false,
+            needs_login: None,
         }
     }
 
@@ -120,6 +125,11 @@ impl Cluster {
     /// Records that a node has sent something to a client.
     pub fn heard_from(&mut self, key: u64, now: Instant) {
         self.nodes.iter_mut().filter(|node| node.key() == key).for_each(|node| node.heard_at = now);
+    }
+
+    /// Lets every node be silent for `time` longer, because all of them apply a large command.
+    pub fn expect_copies(&mut self, time: Duration, now: Instant) {
+        self.nodes.iter_mut().for_each(|node| node.expect_copies(time, now));
     }
 
     pub fn usable_count(&self) -> usize {
@@ -182,7 +192,7 @@ impl Cluster {
         self.choose_lineage(settings, io, now);
         match &status {
             Some(status) if self.is_usable(&self.nodes[place]) => {
-                self.usable_at = now;
+                (self.usable_at, self.needs_login) = (now, self.nodes[place].needs_login);
                 self.discover(settings, io, place, status);
             }
             Some(status) => {

@@ -138,7 +138,6 @@ pub struct Proxy {
     shared: Shared,
     connections: BTreeMap<u64, Box<Entry>>,
     timers: BTreeSet<(Instant, u64)>,
-    buffer_bytes: usize,
     transient_bytes: usize,
     /// The connections with subscriptions or watches.
     listeners: usize,
@@ -167,10 +166,11 @@ impl Proxy {
                 stop,
                 quiet_until,
                 cached_bytes: Default::default(),
+                buffer_bytes: 0,
+                large_transfers: Vec::new(),
             },
             connections: BTreeMap::new(),
             timers: BTreeSet::new(),
-            buffer_bytes: 0,
             transient_bytes: 0,
             listeners: 0,
         }
@@ -309,7 +309,7 @@ impl Proxy {
         Report {
             counters: self.shared.counters,
             clients: self.clients(),
-            buffer_bytes: self.buffer_bytes,
+            buffer_bytes: self.shared.buffer_bytes,
             idle_sessions: self.shared.pool.len(),
             nodes: self.shared.cluster.report(),
         }
@@ -331,7 +331,7 @@ impl Proxy {
             self.timers.remove(&(std::mem::replace(&mut entry.timer, timer), id));
             self.timers.extend((timer != Instant::NEVER).then_some((timer, id)));
         }
-        self.buffer_bytes = self.buffer_bytes + bytes - entry.bytes;
+        shared.buffer_bytes = shared.buffer_bytes + bytes - entry.bytes;
         let transient_bytes = if is_over { 0 } else { connection.transient_bytes(shared.now) };
         self.transient_bytes += transient_bytes;
         self.transient_bytes -= std::mem::replace(&mut entry.transient_bytes, transient_bytes);
@@ -363,7 +363,7 @@ impl Proxy {
     }
 
     fn enforce_buffer_limit(&mut self) {
-        while self.buffer_bytes > self.shared.settings.max_buffer_bytes {
+        while self.shared.buffer_bytes > self.shared.settings.max_buffer_bytes {
             let largest = self.connections.iter().max_by_key(|(_, entry)| entry.bytes);
             let (&id, entry) = largest.expect("the bytes belong to connections");
             if entry.connection.is_settling() {

@@ -86,7 +86,11 @@ pub(super) struct Node {
     pub is_leader: bool,
     /// Whether lease reads are its default.
     pub reads_by_lease: bool,
+    /// Whether its clients must log in. A node from before command set 7 does not report that.
+    pub needs_login: Option<bool>,
     pub round_trip: Option<Duration>,
+    /// How much longer it may be silent because it copies large data, and until when.
+    copying: (Duration, Instant),
     /// It was still unavailable well after another node had become ready.
     pub is_left_behind: bool,
     /// Why it accepts no new connection, although it answers on the old one.
@@ -125,7 +129,9 @@ impl Node {
             lineage: Lineage::ZERO,
             is_leader: false,
             reads_by_lease: false,
+            needs_login: None,
             round_trip: None,
+            copying: Default::default(),
             is_left_behind: false,
             refusal: None,
             reconnected_at: Instant::ZERO,
@@ -190,7 +196,16 @@ impl Node {
 
     /// How long it may be silent. A distant node gets more time.
     pub fn patience(&self, settings: &Settings) -> Duration {
-        settings.node_timeout + 2 * self.round_trip.unwrap_or(settings.node_timeout)
+        settings.node_timeout
+            + 2 * self.round_trip.unwrap_or(settings.node_timeout)
+            + self.copying.0
+    }
+
+    /// Lets it be silent for `time` longer in the next seconds.
+    pub fn expect_copies(&mut self, time: Duration, now: Instant) {
+        if time >= self.copying.0 {
+            self.copying = (time, now.after(limits::COPY_NOTE_LIFETIME));
+        }
     }
 
     fn connect_timeout(&self, settings: &Settings) -> Duration {
@@ -341,6 +356,9 @@ impl Node {
 
     fn read_status(&mut self, now: Instant, answered: Answered) -> Option<Status> {
         let Answered { asked_at, status: reply, links } = answered;
+        if now >= self.copying.1 {
+            self.copying.0 = Duration::ZERO;
+        }
         // A slow sample raises the estimate only a little, so that it follows the network and not
         // the node's load.
         let sample = now.since(asked_at);
@@ -359,6 +377,8 @@ impl Node {
         };
         (self.is_leader, self.lineage) = (*leads == 1, Lineage(lineage.cast_unsigned()));
         self.reads_by_lease = parts.get(4) == Some(&Value::Integer(1));
+        let reports_login = self.main.as_ref().is_some_and(|main| !main.wire.is_older);
+        self.needs_login = reports_login.then_some(parts.get(5) == Some(&Value::Integer(1)));
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let condition = match &state[..] {
             b"ready" => Condition::Ready,

@@ -66,6 +66,10 @@ impl Setup {
         self.login.as_ref().map_or(b"default", |[user, _]| user)
     }
 
+    pub fn has_login(&self) -> bool {
+        self.login.is_some()
+    }
+
     /// The class of `EXEC`, if a transaction is open.
     pub fn exec_class(&self) -> Option<Class> {
         self.transaction.as_ref().map(|transaction| transaction.class)

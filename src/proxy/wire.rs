@@ -1,13 +1,13 @@
 //! One framed connection to a node: encodes commands and reassembles replies.
 
 use super::io::{Effect, Io, SocketId};
+use crate::failover::encode_request;
 use crate::kv::versions::THIS;
 use crate::proto::frame::{
-    ClientTag, FLAG_IN_SESSION, FLAG_MORE, FrameDecoder, FrameKind, PREFACE, SessionMark,
-    encode_frame,
+    ClientTag, FLAG_MORE, FrameDecoder, FrameKind, PREFACE, SessionMark, encode_frame,
 };
 use crate::proto::hello::{Hello, HelloRefused};
-use crate::proto::reply::{escape_echo, push_bulk, push_count};
+use crate::proto::reply::escape_echo;
 use crate::types::{Nonce, RequestSeq, ServerId, SessionId};
 
 /// A complete message from the node, in RESP.
@@ -25,6 +25,9 @@ pub(super) struct Wire {
     pub nonce: Option<Nonce>,
     /// Whether the node may know writes that this build does not.
     pub is_newer: bool,
+    /// Whether its handshake shows that the node predates command set 7. A large command is sent
+    /// before the handshake only if another node has queued it, and then every member has that set.
+    pub is_older: bool,
     /// The replies and pushes so far. The count wraps around.
     pub messages: u32,
     frames: FrameDecoder,
@@ -39,8 +42,8 @@ impl Wire {
         io.effects.push(Effect::Connect(socket, address.to_owned()));
         let mut output = PREFACE.to_vec();
         encode_frame(FrameKind::Hello, 0, &mut output, |out| Hello::client().encode(out));
-        let (server, nonce, is_newer, messages, frames, partial) = Default::default();
-        Wire { socket, server, nonce, is_newer, messages, frames, partial, output }
+        let (server, nonce, is_newer, is_older, messages, frames, partial) = Default::default();
+        Wire { socket, server, nonce, is_newer, is_older, messages, frames, partial, output }
     }
 
     pub fn send<'a>(
@@ -48,16 +51,9 @@ impl Wire {
         mark: Option<SessionMark>,
         args: impl Iterator<Item = &'a [u8]> + Clone,
     ) {
-        let flags = if mark.is_some() { FLAG_IN_SESSION } else { 0 };
-        encode_frame(FrameKind::ClientRequest, flags, &mut self.output, |out| {
-            match mark {
-                Some(mark) => mark.encode(out),
-                // Replies come in order, so the tag only has to differ from that of a push.
-                None => ClientTag { session: SessionId::ZERO, sequence: RequestSeq(1) }.encode(out),
-            }
-            push_count(out, b'*', args.clone().count());
-            args.for_each(|arg| push_bulk(out, arg));
-        });
+        // Replies come in order, so the tag only has to differ from that of a push.
+        let tag = ClientTag { session: SessionId::ZERO, sequence: RequestSeq(1) };
+        encode_request(tag, mark, args, self.is_older, &mut self.output);
     }
 
     /// Sends a command of the proxy's own, outside any session.
@@ -96,6 +92,7 @@ impl Wire {
                     let hello = Hello::decode(frame.payload).map_err(|error| error.to_string())?;
                     (self.server, self.nonce) = (Some(hello.sender), Some(hello.nonce));
                     self.is_newer = hello.command_set > THIS.known;
+                    self.is_older = !hello.command_set.has_large_values();
                 }
                 (FrameKind::HelloRefused, None) => {
                     let refused = HelloRefused::decode(frame.payload);

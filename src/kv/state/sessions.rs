@@ -56,7 +56,7 @@ enum Cached {
 #[derive(Eq, Debug)]
 struct LargeReply {
     chunks: Vec<Bytes>,
-    /// Its [`stable_size`]. A snapshot stores this in the upper half of the reply's length, which is
+    /// Its [`stable_size`]. A snapshot stores it in the upper half of the reply's length, which is
     /// zero for every other reply.
     size: usize,
 }
@@ -162,7 +162,7 @@ impl Sessions {
         self.table.get(&id).map_or(0, |session| session.large_bytes)
     }
 
-    /// How many of the sessions are pooled, and the size of their cached replies that are not large.
+    /// How many of the sessions are pooled, and the size of their small cached replies.
     pub(crate) fn pooled_totals(&self) -> (usize, usize) {
         (self.pooled.len() + self.dormant.len(), self.pooled_bytes)
     }

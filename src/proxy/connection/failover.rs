@@ -86,6 +86,7 @@ impl Connection {
             self.lose_link(shared, true);
         }
         if self.is_stuck(shared) {
+            self.suspect_large_reply(shared);
             self.lose_link(shared, true);
         }
         if self.has_left(shared) {
@@ -113,6 +114,9 @@ impl Connection {
                 Usability::Silent => !link.is_ready,
             };
             if must_leave {
+                if shared.cluster.node(link.node).is_some_and(|node| !node.answers()) {
+                    self.suspect_large_reply(shared);
+                }
                 self.lose_link(shared, true);
                 self.retries.slow_links += u32::from(is_slow);
             }
@@ -291,11 +295,14 @@ impl Connection {
             let failing_since = self.retries.failing_since.filter(|_| !self.is_served(shared));
             self.retries = Retries { failing_since, ..Retries::default() };
         }
-        if let Some(link) = self.link.as_mut().filter(|_| is_broken) {
+        let is_first_upload =
+            !self.has_failed && self.request_bytes() > limits::UNSPLIT_COMMAND_BYTES;
+        if let Some(link) = self.link.as_mut().filter(|_| is_broken || is_first_upload) {
             // A long command gets the whole timeout for its next attempt. One that its node has
-            // given up does not, or nodes that always give up could hold it for ever.
+            // given up does not, or nodes that always give up could hold it for ever. An upload
+            // gets it once even then, because a node that shuts down gives its uploads up.
             self.progress_at = self.progress_at.max(link.silence.progress_at);
-            link.silence.is_dead = true;
+            link.silence.is_dead |= is_broken;
         }
         self.replace_link(shared);
         if self.needs_link() {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use super::{Connection, Shared};
-use crate::limits;
+use crate::limits::{self, Sizes};
 use crate::proto::frame::{FrameKind, PREFACE, PREFACE_BYTE, encode_frame};
 use crate::proto::hello::{HelloRefused, Refusal};
 use crate::proto::reply::{Protocol, Reply};
@@ -43,6 +43,11 @@ impl Input {
 
     pub fn bytes(&self) -> usize {
         self.undecoded_bytes + self.decoder.held_bytes()
+    }
+
+    /// The size of the incomplete command.
+    pub fn command_bytes(&self) -> usize {
+        self.decoder.held_bytes()
     }
 
     /// When an incomplete command counts as stalled, unless more of it arrives.
@@ -104,6 +109,18 @@ impl Connection {
         }
     }
 
+    /// The limits for the next command, or `None` while they depend on an unanswered login. A login
+    /// is sent alone, so waiting for it delays nothing.
+    fn next_sizes(&self, shared: &Shared) -> Option<Sizes> {
+        let logs_in = |request: &Request| matches!(request.name(), "auth" | "hello");
+        match shared.cluster.needs_login {
+            _ if self.setup.has_login() => Some(Sizes::LARGEST),
+            Some(false) => Some(Sizes::LARGEST),
+            Some(true) if self.queue.back().is_some_and(logs_in) => None,
+            _ => Some(Sizes::BASIC),
+        }
+    }
+
     /// Returns how many of the bytes it has consumed.
     fn decode(&mut self, shared: &mut Shared, bytes: &[u8]) -> usize {
         let (mut used, now) = (0, self.input.arrived);
@@ -113,6 +130,8 @@ impl Connection {
             {
                 return used;
             }
+            let Some(sizes) = self.next_sizes(shared) else { return used };
+            self.input.decoder.set_sizes(sizes);
             let mut args = Vec::new();
             let (consumed, decoded) = self.input.decoder.decode(&bytes[used..], &mut args);
             used += consumed;

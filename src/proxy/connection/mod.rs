@@ -19,6 +19,7 @@
 //! | `send` | Decides which commands may be sent, and numbers them. |
 //! | `receive` | Decides what each reply means. |
 //! | `failover` | Opens and replaces links. |
+//! | `large` | Paces large commands and replies. |
 //! | `moving` | Moves to a leader that serves lease reads. |
 //! | `silence` | Finds a link that has died although its node is healthy. |
 //! | `timeout` | Ends the wait for a reply, and keeps the unanswered writes from running late. |
@@ -26,6 +27,7 @@
 
 mod failover;
 mod input;
+mod large;
 mod moving;
 mod receive;
 mod send;
@@ -36,6 +38,7 @@ mod timeout;
 use std::collections::{BTreeMap, VecDeque};
 
 use input::Input;
+use large::Transfer;
 use send::ReplySizes;
 use silence::Silence;
 pub(super) use stop::Stop;
@@ -66,6 +69,10 @@ pub(super) struct Shared {
     /// When the next client that abandons a write may be logged.
     pub quiet_until: Instant,
     pub cached_bytes: TotalBytes,
+    /// The size of the buffers of all connections.
+    pub buffer_bytes: usize,
+    /// The clients with a large command or reply in progress, oldest first.
+    pub large_transfers: Vec<SocketId>,
 }
 
 /// What the next reply on a link answers.
@@ -208,6 +215,7 @@ pub(super) struct Connection {
     /// Whether commands have got an error because the proxy had to stop.
     has_stopped_late: bool,
     retries: Retries,
+    transfer: Transfer,
 }
 
 impl Connection {
@@ -239,6 +247,7 @@ impl Connection {
             has_failed: false,
             has_stopped_late: false,
             retries: Retries::default(),
+            transfer: Transfer::default(),
         }
     }
 
@@ -262,10 +271,13 @@ impl Connection {
     }
 
     /// How much it counts towards the limit at which the proxy stops reading for a while.
-    ///
-    /// Only bytes that drain by themselves count. A client that is blocked, or does not read its
-    /// replies, must not hold up the others. Nor must one that stalls in the middle of a command.
     pub fn transient_bytes(&self, now: Instant) -> usize {
+        if self.transfer.is_listed { 0 } else { self.draining_bytes(now) }
+    }
+
+    /// The bytes that drain by themselves. A client that is blocked, or does not read its replies,
+    /// must not hold up the others. Nor must one that stalls in the middle of a command.
+    fn draining_bytes(&self, now: Instant) -> usize {
         match self.queue.front() {
             _ if self.backlog > 0 => 0,
             None if self.input.stalls_at() <= now => 0,
@@ -277,6 +289,9 @@ impl Connection {
 
     /// Whether to read from one of its sockets. `is_short` means that buffers must not grow.
     pub fn wants_input(&self, socket: SocketId, is_short: bool) -> bool {
+        if self.transfer.held == Some(socket) {
+            return false;
+        }
         if socket != self.client {
             let limit = if is_short { 0 } else { limits::PROXY_OUTPUT_BYTES };
             // Other connections wait for a claim to end, so a slow client must not delay that.
@@ -341,6 +356,7 @@ impl Connection {
             self.decode_more(shared);
             self.supervise(shared);
             self.cut_input(shared);
+            self.release_replies(limits::PROXY_PROMPT_RELEASE_BYTES);
             self.send_requests(shared);
             self.return_session(shared);
             self.answer_last(shared);
@@ -353,6 +369,7 @@ impl Connection {
         if self.claim.is_some() && (self.queue.is_empty() || self.phase != Phase::Open) {
             self.end_claim(shared, false);
         }
+        self.pace_transfer(shared);
         if !self.holds_output(shared) {
             shared.io.flush(self.client, &mut self.output);
         }
@@ -427,9 +444,11 @@ impl Connection {
         }
         // What a working link has been given runs at once, as it would on Redis.
         let has_failed = self.has_failed || !self.is_served(shared) || self.is_suspect();
+        // Only closing its session frees a large reply that will never be acknowledged.
+        let has_large_reply = self.link.iter().any(|it| it.wire.bytes() > limits::VALUE_BYTES);
         self.drop_link(shared);
         let pop = self.queue.front().is_some_and(|it| it.class == Class::Pop && it.is_in_doubt);
-        if has_failed && !(pop && self.phase == Phase::Open) {
+        if (has_failed || has_large_reply) && !(pop && self.phase == Phase::Open) {
             self.abandon_session(shared);
         }
         let pop = self.queue.pop_front().filter(|_| pop);

@@ -18,6 +18,7 @@
 
 use super::send::holds_back_numbers;
 use super::{Connection, Expected, Link, Phase, Shared};
+use crate::failover::is_size_refusal;
 use crate::kv::dispatch::Trait;
 use crate::kv::error::CommandError;
 use crate::kv::resend::CONFLICT;
@@ -41,7 +42,7 @@ const UNSETTLED: &[u8] = b"-INDOUBT the node failed, and the cluster cannot tell
 /// administrative commands, whose transactions are never resent. If a release lets another command
 /// be queued without a new command set, the older nodes' refusal of it belongs here.
 fn depends_on_node(error: &[u8]) -> bool {
-    !error.starts_with(b"ERR ") || error == CommandError::TransactionsFull.message().as_bytes()
+    !error.starts_with(b"ERR ") || is_size_refusal(error)
 }
 
 impl Connection {

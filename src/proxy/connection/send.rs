@@ -159,25 +159,36 @@ impl Connection {
         Some(())
     }
 
-    /// Returns the session to the pool once no command has a number.
-    pub(super) fn return_session(&mut self, shared: &mut Shared) {
-        let is_draining = self.link.as_ref().is_some_and(|link| link.awaited > 0);
-        let Some(mut session) = self.session.take_if(|_| self.numbered == 0 && !is_draining) else {
-            return;
-        };
-        if session.is_retired && !is_on(Mutation::ProxyReusesDoubtfulSession) {
-            shared.pool.put_doubtful(self.setup.user(), session.id);
-            return self.send_requests(shared);
-        }
-        let link = self.link.as_mut().filter(|link| link.is_ready && !link.is_half_closed);
-        let is_blocked = self.queue.front().is_some_and(|request| request.class.blocks());
-        if let Some(link) =
-            link.filter(|_| session.cached_bytes >= limits::PROXY_RELEASE_BYTES && !is_blocked)
+    /// Tells the cluster to drop the delivered replies, if they take at least `least_bytes` and no
+    /// numbered command is unanswered.
+    #[inline]
+    pub(super) fn release_replies(&mut self, least_bytes: usize) {
+        if let (Some(session), Some(link), 0) = (&mut self.session, &mut self.link, self.numbered)
+            && session.cached_bytes >= least_bytes
+            && !session.is_retired
+            && link.is_ready
+            && !link.is_half_closed
+            && (link.sent == 0 || !self.queue[0].class.blocks())
         {
             let [id, awaited] = [session.id.0, session.awaited.0].map(|it| it.to_string());
             link.wire.send_own(&[b"PROXY", b"RELEASE", id.as_bytes(), awaited.as_bytes()]);
             link.expected.push_back(Expected::Ignored);
             session.cached_bytes = 0;
+        }
+    }
+
+    /// Returns the session to the pool once no command has a number.
+    pub(super) fn return_session(&mut self, shared: &mut Shared) {
+        if self.numbered > 0 || self.link.as_ref().is_some_and(|link| link.awaited > 0) {
+            return;
+        }
+        self.release_replies(limits::PROXY_RELEASE_BYTES);
+        let Some(mut session) = self.session.take() else { return };
+        // A large reply that no link could release must not stay behind in an unused session.
+        let must_close = session.is_retired || session.cached_bytes > limits::VALUE_BYTES;
+        if must_close && !is_on(Mutation::ProxyReusesDoubtfulSession) {
+            shared.pool.put_doubtful(self.setup.user(), session.id);
+            return self.send_requests(shared);
         }
         session.is_retired = false;
         session.next = session.awaited;

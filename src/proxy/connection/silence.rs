@@ -100,15 +100,14 @@ impl Connection {
         };
         let node = shared.cluster.node(link.node);
         node.is_some_and(|node| link.silence.since < node.reconnected_at)
-            && self.backlog == 0
+            && !self.is_link_paused()
             && !self.is_tied_to_link()
     }
 
     /// How long the link may be silent before its node is asked, if it waits for anything.
     fn check_interval(&self, shared: &Shared, link: &Link) -> Option<Duration> {
         match () {
-            // The link is not read while its client is slow.
-            _ if self.backlog > 0 => None,
+            _ if self.is_link_paused() => None,
             _ if self.awaits_reply(link) => {
                 let interval = shared.settings.node_timeout.min(shared.settings.timeout / 4);
                 Some(if self.is_suspect() { interval / 4 } else { interval })
@@ -165,7 +164,8 @@ impl Connection {
         state: LinkState,
     ) {
         let is_silent = |it: &&mut Link| it.wire.socket == socket && it.silence.since < asked_at;
-        let link = self.link.as_mut().filter(|link| link.is_attached && self.backlog == 0);
+        let is_read = !self.is_link_paused();
+        let link = self.link.as_mut().filter(|link| link.is_attached && is_read);
         let Some(link) = link.filter(is_silent) else { return };
         let silence = &mut link.silence;
         let is_missing = !state.is_known

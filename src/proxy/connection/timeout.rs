@@ -9,6 +9,7 @@
 //! closed before the user's next write; see `pool.rs`.
 
 use super::{Connection, Expected, Phase, Shared};
+use crate::failover::copy_time;
 use crate::limits;
 use crate::proto::proxy::Cursor;
 use crate::proxy::answer::{Answer, error};
@@ -31,7 +32,7 @@ impl Connection {
         };
         let start = match self.retries.failing_since {
             _ if self.phase != Phase::Open => return Instant::NEVER,
-            _ if self.backlog > 0 => Instant::NEVER,
+            _ if self.is_link_paused() => Instant::NEVER,
             _ if !oldest.own_class.blocks() || self.setup.exec_class().is_some() => {
                 let on_link = self.link.as_ref().map(|link| link.silence.progress_at);
                 self.progress_at.max(on_link.unwrap_or_default())
@@ -40,7 +41,8 @@ impl Connection {
             _ => Instant::NEVER,
         };
         let stop = shared.stop.map_or(Instant::NEVER, |stop| stop.until);
-        start.max(oldest.since).after(shared.settings.timeout).min(stop)
+        let timeout = shared.settings.timeout.saturating_add(copy_time(self.request_bytes()));
+        start.max(oldest.since).after(timeout).min(stop)
     }
 
     /// Answers the commands whose time is up. A reply that has arrived but was not read is in time.

@@ -6,6 +6,7 @@
 //! subset, the replies and the data must be the same. The client may see an error, or lose its
 //! connection, only where `docs/PROXY.md` allows that.
 
+mod large;
 mod links;
 mod network;
 mod scenarios;
@@ -293,7 +294,8 @@ fn resend_transaction(refusal: &'static str, exec_endings: &[Ending]) -> Vec<Str
 #[test]
 fn a_transaction_that_has_run_shows_no_refusal_of_its_resend() {
     let full = CommandError::TransactionsFull.message().into_owned().leak();
-    for refusal in ["OOM no memory", "MISCONF no disk space", "NOPERM no rights", full] {
+    let large = "ERR argument is larger than 16777216 bytes";
+    for refusal in ["OOM no memory", "MISCONF no disk space", "NOPERM no rights", large, full] {
         let replies = resend_transaction(refusal, &[]);
         assert_eq!(replies.concat(), "+OK\r\n+QUEUED\r\n*1\r\n:1\r\n", "{refusal}");
     }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use raftkv::kv::command_set::THIS;
 use raftkv::node::Input;
 use raftkv::proto::args::Args;
 use raftkv::proto::frame::{
@@ -86,7 +87,8 @@ impl Link {
 }
 
 fn greeting() -> Vec<u8> {
-    let (hello, mut bytes) = (Hello { sender: ServerId(1), ..Hello::client() }, PREFACE.to_vec());
+    let hello = Hello { sender: ServerId(1), command_set: THIS.known, ..Hello::client() };
+    let mut bytes = PREFACE.to_vec();
     encode_frame(FrameKind::Hello, 0, &mut bytes, |out| hello.encode(out));
     bytes
 }

@@ -185,10 +185,12 @@ fn connection_closed_while_idle_does_not_put_a_write_in_doubt() {
 #[test]
 fn command_too_large_is_not_sent() {
     let server = Server::start(ok);
-    let value = vec![b'x'; limits::COMMAND_BYTES];
+    let value = vec![0; limits::LARGE_COMMAND_BYTES];
     let args = [&b"SET"[..], b"a", &value];
     let error = client_of(&[&server.endpoint]).command(&args).unwrap_err();
-    assert!(matches!(error, ClientError::TooLarge { bytes } if bytes > limits::COMMAND_BYTES));
+    assert!(
+        matches!(error, ClientError::TooLarge { bytes } if bytes > limits::LARGE_COMMAND_BYTES)
+    );
     assert!(server.received().is_empty());
 }
 
@@ -330,5 +332,21 @@ fn transaction_rejects_commands_that_would_end_it() {
             Err(ClientError::Reply(reply)) => assert!(reply.text.starts_with(&text), "{reply:?}"),
             other => panic!("{word}: {other:?}"),
         }
+    }
+}
+
+#[test]
+fn long_command_outlasts_the_reply_timeout_only_on_a_node_that_answers() {
+    for is_alive in [true, false] {
+        let server = Server::start(move |line| {
+            if line != "PING" {
+                thread::sleep(Duration::from_millis(600));
+            }
+            if is_alive { ok(line) } else { Action::Silence }
+        });
+        let mut options = Options::new(vec![server.endpoint.clone()]);
+        options.reply_timeout = Duration::from_millis(400);
+        let result = Client::new(options).command(&["SET", "a", &"x".repeat(2 << 20)]);
+        assert_eq!(result.is_ok(), is_alive, "{result:?}");
     }
 }

@@ -62,7 +62,11 @@ fn status(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
         Reply::Integer(backend.members.lineage().0.cast_signed()),
         Reply::Array(members.collect()),
     ];
-    Ok(Reply::Array(parts.into_iter().chain(reads_by_lease.then_some(Reply::Integer(1))).collect()))
+    let needs_login = !backend.auth.is_open(&backend.config, backend.replica.store().users());
+    // The reply ends with the last flag that is set.
+    let flags = [reads_by_lease, needs_login].map(|flag| Reply::Integer(flag.into()));
+    let count = if needs_login { 2 } else { usize::from(reads_by_lease) };
+    Ok(Reply::Array(parts.into_iter().chain(flags.into_iter().take(count)).collect()))
 }
 
 fn check(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {

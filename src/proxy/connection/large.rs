@@ -1,0 +1,91 @@
+//! Paces large commands and replies, and gives the nodes time to copy them.
+//!
+//! One large transfer can exceed the limit at which the proxy stops reading from all clients, so it
+//! does not count there. Instead, such connections form a queue. While the buffers are filling up,
+//! only the first one is read, and the others are *held*. A connection leaves the queue when it is
+//! done or waits for its own client, so the first one always makes progress.
+
+use super::{Connection, Phase, Shared};
+use crate::failover::copy_time;
+use crate::limits;
+use crate::proxy::io::SocketId;
+
+#[derive(Default, Debug)]
+pub(super) struct Transfer {
+    /// Whether the connection is in [`Shared::large_transfers`].
+    pub is_listed: bool,
+    /// The socket that is not read for now.
+    pub held: Option<SocketId>,
+}
+
+impl Connection {
+    /// Whether the proxy may be leaving the link's input unread, so that its silence means nothing.
+    pub(super) fn is_link_paused(&self) -> bool {
+        self.backlog > 0 || self.transfer.held.is_some_and(|socket| socket != self.client)
+    }
+
+    /// The size of what a node may have to copy for the unanswered commands.
+    pub(super) fn request_bytes(&self) -> usize {
+        match self.queue.front() {
+            Some(oldest) if !oldest.class.blocks() => self.queue_bytes + self.setup.bytes(),
+            _ => 0,
+        }
+    }
+
+    #[inline]
+    pub(super) fn pace_transfer(&mut self, shared: &mut Shared) {
+        if self.transfer.is_listed || self.bytes() > limits::COMMAND_BYTES {
+            self.pace_large_transfer(shared);
+        }
+    }
+
+    fn pace_large_transfer(&mut self, shared: &mut Shared) {
+        let reply_bytes = self.link.as_ref().map_or(0, |link| link.wire.bytes());
+        shared.cluster.expect_copies(copy_time(self.request_bytes().max(reply_bytes)), shared.now);
+
+        let is_large = |bytes: usize| bytes > limits::COMMAND_BYTES;
+        let link = self.link.as_ref().filter(|_| is_large(reply_bytes)).map(|it| it.wire.socket);
+        let growing = link.or(is_large(self.input.command_bytes()).then_some(self.client));
+        // Nothing is decoded after a large command until that is answered.
+        let has_command = self.queue.back().is_some_and(|it| is_large(it.command.bytes.len()));
+        let is_moving = self.transfer.held.is_some()
+            || link.is_some() && self.backlog == 0
+            || self.draining_bytes(shared.now) > 0;
+        let is_listed =
+            (growing.is_some() || has_command) && is_moving && self.phase == Phase::Open;
+        match (std::mem::replace(&mut self.transfer.is_listed, is_listed), is_listed) {
+            (false, true) => shared.large_transfers.push(self.client),
+            (true, false) => {
+                shared.large_transfers.retain(|client| *client != self.client);
+                if !shared.large_transfers.is_empty() {
+                    shared.cluster.wake_connections();
+                }
+            }
+            _ => {}
+        }
+        // The first connection may be waiting for this one's claim to end.
+        let must_wait = is_listed
+            && shared.large_transfers[0] != self.client
+            && shared.buffer_bytes > shared.settings.max_buffer_bytes / limits::PROXY_LARGE_SHARE
+            && self.claim.is_none();
+        let held = growing.filter(|_| must_wait);
+        match std::mem::replace(&mut self.transfer.held, held).filter(|old| Some(*old) != held) {
+            Some(socket) if socket == self.client => self.input.arrived = shared.now,
+            Some(_) => {
+                self.link.iter_mut().for_each(|link| link.silence.end(shared.now));
+                self.progress_at = shared.now;
+            }
+            None => {}
+        }
+    }
+
+    /// Called before a link is given up because its node was silent. If that has just happened to
+    /// the same command on another link, its reply may be large, and would silence every node.
+    pub(super) fn suspect_large_reply(&self, shared: &mut Shared) {
+        let Some(link) = self.link.as_ref().filter(|link| link.sent > 0) else { return };
+        if self.queue[0].is_in_doubt && shared.now.since(link.since) < limits::COPY_NOTE_LIFETIME {
+            let time = copy_time(limits::LARGE_COMMAND_BYTES).min(shared.settings.timeout / 2);
+            shared.cluster.expect_copies(time, shared.now);
+        }
+    }
+}
