@@ -8,6 +8,8 @@ RAFTKV_FROM_SNAPSHOT=1 makes new nodes save a snapshot and restart before a test
 import functools
 import itertools
 import os
+import re
+import shlex
 import shutil
 import subprocess
 import tempfile
@@ -17,7 +19,7 @@ from pathlib import Path
 
 import pytest
 from backups import Backup
-from harness import BIN, FROM_SNAPSHOT, LONG_REQUESTS, SLOW_SCRIPTS, Cluster
+from harness import BIN, FROM_SNAPSHOT, LONG_REQUESTS, SLOW_SCRIPTS, Cluster, wait_for
 from reference import REFERENCES, start_reference
 
 
@@ -154,6 +156,42 @@ def node_on_disk(tmp_path, cleanup, new_cluster):
         return cluster.start().nodes[0]
 
     return create
+
+
+@pytest.fixture
+def confine(tmp_path, cleanup):
+    """Gives a node a memory limit from its next start, in a cgroup below that of the tests.
+
+    Files on a tmpfs count towards the limit, so a test that uses this must be marked `measures`.
+    """
+    groups = dict(re.findall(r"\d+:(.*?):/(.*)", Path("/proc/self/cgroup").read_text()))
+    version_1 = "memory" in groups
+    parent = Path("/sys/fs/cgroup", f"memory/{groups['memory']}" if version_1 else groups[""])
+
+    def remove(group):
+        wait_for(f"{group} to be empty", lambda: group.rmdir() or True)
+
+    def apply(node, limit):
+        group = parent / f"raftkv-test-{os.getpid()}-{node.id}"
+        try:
+            group.mkdir()
+            cleanup.callback(remove, group)
+            (group / ("memory.limit_in_bytes" if version_1 else "memory.max")).write_text(
+                str(limit)
+            )
+        except OSError:
+            pytest.skip("needs the privilege to create a memory cgroup")
+        cleanup.callback(lambda: hasattr(node, "process") and node.kill())
+        node.bin = tmp_path / f"confined{node.id}"
+        node.bin.mkdir()
+        procs, server = (
+            shlex.quote(str(path)) for path in (group / "cgroup.procs", BIN / "raftkvd")
+        )
+        wrapper = node.bin / "raftkvd"
+        wrapper.write_text(f'#!/bin/sh\necho $$ > {procs} && exec {server} "$@"\n')
+        wrapper.chmod(0o755)
+
+    return apply
 
 
 @pytest.fixture

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import redis
 from harness import HOST, KIB, LONG_REQUESTS, MIB, ReplyError, encode, wait_for
+from large_values import BASIC_SIZES
 
 MAX_ARGUMENTS = 1024 * 1024
 
@@ -124,9 +125,9 @@ OVERSIZED = {
 
 
 @pytest.mark.parametrize("case", OVERSIZED)
-def test_size_error_names_the_limit(node, case):
+def test_size_error_names_the_limit(new_node, case):
     request, limit = OVERSIZED[case]
-    connection = node.connect()
+    connection = new_node(LONG_REQUESTS | BASIC_SIZES).connect()
     connection.sendall(request())
     assert re.search(limit, str(connection.read()))
 

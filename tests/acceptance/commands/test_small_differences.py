@@ -1,10 +1,11 @@
 """Details of replies that the test suites of Go, Java and .NET libraries depend on."""
 
 import pytest
-from harness import MIB, ReplyError
+from harness import ReplyError
 from keyspace import pairs, run
+from large_values import VALUE_LIMIT
 
-BITS = 8 * 8 * MIB
+BITS = 8 * VALUE_LIMIT
 
 
 def texts(replies):
@@ -53,12 +54,12 @@ def test_info_has_the_peak_share_and_the_replica_count_on_every_node(module_clus
 @pytest.mark.parametrize(
     ("command", "limit"),
     [
-        (["SETBIT", "bloom", BITS, 1], "8 MiB"),
-        (["SETBIT", "bloom", 95_850_583, 1], "8 MiB"),
-        (["GETBIT", "bloom", BITS], "8 MiB"),
-        (["BITFIELD", "bloom", "SET", "u8", BITS - 7, 1], "8 MiB"),
-        (["BITFIELD_RO", "bloom", "GET", "u8", f"#{8 * MIB}"], "8 MiB"),
-        (["EVAL", f"return redis.call('SETBIT', 'bloom', {BITS}, 1)", 0], "8 MiB"),
+        (["SETBIT", "bloom", BITS, 1], "64 MiB"),
+        (["SETBIT", "bloom", 958_505_838, 1], "64 MiB"),
+        (["GETBIT", "bloom", BITS], "64 MiB"),
+        (["BITFIELD", "bloom", "SET", "u8", BITS - 7, 1], "64 MiB"),
+        (["BITFIELD_RO", "bloom", "GET", "u8", f"#{VALUE_LIMIT}"], "64 MiB"),
+        (["EVAL", f"return redis.call('SETBIT', 'bloom', {BITS}, 1)", 0], "64 MiB"),
         (["LCS", "article", "article"], "4194304"),
     ],
     ids=str,

@@ -14,6 +14,7 @@ from email.utils import parsedate_to_datetime
 import pytest
 import requests
 from harness import HOST, KIB, MIB, TIMEOUT_S, Cluster, Connection, paused, wait_for
+from large_values import BASIC_SIZES, COMMAND_LIMIT
 
 PUT = b"PUT /kv/k?raw HTTP/1.1\r\nHost: localhost\r\n"
 CHUNKED = PUT + b"Transfer-Encoding: chunked\r\n\r\n"
@@ -121,7 +122,8 @@ def test_curl_batch(follower):
     assert response == (200, {"results": [written, written | {"value": "1"}]})
 
 
-def test_curl_uploads_the_largest_value(follower, tmp_path):
+def test_curl_uploads_the_largest_value(new_cluster, tmp_path):
+    follower = new_cluster(3, BASIC_SIZES).start().leader_first()[1]
     file = tmp_path / "value"
     for size, status in [(8 * MIB, 200), (8 * MIB + 1, 413)]:
         file.write_bytes(b"x" * size)
@@ -268,8 +270,8 @@ MALFORMED = {
     "target-user": (b"GET http://a@localhost/livez HTTP/1.1\r\nHost: localhost\r\n\r\n", 400),
     "large-target": (b"GET /" + b"x" * 64 * KIB, 414),
     "chunk-size": (CHUNKED + b"z\r\n", 400),
-    "large-chunk": (CHUNKED + b"1000001\r\n", 413),
-    "large-body": (PUT + b"Content-Length: 16777217\r\n\r\n", 413),
+    "large-chunk": (CHUNKED + b"%x\r\n" % (COMMAND_LIMIT + 1), 413),
+    "large-body": (PUT + b"Content-Length: %d\r\n\r\n" % (COMMAND_LIMIT + 1), 413),
     "large-header": (PUT + b"X: " + b"x" * 64 * KIB, 431),
     "many-headers": (PUT + b"X: x\r\n" * 100 + b"\r\n", 431),
 }

@@ -59,6 +59,27 @@ class DefaultCelery(Celery):
         self.task = self.app.task(name="square")(square)
 
 
+class CeleryReports:
+    """Jobs with large arguments and results."""
+
+    def __init__(self, url):
+        def render(size):
+            return "x" * size
+
+        def measure(pages):
+            return sum(map(len, pages))
+
+        self.app = celery.Celery(broker=url, backend=url)
+        self.render = self.app.task(name="render")(render)
+        self.measure = self.app.task(name="measure")(measure)
+
+    def submit_chord(self, sizes):
+        return celery.chord([self.render.s(size) for size in sizes])(self.measure.s())
+
+    def work(self):
+        self.app.worker_main(["worker", "--pool=solo", "--without-mingle"])
+
+
 class Rq:
     def __init__(self, url):
         self.queue = rq.Queue(connection=redis.from_url(url))
@@ -104,6 +125,7 @@ class Bullmq:
 QUEUES = {
     "celery": Celery,
     "default-celery": DefaultCelery,
+    "celery-reports": CeleryReports,
     "rq": Rq,
     "default-rq": DefaultRq,
     "bullmq": Bullmq,

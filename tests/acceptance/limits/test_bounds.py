@@ -3,14 +3,12 @@
 import os
 import random
 import re
-import shlex
 import subprocess
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import cache
-from pathlib import Path
 from typing import NamedTuple
 from urllib.request import urlopen
 
@@ -26,6 +24,7 @@ from harness import (
     wait_for,
     wait_for_log,
 )
+from large_values import SETTING
 from memory_use import (
     LIMIT,
     LIMITED,
@@ -358,7 +357,8 @@ def test_every_data_command_is_classified(node):
 @pytest.mark.sample(every=11)
 def test_memory_is_bounded(new_node, case, form):
     # The defaults of a node with 512 MiB.
-    node = new_node(LIMITED | {"scripts.max_memory": 64 * MIB, "scripts.max_effects": 64 * MIB})
+    small = {"scripts.max_memory": 64 * MIB, "scripts.max_effects": 64 * MIB, SETTING: 32 * MIB}
+    node = new_node(LIMITED | small)
     assert exchange(node, repeat(*DATA[case.data])) == []
     # A client whose replies exceed its buffer may be disconnected.
     with suppress(ConnectionError):
@@ -828,42 +828,6 @@ def test_replay_keeps_refusals_when_the_limit_is_raised(new_node):
     restart(node)
     assert contents(node) == before
     wait_for("the new limit", lambda: node.call("COPY", "k", "another"))
-
-
-@pytest.fixture
-def confine(tmp_path, cleanup):
-    """Gives a node a memory limit from its next start, in a cgroup below that of the tests.
-
-    Files on a tmpfs count towards the limit, so a test that uses this must be marked `measures`.
-    """
-    groups = dict(re.findall(r"\d+:(.*?):/(.*)", Path("/proc/self/cgroup").read_text()))
-    version_1 = "memory" in groups
-    parent = Path("/sys/fs/cgroup", f"memory/{groups['memory']}" if version_1 else groups[""])
-
-    def remove(group):
-        wait_for(f"{group} to be empty", lambda: group.rmdir() or True)
-
-    def apply(node, limit):
-        group = parent / f"raftkv-test-{os.getpid()}-{node.id}"
-        try:
-            group.mkdir()
-            cleanup.callback(remove, group)
-            (group / ("memory.limit_in_bytes" if version_1 else "memory.max")).write_text(
-                str(limit)
-            )
-        except OSError:
-            pytest.skip("needs the privilege to create a memory cgroup")
-        cleanup.callback(lambda: hasattr(node, "process") and node.kill())
-        node.bin = tmp_path / f"confined{node.id}"
-        node.bin.mkdir()
-        procs, server = (
-            shlex.quote(str(path)) for path in (group / "cgroup.procs", BIN / "raftkvd")
-        )
-        wrapper = node.bin / "raftkvd"
-        wrapper.write_text(f'#!/bin/sh\necho $$ > {procs} && exec {server} "$@"\n')
-        wrapper.chmod(0o755)
-
-    return apply
 
 
 def reported_limit(node):

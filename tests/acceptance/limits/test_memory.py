@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from harness import KIB, LONG_REQUESTS, MIB, encode, wait_for
+from large_values import BASIC_SIZES
 from memory_use import peak_mib
 
 
@@ -80,6 +81,9 @@ CONSUMERS = {
 @pytest.mark.measures
 def test_client_buffers_share_one_budget(new_node, consumer, budget_mib):
     settings = {"limits.max_client_buffers": budget_mib * MIB} if budget_mib else {}
+    # Large replies would have a further budget.
+    if consumer == "unread-transactions":
+        settings |= BASIC_SIZES
     node = new_node(LONG_REQUESTS | settings)
     node.call("SET", "value", b"x" * MIB)
     small = node.connect()

@@ -19,6 +19,7 @@ from harness import (
     wait_for_log,
 )
 from keyspace import pairs
+from large_values import BASIC_SIZES
 from memory_use import peak_mib
 from payloads import LONGEST_COPY, compressed, length, seal, string
 from transfer import release_of
@@ -32,10 +33,13 @@ SETTINGS = LONG_REQUESTS | {
 }
 VALUE = b"x" * MIB
 
+# test_large_values.py reaches the default limits, which takes much more data.
+with_basic_sizes = pytest.mark.parametrize("node", [BASIC_SIZES], ids=["basic"], indirect=True)
+
 
 @pytest.fixture
-def node(new_node):
-    return new_node(SETTINGS)
+def node(request, new_node):
+    return new_node(SETTINGS | getattr(request, "param", {}))
 
 
 @pytest.fixture
@@ -64,7 +68,7 @@ def call_all(client, commands):
 
 # Whatever a command can store, a snapshot can hold and load again.
 
-# Four copies of `v`, the largest argument, exceed a snapshot record's 32 MiB.
+# Four copies of `v`, the largest argument at the basic sizes, exceed a stream entry's 31 MiB.
 LARGEST = "local v = string.rep(string.rep('x', 2^13), 2^10) "
 LARGE_XADD = LARGEST + "return redis.call('XADD', 'k', '1-1', v, v, v, v)"
 
@@ -94,6 +98,7 @@ LARGE_ENTRIES = {
 
 
 @pytest.mark.parametrize("form", LARGE_ENTRIES)
+@with_basic_sizes
 def test_script_cannot_add_an_oversized_stream_entry(node, form):
     reply = node.pipeline(*LARGE_ENTRIES[form])[-1]
     assert node.call("SAVE") == "OK"
@@ -101,6 +106,7 @@ def test_script_cannot_add_an_oversized_stream_entry(node, form):
     assert node.call("EXISTS", "k") == 0
 
 
+@with_basic_sizes
 def test_snapshot_holds_the_largest_stream_entry(node):
     last = 7 * MIB - 64
     node.call(*script(f"redis.call('XADD', 'k', '*', v, v, v, v:sub(1, {last}))"))
@@ -127,6 +133,7 @@ def test_snapshot_holds_other_writes_of_that_size(node, write, count, expected):
     assert node.call(*count.split()) == expected
 
 
+@with_basic_sizes
 def test_script_cannot_grow_any_other_record_past_its_limit(node):
     node.call("SETRANGE", "full", 8 * MIB - 1, "x")
     node.call("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM")
@@ -233,6 +240,7 @@ REPEATABLE = {
 
 
 @pytest.mark.parametrize("command", REPEATABLE)
+@with_basic_sizes
 def test_transaction_drops_copies_after_64_mib_of_replies(node, command):
     client = node.connect()
     call_all(client, [("HELLO", 3), ("SELECT", 1), *REPEATABLE[command], ("SELECT", 0)])
@@ -438,6 +446,7 @@ def test_proxy_resumes_more_than_a_frame_of_new_subscriptions(node, proxy):
     assert client.read()[1:] == [CHANNELS[-1], b"after"]
 
 
+@with_basic_sizes
 def test_proxy_refuses_an_xread_that_its_stream_ids_make_too_large(node, proxy):
     key, count, client = b"k" * KIB, 12_000, proxy.connect()
     node.call("XADD", key, f"{2**64 - 2}-{2**64 - 2}", "f", "v")

@@ -21,6 +21,7 @@ from keyspace import (
     read,
     run,
 )
+from large_values import VALUE_LIMIT
 from memory_use import (
     LIMIT,
     LIMITED,
@@ -399,7 +400,7 @@ INVALID = {
     "huge count": b"\2" + length(2**64 - 1) + MEMBERS,
     "huge length": b"\0" + length(2**63) + b"v",
     "huge expanded length": b"\0\xc3" + length(2) + length(2**40) + b"\0v",
-    "string above the size limit": b"\0" + compressed(b"v", 9 * MIB),
+    "string above the size limit": b"\0" + compressed(b"v", VALUE_LIMIT + MIB),
     "copy from before the start": b"\0\xc3\2\3\x20\5",
     "repeated member": b"\2" + length(601) + MEMBERS + string(MANY[0].encode()),
     "repeated field": b"\4\2" + string(b"f") * 4,
@@ -418,7 +419,7 @@ def test_invalid_payload_has_no_effect(node):
     payloads |= {"empty": b"", "wrong checksum": seal(b"\0" + string(b"v"))[:-1] + b"x"}
     replies = node.pipeline(*(["RESTORE", "k", 0, data, "REPLACE"] for data in payloads.values()))
     for name, reply in zip(payloads, replies, strict=True):
-        assert re.match("ERR .*(data format|checksum|type|8 MiB)", str(reply)), (name, reply)
+        assert re.match("ERR .*(data format|checksum|type|64 MiB)", str(reply)), (name, reply)
     assert node.call("GET", "k") == b"kept"
     wait_for("the memory to be freed", lambda: memory(node) == before)
 

@@ -19,6 +19,7 @@ from keyspace import (
     run,
     select,
 )
+from large_values import VALUE_LIMIT
 from reference import REDIS_6, REDIS_7, REDIS_8, SERVERS, VALKEY
 from transfer import assert_equal, writing
 
@@ -255,7 +256,7 @@ def test_cut_over_reports_writes_that_were_not_applied(new_migration, node):
     migration = new_migration(node, REDIS_7, "--databases", "32")
     migration.follow()
     select(migration.source, 20).call("SET", "far", 1)
-    migration.source.call("SETRANGE", "huge", 20_000_000, "x")
+    migration.source.call("SETRANGE", "huge", VALUE_LIMIT, "x")
     assert "problems: 2" in migration.command("--finish", code=1)
     migration.tool.wait(code=1)
     assert "db 20" in migration.tool.output and '"huge"' in migration.tool.output

@@ -4,8 +4,9 @@ import shutil
 import subprocess
 
 import pytest
-from harness import BIN, HOST, MIB, TIMEOUT_S, wait_for
+from harness import BIN, HOST, TIMEOUT_S, wait_for
 from keyspace import FUTURE_MS, HOUR_MS, LIBRARY, dump, populate, run, select
+from large_values import VALUE_LIMIT
 
 PASSWORD = "redis-password"
 
@@ -133,7 +134,8 @@ def test_url_selects_one_database(migrate, route):
 
 
 def test_lists_what_it_cannot_copy(migrate, node, redis):
-    redis.call("MSET", "large", b"x" * 9 * MIB, "small", 1)
+    redis.call("SETRANGE", "large", VALUE_LIMIT, "x")
+    redis.call("SET", "small", 1)
     select(redis, 20).call("SET", "key", 1)
     output = migrate("import", code=1)
     for text in ('"large"', "db 20", "copied: 1, verified: 1, problems: 2"):

@@ -6,6 +6,7 @@ import time
 import pytest
 from harness import LONG_REQUESTS, MIB
 from keyspace import FUTURE_MS, LIBRARY, dump, populate, run, select
+from large_values import VALUE_LIMIT
 from payloads import length, string
 from reference import REDIS_6, REDIS_7, SERVERS, start_reference
 from test_dump import VALUES, values_of
@@ -151,7 +152,7 @@ def test_unsupported_content_is_listed(node, file):
     module = b"\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03" + b"\5" + string(b"{}") + b"\0"
     records = [
         b"\7" + string(b"document") + module,
-        record(b"large", bytes(9 * MIB)),
+        record(b"large", bytes(VALUE_LIMIT + 1)),
         record(b"long" * 50_000),
         record(b"small"),
         b"\xf5" + string(b"#!js name=other\nfunction f() {}"),
@@ -166,7 +167,7 @@ def test_unsupported_content_is_listed(node, file):
 
 
 @pytest.mark.slow
-def test_largest_values_are_imported(node, file):
+def test_large_values_are_imported(node, file):
     value = b"x" * 8 * MIB
     a_list = b"\1" + string(b"list") + length(3) + string(value) * 3
     file.write_bytes(rdb(record(b"a"), record(b"large", value), record(b"b"), a_list))

@@ -6,6 +6,7 @@ import time
 import pytest
 from harness import paused
 from keyspace import FUTURE_MS, LIBRARY, populate, run, select
+from large_values import VALUE_LIMIT
 from reference import REDIS_7, SERVERS
 from test_follow import traffic
 from transfer import writing
@@ -111,7 +112,7 @@ def test_fails_if_the_import_is_not_running(migration):
 def test_lists_what_the_cluster_cannot_store(new_migration, node):
     migration = new_migration(node, REDIS_7, "--databases", "32")
     select(migration.source, 20).call("SET", "far", 1)
-    migration.source.call("SETRANGE", "huge", 20_000_000, "x")
+    migration.source.call("SETRANGE", "huge", VALUE_LIMIT, "x")
     assert set(problems(migration.command("--verify", code=1))) == {"*", "huge"}
     migration.url += "/1"
     assert "verified: 0" in migration.command("--verify")

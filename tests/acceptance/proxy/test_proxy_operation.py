@@ -25,6 +25,7 @@ from harness import (
     wait_for,
     wait_for_log,
 )
+from large_values import VALUE_LIMIT, assert_same, document
 from security import (
     CA,
     CLIENT,
@@ -233,9 +234,11 @@ def test_clients_that_leave_free_their_sockets(cluster, proxy):
 
 
 @pytest.mark.slow
-def test_largest_values_pass_in_both_directions(proxy):
-    commands = [("SET", "k", VALUE), ("GET", "k"), ("SET", "k", VALUE + b"x"), ("STRLEN", "k")]
-    assert codes(proxy.pipeline(*commands)) == ["OK", VALUE, "ERR", len(VALUE)]
+def test_largest_values_pass_in_both_directions(new_cluster, new_node):
+    proxy = Proxy(new_cluster(0), *PATIENT, seeds=[new_node(LONG_REQUESTS)]).start()
+    value = document()
+    commands = [("SET", "k", value), ("GET", "k"), ("SET", "k", value + b"x"), ("STRLEN", "k")]
+    assert_same(codes(proxy.pipeline(*commands)), ["OK", value, "ERR", VALUE_LIMIT])
 
 
 @pytest.mark.slow
