@@ -84,9 +84,10 @@ impl Node {
         self.backend.snapshots.note_applied(entry);
         self.backend.replica.note_offset(entry.index);
         match entry.kind {
-            EntryKind::Empty => {}
+            EntryKind::Empty => self.backend.review_limit(),
             EntryKind::CommandSet => {
-                self.backend.replica.apply_command_set(&mut self.backend.notices, entry)
+                self.backend.replica.apply_command_set(&mut self.backend.notices, entry);
+                self.backend.review_limit();
             }
             EntryKind::Membership => self.apply_membership(entry, effects),
             EntryKind::Batch => {

@@ -15,7 +15,7 @@ pub(crate) const OVER_BUFFER_LIMIT: &str =
 
 /// The error for a large command that does not fit beside those that a node already holds.
 pub(crate) const OVER_LARGE_MEMORY: &str =
-    "ERR not executed: this node's limits.large_command_memory is in use; try again later";
+    "OOM not executed: this node's limits.large_command_memory is in use; try again later";
 
 /// Which version of Redis's protocol a connection speaks.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]

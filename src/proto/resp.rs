@@ -239,6 +239,11 @@ impl RequestDecoder {
         RequestDecoder::default()
     }
 
+    /// A decoder for the largest commands that any cluster accepts.
+    pub fn for_large_commands() -> RequestDecoder {
+        RequestDecoder { sizes: Some(Sizes::LARGEST), ..RequestDecoder::default() }
+    }
+
     /// Sets the limits for the following arguments.
     pub(crate) fn set_sizes(&mut self, sizes: Sizes) {
         self.sizes = Some(sizes);

@@ -132,7 +132,7 @@ impl Load<'_> {
         input: &mut impl Read,
         has_more: impl Fn() -> bool,
     ) -> io::Result<Result<(), InputError>> {
-        let mut decoder = RequestDecoder::new();
+        let mut decoder = RequestDecoder::for_large_commands();
         let mut buffer = vec![0; READ_BYTES];
         let mut total = 0;
         // Whether the input so far ends at a command boundary.

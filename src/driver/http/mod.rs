@@ -32,7 +32,7 @@ const WRITE_ATTEMPTS: u32 = 16;
 
 /// The refusal of a large body that exceeds the budget.
 pub(super) const NO_MEMORY: Invalid =
-    Invalid(503, "overloaded", OVER_LARGE_MEMORY.split_at("ERR ".len()).1);
+    Invalid(503, "overloaded", OVER_LARGE_MEMORY.split_at("OOM ".len()).1);
 
 /// The state of one HTTP connection.
 #[derive(Debug, Default)]

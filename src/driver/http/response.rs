@@ -97,9 +97,9 @@ impl Response {
             "CLUSTERDOWN" | "TRYAGAIN" | "READONLY" => (503, "unavailable"),
             "LOADING" => (503, "loading"),
             "INDOUBT" => (504, "indoubt"),
+            _ if error == OVER_LARGE_MEMORY => (503, "overloaded"),
             "OOM" => (507, "out_of_memory"),
             "MISCONF" => (507, "out_of_disk"),
-            _ if error == OVER_LARGE_MEMORY => (503, "overloaded"),
             // The cluster's sizes may be below this node's.
             _ if message.starts_with("argument is larger")
                 || message.starts_with("command is larger") =>

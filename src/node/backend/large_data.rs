@@ -50,6 +50,11 @@ impl Backend {
         }
     }
 
+    /// This also runs at the first entries of a term, so that the limit precedes the clients' writes.
+    pub fn review_limit(&mut self) {
+        self.large_data.unlogged_limit = self.unlogged_limit();
+    }
+
     /// Updates both agreements, and returns what this node announces.
     pub(super) fn check_large_data(&mut self, now: Instant) -> LargeNote {
         let (store, large) = (self.replica.store(), &mut self.large_data);
@@ -70,7 +75,7 @@ impl Backend {
         }
         let note =
             LargeNote { command_bytes: self.config.sizes().command_bytes, delay: large.delay };
-        self.large_data.unlogged_limit = self.unlogged_limit();
+        self.review_limit();
         self.update_patience();
         note
     }

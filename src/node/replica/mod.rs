@@ -248,7 +248,7 @@ impl Replica {
             queue("SESSIONS", store.sessions().len() - pooled, limits::SESSIONS),
             queue(
                 "SESSIONS_BYTES",
-                store.sessions().bytes() - pooled_bytes,
+                store.sessions().bytes() - pooled_bytes - store.sessions().large_bytes(),
                 limits::SESSIONS_BYTES,
             ),
             queue("POOLED_SESSIONS", pooled, limits::POOLED_SESSIONS),

@@ -11,6 +11,7 @@
 use super::Replica;
 use crate::kv::dispatch::Spec;
 use crate::kv::error::CommandError;
+use crate::kv::table::TABLE;
 use crate::kv::versions;
 use crate::limits;
 use crate::node::effect::Effect;
@@ -104,7 +105,7 @@ impl Replica {
         }
         let needed = self.build.needed_by(command, args);
         if needed <= in_force {
-            return None;
+            return TABLE.check_under(in_force, command, args).err();
         }
         reached(Mark::CommandNotYet);
         Some(CommandError::NotYet { name: command.name, needed, in_force })

@@ -171,7 +171,7 @@ def test_every_command_needs_a_login(follower):
 def test_proxy_commands_without_a_login_reveal_no_data_and_grant_nothing(follower):
     start = bytes(16)
     with follower.connect_anonymously() as connection:
-        state, is_leader, lineage, members = connection.call("PROXY", "STATUS", 1)
+        state, is_leader, lineage, members, *_ = connection.call("PROXY", "STATUS", 1)
         assert (state, is_leader, members) == (b"ready", 0, [])
         assert connection.call("PROXY", "ATTACH") == lineage
         assert connection.call("PROXY", "WAITED", 1) == "OK"

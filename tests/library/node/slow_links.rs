@@ -121,7 +121,7 @@ fn a_large_write_is_not_resent_while_it_is_on_its_way() {
         let (mut cluster, leader) = with_delay(1000);
         let [follower, _] = followers(&cluster, leader);
         store(&mut cluster, follower, 1);
-        let logged = |cluster: &Cluster| cluster.node(leader).unwrap().raft().log().total_bytes();
+        let logged = |cluster: &Cluster| cluster.node(leader).unwrap().raft().log().bytes();
         let before = logged(&cluster);
         let client = load(&mut cluster, follower, 1, bytes);
         cluster.run_for(5 * SECOND);

@@ -20,6 +20,10 @@ const SEGMENT_BYTES: usize = 512 * KIB;
 /// The values of the largest command, with space for its name and keys.
 const LARGEST_BYTES: usize = limits::COMMAND_BYTES - 100;
 
+/// A longer command is logged in parts, and then the step that strace shows like this runs it.
+const UNSPLIT_BYTES: usize = 1152 * KIB;
+const RUN_STEP: &str = r"0\0\0\0(\0\0\0\1\0\0\0\0\0\0\0";
+
 const WRITES: usize = 100;
 /// strace reads the clock before the call returns, and the test reads the same clock after the
 /// reply arrives. The test's intervals can therefore only be too long.
@@ -161,7 +165,7 @@ impl Trace {
         writes.filter(|it| !it.line.contains(&zeros)).collect()
     }
 
-    /// Each command's size, its WAL write and its reply.
+    /// Each command's size, its last WAL write and its reply.
     fn commands(&self) -> Vec<(usize, &Call, &Call)> {
         let replies: Vec<_> =
             self.calls.iter().filter(|it| it.line.contains(r#""+OK\r\n""#)).collect();
@@ -171,6 +175,11 @@ impl Trace {
         let commands = self.sizes.iter().zip(replies).enumerate().map(|(number, (size, reply))| {
             let write = writes.find(|it| it.line.contains(&key(number)));
             let write = write.unwrap_or_else(|| panic!("no WAL write has the key {}", key(number)));
+            if *size > UNSPLIT_BYTES {
+                let last =
+                    writes.find(|it| it.line.contains(RUN_STEP)).expect("a write runs the upload");
+                return (*size, last, *reply);
+            }
             assert!(write.result().parse::<usize>().unwrap() > *size, "a write has all its values");
             (*size, write, *reply)
         });

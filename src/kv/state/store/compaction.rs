@@ -113,7 +113,7 @@ impl Store {
             self.content_bytes / FENCE_SHARE,
             self.deadlines.len() * DEADLINE_BYTES,
             self.leases.bytes(),
-            self.sessions.bytes(),
+            self.sessions.bytes() - self.sessions.large_bytes(),
         ]
     }
 
