@@ -7,8 +7,9 @@
 use std::time::{Duration, Instant};
 
 use super::connection::{Connection, after};
-use crate::failover::{LinkError, copy_time};
+use crate::failover::LinkError;
 use crate::limits;
+use crate::limits::copy_time;
 
 pub(super) struct Deadline<'a> {
     at: Instant,

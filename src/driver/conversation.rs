@@ -414,7 +414,7 @@ impl Framed {
                 continue;
             }
             // A command in a single frame could not reserve memory while it arrived.
-            let checks_memory = earlier.is_none() && *awaited == 0;
+            let checks_memory = earlier.is_none();
             let part = Part { bytes: command, mark, continues, checks_memory };
             let Some(flow) = part.decode(commands, inbox) else { continue };
             self.tags.push_back(tag);

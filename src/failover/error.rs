@@ -63,7 +63,9 @@ impl ErrorReply {
 
     /// Whether the command was not executed and may succeed later or on another node.
     pub fn is_retryable(&self) -> bool {
-        ErrorClass::of(self.text.as_bytes()) == ErrorClass::Unavailable || self.leader().is_some()
+        ErrorClass::of(self.text.as_bytes()) == ErrorClass::Unavailable
+            || self.leader().is_some()
+            || self.text == crate::proto::reply::OVER_LARGE_MEMORY
     }
 
     /// The released name of [`is_retryable`](ErrorReply::is_retryable).

@@ -83,4 +83,4 @@ pub use endpoints::{Endpoints, Next, is_endpoint};
 pub use error::{ClientError, Doubt, ErrorReply, LinkError, Outcome};
 pub use machine::{Action, Failover, Policy};
 pub use session::Session;
-pub(crate) use transfer::{copy_time, encode_request};
+pub(crate) use transfer::encode_request;

@@ -1,6 +1,4 @@
-//! The frames of a large command and a node's time to copy it, for the proxy and the client.
-
-use std::time::Duration;
+//! The frames of a large command, for the proxy and the client.
 
 use crate::limits;
 use crate::proto::frame::{
@@ -48,15 +46,6 @@ pub(crate) fn encode_request<'a>(
         (0..2).for_each(|_| push_bulk(&mut resp, &vec![0; limits::COMMAND_BYTES / 2]));
     }
     encode_client_request(mark.map_or(tag, |mark| mark.tag()), mark, &resp, out);
-}
-
-/// How much longer than usual a node may be silent while it copies a command or reply of this size.
-#[inline]
-pub(crate) fn copy_time(bytes: usize) -> Duration {
-    match bytes.min(limits::LARGE_COMMAND_BYTES).checked_sub(limits::COMMAND_BYTES) {
-        Some(excess) => limits::COPY_TIME_PER_MIB * (excess >> 20) as u32,
-        None => Duration::ZERO,
-    }
 }
 
 #[cfg(test)]

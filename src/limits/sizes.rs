@@ -51,6 +51,15 @@ pub(crate) const COPY_TIME_PER_MIB: Duration = Duration::from_millis(12);
 /// For how long a node still announces such turns after it has last held that value or command.
 pub(crate) const COPY_NOTE_LIFETIME: Duration = Duration::from_secs(3);
 
+/// How much longer than usual a node may be silent while it copies a command or reply of this size.
+#[inline]
+pub(crate) fn copy_time(bytes: usize) -> Duration {
+    match bytes.min(LARGE_COMMAND_BYTES).checked_sub(COMMAND_BYTES) {
+        Some(excess) => COPY_TIME_PER_MIB * (excess >> 20) as u32,
+        None => Duration::ZERO,
+    }
+}
+
 /// The limits on an argument and on a whole command, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Sizes {

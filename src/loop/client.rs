@@ -614,13 +614,19 @@ impl Client {
         self.deadline = self.deadline.min(now.after(limits::CLIENT_CLOSE_TIMEOUT));
     }
 
-    /// Whether a deadline has passed.
+    /// Whether a deadline has passed. A large command that stalls must give up its reservation.
     pub(super) fn is_overdue(&self, now: Instant) -> bool {
         // An HTTP connection has no login: each request brings its own.
         let is_http = self.conversation.http().is_some();
         let untrusted = self
             .untrusted_since
             .map(|since| if is_http { since.max(self.last_active) } else { since });
+        // Input that waits in the socket is held back by this node, and not by the client.
+        let (is_open, is_large) =
+            (self.phase == Phase::Open, self.conversation.reserved_bytes() > 0);
+        if is_open && is_large {
+            return !self.readable && self.is_idle_for(now, HTTP_BODY_TIMEOUT);
+        }
         self.deadline <= now
             || untrusted.is_some_and(|since| {
                 self.phase == Phase::Open && now.since(since) >= UNTRUSTED_TIMEOUT

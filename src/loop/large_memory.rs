@@ -18,6 +18,9 @@ pub(super) struct LargeMemory {
     pub(super) sizes: Sizes,
     /// The setting, less what the node holds.
     pub(super) budget_bytes: usize,
+    /// What replies may take in addition. A popped element has freed its size in the store, and would
+    /// be lost with its client.
+    pub(super) spare_bytes: usize,
     commands: Vec<Incomplete>,
     /// The total of all charges.
     output_bytes: Arc<AtomicUsize>,
@@ -78,7 +81,9 @@ impl LargeMemory {
     #[inline]
     pub(super) fn excess_bytes(&self) -> usize {
         let input_bytes: usize = self.commands.iter().map(|command| command.received_bytes).sum();
-        (input_bytes + self.output_bytes.load(Ordering::Relaxed)).saturating_sub(self.budget_bytes)
+        let output_bytes =
+            self.output_bytes.load(Ordering::Relaxed).saturating_sub(self.spare_bytes);
+        (input_bytes + output_bytes).saturating_sub(self.budget_bytes)
     }
 
     /// Counts a reply, if it is large.

@@ -460,6 +460,7 @@ impl Server {
     fn update_large_memory(&mut self) {
         let (node, large) = (&self.node, self.clients.large_memory());
         large.sizes = node.sizes();
+        large.spare_bytes = node.spare_reply_bytes();
         large.budget_bytes = node.large_command_memory().saturating_sub(node.large_command_bytes());
     }
 

@@ -100,7 +100,16 @@ impl Node {
         self.backend.config.large_command_memory as usize
     }
 
-    /// How much of that memory the commands take that have been decoded.
+    /// The free part of the memory limit that large replies may use, at most four times that setting.
+    pub(crate) fn spare_reply_bytes(&self) -> usize {
+        let free_bytes = match self.backend.memory_limit() as usize {
+            0 => usize::MAX,
+            limit => limit.saturating_sub(self.backend.replica.store().committed_bytes()),
+        };
+        free_bytes.min(4 * self.large_command_memory())
+    }
+
+    /// How much of `limits.large_command_memory` the commands take that have been decoded.
     pub(crate) fn large_command_bytes(&self) -> usize {
         let clients = &self.backend.clients;
         self.frontend.data.uploader.bytes() + clients.block_bytes() + clients.parked_bytes().large

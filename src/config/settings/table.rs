@@ -376,7 +376,7 @@ pub(super) static TABLE: &[Setting] = &[
         |value| Value::bytes(value, 0..=1 << 40),
         "The bytes of large commands and replies that this node holds for its clients. One command \
          may take half of the lowest setting of any member. The default is a sixth of the RAM \
-         beyond 320 MiB."
+         beyond 320 MiB. With 0, a value has at most 8 MiB and a command 12 MiB."
     ),
     Setting {
         key: Some(Key {

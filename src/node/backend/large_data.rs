@@ -13,12 +13,12 @@ use std::time::Duration;
 use super::Backend;
 use crate::limits;
 use crate::proto::peer_note::LargeNote;
-use crate::types::Instant;
+use crate::types::{Instant, ServerId};
 
 #[derive(Debug, Default)]
 pub struct LargeData {
-    /// The limit on a command that this leader has yet to log.
-    pub unlogged_limit: Option<usize>,
+    /// Whether this leader has yet to log the limit on a command.
+    pub has_unlogged_limit: bool,
     /// The largest command that has been reported since the last check.
     expected_bytes: usize,
     /// How much longer this node's turns may take, and until when it announces that.
@@ -35,11 +35,6 @@ impl LargeData {
     }
 }
 
-fn copy_delay(bytes: usize) -> Duration {
-    let excess = bytes.min(limits::LARGE_COMMAND_BYTES).saturating_sub(limits::COMMAND_BYTES);
-    limits::COPY_TIME_PER_MIB * (excess >> 20) as u32
-}
-
 impl Backend {
     /// Reports a command that will copy this many bytes at once.
     #[inline]
@@ -52,7 +47,18 @@ impl Backend {
 
     /// This also runs at the first entries of a term, so that the limit precedes the clients' writes.
     pub fn review_limit(&mut self) {
-        self.large_data.unlogged_limit = self.unlogged_limit();
+        self.large_data.has_unlogged_limit = self.unlogged_limit().is_some();
+    }
+
+    /// The limit that the caller must now log, if any.
+    pub fn take_unlogged_limit(&mut self) -> Option<usize> {
+        let is_due = std::mem::take(&mut self.large_data.has_unlogged_limit);
+        let (bytes, id) = is_due.then(|| self.unlogged_limit())??;
+        self.notices.push(format!(
+            "limits.large_command_memory on node {id} decides the size of the largest command \
+             limit_bytes={bytes}"
+        ));
+        Some(bytes)
     }
 
     /// Updates both agreements, and returns what this node announces.
@@ -65,7 +71,7 @@ impl Backend {
             self.clients.parked_bytes().large,
             self.clients.block_bytes().min(store.sizes().command_bytes),
         ];
-        let delay = copy_delay(uploads.chain(others).max().unwrap_or(0));
+        let delay = limits::copy_time(uploads.chain(others).max().unwrap_or(0));
         if delay > large.delay {
             large.has_risen = true;
             self.contacts.notify_soon();
@@ -81,19 +87,21 @@ impl Backend {
     }
 
     pub(super) fn update_patience(&mut self) {
-        let of_peers = self.contacts.longest_delay().min(copy_delay(usize::MAX));
+        let of_peers = self.contacts.longest_delay().min(limits::copy_time(usize::MAX));
         self.replica.raft_mut().set_patience(self.large_data.delay.max(of_peers));
     }
 
     /// A member that this leader has not heard from may be the smallest, so the limit cannot rise.
-    fn unlogged_limit(&self) -> Option<usize> {
+    fn unlogged_limit(&self) -> Option<(usize, ServerId)> {
         let (raft, logged) = (self.replica.raft(), self.replica.store().sizes().command_bytes);
         if !raft.is_leader() || !self.replica.machine().command_set().has_large_values() {
             return None;
         }
         let peers = raft.membership().members().iter().filter(|it| it.id != raft.id());
-        let of_peers = peers.map(|it| self.contacts.command_bytes(it.id).unwrap_or(logged));
-        let lowest = of_peers.fold(self.config.sizes().command_bytes, usize::min);
-        Some(limits::Sizes::within(lowest).command_bytes).filter(|lowest| *lowest != logged)
+        let of_peers =
+            peers.map(|it| (self.contacts.command_bytes(it.id).unwrap_or(logged), it.id));
+        let (lowest, id) = of_peers.fold((self.config.sizes().command_bytes, raft.id()), Ord::min);
+        Some((limits::Sizes::within(lowest).command_bytes, id))
+            .filter(|(bytes, _)| *bytes != logged)
     }
 }

@@ -228,7 +228,7 @@ pub struct Clients {
     parked_bytes: ParkedBytes,
     /// Bytes of queued commands and watched keys, over all clients.
     block_bytes: usize,
-    large_command_memory: usize,
+
     pub stats: stats::CommandStats,
     /// The results of attempts by blocking commands.
     pub attempts: Vec<(ClientId, Reply)>,
@@ -270,7 +270,7 @@ impl Clients {
 
     pub fn configure(&mut self, config: &Settings) {
         self.reports_loading = config.reports_loading;
-        self.large_command_memory = config.large_command_memory as usize;
+
         self.large.memory = config.large_command_memory as usize;
     }
 
@@ -751,7 +751,7 @@ impl Clients {
     }
 
     pub fn most_block_bytes(&self) -> usize {
-        self.large_command_memory.max(limits::TRANSACTIONS_BYTES)
+        self.large.memory.max(limits::TRANSACTIONS_BYTES)
     }
 
     /// Removes and returns the start of a client's next `WATCH`.

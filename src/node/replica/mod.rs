@@ -243,7 +243,7 @@ impl Replica {
             queue(
                 "HISTORY_BYTES (large)",
                 store.history().large_bytes(),
-                limits::LARGE_COMMAND_BYTES,
+                2 * limits::LARGE_COMMAND_BYTES,
             ),
             queue("SESSIONS", store.sessions().len() - pooled, limits::SESSIONS),
             queue(

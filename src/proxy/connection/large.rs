@@ -3,12 +3,13 @@
 //! One large transfer can exceed the limit at which the proxy stops reading from all clients, so it
 //! does not count there. Instead, such connections form a queue. While the buffers are filling up,
 //! only the first one is read, and the others are *held*. A connection leaves the queue when it is
-//! done or waits for its own client, so the first one always makes progress.
+//! done or its own client stalls, so the first one always makes progress.
 
 use super::{Connection, Phase, Shared};
-use crate::failover::copy_time;
 use crate::limits;
+use crate::limits::copy_time;
 use crate::proxy::io::SocketId;
+use crate::types::Instant;
 
 #[derive(Default, Debug)]
 pub(super) struct Transfer {
@@ -16,6 +17,9 @@ pub(super) struct Transfer {
     pub is_listed: bool,
     /// The socket that is not read for now.
     pub held: Option<SocketId>,
+    /// The client's unread output, and until when it counts as being read.
+    backlog: usize,
+    pub read_until: Option<Instant>,
 }
 
 impl Connection {
@@ -51,8 +55,15 @@ impl Connection {
         let is_moving = self.transfer.held.is_some()
             || link.is_some() && self.backlog == 0
             || self.draining_bytes(shared.now) > 0;
-        let is_listed =
-            (growing.is_some() || has_command) && is_moving && self.phase == Phase::Open;
+        // A reply takes memory until its client has read it. At the limit it would be lost.
+        let backlog = self.backlog + self.output.len();
+        let has_moved = std::mem::replace(&mut self.transfer.backlog, backlog) != backlog;
+        let until =
+            has_moved.then(|| shared.now.after(limits::PROXY_STABLE)).or(self.transfer.read_until);
+        self.transfer.read_until = until.filter(|until| is_large(backlog) && shared.now < *until);
+        let is_listed = ((growing.is_some() || has_command) && is_moving
+            || self.transfer.read_until.is_some())
+            && self.phase == Phase::Open;
         match (std::mem::replace(&mut self.transfer.is_listed, is_listed), is_listed) {
             (false, true) => shared.large_transfers.push(self.client),
             (true, false) => {

@@ -386,6 +386,7 @@ impl Connection {
             self.check_deadline(shared),
             self.reply_deadline(shared),
             self.stop_deadline(shared),
+            self.transfer.read_until.unwrap_or(Instant::NEVER),
             self.quit_deadline(shared).unwrap_or(Instant::NEVER),
         ];
         deadlines.into_iter().fold(stall.unwrap_or(Instant::NEVER), Instant::min)

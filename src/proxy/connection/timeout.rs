@@ -9,8 +9,8 @@
 //! closed before the user's next write; see `pool.rs`.
 
 use super::{Connection, Expected, Phase, Shared};
-use crate::failover::copy_time;
 use crate::limits;
+use crate::limits::copy_time;
 use crate::proto::proxy::Cursor;
 use crate::proxy::answer::{Answer, error};
 use crate::proxy::pool::Claim;

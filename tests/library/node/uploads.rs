@@ -157,3 +157,15 @@ fn a_long_turn_causes_an_election_only_if_no_large_value_explains_it() {
     assert_eq!(cluster.call(leader, "DEL report"), Value::Integer(1));
     assert!(!survives(&mut cluster, &any_leader, 400));
 }
+
+#[test]
+fn the_long_writes_of_a_pipeline_time_out_together() {
+    let (mut cluster, leader) = bootstrapped(1);
+    let client = cluster.connect(leader);
+    followers(&cluster, leader).into_iter().for_each(|id| cluster.kill(id));
+    let line = format!("SET report {}", "x".repeat(1_500_000));
+    cluster.send(client, &[line.as_str(); 5]);
+    cluster.run_for(8 * SECOND);
+    let replies = cluster.replies(client);
+    assert_eq!(replies.iter().filter(|it| matches!(it, Value::Error(_))).count(), 5);
+}

@@ -3,16 +3,18 @@
 //!
 //! Large replies evict nothing, so two rules bound them. A session that holds as much as a command
 //! may have runs nothing more until its proxy has acknowledged them. And once all sessions together
-//! hold that much, a full store caches only those whose data has left it.
+//! hold that much, those of reads are not cached, and a full store caches only those of pops.
 
 use byteorder::{ByteOrder, LittleEndian};
 
 use crate::kv::commands::collections::blocking::{Retry, with_wait};
+use crate::kv::dispatch::Table;
 use crate::kv::dispatch::logged::{self, Logged};
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::scope::SESSION_OWNERS;
 use crate::kv::state::sessions::Verdict;
 use crate::limits;
+use crate::proto::batch::BatchCommand;
 use crate::proto::frame::SessionMark;
 use crate::proto::integer::parse_integer;
 use crate::proto::proxy::EXECUTED;
@@ -142,10 +144,10 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             if is_pooled && spec.is_some_and(|spec| is_failed_attempt(spec, inner.args, &reply)) {
                 return Ok(reply);
             }
-            let store = call.store_mut();
+            let (table, store) = (call.table, call.store_mut());
             let has_space = store.sessions.large_bytes() < large_limit
-                || !store.is_full()
-                || spec.is_some_and(removes_its_reply);
+                || spec.is_some_and(Spec::is_write) && !store.is_full()
+                || removes_its_reply(table, inner);
             store.sessions.keep_within(mark.session, &reply, has_space);
             Ok(as_result(mark.session, reply))
         }
@@ -159,9 +161,13 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     }
 }
 
-/// Whether a command deletes the data that it returns, so that caching its reply adds no memory.
-fn removes_its_reply(spec: &Spec) -> bool {
-    ["pop", "popmin", "popmax", "getdel"].iter().any(|end| spec.name.ends_with(*end))
+/// Whether a command or its transaction deletes data that it returns, which then exists nowhere else.
+fn removes_its_reply(table: &Table, command: BatchCommand<'_>) -> bool {
+    let mut pops = false;
+    table.visit_sent(command, &mut |spec, _| {
+        pops |= spec.has(Trait::Pops) && spec.name != "hgetex" || spec.name == "getdel"
+    });
+    pops
 }
 
 /// Whether a command would have waited, and has found nothing or failed.

@@ -15,6 +15,7 @@ use crate::types::{ClusterTime, Instant, Revision};
 #[derive(Clone, Debug)]
 struct LargeValue {
     reference: [u8; 16],
+    is_message: bool,
     /// The position after its change.
     after: Position,
     /// The state machine has no local clock, so the next turn sets this.
@@ -57,7 +58,7 @@ impl LargeValues {
 }
 
 impl History {
-    /// Sets the budget for large values and messages. One that exceeds it is kept alone.
+    /// Sets the budget for large values, and as much for messages. One that exceeds it is kept alone.
     pub(crate) fn bound_large(&mut self, max_bytes: usize) {
         self.large.max_bytes = max_bytes;
     }
@@ -121,11 +122,22 @@ impl History {
         self.append((kind, detail), revision, key, &reference, deadline);
         self.large.last = revision;
         if is_wanted && self.has_space_for(value.len()) {
-            while self.large_bytes() > self.large.max_bytes.saturating_sub(value.len()) {
-                self.large.all.pop_front();
-            }
+            let is_message = kind == ChangeKind::Message;
+            let same_kind = self.large.all.iter().filter(|it| it.is_message == is_message);
+            let mut total = value.len() + same_kind.map(|it| it.bytes.len()).sum::<usize>();
+            self.large.all.retain(|it| {
+                let is_dropped = it.is_message == is_message && total > self.large.max_bytes;
+                total -= if is_dropped { it.bytes.len() } else { 0 };
+                !is_dropped
+            });
             let (after, bytes) = (self.end(), value.into());
-            self.large.all.push_back(LargeValue { reference, after, expires_at: None, bytes });
+            self.large.all.push_back(LargeValue {
+                reference,
+                is_message,
+                after,
+                expires_at: None,
+                bytes,
+            });
         }
     }
 }

@@ -48,6 +48,11 @@ impl Busy {
         self.holds_writes
     }
 
+    /// Whether long work has kept batches waiting in this turn.
+    pub fn is_busy(&self, now: Instant) -> bool {
+        self.seen == Some(now)
+    }
+
     /// No command times out before this.
     #[inline]
     pub fn grace_until(&self, config: &Settings, timeout: Duration) -> Instant {

@@ -264,10 +264,12 @@ impl Gateway {
             .chain(self.waiting.iter().filter_map(|it| it.upload))
     }
 
-    /// Whether the write window would stay open for other clients after a part of this size.
-    pub fn has_space_for_part(&self, bytes: usize) -> bool {
-        self.pending_bytes + self.waiting_bytes + bytes
-            <= self.window.most_bytes() - self.window.chunk_bytes() * 3 / 4
+    /// Whether a part of this size fits the write window. A share stays free for other clients,
+    /// unless commits are so slow that only a full window grows.
+    pub fn has_space_for_part(&self, bytes: usize, timeout: Duration) -> bool {
+        let is_slow = self.took > timeout / limits::WRITE_WINDOW_TIMEOUT_SHARE * 3 / 2;
+        let reserved_bytes = if is_slow { 0 } else { bytes + self.window.chunk_bytes() * 3 / 4 };
+        self.pending_bytes + self.waiting_bytes + reserved_bytes < self.window.most_bytes()
     }
 
     /// Removes the writes of some clients from the batches that have not been sent.

@@ -51,6 +51,7 @@ use crate::node::clients::{Client, Clients, Origin};
 use crate::node::effect::Effect;
 use crate::node::replica::Replica;
 use crate::node::replies::{loading, not_done, not_executed};
+use crate::proto::message::GrowthRefusal;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::{Mark, reached};
 use crate::types::{Boot, ClientId, Instant, LogIndex};
@@ -172,6 +173,7 @@ impl DataPath {
     }
 
     /// Whether a command goes into the log in parts. The attempts of a blocking command never do.
+    /// With full disks, a command stays whole if it can, so that a refused one takes no space.
     #[inline]
     pub fn needs_upload(
         &self,
@@ -183,6 +185,8 @@ impl DataPath {
             && backend.replica.machine().command_set().has_large_values()
             && !command.flags.contains(Flags::BLOCKING)
             && is_logged(backend, origin, command)
+            && (args.encoded().len() > limits::COMMAND_BYTES
+                || backend.growth_refusal() != Some(GrowthRefusal::Disk))
     }
 
     /// Like [`DataPath::route`], for a command that needs an upload.
@@ -224,13 +228,12 @@ impl DataPath {
     ) {
         if self.uploader.is_empty()
             && backend.replica.store().uploads().is_empty()
-            && backend.large_data.unlogged_limit.is_none()
+            && !backend.large_data.has_unlogged_limit
         {
             return;
         }
-        if !backend.replica.raft().is_leader() || self.busy.holds_writes() {
-            self.uploader.excuse_silence();
-        }
+        let (leads, is_busy) = (backend.replica.raft().is_leader(), self.busy.is_busy(now));
+        self.uploader.excuse_silence(|id| !leads || is_busy && backend.is_reachable(id));
         let applying = self.own_batch.as_ref().and_then(OwnBatch::upload);
         self.uploader.advance(&mut self.gateway, backend, now, applying, effects);
     }
@@ -412,13 +415,16 @@ impl DataPath {
         let queued_bytes = || client.block.transaction.as_ref().map_or(0, |it| it.arena.len());
         // The next long command stays in its socket, where it takes no memory.
         if !self.uploader.is_empty()
-            && partial_bytes + parked_bytes + queued_bytes() >= limits::READ_BUDGET_BYTES
-            && (client.is_uploading
+            && partial_bytes + parked_bytes + queued_bytes() + limits::READ_BUDGET_BYTES
+                >= limits::UNSPLIT_COMMAND_BYTES
+            && (client.is_uploading && !self.busy.holds_writes()
                 || self.uploader.bytes() >= backend.config.sizes().command_bytes)
         {
             return 0;
         }
-        if window.is_open(taken_bytes) && parked_bytes < window.bytes() {
+        if window.is_open(taken_bytes)
+            && parked_bytes < window.bytes().min(limits::UNSPLIT_COMMAND_BYTES)
+        {
             return window.chunk_bytes();
         }
         // In an outage, commands must not time out one window after another. During a long script,

@@ -44,6 +44,7 @@ pub(super) struct Outgoing {
     pub head: Head,
     command: Owned,
     grows: bool,
+    needs_trial: bool,
     sent_bytes: usize,
 }
 
@@ -60,12 +61,18 @@ impl Outgoing {
         self.head.total_bytes - self.sent_bytes
     }
 
-    /// Whether the budget covers it. Beside the largest command, a few ordinary ones fit.
+    /// Whether the budget covers it. Commands of the basic size have a share that large ones cannot
+    /// take, so they do not wait for those.
     fn is_admitted(&self, store: &Store) -> bool {
-        let earlier = store.uploads().iter().take_while(|it| it.head.id != self.head.id);
-        let earlier_bytes: usize = earlier.map(|it| it.head.total_bytes).sum();
-        let budget = store.sizes().command_bytes + limits::COMMAND_BYTES;
-        earlier_bytes == 0 || earlier_bytes + self.head.total_bytes <= budget
+        let fits = |budget: usize, counted_bytes: usize| {
+            let earlier = store.uploads().iter().take_while(|it| it.head.id != self.head.id);
+            let bytes: usize =
+                earlier.map(|it| it.head.total_bytes).filter(|it| *it <= counted_bytes).sum();
+            bytes + self.head.total_bytes <= budget
+        };
+        let own_bytes = self.head.total_bytes;
+        fits(store.sizes().command_bytes.max(own_bytes), usize::MAX)
+            || fits(limits::COMMAND_BYTES, limits::COMMAND_BYTES)
     }
 }
 
@@ -77,6 +84,8 @@ pub struct Uploader {
     last_number: u64,
     /// When a part was last sent.
     sent_at: Instant,
+    /// The error of the last timeout, until a batch is applied.
+    failure: Option<Reply>,
     /// On the leader, when a batch was last applied from each node that has uploads.
     heard: BTreeMap<ServerId, Instant>,
     /// A longer command is uploaded. Tests lower it.
@@ -90,6 +99,7 @@ impl Default for Uploader {
             bytes: 0,
             last_number: UPKEEP,
             sent_at: Instant::ZERO,
+            failure: None,
             heard: BTreeMap::new(),
             unsplit_bytes: limits::UNSPLIT_COMMAND_BYTES,
         }
@@ -118,9 +128,9 @@ impl Uploader {
             count: args.len() as u32,
             total_bytes: args.encoded().len(),
         };
-        let grows = TABLE.grows(command.spec, args);
+        let (grows, needs_trial) = (TABLE.grows(command.spec, args), needs_trial(command.logged()));
         self.bytes += head.total_bytes;
-        self.queue.push_back(Outgoing { origin, head, command, grows, sent_bytes: 0 });
+        self.queue.push_back(Outgoing { origin, head, command, grows, needs_trial, sent_bytes: 0 });
         backend.clients.find(origin.client).into_iter().for_each(|it| it.is_uploading = true);
     }
 
@@ -159,6 +169,7 @@ impl Uploader {
         for (number, reply) in std::mem::take(&mut gateway.failed_uploads) {
             if self.queue.iter().any(|upload| upload.head.id.number == number) {
                 self.refuse(|_| true, &reply, clients, effects);
+                self.failure = Some(reply);
             }
         }
     }
@@ -166,14 +177,15 @@ impl Uploader {
     /// Records that a batch from this node is being applied.
     #[inline]
     pub(super) fn note_batch(&mut self, now: Instant, server: ServerId) {
+        self.failure = None;
         if let Some(heard) = self.heard.get_mut(&server) {
             *heard = now;
         }
     }
 
-    /// Records that no node's silence up to now counts, because the leader was busy or another led.
-    pub(super) fn excuse_silence(&mut self) {
-        self.heard.clear();
+    /// Records that the silence of some nodes up to now does not count.
+    pub(super) fn excuse_silence(&mut self, is_excused: impl Fn(ServerId) -> bool) {
+        self.heard.retain(|id, _| !is_excused(*id));
     }
 
     /// Passes this turn's steps to the gateway. `applying` is the upload of a half-applied step.
@@ -186,14 +198,31 @@ impl Uploader {
         effects: &mut Vec<Effect>,
     ) {
         self.time_out(gateway, &mut backend.clients, effects);
-        let Backend { replica, clients, .. } = backend;
+        let Backend { replica, clients, health, replay, .. } = backend;
+        // The long writes of a pipeline start one after another, but must not time out that way.
+        if let Some(reply) = self.failure.clone().filter(|_| health.is_out_of_service()) {
+            self.refuse(|_| true, &reply, clients, effects);
+        }
+        // The limit falls when a small node joins. A wrapper may add a little to a command.
+        let sizes = replica.store().sizes();
+        let is_too_large =
+            |it: &Outgoing| it.head.total_bytes > sizes.command_bytes + limits::KEY_BYTES;
+        if !replay.is_behind() && self.queue.iter().any(is_too_large) {
+            self.refuse(
+                is_too_large,
+                &Reply::Error(sizes.command_error().into()),
+                clients,
+                effects,
+            );
+        }
         if replica.raft().growth_refusal() == Some(GrowthRefusal::Disk) {
-            // A deletion that cannot be logged completely would only take the space of others.
+            // A script that may be refused, or a deletion that cannot be logged completely, would only
+            // take the space of other deletions.
             let fits = |bytes| {
                 bytes < limits::LOG_SCARCE_BYTES as usize && replica.raft().has_space_for(bytes)
             };
             self.refuse(
-                |it| !fits(it.unsent_bytes()),
+                |it| it.needs_trial || !fits(it.unsent_bytes()),
                 &refusal(GrowthRefusal::Disk),
                 clients,
                 effects,
@@ -201,22 +230,17 @@ impl Uploader {
         }
         let store = replica.store();
         let is_complete = |it: &Outgoing| store.uploads().complete(it.head.id).is_some();
-        while let Some(Outgoing { origin, head, command, grows, .. }) =
+        while let Some(Outgoing { origin, head, grows, needs_trial, .. }) =
             self.take(clients, is_complete)
         {
-            let step = UploadStep::Run { id: head.id, needs_trial: needs_trial(command.logged()) };
+            let step = UploadStep::Run { id: head.id, needs_trial };
             gateway.push_step(now, head.id.number, step, grows, Some(origin));
         }
         let in_flight: BTreeSet<u64> = gateway.unapplied_steps().chain(applying).collect();
-        self.send_parts(gateway, store, now, &in_flight);
+        self.send_parts(gateway, backend, now, &in_flight);
         if !in_flight.contains(&UPKEEP) && !backend.replay.is_behind() {
             self.drop_abandoned(gateway, backend, now, &in_flight);
-            if let Some(bytes) = backend
-                .large_data
-                .unlogged_limit
-                .take()
-                .filter(|it| *it != backend.replica.store().sizes().command_bytes)
-            {
+            if let Some(bytes) = backend.take_unlogged_limit() {
                 gateway.push_step(now, UPKEEP, UploadStep::Limit(bytes), false, None);
             }
         }
@@ -225,10 +249,11 @@ impl Uploader {
     fn send_parts(
         &mut self,
         gateway: &mut Gateway,
-        store: &Store,
+        backend: &Backend,
         now: Instant,
         in_flight: &BTreeSet<u64>,
     ) {
+        let (store, timeout) = (backend.replica.store(), backend.config.client.request_timeout);
         let mut is_idle = true;
         for upload in &mut self.queue {
             if in_flight.contains(&upload.head.id.number) {
@@ -247,7 +272,7 @@ impl Uploader {
         let bytes = gateway.window().chunk_bytes().min(limits::UPLOAD_PART_BYTES);
         for _ in 0..limits::TURN_BYTES / bytes {
             // One part is always in flight, however much other clients write.
-            if !std::mem::take(&mut is_idle) && !gateway.has_space_for_part(bytes) {
+            if !std::mem::take(&mut is_idle) && !gateway.has_space_for_part(bytes, timeout) {
                 break;
             }
             let is_next = |it: &Outgoing| it.unsent_bytes() > 0 && it.is_admitted(store);
