@@ -6,7 +6,7 @@
 //! checks on this node's condition, such as loading and the memory limit. A data command then takes
 //! the [data path](super::data), and any other runs [locally](super::local).
 
-use super::gate::{Gate, gate};
+use super::gate::{Gate, gate, size_error};
 use super::local::NodeCall;
 use super::monitor::{show_invalid, show_monitors};
 use super::redirect::redirection;
@@ -21,7 +21,7 @@ use crate::kv::engine::work::Until;
 use crate::kv::error::CommandError;
 use crate::kv::panic_site::REFUSAL;
 use crate::kv::table::TABLE;
-use crate::limits::{self, Sizes};
+use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::{Barrier, Clients, Origin};
 use crate::node::effect::Effect;
@@ -339,21 +339,6 @@ impl Frontend {
         let Frontend { data, waits, process, .. } = self;
         NodeCall { data, waits, process, backend, now, id, origin: None, in_batch: false, effects }
     }
-}
-
-/// The error for a command that this node has decoded, but that exceeds the cluster's limits. A
-/// command that carries no data has the basic limits, because nothing bounds the copies of it.
-#[cold]
-fn size_error(backend: &Backend, (command, args): CommandArgs<'_>) -> Option<String> {
-    let exceeds = |sizes: Sizes| match args.iter().any(|arg| arg.len() > sizes.value_bytes) {
-        true => Some(sizes.value_error()),
-        false => (args.encoded().len() > sizes.command_bytes).then(|| sizes.command_error()),
-    };
-    if command.is_data() && !command.flags.contains(Flags::BLOCKING) {
-        return exceeds(backend.replica.store().sizes());
-    }
-    // No setting raises these limits, so the error must not suggest one.
-    exceeds(Sizes::BASIC).map(|error| error.replace(Sizes::BASIC.remedy(), ""))
 }
 
 /// Counts a request that is about to be routed. If a read barrier has covered it, that barrier now

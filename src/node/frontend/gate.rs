@@ -12,6 +12,7 @@ use super::waiting::barrier::Reason;
 use crate::kv::commands::server::config::sets_keyspace_events;
 use crate::kv::dispatch::{Channels, CommandArgs, Flags, Spec, Trait};
 use crate::kv::table::TABLE;
+use crate::limits::{self, Sizes};
 use crate::node::backend::Backend;
 use crate::node::clients::{Barrier, Client, Login};
 use crate::node::replica::Replica;
@@ -192,10 +193,26 @@ fn depends_on_command_set(
     let is_in_transaction = client.block.queued().is_some() && (is_exec || command.is_data());
     !replica.has_newest_command_set()
         && (replica.not_yet(command, args).is_some() && !is_exempt_read
-            || args.encoded().len() > crate::limits::UNSPLIT_COMMAND_BYTES
+            || args.encoded().len() > limits::UNSPLIT_COMMAND_BYTES
                 && in_force < replica.logged_command_set()
-            || args.encoded().len() > crate::limits::VALUE_BYTES
+            || args.encoded().len() > limits::VALUE_BYTES
+                && size_error(backend, (command, args)).is_some()
             || client.settings.database > 0 && !in_force.has_spaces()
             || is_exec && client.block.absent_keys().next().is_some()
             || is_in_transaction && in_force < replica.logged_command_set())
+}
+
+/// The error for a command that this node has decoded, but that exceeds the cluster's limits. A
+/// command that carries no data has the basic limits, because nothing bounds the copies of it.
+#[cold]
+pub fn size_error(backend: &Backend, (command, args): CommandArgs<'_>) -> Option<String> {
+    let exceeds = |sizes: Sizes| match args.iter().any(|arg| arg.len() > sizes.value_bytes) {
+        true => Some(sizes.value_error()),
+        false => (args.encoded().len() > sizes.command_bytes).then(|| sizes.command_error()),
+    };
+    if command.is_data() && !command.flags.contains(Flags::BLOCKING) {
+        return exceeds(backend.replica.store().sizes());
+    }
+    // No setting raises these limits, so the error must not suggest one.
+    exceeds(Sizes::BASIC).map(|error| error.replace(Sizes::BASIC.remedy(), ""))
 }

@@ -371,7 +371,8 @@ fn invalid_blocking_pop_fails_at_once_while_others_wait() {
 
 #[test]
 fn huge_batch_is_not_tried_in_the_turn_that_assembles_it() {
-    for (argument_bytes, is_tried_at_once) in [(10, true), (300_000, false)] {
+    // With longer arguments, the transaction would be uploaded in parts.
+    for (argument_bytes, is_tried_at_once) in [(10, true), (280_000, false)] {
         let (mut cluster, [leader, ..]) = trio(1, Cluster::calm());
         let script = format!("{} {}", eval("return 1"), "x".repeat(argument_bytes));
         let client = send(&mut cluster, leader, &["MULTI", &script, &script, &script, &script]);

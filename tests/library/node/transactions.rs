@@ -49,6 +49,8 @@ fn exec_runs_queued_commands_in_order_on_every_node() {
 fn exec_whose_local_replies_exceed_the_command_size_limit_has_no_effect() {
     let (mut cluster, leader) = bootstrapped(4);
     let client = cluster.connect(leader);
+    cluster.set_large_command_memory(leader, 0);
+    cluster.run_for(Duration::from_secs(1));
     // These commands are short but their replies are long.
     let mut lines = vec!["MULTI", "SET a 1"];
     lines.extend(["COMMAND DOCS"; 1000]);

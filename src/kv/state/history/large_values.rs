@@ -164,7 +164,7 @@ mod tests {
         let mut position = history.after_revision(Revision::ZERO).unwrap();
         let changes = std::iter::from_fn(|| {
             let (change, detail) = history.next_detailed(&mut position)?;
-            let cursor = history.cursor_at(position, Revision(2), LogIndex(1));
+            let cursor = history.cursor_at(position, Revision(3), LogIndex(1));
             Some((!detail.is_large || history.large_value(&change).is_some(), cursor))
         });
         changes.unzip()
@@ -174,16 +174,18 @@ mod tests {
     fn large_values_displace_only_each_other_and_expire() {
         let mut history = History::default();
         fill(&mut history);
+        assert_eq!(contents(&history).0, [true; 4], "messages displace no value");
+        history.push(ChangeKind::Set, Revision(3), b"result", &vec![0; 2 * LARGE], None);
         history.expire_large(Instant::ZERO);
         let (kept, cursors) = contents(&history);
-        assert_eq!(kept, [true, false, true, true]);
+        assert_eq!(kept, [true, false, true, true, true]);
         assert!(history.next_if_lost(Revision(0)).is_none());
         assert!(history.next_if_lost(Revision(1)).is_some());
         let mut position = history.after_cursor(cursors[1]).unwrap();
         assert_eq!(history.next(&mut position).unwrap().value.len(), LARGE);
 
         history.expire_large(Instant::ZERO.after(limits::LARGE_HISTORY_LIFETIME));
-        assert_eq!(contents(&history), (vec![true, false, false, false], cursors));
+        assert_eq!(contents(&history), (vec![true, false, false, false, false], cursors));
     }
 
     #[test]
