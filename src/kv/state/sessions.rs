@@ -9,7 +9,8 @@
 //! blocking pop has run after days of waiting.
 //!
 //! From command set 7, a pooled session counts its *large* replies apart, so that they evict no
-//! others. They count towards the memory limit, and `commands/data/session.rs` bounds them.
+//! others. They count towards the memory limit, and `commands/data/session.rs` bounds them. An
+//! ordinary session does the same for popped elements that exceed its cache.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -328,7 +329,7 @@ impl Sessions {
 
     /// Records that the session's next command took effect, and caches its reply.
     pub(in crate::kv) fn keep(&mut self, id: SessionId, reply: &Reply) {
-        self.keep_within(id, reply, true);
+        self.keep_within(id, reply, id.is_pooled());
     }
 
     /// Like [`keep`](Sessions::keep), but caches a large reply only if the store `has_space`.
@@ -348,9 +349,15 @@ impl Sessions {
                 true => session.push_large(id, encode_reply_in_chunks(reply), size, set),
                 false => session.push(id, Box::default(), set),
             }
+        } else if has_space
+            && set.has_large_values()
+            && (cache_bytes(id) - limits::SESSION_REPLY_COST..=limits::KEPT_LARGE_REPLY_BYTES)
+                .contains(&size)
+        {
+            session.push_large(id, encode_reply_in_chunks(reply), size, set);
         } else if size > cache_bytes(id) {
             // It would evict all others and then itself. Copying it first could stall every node.
-            (session.replies, session.bytes) = Default::default();
+            (session.replies, session.bytes, session.large_bytes) = Default::default();
         } else {
             let mut bytes = Vec::new();
             encode_reply(reply, &mut bytes);
@@ -379,8 +386,10 @@ impl Sessions {
             let session = Arc::make_mut(session);
             self.bytes -= std::mem::take(&mut session.bytes);
             for reply in std::mem::take(&mut session.replies) {
-                let Cached::Small(reply) = reply else { unreachable!("the session is not pooled") };
-                session.push(*id, reply, set);
+                match reply {
+                    Cached::Small(reply) => session.push(*id, reply, set),
+                    large => session.replies.push_back(large),
+                }
             }
             self.bytes += session.bytes;
         }
@@ -441,7 +450,7 @@ impl Sessions {
                         session.token = Some(bytes.into())
                     }
                     0 => session.push(id, bytes.into(), set),
-                    _ if id.is_pooled() && set.has_large_values() => {
+                    _ if set.has_large_values() => {
                         session.push_large(id, vec![Bytes::copy_from_slice(bytes)], size, set);
                     }
                     _ => return None,

@@ -169,3 +169,21 @@ fn the_long_writes_of_a_pipeline_time_out_together() {
     let replies = cluster.replies(client);
     assert_eq!(replies.iter().filter(|it| matches!(it, Value::Error(_))).count(), 5);
 }
+
+#[test]
+fn an_ordinary_session_keeps_a_long_popped_element_until_it_is_acknowledged() {
+    let (mut cluster, leader) = bootstrapped(1);
+    let ([other, _], job) = (followers(&cluster, leader), "x".repeat(2 << 20));
+    assert_eq!(cluster.call(leader, &format!("RPUSH jobs {job}")), Value::Integer(1));
+    let Value::Integer(session) = cluster.call(leader, "SESSION OPEN") else { panic!("no ID") };
+    let pop = format!("SESSION DO {session} 1 1 LPOP jobs");
+    assert!(cluster.call(leader, &pop) == bulk(&job));
+    assert_eq!(cluster.call(other, "RAFT SNAPSHOT"), ok());
+    cluster.run_for(SECOND);
+    cluster.kill(other);
+    cluster.start(other);
+    cluster.run_for(SECOND);
+    assert!(cluster.call(other, &pop) == bulk(&job));
+    assert_eq!(cluster.call(other, &format!("SESSION DO {session} 2 2 SET done 1")), ok());
+    assert!(info(&mut cluster, other, "client_session_bytes") < 100);
+}

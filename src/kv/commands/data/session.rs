@@ -4,6 +4,7 @@
 //! Large replies evict nothing, so two rules bound them. A session that holds as much as a command
 //! may have runs nothing more until its proxy has acknowledged them. And once all sessions together
 //! hold that much, those of reads are not cached, and a full store caches only those of pops.
+//! An ordinary session caches only those of pops, and none once it holds that much itself.
 
 use byteorder::{ByteOrder, LittleEndian};
 
@@ -97,6 +98,7 @@ const SUBCOMMANDS: &[Spec] = &[
             "Not in Redis; rkv-cli and the Rust client send the equivalent in frames. Writes are \
              numbered 1, 2, 3 ... `awaited` is the lowest number whose reply is outstanding. \
              Earlier replies are discarded; of the rest, the last 1,024 are cached, up to 1 MiB. \
+             A longer reply with popped elements is cached too. \
              Reads run as they do without a session. A command rejected before it enters the log \
              does not consume a number.",
         ),
@@ -129,9 +131,11 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         if call.job.is_resumed { Verdict::Next } else { store.sessions.admit(mark, store.clock()) };
     let large_limit = store.sizes().command_bytes;
     let holds_much = store.sessions.large_bytes() >= large_limit;
-    let must_wait = holds_much && store.sessions.large_bytes_of(mark.session) >= large_limit;
+    let is_session_full = holds_much && store.sessions.large_bytes_of(mark.session) >= large_limit;
     match verdict {
-        Verdict::Next if must_wait && !call.job.is_resumed => Err(SESSION_FULL.into()),
+        Verdict::Next if is_session_full && mark.session.is_pooled() && !call.job.is_resumed => {
+            Err(SESSION_FULL.into())
+        }
         Verdict::Next => {
             let is_nested = matches!(inner.code, logged::IN_SESSION | logged::IN_SESSION_GROWS);
             let is_pooled = mark.session.is_pooled();
@@ -145,9 +149,14 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
                 return Ok(reply);
             }
             let (table, store) = (call.table, call.store_mut());
-            let has_space = store.sessions.large_bytes() < large_limit
-                || spec.is_some_and(Spec::is_write) && !store.is_full()
-                || removes_its_reply(table, inner);
+            let has_space = match is_pooled {
+                true => {
+                    store.sessions.large_bytes() < large_limit
+                        || spec.is_some_and(Spec::is_write) && !store.is_full()
+                        || removes_its_reply(table, inner)
+                }
+                false => !is_session_full && removes_its_reply(table, inner),
+            };
             store.sessions.keep_within(mark.session, &reply, has_space);
             Ok(as_result(mark.session, reply))
         }

@@ -65,7 +65,10 @@ fn check_size(store: &Store, bytes: &[u8]) -> Outcome<()> {
 impl Importer {
     /// `body` is a payload without its footer.
     pub fn new(store: &Store, body: &[u8], version: u16) -> Outcome<Importer> {
-        let (set, max_bytes) = (store.command_set(), store.sizes().command_bytes);
+        let (set, sizes) = (store.command_set(), store.sizes());
+        // A string that is too long is refused before it is decompressed.
+        let is_string = set.has_large_values() && body.first() == Some(&tag::STRING);
+        let max_bytes = if is_string { sizes.value_bytes } else { sizes.command_bytes };
         let decoder = Decoder::new(*body.first().ok_or(BAD_FORMAT)?, version, max_bytes, set)
             .map_err(|error| refusal(store, error))?;
         let collection = |kind| Value::Collection(Collection::new(kind));
