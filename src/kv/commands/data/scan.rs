@@ -120,7 +120,9 @@ fn keys_in_script(call: &mut Call<'_>, pattern: &[u8]) -> Outcome {
     while !store.scripts.is_stopped() {
         buffer::prepare(&mut encoded);
         let from = next.unwrap_or_else(|| first_listed(pattern));
-        let slice = list_slice(store, pattern, &from, &mut encoded);
+        // A turn can have several slices, so each takes only about one turn's work.
+        let most_steps = limits::TURN_WORK as usize / COPIED_PER_STEP;
+        let slice = list_within(store, pattern, &from, most_steps, &mut encoded);
         call.job.total += slice.count;
         next = slice.next;
         // The names would take even more space as Lua strings.
@@ -162,6 +164,16 @@ pub fn first_listed(pattern: &[u8]) -> Box<[u8]> {
 /// appends the live matches to `out` as bulk strings. Stops early once matching has taken more than
 /// [`limits::MATCH_STEPS`].
 pub fn list_slice(store: &Store, pattern: &[u8], from: &[u8], out: &mut Vec<u8>) -> ListedSlice {
+    list_within(store, pattern, from, limits::MATCH_STEPS, out)
+}
+
+fn list_within(
+    store: &Store,
+    pattern: &[u8],
+    from: &[u8],
+    most_steps: usize,
+    out: &mut Vec<u8>,
+) -> ListedSlice {
     let prefix = glob::literal_prefix(pattern);
     let mut slice = ListedSlice { count: 0, next: None };
     let mut steps = 0;
@@ -169,7 +181,7 @@ pub fn list_slice(store: &Store, pattern: &[u8], from: &[u8], out: &mut Vec<u8>)
         if !key.starts_with(&prefix) {
             break;
         }
-        if looked_at == limits::KEYS_SLICE || steps > limits::MATCH_STEPS {
+        if looked_at == limits::KEYS_SLICE || steps > most_steps {
             slice.next = Some(key.into());
             break;
         }
