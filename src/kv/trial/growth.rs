@@ -50,7 +50,7 @@ impl Growth {
         if self.min(other) > Growth::Small { Growth::Unbounded } else { self.max(other) }
     }
 
-    pub(super) fn of(command: BatchCommand<'_>) -> Growth {
+    pub fn of(command: BatchCommand<'_>) -> Growth {
         let (mut growth, mut padding) = (Growth::Small, 0u64);
         TABLE.visit_sent(command, &mut |spec, args| match spec
             .expansion

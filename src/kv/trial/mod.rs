@@ -116,11 +116,6 @@ pub fn upload_step(entry: &Entry) -> Option<UploadStep<'_>> {
     logged::upload_step(commands_of(batch).next()?)
 }
 
-/// Whether the leader must try an uploaded command, which it cannot examine when it appends it.
-pub fn needs_trial(command: BatchCommand<'_>) -> bool {
-    has_script(command) || Growth::of(command) > Growth::Small
-}
-
 /// A batch to be tried as the next entry.
 #[derive(Debug)]
 pub struct Attempt {

@@ -422,9 +422,10 @@ impl DataPath {
         {
             return 0;
         }
-        if window.is_open(taken_bytes)
-            && parked_bytes < window.bytes().min(limits::UNSPLIT_COMMAND_BYTES)
-        {
+        // What is parked now may stay parked through several uploads, and would keep all clients waiting.
+        let awaits_uploads = parked_bytes >= limits::UNSPLIT_COMMAND_BYTES
+            && !backend.replica.store().uploads().is_empty();
+        if window.is_open(taken_bytes) && parked_bytes < window.bytes() && !awaits_uploads {
             return window.chunk_bytes();
         }
         // In an outage, commands must not time out one window after another. During a long script,

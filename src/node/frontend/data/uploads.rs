@@ -23,7 +23,7 @@ use super::gateway::Gateway;
 use crate::kv::dispatch::logged::Owned;
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
-use crate::kv::trial::needs_trial;
+use crate::kv::trial::{Growth, has_script};
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::{Clients, Origin};
@@ -44,7 +44,7 @@ pub(super) struct Outgoing {
     pub head: Head,
     command: Owned,
     grows: bool,
-    needs_trial: bool,
+    has_script: bool,
     sent_bytes: usize,
 }
 
@@ -128,9 +128,9 @@ impl Uploader {
             count: args.len() as u32,
             total_bytes: args.encoded().len(),
         };
-        let (grows, needs_trial) = (TABLE.grows(command.spec, args), needs_trial(command.logged()));
+        let (grows, has_script) = (TABLE.grows(command.spec, args), has_script(command.logged()));
         self.bytes += head.total_bytes;
-        self.queue.push_back(Outgoing { origin, head, command, grows, needs_trial, sent_bytes: 0 });
+        self.queue.push_back(Outgoing { origin, head, command, grows, has_script, sent_bytes: 0 });
         backend.clients.find(origin.client).into_iter().for_each(|it| it.is_uploading = true);
     }
 
@@ -222,7 +222,7 @@ impl Uploader {
                 bytes < limits::LOG_SCARCE_BYTES as usize && replica.raft().has_space_for(bytes)
             };
             self.refuse(
-                |it| it.needs_trial || !fits(it.unsent_bytes()),
+                |it| it.has_script || !fits(it.unsent_bytes()),
                 &refusal(GrowthRefusal::Disk),
                 clients,
                 effects,
@@ -230,9 +230,12 @@ impl Uploader {
         }
         let store = replica.store();
         let is_complete = |it: &Outgoing| store.uploads().complete(it.head.id).is_some();
-        while let Some(Outgoing { origin, head, grows, needs_trial, .. }) =
+        while let Some(Outgoing { origin, head, command, grows, has_script, .. }) =
             self.take(clients, is_complete)
         {
+            // The leader cannot examine the command when it appends this step.
+            let needs_trial = has_script
+                || store.memory_limit > 0 && Growth::of(command.logged()) > Growth::Small;
             let step = UploadStep::Run { id: head.id, needs_trial };
             gateway.push_step(now, head.id.number, step, grows, Some(origin));
         }
