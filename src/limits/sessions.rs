@@ -81,11 +81,7 @@ const _: () = assert!(LEASES_BYTES + SNAPSHOT_BLOCK_BYTES < SNAPSHOT_RECORD_BYTE
 const _: () = assert!(SESSION_REPLY_BYTES + SESSION_REPLY_COST <= SESSIONS_BYTES);
 const _: () = assert!(super::VALUE_BYTES + SNAPSHOT_BLOCK_BYTES <= POOLED_SESSION_REPLY_BYTES);
 const _: () = assert!(POOLED_SESSION_REPLY_BYTES + SNAPSHOT_BLOCK_BYTES <= SNAPSHOT_RECORD_BYTES);
-// A session fits into a snapshot section, even if its errors take more space than they count.
-const _: () = assert!(
-    2 * (POOLED_SESSION_REPLY_BYTES + LARGE_COMMAND_BYTES + KEPT_LARGE_REPLY_BYTES)
-        <= super::SNAPSHOT_RECORD_BYTES_MAX
-);
+
 const _: () = assert!(SESSION_TOUCH_MS < SESSION_IDLE_MS);
 const _: () = assert!(SESSION_REPLY_BYTES + SNAPSHOT_BLOCK_BYTES <= SNAPSHOT_RECORD_BYTES);
 const _: () = assert!(KEY_BYTES + SNAPSHOT_BLOCK_BYTES <= SNAPSHOT_RECORD_BYTES);

@@ -67,11 +67,11 @@ pub const SNAPSHOT_SYNC_BYTES: u64 = 4 * 1024 * 1024;
 /// Records of one block of a snapshot, in bytes; a single larger record has a block of its own.
 pub const SNAPSHOT_BLOCK_BYTES: usize = 64 * 1024;
 
-/// Up to command set 6, the largest snapshot section, and the largest record that a new command can
+/// The largest snapshot section and, up to command set 6, the largest record that a new command can
 /// create: a frame for its key and one for its value. Releases up to 0.4.0 cannot read a larger one.
 pub const SNAPSHOT_RECORD_BYTES: usize = 2 * FRAME_BYTES;
 
-/// The largest record or section that a snapshot can hold. Up to release 0.4.0, a script could add a
+/// The largest record that a snapshot can hold. Up to release 0.4.0, a script could add a
 /// stream entry as large as `scripts.max_effects`, which is at most 1 GiB. A larger declared length
 /// is corruption.
 pub(crate) const SNAPSHOT_RECORD_BYTES_MAX: usize = (1 << 30) + FRAME_BYTES;

@@ -47,10 +47,10 @@ impl SnapshotEncoder {
     /// Appends a section's block.
     ///
     /// # Panics
-    /// A record was added before, or it is larger than `limits::SNAPSHOT_RECORD_BYTES_MAX`.
+    /// A record was added before, or it is larger than [`limits::SNAPSHOT_RECORD_BYTES`].
     pub fn section(&mut self, section: Section, payload: &[u8], out: &mut Vec<u8>) {
         assert_eq!(self.records, 0, "sections come before the records");
-        assert!(payload.len() < limits::SNAPSHOT_RECORD_BYTES_MAX, "a section's size is bounded");
+        assert!(payload.len() < limits::SNAPSHOT_RECORD_BYTES, "a section's size is bounded");
         self.push_block(KIND_SECTION, &[&[section as u8], payload], out);
     }
 

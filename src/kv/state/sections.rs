@@ -1,11 +1,13 @@
 //! Snapshot sections for the session and lease tables.
 //!
-//! Each section starts with the table's counter and contains only whole rows.
+//! Each section starts with the table's counter and contains only whole rows. A row's long
+//! strings follow it in sections of their own, because copying one at once would stall the node.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use byteorder::{ByteOrder, LittleEndian};
+use bytes::Bytes;
 
 use crate::limits;
 
@@ -13,6 +15,11 @@ use crate::limits;
 pub(in crate::kv) trait Row {
     /// Appends the row and its ID as 8-byte numbers and length-prefixed byte strings.
     fn encode(&self, id: u64, out: &mut Vec<u8>);
+
+    /// The strings that [`Row::encode`] leaves out, each with the numbers that start its sections.
+    fn long_strings(&self, _id: u64) -> impl Iterator<Item = ([u64; 3], Bytes)> {
+        std::iter::empty()
+    }
 
     /// Appends what must be equal on all nodes, whatever their release.
     fn encode_without_replies(&self, id: u64, out: &mut Vec<u8>) {
@@ -26,6 +33,8 @@ pub(in crate::kv) struct Captured<T> {
     folded: u64,
     has_started: bool,
     remaining: VecDeque<(u64, Arc<T>)>,
+    /// What remains of the long strings of the rows that have been encoded.
+    strings: VecDeque<([u64; 3], Bytes)>,
 }
 
 impl<T> Captured<T> {
@@ -33,7 +42,7 @@ impl<T> Captured<T> {
         folded: u64,
         rows: impl Iterator<Item = (u64, Arc<T>)>,
     ) -> Captured<T> {
-        Captured { folded, has_started: false, remaining: rows.collect() }
+        Captured { folded, has_started: false, remaining: rows.collect(), strings: VecDeque::new() }
     }
 }
 
@@ -52,6 +61,13 @@ impl<T: Row> Iterator for Captured<T> {
     /// Encodes the next section, of about [`limits::SNAPSHOT_BLOCK_BYTES`]. An empty table that
     /// once had rows still yields one section, for its counter.
     fn next(&mut self) -> Option<Vec<u8>> {
+        if let Some((head, mut rest)) = self.strings.pop_front() {
+            let chunk = rest.split_to(rest.len().min(limits::SNAPSHOT_BLOCK_BYTES));
+            if !rest.is_empty() {
+                self.strings.push_front((head, rest));
+            }
+            return Some([head.map(u64::to_le_bytes).as_flattened(), &chunk[..]].concat());
+        }
         let is_counter_written = std::mem::replace(&mut self.has_started, true) || self.folded == 0;
         if self.remaining.is_empty() && is_counter_written {
             return None;
@@ -61,6 +77,7 @@ impl<T: Row> Iterator for Captured<T> {
             && let Some((id, row)) = self.remaining.pop_front()
         {
             row.encode(id, &mut out);
+            self.strings.extend(row.long_strings(id));
         }
         Some(out)
     }

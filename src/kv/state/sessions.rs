@@ -97,6 +97,10 @@ pub(in crate::kv) struct Session {
 /// Set in the time of last use with which a snapshot stores a dormant session.
 const DORMANT: u64 = 1 << 63;
 
+/// Starts a section with a chunk of a large reply, after the session's ID and the reply's position
+/// in its cache. The other sections start with zero or an odd number.
+const LARGE_CHUNK: u64 = 6;
+
 /// Sessions by the time of their last use, least recent first.
 type ByUse = BTreeSet<(ClusterTime, SessionId)>;
 
@@ -430,11 +434,23 @@ impl Sessions {
         Captured::new(self.folded, sessions)
     }
 
+    fn restore_chunk(&mut self, rest: &mut &[u8]) -> Option<()> {
+        let session = Arc::make_mut(self.table.get_mut(&SessionId(take_number(rest)?))?);
+        let Cached::Large(reply) = session.replies.get_mut(take_number(rest)? as usize)? else {
+            return None;
+        };
+        Arc::get_mut(reply)?.chunks.push(Bytes::copy_from_slice(rest));
+        Some(())
+    }
+
     /// Restores one snapshot section. Returns `None` if it is malformed, possibly after restoring
     /// part of it.
     pub(in crate::kv) fn restore(&mut self, mut section: &[u8]) -> Option<()> {
         let rest = &mut section;
-        self.folded = take_number(rest)?;
+        match take_number(rest)? {
+            LARGE_CHUNK => return self.restore_chunk(rest),
+            folded => self.folded = folded,
+        }
         while !rest.is_empty() {
             let id = SessionId(take_number(rest)?);
             let (used, last) = (take_number(rest)?, RequestSeq(take_number(rest)?));
@@ -450,8 +466,8 @@ impl Sessions {
                         session.token = Some(bytes.into())
                     }
                     0 => session.push(id, bytes.into(), set),
-                    _ if set.has_large_values() => {
-                        session.push_large(id, vec![Bytes::copy_from_slice(bytes)], size, set);
+                    _ if set.has_large_values() && bytes.is_empty() => {
+                        session.push_large(id, Vec::new(), size, set);
                     }
                     _ => return None,
                 }
@@ -572,15 +588,17 @@ impl Row for Session {
                     out.extend_from_slice(&(reply.len() as u64).to_le_bytes());
                     out.extend_from_slice(reply);
                 }
-                Cached::Large(reply) => {
-                    let length: usize = reply.chunks.iter().map(Bytes::len).sum();
-                    let head = ((reply.size as u64) << 32) | length as u64;
-                    out.extend_from_slice(&head.to_le_bytes());
-                    out.reserve(length + limits::SNAPSHOT_BLOCK_BYTES);
-                    reply.chunks.iter().for_each(|chunk| out.extend_from_slice(chunk));
-                }
+                Cached::Large(reply) => out.extend(((reply.size as u64) << 32).to_le_bytes()),
             }
         }
+    }
+
+    fn long_strings(&self, id: u64) -> impl Iterator<Item = ([u64; 3], Bytes)> {
+        self.replies.iter().zip(0u64..).flat_map(move |(reply, position)| {
+            let chunks: &[Bytes] =
+                if let Cached::Large(reply) = reply { &reply.chunks } else { &[] };
+            chunks.iter().map(move |chunk| ([LARGE_CHUNK, id, position], chunk.clone()))
+        })
     }
 
     fn encode_without_replies(&self, id: u64, out: &mut Vec<u8>) {

@@ -365,4 +365,6 @@ fn large_replies_keep_their_account_through_a_raise_a_rollback_and_a_snapshot() 
     assert_eq!(sessions.bytes(), 0);
     sessions.roll_back();
     assert!(restored(&sessions) == sessions);
+    sessions.release(id, RequestSeq(2));
+    assert!(sessions.captured().all(|it| it.len() < 2 * limits::SNAPSHOT_BLOCK_BYTES));
 }

@@ -68,6 +68,7 @@ impl Backend {
         let others = [
             std::mem::take(&mut large.expected_bytes),
             store.largest_value_bytes(),
+            store.sessions().large_bytes(),
             self.clients.parked_bytes().large,
             self.clients.block_bytes().min(store.sizes().command_bytes),
         ];
