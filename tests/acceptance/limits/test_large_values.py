@@ -3,6 +3,8 @@
 libraries/test_large_jobs.py has the applications that need them.
 """
 
+import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -337,17 +339,39 @@ def write_beside_small_commands(cluster, rate, values):
 
 @pytest.mark.measures
 @pytest.mark.alone
-def test_largest_value_on_a_slow_link_causes_no_election_and_no_long_wait(new_cluster):
-    def longest_wait_s():
-        with own_network():
-            cluster = new_cluster(3)
-            wait_s = write_beside_small_commands(cluster, 20 * MB, [document()])
-            for node in cluster.nodes:
-                node.kill()
-        return wait_s
+def test_largest_value_on_a_slow_link_causes_no_election_and_no_long_wait(cleanup, new_cluster):
+    cleanup.enter_context(own_network())
+    assert write_beside_small_commands(new_cluster(3), 20 * MB, [document()]) < 0.5
 
-    # The host of a virtual machine can be slow to provide new pages. A stall in the code repeats.
-    assert any(longest_wait_s() < 0.5 for _ in range(3))
+
+@contextmanager
+def starved(node):
+    """Let the node run for 4 of every 40 ms. A thread would wait for the interpreter's lock."""
+    program = f"""
+import os, select, signal, sys, time
+while not select.select([sys.stdin], [], [], 0.004)[0]:
+    os.kill({node.process.pid}, signal.SIGSTOP)
+    time.sleep(0.036)
+    os.kill({node.process.pid}, signal.SIGCONT)
+"""
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE):
+        yield
+
+
+@pytest.mark.measures
+@pytest.mark.alone
+def test_largest_value_causes_no_election_if_the_leader_gets_a_tenth_of_a_core(new_cluster):
+    cluster = new_cluster(3).start()
+    leader, follower, _ = cluster.leader_first()
+    value = document()
+    write = encode(["SET", "report", value])
+
+    with no_election(cluster.nodes), starved(leader):
+        for node in (follower, leader):
+            with node.connect() as client:
+                client.sendall(write)
+                assert client.read() == "OK"
+        assert_same(leader.call("GET", "report"), value)
 
 
 def test_concurrent_uploads_outlast_the_request_timeout(cleanup, new_cluster):
