@@ -140,8 +140,8 @@ pub struct Server {
     has_appended: bool,
     /// Whether there may be freed memory to return to the operating system.
     has_freed: bool,
-    /// Whether the heap has more pages to return to the operating system.
-    is_releasing: bool,
+    /// Whether the allocator has more pages to release or to prepare.
+    has_page_work: bool,
     dropped_log_lines: fn() -> u64,
     /// The version of the node's peer list that `peers` reflects.
     peers_stamp: PeersStamp,
@@ -249,7 +249,7 @@ impl Server {
             longest_recent_turn: Duration::ZERO,
             has_appended: false,
             has_freed: true,
-            is_releasing: false,
+            has_page_work: false,
             dropped_log_lines: || 0,
             peers_stamp: PeersStamp::default(),
             drain: None,

@@ -77,7 +77,8 @@ impl Server {
         self.log_leadership();
         self.log_disk();
         self.snapshot_lines.log(&self.node.status());
-        self.is_releasing = pages::release_slice();
+        self.has_page_work =
+            pages::release_slice() | pages::prepare_slice(self.node.largest_copy_bytes());
         self.record_turn_time(began);
         Ok(self.check_exit())
     }
@@ -156,7 +157,7 @@ impl Server {
             || self.clients.has_gone()
             || self.clients.has_drained()
             || (self.node.is_asked_to_stop() && self.stop_deadline.is_none())
-            || self.is_releasing
+            || self.has_page_work
             || clients_wait;
         if unfinished {
             return (Some(Duration::ZERO), now);

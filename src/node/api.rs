@@ -121,6 +121,11 @@ impl Node {
         self.backend.clients.configure(&self.backend.config);
     }
 
+    /// The largest value that a turn may soon have to copy.
+    pub(crate) fn largest_copy_bytes(&self) -> usize {
+        self.backend.large_data.copy_bytes().min(self.sizes().value_bytes)
+    }
+
     /// Reports that a command of this size is arriving.
     pub(crate) fn expect_large_command(&mut self, bytes: usize) {
         self.backend.expect_copy(bytes);

@@ -21,13 +21,22 @@ pub struct LargeData {
     pub has_unlogged_limit: bool,
     /// The largest command that has been reported since the last check.
     expected_bytes: usize,
-    /// How much longer this node's turns may take, and until when it announces that.
-    delay: Duration,
+    /// The most that a turn may copy, and until when this node announces the time for that.
+    copy_bytes: usize,
     until: Instant,
     has_risen: bool,
 }
 
 impl LargeData {
+    pub fn copy_bytes(&self) -> usize {
+        self.copy_bytes
+    }
+
+    /// How much longer this node's turns may take.
+    fn delay(&self) -> Duration {
+        limits::copy_time(self.copy_bytes)
+    }
+
     /// Whether the delay has risen since the last call. Long work must then wait for the next turn,
     /// so that the announcement leaves first.
     pub fn take_has_risen(&mut self) -> bool {
@@ -72,16 +81,17 @@ impl Backend {
             self.clients.parked_bytes().large,
             self.clients.block_bytes().min(store.sizes().command_bytes),
         ];
-        let delay = limits::copy_time(uploads.chain(others).max().unwrap_or(0));
-        if delay > large.delay {
+        let bytes = uploads.chain(others).max().unwrap_or(0);
+        let delay = limits::copy_time(bytes);
+        if delay > large.delay() {
             large.has_risen = true;
             self.contacts.notify_soon();
         }
-        if delay >= large.delay || now >= large.until {
-            (large.delay, large.until) = (delay, now.after(limits::COPY_NOTE_LIFETIME));
+        if delay >= large.delay() || now >= large.until {
+            (large.copy_bytes, large.until) = (bytes, now.after(limits::COPY_NOTE_LIFETIME));
         }
         let note =
-            LargeNote { command_bytes: self.config.sizes().command_bytes, delay: large.delay };
+            LargeNote { command_bytes: self.config.sizes().command_bytes, delay: large.delay() };
         self.review_limit();
         self.update_patience();
         note
@@ -89,7 +99,7 @@ impl Backend {
 
     pub(super) fn update_patience(&mut self) {
         let of_peers = self.contacts.longest_delay().min(limits::copy_time(usize::MAX));
-        self.replica.raft_mut().set_patience(self.large_data.delay.max(of_peers));
+        self.replica.raft_mut().set_patience(self.large_data.delay().max(of_peers));
     }
 
     /// A member that this leader has not heard from may be the smallest, so the limit cannot rise.

@@ -6,6 +6,7 @@ mod heap;
 pub(crate) mod huge_pages;
 mod mapping;
 pub mod pages;
+mod prepared;
 pub(super) mod process;
 mod runs;
 pub(super) mod sockets;

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicPtr, AtomicUsize, Ordering};
 
 use super::heap::{Heap, SLOT_ALIGNMENT};
 use super::huge_pages;
+use super::prepared;
 use super::runs::{PAGE_BYTES, Runs};
 use crate::limits::{self, MAPPED_BYTES};
 use crate::sys::process;
@@ -89,6 +90,11 @@ pub(crate) fn release_slice() -> bool {
     has_more == Some(true)
 }
 
+/// Prepares a slice of the memory for a copy of `bytes`. Returns whether any are left.
+pub(crate) fn prepare_slice(bytes: usize) -> bool {
+    with_heap(|_| ()).is_some() && prepared::prepare_slice(bytes)
+}
+
 /// Runs `action` if this thread owns the heap.
 #[inline(always)]
 fn with_heap<T>(action: impl FnOnce(&mut Heap) -> T) -> Option<T> {
@@ -150,6 +156,9 @@ unsafe impl GlobalAlloc for StorePages {
         {
             return buffer;
         }
+        if let Some(block) = prepared::take(layout) {
+            return block;
+        }
         match take(layout) {
             Some((memory, _)) => memory,
             // SAFETY: the caller's promise is passed on.
@@ -179,7 +188,7 @@ unsafe impl GlobalAlloc for StorePages {
             return unsafe { huge_pages::give(pointer) };
         }
         // SAFETY: the caller's promise is passed on; any other pointer came from `System`.
-        unsafe { System.dealloc(pointer, layout) }
+        unsafe { prepared::give(pointer, layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, new_bytes: usize) -> *mut u8 {

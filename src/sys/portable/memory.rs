@@ -37,6 +37,10 @@ pub mod pages {
 
     pub(crate) fn end_interval() {}
 
+    pub(crate) fn prepare_slice(_bytes: usize) -> bool {
+        false
+    }
+
     pub(crate) fn unused_bytes() -> u64 {
         0
     }
