@@ -46,6 +46,10 @@ impl Records {
         self.slab.large.largest_bytes()
     }
 
+    pub(in crate::kv) fn largest_value_bytes_under(&self, prefix: &[u8]) -> usize {
+        self.slab.large.largest_bytes_under(prefix)
+    }
+
     /// The number of records.
     pub(in crate::kv) fn len(&self) -> usize {
         self.tree.len()

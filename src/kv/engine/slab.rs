@@ -117,7 +117,7 @@ impl Slab {
         }
         self.holes.note_allocated(record.key.len());
         self.holes.note_allocated(record.value.len());
-        self.large.resize(0, record.value.len());
+        self.large.resize(record.key, 0, record.value.len());
         self.add_standalone(Standalone { key: record.key.into(), record: record.to_record() })
     }
 
@@ -407,15 +407,16 @@ impl Slab {
         let standalone = self.standalone[index].take().expect("the handle is valid");
         self.holes.note_freed(standalone.key.len());
         self.holes.note_freed(standalone.record.value.capacity());
-        self.large.resize(standalone.record.value.len(), 0);
+        self.large.resize(&standalone.key, standalone.record.value.len(), 0);
         standalone
     }
 
     fn edit_standalone<T>(&mut self, index: usize, edit: impl FnOnce(&mut Record) -> T) -> T {
-        let record = &mut self.standalone[index].as_mut().expect("the handle is valid").record;
+        let Standalone { key, record } =
+            self.standalone[index].as_mut().expect("the handle is valid");
         let (before, length) = (record.value.capacity(), record.value.len());
         let result = edit(record);
-        self.large.resize(length, record.value.len());
+        self.large.resize(key, length, record.value.len());
         if record.value.capacity() != before {
             self.holes.note_freed(before);
             self.holes.note_allocated(record.value.capacity());

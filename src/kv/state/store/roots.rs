@@ -11,9 +11,10 @@ use super::Store;
 use super::pages::ID_BYTES;
 use crate::kv::engine::record::{COLLECTION, NEVER, RecordRef, untagged};
 use crate::kv::engine::slab::Handle;
+use crate::kv::state::collection::Kind;
 use crate::kv::state::fields::Expiring;
 use crate::kv::state::history::{ChangeKind, Detail};
-use crate::kv::state::scope::{GARBAGE, PAGES};
+use crate::kv::state::scope::{self, GARBAGE, PAGES};
 use crate::proto::snapshot::SnapshotRecord;
 use crate::types::{ClusterTime, Revision};
 
@@ -100,6 +101,16 @@ impl Store {
     pub(in crate::kv) fn root(&self, key: &[u8]) -> Option<&[u8]> {
         let record = self.has_collections().then(|| self.find(&self.locate(key)))??;
         record.is_collection().then_some(record.value)
+    }
+
+    /// A key's kind, which is `None` for a string, and the size of its largest record. Only the
+    /// pages above [`crate::limits::VALUE_BYTES`] are considered.
+    pub(crate) fn largest_record_of(&self, key: &[u8]) -> Option<(Option<Kind>, usize)> {
+        let record = self.find(&self.locate(key))?;
+        let page_bytes = pages_of(record)
+            .map_or(0, |id| self.records.largest_value_bytes_under(&scope::qualify(PAGES, &id)));
+        let kind = record.is_collection().then(|| Kind::of_root(record.value));
+        Some((kind, page_bytes.max(record.value.len())))
     }
 
     /// Like [`Store::root`], but counts as a lookup, and is `Some(None)` for a string.
