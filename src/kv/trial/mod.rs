@@ -163,6 +163,8 @@ struct Running {
     /// The running command is void if the store, plus the replies that a transaction holds beyond
     /// their limit, grows larger than this many bytes.
     ceiling: u64,
+    /// If the store and the cache of large replies were both full before that command: their sizes.
+    full_sizes: Option<(usize, usize)>,
     /// The commands that are run and logged in place of void ones, by position.
     substitutes: BTreeMap<usize, Owned>,
 }
@@ -269,6 +271,7 @@ impl Trial {
             outcome_bytes: Vec::new(),
             recorded_bytes: 0,
             ceiling: u64::MAX,
+            full_sizes: None,
             substitutes: BTreeMap::new(),
         });
     }
@@ -356,6 +359,13 @@ impl Running {
             if let Some(error) = machine.store.scripts.stop_error() {
                 return Step::Void(position, void_error(whole, error));
             }
+            // A script's long reply is always cached, so it must have freed about as much.
+            if let Some((used_bytes, cached_bytes)) = self.full_sizes
+                && machine.store.sessions.large_bytes() > cached_bytes
+                && machine.store.used_bytes() > used_bytes + limits::KEY_BYTES
+            {
+                return Step::Void(position, OUT_OF_MEMORY.to_owned());
+            }
             let recorded = recording(machine).outcomes.len();
             self.outcome_bytes
                 .push(recorded - std::mem::replace(&mut self.recorded_bytes, recorded));
@@ -380,6 +390,9 @@ impl Running {
             .allowance()
             .max(2 * element_bytes as u64)
             .saturating_add(store.used_bytes() as u64);
+        let cached_bytes = store.sessions.large_bytes();
+        let is_full = cached_bytes >= store.sizes().command_bytes && store.is_full();
+        self.full_sizes = is_full.then(|| (store.used_bytes(), cached_bytes));
         let error = self.attempt.voided.get(&position).cloned();
         // A void script is normally logged with its own arguments, so that the slow log can show
         // them. An empty script replaces it if it did not fit the memory limit, if disks are full
