@@ -5,9 +5,7 @@
 use std::io::Write as _;
 use std::sync::LazyLock;
 
-use crate::kv::dispatch::args::abbreviate;
 use crate::kv::dispatch::prelude::*;
-use crate::limits;
 use crate::types::ClusterTime;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("monitor", 1, Node)
@@ -42,9 +40,6 @@ pub fn line(
     command: &Spec,
     args: Args<'_>,
 ) -> Vec<u8> {
-    if args.encoded().len() > limits::COMMAND_BYTES {
-        return line(database, at, source, command, Args::new(3, &abbreviate(args)));
-    }
     // Enough for escaping every byte, so that a long line is never moved.
     let mut out = Vec::with_capacity(64 + 4 * args.encoded().len());
     let (seconds, us) = (at.0 / 1000, at.0 % 1000 * 1000);
@@ -153,12 +148,6 @@ mod tests {
             "+1700000000.042000 [0 127.0.0.1:5000] \"set\" \"a\" \
              \"b\\x00\\\"\\\\\\r\\n\\t\\a\\b \\xff\"\r\n"
         );
-    }
-
-    #[test]
-    fn line_abbreviates_a_large_command() {
-        let line = shown(&[b"set", b"a", &vec![0; limits::COMMAND_BYTES]]);
-        assert!(line.ends_with("] \"set\" \"a\" \"... (1 more arguments)\"\r\n"));
     }
 
     #[test]
