@@ -237,6 +237,25 @@ fn large_output_is_neither_dropped_nor_evicted_while_its_budget_lasts() {
 }
 
 #[test]
+fn large_command_loses_its_reservation_only_when_it_stalls() {
+    let mut bench = Bench::new(10, Duration::ZERO);
+    bench.clients.large_memory().sizes = limits::Sizes::LARGEST;
+    bench.clients.large_memory().budget_bytes = 100_000_000;
+    let (mut outer, id) = bench.connect();
+    outer.set_nodelay(true).unwrap();
+    outer.write_all(b"*1\r\n$60000000\r\n").unwrap();
+    // A trickled byte is no progress.
+    for (bytes, is_closed) in [(4096, false), (4096, false), (1, true)] {
+        outer.write_all(&vec![0; bytes]).unwrap();
+        bench.commands(0);
+        bench.now = bench.now.after(Duration::from_secs(20));
+        bench.clients.sweep(bench.now, |_| false, |_| true);
+        assert_eq!(bench.gone().pop(), id.filter(|_| is_closed));
+        assert_eq!(bench.clients.large_memory().largest_command_bytes() == 0, is_closed);
+    }
+}
+
+#[test]
 fn closing_client_does_not_time_out_while_it_reads() {
     // 1. QUIT after a reply that is larger than the socket buffer.
     let mut bench = Bench::new(10, Duration::ZERO);

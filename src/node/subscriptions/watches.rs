@@ -826,6 +826,27 @@ mod tests {
         assert_eq!(ids.map(|id| watches.are_live(id)), [false, true, true]);
     }
 
+    #[test]
+    fn a_large_value_waits_for_several_subscribers_but_never_for_one() {
+        let value = vec![0; limits::LARGE_REPLY_BYTES + 1];
+        for (readers, is_sent) in [([1, 1, 1], true), ([1, 1, 2], false)] {
+            let (mut clients, mut effects) = (Clients::default(), Vec::new());
+            let ids = [0, 1, 2].map(|slot| clients.arrive_at(slot));
+            for reader in readers {
+                let push = clients.add_large_push(Vec::new(), vec![0; value.len()], &mut effects);
+                clients.push_large(ids[reader], &push, 0, &mut effects);
+            }
+            let (mut watches, mut store, zero) = (Watches::default(), Store::new(), Revision::ZERO);
+            assert!(watches.begin(Instant::ZERO, ids[0], b"\0k", zero));
+            let from = store.history().end();
+            store.set(b"k", &value, None);
+            let history = (store.history(), zero);
+            watches.feed(history, from, zero, store.revision(), &mut clients, &mut effects);
+            assert_eq!(clients.has_unsent_pushes(ids[0]), is_sent);
+            assert!(effects.iter().all(|effect| matches!(effect, Effect::Push { .. })));
+        }
+    }
+
     /// Without a budget, 100,000 marks block the loop for 79 ms.
     #[test]
     fn mark_reaches_each_idle_watcher_once_over_several_turns() {

@@ -4,9 +4,9 @@ use raftkv::limits::{COMMAND_BYTES, FRAME_BYTES};
 use raftkv::proxy::SocketId;
 
 use super::network::Ending::Failure;
-use super::network::Fate::AtOnce;
-use super::network::Network;
-use super::network::Symptom::Reset;
+use super::network::Fate::{AtOnce, Never};
+use super::network::Symptom::{Reset, Silence};
+use super::network::{Network, reply_frame};
 use super::plan;
 
 /// A new client sends `first`, and then `bytes` of a value of 64 MiB.
@@ -49,4 +49,28 @@ fn a_large_reply_survives_a_failover_and_is_released_before_a_blocking_command()
     assert!(network.receive(1)[0].len() > FRAME_BYTES);
     network.tick();
     assert!(network.server.operate("INFO everything").contains("client_session_bytes:0\r\n"));
+}
+
+#[test]
+fn a_long_reply_stays_on_its_node_while_a_slow_reader_fills_the_buffers() {
+    let mut network = Network::with(|settings| settings.max_buffer_bytes = 3 * COMMAND_BYTES);
+    network.plan = vec![plan("LPOP full", &[Failure(Silence, Never)])];
+    network.send(&["LPOP full"]);
+    while network.failed_link.is_none() {
+        network.tick();
+    }
+    let (link, reader) = (network.failed_link.unwrap(), network.proxy.accept(network.server.now));
+    network.proxy.set_backlog(network.server.now, reader, 2 * COMMAND_BYTES);
+    network.inject(&reply_frame(1, &vec![0; 3 << 20])[..2 << 20]);
+
+    // The reader's socket accepts more only every five seconds.
+    for taken in 1..=3 {
+        (0..50).for_each(|_| network.tick());
+        assert!(!network.proxy.wants_input(link));
+        network.proxy.set_backlog(network.server.now, reader, 2 * COMMAND_BYTES - taken);
+    }
+    (0..102).for_each(|_| network.tick());
+    assert!(network.proxy.wants_input(link), "a stalled reader loses its place");
+    let counters = network.proxy.report().counters;
+    assert_eq!((counters.closed, counters.in_doubt), (0, 0));
 }

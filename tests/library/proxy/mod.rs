@@ -7,6 +7,7 @@
 //! connection, only where `docs/PROXY.md` allows that.
 
 mod large;
+mod large_replies;
 mod links;
 mod network;
 mod scenarios;

@@ -115,7 +115,7 @@ pub struct Network {
     pub plan: Vec<(Command, Vec<Ending>)>,
     pub attempts: usize,
     /// The link of the last attempt that has failed.
-    failed_link: Option<SocketId>,
+    pub failed_link: Option<SocketId>,
     /// A subcommand of `PROXY` that does not reach the node, and the reply that it gets instead.
     pub stub: Option<(&'static str, Vec<u8>)>,
 }

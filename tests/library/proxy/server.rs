@@ -36,7 +36,11 @@ pub fn client(connection: usize) -> ClientId {
 
 impl Server {
     pub fn new() -> Server {
-        let settings = Settings::parse("", &Overrides::default()).unwrap();
+        Server::with_config("")
+    }
+
+    pub fn with_config(toml: &str) -> Server {
+        let settings = Settings::parse(toml, &Overrides::default()).unwrap();
         let (cluster, incarnation) = (ClusterId::from_name(&settings.cluster.name), Incarnation(1));
         let identity =
             Identity { cluster, server: settings.id, incarnation, boot: Boot(1), nonce: Nonce(1) };
