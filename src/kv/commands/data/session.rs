@@ -5,6 +5,7 @@
 //! may have runs nothing more until its proxy has acknowledged them. And once all sessions together
 //! hold that much, those of reads are not cached, and a full store caches only those of pops.
 //! An ordinary session caches only those of pops, and none once it holds that much itself.
+//! Any script that writes counts as a pop. The leader's trial refuses one whose reply does not fit.
 
 use byteorder::{ByteOrder, LittleEndian};
 
@@ -153,9 +154,9 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
                 true => {
                     store.sessions.large_bytes() < large_limit
                         || spec.is_some_and(Spec::is_write) && !store.is_full()
-                        || removes_its_reply(table, inner)
+                        || may_remove_its_reply(table, inner)
                 }
-                false => !is_session_full && removes_its_reply(table, inner),
+                false => !is_session_full && may_remove_its_reply(table, inner),
             };
             store.sessions.keep_within(mark.session, &reply, has_space);
             Ok(as_result(mark.session, reply))
@@ -170,13 +171,18 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     }
 }
 
-/// Whether a command or its transaction deletes data that it returns, which then exists nowhere else.
-fn removes_its_reply(table: &Table, command: BatchCommand<'_>) -> bool {
+/// Whether a command or its transaction may take data that a second run would not return.
+fn may_remove_its_reply(table: &Table, command: BatchCommand<'_>) -> bool {
     let mut pops = false;
-    table.visit_sent(command, &mut |spec, _| {
-        pops |= spec.has(Trait::Pops) && spec.name != "hgetex" || spec.name == "getdel"
-    });
+    table.visit_sent(command, &mut |spec, _| pops |= may_pop(spec));
     pops
+}
+
+/// Whether a command may delete what it returns.
+pub(crate) fn may_pop(spec: &Spec) -> bool {
+    spec.has(Trait::Pops) && spec.name != "hgetex"
+        || spec.name == "getdel"
+        || spec.has(Trait::RunsScript) && spec.is_write()
 }
 
 /// Whether a command would have waited, and has found nothing or failed.
