@@ -69,8 +69,12 @@ impl Clients {
         self.large.pushes.iter().filter_map(Weak::upgrade)
     }
 
+    /// Whether another large push may be added. One client cannot use up the budget, because
+    /// [`Clients::large_push_limit`] already bounds what it holds.
     pub fn has_large_push_capacity(&self) -> bool {
+        let mut readers = self.iter_with_ids().filter(|(_, client)| client.outbox.large_bytes > 0);
         self.large_pushes().map(|it| it.bytes.len()).sum::<usize>() <= self.large_budget()
+            || readers.nth(1).is_none()
     }
 
     /// The push with this name, if a client is still reading it.

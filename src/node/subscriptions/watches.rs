@@ -496,6 +496,7 @@ impl Watches {
     ) {
         self.has_more = false;
         let mut budget = limits::WATCH_CATCH_UP_BYTES;
+        let mut has_memory = None;
         // Watches that fell behind together continue after the same revision.
         let (mut found, mut shared) = (None, None::<SharedScan<'_>>);
         for _ in 0..self.queue.len() {
@@ -597,7 +598,8 @@ impl Watches {
                 };
                 // If it must wait, a drain event starts the turn in which there is space again.
                 let change = Change { value, ..change };
-                if send_large(client, protocol, &prefix, &change, clients, effects) {
+                let may_add = *has_memory.get_or_insert_with(|| clients.has_large_push_capacity());
+                if send_large(client, protocol, &prefix, &change, may_add, clients, effects) {
                     *after = change.revision;
                     budget = 0;
                     group.was_notified = true;
@@ -714,6 +716,7 @@ fn send_large(
     protocol: Protocol,
     prefix: &[u8],
     change: &Change<'_>,
+    may_add: bool,
     clients: &mut Clients,
     effects: &mut Vec<Effect>,
 ) -> bool {
@@ -730,7 +733,7 @@ fn send_large(
     let name = encode(&[]);
     let push = match clients.find_large_push(&name) {
         Some(push) => push,
-        None if !clients.has_large_push_capacity() => return false,
+        None if !may_add => return false,
         None => clients.add_large_push(name, encode(change.value), effects),
     };
     clients.push_large(client, &push, 0, effects);
