@@ -44,6 +44,9 @@ pub const PROXY_BUFFERS_BYTES_MAX: usize = 512 * 1024 * 1024;
 /// read one at a time.
 pub(crate) const PROXY_LARGE_SHARE: usize = 4;
 
+/// While they are more than half full, that applies to a write's reply from this size on.
+pub(crate) const PROXY_UNPACED_BYTES: usize = 1024 * 1024;
+
 /// While a client has this much unread output, the proxy does not read from its node.
 pub(crate) const PROXY_OUTPUT_BYTES: usize = 256 * 1024;
 
@@ -124,7 +127,8 @@ pub(crate) const PROXY_OUTDATED_GRACE: Duration = Duration::from_secs(3);
 /// The reads from one socket in a turn, before the others get theirs.
 pub(crate) const PROXY_READS: usize = 16;
 
-/// A closed client's remaining output is dropped if it reads nothing for this long.
+/// A closed client's remaining output is dropped if it reads nothing for this long. An open one
+/// then loses its place among the large transfers.
 pub(crate) const PROXY_LINGER: Duration = Duration::from_secs(10);
 
 /// Connections to the health check and the metrics. A further one replaces the oldest.

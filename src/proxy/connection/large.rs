@@ -38,8 +38,18 @@ impl Connection {
 
     #[inline]
     pub(super) fn pace_transfer(&mut self, shared: &mut Shared) {
-        if self.transfer.is_listed || self.bytes() > limits::COMMAND_BYTES {
+        if self.transfer.is_listed || self.bytes() > self.unpaced_reply_bytes(shared) {
             self.pace_large_transfer(shared);
+        }
+    }
+
+    /// How much of a reply is read before its connection joins the queue. The starts of many large
+    /// replies could fill the buffers, and the reply to a write would be lost with its connection.
+    #[inline]
+    fn unpaced_reply_bytes(&self, shared: &Shared) -> usize {
+        match shared.buffer_bytes > shared.settings.max_buffer_bytes / 2 && self.numbered > 0 {
+            true => limits::PROXY_UNPACED_BYTES,
+            false => limits::COMMAND_BYTES,
         }
     }
 
@@ -48,7 +58,8 @@ impl Connection {
         shared.cluster.expect_copies(copy_time(self.request_bytes().max(reply_bytes)), shared.now);
 
         let is_large = |bytes: usize| bytes > limits::COMMAND_BYTES;
-        let link = self.link.as_ref().filter(|_| is_large(reply_bytes)).map(|it| it.wire.socket);
+        let is_paced = reply_bytes > self.unpaced_reply_bytes(shared);
+        let link = self.link.as_ref().filter(|_| is_paced).map(|it| it.wire.socket);
         let growing = link.or(is_large(self.input.command_bytes()).then_some(self.client));
         // Nothing is decoded after a large command until that is answered.
         let has_command = self.queue.back().is_some_and(|it| is_large(it.command.bytes.len()));
@@ -59,7 +70,7 @@ impl Connection {
         let backlog = self.backlog + self.output.len();
         let has_moved = std::mem::replace(&mut self.transfer.backlog, backlog) != backlog;
         let until =
-            has_moved.then(|| shared.now.after(limits::PROXY_STABLE)).or(self.transfer.read_until);
+            has_moved.then(|| shared.now.after(limits::PROXY_LINGER)).or(self.transfer.read_until);
         self.transfer.read_until = until.filter(|until| is_large(backlog) && shared.now < *until);
         let is_listed = ((growing.is_some() || has_command) && is_moving
             || self.transfer.read_until.is_some())
