@@ -18,6 +18,14 @@ pub const LARGE_COMMAND_BYTES: usize = 160 * 1024 * 1024;
 /// them. A value of [`VALUE_BYTES`] with its key stays below it.
 pub(crate) const LARGE_REPLY_BYTES: usize = VALUE_BYTES + 2 * KEY_BYTES;
 
+/// A client that reads nothing for this long is closed, if others need the memory of its popped
+/// element or its large pushes.
+pub(crate) const LARGE_OUTPUT_STALL: Duration = Duration::from_secs(30);
+
+/// A blocking pop cannot time out before its first attempt. While that attempt waits for memory, the
+/// timeout is extended in steps of this length.
+pub(crate) const LARGE_POP_RETRY: Duration = Duration::from_millis(100);
+
 /// A longer command stays in the buffer in which it arrived, instead of being copied to the others.
 pub(crate) const COPIED_COMMAND_BYTES: usize = 1024 * 1024;
 

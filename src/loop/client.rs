@@ -103,6 +103,8 @@ pub(super) struct Client {
     /// Whether the node was last told that this client has too much unread output.
     is_behind: bool,
     last_active: Instant,
+    /// When a sweep first found unread output, unless the socket has accepted some since.
+    stalled_since: Option<Instant>,
     /// When the connection is closed unconditionally.
     deadline: Instant,
     /// Since when the connection has lacked a handshake or a login.
@@ -155,6 +157,7 @@ impl Client {
             pushed_bytes: 0,
             is_behind: false,
             last_active: now,
+            stalled_since: None,
             untrusted_since: None,
             deadline: Instant::NEVER,
         }
@@ -567,6 +570,7 @@ impl Client {
             self.output.flush(&mut self.stream, &mut shared.spares, &mut shared.output_bytes);
         if self.output.pending_bytes() < before {
             // The client is still reading, so don't truncate a reply because its link is slow.
+            self.stalled_since = None;
             self.last_active = now;
             if self.phase == Phase::Closing {
                 self.deadline = now.after(limits::CLIENT_CLOSE_TIMEOUT);
@@ -612,6 +616,12 @@ impl Client {
         }
         self.phase = Phase::Lingering;
         self.deadline = self.deadline.min(now.after(limits::CLIENT_CLOSE_TIMEOUT));
+    }
+
+    /// Whether its socket has accepted none of its output for [`limits::LARGE_OUTPUT_STALL`].
+    pub(super) fn check_stall(&mut self, now: Instant) -> bool {
+        self.output.pending_bytes() > 0
+            && now.since(*self.stalled_since.get_or_insert(now)) >= limits::LARGE_OUTPUT_STALL
     }
 
     /// Whether a deadline has passed. A large command that stalls must give up its reservation.

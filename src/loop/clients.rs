@@ -140,7 +140,8 @@ impl Clients {
         self.buffered_bytes + self.shared.large.excess_bytes()
     }
 
-    /// Evicts the largest consumers until the buffers fit the budget.
+    /// Evicts the largest consumers until the buffers fit the budget. A popped element for which
+    /// memory is reserved does not count against its client.
     pub(super) fn enforce_budget(&mut self, now: Instant) {
         while self.used_bytes() > self.budget_bytes {
             // Freeing large commands and replies helps only as far as they exceed their own budget.
@@ -150,7 +151,8 @@ impl Clients {
                 .iter_mut()
                 .max_by_key(|(_, client)| {
                     let bytes = client.buffered_bytes();
-                    (bytes.min(client.counted_bytes + excess), bytes)
+                    let unreserved = bytes.saturating_sub(self.shared.large.pop_bytes(client.id));
+                    (unreserved.clamp(client.counted_bytes, client.counted_bytes + excess), bytes)
                 })
                 .expect("the bytes belong to clients");
             client.evict(now, &mut self.shared);
@@ -160,8 +162,10 @@ impl Clients {
     }
 
     /// The unread bytes above which a client is paused.
-    fn pause_bytes(&self) -> usize {
+    fn pause_bytes(&self, id: ClientId) -> usize {
         match self.used_bytes() > self.budget_bytes / 2 {
+            // The node keeps the reservation for as long as the client is behind.
+            _ if self.shared.large.pop_bytes(id) > 0 => 0,
             true => limits::CLIENT_OUTPUT_PAUSE_BYTES_LOW,
             false => limits::CLIENT_OUTPUT_PAUSE_BYTES,
         }
@@ -334,7 +338,7 @@ impl Clients {
 
     /// Answers a client's oldest unanswered command, unless the client is gone.
     pub(super) fn reply(&mut self, id: ClientId, protocol: Protocol, reply: Reply, now: Instant) {
-        let pause_bytes = self.pause_bytes();
+        let pause_bytes = self.pause_bytes(id);
         if let Some(client) = lookup(&mut self.slots, id) {
             client.reply(now, protocol, reply, &mut self.shared);
             // Check here, because a full socket is never flushed.
@@ -460,7 +464,7 @@ impl Clients {
     }
 
     fn flush_client(&mut self, id: ClientId, now: Instant, registry: &Registry) {
-        let pause_bytes = self.pause_bytes();
+        let pause_bytes = self.pause_bytes(id);
         let Some(client) = lookup(&mut self.slots, id) else {
             return;
         };
@@ -495,12 +499,13 @@ impl Clients {
     }
 
     /// Checks a slice of the connections for timeouts. A client for which `listens` is true, such
-    /// as a subscriber, is never idle.
+    /// as a subscriber, is never idle. One that `holds_up_others` must keep reading.
     pub(super) fn sweep(
         &mut self,
         now: Instant,
         listens: impl Fn(ClientId) -> bool,
         is_authenticated: impl Fn(ClientId) -> bool,
+        holds_up_others: impl Fn(ClientId) -> bool,
     ) {
         if self.slots.is_empty() || now < self.sweep_at {
             return;
@@ -513,7 +518,16 @@ impl Clients {
             };
             let id = client.id;
             client.set_authenticated(!self.policy.requires_auth || is_authenticated(id), now);
-            if client.is_overdue(now) || client.is_idle_for(now, self.idle_timeout) && !listens(id)
+            if client.check_stall(now) && holds_up_others(id) {
+                log::warn!(
+                    "client evicted: it has stopped reading, and others need its share of \
+                     limits.large_command_memory client={}",
+                    id.generation
+                );
+                client.cut_off();
+                self.settle(id);
+            } else if client.is_overdue(now)
+                || client.is_idle_for(now, self.idle_timeout) && !listens(id)
             {
                 client.time_out(now, &mut self.shared);
                 self.settle(id);

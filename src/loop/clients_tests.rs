@@ -249,10 +249,47 @@ fn large_command_loses_its_reservation_only_when_it_stalls() {
         outer.write_all(&vec![0; bytes]).unwrap();
         bench.commands(0);
         bench.now = bench.now.after(Duration::from_secs(20));
-        bench.clients.sweep(bench.now, |_| false, |_| true);
+        bench.clients.sweep(bench.now, |_| false, |_| true, |_| false);
         assert_eq!(bench.gone().pop(), id.filter(|_| is_closed));
         assert_eq!(bench.clients.large_memory().largest_command_bytes() == 0, is_closed);
     }
+}
+
+#[test]
+fn reader_of_a_popped_element_is_evicted_only_if_it_stalls_while_others_wait() {
+    let value = Bytes::from(vec![0_u8; limits::LARGE_VALUE_BYTES]);
+    let mut bench = Bench::new(10, Duration::ZERO);
+    bench.clients.budget_bytes = limits::CLIENT_BUFFERS_BYTES_MIN as usize;
+    let mut clients = [bench.connect(), bench.connect()];
+    let [worker, other] = [0, 1].map(|at: usize| clients[at].1.unwrap());
+    clients[0].0.write_all(b"LPOP a\r\n").unwrap();
+    clients[1].0.write_all(b"GET b\r\n").unwrap();
+    assert_eq!(bench.commands(2).len(), 2);
+
+    // 1. The worker has the larger reply, but the other client has no reservation.
+    bench.clients.large_memory().set_spare(0, std::iter::once((worker, value.len())));
+    assert_eq!(bench.clients.pause_bytes(worker), 0);
+    bench.answer(worker, Reply::Bulk(value.clone()));
+    bench.answer(other, Reply::Bulk(value.slice(..40 << 20)));
+    bench.clients.enforce_budget(bench.now);
+    assert_eq!(bench.gone(), [other]);
+
+    // 2. It may read slowly while others wait, and may stall while none does.
+    let sweep = |bench: &mut Bench, others_wait: bool| {
+        bench.now = bench.now.after(limits::LARGE_OUTPUT_STALL);
+        bench.clients.sweep(bench.now, |_| false, |_| true, |_| others_wait);
+        bench.gone()
+    };
+    for _ in 0..3 {
+        let written = bench.clients.stats().output_bytes;
+        while bench.clients.stats().output_bytes == written {
+            clients[0].0.read_exact(&mut [0; 4096]).unwrap();
+            bench.clients.flush_client(worker, bench.now, bench.poll.registry());
+        }
+        assert_eq!(sweep(&mut bench, true), []);
+    }
+    assert_eq!(sweep(&mut bench, false), []);
+    assert_eq!(sweep(&mut bench, true), [worker]);
 }
 
 #[test]
@@ -281,7 +318,7 @@ fn closing_client_does_not_time_out_while_it_reads() {
         bench.commands(0);
         bench.flush();
         bench.now = bench.now.after(Duration::from_secs(1));
-        bench.clients.sweep(bench.now, |_| false, |_| true);
+        bench.clients.sweep(bench.now, |_| false, |_| true, |_| false);
         bench.gone();
     }
 
@@ -295,7 +332,7 @@ fn closing_client_does_not_time_out_while_it_reads() {
     bench.flush();
     bench.gone();
     bench.now = bench.now.after(limits::CLIENT_CLOSE_TIMEOUT);
-    bench.clients.sweep(bench.now, |_| false, |_| true);
+    bench.clients.sweep(bench.now, |_| false, |_| true, |_| false);
     assert_eq!(bench.gone(), [id]);
 }
 
@@ -315,20 +352,20 @@ fn idle_clients_are_closed_even_if_they_trickle_bytes() {
     busy.write_all(b"PING\r\n").unwrap();
     assert_eq!(bench.commands(0).len(), 1);
     bench.answer(busy_id.unwrap(), Reply::Simple("PONG"));
-    bench.clients.sweep(bench.now, |_| false, |_| true);
+    bench.clients.sweep(bench.now, |_| false, |_| true, |_| false);
     assert_eq!(bench.gone(), []);
 
     // 2. The client without a complete command times out; the one awaiting a reply does not.
     bench.now = Instant(1).after(idle);
-    bench.clients.sweep(bench.now, |_| false, |_| true);
+    bench.clients.sweep(bench.now, |_| false, |_| true, |_| false);
     assert_eq!(bench.gone(), [dripping_id.unwrap()]);
 
     // 3. A subscriber is never idle.
     bench.now = Instant(1).after(3 * idle);
-    bench.clients.sweep(bench.now, |id| Some(id) == busy_id, |_| true);
+    bench.clients.sweep(bench.now, |id| Some(id) == busy_id, |_| true, |_| false);
     assert_eq!(bench.gone(), []);
     bench.now = bench.now.after(limits::SWEEP_INTERVAL);
-    bench.clients.sweep(bench.now, |_| false, |_| true);
+    bench.clients.sweep(bench.now, |_| false, |_| true, |_| false);
     assert_eq!(bench.gone(), [busy_id.unwrap()]);
 }
 

@@ -20,7 +20,9 @@ pub(super) struct LargeMemory {
     pub(super) budget_bytes: usize,
     /// What replies may take in addition. A popped element has freed its size in the store, and would
     /// be lost with its client.
-    pub(super) spare_bytes: usize,
+    spare_bytes: usize,
+    /// The parts of that which the node has reserved for the pops of these clients.
+    pops: Vec<(ClientId, usize)>,
     commands: Vec<Incomplete>,
     /// The total of all charges.
     output_bytes: Arc<AtomicUsize>,
@@ -50,6 +52,23 @@ impl Drop for Charge {
 }
 
 impl LargeMemory {
+    /// Sets the additional memory for replies, which covers at least the reservations of `pops`.
+    pub(super) fn set_spare(
+        &mut self,
+        bytes: usize,
+        pops: impl Iterator<Item = (ClientId, usize)>,
+    ) {
+        self.pops.clear();
+        self.pops.extend(pops);
+        self.spare_bytes = bytes.max(self.pops.iter().map(|(_, bytes)| bytes).sum());
+    }
+
+    /// What is reserved for a client's popped element, or 0.
+    #[inline]
+    pub(super) fn pop_bytes(&self, client: ClientId) -> usize {
+        self.pops.iter().find(|(id, _)| *id == client).map_or(0, |(_, bytes)| *bytes)
+    }
+
     /// Records a client's incomplete command. Without a reservation, it has no large one.
     #[inline]
     pub(super) fn set_command(

@@ -461,7 +461,7 @@ impl Server {
     fn update_large_memory(&mut self) {
         let (node, large) = (&self.node, self.clients.large_memory());
         large.sizes = node.sizes();
-        large.spare_bytes = node.spare_reply_bytes();
+        large.set_spare(node.spare_reply_bytes(), node.reserved_pops());
         large.budget_bytes = node.large_command_memory().saturating_sub(node.large_command_bytes());
     }
 
@@ -644,6 +644,7 @@ impl Steps for Server {
             self.now,
             |client| self.node.listens(client),
             |id| self.node.is_authenticated(id),
+            |id| self.node.holds_up_others(id),
         );
         // Exchange shared state with storage, and start any log reads that the node needs.
         if self.lost_files.is_none() {

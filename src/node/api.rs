@@ -109,6 +109,16 @@ impl Node {
         free_bytes.min(4 * self.large_command_memory())
     }
 
+    /// The clients for whose popped elements memory is reserved, with its size.
+    pub(crate) fn reserved_pops(&self) -> impl Iterator<Item = (ClientId, usize)> {
+        self.backend.clients.reserved_pops()
+    }
+
+    /// Whether a client's unread output takes memory that others need.
+    pub(crate) fn holds_up_others(&self, client: ClientId) -> bool {
+        self.backend.clients.holds_up_others(client)
+    }
+
     /// How much of `limits.large_command_memory` the commands take that have been decoded.
     pub(crate) fn large_command_bytes(&self) -> usize {
         let clients = &self.backend.clients;

@@ -55,7 +55,8 @@ impl Outbox {
 }
 
 impl Clients {
-    /// The memory for large pushes, which one push may exceed. Exempt replies have as much again.
+    /// The memory for large pushes, which one push may exceed. Exempt replies have as much again,
+    /// and so do the reservations of pops.
     pub fn large_budget(&self) -> usize {
         self.large.memory.clamp(2 * limits::COMMAND_BYTES, limits::LARGE_OUTPUT_BYTES)
     }
@@ -129,6 +130,7 @@ impl Clients {
     /// Exempts a large reply from [`limits::CLIENT_OUTPUT_BYTES`]. Returns `false` at the budget.
     #[cold]
     pub(super) fn exempt_reply(&mut self, origin: Origin, bytes: usize) -> bool {
+        self.pops.note_reply(origin.client, self.turn);
         // The result of a blocking command's attempt comes here again as its reply.
         self.large.replies.remove(&(origin.client, origin.slot));
         let fits = self.large.replies.values().sum::<usize>() + bytes <= self.large_budget();

@@ -7,6 +7,7 @@ mod absent_keys;
 pub mod guard;
 mod keyspace_events;
 mod large_output;
+mod large_pops;
 mod links;
 mod login;
 pub mod numbers;
@@ -24,6 +25,8 @@ use absent_keys::AbsentKeys;
 use bytes::Bytes;
 pub use keyspace_events::StoringEvents;
 use large_output::{LargeOutput, Unsent};
+use large_pops::LargePops;
+pub use large_pops::large_pop_bytes;
 pub use login::{Confirmation, Credentials, Login};
 use script_window::ScriptWindow;
 pub use state::{Barrier, Event, Obstacle, State};
@@ -219,6 +222,7 @@ pub struct Clients {
     /// Bytes of pushes that the sockets of all clients have not accepted yet, except large ones.
     pushed_bytes: usize,
     large: LargeOutput,
+    pops: LargePops,
     /// The number of clients over the backpressure threshold.
     behind: usize,
     /// Turns so far.

@@ -53,6 +53,8 @@ pub enum Obstacle {
     Barrier { commands: usize },
     /// `CLIENT PAUSE` or `DEBUG SLEEP` is in force.
     Pause,
+    /// The command may pop a large element, and waits for memory; see [`super::large_pops`].
+    LargePop,
 }
 
 /// What a blocked command waits for, apart from its timeout.
@@ -150,6 +152,7 @@ impl Client {
                 format!("blocked in {}", self.profile.last_command.to_ascii_uppercase())
             }
             State::Parked(Obstacle::Pause) => "blocked in CLIENT PAUSE".to_owned(),
+            State::Parked(Obstacle::LargePop) => "waiting to pop a large element".to_owned(),
             _ if self.is_behind => "not reading its replies".to_owned(),
             _ => "waiting for earlier commands".to_owned(),
         }
@@ -175,7 +178,10 @@ impl Clients {
         let parked = &mut client.parked;
         if parked.requests.is_empty() {
             parked.is_caused_by_client = client.is_behind
-                || matches!(client.state, State::Blocked { .. } | State::Parked(Obstacle::Pause));
+                || matches!(
+                    client.state,
+                    State::Blocked { .. } | State::Parked(Obstacle::Pause | Obstacle::LargePop)
+                );
         } else if client.state == State::Scheduled {
             // The commands now wait only for the turns of other clients.
             totals.reassign(parked, false);
@@ -276,6 +282,20 @@ impl Clients {
         }
     }
 
+    /// Releases a connection whose pop has waited for memory. A client that has closed its side has
+    /// probably timed out, so nothing is popped for it.
+    pub(super) fn resume_pop(&mut self, id: ClientId, effects: &mut Vec<Effect>) {
+        if let Some(client) = self.find(id)
+            && client.state == State::Parked(Obstacle::LargePop)
+        {
+            client.state = State::Parked(Obstacle::EarlierReads);
+            if client.is_half_closed {
+                self.close(id, effects);
+            }
+            self.schedule_if_free(id);
+        }
+    }
+
     /// Removes and returns a connection's parked commands, to route or to drop them.
     pub fn take_parked(&mut self, id: ClientId) -> Requests {
         let Some((client, totals)) = self.with_parked_bytes(id) else { return Requests::default() };
@@ -291,8 +311,12 @@ impl Clients {
     /// backpressure threshold. A slow client must not stop the node from reading other sockets.
     pub fn reassign_parked(&mut self, id: ClientId, is_paused: bool) {
         if let Some((client, totals)) = self.with_parked_bytes(id) {
-            let is_caused_by_client =
-                client.is_behind || client.blocked_on().is_some() || is_paused;
+            let is_caused_by_client = client.is_behind
+                || matches!(
+                    client.state,
+                    State::Blocked { .. } | State::Parked(Obstacle::LargePop)
+                )
+                || is_paused;
             totals.reassign(&mut client.parked, is_caused_by_client);
         }
     }

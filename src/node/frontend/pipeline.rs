@@ -15,10 +15,10 @@ use super::gate::{Gate, awaits_messages, gate, is_watch};
 use super::resolved::{Resolved, resolve};
 use super::transaction::has_write;
 use super::{Frontend, access};
-use crate::kv::dispatch::{ReadMode, Task, Trait, during};
+use crate::kv::dispatch::{Flags, ReadMode, Task, Trait, during};
 use crate::limits;
 use crate::node::backend::Backend;
-use crate::node::clients::{Client, Clients, Login, Obstacle, State};
+use crate::node::clients::{Client, Clients, Login, Obstacle, State, large_pop_bytes};
 use crate::node::effect::Effect;
 use crate::node::requests::Requests;
 use crate::proto::message::GrowthRefusal;
@@ -201,12 +201,17 @@ impl Frontend {
         // command may change that, for example by logging in.
         let mut skips_gate =
             is_node_usual && client.login != Login::Rejected && client.barrier.is_none();
+        let may_pop_large = has_write && backend.replica.store().largest_value_bytes() > 0;
         for (position, request) in places.clone().zip(resolved) {
             let rest = position..places.end;
             if request.needs_budget() && self.lacks_budget(backend, request)
                 || !skips_gate && awaits_subscriptions(backend, id, request)
             {
                 return backend.clients.postpone(id, (batch, rest), &mut backend.notices, effects);
+            }
+            if may_pop_large && !reserve_reply(backend, id, request) {
+                let (obstacle, notices) = (Obstacle::LargePop, &mut backend.notices);
+                return backend.clients.park(id, (batch, rest), obstacle, notices, effects);
             }
             if let Resolved::Command(command, args) = request
                 && skips_gate
@@ -264,6 +269,28 @@ fn awaits_subscriptions(backend: &Backend, id: ClientId, request: &Resolved<'_>)
         _ => None,
     };
     backend.subscriptions.has_unfinished_changes() && backend.subscriptions.delays(id, call)
+}
+
+/// Reserves memory for the large elements that a command may pop. Returns `false` if it must wait.
+#[cold]
+fn reserve_reply(backend: &mut Backend, id: ClientId, request: &Resolved<'_>) -> bool {
+    let (call, may_block) = match request {
+        Resolved::Command(command, args) => ((*command, *args), true),
+        Resolved::InSession(mark, command, args) => ((*command, *args), mark.session.is_pooled()),
+        _ => return true,
+    };
+    let Some(client) = backend.clients.get(id) else { return true };
+    let (store, scope) = (backend.replica.store(), client.scope());
+    let bytes: usize = match &client.block.transaction {
+        Some(queued) if request.has(Trait::RunsTransaction) => {
+            queued.valid_commands().map(|call| large_pop_bytes(store, scope, call)).sum()
+        }
+        Some(_) => 0,
+        // A waiter reserves memory for each of its attempts.
+        None if may_block && call.0.flags.contains(Flags::BLOCKING) => 0,
+        None => large_pop_bytes(store, scope, call),
+    };
+    bytes == 0 || backend.clients.reserve_pop(id, bytes)
 }
 
 /// A proxy numbers only the `EXEC` of a transaction. If `MULTI` is refused, the commands after it

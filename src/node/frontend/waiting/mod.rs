@@ -118,6 +118,9 @@ impl Waits {
         is_stopping: bool,
         effects: &mut Vec<Effect>,
     ) {
+        if backend.clients.has_large_pops() {
+            self.blocking.wake(backend.clients.grant_pops(effects));
+        }
         if !self.is_idle() || !self.timers.is_empty() || !backend.clients.attempts.is_empty() {
             self.end_waits(data, backend, now, is_stopping, effects);
         }

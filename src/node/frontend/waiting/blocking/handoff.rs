@@ -90,7 +90,11 @@ impl Waiters {
             let waiter = &self.by_client[&id];
             // An earlier read of its connection must not be overtaken.
             let is_free = backend.clients.get(id).is_some_and(|client| client.reading == 0);
-            if waiter.until > now && is_free && backend.clients.awaits(waiter.origin) {
+            if waiter.until > now
+                && is_free
+                && backend.clients.awaits(waiter.origin)
+                && self.reserve_reply(timers, backend, now, id)
+            {
                 self.update(timers, id, |it| (it.is_attempting, it.is_handed_off) = (true, true));
                 self.by_client[&id].route(data, backend, now, true, effects);
             }

@@ -37,7 +37,7 @@ use crate::kv::commands::collections::blocking::{Retry, Wanted, with_wait};
 use crate::kv::dispatch::CommandArgs;
 use crate::kv::dispatch::logged::Owned;
 use crate::node::backend::{Backend, notes};
-use crate::node::clients::{Client, Clients, Event, Origin};
+use crate::node::clients::{Client, Clients, Event, Origin, large_pop_bytes};
 use crate::node::effect::Effect;
 use crate::node::frontend::data::{DataPath, KEY_EXISTS, probe};
 use crate::node::replies::SILENCE;
@@ -116,7 +116,9 @@ impl Waiters {
         self.insert(timers, id, waiter);
         if only_joins {
             self.joined.push(id);
-        } else if is_half_closed || !begin_probe(data, backend, now, origin, sent) {
+        } else if (is_half_closed || !begin_probe(data, backend, now, origin, sent))
+            && self.reserve_reply(timers, backend, now, id)
+        {
             data.route(backend, now, origin, sent, in_batch, effects);
         }
         true
@@ -274,6 +276,10 @@ impl Waiters {
                     if !self.is_handed_off(id) {
                         self.attempt(timers, data, backend, now, (id, false), effects);
                     }
+                    // If it waits for memory, the later waiters of its class wait too.
+                    if self.by_client.get(&id).is_some_and(|waiter| !waiter.is_attempting) {
+                        break;
+                    }
                 }
             }
         }
@@ -291,12 +297,47 @@ impl Waiters {
         if !self.by_client[&id].is_attempting {
             self.update(timers, id, |waiter| waiter.is_attempting = true);
         }
-        let waiter @ Waiter { origin, command, .. } = &self.by_client[&id];
+        let Waiter { origin, command, .. } = &self.by_client[&id];
         let (origin, sent) = (*origin, (command.spec, command.args()));
         if !backend.clients.awaits(origin) {
             self.remove(timers, id);
-        } else if !(may_probe && begin_probe(data, backend, now, origin, sent)) {
-            waiter.route(data, backend, now, false, effects);
+        } else if !(may_probe && begin_probe(data, backend, now, origin, sent))
+            && self.reserve_reply(timers, backend, now, id)
+        {
+            self.by_client[&id].route(data, backend, now, false, effects);
+        }
+    }
+
+    /// Reserves memory for the large element that an attempt may pop. If there is none, it returns
+    /// `false`, and the waiter stays in its queues until [`Waiters::wake`] or its timeout.
+    fn reserve_reply(
+        &mut self,
+        timers: &mut Timers,
+        backend: &mut Backend,
+        now: Instant,
+        id: ClientId,
+    ) -> bool {
+        let Waiter { origin, command, .. } = &self.by_client[&id];
+        let sent = (command.spec, command.args());
+        let bytes = large_pop_bytes(backend.replica.store(), origin.scope, sent);
+        if bytes == 0 || backend.clients.reserve_pop(id, bytes) {
+            return true;
+        }
+        self.update(timers, id, |waiter| {
+            (waiter.is_attempting, waiter.waker) = (false, None);
+            if !waiter.has_missed {
+                waiter.until = waiter.until.max(now.after(crate::limits::LARGE_POP_RETRY));
+            }
+        });
+        false
+    }
+
+    /// Looks again at the waiters among the clients that have been granted memory.
+    pub(super) fn wake(&mut self, granted: Vec<ClientId>) {
+        for id in granted {
+            if self.by_client.contains_key(&id) {
+                self.mark_classes_of(id);
+            }
         }
     }
 
