@@ -6,14 +6,12 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use super::latencies::Latencies;
 use crate::kv::dispatch::Spec;
 use crate::kv::dispatch::logged;
 use crate::limits;
 use crate::node::clients::{Clients, Origin};
-use crate::proto::args::Args;
+use crate::proto::args::{Args, push_arg};
 use crate::proto::reply::Reply;
 use crate::types::ClusterTime;
 
@@ -23,7 +21,9 @@ struct Entry {
     id: i64,
     at: ClusterTime,
     took: Duration,
-    arguments: Vec<Bytes>,
+    /// Encoded in one buffer, because under load every command waits long enough to get an entry.
+    arguments: Vec<u8>,
+    argument_count: u32,
     address: String,
     name: String,
 }
@@ -107,8 +107,8 @@ impl Slowlog {
         let (address, name) = client.unwrap_or_default();
         let id = self.next_id;
         self.next_id += 1;
-        let arguments = shortened(command, args);
-        self.entries.push_front(Entry { id, at, took, arguments, address, name });
+        let (argument_count, arguments) = shortened(command, args);
+        self.entries.push_front(Entry { id, at, took, arguments, argument_count, address, name });
         self.entries.truncate(self.max_len);
     }
 
@@ -133,11 +133,12 @@ impl Slowlog {
     /// `SLOWLOG GET`: the newest `count` first.
     pub fn entries(&self, count: usize) -> Reply {
         let entry = |entry: &Entry| {
+            let arguments = Args::new(entry.argument_count, &entry.arguments);
             Reply::Array(vec![
                 Reply::Integer(entry.id),
                 Reply::Integer((entry.at.0 / 1000) as i64),
                 Reply::Integer(entry.took.as_micros() as i64),
-                Reply::Array(entry.arguments.iter().cloned().map(Reply::Bulk).collect()),
+                Reply::Array(arguments.iter().map(Reply::bulk).collect()),
                 Reply::bulk(entry.address.as_bytes()),
                 Reply::bulk(entry.name.as_bytes()),
             ])
@@ -221,32 +222,33 @@ impl Slowlog {
 
 /// Truncates a command for the slow log, with Redis's limits and wording. A transaction keeps only
 /// its name, because its arguments are an internal encoding.
-fn shortened(command: &Spec, args: Args<'_>) -> Vec<Bytes> {
+fn shortened(command: &Spec, args: Args<'_>) -> (u32, Vec<u8>) {
+    let mut encoded = Vec::with_capacity(args.encoded().len().min(1024));
     if logged::is_exec(command.code) {
-        return vec![Bytes::from_static(b"EXEC")];
+        push_arg(&mut encoded, b"EXEC");
+        return (1, encoded);
     }
     let count = args.len();
     let shown =
         if count > limits::SLOWLOG_ARGUMENTS { limits::SLOWLOG_ARGUMENTS - 1 } else { count };
-    let arg = |arg: &[u8]| {
-        if arg.len() <= limits::SLOWLOG_ARGUMENT_BYTES {
-            return Bytes::copy_from_slice(arg);
+    for arg in args.iter().take(shown) {
+        match arg.split_at_checked(limits::SLOWLOG_ARGUMENT_BYTES) {
+            None | Some((_, [])) => push_arg(&mut encoded, arg),
+            Some((kept, cut)) => {
+                let more = format!("... ({} more bytes)", cut.len());
+                push_arg(&mut encoded, &[kept, more.as_bytes()].concat());
+            }
         }
-        let (kept, cut) = arg.split_at(limits::SLOWLOG_ARGUMENT_BYTES);
-        let more = format!("... ({} more bytes)", cut.len());
-        Bytes::from([kept, more.as_bytes()].concat())
-    };
-    let mut arguments: Vec<Bytes> = args.iter().take(shown).map(arg).collect();
-    if shown < count {
-        arguments.push(Bytes::from(format!("... ({} more arguments)", count - shown)));
     }
-    arguments
+    if shown < count {
+        push_arg(&mut encoded, format!("... ({} more arguments)", count - shown).as_bytes());
+    }
+    (count.min(limits::SLOWLOG_ARGUMENTS) as u32, encoded)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::args::push_arg;
 
     fn noted(slowlog: &mut Slowlog, second: u64, took_ms: u64, arguments: &[&str]) {
         let (mut encoded, mut clients) = (Vec::new(), Clients::default());
@@ -301,10 +303,11 @@ mod tests {
         arguments.resize(40, "k");
         let mut slowlog = Slowlog::default();
         noted(&mut slowlog, 1, 50, &arguments);
-        let arguments = &slowlog.entries[0].arguments;
+        let entry = &slowlog.entries[0];
+        let arguments: Vec<_> = Args::new(entry.argument_count, &entry.arguments).iter().collect();
         assert_eq!(arguments.len(), 32);
         assert!(arguments[1].ends_with(b"x... (2 more bytes)"));
-        assert_eq!(&arguments[31][..], b"... (9 more arguments)");
+        assert_eq!(arguments[31], b"... (9 more arguments)");
     }
 
     #[test]
