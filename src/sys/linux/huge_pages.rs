@@ -85,6 +85,7 @@ pub(super) fn take() -> Option<*mut u8> {
 ///
 /// # Safety
 /// `buffer` came from [`take`], and is no longer used.
+#[inline(never)]
 pub(super) unsafe fn give(buffer: *mut u8) {
     let index = (buffer.addr() - BASE.load(Ordering::Relaxed)) / HUGE_BYTES;
     buffers().used &= !(1 << index);

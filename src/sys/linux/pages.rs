@@ -64,7 +64,7 @@ impl StorePages {
 
 /// Schedules the release of the free pages that have not been needed since the last call.
 pub(crate) fn end_interval() {
-    with_heap(|heap| heap.runs.end_interval());
+    with_heap(Heap::end_interval);
 }
 
 /// The size of the heap's free pages that have not been returned to the operating system.
@@ -122,6 +122,21 @@ fn take(layout: Layout) -> Option<(*mut u8, bool)> {
     Some((ptr::with_exposed_provenance_mut(address), is_zero))
 }
 
+/// Allocates from the first source that has memory for this layout.
+///
+/// # Safety
+/// The layout is not empty.
+#[inline(never)]
+unsafe fn take_anywhere(layout: Layout) -> *mut u8 {
+    huge_pages::is_wanted(layout)
+        .then(huge_pages::take)
+        .flatten()
+        .or_else(|| prepared::take(layout))
+        .or_else(|| Some(take(layout)?.0))
+        // SAFETY: the caller's promise is passed on.
+        .unwrap_or_else(|| unsafe { System.alloc(layout) })
+}
+
 /// Frees an allocation on any thread.
 ///
 /// # Safety
@@ -150,20 +165,15 @@ fn is_ours(pointer: *mut u8) -> bool {
 // Both check the alignment. Everything else goes to the system allocator, which only ever receives
 // its own pointers.
 unsafe impl GlobalAlloc for StorePages {
+    #[inline(never)]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        if huge_pages::is_wanted(layout)
-            && let Some(buffer) = huge_pages::take()
+        if layout.size() <= PAGE_BYTES
+            && let Some((memory, _)) = take(layout)
         {
-            return buffer;
+            return memory;
         }
-        if let Some(block) = prepared::take(layout) {
-            return block;
-        }
-        match take(layout) {
-            Some((memory, _)) => memory,
-            // SAFETY: the caller's promise is passed on.
-            None => unsafe { System.alloc(layout) },
-        }
+        // SAFETY: the caller's promise is passed on.
+        unsafe { take_anywhere(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
@@ -178,6 +188,7 @@ unsafe impl GlobalAlloc for StorePages {
         memory
     }
 
+    #[inline(never)]
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         if is_ours(pointer) {
             // SAFETY: it came from the heap, and the caller is done with it.

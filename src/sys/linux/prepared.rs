@@ -79,6 +79,7 @@ pub(super) fn take(layout: Layout) -> Option<*mut u8> {
 ///
 /// # Safety
 /// `start` came from the C allocator with this layout, and is no longer used.
+#[inline(never)]
 pub(super) unsafe fn give(start: *mut u8, layout: Layout) {
     let freed = Block { start, layout, resident_bytes: 0 };
     if layout.size() < MAPPED_BYTES || layout.align() > 1 || WANTED_BYTES.get() < MAPPED_BYTES {
