@@ -23,6 +23,9 @@ const LARGEST_BYTES: usize = limits::COMMAND_BYTES - 100;
 /// A longer command is logged in parts, and then the step that strace shows like this runs it.
 const UNSPLIT_BYTES: usize = 1152 * KIB;
 const RUN_STEP: &str = r"0\0\0\0(\0\0\0\1\0\0\0\0\0\0\0";
+/// A blocking command is one entry at any size. These identify its WAL write and its reply.
+const POP_KEY: &str = "jobs:urgent";
+const POP_REPLY: &str = r"$4\r\njobs\r\n";
 
 const WRITES: usize = 100;
 /// strace reads the clock before the call returns, and the test reads the same clock after the
@@ -121,6 +124,8 @@ fn path_of(descriptor: &str) -> &str {
 /// What a single node has done for a series of writes.
 struct Trace {
     sizes: Vec<usize>,
+    /// The size of the keys in the `BLPOP` that follows those writes.
+    pop_bytes: usize,
     calls: Vec<Call>,
     logged: String,
 }
@@ -147,11 +152,18 @@ impl Trace {
             let (first, rest) = value.split_at(limits::VALUE_BYTES.min(*size));
             assert_eq!(client.must(&["MSET", &key(number), first, "rest", rest]), Reply::ok());
         }
+        // The rest of the command holds the lengths of its keys.
+        let (pop_bytes, long_key) = (largest - KIB, "k".repeat(limits::KEY_BYTES));
+        let mut pop = vec!["BLPOP", POP_KEY];
+        pop.extend(std::iter::repeat_n(long_key.as_str(), pop_bytes / long_key.len()));
+        pop.extend([&long_key[..pop_bytes % long_key.len()], "jobs", "0"]);
+        assert_eq!(client.must(&["RPUSH", "jobs", "mail"]), Reply::Integer(1));
+        assert_eq!(client.must(&pop), Reply::Array(vec![Reply::bulk("jobs"), Reply::bulk("mail")]));
         drop(client);
         // The node cannot exit before strace has recorded its earlier calls.
         cluster.nodes[0].signal(Signal::TERM);
         assert!(cluster.nodes[0].wait(WAIT_TIMEOUT).success());
-        Trace { sizes, calls: strace::calls(&prefix), logged: cluster.nodes[0].logged() }
+        Trace { sizes, pop_bytes, calls: strace::calls(&prefix), logged: cluster.nodes[0].logged() }
     }
 
     fn named(&self, prefix: &str) -> impl DoubleEndedIterator<Item = &Call> {
@@ -183,7 +195,16 @@ impl Trace {
             assert!(write.result().parse::<usize>().unwrap() > *size, "a write has all its values");
             (*size, write, *reply)
         });
-        commands.collect()
+        commands.chain([self.pop()]).collect()
+    }
+
+    /// The same for the `BLPOP`, which is the largest single entry.
+    fn pop(&self) -> (usize, &Call, &Call) {
+        let write = self.log_writes().into_iter().find(|it| it.line.contains(POP_KEY));
+        let write = write.expect("a WAL write has the pop");
+        assert!(write.result().parse::<usize>().unwrap() > self.pop_bytes, "the pop is one write");
+        let reply = self.calls.iter().find(|it| it.line.contains(POP_REPLY));
+        (self.pop_bytes, write, reply.expect("the pop was answered"))
     }
 
     /// When the first sync of the file that began after this write returned.
