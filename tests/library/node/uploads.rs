@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use raftkv::node::Input;
 use raftkv::proto::reply_decoder::Value;
-use raftkv::sim::script::Kind;
+use raftkv::sim::script::{Kind, Settings};
 use raftkv::sim::{Cluster, Connection};
-use raftkv::types::ServerId;
+use raftkv::types::{DiskSpace, LogSpace, ServerId};
 
 use super::slow_links::with_delay;
-use super::values::{await_replies, bootstrapped, bulk, followers, ok};
+use super::values::{ask, await_replies, bootstrapped, bootstrapped_with, bulk, followers, ok};
 
 const SECOND: Duration = Duration::from_secs(1);
 const BYTES: i64 = 3_000_000;
@@ -34,6 +35,44 @@ fn assert_all_hold(cluster: &mut Cluster, length: i64) {
         assert_eq!(cluster.call(id, "STRLEN report"), Value::Integer(length));
         assert_eq!(info(cluster, id, "upload_bytes"), 0);
     }
+}
+
+#[track_caller]
+fn assert_error(reply: &Value, part: &str) {
+    assert!(matches!(reply, Value::Error(text) if text.contains(part)), "{reply:?}");
+}
+
+/// Reports to every node that its disk is full, with a reserve that never shrinks. The leader comes
+/// last, so that it does not hand over.
+fn fill_disks(cluster: &mut Cluster, leader: ServerId, entry_bytes: u64) {
+    let room = LogSpace { state: DiskSpace::Scarce, entry_bytes };
+    for id in followers(cluster, leader) {
+        cluster.give(id, Input::LogRoom { room });
+    }
+    cluster.run_until(SECOND, "a refusal", |it| {
+        it.node(leader).unwrap().raft().growth_refusal().is_some()
+    });
+    cluster.give(leader, Input::LogRoom { room });
+    cluster.run_for(SECOND / 5);
+}
+
+/// A `DEL` of `report` and of this many bytes of missing keys.
+fn deletion(bytes: usize) -> String {
+    format!("DEL report{}", format!(" {}", "k".repeat(50_000)).repeat(bytes / 50_000))
+}
+
+/// The commands that store their last argument as `report`.
+const SETTERS: &[&str] = &[
+    "SET report",
+    #[cfg(feature = "lua")]
+    "EVAL return(redis.call('set',KEYS[1],ARGV[1])) 1 report",
+];
+
+/// Starts a script that takes about this long in the simulator.
+#[cfg(feature = "lua")]
+fn start_script(cluster: &mut Cluster, id: ServerId, seconds: u64) {
+    let client = cluster.connect(id);
+    cluster.send(client, &[&format!("EVAL for\ti=1,{}\tdo\tend 0", seconds * 512_000)]);
 }
 
 #[test]
@@ -186,4 +225,113 @@ fn an_ordinary_session_keeps_a_long_popped_element_until_it_is_acknowledged() {
     assert!(cluster.call(other, &pop) == bulk(&job));
     assert_eq!(cluster.call(other, &format!("SESSION DO {session} 2 2 SET done 1")), ok());
     assert!(info(&mut cluster, other, "client_session_bytes") < 100);
+}
+
+#[test]
+fn full_disks_take_a_long_deletion_and_spend_no_space_on_refused_writes() {
+    for is_forwarded in [false, true] {
+        let (mut cluster, leader) = bootstrapped(1);
+        let id = if is_forwarded { followers(&cluster, leader)[0] } else { leader };
+        assert_eq!(cluster.call(id, "SET report title"), ok());
+        fill_disks(&mut cluster, leader, 4_000_000);
+        let logged = |it: &Cluster| it.node(leader).unwrap().raft().log().bytes();
+        for command in SETTERS {
+            let before = logged(&cluster);
+            let reply = cluster.call(id, &format!("{command} {}", "x".repeat(1_500_000)));
+            assert_error(&reply, "MISCONF");
+            assert!(logged(&cluster) < before + 10_000, "{command}");
+        }
+        assert_eq!(cluster.call(id, &deletion(1_500_000)), Value::Integer(1));
+    }
+}
+
+#[test]
+fn an_upload_that_may_add_data_ends_when_the_disks_fill() {
+    for command in SETTERS {
+        let (mut cluster, leader) = with_delay(1000);
+        let client = start(&mut cluster, leader, command);
+        fill_disks(&mut cluster, leader, 20_000_000);
+        assert_error(&await_replies(&mut cluster, client, 1)[0], "MISCONF");
+        assert!(cluster.node(leader).unwrap().raft().log().bytes() < BYTES as usize);
+        assert_all_hold(&mut cluster, 0);
+    }
+}
+
+#[test]
+#[cfg(feature = "lua")]
+fn a_busy_leader_keeps_the_upload_of_a_reachable_node() {
+    let (mut cluster, leader) = with_delay(1000);
+    let [gateway, _] = followers(&cluster, leader);
+    let client = start(&mut cluster, gateway, "SET report");
+    // An idle leader would drop the upload after 5.5 s without a part.
+    start_script(&mut cluster, leader, 8);
+    let (started, mut held) = (cluster.now(), 0);
+    while held < BYTES - 500_000 {
+        cluster.run_for(SECOND / 20);
+        let before = std::mem::replace(&mut held, info(&mut cluster, gateway, "upload_bytes"));
+        assert!(held >= before, "the upload started over");
+        assert!(cluster.now().since(started) < 20 * SECOND, "the upload is stuck");
+    }
+    assert!(cluster.now().since(started) > 7 * SECOND, "the script was too short");
+    assert_eq!(await_replies(&mut cluster, client, 1), [ok()]);
+    assert_all_hold(&mut cluster, BYTES);
+}
+
+/// The client has given up, and may send the command again.
+#[test]
+#[cfg(feature = "lua")]
+fn an_upload_does_not_run_if_its_connection_closes_during_a_long_script() {
+    for is_forwarded in [false, true] {
+        let (mut cluster, leader) = with_delay(1000);
+        let id = if is_forwarded { followers(&cluster, leader)[0] } else { leader };
+        start(&mut cluster, id, "APPEND report");
+        start_script(&mut cluster, leader, 3);
+        cluster.run_for(SECOND * 3 / 2);
+        // The upload came through the node's first connection.
+        let client = raftkv::types::ClientId { slot: 0, generation: 1 };
+        cluster.give(id, Input::ClientGone { client });
+        assert_all_hold(&mut cluster, 0);
+    }
+}
+
+#[test]
+fn an_upload_is_refused_when_the_limit_falls_below_it() {
+    let (mut cluster, leader) = with_delay(1000);
+    let [gateway, _] = followers(&cluster, leader);
+    // In the simulator, only a transaction can exceed the lowest limit.
+    let (client, line) =
+        (cluster.connect(gateway), format!("SET report {}", "x".repeat(6_400_000)));
+    for line in ["MULTI", line.as_str(), line.as_str()] {
+        assert!(matches!(ask(&mut cluster, client, &[line])[..], [Value::Simple(_)]));
+    }
+    cluster.send(client, &["EXEC"]);
+    cluster.run_for(SECOND);
+    assert!(info(&mut cluster, gateway, "upload_bytes") > 0);
+    cluster.set_large_command_memory(leader, 0);
+    assert_error(&await_replies(&mut cluster, client, 1)[0], "limits.large_command_memory");
+    assert_all_hold(&mut cluster, 0);
+}
+
+#[test]
+fn a_node_in_a_long_replay_refuses_an_upload_and_takes_it_afterwards() {
+    // A node applies one command per turn, and needs about five seconds for this log.
+    let settings = Settings { turn_work: 1, turn_us: 8000, ..Cluster::calm() };
+    let (mut cluster, leader) = bootstrapped_with(1, settings);
+    let ([id, _], client) = (followers(&cluster, leader), cluster.connect(leader));
+    let applied = |it: &Cluster| it.node(id).unwrap().status().last_applied;
+    let setup = applied(&cluster);
+    for _ in 0..30 {
+        ask(&mut cluster, client, &["INCR orders"; 20]);
+    }
+    cluster.converge(SECOND);
+    cluster.kill(id);
+    cluster.start(id);
+    cluster.run_until(2 * SECOND, "the start of the replay", |it| applied(it) >= setup);
+    // The first arrives before the node knows that the replay is long.
+    let line = format!("APPEND report {}", "x".repeat(1_200_000));
+    for _ in 0..2 {
+        assert_error(&cluster.call(id, &line), "LOADING");
+    }
+    assert_all_hold(&mut cluster, 0);
+    assert_eq!(cluster.call(id, &line), Value::Integer(1_200_000));
 }
