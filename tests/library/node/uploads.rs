@@ -335,3 +335,25 @@ fn a_node_in_a_long_replay_refuses_an_upload_and_takes_it_afterwards() {
     assert_all_hold(&mut cluster, 0);
     assert_eq!(cluster.call(id, &line), Value::Integer(1_200_000));
 }
+
+#[test]
+fn deletions_continue_on_full_disks_as_far_as_they_fit_the_reserve_together() {
+    for (reserve_bytes, fits_one) in [(4_500_000, true), (1_000_000, false)] {
+        let (mut cluster, leader) = with_delay(1000);
+        assert_eq!(cluster.call(leader, "SET report title"), ok());
+        let clients = [3_000_000, 4_000_000].map(|bytes| {
+            let client = cluster.connect(leader);
+            cluster.send(client, &[&deletion(bytes)]);
+            client
+        });
+        cluster.run_for(SECOND / 2);
+        fill_disks(&mut cluster, leader, reserve_bytes);
+        let [shorter, longer] = clients.map(|it| await_replies(&mut cluster, it, 1).remove(0));
+        assert_error(&longer, "smaller commands");
+        match fits_one {
+            true => assert_eq!(shorter, Value::Integer(1)),
+            false => assert_error(&shorter, "smaller commands"),
+        }
+        assert_all_hold(&mut cluster, if fits_one { 0 } else { 5 });
+    }
+}
