@@ -28,6 +28,7 @@ use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
+use crate::node::replica::Replica;
 use crate::node::replies::refusal;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
@@ -36,6 +37,10 @@ use crate::types::{Identity, Instant, ServerId};
 
 /// Stands for an upload's number in the steps that belong to no client.
 const UPKEEP: u64 = 0;
+
+const EXCEEDS_RESERVE: &str = "MISCONF too many of the nodes' disks are full, and this command does \
+                               not fit the log's reserve: delete in smaller commands, or free disk \
+                               space";
 
 /// A command that has not been sent completely.
 #[derive(Debug)]
@@ -216,17 +221,7 @@ impl Uploader {
             );
         }
         if replica.raft().growth_refusal() == Some(GrowthRefusal::Disk) {
-            // A script that may be refused, or a deletion that cannot be logged completely, would only
-            // take the space of other deletions.
-            let fits = |bytes| {
-                bytes < limits::LOG_SCARCE_BYTES as usize && replica.raft().has_space_for(bytes)
-            };
-            self.refuse(
-                |it| it.has_script || !fits(it.unsent_bytes()),
-                &refusal(GrowthRefusal::Disk),
-                clients,
-                effects,
-            );
+            self.spare_reserve(replica, clients, effects);
         }
         let store = replica.store();
         let is_complete = |it: &Outgoing| store.uploads().complete(it.head.id).is_some();
@@ -246,6 +241,31 @@ impl Uploader {
             if let Some(bytes) = backend.take_unlogged_limit() {
                 gateway.push_step(now, UPKEEP, UploadStep::Limit(bytes), false, None);
             }
+        }
+    }
+
+    /// With full disks, ends the uploads that would only take the space of other deletions: those that
+    /// may add data, and then the longest ones until the rest can be logged completely.
+    fn spare_reserve(
+        &mut self,
+        replica: &Replica,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.refuse(
+            |it| it.grows || it.has_script,
+            &refusal(GrowthRefusal::Disk),
+            clients,
+            effects,
+        );
+        let fits = |bytes: usize| {
+            bytes < limits::LOG_SCARCE_BYTES as usize && replica.raft().has_space_for(bytes)
+        };
+        while !fits(self.queue.iter().map(Outgoing::unsent_bytes).sum())
+            && let Some(longest) = self.queue.iter().max_by_key(|it| it.unsent_bytes())
+        {
+            let (id, reply) = (longest.head.id, Reply::Error(EXCEEDS_RESERVE.into()));
+            self.refuse(|it| it.head.id == id, &reply, clients, effects);
         }
     }
 
