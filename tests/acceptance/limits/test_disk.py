@@ -244,3 +244,11 @@ def test_write_that_fits_does_not_wait_for_the_next_log_file(new_cluster, engine
         for _ in range(14):
             assert node.call("SET", "report", b"v" * 100 * KIB) == "OK"
         assert list(node.data.glob("log/*.tmp")), "the third log file was not being reserved"
+
+
+def test_a_deletion_may_take_nearly_the_whole_reserve(node_on_disk):
+    node = node_on_disk(100 * MIB)
+    with pytest.raises(ReplyError, match="MISCONF"):
+        while True:
+            node.call("SET", "report", b"x" * 100_000)
+    assert node.call("DEL", "report", *[b"k" * (MIB // 16)] * 360) == 1

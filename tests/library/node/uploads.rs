@@ -357,3 +357,14 @@ fn deletions_continue_on_full_disks_as_far_as_they_fit_the_reserve_together() {
         assert_all_hold(&mut cluster, if fits_one { 0 } else { 5 });
     }
 }
+
+#[test]
+fn a_deletion_that_exceeds_the_reserve_does_not_block_smaller_ones() {
+    let (mut cluster, leader) = bootstrapped(1);
+    assert_eq!(cluster.call(leader, "SET report title"), ok());
+    fill_disks(&mut cluster, leader, 1_000_000);
+    for id in cluster.ids() {
+        assert_error(&cluster.call(id, &deletion(1_500_000)), "smaller commands");
+    }
+    assert_eq!(cluster.call(leader, &deletion(100_000)), Value::Integer(1));
+}
