@@ -45,6 +45,11 @@ impl LocalSpace {
         self.entry_bytes = self.entry_bytes.saturating_sub(bytes);
     }
 
+    /// A leader appends after its turn's report, and the next report already counts those entries.
+    pub fn note_flushed(&mut self) {
+        self.appended_bytes = 0;
+    }
+
     fn note(&mut self, space: LogSpace) {
         let appended_bytes = std::mem::take(&mut self.appended_bytes);
         (self.state, self.entry_bytes) =

@@ -548,6 +548,9 @@ impl Raft {
         // flush its sockets and start the write in either order.
         if let Some((seq, write)) = self.durability.take_write(now) {
             actions.push(Action::Persist { seq, write });
+            if self.is_leader() {
+                self.disk_space.note_flushed();
+            }
         }
         while let Some(front) = self.withheld.front()
             && self.durability.is_persisted(front.until)

@@ -173,7 +173,7 @@ impl DataPath {
     }
 
     /// Whether a command goes into the log in parts. The attempts of a blocking command never do.
-    /// With full disks, a command stays whole if it can, so that a refused one takes no space.
+    /// With full disks, a script stays whole if it can, so that a refused one takes no space.
     #[inline]
     pub fn needs_upload(
         &self,
@@ -186,7 +186,8 @@ impl DataPath {
             && !command.flags.contains(Flags::BLOCKING)
             && is_logged(backend, origin, command)
             && (args.encoded().len() > limits::COMMAND_BYTES
-                || backend.growth_refusal() != Some(GrowthRefusal::Disk))
+                || backend.growth_refusal() != Some(GrowthRefusal::Disk)
+                || !has_script(command.logged(args)))
     }
 
     /// Like [`DataPath::route`], for a command that needs an upload.
