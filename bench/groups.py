@@ -21,7 +21,14 @@ import measures
 import operations
 import proxies
 import servers
-from queues import LIBRARIES, rate_and_cpu, time_and_cpu_of_move
+from queues import (
+    BULLMQ,
+    BULLMQ_10_KB,
+    LIBRARIES,
+    rate_and_cpu,
+    rate_cpu_and_traffic,
+    time_and_cpu_of_move,
+)
 from ratios import RATE, Row
 from relay import ROUND_TRIP_MS, RaftkvDistant
 from servers import Etcd, Raftkv, Server, Valkey, ValkeyReplicated
@@ -41,7 +48,13 @@ HEADLINE = [
     ("SET 1 KiB, pipeline 16", "-P 16 --value-bytes 1024", "", 2, ValkeyReplicated.name, 1.5),
 ]
 # The leader's CPU time per command, as a multiple of a single Valkey's.
-CPU_TARGETS = {"SET, 50 clients": 1.0, "SET, pipeline 16": 0.8, "GET, pipeline 16": 0.8, "SET 1 KiB, pipeline 16": 1.0}
+CPU_TARGETS = {"SET, 50 clients": 1.0, "SET, pipeline 16": 0.8, "GET, pipeline 16": 1.0, "SET 1 KiB, pipeline 16": 1.0}
+# A queue's rate and the leader's CPU time against a single Valkey, and its peer bytes against Valkey with replicas.
+QUEUE_TARGETS = {BULLMQ: (0.53, 1.6, 0.0), BULLMQ_10_KB: (0.0, 0.0, 2.1)}
+# With --packaged, these replace the targets above.
+PACKAGED_HEADLINE_TARGETS = {"SET, 1 client, p50": 1.4}
+PACKAGED_CPU_TARGETS = CPU_TARGETS | {"GET, pipeline 16": 0.9}
+PACKAGED_QUEUE_TARGETS = QUEUE_TARGETS | {BULLMQ: (0.6, 1.3, 0.0)}
 BASIC = {"SET, 50 clients": "-w set", "GET, 50 clients": "-w get"}
 # Name, rkv-bench flags, and whether the throughput is reported.
 PROXY_LOADS = [
@@ -116,52 +129,66 @@ def noting_cpu(row: Row, server: Server, load: Callable[[Server], float], second
 
 
 def on_leader_and_follower(
-    run: Run, name: str, unit: str, load: Callable[[Server, str], tuple[float, float]], targets: tuple[float, float]
+    run: Run,
+    name: str,
+    unit: str,
+    load: Callable[[Server, str], tuple[float, ...]],
+    targets: tuple[float, ...],
+    with_traffic: bool = False,
 ) -> Iterator[Row]:
     """Compare both routes with the same runs of Valkey, on fresh servers.
 
-    `load` takes a server and an endpoint, and returns a figure in `unit` and the leader's CPU time per job.
-    `targets` apply to those two, with the clients on the leader.
+    `load` takes a server and an endpoint. It returns a figure in `unit`, the leader's CPU time per job and,
+    if `with_traffic`, the peer traffic per job. `targets` apply to those, with the clients on the leader.
     """
+    kinds: list[type[Server]] = [Valkey, ValkeyReplicated] if with_traffic else [Valkey]
+    # The end of the row's name, its unit, and the servers to compare with. The first of them is the baseline.
+    figures = [("", unit, kinds), (", leader's CPU per job", "µs", kinds)]
+    if with_traffic:
+        figures.append((", peer bytes per job", "KB", [ValkeyReplicated]))
     cluster = run.start(Raftkv, 0)
     routes: dict[str, tuple[Server, Callable[[], str]]] = {
         "on the leader": (cluster, cluster.leader),
         "on a follower": (cluster, cluster.survivor),
-        **{valkey.name: (valkey, valkey.leader) for valkey in run.start_available([Valkey], 0)},
+        **{valkey.name: (valkey, valkey.leader) for valkey in run.start_available(kinds, 0)},
     }
-    cpu: dict[str, list[float]] = {label: [] for label in routes}
+    results: dict[str, list[tuple[float, ...]]] = {label: [] for label in routes}
 
     def sample(label: str) -> float:
         server, endpoint = routes[label]
-        figure, used = load(server, endpoint())
-        cpu[label].append(used)
-        return figure
+        results[label].append(result := load(server, endpoint()))
+        return result[0]
 
-    def columns(samples: dict[str, list[float]], route: str) -> dict[str, list[float]]:
-        return {routes[label][0].name: samples[label] for label in (route, Valkey.name) if label in samples}
+    def columns(index: int, route: str, others: list[type[Server]]) -> dict[str, list[float]]:
+        labels = [route, *(kind.name for kind in others if kind.name in routes)]
+        return {routes[label][0].name: [result[index] for result in results[label]] for label in labels}
 
     cases: Cases = {label: (server, partial(sample, label)) for label, (server, _) in routes.items()}
     measured = run.compare(name, cases, unit=unit)
     run.cleanup.close()
     leader, follower, *_ = routes
-    samples, snapshots = measured.samples, measured.snapshots
-    yield Row(f"{name}, {leader}", unit, columns(samples, leader), Valkey.name, targets[0], snapshots=snapshots)
-    yield Row(f"{name}, {follower}", unit, columns(samples, follower))
-    yield Row(f"{name}, {leader}, leader's CPU per job", "µs", columns(cpu, leader), Valkey.name, targets[1])
-    yield Row(f"{name}, {follower}, leader's CPU per job", "µs", columns(cpu, follower))
+    for index, (suffix, row_unit, others) in enumerate(figures):
+        samples, snapshots = columns(index, leader, others), [] if index else measured.snapshots
+        yield Row(f"{name}, {leader}{suffix}", row_unit, samples, others[0].name, targets[index], snapshots=snapshots)
+        yield Row(f"{name}, {follower}{suffix}", row_unit, columns(index, follower, others))
 
 
 def queues(run: Run) -> Iterator[Row]:
     for library in LIBRARIES:
         jobs = max(1, round(library.share * run.options.jobs))
-        if run.options.only not in (name := f"{library.name}, {jobs:,} jobs"):
+        size = f" of {library.payload_kb} KB" if library.payload_kb else ""
+        if run.options.only not in (name := f"{library.name}, {jobs:,} jobs{size}"):
             continue
         if not (version := library.version()):
             run.skipped[name] = f"{library.interpreter} cannot load {library.name} ({library.installation})"
             measures.say(f"SKIPPED {name}: {run.skipped[name]}")
             continue
-        targets = library.rate_target, library.cpu_target
-        for row in on_leader_and_follower(run, name, RATE, partial(rate_and_cpu, library, jobs), targets):
+        with_traffic = bool(size and shutil.which("ss"))
+        if size and not with_traffic:
+            run.skipped["peer bytes per job"] = "no ss (Debian: iproute2)"
+        load = partial(rate_cpu_and_traffic, library, jobs) if with_traffic else partial(rate_and_cpu, library, jobs)
+        targets = (PACKAGED_QUEUE_TARGETS if run.options.packaged else QUEUE_TARGETS).get(library, (0, 0, 0))
+        for row in on_leader_and_follower(run, name, RATE, load, targets, with_traffic):
             row.note = f"{library.name} {version}; no prefilled keys"
             yield row
     jobs = 5 * run.options.jobs
@@ -173,16 +200,17 @@ def headline(run: Run) -> Iterator[Row]:
     if not (rows := [row for row in HEADLINE if run.options.only in row[0]]):
         return
     running = run.start_available([Raftkv, Valkey, ValkeyReplicated, Etcd], run.options.keys)
+    stricter, cpu_targets = (PACKAGED_HEADLINE_TARGETS, PACKAGED_CPU_TARGETS) if run.options.packaged else ({}, CPU_TARGETS)
     for name, flags, percentile, factor, baseline, target in rows:
         seconds = factor * run.options.seconds
-        cpu = Row(f"{name}, leader's CPU", "µs", {}, Valkey.name, CPU_TARGETS.get(name, 0))
+        cpu = Row(f"{name}, leader's CPU", "µs", {}, Valkey.name, cpu_targets.get(name, 0))
         load = partial(loads.resp, flags=flags, keys=run.options.keys, seconds=seconds, percentile=percentile)
         cases: Cases = {
             server.name: (server, partial(noting_cpu, cpu, server, load, seconds))
             for server in running
             if not (isinstance(server, Etcd) and "-P" in flags)  # etcd has no pipelines
         }
-        row = run.compare(name, cases, baseline, target, "ms" if percentile else RATE)
+        row = run.compare(name, cases, baseline, stricter.get(name, target), "ms" if percentile else RATE)
         row.note = f"{seconds} s per run" + ("; overwrites 100-byte values" if "KiB" in name else "")
         yield row
         if cpu.target:

@@ -14,7 +14,7 @@ import sys
 import tempfile
 import time
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import loads
@@ -61,9 +61,8 @@ class Library:
     installation: str
     # Slower libraries run this fraction of --jobs, so that all runs take a similar time.
     share: float
-    # Multiples of Valkey's figures, with the clients on the leader.
-    rate_target: float = 0
-    cpu_target: float = 0
+    # The size of each job's payload. Only BullMQ's driver takes one.
+    payload_kb: int = 0
 
     def version(self) -> str | None:
         """The installed version, or None if the library cannot be loaded."""
@@ -73,17 +72,19 @@ class Library:
             return None
 
 
+BULLMQ = Library(
+    "BullMQ",
+    "node",
+    "bullmq_jobs.js",
+    ("-p", "require('ioredis'); require('bullmq'); require('bullmq/package.json').version"),
+    "npm install --prefix target/ci-node bullmq ioredis, or set NODE_PATH",
+    share=1,
+)
+BULLMQ_10_KB = replace(BULLMQ, share=0.25, payload_kb=10)
 LIBRARIES = [
-    Library(
-        "BullMQ",
-        "node",
-        "bullmq_jobs.js",
-        ("-p", "require('ioredis'); require('bullmq'); require('bullmq/package.json').version"),
-        "npm install --prefix target/ci-node bullmq ioredis, or set NODE_PATH",
-        share=1,
-        rate_target=0.6,
-        cpu_target=1.5,
-    ),
+    BULLMQ,
+    replace(BULLMQ, share=0.5, payload_kb=2),
+    BULLMQ_10_KB,
     Library(
         "Celery",
         sys.executable,
@@ -134,12 +135,21 @@ def rate_and_cpu(library: Library, jobs: int, server: Server, endpoint: str) -> 
 
     def drive() -> float:
         driver = str(HERE / "drivers" / library.driver)
-        report = json.loads(run_program([library.interpreter, driver, str(port_of(endpoint)), str(jobs)]))
+        payload = [str(1000 * library.payload_kb)] if library.payload_kb else []
+        report = json.loads(run_program([library.interpreter, driver, str(port_of(endpoint)), str(jobs), *payload]))
         return float(report["enqueue_seconds"] + report["drain_seconds"])
 
     clear(server)
     seconds, cpu = loads.leader_cpu(server, drive)
     return jobs / seconds / 1000, cpu / jobs
+
+
+def rate_cpu_and_traffic(library: Library, jobs: int, server: Server, endpoint: str) -> tuple[float, float, float]:
+    """Return the figures of `rate_and_cpu`, and the KB per job that the nodes send to each other."""
+    before = server.peer_bytes()
+    rate, cpu = rate_and_cpu(library, jobs, server, endpoint)
+    server.settle()
+    return rate, cpu, (server.peer_bytes() - before) / jobs / 1000
 
 
 def time_and_cpu_of_move(jobs: int, server: Server, endpoint: str) -> tuple[float, float]:

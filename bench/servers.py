@@ -5,6 +5,7 @@ import http.client
 import json
 import os
 import pathlib
+import re
 import shutil
 import signal
 import socket
@@ -171,6 +172,10 @@ class Server:
         """The number of snapshots that a node has completed; counted only for raftkv."""
         return 0
 
+    def peer_bytes(self) -> int:
+        """The bytes that all its processes have sent to each other; counted only for raftkv and Valkey."""
+        return 0
+
     def resident_mib(self):
         """Memory of the process that has most."""
         sizes = []
@@ -216,7 +221,7 @@ class Raftkv(Cluster):
 
     def prepare(self):
         ports = free_ports(9)
-        self.spare_ports = ports[6:]
+        self.peer_ports, self.spare_ports = ports[3:6], ports[6:]
         self.endpoints = [f"127.0.0.1:{port}" for port in ports[:3]]
         text = '[cluster]\nname = "bench"\n'
         for number in range(3):
@@ -245,6 +250,11 @@ class Raftkv(Cluster):
     def snapshots(self, endpoint):
         metrics = ask(endpoint, "RAFT", "REPORT", "METRICS", timeout=30) or ""
         return int(metrics.partition("\nraftkv_snapshots_total ")[2].partition("\n")[0])
+
+    def peer_bytes(self) -> int:
+        ports = " or ".join(f"sport = :{port} or dport = :{port}" for port in self.peer_ports)
+        connections = subprocess.check_output(["ss", "-tinH", ports], text=True)
+        return sum(map(int, re.findall(r"bytes_received:(\d+)", connections)))
 
 
 class RaftkvHttp(Raftkv):
@@ -310,6 +320,9 @@ class Valkey(Server):
 class ValkeyReplicated(Valkey):
     name = "Valkey + 2 replicas"
     replicas = 2
+
+    def peer_bytes(self) -> int:
+        return int(info(self.leader(), "stats")["total_net_repl_output_bytes"])
 
 
 class Redis(Server):

@@ -1,4 +1,5 @@
-// Adds jobs to a new BullMQ queue, then runs them: `node bullmq_jobs.js PORT JOBS`. See ../queues.py.
+// Adds jobs to a new BullMQ queue, then runs them: `node bullmq_jobs.js PORT JOBS [PAYLOAD_BYTES]`.
+// See ../queues.py.
 "use strict";
 
 const assert = require("assert");
@@ -14,10 +15,13 @@ function fail(error) {
   process.exit(1);
 }
 
-const [port, jobs] = process.argv.slice(2).map(Number);
-if (![port, jobs].every((value) => Number.isInteger(value) && value > 0)) {
-  fail("usage: node bullmq_jobs.js PORT JOBS");
+const [port, jobs, payloadBytes] = process.argv.slice(2).map(Number);
+if (![port, jobs, payloadBytes ?? 1].every((value) => Number.isInteger(value) && value > 0)) {
+  fail("usage: node bullmq_jobs.js PORT JOBS [PAYLOAD_BYTES]");
 }
+const filler = randomBytes(payloadBytes ?? 0).toString("base64");
+// Each job has a different payload. JSON omits an undefined one.
+const payloadOf = (number) => payloadBytes && `${number}:${filler}`.slice(0, payloadBytes);
 const connection = { host: "127.0.0.1", port };
 const name = `bench-${randomBytes(4).toString("hex")}`;
 const runs = new Uint32Array(jobs);
@@ -37,14 +41,17 @@ function failOnStall() {
 async function enqueue(queue) {
   const start = performance.now();
   const produce = async () => {
-    while (added < jobs) await queue.add("record", { number: added++ });
+    while (added < jobs) await queue.add("record", { payload: payloadOf(added), number: added++ });
   };
   await Promise.all(Array.from({ length: ADDS_IN_FLIGHT }, produce));
   return (performance.now() - start) / 1000;
 }
 
 async function drain() {
-  const record = async ({ data }) => void runs[data.number]++;
+  const record = async ({ data }) => {
+    assert.ok(data.payload === payloadOf(data.number), "a job has the wrong payload");
+    runs[data.number]++;
+  };
   const worker = new Worker(name, record, { connection, concurrency: CONCURRENCY, autorun: false });
   worker.on("error", fail).on("failed", (_job, error) => fail(error));
   await worker.waitUntilReady();
