@@ -10,8 +10,11 @@ permissions:
 jobs:
   build:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
-    container: rust:1.95-bookworm
+    timeout-minutes: 180
+    container:
+      image: rust:1.95-bookworm
+      # Docker's default filter denies io_uring, so the profile would cover the wrong storage engine.
+      options: --init --security-opt seccomp=unconfined
     steps:
       - uses: actions/checkout@v6
         with:
@@ -23,8 +26,15 @@ jobs:
             echo "the tag is $GITHUB_REF_NAME, but Cargo.toml has version $version" >&2
             exit 1
           fi
-      - run: apt-get update && apt-get install -y python3-venv
-      - run: deploy/release.sh
+      - uses: ./.github/actions/setup
+      - name: Install the programs that train the profile, and build the packages
+        shell: bash
+        run: |
+          source .ci/common.sh
+          install_packages python3-venv wrk
+          install_node_packages --ignore-scripts bullmq@6.9.0 ioredis@6.2.0
+          install_conda_program VALKEY_SERVER valkey-9 valkey-server=9 valkey-server
+          PATH=$PATH:${VALKEY_SERVER%/*} deploy/release.sh
       - uses: actions/upload-artifact@v6
         with:
           name: packages
