@@ -56,13 +56,17 @@ pub(super) fn push(
     head.extend(state.0.to_le_bytes());
     head.push(change as u8);
     let reply = encode_reply_head(reply, &mut head);
-    let mut inner = Vec::with_capacity(4);
-    varint::push(&mut inner, head.len() + reply.len());
-    let mut start = Vec::with_capacity(8 + head.len());
-    varint::push(&mut start, inner.len() + head.len() + reply.len() + writes.len());
-    start.extend(inner.into_iter().chain(head));
+    start_field(&mut head, reply.len());
+    start_field(&mut head, reply.len() + writes.len());
     let writes = buffer::finish(writes);
-    [start.into(), reply, writes.into()].into_iter().for_each(|chunk| outcomes.push(chunk));
+    [head.into(), reply, writes.into()].into_iter().for_each(|chunk| outcomes.push(chunk));
+}
+
+/// Prefixes `head` with the length of a field that consists of it and of `later_bytes` more.
+fn start_field(head: &mut Vec<u8>, later_bytes: usize) {
+    let head_bytes = head.len();
+    varint::push(head, head_bytes + later_bytes);
+    head.rotate_left(head_bytes);
 }
 
 pub(super) fn push_write(writes: &mut Vec<u8>, scope: Scope, code: u16, args: Args<'_>) {

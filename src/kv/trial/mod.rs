@@ -264,7 +264,7 @@ impl Trial {
             forced_error: None,
             cache_hints: Vec::new(),
         });
-        let batch = Batch::decode(payload).expect("it was checked when it arrived");
+        let batch = Batch::decode_again(payload).expect("it was checked when it arrived");
         self.running = Some(Running {
             is_admitted: self.gateways.admit(batch.id) == Verdict::Apply,
             attempt,
@@ -413,7 +413,8 @@ impl Running {
     /// Builds the payload to append: the batch with its substitutes and, unless they go into parts,
     /// with its outcomes.
     fn resolve(&self, mut outcomes: Outcomes, command_set: CommandSet) -> Step {
-        let batch = Batch::decode(&self.attempt.payload).expect("it was checked when it arrived");
+        let batch =
+            Batch::decode_again(&self.attempt.payload).expect("it was checked when it arrived");
         let is_inline = !command_set.has_script_parts()
             || self.attempt.is_disk_full()
             || outcomes.len() <= self.attempt.inline_bytes && batch.len() == 1;
