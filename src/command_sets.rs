@@ -151,4 +151,7 @@ since! {
     /// A command can be logged in parts, and values, commands and replies have the limits of
     /// `limits/sizes.rs`.
     has_large_values,
+    /// A script is logged without the arguments after its keys, and without a reply that only the
+    /// leader needs.
+    abridges_scripts,
 }

@@ -55,6 +55,9 @@ pub(crate) const SCRIPT_EFFECTS_BYTES: usize = 256 * 1024 * 1024;
 pub(crate) const SCRIPT_EFFECTS_BYTES_LOW: usize = 16 * 1024 * 1024;
 /// Each of these defaults is at most the node's memory divided by this.
 pub(crate) const SCRIPT_MEMORY_SHARE: u64 = 8;
+/// The replies of scripts that a node keeps outside the log until their entries are applied. A reply
+/// that does not fit is logged.
+pub(crate) const UNLOGGED_REPLY_BYTES: usize = 4 * 1024 * 1024;
 
 /// Without `limits.max_memory`, the store may use this percentage of the RAM beyond
 /// [`MEMORY_OVERHEAD_BYTES`]. The rest is for fragmentation, snapshots and scripts.

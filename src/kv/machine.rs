@@ -147,7 +147,7 @@ impl StateMachine {
         Task::Apply { index: self.last.index.next(), after }
     }
 
-    pub(super) fn last_term(&self) -> Term {
+    pub(crate) fn last_term(&self) -> Term {
         self.last.term
     }
 

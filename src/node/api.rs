@@ -9,6 +9,7 @@ use super::frontend::{Cause, access, finish_reload, share_report};
 use super::membership::Verdict;
 use super::panics::Panics;
 use super::queues::Queue;
+use super::replica::Omitted;
 use super::status::{Peer, PeersStamp, Status};
 use super::telemetry::Telemetry;
 use super::telemetry::metrics::IntegrityMetrics;
@@ -23,7 +24,7 @@ use crate::proto::entry::Entry;
 use crate::proto::hello::{Hello, HelloRefused};
 use crate::proto::scrub::{ScrubOrder, ScrubStatus};
 use crate::raft::Raft;
-use crate::types::{ClientId, Instant, Lineage, LogIndex, ServerId, WallClock};
+use crate::types::{ClientId, Instant, Lineage, LogIndex, ServerId, Term, WallClock};
 
 impl Node {
     /// Whether a login or a subscription would be decided on the local state now, without a read
@@ -185,6 +186,16 @@ impl Node {
     /// Makes script outcomes of more than `bytes` go into the log in parts of at most that size.
     pub(crate) fn set_part_bytes(&mut self, bytes: usize) {
         self.backend.replica.set_part_bytes(bytes);
+    }
+
+    /// Makes the node record what it leaves out of its entries, for [`Node::take_omissions`].
+    pub(crate) fn record_omissions(&mut self) {
+        self.backend.replica.record_omissions();
+    }
+
+    /// The entries that trials have appended since the last call, and what each one may lack.
+    pub(crate) fn take_omissions(&mut self) -> Vec<((LogIndex, Term), Omitted)> {
+        self.backend.replica.take_omissions()
     }
 
     /// Identifies the machine whose RAM this node shares with others; 0 if it has its own.

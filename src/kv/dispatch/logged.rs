@@ -339,6 +339,22 @@ impl Composite {
         composite
     }
 
+    /// Copies the arguments of a transaction, which may have wrappers, and passes each statement
+    /// through `change`. Returns `None` if the command is not a well-formed transaction.
+    pub(crate) fn mapped<'a>(
+        command: BatchCommand<'a>,
+        change: impl Fn(BatchCommand<'a>) -> BatchCommand<'a>,
+    ) -> Option<Composite> {
+        let exec = Some(sent(command)).filter(|inner| is_exec(inner.code))?;
+        let mut rest = visit_watched(exec.args, |_, _| {})?;
+        let head = command.args.first(command.args.len() - rest.len())?;
+        let mut composite = Composite { count: head.len() as u32, bytes: head.encoded().to_vec() };
+        while !rest.is_empty() {
+            composite.push(change(next_statement(&mut rest)?));
+        }
+        Some(composite)
+    }
+
     /// Allocates space for `commands` whose arguments take `bytes`. Growing step by step would copy
     /// a huge transaction several times in one turn.
     pub(crate) fn reserve(&mut self, commands: usize, bytes: usize) {

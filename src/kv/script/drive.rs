@@ -193,7 +193,15 @@ fn record(
         && let Some(recording) = &mut scripts.recording
     {
         let is_first = recording.outcomes.is_empty();
-        outcome::push(&mut recording.outcomes, before, change, &reply, writes);
+        let omitted = outcome::OMITTED_REPLY;
+        let logged = match &reply {
+            Reply::Encoded(encoded) if encoded.len() < recording.unlogged_reply_bytes => {
+                recording.unlogged_reply = Some(encoded.clone());
+                &omitted
+            }
+            reply => reply,
+        };
+        outcome::push(&mut recording.outcomes, before, change, logged, writes);
         // The host has checked a single script, whose framing does not count.
         if !is_first && recording.outcomes.len() > recording.budget_bytes {
             scripts.stop(Halt::Effects);

@@ -14,6 +14,8 @@ mod lua;
 pub(super) mod outcome;
 mod shebang;
 
+pub use outcome::restore_reply;
+
 pub use crate::kv::state::scripts::{Halt, Limits, Outcomes, Refusal, Timer};
 
 #[cfg(not(feature = "lua"))]

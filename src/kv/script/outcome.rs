@@ -28,6 +28,20 @@ use crate::proto::varint;
 /// A larger write or reply is copied in chunks of this size, over several turns if necessary.
 pub(super) const COPY_BYTES: usize = 1024 * 1024;
 
+/// Stands for a reply that only the leader has. No script returns it, because even a script's nil
+/// is a [`Reply::Encoded`].
+pub(super) const OMITTED_REPLY: Reply = Reply::NilArray;
+
+/// Puts back a reply that the log omits, unless applying the script has resulted in an error.
+#[inline]
+pub fn restore_reply(applied: &mut Reply, unlogged: Option<&Bytes>) {
+    if let Some(encoded) = unlogged
+        && *applied == OMITTED_REPLY
+    {
+        *applied = Reply::Encoded(encoded.clone());
+    }
+}
+
 /// Identifies the state in which a script starts.
 ///
 /// Before command set 5 it is the store's revision, which two different states can share. From then

@@ -108,6 +108,9 @@ pub struct Recording {
     pub refusal: Option<Refusal>,
     /// The error that the next script gets without running.
     pub forced_error: Option<String>,
+    /// A reply of fewer bytes goes to `unlogged_reply` instead of `outcomes`.
+    pub unlogged_reply_bytes: usize,
+    pub unlogged_reply: Option<Bytes>,
     /// For the simulator: the value of [`Environment::last_cached`] for each script, last first.
     pub cache_hints: Vec<Revision>,
 }

@@ -15,7 +15,8 @@
 //!
 //! Every node, the leader included, later applies the `INCR` and then the recorded `SET n 4`.
 //! Because of the replay, the script need not wait for earlier entries to commit.
-//! `node/replica/scripts.rs` decides when trials run, and appends their results.
+//! `node/replica/scripts.rs` decides when trials run, and appends their results. `abridge.rs` leaves
+//! out what no replica needs.
 //!
 //! This is correct only if the trial sees exactly the state that applying the log will produce. A
 //! trial therefore runs commands through the same code, with its own copy of the deduplication
@@ -30,6 +31,7 @@
 //! The cost is that the leader runs the replayed entries and the script's writes twice and also
 //! undoes them, and that its clients cannot read the store until the rollback ends.
 
+mod abridge;
 mod growth;
 pub(crate) mod rerun;
 
@@ -130,6 +132,8 @@ pub struct Attempt {
     /// The largest outcomes that stay in the batch's entry. Larger ones are logged before it, in
     /// parts.
     pub inline_bytes: usize,
+    /// The leader can keep a reply of fewer bytes outside the log. It is 0 for another node's batch.
+    pub unlogged_reply_bytes: usize,
     pub settings: ScriptSettings,
 }
 
@@ -141,9 +145,15 @@ pub enum Step {
     /// The command at this position must have no effect, and fails with this error. The caller must
     /// end the trial, add the command to [`Attempt::voided`] and try the batch again.
     Void(usize, String),
-    /// The batch has run. These are the payload to append, and the outcomes to append before it in
-    /// parts, which are empty if the payload contains them.
-    Resolved(Bytes, Outcomes),
+    /// The batch has run.
+    Resolved {
+        /// The payload to append.
+        payload: Bytes,
+        /// The outcomes to append before it in parts; empty if the payload contains them.
+        outcomes: Outcomes,
+        /// The encoded reply, if the log omits it.
+        reply: Option<Bytes>,
+    },
     /// The batch with its outcomes is too large for an entry. The caller must end the trial and
     /// append this payload, which is the batch without its commands.
     Refused(Bytes),
@@ -257,14 +267,17 @@ impl Trial {
         }
         let is_full = || Refusal { is_disk_full: false, reply: Reply::Error(OUT_OF_MEMORY.into()) };
         let refusal = attempt.refusal.clone().or_else(|| store.is_full().then(is_full));
+        let batch = Batch::decode_again(payload).expect("it was checked when it arrived");
+        let omits_reply = store.command_set().abridges_scripts() && abridge::may_omit_reply(batch);
         store.scripts.recording = Some(Recording {
             outcomes: Outcomes::default(),
             budget_bytes,
             refusal,
             forced_error: None,
+            unlogged_reply_bytes: if omits_reply { attempt.unlogged_reply_bytes } else { 0 },
+            unlogged_reply: None,
             cache_hints: Vec::new(),
         });
-        let batch = Batch::decode_again(payload).expect("it was checked when it arrived");
         self.running = Some(Running {
             is_admitted: self.gateways.admit(batch.id) == Verdict::Apply,
             attempt,
@@ -330,7 +343,7 @@ impl Running {
     ) -> Step {
         let payload = self.attempt.payload.clone();
         if !self.is_admitted {
-            return Step::Resolved(payload, Outcomes::default());
+            return Step::Resolved { payload, outcomes: Outcomes::default(), reply: None };
         }
         let first = self.outcome_bytes.len();
         for (position, command) in commands_of(&payload).enumerate().skip(first) {
@@ -371,7 +384,8 @@ impl Running {
                 .push(recorded - std::mem::replace(&mut self.recorded_bytes, recorded));
         }
         let outcomes = std::mem::take(&mut recording(machine).outcomes);
-        self.resolve(outcomes, machine.command_set())
+        let reply = recording(machine).unlogged_reply.take();
+        self.resolve(outcomes, reply, machine.command_set())
     }
 
     /// Resets the limits for the command at `position`. If the command is void, arranges for it to
@@ -394,8 +408,8 @@ impl Running {
         let is_full = cached_bytes >= store.sizes().command_bytes && store.is_full();
         self.full_sizes = is_full.then(|| (store.used_bytes(), cached_bytes));
         let error = self.attempt.voided.get(&position).cloned();
-        // A void script is normally logged with its own arguments, so that the slow log can show
-        // them. An empty script replaces it if it did not fit the memory limit, if disks are full
+        // A void script is normally logged as itself, so that an older gateway's slow log can show
+        // it. An empty script replaces it if it did not fit the memory limit, if disks are full
         // or if it has caused a panic. Any other void command is always replaced, because only a
         // script can be made to fail through `forced_error`.
         if error.as_deref() == Some(OUT_OF_MEMORY) {
@@ -412,7 +426,12 @@ impl Running {
 
     /// Builds the payload to append: the batch with its substitutes and, unless they go into parts,
     /// with its outcomes.
-    fn resolve(&self, mut outcomes: Outcomes, command_set: CommandSet) -> Step {
+    fn resolve(
+        &self,
+        mut outcomes: Outcomes,
+        reply: Option<Bytes>,
+        command_set: CommandSet,
+    ) -> Step {
         let batch =
             Batch::decode_again(&self.attempt.payload).expect("it was checked when it arrived");
         let is_inline = !command_set.has_script_parts()
@@ -421,7 +440,12 @@ impl Running {
         let mut builder = BatchBuilder::default();
         for (position, command) in batch.commands().enumerate() {
             let command = self.substitutes.get(&position).map_or(command, Owned::logged);
-            if is_inline && self.outcome_bytes[position] > 0 {
+            let (has_outcomes, mut buffer) = (self.outcome_bytes[position] > 0, None);
+            let command = match has_outcomes && command_set.abridges_scripts() {
+                true => abridge::without_arguments(command, &mut buffer),
+                false => command,
+            };
+            if is_inline && has_outcomes {
                 let mut own = Vec::new();
                 outcomes.drain_into(self.outcome_bytes[position], &mut own);
                 let wrapped = Logged::Resolved { outcomes: &own, inner: command }.encode(&TABLE);
@@ -431,7 +455,7 @@ impl Running {
             }
         }
         match builder.bytes() <= ENTRY_BYTES + (limits::FRAME_BYTES - ENTRY_BYTES) / 2 {
-            true => Step::Resolved(builder.finish(batch.id), outcomes),
+            true => Step::Resolved { payload: builder.finish(batch.id), outcomes, reply },
             false if self.attempt.is_disk_full() => {
                 Step::Refused(batch.emptied(BatchStatus::RefusedDisk))
             }
@@ -440,7 +464,7 @@ impl Running {
     }
 }
 
-/// Whether a void command is anything other than a script itself, such as a transaction that
+/// Whether a command is anything other than a script itself, such as a transaction that
 /// contains one.
 fn is_transaction(command: BatchCommand<'_>) -> bool {
     !TABLE.by_code(logged::sent(command).code).is_some_and(|spec| spec.has(Trait::RunsScript))

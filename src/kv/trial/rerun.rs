@@ -30,16 +30,18 @@ impl StateMachine {
         }
     }
 
-    /// Runs the scripts in `command` and rolls them back. Returns their effects, or the error of a
-    /// script that exceeded a limit. `lacks_memory` means that a memory limit refuses its writes.
+    /// Runs the scripts in `command`, which the log has as `logged`, and rolls them back. Returns
+    /// their effects, or the error of a script that exceeded a limit. `lacks_memory` means that a
+    /// memory limit refuses its writes.
     pub(crate) fn rerun(
         &mut self,
         mut command: BatchCommand<'_>,
+        logged: BatchCommand<'_>,
         settings: &ScriptSettings,
         lacks_memory: bool,
     ) -> Result<Vec<Effects>, String> {
         // Marking a script as used takes a revision, and the leader's own hint decides whether to.
-        let mut cache_hints: Vec<_> = refreshes(self.logged_outcomes(command))
+        let mut cache_hints: Vec<_> = refreshes(self.logged_outcomes(logged))
             .map(|is_marked| Revision(if is_marked { u64::MAX } else { 0 }))
             .collect();
         cache_hints.reverse();
@@ -53,6 +55,8 @@ impl StateMachine {
             budget_bytes: settings.limits.effects_bytes,
             refusal: lacks_memory.then_some(refusal),
             forced_error: None,
+            unlogged_reply_bytes: 0,
+            unlogged_reply: None,
             cache_hints,
         });
         self.store.scripts.begin_command(settings);

@@ -79,8 +79,10 @@ impl Replica {
         Some(Budget { until: work.until(turn_work), overrun: work.until(2 * turn_work), bytes: 0 })
     }
 
+    /// Ends a turn's applying.
     pub fn close_budget(&mut self, budget: &Budget) {
         self.has_overrun = self.store().work().is_over(budget.overrun);
+        self.omissions.forget_through(self.machine.last_applied());
     }
 
     /// Whether there is an entry to apply and `budget` allows it.

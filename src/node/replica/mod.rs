@@ -33,6 +33,7 @@ mod apply;
 mod divergence;
 mod expiry;
 mod halt;
+mod omissions;
 mod part_sizes;
 mod scripts;
 mod versions;
@@ -41,6 +42,8 @@ mod wall_clock;
 pub use apply::{Applying, BatchObserver, Executed};
 use bytes::Bytes;
 use divergence::Checkpoints;
+use omissions::Omissions;
+pub use omissions::Omitted;
 pub use versions::recovered_command_set;
 use wall_clock::SkewReports;
 pub use wall_clock::recovered_wall_offset;
@@ -108,6 +111,7 @@ pub struct Replica {
     /// check.
     newest_needed: CommandSet,
     scripts: scripts::Sequencer,
+    omissions: Omissions,
     script_settings: ScriptSettings,
     /// The memory limit that this node would log as leader, in bytes; 0 means none.
     memory_limit: u64,
@@ -130,6 +134,7 @@ impl Replica {
             skew: SkewReports::default(),
             build: THIS,
             scripts: Default::default(),
+            omissions: Omissions::default(),
             script_settings: ScriptSettings::default(),
             memory_limit: 0,
             logged_memory_limit: None,
@@ -220,7 +225,7 @@ impl Replica {
         ReadContext { store: self.store(), now: self.estimate(now), luck, is_logged: false }
     }
 
-    pub fn queues(&self) -> [Queue; 13] {
+    pub fn queues(&self) -> [Queue; 14] {
         let (withheld, in_flight, in_flight_bytes) = self.raft.held();
         let store = self.store();
         let received_most =
@@ -253,6 +258,11 @@ impl Replica {
             ),
             queue("POOLED_SESSIONS", pooled, limits::POOLED_SESSIONS),
             queue("POOLED_SESSIONS_BYTES", pooled_bytes, limits::POOLED_SESSIONS_BYTES),
+            queue(
+                "UNLOGGED_REPLY_BYTES",
+                self.omissions.reply_bytes(),
+                limits::UNLOGGED_REPLY_BYTES,
+            ),
             queue("LEASES", store.leases().count(), limits::LEASES),
             queue("LEASES_BYTES", store.leases().bytes(), limits::LEASES_BYTES),
         ]

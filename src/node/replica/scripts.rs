@@ -28,8 +28,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::Replica;
 use super::part_sizes::{PARTS_IN_FLIGHT, PartSizes};
+use super::{Omitted, Replica};
 use crate::kv::dispatch::{Audience, Task, during};
 use crate::kv::engine::work::Until;
 use crate::kv::machine::StateMachine;
@@ -112,6 +112,8 @@ struct Spill {
     payload: Bytes,
     time: ClusterTime,
     outcomes: Outcomes,
+    /// The reply, if the outcomes omit it.
+    reply: Option<Bytes>,
     total_bytes: usize,
     sizes: PartSizes,
     /// The entry that the next part must follow.
@@ -403,13 +405,20 @@ impl Replica {
         self.raft.append_at(spill.time, EntryKind::Empty, part.into());
         self.scripts.progressed = now;
         if spill.outcomes.is_empty() {
-            self.scripts.pop();
             self.raft.append_at(spill.time, EntryKind::Batch, spill.payload);
+            self.pop_tried(spill.reply);
             self.scripts.awaits_applied = self.raft.log().last_index();
             self.scripts.last_large_growth = self.scripts.awaits_applied;
         } else {
             self.scripts.spill = Some(Spill { after: self.raft.log().last_index(), ..spill });
         }
+    }
+
+    /// Removes the first held batch, whose entry was just appended, and keeps the reply that the
+    /// entry omits.
+    fn pop_tried(&mut self, reply: Option<Bytes>) {
+        let entry = (self.raft.log().last_index(), self.raft.current_term());
+        self.omissions.add(entry, Omitted { batch: self.scripts.pop(), reply });
     }
 
     /// Opens a trial if there is none, replays the log up to its end, and starts the first held
@@ -478,6 +487,8 @@ impl Replica {
         // If the last panic was in the rollback of several batches, the wrong one may be refused.
         // With one batch per trial, the next panic finds the right one.
         open.is_ending |= self.panics.refusals().next().is_some();
+        let inline_bytes = self.scripts.part_bytes.unwrap_or(PART_BYTES);
+        let sender = Batch::decode_again(&first.payload).map(|batch| batch.id.gateway.server);
         let attempt = Attempt {
             payload: first.payload.clone(),
             term: self.scripts.term,
@@ -487,7 +498,11 @@ impl Replica {
                 reply: refusal(refused),
             }),
             voided: first.voided.clone(),
-            inline_bytes: self.scripts.part_bytes.unwrap_or(PART_BYTES),
+            inline_bytes,
+            unlogged_reply_bytes: match sender == Some(self.id) {
+                true => self.omissions.free_bytes().min(inline_bytes),
+                false => 0,
+            },
             settings: self.script_settings,
         };
         open.trial.start(&mut self.machine, attempt);
@@ -508,31 +523,32 @@ impl Replica {
             self.end_trial();
             return true;
         }
-        let payload = match open.trial.advance(&mut self.machine, until, audience) {
+        let (payload, reply) = match open.trial.advance(&mut self.machine, until, audience) {
             Step::Paused => return false,
             Step::Void(position, error) => {
                 self.scripts.held[0].voided.insert(position, error);
                 open.is_ending = true;
                 return true;
             }
-            Step::Resolved(payload, outcomes) if !outcomes.is_empty() => {
+            Step::Resolved { payload, outcomes, reply } if !outcomes.is_empty() => {
                 let (total_bytes, after) = (outcomes.len(), open.through);
                 let sizes = PartSizes::default();
                 self.scripts.spill =
-                    Some(Spill { payload, time, outcomes, total_bytes, sizes, after });
+                    Some(Spill { payload, time, outcomes, reply, total_bytes, sizes, after });
                 open.is_ending = true;
                 return true;
             }
-            Step::Resolved(payload, _) if self.raft.has_space_for(payload.len()) => payload,
-            Step::Resolved(payload, _) => {
+            Step::Resolved { payload, reply, .. } if self.raft.has_space_for(payload.len()) => {
+                (payload, reply)
+            }
+            Step::Resolved { payload, .. } => {
                 open.is_ending = true;
-                Batch::decode(&payload)
-                    .expect("the trial built it")
-                    .emptied(BatchStatus::RefusedDisk)
+                let batch = Batch::decode(&payload).expect("the trial built it");
+                (batch.emptied(BatchStatus::RefusedDisk), None)
             }
             Step::Refused(payload) => {
                 open.is_ending = true;
-                payload
+                (payload, None)
             }
         };
         self.raft.append_at(time, EntryKind::Batch, payload);
@@ -545,7 +561,7 @@ impl Replica {
             // applied. Wait for that before starting it.
             self.scripts.awaits_applied = open.through;
         }
-        self.scripts.pop();
+        self.pop_tried(reply);
         true
     }
 }

@@ -110,7 +110,8 @@ impl Checkers {
                     if entry.kind == EntryKind::Membership {
                         self.commit_membership(entry);
                     }
-                    self.once.apply(entry);
+                    let omitted = self.omissions.remove(&(index, entry.term));
+                    self.once.apply(entry, omitted.unwrap_or_default());
                     self.ttl.committed(entry);
                 }
             }

@@ -43,7 +43,7 @@ use super::script::Settings;
 use super::world::media::Media;
 use crate::kv::state::store::Store;
 use crate::kv::versions::Build;
-use crate::node::{Node, Role};
+use crate::node::{Node, Omitted, Role};
 use crate::proto::entry::Entry;
 use crate::raft::membership::Membership;
 use crate::types::{Incarnation, Instant, LogIndex, ServerId, Term};
@@ -138,6 +138,8 @@ pub(super) struct Checkers {
     pub may_find_damage: BTreeSet<ServerId>,
     /// Every entry that was in any log.
     payloads: BTreeMap<(LogIndex, Term), Entry>,
+    /// What leaders have left out of the entries that no node has applied yet.
+    pub omissions: BTreeMap<(LogIndex, Term), Omitted>,
     pub ttl: ttl::TtlCheck,
     pub passwords: users::Passwords,
 }
@@ -157,6 +159,7 @@ impl Checkers {
             ttl: ttl::TtlCheck::new(settings),
             passwords: Default::default(),
             payloads: BTreeMap::new(),
+            omissions: BTreeMap::new(),
             initial_members: settings.nodes as usize,
             rules: Rules::default(),
             servers: BTreeMap::new(),

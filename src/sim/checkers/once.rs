@@ -11,6 +11,7 @@ use crate::kv::state::history::ChangeKind;
 use crate::kv::state::store::Store;
 use crate::kv::versions;
 use crate::kv::versions::{Build, THIS};
+use crate::node::Omitted;
 use crate::proto::batch::{Batch, BatchCommand};
 use crate::proto::compare_note::CompareNote;
 use crate::proto::entry::{Entry, EntryKind};
@@ -30,8 +31,8 @@ pub(super) struct ReferenceStore {
     digest: Option<u32>,
     /// Whether the store has been below its memory limit since the end of the last batch.
     had_space: bool,
-    /// The committed entries, and whether each is a batch that takes effect.
-    pub(super) log: Vec<(Entry, bool)>,
+    /// The committed entries, whether each is a batch that takes effect, and what it omits.
+    pub(super) log: Vec<(Entry, bool, Omitted)>,
     /// The published messages in order: the entry, the channel and the payload of each.
     pub(super) messages: Vec<(LogIndex, Vec<u8>, Vec<u8>)>,
     /// The hash of the contents at each entry that starts a comparison.
@@ -67,7 +68,7 @@ impl ReferenceStore {
     }
 
     /// Applies the next committed entry.
-    pub fn apply(&mut self, entry: &Entry) {
+    pub fn apply(&mut self, entry: &Entry, omitted: Omitted) {
         self.digest = None;
         self.had_space |= !self.store().is_full();
         super::leases::begin_entry(&mut self.machine, entry);
@@ -106,7 +107,7 @@ impl ReferenceStore {
                 let batch = batch.expect("a gateway of this version built it");
                 takes_effect = self.takes_effect(batch.id);
                 if takes_effect {
-                    for command in batch.commands() {
+                    for (position, command) in batch.commands().enumerate() {
                         let needed = self.builds.values().next();
                         let needed = needed.map_or(THIS, |build| *build).needed_in_log(command);
                         assert!(
@@ -114,17 +115,23 @@ impl ReferenceStore {
                             "known-commands: entry {} has a command outside the active set",
                             entry.index
                         );
+                        super::scripts::check(
+                            &mut self.machine,
+                            command,
+                            omitted.command(position).unwrap_or(command),
+                            omitted.reply.as_ref(),
+                            self.had_space,
+                        );
                         self.execute(entry.index, command);
                     }
                 }
             }
         }
         self.had_space &= entry.kind != EntryKind::Batch;
-        self.log.push((entry.clone(), takes_effect));
+        self.log.push((entry.clone(), takes_effect, omitted));
     }
 
     fn execute(&mut self, index: LogIndex, command: BatchCommand<'_>) {
-        super::scripts::check(&mut self.machine, command, self.had_space);
         let mut position = self.store().history().end();
         self.machine.execute(command);
         while let Some((change, _)) = self.machine.store().history().next_detailed(&mut position) {

@@ -1,15 +1,17 @@
 //! A fresh state machine that runs the committed log one command at a time.
 
 use crate::kv::machine::StateMachine;
+use crate::kv::script::restore_reply;
 use crate::kv::state::store::Store;
 use crate::kv::versions;
+use crate::node::Omitted;
 use crate::proto::batch::{Batch, BatchCommand};
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::reply::Reply;
 use crate::types::{LogIndex, ServerId};
 
-/// The committed entries, and whether each is a batch that takes effect.
-pub(super) type Log = [(Entry, bool)];
+/// The committed entries, whether each is a batch that takes effect, and what it omits.
+pub(super) type Log = [(Entry, bool, Omitted)];
 
 #[derive(Debug, Default)]
 pub(super) struct Replay {
@@ -27,23 +29,31 @@ impl Replay {
         self.machine.store()
     }
 
-    /// The command that the next step runs, with the node that sent it; `None` if that step begins an
-    /// entry.
+    /// The command that the next step runs, as it was sent and with the node that sent it; `None` if
+    /// that step begins an entry.
     pub fn next_command<'a>(&self, log: &'a Log) -> Option<(ServerId, BatchCommand<'a>)> {
-        let (entry, takes_effect) =
+        let (server, logged, omitted) = self.next_logged(log)?;
+        Some((server, omitted.command(self.position).unwrap_or(logged)))
+    }
+
+    /// The same command as the log has it, and what its entry omits.
+    fn next_logged<'a>(&self, log: &'a Log) -> Option<(ServerId, BatchCommand<'a>, &'a Omitted)> {
+        let (entry, takes_effect, omitted) =
             log.get(self.machine.last_applied().0.checked_sub(1)? as usize)?;
         let batch = takes_effect.then(|| Batch::decode_again(&entry.payload))??;
-        Some((batch.id.gateway.server, batch.commands().nth(self.position)?))
+        Some((batch.id.gateway.server, batch.commands().nth(self.position)?, omitted))
     }
 
     /// Runs the next command and returns its reply, or else begins the next entry. Returns `None` at
     /// the end of the log.
     pub fn step(&mut self, log: &Log) -> Option<Option<Reply>> {
-        if let Some((_, command)) = self.next_command(log) {
+        if let Some((_, command, omitted)) = self.next_logged(log) {
             self.position += 1;
-            return Some(Some(self.machine.execute(command)));
+            let mut reply = self.machine.execute(command);
+            restore_reply(&mut reply, omitted.reply.as_ref());
+            return Some(Some(reply));
         }
-        let (entry, _) = log.get(self.machine.last_applied().0 as usize)?;
+        let (entry, ..) = log.get(self.machine.last_applied().0 as usize)?;
         self.machine.begin(entry);
         self.position = 0;
         if entry.kind == EntryKind::CommandSet {

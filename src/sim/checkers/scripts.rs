@@ -2,14 +2,18 @@
 //!
 //! Nodes replay the outcome that the leader logged, so they agree with each other even if the
 //! leader ran the script on a wrong state. The reference store therefore runs each committed script
-//! again, with the configured limits, and must get the same reply and the same writes.
+//! again, with the configured limits, and must get the same reply and the same writes. The leader
+//! supplies the arguments and the reply that it has left out of the log.
 
 use std::time::Duration;
 
-use crate::kv::dispatch::logged;
+use bytes::Bytes;
+
+use crate::kv::dispatch::{Trait, logged};
 use crate::kv::machine::StateMachine;
-use crate::kv::script::{Limits, Timer};
+use crate::kv::script::{Limits, Timer, restore_reply};
 use crate::kv::state::scripts::ScriptSettings;
+use crate::kv::table::TABLE;
 use crate::kv::trial::has_script;
 use crate::limits;
 use crate::proto::batch::BatchCommand;
@@ -33,9 +37,31 @@ pub(super) fn is_interruption(error: &str) -> bool {
     error.starts_with("OOM") || error.starts_with("MISCONF") || error.contains("Script killed")
 }
 
-/// Checks a command that `machine` is about to execute. `had_space` means that the store was below
-/// its memory limit at some point between the previous batch and this one.
-pub(super) fn check(machine: &mut StateMachine, command: BatchCommand<'_>, had_space: bool) {
+/// The arguments that the log must keep: the name and the keys of each script, and all of any other
+/// statement.
+fn required_arguments(command: BatchCommand<'_>) -> Vec<Vec<u8>> {
+    let mut required = Vec::new();
+    TABLE.visit_sent(command, &mut |spec, args| {
+        if spec.has(Trait::RunsScript) {
+            required.extend(args.iter().take(3).map(<[u8]>::to_vec));
+            TABLE.visit_targets(spec, args, &mut |key, _| required.push(key.start().to_vec()));
+        } else if !logged::is_exec(spec.code) {
+            required.push(args.encoded().to_vec());
+        }
+    });
+    required
+}
+
+/// Checks a command that `machine` is about to execute, and that its gateway sent as `original`.
+/// `had_space` means that the store was below its memory limit at some point between the previous
+/// batch and this one.
+pub(super) fn check(
+    machine: &mut StateMachine,
+    command: BatchCommand<'_>,
+    original: BatchCommand<'_>,
+    unlogged_reply: Option<&Bytes>,
+    had_space: bool,
+) {
     let uploaded = machine.uploaded(command);
     let whole = uploaded.as_ref().map_or(command, |it| it.command());
     let sent = logged::sent(whole);
@@ -45,7 +71,12 @@ pub(super) fn check(machine: &mut StateMachine, command: BatchCommand<'_>, had_s
     if !has_script(whole) || sent.args.get(1) == Some(b"") || is_random() {
         return;
     }
-    let logged = machine.logged_effects(command);
+    assert!(
+        required_arguments(command) == required_arguments(original),
+        "script-state: the log lacks an argument that replicas need"
+    );
+    let mut logged = machine.logged_effects(command);
+    logged.iter_mut().for_each(|effects| restore_reply(&mut effects.reply, unlogged_reply));
     let error = logged.iter().find_map(|effects| match &effects.reply {
         Reply::Error(text) => Some(text),
         _ => None,
@@ -56,15 +87,17 @@ pub(super) fn check(machine: &mut StateMachine, command: BatchCommand<'_>, had_s
     let shown = || sent.args.get(1).unwrap_or_default().escape_ascii().to_string();
     let is_logged =
         |stopped: &String| error.is_some_and(|text| text == stopped) && logged[0].writes.is_empty();
-    match machine.rerun(command, &SETTINGS, machine.store().is_full()) {
+    match machine.rerun(original, command, &SETTINGS, machine.store().is_full()) {
         Ok(effects) if effects == logged => {}
         // A script can catch the error of a leader that is out of memory.
-        Ok(_) if machine.rerun(command, &SETTINGS, true).as_ref() == Ok(&logged) => {}
+        Ok(_) if machine.rerun(original, command, &SETTINGS, true).as_ref() == Ok(&logged) => {}
         // A stopped script has no effect, and does not run again. After its rollback, the leader can
         // log a lower memory limit before it logs the error.
         Ok(_)
             if had_space
-                && machine.rerun(command, &SETTINGS, false).is_err_and(|it| is_logged(&it)) => {}
+                && machine
+                    .rerun(original, command, &SETTINGS, false)
+                    .is_err_and(|it| is_logged(&it)) => {}
         Ok(effects) => assert_eq!(logged, effects, "script-state: {:.200}", shown()),
         Err(stopped) => assert!(
             is_logged(&stopped),

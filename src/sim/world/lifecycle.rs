@@ -146,6 +146,7 @@ impl World {
                 .of_build(server.build);
         node.set_script_timer(scripts::SETTINGS.timer);
         node.set_part_bytes(PART_BYTES);
+        node.record_omissions();
         if self.script.settings.value_bytes % 2 == 1 {
             node.set_unsplit_bytes(UNSPLIT_BYTES);
         }

@@ -138,6 +138,7 @@ impl World {
         }
         server.copied_at = process.node.copied_at();
         server.met.extend(process.met.drain(..));
+        self.checkers.omissions.extend(process.node.take_omissions());
         if let Some(role) = self.checkers.after_turn(now, id, &process.node) {
             let term = process.node.status().current_term;
             self.story.tell(now, || format!("n{id} is {}, term {term}", role.name()));

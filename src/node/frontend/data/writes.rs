@@ -17,6 +17,7 @@ use crate::kv::dispatch::logged::{self, Logged};
 use crate::kv::dispatch::{Audience, CommandArgs, Group, Spec, Task, Trait, during};
 use crate::kv::engine::work::Until;
 use crate::kv::rng::Rng;
+use crate::kv::script::restore_reply;
 use crate::kv::state::dedup::Verdict;
 use crate::kv::state::scope::Scope;
 use crate::kv::state::uploads::Uploaded;
@@ -46,6 +47,8 @@ pub struct OwnBatch {
     next_read: usize,
     /// The command that it runs, if that was uploaded.
     uploaded: Option<Uploaded>,
+    /// The reply of its script, if the log omits it.
+    unlogged_reply: Option<Bytes>,
 }
 
 impl OwnBatch {
@@ -86,6 +89,7 @@ impl BatchObserver for Answering<'_> {
         let sent = logged::sent(command);
         // A batch that timed out has no origins left: its clients already received INDOUBT.
         let Some(&origin) = self.own.pending.origins.get(position) else { return };
+        restore_reply(&mut reply, self.own.unlogged_reply.as_ref());
         if self.has_subscribers {
             let mut receivers = |is_sharded, channel: &[u8]| {
                 let mut steps = 0;
@@ -261,7 +265,8 @@ impl DataPath {
                 let uploaded = pending
                     .upload
                     .and_then(|_| backend.replica.machine().uploaded(batch.commands().next()?));
-                self.own_batch = Some(OwnBatch { pending, next_read: 0, uploaded });
+                let unlogged_reply = backend.replica.unlogged_reply();
+                self.own_batch = Some(OwnBatch { pending, next_read: 0, uploaded, unlogged_reply });
                 true
             }
             Verdict::Apply => !(is_on(Mutation::LosesForeignWrite) && backend.replica.id().0 == 1),
@@ -369,13 +374,16 @@ fn begin_own(
 
 /// Records the latency of a fully answered batch, and updates its clients.
 fn end_own(backend: &mut Backend, now: Instant, index: LogIndex, batch: Batch<'_>, own: OwnBatch) {
-    let Pending { origins, reads, since, is_script, .. } = own.pending;
+    let Pending { payload, origins, reads, since, is_script, .. } = own.pending;
     if is_script
         && let Some(client) = origins.first().and_then(|origin| backend.clients.find(origin.client))
     {
         client.scripts.answered(now);
     }
     let (took, estimate) = (now.since(since), backend.replica.unix_time(now));
+    // The entry lacks a script's arguments. A batch that the leader has emptied has not run.
+    let sent = (is_script && !batch.is_empty()).then(|| Batch::decode_again(&payload)).flatten();
+    let batch = sent.unwrap_or(batch);
     let commands = batch.commands().map(|it| own.uploaded.as_ref().map_or(it, Uploaded::command));
     note_slow_batch(backend, took, estimate, commands, &origins);
     let slowlog = backend.telemetry.slowlog();
