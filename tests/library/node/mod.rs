@@ -28,6 +28,7 @@ mod redis_replies;
 mod replay;
 mod resent_transactions;
 mod round_trips;
+mod script_entries;
 mod script_state;
 mod scripts;
 mod sliced_subscriptions;

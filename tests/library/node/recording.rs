@@ -172,6 +172,39 @@ fn the_recording_covers_every_data_command() {
 }
 
 #[test]
+fn a_job_is_logged_once_from_command_set_7_and_clients_see_no_difference() {
+    let job = format!("<{}>", "x".repeat(10_000));
+    let body = "redis.call('SET', KEYS[1], ARGV[1]) return ARGV[1]";
+    let eval = format!("EVAL \"{body}\" 1 job:1 {job}");
+    let library =
+        format!("#!lua name=q\\nredis.register_function('add', function(KEYS, ARGV) {body} end)");
+    let login = "ACL SETUSER app on nopass ~job:* +@all ; AUTH app any ; SELECT 2";
+    // Each line, and the copies of the job that it logs: as a write, as a reply and as an argument.
+    let cases = [
+        (eval.clone(), 1),
+        (format!("{eval} ; EVALSHA 6aff514405e5bde5274ac5df1d51f5714a4cfca4 1 job:2 small"), 1),
+        (format!("FUNCTION LOAD \"{library}\" ; FCALL add 1 job:1 {job}"), 1),
+        (format!("{login} ; {eval}"), 1),
+        (format!("SESSION OPEN ; SESSION DO 1 1 1 {eval} ; SESSION DO 1 1 1 EVAL retry 0"), 2),
+        (format!("WATCH lock ; MULTI ; PING ; {eval} ; EVAL_RO return(ARGV) 0 a ; EXEC"), 2),
+        (format!("TXN THEN 5 {eval}"), 3),
+    ];
+    for (line, copies) in cases {
+        let [old, new] = [(6, 3), (7, copies)].map(|(set, copies)| {
+            let mut recorder = Recorder::start(CommandSet(set), 1 << 40);
+            recorder.transcript.clear();
+            recorder.send(CALLER, &line);
+            let (entries, others): (Vec<&str>, Vec<&str>) =
+                recorder.transcript.lines().partition(|it| it.starts_with("log "));
+            assert_eq!(entries.concat().matches(&job).count(), copies, "set {set}: {line:.200}");
+            let is_output = |it: &&str| it.starts_with("reply ") || it.starts_with("push ");
+            others.into_iter().filter(is_output).collect::<String>()
+        });
+        assert!(old == new && !new.contains("reply -"), "{line:.200}");
+    }
+}
+
+#[test]
 fn errors_that_do_not_depend_on_the_store_are_not_logged() {
     let invalid = "HSET h f v odd ; HINCRBY h f x ; LPOP l x ; LMOVE a b UP LEFT ; BLPOP l x ; \
         LTRIM l x 1 ; LMPOP 0 l LEFT ; SPOP s -1 ; ZADD z x m ; ZADD z NX XX 1 m ; BZPOPMIN z -1 ; \
