@@ -111,7 +111,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .with(&[Flags::LOADING, Flags::STALE, Flags::FAST, Flags::CATEGORY_CONNECTION])
         .doc(
             "",
-            "Restore linearizable reads on this connection",
+            "Restore the node's default read mode on this connection",
             "`OK`; the connection has the node's `client.read_mode` again.",
         )
         .since("3.0.0"),
@@ -129,7 +129,7 @@ const CLIENT_SUBCOMMANDS: &[Spec] = &[
         .with(&[Flags::LOCAL])
         .doc("", "Returns the client ID for the current connection", "The connection ID.")
         .since("5.0.0")
-        .differs("IDs are local to each node."),
+        .differs("IDs are unique in the cluster."),
     Spec::new("client|setname", 3, Local(set_name))
         .marked(Trait::IgnoresStore)
         .check(|args| check_name(args.get(2).unwrap_or_default(), "Client names"))
