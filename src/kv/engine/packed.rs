@@ -82,13 +82,12 @@ pub(in crate::kv) fn patch(
 /// The key of the record at the beginning of `bytes`.
 #[inline]
 pub(in crate::kv) fn key(bytes: &[u8]) -> &[u8] {
-    match bytes[0] {
-        short if short < LONG => &bytes[SHORT_HEADER_BYTES..][..usize::from(short)],
-        _ => {
-            let Header { bytes: header_bytes, key_bytes, .. } = read_long_header(bytes);
-            &bytes[header_bytes..][..key_bytes]
-        }
-    }
+    let (start, length) = match bytes[0] {
+        short if short < LONG => (SHORT_HEADER_BYTES, short.into()),
+        long if long & WIDE_LENGTHS == 0 => (header_bytes(long), bytes[1].into()),
+        long => (header_bytes(long), usize::from(LittleEndian::read_u16(&bytes[1..]))),
+    };
+    &bytes[start..][..length]
 }
 
 /// The record at the beginning of `bytes`.
@@ -172,7 +171,7 @@ fn write_long_header<'a>(bytes: &'a mut [u8], record: &RecordRef<'_>) -> &'a mut
     rest
 }
 
-#[inline]
+#[inline(always)]
 fn read_header(bytes: &[u8]) -> Header {
     if bytes[0] >= LONG {
         return read_long_header(bytes);
@@ -186,7 +185,7 @@ fn read_header(bytes: &[u8]) -> Header {
     }
 }
 
-#[inline]
+#[inline(always)]
 fn read_long_header(bytes: &[u8]) -> Header {
     let flags = bytes[0] & !LONG;
     let wide = |at: usize| LittleEndian::read_u16(&bytes[at..]).into();

@@ -60,8 +60,9 @@ impl Records {
         self.find_indexed(key).or_else(|| self.tree.get(key, &self.slab))
     }
 
-    /// Like `find`, for a caller that will read the whole record.
-    pub(in crate::kv) fn find_whole(&self, key: &[u8]) -> Option<Handle> {
+    /// Like `find`, for a caller that will read the whole record. A key of a fixed length is hashed and
+    /// compared without a loop.
+    pub(in crate::kv) fn find_whole<const N: usize>(&self, key: &[u8; N]) -> Option<Handle> {
         let has_key = |handle| {
             self.slab.prefetch(handle, usize::MAX);
             self.slab.key(handle) == key

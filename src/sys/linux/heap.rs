@@ -170,7 +170,6 @@ impl Heap {
             // SAFETY: `give_slot` wrote this link, and the slot has been free since.
             span.freed = unsafe { ptr::with_exposed_provenance::<u16>(address).read() };
         }
-
         span.used += 1;
         if span.used == class.slots {
             class.current = NO_SPAN;
