@@ -167,7 +167,9 @@ impl Clients {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::clients::Event;
+    use crate::node::clients::{Event, Obstacle};
+    use crate::node::notices::Notices;
+    use crate::node::requests::Requests;
     use crate::proto::reply::Reply;
 
     #[test]
@@ -187,5 +189,24 @@ mod tests {
             assert_eq!(clients.grant_pops(effects).pop(), granted);
         }
         assert!(!clients.has_large_pops(), "an unused grant ends");
+    }
+
+    #[test]
+    fn grant_lasts_until_its_scheduled_client_is_routed() {
+        let (mut clients, effects, bytes) = (Clients::default(), &mut Vec::new(), 30 << 20);
+        let [reader, first, second] = [0, 1, 2].map(|slot| clients.arrive_at(slot));
+        clients.note_behind(reader, true);
+        assert!(clients.reserve_pop(reader, bytes));
+        let (batch, notices) = (Requests::default(), &mut Notices::default());
+        for id in [first, second] {
+            assert!(!clients.reserve_pop(id, bytes));
+            clients.park(id, (&batch, 0..0), Obstacle::LargePop, notices, effects);
+        }
+        clients.note_behind(reader, false);
+        assert_eq!(clients.grant_pops(effects), [first]);
+        // A script hides the store in this turn.
+        clients.end_turn();
+        clients.take_parked(first);
+        assert!(clients.reserve_pop(first, bytes));
     }
 }

@@ -1,6 +1,7 @@
 //! What a node does so that no large reply is lost, with or without a proxy.
 
-use raftkv::node::Input;
+use raftkv::node::{Input, Requests};
+use raftkv::proto::args::push_arg;
 
 use super::server::{Output, Server, client};
 
@@ -74,6 +75,35 @@ fn a_pipeline_pops_one_large_value_at_a_time_and_none_for_a_client_that_has_left
     catch_up(server, readers[1]);
     assert_eq!(readers.map(|it| large_replies(server, it)), [1, 2]);
     assert_eq!(server.operate("EXISTS b"), ":1\r\n");
+}
+
+#[test]
+fn a_waiter_that_has_not_read_its_last_element_holds_up_no_other() {
+    let server = &mut small_node();
+    server.operate(&format!("SETRANGE job:x {BYTES} x"));
+    for key in ["a", "b"] {
+        server.operate(&format!("SORT full ALPHA LIMIT 0 1 GET job:* STORE {key}"));
+    }
+    let readers = ["GETDEL job:x; BLPOP a b 0", "BLPOP a 0"].map(|it| slow_reader(server, it));
+    assert_eq!(readers.map(|it| large_replies(server, it)), [1, 1]);
+    catch_up(server, readers[0]);
+    assert_eq!(large_replies(server, readers[0]), 2);
+}
+
+#[test]
+fn a_long_pipeline_is_not_closed_while_its_own_pop_commits() {
+    let server = &mut small_node();
+    server.operate(&format!("SETRANGE job:x {BYTES} x"));
+    server.operate("SORT full ALPHA GET job:* STORE a");
+    let (worker, mut batch, value) = (server.connect(), Requests::default(), "x".repeat(1_000_000));
+    for args in [["RPOP", "a", "1"]; 2].into_iter().chain([["SET", "k", value.as_str()]; 17]) {
+        args.iter().for_each(|arg| push_arg(batch.arena(), arg.as_bytes()));
+        batch.push_command(client(worker), 3);
+    }
+    server.turn(Input::Requests { batch });
+    wait(server);
+    let is_result = |it: &&Output| matches!(it, Output::Reply(bytes) if !bytes.starts_with(b"-"));
+    assert_eq!(server.outputs[worker].iter().filter(is_result).count(), 19);
 }
 
 #[test]
