@@ -95,14 +95,15 @@ impl Clients {
     /// queue, and must try again after [`Clients::grant_pops`] has chosen it.
     #[cold]
     pub fn reserve_pop(&mut self, id: ClientId, bytes: usize) -> bool {
+        // The client is no longer scheduled, so a grant from an earlier turn would be released.
+        let is_grant = |it: &mut Reservation| it.client == id && it.slot.is_none();
+        let is_granted = self.pops.reservations.extract_if(.., is_grant).count() > 0;
         self.release_pops();
         let slot = self.get(id).map(|it| it.oldest() + it.outbox.slots.len() as u64);
         let budget = self.large_budget();
         // The estimate for a transaction counts the same element for each of its pops.
         let bytes = bytes.min(budget.max(limits::LARGE_VALUE_BYTES));
         let pops = &mut self.pops;
-        let is_grant = |it: &mut Reservation| it.client == id && it.slot.is_none();
-        let is_granted = pops.reservations.extract_if(.., is_grant).count() > 0;
         let is_next = is_granted || !pops.has(id) && pops.next_place().is_none();
         let is_reserved = is_next && pops.fits(bytes, budget);
         if is_reserved {
