@@ -210,7 +210,12 @@ impl Frontend {
                 return backend.clients.postpone(id, (batch, rest), &mut backend.notices, effects);
             }
             if may_pop_large && !reserve_reply(backend, id, request) {
-                let (obstacle, notices) = (Obstacle::LargePop, &mut backend.notices);
+                // The node causes the wait for a commit, so that must not get the client closed.
+                let obstacle = match backend.clients.get(id).is_some_and(|it| it.writing > 0) {
+                    true => Obstacle::EarlierCommands,
+                    false => Obstacle::LargePop,
+                };
+                let notices = &mut backend.notices;
                 return backend.clients.park(id, (batch, rest), obstacle, notices, effects);
             }
             if let Resolved::Command(command, args) = request
