@@ -266,6 +266,7 @@ impl Waiters {
         let (own, until) = (backend.replica.id(), now.after(2 * backend.config.raft.heartbeat));
         while let Some((key, classes)) = self.pop_marked() {
             for class in classes {
+                let last_ticket = self.last_ticket;
                 while let Some(id) =
                     self.next_servable(timers, backend.replica.store(), (&key, class), own, until)
                 {
@@ -276,13 +277,26 @@ impl Waiters {
                     if !self.is_handed_off(id) {
                         self.attempt(timers, data, backend, now, (id, false), effects);
                     }
-                    // If it waits for memory, the later waiters of its class wait too.
-                    if self.by_client.get(&id).is_some_and(|waiter| !waiter.is_attempting) {
-                        break;
+                    // If it waits for other clients' memory, the later waiters of its class wait too.
+                    if let Some(waiter) = self.by_client.get(&id).filter(|it| !it.is_attempting) {
+                        let has_unread = backend.clients.reserved_pops().any(|it| it.0 == id);
+                        if !has_unread || waiter.ticket > last_ticket {
+                            break;
+                        }
+                        self.move_to_back(timers, id, backend.replica.last_applied());
                     }
                 }
             }
         }
+    }
+
+    /// Lets the other waiters overtake one that must first read its previous element, which it may
+    /// never do. It leaves the order across nodes until [`Waiters::wake`].
+    fn move_to_back(&mut self, timers: &mut Timers, id: ClientId, arrival: LogIndex) {
+        self.by_client[&id].set_waiting(&mut self.order, false);
+        self.last_ticket += 1;
+        let ticket = self.last_ticket;
+        self.update(timers, id, |waiter| (waiter.ticket, waiter.arrival) = (ticket, arrival));
     }
 
     fn attempt(
@@ -337,6 +351,7 @@ impl Waiters {
         for id in granted {
             if self.by_client.contains_key(&id) {
                 self.mark_classes_of(id);
+                self.joined.push(id);
             }
         }
     }
