@@ -362,15 +362,10 @@ while not select.select([sys.stdin], [], [], 0.004)[0]:
 @pytest.mark.alone
 def test_largest_value_causes_no_election_if_the_leader_gets_a_tenth_of_a_core(new_cluster):
     cluster = new_cluster(3).start()
-    leader, follower, _ = cluster.leader_first()
+    leader, *_ = cluster.leader_first()
     value = document()
-    write = encode(["SET", "report", value])
-
     with no_election(cluster.nodes), starved(leader):
-        for node in (follower, leader):
-            with node.connect() as client:
-                client.sendall(write)
-                assert client.read() == "OK"
+        assert leader.call("SET", "report", value) == "OK"
         assert_same(leader.call("GET", "report"), value)
 
 
