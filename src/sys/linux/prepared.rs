@@ -11,7 +11,7 @@ use std::alloc::{GlobalAlloc as _, Layout, System};
 use std::cell::Cell;
 
 use super::runs::PAGE_BYTES;
-use crate::limits::{COMMAND_BYTES, MAPPED_BYTES, TURN_BYTES};
+use crate::limits::{COMMAND_BYTES, LARGE_COMMAND_BYTES, MAPPED_BYTES, TURN_BYTES};
 
 /// An allocation of the C allocator. It is a mapping of its own, so resizing it copies nothing.
 struct Block {
@@ -26,6 +26,14 @@ thread_local! {
 }
 
 impl Block {
+    /// The C allocator would take a shorter block from its heap, if that has enough free space.
+    fn new() -> Option<Block> {
+        let layout = Layout::new::<[u8; LARGE_COMMAND_BYTES]>();
+        // SAFETY: the layout is not empty.
+        let start = unsafe { System.alloc(layout) };
+        (!start.is_null()).then_some(Block { start, layout, resident_bytes: 0 })
+    }
+
     fn free(self) {
         // SAFETY: a block owns its allocation.
         unsafe { System.dealloc(self.start, self.layout) }
@@ -33,6 +41,9 @@ impl Block {
 
     /// Frees the block if the system lacks memory.
     fn resize(self, layout: Layout) -> Option<Block> {
+        if layout == self.layout {
+            return Some(self);
+        }
         // SAFETY: a block owns its allocation, and no layout here is empty or aligned.
         let start = unsafe { System.realloc(self.start, self.layout, layout.size()) };
         if start.is_null() {
@@ -51,14 +62,10 @@ pub(super) fn prepare_slice(bytes: usize) -> bool {
         BLOCK.take().into_iter().for_each(Block::free);
         return false;
     }
-    let layout = Layout::array::<u8>(bytes.max(MAPPED_BYTES)).expect("a value fits in memory");
-    let block = match BLOCK.take() {
-        Some(block) if block.layout != layout => block.resize(layout),
-        // SAFETY: the layout is not empty.
-        None => Some(Block { start: unsafe { System.alloc(layout) }, layout, resident_bytes: 0 }),
-        same => same,
+    let layout = Layout::array::<u8>(bytes).expect("a value fits in memory");
+    let Some(block) = BLOCK.take().or_else(Block::new).and_then(|it| it.resize(layout)) else {
+        return false;
     };
-    let Some(block) = block.filter(|it| !it.start.is_null()) else { return false };
     let end = bytes.min(block.resident_bytes + TURN_BYTES);
     for offset in (block.resident_bytes..end).step_by(PAGE_BYTES) {
         // SAFETY: the offset is within the block, which holds no data.
