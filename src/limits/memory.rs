@@ -26,13 +26,6 @@ pub(crate) const fn heap_class_bytes(class: usize) -> usize {
     if class < 8 { (class + 1) * 16 } else { (class % 8 + 9) << (class / 8 + 3) }
 }
 
-/// The freed slots of this size that a class keeps on its stack. The small classes have space for
-/// the garbage of one cycle of Lua's collector.
-#[cfg(not(portable))]
-pub(crate) const fn heap_stack_slots(bytes: usize) -> usize {
-    (if bytes <= 256 { 256 * 1024 } else { 64 * 1024 }) / bytes
-}
-
 /// The C allocator gives an allocation of this size a mapping of its own, which it can grow
 /// without copying.
 pub(crate) const MAPPED_BYTES: usize = 32 * 1024 * 1024;

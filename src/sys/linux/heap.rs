@@ -4,11 +4,6 @@
 //! size class and is freed when it is empty. A class always allocates from its lowest span that has
 //! a free slot. Copying every live allocation once therefore packs them into the fewest spans,
 //! which lets the store compact its tables without knowing their addresses.
-//!
-//! A slot that is freed below the partly filled spans goes on its class's stack instead, and is the
-//! next to be allocated. Short-lived buffers thus reuse memory that is still in the processor's
-//! cache, and a sweep of Lua's collector touches no span. The stack is bounded, and the spans that it
-//! points into are otherwise full, so it adds at most its own size to the packed heap.
 #![allow(unsafe_code, reason = "allocators are an unsafe interface")]
 
 use std::collections::BTreeSet;
@@ -34,12 +29,6 @@ pub(super) struct Heap {
 
 /// The spans of one slot size.
 struct Class {
-    /// The addresses of freed slots that their spans still count as used, newest last.
-    stack: Vec<usize>,
-    /// The most slots on the stack.
-    stack_slots: usize,
-    /// The address of the first span in `partial`. Only a slot below it goes on the stack.
-    stack_ceiling: usize,
     /// The lowest span that has a free slot.
     current: u32,
     /// The other spans that have one.
@@ -72,9 +61,6 @@ impl Class {
         let least_slots = if bytes <= PAGE_BYTES { 16 } else { 8 };
         let pages = (least_slots * bytes).div_ceil(PAGE_BYTES).max(4);
         Class {
-            stack: Vec::new(),
-            stack_slots: limits::heap_stack_slots(bytes),
-            stack_ceiling: usize::MAX,
             current: NO_SPAN,
             partial: BTreeSet::new(),
             spare: NO_SPAN,
@@ -82,11 +68,6 @@ impl Class {
             slots: (pages * PAGE_BYTES / bytes) as u16,
             pages: pages as u16,
         }
-    }
-
-    /// Must follow every change of `partial`.
-    fn update_ceiling(&mut self, runs: &Runs) {
-        self.stack_ceiling = self.partial.first().map_or(usize::MAX, |span| runs.address(*span));
     }
 }
 
@@ -98,11 +79,10 @@ impl Heap {
     /// Allocates `bytes`, which is not 0. Returns the address, and whether it reads as zeros.
     #[inline]
     pub fn take(&mut self, bytes: usize) -> Option<(usize, bool)> {
-        if bytes >= HEAP_RUN_BYTES {
-            return self.take_run(bytes);
+        match bytes < HEAP_RUN_BYTES {
+            true => Some((self.take_slot(heap_class(bytes))?, false)),
+            false => self.take_run(bytes),
         }
-        let class = heap_class(bytes);
-        Some((self.classes[class].stack.pop().or_else(|| self.take_slot(class))?, false))
     }
 
     /// Frees an allocation.
@@ -114,16 +94,10 @@ impl Heap {
         // SAFETY: the caller's promise is passed on.
         unsafe {
             match bytes < HEAP_RUN_BYTES {
-                true => self.stack_or_give(address, heap_class(bytes)),
+                true => self.give_slot(address, heap_class(bytes)),
                 false => self.runs.give(self.runs.page_of(address), pages_for(bytes)),
             }
         }
-    }
-
-    /// Returns the slots on all stacks to their spans, and starts the next interval of the runs.
-    pub fn end_interval(&mut self) {
-        (0..HEAP_CLASSES).for_each(|class| self.empty_stack(class));
-        self.runs.end_interval();
     }
 
     /// Changes the size of an allocation, if that is possible without moving it.
@@ -155,7 +129,7 @@ impl Heap {
         Some((address, run.is_zero))
     }
 
-    #[inline(never)]
+    #[inline]
     fn take_slot(&mut self, class: usize) -> Option<usize> {
         if self.classes[class].current == NO_SPAN {
             self.open_span(class)?;
@@ -170,6 +144,11 @@ impl Heap {
             // SAFETY: `give_slot` wrote this link, and the slot has been free since.
             span.freed = unsafe { ptr::with_exposed_provenance::<u16>(address).read() };
         }
+        // A slot that Lua's collector has freed has usually left the cache by the time it is
+        // reused.
+        let next = usize::from(if span.freed == NO_SLOT { span.fresh } else { span.freed });
+        let next = self.runs.address(class.current) + next * SLOT_ALIGNMENT;
+        crate::cpu::prefetch_line(ptr::without_provenance(next));
         span.used += 1;
         if span.used == class.slots {
             class.current = NO_SPAN;
@@ -183,7 +162,6 @@ impl Heap {
         let class = &mut self.classes[class];
         if let Some(span) = class.partial.pop_first() {
             class.current = span;
-            class.update_ceiling(&self.runs);
         } else if class.spare != NO_SPAN {
             class.current = std::mem::replace(&mut class.spare, NO_SPAN);
         } else {
@@ -200,29 +178,6 @@ impl Heap {
     /// # Safety
     /// `address` is a slot of this class, and is no longer used.
     #[inline]
-    unsafe fn stack_or_give(&mut self, address: usize, class: usize) {
-        let Class { stack, stack_slots, stack_ceiling, .. } = &mut self.classes[class];
-        if address >= *stack_ceiling {
-            // SAFETY: the caller's promise is passed on.
-            return unsafe { self.give_slot(address, class) };
-        }
-        stack.push(address);
-        if stack.len() > *stack_slots {
-            self.empty_stack(class);
-        }
-    }
-
-    #[inline(never)]
-    fn empty_stack(&mut self, class: usize) {
-        for address in std::mem::take(&mut self.classes[class].stack) {
-            // SAFETY: the stack holds only unused slots of its class.
-            unsafe { self.give_slot(address, class) };
-        }
-    }
-
-    /// # Safety
-    /// As for [`Heap::stack_or_give`].
-    #[inline(never)]
     unsafe fn give_slot(&mut self, address: usize, class: usize) {
         let page = self.runs.page_of(address);
         let first = page - u32::from(self.pages[page as usize].position);
@@ -248,7 +203,6 @@ impl Heap {
             self.close_span(other, class);
         } else if other != NO_SPAN {
             partial.insert(other);
-            self.classes[class].update_ceiling(&self.runs);
         }
     }
 
@@ -257,7 +211,6 @@ impl Heap {
     fn close_span(&mut self, span: u32, class: usize) {
         let class = &mut self.classes[class];
         class.partial.remove(&span);
-        class.update_ceiling(&self.runs);
         let previous = std::mem::replace(&mut class.spare, span);
         if previous != NO_SPAN {
             // SAFETY: a spare span has no slot in use.

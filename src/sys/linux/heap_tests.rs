@@ -12,8 +12,7 @@ type Block = (usize, usize);
 
 impl Heap {
     pub fn used_slots(&self) -> usize {
-        let stacked: usize = self.classes.iter().map(|class| class.stack.len()).sum();
-        self.pages.iter().map(|page| usize::from(page.used)).sum::<usize>() - stacked
+        self.pages.iter().map(|page| usize::from(page.used)).sum()
     }
 
     /// The pages of the spans that a class keeps even if they are empty.
@@ -63,8 +62,8 @@ fn resident_bytes(heap: &Heap) -> usize {
 
 /// Lets two intervals pass. Returns the number of slices that release the surplus.
 fn idle(heap: &mut Heap) -> usize {
-    heap.end_interval();
-    heap.end_interval();
+    heap.runs.end_interval();
+    heap.runs.end_interval();
     1 + std::iter::from_fn(|| heap.runs.release_surplus(256).then_some(())).count()
 }
 
@@ -102,21 +101,6 @@ fn copying_the_survivors_once_packs_them() {
 }
 
 #[test]
-fn freed_slots_are_reused_newest_first_unless_a_lower_span_has_holes() {
-    for bytes in [32, 256, 1024, 16_384] {
-        let mut heap = heap();
-        let all: Vec<Block> = (0..2 * MIB / bytes).map(|_| take(&mut heap, bytes, 1)).collect();
-        let (low, high) = (all[0], all[all.len() - 1]);
-        [low, high].into_iter().for_each(|block| give(&mut heap, block));
-        assert_eq!([(); 2].map(|()| take(&mut heap, bytes, 1)), [high, low]);
-
-        all.iter().step_by(2).for_each(|block| give(&mut heap, *block));
-        give(&mut heap, high);
-        assert!(take(&mut heap, bytes, 1).0 < low.0 + MIB / 4, "{bytes}");
-    }
-}
-
-#[test]
 fn only_pages_that_an_interval_did_not_need_are_released_and_in_slices() {
     let mut heap = heap();
     let burst = take(&mut heap, 16 * MIB, 1);
@@ -124,7 +108,7 @@ fn only_pages_that_an_interval_did_not_need_are_released_and_in_slices() {
     for _ in 0..3 {
         let steady = take(&mut heap, 2 * MIB, 1);
         give(&mut heap, steady);
-        heap.end_interval();
+        heap.runs.end_interval();
         while heap.runs.release_surplus(256) {}
     }
     assert_eq!(resident_bytes(&heap), 2 * MIB);
@@ -182,7 +166,6 @@ proptest! {
             give(&mut heap, block);
         }
         prop_assert_eq!(heap.used_slots(), 0);
-        heap.end_interval();
         prop_assert_eq!(heap.runs.free_pages() + heap.kept_pages(), all_pages);
     }
 }

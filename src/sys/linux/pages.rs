@@ -64,7 +64,7 @@ impl StorePages {
 
 /// Schedules the release of the free pages that have not been needed since the last call.
 pub(crate) fn end_interval() {
-    with_heap(Heap::end_interval);
+    with_heap(|heap| heap.runs.end_interval());
 }
 
 /// The size of the heap's free pages that have not been returned to the operating system.
