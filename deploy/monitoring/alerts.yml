@@ -161,19 +161,20 @@ groups:
           runbook_url: docs/MONITORING.md#raftkvsnapshotfailing
 
       - alert: RaftkvMemoryNearLimit
-        expr: raftkv_memory_used_bytes / (raftkv_memory_limit_bytes > 0) > 0.9
+        # A full cache is normal. The term after `or` is for releases that cannot evict.
+        expr: (raftkv_memory_used_bytes - raftkv_memory_evictable_bytes or raftkv_memory_used_bytes) / (raftkv_memory_limit_bytes > 0) > 0.9
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The data exceeds 90% of the memory limit.
+          summary: The data that cannot be evicted exceeds 90% of the memory limit.
           runbook_url: docs/MONITORING.md#raftkvmemorynearlimit
 
       - alert: RaftkvMemoryLimitReached
-        expr: raftkv_memory_used_bytes >= (raftkv_memory_limit_bytes > 0)
+        expr: (raftkv_memory_used_bytes - raftkv_memory_evictable_bytes or raftkv_memory_used_bytes) >= (raftkv_memory_limit_bytes > 0)
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: The data has reached the memory limit.
+          summary: The data that cannot be evicted has reached the memory limit.
           runbook_url: docs/MONITORING.md#raftkvmemorylimitreached
 
       - alert: RaftkvClientsNearLimit

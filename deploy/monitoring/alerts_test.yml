@@ -289,13 +289,23 @@ tests:
       - {series: 'raftkv_memory_limit_bytes{instance="bad"}', values: '100x30'}
       - {series: 'raftkv_memory_used_bytes{instance="good"}', values: '95x30'}
       - {series: 'raftkv_memory_limit_bytes{instance="good"}', values: '0x30'}
+      - {series: 'raftkv_memory_used_bytes{instance="full-cache"}', values: '99x30'}
+      - {series: 'raftkv_memory_evictable_bytes{instance="full-cache"}', values: '60x30'}
+      - {series: 'raftkv_memory_limit_bytes{instance="full-cache"}', values: '100x30'}
+      - {series: 'raftkv_memory_used_bytes{instance="small-cache"}', values: '99x30'}
+      - {series: 'raftkv_memory_evictable_bytes{instance="small-cache"}', values: '4x30'}
+      - {series: 'raftkv_memory_limit_bytes{instance="small-cache"}', values: '100x30'}
     alert_rule_test:
       - alertname: RaftkvMemoryNearLimit
         eval_time: 20m
         exp_alerts:
           - exp_labels: {instance: "bad", severity: warning}
             exp_annotations:
-              summary: The data exceeds 90% of the memory limit.
+              summary: The data that cannot be evicted exceeds 90% of the memory limit.
+              runbook_url: docs/MONITORING.md#raftkvmemorynearlimit
+          - exp_labels: {instance: "small-cache", severity: warning}
+            exp_annotations:
+              summary: The data that cannot be evicted exceeds 90% of the memory limit.
               runbook_url: docs/MONITORING.md#raftkvmemorynearlimit
 
   - interval: 1m
@@ -306,13 +316,23 @@ tests:
       - {series: 'raftkv_memory_limit_bytes{instance="good"}', values: '100x30'}
       - {series: 'raftkv_memory_used_bytes{instance="unlimited"}', values: '100x30'}
       - {series: 'raftkv_memory_limit_bytes{instance="unlimited"}', values: '0x30'}
+      - {series: 'raftkv_memory_used_bytes{instance="full-cache"}', values: '105x30'}
+      - {series: 'raftkv_memory_evictable_bytes{instance="full-cache"}', values: '60x30'}
+      - {series: 'raftkv_memory_limit_bytes{instance="full-cache"}', values: '100x30'}
+      - {series: 'raftkv_memory_used_bytes{instance="empty-cache"}', values: '100x30'}
+      - {series: 'raftkv_memory_evictable_bytes{instance="empty-cache"}', values: '0x30'}
+      - {series: 'raftkv_memory_limit_bytes{instance="empty-cache"}', values: '100x30'}
     alert_rule_test:
       - alertname: RaftkvMemoryLimitReached
         eval_time: 20m
         exp_alerts:
           - exp_labels: {instance: "bad", severity: critical}
             exp_annotations:
-              summary: The data has reached the memory limit.
+              summary: The data that cannot be evicted has reached the memory limit.
+              runbook_url: docs/MONITORING.md#raftkvmemorylimitreached
+          - exp_labels: {instance: "empty-cache", severity: critical}
+            exp_annotations:
+              summary: The data that cannot be evicted has reached the memory limit.
               runbook_url: docs/MONITORING.md#raftkvmemorylimitreached
 
   - interval: 1m
