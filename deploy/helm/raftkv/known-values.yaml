@@ -21,7 +21,7 @@ settings:
   cluster: {leader_priority, name: text, readmit}
   discovery: {dns, size}
   http: {allowed_hosts}
-  limits: {large_command_memory, max_client_buffers, max_clients, max_memory}
+  limits: {cache_keys, large_command_memory, max_client_buffers, max_clients, max_memory}
   listen: {client, http, peer}
   log: {file, format, level}
   raft: {election_timeout_ms, heartbeat_ms, lease}
