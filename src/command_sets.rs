@@ -154,4 +154,6 @@ since! {
     /// A script is logged without the arguments after its keys, and without a reply that only the
     /// leader needs.
     abridges_scripts,
+    /// The leader logs `limits.cache_keys`, and the eviction of such keys.
+    evicts_cache_keys,
 }

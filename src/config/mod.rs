@@ -4,6 +4,7 @@
 //! I/O, so rejecting a configuration has no side effects.
 
 mod address;
+mod cache_keys;
 mod check;
 mod error;
 mod file;
@@ -18,6 +19,8 @@ mod values;
 use std::path::PathBuf;
 
 pub use address::advertised_problem as address_problem;
+#[doc(hidden)]
+pub use cache_keys::CacheKeys;
 pub use error::ConfigError;
 #[doc(hidden)]
 pub use error::ConfigError as Mistake;

@@ -1,7 +1,7 @@
 //! The flags of Redis's `notify-keyspace-events`, which select the keyspace notifications to
 //! publish.
 //!
-//! Letters for features that raftkv lacks, such as eviction, are accepted and have no effect.
+//! Letters for features that raftkv lacks, such as modules, are accepted and have no effect.
 
 use std::fmt;
 
@@ -22,6 +22,8 @@ impl NotifyFlags {
     pub const STRING: NotifyFlags = NotifyFlags(1 << 1);
     /// Keys that expire.
     pub const EXPIRED: NotifyFlags = NotifyFlags(1 << 6);
+    /// Keys that are evicted.
+    pub(crate) const EVICTED: NotifyFlags = NotifyFlags(1 << 7);
     /// Keys that are created.
     pub(crate) const NEW: NotifyFlags = NotifyFlags(1 << 10);
     /// Publishes on the key's `__keyspace@<db>__` channel.

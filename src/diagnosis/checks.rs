@@ -18,8 +18,8 @@ const BACKUP_GAP_SECONDS: u64 = 3600;
 
 /// Prefixes of the settings whose difference is a problem, because the cluster's behaviour would
 /// depend on which node leads. Other differences are notes.
-const MUST_AGREE: [&str; 4] =
-    ["raft.", "cluster.readmit", "limits.max_memory", "scripts.time_limit_ms"];
+const MUST_AGREE: [&str; 5] =
+    ["raft.", "limits.cache_keys", "cluster.readmit", "limits.max_memory", "scripts.time_limit_ms"];
 
 pub(super) fn run(cluster: &Cluster<'_>, now_seconds: u64, found: &mut Findings) {
     space(cluster, found);
@@ -50,7 +50,8 @@ fn space(cluster: &Cluster<'_>, found: &mut Findings) {
     let refusal = cluster.reports().filter(|it| it.is_available).find_map(|it| {
         Some((it.id, it.health_error.as_deref().filter(|error| is_lack_of_space(error))?))
     });
-    let tight = cluster.reports().filter(|it| is_near(it.memory_used_bytes, it.memory_limit_bytes));
+    let kept = |it: &Report| it.memory_used_bytes.saturating_sub(it.memory_evictable_bytes);
+    let tight = cluster.reports().filter(|it| is_near(kept(it), it.memory_limit_bytes));
     if let Some((id, error)) = refusal {
         let action = match error.starts_with("OOM") {
             true => add_memory,
@@ -59,8 +60,10 @@ fn space(cluster: &Cluster<'_>, found: &mut Findings) {
         let message = format!("node {id} refuses commands that add data: {error}");
         found.problem("writes_refused", None, message, action.to_owned());
     } else if let Some(report) = tight.min_by_key(|it| it.memory_limit_bytes) {
-        let (used, limit) = (size(report.memory_used_bytes), size(report.memory_limit_bytes));
-        let message = format!("the data takes {used} of the memory limit of {limit}");
+        let (used, limit) = (size(kept(report)), size(report.memory_limit_bytes));
+        let data =
+            if report.memory_evictable_bytes > 0 { "data outside the cache" } else { "data" };
+        let message = format!("the {data} takes {used} of the memory limit of {limit}");
         found.problem("memory_low", None, message, add_memory.to_owned());
     }
 }

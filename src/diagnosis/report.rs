@@ -37,6 +37,8 @@ pub struct Report {
     pub(super) is_mirror: bool,
     pub(super) diverging_peers: u64,
     pub(super) memory_used_bytes: u64,
+    #[serde(default)]
+    pub(super) memory_evictable_bytes: u64,
     /// 0 means none.
     pub(super) memory_limit_bytes: u64,
     pub(super) disk_free_bytes: u64,
@@ -195,6 +197,7 @@ impl Report {
             is_mirror: metric("mirror")? == 1,
             diverging_peers: metric("diverging_peers")?,
             memory_used_bytes: metric("memory_used_bytes")?,
+            memory_evictable_bytes: metric("memory_evictable_bytes").unwrap_or(0),
             memory_limit_bytes: metric("memory_limit_bytes")?,
             disk_free_bytes: metric("disk_free_bytes")?,
             disk_needed_bytes: metric("disk_needed_bytes").ok(),

@@ -61,3 +61,35 @@ pub(crate) const LOG_NEEDED_TAILS: usize = 2;
 
 /// The work charged for moving a record or a table entry, in addition to its bytes.
 pub(crate) const MOVE_WORK: usize = 4 * super::LOOKUP_WORK;
+
+/// The prefixes in `limits.cache_keys`, and the length of each. More is a configuration error.
+pub(crate) const CACHE_PREFIXES: usize = 32;
+pub(crate) const CACHE_PREFIX_BYTES: usize = 100;
+
+/// The reads of cache keys that a node records between two health checks. It ignores further ones.
+pub(crate) const CACHE_READS: usize = 8192;
+
+/// The records that a node visits at each health check to estimate the evictable memory.
+pub(crate) const CACHE_SURVEY_RECORDS: usize = 1024;
+
+/// The keys that the leader examines in a turn to find some to evict.
+pub(crate) const EVICTION_SCAN_KEYS: usize = 16 * 1024;
+
+/// The records that one entry evicts, and the bytes of their keys. The next entry takes the rest.
+pub(crate) const EVICTION_RECORDS: usize = 4096;
+pub(crate) const EVICTION_KEY_BYTES: usize = 256 * 1024;
+
+/// By how much the data may exceed a memory limit while eviction catches up. Writes wait beyond it.
+pub(crate) fn eviction_slack(limit: u64) -> u64 {
+    (limit / 16).max(16 << 20)
+}
+
+/// Eviction starts this far below a memory limit, and ends twice as far below.
+pub(crate) fn eviction_margin(limit: u64) -> u64 {
+    (limit / 128).min(1 << 20)
+}
+
+/// The size of the leader's table of recent reads. A read replaces any other in its slot.
+pub(crate) fn recent_reads_bytes(limit: u64) -> usize {
+    (limit / 64).clamp(64 << 10, 32 << 20) as usize
+}

@@ -210,6 +210,11 @@ impl Node {
         self.backend.update_memory_limit();
     }
 
+    /// Like a reload that sets `limits.cache_keys`.
+    pub(crate) fn set_cache_keys(&mut self, keys: crate::config::CacheKeys) {
+        self.backend.config.cache_keys = keys;
+    }
+
     /// Like a reload that sets `cluster.leader_priority`.
     pub(crate) fn set_leader_priority(&mut self, priority: u64) {
         self.backend.config.leader_priority = priority;

@@ -222,6 +222,7 @@ impl Node {
             Input::PeerUp { peer, incarnation } => {
                 self.peer_up(peer, incarnation);
                 self.backend.contacts.peer_up(now, peer);
+                self.backend.replica.set_cache_keys_of(peer, None);
                 // The peer must know that this node is a copy before it counts the checkpoint.
                 if self.copied_at().0 > 0 || !self.backend.replica.raft().can_serve(peer) {
                     self.backend.share_hashes(effects);
@@ -237,6 +238,7 @@ impl Node {
                 self.frontend.waits.blocking.peer_down(peer);
                 self.backend.subscriptions.peers.forget(peer);
                 self.backend.contacts.peer_down(peer);
+                self.backend.replica.set_cache_keys_of(peer, None);
                 self.backend.health.check_soon();
             }
             Input::Receive { packet } => self.receive(now, packet, effects),
@@ -425,6 +427,8 @@ impl Node {
             PeerNote::Lags(lags) => notes::receive_progress(backend, from, lags),
             PeerNote::Report(json) => backend.telemetry.peer_reports.receive(now, from, json),
             PeerNote::Priority(priority) => backend.receive_priority(now, from, priority),
+            PeerNote::CacheKeys(keys) => backend.replica.set_cache_keys_of(from, Some(keys)),
+            PeerNote::CacheReads(hashes) => backend.replica.note_cache_reads(hashes),
             PeerNote::Chosen => backend.receive_choice(now),
             PeerNote::Compare { after } => {
                 backend.comparison.serve_request(&mut backend.replica, now, after)

@@ -18,6 +18,7 @@ impl Node {
         if backend.replica.has_entry_ready() && backend.snapshots.may_apply(&backend.replica)
             || backend.replica.machine().has_pending_frees()
             || backend.replica.can_advance_scripts(self.is_store_free())
+            || backend.replica.can_advance_eviction() && !backend.snapshots.is_loading()
             || backend
                 .replica
                 .raft()
@@ -81,6 +82,7 @@ impl Node {
         self.frontend.answer_script(&mut self.backend, now, effects);
         self.frontend.data.advance_long_read(&mut self.backend, now, effects);
         self.apply_committed(now, effects);
+        self.backend.advance_eviction(now);
         self.backend.replica.review_panics(now);
         if self.backend.replay.is_behind() {
             self.backend.track_replay(now);

@@ -1,22 +1,58 @@
-//! The memory limit, which a leader logs so that every replica refuses the same commands.
+//! A leader's decisions about memory, which it logs so that every replica refuses the same commands
+//! and evicts the same keys.
 //!
-//! It exists from command set 4. It is the payload of an otherwise empty entry, beside those of
-//! [`super::clock_note`] and [`super::part`]: the tag 4, then the limit in bytes as a little-endian
-//! `u64`, where 0 means none.
+//! Each is the payload of an otherwise empty entry, beside those of [`super::clock_note`] and
+//! [`super::part`]: a tag, and then its fields. Numbers are little-endian. The limit exists from
+//! command set 4, and the others from 7.
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
+use super::admin::{decode_args, encode_args};
+use super::args::Args;
 use super::entry::{Entry, EntryKind};
+use crate::config::CacheKeys;
+use crate::types::Revision;
 
-const TAG: u8 = 4;
+const LIMIT: u8 = 4;
+const CACHE_KEYS: u8 = 7;
+const EVICTION: u8 = 8;
 
-pub fn encode(limit: u64) -> Bytes {
-    std::iter::once(TAG).chain(limit.to_le_bytes()).collect()
+#[derive(Debug)]
+pub enum MemoryNote<'a> {
+    /// The memory limit in bytes; 0 means none.
+    Limit(u64),
+    /// The keys that may be evicted from now on.
+    CacheKeys(CacheKeys),
+    /// Deletes these stored keys, except those that have changed since the leader chose them.
+    Eviction { chosen_at: Revision, keys: Args<'a> },
 }
 
-/// The limit that `entry` sets, if it sets one.
-#[inline]
-pub fn of(entry: &Entry) -> Option<u64> {
-    let limit = entry.payload.strip_prefix(&[TAG]).filter(|_| entry.kind == EntryKind::Empty)?;
-    Some(u64::from_le_bytes(limit.try_into().ok()?))
+impl MemoryNote<'_> {
+    pub fn encode(&self) -> Bytes {
+        let parts: &[&[u8]] = match self {
+            Self::Limit(bytes) => &[&[LIMIT], &bytes.to_le_bytes()],
+            Self::CacheKeys(keys) => &[&[CACHE_KEYS], &keys.encode()],
+            Self::Eviction { chosen_at, keys } => {
+                &[&[EVICTION], &chosen_at.0.to_le_bytes(), &encode_args(*keys)]
+            }
+        };
+        parts.concat().into()
+    }
+
+    #[inline]
+    pub fn of(entry: &Entry) -> Option<MemoryNote<'_>> {
+        (entry.kind == EntryKind::Empty).then(|| MemoryNote::decode(&entry.payload))?
+    }
+
+    fn decode(mut fields: &[u8]) -> Option<MemoryNote<'_>> {
+        match fields.try_get_u8().ok()? {
+            LIMIT => Some(MemoryNote::Limit(u64::from_le_bytes(fields.try_into().ok()?))),
+            CACHE_KEYS => CacheKeys::decode(fields).map(MemoryNote::CacheKeys),
+            EVICTION => {
+                let chosen_at = Revision(fields.try_get_u64_le().ok()?);
+                Some(MemoryNote::Eviction { chosen_at, keys: decode_args(fields)? })
+            }
+            _ => None,
+        }
+    }
 }

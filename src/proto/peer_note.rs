@@ -15,6 +15,7 @@ use super::admin::{AdminId, decode_args};
 use super::args::push_arg;
 use super::message::Message;
 use super::proxy::LinkName;
+use crate::config::CacheKeys;
 use crate::types::{Boot, Incarnation, LogIndex, ServerId, Term};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -73,6 +74,10 @@ pub enum PeerNote<'a> {
         has_killed: bool,
     },
     Census(CensusChunk<'a>),
+    /// The sender's `limits.cache_keys`.
+    CacheKeys(CacheKeys),
+    /// The hashes of cache keys that the sender's clients have read.
+    CacheReads(&'a [[u8; 4]]),
 }
 
 /// What each node sends each peer several times a second.
@@ -187,6 +192,8 @@ impl<'a> PeerNote<'a> {
                 &[b"killed", &number.to_le_bytes(), &[u8::from(*has_killed)]]
             }
             Self::Census(chunk) => &[b"census", &[chunk.flags()], chunk.bytes],
+            Self::CacheKeys(keys) => &[b"cache-keys", &keys.encode()],
+            Self::CacheReads(hashes) => &[b"cache-reads", hashes.as_flattened()],
         };
         let mut encoded = Vec::with_capacity(args.iter().fold(4, |sum, arg| sum + 4 + arg.len()));
         encoded.put_u32_le(args.len() as u32);
@@ -222,6 +229,8 @@ impl<'a> PeerNote<'a> {
                 Self::Killed { number: integer(number)?, has_killed: has_killed == 1 }
             }
             [b"census", &[flags], bytes] => Self::Census(CensusChunk::decode(flags, bytes)),
+            [b"cache-keys", keys] => Self::CacheKeys(CacheKeys::decode(keys)?),
+            [b"cache-reads", hashes] => Self::CacheReads(hashes.as_chunks().0),
             _ => return None,
         })
     }

@@ -158,6 +158,7 @@ pub const INVARIANTS: &[&str] = &[
     "watch-aborts",
     "ttl-not-early",
     "ttl-not-late",
+    "evicts-only-cache",
     "lease-credit",
     "pubsub-lossless",
     "tracking-lossless",

@@ -297,6 +297,8 @@ mutations! {
         "A tracking client is not told when a key that its script has read changes.",
     CensusSkipsPeers = "census-skips-peers":
         "CLIENT LIST leaves out the answers of the other nodes.",
+    EvictsChangedKey = "evicts-changed-key":
+        "An eviction deletes a key that was written after the leader chose it.",
 }
 
 #[cfg(feature = "testing")]

@@ -36,6 +36,8 @@ pub struct Settings {
     pub(crate) max_client_buffers: usize,
     /// The further budget in bytes for large commands and replies.
     pub(crate) large_command_memory: u64,
+    /// The keys whose eviction this node allows.
+    pub(crate) cache_keys: super::CacheKeys,
     /// No members are configured, so the node runs alone on the default ports.
     pub(crate) is_standalone: bool,
     pub(crate) allowed_hosts: Vec<String>,
@@ -205,6 +207,7 @@ impl From<Config> for Settings {
             unix_socket: None,
             unix_socket_mode: 0o600,
             tls: Default::default(),
+            cache_keys: Default::default(),
             auth: Default::default(),
             max_client_buffers: limits::CLIENT_BUFFERS_BYTES,
             large_command_memory: limits::LARGE_MEMORY_BYTES,

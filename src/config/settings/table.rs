@@ -3,7 +3,7 @@
 use super::parameter::{integer, memory_bytes};
 use super::{Key, Parameter, Setting, Settings};
 use crate::config::file::{Pair, Value};
-use crate::config::{ClientCertificates, TlsMode};
+use crate::config::{CacheKeys, ClientCertificates, TlsMode};
 use crate::config::{NotifyFlags, Readmit, Redirect, SyncMode};
 use crate::limits;
 use log::LevelFilter;
@@ -355,6 +355,15 @@ pub(super) static TABLE: &[Setting] = &[
                means no limit. If it is not set, it is [derived](MEMORY.md) from the \
                RAM or cgroup limit of the smallest voter.",
     },
+    key!(
+        "limits.cache_keys",
+        cache_keys,
+        CacheKeys::to_string,
+        |value| CacheKeys::parse(&Value::parse::<Vec<String>>(value)?),
+        "The keys that are [evicted](MEMORY.md#cache-keys) near the memory limit, if every voter \
+         lists them: `\"cache:\"` is a prefix in all databases, `\"db1/\"` a whole database, and \
+         `\"db0/views:\"` a prefix in one."
+    ),
     Setting {
         key: Some(Key {
             name: "limits.max_client_buffers",
@@ -632,11 +641,11 @@ pub(super) static TABLE: &[Setting] = &[
             show: |_| "noeviction".to_owned(),
             assign: Some(|_, value| match value.eq_ignore_ascii_case(b"noeviction") {
                 true => Ok(()),
-                false => Err("raftkv never evicts keys, because a store for locks and queues \
-                              must not drop any; give cached keys a TTL"),
+                false => Err("raftkv evicts only the databases and key prefixes in \
+                              limits.cache_keys; set that in node.toml on every node"),
             }),
         }),
-        help: "Only `noeviction` is accepted: a store for locks and queues must not drop keys.",
+        help: "Only `noeviction` is accepted, which queue libraries check. See `limits.cache_keys`.",
     },
     fixed("proto-max-bulk-len", |s| s.sizes().value_bytes.to_string()),
     fixed("save", |_| String::new()),

@@ -79,7 +79,7 @@ pub struct Change<'a> {
 pub(crate) struct Detail {
     pub database: u8,
     /// A `Set` is an event of a collection, named by its value; a `Cleared` affects only this
-    /// database; a `Message` is for a shard channel.
+    /// database; a `Message` is for a shard channel; a `Deleted` is an eviction.
     pub is_special: bool,
     /// A `Set` created its key.
     pub is_new: bool,

@@ -3,6 +3,7 @@
 //! Time comes from the log, never from a local clock. A key is invisible to every method once the
 //! store's clock reaches its deadline.
 
+mod cache;
 mod compaction;
 mod contents;
 mod field_expiry;
@@ -13,6 +14,7 @@ mod savepoint;
 mod snapshots;
 mod spaces;
 
+pub(crate) use cache::{CacheKey, Survey, read_hash};
 pub(crate) use compaction::Need;
 pub(in crate::kv) use pages::{Page, PageKey};
 pub(in crate::kv) use roots::RootHeader;
@@ -41,7 +43,7 @@ use crate::kv::state::user::Users;
 use crate::limits;
 use crate::proto::entry::Entry;
 use crate::proto::lag_note::WallOffset;
-use crate::proto::memory_note;
+use crate::proto::memory_note::MemoryNote;
 use crate::types::{ClusterTime, CommandSet, Revision};
 
 /// The memory that clearing even a one-key store frees, in bytes of [`Work`].
@@ -106,6 +108,7 @@ pub struct Store {
     pub(crate) wall_offset: WallOffset,
     /// The limit on [`Store::used_bytes`] that was logged last; 0 means none.
     pub(crate) memory_limit: u64,
+    pub(crate) cache: cache::Cache,
     /// Lookups that missed and that hit. Statistics, not replicated state.
     lookups: [Cell<u64>; 2],
     expired: u64,
@@ -159,8 +162,8 @@ impl Store {
         self.credit_leases(entry, is_new_term);
         self.advance_clock(entry.time);
         self.wall_offset.apply(entry);
-        if let Some(limit) = memory_note::of(entry) {
-            self.memory_limit = limit;
+        if let Some(note) = MemoryNote::of(entry) {
+            self.apply_memory_note(note);
         }
         self.expire_due(limits::EXPIRE_KEYS);
         self.sessions.expire(self.clock);
@@ -423,10 +426,7 @@ impl Store {
     /// Like `get`, but does not count the value's bytes as work.
     #[inline]
     fn peek(&self, key: &[u8]) -> Option<Item<'_>> {
-        self.work.touch(0);
-        let record = self.find(&self.locate(key));
-        self.lookups[usize::from(record.is_some())].update(|count| count + 1);
-        record.map(item)
+        self.look_up(key).map(item)
     }
 
     /// The revision of a live key's last mutation, or 0 if the key does not exist.

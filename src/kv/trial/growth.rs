@@ -7,7 +7,9 @@
 //!
 //! Each command declares its own [`Expansion`], and this module combines them for a batch.
 
-use crate::kv::dispatch::Expansion;
+use crate::kv::dispatch::{Expansion, logged};
+use crate::kv::state::scope;
+use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
 use crate::limits;
 use crate::proto::batch::{ACL_CODE, BatchCommand, commands_of};
@@ -42,6 +44,29 @@ impl Growth {
             command.code == ACL_CODE
         });
         if changes_users { Growth::Small } else { growth }
+    }
+
+    /// Whether the leader must try a command to learn how much to evict for it: it copies data, or
+    /// pads a key far beyond its present size.
+    #[inline]
+    pub fn is_unpredictable(command: BatchCommand<'_>, store: &Store) -> bool {
+        if !store.has_cache() || !TABLE.may_contain(command.code, |spec| spec.expansion.is_some()) {
+            return false;
+        }
+        let mut found = false;
+        TABLE.visit_sent(command, &mut |spec, args| {
+            found |= match spec.expansion.map_or(Expansion::None, |expansion| expansion(args)) {
+                Expansion::None => false,
+                Expansion::Padding(bytes) => {
+                    let key =
+                        scope::qualify(logged::database(command), args.get(1).unwrap_or_default());
+                    let present = store.record_sizes(&key).next().unwrap_or(0);
+                    bytes > (present + 4 * args.encoded().len()) as u64
+                }
+                Expansion::Copy | Expansion::Unbounded => true,
+            }
+        });
+        found
     }
 
     /// The bound for two commands together. If both copy, the second can copy the first one's

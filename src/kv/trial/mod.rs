@@ -60,6 +60,7 @@ use crate::proto::batch::{
     Batch, BatchBuilder, BatchCommand, BatchStatus, changes_users, commands_of,
 };
 use crate::proto::entry::{Entry, EntryKind};
+use crate::proto::memory_note::MemoryNote;
 use crate::proto::part::Part;
 use crate::proto::reply::Reply;
 use crate::proto::upload::UploadStep;
@@ -96,11 +97,14 @@ pub fn has_scripts(payload: &[u8]) -> bool {
 
 /// Whether a trial can replay an entry before it is applied. An entry that changes users cannot be
 /// replayed: permission checks read the user table during a trial, and would see the uncommitted
-/// change. Parts, memberships and command sets change state that a savepoint does not cover. So do
-/// the steps of uploads, but a trial can skip those that only add or drop bytes.
+/// change. Parts, memberships, command sets and lists of cache keys change state that a savepoint
+/// does not cover. So do the steps of uploads, but a trial can skip those that only add or drop bytes.
 pub fn is_replayable(entry: &Entry) -> bool {
     match entry.kind {
-        EntryKind::Empty => Part::of(entry).is_none(),
+        EntryKind::Empty => {
+            Part::of(entry).is_none()
+                && !matches!(MemoryNote::of(entry), Some(MemoryNote::CacheKeys(_)))
+        }
         EntryKind::Batch => {
             !changes_users(entry)
                 && !matches!(
@@ -126,6 +130,8 @@ pub struct Attempt {
     pub time: ClusterTime,
     /// Set if the leader now refuses to add data, for lack of disk space or memory.
     pub refusal: Option<Refusal>,
+    /// The memory limit, if the leader can evict keys. No command may add more than that.
+    pub eviction_limit: Option<u64>,
     /// The commands that earlier attempts found to be void, by their position in the batch. Each
     /// gets the recorded error instead of running.
     pub voided: BTreeMap<usize, String>,
@@ -369,6 +375,14 @@ impl Running {
             if reply.is_none() {
                 return Step::Paused;
             }
+            // The leader can then evict keys and try again.
+            if self.attempt.eviction_limit.is_some()
+                && self.attempt.voided.is_empty()
+                && matches!(&reply, Some(Reply::Error(text)) if text == OUT_OF_MEMORY)
+                && !has_script(whole)
+            {
+                return Step::Void(position, OUT_OF_MEMORY.to_owned());
+            }
             if let Some(error) = machine.store.scripts.stop_error() {
                 return Step::Void(position, void_error(whole, error));
             }
@@ -403,6 +417,7 @@ impl Running {
         self.ceiling = store
             .allowance()
             .max(2 * element_bytes as u64)
+            .min(self.attempt.eviction_limit.unwrap_or(u64::MAX))
             .saturating_add(store.used_bytes() as u64);
         let cached_bytes = store.sessions.large_bytes();
         let is_full = cached_bytes >= store.sizes().command_bytes && store.is_full();

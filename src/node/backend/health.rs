@@ -191,11 +191,21 @@ impl Backend {
         let backlog =
             if self.health.is_draining || is_stopping { u64::MAX } else { self.backlog() };
         let large = self.check_large_data(now);
+        let shares_cache_keys = self.replica.review_cache(now, &self.config.cache_keys);
         for (peer, note) in
             self.contacts.check(&self.config, self.replica.raft(), boot, backlog, large, now)
         {
             notes::send(self, peer, &PeerNote::Alive(note), effects);
+            if shares_cache_keys {
+                notes::send(
+                    self,
+                    peer,
+                    &PeerNote::CacheKeys(self.config.cache_keys.clone()),
+                    effects,
+                );
+            }
         }
+        self.report_cache_reads(effects);
         self.update_memory_limit();
         let raft = self.replica.raft();
         if raft.commit_index() >= self.health.lag_marker.0 {

@@ -2,10 +2,14 @@
 //!
 //! Every node stores all data, so the limit is the lowest of this node's own and the defaults of
 //! all voters. A limit that is set explicitly on a follower affects only that node's clients.
+//! While cache keys can be evicted, only the leader's limit counts; see `replica/eviction.rs`.
 
-use super::Backend;
+use super::{Backend, notes};
+use crate::limits;
 use crate::node::clients::Client;
+use crate::node::effect::Effect;
 use crate::proto::message::GrowthRefusal;
+use crate::proto::peer_note::PeerNote;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::Instant;
 
@@ -35,7 +39,26 @@ impl Backend {
     #[inline]
     pub fn is_over_quota(&self) -> bool {
         let limit = self.memory_limit();
-        limit > 0 && self.snapshots.used_bytes(&self.replica).max(1) >= limit
+        limit > 0
+            && self.snapshots.used_bytes(&self.replica).max(1) >= limit
+            && !self.replica.expects_eviction()
+    }
+
+    #[inline]
+    pub fn advance_eviction(&mut self, now: Instant) {
+        if self.replica.store().has_cache() && !self.snapshots.is_loading() {
+            self.replica.advance_eviction(now, self.memory_limit(), &self.config.cache_keys);
+        }
+    }
+
+    /// Tells the leader which cache keys this follower's clients have read.
+    pub(super) fn report_cache_reads(&self, effects: &mut Vec<Effect>) {
+        let (raft, reads) = (self.replica.raft(), &self.replica.store().cache.reads);
+        if let Some(leader) = raft.leader().filter(|id| *id != raft.id() && raft.has_link(*id)) {
+            for hashes in reads.take().chunks(limits::ADMIN_BYTES / 2 / size_of::<u32>()) {
+                notes::send(self, leader, &PeerNote::CacheReads(hashes), effects);
+            }
+        }
     }
 
     /// Why this node's clients may not grow the store, according to the leader or the local limit.
@@ -75,7 +98,7 @@ impl Backend {
             && !self.snapshots.is_loading()
             && now >= self.memory.next_warning
         {
-            self.memory.next_warning = now.after(crate::limits::MEMORY_WARNING_INTERVAL);
+            self.memory.next_warning = now.after(limits::MEMORY_WARNING_INTERVAL);
             let is_explicit =
                 self.config.has_explicit_max_memory && limit == self.config.limits.max_memory;
             let source =

@@ -193,6 +193,7 @@ impl Backend {
     ) -> Metrics<'_> {
         let (raft, totals) = (self.replica.raft(), self.replica.store().totals());
         let (channels, patterns) = self.subscriptions.subscribers().totals();
+        let cache = &self.replica.store().cache;
         Metrics {
             config: &self.config,
             is_for_proxy: false,
@@ -214,6 +215,9 @@ impl Backend {
                 expiring: totals.expiring,
                 expired: totals.expired.saturating_sub(self.clients.stats.expired_baseline),
                 discarded: self.replica.store().discarded_collections(),
+                evicted: cache.evicted.saturating_sub(self.clients.stats.evicted_baseline),
+                evictable_bytes: self.replica.evictable_bytes(),
+                cache_keys: cache.keys.clone(),
                 leases: totals.leases,
                 is_mirror: self.replica.store().is_mirror(),
                 backup_time_ms: self.replica.store().backup_time(),

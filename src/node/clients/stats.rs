@@ -26,11 +26,12 @@ pub struct CommandStats {
     pub misses: u64,
     /// The store's count of expired keys at the last reset.
     pub expired_baseline: u64,
+    pub evicted_baseline: u64,
 }
 
 impl CommandStats {
-    pub fn reset(&mut self, expired_baseline: u64) {
-        *self = CommandStats { expired_baseline, ..CommandStats::default() };
+    pub fn reset(&mut self, expired_baseline: u64, evicted_baseline: u64) {
+        *self = CommandStats { expired_baseline, evicted_baseline, ..CommandStats::default() };
     }
 
     #[inline]

@@ -22,6 +22,7 @@
 //! | what a Lua script does | the script's writes and reply | `scripts.rs` |
 //! | which commands exist | a command set entry | `versions.rs` |
 //! | the memory limit | the limit, in an otherwise empty entry | this file |
+//! | which keys to evict | those keys, in an otherwise empty entry | `eviction.rs` |
 //! | a refusal for lack of space | the batch, without its commands | this file |
 //!
 //! `divergence.rs` checks the result by comparing digests between nodes.
@@ -31,6 +32,7 @@
 
 mod apply;
 mod divergence;
+mod eviction;
 mod expiry;
 mod halt;
 mod omissions;
@@ -63,7 +65,7 @@ use crate::kv::versions::{Build, THIS};
 use crate::limits;
 use crate::proto::batch::{Batch, BatchStatus};
 use crate::proto::entry::EntryKind;
-use crate::proto::memory_note;
+use crate::proto::memory_note::MemoryNote;
 use crate::proto::message::{GatewayId, GrowthRefusal};
 use crate::raft::Raft;
 use crate::raft::membership::{Member, Membership};
@@ -113,10 +115,11 @@ pub struct Replica {
     scripts: scripts::Sequencer,
     omissions: Omissions,
     script_settings: ScriptSettings,
-    /// The memory limit that this node would log as leader, in bytes; 0 means none.
+    /// The memory limit that this node would enforce as leader, in bytes; 0 means none.
     memory_limit: u64,
     /// The term in which this node last appended a memory limit as leader, and that limit.
     logged_memory_limit: Option<(Term, u64)>,
+    eviction: eviction::Eviction,
     panics: Panics,
 }
 
@@ -138,6 +141,7 @@ impl Replica {
             script_settings: ScriptSettings::default(),
             memory_limit: 0,
             logged_memory_limit: None,
+            eviction: Default::default(),
             panics: Panics::default(),
             newest_needed: THIS.newest(),
             beyond: None,
@@ -339,8 +343,15 @@ impl Replica {
         self.log_grown_lag(now);
         if let Some(payload) = self.hold(payload) {
             let payload = without_growth(&payload, self.batch_refusal()).unwrap_or(payload);
-            self.raft.propose(now, EntryKind::Batch, payload);
+            self.propose_batch(now, payload);
         }
+    }
+
+    #[inline]
+    fn propose_batch(&mut self, now: Instant, payload: Bytes) {
+        let growth = if self.is_evicting() { self.growth_of(&payload) } else { 0 };
+        self.raft.propose(now, EntryKind::Batch, payload);
+        self.note_growth(growth);
     }
 
     /// The reason, if any, for which this leader now refuses every batch that could add data.
@@ -367,19 +378,19 @@ impl Replica {
     #[inline]
     pub fn set_memory_limit(&mut self, now: Instant, limit: u64) {
         self.memory_limit = limit;
-        if self.logged_memory_limit() > 0 {
+        if self.logged_memory_limit() > 0 || self.is_evicting() {
             self.log_memory_limit(now);
         }
     }
 
     #[inline]
     fn log_memory_limit(&mut self, now: Instant) {
-        let limit = self.memory_limit;
+        let limit = self.limit_to_log();
         if self.logged_memory_limit() != limit
             && self.logged_command_set().logs_memory_limit()
             && self.raft.accepts_proposals()
             && !self.is_log_reserved()
-            && self.raft.propose(now, EntryKind::Empty, memory_note::encode(limit)).is_some()
+            && self.raft.propose(now, EntryKind::Empty, MemoryNote::Limit(limit).encode()).is_some()
         {
             self.logged_memory_limit = Some((self.raft.current_term(), limit));
         }

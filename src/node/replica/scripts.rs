@@ -18,6 +18,7 @@
 //!
 //! Outcomes that are too large for the batch's entry are appended before it, in several entries
 //! called *parts*. A batch that might exceed the memory limit also runs in a trial; see [`Growth`].
+//! One that needs an eviction waits in the same queue; see `eviction.rs`.
 //!
 //! The cost is that all writes wait while a script runs, and that the leader executes the replayed
 //! entries twice. To replay less, one trial runs a burst of batches over several turns, and the next
@@ -32,6 +33,7 @@ use super::part_sizes::{PARTS_IN_FLIGHT, PartSizes};
 use super::{Omitted, Replica};
 use crate::kv::dispatch::{Audience, Task, during};
 use crate::kv::engine::work::Until;
+use crate::kv::error::OUT_OF_MEMORY;
 use crate::kv::machine::StateMachine;
 use crate::kv::panic_site::REFUSAL;
 use crate::kv::script::{Outcomes, Refusal};
@@ -67,6 +69,8 @@ struct Held {
     needs_trial: bool,
     /// See [`Attempt::voided`].
     voided: BTreeMap<usize, String>,
+    /// The memory to free before the next trial, because an earlier one has run out of it.
+    wanted_bytes: u64,
 }
 
 /// A trial that has begun and is not fully rolled back yet. It can run several batches in a row.
@@ -80,6 +84,8 @@ struct OpenTrial {
     turns: u32,
     /// The time of the batch that is running.
     time: ClusterTime,
+    /// The size of the store before that batch.
+    used_bytes: usize,
     /// Whether the trial must be rolled back before another batch starts.
     is_ending: bool,
     /// The last batch that has started with a command that may still cause a panic, and the
@@ -112,6 +118,8 @@ struct Spill {
     payload: Bytes,
     time: ClusterTime,
     outcomes: Outcomes,
+    /// What the batch adds to the store.
+    growth: u64,
     /// The reply, if the outcomes omit it.
     reply: Option<Bytes>,
     total_bytes: usize,
@@ -167,8 +175,8 @@ impl Sequencer {
 }
 
 impl Replica {
-    /// Queues the batch if it needs a trial or if other batches are held. Otherwise returns it, and
-    /// the caller appends it at once.
+    /// Queues the batch if it needs a trial or an eviction, or if other batches are held. Otherwise
+    /// returns it, and the caller appends it at once.
     pub(super) fn hold(&mut self, payload: Bytes) -> Option<Bytes> {
         self.check_held();
         let needs_trial = match UploadStep::in_batch(&payload) {
@@ -176,11 +184,17 @@ impl Replica {
                 self.scripts.last_large_growth = self.raft.log().last_index().next();
                 needs_trial
             }
-            _ => has_scripts(&payload) || self.may_not_fit(&payload),
+            _ => {
+                has_scripts(&payload)
+                    || self.may_not_fit(&payload)
+                    || self.is_evicting() && self.has_unknown_growth(&payload)
+            }
         };
+        let lacks_memory = self.is_evicting()
+            && (self.exceeds_memory(&payload) || self.lacks_memory_for(self.growth_of(&payload)));
         let scripts = &mut self.scripts;
         if scripts.held.is_empty() {
-            if !needs_trial {
+            if !needs_trial && !lacks_memory {
                 return Some(payload);
             }
             scripts.term = self.raft.current_term();
@@ -188,7 +202,12 @@ impl Replica {
         }
         if scripts.keys.insert(key_of(&payload)) {
             scripts.is_turn_spent |= payload.len() > HUGE_BATCH_BYTES;
-            scripts.held.push_back(Held { payload, needs_trial, voided: BTreeMap::new() });
+            scripts.held.push_back(Held {
+                payload,
+                needs_trial,
+                voided: BTreeMap::new(),
+                wanted_bytes: 0,
+            });
         }
         None
     }
@@ -210,6 +229,17 @@ impl Replica {
         self.scripts.last_large_growth = self.raft.log().last_index().next();
         let size = (self.store().committed_bytes() + payload.len()) as u64;
         !(growth == Growth::OneCopy && is_size_known && size * (Growth::COPY_FACTOR + 1) < limit)
+    }
+
+    /// The memory that the first held batch needs.
+    pub(super) fn held_growth(&self) -> u64 {
+        let first = self.scripts.held.front().filter(|it| !self.exceeds_memory(&it.payload));
+        first.map_or(0, |first| self.growth_of(&first.payload).max(first.wanted_bytes))
+    }
+
+    #[inline]
+    fn awaits_eviction(&self) -> bool {
+        self.is_evicting() && self.lacks_memory_for(self.held_growth())
     }
 
     pub fn holds_batches(&self) -> bool {
@@ -257,6 +287,7 @@ impl Replica {
             || self.raft.accepts_proposals()
                 && match &self.scripts.spill {
                     Some(spill) => self.may_append_part(spill),
+                    None if self.awaits_eviction() => false,
                     None => !first.needs_trial || is_store_free && self.may_begin_trial(),
                 }
     }
@@ -379,8 +410,11 @@ impl Replica {
                 parts += 1;
                 continue;
             }
-            let refusal = self.batch_refusal();
-            let Some(first) = self.scripts.held.front_mut() else { break };
+            let Some(first) = self.scripts.held.front().filter(|_| !self.awaits_eviction()) else {
+                break;
+            };
+            let too_large = self.exceeds_memory(&first.payload).then_some(GrowthRefusal::Memory);
+            let (refusal, first) = (self.batch_refusal().or(too_large), &mut self.scripts.held[0]);
             if let Some(emptied) = super::without_growth(&first.payload, refusal) {
                 (first.payload, first.needs_trial) = (emptied, false);
             }
@@ -390,7 +424,7 @@ impl Replica {
             let payload = self.scripts.pop();
             match is_on(Mutation::EarlyTimestamp) {
                 true => self.raft.append_at(self.raft.log().last_time(), EntryKind::Batch, payload),
-                false => _ = self.raft.propose(now, EntryKind::Batch, payload),
+                false => self.propose_batch(now, payload),
             }
         }
         false
@@ -406,7 +440,7 @@ impl Replica {
         self.scripts.progressed = now;
         if spill.outcomes.is_empty() {
             self.raft.append_at(spill.time, EntryKind::Batch, spill.payload);
-            self.pop_tried(spill.reply);
+            self.pop_tried(spill.reply, spill.growth);
             self.scripts.awaits_applied = self.raft.log().last_index();
             self.scripts.last_large_growth = self.scripts.awaits_applied;
         } else {
@@ -416,7 +450,8 @@ impl Replica {
 
     /// Removes the first held batch, whose entry was just appended, and keeps the reply that the
     /// entry omits.
-    fn pop_tried(&mut self, reply: Option<Bytes>) {
+    fn pop_tried(&mut self, reply: Option<Bytes>, growth: u64) {
+        self.note_growth(growth);
         let entry = (self.raft.log().last_index(), self.raft.current_term());
         self.omissions.add(entry, Omitted { batch: self.scripts.pop(), reply });
     }
@@ -452,12 +487,14 @@ impl Replica {
             self.scripts.awaits_applied = index;
             return false;
         }
+        let eviction_limit = self.is_evicting().then_some(self.memory_limit);
         let open = self.scripts.trial.get_or_insert_with(|| OpenTrial {
             trial: Trial::begin(&mut self.machine),
             through,
             since: now,
             turns: 0,
             time: log.last_time(),
+            used_bytes: 0,
             is_ending: false,
             suspect: None,
         });
@@ -497,6 +534,7 @@ impl Replica {
                 is_disk_full: refused == GrowthRefusal::Disk,
                 reply: refusal(refused),
             }),
+            eviction_limit,
             voided: first.voided.clone(),
             inline_bytes,
             unlogged_reply_bytes: match sender == Some(self.id) {
@@ -506,7 +544,22 @@ impl Replica {
             settings: self.script_settings,
         };
         open.trial.start(&mut self.machine, attempt);
+        open.used_bytes = self.machine.store().used_bytes();
         true
+    }
+
+    /// Makes a command fail in the next trial of its batch, unless an eviction could make it fit.
+    /// `growth` is what the batch had added when it was stopped.
+    fn void_or_evict(&mut self, position: usize, error: String, growth: u64) {
+        let (limit, slack) = (self.memory_limit, limits::eviction_slack(self.memory_limit));
+        let may_fit = error == OUT_OF_MEMORY && self.is_evicting() && growth <= limit;
+        let first = &mut self.scripts.held[0];
+        if may_fit && first.wanted_bytes < limit {
+            first.wanted_bytes =
+                growth.max(slack).max(first.wanted_bytes).saturating_mul(2).min(limit);
+        } else {
+            first.voided.insert(position, error);
+        }
     }
 
     /// Continues the batch that is running. Returns `false` if it needs another turn.
@@ -523,18 +576,28 @@ impl Replica {
             self.end_trial();
             return true;
         }
-        let (payload, reply) = match open.trial.advance(&mut self.machine, until, audience) {
+        let step = open.trial.advance(&mut self.machine, until, audience);
+        let growth = self.machine.store().used_bytes().saturating_sub(open.used_bytes) as u64;
+        let (payload, reply) = match step {
             Step::Paused => return false,
             Step::Void(position, error) => {
-                self.scripts.held[0].voided.insert(position, error);
                 open.is_ending = true;
+                self.void_or_evict(position, error, growth);
                 return true;
             }
             Step::Resolved { payload, outcomes, reply } if !outcomes.is_empty() => {
                 let (total_bytes, after) = (outcomes.len(), open.through);
                 let sizes = PartSizes::default();
-                self.scripts.spill =
-                    Some(Spill { payload, time, outcomes, reply, total_bytes, sizes, after });
+                self.scripts.spill = Some(Spill {
+                    payload,
+                    time,
+                    outcomes,
+                    growth,
+                    reply,
+                    total_bytes,
+                    sizes,
+                    after,
+                });
                 open.is_ending = true;
                 return true;
             }
@@ -561,7 +624,7 @@ impl Replica {
             // applied. Wait for that before starting it.
             self.scripts.awaits_applied = open.through;
         }
-        self.pop_tried(reply);
+        self.pop_tried(reply, growth);
         true
     }
 }

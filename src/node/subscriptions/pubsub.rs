@@ -698,6 +698,8 @@ impl Subscribers {
                 NotifyFlags::parse(class).unwrap_or_default(),
             )
         });
+        let is_eviction = detail.is_special && change.kind == ChangeKind::Deleted;
+        let named = named.or(is_eviction.then_some(("evicted", NotifyFlags::EVICTED)));
         let events = pubsub::events(&TABLE, change)
             .filter(|_| named.is_none())
             .map(|(event, class)| (event as &str, class));

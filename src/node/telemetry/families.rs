@@ -109,6 +109,7 @@ fn scalars(metrics: &Metrics<'_>) -> Vec<Family> {
         ("keys", "Keys in all databases.", store.keys as u64),
         ("expiring_keys", "Keys with a TTL.", store.expiring as u64),
         ("expired_keys_total", "Keys that expired.", store.expired),
+        ("evicted_keys_total", "Cache keys that were evicted.", store.evicted),
         ("keyspace_hits_total", "Lookups by reads that found a key.", metrics.commands.hits),
         ("keyspace_misses_total", "Lookups by reads that found no key.", metrics.commands.misses),
         (
@@ -119,6 +120,7 @@ fn scalars(metrics: &Metrics<'_>) -> Vec<Family> {
         ("leases", "Leases.", store.leases as u64),
         ("sessions", "Client sessions.", store.sessions as u64),
         ("memory_used_bytes", "The size of the data.", store.used_bytes),
+        ("memory_evictable_bytes", "The estimated size of the cache keys.", store.evictable_bytes),
         ("memory_limit_bytes", "The memory limit in force; 0 means none.", store.limit_bytes),
         ("memory_resident_bytes", "The resident set size.", facts.resident_bytes),
         ("disk_free_bytes", "Free space for the data directory.", process.host.disk_free_bytes),

@@ -112,6 +112,8 @@ fn section_body(metrics: &Metrics<'_>, section: &str) -> String {
                 ("maxmemory", metrics.store.limit_bytes.to_string()),
                 ("maxmemory_human", human(metrics.store.limit_bytes)),
                 ("maxmemory_policy", "noeviction".to_owned()),
+                ("cache_keys", metrics.store.cache_keys.to_string()),
+                ("used_memory_evictable", metrics.store.evictable_bytes.to_string()),
                 (
                     "mem_fragmentation_ratio",
                     format!("{:.2}", facts.resident_bytes as f64 / needed as f64),
@@ -169,7 +171,7 @@ fn stats_section(metrics: &Metrics<'_>) -> String {
         ("keyspace_hits", metrics.commands.hits.to_string()),
         ("keyspace_misses", metrics.commands.misses.to_string()),
         ("total_error_replies", metrics.commands.errors.values().sum::<u64>().to_string()),
-        ("evicted_keys", "0".to_owned()),
+        ("evicted_keys", metrics.store.evicted.to_string()),
         ("pubsub_channels", channels.to_string()),
         ("pubsub_patterns", patterns.to_string()),
     ])

@@ -99,6 +99,10 @@ pub struct StoreMetrics {
     /// The last entry that was applied at least in part.
     pub offset: LogIndex,
     pub expired: u64,
+    pub evicted: u64,
+    pub evictable_bytes: u64,
+    /// The list in force.
+    pub cache_keys: crate::config::CacheKeys,
     /// Removed collections whose pages are still stored.
     pub discarded: usize,
     pub leases: usize,

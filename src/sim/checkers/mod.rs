@@ -8,6 +8,7 @@
 
 mod bounds;
 pub(super) mod clocks;
+mod evictions;
 mod fingerprints;
 pub(super) mod history;
 mod holders;
@@ -196,6 +197,11 @@ impl Checkers {
     /// reflected a later entry before then.
     pub fn outdated_at(&self, applied: LogIndex) -> Option<Instant> {
         self.applied_at.get(applied.0 as usize).copied()
+    }
+
+    /// Records a value of a node's `limits.cache_keys`.
+    pub fn allow_eviction(&mut self, id: ServerId, list: &[&str]) {
+        self.once.evictions.allow(id, list);
     }
 
     /// Records the build of the node's next process.

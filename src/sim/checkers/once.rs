@@ -37,6 +37,7 @@ pub(super) struct ReferenceStore {
     pub(super) messages: Vec<(LogIndex, Vec<u8>, Vec<u8>)>,
     /// The hash of the contents at each entry that starts a comparison.
     pub(super) hashes: BTreeMap<LogIndex, u64>,
+    pub(super) evictions: super::evictions::EvictionCheck,
 }
 
 impl ReferenceStore {
@@ -51,6 +52,7 @@ impl ReferenceStore {
             log: Vec::new(),
             messages: Vec::new(),
             hashes: BTreeMap::new(),
+            evictions: Default::default(),
         }
     }
 
@@ -71,7 +73,7 @@ impl ReferenceStore {
     pub fn apply(&mut self, entry: &Entry, omitted: Omitted) {
         self.digest = None;
         self.had_space |= !self.store().is_full();
-        super::leases::begin_entry(&mut self.machine, entry);
+        self.evictions.begin_entry(&mut self.machine, entry);
         let mut takes_effect = false;
         match entry.kind {
             EntryKind::Empty if CompareNote::of(entry).is_some() => {

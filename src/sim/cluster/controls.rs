@@ -118,6 +118,12 @@ impl Cluster {
         self.world.node_mut(id).expect("a running server").set_large_command_memory(bytes);
     }
 
+    /// Sets a running node's `limits.max_memory` and `limits.cache_keys` until it restarts.
+    pub fn set_cache(&mut self, id: ServerId, max_memory: u64, keys: &[&str]) {
+        self.world.node_mut(id).expect("a running server").set_max_memory(max_memory);
+        self.world.set_cache_keys(id, keys);
+    }
+
     /// Turns on a running node's daily comparison until it restarts.
     pub fn enable_comparisons(&mut self, id: ServerId) {
         self.world.node_mut(id).expect("a running server").enable_comparisons();

@@ -14,6 +14,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 
 use super::coordinators::{self, Answer, Coordinator};
 use super::{queues, streams};
+use crate::config::CacheKeys;
 use crate::limits;
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
@@ -40,6 +41,9 @@ const USUAL_MS: u64 = 5000;
 
 /// One run with visitors in this many has memory limits.
 const MEMORY_LIMIT_IN: u64 = 3;
+
+/// The values of `limits.cache_keys` in the runs that evict. They cover only the visitors' keys.
+const CACHE_KEYS: [&[&str]; 4] = [&["v"], &["db0/v", "db1/"], &["db0/v"], &["v1", "v2", "v3"]];
 
 /// The maximum number of commands in a pipeline.
 const PIPELINE: usize = 12;
@@ -350,15 +354,31 @@ impl World {
         let is_fixed =
             coordinators::memory_limit(self.script.seed, &self.script.settings).is_some();
         let random = &mut self.visitors[number].random;
-        if is_fixed || !self.script.seed.is_multiple_of(MEMORY_LIMIT_IN) || !random.random_bool(0.2)
+        let evicts = self.script.seed % 12 == 7;
+        if is_fixed
+            || !(evicts || self.script.seed.is_multiple_of(MEMORY_LIMIT_IN))
+            || !random.random_bool(0.2)
         {
             return;
         }
         let id = ids[random.random_range(0..ids.len())];
         let limits = [used + random.random_range(0..500), 4 * used, 1 << 30, 0];
         let limit = limits[random.random_range(0..limits.len())];
+        if evicts {
+            let lists: Vec<_> =
+                ids.iter().map(|_| CACHE_KEYS[random.random_range(0..CACHE_KEYS.len())]).collect();
+            ids.iter().zip(lists).for_each(|(id, list)| self.set_cache_keys(*id, list));
+        }
         if let Some(node) = self.node_mut(id) {
             node.set_max_memory(limit);
+        }
+    }
+
+    /// Sets a node's `limits.cache_keys` until it restarts, if it is running.
+    pub(crate) fn set_cache_keys(&mut self, id: ServerId, list: &[&str]) {
+        self.checkers.allow_eviction(id, list);
+        if let Some(node) = self.node_mut(id) {
+            node.set_cache_keys(CacheKeys::parse(list).expect("a valid list"));
         }
     }
 

@@ -7,6 +7,7 @@ mod cluster_clock;
 mod compaction;
 mod delays;
 mod divergence;
+mod eviction;
 mod exactly_once;
 mod fixtures;
 mod hostile_peer;

@@ -108,7 +108,7 @@ pub(in crate::kv) const NO_EVICT: Spec = Spec::new(
 .doc("ON | OFF", "Set client eviction mode for the current connection; has no effect", help::OK)
 .since("7.0.0")
 .errors("`ERR syntax error`")
-.differs("Nothing is evicted.");
+.differs("It has no effect.");
 
 pub(in crate::kv) const NO_TOUCH: Spec = Spec::new(
     "client|no-touch",

@@ -65,7 +65,7 @@ impl RootHeader {
 }
 
 /// The key prefix of the record's pages, if it is the root of a collection that has any.
-fn pages_of(record: RecordRef<'_>) -> Option<[u8; ID_BYTES]> {
+pub(super) fn pages_of(record: RecordRef<'_>) -> Option<[u8; ID_BYTES]> {
     let (tag, rest) = record.value.split_first().filter(|_| record.is_collection())?;
     rest.first_chunk().copied().filter(|_| tag & RootHeader::HAS_PAGES != 0)
 }
@@ -115,10 +115,7 @@ impl Store {
 
     /// Like [`Store::root`], but counts as a lookup, and is `Some(None)` for a string.
     pub(in crate::kv) fn look_up_root(&self, key: &[u8]) -> Option<Option<&[u8]>> {
-        self.work.touch(0);
-        let record = self.find(&self.locate(key));
-        self.lookups[usize::from(record.is_some())].update(|count| count + 1);
-        record.map(|record| record.is_collection().then_some(record.value))
+        self.look_up(key).map(|record| record.is_collection().then_some(record.value))
     }
 
     /// Writes a root. The key keeps its TTL and lease unless `replace` gives a new deadline.

@@ -125,6 +125,7 @@ impl Store {
     pub(in crate::kv) fn finish_restore(&mut self) {
         self.records.index_restored();
         self.load_users();
+        self.load_cache_keys();
     }
 
     /// Drops all records without using a revision.

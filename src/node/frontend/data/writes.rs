@@ -22,6 +22,7 @@ use crate::kv::state::dedup::Verdict;
 use crate::kv::state::scope::Scope;
 use crate::kv::state::uploads::Uploaded;
 use crate::kv::table::TABLE;
+use crate::kv::trial::Growth;
 use crate::kv::trial::has_script;
 use crate::node::backend::Backend;
 use crate::node::backend::health::Impairment;
@@ -137,13 +138,19 @@ impl DataPath {
         sent: &Spec,
     ) {
         let inner = command.logged(args);
-        let is_script = match needed_scope(backend, origin, inner, sent) {
-            None => self.gateway.push_write(now, origin, command, args),
+        let wrapped;
+        let (command, args) = match needed_scope(backend, origin, inner, sent) {
+            None => (command, args),
             Some((scope, user)) => {
-                let wrapped = Logged::Scoped { scope, user: user.as_bytes(), inner }.encode(&TABLE);
-                self.gateway.push_write(now, origin, wrapped.spec, wrapped.args())
+                wrapped = Logged::Scoped { scope, user: user.as_bytes(), inner }.encode(&TABLE);
+                (wrapped.spec, wrapped.args())
             }
         };
+        let is_script = self.gateway.push_write(now, origin, command, args);
+        // Keys are evicted only between batches.
+        if Growth::is_unpredictable(command.logged(args), backend.replica.store()) {
+            self.gateway.end_batch();
+        }
         if is_script && let Some(client) = backend.clients.find(origin.client) {
             client.scripts.sent();
             self.has_filled_window = client.scripts.is_full();

@@ -111,7 +111,8 @@ fn with_parameters(
 
 fn reset_statistics(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     call.backend.telemetry.reset_stats();
-    call.backend.clients.stats.reset(call.backend.replica.store().expired());
+    let store = call.backend.replica.store();
+    call.backend.clients.stats.reset(store.expired(), store.cache.evicted);
     Ok(Reply::OK)
 }
 
