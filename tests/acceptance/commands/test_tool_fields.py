@@ -91,7 +91,7 @@ def test_config_get_maxmemory_equals_info_after_config_set(node):
 
 def test_an_eviction_policy_is_refused_with_the_reason(trio):
     for policy in ("allkeys-lru", "volatile-ttl"):
-        with pytest.raises(ReplyError, match="never evicts"):
+        with pytest.raises(ReplyError, match=r"limits\.cache_keys"):
             trio[0].call("CONFIG", "SET", "maxmemory-policy", policy)
     assert trio[0].call("CONFIG", "SET", "maxmemory-policy", "noeviction") == "OK"
 
