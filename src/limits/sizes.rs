@@ -56,6 +56,8 @@ pub(crate) const UPLOAD_SILENCE: Duration = Duration::from_secs(3);
 /// How much longer a turn may take for each MiB of a large value or command that it copies. New
 /// pages take up to 2 ms per MiB, and some commands make several copies.
 pub(crate) const COPY_TIME_PER_MIB: Duration = Duration::from_millis(12);
+/// A slice of a command grows with its arguments, each of which takes as long as copying this much.
+pub(crate) const ARG_COPY_BYTES: usize = 64;
 /// For how long a node still announces such turns after it has last held that value or command.
 pub(crate) const COPY_NOTE_LIFETIME: Duration = Duration::from_secs(3);
 

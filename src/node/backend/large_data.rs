@@ -24,17 +24,14 @@ pub struct LargeData {
     /// The most that a turn may copy, and until when this node announces the time for that.
     copy_bytes: usize,
     until: Instant,
+    /// How much longer this node's turns may take.
+    delay: Duration,
     has_risen: bool,
 }
 
 impl LargeData {
     pub fn copy_bytes(&self) -> usize {
         self.copy_bytes
-    }
-
-    /// How much longer this node's turns may take.
-    fn delay(&self) -> Duration {
-        limits::copy_time(self.copy_bytes)
     }
 
     /// Whether the delay has risen since the last call. Long work must then wait for the next turn,
@@ -82,16 +79,18 @@ impl Backend {
             self.clients.block_bytes().min(store.sizes().command_bytes),
         ];
         let bytes = uploads.chain(others).max().unwrap_or(0);
-        let delay = limits::copy_time(bytes);
-        if delay > large.delay() {
+        let args = store.uploads().iter().map(|upload| upload.head.count as usize).max();
+        let delay = limits::copy_time(bytes.max(args.unwrap_or(0) * limits::ARG_COPY_BYTES));
+        if delay > large.delay {
             large.has_risen = true;
             self.contacts.notify_soon();
         }
-        if delay >= large.delay() || now >= large.until {
+        if delay >= large.delay || now >= large.until {
             (large.copy_bytes, large.until) = (bytes, now.after(limits::COPY_NOTE_LIFETIME));
+            large.delay = delay;
         }
         let note =
-            LargeNote { command_bytes: self.config.sizes().command_bytes, delay: large.delay() };
+            LargeNote { command_bytes: self.config.sizes().command_bytes, delay: large.delay };
         self.review_limit();
         self.update_patience();
         note
@@ -99,7 +98,7 @@ impl Backend {
 
     pub(super) fn update_patience(&mut self) {
         let of_peers = self.contacts.longest_delay().min(limits::copy_time(usize::MAX));
-        self.replica.raft_mut().set_patience(self.large_data.delay().max(of_peers));
+        self.replica.raft_mut().set_patience(self.large_data.delay.max(of_peers));
     }
 
     /// A member that this leader has not heard from may be the smallest, so the limit cannot rise.

@@ -177,6 +177,23 @@ fn the_smallest_member_sets_the_limit_even_while_it_is_down() {
 }
 
 #[test]
+fn a_long_turn_causes_no_election_beside_a_command_with_very_many_arguments() {
+    for (count, length, is_explained) in [(800_000, 1, true), (800, 5000, false)] {
+        let (mut cluster, leader) = with_delay(1000);
+        let client = cluster.connect(leader);
+        cluster.send(
+            client,
+            &[&format!("SADD visitors{}", format!(" {}", "x".repeat(length)).repeat(count))],
+        );
+        cluster.run_for(SECOND);
+        let term = cluster.node(leader).unwrap().status().current_term;
+        cluster.strike(Kind::Pause, 0, 450, 0);
+        cluster.run_for(SECOND);
+        assert_eq!(cluster.node(leader).unwrap().status().current_term == term, is_explained);
+    }
+}
+
+#[test]
 fn a_long_turn_causes_an_election_only_if_no_large_value_explains_it() {
     let (mut cluster, leader) = bootstrapped(1);
     let survives = |cluster: &mut Cluster, paused: &[ServerId], ms| {
