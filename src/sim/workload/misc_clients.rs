@@ -328,6 +328,7 @@ impl World {
             return self.visitor_pauses(number);
         }
         self.vary_memory_limit(number);
+        self.vary_cache(number);
         let visitor = &mut self.visitors[number];
         let (bytes, pipeline) = (visitor.pipeline(is_new, &mut self.checkers), visitor.pipelines);
         visitor.sent = self.now;
@@ -354,23 +355,41 @@ impl World {
         let is_fixed =
             coordinators::memory_limit(self.script.seed, &self.script.settings).is_some();
         let random = &mut self.visitors[number].random;
-        let evicts = self.script.seed % 12 == 7;
-        if is_fixed
-            || !(evicts || self.script.seed.is_multiple_of(MEMORY_LIMIT_IN))
-            || !random.random_bool(0.2)
+
+        if is_fixed || !self.script.seed.is_multiple_of(MEMORY_LIMIT_IN) || !random.random_bool(0.2)
         {
             return;
         }
         let id = ids[random.random_range(0..ids.len())];
         let limits = [used + random.random_range(0..500), 4 * used, 1 << 30, 0];
         let limit = limits[random.random_range(0..limits.len())];
-        if evicts {
-            let lists: Vec<_> =
-                ids.iter().map(|_| CACHE_KEYS[random.random_range(0..CACHE_KEYS.len())]).collect();
-            ids.iter().zip(lists).for_each(|(id, list)| self.set_cache_keys(*id, list));
-        }
+
         if let Some(node) = self.node_mut(id) {
             node.set_max_memory(limit);
+        }
+    }
+
+    /// The `limits.cache_keys` with which nodes start, if this run evicts keys.
+    pub(crate) fn initial_cache_keys(&self) -> Option<&'static [&'static str]> {
+        let (seed, settings) = (self.script.seed, &self.script.settings);
+        let is_free = settings.visitors > 0 && coordinators::memory_limit(seed, settings).is_none();
+        (is_free && seed % 12 == 7).then_some(CACHE_KEYS[0])
+    }
+
+    /// In such a run, keeps the memory limit near the store's size, and sometimes changes a list.
+    fn vary_cache(&mut self, number: usize) {
+        if self.initial_cache_keys().is_none() {
+            return;
+        }
+        let (ids, used) = (self.ids(), self.checkers.committed_store().used_bytes() as u64);
+        let random = &mut self.visitors[number].random;
+        let limit = (used + random.random_range(0..500)).saturating_sub(100);
+        let id = ids[random.random_range(0..ids.len())];
+        if let Some(list) = CACHE_KEYS.get(random.random_range(0..10 * CACHE_KEYS.len())) {
+            self.set_cache_keys(id, list);
+        }
+        for id in ids {
+            self.node_mut(id).into_iter().for_each(|node| node.set_max_memory(limit));
         }
     }
 

@@ -164,6 +164,9 @@ impl World {
         server.process = Some(Process::new(id, node, storage, now, loses_hellos));
         server.kill_after = None;
         let boot = server.boot;
+        if let Some(list) = self.initial_cache_keys() {
+            self.set_cache_keys(id, list);
+        }
         self.trace(|| format!("n{id} starts (boot {boot}, term {term}, {entries} entries)"));
         self.schedule_disk(id);
         self.wake(id, self.now);

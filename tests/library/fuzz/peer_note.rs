@@ -126,6 +126,16 @@ pub fn samples() -> Vec<(&'static str, PeerNote<'static>, Vec<u8>)> {
         ),
         ("note-question", census(true, true, false, question), args(&[b"census", &[3], question])),
         ("note-answer", census(true, false, true, b"part"), args(&[b"census", &[5], b"part"])),
+        (
+            "note-cache-keys",
+            PeerNote::CacheKeys(raftkv::config::CacheKeys::parse(&["db1/views:"]).unwrap()),
+            args(&[b"cache-keys", b"\x02\0\x06views:"]),
+        ),
+        (
+            "note-cache-reads",
+            PeerNote::CacheReads(&[[1, 2, 3, 4]]),
+            args(&[b"cache-reads", &[1, 2, 3, 4]]),
+        ),
     ]
 }
 
