@@ -85,13 +85,15 @@ impl CacheKeys {
 
 fn parse_item(item: &str) -> Result<(&str, u16), String> {
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|it| it.is_ascii_digit());
+    let unprefixed = item.trim_start_matches(['d', 'b', 'D', 'B', '/']);
+    let resembles_database = unprefixed.split('/').next().is_some_and(is_number);
     let rest = item.strip_prefix("db");
     let named = rest.and_then(|it| it.split_once('/')).filter(|(number, _)| is_number(number));
     let (prefix, databases) = match named.map(|(number, prefix)| (number.parse::<u8>(), prefix)) {
         Some((Ok(database @ ..limits::DATABASES), prefix)) => (prefix, 1 << database),
         Some(_) => return Err(format!("{item:?} names no database; they are db0 to db15")),
         // The bracket is what remains of a malformed list in a flag or the environment.
-        None if item.is_empty() || is_number(rest.unwrap_or(item)) || item.starts_with('[') => {
+        None if item.is_empty() || resembles_database || item.starts_with(['[', ' ']) => {
             return Err(format!(
                 "{item:?} is ambiguous; write \"db1/\" for all of database 1, or \"db0/cache:\" for \
                  a prefix in database 0"
@@ -111,7 +113,8 @@ fn parse_item(item: &str) -> Result<(&str, u16), String> {
 /// The list in TOML syntax, on one line.
 impl fmt::Display for CacheKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let is_plain = |prefix: &str| parse_item(prefix) == Ok((prefix, self.0[prefix]));
+        let is_plain =
+            |prefix: &str| parse_item(prefix) == Ok((prefix, self.databases_of(prefix.as_bytes())));
         let plain = self.0.keys().filter(|prefix| is_plain(prefix)).cloned();
         let named = self.ranges().filter(|(_, prefix)| !is_plain(prefix));
         let items = plain.chain(named.map(|(database, prefix)| format!("db{database}/{prefix}")));
@@ -147,7 +150,10 @@ mod tests {
 
     #[test]
     fn likely_mistakes_are_refused() {
-        for item in ["", "*", "cache:*", "db1/*", "1", "db1", "db16/", "db999/", "[\"\"]"] {
+        for item in [
+            "", "*", "cache:*", "db1/*", "1", "/1", "1/", "DB1/", " cache:", "db1", "db16/",
+            "db999/", "[\"\"]",
+        ] {
             assert!(CacheKeys::parse(&[item]).is_err(), "{item}");
         }
     }

@@ -43,8 +43,8 @@ fn is_near(used: u64, limit: u64) -> bool {
 /// Every node stores all data, so a lack of memory is reported once.
 fn space(cluster: &Cluster<'_>, found: &mut Findings) {
     let add_memory = &*format!(
-        "delete keys (`rkv-cli --bigkeys` finds the largest), or add memory or raise \
-         limits.max_memory on every node and run {}",
+        "delete keys (`rkv-cli --bigkeys` finds the largest), or add memory, list a cache in \
+         limits.cache_keys or raise limits.max_memory on every node and run {}",
         cluster.command_on_each("CONFIG RELOAD")
     );
     let refusal = cluster.reports().filter(|it| it.is_available).find_map(|it| {

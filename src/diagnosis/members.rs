@@ -57,6 +57,7 @@ pub struct Member {
     pub version: Option<String>,
     pub lag_entries: Option<u64>,
     pub memory_used_bytes: Option<u64>,
+    pub memory_evictable_bytes: Option<u64>,
     pub memory_limit_bytes: Option<u64>,
     pub disk_free_bytes: Option<u64>,
     pub clock_offset_ms: Option<i64>,
@@ -230,6 +231,7 @@ impl<'a> Cluster<'a> {
                 // In an idle cluster, the lag of a dead member stays 0.
                 lag_entries: lag.filter(|_| report.is_some() && listed.is_reachable),
                 memory_used_bytes: report.map(|it| it.memory_used_bytes),
+                memory_evictable_bytes: report.map(|it| it.memory_evictable_bytes),
                 memory_limit_bytes: report.map(|it| it.memory_limit_bytes).filter(|it| *it > 0),
                 disk_free_bytes: report.map(|it| it.disk_free_bytes).filter(|it| *it < u64::MAX),
                 clock_offset_ms: report.map(|it| it.clock_offset_ms),

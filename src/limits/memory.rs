@@ -70,7 +70,9 @@ pub(crate) const CACHE_PREFIX_BYTES: usize = 100;
 pub(crate) const CACHE_READS: usize = 8192;
 
 /// The records that a node visits at each health check to estimate the evictable memory.
-pub(crate) const CACHE_SURVEY_RECORDS: usize = 1024;
+pub(crate) fn cache_survey_records(stored: usize) -> usize {
+    (stored / 64).clamp(1024, 8192)
+}
 
 /// The keys that the leader examines in a turn to find some to evict.
 pub(crate) const EVICTION_SCAN_KEYS: usize = 16 * 1024;

@@ -84,7 +84,10 @@ impl Node {
         self.backend.snapshots.note_applied(entry);
         self.backend.replica.note_offset(entry.index);
         match entry.kind {
-            EntryKind::Empty => self.backend.review_limit(),
+            EntryKind::Empty => {
+                self.backend.review_limit();
+                self.backend.report_cache_keys(entry);
+            }
             EntryKind::CommandSet => {
                 self.backend.replica.apply_command_set(&mut self.backend.notices, entry);
                 self.backend.review_limit();

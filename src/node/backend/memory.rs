@@ -8,6 +8,8 @@ use super::{Backend, notes};
 use crate::limits;
 use crate::node::clients::Client;
 use crate::node::effect::Effect;
+use crate::proto::entry::Entry;
+use crate::proto::memory_note::MemoryNote;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::peer_note::PeerNote;
 use crate::testing::bugs::{Mutation, is_on};
@@ -48,6 +50,15 @@ impl Backend {
     pub fn advance_eviction(&mut self, now: Instant) {
         if self.replica.store().has_cache() && !self.snapshots.is_loading() {
             self.replica.advance_eviction(now, self.memory_limit(), &self.config.cache_keys);
+        }
+    }
+
+    /// Logs the list that an entry has put in force, if it has.
+    pub fn report_cache_keys(&mut self, entry: &Entry) {
+        if let Some(MemoryNote::CacheKeys(keys)) = MemoryNote::of(entry) {
+            self.notices.push(format!(
+                "the evictable keys have changed to those that all voters have in limits.cache_keys \
+                 in_force={keys} own={} index={}", self.config.cache_keys, entry.index));
         }
     }
 

@@ -13,7 +13,7 @@
 //! So while there is something to evict, the leader logs a higher limit than the configured one, and
 //! holds back any batch that could reach it. Once nothing is left, it logs the configured limit.
 //!
-//! The cost is that the data can briefly exceed the limit by [`limits::eviction_slack`].
+//! The cost is that the data can exceed the limit by [`limits::eviction_slack`].
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -26,6 +26,7 @@ use crate::proto::args::{Args, push_arg};
 use crate::proto::batch::{ACL_CODE, commands_of};
 use crate::proto::entry::EntryKind;
 use crate::proto::memory_note::MemoryNote;
+use crate::proto::message::GrowthRefusal;
 use crate::proto::upload::{GROWS_CODE, UploadStep};
 use crate::types::{Instant, LogIndex, ServerId, Term};
 
@@ -161,7 +162,10 @@ impl Replica {
     }
 
     pub fn evictable_bytes(&self) -> u64 {
-        self.eviction.survey.evictable_bytes(self.store()) as u64
+        match self.raft.growth_refusal() {
+            Some(GrowthRefusal::Memory) => 0,
+            _ => self.eviction.survey.evictable_bytes(self.store()) as u64,
+        }
     }
 
     /// Records reads of cache keys on any node, if this one leads.
@@ -212,7 +216,13 @@ impl Replica {
         (configured == self.memory_limit).then_some(raised)
     }
 
-    /// An estimate of the most that a batch adds to the store, unless it needs a trial.
+    /// The most that a batch adds to the store, unless it needs a trial. Later batches allow for it.
+    pub(super) fn most_growth_of(&self, payload: &[u8]) -> u64 {
+        GROWTH_FACTOR * self.upload_growth(payload).unwrap_or(payload.len() as u64)
+    }
+
+    /// The memory that must be free for a batch itself. Evicting for the worst case would waste the
+    /// cache, and a single command is not refused once it has started.
     pub(super) fn growth_of(&self, payload: &[u8]) -> u64 {
         let bytes = payload.len() as u64;
         let slack = limits::eviction_slack(self.memory_limit);

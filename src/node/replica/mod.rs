@@ -349,7 +349,7 @@ impl Replica {
 
     #[inline]
     fn propose_batch(&mut self, now: Instant, payload: Bytes) {
-        let growth = if self.is_evicting() { self.growth_of(&payload) } else { 0 };
+        let growth = if self.is_evicting() { self.most_growth_of(&payload) } else { 0 };
         self.raft.propose(now, EntryKind::Batch, payload);
         self.note_growth(growth);
     }

@@ -76,7 +76,9 @@ fn table(members: &[Member], paint: Paint) -> String {
 }
 
 fn cells(member: &Member) -> [Option<String>; HEADINGS.len()] {
-    let memory = member.memory_used_bytes.map(|used| match member.memory_limit_bytes {
+    let evictable = member.memory_evictable_bytes.unwrap_or(0);
+    let kept = member.memory_used_bytes.map(|used| used.saturating_sub(evictable));
+    let memory = kept.map(|used| match member.memory_limit_bytes {
         Some(limit) => format!("{} of {}", size(limit.saturating_sub(used)), size(limit)),
         None => "no limit".to_owned(),
     });

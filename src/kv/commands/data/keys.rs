@@ -35,13 +35,13 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .keys(Keys::all(1, &["RO"]))
         .doc(
             "key [key ...]",
-            "Count the keys that exist; access times are not tracked",
+            "Count the keys that exist, which counts as a read of them",
             "The number of keys that exist.",
         )
         .complexity("O(N) where N is the number of keys to check.")
         .since("3.2.1")
         .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
-        .differs("Access times are not tracked."),
+        .differs("Reads are recorded only for the keys in `limits.cache_keys`."),
     Spec::new("dbsize", 1, Read(23, SET_1, dbsize))
         .group(Group::Server)
         .with(&[Flags::FAST, Flags::CATEGORY_KEYSPACE])

@@ -121,7 +121,7 @@ pub(in crate::kv) const NO_TOUCH: Spec = Spec::new(
 .doc("ON | OFF", "Set whether this connection updates key access times; has no effect", help::OK)
 .since("7.2.0")
 .errors("`ERR syntax error`")
-.differs("Access times are not tracked.");
+.differs("Every read of a key in `limits.cache_keys` delays its eviction.");
 
 pub(in crate::kv) const GETREDIR: Spec = Spec::new("client|getredir", 2, Node)
     .group(Group::Connection)

@@ -12,7 +12,7 @@ use crate::config::CacheKeys;
 use crate::kv::engine::record::{NEVER, RecordRef, untagged};
 use crate::kv::state::current_key::on_key;
 use crate::kv::state::history::{ChangeKind, Detail};
-use crate::kv::state::scope::{self, GARBAGE, PAGES, SETTINGS};
+use crate::kv::state::scope::{self, FIELD_DEADLINES, GARBAGE, PAGES, SETTINGS};
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::batch::NEVER_LOGGED;
@@ -182,13 +182,14 @@ impl Survey {
         for (count, record) in (1..).zip(store.records.iter_after(self.after.take().as_deref())) {
             let counts = match store.split(record.key) {
                 (PAGES, page) => page.first_chunk().is_some_and(|id| self.collections.contains(id)),
+                (FIELD_DEADLINES, _) => !store.is_evictable(record.value),
                 _ => !store.is_evictable(record.key),
             };
             if counts {
                 self.bytes += bytes_of(record);
                 self.collections.extend(pages_of(record));
             }
-            if count == limits::CACHE_SURVEY_RECORDS {
+            if count == limits::cache_survey_records(store.stored()) {
                 self.after = Some(record.key.to_vec());
                 return;
             }
@@ -198,6 +199,7 @@ impl Survey {
 
     pub fn evictable_bytes(&self, store: &Store) -> usize {
         let kept = self.last_bytes.max(self.bytes) + store.sessions.bytes() + store.leases.bytes();
-        if store.has_cache() { store.committed_bytes().saturating_sub(kept) } else { 0 }
+        let has_keys = store.has_cache() && store.cache_keys_from(b"").next().is_some();
+        if has_keys { store.committed_bytes().saturating_sub(kept) } else { 0 }
     }
 }
