@@ -22,7 +22,7 @@ class Row:
     limit: float | None = None
 
     def ratios(self, column: str) -> list[float]:
-        ours, theirs = next(iter(self.samples.values())), self.samples.get(column, [])
+        ours, theirs = next(iter(self.samples.values()), []), self.samples.get(column, [])
         # After a failed run, the remaining samples no longer pair up.
         if ours is theirs or len(ours) != len(theirs):
             return []
@@ -42,7 +42,7 @@ class Row:
         return f"{text}, **{median(ratios):.2f}x**{spread}"
 
     def verdict(self) -> str:
-        if self.limit is not None and (values := next(iter(self.samples.values()))):
+        if self.limit is not None and (values := next(iter(self.samples.values()), [])):
             return f"≤ {self.limit:g}: {'met' if max(values) <= self.limit else 'missed'}"
         if not self.target or (ratio := self.ratio(self.baseline)) is None:
             return ""
