@@ -150,6 +150,8 @@ pub(super) struct Sequencer {
     last_tried: LogIndex,
     /// The last entry that may have grown the store by much more than its own size.
     last_large_growth: LogIndex,
+    /// The last entry that a trial has appended and that is too large to be replayed.
+    last_large_entry: LogIndex,
     /// Whether a huge batch was queued in this turn.
     is_turn_spent: bool,
     /// When a script last ran, or a part was appended.
@@ -264,10 +266,12 @@ impl Replica {
     }
 
     /// Whether batches are held, and a trial has run or a part was appended recently. While they
-    /// wait for large entries to commit, that may have been up to `commit_time` ago.
+    /// wait for large entries to commit, that may have been up to `commit_time` ago. The last of
+    /// those batches has waited longest, so its own commit counts too.
     pub fn is_sequencing(&self, now: Instant, commit_time: impl FnOnce() -> Duration) -> bool {
         if !self.holds_batches() {
-            return false;
+            return self.scripts.last_large_entry > self.raft.commit_index()
+                && now.since(self.scripts.progressed) < commit_time();
         }
         let Sequencer { spill, awaits_applied, progressed, .. } = &self.scripts;
         let awaits_commit = spill.is_some() || *awaits_applied > self.raft.commit_index();
@@ -618,6 +622,9 @@ impl Replica {
         open.through = self.raft.log().last_index();
         let entry = self.raft.log().entry(open.through).expect("it was just appended");
         open.trial.note_entry(&self.machine, entry);
+        if entry.payload.len() > REPLAYED_BYTES {
+            self.scripts.last_large_entry = open.through;
+        }
         (self.scripts.last_tried, self.scripts.last_large_growth) = (open.through, open.through);
         if is_long {
             // The next script is probably long too, and would be restarted to let this entry be
