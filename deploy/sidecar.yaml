@@ -9,7 +9,11 @@ spec:
     matchLabels: {app.kubernetes.io/name: app}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: app}
+      labels:
+        app.kubernetes.io/name: app
+        # With serviceMonitor.proxyNamespaces, the chart has Prometheus scrape pods with these labels.
+        raftkv/release: raftkv
+        raftkv/namespace: default
     spec:
       initContainers:
         - name: raftkv-proxy

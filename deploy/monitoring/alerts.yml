@@ -224,3 +224,41 @@ groups:
         annotations:
           summary: A live migration has blocked other writes for 6 hours.
           runbook_url: docs/MONITORING.md#raftkvmigrationunfinished
+
+      - alert: RaftkvProxyDown
+        expr: up{job="raftkv-proxy"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Prometheus cannot scrape the proxy.
+          runbook_url: docs/MONITORING.md#raftkvproxydown
+
+      - alert: RaftkvProxyNotReady
+        expr: max without (node) (raftkv_proxy_node_ready) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The proxy reaches no node that is ready.
+          runbook_url: docs/MONITORING.md#raftkvproxynotready
+
+      - alert: RaftkvProxyLacksNodes
+        # A node that is down has its own alert, and must not raise another for every proxy.
+        expr: >-
+          (sum without (node) (raftkv_proxy_node_ready) > 0)
+          < on (cluster) group_left sum by (cluster) (raftkv_available)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The proxy can use fewer nodes than are available.
+          runbook_url: docs/MONITORING.md#raftkvproxylacksnodes
+
+      - alert: RaftkvProxyClientsFailing
+        expr: >-
+          increase(raftkv_proxy_timeouts_total[5m])
+          + increase(raftkv_proxy_in_doubt_total[5m])
+          + increase(raftkv_proxy_closed_total[5m])
+          + increase(raftkv_proxy_abandoned_total[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A client of the proxy has seen a failure.
+          runbook_url: docs/MONITORING.md#raftkvproxyclientsfailing

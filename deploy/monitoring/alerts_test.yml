@@ -461,3 +461,97 @@ tests:
             exp_annotations:
               summary: The node postpones a background task that has made it panic.
               runbook_url: docs/MONITORING.md#raftkvtaskpanicked
+
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="raftkv-proxy",instance="bad"}', values: '0x30'}
+      - {series: 'up{job="raftkv-proxy",instance="restarted"}', values: '1x9 0 1x19'}
+      - {series: 'up{job="raftkv",instance="node"}', values: '0x30'}
+    alert_rule_test:
+      - alertname: RaftkvProxyDown
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {job: "raftkv-proxy", instance: "bad", severity: critical}
+            exp_annotations:
+              summary: Prometheus cannot scrape the proxy.
+              runbook_url: docs/MONITORING.md#raftkvproxydown
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_proxy_node_ready{instance="bad",node="a"}', values: '0x30'}
+      - {series: 'raftkv_proxy_node_ready{instance="bad",node="b"}', values: '0x30'}
+      - {series: 'raftkv_proxy_node_ready{instance="good",node="a"}', values: '0x30'}
+      - {series: 'raftkv_proxy_node_ready{instance="good",node="b"}', values: '1x30'}
+    alert_rule_test:
+      - alertname: RaftkvProxyNotReady
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: critical}
+            exp_annotations:
+              summary: The proxy reaches no node that is ready.
+              runbook_url: docs/MONITORING.md#raftkvproxynotready
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_available{cluster="main",instance="a"}', values: '1x30'}
+      - {series: 'raftkv_available{cluster="main",instance="b"}', values: '1x30'}
+      - {series: 'raftkv_available{cluster="main",instance="c"}', values: '0x30'}
+      - {series: 'raftkv_available{cluster="other",instance="d"}', values: '1x30'}
+      - {series: 'raftkv_proxy_node_ready{cluster="main",instance="bad",node="a"}', values: '1x30'}
+      - {series: 'raftkv_proxy_node_ready{cluster="main",instance="bad",node="b"}', values: '0x30'}
+      - {series: 'raftkv_proxy_node_ready{cluster="main",instance="good",node="a"}', values: '1x30'}
+      - {series: 'raftkv_proxy_node_ready{cluster="main",instance="good",node="b"}', values: '1x30'}
+      - {series: 'raftkv_proxy_node_ready{cluster="main",instance="good",node="c"}', values: '0x30'}
+      - {series: 'raftkv_proxy_node_ready{cluster="main",instance="unready",node="a"}', values: '0x30'}
+    alert_rule_test:
+      - alertname: RaftkvProxyLacksNodes
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {cluster: "main", instance: "bad", severity: warning}
+            exp_annotations:
+              summary: The proxy can use fewer nodes than are available.
+              runbook_url: docs/MONITORING.md#raftkvproxylacksnodes
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_proxy_timeouts_total{instance="timeouts"}', values: '0x7 1x22'}
+      - {series: 'raftkv_proxy_in_doubt_total{instance="timeouts"}', values: '0x30'}
+      - {series: 'raftkv_proxy_closed_total{instance="timeouts"}', values: '0x30'}
+      - {series: 'raftkv_proxy_abandoned_total{instance="timeouts"}', values: '0x30'}
+      - {series: 'raftkv_proxy_timeouts_total{instance="in_doubt"}', values: '0x30'}
+      - {series: 'raftkv_proxy_in_doubt_total{instance="in_doubt"}', values: '0x7 1x22'}
+      - {series: 'raftkv_proxy_closed_total{instance="in_doubt"}', values: '0x30'}
+      - {series: 'raftkv_proxy_abandoned_total{instance="in_doubt"}', values: '0x30'}
+      - {series: 'raftkv_proxy_timeouts_total{instance="closed"}', values: '0x30'}
+      - {series: 'raftkv_proxy_in_doubt_total{instance="closed"}', values: '0x30'}
+      - {series: 'raftkv_proxy_closed_total{instance="closed"}', values: '0x7 1x22'}
+      - {series: 'raftkv_proxy_abandoned_total{instance="closed"}', values: '0x30'}
+      - {series: 'raftkv_proxy_timeouts_total{instance="abandoned"}', values: '0x30'}
+      - {series: 'raftkv_proxy_in_doubt_total{instance="abandoned"}', values: '0x30'}
+      - {series: 'raftkv_proxy_closed_total{instance="abandoned"}', values: '0x30'}
+      - {series: 'raftkv_proxy_abandoned_total{instance="abandoned"}', values: '0x7 1x22'}
+      - {series: 'raftkv_proxy_timeouts_total{instance="restarted"}', values: '3x7 0x22'}
+      - {series: 'raftkv_proxy_in_doubt_total{instance="restarted"}', values: '3x7 0x22'}
+      - {series: 'raftkv_proxy_closed_total{instance="restarted"}', values: '3x7 0x22'}
+      - {series: 'raftkv_proxy_abandoned_total{instance="restarted"}', values: '3x7 0x22'}
+    alert_rule_test:
+      - alertname: RaftkvProxyClientsFailing
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {instance: "timeouts", severity: warning}
+            exp_annotations:
+              summary: A client of the proxy has seen a failure.
+              runbook_url: docs/MONITORING.md#raftkvproxyclientsfailing
+          - exp_labels: {instance: "in_doubt", severity: warning}
+            exp_annotations:
+              summary: A client of the proxy has seen a failure.
+              runbook_url: docs/MONITORING.md#raftkvproxyclientsfailing
+          - exp_labels: {instance: "closed", severity: warning}
+            exp_annotations:
+              summary: A client of the proxy has seen a failure.
+              runbook_url: docs/MONITORING.md#raftkvproxyclientsfailing
+          - exp_labels: {instance: "abandoned", severity: warning}
+            exp_annotations:
+              summary: A client of the proxy has seen a failure.
+              runbook_url: docs/MONITORING.md#raftkvproxyclientsfailing
+      - {alertname: RaftkvProxyClientsFailing, eval_time: 15m, exp_alerts: []}

@@ -11,3 +11,9 @@ scrape_configs:
     static_configs:
       - targets: ["127.0.0.1:7301", "127.0.0.1:7302", "127.0.0.1:7303"]
         labels: {cluster: main}
+
+  # List each proxy's --http address, such as "127.0.0.1:7300", with the `cluster` label of its nodes.
+  - job_name: raftkv-proxy
+    static_configs:
+      - targets: []
+        labels: {cluster: main}

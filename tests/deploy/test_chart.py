@@ -6,6 +6,7 @@ import os
 import re
 
 import pytest
+import yaml
 from chart import BACKUP, CHART, MUTUAL_TLS, TLS, pod_specs, render
 from commands import DEPLOY, run
 from harness import BIN
@@ -57,6 +58,19 @@ def test_continuous_backup_has_its_own_labels_and_claim():
     (volume,) = objects["Deployment"]["spec"]["template"]["spec"]["volumes"]
     assert volume["persistentVolumeClaim"]["claimName"] == "mine"
     assert "PersistentVolumeClaim" not in objects
+
+
+def test_pod_monitor_selects_the_sidecar():
+    assert "PodMonitor" not in render("serviceMonitor.enabled=true")
+    objects = render("serviceMonitor.enabled=true,serviceMonitor.proxyNamespaces={shop}")
+    monitor = objects["PodMonitor"]["spec"]
+    pod = yaml.safe_load((DEPLOY / "sidecar.yaml").read_text())["spec"]["template"]
+    assert monitor["namespaceSelector"] == {"matchNames": ["shop"]}
+    assert monitor["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
+    (endpoint,) = monitor["podMetricsEndpoints"]
+    assert endpoint["port"] == pod["spec"]["initContainers"][0]["ports"][0]["name"]
+    (cluster_label,) = objects["ServiceMonitor"]["spec"]["endpoints"][0]["relabelings"]
+    assert cluster_label in endpoint["relabelings"]
 
 
 def test_documented_password_is_a_valid_bearer_token(api_server, monkeypatch):

@@ -9,6 +9,7 @@ service: {type, annotations}
 serviceMonitor:
   enabled: switch
   interval:
+  proxyNamespaces:
   labels: {"*", app.kubernetes.io/name: fixed, app.kubernetes.io/instance: fixed}
 backup: {enabled: switch, schedule, existingClaim: text, file: text}
 continuousBackup: {"*", size: size}

@@ -67,6 +67,8 @@ serviceMonitor:
   enabled: false
   interval: 15s
   labels: {}
+  # Adds a PodMonitor for the proxy sidecars in these namespaces; see deploy/sidecar.yaml.
+  proxyNamespaces: []
 
 # A CronJob that saves one snapshot per run.
 backup:

@@ -9,6 +9,7 @@ import time
 import pytest
 import requests
 import yaml
+from client_proxy import Proxy
 from harness import HOST, ROOT, TIMEOUT_S, Cluster, wait_for
 
 DEPLOY = ROOT / "deploy/monitoring"
@@ -40,12 +41,20 @@ def cluster(tmp_path_factory):
 
 
 @pytest.fixture
-def query(cluster, tmp_path, cleanup):
+def proxy(cluster):
+    proxy = Proxy(cluster).start()
+    yield proxy
+    proxy.stop()
+
+
+@pytest.fixture
+def query(cluster, proxy, tmp_path, cleanup):
     """Evaluates PromQL on a Prometheus that scrapes the cluster with the example configuration."""
     config = yaml.safe_load((DEPLOY / "prometheus.yml").read_text())
     config["global"] = {"scrape_interval": "500ms", "evaluation_interval": "500ms"}
     targets = [node.http_address for node in cluster.nodes]
     config["scrape_configs"][0]["static_configs"][0]["targets"] = targets
+    config["scrape_configs"][1]["static_configs"][0]["targets"] = [proxy.http_address]
     (tmp_path / "config.yml").write_text(yaml.safe_dump(config))
     shutil.copy(DEPLOY / "alerts.yml", tmp_path)
     address = f"{HOST}:{cluster.reserve_port()}"
@@ -82,7 +91,7 @@ def test_every_grafana_query_returns_data(cluster, query):
         use(cluster)
         return any(series["value"][1] != "NaN" for series in query(expr))
 
-    wait_for("all nodes to be scraped", lambda: query("sum(up) == 3"))
+    wait_for("all targets to be scraped", lambda: query("sum(up) == 4"))
     for panel in json.loads((DEPLOY / "grafana.json").read_text())["panels"]:
         for target in panel.get("targets", []):
             expr = target["expr"].replace("$cluster", "main").replace("$__rate_interval", "1m")
@@ -99,7 +108,7 @@ def test_every_alert_has_a_runbook_and_a_rule_test():
         assert f"alertname: {name}\n" in tests
 
 
-def test_metrics_match_stats_alerts_and_docs(cluster):
+def test_metrics_match_stats_alerts_and_docs(cluster, proxy):
     leader = cluster.leader_first()[0]
     url = leader.url
     # The backup's metrics exist only after a report.
@@ -107,6 +116,7 @@ def test_metrics_match_stats_alerts_and_docs(cluster):
     exported = set(re.findall(r"# TYPE raftkv_(\w+)", get(url + "/metrics").text))
     assert exported == {name for name, value in get(url + "/stats").json().items() if value != {}}
     assert {name for name in exported if f"`{name}`" not in GUIDE} == set()
+    exported |= set(re.findall(r"# TYPE raftkv_(\w+)", proxy.get("/metrics").text))
     used = re.findall(r"raftkv_(\w+?)(?:_bucket)?\b", " ".join(rule["expr"] for rule in RULES))
     assert set(used) - exported <= {"certificate_expiry_timestamp_seconds"}
 
