@@ -77,8 +77,9 @@ impl Server {
         self.log_leadership();
         self.log_disk();
         self.snapshot_lines.log(&self.node.status());
-        self.has_page_work =
-            pages::release_slice() | pages::prepare_slice(self.node.largest_copy_bytes());
+        let is_preparing = pages::prepare_slice(self.node.largest_copy_bytes());
+        self.node.set_copy_memory(!is_preparing);
+        self.has_page_work = pages::release_slice() || is_preparing;
         self.record_turn_time(began);
         Ok(self.check_exit())
     }

@@ -137,6 +137,11 @@ impl Node {
         self.backend.large_data.copy_bytes().min(self.sizes().value_bytes)
     }
 
+    /// Reports whether the memory for that copy is ready for the next turn.
+    pub(crate) fn set_copy_memory(&self, is_ready: bool) {
+        self.backend.replica.store().work().copy_memory.begin_turn(is_ready);
+    }
+
     /// Reports that a command of this size is arriving.
     pub(crate) fn expect_large_command(&mut self, bytes: usize) {
         self.backend.expect_copy(bytes);

@@ -54,6 +54,8 @@ pub enum Trait {
     Pops,
     /// It adds elements to its first key, for which a blocked client may be waiting.
     Pushes,
+    /// It gives values another name or database.
+    MovesKeys,
     /// It is a string command, and yet its reply differs between RESP2 and RESP3.
     RepliesWithFloats,
     /// It runs or loads a script, so the leader logs an outcome for it.

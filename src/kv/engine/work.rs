@@ -6,12 +6,14 @@
 
 use std::cell::Cell;
 
+use super::copy_memory::CopyMemory;
 use crate::limits;
 
 /// The work done since the store was created.
 #[derive(Clone, Default, Debug)]
 pub struct Work {
     done: Cell<u64>,
+    pub(crate) copy_memory: CopyMemory,
 }
 
 impl Work {
@@ -23,6 +25,7 @@ impl Work {
     /// Counts bytes that were scanned or copied.
     pub fn add(&self, bytes: usize) {
         self.done.set(self.done.get() + bytes as u64);
+        self.copy_memory.note_work(bytes);
     }
 
     /// All work so far.

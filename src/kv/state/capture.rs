@@ -12,6 +12,7 @@ use super::leases::Lease;
 use super::sections::Captured;
 use super::sessions::Session;
 use super::uploads::CapturedUploads;
+use crate::kv::engine::copy_memory::{Copier, CopyMemory};
 use crate::kv::engine::lazy_free::LazyFreeQueue;
 use crate::kv::engine::record::{Record, RecordRef, known_deadline, untagged};
 use crate::kv::engine::records::Records;
@@ -137,12 +138,21 @@ impl Sections {
 }
 
 /// The remaining budget of a slice.
-struct Budget {
+struct Budget<'a> {
     bytes: usize,
     keys: usize,
+    memory: &'a CopyMemory,
 }
 
-impl Budget {
+impl Budget<'_> {
+    /// Whether a record with this value can be written. The slice ends otherwise.
+    fn admits(&mut self, value: &[u8]) -> bool {
+        if !self.is_spent() && !self.memory.admits(Copier::Snapshot, value.len()) {
+            self.bytes = 0;
+        }
+        !self.is_spent()
+    }
+
     fn is_spent(&self) -> bool {
         self.bytes == 0 || self.keys == 0
     }
@@ -287,9 +297,11 @@ impl Capture {
         &mut self,
         records: &Records,
         max_bytes: usize,
+        memory: &CopyMemory,
         out: &mut Vec<u8>,
     ) -> bool {
-        let mut budget = Budget { bytes: max_bytes.max(1), keys: limits::SNAPSHOT_SLICE_KEYS };
+        let mut budget =
+            Budget { bytes: max_bytes.max(1), keys: limits::SNAPSHOT_SLICE_KEYS, memory };
         while let Some(sections) = &mut self.sections {
             if budget.is_spent() {
                 return false;
@@ -325,9 +337,13 @@ impl Capture {
         self.encoder.finish(out)
     }
 
-    fn write_early(&mut self, budget: &mut Budget, out: &mut Vec<u8>) {
+    fn write_early(&mut self, budget: &mut Budget<'_>, out: &mut Vec<u8>) {
         let mut copies = std::mem::take(&mut self.copies);
-        while !budget.is_spent()
+        let admits = |budget: &mut Budget<'_>, early: &Early| match early {
+            Early::Moved(_, record) => budget.admits(&record.value),
+            Early::Copied { .. } => !budget.is_spent(),
+        };
+        while self.early.front().is_some_and(|early| admits(budget, early))
             && let Some(early) = self.early.pop_front()
         {
             let record = match &early {
@@ -351,12 +367,17 @@ impl Capture {
         self.copies = copies;
     }
 
-    fn walk_store(&mut self, records: &Records, budget: &mut Budget, out: &mut Vec<u8>) -> bool {
+    fn walk_store(
+        &mut self,
+        records: &Records,
+        budget: &mut Budget<'_>,
+        out: &mut Vec<u8>,
+    ) -> bool {
         let cursor = self.cursor.take();
         let mut passed = None;
         let mut is_at_end = true;
         for record in records.iter_after(cursor.as_deref()) {
-            if budget.is_spent() {
+            if !budget.admits(record.value) {
                 is_at_end = false;
                 break;
             }
@@ -371,10 +392,10 @@ impl Capture {
     fn walk_orphans(
         &mut self,
         orphans: &mut Records,
-        budget: &mut Budget,
+        budget: &mut Budget<'_>,
         out: &mut Vec<u8>,
     ) -> bool {
-        while !budget.is_spent() {
+        while budget.admits(orphans.iter_after(None).next().map_or(&[], |first| first.value)) {
             let Some((key, record)) = orphans.pop_first() else {
                 return true;
             };

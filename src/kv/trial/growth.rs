@@ -7,7 +7,7 @@
 //!
 //! Each command declares its own [`Expansion`], and this module combines them for a batch.
 
-use crate::kv::dispatch::{Expansion, logged};
+use crate::kv::dispatch::{Expansion, Spec, Trait, logged};
 use crate::kv::state::scope;
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
@@ -48,20 +48,31 @@ impl Growth {
 
     /// Whether the leader must try a command to learn how much to evict for it: it copies data, or
     /// pads a key far beyond its present size.
+    ///
+    /// That size means nothing after an unapplied command has moved the value away. `has_moved_keys`
+    /// tells whether one may have, and is set if this command may.
     #[inline]
-    pub fn is_unpredictable(command: BatchCommand<'_>, store: &Store) -> bool {
-        if !store.has_cache() || !TABLE.may_contain(command.code, |spec| spec.expansion.is_some()) {
+    pub fn is_unpredictable(
+        command: BatchCommand<'_>,
+        store: &Store,
+        has_moved_keys: &mut bool,
+    ) -> bool {
+        let moves_keys = |spec: &Spec| spec.has(Trait::MovesKeys) || spec.has(Trait::RunsScript);
+        if !store.has_cache()
+            || !TABLE.may_contain(command.code, |spec| spec.expansion.is_some() || moves_keys(spec))
+        {
             return false;
         }
         let mut found = false;
         TABLE.visit_sent(command, &mut |spec, args| {
+            *has_moved_keys |= moves_keys(spec);
             found |= match spec.expansion.map_or(Expansion::None, |expansion| expansion(args)) {
                 Expansion::None => false,
                 Expansion::Padding(bytes) => {
                     let key =
                         scope::qualify(logged::database(command), args.get(1).unwrap_or_default());
-                    let present = store.record_sizes(&key).next().unwrap_or(0);
-                    bytes > (present + 4 * args.encoded().len()) as u64
+                    let present = store.record_sizes(&key).next().filter(|_| !*has_moved_keys);
+                    bytes > (present.unwrap_or(0) + 4 * args.encoded().len()) as u64
                 }
                 Expansion::Copy | Expansion::Unbounded => true,
             }

@@ -9,12 +9,15 @@
 
 use super::Replica;
 use crate::kv::dispatch::{Task, during};
+use crate::kv::engine::copy_memory::Copier;
 use crate::kv::engine::work::Until;
 use crate::kv::state::uploads::Uploaded;
+use crate::kv::trial::upload_step;
 use crate::limits;
 use crate::proto::batch::{Batch, BatchCommand};
 use crate::proto::entry::Entry;
 use crate::proto::reply::Reply;
+use crate::proto::upload::UploadStep;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::{Mark, reached};
 use crate::types::{ClusterTime, Instant, LogIndex, Revision};
@@ -92,6 +95,24 @@ impl Replica {
             && !self.is_in_trial()
             && budget.bytes < limits::APPLY_BYTES
             && !self.store().work().is_over(budget.until)
+            && self
+                .store()
+                .work()
+                .copy_memory
+                .admits(Copier::Upload, self.next_upload_bytes().unwrap_or(0))
+    }
+
+    /// The size of the upload that the next entry runs.
+    #[inline]
+    fn next_upload_bytes(&self) -> Option<usize> {
+        let uploads = self.store().uploads();
+        if uploads.is_empty() || self.is_mid_entry() {
+            return None;
+        }
+        match upload_step(self.raft.log().entry(self.last_applied().next())?)? {
+            UploadStep::Run { id, .. } => Some(uploads.get(id)?.head.total_bytes),
+            _ => None,
+        }
     }
 
     /// Starts applying the next committed entry.

@@ -230,13 +230,14 @@ impl Replica {
     }
 
     /// Whether only a trial can tell what to evict for a batch, or which of its commands to refuse.
-    pub(super) fn has_unknown_growth(&self, payload: &[u8]) -> bool {
+    pub(super) fn has_unknown_growth(&self, payload: &[u8], has_moved_keys: &mut bool) -> bool {
         let is_huge = |args: Args<'_>| args.encoded().len() as u64 > self.memory_limit;
         // Neither the part of an upload nor a change of users can run in a trial.
         UploadStep::in_batch(payload).is_none()
             && commands_of(payload).all(|it| it.code != ACL_CODE)
-            && commands_of(payload)
-                .any(|it| is_huge(it.args) || Growth::is_unpredictable(it, self.store()))
+            && commands_of(payload).any(|it| {
+                is_huge(it.args) || Growth::is_unpredictable(it, self.store(), has_moved_keys)
+            })
     }
 
     fn upload_growth(&self, payload: &[u8]) -> Option<u64> {

@@ -150,6 +150,8 @@ pub(super) struct Sequencer {
     last_tried: LogIndex,
     /// The last entry that may have grown the store by much more than its own size.
     last_large_growth: LogIndex,
+    /// The last entry that may have moved keys without a trial. Any batch that was held counts.
+    last_move: LogIndex,
     /// The last entry that a trial has appended and that is too large to be replayed.
     last_large_entry: LogIndex,
     /// Whether a huge batch was queued in this turn.
@@ -189,7 +191,7 @@ impl Replica {
             _ => {
                 has_scripts(&payload)
                     || self.may_not_fit(&payload)
-                    || self.is_evicting() && self.has_unknown_growth(&payload)
+                    || self.is_evicting() && self.needs_trial_to_evict(&payload)
             }
         };
         let lacks_memory = self.is_evicting()
@@ -231,6 +233,18 @@ impl Replica {
         self.scripts.last_large_growth = self.raft.log().last_index().next();
         let size = (self.store().committed_bytes() + payload.len()) as u64;
         !(growth == Growth::OneCopy && is_size_known && size * (Growth::COPY_FACTOR + 1) < limit)
+    }
+
+    fn needs_trial_to_evict(&mut self, payload: &[u8]) -> bool {
+        let mut moves_keys = false;
+        let may_have_moved = self.holds_batches()
+            || self.last_applied() < self.scripts.last_move.max(self.scripts.last_large_growth);
+        let is_unknown = self.has_unknown_growth(payload, &mut moves_keys)
+            || may_have_moved && self.has_unknown_growth(payload, &mut true);
+        if moves_keys {
+            self.scripts.last_move = self.raft.log().last_index().next();
+        }
+        is_unknown
     }
 
     /// The memory that the first held batch needs.
@@ -430,6 +444,7 @@ impl Replica {
                 true => self.raft.append_at(self.raft.log().last_time(), EntryKind::Batch, payload),
                 false => self.propose_batch(now, payload),
             }
+            self.scripts.last_move = self.raft.log().last_index();
         }
         false
     }

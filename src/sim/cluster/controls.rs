@@ -118,6 +118,11 @@ impl Cluster {
         self.world.node_mut(id).expect("a running server").set_large_command_memory(bytes);
     }
 
+    /// Tells a running node whether the memory for a large copy is ready.
+    pub fn set_copy_memory(&mut self, id: ServerId, is_ready: bool) {
+        self.world.node_mut(id).expect("a running server").set_copy_memory(is_ready);
+    }
+
     /// Sets a running node's `limits.max_memory` and `limits.cache_keys` until it restarts.
     pub fn set_cache(&mut self, id: ServerId, max_memory: u64, keys: &[&str]) {
         self.world.node_mut(id).expect("a running server").set_max_memory(max_memory);

@@ -89,6 +89,27 @@ fn a_pipeline_that_pads_or_copies_a_hundred_times_the_limit_gets_no_oom() {
 }
 
 #[test]
+fn a_pipeline_that_moves_a_long_string_and_pads_another_in_its_place_gets_no_oom() {
+    let pad = "SETRANGE views:today 60000 x";
+    for round in [
+        &["RENAME views:today views:#", pad][..],
+        &["RENAMENX views:today views:#", "SETBIT views:today 480000 1"],
+        &["MULTI", "RENAME views:today views:#", pad, "EXEC"],
+        #[cfg(feature = "lua")]
+        &["EVAL return(redis.call('rename',KEYS[1],KEYS[2])) 2 views:today views:#", pad],
+    ] {
+        let (mut cluster, leader) = with_cache(9);
+        cluster.call(leader, pad);
+        let numbered = |at: u32| round.iter().map(move |line| line.replace('#', &at.to_string()));
+        let (lines, client): (Vec<_>, _) =
+            ((0..350).flat_map(numbered).collect(), cluster.connect(leader));
+        let replies =
+            ask(&mut cluster, client, &lines.iter().map(String::as_str).collect::<Vec<_>>());
+        assert!(!format!("{replies:?}").contains("OOM"), "{round:?}");
+    }
+}
+
+#[test]
 fn with_no_cache_key_left_every_leader_refuses_writes_until_memory_is_freed() {
     let (mut cluster, leader) = with_cache(2);
     fill(&mut cluster, leader, "SET views:#", 0..300);

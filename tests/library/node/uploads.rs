@@ -385,3 +385,28 @@ fn a_deletion_that_exceeds_the_reserve_does_not_block_smaller_ones() {
     }
     assert_eq!(cluster.call(leader, &deletion(100_000)), Value::Integer(1));
 }
+
+#[test]
+fn large_copies_wait_for_prepared_memory_while_heartbeats_continue() {
+    let (mut cluster, leader) = bootstrapped(31);
+    let set = format!("SET report {}", "x".repeat(13 << 20));
+    let term = info(&mut cluster, leader, "raft_term");
+    for lines in [
+        &[&*set][..],
+        &["GET report"],
+        &["DEL note", "DUMP report"],
+        &["READONLY", "GET report"],
+        &["SAVE"],
+    ] {
+        let client = cluster.connect(leader);
+        cluster.set_copy_memory(leader, false);
+        assert_eq!(cluster.call(leader, "GET note"), Value::Nil);
+        cluster.send(client, lines);
+        await_replies(&mut cluster, client, lines.len() - 1);
+        cluster.run_for(SECOND);
+        assert!(cluster.replies(client).is_empty(), "{:.20}", lines[0]);
+        cluster.set_copy_memory(leader, true);
+        assert!(!matches!(await_replies(&mut cluster, client, 1)[0], Value::Error(_)));
+    }
+    assert_eq!(info(&mut cluster, leader, "raft_term"), term);
+}

@@ -13,6 +13,7 @@ use crate::types::LeaseId;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("rename", 3, Write(40, SET_1, rename))
+        .marked(Trait::MovesKeys)
         .keys(Keys::two(&["RW", "access", "delete"], &["OW", "update"]))
         .notifies("rename_to", NotifyFlags::GENERIC)
         .notifies_on_delete("rename_from")
@@ -22,6 +23,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "The `rename_to` notification precedes `rename_from`. The lease moves with the value.",
         ),
     Spec::new("renamenx", 3, Write(41, SET_1, renamenx))
+        .marked(Trait::MovesKeys)
         .with(&[Flags::FAST])
         .keys(Keys::two(&["RW", "access", "delete"], &["OW", "insert"]))
         .notifies("rename_to", NotifyFlags::GENERIC)
@@ -50,6 +52,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .errors("`ERR source and destination objects are the same`, `ERR DB index is out of range`")
         .differs("The copy inherits the source's lease."),
     Spec::new("move", 3, Write(106, SET_3, move_key))
+        .marked(Trait::MovesKeys)
         .with(&[Flags::FAST])
         .keys(Keys::UPDATES)
         .notifies("move_to", NotifyFlags::GENERIC)

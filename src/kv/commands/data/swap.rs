@@ -17,6 +17,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("swapdb", 3, Write(CODE,
     .check(|args| parse(args).map(drop))
     .group(Group::Server)
     .fallback(fallback)
+    .marked(Trait::MovesKeys)
     .with(&[Flags::FAST, Flags::CATEGORY_DANGEROUS, Flags::CATEGORY_KEYSPACE])
     .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::ReadWrite))
     .doc("index1 index2", "Swap the contents of two databases", help::OK)

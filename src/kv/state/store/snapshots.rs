@@ -40,7 +40,7 @@ impl Store {
         out: &mut Vec<u8>,
     ) -> Option<SnapshotEnd> {
         let mut capture = self.capture.take().expect("a snapshot is in progress");
-        if capture.slice(&self.records, max_bytes, out) {
+        if capture.slice(&self.records, max_bytes, &self.work.copy_memory, out) {
             return Some(capture.finish(out));
         }
         self.capture = Some(capture);

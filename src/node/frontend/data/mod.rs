@@ -72,6 +72,8 @@ pub struct DataPath {
     /// Whether the last write was an upload, or a script that has filled its connection's window. The
     /// caller that routed it resets this.
     pub has_filled_window: bool,
+    /// See [`crate::kv::trial::Growth::is_unpredictable`].
+    has_moved_keys: bool,
     pub rng: Rng,
 }
 
@@ -87,6 +89,7 @@ impl DataPath {
             long_read: None,
             immediate_until: Until::default(),
             has_filled_window: false,
+            has_moved_keys: false,
             rng: Rng::new(seed),
         }
     }
@@ -280,7 +283,10 @@ impl DataPath {
         }
         // The connection's deferred reads go first.
         let has_time = !follows_read && !self.is_budget_spent(backend);
-        if is_at_once && has_time {
+        if is_at_once
+            && has_time
+            && !pending_reads::awaits_memory(backend.replica.store(), origin, command, args)
+        {
             let context = backend.replica.read_context(now, &self.rng);
             let mut responder = Responder {
                 clients: &mut backend.clients,

@@ -9,9 +9,10 @@ use super::listings::Listings;
 use super::long_read::LongRead;
 use crate::kv::acl;
 use crate::kv::commands::collections::blocking::with_wait;
-use crate::kv::dispatch::Trait;
 use crate::kv::dispatch::{Executor, Task, during, prefetch_keys};
 use crate::kv::dispatch::{ReadContext, Spec};
+use crate::kv::dispatch::{Target, Trait};
+use crate::kv::engine::copy_memory::Copier;
 use crate::kv::engine::work::Until;
 use crate::kv::error::CommandError;
 use crate::kv::state::scripts::ScriptSettings;
@@ -141,6 +142,11 @@ impl HeldReads {
                 let held = throttled.entry(read.origin.client).or_default();
                 held.push(read.origin, read.command, args, 0);
             } else if responder.clients.awaits(read.origin) {
+                if until != Until::UNLIMITED
+                    && awaits_memory(context.store, read.origin, read.command, args)
+                {
+                    break;
+                }
                 during(Task::Serve(args), || {
                     responder.answer(read.origin, read.command, context, args)
                 });
@@ -149,6 +155,23 @@ impl HeldReads {
         }
         next
     }
+}
+
+/// Whether a read must wait for a later turn, because it may copy a large value.
+#[inline]
+pub fn awaits_memory(store: &Store, origin: Origin, command: &Spec, args: Args<'_>) -> bool {
+    if store.largest_value_bytes() <= limits::COMMAND_BYTES {
+        return false;
+    }
+    let mut largest = 0;
+    TABLE.visit_targets(command, args, &mut |target, _| {
+        if let Target::Key(key) = target
+            && let Some((_, bytes)) = store.within(origin.scope, || store.largest_record_of(key))
+        {
+            largest = bytes.max(largest);
+        }
+    });
+    !store.work().copy_memory.admits(Copier::Read, largest)
 }
 
 /// The result of a probe that has found a key. No blocking command has this reply.

@@ -230,7 +230,7 @@ impl Uploader {
         {
             // The leader cannot examine the command when it appends this step.
             let needs_trial = has_script
-                || Growth::is_unpredictable(command.logged(), store)
+                || Growth::is_unpredictable(command.logged(), store, &mut true)
                 || store.memory_limit > 0 && Growth::of(command.logged()) > Growth::Small;
             let step = UploadStep::Run { id: head.id, needs_trial };
             gateway.push_step(now, head.id.number, step, grows, Some(origin));

@@ -148,8 +148,13 @@ impl DataPath {
         };
         let is_script = self.gateway.push_write(now, origin, command, args);
         // Keys are evicted only between batches.
-        if Growth::is_unpredictable(command.logged(args), backend.replica.store()) {
+        if Growth::is_unpredictable(
+            command.logged(args),
+            backend.replica.store(),
+            &mut self.has_moved_keys,
+        ) {
             self.gateway.end_batch();
+            self.has_moved_keys = false;
         }
         if is_script && let Some(client) = backend.clients.find(origin.client) {
             client.scripts.sent();
