@@ -21,6 +21,7 @@ x-node: &node
 
 x-config: &config ./compose.toml:/etc/raftkv/node.toml:ro,z
 
+# No service has depends_on, because Compose would then replace two nodes at once in an upgrade.
 services:
   node1:
     <<: *node
@@ -30,20 +31,17 @@ services:
     volumes: ["node1:/data", *config]
   node2:
     <<: *node
-    depends_on: [node1]
     hostname: node2
     ports: ["127.0.0.1:${PORT_PREFIX:-7}102:7101", "127.0.0.1:${PORT_PREFIX:-7}302:7301"]
     volumes: ["node2:/data", *config]
   node3:
     <<: *node
-    depends_on: [node1]
     hostname: node3
     ports: ["127.0.0.1:${PORT_PREFIX:-7}103:7101", "127.0.0.1:${PORT_PREFIX:-7}303:7301"]
     volumes: ["node3:/data", *config]
   # Hides node failures from Redis clients. Other containers on this host use redis://proxy:6379.
   proxy:
     <<: *node
-    depends_on: [node1]
     command: [proxy]
     environment:
       RAFTKV_PROXY_NODES: node1,node2,node3
@@ -56,7 +54,6 @@ services:
   backup:
     <<: *node
     profiles: [backup]
-    depends_on: [node1]
     entrypoint: [rkv-cli]
     # The image's user owns /data, and so owns a new volume that is mounted there.
     command: [backup, /data, --keep, "${BACKUP_KEEP:-7d}"]
