@@ -38,6 +38,7 @@ def container(
     run("cp", "-alT", image, root)
     script = [f"mkdir {root}/proc {root}/data", f"mount --bind {root} {root}"]
     script.append(f"mount -t proc proc {root}/proc")
+    script.append(f"install -D /dev/null {root}/dev/null; mount --bind /dev/null {root}/dev/null")
     for target, source in mounts.items():
         path, _, mode = target.partition(":")
         script.append(f"mkdir -p {root}{path}")
@@ -45,7 +46,7 @@ def container(
     if read_only:
         script.append(f"mount -o remount,bind,ro {root}")
     script.append('exec "$@"')
-    variables = {"PATH": "/usr/bin", **image_environment(), **env}
+    variables = {"PATH": "/usr/bin:/bin", **image_environment(), **env}
     return [
         *("unshare", "--mount", "sh", "-ec", "\n".join(script), "container"),
         *("env", "-i", *(f"{name}={value}" for name, value in variables.items())),

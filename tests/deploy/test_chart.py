@@ -14,7 +14,11 @@ from harness import BIN
 
 @pytest.mark.parametrize(
     "values",
-    ["replicas=3", f"{TLS},antiAffinity=preferred", f"{MUTUAL_TLS},serviceMonitor.enabled=true"],
+    [
+        "replicas=3",
+        f"{TLS},antiAffinity=preferred",
+        f"{MUTUAL_TLS},serviceMonitor.enabled=true,maintenance.pods={{raftkv-1}}",
+    ],
     ids=["default", "tls", "everything"],
 )
 def test_chart_installs_and_upgrades(api_server, values):
@@ -102,6 +106,8 @@ def test_grace_period_outlasts_the_drain(values, drain_ms, grace_s):
     [
         ("replicas=1", "below initialMembers"),
         ("join={raftkv-1:7201}", "only for initialMembers=1"),
+        ("maintenance.pods={raftkv-3}", "raftkv-0 to raftkv-2"),
+        ("maintenance.pods={other-1}", "raftkv-0 to raftkv-2"),
         ("replicaCount=5", "not allowed"),
         ("tls.enabled=true", "not allowed"),
         ("backup.enabled=true", "needs backup.existingClaim"),

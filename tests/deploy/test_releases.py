@@ -28,6 +28,10 @@ def pod_spec():
     return get("statefulset/raftkv")["spec"]["template"]["spec"]
 
 
+def min_ready_s():
+    return get("statefulset/raftkv")["spec"].get("minReadySeconds", 0)
+
+
 def features(spec):
     """Whether the pods have the cluster view, and whether they spread over zones."""
     view = environment(spec["containers"][0]).get("RAFTKV_CLIENT_CLUSTER_VIEW")
@@ -90,9 +94,11 @@ def test_new_installation_gets_the_new_defaults_and_keeps_them():
     run("kubectl", "delete", "statefulset/raftkv")
     run("helm", "upgrade", "raftkv", CHART)
     assert pod_spec() == installed
+    assert min_ready_s() == 35
     run("helm", "upgrade", "raftkv", CHART, "--set=settings.client.cluster_view=false")
     assert features(pod_spec()) == (False, True)
-    run("helm", "upgrade", "raftkv", CHART, "--set=spreadOverZones=false")
+    run("helm", "upgrade", "raftkv", CHART, "--set=spreadOverZones=false,minReadySeconds=0")
+    assert min_ready_s() == 0
     assert features(pod_spec()) == (True, False)
 
 
@@ -112,6 +118,7 @@ def test_upgrade_keeps_the_old_defaults(old_chart, flag):
         upgraded = pod_spec()
         upgraded["containers"][0]["env"].remove({"name": "TMPDIR", "value": "/data"})
         assert upgraded == installed
+        assert min_ready_s() == 5
     values = "--set=settings.client.cluster_view=true,spreadOverZones=true"
     run("helm", "upgrade", "raftkv", CHART, flag, values)
     assert features(pod_spec()) == (True, True)
@@ -131,6 +138,7 @@ def test_upgrade_from_050_warns_and_keeps_the_pods_and_claims(tmp_path, flag):
     remedy = "--set=persistence.storageClassName=null", "--set-string=image.tag=20261231"
     notes = run("helm", "upgrade", "raftkv", CHART, "--reset-then-reuse-values", *remedy)
     assert "WARNING" not in notes
+    assert min_ready_s() == 5
     assert "raftkv/warnings" not in get("statefulset/raftkv")["metadata"]["annotations"]
     run("helm", "rollback", "raftkv", "1")
     assert get("statefulset/raftkv")["spec"] == installed
@@ -186,6 +194,25 @@ def test_documented_upgrade_deletes_no_pod_while_another_is_unready():
             wait_for(f"the new {pod}", lambda pod=pod: is_upgraded(pod), 60)
             set_ready(pod, True)
         assert upgrade.wait(60) == 0
+
+
+def test_documented_maintenance_replaces_only_the_listed_pod():
+    begin, end = shell_blocks(manual_section("KUBERNETES.md", "Stop nodes for maintenance"))
+
+    def others():
+        return [pod["metadata"]["uid"] for pod in get("pods", "raftkv-0", "raftkv-2")["items"]]
+
+    run("helm", "install", "raftkv", CHART)
+    for pod in PODS:
+        set_ready(pod, True)
+    installed, running = get("statefulset/raftkv")["spec"], others()
+    run(*shell(begin))
+    wait_for("the maintenance", lambda: "initContainers" in get("pod/raftkv-1")["spec"])
+    run(*shell(end))
+    wait_for("the node", lambda: "initContainers" not in get("pod/raftkv-1")["spec"])
+    set_ready("raftkv-1", True)
+    run("kubectl", "rollout", "status", "statefulset/raftkv", "--timeout=60s")
+    assert (get("statefulset/raftkv")["spec"], others()) == (installed, running)
 
 
 def test_documented_restore(tmp_path, image_files):

@@ -11,6 +11,10 @@ initialMembers: 3
 # then never bootstraps, so it cannot start a second cluster after losing its volume.
 join: []
 clusterDomain: cluster.local
+# How long a rollout waits after each pod. Keep it 5 s above the lifetime of the DNS cache, so that
+# proxies learn a pod's new address before the next pod stops. Unless it is set, `helm install` uses
+# 35, `helm upgrade` keeps the installation's default, and `helm template` uses 5.
+# minReadySeconds: 35
 
 # Sections and keys as in docs/CONFIGURATION.md.
 settings:
@@ -97,6 +101,12 @@ continuousBackup:
   storageClass: ""
   resources:
     requests: {cpu: 100m, memory: 128Mi}
+
+# Pods that start without their node, for the offline tools; see docs/KUBERNETES.md.
+maintenance:
+  pods: []
+  # An image with a static /bin/busybox, which supplies sh, mv, rm and tar during the maintenance.
+  image: busybox:1.37.0-musl
 
 # A Job that restores a backup. It is only for `helm template`; see docs/KUBERNETES.md.
 restore:

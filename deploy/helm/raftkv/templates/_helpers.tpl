@@ -25,16 +25,16 @@ Under `helm template`, which Argo CD uses, every lookup is empty.
 {{- end }}
 
 {{/*
-Not empty if the cluster view and the spread over zones are on by default. They are for a release
-that was first installed with them, so that no upgrade changes behaviour. The headless service
-records that, because a restore deletes the StatefulSet. `.Release.IsInstall` alone is not enough:
-`helm template` sets it for upgrades too.
+The version of the defaults that the release was first installed with, so that no upgrade changes
+behaviour. 0.5.0 has the cluster view and the spread over zones, and 0.6.0 a longer minReadySeconds.
+It is empty for older releases. The headless service records it, because a restore deletes the
+StatefulSet. `.Release.IsInstall` alone is not enough: `helm template` sets it for upgrades too.
 */}}
-{{- define "raftkv.hasNewDefaults" -}}
+{{- define "raftkv.defaultsVersion" -}}
 {{- with lookup "v1" "Service" .Release.Namespace (print (include "raftkv.name" .) "-headless") }}
 {{- dig "metadata" "annotations" "raftkv/defaults" "" . }}
 {{- else }}
-{{- if .Release.IsInstall }}{{ include "raftkv.isConnected" . }}{{ end }}
+{{- if and .Release.IsInstall (include "raftkv.isConnected" .) }}0.6.0{{ end }}
 {{- end }}
 {{- end }}
 
@@ -57,7 +57,7 @@ records that, because a restore deletes the StatefulSet. `.Release.IsInstall` al
 {{- $settings := merge (deepCopy .Values.settings) (dict "cluster" $cluster) }}
 {{- /* `merge` would overwrite an explicit false. */}}
 {{- $client := $settings.client | default dict }}
-{{- if and (kindIs "invalid" $client.cluster_view) (include "raftkv.hasNewDefaults" .) }}
+{{- if and (kindIs "invalid" $client.cluster_view) (include "raftkv.defaultsVersion" .) }}
 {{- $_ := set $settings "client" (set $client "cluster_view" true) }}
 {{- end }}
 {{- range $section, $keys := $settings }}
@@ -123,6 +123,10 @@ tolerations: {{ toJson .Values.tolerations }}
 {{- define "raftkv.container" -}}
 image: "{{ include "raftkv.text" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion | include "raftkv.text" }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{ include "raftkv.containerSecurity" . }}
+{{- end }}
+
+{{- define "raftkv.containerSecurity" -}}
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true

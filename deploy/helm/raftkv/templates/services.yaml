@@ -4,8 +4,8 @@ metadata:
   name: {{ include "raftkv.name" . }}-headless
   labels: {{- include "raftkv.labels" . | nindent 4 }}
     app.kubernetes.io/component: headless
-  {{- if include "raftkv.hasNewDefaults" . }}
-  annotations: {raftkv/defaults: "0.5.0"}
+  {{- with include "raftkv.defaultsVersion" . }}
+  annotations: {raftkv/defaults: {{ quote . }}}
   {{- end }}
 spec:
   clusterIP: None

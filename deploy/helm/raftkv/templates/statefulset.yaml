@@ -8,6 +8,14 @@
 {{- if and .Values.tls.requireClientCertificates (not .Values.tls.existingSecret) }}
 {{- fail "tls.requireClientCertificates needs tls.existingSecret" }}
 {{- end }}
+{{- /* `helm upgrade --reuse-values` from a chart without this section leaves it unset. */}}
+{{- $maintenance := .Values.maintenance | default dict }}
+{{- range $maintenance.pods }}
+{{- $ordinal := trimPrefix (print $name "-") . | atoi }}
+{{- if or (ne . (print $name "-" $ordinal)) (not (has $ordinal (until (int $.Values.replicas)))) }}
+{{- fail (printf "maintenance.pods lists %q, but the pods are %s-0 to %s-%d" . $name $name (sub $.Values.replicas 1)) }}
+{{- end }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -23,7 +31,15 @@ spec:
   replicas: {{ .Values.replicas }}
   # No pod is ready without its peers, so an ordered start would deadlock.
   podManagementPolicy: Parallel
-  minReadySeconds: 5
+  {{- $minReady := list "" "0.5.0" | has (include "raftkv.defaultsVersion" .) | ternary 5 35 }}
+  minReadySeconds: {{ kindIs "invalid" .Values.minReadySeconds | ternary $minReady .Values.minReadySeconds | int }}
+  {{- if $maintenance.pods }}
+  # The pods that are not in maintenance keep running, and match the template again afterwards.
+  updateStrategy: {type: OnDelete}
+  {{- else }}
+  # This is the default. OnDelete forbids `rollingUpdate`, and Helm removes only fields that it has set.
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
+  {{- end }}
   selector:
     matchLabels: {{- include "raftkv.labels" . | nindent 6 }}
   template:
@@ -47,7 +63,7 @@ spec:
             - {weight: 100, podAffinityTerm: {{ $term }}}
           {{- end }}
       {{- $spread := .Values.spreadOverZones }}
-      {{- if kindIs "bool" $spread | ternary $spread (include "raftkv.hasNewDefaults" .) }}
+      {{- if kindIs "bool" $spread | ternary $spread (include "raftkv.defaultsVersion" .) }}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -55,10 +71,35 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: {{ toJson $selector }}
       {{- end }}
+      {{- if $maintenance.pods }}
+      initContainers:
+        - name: tools
+          image: {{ $maintenance.image | default "busybox:1.37.0-musl" | quote }}
+          {{- include "raftkv.containerSecurity" . | nindent 10 }}
+          command: [/bin/busybox, sh, -ec, "cp /bin/busybox /tools; /tools/busybox --install /tools"]
+          resources: {{ toJson .Values.resources }}
+          volumeMounts:
+            - {name: tools, mountPath: /tools}
+      {{- end }}
       containers:
         - name: raftkv
           {{- include "raftkv.container" . | nindent 10 }}
+          {{- with $maintenance.pods }}
+          # Any pod that is replaced during the maintenance gets this command.
+          command:
+            - /bin/sh
+            - -c
+            - |
+              case $POD_NAME in
+                {{ join "|" . }}) ;;
+                *) exec raftkvd ;;
+              esac
+              trap 'exit 0' TERM
+              echo "the node is stopped, because maintenance.pods lists $POD_NAME"
+              while sleep 1; do :; done
+          {{- else }}
           command: [raftkvd]
+          {{- end }}
           env:
             {{- include "raftkv.clientEnv" . | nindent 12 }}
             - {name: RAFTKV_ENDPOINTS, value: "$(POD_NAME).{{ include "raftkv.domain" . }}"}
@@ -80,6 +121,7 @@ spec:
           {{- $live = "tcpSocket: {port: http}" }}
           {{- $ready = "exec: {command: [raftkvd, health]}" }}
           {{- end }}
+          {{- if not $maintenance.pods }}
           # Only readiness depends on a quorum.
           startupProbe:
             {{ $live }}
@@ -89,6 +131,7 @@ spec:
             {{ $live }}
             timeoutSeconds: 5
             failureThreshold: 6
+          {{- end }}
           readinessProbe:
             {{ $ready }}
             periodSeconds: 2
@@ -96,8 +139,15 @@ spec:
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             - {name: data, mountPath: /data}
+            {{- if $maintenance.pods }}
+            - {name: tools, mountPath: /bin, readOnly: true}
+            {{- end }}
             {{- include "raftkv.secretMounts" . | indent 12 }}
-      {{- with include "raftkv.secretVolumes" . }}
+      {{- $volumes := include "raftkv.secretVolumes" . }}
+      {{- if $maintenance.pods }}
+      {{- $volumes = print $volumes "\n- {name: tools, emptyDir: {}}" }}
+      {{- end }}
+      {{- with $volumes }}
       volumes: {{- indent 8 . }}
       {{- end }}
   volumeClaimTemplates:
