@@ -156,4 +156,6 @@ since! {
     abridges_scripts,
     /// The leader logs `limits.cache_keys`, and the eviction of such keys.
     evicts_cache_keys,
+    /// `RAFT BACKEDUP` has the option `UNREAD`.
+    records_unread_backup,
 }

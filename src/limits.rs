@@ -87,6 +87,9 @@ pub(crate) const DRAIN_SILENCE: Duration = Duration::from_millis(40);
 /// Work that keeps other commands waiting for this long stops their timeouts.
 pub(crate) const LONG_WORK: Duration = Duration::from_millis(100);
 
+/// The slow log learns how long a command itself has run only from this time on.
+pub(crate) const COSTLY_TIME: Duration = Duration::from_millis(1);
+
 /// How long commands wait for a node to replay its log. After that they get `LOADING`.
 pub(crate) const REPLAY_WAIT: Duration = Duration::from_millis(500);
 

@@ -5,6 +5,8 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +19,7 @@ use raftkv::sys::owner;
 use signal_hook::consts::SIGHUP;
 use simplelog::{ConfigBuilder, WriteLogger};
 
-use super::log_queue::LogQueue;
+use super::log_queue::{self, LogQueue};
 
 /// Installs the logger. SIGHUP reopens the log file, for log rotation.
 ///
@@ -55,14 +57,25 @@ pub fn start_for_proxy(level: LevelFilter) -> Result<()> {
 
 /// `json_id` is the node's ID if lines are written as JSON.
 fn install(mut lines: Lines, json_id: Option<u64>, level: LevelFilter) -> Result<()> {
+    let has_priorities = match lines.target {
+        Target::Stdout => is_journal(io::stdout().as_fd()),
+        Target::Stderr => is_journal(io::stderr().as_fd()),
+        Target::File { .. } => false,
+    };
     let queue = LogQueue::start(move |time, line| {
-        if let Some(id) = json_id {
-            lines.line = json_line(id, time, line).into_bytes();
-            let _lost = lines.write_all(b"\n");
-            return;
-        }
-        lines.start_line(time);
-        let _lost = lines.write_all(line);
+        let priority = if has_priorities { priority(line) } else { "" };
+        lines.line.extend_from_slice(priority.as_bytes());
+        let text = match json_id {
+            Some(id) => json_line(id, time, line),
+            None => {
+                lines.start_line(time);
+                String::from_utf8_lossy(line)
+                    .trim_end_matches('\n')
+                    .replace('\n', &format!("\n{priority}"))
+            }
+        };
+        lines.line.extend_from_slice(text.as_bytes());
+        let _lost = lines.write_all(b"\n");
     })
     .context("cannot start the logger thread")?;
     // The time is written by `Lines`: the logger's own formats have no milliseconds.
@@ -77,6 +90,31 @@ fn install(mut lines: Lines, json_id: Option<u64>, level: LevelFilter) -> Result
         .map_err(|_| anyhow!("a logger is already installed"))?;
     log::set_max_level(level);
     Ok(())
+}
+
+/// Whether systemd has connected this stream to its journal. Children inherit the variable even if
+/// their output is redirected, so it names the stream.
+fn is_journal(stream: BorrowedFd<'_>) -> bool {
+    let status = stream.try_clone_to_owned().and_then(|owned| File::from(owned).metadata());
+    status
+        .is_ok_and(|it| std::env::var("JOURNAL_STREAM") == Ok(format!("{}:{}", it.dev(), it.ino())))
+}
+
+/// The prefix from which the journal takes the priority of a line `[LEVEL] message`.
+fn priority(line: &[u8]) -> &'static str {
+    let levels = [("[ERROR", "<3>"), ("[WARN", "<4>"), ("[INFO", "<6>")];
+    levels.iter().find(|(level, _)| line.starts_with(level.as_bytes())).map_or("<7>", |it| it.1)
+}
+
+/// Before an exit: writes the queued lines, and `error` on stderr.
+pub fn finish(error: Option<String>) {
+    log_queue::drain(error.as_deref().map(error_text));
+}
+
+/// Formats a fatal error for stderr.
+pub fn error_text(error: &str) -> String {
+    let priority = if is_journal(io::stderr().as_fd()) { "<3>" } else { "" };
+    format!("{priority}raftkvd: {error}").replace('\n', &format!("\n{priority}"))
 }
 
 /// Checks that the log file could be opened, without creating it.

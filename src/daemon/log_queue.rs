@@ -60,8 +60,7 @@ pub fn dropped_lines() -> u64 {
 
 /// Before an exit: waits a bounded time for the queued lines, and for `error` on stderr.
 pub fn drain(error: Option<String>) {
-    let print =
-        |error| thread::Builder::new().spawn(move || writeln!(io::stderr(), "raftkvd: {error}"));
+    let print = |error| thread::Builder::new().spawn(move || writeln!(io::stderr(), "{error}"));
     let printer = error.and_then(|error| print(error).ok());
     let is_done = || {
         UNWRITTEN.load(Ordering::Relaxed) == 0

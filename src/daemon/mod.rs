@@ -37,7 +37,7 @@ pub const USAGE: u8 = 2;
 
 /// Prints `problem` on one line and returns the exit code.
 pub fn fail(code: u8, problem: &str) -> ExitCode {
-    eprintln!("raftkvd: {problem}");
+    eprintln!("{}", journal::error_text(problem));
     ExitCode::from(code)
 }
 

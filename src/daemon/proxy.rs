@@ -18,7 +18,7 @@ use rand::TryRng as _;
 use rand::rngs::SysRng;
 
 use super::arguments::unless_empty;
-use super::{FAULT, USAGE, fail, fail_with, journal, log_queue, run};
+use super::{FAULT, USAGE, fail, fail_with, journal, run};
 
 #[derive(Args, Clone, Debug)]
 pub struct ProxyArguments {
@@ -224,6 +224,6 @@ pub fn run(arguments: &ProxyArguments) -> ExitCode {
         notify_ready().unwrap_or_else(|error| warn!("cannot notify systemd: {error}"));
         server.run()
     });
-    log_queue::drain(None);
+    journal::finish(None);
     ended.map_or_else(|error| fail(FAULT, &error.to_string()), |()| ExitCode::SUCCESS)
 }

@@ -68,13 +68,13 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     match ended {
         Ok(_) => {
             info!("ended");
-            log_queue::drain(None);
+            journal::finish(None);
             ExitCode::SUCCESS
         }
         Err(problem) => {
             let problem = with_causes(&problem);
             log::error!("{problem}");
-            log_queue::drain(config.log.file.is_some().then_some(problem));
+            journal::finish(config.log.file.is_some().then_some(problem));
             ExitCode::from(FAULT)
         }
     }
@@ -155,7 +155,7 @@ fn close(storage: Storage) -> Result<(), StorageError> {
                  write is lost",
                 limits::STOP_TIMEOUT.as_secs()
             );
-            log_queue::drain(None);
+            journal::finish(None);
             std::process::exit(i32::from(FAULT));
         }
     });
@@ -197,7 +197,7 @@ pub fn exit_on_panic(log_too: bool) {
         if log_too {
             log::error!("{report}");
         }
-        log_queue::drain(Some(format!("{report}\n{backtrace}")));
+        journal::finish(Some(format!("{report}\n{backtrace}")));
         std::process::exit(i32::from(FAULT));
     }));
 }

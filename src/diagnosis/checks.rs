@@ -154,6 +154,14 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
             Some(left) => format!("expires in {}", duration(left)),
             None => format!("expired {} ago", duration(now_seconds - expiry)),
         };
+        if report.is_ca_expiry {
+            return problem(
+                "certificate_expiring",
+                format!("the CA of node {id}'s certificate {when}"),
+                "append a new CA to tls.ca_file on every node and give it to the clients, and then \
+                 replace the certificates; see docs/SECURITY.md",
+            );
+        }
         problem(
             "certificate_expiring",
             format!("a certificate of node {id} {when}"),
@@ -189,6 +197,13 @@ fn backup(view: &Report, now_seconds: u64, found: &mut Findings) {
              RAFT BACKEDUP 0`"
                 .to_owned(),
         );
+    }
+    if view.is_backup_unread {
+        let message =
+            "the continuous backup could not read anything back, so its files are unverified";
+        let action = "let its key read the bucket, or check the backup with another key and \
+                      `raftkvd snapshot inspect URL`";
+        found.note("backup_unread", message.to_owned(), Some(action.to_owned()));
     }
     let since_gap = view.backup_gap.map(|at| now_seconds.saturating_sub(at));
     if let Some(ago) = since_gap.filter(|ago| *ago < BACKUP_GAP_SECONDS) {

@@ -4,7 +4,8 @@ use serde::Serialize;
 
 use super::report::{Listed, Report, explain_found};
 use super::{
-    ACCESS, AWAIT_PAGES, Answer, CONTRADICTED, Findings, LAGGING, Missing, RELAYED, nodes,
+    AWAIT_PAGES, Answer, CONTRADICTED, Findings, LAGGING, Missing, RELAYED, access_advice, delays,
+    nodes,
 };
 
 /// A member that lacks more entries than this is catching up. The alert rule has the same value.
@@ -62,6 +63,9 @@ pub struct Member {
     pub disk_free_bytes: Option<u64>,
     pub clock_offset_ms: Option<i64>,
     pub certificate_expires_in_seconds: Option<i64>,
+    pub sync_us: Option<u64>,
+    pub round_trip_us: Option<u64>,
+    pub loop_percent: Option<u64>,
 }
 
 /// Everything that is known about one member.
@@ -235,6 +239,9 @@ impl<'a> Cluster<'a> {
                 memory_limit_bytes: report.map(|it| it.memory_limit_bytes).filter(|it| *it > 0),
                 disk_free_bytes: report.map(|it| it.disk_free_bytes).filter(|it| *it < u64::MAX),
                 clock_offset_ms: report.map(|it| it.clock_offset_ms),
+                sync_us: report.and_then(|it| it.speed.sync_us),
+                round_trip_us: report.and_then(|it| delays::round_trip_us(self, it)),
+                loop_percent: report.and_then(|it| it.speed.loop_percent),
                 certificate_expires_in_seconds: expiry
                     .map(|at| at.wrapping_sub(now_seconds).cast_signed()),
             }
@@ -291,7 +298,7 @@ impl<'a> Cluster<'a> {
             State::NotChecked => {
                 let message = format!("node {id} gave no report: {cause}");
                 let action = if self.answers.iter().any(|it| it.address == *client) {
-                    ACCESS
+                    access_advice(cause)
                 } else {
                     "run `rkv-cli status`, which asks each node directly"
                 };

@@ -10,6 +10,7 @@
 
 mod checks;
 mod commands;
+mod delays;
 mod integrity;
 mod members;
 mod report;
@@ -19,6 +20,7 @@ mod tests;
 use serde::Serialize;
 
 pub use commands::quoted;
+pub(crate) use delays::{Blockers, ClientPause, RunningScript, SLOW_US, Sender, Speed};
 pub use members::{Member, State};
 pub use report::{Report, explain_found, is_compared};
 
@@ -68,6 +70,13 @@ pub enum Missing {
     Unreachable(String),
     /// It answered without a report, for example for lack of permission. It may be healthy.
     Refused(String),
+}
+
+impl std::fmt::Display for Missing {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (Missing::Silent(why) | Missing::Unreachable(why) | Missing::Refused(why)) = self;
+        f.write_str(why)
+    }
 }
 
 /// The overall result.
@@ -151,6 +160,10 @@ impl Findings {
         self.notes.push(Finding { code, node: None, message, action });
     }
 
+    fn note_on(&mut self, code: &'static str, node: u64, message: String, action: String) {
+        self.notes.push(Finding { code, node: Some(node), message, action: Some(action) });
+    }
+
     /// Puts a warning before each remedy that may stop a voter, if the cluster cannot spare one.
     fn protect_majority(&mut self, absent: &[u64]) {
         const MAY_STOP_A_NODE: [&str; 7] = [
@@ -181,8 +194,18 @@ impl Findings {
 /// The pages of a collection outlast its key for a while, and may be what causes a panic.
 const AWAIT_PAGES: &str = "wait until lazyfree_pending_objects in INFO is 0";
 
-const ACCESS: &str = "check the login and the TLS flags; the user needs +raft|report, and for nodes \
-                      before 0.4.0 also +raft|info and +raft|nodes";
+/// What to do about a node that has answered with `why` instead of a report.
+fn access_advice(why: &str) -> &'static str {
+    let mentions = |words: &[&str]| words.iter().any(|word| why.contains(word));
+    if mentions(&["NOPERM", "AUTH", "WRONGPASS", "password"]) {
+        "check the login; the user needs +raft|report, and for nodes before 0.4.0 also +raft|info \
+         and +raft|nodes"
+    } else if mentions(&["TLS", "ertificate"]) {
+        "check the TLS flags"
+    } else {
+        "read that node's log, and ask again"
+    }
+}
 
 /// Judges the cluster of the first node that has reported. `now_seconds` is the Unix time.
 pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
@@ -217,6 +240,7 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
         found.problem("no_quorum", None, message, action.to_owned());
     }
     cluster.check(&mut found);
+    delays::run(&cluster, &mut found);
     checks::run(&cluster, now_seconds, &mut found);
     integrity::run(&cluster, &mut found);
     found.protect_majority(&cluster.needed_voters());
@@ -243,6 +267,12 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
     let mut summary = format!("{working} of {} ok; {outlook}", count(members.len(), "member"));
     if cluster.view.is_mirror {
         summary += "; a migration blocks writes";
+    }
+    if cluster.reports().any(|it| it.blockers.script.is_some()) {
+        summary += "; a script keeps commands waiting";
+    }
+    if cluster.reports().any(|it| it.blockers.pause.is_some()) {
+        summary += "; clients are paused";
     }
     if verdict == Verdict::Unknown {
         summary += "; not everything was checked";
@@ -287,7 +317,12 @@ fn without_reports(answers: &[Answer]) -> Diagnosis {
                     .to_owned(),
             ),
             Err(Missing::Refused(why)) => {
-                found.skip("no_report", None, format!("{address} gave no report: {why}"), ACCESS);
+                found.skip(
+                    "no_report",
+                    None,
+                    format!("{address} gave no report: {why}"),
+                    access_advice(why),
+                );
             }
         }
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::Diagnosis;
+use super::{Blockers, Diagnosis, Speed};
 use crate::proto::trust::Trust;
 
 /// One node's state at one moment.
@@ -84,6 +84,15 @@ pub struct Report {
     /// The results of the background checks, which releases before 0.5.0 do not have.
     #[serde(default)]
     pub(super) integrity: Integrity,
+    #[serde(default)]
+    pub(crate) speed: Speed,
+    #[serde(default)]
+    pub(crate) blockers: Blockers,
+    /// Whether `certificate_expiry` is that of a CA in `tls.ca_file`.
+    #[serde(default)]
+    pub(crate) is_ca_expiry: bool,
+    #[serde(default)]
+    pub(crate) is_backup_unread: bool,
     /// The recent reports of the other members, for an asker that cannot reach them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) relayed: Vec<Report>,
@@ -223,9 +232,7 @@ impl Report {
             members: (nodes.lines().filter(|line| !line.is_empty()))
                 .map(listed)
                 .collect::<Result<_, _>>()?,
-            settings: None,
-            is_open: None,
-            trust: None,
+
             integrity: Integrity {
                 is_scrubbing: text("raft_scrub_state") == Ok("running"),
                 damage: optional("raft_scrub_damage"),
@@ -234,8 +241,7 @@ impl Report {
                 differing: ids("raft_compare_differing"),
                 undecided: ids("raft_compare_undecided"),
             },
-            relayed: Vec::new(),
-            age_ms: None,
+            ..Report::default()
         })
     }
 

@@ -17,6 +17,7 @@ use super::security::Refusals;
 use crate::driver::conversation::{Conversation, Flow, Inbox};
 use crate::driver::http::Session;
 use crate::limits;
+use crate::node::Traffic;
 use crate::proto::http::Invalid;
 use crate::proto::reply::OVER_BUFFER_LIMIT;
 use crate::proto::reply::{Protocol, Reply};
@@ -96,6 +97,10 @@ pub(super) struct Client {
     pub(super) in_pushed: bool,
     /// Whether it is in the `gone` list.
     pub(super) in_gone: bool,
+    /// Whether it is in the `changed` list.
+    pub(super) in_changed: bool,
+    received_bytes: u64,
+    sent_bytes: u64,
     /// Whether the socket is registered for writability.
     waits_writable: bool,
     /// Pushed bytes that have not yet been reported to the node as written.
@@ -153,6 +158,9 @@ impl Client {
             in_dirty: false,
             in_pushed: false,
             in_gone: false,
+            in_changed: false,
+            received_bytes: 0,
+            sent_bytes: 0,
             waits_writable: false,
             pushed_bytes: 0,
             is_behind: false,
@@ -165,6 +173,15 @@ impl Client {
 
     pub(super) fn phase(&self) -> Phase {
         self.phase
+    }
+
+    pub(super) fn traffic(&self) -> Traffic {
+        Traffic {
+            received_bytes: self.received_bytes,
+            sent_bytes: self.sent_bytes,
+            input_buffer_bytes: self.backlog.held_bytes() + self.conversation.held_bytes(),
+            output_buffer_bytes: self.output.pending_bytes(),
+        }
     }
 
     pub(super) fn is_handshaking(&self) -> bool {
@@ -351,6 +368,7 @@ impl Client {
                 Ok(count) => {
                     budget -= count;
                     shared.input_bytes += count as u64;
+                    self.received_bytes += count as u64;
                     // A short read has drained the socket (epoll(7)), but a reported end of stream
                     // must still be read.
                     self.readable = count == window || self.read_closed;
@@ -566,8 +584,10 @@ impl Client {
             return;
         }
         let before = self.output.pending_bytes();
+        let sent_before = shared.output_bytes;
         let flushed =
             self.output.flush(&mut self.stream, &mut shared.spares, &mut shared.output_bytes);
+        self.sent_bytes += shared.output_bytes - sent_before;
         if self.output.pending_bytes() < before {
             // The client is still reading, so don't truncate a reply because its link is slow.
             self.stalled_since = None;

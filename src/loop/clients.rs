@@ -24,7 +24,7 @@ use crate::config::Config;
 use crate::driver::conversation::{Conversation, Inbox};
 use crate::driver::http::Policy;
 use crate::limits;
-use crate::node::{ClientInfo, Requests};
+use crate::node::{ClientInfo, Requests, Traffic};
 use crate::proto::hello::Hello;
 use crate::proto::http::Invalid;
 use crate::proto::reply::{Protocol, Reply};
@@ -60,6 +60,8 @@ pub(super) struct Clients {
     pushed: VecDeque<ClientId>,
     /// Dead connections, to be reported to the node.
     gone: Vec<ClientId>,
+    /// Connections whose traffic must be reported to the node.
+    changed: Vec<ClientId>,
     /// While draining: the clients whose last reply is held back, and when each is closed.
     corked: BTreeMap<ClientId, Instant>,
     /// The pushed bytes that each socket has accepted, to be reported to the node.
@@ -108,6 +110,7 @@ impl Clients {
             dirty: VecDeque::new(),
             pushed: VecDeque::new(),
             gone: Vec::new(),
+            changed: Vec::new(),
             corked: BTreeMap::new(),
             drained: Vec::new(),
             behind: Vec::new(),
@@ -266,6 +269,15 @@ impl Clients {
     /// Reports the clients that have fallen behind on their output (`true`) or caught up.
     pub(super) fn report_behind(&mut self, mut report: impl FnMut(ClientId, bool)) {
         self.behind.drain(..).for_each(|(id, is_behind)| report(id, is_behind));
+    }
+
+    pub(super) fn report_traffic(&mut self, mut report: impl FnMut(ClientId, Traffic)) {
+        for id in self.changed.drain(..) {
+            if let Some(client) = lookup(&mut self.slots, id) {
+                client.in_changed = false;
+                report(id, client.traffic());
+            }
+        }
     }
 
     pub(super) fn take_half_closed(&mut self) -> Vec<ClientId> {
@@ -572,6 +584,9 @@ impl Clients {
                 self.gone.push(id);
             }
             return;
+        }
+        if !std::mem::replace(&mut client.in_changed, true) {
+            self.changed.push(id);
         }
         if client.wants_read() && !client.in_ready {
             client.in_ready = true;

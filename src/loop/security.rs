@@ -74,8 +74,12 @@ impl Server {
         self.certificates_stamp = stamp(settings);
         self.clients.tls = NodeTls::load(settings)?;
         self.peers.set_tls(self.clients.tls.clone(), self.now);
-        if self.clients.tls.as_ref().is_some_and(|tls| tls.expiry < self.clock.wall().0 / 1000) {
-            log::error!("the certificate in tls.cert_file has expired");
+        if let Some(tls) =
+            self.clients.tls.as_ref().filter(|tls| tls.expiry < self.clock.wall().0 / 1000)
+        {
+            let which =
+                if tls.is_ca_expiry { "CA in tls.ca_file" } else { "certificate in tls.cert_file" };
+            log::error!("the {which} has expired");
         }
         let trust = self.clients.tls.as_ref().and_then(|tls| tls.trust.clone());
         trust.as_ref().and_then(tls::warning).inspect(|warning| log::error!("{warning}"));

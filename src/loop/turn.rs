@@ -26,7 +26,7 @@ use super::peer::Fault;
 use super::{EVENTS, Ended, FIRST_CLIENT, FIRST_PEER, LoopError, SIGNALS, STORAGE, Server};
 use crate::driver::peers::PeerEvent;
 use crate::driver::turn::{self, Steps};
-use crate::node::{CLUSTER_MISMATCH, Effect, Facts, HostMetrics, Input, loopback_warnings};
+use crate::node::{CLUSTER_MISMATCH, Effect, Facts, HostMetrics, Input, Pause, loopback_warnings};
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
 use crate::storage::{SnapshotEvent, Storage};
 use crate::sys::{allocator, pages, process};
@@ -63,8 +63,11 @@ impl Server {
                 log::warn!("{warning}");
             }
         }
-        for (level, line) in self.node.telemetry().events.take_outage_lines() {
+        for (level, line) in self.node.telemetry().events.take_lines() {
             log::log!(level, "{line}");
+        }
+        for line in self.node.take_audit_lines() {
+            log::info!("{line}");
         }
         for notice in self.node.take_notices() {
             let level = if notice.starts_with(CLUSTER_MISMATCH) {
@@ -86,8 +89,10 @@ impl Server {
 
     /// Blocks until there is an event or a timer is due, and records which sources are ready.
     fn wait(&mut self) -> Result<(), LoopError> {
+        let mut due = None;
         loop {
             let (timeout, poll_start) = self.timeout();
+            due = due.or(timeout.map(|timeout| self.now.after(timeout)));
             match self.poll.poll(&mut self.events, timeout) {
                 // The kernel's work on our disk writes also interrupts the poll; keep waiting.
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
@@ -104,6 +109,10 @@ impl Server {
                 self.polled_at = if self.events.is_empty() { self.now } else { poll_start };
                 break;
             }
+        }
+        let late = due.map_or(Duration::ZERO, |due| self.now.since(due));
+        if late > limits::LONG_TURN {
+            self.note_pause(late, false);
         }
         self.mark_ready();
         // The event buffer was full. Poll again, so that a leader's message is not stuck in the
@@ -373,6 +382,7 @@ impl Server {
         let data_bytes = self.node.machine().store().used_bytes() as u64;
         self.node.telemetry().host = HostMetrics {
             certificate_expiry: self.clients.tls.as_ref().map(|tls| tls.expiry),
+            is_ca_expiry: self.clients.tls.as_ref().is_some_and(|tls| tls.is_ca_expiry),
             disk_needed_bytes: self.storage.needed_bytes(data_bytes),
             disk_free_bytes: self.storage.free_bytes(),
             peak_resident_bytes: process::peak_resident_bytes(),
@@ -382,6 +392,7 @@ impl Server {
             dropped_spans: self.exporter.as_ref().map_or(0, |exporter| exporter.dropped()),
         };
         self.node.share_progress(&mut self.effects);
+        self.node.sample(self.now, &mut self.effects);
         self.node.share_report(self.now, &mut self.effects);
         pages::end_interval();
         self.trim_memory_when_idle();
@@ -524,7 +535,16 @@ impl Server {
 
     /// Records the turn's duration. No input is handled during a turn, so long ones add latency.
     fn record_turn_time(&mut self, began: Instant) {
-        let took = self.clock.now().since(began);
+        self.read_clock();
+        let took = self.now.since(began);
+        if took > limits::LONG_TURN {
+            // This is all CPU time since the last observation, so it bounds that of the turn.
+            let ((user_us, system_us), facts) =
+                (process::processor_times_us(), self.node.telemetry().facts());
+            let used_us =
+                (user_us + system_us).saturating_sub(facts.cpu_user_us + facts.cpu_system_us);
+            self.note_pause(took, Duration::from_micros(used_us) > took / 2);
+        }
         self.node.telemetry().timings.turn.record(took);
         self.longest_recent_turn = self.longest_recent_turn.max(took);
         if took <= self.longest_turn {
@@ -533,6 +553,14 @@ impl Server {
         self.longest_turn = took;
         if took > limits::LONG_TURN {
             log::info!("longest event loop turn so far: {} ms", took.as_millis());
+        }
+    }
+
+    /// Reports a time without input that has just ended, if it could cause an election.
+    fn note_pause(&mut self, length: Duration, was_working: bool) {
+        if length >= self.node.settings().raft.election_timeout.0 + self.node.raft().patience() {
+            let pause = Pause { end: self.now, length, was_working };
+            self.node.telemetry().events.observe_pause(self.clock.wall().0, pause);
         }
     }
 
@@ -671,6 +699,7 @@ impl Steps for Server {
             .take_half_closed()
             .into_iter()
             .for_each(|client| node.client_half_closed(client, effects));
+        clients.report_traffic(|client, traffic| node.set_traffic(client, traffic));
         clients.report_behind(|client, is_behind| {
             node.handle(*now, Input::Behind { client, is_behind }, effects);
         });

@@ -170,7 +170,23 @@ impl Node {
     }
 
     pub(crate) fn share_report(&self, now: Instant, effects: &mut Vec<Effect>) {
-        share_report(&self.frontend.data, &self.backend, now, effects);
+        share_report(&self.frontend, &self.backend, now, effects);
+    }
+
+    /// Updates the recent figures. The driver calls it once a second.
+    pub(crate) fn sample(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+        self.backend.sample(now, effects);
+    }
+
+    pub(crate) fn take_audit_lines(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.backend.clients.audit.lines)
+    }
+
+    /// Reports a connection's buffers and totals, for `CLIENT LIST`.
+    pub(crate) fn set_traffic(&mut self, id: ClientId, traffic: super::Traffic) {
+        if let Some(client) = self.backend.clients.find(id) {
+            client.profile.traffic = traffic;
+        }
     }
 
     /// The driver promises to call [`Node::reload`] whenever [`Node::wants_reload`] is true.

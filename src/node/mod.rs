@@ -36,6 +36,7 @@ mod turn;
 use backend::{Backend, notes};
 use bytes::Bytes;
 use clients::Clients;
+pub(crate) use clients::Traffic;
 pub use effect::Effect;
 use frontend::Frontend;
 pub use input::{ClientInfo, Facts, Input};
@@ -61,6 +62,7 @@ use snapshots::{Snapshots, log_tail_bytes, snapshot_of};
 pub use status::{Peer, PeersStamp, Role, Status};
 use subscriptions::Subscriptions;
 use telemetry::Telemetry;
+pub(crate) use telemetry::events::Pause;
 pub(crate) use telemetry::metrics::{HostMetrics, PeerTraffic};
 pub(crate) use telemetry::tracer::Trace;
 
@@ -335,6 +337,7 @@ impl Node {
                 let pipelines = self.backend.clients.interrupted_pipelines(now, is_held).collect();
                 self.stopping.begin(now, pipelines);
                 self.frontend.stop(now);
+                self.backend.clients.audit.end_period(Instant::NEVER);
                 // The successor must know of the stop before it leads, or it might hand back.
                 self.backend.contacts.notify_soon();
                 self.backend.health.check_soon();
@@ -429,6 +432,11 @@ impl Node {
             PeerNote::Priority(priority) => backend.receive_priority(now, from, priority),
             PeerNote::CacheKeys(keys) => backend.replica.set_cache_keys_of(from, Some(keys)),
             PeerNote::CacheReads(hashes) => backend.replica.note_cache_reads(hashes),
+            PeerNote::Ping(time) => notes::send(backend, from, &PeerNote::Pong(time), effects),
+            PeerNote::Pong(time) => {
+                backend.telemetry.history.record_round_trip(from, Instant::ZERO.after(time), now)
+            }
+            PeerNote::ScriptTime(seq, time) => data.gateway.set_script_time(seq, time),
             PeerNote::Chosen => backend.receive_choice(now),
             PeerNote::Compare { after } => {
                 backend.comparison.serve_request(&mut backend.replica, now, after)

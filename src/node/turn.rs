@@ -8,6 +8,7 @@ use super::effect::Effect;
 use super::frontend::report_scripts;
 use super::subscriptions::Reachable;
 use crate::kv::panic_site::Maintenance;
+use crate::proto::peer_note::PeerNote;
 use crate::raft::Action;
 use crate::types::{DiskSpace, Instant, SnapshotReader};
 
@@ -112,7 +113,7 @@ impl Node {
         );
         self.backend.adopt_unstored_events();
         self.frontend.run_scheduled(&mut self.backend, now, effects);
-        self.frontend.data.advance_listings(&mut self.backend, effects);
+        self.frontend.data.advance_listings(&mut self.backend, now, effects);
         let Backend { subscriptions, config, clients, .. } = &mut self.backend;
         subscriptions.advance_changes(config, clients, effects);
     }
@@ -141,6 +142,12 @@ impl Node {
             || self.backend.snapshots.is_loading_full(&self.backend.replica)
         {
             self.backend.replica.raft_mut().hand_over(now);
+            let why = if self.stopping.has_begun() {
+                "it is stopping"
+            } else {
+                "it is loading a snapshot"
+            };
+            self.backend.replica.raft_mut().explain_transfer(why);
         }
         self.frontend.data.send_batches(&mut self.backend, now, effects);
         self.frontend.data.ask_for_reads(&mut self.backend, now, effects);
@@ -185,6 +192,18 @@ impl Node {
             let audience = Reachable { subscriptions, contacts };
             let turn_work = config.limits.turn_work;
             replica.advance_scripts(now, turn_work, is_store_free, &audience);
+            while let Some((batch, time)) = self.backend.replica.take_costly_script() {
+                if self.frontend.data.gateway.is_own(batch) {
+                    self.frontend.data.gateway.set_script_time(batch.seq, time);
+                } else if self.backend.telemetry.slowlog().reaches_threshold(time) {
+                    notes::send(
+                        &self.backend,
+                        batch.gateway.server,
+                        &PeerNote::ScriptTime(batch.seq, time),
+                        effects,
+                    );
+                }
+            }
         }
     }
 

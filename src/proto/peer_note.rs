@@ -16,7 +16,7 @@ use super::args::push_arg;
 use super::message::Message;
 use super::proxy::LinkName;
 use crate::config::CacheKeys;
-use crate::types::{Boot, Incarnation, LogIndex, ServerId, Term};
+use crate::types::{BatchSeq, Boot, Incarnation, LogIndex, ServerId, Term};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PeerNote<'a> {
@@ -78,6 +78,11 @@ pub enum PeerNote<'a> {
     CacheKeys(CacheKeys),
     /// The hashes of cache keys that the sender's clients have read.
     CacheReads(&'a [[u8; 4]]),
+    /// A reading of the sender's clock, which the receiver returns in a `Pong`.
+    Ping(Duration),
+    Pong(Duration),
+    /// The scripts in the receiver's batch with this number have taken long on the leader.
+    ScriptTime(BatchSeq, Duration),
 }
 
 /// What each node sends each peer several times a second.
@@ -194,6 +199,9 @@ impl<'a> PeerNote<'a> {
             Self::Census(chunk) => &[b"census", &[chunk.flags()], chunk.bytes],
             Self::CacheKeys(keys) => &[b"cache-keys", &keys.encode()],
             Self::CacheReads(hashes) => &[b"cache-reads", hashes.as_flattened()],
+            Self::Ping(time) => &[b"ping", &micros(*time)],
+            Self::Pong(time) => &[b"pong", &micros(*time)],
+            Self::ScriptTime(seq, time) => &[b"script-time", &seq.0.to_le_bytes(), &micros(*time)],
         };
         let mut encoded = Vec::with_capacity(args.iter().fold(4, |sum, arg| sum + 4 + arg.len()));
         encoded.put_u32_le(args.len() as u32);
@@ -231,6 +239,11 @@ impl<'a> PeerNote<'a> {
             [b"census", &[flags], bytes] => Self::Census(CensusChunk::decode(flags, bytes)),
             [b"cache-keys", keys] => Self::CacheKeys(CacheKeys::decode(keys)?),
             [b"cache-reads", hashes] => Self::CacheReads(hashes.as_chunks().0),
+            [b"ping", us] => Self::Ping(Duration::from_micros(integer(us)?)),
+            [b"pong", us] => Self::Pong(Duration::from_micros(integer(us)?)),
+            [b"script-time", seq, us] => {
+                Self::ScriptTime(BatchSeq(integer(seq)?), Duration::from_micros(integer(us)?))
+            }
             _ => return None,
         })
     }
@@ -337,6 +350,10 @@ impl<'a> CensusChunk<'a> {
 
 fn join(integers: impl Iterator<Item = u64>) -> Vec<u8> {
     integers.flat_map(u64::to_le_bytes).collect()
+}
+
+fn micros(time: Duration) -> [u8; 8] {
+    (time.as_micros() as u64).to_le_bytes()
 }
 
 /// Decodes an argument that is exactly one integer.

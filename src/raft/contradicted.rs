@@ -36,6 +36,7 @@ impl Raft {
                     && it.match_index >= committed
                     && it.room != DiskSpace::Exhausted
             });
+            self.explain_transfer("its contents differ from those of the majority");
         }
     }
 }

@@ -137,6 +137,7 @@ impl Raft {
                 && progress.room < space
         };
         let is_transferring = self.hand_over_where(now, Urgency::MustGo, is_fit);
+        self.explain_transfer("its disk is full");
         if let Role::Leader(leading) = &mut self.role
             && is_transferring
         {

@@ -119,6 +119,7 @@ impl Raft {
     /// Handles an expired election timer by starting a pre-vote, if this node may campaign.
     pub(super) fn election_timed_out(&mut self, now: Instant) {
         if self.recovering || !(self.may_campaign() || self.is_bootstrapping()) {
+            self.note_leader_loss(now, false);
             self.leader = None;
             self.reset_election_timer(now);
             return;
@@ -137,6 +138,7 @@ impl Raft {
         if !self.is_bootstrapping() && !self.membership().is_voter(self.id) {
             reached(Mark::LeftCandidate);
         }
+        self.note_leader_loss(now, false);
         self.leader = None;
         self.leader_heard = None;
         if is_on(Mutation::SkipsPreVote) && !self.is_bootstrapping() {
@@ -161,6 +163,7 @@ impl Raft {
         if self.leader != Some(peer) || self.config.lease {
             return;
         }
+        self.note_leader_loss(now, false);
         self.leader = None;
         self.leader_heard = None;
         reached(Mark::HurriedPreVote);
@@ -200,6 +203,7 @@ impl Raft {
             reached(Mark::VoteAwaitsLease);
         }
         if request.term > self.current_term && !protects_lease {
+            self.note_leader_loss(now, request.transfer);
             self.become_follower(now, request.term, None);
         }
         let may_vote = match self.voted_for {
@@ -294,6 +298,7 @@ impl Raft {
 
     /// Becomes a candidate: increments the term, votes for itself and requests votes (§3.4).
     pub(super) fn campaign(&mut self, now: Instant, transfer: bool) {
+        self.note_leader_loss(now, transfer);
         let term = self.current_term.next();
         if term == self.current_term {
             // The term has reached its maximum. Voting in it twice would violate election safety,
@@ -496,6 +501,7 @@ impl Raft {
 
     /// Becomes a follower with no known leader, in the same term.
     pub(super) fn step_down(&mut self, now: Instant) {
+        self.note_leader_loss(now, false);
         self.leader = None;
         self.leader_heard = None;
         self.role = Role::Follower(Following::default());

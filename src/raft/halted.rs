@@ -49,6 +49,7 @@ impl Raft {
             self.hand_over_where(now, Urgency::MustGo, |it| {
                 it.has_answered && now.since(it.last_heard) < timeout
             });
+            self.explain_transfer("it is halted");
         }
     }
 }

@@ -31,6 +31,7 @@ mod fetch;
 mod flow;
 mod halted;
 mod install;
+mod leader_loss;
 pub mod log;
 pub mod membership;
 pub mod progress;

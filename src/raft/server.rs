@@ -166,6 +166,7 @@ pub struct Raft {
     pub(super) election_deadline: Instant,
     /// The last contact with the current leader; `None` once its connection has closed.
     pub(super) leader_heard: Option<Instant>,
+    pub(super) leader_loss: Option<super::leader_loss::LeaderLoss>,
     /// When the last complete message from the current leader arrived.
     pub(super) leader_last_message: Instant,
     /// The last contact with any leader, or this node's start. Unlike `leader_heard` it is never
@@ -252,6 +253,7 @@ impl Raft {
             leader: None,
             election_deadline: now,
             leader_heard: None,
+            leader_loss: None,
             leader_seen: None,
             logs_leader_seen: false,
             leader_last_message: now,
@@ -587,6 +589,9 @@ impl Raft {
     /// Adopts `term` and becomes a follower of `leader`.
     pub(super) fn become_follower(&mut self, now: Instant, term: Term, leader: Option<ServerId>) {
         assert!(term >= self.current_term, "hard-state: a term never falls");
+        self.note_leader_loss(now, false);
+        // The same leader is back.
+        self.leader_loss.take_if(|loss| loss.term == term && leader.is_some());
         if term > self.current_term {
             self.save_hard_state(term, None);
             self.drop_withheld();

@@ -19,6 +19,7 @@ pub(super) struct Transfer {
     deadline: Instant,
     /// Whether TimeoutNow has been sent to the successor.
     timeout_now_sent: bool,
+    pub reason: Option<&'static str>,
 }
 
 impl Raft {
@@ -84,6 +85,7 @@ impl Raft {
             });
             if is_transferring {
                 reached(Mark::StalledDiskHandsOver);
+                self.explain_transfer("its disk is stalled");
             }
         }
     }
@@ -115,7 +117,8 @@ impl Raft {
     fn begin_transfer(&mut self, now: Instant, to: ServerId) {
         let deadline = now.after(self.config.election_timeout.1);
         if let Role::Leader(leading) = &mut self.role {
-            leading.transfer = Some(Transfer { to, deadline, timeout_now_sent: false });
+            leading.transfer =
+                Some(Transfer { to, deadline, timeout_now_sent: false, reason: None });
         }
     }
 

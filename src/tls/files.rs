@@ -129,8 +129,10 @@ pub struct NodeTls {
     pub for_clients: Arc<ServerConfig>,
     pub for_peers: Arc<ServerConfig>,
     pub to_peers: Option<Arc<ClientConfig>>,
-    /// The earliest expiry in the chain, in Unix seconds.
+    /// The earliest expiry in the chain, including its CA, in Unix seconds.
     pub expiry: u64,
+    /// Whether that is the expiry of a certificate in `tls.ca_file`.
+    pub is_ca_expiry: bool,
     /// `None` if peers do not use TLS.
     pub trust: Option<Trust>,
 }
@@ -142,18 +144,19 @@ impl NodeTls {
         };
         let (own, ca) = ([cert, key].map(Path::new), settings.ca_file.as_deref().map(Path::new));
         let chain = identity(own)?.0;
-        let of_peers = ca.filter(|_| settings.peer != TlsMode::Off);
-        let cas = of_peers.map(|ca| read_pem(ca, "certificate")).transpose()?;
-        let expiries = chain.iter().filter_map(|der| {
-            Some(parse_x509_certificate(der).ok()?.1.validity().not_after.timestamp())
-        });
+        let cas = ca.map(|ca| read_pem(ca, "certificate")).transpose()?;
+        let (expiry, is_ca_expiry) =
+            super::trust::expiry(cas.as_deref().unwrap_or_default(), &chain);
         Ok(Some(Arc::new(NodeTls {
             settings: settings.clone(),
             for_clients: acceptor(ca, own, settings.client_certificates)?,
             for_peers: acceptor(ca, own, ClientCertificates::Require)?,
             to_peers: ca.map(|ca| connector(Some(ca), Some(own))).transpose()?,
-            expiry: expiries.min().unwrap_or(0).max(0) as u64,
-            trust: cas.map(|cas| super::trust::describe(&cas, &chain)),
+            expiry,
+            is_ca_expiry,
+            trust: cas
+                .filter(|_| settings.peer != TlsMode::Off)
+                .map(|cas| super::trust::describe(&cas, &chain)),
         })))
     }
 }

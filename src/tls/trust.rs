@@ -32,6 +32,27 @@ fn has_issued(ca: &CertificateDer<'_>, chain: &[CertificateDer<'_>]) -> bool {
     }
 }
 
+fn not_after(certificate: &X509Certificate<'_>) -> u64 {
+    certificate.validity().not_after.timestamp().max(0) as u64
+}
+
+/// When the last path from `ca` through its issuers among `cas` expires. `depth` ends a cycle.
+fn path_expiry(ca: &X509Certificate<'_>, cas: &[X509Certificate<'_>], depth: usize) -> u64 {
+    let has_issuer = depth > 0 && ca.issuer() != ca.subject();
+    let issuers = cas.iter().filter(|it| has_issuer && it.subject() == ca.issuer());
+    not_after(ca).min(issuers.map(|it| path_expiry(it, cas, depth - 1)).max().unwrap_or(u64::MAX))
+}
+
+/// When clients stop accepting the chain, and whether one of `cas` is the reason. A renewed CA can
+/// be in the file twice, so the latest of those that have issued the chain counts.
+pub(super) fn expiry(cas: &[CertificateDer<'_>], chain: &[CertificateDer<'_>]) -> (u64, bool) {
+    let own = parsed(chain).map(|it| not_after(&it)).min().unwrap_or(0);
+    let issuers: Vec<_> = cas.iter().filter(|ca| has_issued(ca, chain)).cloned().collect();
+    let all: Vec<_> = parsed(cas).collect();
+    let of_ca = parsed(&issuers).map(|ca| path_expiry(&ca, &all, 4)).max().unwrap_or(u64::MAX);
+    (own.min(of_ca), of_ca < own)
+}
+
 pub(super) fn describe(cas: &[CertificateDer<'_>], chain: &[CertificateDer<'_>]) -> Trust {
     let key = |it: X509Certificate<'_>| crc32fast::hash(it.public_key().raw);
     let names: Vec<_> = parsed(cas).map(|ca| crc32fast::hash(ca.subject().as_raw())).collect();

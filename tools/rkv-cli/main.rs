@@ -71,6 +71,7 @@ Examples:
   rkv-cli GET greeting
   rkv-cli -c 10.0.0.1:7101,10.0.0.2:7101,10.0.0.3:7101 INCR visits
   rkv-cli status                         check the cluster; list its problems and their fixes
+  rkv-cli diagnose FILE                  collect every node's state for a bug report
   rkv-cli RAFT NODES                     list the members and the leader
   rkv-cli RAFT ADD 4 10.0.0.4:7201 10.0.0.4:7101    add a member and wait until it votes
   rkv-cli RAFT FINALIZE                  end the hold on an upgrade, and make it final
@@ -496,6 +497,13 @@ fn parse_and_run() -> ExitCode {
     if status::handles(&command) {
         let timeout = timeout.unwrap_or(status::TIMEOUT);
         return status::run(&options.endpoints, &arguments.connect, timeout, output(&arguments));
+    }
+    if status::bundle::handles(&command) {
+        return status::bundle::run(
+            &command,
+            &options.endpoints,
+            timeout.unwrap_or(status::TIMEOUT),
+        );
     }
     if let Some(wanted) = save::parse(&command) {
         if arguments.connect.db.is_some_and(|database| database > 0) {

@@ -239,6 +239,7 @@ pub(super) fn route(
     let report: Option<(&[u8], _)> = match path {
         b"/metrics" => Some((b"METRICS", "text/plain; version=0.0.4; charset=utf-8")),
         b"/stats" => Some((b"STATS", JSON)),
+        b"/history" => Some((b"HISTORY", JSON)),
         b"/status" => Some((b"STATUS", JSON)),
         b"/cluster/info" => Some((b"CLUSTER", JSON)),
         _ => None,

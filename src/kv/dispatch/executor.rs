@@ -16,6 +16,7 @@ use super::{
 };
 use crate::kv::engine::work::Until;
 use crate::kv::rng::Rng;
+use crate::kv::state::admin_calls::AdminCall;
 use crate::kv::state::store::Store;
 use crate::kv::state::user::User;
 use crate::limits;
@@ -216,12 +217,18 @@ impl<'a> Executor<'a> {
 
     /// [`Executor::run`] for a command inside a wrapper, a transaction or a script.
     pub fn run_inside(
-        self,
+        mut self,
         spec: &'static Spec,
         args: Args<'_>,
         resume: &mut Resume,
     ) -> Option<Reply> {
-        during(Task::Nested(spec, args), || self.run(spec, args, resume))
+        if !spec.has(Trait::Audited) {
+            return during(Task::Nested(spec, args), || self.run(spec, args, resume));
+        }
+        let reply = during(Task::Nested(spec, args), || self.nested().run(spec, args, resume))?;
+        let (calls, database) = (&self.store().scripts.admin_calls, self.store().scope().database);
+        AdminCall::record(&mut calls.borrow_mut(), spec.code, database, args, &reply);
+        Some(reply)
     }
 
     /// Runs one slice of a command. Returns its reply if it has ended; otherwise the next slice

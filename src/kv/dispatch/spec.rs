@@ -85,6 +85,8 @@ pub enum Trait {
     Geo,
     /// It waits, but not for data: it is in `@blocking`.
     Waits,
+    /// The node's log records who has run it.
+    Audited,
     /// It needs no permission.
     Unrestricted,
     /// The HTTP API uses it internally, and there it needs no permission.
@@ -129,7 +131,8 @@ pub enum Trait {
     NeedsNoLogin,
     /// It continues a connection from another node, so it waits until this node has caught up.
     Resumes,
-    /// A proxy checks the node with it, so `CLIENT PAUSE` does not hold it.
+    /// `CLIENT PAUSE` does not hold it: a proxy checks the node with it, or an operator needs it to
+    /// find and end the pause.
     Probes,
     /// It ends subscriptions, so it waits until the client has every acknowledged message.
     Unsubscribes,

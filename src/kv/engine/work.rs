@@ -5,6 +5,7 @@
 //! count is the same on every node.
 
 use std::cell::Cell;
+use std::time::Duration;
 
 use super::copy_memory::CopyMemory;
 use crate::limits;
@@ -42,6 +43,14 @@ impl Work {
     /// The work since `start`, which is an earlier `until(0)`.
     pub(in crate::kv) fn since(&self, start: Until) -> u64 {
         self.done.get() - start.0
+    }
+
+    /// About how long the work since `start` has taken, if that is at least [`limits::COSTLY_TIME`].
+    /// A script's time counts at the same rate.
+    #[inline]
+    pub(crate) fn costly_time(&self, start: Until) -> Option<Duration> {
+        let nanos = 2 * self.done.get().saturating_sub(start.0);
+        (nanos >= limits::COSTLY_TIME.as_nanos() as u64).then(|| Duration::from_nanos(nanos))
     }
 
     /// Whether the limit has been reached.

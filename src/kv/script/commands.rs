@@ -80,6 +80,7 @@ pub const EXISTS: Spec = Spec::new("script|exists", -3, Read(115, SET_3, exists)
     .doc("sha1 [sha1 ...]", "Test whether scripts are cached", "1 or 0 per digest.")
     .complexity("Depends on the script.");
 pub const FLUSH: Spec = Spec::new("script|flush", -2, Write(116, SET_3, flush))
+    .marked(Trait::Audited)
     .group(Group::Scripting)
     .with(&[Flags::NOSCRIPT])
     .marked(Trait::ParsesFirst)

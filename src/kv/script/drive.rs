@@ -3,7 +3,7 @@
 
 use super::Timer;
 use super::cache::Change;
-use super::host::{Host, Program, Script};
+use super::host::{Host, Program, Role, Script};
 use super::lua::Run;
 use super::outcome::{self, Replay, StateId};
 use super::shebang::Flags;
@@ -96,6 +96,8 @@ pub(super) fn run(call: &mut Call<'_>, invocation: &impl Invocation) -> Outcome 
             }
         },
         State::Running(host, digest, before) => host.advance(executor, started).map(|result| {
+            let scripts = &executor.store().scripts;
+            scripts.times.borrow_mut().end(scripts.usage.get().time);
             let mut writes = std::mem::take(&mut host.writes);
             let (change, reply) = match result {
                 Ok(reply) => invocation.finish(executor, digest, reply, &mut writes),
@@ -167,6 +169,12 @@ fn start(
         scripts.recording.as_ref().map_or(scripts.limits().effects_bytes, |recording| {
             recording.budget_bytes.saturating_sub(recording.outcomes.len())
         });
+    let name = match program.role {
+        Role::Function(name) => str::from_utf8(name).unwrap_or_default(),
+        Role::Script if program.arguments.is_some() => digest,
+        Role::Script | Role::Libraries => "",
+    };
+    scripts.times.borrow_mut().begin(name, scripts.usage.get().time);
     let script = Script {
         program,
         is_resp3: store.scope().is_resp3,

@@ -56,6 +56,7 @@ pub const COMMANDS: &[Spec] = &[
 ];
 
 pub const LOAD: Spec = declare("function|load", -3, Write(263, SET_4, load))
+    .marked(Trait::Audited)
     .with(&[Flags::DENYOOM, Flags::CATEGORY_WRITE])
     .marked(Trait::RunsScript)
     .marked(Trait::ParsesFirst)
@@ -63,6 +64,7 @@ pub const LOAD: Spec = declare("function|load", -3, Write(263, SET_4, load))
     .complexity("Depends on the library.")
     .tips(ALL_SHARDS);
 pub const RESTORE: Spec = declare("function|restore", -3, Write(264, SET_4, restore))
+    .marked(Trait::Audited)
     .with(&[Flags::DENYOOM, Flags::CATEGORY_WRITE])
     .marked(Trait::RunsScript)
     .marked(Trait::ParsesFirst)
@@ -74,6 +76,7 @@ pub const RESTORE: Spec = declare("function|restore", -3, Write(264, SET_4, rest
     .complexity("Depends on the libraries.")
     .tips(ALL_SHARDS);
 pub const DELETE: Spec = declare("function|delete", 3, Write(265, SET_4, delete))
+    .marked(Trait::Audited)
     .with(&[Flags::CATEGORY_WRITE])
     .doc("library-name", "Delete a library and its functions", help::OK)
     .errors("`ERR Library not found`")
@@ -102,7 +105,7 @@ pub const DUMP: Spec = declare("function|dump", 2, Read(268, SET_4, dump))
 pub const INTERNAL: &[Spec] = &[Spec::new("function|store", -2, Write(STORE, SET_4, store))];
 
 /// Earlier releases have no functions, but answer these two commands.
-static NO_FLUSH: Spec = Spec::new("function|flush", -2, Local(do_nothing));
+static NO_FLUSH: Spec = Spec::new("function|flush", -2, Local(do_nothing)).marked(Trait::Audited);
 static NO_LIST: Spec = Spec::new("function|list", -2, Local(|_, _| Ok(Reply::Array(Vec::new()))));
 
 fn shown(name: &[u8]) -> String {

@@ -3,6 +3,7 @@
 //!
 //! It changes only as log entries are applied, and never reads a local clock.
 
+pub mod admin_calls;
 pub(super) mod buffer;
 pub mod capture;
 pub(crate) mod collection;
@@ -18,6 +19,7 @@ pub mod leases;
 pub(crate) mod order;
 pub(crate) mod reads;
 pub(crate) mod scope;
+pub mod script_times;
 pub(crate) mod scripts;
 pub(super) mod sections;
 pub mod sessions;

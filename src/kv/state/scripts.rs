@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 
+use super::admin_calls::AdminCall;
 use super::reads::Reads;
 use super::scope::Scope;
+use super::script_times::ScriptTimes;
 use crate::limits;
 use crate::proto::reply::Reply;
 use crate::types::Revision;
@@ -145,12 +147,16 @@ pub struct Environment {
     /// What the scripts of the last command have read, if its client tracks its reads.
     pub reads: RefCell<Reads>,
     pub question: RefCell<Option<Question>>,
+    pub times: RefCell<ScriptTimes>,
+    /// Those of the running entry that the gateway has not taken yet.
+    pub admin_calls: RefCell<Vec<AdminCall>>,
 }
 
 impl Environment {
     /// Starts an entry with the outcomes that were logged before it in parts.
     pub fn begin_entry(&mut self, base: u64, outcomes: Bytes) {
         (self.base, self.staged_bytes, self.outcomes) = (base, outcomes.len(), outcomes);
+        self.admin_calls.get_mut().clear();
         self.reads.take();
     }
 

@@ -270,7 +270,9 @@ impl Backend {
         let events = &mut self.telemetry.events;
         let peers = raft.membership().members().iter().filter(|member| member.id != raft.id());
         let peers = peers.map(|member| (member.id, self.contacts.is_reachable(member.id)));
-        events.observe_peers(time_ms, peers);
+        if !events.has_just_paused(now) {
+            events.observe_peers(time_ms, peers);
+        }
         // An ordinary election is shorter, and has an event of its own.
         if impairment.is_none() || lasted >= self.config.raft.election_timeout.1 {
             events.observe_availability(time_ms, impairment.as_ref().map(|cause| cause as _));

@@ -25,6 +25,7 @@ impl Backend {
             && let Some(to) = raft.successor(now).filter(|id| raft.is_ready_successor(now, *id))
             && raft.hand_over_to(now, Some(to)).is_ok()
         {
+            raft.explain_transfer("it is replaying its log");
             self.notices.push(format!(
                 "transferring leadership to server {to}, because this node is replaying its log"
             ));
@@ -93,6 +94,7 @@ impl Backend {
             && self.priorities.moves_to(now, term, self.config.leader_priority, from)
             && self.replica.raft_mut().hand_over_to(now, Some(from)).is_ok()
         {
+            self.replica.raft_mut().explain_transfer("another node has a higher priority");
             self.notices.push(format!(
                 "transferring leadership to server {from}, which has a higher \
                  cluster.leader_priority"

@@ -21,11 +21,13 @@ use super::snapshots::Snapshots;
 use super::status::{Role, Status};
 use super::subscriptions::Subscriptions;
 use super::telemetry::Telemetry;
+use super::telemetry::history::Sample;
 use super::telemetry::metrics::{ClientMetrics, MemberMetrics, Metrics, RaftMetrics, StoreMetrics};
 use crate::config::Settings;
 use crate::kv::state::scope::Scope;
 use crate::limits;
 use crate::node::effect::Effect;
+use crate::proto::peer_note::PeerNote;
 use crate::proto::reply::Reply;
 use crate::raft::RoleName;
 use crate::types::{ClientId, Instant};
@@ -161,6 +163,28 @@ impl Backend {
         self.telemetry.timings.observe_log(now, raft.log().last_index(), raft.commit_index());
         self.telemetry.events.observe(raft, || raft.clock.wall(now).map_or(0, |wall| wall.0));
         self.telemetry.tracer.collect(&self.clients, effects);
+        while let Some(read) = self.clients.costly_reads.pop_front() {
+            self.telemetry.slowlog().note_read(self.replica.unix_time(now), read, &self.clients);
+        }
+    }
+
+    /// Adds to the history, and starts to measure a round trip to each peer. Runs once a second.
+    pub fn sample(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+        let raft = self.replica.raft();
+        for member in raft
+            .membership()
+            .members()
+            .iter()
+            .filter(|it| raft.has_link(it.id) && !raft.is_recovering())
+        {
+            notes::send(self, member.id, &PeerNote::Ping(now.since(Instant::ZERO)), effects);
+        }
+        let unix_ms = raft.clock.wall(now).map_or(0, |wall| wall.0);
+        let sample = Sample::of(&self.metrics_from_totals(now), now, unix_ms);
+        let Telemetry { history, events, .. } = &mut self.telemetry;
+        history.record(sample);
+        events.observe_syncs(now, unix_ms, history.speed().sync_us.unwrap_or(0));
+        self.clients.audit.end_period(now);
     }
 
     /// Collects the metrics of all components. `blocked` is the frontend's count of blocked
@@ -198,6 +222,7 @@ impl Backend {
             config: &self.config,
             is_for_proxy: false,
             commands: &self.clients.stats,
+            scripts: &self.replica.store().scripts.times,
             identity: self.members.identity(),
             status: self.status(),
             process: self.telemetry.metrics(now),
@@ -222,6 +247,7 @@ impl Backend {
                 is_mirror: self.replica.store().is_mirror(),
                 backup_time_ms: self.replica.store().backup_time(),
                 backup_gap_ms: self.replica.store().backup_gap_time(),
+                is_backup_unread: self.replica.store().is_backup_unread(),
                 used_bytes: totals.used_bytes as u64,
                 reclaimable_bytes: self.replica.store().reclaimable_bytes() as u64,
                 limit_bytes: self.memory_limit(),

@@ -4,6 +4,7 @@
 //! commands whatever order they complete in. [`state`] describes when a command has to wait.
 
 mod absent_keys;
+mod audit;
 pub mod guard;
 mod keyspace_events;
 mod large_output;
@@ -143,6 +144,18 @@ pub struct Profile {
     pub active: Instant,
     /// The name of its last command.
     pub last_command: &'static str,
+    /// The commands that have been answered.
+    pub commands: u64,
+    pub traffic: Traffic,
+}
+
+/// What the driver knows of a connection.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Traffic {
+    pub received_bytes: u64,
+    pub sent_bytes: u64,
+    pub input_buffer_bytes: usize,
+    pub output_buffer_bytes: usize,
 }
 
 /// The commands since a connection last had none outstanding; see [`retries`].
@@ -234,6 +247,9 @@ pub struct Clients {
     block_bytes: usize,
 
     pub stats: stats::CommandStats,
+    pub audit: audit::Audit,
+    /// This turn's reads that have themselves taken long, for the slow log.
+    pub costly_reads: VecDeque<stats::CostlyRead>,
     /// The results of attempts by blocking commands.
     pub attempts: Vec<(ClientId, Reply)>,
     /// The clients whose logins need a barrier to be confirmed.
@@ -319,7 +335,13 @@ impl Clients {
             scripts: ScriptWindow::default(),
             login: Login::Anonymous,
             credentials: None,
-            profile: Profile { last_command: "NULL", since: now, active: now },
+            profile: Profile {
+                last_command: "NULL",
+                since: now,
+                active: now,
+                commands: 0,
+                traffic: Traffic::default(),
+            },
             parked: Parked::default(),
             burst: Burst::default(),
             outbox: Outbox::default(),
@@ -330,6 +352,9 @@ impl Clients {
     }
 
     pub fn leave(&mut self, id: ClientId) {
+        if self.get(id).is_some_and(|client| client.writing > 0) {
+            self.remember_sender(id);
+        }
         let Some(client) = self.find(id) else {
             return;
         };
@@ -475,6 +500,7 @@ impl Clients {
                 false => self.finish_error(origin, error),
             }
         }
+        self.audit.answered(origin, &reply);
         let guarded = self.get(origin.client).and_then(|client| client.guarded_exec);
         if guarded.is_some_and(|exec| exec.slot == origin.slot) {
             self.settle_guard(origin.client, &mut reply);
@@ -516,6 +542,7 @@ impl Clients {
             client.outbox.held_bytes += bytes;
         }
         *answer = Some(reply);
+        client.profile.commands += 1;
         let has_listed = *is_listing;
         client.release(origin.client, effects);
         if client.closing && client.outbox.slots.is_empty() {
@@ -811,6 +838,15 @@ impl Clients {
 }
 
 impl Client {
+    /// The bytes of its commands that have not been routed, and of its replies that have not been sent.
+    pub fn buffered_bytes(&self) -> (usize, usize) {
+        let Traffic { input_buffer_bytes, output_buffer_bytes, .. } = self.profile.traffic;
+        (
+            input_buffer_bytes + self.parked.requests.bytes(),
+            output_buffer_bytes + self.outbox.held_bytes,
+        )
+    }
+
     pub fn scope(&self) -> Scope {
         Scope {
             database: self.settings.database,

@@ -1,7 +1,9 @@
 //! Counts of this node's commands and errors, by name.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use super::Origin;
 use crate::kv::dispatch::{NEVER_LOGGED, Spec};
 use crate::kv::table::TABLE;
 use crate::proto::args::Args;
@@ -15,6 +17,15 @@ pub struct Calls {
     /// Refused before they ran. They are not part of `calls` in `INFO`.
     pub rejected: u64,
     pub failed: u64,
+}
+
+/// A read whose own execution has taken long.
+#[derive(Debug)]
+pub struct CostlyRead {
+    pub origin: Origin,
+    pub took: Duration,
+    /// The number and the encoding of its shortened arguments.
+    pub arguments: (u32, Vec<u8>),
 }
 
 #[derive(Debug, Default)]

@@ -199,7 +199,7 @@ fn log_denial(
     let user = escape_echo(user.unwrap_or(client.user().as_bytes()), limits::ECHO_BYTES);
     let context = if client.block.queued().is_some() { "multi" } else { "toplevel" };
     // A client's name can be as large as a value.
-    let client = format!("{:.4096}", client_line(backend, id, client, now).trim_end());
+    let client = format!("{:.4096}", client_line(backend, id, client, now, false).trim_end());
     backend.auth.log(LoggedDenial { denial, user, context, client, at: now, count: 1 });
 }
 

@@ -3,7 +3,7 @@
 use crate::kv::commands::server::clients::ClientKind;
 use crate::limits;
 use crate::node::backend::Backend;
-use crate::node::clients::Client;
+use crate::node::clients::{Client, Profile, Traffic};
 use crate::node::input::ClientInfo;
 use crate::proto::reply::Protocol;
 use crate::types::{ClientId, Instant};
@@ -23,9 +23,15 @@ pub fn kind_of(backend: &Backend, id: ClientId) -> ClientKind {
     }
 }
 
-/// One line of `CLIENT LIST`: Redis's fields, in Redis's order. Those about its buffers are 0,
-/// because client libraries fail without them.
-pub fn client_line(backend: &Backend, id: ClientId, client: &Client, now: Instant) -> String {
+/// One line of `CLIENT LIST`: Redis's fields, in Redis's order. Those that have no meaning here
+/// are 0, because client libraries fail without them.
+pub fn client_line(
+    backend: &Backend,
+    id: ClientId,
+    client: &Client,
+    now: Instant,
+    has_totals: bool,
+) -> String {
     let queued = client.block.queued();
     let multi = queued.map_or(-1, |count| i64::try_from(count).expect("a count in memory"));
     let listeners = &backend.subscriptions;
@@ -50,12 +56,22 @@ pub fn client_line(backend: &Backend, id: ClientId, client: &Client, now: Instan
     if flags.is_empty() {
         flags.push('N');
     }
+    let ((input, output), queue) = (client.buffered_bytes(), client.block.bytes());
+    let Profile { commands, traffic: Traffic { received_bytes, sent_bytes, .. }, .. } =
+        client.profile;
+    let totals = has_totals.then(|| {
+        format!(" tot-net-in={received_bytes} tot-net-out={sent_bytes} tot-cmds={commands}")
+    });
+    let (totals, memory) =
+        (totals.unwrap_or_default(), size_of::<Client>() + input + output + queue);
+    // Redis counts its output in blocks of this size.
+    let blocks = output.div_ceil(16 << 10);
     format!(
         "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={flags} db={database} \
-             sub={channels} psub={patterns} ssub={shards} multi={multi} watch={watched} qbuf=0 \
-             qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem=0 events=r \
-             cmd={} user={user} redir={} \
-             resp={} lib-name={} lib-ver={}\n",
+         sub={channels} psub={patterns} ssub={shards} multi={multi} watch={watched} qbuf={input} \
+         qbuf-free=0 argv-mem=0 multi-mem={queue} rbs=0 rbp=0 obl=0 oll={blocks} omem={output} \
+         tot-mem={memory} events=r cmd={} user={user} redir={} resp={} lib-name={} \
+         lib-ver={}{totals}\n",
         client.info.id,
         backend.clients.show_address(client.info.address),
         backend.clients.show_address(client.info.local_address),

@@ -152,6 +152,9 @@ impl Frontend {
                 backend.clients.find(id).into_iter().for_each(|it| it.block.note_keys(call));
                 let reply = refuse_in_transaction(&mut backend.clients, id, call.0, reply);
                 if let Some(origin) = backend.clients.open_command(id, Some(call.0)) {
+                    if call.0.has(Trait::Audited) {
+                        backend.clients.audit(origin, call);
+                    }
                     backend.clients.answer(origin, reply, effects);
                 }
             }
@@ -184,6 +187,9 @@ impl Frontend {
         let Some(origin) = backend.clients.open_command(id, Some(command)) else {
             return;
         };
+        if command.has(Trait::Audited) {
+            backend.clients.audit(origin, (command, args));
+        }
         if (!is_permitted || !self.was_admitted)
             && let Err(denied) =
                 access::admit(backend, now, id, (command, args), (read_mode, self.was_admitted))

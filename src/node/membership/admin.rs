@@ -456,6 +456,7 @@ impl Members {
             let stays = to == Some(self.identity.server);
             if !stays {
                 replica.raft_mut().hand_over_to(now, to)?;
+                replica.raft_mut().explain_transfer("a client sent RAFT TRANSFER");
             }
             self.requested.has_chosen_leader = true;
             return Ok(if stays { Stage::Finished(Answer::Done) } else { Stage::HandingOver });

@@ -43,6 +43,7 @@ use crate::limits;
 use crate::node::replies::refusal;
 use crate::proto::batch::{Batch, BatchKey, BatchStatus, commands_of, key_of};
 use crate::proto::entry::EntryKind;
+use crate::proto::message::BatchId;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::part::Part;
 use crate::proto::upload::UploadStep;
@@ -158,6 +159,8 @@ pub(super) struct Sequencer {
     is_turn_spent: bool,
     /// When a script last ran, or a part was appended.
     progressed: Instant,
+    /// The batches whose scripts have taken long in this turn, for their gateways' slow logs.
+    costly: Vec<(BatchId, Duration)>,
     /// Overrides [`PART_BYTES`].
     part_bytes: Option<usize>,
 }
@@ -271,6 +274,16 @@ impl Replica {
     /// Whether a script has started and not ended.
     pub fn is_running_script(&self) -> bool {
         self.scripts.is_running() && self.store().scripts.has_script()
+    }
+
+    /// The batch that is running in a trial.
+    pub fn running_batch(&self) -> Option<BatchId> {
+        let first = self.scripts.held.front().filter(|_| self.scripts.is_running())?;
+        Some(Batch::decode_again(&first.payload)?.id)
+    }
+
+    pub fn take_costly_script(&mut self) -> Option<(BatchId, Duration)> {
+        self.scripts.costly.pop()
     }
 
     /// Whether the next log index is reserved for a batch that is running in a trial, or for its
@@ -597,6 +610,11 @@ impl Replica {
         }
         let step = open.trial.advance(&mut self.machine, until, audience);
         let growth = self.machine.store().used_bytes().saturating_sub(open.used_bytes) as u64;
+        let script_time = self.machine.store().scripts.usage.get().time;
+        if script_time >= limits::COSTLY_TIME && !matches!(step, Step::Paused) {
+            let batch = Batch::decode_again(&self.scripts.held[0].payload);
+            self.scripts.costly.extend(batch.map(|batch| (batch.id, script_time)));
+        }
         let (payload, reply) = match step {
             Step::Paused => return false,
             Step::Void(position, error) => {

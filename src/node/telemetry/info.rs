@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::metrics::{ClientMetrics, MemberMetrics, Metrics};
 use crate::config::Redirect;
 use crate::kv::panic_site::Site;
+use crate::kv::state::script_times::ScriptTotal;
 use crate::node::clients::stats::Calls;
 use crate::node::replies::split_address;
 use crate::proto::REDIS_VERSION;
@@ -16,7 +17,7 @@ use crate::proto::reply::Reply;
 use crate::types::{Incarnation, LogIndex, ServerId, SnapshotId};
 
 /// Sections in the order in which INFO shows them.
-const SECTIONS: [&str; 13] = [
+const SECTIONS: [&str; 14] = [
     "server",
     "clients",
     "memory",
@@ -28,6 +29,7 @@ const SECTIONS: [&str; 13] = [
     "commandstats",
     "errorstats",
     LATENCIES,
+    "scriptstats",
     "cluster",
     "keyspace",
 ];
@@ -38,7 +40,7 @@ const LATENCIES: &str = "latencystats";
 /// `INFO [section ...]`
 pub fn render(metrics: &Metrics<'_>, args: Args<'_>) -> Reply {
     let asked = |section: &str| {
-        let is_default = section != LATENCIES && section != "commandstats";
+        let is_default = ![LATENCIES, "commandstats", "scriptstats"].contains(&section);
         args.len() == 1 && is_default
             || args.iter().skip(1).any(|arg| {
                 let is = |name: &str| arg.eq_ignore_ascii_case(name.as_bytes());
@@ -133,6 +135,7 @@ fn section_body(metrics: &Metrics<'_>, section: &str) -> String {
         ]),
         "raft" => raft_section(metrics),
         "commandstats" => commandstats_section(metrics),
+        "scriptstats" => scriptstats_section(metrics),
         "errorstats" => metrics
             .commands
             .errors
@@ -189,6 +192,15 @@ fn commandstats_section(metrics: &Metrics<'_>) -> String {
         )
     };
     metrics.commands.commands().map(line).collect()
+}
+
+fn scriptstats_section(metrics: &Metrics<'_>) -> String {
+    let line = |(name, ScriptTotal { calls, time }): (&String, &ScriptTotal)| {
+        let usec = time.as_micros();
+        let mean = usec as f64 / *calls as f64;
+        format!("scriptstat_{name}:calls={calls},usec={usec},usec_per_call={mean:.2}\r\n")
+    };
+    metrics.scripts.borrow().totals.iter().map(line).collect()
 }
 
 fn persistence_section(metrics: &Metrics<'_>) -> String {
@@ -259,6 +271,7 @@ fn keyspace_section(metrics: &Metrics<'_>) -> String {
 /// `INFO raft` and `RAFT INFO`.
 pub fn raft_section(metrics: &Metrics<'_>) -> String {
     let Metrics { status, integrity, .. } = metrics;
+    let speed = metrics.process.history.speed();
     let one_line =
         |text: Option<&String>| text.map_or("-".into(), |it| it.replace(['\r', '\n'], " "));
     let voters = metrics.members.iter().filter(|peer| peer.member.voter);
@@ -325,6 +338,10 @@ pub fn raft_section(metrics: &Metrics<'_>) -> String {
         ("raft_malformed_batches", metrics.raft.malformed_messages.to_string()),
         ("raft_peer_rejects", metrics.process.facts.peer_rejects.to_string()),
         ("raft_longest_turn_us", metrics.process.facts.longest_turn.as_micros().to_string()),
+        ("raft_longest_pause_ms", metrics.process.events.longest_pause.as_millis().to_string()),
+        ("raft_sync_us", speed.sync_us.unwrap_or(0).to_string()),
+        ("raft_round_trip_us", speed.slowest_round_trip_us().unwrap_or(0).to_string()),
+        ("raft_loop_percent", speed.loop_percent.unwrap_or(0).to_string()),
         ("raft_recovering_reason", metrics.raft.recovering_reason.unwrap_or("-").to_owned()),
     ])
 }

@@ -39,6 +39,19 @@ impl Histogram {
         self.sum_us += other.sum_us;
     }
 
+    /// What was recorded after `earlier`, or after a reset in between.
+    pub fn since(mut self, earlier: &Histogram) -> Histogram {
+        if self.counts.iter().zip(earlier.counts).all(|(count, before)| *count >= before) {
+            self.counts.iter_mut().zip(earlier.counts).for_each(|(count, before)| *count -= before);
+            self.sum_us = self.sum_us.saturating_sub(earlier.sum_us);
+        }
+        self
+    }
+
+    pub fn quantile_us(&self, mille: u64) -> Option<u64> {
+        (self.count() > 0).then(|| quantile_us(&self.counts, mille))
+    }
+
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
@@ -57,6 +70,13 @@ impl Latencies {
             self.counts.resize(code + 1, Histogram::default());
         }
         self.counts[code].add(took);
+    }
+
+    /// All commands together.
+    pub fn total(&self) -> Histogram {
+        let mut total = Histogram::default();
+        self.counts.iter().for_each(|counts| total.merge(counts));
+        total
     }
 
     /// `CONFIG RESETSTAT`

@@ -1,13 +1,16 @@
 //! The typed metrics snapshot. Every report format renders it instead of querying components.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::events::Events;
+use super::history::History;
 use super::latencies::Latencies;
 use super::timings::Timings;
 use crate::config::Settings;
 use crate::kv::panic_site::Site;
+use crate::kv::state::script_times::ScriptTimes;
 use crate::node::clients::stats::CommandStats;
 use crate::node::input::Facts;
 use crate::node::status::{Role, Status};
@@ -31,6 +34,7 @@ pub struct Metrics<'a> {
     pub snapshots: SnapshotMetrics,
     pub integrity: IntegrityMetrics<'a>,
     pub commands: &'a CommandStats,
+    pub scripts: &'a RefCell<ScriptTimes>,
 }
 
 #[derive(Debug)]
@@ -45,6 +49,7 @@ pub struct ProcessMetrics<'a> {
     pub dropped_log_lines: u64,
     pub latencies: &'a Latencies,
     pub events: &'a Events,
+    pub history: &'a History,
     pub timings: &'a Timings,
     pub host: &'a HostMetrics,
 }
@@ -63,6 +68,7 @@ pub struct HostMetrics {
     pub dropped_spans: u64,
     /// The earliest expiry of the certificate chain, in Unix seconds.
     pub certificate_expiry: Option<u64>,
+    pub is_ca_expiry: bool,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -111,6 +117,7 @@ pub struct StoreMetrics {
     pub backup_time_ms: Option<u64>,
     /// The Unix time at which that backup last found a gap.
     pub backup_gap_ms: Option<u64>,
+    pub is_backup_unread: bool,
     /// Keys and keys with a TTL, per database.
     pub databases: Vec<(usize, usize)>,
     /// The hashes with field TTLs in each database.

@@ -2,6 +2,7 @@
 
 pub mod events;
 mod families;
+pub mod history;
 pub mod info;
 pub mod latencies;
 pub mod metrics;
@@ -36,6 +37,7 @@ pub struct Telemetry {
     dropped_log_lines: u64,
     slowlog: Slowlog,
     pub events: events::Events,
+    pub history: history::History,
     pub timings: timings::Timings,
     pub tracer: tracer::Tracer,
     pub host: metrics::HostMetrics,
@@ -56,6 +58,7 @@ impl Telemetry {
             observed: (now, 0),
             rates: [0.0; 3],
             events: Default::default(),
+            history: Default::default(),
             timings: Default::default(),
             tracer: tracer::Tracer::new(seed),
             host: Default::default(),
@@ -142,6 +145,7 @@ impl Telemetry {
             dropped_log_lines: self.dropped_log_lines,
             latencies: &self.slowlog.latencies,
             events: &self.events,
+            history: &self.history,
             timings: &self.timings,
             host: &self.host,
         }

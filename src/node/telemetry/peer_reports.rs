@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::metrics::Metrics;
-use crate::diagnosis::{Answer, Diagnosis, Missing, Report, diagnose};
+use crate::diagnosis::{self, Answer, Diagnosis, Missing, Report};
 use crate::limits;
 use crate::types::{Instant, ServerId};
 
@@ -35,22 +35,18 @@ impl PeerReports {
             Some((&*peer.member.client, report))
         })
     }
+}
 
-    /// Judges the cluster by this node's report and those of the members that it can reach.
-    pub fn diagnose(
-        &self,
-        now: Instant,
-        metrics: &Metrics<'_>,
-        own: Result<Report, String>,
-    ) -> Diagnosis {
-        let answer = |address: &str, report, is_given| Answer {
-            address: address.to_owned(),
-            is_given,
-            report,
-        };
-        let peers = self.recent(now, metrics).map(|(address, it)| answer(address, Ok(it), false));
-        let own = answer(&metrics.config.own().client, own.map_err(Missing::Refused), true);
-        let answers: Vec<_> = [own].into_iter().chain(peers).collect();
-        diagnose(&answers, metrics.raft.cluster_time.0 / 1000)
-    }
+/// Judges the cluster by this node's report and those of the members that it can reach.
+pub fn diagnose<'a>(
+    metrics: &Metrics<'_>,
+    own: Result<Report, String>,
+    peers: impl Iterator<Item = (&'a str, Report)>,
+) -> Diagnosis {
+    let answer =
+        |address: &str, report, is_given| Answer { address: address.to_owned(), is_given, report };
+    let peers = peers.map(|(address, it)| answer(address, Ok(it), false));
+    let own = answer(&metrics.config.own().client, own.map_err(Missing::Refused), true);
+    let answers: Vec<_> = [own].into_iter().chain(peers).collect();
+    diagnosis::diagnose(&answers, metrics.raft.cluster_time.0 / 1000)
 }

@@ -7,20 +7,29 @@ use super::families::{self, Family, Sample};
 use super::info;
 use super::latencies::Histogram;
 use super::metrics::Metrics;
-use super::peer_reports::PeerReports;
+use super::peer_reports::{self, PeerReports};
 use crate::diagnosis::{self, Diagnosis, Report};
 use crate::kv::commands::server::latency::bucket_end_us;
 use crate::kv::error::CommandError;
 use crate::proto::reply::Reply;
 use crate::types::Instant;
 
-/// `own` builds this node's report.
+/// `own` builds this node's report. `shows_clients` is whether the asker may run `CLIENT LIST`.
 pub fn render(
     metrics: &Metrics<'_>,
     name: &[u8],
     own: impl FnOnce() -> Result<Report, String>,
     (peers, now): (&PeerReports, Instant),
+    shows_clients: bool,
 ) -> Reply {
+    let permitted = |mut report: Report| {
+        if !shows_clients {
+            report.blockers.hide_client_details();
+        }
+        report
+    };
+    let own = || own().map(permitted);
+    let peers = peers.recent(now, metrics).map(|(address, report)| (address, permitted(report)));
     let document = match &name.to_ascii_lowercase()[..] {
         b"metrics" => {
             let families: Vec<_> = families::all(metrics)
@@ -36,10 +45,11 @@ pub fn render(
         }
         b"stats" => Value::Object(families::all(metrics).map(json_family).collect()),
         b"status" => status(metrics),
-        b"cluster" => cluster(metrics, &peers.diagnose(now, metrics, own())),
+        b"cluster" => cluster(metrics, &peer_reports::diagnose(metrics, own(), peers)),
+        b"history" => return Reply::Text(metrics.process.history.to_json(now).into()),
         b"node" => match own() {
             Ok(report) => {
-                json!(report.with_relayed(peers.recent(now, metrics).map(|(_, it)| it).collect()))
+                json!(report.with_relayed(peers.map(|(_, it)| it).collect()))
             }
             Err(problem) => return Reply::Error(format!("ERR no report: {problem}").into()),
         },
@@ -77,9 +87,16 @@ pub fn node(metrics: &Metrics<'_>, health: &Reply) -> Result<Report, String> {
         let is_derived = key == "limits.max_memory" && !config.has_explicit_max_memory;
         (key.to_owned(), if is_derived { "unset".to_owned() } else { value })
     });
-    Report::from_replies(&stats, &info::raft_section(metrics), &info::node_lines(metrics), error)
-        .map(|report| report.with_settings(settings.collect()))
-        .map(|report| report.with_missing_join(&metrics.raft.missing_join))
+    let mut report = Report::from_replies(
+        &stats,
+        &info::raft_section(metrics),
+        &info::node_lines(metrics),
+        error,
+    )?;
+    report.speed = metrics.process.history.speed();
+    report.is_ca_expiry = metrics.process.host.is_ca_expiry;
+    report.is_backup_unread = metrics.store.is_backup_unread;
+    Ok(report.with_settings(settings.collect()).with_missing_join(&metrics.raft.missing_join))
 }
 
 fn cluster(metrics: &Metrics<'_>, diagnosis: &Diagnosis) -> Value {

@@ -1,7 +1,9 @@
 //! SLOWLOG and LATENCY.
 //!
 //! Unlike in Redis, a command's time runs from arrival to reply, because replication and fsync
-//! dominate what a client waits for.
+//! dominate what a client waits for. One slow command therefore makes many others slow. To keep it
+//! visible, a command whose own execution has reached the threshold is a *cause*. Only another cause
+//! can push it out, and the commands that waited at the same time get no entry.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,6 +12,7 @@ use super::latencies::Latencies;
 use crate::kv::dispatch::Spec;
 use crate::kv::dispatch::logged;
 use crate::limits;
+use crate::node::clients::stats::CostlyRead;
 use crate::node::clients::{Clients, Origin};
 use crate::proto::args::{Args, push_arg};
 use crate::proto::reply::Reply;
@@ -20,6 +23,8 @@ use crate::types::ClusterTime;
 struct Entry {
     id: i64,
     at: ClusterTime,
+    origin: Origin,
+    is_cause: bool,
     took: Duration,
     /// Encoded in one buffer, because under load every command waits long enough to get an entry.
     arguments: Vec<u8>,
@@ -40,6 +45,8 @@ struct Sample {
 pub struct Slowlog {
     entries: VecDeque<Entry>,
     next_id: i64,
+    /// When the last cause ended.
+    cause_at: Option<ClusterTime>,
     /// In microseconds; a negative value disables the slow log.
     pub slower_than_us: i64,
     /// How many entries are kept.
@@ -60,6 +67,7 @@ impl Default for Slowlog {
         Slowlog {
             entries: VecDeque::new(),
             next_id: 0,
+            cause_at: None,
             slower_than_us: 10_000,
             max_len: limits::SLOWLOG_DEFAULT,
             latency_threshold_ms: 0,
@@ -73,17 +81,22 @@ impl Default for Slowlog {
 impl Slowlog {
     /// Whether a command of this duration must be recorded.
     pub fn is_slow(&self, took: Duration) -> bool {
-        let is_slow = |threshold: i64| took.as_micros() as i64 >= threshold;
         let is_sampled =
             self.latency_threshold_ms > 0 && took.as_millis() as u64 >= self.latency_threshold_ms;
-        is_sampled || (self.slower_than_us >= 0 && is_slow(self.slower_than_us))
+        is_sampled || self.reaches_threshold(took)
+    }
+
+    pub fn reaches_threshold(&self, time: Duration) -> bool {
+        (0..=time.as_micros() as i64).contains(&self.slower_than_us)
     }
 
     /// Records that `count` commands took `took`. Returns how many of the first ones need no entry,
     /// because the later ones would evict them or the slow log does not want them.
     pub fn note_all(&mut self, at: ClusterTime, took: Duration, count: usize) -> usize {
         self.sample(at, took);
-        if self.slower_than_us < 0 || (took.as_micros() as i64) < self.slower_than_us {
+        let has_cause =
+            self.cause_at.is_some_and(|end| at.0.abs_diff(end.0) <= took.as_millis() as u64);
+        if !self.reaches_threshold(took) || has_cause && self.slower_than_us > 0 {
             return count;
         }
         let passed = count.saturating_sub(self.max_len);
@@ -98,7 +111,52 @@ impl Slowlog {
         took: Duration,
         origin: Origin,
         (command, args): (&Spec, Args<'_>),
-        clients: &mut Clients,
+        clients: &Clients,
+    ) {
+        self.add(at, took, origin, shortened(command, args), false, clients);
+    }
+
+    /// Whether a command that has itself run for this long is a cause.
+    pub fn is_cause(&self, own_time: Duration) -> bool {
+        self.slower_than_us > 0 && self.reaches_threshold(own_time)
+    }
+
+    pub fn note_cause(
+        &mut self,
+        at: ClusterTime,
+        took: Duration,
+        origin: Origin,
+        arguments: (u32, Vec<u8>),
+        clients: &Clients,
+    ) {
+        self.cause_at = Some(at);
+        self.sample(at, took);
+        self.add(at, took, origin, arguments, true, clients);
+    }
+
+    /// Adds a read if it is a cause, in place of an entry for its wait.
+    pub fn note_read(
+        &mut self,
+        at: ClusterTime,
+        CostlyRead { origin, took, arguments }: CostlyRead,
+        clients: &Clients,
+    ) {
+        if self.is_cause(took) {
+            self.entries.retain(|it| {
+                (it.origin.client, it.origin.number()) != (origin.client, origin.number())
+            });
+            self.note_cause(at, took, origin, arguments, clients);
+        }
+    }
+
+    fn add(
+        &mut self,
+        at: ClusterTime,
+        took: Duration,
+        origin: Origin,
+        (argument_count, arguments): (u32, Vec<u8>),
+        is_cause: bool,
+        clients: &Clients,
     ) {
         let client = clients.get(origin.client);
         let client = client.map(|it| {
@@ -107,9 +165,23 @@ impl Slowlog {
         let (address, name) = client.unwrap_or_default();
         let id = self.next_id;
         self.next_id += 1;
-        let (argument_count, arguments) = shortened(command, args);
-        self.entries.push_front(Entry { id, at, took, arguments, argument_count, address, name });
-        self.entries.truncate(self.max_len);
+        self.entries.push_front(Entry {
+            id,
+            at,
+            origin,
+            is_cause,
+            took,
+            arguments,
+            argument_count,
+            address,
+            name,
+        });
+        if self.entries.len() > self.max_len {
+            // Without a threshold, this is a plain list of the newest commands.
+            let waiter =
+                (self.slower_than_us > 0).then(|| self.entries.iter().rposition(|it| !it.is_cause));
+            self.entries.remove(waiter.flatten().unwrap_or(self.max_len));
+        }
     }
 
     fn sample(&mut self, at: ClusterTime, took: Duration) {
@@ -154,6 +226,7 @@ impl Slowlog {
     /// `SLOWLOG RESET`
     pub fn reset(&mut self) {
         self.entries.clear();
+        self.cause_at = None;
     }
 
     /// Sets the maximum number of entries, and drops the excess.
@@ -220,9 +293,25 @@ impl Slowlog {
     }
 }
 
+/// Queues a read that has itself taken this long, for the end of the turn.
+#[cold]
+pub fn note_costly_read(
+    clients: &mut Clients,
+    origin: Origin,
+    command: &Spec,
+    args: Args<'_>,
+    took: Duration,
+) {
+    clients.costly_reads.push_back(CostlyRead {
+        origin,
+        took,
+        arguments: shortened(command, args),
+    });
+}
+
 /// Truncates a command for the slow log, with Redis's limits and wording. A transaction keeps only
 /// its name, because its arguments are an internal encoding.
-fn shortened(command: &Spec, args: Args<'_>) -> (u32, Vec<u8>) {
+pub fn shortened(command: &Spec, args: Args<'_>) -> (u32, Vec<u8>) {
     let mut encoded = Vec::with_capacity(args.encoded().len().min(1024));
     if logged::is_exec(command.code) {
         push_arg(&mut encoded, b"EXEC");
@@ -251,7 +340,7 @@ mod tests {
     use super::*;
 
     fn noted(slowlog: &mut Slowlog, second: u64, took_ms: u64, arguments: &[&str]) {
-        let (mut encoded, mut clients) = (Vec::new(), Clients::default());
+        let (mut encoded, clients) = (Vec::new(), Clients::default());
         for arg in arguments {
             push_arg(&mut encoded, arg.as_bytes());
         }
@@ -259,7 +348,7 @@ mod tests {
         let command = crate::kv::table::TABLE.lookup(arguments[0].as_bytes()).unwrap();
         let (at, took) = (ClusterTime(second * 1000), Duration::from_millis(took_ms));
         if slowlog.is_slow(took) && slowlog.note_all(at, took, 1) == 0 {
-            slowlog.note(at, took, Origin::nobody(), (command, args), &mut clients);
+            slowlog.note(at, took, Origin::nobody(), (command, args), &clients);
         }
     }
 

@@ -38,8 +38,8 @@ const ORDERS: [(&str, &str); 3] = [
     ),
     (
         "node::frontend",
-        "client_list transaction access monitor redirect resolved data waiting gate local Frontend \
-         dispatch pipeline",
+        "client_list transaction access monitor redirect resolved data waiting blockers gate local \
+         Frontend dispatch pipeline",
     ),
 ];
 

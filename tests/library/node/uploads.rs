@@ -389,10 +389,10 @@ fn a_deletion_that_exceeds_the_reserve_does_not_block_smaller_ones() {
 #[test]
 fn large_copies_wait_for_prepared_memory_while_heartbeats_continue() {
     let (mut cluster, leader) = bootstrapped(31);
-    let set = format!("SET report {}", "x".repeat(13 << 20));
+    let append = format!("APPEND report {}", "x".repeat(7 << 20));
     let term = info(&mut cluster, leader, "raft_term");
     for lines in [
-        &[&*set][..],
+        &["MULTI", &append, &append, "EXEC"][..],
         &["GET report"],
         &["DEL note", "DUMP report"],
         &["READONLY", "GET report"],
@@ -404,7 +404,7 @@ fn large_copies_wait_for_prepared_memory_while_heartbeats_continue() {
         cluster.send(client, lines);
         await_replies(&mut cluster, client, lines.len() - 1);
         cluster.run_for(SECOND);
-        assert!(cluster.replies(client).is_empty(), "{:.20}", lines[0]);
+        assert!(cluster.replies(client).is_empty(), "{}", lines[0]);
         cluster.set_copy_memory(leader, true);
         assert!(!matches!(await_replies(&mut cluster, client, 1)[0], Value::Error(_)));
     }

@@ -11,6 +11,7 @@
 //! the log by the files that this process has uploaded.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -66,6 +67,8 @@ struct Audit {
     next_at: Instant,
     next_listing_at: Instant,
     retention_problems: Problems,
+    /// Whether this process has read from the destination. It trusts the files that it stores.
+    has_read_back: bool,
 }
 
 struct Finding {
@@ -148,6 +151,7 @@ impl Audit {
             next_at: Instant::now(),
             next_listing_at: Instant::now(),
             retention_problems: Problems::default(),
+            has_read_back: !backup.is_remote(),
         }
     }
 
@@ -244,9 +248,29 @@ impl Audit {
             self.next_listing_at = Instant::now() + pause;
             self.next_at = Instant::now() + pause.min(REPAIR_PAUSE);
         }
+        self.read_back(&archive);
         self.publish();
         self.prune(&everything);
         Ok(())
+    }
+
+    /// Reads the start of the base, until that has succeeded once.
+    fn read_back(&mut self, archive: &Archive) {
+        let Some(base) = self.base().filter(|_| !self.has_read_back) else { return };
+        let result = archive.locate(&base.file).read_chunks(|_, _| Ok(ControlFlow::Break(())));
+        self.has_read_back = result.is_ok();
+        if result.as_ref().is_err_and(|error| !error.is_withheld()) {
+            return;
+        }
+        let was_unread =
+            std::mem::replace(&mut self.backup.shared.lock().is_unread, result.is_err());
+        match result {
+            Err(error) if !was_unread => log(&format!(
+                "warning: the backup continues, but cannot read anything back: {error}"
+            )),
+            Ok(()) if was_unread => log("the backup can be read back now"),
+            _ => {}
+        }
     }
 
     /// Tells the other threads how far the destination can restore.

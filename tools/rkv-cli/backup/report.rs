@@ -21,6 +21,7 @@ struct Reported {
     at: Instant,
     lineage: u64,
     gap_ms: Option<i64>,
+    is_unread: bool,
 }
 
 pub fn run(backup: &Arc<Backup>) {
@@ -38,11 +39,11 @@ pub fn run(backup: &Arc<Backup>) {
         let endpoints = finder.endpoints().to_vec();
         // A new client gets the current credentials.
         client.take_if(|_| !is_found);
-        let (position, complete_ms, gap_ms) = {
+        let (position, complete_ms, gap_ms, is_unread) = {
             let mut status = backup.shared.lock();
             status.endpoints.clone_from(&endpoints);
             status.has_all_members = is_found;
-            (status.position, status.complete_ms, status.gap_ms)
+            (status.position, status.complete_ms, status.gap_ms, status.is_unread)
         };
         for endpoint in endpoints {
             let node =
@@ -56,14 +57,22 @@ pub fn run(backup: &Arc<Backup>) {
             let is_due = reported.as_ref().is_none_or(|last| {
                 last.at.elapsed() >= REPORT_INTERVAL
                     || (last.lineage, last.gap_ms) != (position.lineage, gap_ms)
+                    || last.is_unread != is_unread
             });
             if let Some(complete_ms) = complete_ms.filter(|_| is_due) {
-                if let Err(Failure::Other(problem)) = report(&mut node, complete_ms, gap_ms) {
+                if let Err(Failure::Other(problem)) =
+                    report(&mut node, complete_ms, gap_ms, is_unread)
+                {
                     problems.log(format!("{endpoint}: cannot report the backup's age: {problem}"));
                     continue;
                 }
                 problems.clear("the backup's age is reported again");
-                reported = Some(Reported { at: Instant::now(), lineage: position.lineage, gap_ms });
+                reported = Some(Reported {
+                    at: Instant::now(),
+                    lineage: position.lineage,
+                    gap_ms,
+                    is_unread,
+                });
             }
             nodes.insert(endpoint, node);
         }
@@ -71,14 +80,23 @@ pub fn run(backup: &Arc<Backup>) {
     }
 }
 
-fn report(node: &mut Node, complete_ms: i64, gap_ms: Option<i64>) -> Result<(), Failure> {
-    let complete = complete_ms.to_string();
-    if let Some(gap_ms) = gap_ms {
-        match node.call(&["RAFT", "BACKEDUP", &complete, "GAP", &gap_ms.to_string()]) {
-            // The cluster cannot record a gap before command set 5.
-            Err(Failure::Other(problem)) if problem.starts_with("ERR") => {}
+fn report(
+    node: &mut Node,
+    complete_ms: i64,
+    gap_ms: Option<i64>,
+    is_unread: bool,
+) -> Result<(), Failure> {
+    let (complete, gap) = (complete_ms.to_string(), gap_ms.map(|ms| ms.to_string()));
+    let mut parts = vec![vec!["RAFT", "BACKEDUP", &complete]];
+    parts.extend(gap.as_deref().map(|gap| vec!["GAP", gap]));
+    parts.extend(is_unread.then(|| vec!["UNREAD"]));
+    loop {
+        match node.call(&parts.concat()) {
+            // GAP needs command set 5, and UNREAD needs set 7.
+            Err(Failure::Other(problem)) if problem.starts_with("ERR") && parts.len() > 1 => {
+                _ = parts.pop()
+            }
             result => return result.map(drop),
         }
     }
-    node.call(&["RAFT", "BACKEDUP", &complete]).map(drop)
 }

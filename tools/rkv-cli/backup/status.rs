@@ -67,6 +67,8 @@ pub struct Status {
     pub complete_ms: Option<i64>,
     /// When the last gap was found.
     pub gap_ms: Option<i64>,
+    /// Whether the destination has refused to let this process read what it has stored.
+    pub is_unread: bool,
     /// Why the process must exit.
     pub fatal: Option<Error>,
 }

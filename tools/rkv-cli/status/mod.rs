@@ -1,5 +1,6 @@
 //! `status`: asks every member for its report, and prints the library's diagnosis of them.
 
+pub mod bundle;
 mod screen;
 mod survey;
 

@@ -4,7 +4,7 @@ use raftkv::diagnosis::{Diagnosis, Member, State, Verdict, duration, size};
 
 use crate::paint::{Colour, Paint};
 
-const HEADINGS: [&str; 10] = [
+const HEADINGS: [&str; 13] = [
     "node",
     "address",
     "role",
@@ -15,6 +15,9 @@ const HEADINGS: [&str; 10] = [
     "disk free",
     "clock",
     "certificate",
+    "sync",
+    "round trip",
+    "loop",
 ];
 
 pub fn render(diagnosis: &Diagnosis, paint: Paint) -> String {
@@ -96,5 +99,12 @@ fn cells(member: &Member) -> [Option<String>; HEADINGS.len()] {
         member.disk_free_bytes.map(size),
         member.clock_offset_ms.map(|offset| format!("{offset:+} ms")),
         certificate,
+        member.sync_us.map(milliseconds),
+        member.round_trip_us.map(milliseconds),
+        member.loop_percent.map(|percent| format!("{percent}%")),
     ]
+}
+
+fn milliseconds(us: u64) -> String {
+    format!("{:.1} ms", us as f64 / 1000.0)
 }

@@ -3,6 +3,7 @@
 //! Each node gets a thread that is never joined, because a name lookup has no timeout.
 
 use std::io::ErrorKind;
+use std::net::TcpStream;
 use std::sync::mpsc::{self, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -81,9 +82,22 @@ fn timed_out(timeout: Duration) -> Missing {
 fn spawn(place: usize, address: &str, timeout: Duration, sender: &Sender<Arrival>) {
     let (address, sender) = (address.to_owned(), sender.clone());
     thread::spawn(move || {
+        let report = match ask(&address, timeout) {
+            // The node may have died during the request.
+            Err(Missing::Refused(why)) if has_stopped(&address, timeout) => {
+                Err(Missing::Unreachable(format!("{why}, and it now refuses connections")))
+            }
+            report => report,
+        };
         // After the deadline, nobody receives it.
-        let _ = sender.send((place, ask(&address, timeout)));
+        let _ = sender.send((place, report));
     });
+}
+
+fn has_stopped(address: &str, timeout: Duration) -> bool {
+    // A dying process can close its connections before its listener.
+    thread::sleep(timeout / 40);
+    TcpStream::connect(address).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
 }
 
 fn ask(address: &str, timeout: Duration) -> Result<Report, Missing> {

@@ -51,6 +51,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "After a mass expiry, the count includes expired keys not yet removed, as in Redis.",
         ),
     Spec::new("flushall", -1, Write(25, SET_1, flushall))
+        .marked(Trait::Audited)
         .check(check_flushall)
         .group(Group::Server)
         .with(&[Flags::CATEGORY_DANGEROUS, Flags::CATEGORY_KEYSPACE])
@@ -61,6 +62,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .errors("`ERR syntax error`")
         .differs("Memory is freed incrementally with both ASYNC and SYNC."),
     Spec::new("flushdb", -1, Write(49, SET_1, flushdb))
+        .marked(Trait::Audited)
         .check(check_flushall)
         .group(Group::Server)
         .with(&[Flags::CATEGORY_DANGEROUS, Flags::CATEGORY_KEYSPACE])

@@ -14,6 +14,7 @@ use crate::types::{ClusterTime, LeaseId};
 pub(crate) const CODE: u16 = 119;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("swapdb", 3, Write(CODE, SET_3, swap))
+    .marked(Trait::Audited)
     .check(|args| parse(args).map(drop))
     .group(Group::Server)
     .fallback(fallback)

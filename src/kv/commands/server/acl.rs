@@ -25,6 +25,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("acl", -2, Container)
 
 const SUBCOMMANDS: &[Spec] = &[
     Spec::new("acl|setuser", -3, Node)
+        .marked(Trait::Audited)
         .marked(Trait::AwaitsEarlier)
         .changes_users(|_| true)
         .group(Group::Server)
@@ -32,6 +33,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .doc("username [rule ...]", "Create or change a user on all nodes", "`OK`")
         .differs("Replicated. Not allowed in a transaction."),
     Spec::new("acl|deluser", -3, Node)
+        .marked(Trait::Audited)
         .marked(Trait::AwaitsEarlier)
         .changes_users(|_| true)
         .group(Group::Server)

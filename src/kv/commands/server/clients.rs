@@ -29,6 +29,7 @@ pub(in crate::kv) const LIST: Spec = Spec::new("client|list", -2, Node)
     .differs("Covers this node or [all nodes](COMPATIBILITY.md#clients-of-other-nodes). The fields about buffers are 0.");
 
 pub(in crate::kv) const KILL: Spec = Spec::new("client|kill", -3, Node)
+    .marked(Trait::Audited)
     .check(|args| kill(args).map(drop))
     .group(Group::Connection)
     .with(&[Flags::LOCAL, Flags::ADMIN])
@@ -46,6 +47,7 @@ pub(in crate::kv) const KILL: Spec = Spec::new("client|kill", -3, Node)
     .differs("Covers the same nodes as CLIENT LIST. A write already sent may still be applied.");
 
 pub(in crate::kv) const PAUSE: Spec = Spec::new("client|pause", -3, Node)
+    .marked(Trait::Audited)
     .marked(Trait::DelaysLater)
     .check(|args| pause(args).map(drop))
     .group(Group::Connection)
@@ -63,6 +65,8 @@ pub(in crate::kv) const PAUSE: Spec = Spec::new("client|pause", -3, Node)
     );
 
 pub(in crate::kv) const UNPAUSE: Spec = Spec::new("client|unpause", 2, Node)
+    .marked(Trait::Audited)
+    .marked(Trait::Probes)
     .group(Group::Connection)
     .with(&[Flags::LOCAL, Flags::ADMIN])
     .doc("", "Resume processing of clients that were paused", help::OK)

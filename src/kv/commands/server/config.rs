@@ -36,6 +36,7 @@ const SUBCOMMANDS: &[Spec] = &[
              supported. `maxmemory` is the limit in force, as in INFO.",
         ),
     Spec::new("config|set", -4, Node)
+        .marked(Trait::Audited)
         .marked(Trait::AwaitsEarlier)
         .changes_users(|args| args.iter().step_by(2).any(|name| is(name, "requirepass")))
         .check(|args| match args.len() % 2 {
@@ -65,6 +66,7 @@ const SUBCOMMANDS: &[Spec] = &[
          ](COMPATIBILITY.md#keyspace-events) `notify-keyspace-events`.",
         ),
     Spec::new("config|resetstat", 2, Node)
+        .marked(Trait::Audited)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc("", "Reset the INFO stats counters and raft_longest_turn_us", help::OK)
@@ -80,6 +82,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .errors("`ERR node.toml is never written by the server: ...`")
         .differs("Always fails."),
     Spec::new("config|reload", 2, Node)
+        .marked(Trait::Audited)
         .marked(Trait::AwaitsEarlier)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])

@@ -218,15 +218,16 @@ const RAFT_SUBCOMMANDS: &[Spec] = &[
         .errors("`CLUSTERDOWN ...`, `LOADING ...`, `MISCONF ...` or `OOM ...`, with the reason.")
         .own(),
     Spec::new("raft|report", 3, Node)
+        .marked(Trait::Probes)
         .marked(Trait::AwaitsEarlier)
         .marked(Trait::ShowsTotals)
         .group(Group::Raft)
         .with(&[Flags::LOCAL])
         .doc(
-            "METRICS | STATS | STATUS | CLUSTER | NODE",
+            "METRICS | STATS | STATUS | CLUSTER | HISTORY | NODE",
             "Get this node's metrics or state",
-            "The body of the HTTP route `/metrics`, `/stats`, `/status` or `/cluster/info`. \
-             `NODE` is the input of `rkv-cli status`.",
+            "The body of the HTTP route `/metrics`, `/stats`, `/status`, `/cluster/info` or \
+             `/history`. `NODE` is the input of `rkv-cli status`.",
         )
         .own(),
     Spec::new("raft|snapshot", 2, Node)
@@ -241,6 +242,7 @@ const RAFT_SUBCOMMANDS: &[Spec] = &[
         .errors("`ERR a snapshot at index ... is already in progress`")
         .own(),
     Spec::new("raft|retry", 2, Node)
+        .marked(Trait::Audited)
         .marked(Trait::AwaitsEarlier)
         .group(Group::Raft)
         .with(&[Flags::LOCAL, Flags::CATEGORY_ADMIN, Flags::CATEGORY_DANGEROUS])

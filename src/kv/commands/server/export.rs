@@ -46,9 +46,9 @@ pub(in crate::kv) const BACKED_UP: Spec = Spec::new(
 .marked(Trait::ParsesFirst)
 .newer_form(SET_5, |args| args.get(3).is_some())
 .doc(
-    "unix-time-milliseconds [GAP unix-time-milliseconds]",
-    "Record up to when the continuous backup is complete, and when it last found a gap, for \
-             monitoring; 0 clears both",
+    "unix-time-milliseconds [GAP unix-time-milliseconds] [UNREAD]",
+    "Record up to when the continuous backup is complete, when it last found a gap, and whether it \
+     cannot read its files, for monitoring; 0 clears all",
     help::OK,
 )
 .own()
@@ -68,14 +68,19 @@ fn backed_up(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let time_of = |arg| -> Outcome<u64> {
         Ok(u64::try_from(integer(arg)?).or(Err(CommandError::NotAnInteger))?)
     };
-    let (time, gap) = match call.operands(args)?[1..] {
+    let operands = call.operands(args)?;
+    let is_unread = operands.len() > 2
+        && is(operands[operands.len() - 1], "unread")
+        && call.store().command_set().records_unread_backup();
+    let (time, gap) = match operands[1..operands.len() - usize::from(is_unread)] {
         [time] => (time_of(time)?, None),
         [time, option, gap] if is(option, "gap") => (time_of(time)?, Some(time_of(gap)?)),
         _ => return Err(SYNTAX),
     };
     call.require_store()?;
     let gap = gap.or(call.store().backup_gap_time()).filter(|gap| *gap > 0);
-    let record: Vec<u8> = [time].into_iter().chain(gap).flat_map(u64::to_le_bytes).collect();
+    let times = [time].into_iter().chain(gap).flat_map(u64::to_le_bytes);
+    let record: Vec<u8> = times.chain(is_unread.then_some(1)).collect();
     call.store_mut().set_internal(BACKUP, b"", (time > 0).then_some(&record));
     Ok(Reply::OK)
 }

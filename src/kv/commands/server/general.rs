@@ -58,6 +58,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .tips(&["request_policy:all_shards", "response_policy:agg_min"])
         .differs("An acknowledged write is already on disk, so the first number is always 1."),
     Spec::new("auth", -2, Node)
+        .marked(Trait::Probes)
         .marked(Trait::AwaitsEarlier)
         .credentials(auth_credentials)
         .check(check_auth)
@@ -81,6 +82,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .since("6.2.0")
         .differs("Also cancels watches, subscriptions and tracking."),
     Spec::new("shutdown", -1, Node)
+        .marked(Trait::Audited)
         .marked(Trait::IgnoresStore)
         .marked(Trait::NotInTransactions)
         .check(check_shutdown)
@@ -143,6 +145,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .errors("`ERR a snapshot at index ... is already in progress`")
         .differs("Like SAVE, but replies immediately."),
     Spec::new("debug", -2, Node)
+        .marked(Trait::Audited)
         .marked(Trait::DelaysLater)
         .marked(Trait::NotInTransactions)
         .group(Group::Server)
@@ -214,6 +217,7 @@ const SLOWLOG_SUBCOMMANDS: &[Spec] = &[
         .tips(&["request_policy:all_nodes", "response_policy:agg_sum", "nondeterministic_output"])
         .differs(help::PER_NODE),
     Spec::new("slowlog|reset", 2, Node)
+        .marked(Trait::Audited)
         .marked(Trait::InScripts)
         .group(Group::Server)
         .with(&[Flags::LOADING, Flags::STALE, Flags::ADMIN])
@@ -240,6 +244,7 @@ const FUNCTION_SUBCOMMANDS: &[Spec] = &[
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
         .differs("It waits for a running function, so `running_script` is always nil."),
     Spec::new("function|kill", 2, Node)
+        .marked(Trait::Audited)
         .marked(Trait::AwaitsEarlier)
         .marked(Trait::IgnoresStore)
         .group(Group::Scripting)
@@ -255,6 +260,7 @@ const SCRIPT_SUBCOMMANDS: &[Spec] = &[
     script::EXISTS,
     script::FLUSH,
     Spec::new("script|kill", 2, Node)
+        .marked(Trait::Audited)
         .marked(Trait::AwaitsEarlier)
         .marked(Trait::IgnoresStore)
         .group(Group::Scripting)

@@ -10,6 +10,7 @@ use crate::proto::reply::escape_echo;
 use crate::types::ServerId;
 
 pub(in crate::kv) const ADD: Spec = Spec::new("raft|add", -3, Node)
+    .marked(Trait::Audited)
     .marked(Trait::IgnoresStore)
     .marked(Trait::NotInTransactions)
     .marked(Trait::ChangesMembership)
@@ -25,6 +26,7 @@ pub(in crate::kv) const ADD: Spec = Spec::new("raft|add", -3, Node)
     .own();
 
 pub(in crate::kv) const REMOVE: Spec = Spec::new("raft|remove", -3, Node)
+    .marked(Trait::Audited)
     .marked(Trait::IgnoresStore)
     .marked(Trait::NotInTransactions)
     .marked(Trait::ChangesMembership)
@@ -41,6 +43,7 @@ pub(in crate::kv) const REMOVE: Spec = Spec::new("raft|remove", -3, Node)
     .own();
 
 pub(in crate::kv) const PROMOTE: Spec = Spec::new("raft|promote", -3, Node)
+    .marked(Trait::Audited)
     .marked(Trait::IgnoresStore)
     .marked(Trait::NotInTransactions)
     .marked(Trait::ChangesMembership)
@@ -60,6 +63,7 @@ pub(in crate::kv) const PROMOTE: Spec = Spec::new("raft|promote", -3, Node)
     );
 
 pub(in crate::kv) const REPLACE: Spec = Spec::new("raft|replace", -6, Node)
+    .marked(Trait::Audited)
     .marked(Trait::IgnoresStore)
     .marked(Trait::NotInTransactions)
     .marked(Trait::ChangesMembership)
@@ -79,6 +83,7 @@ pub(in crate::kv) const REPLACE: Spec = Spec::new("raft|replace", -6, Node)
     );
 
 pub(in crate::kv) const MOVE: Spec = Spec::new("raft|move", -5, Node)
+    .marked(Trait::Audited)
     .marked(Trait::IgnoresStore)
     .marked(Trait::NotInTransactions)
     .marked(Trait::ChangesMembership)
@@ -94,6 +99,7 @@ pub(in crate::kv) const MOVE: Spec = Spec::new("raft|move", -5, Node)
     .own();
 
 pub(in crate::kv) const TRANSFER: Spec = Spec::new("raft|transfer", -2, Node)
+    .marked(Trait::Audited)
     .marked(Trait::IgnoresStore)
     .marked(Trait::NotInTransactions)
     .marked(Trait::ChangesMembership)

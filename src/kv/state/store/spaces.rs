@@ -176,7 +176,13 @@ impl Store {
     /// The Unix time in milliseconds at which a continuous backup last found a gap.
     pub(crate) fn backup_gap_time(&self) -> Option<u64> {
         let record = self.records.get(&scope::prefix(scope::BACKUP)).filter(|_| self.has_spaces());
-        record?.value.get(8..)?.try_into().ok().map(u64::from_le_bytes)
+        record?.value.get(8..)?.first_chunk().copied().map(u64::from_le_bytes)
+    }
+
+    /// Whether that backup cannot read its files. One byte then follows the times.
+    pub(crate) fn is_backup_unread(&self) -> bool {
+        let record = self.records.get(&scope::prefix(scope::BACKUP)).filter(|_| self.has_spaces());
+        record.is_some_and(|record| record.value.len() % 8 == 1)
     }
 
     /// The replicated `notify-keyspace-events`, and the revision at which it was set.

@@ -63,6 +63,10 @@ pub struct Pending {
     /// Whether it timed out, and its clients were told that the outcome is unknown.
     pub is_given_up: bool,
     pub is_script: bool,
+    /// How long that script has run on the leader, if that was long.
+    pub script_time: Duration,
+    /// The origins that have been answered early. The batch may still run.
+    answered: Vec<Origin>,
     pub upload: Option<u64>,
     /// The bytes in flight once it was sent, its own included.
     in_flight_bytes: usize,
@@ -122,6 +126,19 @@ impl Gateway {
     /// Its ID, once this node has applied the entry that admitted it.
     pub fn id(&self) -> Option<GatewayId> {
         self.id
+    }
+
+    /// The oldest unapplied batch that may have a script. Only the last step of an upload has a client.
+    pub fn oldest_script(&self) -> Option<&Pending> {
+        self.pending
+            .iter()
+            .find(|it| it.is_script || it.upload.is_some() && it.client_at(0).is_some())
+    }
+
+    pub fn set_script_time(&mut self, seq: BatchSeq, time: Duration) {
+        if let Some(pending) = self.pending.iter_mut().find(|pending| pending.seq == seq) {
+            pending.script_time = time;
+        }
     }
 
     /// Adopts the ID, if any, that an applied membership or a snapshot gives this gateway.
@@ -368,6 +385,8 @@ impl Gateway {
             reads,
             since,
             is_given_up: false,
+            script_time: Duration::ZERO,
+            answered: Vec::new(),
             in_flight_bytes: self.pending_bytes + next_bytes,
             is_script,
             upload,
@@ -564,6 +583,11 @@ impl Pending {
         self.payload.len() + self.reads.bytes()
     }
 
+    /// The client that has sent one of its commands.
+    pub fn client_at(&self, position: usize) -> Option<ClientId> {
+        Some(self.origins.get(position).or(self.answered.get(position))?.client)
+    }
+
     fn give_up(&mut self, timeout: Duration, clients: &mut Clients, effects: &mut Vec<Effect>) {
         reached(Mark::BatchEmptied);
         self.is_given_up = true;
@@ -590,6 +614,8 @@ impl Pending {
         }
         for origin in std::mem::take(&mut self.origins) {
             clients.write_done(origin.client);
+            clients.remember_sender(origin.client);
+            self.answered.push(origin);
             clients.answer(origin, write.clone(), effects);
         }
     }

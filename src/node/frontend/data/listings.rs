@@ -9,11 +9,14 @@ use bytes::Bytes;
 use crate::kv::commands::data::scan;
 use crate::kv::dispatch::{Task, during, sizes};
 use crate::kv::state::store::Store;
+use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
+use crate::node::telemetry::slowlog::note_costly_read;
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
+use crate::types::Instant;
 
 /// A KEYS command in progress.
 #[derive(Debug)]
@@ -25,6 +28,8 @@ struct Listing {
     from: Box<[u8]>,
     count: usize,
     encoded: Vec<u8>,
+    /// When its first slice began.
+    since: Option<Instant>,
 }
 
 /// All KEYS commands in progress, in round-robin order.
@@ -55,6 +60,7 @@ impl Listings {
             from,
             count: 0,
             encoded: Vec::new(),
+            since: None,
         });
         None
     }
@@ -65,17 +71,29 @@ impl Listings {
     }
 
     /// Advances the next listing by one slice.
-    pub fn advance(&mut self, store: &Store, clients: &mut Clients, effects: &mut Vec<Effect>) {
+    pub fn advance(
+        &mut self,
+        store: &Store,
+        now: Instant,
+        clients: &mut Clients,
+        effects: &mut Vec<Effect>,
+    ) {
         let Some(mut listing) = self.running.pop_front() else {
             return;
         };
         if !clients.awaits(listing.origin) {
             return;
         }
+        let took = now.since(*listing.since.get_or_insert(now));
         let Listing { origin, encoded_args, from, encoded, .. } = &mut listing;
         let args = Args::new(2, encoded_args);
         let list = || scan::list_slice(store, args.get(1).unwrap_or_default(), from, encoded);
         let slice = during(Task::Serve(args), || store.within(origin.scope, list));
+        if slice.next.is_none()
+            && let Ok(command) = TABLE.named(args)
+        {
+            note_costly_read(clients, *origin, command, args, took);
+        }
         listing.count += slice.count;
         let max_bytes = store.sizes().reply_bytes(limits::CLIENT_OUTPUT_BYTES);
         if listing.encoded.len() > max_bytes {

@@ -4,6 +4,7 @@
 //! overlapping reads could starve writes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::kv::acl::User;
 use crate::kv::dispatch::Spec;
@@ -15,6 +16,7 @@ use crate::node::backend::Backend;
 use crate::node::clients::Origin;
 use crate::node::effect::Effect;
 use crate::node::subscriptions::Reachable;
+use crate::node::telemetry::slowlog::note_costly_read;
 use crate::proto::args::Args;
 use crate::types::Instant;
 
@@ -26,6 +28,9 @@ pub struct LongRead {
     encoded_args: Vec<u8>,
     resume: Resume,
     user: Option<Arc<User>>,
+    first_slice: Duration,
+    /// When its second slice began.
+    since: Option<Instant>,
 }
 
 impl LongRead {
@@ -35,6 +40,7 @@ impl LongRead {
         args: Args<'_>,
         resume: Resume,
         user: Option<Arc<User>>,
+        first_slice: Duration,
     ) -> LongRead {
         LongRead {
             origin,
@@ -43,6 +49,8 @@ impl LongRead {
             encoded_args: args.encoded().to_vec(),
             resume,
             user,
+            first_slice,
+            since: None,
         }
     }
 
@@ -62,6 +70,7 @@ impl LongRead {
                 false => return None,
             }
         }
+        let took = self.first_slice + now.since(*self.since.get_or_insert(now));
         let context = backend.replica.read_context(now, rng);
         let until = context.store.work().until(backend.config.limits.turn_work);
         let args = Args::new(self.count, &self.encoded_args);
@@ -74,6 +83,7 @@ impl LongRead {
         let Some(reply) = context.store.within(self.origin.scope, run) else { return Some(self) };
         let reads = context.store.scripts.reads.take();
         backend.subscriptions.trackers_mut().note_script_reads(self.origin.client, reads);
+        note_costly_read(&mut backend.clients, self.origin, self.spec, args, took);
         backend.clients.answer_read(self.origin, self.spec, reply, effects);
         None
     }

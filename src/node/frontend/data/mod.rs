@@ -108,6 +108,10 @@ impl DataPath {
         self.long_read.is_some()
     }
 
+    pub fn long_reader(&self) -> Option<ClientId> {
+        self.long_read.as_ref().map(|read| read.origin.client)
+    }
+
     /// Whether a long read or a half-applied command keeps other commands away from the store.
     #[inline]
     pub fn is_store_busy(&self, backend: &Backend) -> bool {
@@ -484,7 +488,12 @@ impl DataPath {
 
     /// Runs the next slice of one `KEYS` command, if there is one.
     #[inline]
-    pub fn advance_listings(&mut self, backend: &mut Backend, effects: &mut Vec<Effect>) {
+    pub fn advance_listings(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) {
         if self.listings.is_empty() || self.is_store_busy(backend) {
             return;
         }
@@ -494,7 +503,7 @@ impl DataPath {
                 backend.clients.answer(origin, loading(percent), effects);
             }
         }
-        self.listings.advance(backend.replica.store(), &mut backend.clients, effects);
+        self.listings.advance(backend.replica.store(), now, &mut backend.clients, effects);
     }
 
     /// Refuses every read that takes several turns, because the node is stopping.

@@ -24,7 +24,7 @@ use crate::node::contacts::Contacts;
 use crate::node::effect::Effect;
 use crate::node::subscriptions::{Reachable, Subscriptions};
 use crate::node::telemetry::latencies::Took;
-use crate::node::telemetry::slowlog::Slowlog;
+use crate::node::telemetry::slowlog::{Slowlog, note_costly_read};
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, ClusterTime};
@@ -239,7 +239,7 @@ impl Responder<'_> {
             true => self.listings.begin(origin, args),
             false => {
                 let (until, mut resume) = (context.store.work().until(self.slice_work), None);
-                let before = context.store.lookups();
+                let (before, start) = (store.lookups(), store.work().until(0));
                 store.scripts.begin_command(&self.script_settings);
                 let audience =
                     Reachable { subscriptions: self.subscriptions, contacts: self.contacts };
@@ -248,6 +248,10 @@ impl Responder<'_> {
                     .with_audience(&audience);
                 let reply = store.within(origin.scope, || executor.run(command, args, &mut resume));
                 self.clients.stats.count_lookups(before, context.store.lookups());
+                let took = store.work().costly_time(start);
+                if let Some(took) = took.filter(|_| reply.is_some()) {
+                    note_costly_read(self.clients, origin, command, args, took);
+                }
                 if reply.is_none() {
                     let earlier = self.long_read.replace(LongRead::new(
                         origin,
@@ -255,6 +259,7 @@ impl Responder<'_> {
                         args,
                         resume,
                         user.cloned(),
+                        took.unwrap_or_default(),
                     ));
                     assert!(earlier.is_none(), "no read starts during a long one");
                 } else if origin.scope.tracks_reads {

@@ -33,12 +33,13 @@ use crate::node::replica::{BatchObserver, Executed, Replica};
 use crate::node::replies::{not_executed, refusal};
 use crate::node::subscriptions::Reachable;
 use crate::node::telemetry::latencies::{Latencies, Took};
+use crate::node::telemetry::slowlog::shortened;
 use crate::proto::batch::{ACL_CODE, Batch, BatchCommand, BatchStatus};
 use crate::proto::message::{GatewayId, GrowthRefusal, Message};
 use crate::proto::snapshot::SnapshotHeader;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::{Mark, reached};
-use crate::types::{ClusterTime, Identity, Instant, LogIndex, ServerId};
+use crate::types::{ClientId, ClusterTime, Identity, Instant, LogIndex, ServerId};
 
 /// A batch from this node's clients that is being applied.
 #[derive(Debug)]
@@ -50,6 +51,10 @@ pub struct OwnBatch {
     uploaded: Option<Uploaded>,
     /// The reply of its script, if the log omits it.
     unlogged_reply: Option<Bytes>,
+    /// The time and the work count at which its current command began.
+    began: (Instant, Until),
+    /// The positions of the commands that have themselves taken long, with their times.
+    costly: Vec<(usize, Duration)>,
 }
 
 impl OwnBatch {
@@ -74,20 +79,37 @@ struct Answering<'a> {
 
 impl BatchObserver for Answering<'_> {
     fn before(&mut self, replica: &Replica, position: usize) -> bool {
-        let OwnBatch { pending: Pending { reads, .. }, next_read, .. } = self.own;
-        if !reads.is_due(*next_read, position) {
-            return true;
+        let OwnBatch { pending: Pending { reads, .. }, next_read, began, .. } = self.own;
+        if reads.is_due(*next_read, position) {
+            let context = replica.read_context(self.now, self.rng);
+            *next_read = reads.release(
+                *next_read,
+                position,
+                self.until,
+                &context,
+                &mut self.responder,
+                None,
+            );
+            if reads.is_due(*next_read, position) || self.responder.long_read.is_some() {
+                return false;
+            }
         }
-        let context = replica.read_context(self.now, self.rng);
-        *next_read =
-            reads.release(*next_read, position, self.until, &context, &mut self.responder, None);
-        !reads.is_due(*next_read, position) && self.responder.long_read.is_none()
+        if !replica.machine().is_mid_command() {
+            *began = (self.now, replica.store().work().until(0));
+        }
+        true
     }
 
     fn after(&mut self, replica: &Replica, executed: Executed<'_>) {
         let Executed { position, command, before, mut reply } = executed;
         let Responder { clients, subscriptions, contacts, effects, .. } = &mut self.responder;
         let sent = logged::sent(command);
+        if let Some(time) = replica.store().work().costly_time(self.own.began.1) {
+            self.own.costly.push((position, time.max(self.now.since(self.own.began.0))));
+        }
+        if !replica.store().scripts.admin_calls.borrow().is_empty() {
+            audit_calls(replica, clients, self.own.pending.client_at(position), sent);
+        }
         // A batch that timed out has no origins left: its clients already received INDOUBT.
         let Some(&origin) = self.own.pending.origins.get(position) else { return };
         restore_reply(&mut reply, self.own.unlogged_reply.as_ref());
@@ -278,7 +300,14 @@ impl DataPath {
                     .upload
                     .and_then(|_| backend.replica.machine().uploaded(batch.commands().next()?));
                 let unlogged_reply = backend.replica.unlogged_reply();
-                self.own_batch = Some(OwnBatch { pending, next_read: 0, uploaded, unlogged_reply });
+                self.own_batch = Some(OwnBatch {
+                    pending,
+                    next_read: 0,
+                    began: Default::default(),
+                    costly: Vec::new(),
+                    uploaded,
+                    unlogged_reply,
+                });
                 true
             }
             Verdict::Apply => !(is_on(Mutation::LosesForeignWrite) && backend.replica.id().0 == 1),
@@ -315,6 +344,26 @@ impl DataPath {
         if let Some((_, epoch, seq)) = header.gateways.iter().find(|(id, ..)| Some(*id) == own) {
             self.gateway.overtaken(*epoch, *seq, clients, effects);
         }
+    }
+}
+
+/// Logs the administrative commands that have run inside `sent`.
+#[cold]
+fn audit_calls(
+    replica: &Replica,
+    clients: &mut Clients,
+    client: Option<ClientId>,
+    sent: BatchCommand<'_>,
+) {
+    let calls = replica.store().scripts.admin_calls.take();
+    // A command that only a wrapper encloses is logged with its reply.
+    let outer = TABLE.by_code(sent.code).filter(|outer| !outer.has(Trait::Audited));
+    let Some((outer, client)) = outer.zip(client) else { return };
+    let via = if outer.has(Trait::RunsScript) { "script" } else { "transaction" };
+    for call in calls {
+        let spec = TABLE.by_code(call.code).expect("it has run");
+        clients.audit_nested((client, call.database), via, (spec, call.args()), &call.reply);
+        clients.audit.count_omitted(spec.name, call.omitted);
     }
 }
 
@@ -386,7 +435,11 @@ fn begin_own(
 
 /// Records the latency of a fully answered batch, and updates its clients.
 fn end_own(backend: &mut Backend, now: Instant, index: LogIndex, batch: Batch<'_>, own: OwnBatch) {
-    let Pending { payload, origins, reads, since, is_script, .. } = own.pending;
+    let Pending { payload, origins, reads, since, is_script, script_time, .. } = own.pending;
+    let mut costly = own.costly;
+    if !script_time.is_zero() {
+        costly = vec![(0, script_time + costly.first().map_or(Duration::ZERO, |(_, time)| *time))];
+    }
     if is_script
         && let Some(client) = origins.first().and_then(|origin| backend.clients.find(origin.client))
     {
@@ -397,7 +450,7 @@ fn end_own(backend: &mut Backend, now: Instant, index: LogIndex, batch: Batch<'_
     let sent = (is_script && !batch.is_empty()).then(|| Batch::decode_again(&payload)).flatten();
     let batch = sent.unwrap_or(batch);
     let commands = batch.commands().map(|it| own.uploaded.as_ref().map_or(it, Uploaded::command));
-    note_slow_batch(backend, took, estimate, commands, &origins);
+    note_slow_batch(backend, took, estimate, commands, &origins, costly);
     let slowlog = backend.telemetry.slowlog();
     reads.note_time(took, estimate, &mut backend.clients, slowlog);
     for origin in origins.iter().copied().chain(reads.origins()) {
@@ -405,25 +458,38 @@ fn end_own(backend: &mut Backend, now: Instant, index: LogIndex, batch: Batch<'_
     }
 }
 
-/// Adds a batch's commands to the slow log if the batch was slow.
+/// Adds a slow batch to the slow log: the commands that caused the delay, or else all of them.
 fn note_slow_batch<'a>(
     backend: &mut Backend,
     took: Duration,
     at: ClusterTime,
     commands: impl Iterator<Item = BatchCommand<'a>>,
     origins: &[Origin],
+    mut costly: Vec<(usize, Duration)>,
 ) {
     let slowlog = backend.telemetry.slowlog();
-    if !slowlog.is_slow(took) {
+    costly.retain(|(_, time)| slowlog.is_cause(*time));
+    if !slowlog.is_slow(took) && costly.is_empty() {
         return;
     }
-    let passed = slowlog.note_all(at, took, origins.len());
-    for (command, origin) in commands.zip(origins).skip(passed) {
+    let passed =
+        costly.first().map_or_else(|| slowlog.note_all(at, took, origins.len()), |it| it.0);
+    for (position, (command, origin)) in commands.zip(origins).enumerate().skip(passed) {
         let sent = logged::sent(command);
         let Some(command) = TABLE.by_code(sent.code).filter(|_| sent.code != ACL_CODE) else {
             continue;
         };
-        slowlog.note(at, took, *origin, (command, sent.args), &mut backend.clients);
+        if costly.is_empty() {
+            slowlog.note(at, took, *origin, (command, sent.args), &backend.clients);
+        } else if let Some((_, time)) = costly.iter().find(|(at, _)| *at == position) {
+            slowlog.note_cause(
+                at,
+                took.max(*time),
+                *origin,
+                shortened(command, sent.args),
+                &backend.clients,
+            );
+        }
     }
 }
 

@@ -44,14 +44,16 @@ pub fn list(backend: &Backend, now: Instant, list: &List) -> Reply {
     let there = backend.clients.iter_with_ids().filter(|(_, client)| !client.is_cut_off());
     let mut clients: Vec<(ClientId, &Client)> = there.filter(is_listed).collect();
     clients.sort_by_key(|(_, client)| client.info.id);
-    let line = |(id, client): &(ClientId, &Client)| client_line(backend, *id, client, now);
+    let line = |(id, client): &(ClientId, &Client)| client_line(backend, *id, client, now, true);
     let lines: String = clients.iter().map(line).collect();
     Reply::Text(Bytes::from(lines))
 }
 
 fn info(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     let own = call.backend.clients.get(call.id);
-    let line = own.map(|client| client_line(call.backend, call.id, client, call.now));
+    // Older versions of go-redis reject a field that they do not know.
+    let has_totals = own.is_some_and(|it| !it.settings.library_name.starts_with("go-redis"));
+    let line = own.map(|client| client_line(call.backend, call.id, client, call.now, has_totals));
     Ok(Reply::Text(Bytes::from(line.unwrap_or_default())))
 }
 
@@ -124,6 +126,7 @@ pub fn kill(
 fn pause(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let (ms, paused) = clients::pause(args)?;
     call.waits.pause.begin(&mut call.waits.timers, call.now, ms, paused);
+    call.waits.pause.sender = call.backend.clients.sender(call.id);
     Ok(Reply::OK)
 }
 

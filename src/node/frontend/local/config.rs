@@ -111,6 +111,7 @@ fn with_parameters(
 
 fn reset_statistics(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     call.backend.telemetry.reset_stats();
+    call.backend.replica.store().scripts.times.borrow_mut().totals.clear();
     let store = call.backend.replica.store();
     call.backend.clients.stats.reset(store.expired(), store.cache.evicted);
     Ok(Reply::OK)

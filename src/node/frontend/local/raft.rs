@@ -5,11 +5,14 @@ use bytes::Bytes;
 use super::{Handlers, LATER, NodeCall};
 use crate::diagnosis::{CONTRADICTED, Report};
 use crate::kv::dispatch::Outcome;
+use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::backend::health::Impairment;
 use crate::node::backend::{Backend, notes};
 use crate::node::effect::Effect;
 use crate::node::frontend::data::DataPath;
+use crate::node::frontend::waiting::Waits;
+use crate::node::frontend::{Frontend, access, blockers};
 use crate::node::replies::{DRAINING, left_behind, loading, refusal};
 use crate::node::snapshots::log_export;
 use crate::node::telemetry::metrics::Metrics;
@@ -40,12 +43,23 @@ pub const HANDLERS: Handlers = &[
 
 fn render_report(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let (metrics, peers) = (call.metrics(), &call.backend.telemetry.peer_reports);
-    let own = || own_report(call.data, call.backend, call.now, &metrics);
-    Ok(report::render(&metrics, args.get(2).unwrap_or_default(), own, (peers, call.now)))
+    let list = TABLE.find(b"client|list").expect("it is declared");
+    let client = call.backend.clients.get(call.id);
+    let shows_clients =
+        client.is_some_and(|it| access::check(call.backend, it, (list, args)).is_ok());
+    let own = || own_report(call.data, call.waits, call.backend, call.now, &metrics);
+    Ok(report::render(
+        &metrics,
+        args.get(2).unwrap_or_default(),
+        own,
+        (peers, call.now),
+        shows_clients,
+    ))
 }
 
 fn own_report(
     data: &DataPath,
+    waits: &Waits,
     backend: &Backend,
     now: Instant,
     metrics: &Metrics<'_>,
@@ -53,12 +67,18 @@ fn own_report(
     // A node that is behind may not have the cluster's users yet.
     let is_current = backend.auth.knows_users() && metrics.raft.is_available;
     let is_open = backend.auth.is_open(&backend.config, backend.replica.store().users());
-    let report = report::node(metrics, &health(data, backend, now))?;
+    let mut report = report::node(metrics, &health(data, backend, now))?;
+    report.blockers = blockers::find(data, waits, backend, now);
     Ok(report.with_security(is_current.then_some(is_open), backend.telemetry.trust.clone()))
 }
 
 /// Sends this node's report to the members that it can reach, for their dashboards.
-pub fn share_report(data: &DataPath, backend: &Backend, now: Instant, effects: &mut Vec<Effect>) {
+pub fn share_report(
+    Frontend { data, waits, .. }: &Frontend,
+    backend: &Backend,
+    now: Instant,
+    effects: &mut Vec<Effect>,
+) {
     let own = backend.replica.id();
     let members = backend.replica.raft().membership().members().iter().map(|member| member.id);
     let peers: Vec<_> = members.filter(|id| *id != own && backend.is_reachable(*id)).collect();
@@ -66,7 +86,7 @@ pub fn share_report(data: &DataPath, backend: &Backend, now: Instant, effects: &
         return;
     }
     let metrics = backend.metrics_from_totals(now);
-    let Ok(report) = own_report(data, backend, now, &metrics) else { return };
+    let Ok(report) = own_report(data, waits, backend, now, &metrics) else { return };
     let report = serde_json::to_vec(&report).expect("a report has only string keys");
     // A peer closes the connection if a note, with its name and lengths, is too long.
     if report.len() + 64 <= limits::ADMIN_BYTES {

@@ -116,6 +116,7 @@ fn debug(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
         Debug::Sleep(ms) => {
             let (origin, Waits { pause, progress, timers, .. }) = (call.slot()?, &mut *call.waits);
             pause.begin(timers, call.now, ms, Paused::All);
+            pause.sender = call.backend.clients.sender(call.id);
             let until = call.now.after(Duration::from_millis(ms));
             progress.begin_sleep(timers, call.backend, origin, until);
             LATER

@@ -15,7 +15,7 @@
 use super::{Handlers, LATER, NodeCall};
 use crate::kv::commands::data::mirror;
 use crate::kv::dispatch::logged::{Composite, Effect, Logged, Watched};
-use crate::kv::dispatch::{Outcome, Task, during};
+use crate::kv::dispatch::{Outcome, Task, Trait, during};
 use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
 use crate::limits;
@@ -235,6 +235,16 @@ fn build_composite(
             Ok(spec) => during(Task::Serve(args), || call.run(spec, args))
                 .expect("no reply can come later without a slot"),
         };
+        if let Ok(spec) = command
+            && spec.has(Trait::Audited)
+        {
+            call.backend.clients.audit_nested(
+                (call.id, scope.database),
+                "transaction",
+                (spec, args),
+                &reply,
+            );
+        }
         encoded.clear();
         reply.encode(call.client().protocol, &mut encoded);
         call.backend.replica.store().work().add(encoded.len());

@@ -3,30 +3,39 @@
 use std::time::Duration;
 
 use super::{Timer, Timers};
+use crate::diagnosis::{ClientPause, Sender};
 use crate::kv::commands::server::clients::Paused;
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::frontend::client_list::charge_client_scan;
 use crate::types::Instant;
 
-/// The end and the mode of the current pause, if there is one.
 #[derive(Default, Debug)]
-pub struct Pause(Option<(Instant, Paused)>);
+pub struct Pause {
+    /// The end and the mode of the current pause, if there is one.
+    current: Option<(Instant, Paused)>,
+    since: Instant,
+    /// The last client that has asked for it.
+    pub sender: Option<Sender>,
+}
 
 impl Pause {
     /// Pauses clients for `ms` milliseconds. It never shortens or narrows a current pause.
     pub fn begin(&mut self, timers: &mut Timers, now: Instant, ms: u64, paused: Paused) {
         let until = now.after(Duration::from_millis(ms.min(limits::PAUSE_MS_MAX)));
-        let (until, paused) = match self.0 {
+        let (until, paused) = match self.current {
             Some((before, mode)) if before > now => (until.max(before), paused.max(mode)),
-            _ => (until, paused),
+            _ => {
+                self.since = now;
+                (until, paused)
+            }
         };
-        self.0 = Some((until, paused));
+        self.current = Some((until, paused));
         timers.set(Timer::Pause, until);
     }
 
     pub fn end(&mut self, timers: &mut Timers, backend: &mut Backend) {
-        self.0 = None;
+        self.current = None;
         timers.stop(&Timer::Pause);
         charge_client_scan(backend);
         backend.clients.end_pause();
@@ -34,16 +43,27 @@ impl Pause {
 
     /// Makes a current pause permanent, because the node is stopping.
     pub fn make_permanent(&mut self, timers: &mut Timers, now: Instant) {
-        if let Some((until, _)) = self.0.as_mut().filter(|(until, _)| *until > now) {
+        if let Some((until, _)) = self.current.as_mut().filter(|(until, _)| *until > now) {
             *until = Instant::NEVER;
             timers.stop(&Timer::Pause);
         }
     }
 
+    pub fn describe(&self, now: Instant) -> Option<ClientPause> {
+        let (until, mode) =
+            self.current.filter(|(until, _)| now < *until && *until < Instant::NEVER)?;
+        Some(ClientPause {
+            holds_reads: mode == Paused::All,
+            age_seconds: now.since(self.since).as_secs(),
+            left_seconds: until.since(now).as_secs(),
+            sender: self.sender.clone(),
+        })
+    }
+
     /// Whether commands must wait for the pause to end.
     #[inline]
     pub fn holds(&self, now: Instant, has_write: bool) -> bool {
-        self.0.is_some_and(|(until, mode)| now < until && (mode == Paused::All || has_write))
+        self.current.is_some_and(|(until, mode)| now < until && (mode == Paused::All || has_write))
     }
 }
 
