@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::members::{Cluster, is_lack_of_space};
 use super::report::Report;
-use super::{AWAIT_PAGES, Findings, JOIN_MISSING, duration, join_remedy, nodes, size};
+use super::{AWAIT_PAGES, Findings, JOIN_MISSING, duration, join_remedy, nodes, quoted, size};
 use crate::proto::trust::Trust;
 
 /// A node that is too old to report its need must have this much free beyond twice its data.
@@ -337,6 +337,19 @@ fn changes(cluster: &Cluster<'_>, found: &mut Findings) {
         let action =
             format!("to move it back, {}", cluster.command(&format!("RAFT TRANSFER {id}")));
         found.note("leader_pinned", message, Some(action));
+    }
+    let joiners: BTreeMap<_, _> = cluster.reports().flat_map(|it| &it.joiners).collect();
+    for (id, addresses) in joiners.into_iter().filter(|(id, _)| cluster.view.member(**id).is_none())
+    {
+        let message = format!("node {id} is configured and asks to join, but is not a member");
+        let addresses: Vec<_> = addresses.iter().map(|address| quoted(address)).collect();
+        let command = cluster.command(&format!("RAFT ADD {id} {}", addresses.join(" ")));
+        found.note_on(
+            "awaits_admission",
+            *id,
+            message,
+            format!("add it with {command}, or stop it"),
+        );
     }
     for member in &cluster.view.members {
         if matches!(member.vote.as_str(), "joining" | "leaving") {

@@ -33,6 +33,9 @@ pub const FOREIGN_PEERS: &str = "this node's configured peers belong to another 
 /// The health error of a node that a comparison has named.
 pub const CONTRADICTED: &str = "this node's contents differ from those of the majority";
 
+/// The whole health error of a node that drains.
+pub const DRAINING: &str = "CLUSTERDOWN this node is draining before it stops";
+
 /// The health error of a follower that only needs time.
 pub const LAGGING: &str = "this node's log is behind the leader's";
 

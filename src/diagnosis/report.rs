@@ -93,6 +93,9 @@ pub struct Report {
     pub(crate) is_ca_expiry: bool,
     #[serde(default)]
     pub(crate) is_backup_unread: bool,
+    /// The configured nodes that ask to join, each with its addresses for `RAFT ADD`.
+    #[serde(default)]
+    pub(crate) joiners: BTreeMap<u64, Vec<String>>,
     /// The recent reports of the other members, for an asker that cannot reach them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) relayed: Vec<Report>,

@@ -290,7 +290,8 @@ impl Node {
     }
 
     /// Fails the health check from now on, so that load balancers send new clients elsewhere.
-    pub(crate) fn begin_draining(&mut self) {
+    #[doc(hidden)]
+    pub fn begin_draining(&mut self) {
         self.backend.health.is_draining = true;
     }
 

@@ -50,7 +50,6 @@ pub use panics::Panics;
 pub use queues::Queue;
 pub(crate) use replica::Omitted;
 use replica::{Replica, recovered_command_set, recovered_wall_offset};
-pub(crate) use replies::DRAINING;
 pub(crate) use requests::HttpContext;
 pub use requests::{Request, Requests};
 use shutdown::Stopping;

@@ -12,9 +12,6 @@ use crate::proto::reply::Reply;
 /// A reply that writes nothing.
 pub const SILENCE: Reply = Reply::Encoded(Bytes::new());
 
-/// The health check's error while a node drains.
-pub const DRAINING: &str = "CLUSTERDOWN this node is draining before it stops";
-
 /// The error for a command that timed out and was definitely not executed.
 pub fn not_done(timeout: Duration) -> Reply {
     not_executed(within(timeout, "no leader could be reached"))

@@ -3,7 +3,7 @@
 //! A new link goes to the nearest usable node, and to the leader on a tie. It stays there until the
 //! node fails, or until the nearest node leads and serves lease reads. During an election every node
 //! is unavailable for a moment, and moving would gain nothing, so links leave such a node only once
-//! another has been ready for a while.
+//! another has been ready for a while. A draining node is usable only while no other is.
 //!
 //! The proxy serves one cluster at a time, identified by its lineage. Session IDs and cursors mean
 //! nothing in another.
@@ -16,6 +16,7 @@ use super::Settings;
 use super::io::{Effect, Io, SocketId};
 use super::node::{Condition, Needs, Node, NodeReport, Status};
 use super::wire::Wire;
+use crate::diagnosis::DRAINING;
 use crate::failover::is_endpoint;
 use crate::limits;
 use crate::types::{CommandSet, Instant, Lineage};
@@ -152,7 +153,7 @@ impl Cluster {
     }
 
     fn needs(&self) -> Needs {
-        Needs { history: self.needs_history, haste: self.usable_count() == 0 }
+        Needs { history: self.needs_history, haste: !self.has_ready_node() }
     }
 
     pub fn deadline(&self, settings: &Settings) -> Instant {
@@ -213,8 +214,15 @@ impl Cluster {
         status
     }
 
+    fn has_ready_node(&self) -> bool {
+        self.nodes
+            .iter()
+            .any(|it| it.condition == Condition::Ready && Some(it.lineage) == self.lineage)
+    }
+
     fn is_usable(&self, node: &Node) -> bool {
-        node.condition == Condition::Ready && Some(node.lineage) == self.lineage
+        Some(node.lineage) == self.lineage
+            && (node.condition == Condition::Ready || node.is_draining() && !self.has_ready_node())
     }
 
     /// Adopts the lineage of most ready nodes, at the start or when the cluster has been replaced.
@@ -225,7 +233,10 @@ impl Cluster {
         if self.nodes.iter().any(|node| self.is_usable(node)) {
             return;
         }
-        let ready = self.nodes.iter().filter(|node| node.condition == Condition::Ready);
+        let ready = self
+            .nodes
+            .iter()
+            .filter(|node| node.condition == Condition::Ready || node.is_draining());
         let counted = ready.clone().map(|it| {
             (ready.clone().filter(|other| other.lineage == it.lineage).count(), it.lineage)
         });
@@ -303,6 +314,7 @@ impl Cluster {
         let is_reachable = |node: &Node| node.answers() && Some(node.lineage) == self.lineage;
         match node.condition {
             _ if self.is_usable(node) => Usability::Usable,
+            _ if node.is_contradicted() => Usability::Replaced,
             Condition::Unavailable(_) if is_reachable(node) && !node.is_left_behind => {
                 Usability::Reachable
             }
@@ -323,6 +335,13 @@ impl Cluster {
                 continue;
             }
             match self.problem(node) {
+                None if node.is_draining() => io.log(
+                    Level::Warn,
+                    format!(
+                        "node {} is draining, but is used because no other is ready",
+                        node.address
+                    ),
+                ),
                 None => io.log(Level::Info, format!("node {} is ready", node.address)),
                 Some(problem) => {
                     io.log(Level::Warn, format!("node {} is not used: {problem}", node.address))
@@ -361,7 +380,7 @@ impl Cluster {
     pub fn report(&self) -> Vec<NodeReport> {
         let report = |node: &Node| NodeReport {
             address: node.address.clone(),
-            problem: self.problem(node),
+            problem: self.problem(node).or_else(|| node.is_draining().then(|| DRAINING.to_owned())),
             round_trip: node.round_trip.unwrap_or_default(),
         };
         self.nodes.iter().map(report).collect()

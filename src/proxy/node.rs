@@ -18,6 +18,7 @@ use super::Settings;
 use super::control::{Answered, Control};
 use super::io::{Io, SocketId};
 use super::wire::Wire;
+use crate::diagnosis::{CONTRADICTED, DRAINING};
 use crate::limits;
 use crate::proto::proxy::{CHECKED_LINKS, LinkState};
 use crate::proto::reply_decoder::Value;
@@ -41,7 +42,7 @@ pub(super) enum Condition {
 pub struct NodeReport {
     /// Its client address.
     pub address: String,
-    /// Why the proxy does not use it, or `None` if it does.
+    /// Why the proxy does not use it, or only as a last resort.
     pub problem: Option<String>,
     /// The recent minimum of its round-trip time.
     pub round_trip: Duration,
@@ -62,7 +63,7 @@ pub(super) struct Status {
 pub(super) struct Needs {
     /// A client has subscriptions or watches, and may resume on any node.
     pub history: bool,
-    /// No node is usable, so the end of an outage must be found at once.
+    /// No node is ready, so the end of an outage must be found at once.
     pub haste: bool,
 }
 
@@ -162,6 +163,16 @@ impl Node {
     pub fn has_restarted(&self, link: &Wire, since: Instant) -> bool {
         let processes = self.process.zip(link.nonce);
         processes.is_some_and(|((nonce, seen_at), reached)| nonce != reached && since <= seen_at)
+    }
+
+    /// Whether it serves, but asks clients to leave.
+    pub fn is_draining(&self) -> bool {
+        matches!(&self.condition, Condition::Unavailable(reason) if reason == DRAINING)
+    }
+
+    /// Whether it would answer reads from data that a majority contradicts.
+    pub fn is_contradicted(&self) -> bool {
+        matches!(&self.condition, Condition::Unavailable(reason) if reason.ends_with(CONTRADICTED))
     }
 
     pub fn answers(&self) -> bool {

@@ -4,7 +4,7 @@ use super::batch::{self, Kind};
 use super::conditions::MISSING;
 use super::json::Json;
 use super::response::{Response, TEXT};
-use crate::node::DRAINING;
+use crate::diagnosis::DRAINING;
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::reply_decoder::ReplyDecoder;
 

@@ -34,6 +34,8 @@ pub struct Admission {
     pub unlisted_as_of: LogIndex,
     /// Whether a peer lists this node on another data directory, although its own log has this one.
     pub has_logged_conflict: bool,
+    /// When each configured node that is not a member last sent a handshake without having data.
+    pub joiners: BTreeMap<ServerId, Instant>,
     /// Guests: peers that knew a later membership than this node, with that membership's index.
     pub guests: BTreeMap<ServerId, LogIndex>,
     /// Peers that were sent a liveness probe because a newer process claims their data directory,
@@ -294,6 +296,25 @@ impl Members {
         let members = replica.raft().membership().members().iter();
         let others = members.filter(|it| config.would_bootstrap_alone() && it.id != replica.id());
         others.map(|member| &*member.peer).collect()
+    }
+
+    /// The configured nodes that ask to join, and are not members.
+    pub fn joiners<'a>(
+        &self,
+        config: &'a Settings,
+        replica: &Replica,
+        now: Instant,
+    ) -> Vec<&'a NodeConfig> {
+        let raft = replica.raft();
+        let asks = |id| {
+            self.admission.joiners.get(&id).is_some_and(|at| now.since(*at) < limits::STRAY_LAPSE)
+        };
+        config
+            .cluster
+            .nodes
+            .iter()
+            .filter(|it| raft.membership().member(it.id).is_none() && asks(it.id))
+            .collect()
     }
 
     pub fn log_missing_join(

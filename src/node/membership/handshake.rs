@@ -201,6 +201,9 @@ impl Members {
             && !has_no_membership(replica)
             && !self.wants_peer(config, replica, hello.sender)
         {
+            if hello.is_blank && config.cluster.nodes.iter().any(|node| node.id == hello.sender) {
+                self.admission.joiners.insert(hello.sender, now);
+            }
             let text = format!("server {} is not a member", hello.sender);
             return refused(Refusal::Sender, text);
         }

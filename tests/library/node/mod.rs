@@ -11,6 +11,7 @@ mod eviction;
 mod exactly_once;
 mod fixtures;
 mod hostile_peer;
+mod incidents;
 mod integrity;
 mod lineage;
 mod loading;

@@ -41,6 +41,20 @@ fn a_repeated_watch_keeps_its_database_and_aborts_if_it_is_refused() {
     }
 }
 
+#[test]
+fn the_only_node_in_reach_serves_old_and_new_links_while_it_drains() {
+    let mut network = Network::new();
+    assert_eq!(call(&mut network, "INCR orders"), ":1\r\n");
+    network.server.drain();
+    let until = network.server.now.after(super::network::TIMEOUT);
+    while network.server.now < until {
+        network.tick();
+    }
+    assert_eq!(call(&mut network, "INCR orders"), ":2\r\n");
+    network.reset_links();
+    assert_eq!(call(&mut network, "INCR orders"), ":3\r\n");
+}
+
 /// Leaves a write in doubt, whose copy reaches the node only after the next acknowledged write.
 fn check_late_write(in_between: impl FnOnce(&mut Network)) {
     let mut network = Network::new();

@@ -121,6 +121,10 @@ impl Server {
         state
     }
 
+    pub fn drain(&mut self) {
+        self.node.begin_draining();
+    }
+
     pub fn set_disk_space(&mut self, space: DiskSpace) {
         self.turn(Input::LogRoom { room: space.into() });
         self.tick();

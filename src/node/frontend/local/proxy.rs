@@ -1,7 +1,8 @@
 //! The `PROXY` commands that need no log: a node's status, and the start of a proxied connection.
 
-use super::raft::health;
+use super::raft::ability;
 use super::{Handlers, NodeCall};
+use crate::diagnosis::{CONTRADICTED, DRAINING};
 use crate::kv::commands::server::connection::ReadMode;
 use crate::kv::dispatch::Outcome;
 use crate::kv::error::CommandError;
@@ -31,17 +32,22 @@ fn is_set(args: Args<'_>, position: usize) -> bool {
     args.get(position) == Some(b"1")
 }
 
-/// As for `/readyz`, a node that is only short of memory or disk space is ready.
+/// As for `/readyz`, a node that is only short of memory or disk space is ready. A proxy never
+/// uses a contradicted node, and uses a draining one last, so those reasons come first and last.
 fn status(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let backend = &mut *call.backend;
     backend.subscriptions.keep_history_for(call.id, is_set(args, 2));
-    let verdict = health(call.data, backend, call.now);
+    let verdict = ability(call.data, backend, call.now);
     let is_short_of_space = backend.growth_refusal().is_some_and(|why| verdict == refusal(why));
     let state = match verdict {
+        _ if backend.should_be_avoided() => {
+            Reply::Bulk(format!("CLUSTERDOWN {CONTRADICTED}").into())
+        }
         Reply::Error(why) if !is_short_of_space => Reply::bulk(why.as_bytes()),
         _ if !backend.replica.machine().command_set().has_pooled_sessions() => {
             Reply::Word("outdated")
         }
+        _ if backend.health.is_draining => Reply::Word(DRAINING),
         _ => Reply::Word("ready"),
     };
     let nodes = TABLE.find(b"raft|nodes").expect("it is declared");

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{Handlers, LATER, NodeCall};
-use crate::diagnosis::{CONTRADICTED, Report};
+use crate::diagnosis::{CONTRADICTED, DRAINING, Report};
 use crate::kv::dispatch::Outcome;
 use crate::kv::table::TABLE;
 use crate::limits;
@@ -13,7 +13,7 @@ use crate::node::effect::Effect;
 use crate::node::frontend::data::DataPath;
 use crate::node::frontend::waiting::Waits;
 use crate::node::frontend::{Frontend, access, blockers};
-use crate::node::replies::{DRAINING, left_behind, loading, refusal};
+use crate::node::replies::{left_behind, loading, refusal};
 use crate::node::snapshots::log_export;
 use crate::node::telemetry::metrics::Metrics;
 use crate::node::telemetry::{info, report};
@@ -69,6 +69,10 @@ fn own_report(
     let is_open = backend.auth.is_open(&backend.config, backend.replica.store().users());
     let mut report = report::node(metrics, &health(data, backend, now))?;
     report.blockers = blockers::find(data, waits, backend, now);
+    for node in backend.members.joiners(&backend.config, &backend.replica, now) {
+        let addresses = [&node.peer, &node.client].into_iter().chain(&node.http);
+        report.joiners.insert(node.id.0, addresses.cloned().collect());
+    }
     Ok(report.with_security(is_current.then_some(is_open), backend.telemetry.trust.clone()))
 }
 
@@ -138,13 +142,19 @@ fn export_log(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
 
 /// `RAFT HEALTH`: whether this node can serve a linearizable write now.
 pub(super) fn health(data: &DataPath, backend: &Backend, now: Instant) -> Reply {
+    match backend.health.is_draining {
+        true => backend.unavailable_error().unwrap_or(Reply::Error(DRAINING.into())),
+        false => ability(data, backend, now),
+    }
+}
+
+/// The same without regard to a drain, during which the node still serves.
+pub(super) fn ability(data: &DataPath, backend: &Backend, now: Instant) -> Reply {
     let refused = |text: String| Reply::Error(text.into());
     if let Some(why) = backend.unavailable_error() {
         return why;
     }
-    if backend.health.is_draining {
-        return refused(DRAINING.to_owned());
-    }
+
     match (backend.impairment(now), backend.replica.raft().bootstrap_problem()) {
         (Some(cause @ Impairment::NoLeader), Some(problem)) => {
             return refused(format!("CLUSTERDOWN {cause}: {problem}"));
