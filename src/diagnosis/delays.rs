@@ -46,6 +46,8 @@ pub(crate) struct RunningScript {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ClientPause {
+    /// `CLIENT PAUSE` or `DEBUG SLEEP`.
+    pub command: String,
     pub holds_reads: bool,
     pub age_seconds: u64,
     pub left_seconds: u64,
@@ -123,7 +125,8 @@ fn script(
 fn pause(Report { id, blockers, .. }: &Report, address: &str, found: &mut Findings) {
     let Some(pause) = &blockers.pause else { return };
     let message = format!(
-        "CLIENT PAUSE has held {} on node {id} for {}, and ends in {}; {} sent it",
+        "{} has held {} on node {id} for {}, and ends in {}; {} sent it",
+        pause.command,
         if pause.holds_reads { "all commands" } else { "writes" },
         duration(pause.age_seconds),
         duration(pause.left_seconds),
@@ -145,13 +148,17 @@ fn speed(cluster: &Cluster<'_>, report: &Report, address: &str, found: &mut Find
     let id = report.id;
     let slow_ms = |us: Option<u64>| us.filter(|us| *us >= SLOW_US).map(|us| us / 1000);
     let voters = || cluster.evidence.iter().filter(|it| it.listed.vote != "no");
-    let is_slow = |it: &Report| slow_ms(it.speed.sync_us.max(round_trip_us(cluster, it))).is_some();
+    let is_slow = |it: &Report| {
+        it.is_disk_stalled
+            || !it.is_available
+            || slow_ms(it.speed.sync_us.max(round_trip_us(cluster, it))).is_some()
+    };
     let slow = voters()
         .filter(|it| !it.listed.is_reachable || it.report.as_ref().is_ok_and(|it| is_slow(it)));
     let effect = match 2 * slow.count() >= voters().count() && voters().any(|it| it.listed.id == id)
     {
         true => "all writes are slow, because no majority is fast",
-        false => "writes can commit without this node",
+        false => "a majority is faster, so at most this node's clients wait for that",
     };
     if let Some(ms) = slow_ms(report.speed.sync_us) {
         let action = "on its host, check the disk with `iostat -x 1` (package sysstat), and the \

@@ -336,7 +336,7 @@ impl Node {
                 let pipelines = self.backend.clients.interrupted_pipelines(now, is_held).collect();
                 self.stopping.begin(now, pipelines);
                 self.frontend.stop(now);
-                self.backend.clients.audit.end_period(Instant::NEVER);
+                self.backend.clients.audit.end_period();
                 // The successor must know of the stop before it leads, or it might hand back.
                 self.backend.contacts.notify_soon();
                 self.backend.health.check_soon();

@@ -49,6 +49,8 @@ pub(super) struct Cluster {
     /// Each node's key and usability, as connections last saw them.
     usability: Vec<(u64, Usability)>,
     lineage: Option<Lineage>,
+    /// Whether a node of that lineage has ever been usable. Until then, any ready node overrules it.
+    is_confirmed: bool,
     /// When a node was last usable.
     usable_at: Instant,
     /// The nearest usable node, if it leads and answers reads without a round trip.
@@ -67,6 +69,7 @@ impl Cluster {
             nodes: seeds.iter().map(|address| Node::new(io, address, true)).collect(),
             usability: Vec::new(),
             lineage: None,
+            is_confirmed: false,
             usable_at: Instant::ZERO,
             lease_leader: None,
             change: Change::None,
@@ -231,6 +234,7 @@ impl Cluster {
     /// may be a single node that was started without `--join`, so it needs most of the addresses.
     fn choose_lineage(&mut self, settings: &Settings, io: &mut Io, now: Instant) {
         if self.nodes.iter().any(|node| self.is_usable(node)) {
+            self.is_confirmed = true;
             return;
         }
         let ready = self
@@ -240,20 +244,34 @@ impl Cluster {
         let counted = ready.clone().map(|it| {
             (ready.clone().filter(|other| other.lineage == it.lineage).count(), it.lineage)
         });
-        let Some((count, lineage)) = counted.max() else { return };
+        let Some((count, lineage)) = counted.max() else { return self.guess_lineage() };
         let has_majority = 2 * count > self.nodes.len();
-        let is_due = match self.lineage {
+        let is_due = match self.lineage.filter(|_| self.is_confirmed) {
             None => has_majority || self.nodes.iter().all(|it| it.condition != Condition::Unknown),
             Some(_) => {
                 now.since(self.usable_at) >= settings.timeout
                     && (has_majority || !lineage.is_bootstrapped())
             }
         };
+        self.is_confirmed |= is_due;
         if is_due && self.lineage.replace(lineage).is_some() {
             let text = "the nodes now belong to another cluster; closing the connections that have \
                         state from the previous one";
             io.log(Level::Warn, text.to_owned());
             self.change = Change::Lineage;
+        }
+    }
+
+    /// Lets a proxy that starts during an outage serve stale reads, if the nodes in reach agree.
+    fn guess_lineage(&mut self) {
+        if self.lineage.is_none() && self.nodes.iter().all(|it| it.condition != Condition::Unknown)
+        {
+            let mut known = self
+                .nodes
+                .iter()
+                .filter(|it| it.answers() && it.lineage != Lineage::ZERO)
+                .map(|it| it.lineage);
+            self.lineage = known.next().filter(|first| known.all(|other| other == *first));
         }
     }
 
@@ -357,7 +375,7 @@ impl Cluster {
             node.condition == Condition::Outdated
                 && now.since(node.since) >= limits::PROXY_OUTDATED_GRACE
         };
-        if let (None, Some(node)) = (self.lineage, self.nodes.iter().find(is_outdated)) {
+        if let (false, Some(node)) = (self.is_confirmed, self.nodes.iter().find(is_outdated)) {
             io.effects.push(Effect::Exit(format!("node {}: {}", node.address, outdated())));
         }
     }

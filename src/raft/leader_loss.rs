@@ -18,6 +18,8 @@ pub(crate) struct LeaderLoss {
 enum Cause {
     /// This node has started a transfer, for this reason.
     Transfer(Option<&'static str>),
+    /// The successor has campaigned late, or this node has campaigned to regain its lease.
+    AfterFailedTransfer,
     Removed,
     NoQuorum,
     /// The leader has asked for the election.
@@ -42,6 +44,7 @@ impl fmt::Display for LeaderLoss {
                 write!(f, "this node transferred leadership because {why}")
             }
             Cause::Transfer(None) => f.write_str("this node transferred leadership"),
+            Cause::AfterFailedTransfer => f.write_str("a transfer by this node had timed out"),
             Cause::Removed => f.write_str("this node was leader, and is no longer a voter"),
             Cause::NoQuorum => {
                 f.write_str("this node was leader, and lost contact with a majority")
@@ -71,7 +74,7 @@ impl Raft {
             Role::Leader(leading) => match &leading.transfer {
                 _ if !self.membership().is_voter(self.id) => Cause::Removed,
                 Some(transfer) => Cause::Transfer(transfer.reason),
-                None if is_requested => Cause::Transfer(Some("an earlier transfer had timed out")),
+                None if is_requested => Cause::AfterFailedTransfer,
                 None if !self.has_quorum_contact(now) => Cause::NoQuorum,
                 None => Cause::Other,
             },

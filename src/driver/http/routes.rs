@@ -251,6 +251,18 @@ pub(super) fn route(
             context,
         ));
     }
+    let listing = match path {
+        b"/slowlog" => Some(HttpCommand::new(Shape::Nested, &[b"SLOWLOG", b"GET", b"128"])),
+        b"/clients" => {
+            Some(HttpCommand::new(Shape::Document(TEXT), &[b"CLIENT", b"LIST", b"NODE", b"SELF"]))
+        }
+        b"/scripts" => Some(HttpCommand::new(Shape::Document(TEXT), &[b"INFO", b"scriptstats"])),
+        _ => None,
+    };
+    if let Some(command) = listing {
+        allow(request, READ)?;
+        return Ok((command, context));
+    }
     let mut query = Query::default();
     query.add(encoded_query)?;
     let command = data_route(request, conditions, observed, sizes, path, &mut query)?;

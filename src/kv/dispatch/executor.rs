@@ -222,7 +222,7 @@ impl<'a> Executor<'a> {
         args: Args<'_>,
         resume: &mut Resume,
     ) -> Option<Reply> {
-        if !spec.has(Trait::Audited) {
+        if !spec.is_audited(args) {
             return during(Task::Nested(spec, args), || self.run(spec, args, resume));
         }
         let reply = during(Task::Nested(spec, args), || self.nested().run(spec, args, resume))?;

@@ -441,6 +441,13 @@ impl Spec {
         self.traits & 1 << wanted as u32 != 0
     }
 
+    /// Whether the node's log records this call. `KDEL` counts only if it can empty a database.
+    #[inline]
+    pub fn is_audited(&self, args: Args<'_>) -> bool {
+        self.has(Trait::Audited)
+            && (self.name != "kdel" || self.implied.is_some_and(|implied| implied(args).is_some()))
+    }
+
     /// Whether it changes the store, and so goes through the log.
     pub fn is_write(&self) -> bool {
         matches!(self.handler, Handler::Write(..))

@@ -82,6 +82,7 @@ pub const DELETE: Spec = declare("function|delete", 3, Write(265, SET_4, delete)
     .errors("`ERR Library not found`")
     .tips(ALL_SHARDS);
 pub const FLUSH: Spec = declare("function|flush", -2, Write(266, SET_4, flush))
+    .marked(Trait::Audited)
     .check(check_flush)
     .with(&[Flags::CATEGORY_WRITE])
     .fallback(|_| Some(&NO_FLUSH))

@@ -184,7 +184,7 @@ impl Backend {
         let Telemetry { history, events, .. } = &mut self.telemetry;
         history.record(sample);
         events.observe_syncs(now, unix_ms, history.speed().sync_us.unwrap_or(0));
-        self.clients.audit.end_period(now);
+        self.clients.audit.tick(now);
     }
 
     /// Collects the metrics of all components. `blocked` is the frontend's count of blocked

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::{Clients, Origin};
 use crate::config::settings;
 use crate::diagnosis::Sender;
-use crate::kv::dispatch::{CommandArgs, Spec};
+use crate::kv::dispatch::CommandArgs;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant};
 
@@ -45,15 +45,20 @@ fn escaped(text: &[u8]) -> String {
 /// A command without its secrets. A mistyped rule or parameter can be part of a password too.
 fn describe((command, args): CommandArgs<'_>) -> String {
     let operands = args.iter().skip(command.name.split('|').count());
+    let is_cut = operands.clone().nth(SHOWN_ARGUMENTS).is_some();
+    let hide_rules = |user: &mut String| {
+        if user.starts_with(['#', '!']) || user.contains(['>', '<', ' ']) {
+            *user = "?".to_owned();
+        }
+    };
     let mut shown: Vec<_> = operands.take(SHOWN_ARGUMENTS).map(escaped).collect();
     match command.name {
-        "function|load" | "function|restore" => shown.clear(),
-        "debug" => shown.truncate(1),
-        "acl|setuser" => {
+        "function|load" | "function|restore" | "kdel" => shown.clear(),
+        "acl|setuser" | "debug" => {
             shown.truncate(1);
-            shown.retain(|user| !user.contains(['>', '<', '#', '!']));
+            shown.iter_mut().for_each(hide_rules);
         }
-        "acl|deluser" => shown.retain(|user| !user.contains(['>', '<', '#', '!'])),
+        "acl|deluser" => shown.iter_mut().for_each(hide_rules),
         "config|set" => {
             let pair = |pair: &[String]| match pair[0].to_ascii_lowercase() {
                 name if ["requirepass", "masterauth"].contains(&&*name) => Some(name),
@@ -66,6 +71,7 @@ fn describe((command, args): CommandArgs<'_>) -> String {
         _ => {}
     }
     shown.insert(0, title(command.name));
+    shown.extend(is_cut.then(|| "...".to_owned()));
     shown.join(" ")
 }
 
@@ -109,12 +115,15 @@ impl Audit {
         *self.counts.entry((name, false)).or_default() += calls;
     }
 
-    /// Runs about once a second, and with [`Instant::NEVER`] when the node stops.
-    pub fn end_period(&mut self, now: Instant) {
-        if now < self.period_end {
-            return;
+    /// Runs about once a second.
+    pub fn tick(&mut self, now: Instant) {
+        if now >= self.period_end {
+            self.period_end = now.after(PERIOD);
+            self.end_period();
         }
-        self.period_end = now.after(PERIOD);
+    }
+
+    pub fn end_period(&mut self) {
         for ((name, _), count) in std::mem::take(&mut self.counts) {
             if count > LINES && self.lines.len() < KEPT {
                 let (command, count) = (title(name), count - LINES);
@@ -169,9 +178,7 @@ impl Clients {
     /// Logs a client's command when it is answered.
     #[cold]
     pub fn audit(&mut self, origin: Origin, command: CommandArgs<'_>) {
-        let is_http = self.get(origin.client).is_some_and(|client| client.is_http);
-        let via = if is_http { "http" } else { "direct" };
-        let line = self.audit_line(origin.client, origin.scope.database, via, command);
+        let line = self.audit_line(origin.client, origin.scope.database, "direct", command);
         if self.audit.pending.len() == KEPT {
             self.audit.finish(self.audit.pending[0].0, &Reply::Error("unknown".into()));
         }
@@ -187,7 +194,7 @@ impl Clients {
         command: CommandArgs<'_>,
         reply: &Reply,
     ) {
-        let (line, Spec { name, .. }) = (self.audit_line(id, database, via, command), command.0);
-        self.audit.log(name, &line, reply);
+        let line = self.audit_line(id, database, via, command);
+        self.audit.log(command.0.name, &line, reply);
     }
 }

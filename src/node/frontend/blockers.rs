@@ -8,14 +8,13 @@ use crate::types::Instant;
 
 pub fn find(data: &DataPath, waits: &Waits, backend: &Backend, now: Instant) -> Blockers {
     let Backend { clients, replica, .. } = backend;
-    let age = data.busy.script_since().map(|since| now.since(since).as_secs());
-    let script =
-        age.filter(|age| *age > 0 && data.runs_script(backend)).map(|age_seconds| RunningScript {
-            name: replica.store().scripts.times.borrow().current.clone(),
-            age_seconds,
-            batch: replica.running_batch().map(|id| (id.gateway.server.0, id.seq.0)),
-            reader: data.long_reader().and_then(|id| clients.sender(id)),
-        });
+    let age_seconds = replica.store().scripts.usage.get().time.as_secs();
+    let script = (age_seconds > 0 && data.runs_script(backend)).then(|| RunningScript {
+        name: replica.store().scripts.times.borrow().current.clone(),
+        age_seconds,
+        batch: replica.running_batch().map(|id| (id.gateway.server.0, id.seq.0)),
+        reader: data.long_reader().and_then(|id| clients.sender(id)),
+    });
     let sent_script = data
         .gateway
         .oldest_script()

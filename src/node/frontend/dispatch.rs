@@ -152,7 +152,7 @@ impl Frontend {
                 backend.clients.find(id).into_iter().for_each(|it| it.block.note_keys(call));
                 let reply = refuse_in_transaction(&mut backend.clients, id, call.0, reply);
                 if let Some(origin) = backend.clients.open_command(id, Some(call.0)) {
-                    if call.0.has(Trait::Audited) {
+                    if call.0.is_audited(call.1) {
                         backend.clients.audit(origin, call);
                     }
                     backend.clients.answer(origin, reply, effects);
@@ -187,7 +187,7 @@ impl Frontend {
         let Some(origin) = backend.clients.open_command(id, Some(command)) else {
             return;
         };
-        if command.has(Trait::Audited) {
+        if command.is_audited(args) {
             backend.clients.audit(origin, (command, args));
         }
         if (!is_permitted || !self.was_admitted)

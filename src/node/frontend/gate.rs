@@ -10,7 +10,7 @@ use super::access;
 use super::data::DataPath;
 use super::waiting::barrier::Reason;
 use crate::kv::commands::server::config::sets_keyspace_events;
-use crate::kv::dispatch::{Channels, CommandArgs, Flags, Spec, Trait};
+use crate::kv::dispatch::{Channels, CommandArgs, Flags, ReadMode, Spec, Trait};
 use crate::kv::table::TABLE;
 use crate::limits::{self, Sizes};
 use crate::node::backend::Backend;
@@ -112,8 +112,13 @@ fn gate_unusual(
         (client.block.queued().is_none() && client.block.carried.is_none()).then_some(Reason::Watch)
     } else if subscribes(command) {
         (!is_on(Mutation::SubscribesAtOnce)).then_some(Reason::Freshness)
+    } else if command.has(Trait::Resumes) {
+        // A replaying node serves stale reads, but a listener cannot resume before its cursor.
+        let reads_stale =
+            client.settings.read_mode == ReadMode::Stale && !backend.subscriptions.has(id);
+        (!reads_stale || !backend.replay.is_long()).then_some(Reason::Freshness)
     } else {
-        (command.has(Trait::ShowsUsers) || command.has(Trait::Resumes)).then_some(Reason::Freshness)
+        command.has(Trait::ShowsUsers).then_some(Reason::Freshness)
     };
     let is_over = matches!(barrier, Some(Barrier::Abandoned | Barrier::Failed));
     let percent = backend.snapshots.loading_percent();

@@ -143,15 +143,19 @@ impl History {
         push_bounded(self.round_trips.entry(peer).or_default(), time, RECENT_SAMPLES);
     }
 
-    /// The medians of the recent seconds.
+    /// The medians of the recent seconds. A single measurement may be an outlier, and is not reported.
     pub fn speed(&self) -> Speed {
+        let ends = self.recent.front().zip(self.recent.back());
+        let has_syncs =
+            ends.is_some_and(|(first, last)| last.syncs.since(&first.syncs).count() > 1);
         let seconds = || self.recent.iter().zip(self.recent.iter().skip(1));
-        let round_trips = self
-            .round_trips
-            .iter()
-            .filter_map(|(peer, times)| Some((peer.0, median(times.iter().map(|(_, us)| *us))?)));
+        let round_trips =
+            self.round_trips.iter().filter(|(_, times)| times.len() > 1).filter_map(
+                |(peer, times)| Some((peer.0, median(times.iter().map(|(_, us)| *us))?)),
+            );
         Speed {
-            sync_us: median(seconds().filter_map(|(start, end)| end.sync_us(start))),
+            sync_us: median(seconds().filter_map(|(start, end)| end.sync_us(start)))
+                .filter(|_| has_syncs),
             loop_percent: median(seconds().map(|(start, end)| end.loop_percent(start))),
             round_trips_us: round_trips.collect(),
         }
@@ -191,7 +195,7 @@ mod tests {
                 memory_limit_bytes: 0,
                 clients: 0,
             });
-            assert_eq!(history.speed().sync_us, (1..110).contains(&second).then_some(250_000));
+            assert_eq!(history.speed().sync_us, (2..109).contains(&second).then_some(250_000));
         }
         assert_eq!((history.points[0].time_ms, history.points[0].loop_percent), (3_605_000, 40));
         let elections = history.points.iter().filter(|point| point.elections > 0);

@@ -1,5 +1,7 @@
 //! The released bytes of every kind of peer note. They also seed the fuzz target `node_input`.
 
+use std::time::Duration;
+
 use raftkv::proto::peer_note::{
     Alive, CensusChunk, Contents, LargeNote, Memory, OldestWaiter, PeerNote, Priority,
 };
@@ -135,6 +137,21 @@ pub fn samples() -> Vec<(&'static str, PeerNote<'static>, Vec<u8>)> {
             "note-cache-reads",
             PeerNote::CacheReads(&[[1, 2, 3, 4]]),
             args(&[b"cache-reads", &[1, 2, 3, 4]]),
+        ),
+        (
+            "note-ping",
+            PeerNote::Ping(Duration::from_micros(7)),
+            args(&[b"ping", &7u64.to_le_bytes()]),
+        ),
+        (
+            "note-pong",
+            PeerNote::Pong(Duration::from_micros(7)),
+            args(&[b"pong", &7u64.to_le_bytes()]),
+        ),
+        (
+            "note-script-time",
+            PeerNote::ScriptTime(raftkv::types::BatchSeq(3), Duration::from_micros(7)),
+            args(&[b"script-time", &3u64.to_le_bytes(), &7u64.to_le_bytes()]),
         ),
     ]
 }

@@ -24,9 +24,29 @@ const PARTS: [(&str, &[&str]); 5] = [
     ("cluster", &["RAFT", "REPORT", "CLUSTER"]),
     ("stats", &["RAFT", "REPORT", "STATS"]),
     ("history", &["RAFT", "REPORT", "HISTORY"]),
-    ("info", &["INFO", "everything"]),
+    (
+        "info",
+        &[
+            "INFO",
+            "server",
+            "clients",
+            "memory",
+            "persistence",
+            "stats",
+            "cpu",
+            "raft",
+            "commandstats",
+            "latencystats",
+            "scriptstats",
+            "keyspace",
+        ],
+    ),
     ("slowlog", &["SLOWLOG", "GET", "128"]),
 ];
+
+/// A script can make any word the code of an error, so only these are counted in the file.
+const ERRORS: [&str; 9] =
+    ["ERR", "CLUSTERDOWN", "INDOUBT", "LOADING", "MISCONF", "NOAUTH", "NOPERM", "OOM", "WRONGPASS"];
 
 pub fn handles(command: &[Vec<u8>]) -> bool {
     command.first().is_some_and(|name| name.eq_ignore_ascii_case(b"diagnose"))
@@ -50,6 +70,7 @@ pub fn run(command: &[Vec<u8>], endpoints: &[String], timeout: Duration) -> Exit
 }
 
 fn collect(path: &Path, endpoints: &[String], timeout: Duration) -> anyhow::Result<()> {
+    ensure!(path == Path::new("-") || !path.exists(), "{} already exists", path.display());
     let answers = survey::ask_all(endpoints, timeout);
     let reported = answers.iter().filter(|answer| answer.report.is_ok()).count();
     let failures = answers
@@ -61,6 +82,13 @@ fn collect(path: &Path, endpoints: &[String], timeout: Duration) -> anyhow::Resu
             answers.iter().map(|it| scope.spawn(move || node(it, timeout))).collect();
         threads.into_iter().map(|thread| thread.join().expect("it does not panic")).collect()
     });
+    for node in &nodes {
+        for (part, _) in PARTS {
+            if let Some(error) = node[part]["error"].as_str() {
+                eprintln!("rkv-cli: warning: {} gave no {part}: {error}", node["address"]);
+            }
+        }
+    }
     let bundle = json!({
         "version": env!("CARGO_PKG_VERSION"),
         "time": humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
@@ -72,10 +100,13 @@ fn collect(path: &Path, endpoints: &[String], timeout: Duration) -> anyhow::Resu
         true => io::stdout().write_all(text.as_bytes()),
         false => File::create_new(path).and_then(|mut file| file.write_all(text.as_bytes())),
     };
+    if written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::BrokenPipe) {
+        return Ok(());
+    }
     written.with_context(|| format!("cannot write {}", path.display()))?;
     eprintln!(
-        "{reported} of {} addresses gave a report. The file has addresses and the names of users \
-         and clients, but no passwords, keys or values. Attach the nodes' logs too.",
+        "{reported} of {} addresses gave a report. The file has addresses, settings and the names of users, \
+         clients and functions, but no passwords, keys or values. Attach the nodes' logs too.",
         answers.len()
     );
     Ok(())
@@ -99,6 +130,9 @@ fn node(Answer { address, report, .. }: &Answer, timeout: Duration) -> Json {
             Ok(_) => failure("the reply has an unexpected type"),
             Err(error) => failure(error),
         };
+    }
+    if let Some(Json::Object(errors)) = node.pointer_mut("/stats/errors_total") {
+        errors.retain(|code, _| ERRORS.contains(&&**code));
     }
     node
 }

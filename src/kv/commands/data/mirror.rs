@@ -48,6 +48,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .own()
         .since("0.3.0"),
     Spec::new("mirror|end", 2, Write(END, SET_4, end))
+        .marked(Trait::Audited)
         .group(Group::Server)
         .with(&[Flags::ADMIN, Flags::NOSCRIPT])
         .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::Write))
@@ -61,6 +62,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .own()
         .since("0.3.0"),
     Spec::new("mirror|protect", 3, Write(275, SET_5, protect))
+        .marked(Trait::Audited)
         .group(Group::Server)
         .with(&[Flags::ADMIN, Flags::NOSCRIPT])
         .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::Write))

@@ -28,6 +28,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         )
         .own(),
     Spec::new("kdel", -3, Write(39, SET_1, kdel))
+        .marked(Trait::Audited)
         .check(|args| parse_kdel(args).map(drop))
         .targets(|args, visit| visit(target(args), Access::Write))
         .implied(implied_flush)

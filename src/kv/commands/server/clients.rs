@@ -26,7 +26,7 @@ pub(in crate::kv) const LIST: Spec = Spec::new("client|list", -2, Node)
     .since("2.4.0")
     .tips(&["nondeterministic_output"])
     .errors("`ERR Unknown client type '...'`, `ERR Invalid client ID`")
-    .differs("Covers this node or [all nodes](COMPATIBILITY.md#clients-of-other-nodes). The fields about buffers are 0.");
+    .differs("Covers this node or [all nodes](COMPATIBILITY.md#clients-of-other-nodes). `qbuf-free`, `argv-mem`, `rbs`, `rbp` and `obl` are 0.");
 
 pub(in crate::kv) const KILL: Spec = Spec::new("client|kill", -3, Node)
     .marked(Trait::Audited)
@@ -61,7 +61,7 @@ pub(in crate::kv) const PAUSE: Spec = Spec::new("client|pause", -3, Node)
     .errors("`ERR timeout is negative`, `ERR CLIENT PAUSE mode must be WRITE or ALL`")
     .differs(
         "Affects only this node's clients; keys continue to expire. A packet that contains a write \
-         is held in full.",
+         is held in full. `AUTH`, `SELECT`, `RAFT REPORT` and `CLIENT UNPAUSE` are not held.",
     );
 
 pub(in crate::kv) const UNPAUSE: Spec = Spec::new("client|unpause", 2, Node)

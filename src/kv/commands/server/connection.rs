@@ -35,6 +35,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .with(&[Flags::LOCAL, Flags::FAST, Flags::NO_AUTH, Flags::ALLOW_BUSY])
         .doc("", "Close the connection", "`OK`, and the connection is closed."),
     Spec::new("select", 2, Local(select))
+        .marked(Trait::Probes)
         .check(check_select)
         .group(Group::Connection)
         .with(&[Flags::LOADING, Flags::STALE, Flags::FAST])

@@ -48,10 +48,6 @@ impl Busy {
         self.holds_writes
     }
 
-    pub fn script_since(&self) -> Option<Instant> {
-        self.script_since
-    }
-
     /// Whether long work has kept batches waiting in this turn.
     pub fn is_busy(&self, now: Instant) -> bool {
         self.seen == Some(now)

@@ -51,9 +51,8 @@ pub fn list(backend: &Backend, now: Instant, list: &List) -> Reply {
 
 fn info(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     let own = call.backend.clients.get(call.id);
-    // Older versions of go-redis reject a field that they do not know.
-    let has_totals = own.is_some_and(|it| !it.settings.library_name.starts_with("go-redis"));
-    let line = own.map(|client| client_line(call.backend, call.id, client, call.now, has_totals));
+    // Before 9.12, go-redis rejects this reply if it has the totals.
+    let line = own.map(|client| client_line(call.backend, call.id, client, call.now, false));
     Ok(Reply::Text(Bytes::from(line.unwrap_or_default())))
 }
 
@@ -125,8 +124,9 @@ pub fn kill(
 
 fn pause(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let (ms, paused) = clients::pause(args)?;
-    call.waits.pause.begin(&mut call.waits.timers, call.now, ms, paused);
-    call.waits.pause.sender = call.backend.clients.sender(call.id);
+    if call.waits.pause.begin(&mut call.waits.timers, call.now, ms, paused) {
+        call.waits.pause.cause = ("CLIENT PAUSE", call.backend.clients.sender(call.id));
+    }
     Ok(Reply::OK)
 }
 

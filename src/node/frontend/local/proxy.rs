@@ -40,7 +40,7 @@ fn status(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let verdict = ability(call.data, backend, call.now);
     let is_short_of_space = backend.growth_refusal().is_some_and(|why| verdict == refusal(why));
     let state = match verdict {
-        _ if backend.should_be_avoided() => {
+        Reply::Error(_) if !is_short_of_space && backend.replica.raft().is_contradicted() => {
             Reply::Bulk(format!("CLUSTERDOWN {CONTRADICTED}").into())
         }
         Reply::Error(why) if !is_short_of_space => Reply::bulk(why.as_bytes()),
@@ -135,8 +135,12 @@ fn resume(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
         newer: newer.collect::<Result<_, CommandError>>()?,
     };
     // After the barrier, this covers every write that the client has had acknowledged. `WAIT`
-    // counts the replicas that have it.
-    let applied = call.backend.replica.last_applied();
+    // counts the replicas that have it. A stale reader skips the barrier during a long replay.
+    let replica = &call.backend.replica;
+    let applied = match call.backend.replay.is_long() {
+        true => replica.raft().log().last_index().max(replica.raft().leader_commit()),
+        false => replica.last_applied(),
+    };
     let client = call.client();
     client.last_write = applied;
     if is_set(args, 2) {

@@ -115,8 +115,9 @@ fn debug(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
         // This pauses all clients of this node, but Raft continues. SIGSTOP suspends a whole node.
         Debug::Sleep(ms) => {
             let (origin, Waits { pause, progress, timers, .. }) = (call.slot()?, &mut *call.waits);
-            pause.begin(timers, call.now, ms, Paused::All);
-            pause.sender = call.backend.clients.sender(call.id);
+            if pause.begin(timers, call.now, ms, Paused::All) {
+                pause.cause = ("DEBUG SLEEP", call.backend.clients.sender(call.id));
+            }
             let until = call.now.after(Duration::from_millis(ms));
             progress.begin_sleep(timers, call.backend, origin, until);
             LATER

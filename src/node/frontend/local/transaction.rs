@@ -15,7 +15,7 @@
 use super::{Handlers, LATER, NodeCall};
 use crate::kv::commands::data::mirror;
 use crate::kv::dispatch::logged::{Composite, Effect, Logged, Watched};
-use crate::kv::dispatch::{Outcome, Task, Trait, during};
+use crate::kv::dispatch::{Outcome, Task, during};
 use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
 use crate::limits;
@@ -236,7 +236,7 @@ fn build_composite(
                 .expect("no reply can come later without a slot"),
         };
         if let Ok(spec) = command
-            && spec.has(Trait::Audited)
+            && spec.is_audited(args)
         {
             call.backend.clients.audit_nested(
                 (call.id, scope.database),

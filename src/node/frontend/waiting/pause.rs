@@ -15,13 +15,14 @@ pub struct Pause {
     /// The end and the mode of the current pause, if there is one.
     current: Option<(Instant, Paused)>,
     since: Instant,
-    /// The last client that has asked for it.
-    pub sender: Option<Sender>,
+    /// The command that has last extended it, and its client.
+    pub cause: (&'static str, Option<Sender>),
 }
 
 impl Pause {
     /// Pauses clients for `ms` milliseconds. It never shortens or narrows a current pause.
-    pub fn begin(&mut self, timers: &mut Timers, now: Instant, ms: u64, paused: Paused) {
+    /// Returns whether anything has changed.
+    pub fn begin(&mut self, timers: &mut Timers, now: Instant, ms: u64, paused: Paused) -> bool {
         let until = now.after(Duration::from_millis(ms.min(limits::PAUSE_MS_MAX)));
         let (until, paused) = match self.current {
             Some((before, mode)) if before > now => (until.max(before), paused.max(mode)),
@@ -30,8 +31,8 @@ impl Pause {
                 (until, paused)
             }
         };
-        self.current = Some((until, paused));
         timers.set(Timer::Pause, until);
+        self.current.replace((until, paused)) != self.current
     }
 
     pub fn end(&mut self, timers: &mut Timers, backend: &mut Backend) {
@@ -56,7 +57,8 @@ impl Pause {
             holds_reads: mode == Paused::All,
             age_seconds: now.since(self.since).as_secs(),
             left_seconds: until.since(now).as_secs(),
-            sender: self.sender.clone(),
+            command: self.cause.0.to_owned(),
+            sender: self.cause.1.clone(),
         })
     }
 
