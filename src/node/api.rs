@@ -170,7 +170,7 @@ impl Node {
     }
 
     pub(crate) fn share_report(&self, now: Instant, effects: &mut Vec<Effect>) {
-        share_report(&self.frontend, &self.backend, now, effects);
+        share_report(&self.frontend.data, &self.frontend.waits, &self.backend, now, effects);
     }
 
     /// Updates the recent figures. The driver calls it once a second.
@@ -183,7 +183,7 @@ impl Node {
     }
 
     /// Reports a connection's buffers and totals, for `CLIENT LIST`.
-    pub(crate) fn set_traffic(&mut self, id: ClientId, traffic: super::Traffic) {
+    pub(crate) fn set_traffic(&mut self, id: ClientId, traffic: super::clients::Traffic) {
         if let Some(client) = self.backend.clients.find(id) {
             client.profile.traffic = traffic;
         }

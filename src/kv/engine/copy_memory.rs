@@ -35,6 +35,10 @@ impl CopyMemory {
         self.turn.update(|turn| turn + 1);
     }
 
+    pub fn is_missing(&self) -> bool {
+        self.is_ready.get() == Some(false)
+    }
+
     /// Records that a command has touched this many bytes at once, and may have taken the block.
     #[inline]
     pub(super) fn note_work(&self, bytes: usize) {
@@ -51,7 +55,7 @@ impl CopyMemory {
         }
         let (turn, waiting) = (self.turn.get(), &self.waiting_since[copier as usize]);
         let since = waiting.get().unwrap_or(turn);
-        let waits = self.is_ready.get() == Some(false) && turn - since < MOST_TURNS;
+        let waits = self.is_missing() && turn - since < MOST_TURNS;
         waiting.set(waits.then_some(since));
         !waits
     }

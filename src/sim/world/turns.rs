@@ -347,7 +347,10 @@ impl World {
         let next = if server.pending.is_empty() { process.deadline(local) } else { local };
         let spins = server.idle_turns >= IDLE_TURNS;
         assert!(!spins, "bounded: n{id} spins: {next:?} {:?}", process.node.status());
-        let script = if process.node.runs_script() { SCRIPT_TURN } else { Duration::ZERO };
+        // Preparing a slice of memory takes about as long as a slice of a script.
+        let prepares = process.node.machine().store().work().copy_memory.is_missing();
+        let script =
+            if process.node.runs_script() || prepares { SCRIPT_TURN } else { Duration::ZERO };
         server.busy_until =
             now.after(Duration::from_micros(turn_us) + script + server.disk.take_blocked());
         let next = server.clock.world(next);

@@ -12,7 +12,7 @@ use crate::node::backend::{Backend, notes};
 use crate::node::effect::Effect;
 use crate::node::frontend::data::DataPath;
 use crate::node::frontend::waiting::Waits;
-use crate::node::frontend::{Frontend, access, blockers};
+use crate::node::frontend::{access, blockers};
 use crate::node::replies::{left_behind, loading, refusal};
 use crate::node::snapshots::log_export;
 use crate::node::telemetry::metrics::Metrics;
@@ -78,7 +78,8 @@ fn own_report(
 
 /// Sends this node's report to the members that it can reach, for their dashboards.
 pub fn share_report(
-    Frontend { data, waits, .. }: &Frontend,
+    data: &DataPath,
+    waits: &Waits,
     backend: &Backend,
     now: Instant,
     effects: &mut Vec<Effect>,
