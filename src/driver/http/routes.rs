@@ -31,6 +31,7 @@ const ASSETS: &[(&str, &str, &str)] = &[
     ("/ui/cluster.js", "text/javascript", include_str!("assets/cluster.js")),
     ("/ui/charts.js", "text/javascript", include_str!("assets/charts.js")),
     ("/ui/keys.js", "text/javascript", include_str!("assets/keys.js")),
+    ("/ui/load.js", "text/javascript", include_str!("assets/load.js")),
     ("/ui/memory.js", "text/javascript", include_str!("assets/memory.js")),
     ("/ui/stream.js", "text/javascript", include_str!("assets/stream.js")),
     ("/openapi.json", JSON, include_str!("assets/openapi.json")),

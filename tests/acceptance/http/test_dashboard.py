@@ -1,14 +1,22 @@
 """The dashboard in headless Chromium. A script error or a CSP violation fails any test."""
 
+import json
 import re
 import shutil
 
 import pytest
-from harness import TIMEOUT_S, paused
+from harness import MIB, SLOW_SCRIPTS, TIMEOUT_S, paused, wait_for
 from playwright.sync_api import expect, sync_playwright
 
 CHROMIUM = shutil.which("chromium")
 pytestmark = pytest.mark.skipif(not CHROMIUM, reason="chromium is not installed")
+
+# The slow log, clients and scripts refresh when a test calls `refreshTables`, not every 10 s.
+MANUAL_REFRESH = """
+    const schedule = setTimeout;
+    window.setTimeout = (run, delayMs) =>
+        delayMs === 10_000 ? (window.refreshTables = run) : schedule(run, delayMs);
+"""
 
 
 @pytest.fixture(scope="module")
@@ -181,13 +189,11 @@ def test_large_revision_stays_exact(page, node):
 
 
 @pytest.mark.slow
-def test_charts_paging_and_search_on_a_narrow_screen(page, node):
+def test_paging_and_search_on_a_narrow_screen(page, node):
     page.set_viewport_size({"width": 360, "height": 740})
     page.goto(node.url)
     expect_text(page, "#summary", "Keys")
     node.fill(51)
-    for chart in ("#throughput", "#latency"):
-        expect(page.locator(f"{chart} path").first).to_have_attribute("d", re.compile(r"^M\d"))
     node.call("SET", "x" * 150, 1)
     click(page, "Next")
     expect_keys(page, "key:000050", "x" * 150)
@@ -417,5 +423,135 @@ def test_memory_scan_can_be_stopped(page, node):
         click(page, "Stop measuring")
     expect_text(page, "#memory-status", "Incomplete, without the keys after key:001999")
     assert memory_row(page, "Other keys")[0] == "1,990"
-    page.select_option("#database", "1")
+    page.select_option("#memory-database", "1")
     expect(page.locator("#memory tr")).to_have_count(0)
+    click(page, "Measure")
+    expect_text(page, "#memory-status", "Complete: 0 B in 0 keys")
+
+
+@pytest.mark.slow
+def test_memory_starts_from_all_permitted_databases(page, node):
+    node.pipeline(("SET", "small", 1), ("SELECT", 3), *[("RPUSH", "queue", b"v" * MIB)] * 30)
+    page.goto(node.url)
+    click(page, "Measure")
+    expect_text(page, "#memory-status", "Complete: ≈ 30 MiB in 2 keys")
+    names = page.locator("#memory .prefix")
+    expect(names).to_have_text(["db 3", "queue", "db 0"])
+    click(page, "Browse queue")
+    expect_keys(page, "queue")
+    click(page, "db 0")
+    expect(names).to_have_text(["db 3", "queue", "db 0", "small"])
+
+    node.call("ACL", "SETUSER", "default", "-select", "+select|3")
+    click(page, "Measure")
+    expect_text(page, "#memory-status", re.compile("without db 1, db 2, db 4, .* 30 MiB in 2 keys"))
+
+
+@pytest.mark.slow
+def test_charts_fit_the_history_and_mark_elections(page, shared_node):
+    now_ms = 1_700_000_000_000
+    figures = {
+        "commands_per_second": 1500,
+        "commits_per_second": 20,
+        "p50_us": 250,
+        "p99_us": 2_000_000,
+        "sync_us": None,
+        "round_trip_us": 400,
+        "loop_percent": 35,
+        "memory_used_bytes": MIB,
+        "memory_limit_bytes": 0,
+        "clients": 3,
+    }
+    hour = [
+        figures | {"time_ms": now_ms - 5000 * age, "elections": 2 * (age == 300)}
+        for age in reversed(range(720))
+        if not 300 < age < 310
+    ]
+    history = {"interval_ms": 5000, "now_ms": now_ms, "points": []}
+    page.route("**/history", lambda route: route.fulfill(json=history))
+    page.goto(shared_node.url)
+    expect_text(page, "#history-note", "not recorded its first point")
+
+    for points, axis, segments, marks in [(hour[-6:], 1, 1, 0), (hour, 60, 2, 1)]:
+        history["points"] = points
+        page.reload()
+        expect_text(page, "#latency", f"p50 0.25 ms● p99 2 s{axis} min ago")
+        path = page.locator("#throughput path").first.get_attribute("d")
+        assert (path.count("M"), path.count("L")) == (segments, len(points) - segments)
+        expect(page.locator("#throughput .election")).to_have_count(marks)
+    expect_text(page, "#elections", "2 elections")
+    expect(page.locator("#delays path").first).to_have_attribute("d", "")
+
+
+@pytest.mark.slow
+def test_election_and_figures_from_before_the_page_was_opened(page, trio):
+    old, new, _ = trio
+    new.lead()
+    old.call("CONFIG", "SET", "maxmemory", 64 * MIB)
+    old.call("RAFT", "BACKEDUP", (int(old.call("TIME")[0]) - 7200) * 1000)
+
+    def has_recorded_election():
+        points = json.loads(old.call("RAFT", "REPORT", "HISTORY"))["points"]
+        return any(point["elections"] for point in points)
+
+    def shows_timings():
+        # A member has a sync time only after recent writes.
+        new.call("INCR", "writes")
+        return re.search(r"([\d.]+ m?s){2}\d+%", page.text_content("#members"))
+
+    wait_for("an election in the history", has_recorded_election)
+    page.goto(old.url)
+    wait_for("the timings of a follower", shows_timings)
+    expect_text(page, "#events", re.compile(r"Cause: \w"))
+    expect_text(page, "#summary", re.compile("Memory limit64 MiB.*Backup age2h"))
+    expect(page.locator("#latency .election")).not_to_have_count(0)
+    expect(page.locator("#throughput path").first).to_have_attribute("d", re.compile(r"^M\d"))
+
+
+@pytest.mark.slow
+def test_slow_log_clients_and_scripts(page, new_node):
+    node = new_node(SLOW_SCRIPTS)
+    costly = node.call("SCRIPT", "LOAD", "for i = 1, 1e7 do end").decode()
+    node.call("CONFIG", "SET", "slowlog-log-slower-than", 1000)
+    with node.connect() as first, node.connect() as second:
+        first.pipeline(("CLIENT", "SETNAME", "<b>=first"), *[("PING",)] * 5000)
+        first.call("EVAL", "return 1", 0)
+        first.call("EVALSHA", costly, 0, b"<i>\xff")
+        page.set_viewport_size({"width": 360, "height": 740})
+        page.add_init_script(MANUAL_REFRESH)
+        page.goto(node.url)
+        expect_text(page, "#slowlog", rf"{costly} 0 <i>\xff")
+        expect_text(page, "#clients tr:first-child", "<b>=first")
+        expect_text(page, "#scripts tr:first-child", costly)
+        assert page.locator("html").evaluate("root => root.scrollWidth") <= 360
+
+        second.pipeline(("CLIENT", "SETNAME", "second"), *[("PING",)] * 2000)
+        page.evaluate("refreshTables()")
+        expect_text(page, "#clients tr:first-child", "second")
+
+
+@pytest.mark.slow
+def test_denied_tables_are_explained_and_not_retried(page, node):
+    node.call("ACL", "SETUSER", "default", "-slowlog", "-client|list")
+    page.add_init_script(MANUAL_REFRESH)
+    page.goto(node.url)
+    expect_text(page, "#slowlog-note", "a user with +slowlog|get")
+    expect_text(page, "#clients-note", "a user with +client|list")
+    expect_text(page, "#scripts-note", "no script")
+    node.call("EVAL", "return 1", 0)
+    page.evaluate("refreshTables()")
+    expect(page.locator("#scripts tr")).to_have_count(1)
+    assert [entry[:2] for entry in node.call("ACL", "LOG")] == [[b"count", 1]] * 2
+
+
+@pytest.mark.slow
+def test_requests_held_by_a_pause_leave_the_status_working(page, node):
+    node.pipeline(("SET", "held", 1), ("CLIENT", "PAUSE", 600_000, "ALL"))
+    page.goto(node.url)
+    click(page, "Measure")
+    expect_text(page, "#status", "CLIENT UNPAUSE")
+    expect_text(page, "#summary", "Keys1")
+    expect(page.locator("#charts")).to_be_visible()
+    node.call("CLIENT", "UNPAUSE")
+    expect_keys(page, "held")
+    expect(page.locator("#clients tr")).not_to_have_count(0)

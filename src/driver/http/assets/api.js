@@ -15,8 +15,11 @@
 
 /** @typedef {{revision: string, items: Item[], next: Bytes | null}} Page */
 
+export const DATABASES = 16;
 const REQUEST_TIMEOUT_MS = 15_000;
 const REPORT_TIMEOUT_MS = 2000;
+/** A paused node keeps the connection of each abandoned request, so retries must be rare. */
+const TABLE_TIMEOUT_MS = 300_000;
 const SCAN_KEYS = 1000;
 const STORAGE_KEY = "raftkv.authorization";
 
@@ -152,11 +155,28 @@ async function parse(response) {
 }
 
 /**
- * @param {"stats" | "cluster/info"} path
+ * @param {"stats" | "history" | "cluster/info"} path
  * @param {AbortSignal} signal
  */
 export async function report(path, signal) {
   return parse(await request(path, { signal }, REPORT_TIMEOUT_MS));
+}
+
+/**
+ * @param {"clients" | "scripts"} path
+ * @param {AbortSignal} signal
+ */
+export async function textLines(path, signal) {
+  const response = await request(path, { signal }, TABLE_TIMEOUT_MS);
+  return (await response.text()).split(/\r?\n/).filter(Boolean);
+}
+
+/**
+ * @param {AbortSignal} signal
+ * @returns {Promise<[number, number, number, Bytes[], Bytes, Bytes][]>} As `SLOWLOG GET` replies.
+ */
+export async function slowLog(signal) {
+  return decodeReply(await parse(await request("slowlog", { signal }, TABLE_TIMEOUT_MS)));
 }
 
 /** @type {(delayMs: number) => Promise<void>} */
@@ -192,7 +212,8 @@ export async function poll(signal, pauseMs, step, onError) {
   while (!signal.aborted) {
     let delayMs = pauseMs;
     try {
-      if (!document.hidden) await step();
+      if (document.hidden) delayMs = Math.min(pauseMs, 1000);
+      else await step();
     } catch (cause) {
       if (signal.aborted) return;
       const error = ApiError.from(cause);

@@ -5,6 +5,7 @@ import { startCharts } from "./charts.js";
 import { startCluster } from "./cluster.js";
 import { byId, setText } from "./dom.js";
 import { startKeys } from "./keys.js";
+import { startLoad } from "./load.js";
 import { startMemory } from "./memory.js";
 
 /** Duplicating a tab copies its credentials, so logging out applies to all tabs of this origin. */
@@ -24,6 +25,7 @@ function show(view) {
   panels = new AbortController();
   startCluster(panels.signal);
   startCharts(panels.signal);
+  startLoad(panels.signal);
   startKeys(panels.signal);
   startMemory(panels.signal);
 }

@@ -1,7 +1,7 @@
 // Members, health and events, as the serving node sees them.
 
 import { poll, report } from "./api.js";
-import { byId, formatTime, html, render, setText } from "./dom.js";
+import { byId, formatMicros, formatTime, html, render, setText } from "./dom.js";
 
 /**
  * @typedef {object} Member
@@ -13,6 +13,14 @@ import { byId, formatTime, html, render, setText } from "./dom.js";
  * @property {number | null} lag
  */
 
+/**
+ * @typedef {object} Timings A member's figures over the last seconds.
+ * @property {string} id
+ * @property {number | null} sync_us
+ * @property {number | null} round_trip_us
+ * @property {number | null} loop_percent
+ */
+
 /** @typedef {{message: string, action: string | null}} Finding */
 
 /**
@@ -20,6 +28,7 @@ import { byId, formatTime, html, render, setText } from "./dom.js";
  * @typedef {object} Status
  * @property {keyof typeof VERDICT_TONES} verdict
  * @property {string} summary
+ * @property {Timings[]} members
  * @property {Finding[]} problems
  * @property {Finding[]} not_checked
  * @property {Finding[]} notes
@@ -32,7 +41,8 @@ import { byId, formatTime, html, render, setText } from "./dom.js";
  * @property {string | null} leader
  * @property {Member[]} members
  * @property {Status} status
- * @property {{time_ms: number, kind: string, message: string}[]} events Newest first.
+ * @property {{time_ms: number, kind: string, message: string, cause?: string}[]} events Newest
+ *   first.
  */
 
 const POLL_MS = 250;
@@ -63,7 +73,8 @@ function showCluster({ id, name, leader, members, events, status }) {
       reachable.length < members.length ? "warn" : "good",
     );
 
-  const rows = members.map((member) => memberRow(member, member.id === id));
+  const timings = new Map(status.members.map((member) => [member.id, member]));
+  const rows = members.map((member) => memberRow(member, timings.get(member.id), member.id === id));
   render(byId("members"), rows);
   render(byId("events"), events.map(eventRow));
 }
@@ -118,37 +129,46 @@ function showHealth(text, tone) {
 
 /**
  * @param {Member} member
+ * @param {Timings | undefined} timings
  * @param {boolean} isSelf
  */
-function memberRow({ id, role, client, http, reachable, lag }, isSelf) {
+function memberRow({ id, role, client, http, reachable, lag }, timings, isSelf) {
   const name = isSelf ? `node ${id} (this)` : `node ${id}`;
   const tone = reachable ? ({ leader: "accent", follower: "muted" }[role] ?? "warn") : "bad";
+  // The last figures of an unreachable member, such as a lag of 0, would look healthy.
+  /** @type {(value: number | null | undefined, format: (value: number) => string) => Node} */
+  const figure = (value, format) =>
+    html("td", { class: "number" }, reachable && value != null ? format(value) : "–");
   return html(
     "tr",
     {},
     html("td", {}, http && !isSelf ? html("a", { href: `//${http}/` }, name) : name),
     html("td", {}, html("span", { class: `badge ${tone}` }, reachable ? role : "unreachable")),
     html("td", { class: "optional muted" }, client),
-    // In an idle cluster the lag of an unreachable member stays 0, which would look healthy.
-    html("td", { class: "number" }, (reachable ? lag?.toLocaleString() : null) ?? "–"),
+    figure(timings?.sync_us, formatMicros),
+    figure(timings?.round_trip_us, formatMicros),
+    figure(timings?.loop_percent, (percent) => `${Math.round(percent)}%`),
+    figure(lag, (entries) => entries.toLocaleString()),
   );
 }
 
 /** @param {Cluster["events"][number]} event */
 function eventRow(event) {
+  const cause = event.cause ? html("small", {}, `Cause: ${event.cause}`) : "";
   return html(
     "li",
     {},
     html("span", { class: "muted" }, formatTime(event.time_ms)),
-    html("span", { class: eventTone(event) }, event.message),
+    html("span", { class: eventTone(event) }, event.message, cause),
   );
 }
 
 /**
- * Marks the start and the end of an outage. The message for an end finishes with "again".
+ * Marks delays, and the start and end of an outage. The message for an end finishes with "again".
  * @param {Cluster["events"][number]} event
  */
 function eventTone({ kind, message }) {
+  if (kind === "disk" || kind === "pause") return "warn";
   if (kind !== "peer" && kind !== "availability") return "";
   return message.endsWith(" again") ? "good" : "bad";
 }

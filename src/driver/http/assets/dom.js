@@ -77,6 +77,17 @@ export function formatDuration(seconds) {
   return minutes ? `${minutes}m ${seconds % 60}s` : `${seconds}s`;
 }
 
+const COMPACT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+
+/** @param {number} value */
+export const formatCompact = (value) => COMPACT.format(value);
+
+/** @param {number} micros */
+export function formatMicros(micros) {
+  const ms = Number((Math.round(micros) / 1000).toPrecision(3));
+  return ms < 1000 ? `${ms} ms` : `${(ms / 1000).toLocaleString("en")} s`;
+}
+
 const TIME = new Intl.DateTimeFormat(undefined, {
   month: "short",
   day: "numeric",

@@ -2,6 +2,7 @@
 
 import {
   ApiError,
+  DATABASES,
   Database,
   escapeBytes,
   pacer,
@@ -18,7 +19,6 @@ import { StreamView } from "./stream.js";
 /** @typedef {import("./api.js").Bytes} Bytes */
 /** @typedef {import("./api.js").Item} Item */
 
-const DATABASES = 16;
 const PAGE_KEYS = 50;
 const REFRESH_MS = 250;
 const EDITOR_REFRESH_MS = 500;
@@ -545,8 +545,13 @@ function elementTable(item) {
 
 const list = new KeyList();
 
-/** @param {Bytes} prefix */
-export function showKeys(prefix) {
+/**
+ * @param {number} database
+ * @param {Bytes} prefix
+ */
+export function showKeys(database, prefix) {
+  list.stop();
+  byId("database", "select").selectedIndex = database;
   const search = byId("search", "input");
   search.value = escapeBytes(prefix).replace(/[*?[]/g, "\\$&");
   search.focus();

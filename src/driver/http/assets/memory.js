@@ -1,9 +1,9 @@
-// Memory by key prefix. A paced scan lists every key, and the browser adds up the sizes.
+// Memory by database and prefix. A paced scan lists every key, and the browser adds up the sizes.
 //
 // A listing has the exact size of a string, but only the element count of a collection. The size
 // of an element is therefore sampled, and every figure that depends on a sample is marked.
 
-import { ApiError, Database, escapeBytes, pacer, unescapeBytes } from "./api.js";
+import { ApiError, DATABASES, Database, escapeBytes, pacer, unescapeBytes } from "./api.js";
 import { byId, formatBytes, formatCount, html, render, setText } from "./dom.js";
 import { label, showKeys } from "./keys.js";
 
@@ -168,18 +168,71 @@ function longestPrefix(group) {
   return group;
 }
 
+/** The measurement of one database. */
+class Scan {
+  #database;
+  #sampler;
+  #tree;
+  #paced;
+  #signal;
+  /** @type {Bytes | undefined} */
+  lastKey;
+  /** @type {Set<Bytes>} The prefixes whose rows the user has expanded. */
+  expanded = new Set();
+  /** @type {boolean | undefined} Undefined until the user expands or collapses the database. */
+  isExpanded;
+
+  /**
+   * @param {number} index
+   * @param {Bytes} prefix
+   * @param {AbortSignal} signal
+   */
+  constructor(index, prefix, signal) {
+    this.index = index;
+    this.#database = new Database(index);
+    this.#signal = signal;
+    this.#paced = pacer(signal);
+    this.#sampler = new Sampler((key) => this.#paced(() => this.#database.get(key, { signal })));
+    this.#tree = new PrefixTree(prefix);
+    this.root = this.#tree.root;
+  }
+
+  get samples() {
+    return this.#sampler.samples;
+  }
+
+  async run() {
+    /** @type {Bytes | null | undefined} */
+    let after;
+    while (after !== null) {
+      const range = { prefix: this.root.name, after };
+      /** @type {import("./api.js").Page} */
+      const page = await this.#paced(() => this.#database.list(range, this.#signal));
+      for (const item of page.items) {
+        const isSampled = item.type !== "string";
+        const unitBytes = isSampled ? await this.#sampler.elementBytes(item) : 1;
+        this.#tree.add(item.key, keyBytes(item) + Math.round(item.size * unitBytes), isSampled);
+        this.lastKey = item.key;
+      }
+      after = page.next;
+    }
+  }
+}
+
 class MemoryView {
   #prefix = byId("memory-prefix", "input");
-  #selector = byId("database", "select");
+  #selector = byId("memory-database", "select");
   /** @type {AbortController | null} Null unless a scan is running. */
   #scanning = null;
-  #tree = new PrefixTree("");
-  /** @type {Set<Bytes>} */
-  #expanded = new Set();
-  /** @type {(Group | null)[]} The group of each row. */
+  /** @type {Scan[]} */
+  #scans = [];
+  /** @type {({scan: Scan, group: Group} | null)[]} What each row shows. */
   #rows = [];
 
   constructor() {
+    for (let index = 0; index < DATABASES; index++) {
+      this.#selector.add(new Option(`db ${index}`, `${index}`));
+    }
     byId("memory-form").addEventListener("submit", (event) => {
       event.preventDefault();
       this.#measure();
@@ -188,10 +241,13 @@ class MemoryView {
     this.#selector.addEventListener("change", () => this.reset());
     byId("memory").addEventListener("click", ({ target }) => {
       const button = /** @type {Element} */ (target).closest("button");
-      const group = this.#rows[button?.closest("tr")?.sectionRowIndex ?? -1];
-      if (!group) return;
-      if (!button?.hasAttribute("aria-expanded")) showKeys(group.name);
-      else if (!this.#expanded.delete(group.name)) this.#expanded.add(group.name);
+      const row = this.#rows[button?.closest("tr")?.sectionRowIndex ?? -1];
+      if (!button || !row) return;
+      const { scan, group } = row;
+      const wasExpanded = button.getAttribute("aria-expanded");
+      if (wasExpanded === null) showKeys(scan.index, group.name);
+      else if (group === scan.root) scan.isExpanded = wasExpanded === "false";
+      else if (!scan.expanded.delete(group.name)) scan.expanded.add(group.name);
       this.#draw();
     });
   }
@@ -199,10 +255,7 @@ class MemoryView {
   reset() {
     this.#scanning?.abort();
     this.#scanning = null;
-    this.#tree = new PrefixTree("");
-    this.#expanded.clear();
-    const index = this.#selector.selectedIndex;
-    setText("memory-title", `Memory by prefix in db ${index}`);
+    this.#scans = [];
     setText("memory-status", "Lists every key in small batches, so the node keeps serving.");
     setText("memory-error", "");
     this.#draw();
@@ -212,70 +265,68 @@ class MemoryView {
     this.reset();
     const scanning = (this.#scanning = new AbortController());
     const { signal } = scanning;
-    const database = new Database(this.#selector.selectedIndex);
-    const paced = pacer(signal);
-    const sampler = new Sampler((key) => paced(() => database.get(key, { signal })));
     // People write a prefix as `user:*`, and the table does too.
     const prefix = unescapeBytes(this.#prefix.value.replace(/\*$/, ""));
-    const tree = (this.#tree = new PrefixTree(prefix));
+    const selected = this.#selector.value;
+    const indexes = selected === "all" ? [...Array(DATABASES).keys()] : [Number(selected)];
+    const scans = (this.#scans = indexes.map((index) => new Scan(index, prefix, signal)));
     /** @param {string} outcome */
     const show = (outcome) => {
-      if (this.#tree !== tree) return;
-      setText("memory-status", `${outcome} ${summary(tree.root, sampler.samples)}`);
+      if (this.#scans !== scans) return;
+      setText("memory-status", `${outcome} ${summary(scans)}`);
       this.#draw();
     };
     show("Measuring…");
     const timer = setInterval(show, DRAW_MS, "Measuring…");
-    let outcome = "Complete:";
-    /** @type {Bytes | undefined} */
-    let lastKey;
-    try {
-      /** @type {Bytes | null | undefined} */
-      let after;
-      while (after !== null) {
-        const range = { prefix, after };
-        /** @type {import("./api.js").Page} */
-        const page = await paced(() => database.list(range, signal));
-        for (const item of page.items) {
-          const isSampled = item.type !== "string";
-          const unitBytes = isSampled ? await sampler.elementBytes(item) : 1;
-          tree.add(item.key, keyBytes(item) + Math.round(item.size * unitBytes), isSampled);
-          lastKey = item.key;
-        }
-        after = page.next;
-      }
-    } catch (error) {
-      if (!signal.aborted) setText("memory-error", ApiError.from(error).message);
-      const missing = lastKey === undefined ? "" : `, without the keys after ${label(lastKey)}`;
-      outcome = `Incomplete${missing}:`;
+    const missing = [];
+    for (const scan of scans) {
+      const error = await scan.run().catch(ApiError.from);
+      if (!error) continue;
+      if (!signal.aborted) setText("memory-error", error.message);
+      const part = scan.lastKey === undefined ? "" : `the keys after ${label(scan.lastKey)} in `;
+      missing.push(`${part}db ${scan.index}`);
+      // A user may have access to only some databases.
+      if (error.status === 403) continue;
+      if (scan !== scans.at(-1)) missing.push("the later databases");
+      break;
     }
+    const omitted = new Intl.ListFormat("en").format(missing);
     clearInterval(timer);
     if (this.#scanning === scanning) this.#scanning = null;
-    show(outcome);
+    show(omitted ? `Incomplete, without ${omitted}:` : "Complete:");
   }
 
   #draw() {
-    const { root } = this.#tree;
+    const total = totalOf(this.#scans);
     /** @type {Node[]} */
     const rows = [];
     this.#rows = [];
-    /** @type {(parent: Group, depth: number) => void} */
-    const addChildren = (parent, depth) => {
+    /** @type {(scan: Scan, parent: Group, depth: number) => void} */
+    const addChildren = (scan, parent, depth) => {
       const rest = { ...parent };
       for (const group of largestChildren(parent).map(longestPrefix)) {
-        const isExpanded = !group.isKey && this.#expanded.has(group.name);
-        this.#rows.push(group);
-        rows.push(groupRow(group, root, depth, groupName(group, isExpanded), true));
-        if (isExpanded) addChildren(group, depth + 1);
+        const isExpanded = !group.isKey && scan.expanded.has(group.name);
+        this.#rows.push({ scan, group });
+        const name = groupName(group, isExpanded);
+        rows.push(groupRow(group, total, depth, name, escapeBytes(group.name)));
+        if (isExpanded) addChildren(scan, group, depth + 1);
         rest.keys -= group.keys;
         rest.sampledKeys -= group.sampledKeys;
         rest.bytes -= group.bytes;
       }
       if (rest.keys === 0) return;
       this.#rows.push(null);
-      rows.push(groupRow(rest, root, depth, html("span", { class: "muted" }, "Other keys"), false));
+      rows.push(groupRow(rest, total, depth, html("span", { class: "muted" }, "Other keys"), null));
     };
-    addChildren(root, 0);
+    const used = this.#scans.filter(({ root }) => root.keys);
+    for (const scan of used.sort((a, b) => b.root.bytes - a.root.bytes)) {
+      const isExpanded = scan.isExpanded ?? scan === used[0];
+      const text = `db ${scan.index}`;
+      const name = html("button", { "aria-expanded": `${isExpanded}` }, text);
+      this.#rows.push({ scan, group: scan.root });
+      rows.push(groupRow(scan.root, total, 0, name, text));
+      if (isExpanded) addChildren(scan, scan.root, 1);
+    }
     render(byId("memory"), rows);
     byId("memory-table").hidden = rows.length === 0;
     byId("memory-stop").hidden = this.#scanning === null;
@@ -291,11 +342,21 @@ function keyBytes({ key, type, expiresAtMs }) {
 /** @param {Group} group */
 const formatUsage = ({ bytes, sampledKeys }) => `${sampledKeys ? "≈ " : ""}${formatBytes(bytes)}`;
 
-/**
- * @param {Group} root
- * @param {number} samples
- */
-function summary(root, samples) {
+/** @param {Scan[]} scans */
+function totalOf(scans) {
+  const total = newGroup("", false);
+  for (const { root } of scans) {
+    total.keys += root.keys;
+    total.sampledKeys += root.sampledKeys;
+    total.bytes += root.bytes;
+  }
+  return total;
+}
+
+/** @param {Scan[]} scans */
+function summary(scans) {
+  const root = totalOf(scans);
+  const samples = scans.reduce((sum, scan) => sum + scan.samples, 0);
   const total = `${formatUsage(root)} in ${formatCount(root.keys, "key")}.`;
   if (!root.sampledKeys) return total;
   const sampled = `${samples.toLocaleString()} of ${formatCount(root.sampledKeys, "collection")}`;
@@ -314,15 +375,15 @@ function groupName({ name, isKey, children }, isExpanded) {
 
 /**
  * @param {Group} group
- * @param {Group} root
+ * @param {Group} total
  * @param {number} depth
  * @param {Node} name
- * @param {boolean} hasLink
+ * @param {string | null} linkName Null for a row without a link to its keys.
  */
-function groupRow(group, root, depth, name, hasLink) {
-  const share = group.bytes / root.bytes;
+function groupRow(group, total, depth, name, linkName) {
+  const share = group.bytes / total.bytes;
   const indents = Array.from({ length: depth }, () => html("i", {}));
-  const link = html("button", { "aria-label": `Browse ${escapeBytes(group.name)}` }, "Browse");
+  const link = html("button", { "aria-label": `Browse ${linkName}` }, "Browse");
   return html(
     "tr",
     {},
@@ -331,7 +392,7 @@ function groupRow(group, root, depth, name, hasLink) {
     html("td", { class: "number" }, formatUsage(group)),
     html("td", { class: "number optional" }, `${(100 * share).toFixed(1)}%`),
     html("td", { class: "optional" }, html("progress", { value: share, "aria-hidden": "true" })),
-    html("td", { class: "number optional" }, hasLink ? link : ""),
+    html("td", { class: "number optional" }, linkName === null ? "" : link),
   );
 }
 

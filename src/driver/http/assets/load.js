@@ -1,0 +1,171 @@
+// The slow log, the busiest clients and the costliest scripts of the serving node.
+//
+// Each table comes from an ordinary command, which needs the viewer's permission and may wait
+// during a pause. A browser opens only six connections to a host, so the tables send one request
+// at a time and leave the other connections to the rest of the page.
+
+import { ApiError, poll, slowLog, textLines } from "./api.js";
+import {
+  byId,
+  formatBytes,
+  formatCompact,
+  formatMicros,
+  formatTime,
+  html,
+  render,
+  setText,
+} from "./dom.js";
+import { label } from "./keys.js";
+
+/**
+ * @typedef {object} Table
+ * @property {string} id
+ * @property {string} permission
+ * @property {string} emptyNote
+ * @property {(signal: AbortSignal) => Promise<Node[]>} readRows
+ */
+
+/** `CLIENT LIST` occupies the node's event loop in proportion to the number of clients. */
+const POLL_MS = 10_000;
+const OVERDUE_MS = 3000;
+const TOP_ROWS = 10;
+
+/** @type {(classes: string, ...children: (Node | string)[]) => Node} */
+const cell = (classes, ...children) => html("td", { class: classes }, ...children);
+
+/**
+ * @param {string[]} pairs Each is `name=value`, where the value may contain `=`.
+ * @returns {Record<string, string>}
+ */
+const parseFields = (pairs) => Object.fromEntries(pairs.map((pair) => pair.split(/=(.*)/s)));
+
+/** @param {AbortSignal} signal */
+async function slowLogRows(signal) {
+  return (await slowLog(signal)).map(([, seconds, micros, command, address, name]) =>
+    html(
+      "tr",
+      {},
+      cell("time muted", formatTime(1000 * seconds)),
+      cell("number", formatMicros(micros)),
+      cell("code", label(command.map((argument) => argument || '""').join(" "))),
+      cell("optional muted", `${name} ${address}`),
+    ),
+  );
+}
+
+/** Ranks clients by their command rate since the previous listing, or else since they connected. */
+function clientReader() {
+  /** @type {Map<string, Record<string, string>>} */
+  let previous = new Map();
+  /** @param {Record<string, string>} client An ID alone may recur after a restart. */
+  const identity = ({ id, addr }) => `${id} ${addr}`;
+  /** @param {Record<string, string>} client */
+  const withRates = (client) => {
+    const before = previous.get(identity(client));
+    /** @param {string} field */
+    const growth = (field) => Number(client[field]) - Number(before?.[field] ?? 0);
+    const seconds = Math.max(1, growth("age"));
+    const bytes = (growth("tot-net-in") + growth("tot-net-out")) / seconds;
+    return { client, commands: growth("tot-cmds") / seconds, bytes };
+  };
+  return async (/** @type {AbortSignal} */ signal) => {
+    const lines = await textLines("clients", signal);
+    const clients = lines.map((line) => parseFields(line.split(" ")));
+    const ranked = clients.map(withRates);
+    ranked.sort((a, b) => b.commands - a.commands || b.bytes - a.bytes);
+    previous = new Map(clients.map((client) => [identity(client), client]));
+    return ranked.slice(0, TOP_ROWS).map(clientRow);
+  };
+}
+
+/** @param {{client: Record<string, string>, commands: number, bytes: number}} rates Per second. */
+function clientRow({ client, commands, bytes }) {
+  const details = html("small", {}, `id ${client.id} · ${client.user} · ${client.cmd}`);
+  return html(
+    "tr",
+    {},
+    cell("code", `${client.name} ${client.addr}`, details),
+    cell("number", `${formatCompact(commands)}/s`),
+    cell("number", `${formatBytes(Math.round(bytes))}/s`),
+    cell("number optional", formatBytes(Number(client["tot-mem"]))),
+  );
+}
+
+/** @param {AbortSignal} signal */
+async function scriptRows(signal) {
+  const scripts = (await textLines("scripts", signal)).flatMap((line) => {
+    const match = line.match(/^scriptstat_(.+):(.+)$/);
+    if (!match) return [];
+    const { calls, usec } = parseFields(match[2].split(","));
+    return { name: match[1], calls: Number(calls), micros: Number(usec) };
+  });
+  scripts.sort((a, b) => b.micros - a.micros);
+  return scripts.slice(0, TOP_ROWS).map(scriptRow);
+}
+
+/** @param {{name: string, calls: number, micros: number}} script */
+function scriptRow({ name, calls, micros }) {
+  return html(
+    "tr",
+    {},
+    cell("code", name),
+    cell("number", calls.toLocaleString()),
+    cell("number", formatMicros(micros)),
+    cell("number optional", formatMicros(micros / (calls || 1))),
+  );
+}
+
+/** @type {(table: Table, rows: Node[], note: string) => void} */
+function show({ id }, rows, note) {
+  render(byId(id), rows);
+  setText(`${id}-note`, note);
+}
+
+/** @param {AbortSignal} signal */
+export function startLoad(signal) {
+  /** @type {Set<Table>} The tables that have not been denied. */
+  const tables = new Set([
+    {
+      id: "slowlog",
+      permission: "+slowlog|get and access to all keys",
+      emptyNote: "The slow log is empty.",
+      readRows: slowLogRows,
+    },
+    {
+      id: "clients",
+      permission: "+client|list",
+      emptyNote: "No client is connected.",
+      readRows: clientReader(),
+    },
+    {
+      id: "scripts",
+      permission: "+info",
+      emptyNote: "This node has recorded no script. Scripts that may write run on the leader.",
+      readRows: scriptRows,
+    },
+  ]);
+  /** @param {Table[]} waiting */
+  const showOverdue = (waiting) => {
+    for (const { id } of waiting) setText(`${id}-note`, "Waiting for this node to respond…");
+  };
+  const refresh = async () => {
+    const due = [...tables];
+    for (const [index, table] of due.entries()) {
+      const timer = setTimeout(showOverdue, OVERDUE_MS, due.slice(index));
+      const result = await table.readRows(signal).catch(ApiError.from);
+      clearTimeout(timer);
+      if (signal.aborted) return;
+      if (Array.isArray(result)) {
+        show(table, result, result.length ? "" : table.emptyNote);
+      } else if (result.status === 403) {
+        // Each retry would count in the ACL log.
+        tables.delete(table);
+        show(table, [], `To see this, log in as a user with ${table.permission}.`);
+      } else {
+        setText(`${table.id}-note`, `This table is out of date. ${result.message}`);
+      }
+    }
+  };
+  for (const table of tables) show(table, [], "Loading…");
+  poll(signal, POLL_MS, refresh, () => {});
+}
