@@ -14,6 +14,7 @@ from object_store import BUCKET, Proxy, error
 from security import issue, key_of
 from test_object_storage import FAST, fill_randomly, remote, store  # noqa: F401
 from transfer import assert_equal, cli, writing
+from verdicts import eventually, stable_notes, status
 
 # ruff: noqa: F811
 pytestmark = pytest.mark.slow
@@ -73,6 +74,25 @@ def test_backup_restarts_and_repairs_a_gap_without_a_permission(remote, node, pe
     more_snapshots(remote, 1)
     remote.proxy.filter = remote.proxy.forward
     remote.stop(node)
+    assert_equal(node, remote.restore())
+
+
+@pytest.mark.parametrize("store", ["rclone"], indirect=True)
+def test_key_that_may_only_write_keeps_working_and_gets_a_note(remote, node):
+    def notes():
+        return [it["code"] for it in stable_notes(eventually(lambda: status([node]), "healthy"))]
+
+    refuse(remote, PERMISSIONS["GetObject"])
+    remote.start(node, *FAST)
+    remote.tool.expect("cannot read anything back")
+    wait_for("the note", lambda: notes() == ["backup_unread"])
+    uploaded = remote.keys()
+    node.call("INCR", "orders")
+    remote.tool.wait_until("another upload", lambda: remote.keys() != uploaded)
+    remote.proxy.filter = remote.proxy.forward
+    wait_for("the note to clear", lambda: notes() == [])
+    remote.stop(node)
+    assert remote.tool.output.count("cannot read anything back") == 1
     assert_equal(node, remote.restore())
 
 

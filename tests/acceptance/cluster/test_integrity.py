@@ -13,7 +13,7 @@ from client_proxy import Proxy
 from harness import KIB, SMALL_LOG, TIMEOUT_S, ReplyError, wait_for, wait_for_log
 from keyspace import dump, no_election, populate, transfer_snapshot
 from panicking import arm, supervised, wait_halted
-from verdicts import cli, dashboard, eventually, outline, status
+from verdicts import cli, dashboard, eventually, outline, stable_notes, status
 
 pytestmark = pytest.mark.disk
 
@@ -92,7 +92,7 @@ def test_scrub_repairs_the_file_and_the_node_restarts(new_cluster, number, damag
     DAMAGES[damage](node)
     scrub(node)
     found = status([node])
-    assert (outline(found), [it["code"] for it in found["notes"]]) == (
+    assert (outline(found), [it["code"] for it in stable_notes(found)]) == (
         ["healthy"],
         ["file_repaired"],
     )

@@ -8,7 +8,7 @@ import requests
 from client_proxy import Proxy
 from faults import Network
 from harness import BIN, TIMEOUT_S, wait_for
-from verdicts import cli, eventually, status
+from verdicts import cli, eventually, stable_notes, status
 
 LEASES = {"raft.lease": True, "client.read_mode": "lease"}
 
@@ -117,7 +117,7 @@ def test_leadership_and_the_proxys_clients_return_to_the_preferred_node(new_clus
         assert watcher.pipeline(["MULTI"], ["SET", "cart", 1], ["EXEC"])[-1] == ["OK"]
 
     leader.call("RAFT", "TRANSFER", other.id)
-    (note,) = eventually(lambda: status([leader]), "healthy")["notes"]
+    (note,) = stable_notes(eventually(lambda: status([leader]), "healthy"))
     assert note["code"] == "leader_pinned"
     assert cli(*shlex.split(note["action"].split("`")[1])[1:]).returncode == 0
     assert eventually(lambda: status([leader]), "healthy")["leader"] == preferred.id

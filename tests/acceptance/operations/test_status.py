@@ -11,7 +11,7 @@ import pytest
 from faults import Network
 from harness import BIN, HOST, LONG_REQUESTS, MIB, Node, paused, wait_for, wait_for_log
 from security import CA, PASSWORD, install, issue, password_file, reload, run, trusting
-from verdicts import cli, dashboard, eventually, outline, status
+from verdicts import cli, dashboard, eventually, outline, stable_notes, status
 
 
 def test_verdict_follows_the_loss_of_members(new_cluster):
@@ -277,7 +277,7 @@ def test_members_that_only_the_asker_cannot_reach_are_healthy(new_cluster, asked
     nodes = cluster.start().leader_first()
     node = nodes.pop(asked)
     found = eventually(lambda: status([node]), "healthy")
-    assert [note["code"] for note in found["notes"]] == ["unreachable_from_here"]
+    assert [note["code"] for note in stable_notes(found)] == ["unreachable_from_here"]
     assert found["failures_tolerated"] == 1
     named = cli("-c", f"{node.address},{nodes[0].advertised}", "status")
     assert named.returncode == 3 and "does not answer at" in named.stdout

@@ -30,7 +30,7 @@ TENANT = "+@all -@admin ~app:* &app:*"
 OPEN_PROXY_COMMANDS = {f"proxy|{it}" for it in ("attach", "check", "resume", "status", "waited")}
 OPEN_COMMANDS = {"auth", "hello", "quit", "reset", "raft|health"} | OPEN_PROXY_COMMANDS
 OPEN_ROUTES = {"/", "/openapi.json", "/health", "/livez", "/readyz"}
-REPORT_ROUTES = {"/status", "/cluster/info", "/stats", "/metrics"}
+REPORT_ROUTES = {"/status", "/cluster/info", "/stats", "/metrics", "/history"}
 # Commands in @read or @write that reveal and change no key.
 KEYLESS = {"dbsize", "kunwatch", "lease|grant", "lease|list", "session|open", "session|close"}
 KEYLESS |= {"mirror|get", "mirror|result", "raft|backedup"}

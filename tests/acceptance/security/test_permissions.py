@@ -535,7 +535,7 @@ ROUTES = [
     ),
     *(
         Case(f"GET {path}", INTERNALS, needs="raft|report")
-        for path in ("/status", "/cluster/info", "/stats", "/metrics")
+        for path in ("/status", "/cluster/info", "/stats", "/metrics", "/history")
     ),
     Case("GET /kv/k", VALUES, "R", "get"),
     Case("HEAD /kv/k?raw", VALUES, "R", "get"),

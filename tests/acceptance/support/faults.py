@@ -102,11 +102,11 @@ def lost_quorum(cluster, survivor, proxy=None):
 
 
 @contextmanager
-def stalled_disk(node, calls="fdatasync,fsync"):
-    """None of these calls returns. For syncs, the node must have been started with THREAD_SYNC."""
+def stalled_disk(node, calls="fdatasync,fsync", delay="600s"):
+    """Each call waits for `delay`. For syncs, the node must have been started with THREAD_SYNC."""
     if not shutil.which("strace"):
         pytest.skip("needs strace")
-    options = ["-fq", "-o/dev/null", f"-etrace={calls}", f"-einject={calls}:delay_enter=600s"]
+    options = ["-fq", "-o/dev/null", f"-etrace={calls}", f"-einject={calls}:delay_enter={delay}"]
 
     def attached():
         if strace.poll() is not None:

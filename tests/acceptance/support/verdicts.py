@@ -8,6 +8,8 @@ import requests
 from harness import BIN, TIMEOUT_S, wait_for
 
 EXIT_CODES = {"healthy": 0, "unknown": 1, "degraded": 3, "unavailable": 4}
+# A loaded machine can cause these notes in any test.
+TIMING_NOTES = {"slow_disk", "slow_link", "loop_busy"}
 
 
 def cli(*arguments):
@@ -31,6 +33,11 @@ def dashboard(node):
 def outline(found):
     """The verdict, and the codes of the problems and of what was not checked."""
     return [found["verdict"], *(it["code"] for it in found["problems"] + found["not_checked"])]
+
+
+def stable_notes(found):
+    """The notes that do not depend on the speed of the machine."""
+    return [note for note in found["notes"] if note["code"] not in TIMING_NOTES]
 
 
 def eventually(probe, *expected):

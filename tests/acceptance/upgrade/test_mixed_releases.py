@@ -25,7 +25,7 @@ from keyspace import HOUR_MS, block, populate, run, select, transfer_snapshot
 from recordings import HOLD
 from test_upgrade import Load, compare_contents, restart, upgrade
 from transfer import libraries, read_page, release_of
-from verdicts import dashboard, eventually, status
+from verdicts import dashboard, eventually, stable_notes, status
 
 pytestmark = pytest.mark.slow
 
@@ -546,7 +546,7 @@ def test_status_of_a_mixed_cluster(new_cluster, old_bin, new_command_set):
     for leader in (new, old):
         leader.lead()
         for probe in (lambda: status([old]), lambda: dashboard(new), lambda: dashboard(old)):
-            assert [it["code"] for it in eventually(probe, "healthy")["notes"]] == notes
+            assert [it["code"] for it in stable_notes(eventually(probe, "healthy"))] == notes
 
 
 def test_status_of_members_that_cannot_report_their_settings(new_cluster, old_bin):
@@ -560,7 +560,8 @@ def test_status_of_members_that_cannot_report_their_settings(new_cluster, old_bi
         leader.lead()
         found = eventually(lambda: status([old]), "unknown", "settings")
         assert [member["state"] for member in found["members"]] == ["ok"] * 3
-        assert [it["code"] for it in found["notes"]] == ["versions_differ", "upgrade_in_progress"]
+        codes = [it["code"] for it in stable_notes(found)]
+        assert codes == ["versions_differ", "upgrade_in_progress"]
         # Only a leader's report has the lag of the dashboard's own node.
         lag = ["lag"] if leader is old else []
         eventually(lambda: dashboard(new), "unknown", *lag, "no_report", "no_report")
