@@ -31,6 +31,8 @@ OPEN_PROXY_COMMANDS = {f"proxy|{it}" for it in ("attach", "check", "resume", "st
 OPEN_COMMANDS = {"auth", "hello", "quit", "reset", "raft|health"} | OPEN_PROXY_COMMANDS
 OPEN_ROUTES = {"/", "/openapi.json", "/health", "/livez", "/readyz"}
 REPORT_ROUTES = {"/status", "/cluster/info", "/stats", "/metrics", "/history"}
+# Their commands are in @dangerous.
+DANGEROUS_ROUTES = {"/slowlog", "/clients", "/scripts"}
 # Commands in @read or @write that reveal and change no key.
 KEYLESS = {"dbsize", "kunwatch", "lease|grant", "lease|list", "session|open", "session|close"}
 KEYLESS |= {"mirror|get", "mirror|result", "raft|backedup"}
@@ -364,7 +366,7 @@ def route_statuses(node, auth):
         (None, "", 401, OPEN_ROUTES),
         (("app", "wrong"), "+@all ~*", 401, OPEN_ROUTES),
         (APP, "-@all ~*", 403, OPEN_ROUTES),
-        (APP, TENANT, 403, OPEN_ROUTES | REPORT_ROUTES),
+        (APP, TENANT, 403, OPEN_ROUTES | REPORT_ROUTES | {"/scripts"}),
         (APP, "+raft|report", 403, OPEN_ROUTES | REPORT_ROUTES),
     ],
     ids=["anonymous", "wrong password", "no commands", "other keys", "monitoring"],
@@ -378,7 +380,10 @@ def test_every_route_is_checked(follower, auth, rules, refusal, permitted):
 def test_every_route_serves_a_permitted_user(follower):
     user(follower, "+@all -@dangerous ~*")
     for method, path, code in route_statuses(follower, APP):
-        assert code in {200, 404}, (method, path)
+        assert code in ({403} if path in DANGEROUS_ROUTES else {200, 404}), (method, path)
+    user(follower, "+slowlog|get +client|list +info ~*")
+    for path in DANGEROUS_ROUTES:
+        assert status(follower, "get", path, auth=APP) == 200, path
 
 
 def test_http_credentials_apply_to_one_request(follower):

@@ -348,6 +348,7 @@ SWAPS = "tests a value while it writes, like GETSET"
 LEASES, RENEWS = "reveals leases", "creates or renews leases"
 SESSIONS = "can evict other clients' sessions"
 ADMIN, TOPOLOGY = "administers the cluster or copies its files", "reveals the members"
+CLIENTS = "reveals other clients"
 NOTHING = "affects only its own connection"
 NO_DATA = ["-@all", "+@pubsub", "+@transaction", "+@connection", "+@admin", "+@scripting"]
 # The users that must never have each effect, whatever categories the tables below give a command.
@@ -363,6 +364,7 @@ FORBIDDEN = {
     ADMIN: ["-@all", "+@read", "+@write", "+@connection", "+@all -@admin", "+@all -@dangerous"],
     INTERNALS: ["-@all", "+@read", "+@write", "+@pubsub", "+@connection"],
     TOPOLOGY: ["-@all", "+@read", "+@write", "+@pubsub", "+@connection"],
+    CLIENTS: ["-@all", "+@read", "+@write", "+@all -@admin", "+@all -@dangerous"],
     NOTHING: [],
 }
 OWN_CATEGORIES = {
@@ -537,6 +539,9 @@ ROUTES = [
         Case(f"GET {path}", INTERNALS, needs="raft|report")
         for path in ("/status", "/cluster/info", "/stats", "/metrics", "/history")
     ),
+    Case("GET /slowlog", ADMIN, "R", "slowlog|get"),
+    Case("GET /clients", CLIENTS, needs="client|list"),
+    Case("GET /scripts", INTERNALS, needs="info"),
     Case("GET /kv/k", VALUES, "R", "get"),
     Case("HEAD /kv/k?raw", VALUES, "R", "get"),
     Case("GET /get?key=k", VALUES, "R", "get"),
@@ -732,6 +737,8 @@ def test_routes(node):
 
 def test_routes_need_select_for_another_database(node):
     routes = [case.request for case in ROUTES if case.access or "/batch" in case.request]
+    # The slow log shows keys, but belongs to no database.
+    routes.remove("GET /slowlog")
     databases = {"-select": [0], "-@connection": [0], "-select +select|1": [0, 1], "": [0, 1, 2]}
     for database in range(3):
         node.pipeline(("SELECT", database), ("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM"))
