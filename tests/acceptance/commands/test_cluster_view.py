@@ -89,7 +89,8 @@ def test_client_list_shows_every_node_with_the_usual_fields(nodes, connect):
         ids = [int(line["id"]) for line in lines]
         assert ids == sorted(set(ids))
         (own,) = parse(asker.call("CLIENT", "INFO"))
-        assert all(list(line) == list(own) for line in lines)
+        fields = [*own, "tot-net-in", "tot-net-out", "tot-cmds"]
+        assert all(list(line) == fields for line in lines)
         for node, worker in zip(nodes, workers, strict=True):
             line = lines[ids.index(worker.id)]
             assert (line["name"], line["laddr"]) == (f"worker:{node.id}", node.address)

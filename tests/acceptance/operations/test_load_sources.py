@@ -141,11 +141,10 @@ def test_totals_of_a_client_grow_as_in_redis(nodes, role, new_cluster):
 def test_totals_are_omitted_where_go_redis_would_reject_them(nodes):
     node = nodes[FOLLOWER]
     with connect(node, "checkout") as client:
-        usual = list(fields(client.call("CLIENT", "INFO")))
+        usual = list(listed(client, client))
         assert usual[-3:] == TOTALS
-        client.call("CLIENT", "SETINFO", "LIB-NAME", "go-redis(,go1.22.5)")
+        # go-redis need not name itself, so this applies to every client.
         assert list(fields(client.call("CLIENT", "INFO"))) == usual[:-3]
-        assert list(listed(client, client)) == usual
     node.pipeline(("AUTH", "checkout", "last-years-password"))
     with redis.Redis(HOST, node.port, username=OPERATOR[0], password=OPERATOR[1]) as library:
         assert list(library.acl_log(1)[0]["client-info"]) == usual[:-3]
