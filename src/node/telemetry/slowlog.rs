@@ -130,6 +130,12 @@ impl Slowlog {
         clients: &Clients,
     ) {
         self.cause_at = Some(at);
+        // Reads that have waited for a script are answered before it commits.
+        let has_waited =
+            |it: &Entry| !it.is_cause && at.0.abs_diff(it.at.0) < took.as_millis() as u64;
+        while self.entries.front().is_some_and(has_waited) {
+            self.entries.pop_front();
+        }
         self.sample(at, took);
         self.add(at, took, origin, arguments, true, clients);
     }

@@ -36,6 +36,7 @@ class Scene:
     """A proxy that reaches only `node`, a follower, and an open connection for each request."""
 
     def __init__(self, cluster, links, timeout="10s"):
+        self.cluster = cluster
         *self.others, self.node = cluster.nodes
         self.others[0].lead()
         cluster.enter_context(links.cut(self.others))
@@ -74,6 +75,8 @@ def test_node_without_a_quorum_serves_stale_reads(scene):
         node.kill()
     scene.wait_unready("knows no leader")
     assert scene.compare() == ["CLUSTERDOWN", "CLUSTERDOWN", VALUE]
+    late = Proxy(scene.cluster).start(wait=False)
+    wait_for("a proxy that starts now", lambda: outcome(late, STALE_READ) == VALUE)
 
 
 def test_node_with_full_memory_serves_reads_and_deletions_even_while_draining(new_cluster):
@@ -121,5 +124,11 @@ def test_contradicted_node_is_not_used_even_while_draining(new_cluster):
         assert [outcome(wrong, it) for it in REQUESTS] == ["OK", b"950000", b"950000"]
         clients = [*scene.old.values(), *(scene.proxy.connect() for _ in REQUESTS)]
         assert outcomes(clients, (WRITE, READ, READ, *REQUESTS)) == ["LOADING"] * 6
+    for node in scene.others:
+        node.kill()
+    wait_for("the loss of the leader", lambda: int(wrong.info()["raft_leader_id"]) == 0)
+    assert outcome(scene.old[STALE_READ], READ) == "LOADING"
+    for node in scene.others:
+        node.start()
     links.heal()
     assert wait_for("an intact node", lambda: scene.old[READ].call("GET", BALANCE)) == VALUE
