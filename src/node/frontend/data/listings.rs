@@ -153,7 +153,7 @@ mod tests {
     fn run(listings: &mut Listings, store: &mut Store, clients: &mut Clients) -> (usize, Vec<u8>) {
         let (mut turns, mut effects) = (0, Vec::new());
         while !listings.is_empty() {
-            listings.advance(store, clients, &mut effects);
+            listings.advance(store, Instant::ZERO, clients, &mut effects);
             turns += 1;
             // A key that was already listed may change meanwhile.
             store.set(b"key:000000", b"another value", None);
