@@ -48,6 +48,11 @@ impl Node {
                     });
                 }
             }
+            // A read in the batch may wait for memory, which the driver prepares between turns.
+            let replica = &self.backend.replica;
+            if replica.is_mid_entry() && replica.store().work().copy_memory.is_missing() {
+                break;
+            }
         }
         self.backend.replica.close_budget(&budget);
     }
