@@ -62,8 +62,7 @@ pub fn client_line(
     let totals = has_totals.then(|| {
         format!(" tot-net-in={received_bytes} tot-net-out={sent_bytes} tot-cmds={commands}")
     });
-    let (totals, memory) =
-        (totals.unwrap_or_default(), size_of::<Client>() + input + output + queue);
+    let (totals, memory) = (totals.unwrap_or_default(), input + output + queue);
     // Redis counts its output in blocks of this size.
     let blocks = output.div_ceil(16 << 10);
     format!(

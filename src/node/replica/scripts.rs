@@ -36,7 +36,7 @@ use crate::kv::engine::work::Until;
 use crate::kv::error::OUT_OF_MEMORY;
 use crate::kv::machine::StateMachine;
 use crate::kv::panic_site::REFUSAL;
-use crate::kv::script::{Outcomes, Refusal};
+use crate::kv::script::{Outcomes, Refusal, Timer};
 use crate::kv::state::uploads::Uploaded;
 use crate::kv::trial::{Attempt, Growth, Step, Trial, has_scripts, is_replayable, upload_step};
 use crate::limits;
@@ -611,7 +611,9 @@ impl Replica {
         let step = open.trial.advance(&mut self.machine, until, audience);
         let growth = self.machine.store().used_bytes().saturating_sub(open.used_bytes) as u64;
         let script_time = self.machine.store().scripts.usage.get().time;
-        if script_time >= limits::COSTLY_TIME && !matches!(step, Step::Paused) {
+        // A count of steps is no time that the slow log could show.
+        let is_measured = matches!(self.script_settings.timer, Timer::Clock(_));
+        if is_measured && script_time >= limits::COSTLY_TIME && !matches!(step, Step::Paused) {
             let batch = Batch::decode_again(&self.scripts.held[0].payload);
             self.scripts.costly.extend(batch.map(|batch| (batch.id, script_time)));
         }
