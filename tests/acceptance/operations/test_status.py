@@ -1,10 +1,15 @@
 """`rkv-cli status` and the dashboard's verdict. src/diagnosis tests each rule on its own."""
 
+import itertools
+import json
 import re
 import shlex
 import shutil
+import socketserver
 import subprocess
+import threading
 import time
+from contextlib import ExitStack
 from urllib.parse import quote
 
 import pytest
@@ -158,6 +163,52 @@ def test_healthy_implies_that_earlier_writes_are_applied(new_cluster):
     committed = leader.info()["raft_commit_index"]
     eventually(lambda: status([leader]), "healthy")
     assert behind.info()["raft_applied_index"] >= committed
+
+
+def serve_reports(stack, node, reports):
+    """Answer at a stopped node's address with each report in turn, and then repeat the last."""
+    replies = itertools.chain(reports, itertools.repeat(reports[-1]))
+
+    def answer(connection, *_):
+        connection.recv(4096)
+        text = json.dumps(next(replies)).encode()
+        connection.sendall(b"$%d\r\n%s\r\n" % (len(text), text))
+
+    class Server(socketserver.TCPServer):
+        allow_reuse_address = True
+
+    server = stack.enter_context(Server((HOST, node.port), answer))
+    threading.Thread(target=server.serve_forever, args=[0.01]).start()
+    stack.callback(server.shutdown)
+
+
+def test_backlog_is_found_whatever_the_first_look_has_shown(new_cluster):
+    nodes = leader, _, behind = new_cluster(3).start().leader_first()
+    eventually(lambda: status([leader]), "healthy")
+    recorded = {node.id: node.call("RAFT", "REPORT", "NODE") for node in nodes}
+    for node in nodes:
+        node.kill()
+
+    def report(node, look):
+        listed = {"lag": 148} | look
+        index = 154 - (148 if node is behind and listed["lag"] != 0 else 0)
+        made = json.loads(recorded[node.id]) | {"commit_index": index, "applied_index": index}
+        for member in made["members"]:
+            member |= {"is_reachable": True} | (listed if member["id"] == behind.id else {"lag": 0})
+        return made | {"staleness_ms": 0, "relayed": []}
+
+    away = {"is_reachable": False}
+    for looks, expected in [
+        ([{}], ["degraded", "member_catching_up"]),
+        ([away, {}], ["degraded", "member_catching_up"]),
+        ([away | {"lag": None}, {}], ["degraded", "member_catching_up"]),
+        ([away, {}, {"lag": 0}], ["healthy"]),
+        ([away, {"lag": 0}], ["healthy"]),
+    ]:
+        with ExitStack() as stack:
+            for node in nodes:
+                serve_reports(stack, node, [report(node, look) for look in looks])
+            assert outline(status([leader])) == expected, looks
 
 
 def test_node_without_the_password_is_a_problem(new_cluster):

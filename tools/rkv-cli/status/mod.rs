@@ -40,23 +40,16 @@ pub fn run(
         answers = survey::ask_demo(address, timeout).unwrap_or(answers);
     }
     let mut diagnosis = judge(&answers);
-    let has_lag = diagnosis.members.iter().any(|member| member.lag_entries > Some(0));
-    let must_settle = has_lag || diagnosis.verdict == Verdict::Unavailable;
-    let is_relayed = diagnosis.notes.iter().any(|note| note.code == RELAYED);
-    let is_doubtful = must_settle || is_relayed || diagnosis.verdict == Verdict::Degraded;
+    let must_settle = has_lag(&diagnosis) || diagnosis.verdict == Verdict::Unavailable;
     // A second look also has the others' discovery that a node hangs.
+    let is_doubtful =
+        must_settle || is_relayed(&diagnosis) || diagnosis.verdict == Verdict::Degraded;
     if !diagnosis.members.is_empty() && is_doubtful {
-        let settle = if must_settle { SETTLE } else { Duration::ZERO };
-        let relay = if is_relayed { RELAY_WAIT } else { Duration::ZERO };
-        thread::sleep(settle.max(relay.saturating_sub(started.elapsed())));
-        // Only a report that was sent after the start proves that its node runs.
-        let elapsed_ms = started.elapsed().as_millis() as u64;
-        survey::refresh(&mut answers, timeout);
-        let reports = answers.iter_mut().flat_map(|answer| &mut answer.report);
-        reports.for_each(|report| report.require_relayed_within(elapsed_ms));
-        let reports = answers.iter_mut().flat_map(|answer| &mut answer.report);
-        reports.filter(|_| must_settle).for_each(|report| report.require_progress(&diagnosis));
-        diagnosis = judge(&answers);
+        diagnosis = look_again(&mut answers, &diagnosis, must_settle, started, timeout);
+        // A member that was unreachable at the first look shows its lag only now.
+        if !must_settle && has_lag(&diagnosis) {
+            diagnosis = look_again(&mut answers, &diagnosis, true, started, timeout);
+        }
     }
     diagnosis.complete_commands(&connect.flags());
     match output.style {
@@ -70,6 +63,38 @@ pub fn run(
         Verdict::Degraded => 3,
         Verdict::Unavailable => 4,
     })
+}
+
+fn has_lag(diagnosis: &Diagnosis) -> bool {
+    diagnosis.members.iter().any(|member| member.lag_entries > Some(0))
+}
+
+fn is_relayed(diagnosis: &Diagnosis) -> bool {
+    diagnosis.notes.iter().any(|note| note.code == RELAYED)
+}
+
+/// With `must_settle`, the members get time to apply what was committed at the earlier look, and
+/// must have done so.
+fn look_again(
+    answers: &mut [Answer],
+    earlier: &Diagnosis,
+    must_settle: bool,
+    started: Instant,
+    timeout: Duration,
+) -> Diagnosis {
+    let settle = if must_settle { SETTLE } else { Duration::ZERO };
+    let relay = if is_relayed(earlier) { RELAY_WAIT } else { Duration::ZERO };
+    thread::sleep(settle.max(relay.saturating_sub(started.elapsed())));
+    // Only a report that was sent after the start proves that its node runs.
+    let elapsed_ms = started.elapsed().as_millis() as u64;
+    survey::refresh(answers, timeout);
+    for report in answers.iter_mut().flat_map(|answer| &mut answer.report) {
+        report.require_relayed_within(elapsed_ms);
+        if must_settle {
+            report.require_progress(earlier);
+        }
+    }
+    judge(answers)
 }
 
 fn judge(answers: &[Answer]) -> Diagnosis {
