@@ -51,6 +51,12 @@ pub struct WriteContext<'a> {
 }
 
 impl Command {
+    /// Its group in `COMMAND DOCS`. Unlike `group`, this distinguishes the collection types.
+    pub fn group_name(&self) -> &'static str {
+        let spec = TABLE.with_subcommands().find(|spec| spec.name == self.name);
+        spec.map_or(self.group.name(), Spec::group_name)
+    }
+
     pub fn is_write(&self) -> bool {
         matches!(self.handler, Handler::Write { .. })
     }

@@ -1,4 +1,4 @@
-//! Derives a command's ACL categories from its declaration.
+//! Derives a command's ACL categories and its documented group from its declaration.
 //!
 //! Most categories follow from a command's flags, group and type: `SADD` is a fast write to a set,
 //! so it is in `@write`, `@set` and `@fast`. Where Redis departs from these rules, the command
@@ -58,6 +58,21 @@ impl Spec {
         ]
         .into_iter()
         .filter_map(|(name, belongs)| belongs.then_some(name))
+    }
+
+    /// Its group in `COMMAND DOCS` and in the manual. [`Group`] has no variants for collections.
+    pub fn group_name(&self) -> &'static str {
+        match self.kind {
+            _ if self.group != Group::Generic || self.has(Trait::Sorts) => self.group.name(),
+            _ if self.has(Trait::HyperLogLog) => "hyperloglog",
+            _ if self.has(Trait::Geo) => "geo",
+            Some(Kind::Hash) => "hash",
+            Some(Kind::List) => "list",
+            Some(Kind::Set) => "set",
+            Some(Kind::SortedSet) => "sorted-set",
+            Some(Kind::Stream) => "stream",
+            None => self.subcommands.first().map_or(self.group.name(), Spec::group_name),
+        }
     }
 
     pub fn is_in_category(&self, category: &str) -> bool {

@@ -341,7 +341,7 @@ impl Spec {
         basic_size_check: Check => Some;
         /// The positions of its keys.
         keys: Keys;
-        /// Its group in `COMMAND DOCS`, which implies ACL categories. A command of the string or
+        /// Its group, which implies ACL categories. A command of the string or
         /// bitmap group is refused if one of its keys holds a collection.
         group: Group;
         subcommands: &'static [Spec];
@@ -365,7 +365,7 @@ impl Spec {
         credentials: fn(Args<'_>) -> Credentials<'_> => Some;
         /// For a command that can add far more data than it carries.
         expansion: fn(Args<'_>) -> Expansion => Some;
-        /// The release of Redis that introduced it.
+        /// The release of Redis that introduced it, or that of raftkv if Redis lacks it.
         since: &'static str;
         complexity: &'static str;
         /// The errors that are specific to this command.

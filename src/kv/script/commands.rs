@@ -29,7 +29,8 @@ pub const COMMANDS: &[Spec] = &[
             "The script's result.",
         )
         .complexity("Depends on the script.")
-        .differs("A script that exceeds a limit or is killed has no effect."),
+        .differs("A script that exceeds a limit or is killed has no effect.")
+        .since("2.6.0"),
     Spec::new("evalsha", -3, Write(111, SET_3, |call, args| run(call, args, Named::ByDigest)))
         .group(Group::Scripting)
         .with(&[Flags::NOSCRIPT])
@@ -39,7 +40,8 @@ pub const COMMANDS: &[Spec] = &[
         .marked(Trait::MovableKeys)
         .doc("sha1 numkeys [key ...] [arg ...]", "Run a cached script", "The script's result.")
         .complexity("Depends on the script.")
-        .errors("`NOSCRIPT ...`"),
+        .errors("`NOSCRIPT ...`")
+        .since("2.6.0"),
     Spec::new("eval_ro", -3, Read(112, SET_3, |call, args| run(call, args, Named::BySource)))
         .group(Group::Scripting)
         .with(&[Flags::NOSCRIPT])
@@ -52,7 +54,8 @@ pub const COMMANDS: &[Spec] = &[
             "The script's result.",
         )
         .complexity("Depends on the script.")
-        .differs("The script is not cached."),
+        .differs("The script is not cached.")
+        .since("7.0.0"),
     Spec::new("evalsha_ro", -3, Read(113, SET_3, |call, args| run(call, args, Named::ByDigest)))
         .group(Group::Scripting)
         .with(&[Flags::NOSCRIPT])
@@ -64,7 +67,8 @@ pub const COMMANDS: &[Spec] = &[
             "Run a cached read-only script on this node",
             "The script's result.",
         )
-        .complexity("Depends on the script."),
+        .complexity("Depends on the script.")
+        .since("7.0.0"),
 ];
 pub const LOAD: Spec =
     Spec::new("script|load", 3, Write(114, SET_3, |call, args| run(call, args, Named::ToLoad)))
@@ -73,19 +77,22 @@ pub const LOAD: Spec =
         .marked(Trait::RunsScript)
         .doc("script", "Cache a script on all nodes", "Its SHA-1 digest.")
         .complexity("Depends on the script.")
-        .differs("The cache is durable.");
+        .differs("The cache is durable.")
+        .since("2.6.0");
 pub const EXISTS: Spec = Spec::new("script|exists", -3, Read(115, SET_3, exists))
     .group(Group::Scripting)
     .with(&[Flags::NOSCRIPT])
     .doc("sha1 [sha1 ...]", "Test whether scripts are cached", "1 or 0 per digest.")
-    .complexity("Depends on the script.");
+    .complexity("Depends on the script.")
+    .since("2.6.0");
 pub const FLUSH: Spec = Spec::new("script|flush", -2, Write(116, SET_3, flush))
     .marked(Trait::Audited)
     .group(Group::Scripting)
     .with(&[Flags::NOSCRIPT])
     .marked(Trait::ParsesFirst)
     .doc("[ASYNC | SYNC]", "Empty the script cache", "`OK`")
-    .complexity("Depends on the script.");
+    .complexity("Depends on the script.")
+    .since("2.6.0");
 pub const INTERNAL: &[Spec] = &[
     // A command together with the outcomes of its scripts.
     Spec::new("script|resolved", -1, Write(logged::RESOLVED, SET_3, resolved)),

@@ -201,3 +201,23 @@ def test_a_denial_has_the_wording_of_redis(node, references, command):
             replies.append(str(client.pipeline(command.split())[0]))
     assert replies[0] == replies[1]
     assert replies[0].startswith("NOPERM")
+
+
+def groups_and_versions(docs):
+    """Flatten a reply to COMMAND DOCS."""
+    found = {}
+    for name, fields in zip(docs[::2], docs[1::2], strict=True):
+        entry = dict(zip(fields[::2], fields[1::2], strict=True))
+        found[name] = entry[b"group"], entry[b"since"]
+        found |= groups_and_versions(entry.get(b"subcommands", []))
+    return found
+
+
+def test_documented_groups_and_versions_match_redis(node, references):
+    servers = node, references("redis-8")
+    ours, theirs = (groups_and_versions(it.call("COMMAND", "DOCS")) for it in servers)
+    assert ours[b"xadd"] == (b"stream", b"5.0.0")
+    assert {name: theirs[name] for name in ours if theirs.get(name, ours[name]) != ours[name]} == {}
+    # Redis lists the Sentinel commands only in that mode.
+    own = [name for name in ours.keys() - theirs.keys() if ours[name][0] != b"sentinel"]
+    assert [name for name in own if not ours[name][1].startswith(b"0.")] == []

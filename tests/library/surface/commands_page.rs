@@ -15,6 +15,10 @@ const HEAD: &str = "\
 Generated from the command table by `RAFTKV_WRITE=1 cargo test --test library commands_page`;
 do not edit. Replies and error messages match Redis 7.4, except where this page or
 [Redis compatibility](COMPATIBILITY.md) notes a difference.
+";
+
+const COMMON: &str = "
+## Common errors and labels
 
 Any node accepts any command. These errors are common to many commands:
 
@@ -37,7 +41,30 @@ command was not executed. |
 
 Labels: *write* and *read* commands are linearizable, ordered by the log. *grows* commands may
 enlarge the store. *node* commands are handled by the receiving node, without the log.
+A version from 1.0.0 on is the release of Redis that introduced the command, and a lower one is raftkv's.
 ";
+
+/// The groups of `COMMAND DOCS` with their headings, which must differ from all command names.
+const GROUPS: [(&str, &str); 18] = [
+    ("generic", "Keys and leases"),
+    ("string", "Strings"),
+    ("hash", "Hashes"),
+    ("list", "Lists"),
+    ("set", "Sets"),
+    ("sorted-set", "Sorted sets"),
+    ("stream", "Streams"),
+    ("bitmap", "Bitmaps"),
+    ("hyperloglog", "HyperLogLog"),
+    ("geo", "Geospatial indexes"),
+    ("transactions", "Transactions"),
+    ("scripting", "Scripting"),
+    ("pubsub", "Messages and watches"),
+    ("connection", "Connection"),
+    ("server", "Server"),
+    ("raft", "Raft"),
+    ("cluster", "Cluster"),
+    ("sentinel", "Sentinel"),
+];
 
 fn runnable() -> Vec<&'static Command> {
     command::all()
@@ -56,7 +83,7 @@ fn marks(row: &Command) -> &'static str {
 }
 
 fn describe(page: &mut String, row: &Command, entry: &Entry) {
-    let name = row.name.replace('|', " ").to_ascii_uppercase();
+    let name = title(row);
     let syntax = format!("{name} {}", row.usage);
     let _ = writeln!(page, "\n### {name}\n\n```\n{}\n```\n", syntax.trim_end());
     let summary = row.summary.trim_end_matches('.');
@@ -70,23 +97,29 @@ fn describe(page: &mut String, row: &Command, entry: &Entry) {
     }
 }
 
+fn title(row: &Command) -> String {
+    row.name.replace('|', " ").to_ascii_uppercase()
+}
+
 fn page() -> String {
-    let mut page = HEAD.to_owned();
-    let rows = runnable();
-    let mut groups: Vec<&str> = rows.iter().map(|row| row.group.name()).collect();
-    groups.sort_unstable();
-    groups.dedup();
-    for group in groups {
-        let _ = writeln!(page, "\n## {group}");
-        let mut of_group: Vec<&&Command> =
-            rows.iter().filter(|row| row.group.name() == group).collect();
-        of_group.sort_by_key(|row| row.name);
-        for row in of_group {
+    let (mut index, mut sections, mut listed) = (String::new(), String::new(), 0);
+    let mut rows = runnable();
+    rows.sort_by_key(|row| row.name);
+    let link = |text: &str| format!("[{text}](#{})", text.to_lowercase().replace(' ', "-"));
+    for (group, heading) in GROUPS {
+        let _ = write!(index, "\n**{}:**", link(heading));
+        let _ = writeln!(sections, "\n## {heading}");
+        let mut links = Vec::new();
+        for row in rows.iter().filter(|row| row.group_name() == group) {
             let entry = manual::entry(row.name).unwrap_or_else(|| panic!("{}: no entry", row.name));
-            describe(&mut page, row, entry);
+            describe(&mut sections, row, entry);
+            links.push(link(&title(row)));
         }
+        let _ = writeln!(index, " {}", links.join(", "));
+        listed += links.len();
     }
-    page
+    assert_eq!(listed, rows.len(), "a group has no section");
+    format!("{HEAD}{index}{COMMON}{sections}")
 }
 
 #[test]

@@ -79,7 +79,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .of(Set)
     .targets(counted_keys::<1, false>)
     .marked(Trait::MovableKeys)
-    .doc("numkeys key [key ...] [LIMIT limit]", "Count the intersection of sets", "The count."),
+    .doc("numkeys key [key ...] [LIMIT limit]", "Count the intersection of sets", "The count.")
+    .since("7.0.0"),
     Spec::new("zunion", -3, Read(203, SET_3, |call, args| combine(call, args, Union, Returned)))
         .of(SortedSet)
         .targets(counted_keys::<1, false>)
@@ -90,7 +91,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
              [WITHSCORES]",
             "Get the union of sorted sets",
             "An array.",
-        ),
+        )
+        .since("6.2.0"),
     Spec::new(
         "zunionstore",
         -4,
@@ -108,7 +110,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
              SUM|MIN|MAX|COUNT]",
         "Store the union of sorted sets",
         "The number stored.",
-    ),
+    )
+    .since("2.0.0"),
     Spec::new(
         "zinter",
         -3,
@@ -123,7 +126,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
              [WITHSCORES]",
         "Get the intersection of sorted sets",
         "An array.",
-    ),
+    )
+    .since("6.2.0"),
     Spec::new(
         "zinterstore",
         -4,
@@ -141,7 +145,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
              SUM|MIN|MAX|COUNT]",
         "Store the intersection of sorted sets",
         "The number stored.",
-    ),
+    )
+    .since("2.0.0"),
     Spec::new(
         "zdiff",
         -3,
@@ -150,11 +155,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .of(SortedSet)
     .targets(counted_keys::<1, false>)
     .marked(Trait::MovableKeys)
-    .doc(
-        "numkeys key [key ...] [WITHSCORES]",
-        "Get the difference of sorted sets",
-        "An array.",
-    ),
+    .doc("numkeys key [key ...] [WITHSCORES]", "Get the difference of sorted sets", "An array.")
+    .since("6.2.0"),
     Spec::new(
         "zdiffstore",
         -4,
@@ -170,7 +172,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         "destination numkeys key [key ...]",
         "Store the difference of sorted sets",
         "The number stored.",
-    ),
+    )
+    .since("6.2.0"),
     Spec::new(
         "zintercard",
         -3,
@@ -183,7 +186,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         "numkeys key [key ...] [LIMIT limit]",
         "Count the intersection of sorted sets",
         "The count.",
-    ),
+    )
+    .since("7.0.0"),
 ];
 
 /// Whether the options include `AGGREGATE COUNT`. Keys with those names do not count.

@@ -27,12 +27,14 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .of(List)
         .with(&[Flags::DENYOOM, Flags::FAST])
         .keys(Keys::INSERTS)
-        .doc("key element [element ...]", "Prepend to an existing list", "The new length."),
+        .doc("key element [element ...]", "Prepend to an existing list", "The new length.")
+        .since("2.2.0"),
     Spec::new("rpushx", -3, Write(149, SET_3, |call, args| push_existing(call, args, Right)))
         .of(List)
         .with(&[Flags::DENYOOM, Flags::FAST])
         .keys(Keys::INSERTS)
-        .doc("key element [element ...]", "Append to an existing list", "The new length."),
+        .doc("key element [element ...]", "Append to an existing list", "The new length.")
+        .since("2.2.0"),
     Spec::new("lpop", -2, Write(150, SET_3, |call, args| pop(call, args, Left)))
         .of(List)
         .with(&[Flags::FAST])
@@ -54,7 +56,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "key [key ...] timeout",
             "Wait for and remove a first element",
             "The key and the element, or nil.",
-        ),
+        )
+        .since("2.0.0"),
     Spec::new("brpop", -3, Write(153, SET_3, |call, args| blocking_pop(call, args, Right)))
         .of(List)
         .keys(Keys::TAKES_ANY)
@@ -64,7 +67,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "key [key ...] timeout",
             "Wait for and remove a last element",
             "The key and the element, or nil.",
-        ),
+        )
+        .since("2.0.0"),
     Spec::new("lmpop", -4, Write(154, SET_3, multi_pop))
         .of(List)
         .targets(counted_keys::<1, true>)
@@ -74,7 +78,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "numkeys key [key ...] LEFT|RIGHT [COUNT count]",
             "Pop from the first non-empty list",
             "The key and the elements, or nil.",
-        ),
+        )
+        .since("7.0.0"),
     Spec::new("blmpop", -5, Write(155, SET_3, multi_pop))
         .of(List)
         .targets(counted_keys::<2, true>)
@@ -85,12 +90,17 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "timeout numkeys key [key ...] LEFT|RIGHT [COUNT count]",
             "Blocking variant of LMPOP",
             "The key and the elements, or nil.",
-        ),
-    Spec::new("lmove", 5, Write(156, SET_3, transfer)).of(List).keys(Keys::MOVES).doc(
-        "source destination LEFT|RIGHT LEFT|RIGHT",
-        "Move an element to a list",
-        "The element, or nil.",
-    ),
+        )
+        .since("7.0.0"),
+    Spec::new("lmove", 5, Write(156, SET_3, transfer))
+        .of(List)
+        .keys(Keys::MOVES)
+        .doc(
+            "source destination LEFT|RIGHT LEFT|RIGHT",
+            "Move an element to a list",
+            "The element, or nil.",
+        )
+        .since("6.2.0"),
     Spec::new("blmove", 6, Write(157, SET_3, transfer))
         .of(List)
         .keys(Keys::MOVES)
@@ -99,17 +109,23 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "source destination LEFT|RIGHT LEFT|RIGHT timeout",
             "Blocking variant of LMOVE",
             "The element, or nil.",
-        ),
-    Spec::new("rpoplpush", 3, Write(158, SET_3, transfer)).of(List).keys(Keys::MOVES).doc(
-        "source destination",
-        "Move the last element to the front of a list",
-        "The element, or nil.",
-    ),
+        )
+        .since("6.2.0"),
+    Spec::new("rpoplpush", 3, Write(158, SET_3, transfer))
+        .of(List)
+        .keys(Keys::MOVES)
+        .doc(
+            "source destination",
+            "Move the last element to the front of a list",
+            "The element, or nil.",
+        )
+        .since("1.2.0"),
     Spec::new("brpoplpush", 4, Write(159, SET_3, transfer))
         .of(List)
         .keys(Keys::MOVES)
         .blocks(wait_for_source)
-        .doc("source destination timeout", "Blocking variant of RPOPLPUSH", "The element, or nil."),
+        .doc("source destination timeout", "Blocking variant of RPOPLPUSH", "The element, or nil.")
+        .since("2.2.0"),
     Spec::new("llen", 2, Read(160, SET_3, |call, args| length(call, args, List)))
         .of(List)
         .with(&[Flags::FAST])
@@ -148,12 +164,17 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "key BEFORE|AFTER pivot element",
             "Insert next to an element",
             "The new length, or -1 without the pivot.",
-        ),
-    Spec::new("lpos", -3, Read(167, SET_3, position)).of(List).keys(Keys::READS).doc(
-        "key element [RANK rank] [COUNT count] [MAXLEN length]",
-        "Find an element",
-        "An index or nil, or an array.",
-    ),
+        )
+        .since("2.2.0"),
+    Spec::new("lpos", -3, Read(167, SET_3, position))
+        .of(List)
+        .keys(Keys::READS)
+        .doc(
+            "key element [RANK rank] [COUNT count] [MAXLEN length]",
+            "Find an element",
+            "An index or nil, or an array.",
+        )
+        .since("6.0.6"),
 ];
 
 #[derive(Clone, Copy, PartialEq)]

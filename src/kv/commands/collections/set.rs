@@ -30,7 +30,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .of(Set)
         .with(&[Flags::FAST])
         .keys(Keys::READS)
-        .doc("key member [member ...]", "Test for members", "1 or 0 per member."),
+        .doc("key member [member ...]", "Test for members", "1 or 0 per member.")
+        .since("6.2.0"),
     Spec::new("smembers", 2, Read(141, SET_3, all)).of(Set).keys(Keys::READS).doc(
         "key",
         "Get all members",
@@ -62,7 +63,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "key cursor [MATCH pattern] [COUNT count]",
             "Iterate over the members",
             "The next cursor, and members.",
-        ),
+        )
+        .since("2.8.0"),
 ];
 
 fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {

@@ -37,7 +37,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA]",
             "SORT without STORE",
             "An array.",
-        ),
+        )
+        .since("7.0.0"),
 ];
 
 #[derive(Default)]

@@ -19,7 +19,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "key start stop [BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]",
             "Get a range of members",
             "An array.",
-        ),
+        )
+        .since("1.2.0"),
     Spec::new(
         "zrevrange",
         -4,
@@ -27,7 +28,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     )
     .of(SortedSet)
     .keys(Keys::READS)
-    .doc("key start stop [WITHSCORES]", "Get members by descending rank", "An array."),
+    .doc("key start stop [WITHSCORES]", "Get members by descending rank", "An array.")
+    .since("1.2.0"),
     Spec::new(
         "zrangebyscore",
         -4,
@@ -35,7 +37,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     )
     .of(SortedSet)
     .keys(Keys::READS)
-    .doc("key min max [WITHSCORES] [LIMIT offset count]", "Get members by score", "An array."),
+    .doc("key min max [WITHSCORES] [LIMIT offset count]", "Get members by score", "An array.")
+    .since("1.0.5"),
     Spec::new(
         "zrevrangebyscore",
         -4,
@@ -47,7 +50,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         "key max min [WITHSCORES] [LIMIT offset count]",
         "Get members by descending score",
         "An array.",
-    ),
+    )
+    .since("2.2.0"),
     Spec::new(
         "zrangebylex",
         -4,
@@ -55,7 +59,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     )
     .of(SortedSet)
     .keys(Keys::READS)
-    .doc("key min max [LIMIT offset count]", "Get members by name", "An array."),
+    .doc("key min max [LIMIT offset count]", "Get members by name", "An array.")
+    .since("2.8.9"),
     Spec::new(
         "zrevrangebylex",
         -4,
@@ -63,7 +68,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     )
     .of(SortedSet)
     .keys(Keys::READS)
-    .doc("key max min [LIMIT offset count]", "Get members by descending name", "An array."),
+    .doc("key max min [LIMIT offset count]", "Get members by descending name", "An array.")
+    .since("2.8.9"),
     Spec::new("zrangestore", -5, Write(190, SET_3, store_range))
         .of(SortedSet)
         .with(&[Flags::DENYOOM])
@@ -73,29 +79,35 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "destination source min max [BYSCORE|BYLEX] [REV] [LIMIT offset count]",
             "Store a range of members",
             "The number stored.",
-        ),
+        )
+        .since("6.2.0"),
     Spec::new("zcount", 4, Read(191, SET_3, |call, args| count(call, args, By::Score)))
         .of(SortedSet)
         .with(&[Flags::FAST])
         .keys(Keys::READS)
-        .doc("key min max", "Count members by score", "The count."),
+        .doc("key min max", "Count members by score", "The count.")
+        .since("2.0.0"),
     Spec::new("zlexcount", 4, Read(192, SET_3, |call, args| count(call, args, By::Name)))
         .of(SortedSet)
         .with(&[Flags::FAST])
         .keys(Keys::READS)
-        .doc("key min max", "Count members by name", "The count."),
+        .doc("key min max", "Count members by name", "The count.")
+        .since("2.8.9"),
     Spec::new("zremrangebyrank", 4, Write(193, SET_3, |call, args| remove(call, args, By::Rank)))
         .of(SortedSet)
         .keys(Keys::REMOVES)
-        .doc("key start stop", "Remove members by rank", "The number removed."),
+        .doc("key start stop", "Remove members by rank", "The number removed.")
+        .since("2.0.0"),
     Spec::new("zremrangebyscore", 4, Write(194, SET_3, |call, args| remove(call, args, By::Score)))
         .of(SortedSet)
         .keys(Keys::REMOVES)
-        .doc("key min max", "Remove members by score", "The number removed."),
+        .doc("key min max", "Remove members by score", "The number removed.")
+        .since("1.2.0"),
     Spec::new("zremrangebylex", 4, Write(195, SET_3, |call, args| remove(call, args, By::Name)))
         .of(SortedSet)
         .keys(Keys::REMOVES)
-        .doc("key min max", "Remove members by name", "The number removed."),
+        .doc("key min max", "Remove members by name", "The number removed.")
+        .since("2.8.9"),
 ];
 
 #[derive(Clone, Copy, PartialEq)]

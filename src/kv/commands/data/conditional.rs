@@ -11,7 +11,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .group(Group::String)
         .with(&[Flags::FAST])
         .keys(Keys::READS)
-        .doc("key", "Get the XXH3 hash of a value", "16 hexadecimal digits, or nil."),
+        .doc("key", "Get the XXH3 hash of a value", "16 hexadecimal digits, or nil.")
+        .since("8.4.0"),
     Spec::new("delex", -2, Write(107, SET_3, delex))
         .group(Group::String)
         .with(&[Flags::FAST])
@@ -23,7 +24,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "Delete a key if its value meets a condition",
             "1 if deleted, otherwise 0.",
         )
-        .complexity(help::PER_ELEMENT),
+        .complexity(help::PER_ELEMENT)
+        .since("8.4.0"),
     Spec::new("msetex", -4, Write(108, SET_3, msetex))
         .group(Group::String)
         .with(&[Flags::DENYOOM])
@@ -43,7 +45,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "Set keys with one expiry",
             "1 if all were set, otherwise 0.",
         )
-        .complexity(help::PER_ELEMENT),
+        .complexity(help::PER_ELEMENT)
+        .since("8.4.0"),
 ];
 
 fn digest_of(value: &[u8]) -> String {

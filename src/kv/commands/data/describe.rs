@@ -19,7 +19,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
              elements, or about 64 KiB.",
         )
         .complexity("O(N) where N is the number of keys.")
-        .own(),
+        .own()
+        .since("0.2.0"),
     Spec::new("klist", -3, Read(101, SET_3, klist))
         .check(|args| Listing::parse(args).map(drop))
         .targets(|args, visit| visit(Target::Prefix(args.get(1).unwrap_or_default()), Access::Read))
@@ -29,7 +30,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "The store revision, the items as in KINFO, and the key to continue after or nil.",
         )
         .complexity("O(log N + M) where M is the number of keys returned.")
-        .own(),
+        .own()
+        .since("0.2.0"),
 ];
 
 /// A page ends after the item that exceeds this size.

@@ -89,7 +89,8 @@ const SUBCOMMANDS: &[Spec] = &[
         )
         .complexity("O(log N) where N is the number of attached keys.")
         .errors(help::NO_LEASE)
-        .differs("Not in Redis. A collection stays attached until it is deleted or replaced."),
+        .differs("Not in Redis. A collection stays attached until it is deleted or replaced.")
+        .since("0.2.0"),
     Spec::new("lease|help", 2, Local(list_subcommands))
         .with(&[Flags::LOADING, Flags::STALE])
         .doc("", "Show helpful text about the different subcommands", "An array of lines.")

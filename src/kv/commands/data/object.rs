@@ -58,10 +58,10 @@ const OBJECT_SUBCOMMANDS: &[Spec] = &[
     )
     .keys(Keys::of_subcommand(&["RO"]))
     .doc("key", "Unsupported: access frequency is not tracked", "Nil if the key does not exist.")
-    .since("2.2.3")
     .tips(&["nondeterministic_output"])
     .errors("The error Redis returns when no LFU policy is selected.")
-    .differs("Returns an error for any existing key."),
+    .differs("Returns an error for any existing key.")
+    .since("4.0.0"),
 ];
 
 const MEMORY_SUBCOMMANDS: &[Spec] = &[USAGE, general::MEMORY_DOCTOR, general::MEMORY_STATS];

@@ -17,6 +17,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("swapdb", 3, Write(CODE,
     .marked(Trait::Audited)
     .check(|args| parse(args).map(drop))
     .group(Group::Server)
+    .since("4.0.0")
     .fallback(fallback)
     .marked(Trait::MovesKeys)
     .with(&[Flags::FAST, Flags::CATEGORY_DANGEROUS, Flags::CATEGORY_KEYSPACE])

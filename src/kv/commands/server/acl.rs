@@ -31,7 +31,8 @@ const SUBCOMMANDS: &[Spec] = &[
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
         .doc("username [rule ...]", "Create or change a user on all nodes", "`OK`")
-        .differs("Replicated. Not allowed in a transaction."),
+        .differs("Replicated. Not allowed in a transaction.")
+        .since("6.0.0"),
     Spec::new("acl|deluser", -3, Node)
         .marked(Trait::Audited)
         .marked(Trait::AwaitsEarlier)
@@ -43,30 +44,35 @@ const SUBCOMMANDS: &[Spec] = &[
             "Delete users and close their connections",
             "The number deleted.",
         )
-        .differs("Replicated. Not allowed in a transaction."),
+        .differs("Replicated. Not allowed in a transaction.")
+        .since("6.0.0"),
     Spec::new("acl|getuser", 3, Local(get_user))
         .marked(Trait::AwaitsEarlier)
         .marked(Trait::ShowsUsers)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
-        .doc("username", "Get a user's rules", "A map, or nil."),
+        .doc("username", "Get a user's rules", "A map, or nil.")
+        .since("6.0.0"),
     Spec::new("acl|list", 2, Local(list_users))
         .marked(Trait::AwaitsEarlier)
         .marked(Trait::ShowsUsers)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
-        .doc("", "List the users with their rules", "An array of lines."),
+        .doc("", "List the users with their rules", "An array of lines.")
+        .since("6.0.0"),
     Spec::new("acl|users", 2, Local(list_names))
         .marked(Trait::AwaitsEarlier)
         .marked(Trait::ShowsUsers)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
-        .doc("", "List the user names", "An array of names."),
+        .doc("", "List the user names", "An array of names.")
+        .since("6.0.0"),
     Spec::new("acl|log", -2, Node)
         .marked(Trait::AwaitsEarlier)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
-        .doc("[count | RESET]", "List this node's recent denials", "An array of maps."),
+        .doc("[count | RESET]", "List this node's recent denials", "An array of maps.")
+        .since("6.0.0"),
     Spec::new("acl|dryrun", -4, Local(dry_run))
         .marked(Trait::AwaitsEarlier)
         .marked(Trait::ShowsUsers)
@@ -76,27 +82,32 @@ const SUBCOMMANDS: &[Spec] = &[
             "username command [arg ...]",
             "Check whether a user may run a command",
             "`OK`, or the reason.",
-        ),
+        )
+        .since("7.0.0"),
     Spec::new("acl|save", 2, Local(do_nothing))
         .marked(Trait::AwaitsEarlier)
         .group(Group::Server)
         .with(&[Flags::LOCAL, Flags::ADMIN])
-        .doc("", "Do nothing: every change is already durable", "`OK`"),
+        .doc("", "Do nothing: every change is already durable", "`OK`")
+        .since("6.0.0"),
     Spec::new("acl|whoami", 2, Local(|call, _| Ok(Reply::bulk(call.user.as_bytes()))))
         .marked(Trait::AwaitsEarlier)
         .group(Group::Server)
         .with(&[Flags::LOCAL])
-        .doc("", "Get this connection's user", "The name."),
+        .doc("", "Get this connection's user", "The name.")
+        .since("6.0.0"),
     Spec::new("acl|cat", -2, Local(list_categories))
         .marked(Trait::AwaitsEarlier)
         .group(Group::Server)
         .with(&[Flags::LOCAL])
-        .doc("[category]", "List the categories, or the commands of one", "An array of names."),
+        .doc("[category]", "List the categories, or the commands of one", "An array of names.")
+        .since("6.0.0"),
     Spec::new("acl|genpass", -2, Node)
         .marked(Trait::AwaitsEarlier)
         .group(Group::Server)
         .with(&[Flags::LOCAL])
-        .doc("[bits]", "Generate a random password", "Hexadecimal digits."),
+        .doc("[bits]", "Generate a random password", "Hexadecimal digits.")
+        .since("6.0.0"),
 ];
 
 pub(in crate::kv) const INTERNAL: &[Spec] =

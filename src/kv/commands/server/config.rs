@@ -92,7 +92,8 @@ const SUBCOMMANDS: &[Spec] = &[
             "A map of the `applied` keys and those with `restart_required`.",
         )
         .errors("`ERR ...` with the problem; nothing is changed.")
-        .own(),
+        .own()
+        .since("0.2.0"),
 ];
 
 pub const KEYSPACE_EVENTS: &str = "notify-keyspace-events";

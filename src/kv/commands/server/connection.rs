@@ -230,7 +230,8 @@ const RAFT_SUBCOMMANDS: &[Spec] = &[
             "The body of the HTTP route `/metrics`, `/stats`, `/status`, `/cluster/info` or \
              `/history`. `NODE` is the input of `rkv-cli status`.",
         )
-        .own(),
+        .own()
+        .since("0.2.0"),
     Spec::new("raft|snapshot", 2, Node)
         .marked(Trait::AwaitsEarlier)
         .group(Group::Raft)

@@ -325,7 +325,7 @@ fn documentation(spec: &'static Spec) -> Reply {
     let mut pairs = vec![
         (Reply::Word("summary"), Reply::Word(spec.summary)),
         (Reply::Word("since"), Reply::Word(spec.since)),
-        (Reply::Word("group"), Reply::Word(spec.group.name())),
+        (Reply::Word("group"), Reply::Word(spec.group_name())),
         (Reply::Word("complexity"), Reply::Word(spec.complexity)),
     ];
     if !spec.usage.is_empty() {

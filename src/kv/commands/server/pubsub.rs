@@ -119,7 +119,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "shardchannel [shardchannel ...]",
             "Listen to shard channels",
             "A confirmation per channel.",
-        ),
+        )
+        .since("7.0.0"),
     Spec::new("sunsubscribe", -1, Node)
         .marked(Trait::Unsubscribes)
         .marked(Trait::AwaitsEarlier)
@@ -131,7 +132,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "[shardchannel ...]",
             "Stop listening to shard channels",
             "A confirmation per channel.",
-        ),
+        )
+        .since("7.0.0"),
     Spec::new("spublish", 3, Write(109, SET_3, spublish))
         .group(Group::PubSub)
         .with(&[Flags::FAST, Flags::PUBSUB])
@@ -140,7 +142,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "shardchannel message",
             "Post a message to a shard channel",
             "The number of receivers, as for PUBLISH.",
-        ),
+        )
+        .since("7.0.0"),
     Spec::new("pubsub", -2, Container)
         .group(Group::PubSub)
         .subcommands(PUBSUB_SUBCOMMANDS)
@@ -179,7 +182,8 @@ const PUBSUB_SUBCOMMANDS: &[Spec] = &[
         .group(Group::PubSub)
         .with(&[Flags::LOADING, Flags::STALE, Flags::PUBSUB])
         .marked(Trait::InScripts)
-        .doc("[pattern]", "List the active shard channels of all reachable nodes", "An array."),
+        .doc("[pattern]", "List the active shard channels of all reachable nodes", "An array.")
+        .since("7.0.0"),
     Spec::new("pubsub|shardnumsub", -2, Node)
         .marked(Trait::AwaitsEarlier)
         .group(Group::PubSub)
@@ -189,7 +193,8 @@ const PUBSUB_SUBCOMMANDS: &[Spec] = &[
             "[shardchannel ...]",
             "Count the subscribers on all reachable nodes",
             "Channels with counts.",
-        ),
+        )
+        .since("7.0.0"),
     Spec::new("pubsub|numpat", 2, Node)
         .group(Group::PubSub)
         .with(&[Flags::LOADING, Flags::STALE, Flags::PUBSUB])

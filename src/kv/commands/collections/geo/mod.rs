@@ -73,7 +73,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
              count [ANY]] [ASC|DESC]",
         "GEORADIUS without STORE",
         MATCHES,
-    ),
+    )
+    .since("3.2.10"),
     storing(
         "georadiusbymember",
         -5,
@@ -97,7 +98,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
          [ASC|DESC]",
         "GEORADIUSBYMEMBER without STORE",
         MATCHES,
-    ),
+    )
+    .since("3.2.10"),
     declare("geosearch", -7, Read(259, SET_4, |call, args| search(call, args, Form::General)))
         .since("6.2.0")
         .differs(UNSORTED)

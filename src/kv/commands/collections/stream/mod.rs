@@ -27,7 +27,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
              ...]",
             "Append an entry",
             "Its ID, or nil.",
-        ),
+        ).since("5.0.0"),
     Spec::new("xtrim", -4, Write(213, SET_3, entries::trim))
         .of(Stream)
         .keys(Keys::REMOVES)
@@ -37,12 +37,12 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "Remove the oldest entries",
             "The number removed.",
         )
-        .differs("`~` trims exactly, up to its LIMIT."),
+        .differs("`~` trims exactly, up to its LIMIT.").since("5.0.0"),
     Spec::new("xdel", -3, Write(214, SET_3, deletion::delete))
         .of(Stream)
         .with(&[Flags::FAST])
         .keys(Keys::REMOVES)
-        .doc("key id [id ...]", "Delete entries", "The number deleted."),
+        .doc("key id [id ...]", "Delete entries", "The number deleted.").since("5.0.0"),
     Spec::new(
         "xdelex",
         -5,
@@ -102,15 +102,15 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .of(Stream)
         .with(&[Flags::FAST])
         .keys(Keys::INSPECTS)
-        .doc("key", "Count the entries", "The count."),
+        .doc("key", "Count the entries", "The count.").since("5.0.0"),
     Spec::new("xrange", -4, Read(216, SET_3, |call, args| entries::range(call, args, false)))
         .of(Stream)
         .keys(Keys::READS)
-        .doc("key start end [COUNT count]", "Get a range of entries", "An array."),
+        .doc("key start end [COUNT count]", "Get a range of entries", "An array.").since("5.0.0"),
     Spec::new("xrevrange", -4, Read(217, SET_3, |call, args| entries::range(call, args, true)))
         .of(Stream)
         .keys(Keys::READS)
-        .doc("key end start [COUNT count]", "Get a range of entries, newest first", "An array."),
+        .doc("key end start [COUNT count]", "Get a range of entries, newest first", "An array.").since("5.0.0"),
     Spec::new("xsetid", -3, Write(218, SET_3, entries::set_id))
         .of(Stream)
         .with(&[Flags::DENYOOM, Flags::FAST])
@@ -119,7 +119,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "key last-id [ENTRIESADDED count] [MAXDELETEDID id]",
             "Set a stream's last ID",
             "`OK`",
-        ),
+        ).since("5.0.0"),
     Spec::new("xread", -4, Read(219, SET_3, reading::run))
         .of(Stream)
         .targets(reading::targets)
@@ -129,7 +129,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]",
             "Read the entries after an ID",
             "Entries per stream, or nil.",
-        ),
+        ).since("5.0.0"),
     Spec::new("xreadgroup", -7, Write(220, SET_3, reading::run))
         .of(Stream)
         .targets(reading::targets)
@@ -147,7 +147,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "While blocked, CLAIM looks for idle entries every quarter of min-idle, but between 0.1 \
              and 1 s apart. Once it has met a pending entry that was deleted, it does not claim a \
              new entry with that ID, which only XSETID makes possible.",
-        ),
+        ).since("5.0.0"),
     Spec::new("xsetpending", -6, Write(273, SET_4, pending::set))
         .of(Stream)
         .with(&[Flags::DENYOOM])
@@ -164,12 +164,12 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .of(Stream)
         .with(&[Flags::FAST])
         .keys(Keys::CHANGES)
-        .doc("key group id [id ...]", "Acknowledge entries", "The number acknowledged."),
+        .doc("key group id [id ...]", "Acknowledge entries", "The number acknowledged.").since("5.0.0"),
     Spec::new("xpending", -3, Read(222, SET_3, pending::list)).of(Stream).keys(Keys::READS).doc(
         "key group [[IDLE milliseconds] start end count [consumer]]",
         "Get the unacknowledged entries",
         "A summary, or an array.",
-    ),
+    ).since("5.0.0"),
     Spec::new("xclaim", -6, Write(223, SET_3, pending::claim))
         .of(Stream)
         .with(&[Flags::FAST])
@@ -180,7 +180,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
              [FORCE] [JUSTID] [LASTID id]",
             "Take over pending entries",
             "The entries.",
-        ),
+        ).since("5.0.0"),
     Spec::new("xautoclaim", -6, Write(224, SET_3, pending::auto_claim))
         .of(Stream)
         .with(&[Flags::FAST])
@@ -190,17 +190,17 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "key group consumer min-idle start [COUNT count] [JUSTID]",
             "Find and take over idle entries",
             "The next ID, the entries and the deleted IDs.",
-        ),
+        ).since("6.2.0"),
     Spec::new("xgroup", -2, Container).subcommands(GROUP).doc(
         "",
         "A container for consumer group commands",
         "",
-    ),
+    ).since("5.0.0"),
     Spec::new("xinfo", -2, Container).subcommands(INFO).doc(
         "",
         "A container for stream introspection commands",
         "",
-    ),
+    ).since("5.0.0"),
 ];
 
 const GROUP: &[Spec] = &[
@@ -212,7 +212,8 @@ const GROUP: &[Spec] = &[
     .of(Stream)
     .with(&[Flags::DENYOOM])
     .keys(Keys::of_subcommand(&["RW", "insert"]))
-    .doc("key group id|$ [MKSTREAM] [ENTRIESREAD count]", "Create a consumer group", "`OK`"),
+    .doc("key group id|$ [MKSTREAM] [ENTRIESREAD count]", "Create a consumer group", "`OK`")
+    .since("5.0.0"),
     Spec::new(
         "xgroup|setid",
         -5,
@@ -220,35 +221,42 @@ const GROUP: &[Spec] = &[
     )
     .of(Stream)
     .keys(Keys::of_subcommand(Keys::CHANGES.access))
-    .doc("key group id|$ [ENTRIESREAD count]", "Set a group's last delivered ID", "`OK`"),
+    .doc("key group id|$ [ENTRIESREAD count]", "Set a group's last delivered ID", "`OK`")
+    .since("5.0.0"),
     Spec::new("xgroup|destroy", 4, Write(227, SET_3, groups::destroy))
         .of(Stream)
         .keys(Keys::of_subcommand(Keys::REMOVES.access))
-        .doc("key group", "Delete a group", "1 or 0."),
+        .doc("key group", "Delete a group", "1 or 0.")
+        .since("5.0.0"),
     Spec::new("xgroup|createconsumer", 5, Write(228, SET_3, groups::create_consumer))
         .of(Stream)
         .with(&[Flags::DENYOOM])
         .keys(Keys::of_subcommand(&["RW", "insert"]))
-        .doc("key group consumer", "Create a consumer", "1 or 0."),
+        .doc("key group consumer", "Create a consumer", "1 or 0.")
+        .since("6.2.0"),
     Spec::new("xgroup|delconsumer", 5, Write(229, SET_3, groups::delete_consumer))
         .of(Stream)
         .keys(Keys::of_subcommand(Keys::REMOVES.access))
-        .doc("key group consumer", "Delete a consumer", "The number of its pending entries."),
+        .doc("key group consumer", "Delete a consumer", "The number of its pending entries.")
+        .since("5.0.0"),
 ];
 
 const INFO: &[Spec] = &[
     Spec::new("xinfo|stream", -3, Read(230, SET_3, info::stream))
         .of(Stream)
         .keys(Keys::of_subcommand(&["RO", "access"]))
-        .doc("key [FULL [COUNT count]]", "Describe a stream", "A map."),
+        .doc("key [FULL [COUNT count]]", "Describe a stream", "A map.")
+        .since("5.0.0"),
     Spec::new("xinfo|groups", 3, Read(231, SET_3, info::groups))
         .of(Stream)
         .keys(Keys::of_subcommand(&["RO", "access"]))
-        .doc("key", "Describe a stream's groups", "An array of maps."),
+        .doc("key", "Describe a stream's groups", "An array of maps.")
+        .since("5.0.0"),
     Spec::new("xinfo|consumers", 4, Read(232, SET_3, info::consumers))
         .of(Stream)
         .keys(Keys::of_subcommand(&["RO", "access"]))
-        .doc("key group", "Describe a group's consumers", "An array of maps."),
+        .doc("key group", "Describe a group's consumers", "An array of maps.")
+        .since("5.0.0"),
 ];
 
 /// Every pending entry repeats its group's and its consumer's name.
