@@ -226,7 +226,7 @@ impl Client {
 
     fn open_session(&mut self, reuse_token: bool) {
         if !reuse_token {
-            self.token = new_token();
+            self.token = format!("{:016x}", unique_number());
         }
         let token = self.token.clone();
         let open = ["SESSION", "OPEN", &token];
@@ -327,9 +327,9 @@ impl Drop for Client {
     }
 }
 
-/// A unique token. Without system randomness it is the current time, which suffices unless two
-/// clients open a session in the same nanosecond.
-fn new_token() -> String {
+/// A random number. Without system randomness it is the current time, which suffices unless two
+/// clients need one in the same nanosecond.
+pub(super) fn unique_number() -> u64 {
     let time = || std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_nanos() as u64);
-    format!("{:016x}", SysRng.try_next_u64().unwrap_or_else(|_| time()))
+    SysRng.try_next_u64().unwrap_or_else(|_| time())
 }

@@ -4,6 +4,9 @@
 //! one fails. The first write opens a client session. A write whose reply is lost is then resent,
 //! and executed exactly once.
 //!
+//! Strings, TTLs, revisions, leases, [prefixes](Client::get_prefix), [watches](Client::watch) and
+//! [locks](Client::lock) have typed methods. [`Client::command`] sends any other command.
+//!
 //! There is no session with the text protocol, with a server that lacks sessions, or if
 //! [`Options::sessions`] is off. A write is then resent only if it was definitely not executed, and
 //! an unknown outcome is returned as [`ClientError::InDoubt`].
@@ -13,20 +16,30 @@ mod command;
 mod connection;
 mod deadline;
 mod driver;
+mod leases;
+mod lock;
 mod options;
+mod prefix;
 mod request;
 mod setup;
 mod typed;
+mod watch;
 
 pub use builder::{BuildError, Builder, Connector};
 pub use command::encode_command;
 pub use connection::{Connection, Wire};
 pub use driver::Client;
+pub use leases::Lease;
+pub use lock::LockGuard;
 pub use options::Options;
-pub use typed::{Change, Watch};
+pub use prefix::{KeyValue, Listing};
+pub use typed::Ttl;
+pub use watch::{Change, Watch};
 
 #[doc(inline)]
-pub use crate::failover::{ClientError, Doubt, ErrorReply, LinkError, is_endpoint, is_repeatable};
+pub use crate::failover::{
+    ClientError, Doubt, ErrorReply, LinkError, LockError, is_endpoint, is_repeatable,
+};
 #[doc(inline)]
 pub use crate::proto::{
     frame::{FrameError, FrameKind, SessionMark},

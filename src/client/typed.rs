@@ -1,14 +1,19 @@
-//! Typed forms of the common commands, and watches that survive failovers.
+//! Typed commands for strings, their TTLs and their revisions.
 
-use std::time::Instant;
+use std::time::Duration;
 
-use super::connection::after;
-use super::setup::Setup;
-use super::{Client, ClientError, Connection, ErrorReply, LinkError, Options, Wire};
-use crate::failover::{Backoff, Endpoints, Next};
-use crate::limits;
-use crate::proto::reply_decoder::Value;
-use crate::types::Lineage;
+use super::{Client, ClientError, Value};
+
+/// A key's time to live.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ttl {
+    /// The key does not exist.
+    Missing,
+    /// The key has no TTL of its own. It may still have a [`Lease`](super::Lease).
+    Unlimited,
+    /// The key expires after this time.
+    Left(Duration),
+}
 
 impl Client {
     /// Reads a key linearizably.
@@ -41,185 +46,109 @@ impl Client {
         Ok(self.command(&[&b"DEL"[..], key.as_ref()])? == Value::Integer(1))
     }
 
-    /// Watches the keys with a prefix on a new connection, from after a revision or from now.
+    /// Writes a key that expires after `ttl`. All TTLs are rounded up to milliseconds.
     ///
     /// ```no_run
-    /// let client = raftkv::client::Client::builder().endpoint("localhost").build()?;
-    /// for change in client.watch("config/", None)? {
-    ///     let change = change?;
-    ///     println!("{} {} {}", change.revision, change.event, change.key.escape_ascii());
-    /// }
+    /// # use std::time::Duration;
+    /// # use raftkv::client::Ttl;
+    /// # let mut client = raftkv::client::Client::builder().endpoint("127.0.0.1:7101").build()?;
+    /// let hour = Duration::from_secs(3600);
+    /// client.set_with_ttl("session:42", "cart", hour)?;
+    /// assert!(matches!(client.ttl("session:42")?, Ttl::Left(left) if left > hour / 2));
+    /// assert!(client.persist("session:42")?);
+    /// assert_eq!(client.ttl("session:42")?, Ttl::Unlimited);
+    /// assert!(client.expire("session:42", Duration::ZERO)?);
+    /// assert_eq!(client.ttl("session:42")?, Ttl::Missing);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn watch(
-        &self,
-        prefix: impl AsRef<[u8]>,
-        after: Option<u64>,
-    ) -> Result<Watch, ClientError> {
-        if self.endpoints().is_empty() {
-            return Err(ClientError::NoEndpoint);
-        }
-        let mut watch = Watch {
-            options: self.options.clone(),
-            setup: self.setup.clone(),
-            endpoints: Endpoints::new(self.endpoints().to_vec(), Backoff::CLIENT),
-            connection: None,
-            prefix: prefix.as_ref().to_vec(),
-            after,
-            lineage: None,
-            has_failed: false,
+    pub fn set_with_ttl(
+        &mut self,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        ttl: Duration,
+    ) -> Result<(), ClientError> {
+        self.command(&[&b"SET"[..], key.as_ref(), value.as_ref(), b"PX", &milliseconds(ttl)])
+            .map(drop)
+    }
+
+    /// Sets a key's TTL, and returns whether the key existed. A TTL of zero deletes it.
+    pub fn expire(&mut self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<bool, ClientError> {
+        Ok(self.command(&[&b"PEXPIRE"[..], key.as_ref(), &milliseconds(ttl)])? == Value::Integer(1))
+    }
+
+    /// Removes a key's TTL, and returns whether it had one.
+    pub fn persist(&mut self, key: impl AsRef<[u8]>) -> Result<bool, ClientError> {
+        Ok(self.command(&[&b"PERSIST"[..], key.as_ref()])? == Value::Integer(1))
+    }
+
+    /// Reads a key's TTL.
+    pub fn ttl(&mut self, key: impl AsRef<[u8]>) -> Result<Ttl, ClientError> {
+        Ok(match self.command(&[&b"PTTL"[..], key.as_ref()])? {
+            Value::Integer(-2) => Ttl::Missing,
+            Value::Integer(-1) => Ttl::Unlimited,
+            left => Ttl::Left(Duration::from_millis(number(left)?)),
+        })
+    }
+
+    /// Reads a key's value and the revision of its last change.
+    pub fn get_with_revision(
+        &mut self,
+        key: impl AsRef<[u8]>,
+    ) -> Result<Option<(Vec<u8>, u64)>, ClientError> {
+        let reply = self.command(&[&b"GETREV"[..], key.as_ref()])?;
+        let Some([value, revision]) = optional(reply).map(array::<[_; 2]>).transpose()? else {
+            return Ok(None);
         };
-        watch.subscribe()?;
-        Ok(watch)
+        Ok(Some((string(value)?, number(revision)?)))
+    }
+
+    /// Writes a key only if it has this revision, or with 0 only if it does not exist. Returns the
+    /// new revision, or `None` if nothing was written.
+    ///
+    /// ```no_run
+    /// # let mut client = raftkv::client::Client::builder().endpoint("127.0.0.1:7101").build()?;
+    /// let first = client.set_if_revision("config:mode", "safe", 0)?.expect("the key is new");
+    /// assert_eq!(client.get_with_revision("config:mode")?, Some((b"safe".to_vec(), first)));
+    /// assert!(client.set_if_revision("config:mode", "fast", first)? > Some(first));
+    /// assert_eq!(client.set_if_revision("config:mode", "outdated", first)?, None);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn set_if_revision(
+        &mut self,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        revision: u64,
+    ) -> Result<Option<u64>, ClientError> {
+        let revision = revision.to_string();
+        let set =
+            [&b"SET"[..], key.as_ref(), value.as_ref(), b"IFREV", revision.as_bytes(), b"REV"];
+        optional(self.command(&set)?).map(number).transpose()
     }
 }
 
-fn bytes(value: Value) -> Option<Vec<u8>> {
+pub(super) fn milliseconds(time: Duration) -> Vec<u8> {
+    time.as_nanos().div_ceil(1_000_000).to_string().into_bytes()
+}
+
+fn optional(value: Value) -> Option<Value> {
+    (value != Value::Nil).then_some(value)
+}
+
+pub(super) fn bytes(value: Value) -> Option<Vec<u8>> {
     if let Value::Bulk(bytes) = value { Some(bytes) } else { None }
 }
 
-/// One change of a watched key.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Change {
-    /// The revision to resume after.
-    pub revision: u64,
-    /// `set`, `append`, `update`, `expire`, `persist`, `del`, `expired` or `clear`.
-    pub event: String,
-    /// Empty for `clear`.
-    pub key: Vec<u8>,
-    /// The value of `set`, or the suffix of `append`.
-    pub value: Option<Vec<u8>>,
+pub(super) fn string(value: Value) -> Result<Vec<u8>, ClientError> {
+    bytes(value).ok_or_else(ClientError::unexpected_reply)
 }
 
-/// Yields each change once and in order, and moves to another node when one fails. It ends after
-/// an error, such as `COMPACTED`.
-pub struct Watch {
-    options: Options,
-    setup: Setup,
-    endpoints: Endpoints,
-    connection: Option<Connection>,
-    prefix: Vec<u8>,
-    after: Option<u64>,
-    lineage: Option<Lineage>,
-    has_failed: bool,
+pub(super) fn number(value: Value) -> Result<u64, ClientError> {
+    let Value::Integer(number @ 0..) = value else { return Err(ClientError::unexpected_reply()) };
+    Ok(number.unsigned_abs())
 }
 
-/// Why a node has not accepted a watch.
-enum Failure {
-    /// Another node may accept it.
-    Node(ClientError),
-    /// No node will.
-    Watch(ClientError),
-}
-
-impl Watch {
-    /// Subscribes on the first node that can continue the watch.
-    fn subscribe(&mut self) -> Result<(), ClientError> {
-        let deadline = after(self.options.retry_timeout);
-        let time_left = || deadline.saturating_duration_since(Instant::now());
-        // The failures of this round: nodes that are unreachable, and the last that was not.
-        let (mut attempts, mut failure) = (Vec::new(), None);
-        self.endpoints.restart();
-        loop {
-            let endpoint = self.endpoints.target().to_owned();
-            match self.open(&endpoint) {
-                Err(error) => attempts.push((endpoint, error)),
-                Ok(connection) => {
-                    self.endpoints.reached();
-                    match self.subscribe_on(connection, endpoint) {
-                        Ok(()) => return Ok(()),
-                        Err(Failure::Node(error)) if !time_left().is_zero() => {
-                            failure = Some(error)
-                        }
-                        Err(Failure::Node(error) | Failure::Watch(error)) => return Err(error),
-                    }
-                }
-            }
-            match self.endpoints.failed(time_left()) {
-                Next::Connect => {}
-                Next::Pause(pause) => {
-                    (attempts, failure) = (Vec::new(), None);
-                    std::thread::sleep(pause);
-                }
-                Next::GiveUp => {
-                    return Err(failure.unwrap_or(ClientError::Unreachable { attempts }));
-                }
-            }
-        }
-    }
-
-    fn open(&self, endpoint: &str) -> Result<Connection, LinkError> {
-        let timeout = self.options.connect_timeout;
-        let mut connection = self.setup.connector.open(endpoint, Wire::Text, timeout)?;
-        self.setup.select(&mut connection, timeout).map(|()| connection)
-    }
-
-    fn subscribe_on(
-        &mut self,
-        mut connection: Connection,
-        endpoint: String,
-    ) -> Result<(), Failure> {
-        let mut command = vec![b"KWATCH".to_vec(), self.prefix.clone()];
-        command
-            .extend(self.after.iter().flat_map(|after| ["FROM".into(), after.to_string().into()]));
-        let timeout = self.options.reply_timeout;
-        // Only the framed handshake names the history that revisions belong to.
-        let framed = self.setup.connector.open(&endpoint, Wire::Frames, timeout);
-        match framed.and_then(|framed| Ok((framed.lineage, connection.call(&command, timeout)?))) {
-            Ok((lineage, Value::Integer(revision)))
-                if self.lineage.is_none_or(|own| own == lineage) =>
-            {
-                self.lineage = Some(lineage).filter(|lineage| *lineage != Lineage::ZERO);
-                (self.after, self.connection) = (Some(revision as u64), Some(connection));
-                Ok(())
-            }
-            Ok((_, Value::Error(text))) => Err(match (ErrorReply { text }) {
-                reply if reply.is_retryable() => Failure::Node(ClientError::Reply(reply)),
-                reply => Failure::Watch(ClientError::Reply(reply)),
-            }),
-            Ok(_) => Err(Failure::Node(ClientError::Reply(ErrorReply {
-                text: "ERR this server belongs to another cluster than the watch".to_owned(),
-            }))),
-            Err(error) => {
-                Err(Failure::Node(ClientError::Unreachable { attempts: vec![(endpoint, error)] }))
-            }
-        }
-    }
-
-    fn receive(&mut self) -> Result<Change, ClientError> {
-        loop {
-            let silent_at = Instant::now() + 3 * limits::WATCH_MARK_INTERVAL;
-            if let Some(Ok(Value::Array(message))) =
-                self.connection.as_mut().map(|connection| connection.receive(silent_at))
-                && let [_, _, Value::Bulk(event), Value::Integer(revision), ..] = &message[..]
-                && event != b"compacted"
-            {
-                let (event, revision) =
-                    (String::from_utf8_lossy(event).into_owned(), *revision as u64);
-                self.after = Some(revision);
-                let mut details = message.into_iter().skip(4).filter_map(bytes);
-                if event != "progress" {
-                    return Ok(Change {
-                        revision,
-                        event,
-                        key: details.next().unwrap_or_default(),
-                        value: details.next(),
-                    });
-                }
-            } else {
-                self.connection = None;
-                self.endpoints.advance();
-                self.subscribe()?;
-            }
-        }
-    }
-}
-
-impl Iterator for Watch {
-    type Item = Result<Change, ClientError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        (!self.has_failed).then(|| self.receive().inspect_err(|_| self.has_failed = true))
-    }
+/// An array reply as a `Vec`, or as an array of the expected length.
+pub(super) fn array<T: TryFrom<Vec<Value>>>(value: Value) -> Result<T, ClientError> {
+    let Value::Array(items) = value else { return Err(ClientError::unexpected_reply()) };
+    items.try_into().map_err(|_| ClientError::unexpected_reply())
 }

@@ -144,6 +144,22 @@ pub enum ClientError {
 }
 
 impl ClientError {
+    /// A reply that its command cannot have shows neither that it ran nor that it did not.
+    pub(crate) fn unexpected_reply() -> ClientError {
+        ClientError::InDoubt(Doubt::Server("INDOUBT the reply has an unexpected type".to_owned()))
+    }
+
+    /// Whether the cause may end without any action by the client or its user.
+    pub(crate) fn is_temporary(&self) -> bool {
+        match self {
+            ClientError::Reply(reply) => reply.is_retryable() || reply.code() == "BUSY",
+            ClientError::Unreachable { .. } | ClientError::NotSent | ClientError::InDoubt(_) => {
+                true
+            }
+            _ => false,
+        }
+    }
+
     /// Whether the command was definitely not executed and never will be.
     pub fn is_surely_not_done(&self) -> bool {
         !matches!(self, ClientError::InDoubt(_))

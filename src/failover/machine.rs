@@ -624,7 +624,7 @@ impl Failover {
     }
 
     /// Closes the connection, if there is one, and moves to the next endpoint.
-    fn leave_node(&mut self) {
+    pub(crate) fn leave_node(&mut self) {
         if matches!(std::mem::replace(&mut self.link, Link::Closed), Link::Open) {
             self.actions.push_back(Action::Close);
         }

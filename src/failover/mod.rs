@@ -55,6 +55,7 @@
 //! | `command`, `answer`, `classify` | Classify commands, replies and errors. The proxy shares the last. |
 //! | `session`, `block` | Session numbers; the MULTI and WATCH state that dies with a connection. |
 //! | `endpoints`, `backoff` | The choice of node, and the pauses. Streams use these on their own. |
+//! | `lock` | The commands and the deadlines of a lock. |
 //! | `bulk` | When a load of many pipelines stops. |
 //! | `transfer` | The frames of a large command, and a node's time for it. The proxy shares both. |
 
@@ -66,6 +67,7 @@ mod classify;
 mod command;
 mod endpoints;
 mod error;
+mod lock;
 mod machine;
 mod pending;
 mod pipeline;
@@ -81,6 +83,7 @@ pub(crate) use classify::{ErrorClass, is_size_refusal};
 pub use command::{Command, is_repeatable, overtaken};
 pub use endpoints::{Endpoints, Next, is_endpoint};
 pub use error::{ClientError, Doubt, ErrorReply, LinkError, Outcome};
+pub use lock::{LOCK_TTLS, Lock, LockError, LockTimes};
 pub use machine::{Action, Failover, Policy};
 pub use session::Session;
 pub(crate) use transfer::encode_request;

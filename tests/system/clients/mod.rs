@@ -7,6 +7,7 @@ mod client_sessions;
 mod examples;
 mod fail_over;
 mod hiredis;
+mod manual;
 mod node;
 mod redis_cli;
 mod redis_py;
