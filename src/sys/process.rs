@@ -6,8 +6,8 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-pub use super::platform::process::exit_with_parent;
 use super::platform::process::{container_limit_bytes, machine_name};
+pub use super::platform::process::{exit_with_parent, tie_to_this_process};
 pub(crate) use super::platform::process::{open_executable, peak_resident_bytes, resident_bytes};
 
 /// The memory that this process may use: the machine's, or less under a cgroup limit or `ulimit`.
@@ -71,7 +71,14 @@ pub fn ignores_hangup() -> bool {
     is_ignored(libc::SIGHUP)
 }
 
-fn is_ignored(signal: libc::c_int) -> bool {
+/// Makes this process, and the programs that it starts from now on, ignore a signal.
+pub fn ignore(signal: libc::c_int) {
+    // SAFETY: no handler is installed.
+    unsafe { libc::signal(signal, libc::SIG_IGN) };
+}
+
+/// Whether this process ignores a signal.
+pub fn is_ignored(signal: libc::c_int) -> bool {
     // SAFETY: zeros are a valid action, and without a new action the call changes nothing.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();

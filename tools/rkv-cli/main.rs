@@ -20,6 +20,7 @@ mod finalize;
 mod generate;
 mod input;
 mod latency;
+mod lock;
 mod migrate;
 mod paint;
 mod pipe;
@@ -72,6 +73,7 @@ Examples:
   rkv-cli -c 10.0.0.1:7101,10.0.0.2:7101,10.0.0.3:7101 INCR visits
   rkv-cli status                         check the cluster; list its problems and their fixes
   rkv-cli diagnose FILE                  collect every node's state for a bug report
+  rkv-cli lock NAME -- COMMAND           run a command on one machine at a time; see lock --help
   rkv-cli RAFT NODES                     list the members and the leader
   rkv-cli RAFT ADD 4 10.0.0.4:7201 10.0.0.4:7101    add a member and wait until it votes
   rkv-cli RAFT FINALIZE                  end the hold on an upgrade, and make it final
@@ -482,7 +484,7 @@ fn parse_and_run() -> ExitCode {
     if arguments.count.is_some() && !arguments.takes_count() {
         eprintln!("rkv-cli: warning: --count is ignored without --watch, --stat or --latency");
     }
-    if !migrate::handles(&command) && !backup::handles(&command) {
+    if !migrate::handles(&command) && !backup::handles(&command) && !lock::handles(&command) {
         shorthand::warn_about_flags(&Arguments::command(), &command);
     }
     if arguments.last_from_stdin {
@@ -497,6 +499,9 @@ fn parse_and_run() -> ExitCode {
     if status::handles(&command) {
         let timeout = timeout.unwrap_or(status::TIMEOUT);
         return status::run(&options.endpoints, &arguments.connect, timeout, output(&arguments));
+    }
+    if lock::handles(&command) {
+        return lock::run(options, &command);
     }
     if status::bundle::handles(&command) {
         return status::bundle::run(

@@ -2,9 +2,13 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
+use std::process::Command;
 
-use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+use rustix::process::{
+    Pid, Signal, getpid, getppid, set_child_subreaper, set_parent_process_death_signal,
+};
 use rustix::time::ClockId;
 
 /// `CLOCK_MONOTONIC` would leave out the time in which the machine was suspended.
@@ -39,6 +43,16 @@ pub fn exit_with_parent(parent: i32) -> bool {
     let asked = set_parent_process_death_signal(Some(Signal::TERM));
     // Check the parent after the request, to catch one that exited before it took effect.
     asked.is_ok() && getppid().map(Pid::as_raw_pid) == Some(parent)
+}
+
+/// Has the command's process killed when the calling thread ends, and makes this process the parent
+/// of its orphans. A container may have no other process that would reap them.
+#[allow(unsafe_code, reason = "the request must be made between fork and exec")]
+pub fn tie_to_this_process(command: &mut Command) {
+    // If this fails, orphans go to process 1 as usual.
+    let _ = set_child_subreaper(Some(getpid()));
+    // SAFETY: the closure makes one system call, and neither allocates nor locks.
+    unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
 }
 
 /// The memory limit of the process's cgroup, or `u64::MAX`.

@@ -18,6 +18,9 @@ pub const SINCE_BOOT: ClockId = ClockId::Boottime;
 /// How often a process looks whether its parent has exited.
 const PARENT_INTERVAL: Duration = Duration::from_millis(100);
 
+/// POSIX can neither end a child with its parent nor adopt orphans.
+pub fn tie_to_this_process(_command: &mut std::process::Command) {}
+
 /// An upper bound on the resident memory: POSIX reports only its peak.
 pub fn resident_bytes() -> u64 {
     peak_resident_bytes()

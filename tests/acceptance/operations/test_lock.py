@@ -32,7 +32,7 @@ DEFAULT_SIGNALS = ["env", "--default-signal"]
 # Shell scripts. The kernel holds the file lock of EXCLUSIVE until the script and all its
 # descendants have ended, so any overlap makes the second script fail.
 EXCLUSIVE = "exec 9>report.flock; flock -n 9 || exit 99"
-WORK = 'echo "started $$ $RKV_LOCK_TOKEN"; read -r line; exit 0'
+WORK = 'echo "started $$ $RAFTKV_LOCK_TOKEN"; read -r line; exit 0'
 # A background process would otherwise get /dev/null as its stdin.
 GRANDCHILD = "exec 8<&0; (cat <&8 &)"
 
@@ -237,7 +237,7 @@ def test_usage_errors(server, lock):
 
 
 def test_contenders_run_one_at_a_time_with_rising_tokens(server, lock, tmp_path):
-    command = shell(EXCLUSIVE, "echo $RKV_LOCK_TOKEN >>../tokens; sleep 0.05")
+    command = shell(EXCLUSIVE, "echo $RAFTKV_LOCK_TOKEN >>../tokens; sleep 0.05")
     jobs = [lock(server.address, command=command) for _ in range(8)]
     assert [(job.wait(), job.stderr.read_text()) for job in jobs] == [(0, "")] * 8
     tokens = [int(line) for line in (tmp_path / "tokens").read_text().split()]
@@ -263,6 +263,30 @@ def test_lock_is_held_until_the_whole_group_has_ended(server, lock):
     wait_for("the shell to exit", lambda: not is_running(holder.command_pid))
     assert lock(server.address, "--wait", "1s").wait() == HELD
     assert holder.finish() == 42
+    assert_released(server)
+
+
+@pytest.mark.parametrize("ending", ["signal", "loss", "exit"])
+def test_descendant_with_its_own_group_belongs_to_the_command(server, lock, ending):
+    worker = f"exec 8<&0; timeout 600 {shlex.join(shell(WORK))} <&8 &"
+    holder = lock(server.address, "--ttl", "10s", command=shell(worker)).started()
+    assert lock(server.address, "--wait", "200ms").wait() == HELD
+    if ending == "signal":
+        holder.send("TERM")
+    elif ending == "loss":
+        server.call("DEL", NAME)
+    else:
+        holder.process.stdin.close()
+    assert (holder.wait() == LOST) == (ending == "loss")
+    assert not is_running(holder.command_pid)
+
+
+def test_daemon_does_not_keep_the_lock(server, lock):
+    daemon = f"exec 8<&0; setsid {shlex.join(shell(WORK))} <&8 &"
+    holder = lock(server.address, command=shell(daemon))
+    assert holder.wait() == 0
+    wait_for("the daemon", holder.has_started)
+    assert is_running(holder.started().command_pid)
     assert_released(server)
 
 
@@ -296,7 +320,7 @@ def test_signal_ends_a_waiter(server, waiter, name):
     server.call("SET", NAME, "worker-1")
     job = waiter(server.address)
     job.send(name)
-    assert job.wait() == 128 + signal.Signals[f"SIG{name}"]
+    assert job.wait() == (-signal.SIGINT if name == "INT" else 128 + signal.Signals[f"SIG{name}"])
     assert not job.has_started()
     assert server.call("GET", NAME) == b"worker-1"
 
@@ -339,9 +363,12 @@ def test_lost_reply_does_not_make_a_job_wait_for_itself(server, lock, cleanup, f
     assert_released(server)
 
 
-def test_command_borrows_the_terminal_and_is_not_suspended(server, cleanup):
+# `timeout` ignores SIGTTIN, so only its child stops for lack of the terminal.
+@pytest.mark.parametrize("wrapper", [[], ["timeout", "--foreground", "600"]], ids=["sh", "timeout"])
+def test_command_borrows_the_terminal_and_is_not_suspended(server, cleanup, wrapper):
     terminal = Terminal(cleanup)
     command = shell('read -r month; echo "month=$month"; read -r year; echo "year=$year"')
+    command = [*wrapper, *command]
     line = shlex.join([str(BIN / "rkv-cli"), "-c", server.address, "lock", NAME, "--", *command])
     script = shell(line, 'echo "code=$?"; read -r answer; echo "answer=$answer"')
     streams = dict.fromkeys(["stdin", "stdout", "stderr"], terminal.device)
@@ -389,7 +416,7 @@ def test_holder_that_is_cut_off_is_dead_before_the_next_starts(new_cluster, lock
     command = shell(
         EXCLUSIVE,
         f"trap '' TERM; {GRANDCHILD}",
-        "trap 'echo ignored' TERM; echo started $$ $RKV_LOCK_TOKEN; until cat; do :; done",
+        "trap 'echo ignored' TERM; echo started $$ $RAFTKV_LOCK_TOKEN; until cat; do :; done",
     )
     # SIGKILL precedes the expiry by a tenth of the TTL.
     holder = lock(node.advertised, "--ttl", "15s", command=command).started()
@@ -398,6 +425,7 @@ def test_holder_that_is_cut_off_is_dead_before_the_next_starts(new_cluster, lock
         assert successor.started().token > holder.token
         assert holder.wait() == LOST
     holder.expect("ignored")
+    assert node.advertised in holder.stderr.read_text()
     assert successor.finish() == 0
 
 
