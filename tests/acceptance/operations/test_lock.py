@@ -281,6 +281,16 @@ def test_descendant_with_its_own_group_belongs_to_the_command(server, lock, endi
     assert not is_running(holder.command_pid)
 
 
+@pytest.mark.slow
+def test_script_starts_no_further_step_after_the_loss(server, lock):
+    steps = "for part in $(seq 30); do (timeout 600 cat <&8; timeout 600 cat <&8) & done"
+    command = shell(EXCLUSIVE, "exec 8<&0", steps, WORK)
+    holder = lock(server.address, "--ttl", "10s", command=command).started()
+    server.call("DEL", NAME)
+    assert holder.wait() == LOST
+    assert lock(server.address).finish() == 0
+
+
 def test_daemon_does_not_keep_the_lock(server, lock):
     daemon = f"exec 8<&0; setsid {shlex.join(shell(WORK))} <&8 &"
     holder = lock(server.address, command=shell(daemon))

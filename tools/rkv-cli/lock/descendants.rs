@@ -32,7 +32,7 @@ fn read(name: &str) -> Option<Stat> {
     Some(Stat { id, is_stopped, parent: number()?, group: number()?, session: number()? })
 }
 
-/// The descendants of this process that are in its session, but not in its group.
+/// The descendants of this process that are in its session, but not in its group, parents first.
 pub fn list() -> Vec<Process> {
     // The IDs in another namespace's `/proc` would name the wrong processes.
     let Some(own) = read("self").filter(|own| own.id == getpid().as_raw_pid()) else {

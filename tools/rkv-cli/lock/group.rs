@@ -23,6 +23,9 @@ use super::signals::Signals;
 /// How often to look for a stopped descendant, of which only its own parent is notified.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
+const KILL_ROUNDS: u32 = 100;
+const KILL_INTERVAL: Duration = Duration::from_millis(20);
+
 pub struct Group<'a> {
     /// The ID of the command's process, and of its group.
     id: Pid,
@@ -46,13 +49,24 @@ impl<'a> Group<'a> {
 
     /// Sends a signal to all processes, and wakes those that are stopped so that they handle it.
     pub fn signal(&self, signal: Signal) {
-        let mut groups = HashSet::from([self.id]);
-        groups.extend(descendants::list().iter().map(|process| process.group));
-        for group in groups {
+        // Parents come first, or a script could see its child die and start the next one.
+        let others = descendants::list().into_iter().map(|process| process.group);
+        let mut seen = HashSet::new();
+        for group in [self.id].into_iter().chain(others).filter(|group| seen.insert(*group)) {
             // The group may have ended. If it refuses the signal, the caller sees it survive.
             let _ = process::kill_process_group(group, signal);
             let _ = process::kill_process_group(group, Signal::CONT);
         }
+    }
+
+    /// Kills all processes, including those that start meanwhile. Returns the command's exit code,
+    /// unless a process survives.
+    pub fn kill(&mut self) -> Option<u8> {
+        (0..KILL_ROUNDS).find_map(|_| {
+            self.signal(Signal::KILL);
+            let killed_at = Instant::now();
+            self.wait_while(KILL_INTERVAL, || killed_at.elapsed() < KILL_INTERVAL)
+        })
     }
 
     /// Forwards signals while `condition` holds, which is checked every `tick`. Returns the

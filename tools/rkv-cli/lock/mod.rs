@@ -29,9 +29,6 @@ const FAILED: u8 = 125;
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 
-/// How long killed processes have to disappear.
-const KILL_WAIT: Duration = Duration::from_secs(2);
-
 const AFTER_HELP: &str = "\
 The command gets the fencing token in RAFTKV_LOCK_TOKEN. If the lock cannot be renewed, the
 command's process group gets SIGTERM and then SIGKILL before it expires.
@@ -178,7 +175,5 @@ fn supervise(
             return (Some(code), Some(cause));
         }
     }
-    group.signal(Signal::KILL);
-    let killed_at = Instant::now();
-    (group.wait_while(tick, || killed_at.elapsed() < KILL_WAIT), Some(cause))
+    (group.kill(), Some(cause))
 }
