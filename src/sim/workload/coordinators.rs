@@ -159,7 +159,8 @@ pub(crate) struct Answer<'a> {
     pub value: &'a Value,
     pub sent: Instant,
     pub now: Instant,
-    /// The node may have answered from its local state, because it had no quorum.
+    /// The node may have answered from its local state, because it had no quorum, or the proxy has
+    /// answered at its timeout.
     pub may_be_local: bool,
     /// The state after the command, if it is a write that has run.
     pub written: Option<&'a Store>,

@@ -24,7 +24,7 @@ use crate::sim::script::Settings;
 use crate::sim::world::link::Port;
 use crate::sim::world::network::{Host, StreamId};
 use crate::sim::world::process::PendingInput;
-use crate::sim::world::proxy::ANY_NODE;
+use crate::sim::world::proxy::{ANY_NODE, is_timeout};
 use crate::sim::world::{Event, World};
 use crate::types::{Instant, ServerId};
 
@@ -499,9 +499,13 @@ impl World {
         check_atomic(line, value);
         let (sent, now) = (visitor.sent, self.now);
         let is_own = |id: &ServerId| [*id, ANY_NODE].contains(&visitor.server.0);
+        // The proxy's timeout can be shorter than the nodes'. Its error must not come early.
+        let is_overdue =
+            self.proxy.as_ref().is_some_and(|it| now.since(sent) >= it.settings.timeout);
         let may_be_local = (self.servers.iter())
             .any(|(id, server)| is_own(id) && server.unavailable_at >= sent)
-            || now.since(sent) >= coordinators::shortest_timeout(&self.script.settings);
+            || now.since(sent) >= coordinators::shortest_timeout(&self.script.settings)
+            || is_overdue && is_timeout(value);
         let limit = coordinators::memory_limit(self.script.seed, &self.script.settings);
         if let Some(limit) = limit.filter(|_| !may_be_local) {
             visitor.replies.check_refusal(&self.checkers, line, value, limit);
