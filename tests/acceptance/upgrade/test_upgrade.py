@@ -222,6 +222,15 @@ def test_both_builds_apply_collections_and_permissions_alike(new_cluster, old_bi
     compare_contents(cluster)
 
 
+def all_entries(node):
+    """Every key with its value and revision. A fast machine writes more than one reply holds."""
+    entries, start = [], b""
+    while page := node.call("KRANGE", start, "", "VALUES", "LIMIT", 5000)[1]:
+        entries += page
+        start = page[-1][0] + b"\0"
+    return entries
+
+
 @pytest.mark.slow
 def test_rolling_upgrade_under_load(new_cluster, old_bin, new_command_set, cleanup):
     cluster = new_cluster(3, SMALL_LOG, old_bin).start()
@@ -269,7 +278,7 @@ def test_rolling_upgrade_under_load(new_cluster, old_bin, new_command_set, clean
         info = node.info()
         assert info["raft_command_set"] == new_command_set
         assert info["raft_diverging_peers"] == 0
-    states = [node.call("KRANGE", "", "", "VALUES")[1] for node in cluster.nodes]
+    states = [all_entries(node) for node in cluster.nodes]
     assert states[0] == states[1] == states[2]
 
 
@@ -328,7 +337,7 @@ def test_upgrade_is_taken_back_under_load(new_cluster, old_bin, new_command_set,
     load.stop()
     for node in cluster.nodes:
         load.check(node)
-    states = [node.call("KRANGE", "", "", "VALUES")[1] for node in cluster.nodes]
+    states = [all_entries(node) for node in cluster.nodes]
     assert states[0] == states[1] == states[2]
     assert command_sets(cluster) == old_sets
     compare_contents(cluster)
