@@ -1,8 +1,13 @@
 //! Reads all keys with a prefix, in several pages if they exceed one reply.
 
+use std::time::Instant;
+
+use super::connection::after;
 use super::typed::{array, number, string};
 use super::{Client, ClientError};
+use crate::failover::Backoff;
 use crate::limits;
+use crate::proto::reply_decoder::Value;
 
 /// The result of [`Client::get_prefix`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +58,7 @@ impl Client {
                 entries.last().map_or(prefix.to_vec(), |last| [&last.key[..], &[0]].concat());
             let count = limit.to_string();
             let range = [&b"KRANGE"[..], &start, &end, b"VALUES", b"LIMIT", count.as_bytes()];
-            let [revision, page] = match self.command(&range) {
+            let [revision, page] = match self.read_page(&range) {
                 Err(ClientError::Reply(reply))
                     if reply.text.ends_with("use LIMIT") && limit > 1 =>
                 {
@@ -76,6 +81,21 @@ impl Client {
                 return Ok(Listing { entries, revision, is_atomic: latest == revision });
             }
             limit = limits::RANGE_REPLY_KEYS.min(2 * limit);
+        }
+    }
+
+    /// After a mass expiry, a node refuses the range until it has deleted enough of the keys.
+    fn read_page(&mut self, range: &[&[u8]]) -> Result<Value, ClientError> {
+        let (deadline, mut backoff) = (after(self.options.retry_timeout), Backoff::CLIENT);
+        loop {
+            match self.command(range) {
+                Err(ClientError::Reply(reply))
+                    if reply.text.ends_with("repeat in a moment") && Instant::now() < deadline =>
+                {
+                    std::thread::sleep(backoff.next_pause());
+                }
+                reply => return reply,
+            }
         }
     }
 }

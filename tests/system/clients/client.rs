@@ -3,6 +3,8 @@
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -348,5 +350,28 @@ fn long_command_outlasts_the_reply_timeout_only_on_a_node_that_answers() {
         options.reply_timeout = Duration::from_millis(400);
         let result = Client::new(options).command(&["SET", "a", &"x".repeat(2 << 20)]);
         assert_eq!(result.is_ok(), is_alive, "{result:?}");
+    }
+}
+
+#[test]
+fn prefix_read_waits_for_a_mass_expiry_until_the_retry_timeout() {
+    for refusals in [1, 3, usize::MAX] {
+        let attempts = Arc::new(AtomicUsize::new(0));
+        let server = Server::start(move |_| {
+            Action::Reply(if attempts.fetch_add(1, Ordering::Relaxed) < refusals {
+                b"-ERR the range has more than 65536 expired keys: repeat in a moment\r\n".to_vec()
+            } else {
+                b"*2\r\n:7\r\n*0\r\n".to_vec()
+            })
+        });
+        let is_endless = refusals == usize::MAX;
+        let mut options = Options::new(vec![server.endpoint.clone()]);
+        options.retry_timeout = Duration::from_millis(if is_endless { 100 } else { 60_000 });
+        let listing = Client::new(options).get_prefix("sessions:");
+        if is_endless {
+            assert!(listing.unwrap_err().to_string().contains("expired keys"));
+        } else {
+            assert_eq!((listing.unwrap().revision, server.received().len()), (7, refusals + 1));
+        }
     }
 }
