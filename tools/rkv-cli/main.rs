@@ -481,6 +481,10 @@ fn parse_and_run() -> ExitCode {
         );
         return ExitCode::from(Outcome::BadUsage as u8);
     }
+    if lock::handles(&command) && (arguments.last_from_stdin || arguments.latency) {
+        eprintln!("rkv-cli: lock takes neither -x nor --latency; its command reads stdin itself");
+        return ExitCode::from(Outcome::BadUsage as u8);
+    }
     if arguments.count.is_some() && !arguments.takes_count() {
         eprintln!("rkv-cli: warning: --count is ignored without --watch, --stat or --latency");
     }

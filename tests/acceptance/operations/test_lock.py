@@ -232,6 +232,8 @@ def test_exit_code_survives_a_parent_that_ignores_sigchld(server, lock):
 def test_usage_errors(server, lock):
     for options in ("--ttl 0", "--ttl 999ms", "--ttl 25h", "--wait soon", "--timeot 5s"):
         assert lock(server.address, *options.split()).finish() == USAGE, options
+    for flag in ("-x", "--latency", "--pipe", "--stat", "--scan", "--bigkeys", "--watch=lock:"):
+        assert lock(server.address, flags=[flag]).finish() == USAGE, flag
     assert lock(server.address, command=[]).wait() == USAGE
     assert_released(server)
 
