@@ -7,7 +7,7 @@ from datetime import datetime
 
 import pytest
 from backups import metric, now
-from harness import MIB, SMALL_LOG, paused, wait_for
+from harness import MIB, SMALL_LOG, ReplyError, paused, wait_for
 from keyspace import FUTURE_MS, LIBRARY, populate, replace_leader, run, select
 from transfer import assert_equal, cli, execute, writing
 
@@ -237,6 +237,18 @@ def test_restored_cluster_gets_its_own_lineage_and_higher_revisions(backup, node
 
 
 @pytest.mark.slow
+def test_watch_does_not_resume_across_a_restore(backup, node):
+    backup.start(node)
+    saved = node.call("SET", "config:mode", "saved", "REV")
+    backup.stop(node)
+    lost = node.call("SET", "config:mode", "lost", "REV")
+    restored = backup.restore()
+    assert restored.call("KRANGE", "config:", "config;")[0] > lost
+    for listed_at in (saved, lost):
+        with pytest.raises(ReplyError, match="COMPACTED"):
+            restored.call("KWATCH", "config:", "FROM", listed_at)
+
+
 def test_age_is_a_metric(backup, node):
     def ages():
         return metric(node, "age_seconds")
