@@ -205,7 +205,8 @@ impl Node {
     }
 
     /// Makes script outcomes of more than `bytes` go into the log in parts of at most that size.
-    pub(crate) fn set_part_bytes(&mut self, bytes: usize) {
+    /// `None` restores the default.
+    pub(crate) fn set_part_bytes(&mut self, bytes: Option<usize>) {
         self.backend.replica.set_part_bytes(bytes);
     }
 

@@ -32,6 +32,7 @@ mod status;
 mod subscriptions;
 mod telemetry;
 mod turn;
+mod write_window;
 
 use backend::{Backend, notes};
 use bytes::Bytes;

@@ -182,6 +182,7 @@ impl Node {
     /// Runs a slice of the leader's script. A trial ends if any other entry is appended, so it
     /// starts after this turn's writes and background entries.
     fn run_trial(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+        self.backend.replica.measure_outcomes(now, self.backend.config.client.request_timeout);
         let is_store_free = self.is_store_free();
         if self.backend.replica.can_advance_scripts(is_store_free)
             && !self.backend.large_data.take_has_risen()

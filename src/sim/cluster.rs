@@ -134,6 +134,13 @@ impl Cluster {
         self.world.wake(id, self.world.now);
     }
 
+    /// Lets a running node log script outcomes in entries as large as a real node's.
+    #[doc(hidden)]
+    pub fn use_real_part_size(&mut self, id: ServerId) {
+        let server = self.world.servers.get_mut(&id).expect("the node exists");
+        server.process.as_mut().expect("the node is running").node.set_part_bytes(None);
+    }
+
     /// Silently blocks all traffic between two nodes.
     pub fn cut(&mut self, a: ServerId, b: ServerId) {
         self.strike(Kind::Cut, a.0, b.0, 0);

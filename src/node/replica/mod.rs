@@ -36,6 +36,7 @@ mod eviction;
 mod expiry;
 mod halt;
 mod omissions;
+mod outcome_window;
 mod part_sizes;
 mod scripts;
 mod versions;

@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::outcome_window::OutcomeWindow;
 use super::part_sizes::{PARTS_IN_FLIGHT, PartSizes};
 use super::{Omitted, Replica};
 use crate::kv::dispatch::{Audience, Task, during};
@@ -57,7 +58,8 @@ const REPLAYED_BYTES: usize = 256 * 1024;
 /// committed entries wait for its end.
 const TRIAL_TURNS: u32 = 8;
 const TRIAL_TIME: Duration = Duration::from_millis(10);
-/// The largest part. Outcomes of up to this size can stay in their batch's entry.
+/// The largest part. Outcomes of up to this size stay in their batch's entry, if they do not exceed
+/// the [`OutcomeWindow`].
 const PART_BYTES: usize = 1024 * 1024;
 /// A batch of more bytes takes long to assemble or receive, and long again to start. Heartbeats are
 /// sent in between.
@@ -137,10 +139,12 @@ pub(super) struct Sequencer {
     held: VecDeque<Held>,
     /// The IDs of the held batches.
     keys: BTreeSet<BatchKey>,
-    /// The term in which the held batches arrived.
+    /// The term to which the batches and log indexes here belong. Another leader may remove the
+    /// entries, so a later term must not wait for them.
     term: Term,
     trial: Option<OpenTrial>,
     spill: Option<Spill>,
+    window: OutcomeWindow,
     /// No trial begins before this entry is applied.
     awaits_applied: LogIndex,
     /// No trial begins before this entry is synced or committed. The script's own entry could not
@@ -204,7 +208,6 @@ impl Replica {
             if !needs_trial && !lacks_memory {
                 return Some(payload);
             }
-            scripts.term = self.raft.current_term();
             scripts.awaits_synced = self.raft.log().last_index();
         }
         if scripts.keys.insert(key_of(&payload)) {
@@ -306,8 +309,14 @@ impl Replica {
         idle < limits::LONG_WORK || awaits_commit && idle < commit_time()
     }
 
-    pub fn set_part_bytes(&mut self, bytes: usize) {
-        self.scripts.part_bytes = Some(bytes);
+    pub fn set_part_bytes(&mut self, bytes: Option<usize>) {
+        self.scripts.part_bytes = bytes;
+    }
+
+    /// Must run in every turn, so that the [`OutcomeWindow`] sees when entries are committed.
+    #[inline]
+    pub fn measure_outcomes(&mut self, now: Instant, request_timeout: Duration) {
+        self.scripts.window.committed(now, self.raft.commit_index(), request_timeout);
     }
 
     /// Whether [`Replica::advance_scripts`] has something to do.
@@ -359,13 +368,14 @@ impl Replica {
     /// began, or the leader accepts no proposals, the trial ends and the batch stays queued.
     #[inline]
     pub fn check_held(&mut self) {
-        if !self.holds_batches() {
+        let term = self.raft.current_term();
+        if !self.holds_batches() && self.scripts.term == term {
             return;
         }
         let (scripts, last) = (&mut self.scripts, self.raft.log().last_index());
-        if !self.raft.is_leader() || scripts.term != self.raft.current_term() {
+        if !self.raft.is_leader() || scripts.term != term {
             let (trial, part_bytes) = (scripts.trial.take(), scripts.part_bytes);
-            *scripts = Sequencer { trial, part_bytes, ..Sequencer::default() };
+            *scripts = Sequencer { term, trial, part_bytes, ..Sequencer::default() };
             return self.end_trial();
         }
         // If another entry has interrupted the parts, or disks are full, the batch must run again.
@@ -468,6 +478,7 @@ impl Replica {
         let mut spill = self.scripts.spill.take().expect("the caller has checked");
         let mut part = Part::header(spill.total_bytes - spill.outcomes.len(), spill.total_bytes);
         spill.outcomes.drain_into(spill.sizes.next(now, self.scripts.part_bytes()), &mut part);
+        self.scripts.window.appended(now, spill.after.next(), part.len());
         self.raft.append_at(spill.time, EntryKind::Empty, part.into());
         self.scripts.progressed = now;
         if spill.outcomes.is_empty() {
@@ -515,7 +526,8 @@ impl Replica {
                 .map(LogIndex)
                 .rfind(|index| log.entry(*index).is_none_or(|entry| upload_step(entry).is_some()))
         };
-        if let Some(index) = obstacle.max(runs_upload.then(last_step).flatten()) {
+        let awaited = obstacle.max(runs_upload.then(last_step).flatten());
+        if let Some(index) = awaited.max(self.scripts.window.awaited(now)) {
             self.scripts.awaits_applied = index;
             return false;
         }
@@ -556,7 +568,7 @@ impl Replica {
         // If the last panic was in the rollback of several batches, the wrong one may be refused.
         // With one batch per trial, the next panic finds the right one.
         open.is_ending |= self.panics.refusals().next().is_some();
-        let inline_bytes = self.scripts.part_bytes.unwrap_or(PART_BYTES);
+        let part_bytes = self.scripts.part_bytes.unwrap_or(PART_BYTES);
         let sender = Batch::decode_again(&first.payload).map(|batch| batch.id.gateway.server);
         let attempt = Attempt {
             payload: first.payload.clone(),
@@ -568,9 +580,9 @@ impl Replica {
             }),
             eviction_limit,
             voided: first.voided.clone(),
-            inline_bytes,
+            inline_bytes: part_bytes.min(first.payload.len() + self.scripts.window.bytes()),
             unlogged_reply_bytes: match sender == Some(self.id) {
-                true => self.omissions.free_bytes().min(inline_bytes),
+                true => self.omissions.free_bytes().min(part_bytes),
                 false => 0,
             },
             settings: self.script_settings,
@@ -657,6 +669,8 @@ impl Replica {
         open.through = self.raft.log().last_index();
         let entry = self.raft.log().entry(open.through).expect("it was just appended");
         open.trial.note_entry(&self.machine, entry);
+        let added_bytes = entry.payload.len().saturating_sub(self.scripts.held[0].payload.len());
+        self.scripts.window.appended(now, open.through, added_bytes);
         if entry.payload.len() > REPLAYED_BYTES {
             self.scripts.last_large_entry = open.through;
         }

@@ -145,7 +145,7 @@ impl World {
             Node::with_prefix(&settings, recovered, Some(storage.take_prefix()), seed, now)
                 .of_build(server.build);
         node.set_script_timer(scripts::SETTINGS.timer);
-        node.set_part_bytes(PART_BYTES);
+        node.set_part_bytes(Some(PART_BYTES));
         node.record_omissions();
         if self.script.settings.value_bytes % 2 == 1 {
             node.set_unsplit_bytes(UNSPLIT_BYTES);

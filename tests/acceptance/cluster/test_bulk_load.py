@@ -100,7 +100,6 @@ def test_short_scripts_that_write_much_cause_no_errors(cluster, network, server,
     ):
         for client in clients:
             client.sendall(encode(command))
-            # Scripts that arrive together would share one log entry.
             time.sleep(0.02)
         replies = [client.read() for client in clients]
     print(writer, reader, health, sep="\n")
@@ -109,6 +108,27 @@ def test_short_scripts_that_write_much_cause_no_errors(cluster, network, server,
     assert statistics.median(reader.latencies_s) < 1
     assert server.call("LLEN", "pages") == scripts * size // 100_000
     assert leader.info()["raft_term"] == term
+
+
+@pytest.mark.parametrize(("workers", "size"), [(10, 800_000), (40, 200_000)])
+def test_workers_that_fetch_large_jobs_at_once_get_no_errors(cluster, network, workers, size):
+    _, follower, other = cluster.leader_first()
+    jobs = [bytes([number]) * size for number in range(workers)]
+    follower.pipeline(*(("RPUSH", "render-jobs", job) for job in jobs))
+    assert other.call("LLEN", "render-jobs") == workers
+    network.limit(3 * MB)
+    clients = [follower.connect() for _ in jobs]
+    with (
+        Probe(other, "INCR", "orders").running() as writer,
+        Probe(follower, "GET", "orders").running() as reader,
+    ):
+        for client in clients:
+            client.sendall(encode(("EVAL", "return redis.call('LPOP', KEYS[1])", 1, "render-jobs")))
+        replies = [client.read() for client in clients]
+    print(writer, reader, sep="\n")
+    assert [reply for reply in replies if isinstance(reply, ReplyError)] == []
+    assert writer.errors + reader.errors == []
+    assert sorted(replies) == jobs
 
 
 def test_client_may_send_its_whole_pipeline_before_it_reads(network, server):

@@ -33,8 +33,8 @@ const ORDERS: [(&str, &str); 3] = [
     (
         "node",
         "effect notices queues replies requests status input shutdown compaction contacts priority \
-         panics clients telemetry replica auth membership snapshots integrity subscriptions backend frontend Node \
-         api apply turn lost_files",
+         write_window panics clients telemetry replica auth membership snapshots integrity \
+         subscriptions backend frontend Node api apply turn lost_files",
     ),
     (
         "node::frontend",

@@ -31,6 +31,8 @@ mod replay;
 mod resent_transactions;
 mod round_trips;
 mod script_entries;
+#[cfg(feature = "lua")]
+mod script_outcomes;
 mod script_state;
 mod scripts;
 mod sliced_subscriptions;

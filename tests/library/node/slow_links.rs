@@ -38,7 +38,7 @@ fn link_time(bytes: usize) -> Duration {
 }
 
 /// Sends a pipeline of `count` values, without waiting for the replies.
-fn load(cluster: &mut Cluster, id: ServerId, count: usize, bytes: usize) -> Connection {
+pub(super) fn load(cluster: &mut Cluster, id: ServerId, count: usize, bytes: usize) -> Connection {
     let (client, value) = (cluster.connect(id), "x".repeat(bytes));
     (0..count).for_each(|it| cluster.send(client, &[&format!("SET product:{it} {value}")]));
     client
@@ -312,54 +312,6 @@ fn a_follower_gets_the_log_if_that_is_smaller_than_the_snapshot_and_still_there(
             u64::from(needs_snapshot),
             "{case}, {restarts}"
         );
-    }
-}
-
-/// Sends a short script whose outcome has `bytes` bytes.
-#[cfg(feature = "lua")]
-fn render(cluster: &mut Cluster, id: ServerId, bytes: usize) -> Connection {
-    let client = cluster.connect(id);
-    cluster.send(client, &[&format!("EVAL return(redis.call('SET','page',('x'):rep({bytes}))) 0")]);
-    client
-}
-
-#[test]
-#[cfg(feature = "lua")]
-fn no_command_times_out_while_the_outcome_of_a_script_is_replicated() {
-    for (delay_us, sync_ms, bytes) in [(60_000, 0, 600_000), (1000, 140, 400_000)] {
-        for is_forwarded in [false, true] {
-            let (mut cluster, leader) = with_delay(delay_us);
-            let ids = cluster.ids();
-            ids.iter().for_each(|id| cluster.slow_down(*id, sync_ms * SECOND / 1000));
-            let id = if is_forwarded { followers(&cluster, leader)[0] } else { leader };
-            let mut clients = vec![render(&mut cluster, id, bytes)];
-            cluster.run_for(SECOND / 2);
-            clients.extend(ids.iter().map(|id| load(&mut cluster, *id, 1, 10)));
-            cluster.run_for(5 * SECOND / 2);
-            assert_eq!(cluster.replies(clients[0]), [], "it must outlast the request timeout");
-            cluster.run_for(15 * SECOND);
-            clients.iter().for_each(|client| assert_eq!(cluster.replies(*client), [ok()]));
-        }
-    }
-}
-
-#[test]
-#[cfg(feature = "lua")]
-fn an_outage_during_the_outcome_of_a_script_is_reported_within_the_timeout() {
-    for hangs_disks in [false, true] {
-        let (mut cluster, leader) = with_delay(1000);
-        let client = render(&mut cluster, leader, 7_000_000);
-        cluster.run_for(3 * SECOND);
-        assert_eq!(cluster.replies(client), []);
-        for id in followers(&cluster, leader) {
-            match hangs_disks {
-                true => cluster.slow_down(id, 60 * SECOND),
-                false => cluster.strike(Kind::Kill, id.0, 0, 0),
-            }
-        }
-        cluster.run_for(5 * SECOND / 2);
-        let replies = cluster.replies(client);
-        assert!(matches!(&replies[..], [Value::Error(text)] if text.starts_with("INDOUBT")));
     }
 }
 

@@ -17,13 +17,13 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::pending_reads::HeldReads;
-use super::write_window::WriteWindow;
 use crate::kv::dispatch::Spec;
 use crate::kv::trial::has_script;
 use crate::limits;
 use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
 use crate::node::replies::{not_done, within};
+use crate::node::write_window::WriteWindow;
 use crate::proto::args::Args;
 use crate::proto::batch::{Batch, BatchBuilder, BatchCommand, BatchStatus};
 use crate::proto::message::{BatchId, GatewayId};

@@ -23,7 +23,6 @@ mod long_read;
 mod pending_reads;
 mod reads;
 mod uploads;
-mod write_window;
 mod writes;
 
 use std::time::Duration;
@@ -411,7 +410,7 @@ impl DataPath {
         self.reads.end_turn(backend.replica.last_applied());
     }
 
-    /// How many bytes may be read from a connection now; see [`write_window`]. The connection has
+    /// How many bytes may be read from a connection now; see `write_window.rs`. The connection has
     /// sent `partial_bytes` of its next command, and this turn has read `taken_bytes` in all.
     #[inline]
     pub fn read_allowance(

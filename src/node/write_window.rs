@@ -101,7 +101,7 @@ impl WriteWindow {
         let next = if speed < 1.0 { self.bytes.min(fitting) } else { self.bytes.max(fitting) };
         self.bytes = next.clamp(limits::WRITE_WINDOW_BYTES_MIN, limits::GATEWAY_WINDOW_BYTES);
         self.is_probing = speed < 1.0
-            && next < limits::WRITE_WINDOW_BYTES_MIN
+            && next <= limits::WRITE_WINDOW_BYTES_MIN
             && !self.quickest.is_some_and(|small| small.is_recent(now));
         if fitting >= self.bytes / 2 {
             self.confirmed_at = now;
@@ -109,7 +109,7 @@ impl WriteWindow {
     }
 
     /// Records the latency of a batch that shared the cluster with at most `bytes`. Later batches
-    /// count too, because they may have travelled in the same message.
+    /// count too if they may have travelled in the same message.
     #[inline]
     pub fn note_latency(&mut self, now: Instant, bytes: usize, took: Duration) {
         if bytes <= Measurement::SMALL_BYTES
@@ -130,12 +130,18 @@ impl WriteWindow {
         })
     }
 
-    /// Decides what the next turn may take. `oldest` is when the oldest of the `held_bytes` arrived.
+    /// Returns to the smallest size if no recent measurement has confirmed a larger one.
     #[inline]
-    pub fn end_turn(&mut self, now: Instant, held_bytes: usize, oldest: Option<Instant>) {
+    pub fn expire(&mut self, now: Instant) {
         if now >= self.confirmed_at.after(limits::WRITE_WINDOW_LIFETIME) {
             self.bytes = limits::WRITE_WINDOW_BYTES_MIN;
         }
+    }
+
+    /// Decides what the next turn may take. `oldest` is when the oldest of the `held_bytes` arrived.
+    #[inline]
+    pub fn end_turn(&mut self, now: Instant, held_bytes: usize, oldest: Option<Instant>) {
+        self.expire(now);
         if self.free_bytes > 0 {
             self.open_at = now;
         }
