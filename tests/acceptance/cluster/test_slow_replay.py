@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import requests
 from client_proxy import Proxy
-from harness import KIB, TIMEOUT_S, ReplyError, paused, wait_for
+from harness import FIXED_MEMORY_LIMIT, KIB, TIMEOUT_S, ReplyError, paused, wait_for
 from slowness import ELECTIONS, FULL_SIZE, LATE_ELECTIONS, Probe
 
 pytestmark = pytest.mark.slow
@@ -178,7 +178,7 @@ def test_rolling_restart_that_waits_for_readiness_delays_no_write(new_cluster, w
 
 
 def test_lease_reads_return_in_a_new_term_after_a_failed_transfer(new_cluster):
-    settings = LATE_ELECTIONS | {"raft.lease": True, "client.read_mode": "lease"}
+    settings = LATE_ELECTIONS | FIXED_MEMORY_LIMIT | {"raft.lease": True, "client.read_mode": "lease"}
     leader, other, target = new_cluster(3, settings).start().leader_first()
 
     def term_of_lease(*nodes):
@@ -196,8 +196,10 @@ def test_lease_reads_return_in_a_new_term_after_a_failed_transfer(new_cluster):
     # TimeoutNow is sent only to a target that has acknowledged the whole log.
     with paused([other]):
         leader.call("SET", "k", 1)
+        acknowledged = leader.info()["raft_commit_index"]
     with paused([target]):
-        with pytest.raises(ReplyError):
+        assert leader.info()["raft_last_log_index"] == acknowledged
+        with pytest.raises(ReplyError, match="timed out"):
             leader.call("RAFT", "TRANSFER", target.id)
         target.kill()
     assert wait_for("a lease read", lambda: term_of_lease(leader, other), timeout_s=15) > term

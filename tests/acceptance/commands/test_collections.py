@@ -6,7 +6,16 @@ import subprocess
 import time
 
 import pytest
-from harness import KIB, LONG_REQUESTS, SMALL_LOG, ReplyError, encode, paused, wait_for
+from harness import (
+    FIXED_MEMORY_LIMIT,
+    KIB,
+    LONG_REQUESTS,
+    SMALL_LOG,
+    ReplyError,
+    encode,
+    paused,
+    wait_for,
+)
 from keyspace import (
     HOUR_MS,
     TYPES,
@@ -191,7 +200,7 @@ def test_each_element_reaches_one_client_across_nodes(trio):
 
 
 def test_blocked_clients_are_idle_and_survive_a_leader_change(new_cluster):
-    cluster = new_cluster(3, {"client.request_timeout_ms": 1000}).start()
+    cluster = new_cluster(3, FIXED_MEMORY_LIMIT | {"client.request_timeout_ms": 1000}).start()
     leader, node, _ = cluster.leader_first()
     commands = ["BLPOP list 0", "BZPOPMIN zset 0", "XREAD BLOCK 0 STREAMS stream $"]
     clients = [block(node, command) for command in commands]

@@ -5,7 +5,16 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from harness import KIB, LONG_REQUESTS, MIB, SLOW_SCRIPTS, ReplyError, encode, wait_for
+from harness import (
+    FIXED_MEMORY_LIMIT,
+    KIB,
+    LONG_REQUESTS,
+    MIB,
+    SLOW_SCRIPTS,
+    ReplyError,
+    encode,
+    wait_for,
+)
 from keyspace import TYPES, add, dump, fill, no_election, read, replace_leader, run
 from reference import REFERENCES
 
@@ -85,8 +94,8 @@ def test_ordinary_error_keeps_earlier_writes(trio):
     assert trio[2].call("GET", "n") == b"1"
 
 
-def test_read_only_script_stays_out_of_the_log(trio):
-    leader, follower, _ = trio
+def test_read_only_script_stays_out_of_the_log(new_cluster):
+    leader, follower, _ = new_cluster(3, FIXED_MEMORY_LIMIT).start().leader_first()
     leader.call("SET", "n", 1)
     index = leader.info()["raft_last_log_index"]
     assert follower.call("EVAL_RO", CALL, 0, "GET", "n") == b"1"

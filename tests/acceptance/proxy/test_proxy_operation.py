@@ -16,6 +16,7 @@ import pytest
 from client_proxy import Proxy
 from harness import (
     BIN,
+    FIXED_MEMORY_LIMIT,
     KIB,
     LONG_REQUESTS,
     MIB,
@@ -48,7 +49,7 @@ VALUE = b"x" * 8 * MIB
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    settings = LONG_REQUESTS | {"client.redirect": "moved"}
+    settings = LONG_REQUESTS | FIXED_MEMORY_LIMIT | {"client.redirect": "moved"}
     with Cluster(tmp_path_factory.mktemp("proxied") / "cluster", 3, settings) as cluster:
         for node in cluster.nodes:
             node.start()
@@ -141,7 +142,7 @@ def test_short_connection_adds_only_its_own_log_entry(leader, proxy):
         before = leader.info()["raft_commit_index"]
         assert [proxy.call("INCR", "n") for _ in range(10)] == list(range(first, first + 10))
         added.append(leader.info()["raft_commit_index"] - before)
-    # The leader occasionally logs an entry of its own, such as the time or the memory limit.
+    # The leader occasionally logs an entry of its own, such as the time.
     assert min(added) == 10 and sum(added) <= 33, added
 
 

@@ -26,6 +26,9 @@ TIMEOUT_S = 30.0
 LONG_REQUESTS = {"client.request_timeout_ms": 25_000}
 SLOW_SCRIPTS = {"scripts.time_limit_ms": 5000}
 SMALL_LOG = {"storage.segment_bytes": 64 * KIB, "storage.snapshot_log_bytes": 64 * KIB}
+# For tests that need a log without further entries. Soon after a cluster starts, its leader learns
+# that the members share a machine, and logs a lower default limit.
+FIXED_MEMORY_LIMIT = {"limits.max_memory": 4096 * MIB}
 
 Argument = bytes | str | int
 Command = Sequence[Argument]

@@ -189,20 +189,22 @@ fn a_rolling_restart_that_waits_for_readiness_delays_no_write() {
 
 #[test]
 fn a_failed_transfer_costs_the_lease_only_briefly_and_its_target_is_avoided() {
-    for (lease, position) in [(1, 0), (1, 1), (0, 0), (0, 1)] {
+    let cases = [(1, true), (1, false), (0, false)];
+    for ((lease, is_caught_up), position) in cases.into_iter().flat_map(|it| [(it, 0), (it, 1)]) {
         let (mut cluster, leader) = bootstrapped_with(5, Settings { lease, ..Cluster::calm() });
         cluster.run_for(2 * SECOND);
         let (others, before) = (followers(&cluster, leader), term(&cluster, leader));
         // The target reads TimeoutNow only after the next term has begun.
         cluster.strike(Kind::Pause, others[position].0, 1600, 0);
-        if lease == 0 {
-            // It lacks this entry, and so is not sent TimeoutNow.
+        if !is_caught_up {
+            // It lacks this entry, and so is not sent TimeoutNow. The lease then needs no new term.
             cluster.call(leader, "INCR orders");
         }
         let reply = cluster.call(leader, &format!("RAFT TRANSFER {}", others[position]));
         assert!(matches!(&reply, Value::Error(text) if text.contains("timed out")), "{reply:?}");
         cluster.run_for(2 * SECOND);
-        assert_eq!((cluster.leader(), term(&cluster, leader)), (Some(leader), before + lease));
+        let after = before + u64::from(is_caught_up);
+        assert_eq!((cluster.leader(), term(&cluster, leader)), (Some(leader), after));
         assert_eq!(cluster.node(leader).unwrap().raft().has_lease(cluster.now()), lease == 1);
         assert_eq!(cluster.call(leader, "RAFT TRANSFER"), ok());
         cluster.run_for(SECOND);
