@@ -158,4 +158,6 @@ since! {
     evicts_cache_keys,
     /// `RAFT BACKEDUP` has the option `UNREAD`.
     records_unread_backup,
+    /// The leader logs the lowest default memory limit of any voter.
+    logs_default_limit,
 }

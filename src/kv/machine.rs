@@ -455,6 +455,10 @@ impl StateMachine {
                 Creations::decode(bytes).map(|creations| self.store.creations = creations)
             }
             Section::Sessions if Uploads::is_block(bytes) => self.store.uploads.restore(bytes),
+            Section::Sessions if bytes.starts_with(&Store::DEFAULT_LIMIT_MARKER) => {
+                let limit = bytes[Store::DEFAULT_LIMIT_MARKER.len()..].try_into().ok();
+                limit.map(|limit| self.store.default_limit = u64::from_le_bytes(limit))
+            }
             Section::Sessions => self.store.sessions.restore(bytes),
             Section::Leases => self.store.leases.restore(bytes),
         }

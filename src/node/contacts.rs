@@ -26,8 +26,9 @@ struct Contact {
 #[derive(Debug, Default)]
 pub struct Contacts {
     connected: BTreeMap<ServerId, Contact>,
-    /// Kept while a member is down, because it must still fit the data when it returns.
-    memories: BTreeMap<ServerId, Memory>,
+    /// Kept while a member is down, because it must still fit the data when it returns. Each
+    /// report comes with the lowest default that was logged when it arrived.
+    memories: BTreeMap<ServerId, (Memory, u64)>,
     /// See [`Memory::machine`].
     pub machine: u64,
 }
@@ -67,10 +68,10 @@ impl Contacts {
         })
     }
 
-    pub fn receive(&mut self, peer: ServerId, note: Alive) {
+    pub fn receive(&mut self, peer: ServerId, note: Alive, logged_default: u64) {
         if let Some(contact) = self.connected.get_mut(&peer) {
             contact.note = Some(note);
-            self.memories.insert(peer, note.memory);
+            self.memories.insert(peer, (note.memory, logged_default));
         }
     }
 
@@ -99,11 +100,18 @@ impl Contacts {
         Memory { default_limit: config.default_max_memory(), machine: self.machine }
     }
 
-    /// The lowest default memory limit of any voter. Members on one machine split theirs.
+    /// Whether every voter has reported its memory while the log had this default. A voter whose
+    /// report is older may have shrunk since, and told only the leader.
+    pub fn have_voters_reported(&self, raft: &Raft, logged_default: u64) -> bool {
+        let has_reported = |id| self.memories.get(&id).is_some_and(|(_, at)| *at == logged_default);
+        raft.membership().voters().all(|id| id == raft.id() || has_reported(id))
+    }
+
+    /// The lowest default memory limit of any known voter. Members on one machine split theirs.
     pub fn lowest_default_limit(&self, config: &Settings, raft: &Raft) -> Option<u64> {
         let memory = |id: ServerId| match id == raft.id() {
             true => Some(self.own_memory(config)),
-            false => self.memories.get(&id).copied(),
+            false => self.memories.get(&id).map(|(memory, _)| *memory),
         };
         let share = |Memory { default_limit, machine }| {
             let members = raft.membership().members().iter().filter_map(|member| memory(member.id));

@@ -19,8 +19,9 @@ const EVICTION: u8 = 8;
 
 #[derive(Debug)]
 pub enum MemoryNote<'a> {
-    /// The memory limit in bytes; 0 means none.
-    Limit(u64),
+    /// The memory limit in bytes; 0 means none. From command set 7, `default` is present when the
+    /// lowest default limit of any voter changes.
+    Limit { bytes: u64, default: Option<u64> },
     /// The keys that may be evicted from now on.
     CacheKeys(CacheKeys),
     /// Deletes these stored keys, except those that have changed since the leader chose them.
@@ -30,7 +31,10 @@ pub enum MemoryNote<'a> {
 impl MemoryNote<'_> {
     pub fn encode(&self) -> Bytes {
         let parts: &[&[u8]] = match self {
-            Self::Limit(bytes) => &[&[LIMIT], &bytes.to_le_bytes()],
+            Self::Limit { bytes, default: None } => &[&[LIMIT], &bytes.to_le_bytes()],
+            Self::Limit { bytes, default: Some(default) } => {
+                &[&[LIMIT], &bytes.to_le_bytes(), &default.to_le_bytes()]
+            }
             Self::CacheKeys(keys) => &[&[CACHE_KEYS], &keys.encode()],
             Self::Eviction { chosen_at, keys } => {
                 &[&[EVICTION], &chosen_at.0.to_le_bytes(), &encode_args(*keys)]
@@ -46,7 +50,11 @@ impl MemoryNote<'_> {
 
     fn decode(mut fields: &[u8]) -> Option<MemoryNote<'_>> {
         match fields.try_get_u8().ok()? {
-            LIMIT => Some(MemoryNote::Limit(u64::from_le_bytes(fields.try_into().ok()?))),
+            LIMIT => {
+                let (bytes, default) =
+                    (fields.try_get_u64_le().ok()?, fields.try_get_u64_le().ok());
+                fields.is_empty().then_some(MemoryNote::Limit { bytes, default })
+            }
             CACHE_KEYS => CacheKeys::decode(fields).map(MemoryNote::CacheKeys),
             EVICTION => {
                 let chosen_at = Revision(fields.try_get_u64_le().ok()?);

@@ -101,8 +101,8 @@ struct OldVersion {
 /// The tables beside the records at the start of a snapshot, encoded on demand.
 #[derive(Clone, Debug)]
 pub(in crate::kv) struct Sections {
-    /// The encoded table of recent creations, which is small enough to be encoded at once.
-    creations: Option<Vec<u8>>,
+    /// The sections that are small enough to be encoded at once.
+    encoded: VecDeque<Vec<u8>>,
     sessions: Captured<Session>,
     leases: Captured<Lease>,
     uploads: CapturedUploads,
@@ -110,17 +110,17 @@ pub(in crate::kv) struct Sections {
 
 impl Sections {
     pub(in crate::kv) fn new(
-        creations: Option<Vec<u8>>,
+        encoded: impl IntoIterator<Item = Vec<u8>>,
         sessions: Captured<Session>,
         leases: Captured<Lease>,
         uploads: CapturedUploads,
     ) -> Sections {
-        Sections { creations, sessions, leases, uploads }
+        Sections { encoded: encoded.into_iter().collect(), sessions, leases, uploads }
     }
 
     /// Encodes the next section.
     fn next(&mut self) -> Option<(Section, Vec<u8>)> {
-        if let Some(block) = self.creations.take().or_else(|| self.uploads.next()) {
+        if let Some(block) = self.encoded.pop_front().or_else(|| self.uploads.next()) {
             return Some((Section::Sessions, block));
         }
         let sessions = self.sessions.next().map(|bytes| (Section::Sessions, bytes));
@@ -130,7 +130,7 @@ impl Sections {
 
     /// Encodes the next row for the hash of the contents.
     pub(super) fn next_without_replies(&mut self) -> Option<Vec<u8>> {
-        (self.creations.take())
+        (self.encoded.pop_front())
             .or_else(|| self.uploads.next())
             .or_else(|| self.sessions.next_without_replies())
             .or_else(|| self.leases.next_without_replies())

@@ -108,6 +108,8 @@ pub struct Store {
     pub(crate) wall_offset: WallOffset,
     /// The limit on [`Store::used_bytes`] that was logged last; 0 means none.
     pub(crate) memory_limit: u64,
+    /// The lowest default memory limit of any voter that was logged last; 0 means none.
+    pub(crate) default_limit: u64,
     pub(crate) cache: cache::Cache,
     /// Lookups that missed and that hit. Statistics, not replicated state.
     lookups: [Cell<u64>; 2],

@@ -250,7 +250,7 @@ impl Backend {
 
     pub fn receive_alive(&mut self, from: ServerId, note: Alive) {
         let was_deaf = self.contacts.is_deaf(from);
-        self.contacts.receive(from, note);
+        self.contacts.receive(from, note, self.replica.logged_default());
         self.update_patience();
         if from != self.replica.id() {
             self.replica.raft_mut().set_halted(from, note.is_halted);

@@ -17,7 +17,6 @@ use crate::types::Instant;
 
 #[derive(Debug, Default)]
 pub struct MemoryLimit {
-    lowest_default: Option<u64>,
     was_exceeded: bool,
     next_warning: Instant,
 }
@@ -26,15 +25,14 @@ impl Backend {
     /// In bytes; 0 means none.
     #[inline]
     pub fn memory_limit(&self) -> u64 {
-        match (self.config.limits.max_memory, self.memory.lowest_default) {
-            (0, lowest) => lowest.unwrap_or(0),
-            (own, lowest) => own.min(lowest.unwrap_or(own)),
-        }
+        self.replica.memory_limit_for(self.config.limits.max_memory)
     }
 
     pub fn update_memory_limit(&mut self) {
-        self.memory.lowest_default =
-            self.contacts.lowest_default_limit(&self.config, self.replica.raft());
+        let raft = self.replica.raft();
+        let lowest = self.contacts.lowest_default_limit(&self.config, raft).unwrap_or(0);
+        let is_complete = self.contacts.have_voters_reported(raft, self.replica.logged_default());
+        self.replica.set_known_default_limit(lowest, is_complete);
     }
 
     /// An empty store counts as one byte, so that a limit of 1 refuses all growth, as in Redis.
@@ -116,7 +114,8 @@ impl Backend {
                 if is_explicit { "limits.max_memory" } else { "the smallest voter's memory" };
             self.notices.push(format!(
                 "memory limit reached: commands that add data get OOM; delete keys, add memory or \
-                 set limits.max_memory limit_bytes={limit} source=\"{source}\""
+                 set limits.max_memory, and start or remove any voter that is down \
+                 limit_bytes={limit} source=\"{source}\""
             ));
         }
         is_exceeded

@@ -21,7 +21,7 @@
 //! | its relation to Unix time | an offset, in an otherwise empty entry | `wall_clock.rs` |
 //! | what a Lua script does | the script's writes and reply | `scripts.rs` |
 //! | which commands exist | a command set entry | `versions.rs` |
-//! | the memory limit | the limit, in an otherwise empty entry | this file |
+//! | the memory limit | the limit, in an otherwise empty entry | `memory_limit.rs` |
 //! | which keys to evict | those keys, in an otherwise empty entry | `eviction.rs` |
 //! | a refusal for lack of space | the batch, without its commands | this file |
 //!
@@ -35,6 +35,7 @@ mod divergence;
 mod eviction;
 mod expiry;
 mod halt;
+mod memory_limit;
 mod omissions;
 mod outcome_window;
 mod part_sizes;
@@ -66,7 +67,6 @@ use crate::kv::versions::{Build, THIS};
 use crate::limits;
 use crate::proto::batch::{Batch, BatchStatus};
 use crate::proto::entry::EntryKind;
-use crate::proto::memory_note::MemoryNote;
 use crate::proto::message::{GatewayId, GrowthRefusal};
 use crate::raft::Raft;
 use crate::raft::membership::{Member, Membership};
@@ -118,8 +118,7 @@ pub struct Replica {
     script_settings: ScriptSettings,
     /// The memory limit that this node would enforce as leader, in bytes; 0 means none.
     memory_limit: u64,
-    /// The term in which this node last appended a memory limit as leader, and that limit.
-    logged_memory_limit: Option<(Term, u64)>,
+    limits: memory_limit::Limits,
     eviction: eviction::Eviction,
     panics: Panics,
 }
@@ -141,7 +140,7 @@ impl Replica {
             omissions: Omissions::default(),
             script_settings: ScriptSettings::default(),
             memory_limit: 0,
-            logged_memory_limit: None,
+            limits: Default::default(),
             eviction: Default::default(),
             panics: Panics::default(),
             newest_needed: THIS.newest(),
@@ -364,37 +363,6 @@ impl Replica {
     fn batch_refusal(&self) -> Option<GrowthRefusal> {
         let is_logged = || self.logged_memory_limit() == self.memory_limit;
         self.raft.growth_refusal().filter(|refusal| *refusal == GrowthRefusal::Disk || !is_logged())
-    }
-
-    /// The memory limit that this leader has appended in its term, or else the applied one.
-    #[inline]
-    fn logged_memory_limit(&self) -> u64 {
-        let own = self.logged_memory_limit.filter(|(term, _)| *term == self.raft.current_term());
-        own.map_or(self.store().memory_limit, |(_, limit)| limit)
-    }
-
-    /// Sets the limit that this node logs as leader. A change of the limit is logged at once. If
-    /// the log has no limit yet, the entry is deferred until the first batch, so that a new cluster
-    /// appends nothing more after it has become ready.
-    #[inline]
-    pub fn set_memory_limit(&mut self, now: Instant, limit: u64) {
-        self.memory_limit = limit;
-        if self.logged_memory_limit() > 0 || self.is_evicting() {
-            self.log_memory_limit(now);
-        }
-    }
-
-    #[inline]
-    fn log_memory_limit(&mut self, now: Instant) {
-        let limit = self.limit_to_log();
-        if self.logged_memory_limit() != limit
-            && self.logged_command_set().logs_memory_limit()
-            && self.raft.accepts_proposals()
-            && !self.is_log_reserved()
-            && self.raft.propose(now, EntryKind::Empty, MemoryNote::Limit(limit).encode()).is_some()
-        {
-            self.logged_memory_limit = Some((self.raft.current_term(), limit));
-        }
     }
 
     /// Appends an entry without commands, unless this node cannot do that now or the entry would

@@ -108,6 +108,13 @@ impl Cluster {
         self.world.config = usual;
     }
 
+    /// Restarts a node on a machine from whose RAM it derives this memory limit; 0 means none.
+    pub fn restart_with_default_limit(&mut self, id: ServerId, bytes: u64) {
+        self.kill(id);
+        self.world.servers.get_mut(&id).expect("a known server").default_memory_limit = bytes;
+        self.start(id);
+    }
+
     /// Sets a running node's `cluster.leader_priority` until it restarts.
     pub fn set_leader_priority(&mut self, id: ServerId, priority: u64) {
         self.world.node_mut(id).expect("a running server").set_leader_priority(priority);

@@ -133,6 +133,7 @@ impl World {
         server.failed_starts = 0;
         let now = server.clock.local(self.now);
         let mut settings = Settings::from(config);
+        settings.limits.max_memory = server.default_memory_limit;
         settings.script_time = scripts::SETTINGS.limits.time;
         settings.script_memory_bytes = scripts::SETTINGS.limits.memory_bytes as u64;
         settings.script_effects_bytes = scripts::SETTINGS.limits.effects_bytes as u64;

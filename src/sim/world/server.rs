@@ -108,6 +108,8 @@ pub(crate) struct Server {
     /// The number of consecutive starts that failed on a disk error, and the next attempt's time.
     pub failed_starts: u32,
     pub tries_again_at: Instant,
+    /// The memory limit that it derives from its RAM, or 0.
+    pub default_memory_limit: u64,
     /// The build that it runs.
     pub build: Build,
     /// How often its machine has moved to another address.
@@ -162,6 +164,7 @@ impl Server {
             is_held: false,
             failed_starts: 0,
             tries_again_at: Instant::ZERO,
+            default_memory_limit: 0,
             build,
             moves: 0,
             relocated: None,

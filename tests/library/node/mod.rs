@@ -5,6 +5,7 @@
 mod allocations;
 mod cluster_clock;
 mod compaction;
+mod default_memory_limit;
 mod delays;
 mod divergence;
 mod eviction;

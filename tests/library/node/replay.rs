@@ -12,7 +12,7 @@ use super::values::{ask, await_replies, bootstrapped_with, bulk, followers, ok};
 const SECOND: Duration = Duration::from_secs(1);
 
 /// A cluster whose nodes apply one command per turn, and need about five seconds for their log.
-fn with_long_log(nodes: u64, seed: u64) -> (Cluster, ServerId) {
+pub(super) fn with_long_log(nodes: u64, seed: u64) -> (Cluster, ServerId) {
     let settings = Settings {
         nodes,
         turn_work: 1,

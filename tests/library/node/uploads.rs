@@ -14,7 +14,7 @@ use super::values::{ask, await_replies, bootstrapped, bootstrapped_with, bulk, f
 const SECOND: Duration = Duration::from_secs(1);
 const BYTES: i64 = 3_000_000;
 
-fn info(cluster: &mut Cluster, id: ServerId, field: &str) -> i64 {
+pub(super) fn info(cluster: &mut Cluster, id: ServerId, field: &str) -> i64 {
     let Value::Bulk(text) = cluster.call(id, "INFO everything") else { panic!("not a text") };
     let mut lines = str::from_utf8(&text).unwrap().lines();
     lines.find_map(|line| line.strip_prefix(field)?.strip_prefix(':')?.parse().ok()).unwrap()

@@ -78,7 +78,10 @@ impl Store {
 
     pub(super) fn apply_memory_note(&mut self, note: MemoryNote<'_>) {
         match note {
-            MemoryNote::Limit(bytes) => self.memory_limit = bytes,
+            MemoryNote::Limit { bytes, default } => {
+                self.memory_limit = bytes;
+                self.default_limit = default.unwrap_or(self.default_limit);
+            }
             _ if !self.command_set.evicts_cache_keys() => {}
             MemoryNote::CacheKeys(keys) => {
                 self.set_internal(SETTINGS, CACHE_KEYS, Some(&keys.encode()));

@@ -56,6 +56,7 @@ pub(super) struct Savepoint {
     counts: Counts,
     wall_offset: WallOffset,
     memory_limit: u64,
+    default_limit: u64,
 }
 
 impl Store {
@@ -72,6 +73,7 @@ impl Store {
             counts: self.counts.clone(),
             wall_offset: self.wall_offset,
             memory_limit: self.memory_limit,
+            default_limit: self.default_limit,
         }));
     }
 
@@ -125,6 +127,7 @@ impl Store {
         }
         self.leases.roll_back();
         self.sessions.roll_back();
+        self.default_limit = savepoint.default_limit;
         let Savepoint { capture, totals, content_bytes, counts, wall_offset, memory_limit, .. } =
             *savepoint;
         self.creations.roll_back(totals.revision);

@@ -16,6 +16,9 @@ use crate::testing::bugs::{Mutation, is_on};
 use crate::types::ClusterTime;
 
 impl Store {
+    /// The start of the session section that holds [`Store::default_limit`].
+    pub(in crate::kv) const DEFAULT_LIMIT_MARKER: [u8; 8] = 8u64.to_le_bytes();
+
     /// Starts a snapshot of the current state and appends the file's first bytes to `out`. Until it
     /// is finished or abandoned, each change preserves the old data that the snapshot needs.
     pub(in crate::kv) fn begin_capture(&mut self, header: &SnapshotHeader, out: &mut Vec<u8>) {
@@ -23,8 +26,10 @@ impl Store {
         assert_eq!(header.revision, self.revision, "the header must describe this state");
         let creations =
             self.creations.encode().filter(|_| !is_on(Mutation::SnapshotDropsCreations));
+        let default_limit = (self.default_limit > 0)
+            .then(|| [Self::DEFAULT_LIMIT_MARKER, self.default_limit.to_le_bytes()].concat());
         let sections = Sections::new(
-            creations,
+            creations.into_iter().chain(default_limit),
             self.sessions.captured(),
             self.leases.captured(),
             self.uploads.captured(),

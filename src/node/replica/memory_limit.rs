@@ -1,0 +1,111 @@
+//! How a leader logs the memory limit, so that every replica refuses the same commands.
+//!
+//! The same entry records the lowest default limit of any voter. A node that restarts while a voter
+//! is down cannot ask that voter, and would otherwise accept more data than it can load. The limit
+//! itself cannot serve that purpose: it may be one leader's setting, or be raised for eviction.
+
+use super::Replica;
+use crate::proto::entry::EntryKind;
+use crate::proto::memory_note::MemoryNote;
+use crate::types::{Instant, Term};
+
+#[derive(Debug, Default)]
+pub(super) struct Limits {
+    /// The lowest default of the voters that this node has heard from since its start, or 0.
+    known_default: u64,
+    /// The logged default, if every voter has reported since it was logged. Only then can
+    /// `known_default` replace it with a higher one.
+    superseded_default: Option<u64>,
+    /// What this node last appended as leader, and in which term.
+    appended_limit: Option<(Term, u64)>,
+    appended_default: Option<(Term, u64)>,
+}
+
+/// The lower of two limits, where 0 means none.
+#[inline]
+fn lower(a: u64, b: u64) -> u64 {
+    if a == 0 || b == 0 { a.max(b) } else { a.min(b) }
+}
+
+impl Replica {
+    pub fn set_known_default_limit(&mut self, bytes: u64, knows_all_voters: bool) {
+        self.limits.known_default = bytes;
+        self.limits.superseded_default = knows_all_voters.then(|| self.logged_default());
+    }
+
+    #[inline]
+    fn knows_all_voters(&self) -> bool {
+        self.limits.superseded_default == Some(self.logged_default())
+    }
+
+    /// The limit in force on a node whose own limit is `own`; 0 means none.
+    #[inline]
+    pub fn memory_limit_for(&self, own: u64) -> u64 {
+        lower(own, self.lowest_default())
+    }
+
+    #[inline]
+    fn lowest_default(&self) -> u64 {
+        let logged = if self.knows_all_voters() { 0 } else { self.logged_default() };
+        lower(self.limits.known_default, logged)
+    }
+
+    /// The memory limit that this leader has appended in its term, or else the applied one.
+    #[inline]
+    pub(super) fn logged_memory_limit(&self) -> u64 {
+        self.of_this_term(self.limits.appended_limit).unwrap_or(self.store().memory_limit)
+    }
+
+    /// The same for the lowest default of any voter.
+    #[inline]
+    pub fn logged_default(&self) -> u64 {
+        self.of_this_term(self.limits.appended_default).unwrap_or(self.store().default_limit)
+    }
+
+    #[inline]
+    fn of_this_term(&self, appended: Option<(Term, u64)>) -> Option<u64> {
+        appended.filter(|(term, _)| *term == self.raft.current_term()).map(|(_, bytes)| bytes)
+    }
+
+    /// Sets the limit that this node logs as leader. A change of the limit is logged at once. If
+    /// the log has no limit yet, the entry is deferred until the first batch, so that a new cluster
+    /// appends nothing more after it has become ready.
+    #[inline]
+    pub fn set_memory_limit(&mut self, now: Instant, limit: u64) {
+        self.memory_limit = limit;
+        if self.logged_memory_limit() > 0 || self.is_evicting() {
+            self.log_memory_limit(now);
+        }
+    }
+
+    #[inline]
+    pub(super) fn log_memory_limit(&mut self, now: Instant) {
+        // A lower default may have been applied since the limit was set.
+        self.memory_limit = self.memory_limit_for(self.memory_limit);
+        let (bytes, term) = (self.limit_to_log(), self.raft.current_term());
+        let default = Some(self.lowest_default()).filter(|default| {
+            *default != self.logged_default() && self.logged_command_set().logs_default_limit()
+        });
+        let note = MemoryNote::Limit { bytes, default };
+        if (self.logged_memory_limit() != bytes || default.is_some())
+            && self.logged_command_set().logs_memory_limit()
+            && self.raft.accepts_proposals()
+            && !self.is_log_reserved()
+            && !self.has_outdated_default()
+            && self.raft.propose(now, EntryKind::Empty, note.encode()).is_some()
+        {
+            self.limits.appended_limit = Some((term, bytes));
+            if let Some(bytes) = default {
+                self.limits.appended_default = Some((term, bytes));
+            }
+        }
+    }
+
+    /// Whether entries of earlier terms may still change the default that this leader relies on.
+    /// The limit in those entries then stays in force.
+    fn has_outdated_default(&self) -> bool {
+        !self.knows_all_voters()
+            && self.logged_command_set().logs_default_limit()
+            && self.machine.last_term() != self.raft.current_term()
+    }
+}
