@@ -3,8 +3,11 @@
 RAFTKV_BIN is the directory of the binaries under test (default: target/release).
 RAFTKV_OLD_BIN is the directory of an earlier release's binaries, for the upgrade tests.
 RAFTKV_FROM_SNAPSHOT=1 makes new nodes save a snapshot and restart before a test uses them.
+RAFTKV_PRODUCT_DEFAULTS=1 gives nodes the product's election timeout and memory limit.
+RAFTKV_STOPWATCH=1 does so too, and enables the assertions that something was fast.
 """
 
+import fcntl
 import functools
 import itertools
 import os
@@ -19,8 +22,23 @@ from pathlib import Path
 
 import pytest
 from backups import Backup
-from harness import BIN, FROM_SNAPSHOT, LONG_REQUESTS, SLOW_SCRIPTS, Cluster, wait_for
+from harness import (
+    BIN,
+    DEFAULT_ELECTIONS,
+    FIXED_MEMORY_LIMIT,
+    FROM_SNAPSHOT,
+    LATE_ELECTIONS,
+    LONG_REQUESTS,
+    SLOW_SCRIPTS,
+    STOPWATCH,
+    Cluster,
+    is_enabled,
+    wait_for,
+)
 from reference import REFERENCES, start_reference
+
+if not (STOPWATCH or is_enabled("RAFTKV_PRODUCT_DEFAULTS")):
+    Cluster.defaults = LATE_ELECTIONS | FIXED_MEMORY_LIMIT
 
 
 def pytest_addoption(parser):
@@ -34,21 +52,32 @@ def pytest_collection_modifyitems(config, items):
             item.add_marker(pytest.mark.upgrade)
             # .ci/run builds the earlier release while the quick tests run.
             item.add_marker(pytest.mark.slow)
+        if item.get_closest_marker("only_measures"):
+            item.add_marker(pytest.mark.measures)
         # The tests of commands measure the event loop. A slow disk write would fail them too,
         # because the leader then hands over on purpose.
-        if item.get_closest_marker("measures") and item.path.parent.name != "commands":
+        if STOPWATCH and item.get_closest_marker("measures") and item.path.parent.name != "commands":
             item.add_marker(pytest.mark.disk)
-    if not config.getoption("--sample"):
-        return
     # The first case always stays, so every test function runs.
     seen, kept, left_out = Counter(), [], []
     for item in items:
-        sample = item.get_closest_marker("slow") and item.get_closest_marker("sample")
+        is_sampled = config.getoption("--sample") and item.get_closest_marker("slow")
+        sample = is_sampled and item.get_closest_marker("sample")
         is_kept = not sample or seen[item.function] % sample.kwargs["every"] == 0
         seen[item.function] += bool(sample)
-        (kept if is_kept else left_out).append(item)
+        can_run = STOPWATCH or not item.get_closest_marker("only_measures")
+        (kept if is_kept and can_run else left_out).append(item)
     items[:] = kept
     config.hook.pytest_deselected(items=left_out)
+
+
+@pytest.fixture(autouse=True)
+def one_heavy_test_at_a_time(request):
+    """Bounds the memory that parallel workers need."""
+    with open(__file__) as lock:
+        if request.node.get_closest_marker("heavy"):
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
 
 
 @pytest.fixture
@@ -69,7 +98,7 @@ def cleanup(request, tmp_path):
     for log in sorted(tmp_path.glob("*/*.log")):
         print(f"--- {log.relative_to(tmp_path)}", *log.read_text().splitlines()[-25:], sep="\n")
     shutil.rmtree(tmp_path)
-    if request.node.get_closest_marker("alone"):
+    if STOPWATCH and request.node.get_closest_marker("heavy"):
         # The file system frees large files seconds later, which would stall the next test's disk.
         os.sync()
 
@@ -96,10 +125,14 @@ def bootstrapped_data(tmp_path_factory):
 
 @pytest.fixture
 def new_node(new_cluster, bootstrapped_data):
-    """A factory of running single-node clusters."""
+    """A factory of running single-node clusters.
+
+    No other node can replace their leader, so they need no long election timeout, which would delay
+    every start. A test that adds members passes LATE_ELECTIONS.
+    """
 
     def create(settings=None, stderr=None):
-        (node,) = new_cluster(1, settings).nodes
+        (node,) = new_cluster(1, DEFAULT_ELECTIONS | (settings or {})).nodes
         subprocess.check_call(["cp", "-a", "--sparse=always", bootstrapped_data, node.data])
         node.start(stderr=stderr)
         node.wait_healthy()
@@ -119,7 +152,7 @@ def node(new_node):
 @pytest.fixture(scope="module")
 def shared_node(tmp_path_factory, bootstrapped_data):
     """One node for all tests of a module that do not depend on its history."""
-    with Cluster(tmp_path_factory.mktemp("shared") / "cluster", 1) as cluster:
+    with Cluster(tmp_path_factory.mktemp("shared") / "cluster", 1, DEFAULT_ELECTIONS) as cluster:
         (node,) = cluster.nodes
         subprocess.check_call(["cp", "-a", "--sparse=always", bootstrapped_data, node.data])
         node.start()
@@ -162,7 +195,7 @@ def node_on_disk(tmp_path, cleanup, new_cluster):
 def confine(tmp_path, cleanup):
     """Gives a node a memory limit from its next start, in a cgroup below that of the tests.
 
-    Files on a tmpfs count towards the limit, so a test that uses this must be marked `measures`.
+    Files on a tmpfs count towards the limit, so a test that uses this must be marked `disk`.
     """
     groups = dict(re.findall(r"\d+:(.*?):/(.*)", Path("/proc/self/cgroup").read_text()))
     version_1 = "memory" in groups

@@ -379,7 +379,7 @@ def test_https_needs_a_trusted_certificate(remote, node, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 def test_memory_of_a_transfer_does_not_grow_with_the_snapshot(remote, node):
     fill_randomly(node, 200)
     for command in (

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from client_proxy import Proxy
 from faults import own_network
-from harness import LONG_REQUESTS, ReplyError, encode, paused, wait_for
+from harness import FULL_SIZE, LONG_REQUESTS, ReplyError, encode, paused, wait_for
 from slow_network import SlowNetwork
-from slowness import ELECTIONS, FULL_SIZE, MB, Probe
+from slowness import ELECTIONS, MB, Probe
 
 pytestmark = pytest.mark.slow
 

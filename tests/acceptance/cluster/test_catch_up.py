@@ -5,9 +5,9 @@ import time
 
 import pytest
 from faults import own_network
-from harness import LONG_REQUESTS, MIB, wait_for
+from harness import FULL_SIZE, LATE_ELECTIONS, LONG_REQUESTS, MIB, wait_for
 from slow_network import SlowNetwork
-from slowness import ELECTIONS, FULL_SIZE, LATE_ELECTIONS, MB
+from slowness import ELECTIONS, MB
 
 pytestmark = pytest.mark.slow
 

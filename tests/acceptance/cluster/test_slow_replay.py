@@ -11,8 +11,17 @@ from pathlib import Path
 import pytest
 import requests
 from client_proxy import Proxy
-from harness import FIXED_MEMORY_LIMIT, KIB, TIMEOUT_S, ReplyError, paused, wait_for
-from slowness import ELECTIONS, FULL_SIZE, LATE_ELECTIONS, Probe
+from harness import (
+    FIXED_MEMORY_LIMIT,
+    FULL_SIZE,
+    KIB,
+    LATE_ELECTIONS,
+    TIMEOUT_S,
+    ReplyError,
+    paused,
+    wait_for,
+)
+from slowness import ELECTIONS, Probe
 
 pytestmark = pytest.mark.slow
 

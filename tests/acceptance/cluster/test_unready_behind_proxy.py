@@ -8,8 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from client_proxy import Links, Proxy
 from faults import THREAD_SYNC, stalled_disk
-from harness import ReplyError, wait_for
-from slowness import LATE_ELECTIONS
+from harness import LATE_ELECTIONS, ReplyError, wait_for
 from test_integrity import BALANCE, give_wrong_balance, wait_serving_but_unready
 
 pytestmark = pytest.mark.slow

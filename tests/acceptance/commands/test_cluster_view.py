@@ -389,7 +389,7 @@ def test_client_list_covers_one_node_until_every_node_is_upgraded(new_cluster, o
 @pytest.mark.slow
 @pytest.mark.parametrize("connections", [1, 100], ids=["pipelined", "concurrent"])
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 def test_many_listings_are_complete_and_cause_no_election(new_cluster, connect, connections):
     leader, follower, _ = new_cluster(3, VIEW).start().leader_first()
     for _ in range(500):

@@ -237,7 +237,7 @@ def test_timeout_does_not_discard_a_pop_in_flight(trio):
 
 @pytest.mark.slow
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 def test_million_member_sorted_set_causes_no_election(new_cluster):
     nodes = new_cluster(3, LONG_REQUESTS).start().leader_first()
     connection, empty = nodes[1].connect(), used(nodes[0])
@@ -327,7 +327,7 @@ def test_waiter_that_is_cut_off_during_its_pop_leaves_the_queue_at_once(node):
     ],
 )
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 def test_many_pushes_to_many_waiters_cause_no_election(new_cluster, wait, push):
     count, (_, most_files) = 9000, resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))

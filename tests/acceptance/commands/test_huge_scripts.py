@@ -7,7 +7,7 @@ from client_proxy import Proxy
 from harness import LONG_REQUESTS, MIB, ReplyError, encode, wait_for
 from keyspace import no_election, run
 
-pytestmark = [pytest.mark.slow, pytest.mark.measures, pytest.mark.alone]
+pytestmark = [pytest.mark.slow, pytest.mark.measures, pytest.mark.heavy]
 
 # The defaults of a node with 2 GiB or more.
 LIMITS = {"scripts.max_memory": 256 * MIB, "scripts.max_effects": 256 * MIB}

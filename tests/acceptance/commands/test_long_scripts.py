@@ -148,7 +148,7 @@ MOVE = ["EVAL", MOVE_DUE_JOBS, 3, "delayed", "ready", "notify", "+inf"]
 @on_each_role
 @pytest.mark.parametrize("count", [10_000, pytest.param(100_000, marks=slow)])
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 def test_script_moves_a_backlog_of_due_jobs(nodes, role, count):
     jobs = add_due_jobs(nodes[LEADER], count)
     with (
@@ -162,7 +162,7 @@ def test_script_moves_a_backlog_of_due_jobs(nodes, role, count):
 
 @slow
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 def test_large_script_takes_effect_once_when_the_leader_is_killed(cluster):
     leader, follower, _ = nodes = cluster.leader_first()
     jobs = add_due_jobs(leader, 100_000)
@@ -199,7 +199,7 @@ VALUE = b"x" * 200_000
 
 @slow
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 def test_pipelined_copies_use_as_little_memory_as_plain_sets(nodes):
     leader = nodes[LEADER]
     with leader.connect() as connection:
@@ -303,7 +303,7 @@ def huge_transaction(node, digest):
 @pytest.mark.slow
 @on_each_role
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 def test_huge_transaction_of_scripts_at_max_memory_is_refused(new_cluster, role):
     nodes = new_cluster(3, {"limits.max_memory": 64 * KIB}).start().leader_first()
     digest = nodes[role].call("SCRIPT", "LOAD", "#!lua\n" + INCR)
@@ -324,7 +324,7 @@ def test_huge_transaction_of_scripts_at_max_memory_is_refused(new_cluster, role)
 
 @slow
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 def test_huge_transaction_of_scripts_commits_whole(nodes):
     digest = nodes[FOLLOWER].call("SCRIPT", "LOAD", "#!lua\n" + INCR)
     with no_election(nodes):

@@ -852,7 +852,7 @@ def test_default_limit_is_below_the_ram(node):
 @pytest.mark.slow
 @pytest.mark.parametrize("confined", ["all", "one-follower"])
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 def test_default_limit_protects_the_smallest_voter(new_cluster, confine, confined):
     memory = 512 * MIB
     cluster = new_cluster(3, LONG_REQUESTS)
@@ -917,7 +917,7 @@ def test_explicit_zero_is_unlimited(new_node, confine):
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [10 * KIB, 100 * KIB])
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 @pytest.mark.sample(every=2)
 def test_catch_up_under_load_stays_within_the_documented_bound(new_cluster, cleanup, size):
     data_bytes = 72 * MIB

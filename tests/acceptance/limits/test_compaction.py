@@ -187,7 +187,7 @@ HISTORIES = {
 @pytest.mark.slow
 @pytest.mark.parametrize("history", HISTORIES)
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 @pytest.mark.sample(every=2)
 def test_memory_follows_the_data(new_node, history):
     node = new_node(SETTINGS)
@@ -201,7 +201,7 @@ def test_memory_follows_the_data(new_node, history):
 @pytest.mark.slow
 @pytest.mark.parametrize("history", ["sizes", "tiny-with-ttl", "long-keys-with-ttl"])
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 @pytest.mark.sample(every=2)
 def test_memory_shrinks_under_a_light_load(new_node, history):
     node = new_node(SETTINGS)
@@ -218,7 +218,7 @@ def test_memory_shrinks_under_a_light_load(new_node, history):
 
 @pytest.mark.slow
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 def test_all_members_compact_without_an_election(new_cluster):
     # The margin is for a test machine that runs three busy nodes on few cores.
     timeouts = {"raft.election_timeout_ms": [1000, 2000]}
@@ -235,7 +235,7 @@ def test_all_members_compact_without_an_election(new_cluster):
 
 @pytest.mark.slow
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 def test_refill_after_a_flush_during_a_snapshot(new_node):
     node = new_node(SETTINGS)
     with node.connect() as connection:
@@ -253,7 +253,7 @@ def test_refill_after_a_flush_during_a_snapshot(new_node):
     "outage_rounds", [1, 5], ids=["from-the-log", "from-a-snapshot"]
 )
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 def test_catch_up_under_load(new_cluster, outage_rounds):
     cluster = new_cluster(
         3, LONG_REQUESTS | {"raft.election_timeout_ms": [1000, 2000]}

@@ -16,6 +16,7 @@ from faults import Network, own_network
 from harness import (
     HOST,
     KIB,
+    LATE_ELECTIONS,
     LONG_REQUESTS,
     MIB,
     TIMEOUT_S,
@@ -37,7 +38,7 @@ from large_values import (
 from recordings import FIXTURES, HOLD
 from security import PASSWORD, password_file
 from slow_network import SlowNetwork
-from slowness import ELECTIONS, LATE_ELECTIONS, MB, Probe
+from slowness import ELECTIONS, MB, Probe
 from transfer import cli, execute, release_of
 
 pytest_plugins = ["migration"]
@@ -338,7 +339,7 @@ def write_beside_small_commands(cluster, rate, values):
 
 
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 def test_largest_value_on_a_slow_link_causes_no_election_and_no_long_wait(cleanup, new_cluster):
     cleanup.enter_context(own_network())
     assert write_beside_small_commands(new_cluster(3), 20 * MB, [document()]) < 0.5
@@ -359,7 +360,7 @@ while not select.select([sys.stdin], [], [], 0.004)[0]:
 
 
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 def test_largest_value_causes_no_election_if_the_leader_gets_a_tenth_of_a_core(new_cluster):
     cluster = new_cluster(3).start()
     leader, *_ = cluster.leader_first()

@@ -73,7 +73,7 @@ def next_change(watcher):
 # A node that stalls for a second tells its tracking clients to drop their whole cache.
 @pytest.mark.slow
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 @pytest.mark.parametrize("writes", UNRELATED.values(), ids=UNRELATED.keys())
 def test_one_large_transaction_costs_other_listeners_nothing(nodes, listen, writes):
     listeners = [

@@ -18,7 +18,7 @@ def check_peaks(peaks, data_bytes):
 @pytest.mark.slow
 @pytest.mark.parametrize(("keys", "size"), [(100_000, KIB), (1000, 100 * KIB)])
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 def test_restart_with_a_long_log(new_cluster, keys, size):
     cluster = new_cluster(1, LONG_REQUESTS).start()
     (node,) = cluster.nodes
@@ -37,7 +37,7 @@ def test_restart_with_a_long_log(new_cluster, keys, size):
 
 @pytest.mark.slow
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 def test_follower_outage_and_catch_up(new_cluster):
     cluster = new_cluster(3, LONG_REQUESTS).start()
     leader, follower, absent = cluster.leader_first()

@@ -14,6 +14,7 @@ import requests
 from faults import THREAD_SYNC, Network, stalled_disk
 from harness import (
     HOST,
+    LATE_ELECTIONS,
     LONG_REQUESTS,
     TIMEOUT_S,
     Cluster,
@@ -33,7 +34,7 @@ from security import (
     run,
     trusting,
 )
-from slowness import LATE_ELECTIONS, Probe
+from slowness import Probe
 from verdicts import cli, dashboard, eventually, follow, outline, status
 
 pytestmark = pytest.mark.slow

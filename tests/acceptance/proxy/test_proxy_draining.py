@@ -2,8 +2,7 @@
 
 import pytest
 from client_proxy import Links, Proxy
-from harness import wait_for, wait_for_log
-from slowness import LATE_ELECTIONS
+from harness import LATE_ELECTIONS, wait_for, wait_for_log
 from test_proxy_failover import node_of, ready_nodes
 
 pytestmark = pytest.mark.slow

@@ -322,7 +322,7 @@ def test_node_joins_over_tls(tls_node, new_cluster, certificate, ca):
 
 @pytest.mark.slow
 @pytest.mark.measures
-@pytest.mark.alone
+@pytest.mark.heavy
 def test_burst_of_handshakes_causes_no_election(cluster, cleanup):
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))

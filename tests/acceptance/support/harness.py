@@ -10,14 +10,24 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 ROOT = Path(__file__).resolve().parents[3]
 BIN = Path(os.environ.get("RAFTKV_BIN") or ROOT / "target/release").resolve()
 # The environment in which Node.js finds the packages that .ci/run installs.
 NODE_ENV = {"NODE_PATH": str(ROOT / "target/ci-node/node_modules"), **os.environ}
+
+
+def is_enabled(variable: str) -> bool:
+    return os.environ.get(variable, "") not in ("", "0")
+
+
 # Whether a new cluster restarts from snapshots before a test gets it.
-FROM_SNAPSHOT = os.environ.get("RAFTKV_FROM_SNAPSHOT", "") not in ("", "0")
+FROM_SNAPSHOT = is_enabled("RAFTKV_FROM_SNAPSHOT")
+# Selects large data and strict time limits in the tests of slow nodes and slow links.
+FULL_SIZE = is_enabled("RAFTKV_FULL_SIZE")
+# Whether tests may assert that something was fast. That needs a quiet machine.
+STOPWATCH = FULL_SIZE or is_enabled("RAFTKV_STOPWATCH")
 HOST = "127.0.0.1"
 KIB = 1024
 MIB = 1024 * KIB
@@ -26,9 +36,15 @@ TIMEOUT_S = 30.0
 LONG_REQUESTS = {"client.request_timeout_ms": 25_000}
 SLOW_SCRIPTS = {"scripts.time_limit_ms": 5000}
 SMALL_LOG = {"storage.segment_bytes": 64 * KIB, "storage.snapshot_log_bytes": 64 * KIB}
-# For tests that need a log without further entries. Soon after a cluster starts, its leader learns
-# that the members share a machine, and logs a lower default limit.
+# The tests' default, with which a busy machine does not replace the leader. A test that names it
+# keeps it in the runs that use the product's defaults.
+LATE_ELECTIONS = {"raft.election_timeout_ms": [1500, 1800]}
+# The tests' default. Without it, the leader logs a lower limit at an unpredictable moment, when it
+# learns that the members share a machine.
 FIXED_MEMORY_LIMIT = {"limits.max_memory": 4096 * MIB}
+# A setting of None stays out of the node's file, so these select the product's defaults.
+DEFAULT_ELECTIONS = {"raft.election_timeout_ms": None}
+DEFAULT_MEMORY_LIMIT = {"limits.max_memory": None}
 
 Argument = bytes | str | int
 Command = Sequence[Argument]
@@ -176,8 +192,8 @@ class Node:
         return f"{'https' if self.tls else 'http'}://{self.http_address}"
 
     def write_config(self) -> Path:
-        settings = {"id": self.id, "data_dir": str(self.data), **self.settings}
-        lines = [f"{key} = {json.dumps(value)}\n" for key, value in settings.items()]
+        settings = {"id": self.id, "data_dir": str(self.data), **Cluster.defaults, **self.settings}
+        lines = [f"{k} = {json.dumps(value)}\n" for k, value in settings.items() if value is not None]
         members = ", ".join(
             f'{{ id = {node.id}, peer = "{node.peer_address}", '
             f'client = "{node.advertised or node.address}", http = "{node.http_address}" }}'
@@ -285,6 +301,10 @@ class Node:
 
 class Cluster(ExitStack):
     """Owns the processes, ports and connections of its nodes, and releases them on exit."""
+
+    # What a node uses unless its settings name the key. Only the acceptance tests have such
+    # defaults; the benchmarks and the recorders of fixtures use those of the product.
+    defaults: ClassVar[dict[str, Any]] = {}
 
     def __init__(
         self, root: Path, size: int, settings: dict[str, Any] | None = None, binaries: Path = BIN

@@ -1,18 +1,14 @@
 """What the tests of slow nodes and slow links share."""
 
-import os
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-from harness import ReplyError
+from harness import DEFAULT_ELECTIONS, FULL_SIZE, LATE_ELECTIONS, ReplyError
 
 MB = 1_000_000
-# Selects large data, the default election timeout and strict time limits, for a quiet machine.
-FULL_SIZE = os.environ.get("RAFTKV_FULL_SIZE", "") not in ("", "0")
-LATE_ELECTIONS = {"raft.election_timeout_ms": [1000, 1200]}
-ELECTIONS = {} if FULL_SIZE else LATE_ELECTIONS
+ELECTIONS = DEFAULT_ELECTIONS if FULL_SIZE else LATE_ELECTIONS
 
 
 class Probe:
