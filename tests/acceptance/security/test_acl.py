@@ -12,6 +12,8 @@ import requests
 from harness import (
     BIN,
     KIB,
+    LATE_ELECTIONS,
+    LONG_REQUESTS,
     MIB,
     SMALL_LOG,
     TIMEOUT_S,
@@ -448,7 +450,7 @@ def test_revocation_reaches_open_connections_on_another_node(leader, follower, c
     listeners = [follower.connect(*APP) for _ in commands]
     for listener, command in zip(listeners, commands, strict=True):
         assert outcome(listener, "HELLO 3") == outcome(listener, command) == "OK"
-    with requests.get(follower.url + "/watch", auth=APP, stream=True, timeout=5) as events:
+    with requests.get(follower.url + "/watch", auth=APP, stream=True, timeout=TIMEOUT_S) as events:
         assert events.ok
         leader.pipeline(
             ("ACL", *change.split()), ("SET", "app:late", "v"), ("PUBLISH", "app:new", "app:late")
@@ -534,7 +536,7 @@ def test_backup_contains_the_users(node, new_cluster, tmp_path):
 
 @pytest.mark.parametrize("settings", [{}, SMALL_LOG], ids=["log", "snapshot"])
 def test_joining_node_fails_closed(new_node, new_cluster, settings):
-    member, joiner = new_node(settings), Node(new_cluster(0), 2)
+    member, joiner = new_node(settings | LATE_ELECTIONS), Node(new_cluster(0), 2)
     member.call("SET", "other", "theirs")
     member.fill(3000)
     protect(member)
@@ -643,7 +645,7 @@ def test_recovery_user_can_write_and_its_entries_replay(new_node, has_users):
 
 
 def test_command_that_does_not_fit_gets_oom_in_a_cluster_with_users(new_node):
-    node = new_node({"limits.max_memory": "4mb"})
+    node = new_node(LONG_REQUESTS | {"limits.max_memory": "4mb"})
     node.call("ACL", "SETUSER", "app", "on", ">secret")
     growth = [("SETRANGE", f"k{number}", 8_000_000, "x") for number in range(20)]
     *_, reply = node.pipeline(("MULTI",), *growth, ("EXEC",))

@@ -9,7 +9,6 @@ import itertools
 import json
 import re
 import shlex
-import subprocess
 from collections import defaultdict
 from contextlib import closing
 from typing import NamedTuple
@@ -141,12 +140,8 @@ class Mismatches(defaultdict):
 
 
 @pytest.fixture(scope="module")
-def node(tmp_path_factory, bootstrapped_data):
-    """One node for all tests that do not depend on its history."""
-    with Cluster(tmp_path_factory.mktemp("permissions") / "cluster", 1) as cluster:
-        data = cluster.nodes[0].data
-        subprocess.check_call(["cp", "-a", "--sparse=always", bootstrapped_data, data])
-        yield cluster.start().nodes[0]
+def node(shared_node):
+    return shared_node
 
 
 @pytest.fixture(scope="module")

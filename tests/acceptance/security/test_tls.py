@@ -15,9 +15,11 @@ from harness import (
     BIN,
     HOST,
     KIB,
+    LATE_ELECTIONS,
     LONG_REQUESTS,
     MIB,
     SMALL_LOG,
+    STOPWATCH,
     TIMEOUT_S,
     Cluster,
     Connection,
@@ -92,7 +94,6 @@ def logs(pattern, *nodes):
     wait_for(
         f"{pattern!r} in the log",
         lambda: any(re.search(pattern, log.read_text()[at:]) for log, at in starts.items()),
-        timeout_s=10,
     )
 
 
@@ -263,7 +264,7 @@ def test_move_to_tls_and_ca_rotation_under_load(new_cluster, certificate, ca, ot
     both = tmp_path / "both.pem"
     both.write_text(ca.read_text() + other_ca.read_text())
     renewed = issue(tmp_path / "renewed.pem", other_ca)
-    cluster = new_cluster(3, SMALL_LOG).start()
+    cluster = new_cluster(3, SMALL_LOG | ({} if STOPWATCH else LONG_REQUESTS)).start()
     with load(cluster.nodes) as progress:
         for step in ("accept", "prefer", "require"):
             for node in cluster.nodes:
@@ -296,7 +297,7 @@ def test_move_to_tls_and_ca_rotation_under_load(new_cluster, certificate, ca, ot
 
 @pytest.mark.slow
 def test_move_to_tls_by_rolling_restarts(new_cluster, certificate, ca):
-    cluster = new_cluster(3).start()
+    cluster = new_cluster(3, LONG_REQUESTS).start()
     for step in ("accept", "prefer", "require"):
         for node in cluster.nodes:
             with load([other for other in cluster.nodes if other is not node]):
@@ -307,14 +308,16 @@ def test_move_to_tls_by_rolling_restarts(new_cluster, certificate, ca):
                 node.wait_healthy()
 
 
-def test_node_joins_over_tls(tls_node, new_cluster, certificate, ca):
-    tls_node.call("SET", "k", "v")
-    joiner = Node(new_cluster(0), 2)
-    install(joiner, certificate, ca)
-    joiner.tls = trusting(ca)
-    joiner.start("--join", tls_node.peer_address)
+def test_node_joins_over_tls(new_node, new_cluster, certificate, ca):
+    member, joiner = new_node(LATE_ELECTIONS), Node(new_cluster(0), 2)
+    for node in (member, joiner):
+        install(node, certificate, ca)
+    reload(member)
+    member.tls = joiner.tls = trusting(ca)
+    member.call("SET", "k", "v")
+    joiner.start("--join", member.peer_address)
     wait_for(
-        "admission", lambda: tls_node.call("RAFT", "ADD", 2, joiner.peer_address, joiner.address)
+        "admission", lambda: member.call("RAFT", "ADD", 2, joiner.peer_address, joiner.address)
     )
     joiner.wait_healthy()
     assert joiner.call("GET", "k") == b"v"
@@ -322,7 +325,6 @@ def test_node_joins_over_tls(tls_node, new_cluster, certificate, ca):
 
 @pytest.mark.slow
 @pytest.mark.measures
-@pytest.mark.heavy
 def test_burst_of_handshakes_causes_no_election(cluster, cleanup):
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
