@@ -17,9 +17,16 @@ from contextlib import contextmanager, suppress
 
 import requests
 from faults import spawn
-from harness import HOST, KIB, TIMEOUT_S, Connection, wait_for
+from harness import HOST, KIB, TIMEOUT_S, Cluster, Connection, wait_for
 
 REQUESTS, REPLIES = "requests", "replies"
+# The tests' defaults. A command outlasts late elections, and a busy machine moves no client.
+# They apply only where `Cluster.defaults` do, so the benchmarks use the product's timeouts.
+NODE_TIMEOUT_S = 1.5
+LONG_TIMEOUTS = {"--timeout": "20s", "--node-timeout": f"{NODE_TIMEOUT_S * 1000:.0f}ms"}
+# For a test that waits for the timeout. Its other commands must still succeed on a busy machine.
+SHORT_TIMEOUT_S = 5
+SHORT_TIMEOUT = ("--timeout", f"{SHORT_TIMEOUT_S}s")
 
 
 class Proxy:
@@ -39,9 +46,11 @@ class Proxy:
     def start(self, wait=True):
         nodes = ",".join(node.advertised or node.address for node in self.seeds)
         addresses = ["--nodes", nodes, "--listen", self.address, "--http", self.http_address]
+        defaults = LONG_TIMEOUTS if Cluster.defaults else {}
+        timeouts = [f"{flag}={it}" for flag, it in defaults.items() if flag not in self.options]
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
-                [self.bin / "raftkvd", "proxy", *addresses, *map(str, self.options)],
+                [self.bin / "raftkvd", "proxy", *addresses, *timeouts, *map(str, self.options)],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -112,6 +121,7 @@ class Links:
     def __init__(self, cluster, delay_s=0):
         self._nodes, self._delay_s = cluster.nodes, delay_s
         self._cuts = set()
+        self._awaited = set()
         self._open = Counter()
         self._changed = threading.Condition()
         self._reboots = 0
@@ -146,6 +156,22 @@ class Links:
             self._cuts.clear()
             self._changed.notify_all()
 
+    @contextmanager
+    def passing(self, nodes, direction, text):
+        """At the end of the block, wait until `text` has been passed on for each of these nodes."""
+        awaited = {((node, direction), text) for node in nodes}
+        with self._changed:
+            self._awaited |= awaited
+        yield
+        wait_for(f"{text} in the {direction}", lambda: not awaited & self._awaited)
+
+    def wait_until_history_is_kept(self):
+        """Wait until the probes of a proxy with a subscriber have reached all nodes."""
+        # The second probe shows that the node has answered the first.
+        for _ in range(2):
+            with self.passing(self._nodes, REQUESTS, b"STATUS\r\n$1\r\n1"):
+                pass
+
     def forget_connections(self):
         """As after a power loss, the open connections stay silent until the proxy sends on them."""
         self._reboots += 1
@@ -173,12 +199,15 @@ class Links:
         with suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while data := source.recv(64 * KIB):
-                time.sleep(self._delay_s)
+                if self._delay_s:
+                    time.sleep(self._delay_s)
                 self._wait_until_open(link)
                 if reboots != self._reboots:
                     source.shutdown(socket.SHUT_RDWR)
                     break
                 sink.sendall(data)
+                with self._changed:
+                    self._awaited -= {it for it in self._awaited if it[0] == link and it[1] in data}
         self._wait_until_open(link)
         if reboots != self._reboots:
             return
