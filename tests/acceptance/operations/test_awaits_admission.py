@@ -2,7 +2,7 @@
 
 import pytest
 from harness import wait_for
-from verdicts import dashboard, eventually, follow, status
+from verdicts import dashboard, eventually, follow, poll, status
 
 pytestmark = pytest.mark.slow
 
@@ -26,7 +26,7 @@ def test_nodes_left_out_of_a_restore_are_noted_until_added_or_stopped(node, new_
     assert noted(), "a node that has never run does not ask to join"
     added.start()
     stopped.start()
-    wait_for("both notes", lambda: noted(added, stopped))
+    poll("both notes", lambda: noted(added, stopped))
     note = awaiting(eventually(lambda: status([restored]), "healthy"))[added.id]
     assert note["message"] == "node 2 is configured and asks to join, but is not a member"
 
@@ -35,4 +35,4 @@ def test_nodes_left_out_of_a_restore_are_noted_until_added_or_stopped(node, new_
     assert added.id not in awaiting(status([restored]))
     wait_for("the new voter", lambda: restored.voters() == {restored.id, added.id})
     assert wait_for("the data", lambda: added.call("GET", "config:region")) == b"eu-west-1"
-    wait_for("the stopped node's note to expire", noted)
+    poll("the stopped node's note to expire", noted)

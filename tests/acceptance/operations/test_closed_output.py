@@ -7,7 +7,7 @@ import socket
 import subprocess
 
 import pytest
-from harness import BIN, TIMEOUT_S, Cluster, wait_for
+from harness import BIN, DEFAULT_ELECTIONS, TIMEOUT_S, Cluster, wait_for
 
 # Each command succeeds and prints something. `health` prints only errors. `demo` and `proxy` never
 # end.
@@ -45,7 +45,7 @@ COMMANDS = [
 @pytest.fixture(scope="module")
 def prepared(tmp_path_factory):
     root = tmp_path_factory.mktemp("output")
-    with Cluster(root / "cluster", 1) as cluster:
+    with Cluster(root / "cluster", 1, DEFAULT_ELECTIONS) as cluster:
         (node,) = cluster.start().nodes
         node.stop()
         subprocess.check_call(["cp", "-a", "--sparse=always", node.data, root / "data"])

@@ -11,12 +11,21 @@ import tomllib
 
 import pytest
 from consumers import CONSUMERS, GROUPS, STREAM, consume, consuming
-from demos import Demo, demo
+from demos import Demo, demo, use_test_defaults
 from faults import own_network
 from harness import BIN, HOST, TIMEOUT_S, Connection, wait_for
 from keyspace import pairs, read
 from security import free_demo_base_port
 from verdicts import cli, eventually
+
+
+@pytest.fixture(autouse=True)
+def settings(monkeypatch):
+    use_test_defaults(monkeypatch)
+
+
+def find_leader(client):
+    return re.search(r"raft_leader_id:([123])", client.call("INFO", "raft").decode())
 
 
 def replay_in_temporary_group(client, group):
@@ -41,7 +50,7 @@ def test_stream_consumers_outlast_a_kill_and_a_full_restart(tmp_path, cleanup):
         client = wait_for("the proxy", connect)
         with consuming(connect) as advance:
             replay_in_temporary_group(client, "analytics")
-            leader = re.search(r"raft_leader_id:(\d)", client.call("INFO", "raft").decode())[1]
+            leader = wait_for("a leader", lambda: find_leader(client))[1]
             os.kill(int(processes[leader]), signal.SIGKILL)
             advance()
             replay_in_temporary_group(client, "search-index-backfill")

@@ -13,7 +13,7 @@ from contextlib import ExitStack
 
 import pytest
 import redis
-from harness import HOST, ROOT, Connection, paused, wait_for
+from harness import HOST, LONG_REQUESTS, ROOT, STOPWATCH, Connection, paused, wait_for
 
 EXAMPLE = ROOT / "deploy/haproxy.cfg"
 SHIPPED = tomllib.loads((ROOT / "deploy/compose.toml").read_text())["client"]
@@ -37,7 +37,6 @@ class Proxy:
     def write(self, connections):
         """Write on a new connection, and return the port of the node that served it."""
         connection = connections.enter_context(Connection())
-        connection.settimeout(0.5)
         connection.connect((HOST, self.port))
         connection.call("SET", "a", 1)
         return int(re.search(rb"tcp_port:(\d+)", connection.call("INFO", "server"))[1])
@@ -69,7 +68,9 @@ def increment(client, key):
 
 
 def increment_slowly(client, key):
-    time.sleep(random.uniform(0.05, 2))
+    # A node closes the connections that stay idle for its last second. A client that wakes up at
+    # that moment gets an error, unless it sends right after it has checked its connection.
+    time.sleep(random.uniform(0.05, 2 if STOPWATCH else 0.2))
     return increment(client, key)
 
 
@@ -97,21 +98,31 @@ STEPS = (increment, increment_slowly, increment_in_transaction, produce, consume
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 def test_rolling_restart_causes_no_client_error(new_cluster):
-    cluster = new_cluster(3, {f"client.{key}": value for key, value in SHIPPED.items()}).start()
+    settings = {f"client.{key}": value for key, value in SHIPPED.items()}
+    cluster = new_cluster(3, settings | LONG_REQUESTS).start()
     proxy = Proxy(cluster)
     proxy.wait_for_backends(cluster.nodes)
     counts, errors, stopping = Counter(), [], threading.Event()
 
-    def repeat(step, key):
+    def connect():
         # Unlike Redis(), from_url() never retries.
-        with redis.from_url(f"redis://{HOST}:{proxy.port}") as client:
-            while not stopping.is_set():
+        return cluster.enter_context(redis.from_url(f"redis://{HOST}:{proxy.port}"))
+
+    def repeat(step, key):
+        client = connect()
+        while not stopping.wait(0.05):
+            # The second step follows at once on the reply with which a node closes the connection.
+            for _ in range(2):
                 try:
                     counts[key] += step(client, key)
                 except redis.RedisError as error:
                     errors.append(f"{key}: {error!r}")
 
+    # These clients are idle for a whole restart. The proxy spreads them over the nodes.
+    idle = [connect() for _ in range(6)]
+    assert all(client.ping() for client in idle)
     clients = {f"{step.__name__}:{number}": step for step in STEPS for number in range(3)}
     with ThreadPoolExecutor(len(clients)) as pool:
         threads = pool.map(repeat, clients.values(), clients)
@@ -121,6 +132,7 @@ def test_rolling_restart_causes_no_client_error(new_cluster):
                 node.start()
                 node.wait_healthy()
                 proxy.wait_for_backends(cluster.nodes)
+                assert all(client.set("a", 1) for client in idle)
         finally:
             stopping.set()
             list(threads)

@@ -35,13 +35,23 @@ from security import (
     trusting,
 )
 from slowness import Probe
-from verdicts import cli, dashboard, eventually, follow, outline, status
+from verdicts import (
+    cli,
+    dashboard,
+    eventually,
+    follow,
+    has_unread_request,
+    outline,
+    poll,
+    status,
+)
 
 pytestmark = pytest.mark.slow
 
 # Positions in `leader_first()`.
 LEADER, FOLLOWER = 0, 1
 on_each_role = pytest.mark.parametrize("role", [LEADER, FOLLOWER], ids=["leader", "follower"])
+# These tests hold nodes up, or count elections, so they need a leader that stays in every mode.
 PATIENT = LATE_ELECTIONS | LONG_REQUESTS
 OPERATOR, VIEWER = ("maria.lopez", "operator-s3cret"), ("grafana", "viewer-s3cret")
 ENDLESS = "while true do end"
@@ -120,7 +130,7 @@ def await_finding(probe, code, node, verdict="healthy", text=""):
         return last["verdict"] == verdict and [it for it in about if re.search(text, it["message"])]
 
     try:
-        return wait_for(code, matching)[0], last
+        return poll(code, matching)[0], last
     except AssertionError as error:
         raise AssertionError(f"{error}: {last}") from None
 
@@ -155,7 +165,7 @@ def test_runaway_script_is_named_and_the_remedy_stops_it(nodes, role, kind):
     follow(note, " KILL")
     assert "KILL" in str([client.read() for _ in RUNAWAYS[kind]][-1])
     assert client.call("SET", "invoice:1042", "paid") == "OK"
-    wait_for("the note to clear", lambda: not findings(probe(), "script_running"))
+    poll("the note to clear", lambda: not findings(probe(), "script_running"))
 
 
 @on_each_role
@@ -193,7 +203,7 @@ def test_forgotten_pause_is_named_and_the_remedy_ends_it(nodes, role, way, mode,
 
     follow(finding, "CLIENT UNPAUSE")
     assert writer.read() == "OK"
-    wait_for("the finding to clear", lambda: not findings(probe(), "clients_paused"))
+    poll("the finding to clear", lambda: not findings(probe(), "clients_paused"))
 
 
 def test_expired_pause_is_not_reported(nodes):
@@ -238,7 +248,10 @@ def test_slow_disks_are_named(new_cluster):
     probe = lambda: status([leader])
     with stalled_disk(first, delay="250ms"), Probe(leader, "INCR", "orders").running(0.1):
         for view in (probe, lambda: dashboard(leader)):
-            _, found = await_finding(view, "slow_disk", first, text="ms; (?!all writes)")
+            note, found = await_finding(view, "slow_disk", first, text="ms; ")
+            # On a busy machine, another node can be slow too.
+            slow = {it["node"] for it in findings(found, "slow_disk") + findings(found, "slow_link")}
+            assert ("all writes" in note["message"]) == (len(slow) > 1), found
             assert found["members"][first.id - 1]["sync_us"] >= 50_000
         assert first.info()["raft_sync_us"] >= 50_000
         wait_for_log(first.log, "log syncs are slow")
@@ -261,7 +274,7 @@ def test_slow_links_are_named(new_cluster):
 
 
 def test_busy_loop_is_named(new_node):
-    node = new_node(PATIENT)
+    node = new_node(LONG_REQUESTS)
     with Probe(node, *SHORT_SCRIPT).running(0), Probe(node, *SHORT_SCRIPT).running(0):
         note, found = await_finding(lambda: status([node]), "loop_busy", node, text="all writes")
         wait_for("INFO", lambda: node.info()["raft_loop_percent"] >= 90)
@@ -270,7 +283,7 @@ def test_busy_loop_is_named(new_node):
 
 
 def test_pipeline_of_short_scripts_is_not_a_runaway_script(new_node):
-    node = new_node(PATIENT)
+    node = new_node(LONG_REQUESTS)
     node.connect().sendall(encode(SHORT_SCRIPT) * 1000)
 
     def is_explained():
@@ -278,7 +291,7 @@ def test_pipeline_of_short_scripts_is_not_a_runaway_script(new_node):
         notes = findings(found, "loop_busy") + findings(found, "script_running")
         return notes and f"script {sha1(SHORT_SCRIPT[1])} has run" not in str(notes)
 
-    wait_for("a note that blames no single call", is_explained)
+    poll("a note that blames no single call", is_explained)
 
 
 # Why was there an election?
@@ -307,7 +320,7 @@ def test_transfer_and_crash_are_recorded_as_different_causes(new_cluster):
         cause = await_cause(node, earlier[node])
         assert "transfer" not in cause and str(new.id) in cause
     marks = lambda: sum(it["elections"] for it in get(other, "/history")["points"])
-    wait_for("the elections in the history", lambda: marks() >= 2)
+    poll("the elections in the history", lambda: marks() >= 2)
     first_point = json.loads(other.call("RAFT", "REPORT", "HISTORY"))["points"][0]
     assert first_point == get(other, "/history")["points"][0]
 
@@ -463,7 +476,7 @@ def test_diagnose_keeps_the_parts_that_the_user_may_read(nodes):
 def test_diagnose_works_while_no_write_completes(nodes, command, code):
     leader = nodes[LEADER]
     leader.connect().sendall(encode(command))
-    wait_for(code, lambda: findings(status([leader], *login(leader)), code))
+    poll(code, lambda: findings(status([leader], *login(leader)), code))
     found = json.loads(cli("-c", leader.address, *login(leader), "diagnose", "-").stdout)
     assert findings(found["status"], code)
     assert all(parts["cluster"]["events"] for parts in found["nodes"])
@@ -475,13 +488,6 @@ def test_diagnose_works_while_no_write_completes(nodes, command, code):
 def assert_blames_no_flag(found):
     assert found["verdict"] != "healthy"
     assert not re.search("login|TLS", str(found["problems"] + found["not_checked"])), found
-
-
-def has_unread_request(node):
-    with open("/proc/net/tcp") as table:
-        rows = [row for row in map(str.split, table) if row[1].endswith(f":{node.port:04X}")]
-    established = "01"
-    return any(row[3] == established and int(row[4].split(":")[1], 16) for row in rows)
 
 
 @pytest.mark.parametrize("has_password", [False, True], ids=["open", "password"])
@@ -504,6 +510,7 @@ def test_connection_that_closes_after_the_request_is_not_a_login_problem(new_clu
         listener.settimeout(TIMEOUT_S)
         found = pool.submit(status, [node], "--timeout", 20)
         with listener.accept()[0] as connection:
+            listener.close()
             connection.recv(4096)
             connection.sendall(reply)
     assert_blames_no_flag(found.result())

@@ -17,7 +17,7 @@ from test_incidents import (  # noqa: F401
     on_each_role,
     sha1,
 )
-from verdicts import status
+from verdicts import poll, status
 
 # ruff: noqa: F811
 pytestmark = pytest.mark.slow
@@ -53,7 +53,7 @@ def test_writes_that_waited_for_a_script_get_no_entry(nodes, cleanup):
     cleanup.callback(leader.call, *threshold, 10_000)
     with connect(leader, "nightly-report") as culprit:
         culprit.sendall(encode(("EVAL", ENDLESS, 0), *SESSIONS))
-        wait_for("the script", lambda: findings(status(nodes, *login(leader)), "script_running"))
+        poll("the script", lambda: findings(status(nodes, *login(leader)), "script_running"))
         leader.call("SCRIPT", "KILL")
         assert [culprit.read() for _ in range(201)][1:] == ["OK"] * 200
     assert [command for command, name in slow_commands(leader) if name == culprit.name] == ["EVAL"]

@@ -10,7 +10,8 @@ import pytest
 import requests
 import yaml
 from client_proxy import Proxy
-from harness import HOST, ROOT, TIMEOUT_S, Cluster, wait_for
+from harness import HOST, LONG_REQUESTS, ROOT, TIMEOUT_S, Cluster, wait_for
+from verdicts import poll
 
 DEPLOY = ROOT / "deploy/monitoring"
 GUIDE = (ROOT / "docs/MONITORING.md").read_text()
@@ -91,11 +92,11 @@ def test_every_grafana_query_returns_data(cluster, query):
         use(cluster)
         return any(series["value"][1] != "NaN" for series in query(expr))
 
-    wait_for("all targets to be scraped", lambda: query("sum(up) == 4"))
+    poll("all targets to be scraped", lambda: query("sum(up) == 4"))
     for panel in json.loads((DEPLOY / "grafana.json").read_text())["panels"]:
         for target in panel.get("targets", []):
             expr = target["expr"].replace("$cluster", "main").replace("$__rate_interval", "1m")
-            wait_for(expr, lambda expr=expr: has_data(expr))
+            poll(expr, lambda expr=expr: has_data(expr))
     assert query('ALERTS{alertstate="firing"}') == []
 
 
@@ -108,11 +109,13 @@ def test_every_alert_has_a_runbook_and_a_rule_test():
         assert f"alertname: {name}\n" in tests
 
 
-def test_metrics_match_stats_alerts_and_docs(cluster, proxy):
+def test_metrics_match_stats_alerts_and_docs(cluster, proxy, cleanup):
     leader = cluster.leader_first()[0]
     url = leader.url
     # The backup's metrics exist only after a report.
     leader.call("RAFT", "BACKEDUP", time.time_ns() // 1_000_000, "GAP", 1)
+    # The gap would fire an alert in another test of this cluster.
+    cleanup.callback(leader.call, "RAFT", "BACKEDUP", 0)
     exported = set(re.findall(r"# TYPE raftkv_(\w+)", get(url + "/metrics").text))
     assert exported == {name for name, value in get(url + "/stats").json().items() if value != {}}
     assert {name for name in exported if f"`{name}`" not in GUIDE} == set()
@@ -152,7 +155,7 @@ def test_info_counts_commands_errors_and_lookups(cluster):
 
 
 def test_metrics_show_a_failover(new_cluster):
-    leader, survivor, _ = new_cluster(3).start().leader_first()
+    leader, survivor, _ = new_cluster(3, LONG_REQUESTS).start().leader_first()
 
     def stats():
         return get(survivor.url + "/stats").json()

@@ -6,6 +6,7 @@ import socket
 import subprocess
 
 import pytest
+from demos import use_test_defaults
 from harness import BIN, HOST, TIMEOUT_S, Cluster, wait_for
 
 
@@ -61,7 +62,8 @@ def start(cluster, node, *arguments, prefix=(), **variables):
     cluster.callback(node.process.kill)
 
 
-def test_cluster_starts_from_flags_environment_and_init(new_cluster):
+def test_cluster_starts_from_flags_environment_and_init(new_cluster, monkeypatch):
+    use_test_defaults(monkeypatch)
     cluster = new_cluster(3)
     first, second, third = cluster.nodes
     listed = ", ".join(members(cluster))

@@ -6,7 +6,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from harness import SMALL_LOG, Cluster
+from harness import LONG_REQUESTS, SMALL_LOG, Cluster
 from transfer import execute
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -17,7 +17,7 @@ USER, GROUP = 990, 985
 def service(cleanup):
     """A stopped node with an empty data directory. Other users cannot enter pytest's folders."""
     parent = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
-    cluster = cleanup.enter_context(Cluster(parent / "cluster", 1, SMALL_LOG))
+    cluster = cleanup.enter_context(Cluster(parent / "cluster", 1, SMALL_LOG | LONG_REQUESTS))
     (node,) = cluster.nodes
     node.data.mkdir(mode=0o700)
     for path in parent, cluster.root, node.data, node.write_config():

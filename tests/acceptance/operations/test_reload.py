@@ -7,7 +7,16 @@ from datetime import datetime
 
 import pytest
 import requests
-from harness import HOST, MIB, TIMEOUT_S, Node, ReplyError, wait_for
+from harness import (
+    DEFAULT_MEMORY_LIMIT,
+    HOST,
+    MIB,
+    TIMEOUT_S,
+    Node,
+    ReplyError,
+    wait_for,
+    wait_for_log,
+)
 from security import CA, PASSWORD, install, issue, password_file, trusting
 
 
@@ -26,10 +35,6 @@ def max_memory(node):
     return int(node.call("CONFIG", "GET", "maxmemory")[1])
 
 
-def wait_logged(path, text):
-    wait_for(f"{text!r} in the log", lambda: text in path.read_text())
-
-
 def test_reload_applies_settings_and_names_those_that_need_a_restart(node):
     assert reload(node) == [[], []]
     node.fill(10)
@@ -40,7 +45,8 @@ def test_reload_applies_settings_and_names_those_that_need_a_restart(node):
     assert reload(node) == [[], [b"raft.heartbeat_ms"]]
 
 
-def test_reload_reverts_config_set(node):
+def test_reload_reverts_config_set(new_node):
+    node = new_node(DEFAULT_MEMORY_LIMIT)
     default = max_memory(node)
     node.call("CONFIG", "SET", "maxmemory", MIB)
     reload(node)
@@ -81,13 +87,13 @@ def test_reload_reports_a_password_file_without_effect(node, command):
         assert reload(node) == [[], []]
         with pytest.raises(ReplyError, match="WRONGPASS"):
             node.connect(password)
-    wait_logged(node.log, "auth.password_file has no effect")
+    wait_for_log(node.log, "auth.password_file has no effect")
 
 
 def test_reload_logs_warnings_about_files(node):
     edit(node, password_file(node, "spaced "))
     reload(node)
-    wait_logged(node.log, "starts or ends with whitespace")
+    wait_for_log(node.log, "starts or ends with whitespace")
 
 
 @pytest.fixture
@@ -132,7 +138,7 @@ def test_empty_or_foreign_file_changes_nothing(secure_node, new_cluster, kind):
     node.process.send_signal(signal.SIGUSR1)
     with pytest.raises(ReplyError, match="nothing was changed"):
         admin.call("CONFIG", "RELOAD")
-    wait_logged(node.log, "configuration not reloaded")
+    wait_for_log(node.log, "configuration not reloaded")
     with pytest.raises(ReplyError, match="NOAUTH"):
         node.connect_anonymously().call("SET", "config:region", "eu-west-1")
     assert max_memory(node) == 64 * MIB
@@ -166,7 +172,7 @@ def test_node_started_on_an_empty_file_reloads_it_until_it_has_had_settings(node
     cleanup.callback(node.kill)
     node.wait_healthy()
     assert reload(node) == [[], []]
-    wait_logged(node.log, "the file is empty")
+    wait_for_log(node.log, "the file is empty")
     path.write_text(f"limits.max_memory = {MIB}\n")
     assert reload(node) == [[b"limits.max_memory"], []]
 
@@ -181,7 +187,7 @@ def test_sigusr1_reloads_and_changes_the_log_level(new_node):
     node = new_node({"log.level": "error"})
     edit(node, {"limits.max_memory": MIB, "log.level": "info"})
     node.process.send_signal(signal.SIGUSR1)
-    wait_logged(node.log, "configuration reloaded")
+    wait_for_log(node.log, "configuration reloaded")
     assert max_memory(node) == MIB
 
 
@@ -191,7 +197,7 @@ def test_sighup_reloads_and_reopens_the_log_file(new_node, tmp_path):
     log.rename(tmp_path / "rotated.log")
     edit(node, {"limits.max_memory": MIB})
     node.process.send_signal(signal.SIGHUP)
-    wait_logged(log, "configuration reloaded")
+    wait_for_log(log, "configuration reloaded")
     assert max_memory(node) == MIB
 
 
@@ -204,7 +210,7 @@ def test_invalid_or_missing_file_changes_nothing(node, line):
     else:
         path.unlink()
     node.process.send_signal(signal.SIGUSR1)
-    wait_logged(node.log, "configuration not reloaded")
+    wait_for_log(node.log, "configuration not reloaded")
     with pytest.raises(ReplyError, match=path.name):
         reload(node)
     assert max_memory(node) == default != MIB

@@ -9,14 +9,34 @@ import socketserver
 import subprocess
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from urllib.parse import quote
 
 import pytest
 from faults import Network
-from harness import BIN, HOST, LONG_REQUESTS, MIB, Node, paused, wait_for, wait_for_log
+from harness import (
+    BIN,
+    DEFAULT_MEMORY_LIMIT,
+    HOST,
+    LONG_REQUESTS,
+    MIB,
+    STOPWATCH,
+    Node,
+    paused,
+    wait_for_log,
+)
 from security import CA, PASSWORD, install, issue, password_file, reload, run, trusting
-from verdicts import cli, dashboard, eventually, outline, stable_notes, status
+from verdicts import (
+    cli,
+    dashboard,
+    eventually,
+    has_unread_request,
+    outline,
+    poll,
+    stable_notes,
+    status,
+)
 
 
 def test_verdict_follows_the_loss_of_members(new_cluster):
@@ -74,16 +94,30 @@ def test_lack_of_permission_is_unknown(node):
 def test_hung_nodes_do_not_delay_the_answer(new_cluster):
     cluster = new_cluster(5).start()
     leader, *others = cluster.leader_first()
-    for hung, verdict in (([leader], "degraded"), (others[:3], "unavailable")):
-        eventually(lambda: status([others[3]]), "healthy")
-        with paused(hung):
-            started = time.monotonic()
-            found = status([hung[0], others[3]])
-            assert time.monotonic() - started < 5
+    asked = others[3]
+
+    def check(hung, verdict):
+        def are_down():
+            found = status([hung[0], asked])
             down = {member["id"] for member in found["members"] if member["state"] == "down"}
-            assert (found["verdict"], down) == (verdict, {node.id for node in hung})
-            assert dashboard(others[3])["verdict"] == verdict
+            return (found["verdict"], down) == (verdict, {node.id for node in hung})
+
+        eventually(lambda: status([asked]), "healthy")
+        with ThreadPoolExecutor() as pool, paused(hung):
+            if STOPWATCH:
+                started = time.monotonic()
+                assert are_down() and time.monotonic() - started < 5
+                assert dashboard(asked)["verdict"] == verdict
+            poll(f"{hung} to be down", are_down)
+            poll("the dashboard's verdict", lambda: dashboard(asked)["verdict"] == verdict)
             assert status(hung, "--timeout", 1)["verdict"] == "unavailable"
+            # The timeouts overlap, because all hung nodes are asked before any has timed out.
+            patient = pool.submit(status, [hung[0], asked], "--timeout", 600)
+            poll("a request to each", lambda: all(map(has_unread_request, hung)))
+        patient.result()
+
+    check([leader], "degraded")
+    check(others[:3], "unavailable")
 
 
 @pytest.mark.slow
@@ -98,7 +132,7 @@ def test_partitions(new_cluster):
     with network.cut([(leader, first), (leader, second), (first, leader), (second, leader)]):
         found = eventually(lambda: status([leader]), "degraded", "member_cut_off")
         assert found["problems"][0]["node"] == leader.id != found["leader"]
-        wait_for("an outage", lambda: dashboard(leader)["verdict"] == "unavailable")
+        poll("an outage", lambda: dashboard(leader)["verdict"] == "unavailable")
 
 
 @pytest.mark.slow
@@ -126,14 +160,14 @@ def test_learner_removed_node_and_lost_data(new_cluster):
         action = found["problems"][0]["action"]
         return action.startswith("check its disk, then") and action
 
-    command = wait_for("the leader to reach the node", action_for_now).split("`")[1]
+    command = poll("the leader to reach the node", action_for_now).split("`")[1]
     assert cli(*command.split()[1:]).returncode == 0
     eventually(lambda: status([follower]), "healthy")
 
 
 @pytest.mark.slow
 def test_tls_certificates_and_differing_settings(new_cluster, tmp_path):
-    cluster = new_cluster(3)
+    cluster = new_cluster(3, DEFAULT_MEMORY_LIMIT)
     ca = issue(tmp_path / "ca.pem", None, CA)
     for node, days in zip(cluster.nodes, (30, 30, 5), strict=True):
         install(node, issue(tmp_path / f"node{node.id}.pem", ca, days=days), ca)
@@ -218,9 +252,13 @@ def test_node_without_the_password_is_a_problem(new_cluster):
         node.settings |= password_file(node, PASSWORD)
         node.credentials = [PASSWORD]
     cluster.start()
+
+    def is_the_only_problem():
+        problems = status([first], *login)["problems"]
+        return [(it["code"], it["node"]) for it in problems] == [("password_missing", third.id)]
+
     for login in (("--user", "default", "-a", PASSWORD), ("-a", PASSWORD)):
-        problems = wait_for("a problem", lambda login=login: status([first], *login)["problems"])
-        assert [(it["code"], it["node"]) for it in problems] == [("password_missing", third.id)]
+        poll(f"the problem with {login}", is_the_only_problem)
     reload(third, password_file(third, PASSWORD))
     eventually(lambda: status([first], *login), "healthy")
 
@@ -295,8 +333,13 @@ def test_member_that_has_just_hung_is_never_healthy(new_cluster, is_reachable):
     for hung in ([1, 2], [1], [0]):
         eventually(lambda: status(cluster.nodes[:1]), "healthy")
         nodes = cluster.leader_first()
+        running = [node for place, node in enumerate(nodes) if place not in hung]
         with paused([nodes[it] for it in hung]):
-            assert status([nodes[0 if 0 not in hung else 1]])["verdict"] != "healthy"
+            # A report counts from when it is read, so the last ones must be read by now.
+            for node in running:
+                node.call("PING")
+            # With late elections, this ends before the other members notice the silence.
+            assert status(running[:1], "--timeout", 2)["verdict"] != "healthy"
 
 
 def test_printed_commands_run_with_each_kind_of_login_and_show_no_secret(secure):

@@ -4,7 +4,7 @@ import os
 import subprocess
 
 import pytest
-from harness import BIN, TIMEOUT_S, Cluster, wait_for
+from harness import BIN, TIMEOUT_S, wait_for
 from security import CA, issue
 
 FORMS = {
@@ -34,12 +34,10 @@ def isolated(tmp_path, monkeypatch):
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with Cluster(tmp_path_factory.mktemp("text") / "cluster", 1) as cluster:
-        (node,) = cluster.start().nodes
-        node.call("ACL", "SETUSER", "app", "on", f">{PASSWORD}", "+@all", "~*")
-        node.call("ACL", "SETUSER", "spaced", "on", f">{PASSWORD} ", "+@all", "~*")
-        yield node
+def server(shared_node):
+    shared_node.call("ACL", "SETUSER", "app", "on", f">{PASSWORD}", "+@all", "~*")
+    shared_node.call("ACL", "SETUSER", "spaced", "on", f">{PASSWORD} ", "+@all", "~*")
+    return shared_node
 
 
 def run(program, *arguments, stdin=b"", **variables):

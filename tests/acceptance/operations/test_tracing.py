@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 import requests
-from harness import HOST, TIMEOUT_S, wait_for
+from harness import HOST, STOPWATCH, TIMEOUT_S, encode, wait_for, wait_for_log
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import (
     ExportTraceServiceRequest,
     ExportTraceServiceResponse,
@@ -109,6 +109,7 @@ def test_unsampled_parent_is_honored_and_invalid_parent_ignored(new_node, collec
     assert "set" not in {span.name for span in collector.spans}
 
 
+@pytest.mark.measures
 @pytest.mark.parametrize("failure", [pytest.param("refuses", marks=pytest.mark.slow), "hangs"])
 def test_dead_collector_costs_only_spans(new_node, cleanup, failure):
     listener = cleanup.enter_context(socket.socket())
@@ -119,13 +120,21 @@ def test_dead_collector_costs_only_spans(new_node, cleanup, failure):
     node = new_node(tracing(listener, 1))
     if failure == "hangs":
         cleanup.enter_context(listener.accept()[0])
-    connection = node.connect()
-    # Shorter than the export timeout, with more traces than the export queue holds.
-    connection.settimeout(3)
-    for _ in range(4200):
-        assert connection.call("GET", "k") is None
+    clients = [node.connect() for _ in range(60)]
+    if STOPWATCH:
+        for client in clients:
+            # This is shorter than the export timeout.
+            client.settimeout(3)
+    # These are more traces than the export queue holds. A client has only one at a time.
+    for _ in range(70):
+        for client in clients:
+            client.sendall(encode(("GET", "k")))
+        assert [client.read() for client in clients] == [None] * len(clients)
     wait_for("dropped spans", lambda: dropped(node))
-    assert connection.call("SET", "k", "v") == "OK"
+    assert clients[0].call("SET", "k", "v") == "OK"
+    if failure == "hangs":
+        # The first export fails after six timeouts of 5 s, and no command has waited for that.
+        assert "dropping spans" not in node.log.read_text()
     node.stop()
 
 
@@ -140,7 +149,7 @@ def traced(new_node, collector):
 def test_transient_failure_is_retried(traced, collector, status):
     collector.responses = iter([(status, {}, b"")])
     send(traced, "PUT", SAMPLED)
-    wait_for("a retry", lambda: collector.spans, timeout_s=5)
+    wait_for("a retry", lambda: collector.spans)
     (failed_at, first), (retried_at, second) = collector.requests
     assert first == second
     assert retried_at - failed_at >= 0.25
@@ -154,7 +163,7 @@ def test_retry_after_is_honored_across_a_reload(traced, collector, form):
     send(traced, "PUT", SAMPLED)
     wait_for("an export", lambda: collector.requests)
     traced.call("CONFIG", "RELOAD")
-    wait_for("a retry", lambda: collector.spans, timeout_s=8)
+    wait_for("a retry", lambda: collector.spans)
     assert collector.requests[1][0] - collector.requests[0][0] >= 1.9
 
 
@@ -175,7 +184,7 @@ def test_permanent_failure_is_counted_and_not_retried(traced, collector):
         wait_for("an export", lambda count=count: len(collector.requests) == count)
         (group,) = ExportTraceServiceRequest.FromString(collector.requests[-1][1]).resource_spans
         expected += len(group.scope_spans[0].spans) if lost is None else lost
-    wait_for(f"{expected} dropped spans", lambda: dropped(traced) == expected, timeout_s=5)
+    wait_for(f"{expected} dropped spans", lambda: dropped(traced) == expected)
     assert len({body for _, body in collector.requests}) == len(cases)
 
 
@@ -183,6 +192,7 @@ def test_permanent_failure_is_counted_and_not_retried(traced, collector):
 def test_retries_back_off_and_end(traced, collector):
     collector.responses = itertools.repeat((503, {}, b""))
     send(traced, "PUT", SAMPLED)
+    wait_for_log(traced.log, "dropping spans")
     wait_for("dropped spans", lambda: dropped(traced))
     gaps = [second[0] - first[0] for first, second in itertools.pairwise(collector.requests)]
     assert all(gap >= least for gap, least in zip(gaps, [0.25, 0.5, 1, 2, 4], strict=True))
@@ -195,7 +205,8 @@ def test_new_endpoint_ends_retries_and_keeps_the_count(traced, collector):
     traced.settings["tracing.endpoint"] += "/other"
     traced.write_config()
     traced.call("CONFIG", "RELOAD")
-    wait_for("dropped spans", lambda: dropped(traced), timeout_s=5)
+    # The deadline is shorter than the wait for the first retry.
+    wait_for("dropped spans", lambda: dropped(traced))
 
 
 def test_reload_keeps_the_count_of_dropped_spans(traced, collector):

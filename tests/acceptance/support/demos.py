@@ -5,11 +5,18 @@ import os
 import re
 import shlex
 import signal
+import socket
 import subprocess
 from contextlib import ExitStack, contextmanager
 
-from harness import BIN, HOST, TIMEOUT_S, wait_for
+from harness import BIN, HOST, LONG_REQUESTS, TIMEOUT_S, Cluster, wait_for
 from verdicts import cli, eventually
+
+
+def use_test_defaults(monkeypatch):
+    """Give the tests' settings to the nodes that read no file of the harness, such as a demo's."""
+    for key, value in (Cluster.defaults and Cluster.defaults | LONG_REQUESTS).items():
+        monkeypatch.setenv(f"RAFTKV_{key.replace('.', '_').upper()}", json.dumps(value))
 
 
 class Demo(ExitStack):
@@ -21,6 +28,11 @@ class Demo(ExitStack):
         self.root, self.base, self.output = root, base, root / "demo.log"
         # Each node's process ID, by its ID as the demo prints it.
         self.processes = {}
+        # As in `Cluster.reserve_port`, these keep other tests from a port while its node is down.
+        for port in (base + offset + node for offset in (0, 100, 200) for node in range(4)):
+            holder = self.enter_context(socket.socket())
+            holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            holder.bind((HOST, port))
 
     def start(self, *flags):
         command = ["raftkvd", "demo", f"--dir={self.root}", f"--base-port={self.base}", *flags]

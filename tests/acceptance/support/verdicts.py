@@ -3,9 +3,10 @@
 import json
 import shlex
 import subprocess
+import time
 
 import requests
-from harness import BIN, TIMEOUT_S, wait_for
+from harness import BIN, STOPWATCH, TIMEOUT_S, wait_for
 
 EXIT_CODES = {"healthy": 0, "unknown": 1, "degraded": 3, "unavailable": 4}
 # A loaded machine can cause these notes in any test.
@@ -13,6 +14,9 @@ TIMING_NOTES = {"slow_disk", "slow_link", "loop_busy"}
 
 
 def cli(*arguments):
+    # These commands give a node 2 s to answer, which a busy machine can exceed.
+    if not STOPWATCH and {"status", "diagnose"} & set(arguments) and "--timeout" not in arguments:
+        arguments = ("--timeout", 5, *arguments)
     command = [BIN / "rkv-cli", *map(str, arguments)]
     return subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
 
@@ -40,6 +44,11 @@ def stable_notes(found):
     return [note for note in found["notes"] if note["code"] not in TIMING_NOTES]
 
 
+def poll(what, probe):
+    """A `wait_for` with longer pauses, for a probe that is costly because it starts a process."""
+    return wait_for(what, lambda: probe() or time.sleep(0.2))
+
+
 def eventually(probe, *expected):
     last = {}
 
@@ -48,7 +57,7 @@ def eventually(probe, *expected):
         return outline(last) == list(expected)
 
     try:
-        wait_for(str(expected), matches)
+        poll(str(expected), matches)
     except AssertionError as error:
         raise AssertionError(f"{error}: {last}") from None
     return last
@@ -56,7 +65,15 @@ def eventually(probe, *expected):
 
 def problem(nodes, code):
     """Wait until `status` reports a problem with this code, and return it."""
-    return wait_for(code, lambda: [it for it in status(nodes)["problems"] if it["code"] == code])[0]
+    return poll(code, lambda: [it for it in status(nodes)["problems"] if it["code"] == code])[0]
+
+
+def has_unread_request(node):
+    """Whether a client that is still connected has sent something to this paused node."""
+    with open("/proc/net/tcp") as table:
+        rows = [row for row in map(str.split, table) if row[1].endswith(f":{node.port:04X}")]
+    established = "01"
+    return any(row[3] == established and int(row[4].split(":")[1], 16) for row in rows)
 
 
 def follow(problem, ending):
