@@ -5,18 +5,22 @@ import time
 import pytest
 from harness import SMALL_LOG, ReplyError
 
-LIMITS = {"scripts.time_limit_ms": 500, "scripts.max_memory": "16mb", "scripts.max_effects": "2mb"}
-# Each of these ends by itself if its limit is not enforced.
-EXCESSES = {
-    "scripts.time_limit_ms (500)": "for i = 1, 1e9 do end",
-    "scripts.max_memory (16777216 bytes)": "return #string.rep('x', 2^25)",
-    "scripts.max_effects, 2097152 bytes": "return string.rep('x', 3 * 2^20)",
-}
+# Each script ends by itself if its limit is not enforced.
+TIME = {"scripts.time_limit_ms": 500}, {"scripts.time_limit_ms (500)": "for i = 1, 1e9 do end"}
+# These have a cluster of their own, because a slow machine would reach the short time limit first.
+SIZES = (
+    {"scripts.max_memory": "16mb", "scripts.max_effects": "2mb"},
+    {
+        "scripts.max_memory (16777216 bytes)": "return #string.rep('x', 2^25)",
+        "scripts.max_effects, 2097152 bytes": "return string.rep('x', 3 * 2^20)",
+    },
+)
 
 
+@pytest.mark.parametrize(("limits", "excesses"), [TIME, SIZES], ids=["time", "sizes"])
 @pytest.mark.parametrize("origin", ["restart", "leader"])
-def test_script_limits_stay_in_force(new_cluster, origin):
-    leader, node, other = new_cluster(3, LIMITS | SMALL_LOG).start().leader_first()
+def test_script_limits_stay_in_force(new_cluster, origin, limits, excesses):
+    leader, node, other = new_cluster(3, limits | SMALL_LOG).start().leader_first()
     if origin == "restart":
         node.save()
     node.kill()
@@ -34,7 +38,7 @@ def test_script_limits_stay_in_force(new_cluster, origin):
     node.wait_healthy()
     assert node.info()["raft_snapshot_index"] > 0
     node.lead()
-    for limit, script in EXCESSES.items():
+    for limit, script in excesses.items():
         for command in "EVAL", "EVAL_RO":
             started = time.monotonic()
             with pytest.raises(ReplyError) as error:

@@ -85,7 +85,6 @@ def test_20_000_keys(node, command):
 
 @pytest.mark.slow
 @pytest.mark.measures
-@pytest.mark.heavy
 def test_largest_command_is_isolated_and_causes_no_election(new_cluster):
     cluster = new_cluster(3, LONG_REQUESTS).start()
     count = (MAX_ARGUMENTS - 1) // 2

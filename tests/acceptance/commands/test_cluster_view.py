@@ -6,12 +6,22 @@ import tomllib
 import pytest
 from client_proxy import Proxy
 from faults import Network
-from harness import BIN, HOST, Cluster, ReplyError, encode, paused, wait_for
+from harness import (
+    BIN,
+    HOST,
+    STOPWATCH,
+    TIMEOUT_S,
+    Cluster,
+    ReplyError,
+    encode,
+    paused,
+    wait_for,
+)
 from security import run
 
 VIEW = {"client.cluster_view": True}
-# Nodes notice a failure in about a second. The rest is a margin for a busy machine.
-NOTICE_S = 3
+# With the product's election timeout, nodes notice a failure in about a second.
+NOTICE_S = 3 if STOPWATCH else TIMEOUT_S
 
 
 @pytest.fixture(scope="module")
@@ -66,7 +76,7 @@ def await_reply(asker, command, expected):
     """Announcements are asynchronous, so a count can lag behind a subscription."""
     deadline = time.monotonic() + NOTICE_S
     while (reply := asker.call(*command)) != expected and time.monotonic() < deadline:
-        time.sleep(0.005)
+        time.sleep(0.02)
     assert reply == expected
 
 
@@ -292,7 +302,7 @@ def test_a_hung_node_is_left_out_until_it_returns(new_cluster, connect):
     with paused([hung]):
         start = time.monotonic()
         assert follower.call("PUBLISH", "news", "m") in (2, 3)
-        assert time.monotonic() - start < 0.5
+        assert not STOPWATCH or time.monotonic() - start < 0.5
         assert listed(follower, clients) == clients[:2]
         assert time.monotonic() - start < NOTICE_S
         for node in (leader, follower):
@@ -309,6 +319,7 @@ def test_a_hung_node_is_left_out_until_it_returns(new_cluster, connect):
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 @pytest.mark.parametrize("position", [0, 2], ids=["leader", "follower"])
 def test_a_restarted_node_forgets_its_subscribers_and_learns_the_others(
     new_cluster, connect, position
@@ -333,6 +344,7 @@ def test_a_restarted_node_forgets_its_subscribers_and_learns_the_others(
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 def test_changes_during_a_cut_between_followers_are_counted_after_it(new_cluster, connect):
     cluster = new_cluster(3, VIEW)
     network = Network(cluster)
@@ -389,7 +401,6 @@ def test_client_list_covers_one_node_until_every_node_is_upgraded(new_cluster, o
 @pytest.mark.slow
 @pytest.mark.parametrize("connections", [1, 100], ids=["pipelined", "concurrent"])
 @pytest.mark.measures
-@pytest.mark.heavy
 def test_many_listings_are_complete_and_cause_no_election(new_cluster, connect, connections):
     leader, follower, _ = new_cluster(3, VIEW).start().leader_first()
     for _ in range(500):

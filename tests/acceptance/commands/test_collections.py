@@ -18,11 +18,13 @@ from harness import (
 )
 from keyspace import (
     HOUR_MS,
+    PATIENT,
     TYPES,
     add,
     block,
     dump,
     fill,
+    next_change,
     no_election,
     populate,
     read,
@@ -89,7 +91,7 @@ def test_notifications_kwatch_and_tracking(trio, kind):
             writer.call(*command)
             event = command[0].lower().encode()
             assert subscriber.read()[2:] == [b"__keyspace@0__:key", event]
-            assert watcher.read()[2::2] == [change, b"key"]
+            assert next_change(watcher)[2::2] == [change, b"key"]
             assert tracker.read() == [b"invalidate", [b"key"]]
 
 
@@ -200,13 +202,14 @@ def test_each_element_reaches_one_client_across_nodes(trio):
 
 
 def test_blocked_clients_are_idle_and_survive_a_leader_change(new_cluster):
-    cluster = new_cluster(3, FIXED_MEMORY_LIMIT | {"client.request_timeout_ms": 1000}).start()
+    cluster = new_cluster(3, FIXED_MEMORY_LIMIT).start()
     leader, node, _ = cluster.leader_first()
     commands = ["BLPOP list 0", "BZPOPMIN zset 0", "XREAD BLOCK 0 STREAMS stream $"]
     clients = [block(node, command) for command in commands]
     node.call("SET", "barrier", 1)
     index = leader.info()["raft_last_log_index"]
-    time.sleep(1.1)
+    # This is longer than the request timeout.
+    time.sleep(2.6)
     assert leader.info()["raft_last_log_index"] == index
     replace_leader(cluster, node)
     for kind, client in zip(["list", "zset", "stream"], clients, strict=True):
@@ -237,7 +240,6 @@ def test_timeout_does_not_discard_a_pop_in_flight(trio):
 
 @pytest.mark.slow
 @pytest.mark.measures
-@pytest.mark.heavy
 def test_million_member_sorted_set_causes_no_election(new_cluster):
     nodes = new_cluster(3, LONG_REQUESTS).start().leader_first()
     connection, empty = nodes[1].connect(), used(nodes[0])
@@ -327,11 +329,10 @@ def test_waiter_that_is_cut_off_during_its_pop_leaves_the_queue_at_once(node):
     ],
 )
 @pytest.mark.measures
-@pytest.mark.heavy
 def test_many_pushes_to_many_waiters_cause_no_election(new_cluster, wait, push):
     count, (_, most_files) = 9000, resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
-    leader = new_cluster(3).start().leader_first()[0]
+    leader = new_cluster(3, PATIENT).start().leader_first()[0]
     if "GROUP" in wait:
         leader.call("XGROUP", "CREATE", "key", "group", "$", "MKSTREAM")
     waiters = [leader.connect() for _ in range(count)]

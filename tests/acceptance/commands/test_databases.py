@@ -4,7 +4,18 @@ from itertools import product
 
 import pytest
 from harness import ReplyError, paused, wait_for
-from keyspace import HOUR_MS, TYPES, block, dump, fill, pairs, read, run, select
+from keyspace import (
+    HOUR_MS,
+    TYPES,
+    block,
+    dump,
+    fill,
+    next_change,
+    pairs,
+    read,
+    run,
+    select,
+)
 
 WORKLOAD = """
     DBSIZE; RANDOMKEY; KEYS *; EXISTS a hash; MGET a b; TYPE list; PTTL a; DEL a set
@@ -138,7 +149,8 @@ def test_observers_see_swapdb(trio):
         assert subscriber.read()[2:] == [b"__keyspace@1__:list", b"lpop"]
     assert blocked.read() == [b"list", b"swapped"]
     assert run(transaction, ["MULTI"], ["PING"], ["EXEC"])[-1] is None
-    assert [watcher.read()[2::2] for _ in range(2)] == [[b"del", b"gone"], [b"update", b"list"]]
+    changes = [next_change(watcher)[2::2] for _ in range(2)]
+    assert changes == [[b"del", b"gone"], [b"update", b"list"]]
 
 
 @pytest.mark.parametrize("kind", TYPES)
@@ -191,7 +203,7 @@ def test_observers_ignore_other_databases(trio):
             run(select(node, other), ["SET", "key", 1], ["RPUSH", "list", "other"], ["FLUSHDB"])
         assert run(transaction, ["MULTI"], ["SET", "own", 1], ["EXEC"])[-1] == ["OK"]
         assert subscriber.read()[2:] == [b"__keyspace@1__:own", b"set"]
-    assert watcher.read()[4] == b"own"
+    assert next_change(watcher)[4] == b"own"
     run(node, ["RPUSH", "list", "moved"], ["MOVE", "list", 1])
     assert blocked.read() == [b"list", b"moved"]
 

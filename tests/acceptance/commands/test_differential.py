@@ -255,8 +255,7 @@ def route(request):
 def servers(request, route, new_node, new_cluster):
     variable = getattr(request, "param", "REDIS_SERVER")
     port = start_reference(new_cluster(0), variable, "--enable-debug-command", "local").port
-    settings = {"scripts.time_limit_ms": 10_000, "client.debug_commands": True}
-    node = new_node(LONG_REQUESTS | settings)
+    node = new_node(LONG_REQUESTS | {"client.debug_commands": True})
     proxy = Proxy(new_cluster(0), seeds=[node]).start() if route == "proxy" else None
     return Servers(node, port, proxy)
 

@@ -5,9 +5,9 @@ import socket
 import pytest
 from client_proxy import Proxy
 from harness import LONG_REQUESTS, MIB, ReplyError, encode, wait_for
-from keyspace import no_election, run
+from keyspace import PATIENT, no_election, run
 
-pytestmark = [pytest.mark.slow, pytest.mark.measures, pytest.mark.heavy]
+pytestmark = pytest.mark.slow
 
 # The defaults of a node with 2 GiB or more.
 LIMITS = {"scripts.max_memory": 256 * MIB, "scripts.max_effects": 256 * MIB}
@@ -24,6 +24,7 @@ def export(reply_mib, written_mib=0, command="EVAL"):
 
 
 @pytest.mark.parametrize("route", ["leader", "read-only", "transaction", "proxy"])
+@pytest.mark.measures
 def test_huge_reply_causes_no_election(new_cluster, route):
     cluster = new_cluster(3, LIMITS | LONG_REQUESTS).start()
     nodes = cluster.leader_first()
@@ -40,6 +41,7 @@ def test_huge_reply_causes_no_election(new_cluster, route):
 
 
 @pytest.mark.parametrize("size", [20_000, 1_000_000, 2_000_000])
+@pytest.mark.measures
 def test_transaction_of_many_long_replies_causes_no_election(new_cluster, size):
     nodes = new_cluster(3, LIMITS | LONG_REQUESTS).start().leader_first()
     count = 240_000_000 // size
@@ -51,6 +53,7 @@ def test_transaction_of_many_long_replies_causes_no_election(new_cluster, size):
 
 
 @pytest.mark.parametrize(("command", "expected"), [("MSET", "OK"), ("MSETNX", 1)])
+@pytest.mark.measures
 def test_call_with_a_few_huge_values_causes_no_election(new_cluster, command, expected):
     nodes = new_cluster(3, LIMITS | LONG_REQUESTS).start().leader_first()
     script = """
@@ -62,6 +65,7 @@ def test_call_with_a_few_huge_values_causes_no_election(new_cluster, command, ex
         assert run(nodes[1], ["STRLEN", "report:24"], ["DBSIZE"]) == [8 * MIB, 24]
 
 
+@pytest.mark.measures
 def test_call_with_many_huge_keys_causes_no_election(new_cluster):
     nodes = new_cluster(3, LIMITS | LONG_REQUESTS).start().leader_first()
     script = """
@@ -85,6 +89,7 @@ def test_call_with_many_huge_keys_causes_no_election(new_cluster):
     ],
     ids=["del", "mset", "expire"],
 )
+@pytest.mark.measures
 def test_script_changes_many_large_values_without_an_election(new_cluster, change):
     nodes = new_cluster(3, LIMITS | LONG_REQUESTS).start().leader_first()
     keys = [f"cached-report:{number}" for number in range(40)]
@@ -97,6 +102,7 @@ def test_script_changes_many_large_values_without_an_election(new_cluster, chang
         assert nodes[0].call("EVAL", f"{change} return 1", len(keys), *keys) == 1
 
 
+@pytest.mark.measures
 def test_monitor_abbreviates_a_call_that_no_client_could_send(new_cluster):
     nodes = new_cluster(3, LIMITS | LONG_REQUESTS).start().leader_first()
     monitor = nodes[0].connect()
@@ -111,8 +117,9 @@ def test_monitor_abbreviates_a_call_that_no_client_could_send(new_cluster):
     assert line.endswith('"EXISTS" "latest-report" "... (4000 more arguments)"')
 
 
+@pytest.mark.measures
 def test_monitor_shows_the_largest_binary_value_without_an_election(new_cluster):
-    nodes = new_cluster(3).start().leader_first()
+    nodes = new_cluster(3, PATIENT).start().leader_first()
     monitor = nodes[0].connect()
     assert monitor.call("MONITOR") == "OK"
     with no_election(nodes):

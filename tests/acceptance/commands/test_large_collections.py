@@ -4,7 +4,6 @@ import random
 
 import pytest
 from harness import KIB, ReplyError
-from reference import start_reference
 
 SIZE = 3000
 RUN = "return redis.call(unpack(ARGV))"
@@ -88,13 +87,11 @@ def strings(rng):
 @pytest.mark.parametrize(
     "scenario", [lists, huge_element, sorting, sorted_sets, sets, deliveries, strings]
 )
-def test_replies_equal_those_of_redis(node, new_cluster, scenario, in_script):
+def test_replies_equal_those_of_redis(shared_node, references, scenario, in_script):
     commands = list(scenario(random.Random(1)))
     sent = [["EVAL", RUN, 0, *command] if in_script else command for command in commands]
-    redis = start_reference(new_cluster(0), "REDIS_SERVER")
-    for command, ours, theirs in zip(
-        commands, node.pipeline(*sent), redis.pipeline(*sent), strict=True
-    ):
+    replies = [it.pipeline(["FLUSHALL"], *sent)[1:] for it in (shared_node, references("redis-7"))]
+    for command, ours, theirs in zip(commands, *replies, strict=True):
         assert not isinstance(theirs, ReplyError), command[:6]
         arrange = sorted if command[0] in UNORDERED else lambda reply: reply
         assert arrange(ours) == arrange(theirs), command[:6]

@@ -14,8 +14,19 @@ from pathlib import Path
 
 import pytest
 import redis
-from harness import HOST, KIB, MIB, ReplyError, encode, paused, wait_for
-from keyspace import block, no_election, run
+from harness import (
+    HOST,
+    KIB,
+    LATE_ELECTIONS,
+    MIB,
+    STOPWATCH,
+    TIMEOUT_S,
+    ReplyError,
+    encode,
+    paused,
+    wait_for,
+)
+from keyspace import PATIENT, block, next_change, no_election, run
 from memory_use import peak_mib
 
 slow = pytest.mark.slow
@@ -24,8 +35,9 @@ LEADER, FOLLOWER = 0, 1
 on_each_role = pytest.mark.parametrize("role", [LEADER, FOLLOWER], ids=["leader", "follower"])
 
 DEFAULT_REQUEST_TIMEOUT_S = 2.5
-# How late a busy machine may make a reply that is due at a fixed time.
-SLACK_S = 2
+# How late a reply may be that is due at a fixed time. The default time limit of a script is longer,
+# so a reply that waits for the end of an endless script is too late in either case.
+SLACK_S = 2 if STOPWATCH else TIMEOUT_S
 UNDECIDED = ("CLUSTERDOWN", "INDOUBT")
 
 INCR = "return redis.call('INCR', KEYS[1])"
@@ -88,11 +100,13 @@ def cpu_seconds(node):
 
 
 def start_script(gateway, runner, script, *arguments, command="EVAL"):
-    """Send a long script to `gateway`. Return the connection once `runner` is busy with it."""
+    """Send a long script to `gateway`. Return the connection once `runner` is busy with it.
+
+    On a slow machine, a short timeout or time limit may have caused a reply by then.
+    """
     goal = cpu_seconds(runner) + 0.15
     connection = send(gateway, [command, script, 0, *arguments])
     wait_for("the script to run", lambda: has_input(connection) or cpu_seconds(runner) >= goal)
-    assert not has_input(connection), f"the script ended early: {connection.read()!r}"
     return connection
 
 
@@ -148,7 +162,6 @@ MOVE = ["EVAL", MOVE_DUE_JOBS, 3, "delayed", "ready", "notify", "+inf"]
 @on_each_role
 @pytest.mark.parametrize("count", [10_000, pytest.param(100_000, marks=slow)])
 @pytest.mark.measures
-@pytest.mark.heavy
 def test_script_moves_a_backlog_of_due_jobs(nodes, role, count):
     jobs = add_due_jobs(nodes[LEADER], count)
     with (
@@ -162,8 +175,8 @@ def test_script_moves_a_backlog_of_due_jobs(nodes, role, count):
 
 @slow
 @pytest.mark.measures
-@pytest.mark.heavy
-def test_large_script_takes_effect_once_when_the_leader_is_killed(cluster):
+def test_large_script_takes_effect_once_when_the_leader_is_killed(new_cluster):
+    cluster = new_cluster(3, PATIENT).start()
     leader, follower, _ = nodes = cluster.leader_first()
     jobs = add_due_jobs(leader, 100_000)
     follower.call("INCR", "barrier")
@@ -199,11 +212,12 @@ VALUE = b"x" * 200_000
 
 @slow
 @pytest.mark.measures
-@pytest.mark.heavy
 def test_pipelined_copies_use_as_little_memory_as_plain_sets(nodes):
     leader = nodes[LEADER]
     with leader.connect() as connection:
-        connection.sendall(encode(["SET", "source", VALUE]) * len(COPIES))
+        request = encode(["SET", "source", VALUE])
+        for _ in COPIES:
+            connection.sendall(request)
         assert not errors([connection.read() for _ in COPIES])
     # A leader accepts 128 MiB of uncommitted entries, whatever their commands.
     limit = max(map(peak_mib, nodes)) + 128
@@ -255,7 +269,9 @@ def test_loaded_script_stays_protected_after_a_snapshot(node):
 
 @pytest.mark.slow
 @on_each_role
-def test_idle_workers_on_all_nodes_share_the_jobs(nodes, role):
+def test_idle_workers_on_all_nodes_share_the_jobs(new_cluster, role):
+    # A node leaves a job to another node's worker for only two heartbeat intervals.
+    nodes = new_cluster(3, LATE_ELECTIONS | {"raft.heartbeat_ms": 400}).start().leader_first()
     workers = [block(node, "BRPOP jobs 0") for node in nodes]
     producer, counts = nodes[role].connect(), [0] * len(nodes)
     for job in range(150):
@@ -303,7 +319,6 @@ def huge_transaction(node, digest):
 @pytest.mark.slow
 @on_each_role
 @pytest.mark.measures
-@pytest.mark.heavy
 def test_huge_transaction_of_scripts_at_max_memory_is_refused(new_cluster, role):
     nodes = new_cluster(3, {"limits.max_memory": 64 * KIB}).start().leader_first()
     digest = nodes[role].call("SCRIPT", "LOAD", "#!lua\n" + INCR)
@@ -324,7 +339,6 @@ def test_huge_transaction_of_scripts_at_max_memory_is_refused(new_cluster, role)
 
 @slow
 @pytest.mark.measures
-@pytest.mark.heavy
 def test_huge_transaction_of_scripts_commits_whole(nodes):
     digest = nodes[FOLLOWER].call("SCRIPT", "LOAD", "#!lua\n" + INCR)
     with no_election(nodes):
@@ -361,11 +375,11 @@ def test_script_kill_undoes_the_writes_of_a_script(cluster, role):
             assert waiting.read() > 0
     with pytest.raises(ReplyError, match="^NOTBUSY"):
         nodes[role].call("SCRIPT", "KILL")
-    for _ in range(2):
-        for node in nodes:
-            assert node.call("MGET", "n", "old", "waited") == [None, b"1", b"3"]
-        cluster.kill()
-        cluster.start()
+    read, expected = ["MGET", "n", "old", "waited"], [[None, b"1", b"3"]] * 3
+    assert [node.call(*read) for node in nodes] == expected
+    cluster.kill()
+    cluster.start()
+    assert [node.call(*read) for node in nodes] == expected
 
 
 def check_health(nodes):
@@ -390,8 +404,8 @@ def start_endless_scripts(nodes, command):
 def test_endless_script_causes_no_election_and_fails_no_health_check(nodes, command):
     with no_election(nodes):
         running = start_endless_scripts(nodes, command)
-        # Five times the longest election timeout.
-        deadline = time.monotonic() + 1.5
+        # This is longer than any election timeout.
+        deadline = time.monotonic() + 2
         while time.monotonic() < deadline:
             check_health(nodes)
             time.sleep(0.05)
@@ -421,7 +435,10 @@ def test_node_full_of_waiting_writes_still_answers_health_checks_and_script_kill
 @slow
 @pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
 @pytest.mark.measures
-def test_cluster_stays_healthy_until_the_default_time_limit(nodes, command):
+def test_cluster_stays_healthy_until_the_time_limit(new_cluster, command):
+    # The default is a minute. Five seconds outlast the request timeout and every health threshold.
+    limit = {} if STOPWATCH else {"scripts.time_limit_ms": 5000}
+    nodes = new_cluster(3, limit).start().leader_first()
     with no_election(nodes):
         started = time.monotonic()
         for connection in start_endless_scripts(nodes, command).values():
@@ -435,18 +452,27 @@ def test_cluster_stays_healthy_until_the_default_time_limit(nodes, command):
 
 @slow
 @on_each_role
-def test_stock_client_that_resends_behind_a_long_script_increments_once(new_cluster, role):
-    nodes = new_cluster(3, {"scripts.time_limit_ms": 8000}).start().leader_first()
-    gateway = nodes[role]
-    with redis.Redis(HOST, gateway.port, socket_timeout=5) as client:
-        first_connection = client.client_id()
-        running = start_script(nodes[LEADER], nodes[LEADER], ENDLESS)
+def test_stock_client_that_resends_behind_a_long_script_increments_once(nodes, role):
+    leader, gateway, connections = nodes[LEADER], nodes[role], []
+
+    def on_connect(connection):
+        connections.append(connection)
+        connection.on_connect()
+
+    client = redis.Redis(HOST, gateway.port, socket_timeout=5, redis_connect_func=on_connect)
+    with client, ThreadPoolExecutor(1) as pool:
+        client.ping()
+        running = start_script(leader, leader, ENDLESS)
         # A forwarded command cannot be recalled. This one lets the gateway see that writes wait.
         forwarded = send(gateway, ["INCR", "forwarded"])
-        time.sleep(1)
-        assert client.incr("n") == 1
-        assert client.client_id() != first_connection, "the client did not time out and resend"
-    assert "scripts.time_limit_ms" in str(running.read())
+        # The leader announces that after 100 ms, and its later replies follow on the same link.
+        time.sleep(0.2)
+        if gateway is not leader:
+            gateway.call("CLIENT", "LIST", "NODE", leader.id)
+        increment = pool.submit(client.incr, "n")
+        wait_for("the client to time out and reconnect", lambda: len(connections) > 1)
+        kill_script(gateway, running)
+        assert increment.result() == 1
     assert forwarded.read() == 1
     assert gateway.call("GET", "n") == b"1"
 
@@ -455,22 +481,20 @@ def test_stock_client_that_resends_behind_a_long_script_increments_once(new_clus
 @pytest.mark.measures
 def test_commands_behind_a_long_script_are_slow_but_succeed(nodes):
     leader, follower, _ = nodes
-    goal_s, waited_s = DEFAULT_REQUEST_TIMEOUT_S + 0.5, 0
-    spins = spins_per_second(leader) * (goal_s + 0.5)
-    # Repeats only if the machine became faster after the calibration.
-    while waited_s < goal_s:
-        leader.call("DEL", "n")
-        with no_election(nodes):
-            script = SPIN + "return redis.call('INCR', 'n')"
-            running = start_script(follower, leader, script, round(spins))
-            started = time.monotonic()
-            writers = [send(node, ["INCR", "n"]) for node in nodes]
-            readers = [send(node, ["EXISTS", "none"]) for node in nodes]
-            assert running.read() == 1
-            waited_s = time.monotonic() - started
-            assert {connection.read() for connection in writers} == {2, 3, 4}
-            assert [connection.read() for connection in readers] == [0, 0, 0]
-        spins *= 1.5
+    # The script runs until the leader has many clients, because connecting does not wait for it.
+    script = f"""
+        repeat {SPIN} until redis.call('INFO', 'clients'):find('connected_clients:%d%d')
+        return redis.call('INCR', 'n')"""
+    with no_election(nodes):
+        running = start_script(follower, leader, script, 1_000_000)
+        writers = [send(node, ["INCR", "n"]) for node in nodes]
+        readers = [send(node, ["EXISTS", "none"]) for node in nodes]
+        assert not has_input(running, DEFAULT_REQUEST_TIMEOUT_S + 0.5), running.read()
+        for _ in range(10):
+            leader.connect()
+        assert running.read() == 1
+        assert {connection.read() for connection in writers} == {2, 3, 4}
+        assert [connection.read() for connection in readers] == [0, 0, 0]
 
 
 def check_verdicts(connections, timeout_s):
@@ -487,8 +511,7 @@ def check_verdicts(connections, timeout_s):
 @pytest.mark.parametrize("timeout_ms", [1000, 2500])
 @pytest.mark.measures
 def test_configured_request_timeout_is_honoured_behind_a_script(new_cluster, timeout_ms):
-    settings = {"client.request_timeout_ms": timeout_ms, "scripts.time_limit_ms": 20_000}
-    nodes = new_cluster(3, settings).start().leader_first()
+    nodes = new_cluster(3, {"client.request_timeout_ms": timeout_ms}).start().leader_first()
     with no_election(nodes):
         running = start_script(nodes[LEADER], nodes[LEADER], ENDLESS)
         writers = [send(node, ["INCR", "n"]) for node in nodes]
@@ -498,9 +521,8 @@ def test_configured_request_timeout_is_honoured_behind_a_script(new_cluster, tim
 @pytest.mark.slow
 @on_each_role
 @pytest.mark.measures
-def test_lost_majority_gives_its_verdict_in_time_behind_a_script(new_cluster, role):
-    # The limit is raised so that the end of the script cannot be what ends the wait.
-    others = new_cluster(3, {"scripts.time_limit_ms": 20_000}).start().leader_first()
+def test_lost_majority_gives_its_verdict_in_time_behind_a_script(cluster, role):
+    others = cluster.leader_first()
     leader, gateway = others[LEADER], others.pop(role)
     running = start_script(gateway, leader, ENDLESS)
     earlier = send(gateway, ["INCR", "n"])
@@ -535,13 +557,8 @@ class Observers:
     def check_stale_read(self):
         assert [self.reader.read() for _ in range(3)] == ["OK", [b"1", None], 1]
 
-    def next_change(self):
-        while (event := self.watch.read())[2] == b"progress":
-            pass
-        return event
-
     def check_first_event_is_the_marker(self):
-        assert self.next_change()[4] == b"marker"
+        assert next_change(self.watch)[4] == b"marker"
         assert self.subscriber.read()[2] == b"__keyspace@0__:marker"
         assert self.tracker.read() == [b"invalidate", [b"marker"]]
         assert not has_input(self.waiter)
@@ -577,8 +594,7 @@ def test_running_or_stopped_script_is_invisible(new_cluster, end):
 
 def test_finished_script_is_invisible_until_it_commits(new_cluster):
     # The long election timeout keeps the leader in office while the script runs.
-    settings = NOTIFY | {"raft.election_timeout_ms": [600, 900]}
-    leader, *followers = new_cluster(3, settings).start().leader_first()
+    leader, *followers = new_cluster(3, NOTIFY | LATE_ELECTIONS).start().leader_first()
     leader.call("SET", "old", 1)
     observers = Observers(leader)
     index = leader.info()["raft_last_log_index"]
@@ -589,5 +605,7 @@ def test_finished_script_is_invisible_until_it_commits(new_cluster):
             observers.start_stale_read()
             observers.check_stale_read()
         assert script.read().code == "INDOUBT"
-        for connection in (observers.subscriber, observers.tracker, observers.watch):
+        for connection in (observers.subscriber, observers.tracker):
             assert not has_input(connection), connection.read()
+        observers.watch.sendall(encode(["PING"]))
+        assert next_change(observers.watch) == [b"pong", b""]

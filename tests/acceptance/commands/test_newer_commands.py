@@ -10,6 +10,7 @@ from collections import defaultdict
 import pytest
 from fixed_keys import load_scenarios, report, run_groups
 from harness import HOST, encode, wait_for
+from keyspace import run
 from test_differential import TypedConnection, normalize
 
 SERVERS = ["redis-8", "valkey"]
@@ -152,20 +153,19 @@ def test_metadata(shared_node, references):
 @pytest.mark.parametrize("is_paused", [False, True], ids=["nothing-pending", "paused"])
 def test_a_blocked_claim_writes_only_when_it_may_find_something(node, is_paused):
     node.call("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM")
-    if is_paused:
-        node.call("XADD", "s", "1-1", "f", "v")
-        node.call("XREADGROUP", "GROUP", "g", "other", "STREAMS", "s", ">")
+    add = ["XADD", "s", "1-1", "f", "v"]
     with node.connect() as client:
         options = ("CLAIM", 800, "BLOCK", 0)
         client.sendall(encode(("XREADGROUP", "GROUP", "g", "c", *options, "STREAMS", "s", ">")))
-        wait_for("the client to block", lambda: node.info()["blocked_clients"] == 1)
+        wait_for("the first attempt", lambda: node.call("XINFO", "CONSUMERS", "s", "g"))
         if is_paused:
-            node.call("CLIENT", "PAUSE", 60_000, "WRITE")
-        time.sleep(0.1)
+            # In one transaction, the entry cannot become claimable before the pause begins.
+            deliver = ["XREADGROUP", "GROUP", "g", "other", "STREAMS", "s", ">"]
+            run(node, ["MULTI"], add, deliver, ["CLIENT", "PAUSE", 60_000, "WRITE"], ["EXEC"])
         index = node.info()["raft_commit_index"]
-        time.sleep(1.2)
+        time.sleep(2)
         assert node.info()["raft_commit_index"] == index
         node.call("CLIENT", "UNPAUSE")
         if not is_paused:
-            node.call("XADD", "s", "1-1", "f", "v")
+            node.call(*add)
         assert client.read()[0][1][0][0] == b"1-1"

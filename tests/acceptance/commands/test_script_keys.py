@@ -1,7 +1,7 @@
 """In a script, only the script's own time and memory limit `KEYS`."""
 
 import pytest
-from harness import KIB, LONG_REQUESTS, MIB, SLOW_SCRIPTS, ReplyError
+from harness import KIB, LONG_REQUESTS, MIB, ReplyError
 from keyspace import run
 
 COUNT = 70_000
@@ -21,7 +21,7 @@ def cached_pages(node):
 
 
 def test_every_kind_of_script_lists_a_large_namespace(new_node):
-    client, keys = cached_pages(new_node(LONG_REQUESTS | SLOW_SCRIPTS))
+    client, keys = cached_pages(new_node(LONG_REQUESTS))
     client.call("FUNCTION", "LOAD", LIBRARY)
     cases = {"cache:*:8": [b"cache:product-page:8"], "cache:*:none": [], "*": keys}
     for pattern, expected in cases.items():
@@ -34,7 +34,7 @@ def test_every_kind_of_script_lists_a_large_namespace(new_node):
 
 
 def test_listing_sees_the_writes_of_its_script_and_its_deletions_are_replayed(new_node):
-    node = new_node(LONG_REQUESTS | SLOW_SCRIPTS)
+    node = new_node(LONG_REQUESTS)
     client, _ = cached_pages(node)
     client.call("EVAL", f"redis.call('SET', 'cache:search:8', 'html') {CLEAR}", 0, "cache:*8")
     node.kill()

@@ -16,7 +16,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 from fixed_keys import FUTURE_MS, Scenario, load_scenarios, report, run_groups
-from harness import HOST, SLOW_SCRIPTS, Cluster, ReplyError, encode, wait_for
+from harness import HOST, LATE_ELECTIONS, Cluster, ReplyError, encode, wait_for
 from keyspace import run
 from reference import REFERENCES
 from test_differential import TypedConnection
@@ -60,9 +60,8 @@ def command_flags(server):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    settings = SLOW_SCRIPTS | {"client.cluster_view": True}
     # A leader that loses its majority, even briefly on a busy machine, invalidates all caches.
-    settings["raft.election_timeout_ms"] = [1000, 2000]
+    settings = LATE_ELECTIONS | {"client.cluster_view": True}
     with Cluster(tmp_path_factory.mktemp("parity") / "cluster", 3, settings) as cluster:
         for node in cluster.start().nodes:
             prepare(node)
@@ -100,8 +99,9 @@ def load_cases():
     ]
 
 
-CASES = [case for case in load_cases() if not case.topic.startswith("waking")]
-WAKING = [case for case in load_cases() if case.topic.startswith("waking")]
+ALL_CASES = load_cases()
+CASES = [case for case in ALL_CASES if not case.topic.startswith("waking")]
+WAKING = [case for case in ALL_CASES if case.topic.startswith("waking")]
 # The replies of these commands contain durations, revisions, sizes or counts of replicas.
 VARYING_NUMBERS = """getrev hpttl httl kinfo klist krange lease memory object pttl time ttl xinfo
     xpending wait waitaof"""
@@ -301,41 +301,35 @@ def observe(server, way, protocol, cases):
     ]
 
 
-@pytest.fixture(scope="module")
-def outcomes(flags):
-    """A cached function that maps the cases of a way to their outcomes on a server."""
-
-    @functools.cache
-    def outcomes(server, way, protocol):
-        cases = [
-            case
-            for case in CASES
-            if not (way.endswith("_RO") and "write" in flags[name_of(case.commands[-1], flags)])
-        ]
-        return {
-            case: outcome
-            for batch in batches(cases)
-            for case, outcome in zip(batch, observe(server, way, protocol, batch), strict=True)
-        }
-
-    return outcomes
+def outcomes(server, way, protocol, cases):
+    """Maps each case to its outcome."""
+    return {
+        case: outcome
+        for batch in batches(cases)
+        for case, outcome in zip(batch, observe(server, way, protocol, batch), strict=True)
+    }
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(("role", "protocol"), [("leader", 2), ("follower", 3)])
-def test_reply_data_events_and_invalidations(nodes, redis, outcomes, role, protocol, way):
-    outside, inside = (outcomes(nodes[role], it, protocol) for it in ("direct", way))
-    redis_outside, redis_inside = (outcomes(redis, it, protocol) for it in ("direct", way))
+def test_reply_data_events_and_invalidations(nodes, flags, redis, role, protocol):
+    reads = [case for case in CASES if "write" not in flags[name_of(case.commands[-1], flags)]]
+    outside = outcomes(nodes[role], "direct", protocol, CASES)
     differences = defaultdict(list)
-    for case, outcome in inside.items():
-        for aspect, value in outcome.items():
-            expected, on_redis = outside[case][aspect], redis_inside[case][aspect]
-            if value != expected and not value == on_redis != redis_outside[case][aspect]:
-                differences[aspect].append(
-                    f"{case.text}: {aspect} is {value} in the script and {expected} outside; "
-                    f"on Redis, {on_redis} and {redis_outside[case][aspect]}"
-                )
+    for way in WAYS:
+        inside = outcomes(nodes[role], way, protocol, reads if way.endswith("_RO") else CASES)
+        unequal = [case for case in inside if inside[case] != outside[case]]
+        redis_outside, redis_inside = (
+            outcomes(redis, it, protocol, unequal) for it in ("direct", way)
+        )
+        for case in unequal:
+            for aspect, value in inside[case].items():
+                expected, on_redis = outside[case][aspect], redis_inside[case][aspect]
+                if value != expected and not value == on_redis != redis_outside[case][aspect]:
+                    differences[aspect].append(
+                        f"{case.text}: {aspect} is {value} in {way} and {expected} outside; "
+                        f"on Redis, {on_redis} and {redis_outside[case][aspect]}"
+                    )
     report([line for lines in differences.values() for line in lines])
 
 
@@ -506,7 +500,7 @@ def check_counts(publisher, subscribed_nodes):
         # The announcement of a subscription reaches the other nodes after its confirmation.
         for way in ("direct", "EVAL", "FCALL"):
             with suppress(AssertionError):
-                wait_for("the counts", lambda way=way: counts(way) == expected, 10)
+                wait_for("the counts", lambda way=way: counts(way) == expected)
             assert counts(way) == expected, way
 
     with ExitStack() as stack:

@@ -10,7 +10,7 @@ from harness import (
     KIB,
     LONG_REQUESTS,
     MIB,
-    SLOW_SCRIPTS,
+    STOPWATCH,
     ReplyError,
     encode,
     wait_for,
@@ -23,7 +23,7 @@ CALL = "return redis.call(unpack(ARGV))"
 
 
 def test_exactly_once_through_a_leader_kill(new_cluster):
-    cluster = new_cluster(3, LONG_REQUESTS | SLOW_SCRIPTS).start()
+    cluster = new_cluster(3, LONG_REQUESTS).start()
     gateway = cluster.leader_first()[1]
     digest = gateway.call("SCRIPT", "LOAD", INCR)
     script = ["EVALSHA", digest, 1, "n"]
@@ -55,7 +55,7 @@ def test_exactly_once_through_a_leader_kill(new_cluster):
 
 
 def test_session_repeats_the_reply_after_a_leader_kill(new_cluster):
-    cluster = new_cluster(3, SLOW_SCRIPTS).start()
+    cluster = new_cluster(3).start()
     leader, follower, _ = cluster.leader_first()
     script = "return {redis.call('INCR', 'n'), redis.call('TIME')}"
     request = ["SESSION", "DO", leader.call("SESSION", "OPEN"), 1, 1, "EVAL", script, 0]
@@ -135,8 +135,7 @@ def test_cache_is_replicated(trio):
 
 
 @pytest.mark.parametrize("source", ["log", "snapshot"])
-def test_cache_survives_flushall_and_a_restart(new_node, source):
-    node = new_node(SLOW_SCRIPTS)
+def test_cache_survives_flushall_and_a_restart(node, source):
     loaded = node.call("SCRIPT", "LOAD", INCR)
     script = "return redis.sha1hex(ARGV[1])"
     evaluated = node.call("EVAL", script, 0, script)
@@ -151,7 +150,7 @@ def test_cache_survives_flushall_and_a_restart(new_node, source):
 
 
 def test_script_can_read_and_delete_at_max_memory(new_node):
-    node = new_node(SLOW_SCRIPTS | {"limits.max_memory": 64 * KIB})
+    node = new_node({"limits.max_memory": 64 * KIB})
     node.call("SET", "large", b"x" * 100 * KIB)
     with pytest.raises(ReplyError, match="^OOM"):
         node.call("EVAL", INCR, 1, "n")
@@ -201,8 +200,9 @@ WRITES = """
 @pytest.mark.measures
 @pytest.mark.sample(every=3)
 def test_runaway_script_causes_no_election(new_cluster, name):
-    cluster = new_cluster(3, SHORT if RUNAWAYS[name][0] == TIME else {}).start()
-    nodes = cluster.leader_first()
+    # A heap of the default size adds only longer turns, which late elections do not notice.
+    sizes = {} if STOPWATCH else SMALL
+    nodes = new_cluster(3, SHORT if RUNAWAYS[name][0] == TIME else sizes).start().leader_first()
     with no_election(nodes):
         for node in nodes:
             with pytest.raises(ReplyError, match="had no effect"):
@@ -215,7 +215,8 @@ def test_runaway_script_causes_no_election(new_cluster, name):
 @pytest.mark.parametrize("in_multi", [False, True])
 @pytest.mark.measures
 def test_many_endless_loops_cause_no_election(new_cluster, command, in_multi):
-    nodes = new_cluster(3, SHORT).start().leader_first()
+    # Together, the loops outlast the request timeout and any election timeout.
+    nodes = new_cluster(3, SHORT if STOPWATCH else {TIME: 200}).start().leader_first()
     loops = [[command, "while true do end", 0]] * 15
     with no_election(nodes):
         if in_multi:
@@ -228,6 +229,7 @@ def test_many_endless_loops_cause_no_election(new_cluster, command, in_multi):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["linearizable", "stale"])
+@pytest.mark.measures
 def test_endless_read_and_write_scripts_take_turns(new_cluster, mode):
     nodes = new_cluster(3, {"scripts.time_limit_ms": 300}).start().leader_first()
     reader, writer = nodes[0].connect(), nodes[0].connect()
@@ -266,17 +268,18 @@ def test_runaway_script_names_its_limit_and_has_no_effect(new_node, name):
 
 
 @pytest.mark.slow
-def test_runaway_function_or_library_has_no_effect(new_cluster):
-    nodes = new_cluster(3, SHORT | SMALL).start().leader_first()
+@pytest.mark.parametrize("name", ["pcall", "rep"])
+def test_runaway_function_or_library_has_no_effect(new_cluster, name):
+    limit, script = RUNAWAYS[name]
+    nodes = new_cluster(3, SHORT if limit == TIME else SMALL).start().leader_first()
     gateway = nodes[1]
     for kind in TYPES:
         fill(gateway, kind, kind)
     before = dump(gateway)
-    for limit, script in (RUNAWAYS["pcall"], RUNAWAYS["rep"]):
-        code = f"#!lua name=library\nredis.register_function('f', function() {WRITES} {script} end)"
-        gateway.call("FUNCTION", "LOAD", "REPLACE", code)
-        with pytest.raises(ReplyError, match=limit):
-            gateway.call("FCALL", "f", 0)
+    code = f"#!lua name=library\nredis.register_function('f', function() {WRITES} {script} end)"
+    gateway.call("FUNCTION", "LOAD", code)
+    with pytest.raises(ReplyError, match=limit):
+        gateway.call("FCALL", "f", 0)
     libraries = gateway.call("FUNCTION", "DUMP")
     with pytest.raises(ReplyError, match=f"{TIME}|timeout"):
         gateway.call("FUNCTION", "LOAD", "REPLACE", f"{code} while true do end")
@@ -299,7 +302,8 @@ def test_runaway_script_aborts_its_whole_transaction(new_node):
     assert TIME in str(replies[-2])
 
 
-def test_script_reads_and_returns_more_than_a_client_may(node):
+def test_script_reads_and_returns_more_than_a_client_may(new_node):
+    node = new_node(LONG_REQUESTS)
     node.call("EVAL", LARGE + "for i = 1, 70 do redis.call('RPUSH', 'list', s .. i) end", 0)
     assert len(node.call("EVAL", CALL, 0, "LRANGE", "list", 0, -1)) == 70
 

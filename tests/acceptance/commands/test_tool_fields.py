@@ -4,7 +4,15 @@ import re
 import time
 
 import pytest
-from harness import KIB, MIB, ReplyError, wait_for
+from harness import (
+    DEFAULT_MEMORY_LIMIT,
+    KIB,
+    LONG_REQUESTS,
+    MIB,
+    STOPWATCH,
+    ReplyError,
+    wait_for,
+)
 
 INTEGER, DECIMAL, SIZE = r"\d+", r"\d+\.\d\d", r"\d+B|\d+\.\d\d[KMG]"
 FIELDS = {
@@ -41,7 +49,8 @@ def test_memory_fields_agree(trio):
 
 
 @pytest.mark.slow
-def test_the_peak_includes_memory_that_was_freed_before_anyone_asked(node):
+def test_the_peak_includes_memory_that_was_freed_before_anyone_asked(new_node):
+    node = new_node(LONG_REQUESTS)
     before = node.info()["used_memory"]
     node.fill(64, b"v" * MIB)
     node.call("FLUSHALL")
@@ -49,20 +58,39 @@ def test_the_peak_includes_memory_that_was_freed_before_anyone_asked(node):
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 def test_rates_follow_the_load_and_return_to_zero(node):
-    with node.connect() as client:
-        client.call("SET", "k", b"v" * 4 * KIB)
+    client = node.connect()
+    client.call("SET", "k", b"v" * 4 * KIB)
+
+    def load(duration_s):
+        """Return the commands per second."""
         start, calls = time.monotonic(), 0
-        while (elapsed := time.monotonic() - start) < 3:
+        while (elapsed := time.monotonic() - start) < duration_s:
             client.pipeline(*[("GET", "k"), ("EXISTS", b"k" * KIB)] * 5)
             calls += 10
             time.sleep(0.01)
-    info, rate = node.info(), calls / elapsed
-    for name, expected in zip(RATES, [rate, rate / 2, rate * 2], strict=True):
-        assert expected / 2 < float(info[name]) < expected * 2, name
-    time.sleep(3)
-    info = node.info()
-    assert all(float(info[name]) < 10 for name in RATES)
+        return calls / elapsed
+
+    def rates():
+        text = client.call("INFO", "stats").decode()
+        return [float(re.search(rf"{name}:(\S+)", text)[1]) for name in RATES]
+
+    def follow_the_load():
+        sent = load(3 if STOPWATCH else 1)
+        reported = rates()
+        # The pauses allow at most 1000 commands per second. The sizes fix the other two rates.
+        rate = sent if STOPWATCH else min(reported[0], 1000)
+        pairs = zip(reported, [rate, rate / 2, rate * 2], strict=True)
+        return rate >= 10 and all(expected / 2 < it < expected * 2 for it, expected in pairs)
+
+    def are_low():
+        # Frequent questions would be a load of their own.
+        time.sleep(3 if STOPWATCH else 1)
+        return max(rates()) < 10
+
+    for condition in (follow_the_load, are_low):
+        assert condition() if STOPWATCH else wait_for(condition.__name__, condition), rates()
 
 
 def test_module_list_is_empty(trio):
@@ -76,10 +104,12 @@ def max_memory(node):
     return int(node.call("CONFIG", "GET", "maxmemory")[1]), node.info()["maxmemory"]
 
 
-def test_config_get_maxmemory_equals_info(trio):
-    for node in trio:
-        configured, reported = max_memory(node)
-        assert configured == reported
+def test_config_get_maxmemory_equals_info(new_cluster):
+    for node in new_cluster(3, DEFAULT_MEMORY_LIMIT).start().nodes:
+        # The limit drops when the leader learns that the members share a machine.
+        before = node.info()["maxmemory"]
+        configured, after = max_memory(node)
+        assert configured in (before, after)
 
 
 @pytest.mark.slow

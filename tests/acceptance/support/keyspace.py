@@ -2,8 +2,10 @@
 
 from contextlib import contextmanager
 
-from harness import ReplyError, encode, wait_for
+from harness import LONG_REQUESTS, STOPWATCH, ReplyError, encode, wait_for
 
+# For a `measures` test in which the default request timeout is the stopwatch: no command may fail.
+PATIENT = {} if STOPWATCH else LONG_REQUESTS
 FUTURE_MS = 4_000_000_000_000
 LIBRARY = "#!lua name={0}\nredis.register_function('{0}', function() return '{0}' end)" + " " * 99
 HOUR_MS = 3_600_000
@@ -103,6 +105,13 @@ def block(node, command, database=0):
     connection.sendall(encode(command.split()))
     wait_for(f"{command} to block", lambda: node.info()["blocked_clients"] > before)
     return connection
+
+
+def next_change(watcher):
+    """The next message of a KWATCH, without the progress marks that an idle one gets."""
+    while (event := watcher.read())[2:3] == [b"progress"]:
+        pass
+    return event
 
 
 def replace_leader(cluster, gateway):
