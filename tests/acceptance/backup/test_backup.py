@@ -3,13 +3,22 @@
 import json
 import shutil
 import time
-from datetime import datetime
+from datetime import UTC, datetime
 
 import pytest
-from backups import metric, now
-from harness import MIB, SMALL_LOG, ReplyError, paused, wait_for
+from backups import counting, metric, now
+from harness import (
+    LONG_REQUESTS,
+    MIB,
+    SMALL_LOG,
+    STOPWATCH,
+    TIMEOUT_S,
+    ReplyError,
+    paused,
+    wait_for,
+)
 from keyspace import FUTURE_MS, LIBRARY, populate, replace_leader, run, select
-from transfer import assert_equal, cli, execute, writing
+from transfer import assert_equal, cli, execute, slowly, writing
 
 
 def revision(node):
@@ -71,7 +80,13 @@ def test_until_a_time_after_the_last_write(backup, node):
     backup.start(node)
     node.call("SET", "key", 1)
     moment = now()
-    time.sleep(4)
+
+    def has_passed():
+        (span,) = backup.describe()["restorable"]
+        return datetime.fromisoformat(span["to"]) > datetime.fromisoformat(moment)
+
+    # The only further entries are the backup's reports of its age, one in 30 s.
+    wait_for("a later entry", slowly(has_passed), 30 + TIMEOUT_S)
     backup.tool.stop()
     assert backup.restore("--until", moment).call("GET", "key") == b"1"
 
@@ -153,7 +168,7 @@ def test_continues_after_a_crash_that_tears_the_log(backup, node):
 
 @pytest.mark.slow
 def test_stalled_backup_holds_up_nothing_and_reports_its_gap(backup, new_cluster):
-    (node,) = new_cluster(1, SMALL_LOG).start().nodes
+    (node,) = new_cluster(1, SMALL_LOG | LONG_REQUESTS).start().nodes
     backup.start(node)
     node.call("SET", "key", "before")
     before = now()
@@ -179,7 +194,7 @@ def test_stalled_backup_holds_up_nothing_and_reports_its_gap(backup, new_cluster
 
 def test_missing_or_corrupt_log_file_is_reported(backup, node):
     backup.start(node, "--seal-every", "50ms")
-    with writing(node, lambda number: [["INCR", "counter"]]):
+    with counting(node):
         wait_for("three log files", lambda: len(backup.files("*.rkvlog")) >= 3)
     backup.stop(node)
     log = backup.files("*.rkvlog")[1]
@@ -204,13 +219,15 @@ def test_retention_keeps_the_period_and_files_never_change(backup, node):
         return sum(not file.exists() for file in seen if file.suffix == ".rkv") >= 3
 
     backup.start(node, "--keep", "2s", "--snapshot-every", "300ms", "--seal-every", "100ms")
-    with writing(node, lambda number: [["INCR", "counter"]]):
+    with counting(node):
         wait_for("old snapshots to be deleted", is_pruned)
     backup.stop(node)
+    stopped = datetime.now(UTC)
     assert any(not file.exists() for file in seen if file.suffix == ".rkvlog")
     (span,) = backup.describe()["restorable"]
     start, end = (datetime.fromisoformat(span[it]) for it in ("from", "to"))
-    assert 1.9 <= (end - start).total_seconds() < 5
+    assert (stopped - start).total_seconds() >= 1.9
+    assert not STOPWATCH or 1.9 <= (end - start).total_seconds() < 5
     assert backup.restore("--until", span["from"]).call("EXISTS", "counter") == 1
     copy = backup.owner.root / "copy"
     shutil.copytree(backup.path, copy, ignore=shutil.ignore_patterns("*.tmp"))
@@ -254,11 +271,12 @@ def test_age_is_a_metric(backup, node):
         return metric(node, "age_seconds")
 
     assert ages() == []
+    started = time.monotonic()
     backup.start(node)
-    (age,) = wait_for("the metric", ages)
-    assert 0 <= age < 10
+    (age,) = wait_for("the metric", slowly(ages))
+    assert 0 <= age < time.monotonic() - started + 1
     backup.tool.stop()
-    wait_for("the age to grow", lambda: ages()[0] > age + 1)
+    wait_for("the age to grow", slowly(lambda: ages()[0] > age + 1))
     node.call("RAFT", "BACKEDUP", 0)
     assert ages() == []
 

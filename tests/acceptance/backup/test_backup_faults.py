@@ -6,10 +6,10 @@ import subprocess
 import time
 
 import pytest
-from backups import metric, now
-from harness import KIB, MIB, SMALL_LOG, paused, wait_for
+from backups import counting, metric, now
+from harness import KIB, LONG_REQUESTS, MIB, SMALL_LOG, TIMEOUT_S, paused, wait_for
 from security import PASSWORD, password_file
-from transfer import assert_equal, writing
+from transfer import assert_equal, slowly
 
 NEW_PASSWORD = "another password"
 
@@ -22,6 +22,11 @@ def user(node):
         "ACL", "SETUSER", "backup", "on", f">{PASSWORD}", "%R~*", "+raft|nodes", *rights.split()
     )
     return lambda *rules: node.call("ACL", "SETUSER", "backup", *rules)
+
+
+def wait_for_metric(node, name):
+    (value,) = wait_for(f"the metric {name}", slowly(lambda: metric(node, name)))
+    return value
 
 
 def disconnect(node):
@@ -93,7 +98,7 @@ ACCIDENTS = {
 )
 def test_repairs_its_files(backup, node, accident, is_running):
     backup.start(node, "--seal-every", "100ms")
-    with writing(node, lambda number: [["INCR", "counter"]]):
+    with counting(node):
         wait_for("three log files", lambda: len(backup.files("*.rkvlog")) >= 3)
         if is_running:
             with paused([backup.tool]):
@@ -105,7 +110,7 @@ def test_repairs_its_files(backup, node, accident, is_running):
         backup.tool.expect("saved", count=1 + is_running)
     if is_running or accident.startswith("log"):
         assert "GAP" in backup.tool.output
-        (gap,) = wait_for("the gap's metric", lambda: metric(node, "gap_timestamp_seconds"))
+        gap = wait_for_metric(node, "gap_timestamp_seconds")
         assert abs(time.time() - gap) < 30
     backup.stop(node)
     assert_equal(node, backup.restore())
@@ -116,7 +121,11 @@ def test_repairs_its_files(backup, node, accident, is_running):
     "accident", [lambda path: path.unlink(), truncate], ids=["deleted", "truncated"]
 )
 def test_rewrites_an_open_log_file_that_was_changed(backup, node, accident):
+    # A report of the age is a log entry, which would give a truncated file its expected size.
+    node.call("ACL", "SETUSER", "default", "-raft|backedup")
     backup.start(node)
+    # If the audit notices the accident first, its snapshot would take the place of the rewrite.
+    node.call("ACL", "SETUSER", "default", "-raft|snapshot", "-raft|export")
     node.fill(10)
     backup.catch_up(node)
     with paused([backup.tool]):
@@ -132,8 +141,8 @@ def test_rewrites_an_open_log_file_that_was_changed(backup, node, accident):
 def test_retention_keeps_what_a_damaged_snapshot_would_replace(backup, node):
     flags = ["--snapshot-every", "300ms", "--seal-every", "100ms"]
     backup.start(node, *flags)
-    with writing(node, lambda number: [["INCR", "counter"]]):
-        backup.tool.expect("saved", count=3)
+    with counting(node):
+        backup.tool.wait_until("three snapshots", lambda: len(backup.files("*.rkv")) >= 3)
     backup.stop(node)
     *older, newest = backup.files("*.rkv")
     truncate(newest)
@@ -153,10 +162,11 @@ def test_full_disk_stops_the_age_and_costs_no_gap(backup, node, cleanup):
     cleanup.callback(subprocess.check_call, ["umount", "--lazy", backup.path])
     (backup.path / "other").write_bytes(bytes(3 * MIB))
     backup.start(node)
-    wait_for("the metric", lambda: metric(node, "age_seconds"))
+    wait_for_metric(node, "age_seconds")
     node.fill(200, b"v" * 10 * KIB)
     backup.tool.expect("No space left on device")
-    wait_for("a report that the backup is behind", lambda: metric(node, "age_seconds")[0] > 35, 45)
+    is_behind = slowly(lambda: metric(node, "age_seconds")[0] > 35)
+    wait_for("a report that the backup is behind", is_behind, 35 + TIMEOUT_S)
     (backup.path / "other").unlink()
     backup.tool.expect("recorded again")
     backup.stop(node)
@@ -174,8 +184,8 @@ def test_shorter_period_frees_a_full_disk(backup, node, cleanup, lacking):
     cleanup.callback(subprocess.check_call, ["umount", "--lazy", backup.path])
     node.fill(10, b"v" * 10 * KIB)
     backup.start(node, "--snapshot-every", "300ms")
-    with writing(node, lambda number: [["INCR", "counter"]]):
-        backup.tool.expect("saved", count=5)
+    with counting(node):
+        backup.tool.wait_until("five snapshots", lambda: len(backup.files("*.rkv")) >= 5)
     backup.stop(node)
     for file in backup.files("*"):
         os.utime(file, (0, file.stat().st_mtime - 7200))
@@ -192,9 +202,9 @@ def test_shorter_period_frees_a_full_disk(backup, node, cleanup, lacking):
 
 @pytest.mark.slow
 def test_gap_is_a_metric_that_outlives_the_process(backup, new_cluster):
-    (node,) = new_cluster(1, SMALL_LOG).start().nodes
+    (node,) = new_cluster(1, SMALL_LOG | LONG_REQUESTS).start().nodes
     backup.start(node)
-    wait_for("the age", lambda: metric(node, "age_seconds"))
+    wait_for_metric(node, "age_seconds")
     backup.stop(node)
     assert metric(node, "gap_timestamp_seconds") == []
     for _ in range(10):
@@ -203,7 +213,7 @@ def test_gap_is_a_metric_that_outlives_the_process(backup, new_cluster):
     node.stop()
     node.start()
     backup.start(node)
-    (gap,) = wait_for("the gap", lambda: metric(node, "gap_timestamp_seconds"))
+    gap = wait_for_metric(node, "gap_timestamp_seconds")
     assert abs(time.time() - gap) < 30
     backup.stop(node)
     node.call("RAFT", "BACKEDUP", 1)
@@ -253,9 +263,10 @@ def test_exits_when_the_cluster_was_rolled_back(backup, node, later_writes):
 
 @pytest.mark.slow
 def test_waits_for_the_member_that_still_has_the_next_entry(backup, new_cluster):
-    cluster = new_cluster(3)
+    cluster = new_cluster(3, LONG_REQUESTS)
     leader, keeper, other = cluster.nodes
-    leader.settings, other.settings = dict(SMALL_LOG), dict(SMALL_LOG)
+    leader.settings |= SMALL_LOG
+    other.settings |= SMALL_LOG
     cluster.start()
     leader.lead()
     backup.start(leader)

@@ -8,12 +8,12 @@ from contextlib import suppress
 from urllib.parse import urlsplit
 
 import pytest
-from backups import metric
+from backups import counting, metric
 from harness import HOST, wait_for
 from object_store import BUCKET, Proxy, error
 from security import issue, key_of
-from test_object_storage import FAST, fill_randomly, remote, store  # noqa: F401
-from transfer import assert_equal, cli, writing
+from test_object_storage import FAST, fill_randomly, node, remote, store  # noqa: F401
+from transfer import assert_equal, cli, slowly
 from verdicts import eventually, stable_notes, status
 
 # ruff: noqa: F811
@@ -33,12 +33,9 @@ def refuse(remote, matches, code="AccessDenied"):
     remote.proxy.filter = lambda it: error(403, code) if matches(it) else forward(it)
 
 
-def counting(node):
-    return writing(node, lambda number: [["INCR", "orders"]])
-
-
 def more_snapshots(remote, count):
-    remote.tool.expect("saved", count=remote.tool.output.count("saved") + count)
+    for _ in range(count):
+        remote.tool.expect("saved", count=remote.tool.output.count("saved") + 1)
 
 
 @pytest.mark.parametrize("permission", PERMISSIONS)
@@ -51,9 +48,9 @@ def test_log_and_snapshots_continue_without_a_permission(remote, node, permissio
         if permission == "DeleteObject":
             remote.tool.expect("cannot delete the files")
         elif permission != "ListBucket":
-            wait_for("retention", lambda: first not in remote.keys(".rkv"))
+            remote.wait_deleted(first)
         remote.proxy.filter = remote.proxy.forward
-        wait_for("retention", lambda: first not in remote.keys(".rkv"))
+        remote.wait_deleted(first)
     remote.stop(node)
     assert "GAP" not in remote.tool.output
     assert_equal(node, remote.restore())
@@ -69,9 +66,10 @@ def test_backup_restarts_and_repairs_a_gap_without_a_permission(remote, node, pe
     node.call("RAFT", "BACKEDUP", 0)
     refuse(remote, PERMISSIONS[permission])
     remote.launch(node, *FAST, "--keep", "1ms")
-    remote.tool.wait_until("the age", lambda: metric(node, "age_seconds"))
+    remote.tool.wait_until("the age", slowly(lambda: metric(node, "age_seconds")))
+    saved = remote.tool.output.count("saved")
     remote.store.client("delete", remote.prefix, "--include=*.rkv")
-    more_snapshots(remote, 1)
+    remote.tool.expect("saved", count=saved + 1)
     remote.proxy.filter = remote.proxy.forward
     remote.stop(node)
     assert_equal(node, remote.restore())
@@ -85,12 +83,12 @@ def test_key_that_may_only_write_keeps_working_and_gets_a_note(remote, node):
     refuse(remote, PERMISSIONS["GetObject"])
     remote.start(node, *FAST)
     remote.tool.expect("cannot read anything back")
-    wait_for("the note", lambda: notes() == ["backup_unread"])
+    wait_for("the note", slowly(lambda: notes() == ["backup_unread"]))
     uploaded = remote.keys()
     node.call("INCR", "orders")
-    remote.tool.wait_until("another upload", lambda: remote.keys() != uploaded)
+    remote.tool.wait_until("another upload", slowly(lambda: remote.keys() != uploaded))
     remote.proxy.filter = remote.proxy.forward
-    wait_for("the note to clear", lambda: notes() == [])
+    wait_for("the note to clear", slowly(lambda: notes() == []))
     remote.stop(node)
     assert remote.tool.output.count("cannot read anything back") == 1
     assert_equal(node, remote.restore())
@@ -117,7 +115,7 @@ def test_archived_objects_cost_only_their_own_period(remote, node):
     archived.append(snapshots[-1])
     node.call("INCR", "orders")
     remote.start(node, *FAST, "--keep", "1ms")
-    wait_for("retention", lambda: len(remote.keys(".rkv")) == 1)
+    wait_for("retention", slowly(lambda: len(remote.keys(".rkv")) == 1))
     remote.stop(node)
     assert_equal(node, remote.restore())
 
@@ -135,43 +133,45 @@ def test_snapshot_that_is_listed_but_not_found_is_replaced(remote, node):
 @pytest.mark.parametrize("end", ["stop", "kill"])
 def test_log_is_uploaded_at_once_when_the_cluster_disappears(remote, new_cluster, end):
     cluster = new_cluster(3).start()
-    remote.start(cluster.nodes[0])
+    remote.start(cluster.nodes[0], "--seal-every", "1h")
     cluster.nodes[0].fill(100)
-    cluster.nodes[0].call("SET", "last", "the last write")
-    logs = lambda: remote.owner.root.glob("raftkv-spool-*/*/log-*")
-    wait_for("the spool", lambda: any(b"the last write" in log.read_bytes() for log in logs()))
-    for node in cluster.nodes:
-        getattr(node, end)()
-    wait_for("the upload", lambda: remote.restore().call("DBSIZE") == 101, 15)
+    revision = cluster.nodes[0].call("SET", "last", "the last write", "REV")
+    remote.wait_spooled(b"the last write")
+    for member in cluster.nodes:
+        getattr(member, end)()
+    remote.wait_uploaded(revision)
+    assert remote.restore().call("DBSIZE") == 101
 
 
-@pytest.mark.parametrize("page_seconds", [0, 0.5])
-def test_requests_do_not_grow_with_the_number_of_files(remote, node, page_seconds):
+def test_requests_do_not_grow_with_the_number_of_files(remote, node):
     """With the defaults, a month has 43,200 uploads and as many deletions."""
+
+    def count(text):
+        return sum(text in f"{method} {path}" for method, path, *_ in remote.proxy.requests)
+
+    def check(page_seconds):
+        def delay_listings(request):
+            time.sleep(page_seconds if "list-type" in request.path else 0)
+            return remote.proxy.forward(request)
+
+        remote.proxy.filter = delay_listings
+        remote.proxy.requests.clear()
+        wait_for("a listing of two pages", lambda: count("continuation-token"))
+        started = time.monotonic()
+        remote.proxy.requests.clear()
+        with counting(node):
+            time.sleep(5)
+            wait_for("uploads and a listing", lambda: count("PUT ") > 10 and count("list-type"))
+        gets, pages = count("GET "), count("list-type")
+        # A page for every five periods of --seal-every is 8,640 in a month.
+        assert pages <= (time.monotonic() - started) / 0.5 + 2
+        # A listing of two pages can meet one file whose upload has not returned, and reads that.
+        assert gets - pages <= pages / 2 + 1
+
     remote.start(node, *FAST)
-    (directory := remote.owner.root / "week").mkdir()
-    lineage = remote.keys()[0].split("/")[0]
-    for number in range(1, 1101):
-        (directory / f"log-{2**40 + number:020}.tmp").write_text("x")
-    remote.store.client("copy", f"{remote.prefix}/{lineage}", "--transfers=16", source=directory)
-
-    def delay_listings(request):
-        time.sleep(page_seconds if "list-type" in request.path else 0)
-        return remote.proxy.forward(request)
-
-    remote.proxy.filter = delay_listings
-    time.sleep(1.5)
-    remote.proxy.requests.clear()
-    started = time.monotonic()
-    with counting(node):
-        time.sleep(5)
-    # A page for every five periods of --seal-every is 8,640 in a month.
-    allowed = (time.monotonic() - started) / 0.5 + 2
-    methods = [method for method, *_ in remote.proxy.requests]
-    pages = sum("list-type" in path for _, path, *_ in remote.proxy.requests)
-    assert methods.count("PUT") > 10 and 0 < pages <= allowed
-    # A listing of two pages can meet one file whose upload has not returned yet, and reads that.
-    assert methods.count("GET") - pages <= pages / 2 + 1
+    remote.add_files(f"log-{2**40 + number:020}.tmp" for number in range(1, 1101))
+    check(page_seconds=0)
+    check(page_seconds=0.5)
 
 
 def test_spool_without_files_can_serve_another_destination(remote, node):

@@ -8,17 +8,29 @@ import re
 import shutil
 import ssl
 import subprocess
+import threading
 import time
 from datetime import UTC, datetime, timedelta
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
-from backups import AS_OF, Backup, metric, now
-from harness import BIN, HOST, MIB, SMALL_LOG, Cluster, paused, wait_for
-from keyspace import dump, populate
+from backups import AS_OF, Backup, counting, metric, now
+from harness import (
+    BIN,
+    HOST,
+    KIB,
+    LONG_REQUESTS,
+    MIB,
+    SMALL_LOG,
+    TIMEOUT_S,
+    Cluster,
+    paused,
+    wait_for,
+)
+from keyspace import dump, populate, run
 from object_store import BUCKET, KEY, SECRET, Proxy, Server, Store, aws_variables, error
 from recordings import FIXTURES, assert_replies
-from transfer import Background, assert_equal, cli, execute, text_of, writing
+from transfer import Background, assert_equal, cli, execute, slowly, text_of
 
 NUMBERS = itertools.count()
 FAST = ["--seal-every", "100ms"]
@@ -30,6 +42,11 @@ FAST = ["--seal-every", "100ms"]
 def store(request, tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("store") / "store", 0) as owner:
         yield Store(owner, request.param)
+
+
+@pytest.fixture
+def node(new_node):
+    return new_node(LONG_REQUESTS)
 
 
 class RemoteBackup(Backup):
@@ -46,9 +63,31 @@ class RemoteBackup(Backup):
         self.tool.expect("saved s3://")
 
     def catch_up(self, node):
-        revision = node.call("SET", "mark", time.monotonic_ns(), "REV")
-        self.tool.wait_until(
-            "the last write", lambda: int(AS_OF.search(self.try_restore()[1])[2]) >= revision
+        self.wait_uploaded(node.call("SET", "mark", time.monotonic_ns(), "REV"))
+
+    def wait_uploaded(self, revision):
+        is_restored = slowly(lambda: int(AS_OF.search(self.try_restore()[1])[2]) >= revision)
+        self.tool.wait_until(f"the upload of revision {revision}", is_restored)
+
+    def wait_spooled(self, value):
+        def is_spooled():
+            logs = self.owner.root.glob("raftkv-spool-*/*/log-*")
+            return any(value in log.read_bytes() for log in sorted(logs, reverse=True))
+
+        self.tool.wait_until("the spool", is_spooled)
+
+    def wait_deleted(self, key):
+        wait_for(f"retention to delete {key}", slowly(lambda: key not in self.keys()))
+
+    def add_files(self, names):
+        """Put files of one byte among those of the backup."""
+        (directory := self.owner.root / "added").mkdir()
+        for name in names:
+            (directory / name).write_text("x")
+        lineage = self.keys()[0].split("/")[0]
+        flags = ["--transfers=16", "--no-check-dest", "--s3-no-head", "--s3-no-check-bucket"]
+        self.store.client(
+            "copy", f"{self.prefix}/{lineage}", *flags, source=directory, timeout_s=4 * TIMEOUT_S
         )
 
     def keys(self, suffix=""):
@@ -213,26 +252,45 @@ def test_failed_upload_leaves_no_object_and_no_parts(remote, node):
 
 @pytest.mark.slow
 def test_bucket_that_is_down_for_a_minute_costs_no_gap(remote, new_cluster):
+    def write():
+        """The node keeps only a few of these writes, so each one waits until it is recorded."""
+        mark = b"mark %d" % time.monotonic_ns()
+        run(node, ["INCR", "counter"], ["SET", "padding", bytes(16 * KIB) + mark])
+        remote.wait_spooled(mark)
+
+    def write_for(seconds):
+        """Continues until the node has discarded the first of these writes."""
+        end = time.monotonic() + seconds
+        write()
+        index = node.info()["raft_commit_index"]
+        while time.monotonic() < end:
+            time.sleep(0.25)
+            write()
+        wait_for("compaction", lambda: write() or node.info()["raft_first_log_index"] > index)
+
     (node,) = new_cluster(1, SMALL_LOG).start().nodes
     remote.start(node, *FAST)
     remote.catch_up(node)
-    wait_for("the age", lambda: metric(node, "age_seconds"))
-    remote.proxy.filter, down = lambda it: None, time.monotonic()
-    batch = [["INCR", "counter"], ["SET", "padding", "v" * 2000]]
-    with writing(node, lambda number: batch):
-        time.sleep(10)
-    # The spool outlives the process. The node keeps a tenth of a second of log, so the writes pause.
-    time.sleep(0.5)
+    wait_for("the age", slowly(lambda: metric(node, "age_seconds")))
+    remote.proxy.filter = lambda it: None
+    write()
+    down = time.monotonic()
+    write_for(10)
+    # The spool outlives the process, and the next one records before the bucket has answered.
     remote.tool.kill()
+    is_reading = threading.Event()
+    remote.proxy.filter = lambda it: is_reading.wait() and None
     remote.launch(node, *FAST)
-    remote.tool.expect("reading from", timeout_s=4)
-    with writing(node, lambda number: batch):
-        time.sleep(50)
-        assert "cannot upload the log" in remote.tool.output
-        assert metric(node, "age_seconds")[0] >= time.monotonic() - down - 2
-        remote.proxy.filter = remote.proxy.forward
+    remote.tool.expect("reading from")
+    is_reading.set()
+    write_for(50)
+    assert "cannot upload the log" in remote.tool.output
+    outage_s = time.monotonic() - down
+    assert metric(node, "age_seconds")[0] >= outage_s - 2
+    remote.proxy.filter = remote.proxy.forward
     remote.tool.expect("uploaded again")
-    wait_for("a current age", lambda: metric(node, "age_seconds")[0] < 45, 60)
+    # The age is reported every 30 s, and the first report may precede the last upload.
+    wait_for("a current age", slowly(lambda: metric(node, "age_seconds")[0] < 45), 60 + TIMEOUT_S)
     remote.stop(node)
     assert len(remote.describe()["restorable"]) == 1 and metric(node, "gap_timestamp_seconds") == []
     assert_equal(node, remote.restore())
@@ -241,11 +299,11 @@ def test_bucket_that_is_down_for_a_minute_costs_no_gap(remote, new_cluster):
 @pytest.mark.slow
 def test_stop_uploads_the_open_log_or_fails(remote, node):
     def write_and_stop(value, code):
-        node.call("SET", "key", value)
-        logs = lambda: remote.owner.root.glob("raftkv-spool-*/*/log-*")
-        wait_for("the spool", lambda: any(value in log.read_bytes() for log in logs()))
+        revision = node.call("SET", "key", value, "REV")
+        remote.wait_spooled(value)
         remote.tool.process.terminate()
         remote.tool.wait(code)
+        return revision
 
     remote.start(node)
     write_and_stop(b"first value", 0)
@@ -253,24 +311,25 @@ def test_stop_uploads_the_open_log_or_fails(remote, node):
     remote.launch(node)
     remote.tool.expect("reading from")
     remote.proxy.filter = lambda it: error(503, "SlowDown")
-    write_and_stop(b"second value", 1)
+    revision = write_and_stop(b"second value", 1)
     assert "next start uploads it" in remote.tool.output
     remote.proxy.filter = remote.proxy.forward
     node.kill()
     remote.launch(node)
-    wait_for("the upload", lambda: remote.restore().call("GET", "key") == b"second value")
+    remote.wait_uploaded(revision)
+    assert remote.restore().call("GET", "key") == b"second value"
 
 
 @pytest.mark.slow
 def test_two_writers_with_retention_keep_the_prefix_restorable(remote, node):
     flags = [*FAST, "--snapshot-every", "1s", "--keep", "3s"]
     remote.start(node, *flags)
-    (first,) = remote.keys(".rkv")
+    first = remote.keys(".rkv")[0]
     flags[1] = "170ms"
     other = Background(remote.owner, node, "backup", remote.path, *flags, "--spool", "other")
-    with writing(node, lambda number: [["INCR", "counter"]]):
+    with counting(node):
         for _ in range(2):
-            wait_for("retention", lambda first=first: first not in remote.keys(".rkv"))
+            remote.wait_deleted(first)
             first = remote.keys(".rkv")[-1]
             remote.try_restore()
     other.stop()
@@ -286,7 +345,7 @@ def test_object_that_a_lifecycle_rule_deletes_is_a_gap(remote, node):
     remote.catch_up(node)
     remote.store.client("deletefile", f"{remote.prefix}/{remote.keys('.rkv')[0]}")
     remote.tool.expect("saved", count=2)
-    wait_for("the gap's metric", lambda: metric(node, "gap_timestamp_seconds"))
+    wait_for("the gap's metric", slowly(lambda: metric(node, "gap_timestamp_seconds")))
     remote.stop(node)
     assert_equal(node, remote.restore())
 
@@ -295,11 +354,7 @@ def test_object_that_a_lifecycle_rule_deletes_is_a_gap(remote, node):
 def test_listing_continues_after_a_thousand_objects(remote, node):
     remote.start(node, *FAST)
     remote.stop(node)
-    (directory := remote.owner.root / "many").mkdir()
-    for number in range(1100):
-        (directory / f"a{number}").write_text("x")
-    lineage = remote.keys()[0].split("/")[0]
-    remote.store.client("copy", f"{remote.prefix}/{lineage}", "--transfers=16", source=directory)
+    remote.add_files(f"a{number}" for number in range(1100))
     assert_equal(node, remote.restore())
     assert any("continuation-token" in path for _, path, _, _ in remote.proxy.requests)
 
@@ -378,20 +433,23 @@ def test_https_needs_a_trusted_certificate(remote, node, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.measures
-@pytest.mark.heavy
 def test_memory_of_a_transfer_does_not_grow_with_the_snapshot(remote, node):
     fill_randomly(node, 200)
+    # The store answers only after the first sample, so the process cannot exit before that.
+    is_sampled = threading.Event()
+    remote.proxy.filter = lambda it: is_sampled.wait() and remote.proxy.forward(it)
     for command in (
         [BIN / "rkv-cli", "-c", node.address, "snapshot", "save", remote.path],
         [BIN / "raftkvd", "snapshot", "inspect", remote.path],
     ):
+        is_sampled.clear()
         process, peak_kib = subprocess.Popen(command), 0
         with open(f"/proc/{process.pid}/status") as status:
             while process.poll() is None:
                 status.seek(0)
                 peaks = re.findall(r"VmHWM:\s*(\d+)", status.read())
                 peak_kib = int(peaks[0]) if peaks else peak_kib
+                is_sampled.set()
                 time.sleep(0.02)
         assert process.returncode == 0 and 0 < peak_kib < 64 * 1024
 
@@ -412,7 +470,7 @@ def test_writers_that_start_together_report_no_gap(remote, node):
     def audits():
         return sum("list-type" in path for _, path, _, _ in remote.proxy.requests)
 
-    with writing(node, lambda number: [["INCR", "counter"]]):
+    with counting(node):
         remote.start(node, *FAST)
         forward = remote.proxy.forward
         remote.proxy.filter = lambda it: (
@@ -428,5 +486,5 @@ def test_writers_that_start_together_report_no_gap(remote, node):
         wait_for("an audit", lambda: audits() > seen)
         time.sleep(1)
         remote.proxy.filter = forward
-    remote.tool.stop()
+    remote.stop(node)
     assert "GAP" not in remote.tool.output + remote.inspect()

@@ -8,7 +8,15 @@ from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 from backups import AS_OF, Backup, now
-from harness import BIN, MIB, Cluster, ReplyError, wait_for
+from harness import (
+    BIN,
+    DEFAULT_ELECTIONS,
+    LONG_REQUESTS,
+    MIB,
+    Cluster,
+    ReplyError,
+    wait_for,
+)
 from transfer import assert_equal, cli, execute, text_of, writing
 
 
@@ -18,7 +26,7 @@ def recorded(tmp_path_factory, bootstrapped_data):
 
     Returns its lineage's directory, and a time and the revision after each of the six writes.
     """
-    with Cluster(tmp_path_factory.mktemp("recorded") / "cluster", 1) as cluster:
+    with Cluster(tmp_path_factory.mktemp("recorded") / "cluster", 1, DEFAULT_ELECTIONS) as cluster:
         (node,) = cluster.nodes
         shutil.copytree(bootstrapped_data, node.data)
         node.start()
@@ -190,12 +198,16 @@ def test_newer_lineage_without_a_snapshot_is_not_passed_over(copy):
     assert "no intact snapshot" in copy.inspect()
 
 
-def test_inspect_and_restore_work_beside_a_running_backup(backup, node):
+def test_inspect_and_restore_work_beside_a_running_backup(backup, new_node):
+    # A reader starts again when retention deletes its files, but only so often. Each round has a
+    # bounded number of writes, and so of deletions, however slow the reader is.
+    node, last_write = new_node(LONG_REQUESTS), 0
     backup.start(node, "--seal-every", "1ms", "--snapshot-every", "100ms", "--keep", "300ms")
     node.fill(2000)
-    with writing(node, lambda number: [["INCR", "counter"]]):
+    with writing(node, lambda number: [["INCR", "counter"]] * (number <= last_write)) as load:
         revisions = []
         for _ in range(15):
+            last_write = load.acknowledged + 100
             lineage = backup.describe()
             assert len(lineage["restorable"]) == 1 and not lineage["ends_in_gap"], lineage
             revisions.append(restored_revision(backup))
@@ -215,7 +227,8 @@ def test_restore_only_on_node_2_starts_no_empty_cluster(new_cluster, node, tmp_p
     wait_for(
         "the cause", lambda: "prepared for a restore" in str(second.pipeline(["RAFT", "HEALTH"]))
     )
-    time.sleep(1.5)
+    # This is enough for a wrong bootstrap and its election.
+    time.sleep(4)
     for member in cluster.nodes:
         assert isinstance(member.pipeline(["RAFT", "HEALTH"])[0], ReplyError)
         assert member.info()["raft_commit_index"] == 0
@@ -278,7 +291,8 @@ def test_backup_from_a_migration_names_the_way_out(backup, node, kind):
     assert restored.call("INCR", "key") == 2
 
 
-def test_interrupted_save_can_be_repeated(node, tmp_path):
+def test_interrupted_save_can_be_repeated(new_node, tmp_path):
+    node = new_node(LONG_REQUESTS)
     node.fill(8, b"v" * MIB)
     path, leftover = tmp_path / "backup.rkv", tmp_path / "backup.rkv.tmp"
     node.back_up(path)

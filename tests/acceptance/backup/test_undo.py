@@ -5,7 +5,7 @@ import time
 
 import pytest
 from backups import now
-from harness import KIB, MIB, wait_for
+from harness import KIB, LONG_REQUESTS, MIB, wait_for
 from keyspace import (
     FUTURE_MS,
     HOUR_MS,
@@ -20,7 +20,12 @@ from keyspace import (
     run,
     select,
 )
-from transfer import Background, assert_equal, cli, writing
+from transfer import SAFE_TTL_MS, Background, Relay, assert_equal, cli, slowly, writing
+
+
+@pytest.fixture
+def node(new_node):
+    return new_node(LONG_REQUESTS)
 
 
 @pytest.fixture
@@ -175,14 +180,14 @@ def test_expired_and_leased_keys_are_counted_and_not_revived(node, saved):
     run(
         node,
         ["SET", "lock", "held", "LEASE", lease],
-        ["SET", "short", 1, "PX", 1000],
+        ["SET", "short", 1, "PX", SAFE_TTL_MS],
         ["HSET", "short fields", "a", 1],
-        ["HPEXPIRE", "short fields", 1000, "FIELDS", 1, "a"],
+        ["HPEXPIRE", "short fields", SAFE_TTL_MS, "FIELDS", 1, "a"],
         ["HSET", "mixed", "a", 1, "b", 2],
-        ["HPEXPIRE", "mixed", 1000, "FIELDS", 1, "a"],
+        ["HPEXPIRE", "mixed", SAFE_TTL_MS, "FIELDS", 1, "a"],
     )
     path = saved()
-    wait_for("the keys to expire", lambda: node.call("HLEN", "mixed") == 1)
+    wait_for("the keys to expire", slowly(lambda: node.call("HLEN", "mixed") == 1))
     assert "unchanged: 1, kept: 0, expired since: 2, on leases: 1" in cli(
         node, "import", path, "--prune"
     )
@@ -282,6 +287,7 @@ def test_large_collection_appears_atomically(backup, node, saved, kind):
     tool, seen = Background(backup.owner, node, "import", path), set()
     while tool.process.poll() is None:
         seen.add(connection.call(length, "large"))
+        time.sleep(0.001)
     tool.wait()
     assert seen <= {0, 200} and connection.call("KEYS", "*") == [b"large"]
     assert (read(connection, "large"), connection.call("PEXPIRETIME", "large")) == (value, deadline)
@@ -296,25 +302,29 @@ def test_large_collection_appears_atomically(backup, node, saved, kind):
 @pytest.mark.parametrize("event", ["flush", "write", "kill"])
 def test_event_while_a_large_collection_is_built(backup, node, saved, event):
     connection = select(node, 2)
-    for _ in range(6):
-        fill_large(node, "list")
+    fill_large(node, "list")
     path = saved()
     node.call("FLUSHALL")
-    tool = Background(backup.owner, node, "import", path)
-    while not (keys := connection.call("KEYS", "*")) or connection.call("PTTL", keys[0]) < 0:
-        assert tool.process.poll() is None, tool.output
+    # The relay holds back the second half of the list until the event has happened.
+    has_happened = threading.Event()
+    backup.owner.callback(has_happened.set)
+    relay = Relay(backup.owner, node, lambda total: total < 5 * MIB or has_happened.wait())
+    tool = Background(backup.owner, relay, "import", path)
+    keys = tool.wait_until("the temporary key", lambda: connection.call("KEYS", "*"))
+    tool.wait_until("its TTL", lambda: connection.call("PTTL", keys[0]) > 0)
     if event == "kill":
         tool.kill()
         assert 0 < connection.call("TTL", keys[0]) <= 600 and keys != [b"large"]
         return
     connection.call(*{"flush": ["FLUSHALL"], "write": ["RPUSH", "large", "new"]}[event])
+    has_happened.set()
     tool.wait(code=1)
     assert dump(node) == ({} if event == "flush" else {(2, b"large"): ([b"new"], False)})
 
 
 @pytest.mark.slow
 def test_writes_that_race_with_the_import_are_never_lost(backup, new_cluster, tmp_path):
-    cluster = new_cluster(3).start()
+    cluster = new_cluster(3, LONG_REQUESTS).start()
     _, gateway, _ = cluster.leader_first()
     gateway.fill(60_000, b"old")
     for kind in TYPES:

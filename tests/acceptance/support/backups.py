@@ -6,8 +6,8 @@ import time
 from datetime import UTC, datetime
 
 import requests
-from harness import TIMEOUT_S
-from transfer import Background, execute, text_of
+from harness import DEFAULT_ELECTIONS, TIMEOUT_S
+from transfer import LIGHT_LOAD_S, Background, execute, text_of, writing
 
 AS_OF = re.compile(r"the data is as of (\S+), revision (\d+)")
 
@@ -24,6 +24,11 @@ def now():
     moment = datetime.now(UTC)
     time.sleep(0.1)
     return moment.strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+
+
+def counting(node):
+    """A light load, which gives each log file and snapshot something new."""
+    return writing(node, lambda number: [["INCR", "counter"]], LIGHT_LOAD_S)
 
 
 class Backup:
@@ -63,7 +68,8 @@ class Backup:
         return lineage
 
     def try_restore(self, *flags, source=None, settings=None, **options):
-        (node,) = self.new_cluster(1, settings).nodes
+        # A long election timeout would only delay the start of a single node.
+        (node,) = self.new_cluster(1, DEFAULT_ELECTIONS | (settings or {})).nodes
         arguments = ["restore", source or self.path, "-c", node.write_config(), *flags]
         return node, text_of(execute("raftkvd", "snapshot", *arguments, **options))
 

@@ -72,12 +72,12 @@ class Store:
         )
         self.client("mkdir", "")
 
-    def client(self, verb, key, *arguments, source=None):
+    def client(self, verb, key, *arguments, source=None, timeout_s=TIMEOUT_S):
         """Run rclone on a key in the bucket, as an independent client. Returns its output."""
         options = f"provider=Other,endpoint='http://{HOST}:{self.port}',access_key_id={KEY}"
         remote = f":s3,{options},secret_access_key={SECRET}:{BUCKET}/{key}"
         command = [program("rclone"), verb, "--config=/dev/null", *filter(None, [source]), remote]
-        return subprocess.check_output([*command, *arguments], timeout=TIMEOUT_S, env={})
+        return subprocess.check_output([*command, *arguments], timeout=timeout_s, env={})
 
     def keys(self, prefix):
         return sorted(self.client("lsf", prefix, "-R", "--files-only").decode().splitlines())
