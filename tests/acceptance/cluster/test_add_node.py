@@ -7,7 +7,17 @@ import time
 import tomllib
 
 import pytest
-from harness import BIN, HOST, Node, ReplyError, wait_for, wait_for_log
+from harness import (
+    BIN,
+    DEFAULT_ELECTIONS,
+    HOST,
+    LATE_ELECTIONS,
+    TIMEOUT_S,
+    Node,
+    ReplyError,
+    wait_for,
+    wait_for_log,
+)
 from security import run, trusting
 from verdicts import eventually, status
 
@@ -50,7 +60,10 @@ def code_of(node, *command):
     return reply.code if isinstance(reply, ReplyError) else "OK"
 
 
-def test_printed_commands_add_a_node_to_a_secure_cluster(new_cluster, cleanup):
+def test_printed_commands_add_a_node_to_a_secure_cluster(new_cluster, cleanup, monkeypatch):
+    # The harness does not write these nodes' files.
+    timeouts = LATE_ELECTIONS["raft.election_timeout_ms"]
+    monkeypatch.setenv("RAFTKV_RAFT_ELECTION_TIMEOUT_MS", ",".join(map(str, timeouts)))
     cluster = new_cluster(0)
     first, second = Node(cluster, 1), Node(cluster, 2)
     root, raftkvd = cluster.root, BIN / "raftkvd"
@@ -92,6 +105,7 @@ def test_replacement_joins_and_never_bootstraps(new_cluster, cleanup, takes_the_
         node.kill()
     shutil.rmtree(new.data)
     start(new, *printed(output, "raftkvd"), cleanup)
+    wait_for("the start", new.info)
     time.sleep(2 * BOOTSTRAP_S)
     assert (new.info()["raft_term"], code_of(new, "RAFT", "HEALTH")) == (0, "CLUSTERDOWN")
 
@@ -199,7 +213,7 @@ def test_invalid_join_is_refused_with_its_line(tmp_path, join):
 
 def add_lone_node(member, new_cluster, prepare=lambda node: None):
     """Add a node that has bootstrapped a cluster of the same name, and return it."""
-    lone = Node(new_cluster(0), 4)
+    lone = Node(new_cluster(0, DEFAULT_ELECTIONS), 4)
     lone.start()
     lone.wait_healthy()
     prepare(lone)
@@ -210,7 +224,8 @@ def add_lone_node(member, new_cluster, prepare=lambda node: None):
     return lone
 
 
-def test_unused_node_that_bootstrapped_alone_stops_serving(node, new_cluster, cleanup):
+def test_unused_node_that_bootstrapped_alone_stops_serving(new_node, new_cluster, cleanup):
+    node = new_node(LATE_ELECTIONS)
     lone = add_lone_node(node, new_cluster)
     wait_for("the refusal", lambda: code_of(lone, "RAFT", "HEALTH") == "CLUSTERDOWN")
     assert [code_of(lone, *line.split()) for line in ("SET k v", "GET k")] == ["CLUSTERDOWN"] * 2
@@ -234,8 +249,9 @@ def test_unused_node_that_bootstrapped_alone_stops_serving(node, new_cluster, cl
     assert "belongs to another cluster" in cli.stderr.readline()
     lone.kill()
     shutil.rmtree(lone.data)
+    lone.settings |= LATE_ELECTIONS
     lone.start("--join", node.peer_address)
-    assert cli.wait(10) == 0
+    assert cli.wait(TIMEOUT_S) == 0
     eventually(lambda: status([node]), "healthy")
     assert lone.call("GET", "k") == b"v"
 

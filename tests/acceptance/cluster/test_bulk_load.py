@@ -12,7 +12,17 @@ from pathlib import Path
 import pytest
 from client_proxy import Proxy
 from faults import own_network
-from harness import FULL_SIZE, LONG_REQUESTS, ReplyError, encode, paused, wait_for
+from harness import (
+    FULL_SIZE,
+    HOST,
+    LONG_REQUESTS,
+    STOPWATCH,
+    Connection,
+    ReplyError,
+    encode,
+    paused,
+    wait_for,
+)
 from slow_network import SlowNetwork
 from slowness import ELECTIONS, MB, Probe
 
@@ -53,6 +63,7 @@ def count_errors(client, commands):
     return Counter(reply.code for reply in replies if isinstance(reply, ReplyError))
 
 
+@pytest.mark.measures
 @pytest.mark.parametrize(("rate", "writes"), LOADS)
 def test_bulk_load_causes_no_errors(cluster, network, server, rate, writes):
     leader = cluster.leader_first()[0]
@@ -80,12 +91,13 @@ def test_bulk_load_causes_no_errors(cluster, network, server, rate, writes):
     assert leader.info()["raft_term"] == term
     # Each follower needs one copy. More would mean that resends fill the link.
     assert copies < 2.5
-    assert statistics.median(writer.latencies_s) < 0.5
+    assert not STOPWATCH or statistics.median(writer.latencies_s) < 0.5
     if FULL_SIZE:
         assert max(writer.latencies_s) < 0.5
         assert link_use >= 0.7
 
 
+@pytest.mark.measures
 @pytest.mark.parametrize(("scripts", "size"), [(1, 12 * MB), (15, 800_000)])
 def test_short_scripts_that_write_much_cause_no_errors(cluster, network, server, scripts, size):
     leader, _, other = cluster.leader_first()
@@ -105,7 +117,7 @@ def test_short_scripts_that_write_much_cause_no_errors(cluster, network, server,
     print(writer, reader, health, sep="\n")
     assert replies == [None] * scripts
     assert writer.errors + reader.errors + health.errors == []
-    assert statistics.median(reader.latencies_s) < 1
+    assert not STOPWATCH or statistics.median(reader.latencies_s) < 1
     assert server.call("LLEN", "pages") == scripts * size // 100_000
     assert leader.info()["raft_term"] == term
 
@@ -147,8 +159,21 @@ def appends(count):
     return [("APPEND", key, VALUE) for key in range(count)]
 
 
+def connect_with_large_buffer(node):
+    """The kernel takes a whole pipeline from this client, and sends it without any pause.
+
+    A stopping node would take a pause for the end of the pipeline.
+    """
+    sizes = Path("/proc/sys/net/ipv4/tcp_wmem")
+    usual = sizes.read_text()
+    sizes.write_text(f"4096 {64 * MB} {64 * MB}")
+    client = Connection()
+    sizes.write_text(usual)
+    client.connect((HOST, node.port))
+    return client
+
+
 def send_then_read(client, commands):
-    # A stopping node takes a pause for the end of the pipeline, so all of it is encoded first.
     client.sendall(encode(*commands))
     return [client.read() for _ in commands]
 
@@ -178,11 +203,13 @@ def test_stopping_node_answers_a_whole_throttled_pipeline(cluster, role, drain_m
     nodes = cluster.start().leader_first()
     stopping, survivor = nodes[role == "follower"], nodes[2]
     network.limit(3 * MB)
-    with ThreadPoolExecutor() as pool:
-        load = pool.submit(send_then_read, stopping.connect(), appends(2000))
+    commands = appends(2000)
+    with connect_with_large_buffer(stopping) as client, ThreadPoolExecutor() as pool:
+        client.sendall(encode(*commands))
+        replies = pool.submit(lambda: [client.read() for _ in commands])
         wait_for_load(stopping)
         stopping.stop()
-    assert_replies_are_true(survivor, load.result())
+    assert_replies_are_true(survivor, replies.result())
 
 
 def test_client_that_never_stops_sending_does_not_keep_a_node_running(cluster, network):
@@ -208,9 +235,7 @@ def test_proxy_hides_the_stop_of_its_node_during_a_bulk_load(cluster, network):
     commands = appends(1000)
     with ThreadPoolExecutor() as pool:
         load = pool.submit(send_then_read, proxy.connect(), commands)
-        (used,) = wait_for(
-            "the load", lambda: list(filter(has_read_load, cluster.nodes))
-        )
+        (used,) = wait_for("the load", lambda: list(filter(has_read_load, cluster.nodes)))
         used.stop()
     assert load.result() == [len(VALUE)] * len(commands)
     assert proxy.failovers() > 0

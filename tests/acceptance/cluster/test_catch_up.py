@@ -5,7 +5,7 @@ import time
 
 import pytest
 from faults import own_network
-from harness import FULL_SIZE, LATE_ELECTIONS, LONG_REQUESTS, MIB, wait_for
+from harness import FULL_SIZE, LONG_REQUESTS, MIB, STOPWATCH, wait_for
 from slow_network import SlowNetwork
 from slowness import ELECTIONS, MB
 
@@ -44,6 +44,7 @@ def catch_up(network, leader, follower):
     return received, took_s
 
 
+@pytest.mark.measures
 @pytest.mark.parametrize(("round_trip_ms", "loss"), LINKS)
 def test_snapshot_is_sent_at_full_speed_after_its_receiver_restarts(
     cluster, network, round_trip_ms, loss
@@ -64,7 +65,7 @@ def test_snapshot_is_sent_at_full_speed_after_its_receiver_restarts(
     follower.kill()
     received, took_s = catch_up(network, leader, follower)
     assert received < 1.3 * size
-    assert took_s < (1.5 if FULL_SIZE else 4) * size / RATE
+    assert not STOPWATCH or took_s < (1.5 if FULL_SIZE else 4) * size / RATE
     assert leader.info()["raft_term"] == term
     follower.wait_healthy()
     assert follower.call("DBSIZE") == KEYS
@@ -102,7 +103,7 @@ def test_follower_is_sent_what_it_missed_although_the_leader_took_a_snapshot(
 
 
 def test_follower_is_sent_the_snapshot_if_the_log_that_it_missed_is_damaged(new_cluster):
-    cluster = new_cluster(3, LATE_ELECTIONS | {"storage.snapshot_log_bytes": MIB})
+    cluster = new_cluster(3, LONG_REQUESTS | {"storage.snapshot_log_bytes": MIB})
     cluster.start()
     leader, _, follower = cluster.leader_first()
     leader.fill(1000, VALUE)

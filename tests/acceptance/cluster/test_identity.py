@@ -14,6 +14,8 @@ SETTINGS = SMALL_LOG | {"cluster.readmit": "auto"}
 def start_with_data(cluster, owner):
     """Bootstrap the cluster, and upgrade it if it runs the previous release."""
     cluster.start().nodes[0].call("SET", "owner", owner)
+    # The tests later expect the key in each node's local state.
+    cluster.wait_ready()
     for node in cluster.nodes:
         if node.bin != BIN:
             node.stop()
@@ -32,6 +34,8 @@ def raise_term_and_compact(cluster):
 def change_membership(cluster):
     """Give the cluster the later membership entry, so that the other's nodes look outdated."""
     learner = Node(cluster, 9)
+    # A new leader refuses a change until its peers have replied to it.
+    cluster.wait_ready()
     leader = cluster.leader_first()[0]
     leader.call("RAFT", "ADD", learner.id, learner.peer_address, learner.address, "LEARNER")
     leader.call("RAFT", "REMOVE", learner.id)
@@ -78,6 +82,7 @@ def test_node_of_another_cluster_takes_a_dead_nodes_address(
 
     # Cluster A reaches the node before the rest of cluster B is back.
     foreign.start()
+    wait_for("its start", foreign.info)
     check_owner(a, b"a")
     assert is_unhealthy(foreign), "the node joined the wrong cluster"
     for node in b.nodes[:2]:
@@ -99,6 +104,7 @@ def test_data_directory_of_another_cluster_is_refused(new_cluster):
     misplaced.kill()
     misplaced.data = b.nodes[2].data
     misplaced.start()
+    wait_for("its start or exit", lambda: misplaced.process.poll() is not None or misplaced.info())
     check_owner(a, b"a")
     assert misplaced.process.poll() is not None or is_unhealthy(misplaced)
     misplaced.kill()
@@ -121,7 +127,7 @@ def test_restore_on_every_node_forms_one_cluster(new_cluster, backup):
     assert [node.call("SETNX", "lock", node.id) for node in cluster.nodes] == [1, 0, 0]
     assert len({node.call("GETREV", "lock")[1] for node in cluster.nodes}) == 1
     leader, *followers = cluster.leader_first()
-    wait_for("three voters", lambda: leader.voters() == {1, 2, 3})
+    wait_for("three voters", lambda: all(node.voters() == {1, 2, 3} for node in cluster.nodes))
     leader.kill()
     for node in followers:
         node.wait_healthy()
@@ -145,7 +151,7 @@ def test_node_restored_from_a_different_backup_is_unhealthy(new_cluster, node, b
 
 @pytest.mark.parametrize("origin", ["restored", "bootstrapped"])
 def test_node_whose_peers_belong_to_other_clusters_is_unhealthy(new_cluster, backup, origin):
-    nodes = new_cluster(3).nodes
+    nodes, cause = new_cluster(3).nodes, "configured peers belong to another cluster"
     for node in nodes:
         node.members = [node]
         if origin == "restored":
@@ -158,12 +164,10 @@ def test_node_whose_peers_belong_to_other_clusters_is_unhealthy(new_cluster, bac
         node.members = nodes
         node.start()
     for node in nodes:
-        # Until it leads, a node is unhealthy for another reason.
         wait_for(f"{node} to lead", lambda node=node: node.info()["raft_role"] == "leader")
         wait_for(f"{node} to log an error", lambda node=node: "ERROR" in node.log.read_text())
-        with pytest.raises(ReplyError, match="configured peers belong to another cluster"):
-            node.call("RAFT", "HEALTH")
-        with pytest.raises(ReplyError, match="configured peers belong to another cluster"):
+        wait_for(cause, lambda node=node: cause in str(node.pipeline(["RAFT", "HEALTH"])))
+        with pytest.raises(ReplyError, match=cause):
             node.call("SET", "lock", node.id, "NX")
 
 

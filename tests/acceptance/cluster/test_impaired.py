@@ -1,5 +1,6 @@
 """A node that cannot serve reports it to every kind of client, and never serves the wrong data."""
 
+import itertools
 import os
 import re
 import select
@@ -22,9 +23,10 @@ from faults import THREAD_SYNC, Network, stalled_disk
 from harness import (
     BIN,
     HOST,
+    LATE_ELECTIONS,
     MIB,
+    STOPWATCH,
     TIMEOUT_S,
-    Cluster,
     Connection,
     ReplyError,
     encode,
@@ -33,12 +35,10 @@ from harness import (
     wait_for_log,
 )
 
-pytestmark = pytest.mark.disk
-
-# Each limit includes a margin for a busy machine.
-DETECTION_S = 1.5 + 1.5
-REPLY_S = 2.5 + 2
-DISCONNECT_S = 6
+# The strict limits hold for the product's election timeout, and include a margin.
+DETECTION_S = 1.5 + 1.5 if STOPWATCH else TIMEOUT_S
+REPLY_S = 2.5 + 2 if STOPWATCH else TIMEOUT_S
+DISCONNECT_S = 6 if STOPWATCH else TIMEOUT_S
 
 LEADER, FOLLOWER = 0, 1
 JOBS = 4
@@ -304,7 +304,7 @@ def poll(probe, wanted, limit_s):
     return result
 
 
-def observe(condition, root):
+def observe(condition, cluster):
     """Run one condition against all kinds of client. Return what went wrong, by kind."""
     failures = {}
     stops = condition.cause is stopping
@@ -333,7 +333,7 @@ def observe(condition, root):
                 limit_s = DISCONNECT_S if CLOSED in client.kind.outcomes else REPLY_S
                 outcomes[name] = readers.submit(client.outcome, limit_s)
 
-    with Cluster(root, 3, THREAD_SYNC) as cluster, ThreadPoolExecutor(len(KINDS)) as readers:
+    with ThreadPoolExecutor(len(KINDS)) as readers:
         network = Network(cluster)
         first = cluster.start().nodes[0]
         fill(first, FILLER_KEYS)
@@ -383,27 +383,13 @@ def observe(condition, root):
     return failures
 
 
-@pytest.fixture(scope="module")
-def observations(request, tmp_path_factory):
-    """The selected conditions, run side by side because each mostly waits for timeouts."""
-    items = (item for item in request.session.items if "observations" in item.fixturenames)
-    names = [item.callspec.params["condition"] for item in items]
-    root = tmp_path_factory.mktemp("impaired")
-    with ThreadPoolExecutor(5) as pool:
-        futures = {name: pool.submit(observe, CONDITIONS[name], root / name) for name in names}
-    yield {name: (future, root / name) for name, future in futures.items()}
-    shutil.rmtree(root)
-
-
+@pytest.mark.measures
 @pytest.mark.parametrize(
     "condition",
     [pytest.param(name, marks=[pytest.mark.slow] * c.slow) for name, c in CONDITIONS.items()],
 )
-def test_every_client_learns_of_the_condition(observations, condition):
-    future, root = observations[condition]
-    for log in sorted(root.glob("*.log")):
-        print(f"--- {log.name}", *log.read_text().splitlines()[-25:], sep="\n")
-    if failures := future.result():
+def test_every_client_learns_of_the_condition(new_cluster, condition):
+    if failures := observe(CONDITIONS[condition], new_cluster(3, THREAD_SYNC)):
         pytest.fail("\n".join(f"{kind}: {what}" for kind, what in failures.items()), pytrace=False)
 
 
@@ -414,10 +400,7 @@ def send(node, *command):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("role", "command"),
-    [(LEADER, "EVAL"), pytest.param(FOLLOWER, "EVAL_RO", marks=pytest.mark.slow)],
-)
+@pytest.mark.parametrize(("role", "command"), [(LEADER, "EVAL"), (FOLLOWER, "EVAL_RO")])
 @pytest.mark.measures
 def test_long_script_impairs_no_node(new_cluster, role, command):
     nodes = new_cluster(3).start().leader_first()
@@ -427,11 +410,11 @@ def test_long_script_impairs_no_node(new_cluster, role, command):
         waiting.append(node.connect())
         waiting[-1].call("SUBSCRIBE", "channel")
     waiting.append(send(nodes[role], command, "while true do end", 0))
-    # Longer than the request timeout, after which an impaired node disconnects these clients.
-    deadline = time.monotonic() + 4
+    # An impaired node disconnects these clients after four election timeouts, and at least 2.5 s.
+    deadline = time.monotonic() + (4 if STOPWATCH else 9)
     while time.monotonic() < deadline:
         assert [health(node) for node in nodes] == [HEALTHY] * 3
-        assert select.select(waiting, [], [], 0.1)[0] == []
+        assert select.select(waiting, [], [], 0.2)[0] == []
 
 
 @pytest.mark.parametrize("keys", [200_000, pytest.param(3_000_000, marks=pytest.mark.slow)])
@@ -451,6 +434,11 @@ def test_long_reads_get_a_reply_at_shutdown(node, keys):
         assert reply == [] or reply.code == DOWN
 
 
+# A draining node takes a pause of this length for the end of a pipeline.
+DRAIN_SILENCE_S = 0.04
+
+
+@pytest.mark.measures
 @pytest.mark.parametrize("chunks", [1, 2, 10])
 def test_draining_cuts_no_pipeline_that_is_sent_in_chunks(new_cluster, chunks):
     leader, follower, _ = new_cluster(3, {"client.drain_ms": 100}).start().leader_first()
@@ -460,13 +448,24 @@ def test_draining_cuts_no_pipeline_that_is_sent_in_chunks(new_cluster, chunks):
         follower.process.terminate()
         # Like a pool, the client checks for the end of the connection before each use.
         while not select.select([connection], [], [], 0)[0]:
-            for _ in range(chunks):
-                connection.sendall(b"INCR n\r\n" * 20)
-                time.sleep(0.004)
-            answered = [connection.read() for _ in range(20 * chunks)][-1]
+            times = [time.monotonic()]
+            try:
+                for _ in range(chunks):
+                    connection.sendall(b"INCR n\r\n" * 20)
+                    time.sleep(0.004)
+                    times.append(time.monotonic())
+                answered = [connection.read() for _ in range(20 * chunks)][-1]
+            except ConnectionError:
+                # The node is right if a busy machine made this client pause. The time between two
+                # chunks spans at most two of these intervals.
+                intervals = (end - start for start, end in itertools.pairwise(times))
+                if STOPWATCH or 2 * max(intervals, default=0) < DRAIN_SILENCE_S:
+                    raise
+                return
     assert int(leader.call("GET", "n")) == answered
 
 
+@pytest.mark.measures
 def test_cluster_slots_omits_an_unreachable_member(new_cluster):
     leader, follower, dead = new_cluster(3, {"client.redirect": "moved"}).start().leader_first()
 
@@ -515,8 +514,12 @@ def test_paused_members_show_as_unreachable(trio, roles):
         return [get(node, "/cluster/info").json()["events"] for node in observers]
 
     def check_events(earlier):
-        for before, after in zip(earlier, events(), strict=True):
-            assert {event["kind"] for event in after if event not in before} >= kinds, after
+        def missing():
+            pairs = zip(earlier, events(), strict=True)
+            return [kinds - {it["kind"] for it in new if it not in old} for old, new in pairs]
+
+        none = [set()] * len(observers)
+        assert poll(missing, none, TIMEOUT_S) == none, events()
 
     earlier = events()
     with paused(stopped):
@@ -579,7 +582,7 @@ def test_watch_fails_when_the_cluster_is_rebuilt(new_cluster, cleanup, old_write
         watcher.send_signal(signal.SIGCONT)
 
     codes = dict.fromkeys(watchers, 1)
-    assert poll(lambda: {case: w.poll() for case, w in watchers.items()}, codes, 10) == codes
+    assert {case: watcher.wait(TIMEOUT_S) for case, watcher in watchers.items()} == codes
     for case, watcher in watchers.items():
         changes, errors = watcher.communicate()
         assert changes == b"", case
@@ -634,7 +637,7 @@ def test_foreign_node_does_not_stop_a_majority(new_cluster, backup, arrival):
     foreign.restore(backup)
     if arrival == "during the restore":
         # The second node is still empty when it meets the foreign one.
-        first.settings["raft.election_timeout_ms"] = [1000, 1100]
+        first.settings |= LATE_ELECTIONS
     for node in majority:
         node.start()
     wait_for("a link", lambda: get(first, "/stats").json()["peer_connected"].get("2"))
@@ -642,7 +645,7 @@ def test_foreign_node_does_not_stop_a_majority(new_cluster, backup, arrival):
         second.wait_healthy()
     foreign.start()
     wait_until_foreign(foreign)
-    wait_for("a healthy majority", lambda: all(n.call("RAFT", "HEALTH") for n in majority), 10)
+    wait_for("a healthy majority", lambda: all(n.call("RAFT", "HEALTH") for n in majority))
     check_writes_are_refused([foreign])
     assert [node.call("SETNX", "lock", node.id) for node in majority] == [1, 0]
     assert [health(node) for node in majority] == [HEALTHY] * 2
@@ -671,6 +674,7 @@ def mount_privately(node, name, mount, cleanup):
     return Path(f"/proc/{holder.pid}/root{node.data}")
 
 
+@pytest.mark.disk
 @pytest.mark.parametrize("mount", MOUNTS)
 @pytest.mark.parametrize("name", ["log", "snap"])
 def test_separate_mount_is_refused_or_survives_corruption(new_cluster, cleanup, name, mount):

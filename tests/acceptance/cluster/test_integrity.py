@@ -10,7 +10,15 @@ from contextlib import suppress
 import pytest
 import requests
 from client_proxy import Proxy
-from harness import KIB, SMALL_LOG, TIMEOUT_S, ReplyError, wait_for, wait_for_log
+from harness import (
+    KIB,
+    LONG_REQUESTS,
+    SMALL_LOG,
+    TIMEOUT_S,
+    ReplyError,
+    wait_for,
+    wait_for_log,
+)
 from keyspace import dump, no_election, populate, transfer_snapshot
 from panicking import arm, supervised, wait_halted
 from verdicts import cli, dashboard, eventually, outline, stable_notes, status
@@ -59,7 +67,7 @@ def with_files(cluster):
             node.save()
     for number in range(200):
         cluster.nodes[0].call("SET", f"invoice:{number}", b"x" * KIB)
-        if all(segments(node)[1] for node in cluster.nodes) and number > 70:
+        if number > 70 and all(segments(node)[1] for node in cluster.nodes):
             return cluster
     raise AssertionError("no next segment was prepared")
 
@@ -77,7 +85,7 @@ DAMAGES = {
     "next segment": lambda node: flip(segments(node)[1][0], -1),
     "meta": lambda node: flip(node.data / "meta", 30),
 }
-SETTINGS = {"storage.segment_bytes": 64 * KIB}
+SETTINGS = LONG_REQUESTS | {"storage.segment_bytes": 64 * KIB}
 
 
 @pytest.mark.parametrize(("number", "damage"), list(enumerate(DAMAGES)))
@@ -194,7 +202,7 @@ def test_a_file_that_may_not_be_opened_is_reported_until_that_is_fixed(
 
 @pytest.mark.parametrize("mistake", ["deleted", "read-only"])
 def test_an_old_snapshot_that_cannot_be_freed_in_steps_is_removed(new_cluster, tmp_path, mistake):
-    cluster = new_cluster(1)
+    cluster = new_cluster(1, LONG_REQUESTS)
     (node,) = cluster.nodes
     obey_file_modes(node, tmp_path)
     cluster.start()
@@ -277,6 +285,9 @@ def test_contradicted_leader_hands_over_and_is_unready(new_cluster, priority):
             others[0].call("RAFT", "TRANSFER", wrong.id)
         for node in others:
             node.lead()
+            # A new leader hands over only to a node that has replied to it.
+            for other in others:
+                other.wait_healthy()
             node.call("RAFT", "TRANSFER")
             assert cluster.leader_first()[0] is not wrong
         assert wrong.call("INCR", "orders") == 1 + is_restarted
@@ -352,7 +363,7 @@ def test_comparison_names_the_node_and_the_advice_fixes_it(new_cluster, role):
 
 
 def test_copy_of_a_wrong_leader_does_not_outvote_the_correct_node(new_cluster):
-    cluster = new_cluster(3, SMALL_LOG).start()
+    cluster = new_cluster(3, SMALL_LOG | LONG_REQUESTS).start()
     correct, wrong, copy = cluster.leader_first()
     give_wrong_balance(wrong)
     transfer_snapshot(wrong, copy)
@@ -387,7 +398,7 @@ def test_copy_of_a_wrong_leader_does_not_outvote_the_correct_node(new_cluster):
 
 def test_periodic_checks_find_nothing_under_load_and_can_be_turned_off(new_cluster):
     intervals = ["storage.scrub_interval_ms", "storage.compare_interval_ms"]
-    cluster = new_cluster(3, SMALL_LOG | dict.fromkeys(intervals, 1000)).start()
+    cluster = new_cluster(3, SMALL_LOG | LONG_REQUESTS | dict.fromkeys(intervals, 1000)).start()
     leader = cluster.leader_first()[0]
     counters = ["scrubs_total", "comparisons_total"]
 

@@ -10,7 +10,7 @@ import subprocess
 from collections import Counter
 
 import pytest
-from harness import BIN, KIB, TIMEOUT_S
+from harness import BIN, DEFAULT_ELECTIONS, KIB, LONG_REQUESTS, TIMEOUT_S
 from keyspace import dump
 from panicking import VARIABLE, can_panic
 from transfer import text_of
@@ -63,7 +63,8 @@ def started_state(node):
 def test_node_starts_and_the_tool_runs_again(new_cluster, tmp_path, tool, fault):
     if not shutil.which("strace") or subprocess.call(["strace", "-o/dev/null", "true"]) != 0:
         pytest.skip("needs strace, and the privilege to trace a process")
-    (node,) = new_cluster(1, SETTINGS).start().nodes
+    # A long election timeout would delay each of the many starts.
+    (node,) = new_cluster(1, SETTINGS | DEFAULT_ELECTIONS | LONG_REQUESTS).start().nodes
     node.fill(2, b"x" * 20 * KIB)
     node.save()
     node.fill(4, b"y" * 20 * KIB)

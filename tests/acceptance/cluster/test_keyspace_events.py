@@ -3,7 +3,7 @@
 import pytest
 from client_proxy import Proxy
 from faults import Network
-from harness import BIN, ReplyError, paused, wait_for, wait_for_log
+from harness import BIN, LONG_REQUESTS, ReplyError, paused, wait_for, wait_for_log
 from keyspace import run
 from recordings import start_at_command_set_5
 
@@ -103,7 +103,7 @@ def test_in_a_transaction_it_applies_to_one_node_until_the_next_change(new_clust
 
 @pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
 def test_without_a_quorum_it_applies_to_one_node(new_cluster, role):
-    nodes = new_cluster(3, VIEW).start().leader_first()
+    nodes = new_cluster(3, VIEW | LONG_REQUESTS).start().leader_first()
     node = nodes.pop(role)
     with paused(nodes):
         # The first is sent before the node has noticed the outage, and the second afterwards.

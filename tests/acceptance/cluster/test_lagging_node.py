@@ -4,14 +4,14 @@ import base64
 import time
 
 import pytest
-from harness import KIB, Connection, ReplyError, encode, paused, wait_for
+from harness import KIB, LONG_REQUESTS, Connection, ReplyError, encode, paused, wait_for
 
 ALICE = ("ACL", "SETUSER", "alice", "on", ">first", "~*", "&*", "+@all")
 
 
 @pytest.fixture
 def nodes(new_cluster):
-    return new_cluster(3).start().leader_first()
+    return new_cluster(3, LONG_REQUESTS).start().leader_first()
 
 
 def after_change(nodes, change, connection, *commands):
@@ -111,7 +111,8 @@ def test_login_during_an_outage_is_confirmed_afterwards(nodes):
     nodes[0].call(*ALICE)
     connected(nodes[2])
     with paused(nodes[:2]):
-        time.sleep(1.2)
+        # This waits for a quorum until the node regards itself as out of service.
+        nodes[2].call("WATCH", "k")
         alice = nodes[2].connect("alice", "first")
     nodes[2].wait_healthy()
     connected(nodes[2])

@@ -136,7 +136,8 @@ def test_plain_restore_of_such_a_file_halts_and_can_be_recovered(node, new_clust
     """A plain restore copies the file without loading it, so it cannot find these panics."""
     key = f"panic:{task}:cart"
     node.call("SET", "config:region", "eu-west-1")
-    node.call("SET", key, key, "PX", 5000)
+    # A key that is to expire must outlast the backup, and not the wait for the halt.
+    node.call("SET", key, key, "PX", 15_000 if task == "expire" else HOUR_MS)
     node.back_up(path := tmp_path / "nightly.rkv")
     cluster = new_cluster(1)
     (target,) = cluster.nodes

@@ -3,6 +3,7 @@
 import shlex
 import shutil
 import time
+from pathlib import Path
 
 import pytest
 from harness import (
@@ -20,6 +21,8 @@ from verdicts import cli, eventually, status
 pytestmark = pytest.mark.disk
 
 NOTICED = "was deleted, moved or replaced"
+# A node checks its files in the first turn that begins this long after the last check.
+CHECK_S = 0.5
 
 
 def remove(directory, pattern):
@@ -57,9 +60,16 @@ def printed_command(problem):
 
 def send_until_refused(node, is_idle):
     """Returns the number of acknowledged increments, or None after a refusal."""
-    deadline, count = time.monotonic() + 3, 0
+    start, index = time.monotonic(), node.info()["raft_commit_index"]
+    count, is_last = 0, False
     with node.connect() as client:
-        while time.monotonic() < deadline:
+        while not is_last:
+            elapsed_s = time.monotonic() - start
+            assert elapsed_s < TIMEOUT_S, "the node neither refused a write nor took a snapshot"
+            # The last command follows several checks, and a snapshot that replaces the lost files.
+            is_last = elapsed_s > 3 * CHECK_S and (
+                is_idle or node.info()["raft_snapshot_index"] > index + 10
+            )
             # These writes make the node create segments and snapshots.
             writes = [["SET", "load", b"v" * 64 * KIB], ["INCR", "load:count"]]
             *_, reply = client.pipeline(*[["GET", "load"]] if is_idle else writes)
@@ -70,17 +80,24 @@ def send_until_refused(node, is_idle):
     return count
 
 
+def has_busy_thread(node):
+    threads = Path(f"/proc/{node.process.pid}/task").glob("*/status")
+    return any("State:\tS" not in status.read_text() for status in threads)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("loss", LOSSES)
 @pytest.mark.parametrize("is_idle", [True, False], ids=["idle", "writing"])
 def test_last_copy_refuses_writes_and_can_be_saved(new_cluster, monkeypatch, loss, is_idle):
-    cluster = new_cluster(1, SMALL_LOG).start()
+    # The disk may be busy, but the write that is in flight at the loss waits for this timeout.
+    cluster = new_cluster(1, SMALL_LOG | {"client.request_timeout_ms": 5000}).start()
     (node,) = cluster.nodes
-    node.fill(3000)
+    node.fill(300, b"v" * 10 * KIB)
     node.save()
     expected = dump(node)
     # The node has checked its files since it last changed them.
-    time.sleep(1.2)
+    time.sleep(2 * CHECK_S)
+    node.call("DBSIZE")
     with paused([node]):
         LOSSES[loss](node.data)
     if (count := send_until_refused(node, is_idle)) is not None:
@@ -94,7 +111,7 @@ def test_last_copy_refuses_writes_and_can_be_saved(new_cluster, monkeypatch, los
         assert dump(node) == expected
         return
     wait_for_log(node.log, NOTICED)
-    time.sleep(0.2)
+    wait_for("the end of the file operations in flight", lambda: not has_busy_thread(node))
     files = set(node.data.glob("**/*"))
 
     found = eventually(lambda: status([node]), "unavailable", "no_quorum", "member_lost_files")
@@ -143,7 +160,7 @@ def test_files_that_a_restart_does_not_need_may_go(node):
     wait_for("two snapshots", lambda: len(list(node.data.glob("snap/*"))) == 2)
     min(node.data.glob("snap/*")).unlink()
     (node.data / "LOCK").unlink()
-    time.sleep(1.5)
+    time.sleep(3 * CHECK_S)
     assert node.call("INCR", "orders") == 3
     node.save()
     node.kill()

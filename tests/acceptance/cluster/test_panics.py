@@ -6,7 +6,7 @@ import shutil
 import pytest
 import requests
 from client_proxy import Proxy
-from harness import BIN, MIB, TIMEOUT_S, ReplyError, wait_for
+from harness import BIN, LONG_REQUESTS, MIB, TIMEOUT_S, ReplyError, wait_for
 from panicking import arm, supervised, wait_halted
 from transfer import cli, execute, text_of
 
@@ -85,7 +85,7 @@ def test_refused_write_in_a_session_is_in_doubt(faulty):
 
 @pytest.fixture
 def one_faulty(new_cluster):
-    cluster = new_cluster(3)
+    cluster = new_cluster(3, LONG_REQUESTS)
     arm(cluster.nodes[:1])
     cluster.start().nodes[1].lead()
     cluster.nodes[1].call("SET", "config:region", "eu-west-1")

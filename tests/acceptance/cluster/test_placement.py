@@ -7,7 +7,7 @@ import pytest
 import requests
 from client_proxy import Proxy
 from faults import Network
-from harness import BIN, TIMEOUT_S, wait_for
+from harness import BIN, TIMEOUT_S, Cluster, wait_for
 from verdicts import cli, eventually, stable_notes, status
 
 LEASES = {"raft.lease": True, "client.read_mode": "lease"}
@@ -41,6 +41,16 @@ def test_lease_default_needs_leases(new_cluster):
     assert result.returncode != 0 and "needs raft.lease = true" in result.stderr
 
 
+@pytest.fixture(scope="module")
+def leader(tmp_path_factory):
+    # Rare heartbeats and a long lease keep the message count independent of the machine's speed.
+    timing = {"raft.election_timeout_ms": [2000, 2500], "raft.heartbeat_ms": 400}
+    with Cluster(tmp_path_factory.mktemp("leases") / "cluster", 3, LEASES | timing) as cluster:
+        node = cluster.start().leader_first()[0]
+        node.call("SET", "region", "eu-west-1")
+        yield node
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("commands", "is_leased"),
@@ -53,12 +63,8 @@ def test_lease_default_needs_leases(new_cluster):
         ("?consistency=linearizable", False),
     ],
 )
-def test_default_read_mode(new_cluster, commands, is_leased):
+def test_default_read_mode(leader, commands, is_leased):
     """A read without the lease sends a message to both followers. A string is an HTTP query."""
-    # Rare heartbeats and a long lease keep the count independent of the machine's speed.
-    timing = {"raft.election_timeout_ms": [2000, 2500], "raft.heartbeat_ms": 400}
-    leader = new_cluster(3, LEASES | timing).start().leader_first()[0]
-    leader.call("SET", "region", "eu-west-1")
     with leader.connect() as client:
         is_http = isinstance(commands, str)
         for command in [] if is_http else commands:

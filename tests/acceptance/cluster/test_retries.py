@@ -12,15 +12,16 @@ from harness import HOST, KIB, LONG_REQUESTS, MIB, ReplyError, encode, paused
 RETRIED = {"CLUSTERDOWN", "LOADING", "MASTERDOWN", "READONLY", "TRYAGAIN"}
 KEY = "a-key-long-enough-for-the-requests-to-fill-the-socket-buffers"
 VALUE = b"v" * KIB
+BULK = b"$%d\r\n%b\r\n" % (len(VALUE), VALUE)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("commands", "replies", "count"),
     [
-        pytest.param([["SET", KEY, VALUE], ["GET", KEY]], ["OK", VALUE], 60_000, id="set-get"),
-        pytest.param([["GET", KEY]], [VALUE], 300_000, id="get"),
-        pytest.param([["ECHO", VALUE]], [VALUE], 60_000, id="echo"),
+        pytest.param([["SET", KEY, VALUE], ["GET", KEY]], b"+OK\r\n" + BULK, 60_000, id="set-get"),
+        pytest.param([["GET", KEY]], BULK, 300_000, id="get"),
+        pytest.param([["ECHO", VALUE]], BULK, 60_000, id="echo"),
     ],
 )
 def test_pipeline_written_before_it_is_read_completes(new_node, commands, replies, count):
@@ -29,8 +30,9 @@ def test_pipeline_written_before_it_is_read_completes(new_node, commands, replie
     connection = node.connect()
     connection.sendall(encode(["INCR", "n"]) + encode(*commands) * count)
     assert connection.read() == 1
-    for expected in replies * count:
-        assert connection.read() == expected
+    expected = replies * 100
+    for _ in range(count // 100):
+        assert connection.input.read(len(expected)) == expected
     assert connection.call("GET", "n") == b"1"
 
 
@@ -66,7 +68,7 @@ def test_stock_client_increments_once_while_the_majority_is_paused(new_cluster, 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_no_retryable_error_precedes_a_write_that_may_have_run(new_cluster, role):
-    cluster = new_cluster(3, {"client.request_timeout_ms": 1000}).start()
+    cluster = new_cluster(3).start()
     others = cluster.leader_first()
     gateway = others.pop(0 if role == "leader" else 1)
     pipelines = {

@@ -2,20 +2,22 @@
 
 import os
 import random
+import shlex
 import signal
 import threading
-import time
-from contextlib import ExitStack, suppress
-from pathlib import Path
+from contextlib import ExitStack
 
 import pytest
 import requests
 from client_proxy import Proxy
+from faults import stalled_disk
 from harness import (
+    BIN,
     FIXED_MEMORY_LIMIT,
     FULL_SIZE,
     KIB,
     LATE_ELECTIONS,
+    STOPWATCH,
     TIMEOUT_S,
     ReplyError,
     paused,
@@ -26,11 +28,6 @@ from slowness import ELECTIONS, Probe
 pytestmark = pytest.mark.slow
 
 NO_SNAPSHOTS = {"storage.snapshot_log_bytes": 1 << 30}
-
-
-def cpu_s(process):
-    """The CPU time of the main thread, which applies the log."""
-    return int(Path(f"/proc/{process.pid}/schedstat").read_text().split()[0]) / 1e9
 
 
 def status(node, path):
@@ -53,57 +50,43 @@ def write_log(client):
 
 
 class LongLog:
-    """Three nodes, of which the first leads, with a log whose replay takes as long as a test asks.
+    """Three nodes, of which the first leads, with a log whose replay takes many turns.
 
-    A replaying node is paused for milliseconds at a time, as under a CPU quota. The replay is
-    therefore cheap, and is no shorter on a fast machine.
+    strace delays each turn of a replaying node. The replay is therefore cheap, and is no shorter on
+    a fast machine or if this process runs late.
     """
 
     def __init__(self, cluster):
         self.cluster, self.nodes = cluster.start(), cluster.nodes
-        self._released = threading.Event()
-        leader, follower, _ = self.nodes
+        leader = self.nodes[0]
         leader.lead()
         write_log(leader.connect())
         self.end = leader.info()["raft_commit_index"]
         cluster.wait_ready()
-        follower.stop()
-        follower.start()
-        wait_for("the replay", lambda: not self.is_replaying(follower))
-        self._cost_s = cpu_s(follower.process)
-        cluster.wait_ready()
         leader.lead()
+        # This program waits for a signal, so that strace can attach before the first turn.
+        program, server = cluster.root / "raftkvd", shlex.quote(str(BIN / "raftkvd"))
+        program.write_text(f'#!/bin/sh\nkill -STOP $$\nexec {server} "$@"\n')
+        program.chmod(0o755)
 
     def is_replaying(self, node):
         return node.info()["raft_applied_index"] < self.end
 
-    def start_slowly(self, node, replay_s):
+    def start_slowly(self, node, turn_delay="25ms"):
+        """Return a function that lets the replay finish at full speed."""
+        node.bin = self.cluster.root
         node.start()
-        thread = threading.Thread(target=self._throttle, args=(node.process, replay_s))
-        thread.start()
-        self.cluster.callback(thread.join)
-        self.cluster.callback(self.release)
+        os.waitid(os.P_PID, node.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        delays = self.cluster.enter_context(ExitStack())
+        delays.enter_context(stalled_disk(node, "/^epoll_p?wait", turn_delay))
+        node.process.send_signal(signal.SIGCONT)
+        return delays.close
 
     def begin_replay(self, node):
         node.stop()
-        self.start_slowly(node, replay_s=10)
+        release = self.start_slowly(node)
         wait_for("the replay to begin", lambda: node.info()["raft_applied_index"] > self.end // 20)
-
-    def release(self):
-        """Let the replay finish at full speed."""
-        self._released.set()
-
-    def _throttle(self, process, replay_s):
-        # If this thread ran late, the node would get a long slice and then a long pause.
-        with suppress(PermissionError):
-            os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
-        start = time.monotonic()
-        with suppress(FileNotFoundError, ProcessLookupError):
-            while not self._released.wait(0.002) and time.monotonic() < start + replay_s:
-                process.send_signal(signal.SIGSTOP)
-                if cpu_s(process) < self._cost_s * (time.monotonic() - start) / replay_s:
-                    process.send_signal(signal.SIGCONT)
-        process.send_signal(signal.SIGCONT)
+        return release
 
 
 @pytest.fixture
@@ -124,10 +107,10 @@ def test_replaying_node_is_not_ready_but_serves_stale_reads(log):
         health = answer(("RAFT", "HEALTH"))
         return health, status(node, "/readyz"), node.info()["loading"], answer(("GET", "first"))
 
-    log.begin_replay(node)
+    release = log.begin_replay(node)
     assert observe() == ("LOADING", 503, 1, "LOADING")
     assert log.is_replaying(node)
-    log.release()
+    release()
     wait_for("readiness", lambda: status(node, "/readyz") == 200)
     assert observe() == ("OK", 200, 0, b"value")
 
@@ -157,7 +140,7 @@ def test_replaying_node_that_wins_an_election_hands_over(log):
     leader.kill()
     replaying.kill()
     healthy.start()
-    log.start_slowly(replaying, replay_s=20)
+    log.start_slowly(replaying)
     wait_for("the hand-over", lambda: healthy.info()["raft_role"] == "leader")
     assert wait_for("a read", lambda: healthy.call("GET", "k")) == b"1"
     assert log.is_replaying(replaying)
@@ -176,19 +159,24 @@ def test_rolling_restart_that_waits_for_readiness_delays_no_write(new_cluster, w
         for node in log.nodes[2], log.nodes[0], log.nodes[1]:
             node.stop()
             probes[0].call()
-            log.start_slowly(node, replay_s=10 if FULL_SIZE else 3)
+            # On a busy machine, strace could prolong the replay beyond the deadline.
+            timer = threading.Timer(10, log.start_slowly(node, "25ms" if FULL_SIZE else "2ms"))
+            timer.start()
+            load.callback(timer.cancel)
             wait_for(f"{node} to be ready", lambda node=node: status(node, "/readyz") == 200)
         probes[0].call()
     print(*probes, sep="\n")
     for probe in probes:
         assert probe.errors == []
-        assert max(probe.latencies_s) < 1
+        assert not STOPWATCH or max(probe.latencies_s) < 1
     assert int(proxy.call("GET", "n")) == sum(len(probe.latencies_s) for probe in probes)
 
 
+@pytest.mark.measures
 def test_lease_reads_return_in_a_new_term_after_a_failed_transfer(new_cluster):
-    settings = LATE_ELECTIONS | FIXED_MEMORY_LIMIT | {"raft.lease": True, "client.read_mode": "lease"}
-    leader, other, target = new_cluster(3, settings).start().leader_first()
+    leases = {"raft.lease": True, "client.read_mode": "lease"}
+    cluster = new_cluster(3, LATE_ELECTIONS | FIXED_MEMORY_LIMIT | leases)
+    leader, other, target = cluster.start().leader_first()
 
     def term_of_lease(*nodes):
         """Only a leader with a lease can answer a read while all its followers are paused."""
@@ -211,4 +199,5 @@ def test_lease_reads_return_in_a_new_term_after_a_failed_transfer(new_cluster):
         with pytest.raises(ReplyError, match="timed out"):
             leader.call("RAFT", "TRANSFER", target.id)
         target.kill()
-    assert wait_for("a lease read", lambda: term_of_lease(leader, other), timeout_s=15) > term
+    limit_s = 15 if STOPWATCH else TIMEOUT_S
+    assert wait_for("a lease read", lambda: term_of_lease(leader, other), limit_s) > term

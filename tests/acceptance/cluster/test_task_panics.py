@@ -4,7 +4,7 @@ import re
 from contextlib import suppress
 
 import pytest
-from harness import SMALL_LOG, Node, ReplyError, wait_for
+from harness import LONG_REQUESTS, SMALL_LOG, Node, ReplyError, wait_for
 from panicking import (
     arm,
     files,
@@ -76,7 +76,8 @@ def test_recovery_drops_the_keys_whose_expiry_panics(new_cluster, size, expire):
     write_sessions(node)
     node.save()
     with supervised(cluster.nodes):
-        expire(node, EXPIRING, 1000)
+        # The reply must leave before the expiry ends the process.
+        expire(node, EXPIRING, 5000)
         wait_halted(cluster.nodes)
     assert "recover-panic" in problem([node], "member_halted")["action"]
     cluster.kill()
@@ -137,7 +138,7 @@ def crash_in_snapshot(node):
 
 @ROLES
 def test_snapshots_are_postponed_until_the_key_is_deleted(new_cluster, role):
-    cluster = new_cluster(3, SMALL_LOG)
+    cluster = new_cluster(3, SMALL_LOG | LONG_REQUESTS)
     arm(cluster.nodes[:1])
     cluster.start().nodes[role].lead()
     node = cluster.nodes[0]
@@ -168,7 +169,7 @@ def test_snapshots_are_postponed_until_the_key_is_deleted(new_cluster, role):
 
 
 def test_followers_catch_up_while_no_node_can_write_a_snapshot(new_cluster):
-    cluster = new_cluster(3, SMALL_LOG)
+    cluster = new_cluster(3, SMALL_LOG | LONG_REQUESTS)
     added = Node(cluster, 4)
     arm([*cluster.nodes, added])
     first, second, behind = cluster.start().leader_first()
@@ -264,8 +265,9 @@ def test_comparisons_are_postponed_until_the_key_is_deleted(new_cluster, role):
     eventually(lambda: status([node]), "healthy")
 
 
-def test_compaction_is_postponed(node):
-    restart_armed(node).call("SET", "panic:compact:", 1)
+def test_compaction_is_postponed(new_node):
+    node = restart_armed(new_node(LONG_REQUESTS))
+    node.call("SET", "panic:compact:", 1)
     sessions = [f"session:{number}" for number in range(30_000)]
     for part in range(10):
         node.call("MSET", *(it for key in sessions[part::10] for it in (key, "x" * 500)))

@@ -4,7 +4,7 @@ import time
 from pathlib import Path
 
 import pytest
-from harness import paused, wait_for
+from harness import LATE_ELECTIONS, paused, wait_for
 
 HOUR_S = 3600
 # How precisely the cluster must know when an outage started.
@@ -77,8 +77,9 @@ def test_relative_ttl_survives_one_wrong_clock(new_cluster, wrong_clock, moment,
         cluster.kill()
     # The wrong node wins the election, so its clock is always among those of the majority.
     wrong.env = wrong_clock(offset_s)
+    wrong.settings |= LATE_ELECTIONS
     for node in (correct, late):
-        node.settings["raft.election_timeout_ms"] = [600, 900]
+        node.settings["raft.election_timeout_ms"] = [4000, 4500]
     cluster.start()
     correct.call("SET", "key", 1, "EX", 600)
     lease = correct.call("LEASE", "GRANT", 600_000)

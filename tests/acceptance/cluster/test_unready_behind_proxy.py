@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from client_proxy import Links, Proxy
 from faults import THREAD_SYNC, stalled_disk
-from harness import LATE_ELECTIONS, ReplyError, wait_for
+from harness import ReplyError, wait_for
 from test_integrity import BALANCE, give_wrong_balance, wait_serving_but_unready
 
 pytestmark = pytest.mark.slow
@@ -105,7 +105,7 @@ def test_node_with_a_stalled_disk_serves_reads(scene):
 
 
 def test_contradicted_node_is_not_used_even_while_draining(new_cluster):
-    cluster = new_cluster(3, LATE_ELECTIONS)
+    cluster = new_cluster(3)
     links = Links(cluster)
     wrong = cluster.start().nodes[-1]
     # This takes effect at the restart that gives the node the wrong value.

@@ -10,11 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
-from client_proxy import Links, Proxy
+from client_proxy import SHORT_TIMEOUT, Links, Proxy
 from faults import Network, lost_quorum
 from harness import KIB, MIB, SMALL_LOG, ReplyError, encode, wait_for
 
-PROXY_TIMEOUT = ("--timeout", "2s")
 # As in Redis, this precedes OOM and MISCONF in the reply to EXEC.
 DISCARDED = "EXECABORT Transaction discarded because of: "
 # What follows the refusal, and its outcome. See `Payment.perform` for the steps.
@@ -159,7 +158,7 @@ EXECUTED = ["pipelined", "one by one", "queued earlier"]
 def test_resend_after_a_lost_quorum(new_cluster, code, role):
     cluster = new_cluster(3, {"client.unavailable_error": code}).start()
     # If the survivor is a follower, the proxy's clients also change their node.
-    node, proxy = cluster.leader_first()[role], Proxy(cluster, *PROXY_TIMEOUT).start()
+    node, proxy = cluster.leader_first()[role], Proxy(cluster, *SHORT_TIMEOUT).start()
     outage = lost_quorum(cluster, node, proxy)
     check(node, {node: code, proxy: "LOADING"}, outage, EXECUTED, has_early_conflicts=True)
 
@@ -168,7 +167,7 @@ def test_resend_after_a_lost_quorum(new_cluster, code, role):
 def test_resend_after_the_proxy_reached_no_node(new_cluster):
     cluster = new_cluster(1)
     links = Links(cluster)
-    proxy = Proxy(cluster.start(), *PROXY_TIMEOUT).start()
+    proxy = Proxy(cluster.start(), *SHORT_TIMEOUT).start()
 
     @contextmanager
     def unreachable():
@@ -212,7 +211,7 @@ def full_disk(node):
 )
 def test_resend_after_writes_were_refused(new_cluster, new_node, node_on_disk, code, fault):
     node = node_on_disk(128 * MIB, SMALL_LOG) if fault is full_disk else new_node()
-    proxy = Proxy(new_cluster(0), *PROXY_TIMEOUT, seeds=[node]).start()
+    proxy = Proxy(new_cluster(0), *SHORT_TIMEOUT, seeds=[node]).start()
     # The proxy can hold an EXEC that meets a full disk until its timeout.
     proxy_code = (code, "LOADING") if fault is full_disk else code
     check(node, {node: code, proxy: proxy_code}, fault(node), STYLES)
@@ -222,11 +221,10 @@ def test_resend_after_writes_were_refused(new_cluster, new_node, node_on_disk, c
 @pytest.mark.parametrize("lost", ["entries", "acknowledgements"])
 def test_resend_of_a_transaction_in_doubt_applies_it_once(new_cluster, lost):
     # The clients time out before another node can lead.
-    timing = {"raft.election_timeout_ms": [2000, 2500], "client.request_timeout_ms": 1500}
-    cluster = new_cluster(3, timing)
+    cluster = new_cluster(3, {"raft.election_timeout_ms": [4000, 4500]})
     network = Network(cluster)
     leader, *followers = cluster.start().leader_first()
-    proxy = Proxy(cluster, "--timeout", "1500ms").start()
+    proxy = Proxy(cluster, "--timeout", "2500ms").start()
     payments = [
         Payment(server, leader, exists, style)
         for server in (leader, proxy)
@@ -265,7 +263,7 @@ def test_other_endings_of_a_transaction_end_its_watch(new_cluster, node):
 @pytest.mark.slow
 def test_resend_is_guarded_whatever_its_keys(new_cluster):
     cluster = new_cluster(3).start()
-    node, proxy = cluster.leader_first()[1], Proxy(cluster, *PROXY_TIMEOUT).start()
+    node, proxy = cluster.leader_first()[1], Proxy(cluster, *SHORT_TIMEOUT).start()
     many = [f"account:{number}:balance" for number in range(1000)]
     key_sets = [[b""], [bytes(range(256))], ["€" * 1000], many]
     cases = [(server.connect(), keys) for server in (node, proxy) for keys in key_sets]

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from client_proxy import Proxy
 from faults import Network, lost_quorum
-from harness import wait_for
+from harness import LONG_REQUESTS, wait_for
 
 # A follower acknowledges a write this long before the other nodes know that it is committed.
 DELAY_S = 0.02
@@ -30,7 +30,7 @@ def send(client, pipelines, key):
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, LEASES], ids=["linearizable", "lease"])
 def test_only_a_write_after_the_watch_aborts_it(new_cluster, settings):
-    cluster = new_cluster(3, settings | {"raft.election_timeout_ms": [600, 900]})
+    cluster = new_cluster(3, settings | LONG_REQUESTS)
     Network(cluster, DELAY_S)
     leader, follower, other = cluster.start().leader_first()
     proxy = Proxy(cluster).start()
@@ -61,7 +61,7 @@ def test_only_a_write_after_the_watch_aborts_it(new_cluster, settings):
 
 @pytest.mark.slow
 def test_watch_without_a_quorum_succeeds_and_guards(new_cluster):
-    cluster = new_cluster(3).start()
+    cluster = new_cluster(3, LONG_REQUESTS).start()
     node, proxy = cluster.leader_first()[0], Proxy(cluster).start()
     node.call("MSET", "stock:bolts", 10, "stock:nuts", 10)
     results = {"stock:bolts": ["OK"], "stock:nuts": None, "stock:pins": ["OK"], "stock:rods": None}
