@@ -25,6 +25,7 @@ def export(reply_mib, written_mib=0, command="EVAL"):
 
 @pytest.mark.parametrize("route", ["leader", "read-only", "transaction", "proxy"])
 @pytest.mark.measures
+@pytest.mark.heavy
 def test_huge_reply_causes_no_election(new_cluster, route):
     cluster = new_cluster(3, LIMITS | LONG_REQUESTS).start()
     nodes = cluster.leader_first()
@@ -42,6 +43,7 @@ def test_huge_reply_causes_no_election(new_cluster, route):
 
 @pytest.mark.parametrize("size", [20_000, 1_000_000, 2_000_000])
 @pytest.mark.measures
+@pytest.mark.heavy
 def test_transaction_of_many_long_replies_causes_no_election(new_cluster, size):
     nodes = new_cluster(3, LIMITS | LONG_REQUESTS).start().leader_first()
     count = 240_000_000 // size
@@ -54,6 +56,7 @@ def test_transaction_of_many_long_replies_causes_no_election(new_cluster, size):
 
 @pytest.mark.parametrize(("command", "expected"), [("MSET", "OK"), ("MSETNX", 1)])
 @pytest.mark.measures
+@pytest.mark.heavy
 def test_call_with_a_few_huge_values_causes_no_election(new_cluster, command, expected):
     nodes = new_cluster(3, LIMITS | LONG_REQUESTS).start().leader_first()
     script = """
