@@ -15,7 +15,7 @@ const HOST = "127.0.0.1";
 async function startServer(port) {
   const [publisher, subscriber] = [new Redis(port, HOST), new Redis(port, HOST)];
   const server = new Server(http.createServer().listen(0, HOST), {
-    adapter: createAdapter(publisher, subscriber),
+    adapter: createAdapter(publisher, subscriber, { requestsTimeout: 30_000 }),
   });
   server.on("connection", (socket) => socket.join(socket.handshake.auth.room));
   // The reply to PING follows the replies to the adapter's subscriptions.

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 from harness import HOST, NODE_ENV, wait_for
-from keyspace import no_election, replace_leader
+from keyspace import PATIENT, no_election, replace_leader
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.measures]
 BACKLOG = int(os.environ.get("RAFTKV_BACKLOG", "50000"))
 KILLS = 3
 STALL_TIMEOUT_S = 60
@@ -27,10 +27,10 @@ HERE = Path(__file__).parent
 
 
 class Raftkv:
-    """Three nodes with default settings. Clients use a node that is never killed."""
+    """Three nodes. Clients use a node that is never killed."""
 
     def __init__(self, new_cluster):
-        self.cluster = new_cluster(3).start()
+        self.cluster = new_cluster(3, PATIENT).start()
         self.gateway = self.cluster.leader_first()[1]
 
     def no_election(self):
@@ -131,7 +131,6 @@ def test_bullmq_works_off_delayed_jobs_through_leader_kills(server, bullmq):
     assert bullmq.counts() == {"completed": BACKLOG}
 
 
-@pytest.mark.measures
 @pytest.mark.sample(every=2)
 def test_bullmq_trims_a_long_history_of_finished_jobs(server, bullmq):
     bullmq.run("add", 20_000)
@@ -144,7 +143,6 @@ def test_bullmq_trims_a_long_history_of_finished_jobs(server, bullmq):
     assert bullmq.stored_jobs() == 100
 
 
-@pytest.mark.measures
 def test_bullmq_drains_a_long_queue(server, bullmq):
     bullmq.run("add", 10_000)
     assert bullmq.counts() == {"wait": 10_000}
@@ -154,7 +152,6 @@ def test_bullmq_drains_a_long_queue(server, bullmq):
     assert bullmq.stored_jobs() == 0
 
 
-@pytest.mark.measures
 @pytest.mark.sample(every=2)
 def test_huey_works_off_delayed_jobs_through_leader_kills(server, cleanup):
     huey_jobs = pytest.importorskip("huey_jobs")

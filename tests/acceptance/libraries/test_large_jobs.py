@@ -11,6 +11,8 @@ from harness import LONG_REQUESTS, TIMEOUT_S
 from large_values import assert_same, document
 
 pytestmark = pytest.mark.slow
+# This includes the start of a worker.
+JOB_TIMEOUT_S = 4 * TIMEOUT_S
 
 
 @pytest.fixture
@@ -23,9 +25,9 @@ def test_celery_chord_argument_and_result(url, cleanup):
     command = [sys.executable, job_queues.__file__, "celery-reports", url]
     cleanup.callback(cleanup.enter_context(subprocess.Popen(command)).kill)
     queue = job_queues.CeleryReports(url)
-    assert_same(queue.submit_chord([100_000] * 70).get(TIMEOUT_S), 7_000_000)
-    page = queue.render.delay(6_500_000).get(TIMEOUT_S)
-    assert_same(queue.measure.delay([page]).get(TIMEOUT_S), 6_500_000)
+    assert_same(queue.submit_chord([100_000] * 70).get(JOB_TIMEOUT_S), 7_000_000)
+    page = queue.render.delay(6_500_000).get(JOB_TIMEOUT_S)
+    assert_same(queue.measure.delay([page]).get(JOB_TIMEOUT_S), 6_500_000)
     # A result unsubscribes when it is freed, which needs the node.
     gc.collect()
 
@@ -67,4 +69,4 @@ def test_bullmq_stores_a_large_result(url):
             await worker.close(force=True)
             await queue.close()
 
-    asyncio.run(asyncio.wait_for(run_job(), TIMEOUT_S))
+    asyncio.run(asyncio.wait_for(run_job(), JOB_TIMEOUT_S))

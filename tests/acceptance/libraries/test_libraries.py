@@ -18,10 +18,10 @@ from pathlib import Path
 import pytest
 import redis
 from harness import HOST, NODE_ENV, TIMEOUT_S, wait_for
-from keyspace import replace_leader, select
+from keyspace import PATIENT, replace_leader, select
 from redis.cache import CacheConfig
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.measures]
 JOBS = int(os.environ.get("RAFTKV_JOBS", "5000"))
 KILLS = 5
 HERE = Path(__file__).parent
@@ -29,7 +29,7 @@ HERE = Path(__file__).parent
 
 @pytest.fixture
 def cluster(new_cluster):
-    return new_cluster(3).start()
+    return new_cluster(3, PATIENT).start()
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
-from demos import demo
+from demos import demo, use_test_defaults
 from harness import BIN, HOST, NODE_ENV, ROOT, TIMEOUT_S, Connection, wait_for
 from security import free_demo_base_port
 
@@ -19,6 +19,11 @@ DOCS = ROOT / "docs"
 # These only read, and show the effect of a background process, so they are repeated until they do.
 POLLED = re.compile(r"\b(status|inspect|LLEN|LRANGE)\b")
 PRINTED = re.compile(r"(?m)^ *(?:print|console\.log)\(.* (?:#|//) (.*)$")
+
+
+@pytest.fixture(autouse=True)
+def demo_settings(monkeypatch):
+    use_test_defaults(monkeypatch)
 
 
 def blocks(page, language):

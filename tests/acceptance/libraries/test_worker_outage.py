@@ -12,7 +12,7 @@ import pytest
 import requests
 from client_proxy import Proxy
 from faults import lost_quorum
-from harness import TIMEOUT_S, ReplyError, encode, paused, wait_for
+from harness import LATE_ELECTIONS, TIMEOUT_S, ReplyError, encode, paused, wait_for
 
 SETTINGS = {"client.unavailable_error": "loading"}
 OUTAGE_S = 30
@@ -113,7 +113,7 @@ def test_rq_worker_finishes_its_job_during_an_outage(new_cluster):
         follow_up = worker.queue.queue.enqueue("job_queues.square", 3, depends_on=job)
         cases.append((gate, job, follow_up))
     for gate, *_ in cases:
-        wait_for("the job's transaction", gate.with_suffix(".reached").exists)
+        wait_for("the job's transaction", gate.with_suffix(".reached").exists, RECOVERY_S)
 
     with lost_quorum(cluster, node, proxy):
         for gate, *_ in cases:
@@ -123,14 +123,14 @@ def test_rq_worker_finishes_its_job_during_an_outage(new_cluster):
         refused = proxy.metrics()["timeouts_total"]
         wait_for("a refused retry", lambda: proxy.metrics()["timeouts_total"] > refused)
     for gate, job, follow_up in cases:
-        assert wait_for(f"the next job by the {gate.name}", follow_up.return_value) == 9
+        assert wait_for(f"the next job by the {gate.name}", follow_up.return_value, RECOVERY_S) == 9
         assert job.is_finished
         assert [result.return_value for result in job.results()] == ["invoice sent"]
         assert gate.with_suffix(".runs").read_text() == "sent\n"
 
 
 def test_only_commands_that_did_not_run_get_loading(new_cluster):
-    cluster = new_cluster(3, SETTINGS | {"client.request_timeout_ms": 1000}).start()
+    cluster = new_cluster(3, SETTINGS | LATE_ELECTIONS).start()
     leader, *followers = cluster.leader_first()
 
     def check(*cases):
@@ -145,9 +145,12 @@ def test_only_commands_that_did_not_run_get_loading(new_cluster):
     connections = [leader.connect() for _ in range(5)]
     # This pipeline's write runs before the outage, and its read fails during it.
     straddling = leader.connect()
-    straddling.sendall(encode(["INCR", "earlier"], ["BLPOP", "none", 1], ["GET", "earlier"]))
+    straddling_id = straddling.call("CLIENT", "ID")
+    straddling.sendall(encode(["INCR", "earlier"], ["BLPOP", "none", 0], ["GET", "earlier"]))
     assert straddling.read() == 1
     wait_for("the pop to block", lambda: leader.info()["blocked_clients"])
+    # The pop's first attempt is a read, which ends no later than this one.
+    leader.call("GET", "earlier")
     with paused(followers):
         # The leader has not noticed the outage yet, so it appends these writes to its log.
         check(
@@ -155,6 +158,8 @@ def test_only_commands_that_did_not_run_get_loading(new_cluster):
             ([["MULTI"], ["INCR", "doubtful"], ["EXEC"]], ["INDOUBT"]),
             ([["INCR", "doubtful"], ["GET", "earlier"]], ["INDOUBT", "INDOUBT"]),
         )
+        wait_for("the leader to step down", lambda: leader.info()["raft_role"] != "leader")
+        assert leader.call("CLIENT", "UNBLOCK", straddling_id) == 1
         check(
             ([["GET", "earlier"]], ["LOADING"]),
             ([["INCR", "refused"]], ["LOADING"]),
