@@ -15,9 +15,11 @@ from urllib.request import urlopen
 import pytest
 from harness import (
     BIN,
+    DEFAULT_MEMORY_LIMIT,
     KIB,
     LONG_REQUESTS,
     MIB,
+    STOPWATCH,
     TIMEOUT_S,
     ReplyError,
     encode,
@@ -353,7 +355,6 @@ def test_every_data_command_is_classified(node):
 
 
 @pytest.mark.parametrize(("case", "form"), list(memory_parameters()))
-@pytest.mark.measures
 @pytest.mark.sample(every=11)
 def test_memory_is_bounded(new_node, case, form):
     # The defaults of a node with 512 MiB.
@@ -608,6 +609,10 @@ def cpu_seconds(node):
 
 
 def check_scaling(size, measure):
+    if not STOPWATCH:
+        # The commands must still succeed at the larger size.
+        measure(10 * size)
+        return
     # Other processes can slow one attempt down through the caches.
     for _ in range(2):
         small, large = measure(size), measure(10 * size)
@@ -770,7 +775,7 @@ def test_transaction_is_admitted_or_refused_whole(new_cluster, form):
 
 
 def test_retry_in_a_session_gets_its_reply_from_a_full_store(new_node):
-    node = new_node({"limits.max_memory": MIB})
+    node = new_node(LONG_REQUESTS | {"limits.max_memory": MIB})
     session = node.call("SESSION", "OPEN")
 
     def do(number, *command):
@@ -841,21 +846,22 @@ def wait_for_default_limit(node, memory):
     def is_derived():
         return 0.25 * memory <= (reported_limit(node) or 0) <= 0.6 * memory
 
-    wait_for(f"{node} to report a limit of 25 to 60% of {memory // MIB} MiB", is_derived, 10)
+    wait_for(f"{node} to report a limit of 25 to 60% of {memory // MIB} MiB", is_derived)
 
 
-def test_default_limit_is_below_the_ram(node):
+def test_default_limit_is_below_the_ram(new_node):
+    node = new_node(DEFAULT_MEMORY_LIMIT)
     ram = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    assert wait_for("a default limit", lambda: reported_limit(node), 5) <= 0.6 * ram
+    assert wait_for("a default limit", lambda: reported_limit(node)) <= 0.6 * ram
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("confined", ["all", "one-follower"])
-@pytest.mark.measures
+@pytest.mark.disk
 @pytest.mark.heavy
 def test_default_limit_protects_the_smallest_voter(new_cluster, confine, confined):
     memory = 512 * MIB
-    cluster = new_cluster(3, LONG_REQUESTS)
+    cluster = new_cluster(3, LONG_REQUESTS | DEFAULT_MEMORY_LIMIT)
     for node in cluster.nodes if confined == "all" else cluster.nodes[2:]:
         confine(node, memory)
     leader = cluster.start().nodes[0]
@@ -890,12 +896,11 @@ def fill_mib(node, count):
         node.call(*command)
 
 
-@pytest.mark.parametrize("limit", ["configured", "default"])
-@pytest.mark.measures
+@pytest.mark.parametrize("limit", ["configured", pytest.param("default", marks=pytest.mark.disk)])
 def test_node_over_its_limit_serves_reads_and_deletes(new_node, confine, limit):
     node = new_node(UNLIMITED)
     fill_mib(node, 150)
-    node.settings = dict(LIMITED if limit == "configured" else LONG_REQUESTS)
+    node.settings |= LIMITED if limit == "configured" else DEFAULT_MEMORY_LIMIT
     if limit == "default":
         confine(node, 256 * MIB)
     restart(node)
@@ -905,7 +910,7 @@ def test_node_over_its_limit_serves_reads_and_deletes(new_node, confine, limit):
     check_full_node_recovers(node)
 
 
-@pytest.mark.measures
+@pytest.mark.disk
 def test_explicit_zero_is_unlimited(new_node, confine):
     node = new_node(UNLIMITED)
     confine(node, 256 * MIB)
@@ -916,7 +921,6 @@ def test_explicit_zero_is_unlimited(new_node, confine):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [10 * KIB, 100 * KIB])
-@pytest.mark.measures
 @pytest.mark.heavy
 @pytest.mark.sample(every=2)
 def test_catch_up_under_load_stays_within_the_documented_bound(new_cluster, cleanup, size):

@@ -333,8 +333,8 @@ def test_django_cache_beside_rq_and_a_lock_across_a_leader_kill(new_cluster):
     limit = 32 * MIB
     # Django's keys start with KEY_PREFIX, which is empty by default, and the version.
     cluster = start(new_cluster(3, CACHE | {"limits.max_memory": limit, SETTING: [":1:"]}))
-    proxy = Proxy(cluster).start()
-    url = f"redis://{proxy.address}"
+    proxy = Proxy(cluster, "--timeout", "25s").start()
+    url = f"redis://{proxy.address}?socket_timeout={TIMEOUT_S}"
     cache, client = backend.RedisCache(url, {}), cluster.enter_context(redis.from_url(url))
     queue, jobs, lock = rq.Queue(connection=client), [], client.lock("lock:billing", timeout=3600)
     assert lock.acquire(blocking=False)

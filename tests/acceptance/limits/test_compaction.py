@@ -3,10 +3,11 @@
 import itertools
 import re
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from harness import KIB, LONG_REQUESTS, MIB, ReplyError, wait_for
+from harness import KIB, LONG_REQUESTS, MIB, STOPWATCH, TIMEOUT_S, encode, wait_for
 
 # The default limit in a container of 512 MiB.
 LIMIT = 230 * MIB
@@ -36,25 +37,40 @@ def check_settles(nodes):
         wait_for(
             f"{node} to shrink from {status_mib(node, 'VmRSS')} to {bound} MiB",
             lambda node=node: status_mib(node, "VmRSS") <= bound,
-            30,
         )
 
 
 def send(connection, commands):
-    """Pipeline the commands in small groups until the first OOM. Return how many succeeded."""
+    """Pipeline encoded commands in small groups until the first OOM. Return how many succeeded.
+
+    Each reply must be a single line.
+    """
     done, commands = 0, iter(commands)
     while True:
         group, size = [], 0
         while size < MIB and (command := next(commands, None)):
             group.append(command)
-            size += 256 + sum(len(part) for part in command if isinstance(part, bytes))
+            size += 256 + len(command)
         if not group:
             return done
-        for reply in connection.pipeline(*group):
-            if isinstance(reply, ReplyError):
-                assert reply.code == "OOM", reply
+        connection.sendall(b"".join(group))
+        replies = list(itertools.islice(connection.input, len(group)))
+        assert len(replies) == len(group), "the server closed the connection"
+        for reply in replies:
+            if reply.startswith(b"-"):
+                assert reply.startswith(b"-OOM "), reply
                 return done
             done += 1
+
+
+def on_each(name, keys, *arguments):
+    """The encoded command for each key. `encode` would take longer than the server does."""
+    head, tail = encode([name, "KEY", *arguments]).split(b"$3\r\nKEY\r\n")
+    return (b"%b$%d\r\n%b\r\n%b" % (head, len(key), key, tail) for key in keys)
+
+
+def named(prefix, numbers):
+    return (b"%b:%d" % (prefix, number) for number in numbers)
 
 
 def doomed(count, tenths=9):
@@ -73,66 +89,43 @@ def strings(size, *options, key_bytes=0, tenths=9):
     """A round that fills the store with strings and deletes that many in ten."""
 
     def run(connection, prefix):
-        def key(number):
-            return (b"%b:%d" % (prefix, number)).rjust(key_bytes, b"k")
+        def keys(numbers):
+            return (key.rjust(key_bytes, b"k") for key in named(prefix, numbers))
 
         value = b"v" * size
-        count = send(
-            connection, (("SET", key(n), value, *options) for n in itertools.count())
-        )
-        send(
-            connection,
-            (("DEL", *map(key, numbers)) for numbers in chunks(doomed(count, tenths))),
-        )
-        assert connection.call("GET", key(count // 20 * 10)) == value
+        count = send(connection, on_each("SET", keys(itertools.count()), value, *options))
+        send(connection, (encode(["DEL", *it]) for it in chunks(keys(doomed(count, tenths)))))
+        assert connection.call("GET", *keys([count // 20 * 10])) == value
 
     return run
 
 
 def expiring(size):
     def run(connection, prefix):
-        before, value = connection.call("DBSIZE"), b"v" * size
-        count = send(
-            connection,
-            (("SET", b"%b:%d" % (prefix, n), value) for n in itertools.count()),
-        )
-        send(
-            connection,
-            (("PEXPIRE", b"%b:%d" % (prefix, n), 500) for n in doomed(count)),
-        )
-        wait_for(
-            "the keys to expire",
-            lambda: connection.call("DBSIZE") <= before + count // 9,
-        )
+        before = connection.call("DBSIZE")
+        count = send(connection, on_each("SET", named(prefix, itertools.count()), b"v" * size))
+        send(connection, on_each("PEXPIRE", named(prefix, doomed(count)), 500))
+        wait_for("the keys to expire", lambda: connection.call("DBSIZE") <= before + count // 9)
 
     return run
 
 
 def shrinking(size, smaller):
     def run(connection, prefix):
-        value = b"v" * size
-        count = send(
-            connection,
-            (("SET", b"%b:%d" % (prefix, n), value) for n in itertools.count()),
-        )
+        count = send(connection, on_each("SET", named(prefix, itertools.count()), b"v" * size))
         # A full store refuses even a SET that shrinks a value.
-        send(
-            connection,
-            (("DEL", b"%b:%d" % (prefix, n)) for n in range(count * 49 // 50, count)),
-        )
-        commands = [
-            ("SET", b"%b:%d" % (prefix, n), value[:smaller]) for n in doomed(count)
-        ]
-        assert send(connection, commands) == len(commands)
+        send(connection, on_each("DEL", named(prefix, range(count * 49 // 50, count))))
+        keys = list(named(prefix, doomed(count)))
+        assert send(connection, on_each("SET", keys, b"v" * smaller)) == len(keys)
 
     return run
 
 
 def growing(keys, step):
     def run(connection, prefix):
-        names, tail = [b"%b:%d" % (prefix, n) for n in range(keys)], b"v" * step
-        send(connection, (("APPEND", name, tail) for name in itertools.cycle(names)))
-        send(connection, (("DEL", names[n]) for n in doomed(keys)))
+        names = itertools.cycle(named(prefix, range(keys)))
+        send(connection, on_each("APPEND", names, b"v" * step))
+        send(connection, on_each("DEL", named(prefix, doomed(keys))))
 
     return run
 
@@ -140,26 +133,17 @@ def growing(keys, step):
 def hashes(size):
     def run(connection, prefix):
         def fill(number):
-            return (
-                "HSET",
-                b"%b:%d" % (prefix, number % 1000),
-                number,
-                value,
-                -number - 1,
-                value,
-            )
+            key = b"%b:%d" % (prefix, number % 1000)
+            return encode(["HSET", key, number, value, -number - 1, value])
+
+        def dataset_bytes():
+            info = connection.call("INFO", "memory")
+            return int(re.search(rb"used_memory_dataset:(\d+)", info)[1])
 
         value = b"v" * size
         send(connection, map(fill, itertools.count()))
-        send(connection, (("DEL", b"%b:%d" % (prefix, n)) for n in doomed(1000)))
-        dataset = rb"used_memory_dataset:(\d+)"
-        wait_for(
-            "the pages to be removed",
-            lambda: (
-                int(re.search(dataset, connection.call("INFO", "memory"))[1])
-                < LIMIT * 0.3
-            ),
-        )
+        send(connection, on_each("DEL", named(prefix, doomed(1000))))
+        wait_for("the pages to be removed", lambda: dataset_bytes() < LIMIT * 0.3)
 
     return run
 
@@ -186,8 +170,6 @@ HISTORIES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("history", HISTORIES)
-@pytest.mark.measures
-@pytest.mark.heavy
 @pytest.mark.sample(every=2)
 def test_memory_follows_the_data(new_node, history):
     node = new_node(SETTINGS)
@@ -200,8 +182,6 @@ def test_memory_follows_the_data(new_node, history):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("history", ["sizes", "tiny-with-ttl", "long-keys-with-ttl"])
-@pytest.mark.measures
-@pytest.mark.heavy
 @pytest.mark.sample(every=2)
 def test_memory_shrinks_under_a_light_load(new_node, history):
     node = new_node(SETTINGS)
@@ -213,15 +193,15 @@ def test_memory_shrinks_under_a_light_load(new_node, history):
             connection.call("INCR", "load")
             return status_mib(node, "VmRSS") <= bound
 
-        wait_for(f"the node to shrink to {bound} MiB", has_shrunk, 30)
+        wait_for(f"the node to shrink to {bound} MiB", has_shrunk)
 
 
 @pytest.mark.slow
 @pytest.mark.measures
 @pytest.mark.heavy
 def test_all_members_compact_without_an_election(new_cluster):
-    # The margin is for a test machine that runs three busy nodes on few cores.
-    timeouts = {"raft.election_timeout_ms": [1000, 2000]}
+    # Even a quiet test machine runs three busy nodes on few cores.
+    timeouts = {"raft.election_timeout_ms": [1000, 2000]} if STOPWATCH else {}
     nodes = new_cluster(3, SETTINGS | timeouts).start().leader_first()
     term = nodes[0].info()["raft_term"]
     with nodes[0].connect() as connection:
@@ -234,50 +214,59 @@ def test_all_members_compact_without_an_election(new_cluster):
 
 
 @pytest.mark.slow
-@pytest.mark.measures
-@pytest.mark.heavy
+@pytest.mark.disk
 def test_refill_after_a_flush_during_a_snapshot(new_node):
     node = new_node(SETTINGS)
     with node.connect() as connection:
         # The snapshot frees the flushed records in key order, which is not their order in memory.
         keys = (b"%x" % (n * 2_654_435_761 % 2**32) for n in itertools.count())
-        send(connection, (("SET", key, b"v" * 1000) for key in keys))
+        send(connection, on_each("SET", keys, b"v" * 1000))
         wait_for("a snapshot to start", lambda: connection.call("RAFT", "SNAPSHOT"))
         connection.call("FLUSHALL")
-        send(connection, (("SETRANGE", key, MIB, b"v") for key in keys))
+        send(connection, on_each("SETRANGE", keys, MIB, b"v"))
     check_peak([node])
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "outage_rounds", [1, 5], ids=["from-the-log", "from-a-snapshot"]
-)
-@pytest.mark.measures
+@pytest.mark.parametrize("outage_rounds", [1, 5], ids=["from-the-log", "from-a-snapshot"])
+@pytest.mark.disk
 @pytest.mark.heavy
 def test_catch_up_under_load(new_cluster, outage_rounds):
-    cluster = new_cluster(
-        3, LONG_REQUESTS | {"raft.election_timeout_ms": [1000, 2000]}
-    ).start()
+    cluster = new_cluster(3, LONG_REQUESTS).start()
     leader, _, absent = cluster.leader_first()
     data_bytes = leader.fill(70_000)
+    keys = (b"key:%06d" % number for number in range(70_000))
+    commands = list(on_each("SET", keys, b"v" * KIB))
+
+    def overwrite():
+        with leader.connect() as connection:
+            assert send(connection, commands) == len(commands)
+
     absent.kill()
     for _ in range(outage_rounds):
-        leader.fill(70_000)
-    stop = threading.Event()
+        overwrite()
+    missed = leader.info()["raft_commit_index"]
+    has_caught_up = threading.Event()
 
     def write():
-        while not stop.is_set():
-            leader.fill(70_000)
+        while not has_caught_up.is_set():
+            overwrite()
+        # Each node then takes snapshots of its own under this load.
+        for _ in range(2):
+            overwrite()
 
-    writers = [threading.Thread(target=write) for _ in range(4)]
-    for writer in writers:
-        writer.start()
-    try:
-        absent.start()
-        stop.wait(10)
-    finally:
-        stop.set()
+    with ThreadPoolExecutor(4) as pool:
+        writers = [pool.submit(write) for _ in range(4)]
+        try:
+            absent.start()
+            wait_for(
+                "the follower to catch up",
+                lambda: absent.info()["raft_applied_index"] >= missed,
+                4 * TIMEOUT_S,
+            )
+        finally:
+            has_caught_up.set()
         for writer in writers:
-            writer.join()
+            writer.result()
     cluster.wait_ready()
     check_peak(cluster.nodes, data_bytes)

@@ -1,9 +1,9 @@
 """Small and full disks, corruption of the last write, and copies of a data directory."""
 
 import os
+import re
 import shutil
 import subprocess
-import time
 
 import pytest
 from faults import stalled_disk
@@ -15,6 +15,12 @@ pytestmark = pytest.mark.disk
 SEGMENTS_OF_1_MIB = LONG_REQUESTS | {"storage.segment_bytes": MIB}
 # 256 keys with this value take 1 MiB.
 VALUE = b"v" * 4000
+
+
+@pytest.fixture
+def node(new_node):
+    """Other tests can keep the disk busy."""
+    return new_node(LONG_REQUESTS)
 
 
 @pytest.mark.slow
@@ -45,7 +51,7 @@ def test_disk_of_the_recommended_size_is_healthy_throughout_snapshot_cycles(node
     node.fill(16 * 256, VALUE)
     for _ in range(40):
         node.fill(4 * 256, VALUE)
-        assert outline(status([node])) == ["healthy"]
+        assert outline(status([node], "--timeout", 25)) == ["healthy"]
 
 
 def test_data_that_outgrows_the_disk_is_reported_while_writes_still_succeed(node_on_disk):
@@ -108,11 +114,18 @@ def test_full_disk_clears_without_a_restart(node_on_disk, remedy):
     node.wait_healthy()
 
 
-def write_burst_then_idle(node):
+def write_burst_then_idle(node, sealer):
+    """Return once `sealer` has sealed its idle log. A request could add another write to it."""
     replies = node.pipeline(*(("SET", i, f"burst-value-{i:03}") for i in range(100)))
     assert replies == ["OK"] * 100
-    # The idle time is the input: any request could add a write to the log.
-    time.sleep(3)
+
+    def is_sealed(segment):
+        with segment.open("rb") as file:
+            _, _, rest = file.read(MIB).partition(b"burst-value-099")
+        # The header of a seal: no payload, a checksum, kind 5 and flag 1. See docs/FORMATS.md.
+        return re.search(rb"(?s)\0{4}.{4}\x05\x01\0{6}", rest)
+
+    wait_for("the seal", lambda: any(map(is_sealed, sealer.data.rglob("*.wal"))))
 
 
 def flip_bit(node, number):
@@ -128,7 +141,7 @@ def flip_bit(node, number):
 
 
 def test_bit_flip_in_the_last_write_is_corruption(node):
-    write_burst_then_idle(node)
+    write_burst_then_idle(node, sealer=node)
     node.kill()
     for number in (0, 50, 99):
         assert node.run("raftkvd", "verify", node.data) == 0
@@ -140,9 +153,9 @@ def test_bit_flip_in_the_last_write_is_corruption(node):
 
 
 def test_bit_flip_loses_nothing_when_a_follower_missed_the_write(new_cluster):
-    leader, corrupted, lagging = new_cluster(3).start().leader_first()
+    leader, corrupted, lagging = new_cluster(3, LONG_REQUESTS).start().leader_first()
     lagging.kill()
-    write_burst_then_idle(leader)
+    write_burst_then_idle(leader, sealer=corrupted)
     corrupted.kill()
     leader.kill()
     flip_bit(corrupted, 99)
@@ -243,7 +256,7 @@ def test_write_that_fits_does_not_wait_for_the_next_log_file(new_cluster, engine
     with stalled_disk(node, "fallocate"):
         for _ in range(14):
             assert node.call("SET", "report", b"v" * 100 * KIB) == "OK"
-        assert list(node.data.glob("log/*.tmp")), "the third log file was not being reserved"
+        wait_for("the reservation of the third log file", lambda: list(node.data.glob("log/*.tmp")))
 
 
 def test_a_deletion_may_take_nearly_the_whole_reserve(node_on_disk):

@@ -14,8 +14,6 @@ from harness import LONG_REQUESTS, MIB, Cluster, encode, wait_for
 from keyspace import FUTURE_MS, pairs, run
 from reference import REDIS_8, start_reference
 
-pytestmark = [pytest.mark.slow, pytest.mark.measures]
-
 SMALL, LARGE = 1000, 30_000
 # A snapshot would add its cost to that of a request.
 SETTINGS = LONG_REQUESTS | {"storage.snapshot_log_bytes": 1024 * MIB}
@@ -304,6 +302,8 @@ def slowdown(subjects):
     return max(1, ours / theirs)
 
 
+@pytest.mark.slow
+@pytest.mark.only_measures
 @pytest.mark.parametrize(("key", "line"), CASES, ids=[f"{key}: {line}" for key, line in CASES])
 def test_cost_grows_no_more_than_on_redis(subjects, slowdown, key, line):
     ours, theirs = subjects
@@ -333,8 +333,7 @@ EXEMPT = {
 }
 
 
-def test_every_command_with_a_bound_has_a_case(subjects):
-    node = subjects[0][0].server
+def test_every_command_with_a_bound_has_a_case(node):
     docs = {name: pairs(it) for name, it in pairs(node.call("COMMAND", "DOCS")).items()}
     for doc in list(docs.values()):
         docs |= {name: pairs(it) for name, it in pairs(doc.get(b"subcommands", [])).items()}
@@ -419,13 +418,6 @@ def write_cost(nodes):
         return (sum(map(cpu_seconds, nodes)) - before) / 100
 
 
-@pytest.fixture(scope="module")
-def baseline(nodes):
-    """The idle share of a core and the cost of a write, without blocked clients."""
-    share, _ = watch_idle(nodes)
-    return share, write_cost(nodes)
-
-
 @contextmanager
 def blocked(nodes, requests):
     def count():
@@ -444,6 +436,23 @@ def blocked(nodes, requests):
         assert count() == CLIENTS * len(requests), "a client stopped waiting"
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", WAITERS)
+def test_blocked_clients_write_no_log_entries(nodes, kind):
+    with blocked(nodes, WAITERS[kind]):
+        # The first window can include the end of the clients' first attempts.
+        assert any(watch_idle(nodes)[1] == 0 for _ in range(3))
+
+
+@pytest.fixture(scope="module")
+def baseline(nodes):
+    """The idle share of a core and the cost of a write, without blocked clients."""
+    share, _ = watch_idle(nodes)
+    return share, write_cost(nodes)
+
+
+@pytest.mark.slow
+@pytest.mark.only_measures
 @pytest.mark.parametrize("kind", WAITERS)
 def test_blocked_clients_cost_nothing(nodes, baseline, kind):
     idle_share, idle_write_cost = baseline

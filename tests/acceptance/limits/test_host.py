@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from harness import (
+    DEFAULT_MEMORY_LIMIT,
     HOST,
     LONG_REQUESTS,
     MIB,
@@ -20,9 +21,8 @@ from harness import (
     wait_for,
 )
 
-pytestmark = pytest.mark.disk
 
-
+@pytest.mark.disk
 def test_log_is_not_opened_with_o_sync(node):
     if node.info()["raft_storage"] != "uring":
         pytest.skip("io_uring is not available")
@@ -146,7 +146,7 @@ def test_shutdown_answers_commands_parked_after_an_undecided_one(new_cluster):
 @pytest.mark.parametrize("flag", ["--as", "--data"])
 @pytest.mark.parametrize("value_bytes", [1000, MIB])
 def test_default_memory_limit_respects_ulimit(new_cluster, cleanup, flag, value_bytes):
-    (node,) = new_cluster(1).nodes
+    (node,) = new_cluster(1, LONG_REQUESTS | DEFAULT_MEMORY_LIMIT).nodes
     with node.log.open("wb") as log:
         command = [node.bin / "raftkvd", "-c", node.write_config()]
         node.process = subprocess.Popen(["prlimit", f"{flag}={1024 * MIB}", *command], stderr=log)

@@ -3,22 +3,24 @@
 libraries/test_large_jobs.py has the applications that need them.
 """
 
+import re
 import subprocess
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 
 import pytest
 import requests
 from client_proxy import REPLIES, Links, Proxy
 from faults import Network, own_network
 from harness import (
+    DEFAULT_MEMORY_LIMIT,
     HOST,
     KIB,
     LATE_ELECTIONS,
     LONG_REQUESTS,
     MIB,
+    STOPWATCH,
     TIMEOUT_S,
     Connection,
     ReplyError,
@@ -38,7 +40,7 @@ from large_values import (
 from recordings import FIXTURES, HOLD
 from security import PASSWORD, password_file
 from slow_network import SlowNetwork
-from slowness import ELECTIONS, MB, Probe
+from slowness import MB, Probe
 from transfer import cli, execute, release_of
 
 pytest_plugins = ["migration"]
@@ -48,6 +50,8 @@ pytestmark = pytest.mark.slow
 SETTINGS = LONG_REQUESTS | {"storage.snapshot_log_bytes": 1024 * MIB}
 # A busy test machine must not cause a failover.
 PATIENT = ("--node-timeout", "10s", "--timeout", "25s")
+# Only a quiet machine must copy the largest value within the default request timeout.
+REQUESTS = {} if STOPWATCH else LONG_REQUESTS
 
 
 @pytest.fixture
@@ -239,7 +243,7 @@ def test_live_migration_copies_and_follows_the_largest_values(migration, node):
 
 
 def test_largest_pop_survives_a_failover_and_displaces_no_cached_reply(new_cluster):
-    cluster, value = new_cluster(3, SETTINGS | LATE_ELECTIONS), document()
+    cluster, value = new_cluster(3, SETTINGS), document()
     links = Links(cluster)
     proxy = Proxy(cluster.start(), *PATIENT).start()
     worker = proxy.connect()
@@ -265,8 +269,14 @@ def test_largest_message_does_not_keep_another_subscriber_from_resuming(new_clus
     proxy = Proxy(cluster, "--timeout", "25s").start()
     subscriber = proxy.connect()
     subscriber.call("SUBSCRIBE", "orders")
-    # The next probe asks the node to keep its history.
-    time.sleep(0.5)
+
+    def probes():
+        return int(re.match(r"calls=(\d+)", node.info()["cmdstat_proxy|status"])[1])
+
+    # The next probe asks the node to keep its history. Each of the proxy's two control connections
+    # may have an earlier one in flight.
+    before = probes()
+    wait_for("a new probe", lambda: probes() > before + 2)
     with links.cut([node]):
         wait_for("the proxy to notice", lambda: not proxy.get("/readyz").ok)
         links.forget_connections()
@@ -293,8 +303,9 @@ def interrupted_upload(cluster, value):
 def test_upload_runs_once_through_a_snapshot_and_the_loss_of_the_leader(new_cluster):
     cluster, value = new_cluster(3, SETTINGS | LATE_ELECTIONS), document(20 * MIB)
     with interrupted_upload(cluster, value) as (client, leader, gateway, other):
-        other.save()
+        # A leader would drop the parts of the silent gateway if the snapshot took long.
         leader.kill()
+        other.save()
         other.kill()
         other.start()
     assert [client.read(), client.read()] == [[1, 1], 2]
@@ -306,7 +317,7 @@ def test_upload_runs_once_through_a_snapshot_and_the_loss_of_the_leader(new_clus
 
 
 def test_parts_are_freed_after_their_gateway_is_gone_for_good(new_cluster):
-    cluster = new_cluster(3, LATE_ELECTIONS)
+    cluster = new_cluster(3, SETTINGS | LATE_ELECTIONS)
     with interrupted_upload(cluster, document(20 * MIB)) as (_, leader, gateway, other):
         gateway.kill()
     wait_until_parts_are_freed(leader, other)
@@ -324,6 +335,8 @@ def write_beside_small_commands(cluster, rate, values):
     # Encoding holds the interpreter's lock, which would delay the probes.
     writes = [encode(["SET", key, value]) for key, value in enumerate(values)]
     clients = [follower.connect() for _ in writes]
+    for client in clients:
+        client.settimeout(4 * TIMEOUT_S)
     probes = [
         Probe(node, verb, "orders") for node in (leader, follower) for verb in ("INCR", "GET")
     ]
@@ -339,10 +352,10 @@ def write_beside_small_commands(cluster, rate, values):
 
 
 @pytest.mark.measures
-@pytest.mark.heavy
 def test_largest_value_on_a_slow_link_causes_no_election_and_no_long_wait(cleanup, new_cluster):
     cleanup.enter_context(own_network())
-    assert write_beside_small_commands(new_cluster(3), 20 * MB, [document()]) < 0.5
+    longest_s = write_beside_small_commands(new_cluster(3, REQUESTS), 20 * MB, [document()])
+    assert not STOPWATCH or longest_s < 0.5
 
 
 @contextmanager
@@ -360,20 +373,21 @@ while not select.select([sys.stdin], [], [], 0.004)[0]:
 
 
 @pytest.mark.measures
-@pytest.mark.heavy
 def test_largest_value_causes_no_election_if_the_leader_gets_a_tenth_of_a_core(new_cluster):
-    cluster = new_cluster(3).start()
+    cluster = new_cluster(3, REQUESTS).start()
     leader, *_ = cluster.leader_first()
     value = document()
-    with no_election(cluster.nodes), starved(leader):
+    # A busy machine may already give the leader that little.
+    with no_election(cluster.nodes), starved(leader) if STOPWATCH else nullcontext():
         assert leader.call("SET", "report", value) == "OK"
         assert_same(leader.call("GET", "report"), value)
 
 
+@pytest.mark.measures
 def test_concurrent_uploads_outlast_the_request_timeout(cleanup, new_cluster):
     cleanup.enter_context(own_network())
     values = [document(8 * MB, seed) for seed in range(4)]
-    write_beside_small_commands(new_cluster(3, ELECTIONS), 10 * MB, values)
+    write_beside_small_commands(new_cluster(3), 10 * MB, values)
 
 
 # Memory
@@ -391,9 +405,9 @@ def test_full_node_refuses_a_large_set_and_runs_a_large_del(node):
     wait_for("free memory", lambda: node.call("SET", "probe", 1))
 
 
-@pytest.mark.measures
+@pytest.mark.disk
 def test_node_of_512_mib_survives_ten_large_clients(new_node, confine):
-    node = new_node(LONG_REQUESTS)
+    node = new_node(LONG_REQUESTS | DEFAULT_MEMORY_LIMIT)
     confine(node, 512 * MIB)
     restart(node)
 
@@ -424,7 +438,7 @@ def test_node_of_512_mib_survives_ten_large_clients(new_node, confine):
 
 
 def test_one_small_member_lowers_the_limit_and_stored_values_stay_usable(new_cluster):
-    cluster, limit = new_cluster(3, SETTINGS | LATE_ELECTIONS).start(), 16 * MIB
+    cluster, limit = new_cluster(3, SETTINGS).start(), 16 * MIB
     (leader, follower, small), value = cluster.leader_first(), document(limit + 1)
     leader.call("RPUSH", "queue", value)
 
@@ -492,9 +506,13 @@ def test_held_upgrade_keeps_the_old_limits_and_its_refusals_are_replayed(new_clu
         node.call(*command)
 
 
+@pytest.mark.release_0_4_0
 def test_released_proxy_works_at_the_old_sizes_and_corrupts_nothing(new_cluster, node, old_bin):
-    if release_of(old_bin) != "0.5.0":
-        pytest.skip("needs release 0.5.0")
+    release = tuple(map(int, release_of(old_bin).split(".")))
+    if release < (0, 4, 0):
+        pytest.skip("this release has no proxy")
+    if release >= (0, 6, 0):
+        pytest.skip("needs a release before command set 7")
     proxy = Proxy(new_cluster(0), *PATIENT, seeds=[node], binaries=old_bin).start()
     value, large = document(8 * MIB), document(20 * MIB)
     commands = ["SET", "report", value], ["SET", "report", large], ["GET", "report"]

@@ -70,10 +70,7 @@ def next_change(watcher):
     return [event[2], *event[4:]]
 
 
-# A node that stalls for a second tells its tracking clients to drop their whole cache.
 @pytest.mark.slow
-@pytest.mark.measures
-@pytest.mark.heavy
 @pytest.mark.parametrize("writes", UNRELATED.values(), ids=UNRELATED.keys())
 def test_one_large_transaction_costs_other_listeners_nothing(nodes, listen, writes):
     listeners = [

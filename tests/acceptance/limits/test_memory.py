@@ -17,26 +17,23 @@ def check_peaks(peaks, data_bytes):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("keys", "size"), [(100_000, KIB), (1000, 100 * KIB)])
-@pytest.mark.measures
-@pytest.mark.heavy
-def test_restart_with_a_long_log(new_cluster, keys, size):
-    cluster = new_cluster(1, LONG_REQUESTS).start()
-    (node,) = cluster.nodes
+def test_restart_with_a_long_log(new_node, keys, size):
+    node = new_node(LONG_REQUESTS)
     data_bytes = node.fill(keys, b"a" * size)
     node.save()
     # Just less log than triggers the next snapshot.
     node.fill(keys, b"b" * size)
     node.fill(keys * 3 // 4, b"c" * size)
     peaks = {"running": peak_mib(node)}
-    cluster.kill()
-    cluster.start()
+    node.kill()
+    node.start()
+    node.wait_healthy()
     assert node.call("DBSIZE") == keys
     assert node.call("GET", "key:000000") == b"c" * size
     check_peaks(peaks | {"restart": peak_mib(node)}, data_bytes)
 
 
 @pytest.mark.slow
-@pytest.mark.measures
 @pytest.mark.heavy
 def test_follower_outage_and_catch_up(new_cluster):
     cluster = new_cluster(3, LONG_REQUESTS).start()
@@ -78,7 +75,6 @@ CONSUMERS = {
         ("partial-values", 32),
     ],
 )
-@pytest.mark.measures
 def test_client_buffers_share_one_budget(new_node, consumer, budget_mib):
     settings = {"limits.max_client_buffers": budget_mib * MIB} if budget_mib else {}
     # Large replies would have a further budget.

@@ -12,6 +12,7 @@ from harness import (
     KIB,
     LONG_REQUESTS,
     MIB,
+    STOPWATCH,
     TIMEOUT_S,
     ReplyError,
     encode,
@@ -44,7 +45,8 @@ def node(request, new_node):
 
 @pytest.fixture
 def proxy(new_cluster, node):
-    return Proxy(new_cluster(0), seeds=[node]).start()
+    # A busy test machine must cause neither a failover nor a timeout.
+    return Proxy(new_cluster(0), "--node-timeout", "10s", "--timeout", "25s", seeds=[node]).start()
 
 
 def restart(node):
@@ -253,7 +255,6 @@ def test_transaction_drops_copies_after_64_mib_of_replies(node, command):
     assert counter == 1
 
 
-@pytest.mark.measures
 def test_nested_watches_get_every_event_in_bounded_memory(node):
     key, nested, other = b"k" * 200, node.connect(), node.connect()
     prefixes = [key[:size] for size in range(1, len(key) + 1)]
@@ -278,7 +279,6 @@ def test_nested_watches_get_every_event_in_bounded_memory(node):
     assert peak_mib(node) - before < 150
 
 
-@pytest.mark.measures
 def test_message_to_many_proxied_patterns_takes_bounded_memory(node, proxy):
     client = proxy.connect()
     for number in range(400):
@@ -339,13 +339,13 @@ def test_size_of_a_selector_is_checked_before_its_rules(shared_node, is_split):
 @pytest.mark.measures
 @pytest.mark.parametrize("start", [">", "+", "1-1"])
 def test_repeated_stream_with_a_long_group_name_is_checked_once(node, start):
-    group, count = "g" * 64 * KIB, 400_000
+    group, count = "g" * 64 * KIB, 400_000 if STOPWATCH else 4000
     node.call("XGROUP", "CREATE", "jobs", group, "$", "MKSTREAM")
     streams = [*["jobs"] * count, *[start] * (count - 1), "invalid"]
     started = time.monotonic()
     with pytest.raises(ReplyError, match="Invalid stream ID"):
         node.call("XREADGROUP", "GROUP", group, "worker-1", "STREAMS", *streams)
-    assert time.monotonic() - started < 5
+    assert not STOPWATCH or time.monotonic() - started < 5
 
 
 def test_long_plan_of_a_membership_change_reaches_a_follower(new_cluster):
