@@ -273,25 +273,15 @@ def test_slow_links_are_named(new_cluster):
     assert re.search(r"(?m)^node .* sync +round trip +loop\b", screen)
 
 
-def test_busy_loop_is_named(new_node):
+def test_pipeline_of_short_scripts_is_a_busy_loop_and_not_a_runaway_script(new_node):
     node = new_node(LONG_REQUESTS)
-    with Probe(node, *SHORT_SCRIPT).running(0), Probe(node, *SHORT_SCRIPT).running(0):
-        note, found = await_finding(lambda: status([node]), "loop_busy", node, text="all writes")
-        wait_for("INFO", lambda: node.info()["raft_loop_percent"] >= 90)
+    # A pipeline keeps the node busy even while this process does not run.
+    node.connect().sendall(encode(SHORT_SCRIPT) * 5000)
+    note, found = await_finding(lambda: status([node]), "loop_busy", node, text="all writes")
+    assert not findings(found, "script_running")
     assert 90 <= found["members"][0]["loop_percent"] <= 100
+    wait_for("INFO", lambda: node.info()["raft_loop_percent"] >= 90)
     follow(note, "scriptstats")
-
-
-def test_pipeline_of_short_scripts_is_not_a_runaway_script(new_node):
-    node = new_node(LONG_REQUESTS)
-    node.connect().sendall(encode(SHORT_SCRIPT) * 1000)
-
-    def is_explained():
-        found = status([node])
-        notes = findings(found, "loop_busy") + findings(found, "script_running")
-        return notes and f"script {sha1(SHORT_SCRIPT[1])} has run" not in str(notes)
-
-    poll("a note that blames no single call", is_explained)
 
 
 # Why was there an election?
