@@ -21,12 +21,13 @@ def follow_replica(migration):
 
 
 def test_cut_over_from_a_replica_needs_its_link(migration, node):
-    follow_replica(migration)
+    replica = follow_replica(migration)
     primary = migration.source
     primary.call("CONFIG", "SET", "requirepass", "s3cret")
     primary.credentials = ["s3cret"]
     primary.call("CLIENT", "KILL", "TYPE", "replica")
     primary.fill(100)
+    wait_for("the link to break", lambda: replica.info()["master_link_status"] == "down")
     for flag in ("--finish", "--verify"):
         assert f"link to its primary {primary.address} is down" in migration.command(flag, code=1)
     assert node.call("MIRROR", "GET")
@@ -206,10 +207,11 @@ def test_replace_moves_an_unfinished_import_to_another_source(new_migration, nod
 
 
 def test_keeps_keys_that_are_written_while_the_first_snapshot_arrives(migration, node):
-    run(migration.source, ["CONFIG", "SET", "repl-diskless-sync-delay", 2])
+    migration.source.call("CONFIG", "SET", "repl-diskless-sync-delay", 3600)
     tool = migration.start()
     tool.wait_until("the request", lambda: migration.source.info()["connected_slaves"])
     node.call("SET", "early", 1)
+    migration.source.call("CONFIG", "SET", "repl-diskless-sync-delay", 0)
     tool.wait(code=1)
     assert "--replace" in tool.output
     assert node.call("INCR", "early") == 2
@@ -311,7 +313,8 @@ def test_before_command_set_5(new_cluster, new_migration, old_bin, servers):
     migration.follow()
     assert "command set 5" in migration.command("--finish", "--protect", code=1)
     migration.catch_up()
-    migration.finish()
+    migration.finish_without_result()
+    assert_equal(migration.source, node)
     migration.follow("--replace")
     with paused([migration.tool]):
         migration.command("--abort")

@@ -7,10 +7,18 @@ import random
 import re
 import struct
 import subprocess
-import time
 
 import pytest
-from harness import KIB, LONG_REQUESTS, MIB, ROOT, Cluster, ReplyError, wait_for
+from harness import (
+    DEFAULT_ELECTIONS,
+    KIB,
+    LONG_REQUESTS,
+    MIB,
+    ROOT,
+    Cluster,
+    ReplyError,
+    wait_for,
+)
 from keyspace import (
     FUTURE_MS,
     HOUR_MS,
@@ -130,7 +138,8 @@ RELEASED = a_stream(SHORT) + GROUPS + commands("XNACK k g FAIL IDS 2 1-0 3-0")
 
 @pytest.fixture(scope="module")
 def shared_node(tmp_path_factory, bootstrapped_data):
-    with Cluster(tmp_path_factory.mktemp("dump") / "cluster", 1, LONG_REQUESTS) as cluster:
+    settings = DEFAULT_ELECTIONS | LONG_REQUESTS
+    with Cluster(tmp_path_factory.mktemp("dump") / "cluster", 1, settings) as cluster:
         data = cluster.nodes[0].data
         subprocess.check_call(["cp", "-a", "--sparse=always", bootstrapped_data, data])
         yield cluster.start().nodes[0]
@@ -322,13 +331,18 @@ def test_restore_of_unusual_encodings(ours, theirs, server):
 @pytest.mark.slow
 @pytest.mark.parametrize("server", [REDIS_6, REDIS_7])
 def test_more_elements_than_a_packed_header_can_count(ours, theirs, server):
-    # Redis needs quadratic time to fill a packed hash of this size.
-    theirs.settimeout(300)
-    theirs.call("CONFIG", "SET", "hash-max-ziplist-entries", 40_000)
     numbers = list(range(33_000))
-    values = {"hash": a_hash(numbers), "zset": a_zset(numbers), "list": [["RPUSH", "k", *numbers]]}
+    values = {"zset": a_zset(numbers), "list": [["RPUSH", "k", *numbers]]}
     check_transfers(theirs, ours, values, server)
     check_transfers(ours, theirs, values, server)
+    # Redis packs a hash in linear time when it restores one. HSET would need quadratic time.
+    theirs.call("CONFIG", "SET", "hash-max-ziplist-entries", 40_000)
+    theirs.call("RESTORE", "k", 0, create(ours, a_hash(numbers)), "REPLACE")
+    assert theirs.call("OBJECT", "ENCODING", "k") in (b"ziplist", b"listpack")
+    expected = read(ours, "k")
+    assert read(theirs, "k") == expected
+    ours.call("RESTORE", "k", 0, theirs.call("DUMP", "k"), "REPLACE")
+    assert contents(ours) == ("hash", expected, {})
 
 
 @pytest.mark.parametrize("server", [REDIS_7, REDIS_8, VALKEY])
@@ -370,9 +384,14 @@ def test_options(ours, theirs):
 
 
 def test_fields_that_expired_since_the_dump_are_missing(ours):
-    deadline = int(time.time() * 1000) + 500
-    expire = ["HPEXPIREAT", "k", deadline, "FIELDS", 1, "a"]
-    payloads = [create(ours, [*a_hash(fields), expire]) for fields in (["a", "b"], ["a"])]
+    def expiring_payload(fields):
+        # No time passes within a transaction, so the field is still in the payload.
+        expire = commands("MULTI; HPEXPIRE k 50 FIELDS 1 a; HLEN k; DUMP k; EXEC")
+        _, count, payload = run(ours, ["DEL", "k"], *a_hash(fields), *expire)[-1]
+        assert count == len(fields)
+        return payload
+
+    payloads = [expiring_payload(fields) for fields in (["a", "b"], ["a"])]
     wait_for("the expiry", lambda: ours.call("EXISTS", "k") == 0)
     run(ours, ["RESTORE", "some", 0, payloads[0]], ["RESTORE", "all", 0, payloads[1]])
     assert run(ours, *commands("HKEYS some; HLEN some; HLEN all; DUMP all")) == [[b"b"], 1, 0, None]
@@ -459,7 +478,6 @@ def test_truncated_and_corrupt_payloads(node, theirs, server, attempts):
 
 @pytest.mark.parametrize("server", [REDIS_7])
 @pytest.mark.parametrize("kind", [pytest.param("list", marks=pytest.mark.slow), "stream"])
-@pytest.mark.measures
 def test_payload_that_expands_beyond_the_memory_limit(new_node, theirs, kind):
     node = new_node(LIMITED)
     if kind == "list":

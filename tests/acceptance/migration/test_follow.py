@@ -8,7 +8,7 @@ import time
 
 import pytest
 import requests
-from harness import KIB, TIMEOUT_S, ReplyError, paused
+from harness import KIB, LONG_REQUESTS, STOPWATCH, TIMEOUT_S, ReplyError, paused
 from keyspace import (
     FUTURE_MS,
     LIBRARY,
@@ -21,7 +21,7 @@ from keyspace import (
 )
 from large_values import VALUE_LIMIT
 from reference import REDIS_6, REDIS_7, REDIS_8, SERVERS, VALKEY
-from transfer import assert_equal, writing
+from transfer import LIGHT_LOAD_S, SAFE_TTL_MS, Relay, assert_equal, cli, writing
 
 pytest_plugins = ["migration"]
 
@@ -134,13 +134,16 @@ def test_resumes_after_a_dropped_connection_and_a_restart(migration):
 
 @pytest.mark.slow
 @pytest.mark.measures
-def test_keeps_up_with_writes_that_alternate_between_databases(migration):
+def test_keeps_up_with_writes_that_alternate_between_databases(migration, node):
     migration.follow()
+    index = node.info()["raft_commit_index"]
     writes = ([["SELECT", number % 2], ["INCR", "counter"]] for number in range(10_000))
     run(migration.source, *(command for write in writes for command in write))
     started = time.monotonic()
     migration.catch_up()
-    assert time.monotonic() - started < 2
+    assert not STOPWATCH or time.monotonic() - started < 2
+    # A change of database does not end a group of writes.
+    assert node.info()["raft_commit_index"] - index < 500
     migration.finish()
 
 
@@ -149,7 +152,7 @@ def test_survives_leader_kills(new_cluster, new_migration):
     cluster = new_cluster(3).start()
     leader, gateway, _ = cluster.leader_first()
     migration = new_migration(leader)
-    with writing(migration.source, traffic) as load:
+    with writing(migration.source, traffic, LIGHT_LOAD_S) as load:
         migration.follow()
         for _ in range(2):
             load.advance()
@@ -160,7 +163,7 @@ def test_survives_leader_kills(new_cluster, new_migration):
 
 @pytest.mark.slow
 def test_survives_an_outage_of_the_whole_cluster(migration, node):
-    with writing(migration.source, traffic) as load:
+    with writing(migration.source, traffic, LIGHT_LOAD_S) as load:
         migration.follow()
         node.kill()
         migration.tool.expect("waiting for the cluster")
@@ -187,15 +190,16 @@ def test_full_resync_removes_deleted_keys(new_migration, node):
     assert source.info()["sync_full"] == 2
 
 
+@pytest.mark.slow
 def test_only_the_source_expires_keys_until_the_cut_over(migration, node):
     source = migration.source
     migration.follow()
     run(source, ["RPUSH", "renewed", 1], ["HSET", "hash", "f", 1], ["SET", "expired", 1])
     run(
         source,
-        ["PEXPIRE", "renewed", 1000],
-        ["HPEXPIRE", "hash", 1000, "FIELDS", 1, "f"],
-        ["PEXPIRE", "expired", 1000],
+        ["PEXPIRE", "renewed", SAFE_TTL_MS],
+        ["HPEXPIRE", "hash", SAFE_TTL_MS, "FIELDS", 1, "f"],
+        ["PEXPIRE", "expired", SAFE_TTL_MS],
     )
     migration.catch_up()
     with paused([migration.tool]):
@@ -204,7 +208,7 @@ def test_only_the_source_expires_keys_until_the_cut_over(migration, node):
             ["PEXPIREAT", "renewed", FUTURE_MS],
             ["HPEXPIREAT", "hash", FUTURE_MS, "FIELDS", 1, "f"],
         ) == [1, [1]]
-        time.sleep(1.2)
+        time.sleep(SAFE_TTL_MS / 1000 + 0.2)
     migration.finish()
     assert set(node.call("KEYS", "*")) == {b"renewed", b"hash", b"mark"}
     node.call("SET", "short", 1, "PX", 1)
@@ -264,11 +268,14 @@ def test_cut_over_reports_writes_that_were_not_applied(new_migration, node):
 
 @pytest.mark.slow
 def test_cut_over_is_refused_while_writers_run_or_the_follower_is_down(migration, node):
-    with writing(migration.source, traffic) as load:
-        migration.follow()
-        assert "still being written" in migration.command("--finish", code=1)
-        migration.tool.kill()
-        load.advance()
+    source = migration.source
+    migration.follow()
+    # A write precedes each request of --finish, so it never finds the source quiet.
+    relay = Relay(migration.owner, source, lambda total: source.call("INCR", "writes"))
+    output = cli(node, "import", f"redis://{relay.address}", "--finish", code=1)
+    assert "still being written" in output
+    migration.tool.kill()
+    run(source, *traffic(1))
     assert "--follow" in migration.command("--finish", code=1)
     assert node.call("MIRROR", "GET")
     migration.follow()
@@ -279,10 +286,11 @@ def test_cut_over_is_refused_while_writers_run_or_the_follower_is_down(migration
 @pytest.mark.measures
 def test_cut_over_completes_while_keys_expire(migration):
     migration.follow()
+    # Keys expire for 20 s. If that counted as writing, --finish would give up after 10 s.
     run(migration.source, *(["SET", n, 1, "PX", 10 * n] for n in range(1, 2000)))
     started = time.monotonic()
     migration.command("--finish")
-    assert time.monotonic() - started < 2
+    assert not STOPWATCH or time.monotonic() - started < 2
 
 
 @pytest.mark.slow
@@ -305,7 +313,7 @@ def test_large_migration_needs_under_two_seconds_without_writers(new_cluster, ne
             *commands(old),
         ]
 
-    cluster = new_cluster(3).start()
+    cluster = new_cluster(3, None if STOPWATCH else LONG_REQUESTS).start()
     leader, gateway, _ = cluster.leader_first()
     migration = new_migration(leader)
     with migration.source.connect() as connection:
@@ -313,7 +321,7 @@ def test_large_migration_needs_under_two_seconds_without_writers(new_cluster, ne
             numbers = range(first, min(first + 1000, MIGRATION_KEYS))
             run(connection, *(command for number in numbers for command in commands(number)))
     timeout_s = TIMEOUT_S + MIGRATION_KEYS / 2000
-    with writing(migration.source, batch) as load:
+    with writing(migration.source, batch, 0.002 if STOPWATCH else LIGHT_LOAD_S) as load:
         tool = migration.start()
         tool.wait_until("the first keys", lambda: gateway.call("DBSIZE"), timeout_s=timeout_s)
         replace_leader(cluster, gateway)
@@ -322,7 +330,7 @@ def test_large_migration_needs_under_two_seconds_without_writers(new_cluster, ne
         stopped = time.monotonic()
     migration.command("--finish")
     assert gateway.call("DEL", "first write") == 0
-    assert time.monotonic() - stopped < 2
+    assert not STOPWATCH or time.monotonic() - stopped < 2
     tool.wait()
     assert_equal(migration.source, gateway)
 

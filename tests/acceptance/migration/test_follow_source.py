@@ -7,7 +7,7 @@ from harness import HOST, KIB, MIB, TIMEOUT_S, wait_for
 from keyspace import FUTURE_MS, run
 from reference import REDIS_7, REDIS_8, VALKEY
 from security import CA, CLIENT, issue, key_of
-from transfer import assert_equal
+from transfer import SAFE_TTL_MS, assert_equal
 
 pytest_plugins = ["migration"]
 slow = pytest.mark.slow
@@ -115,16 +115,17 @@ def test_needs_only_the_documented_permissions(migration, node):
     migration.url = f"redis://copy:p@{source.address}"
     migration.follow("--replace")
     assert "+mirror" in migration.command("--finish", "--protect", code=1)
-    migration.command("--finish")
-    migration.tool.wait()
+    migration.finish_without_result()
     assert node.call("INCR", "key") == 2
 
 
 @slow
 def test_keeps_a_key_whose_ttl_is_renewed_during_the_full_copy(new_migration, node):
-    migration = new_migration(node, REDIS_7, "--rdb-key-save-delay", "20000")
-    migration.source.fill(150)
-    migration.source.call("SET", "renewed", 1, "PX", 2500)
+    # The snapshot takes longer than the first TTL.
+    delay_us = SAFE_TTL_MS * 1000 // 100
+    migration = new_migration(node, REDIS_7, "--rdb-key-save-delay", str(delay_us))
+    migration.source.fill(105)
+    migration.source.call("SET", "renewed", 1, "PX", SAFE_TTL_MS)
     migration.start().wait_until("the fork", lambda: migration.source.info()["total_forks"])
     assert migration.source.call("PEXPIREAT", "renewed", FUTURE_MS) == 1
     migration.tool.expect("caught up")

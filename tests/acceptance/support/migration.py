@@ -4,7 +4,7 @@ import subprocess
 import time
 
 import pytest
-from harness import HOST, wait_for
+from harness import HOST, TIMEOUT_S, wait_for
 from reference import REDIS_7, start_reference
 from transfer import Background, assert_equal, cli
 
@@ -53,6 +53,24 @@ class Migration:
         assert "caught up" in self.command("--finish", *flags)
         self.tool.wait()
         assert_equal(self.source, self.node)
+
+    def finish_without_result(self):
+        """Cut over although the follower cannot read MIRROR RESULT.
+
+        Such a follower reports success only if it saw the import in progress during the last
+        second. Otherwise it must report that it was delayed, and the import is then repeated.
+        """
+
+        def is_confirmed():
+            assert "caught up" in self.command("--finish")
+            if self.tool.process.wait(TIMEOUT_S) == 0:
+                return True
+            self.tool.wait(code=1)
+            assert "while this process was delayed" in self.tool.output
+            self.follow("--replace")
+            return False
+
+        wait_for("a follower that sees the cut-over", is_confirmed)
 
 
 @pytest.fixture
