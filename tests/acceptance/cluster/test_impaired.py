@@ -24,6 +24,7 @@ from harness import (
     BIN,
     HOST,
     LATE_ELECTIONS,
+    LONG_REQUESTS,
     MIB,
     STOPWATCH,
     TIMEOUT_S,
@@ -46,11 +47,12 @@ JOBS = 4
 FILLER_KEYS = 5000
 
 
-def fill(node, count, prefix=b"filler:"):
+def fill(node, count):
+    batch = encode(["MSET", *(it for number in range(5000) for it in (f"filler:###{number}", ""))])
     with node.connect() as connection:
-        for first in range(0, count, 5000):
-            numbers = range(first, min(first + 5000, count))
-            connection.call("MSET", *(x for i in numbers for x in (b"%b%d" % (prefix, i), b"")))
+        for number in range(count // 5000):
+            connection.sendall(batch.replace(b"###", b"%03d" % number))
+            assert connection.read() == "OK"
 
 
 def health(node):
@@ -418,7 +420,8 @@ def test_long_script_impairs_no_node(new_cluster, role, command):
 
 
 @pytest.mark.parametrize("keys", [200_000, pytest.param(3_000_000, marks=pytest.mark.slow)])
-def test_long_reads_get_a_reply_at_shutdown(node, keys):
+def test_long_reads_get_a_reply_at_shutdown(new_node, keys):
+    node = new_node(LONG_REQUESTS)
     fill(node, keys)
     # The pattern is slow to reject a key.
     pattern = "*[" + "x" * 200 + "]"

@@ -28,6 +28,8 @@ from slowness import ELECTIONS, Probe
 pytestmark = pytest.mark.slow
 
 NO_SNAPSHOTS = {"storage.snapshot_log_bytes": 1 << 30}
+# The approximate number of turns in which a node replays what `write_log` writes.
+TURNS = 5500 if FULL_SIZE else 330
 
 
 def status(node, path):
@@ -43,9 +45,9 @@ def write_log(client):
             replies = client.pipeline(*(("ZADD", "scores", *pairs) for pairs in updates))
             assert all(isinstance(reply, int) for reply in replies)
         return
-    # These commands use up a turn's budget quickly, so a throttled node still answers promptly.
+    # Three of these commands use up a turn's budget.
     client.call("SET", "bits", b"x" * 256 * KIB)
-    for _ in range(1000):
+    for _ in range(200):
         assert client.pipeline(*[("BITOP", "NOT", "bits", "bits")] * 5) == [256 * KIB] * 5
 
 
@@ -72,13 +74,13 @@ class LongLog:
     def is_replaying(self, node):
         return node.info()["raft_applied_index"] < self.end
 
-    def start_slowly(self, node, turn_delay="25ms"):
+    def start_slowly(self, node, replay_s=TIMEOUT_S):
         """Return a function that lets the replay finish at full speed."""
         node.bin = self.cluster.root
         node.start()
         os.waitid(os.P_PID, node.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
         delays = self.cluster.enter_context(ExitStack())
-        delays.enter_context(stalled_disk(node, "/^epoll_p?wait", turn_delay))
+        delays.enter_context(stalled_disk(node, "/^epoll_p?wait", f"{replay_s / TURNS:.6f}s"))
         node.process.send_signal(signal.SIGCONT)
         return delays.close
 
@@ -159,8 +161,9 @@ def test_rolling_restart_that_waits_for_readiness_delays_no_write(new_cluster, w
         for node in log.nodes[2], log.nodes[0], log.nodes[1]:
             node.stop()
             probes[0].call()
+            replay_s = 10 if FULL_SIZE else 3
             # On a busy machine, strace could prolong the replay beyond the deadline.
-            timer = threading.Timer(10, log.start_slowly(node, "25ms" if FULL_SIZE else "2ms"))
+            timer = threading.Timer(2 * replay_s, log.start_slowly(node, replay_s))
             timer.start()
             load.callback(timer.cancel)
             wait_for(f"{node} to be ready", lambda node=node: status(node, "/readyz") == 200)
