@@ -8,7 +8,7 @@ const { setTimeout: sleep } = require("timers/promises");
 
 const [library, host, port] = [process.argv[2], "127.0.0.1", Number(process.argv[3])];
 const BATCH = 10;
-const DRAIN_MS = 10_000;
+const DRAIN_MS = 30_000;
 const PUSH = "return redis.call('RPUSH', KEYS[1], ARGV[1])";
 // Lets a consumer block before the next element arrives.
 const PACED = { pauseMs: 5 };

@@ -1,6 +1,7 @@
 """Applications for test_proxy_libraries.py: `python proxy_applications.py LIBRARY PORT`.
 
-The libraries keep their default settings. The test's docstring describes the input and output.
+The libraries keep their default settings, except that SOCKET_TIMEOUT_S replaces redis-py's timeout
+if it is set. The test's docstring describes the input and output.
 """
 
 import json
@@ -15,7 +16,7 @@ import redis
 
 HOST = "127.0.0.1"
 BATCH = 10
-DRAIN_S = 10
+DRAIN_S = 30
 
 
 class Ledger:
@@ -79,7 +80,8 @@ def expect(reply, expected):
 
 
 def run_redis_py(ledger, port):
-    client = redis.Redis(HOST, port)
+    timeout_s = os.environ.get("SOCKET_TIMEOUT_S")
+    client = redis.Redis(HOST, port, **({"socket_timeout": float(timeout_s)} if timeout_s else {}))
     push = client.register_script("return redis.call('RPUSH', KEYS[1], ARGV[1])")
 
     def pipeline(first):

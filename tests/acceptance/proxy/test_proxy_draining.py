@@ -2,14 +2,13 @@
 
 import pytest
 from client_proxy import Links, Proxy
-from harness import LATE_ELECTIONS, wait_for, wait_for_log
+from harness import wait_for, wait_for_log
 from test_proxy_failover import node_of, ready_nodes
 
 pytestmark = pytest.mark.slow
 
 # The drain outlasts the test.
-SETTINGS = LATE_ELECTIONS | {"client.drain_ms": 60_000}
-PATIENT = ("--timeout", "10s")
+SETTINGS = {"client.drain_ms": 600_000}
 
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
@@ -18,7 +17,7 @@ def test_draining_node_is_used_until_another_is_ready(new_cluster, role):
     links = Links(cluster)
     others = cluster.start().leader_first()
     node = others.pop(0 if role == "leader" else 1)
-    proxy = Proxy(cluster, *PATIENT).start()
+    proxy = Proxy(cluster).start()
     old, subscriber = proxy.connect(), proxy.connect()
     subscriber.call("SUBSCRIBE", "news")
 
@@ -33,7 +32,7 @@ def test_draining_node_is_used_until_another_is_ready(new_cluster, role):
         wait_for_log(proxy.log, "is draining, but is used because no other is ready")
         proxy.wait_ready()
 
-        clients = [old, proxy.connect(), Proxy(cluster, *PATIENT).start().connect()]
+        clients = [old, proxy.connect(), Proxy(cluster).start().connect()]
         for count, client in enumerate(clients, 4):
             assert client.call("INCR", "orders") == count
             assert int(client.call("GET", "orders")) == count

@@ -9,12 +9,22 @@ import time
 from contextlib import ExitStack, contextmanager
 
 import pytest
-from client_proxy import REPLIES, REQUESTS, Links, Proxy
+from client_proxy import (
+    NODE_TIMEOUT_S,
+    REPLIES,
+    REQUESTS,
+    SHORT_TIMEOUT,
+    SHORT_TIMEOUT_S,
+    Links,
+    Proxy,
+)
 from harness import (
+    DEFAULT_ELECTIONS,
     KIB,
     LONG_REQUESTS,
     MIB,
     SMALL_LOG,
+    STOPWATCH,
     Cluster,
     Node,
     ReplyError,
@@ -24,7 +34,7 @@ from harness import (
     wait_for_log,
 )
 
-SETTINGS = {"client.notify_keyspace_events": "KEA", "client.debug_commands": True}
+SETTINGS = LONG_REQUESTS | {"client.notify_keyspace_events": "KEA", "client.debug_commands": True}
 INVALIDATE_ALL = [b"invalidate", None]
 # The bit that marks the ID of a pooled session. The rest is the revision at which it was opened.
 POOLED = 1 << 62
@@ -303,7 +313,7 @@ def test_waiter_on_the_old_node_takes_nothing(scene, client):
     scene.client.sendall(encode(("BLPOP", "queue", 0)))
     scene.wait_until_blocked()
     with scene.failover(lost=(REQUESTS, REPLIES)):
-        index = scene.other.info()["raft_commit_index"]
+        index = scene.cluster.leader_first()[0].info()["raft_commit_index"]
         if client == "leaves":
             scene.client.close()
     wait_for("the cancellation", lambda: scene.other.info()["raft_commit_index"] > index)
@@ -325,15 +335,18 @@ def test_timeout_does_not_restart(scene, command):
     time.sleep(1.5)
     scene.fail_over()
     assert not isinstance(scene.client.read(), ReplyError)
-    assert 2.9 < time.monotonic() - start < 4.2
+    elapsed_s = time.monotonic() - start
+    assert elapsed_s > 2.9
+    assert not STOPWATCH or elapsed_s < 4.2
 
 
 @pytest.mark.slow
 def test_xread_gets_the_entry_that_was_added_during_the_failover(scene):
     scene.other.call("XADD", "s", "1-1", "f", "v")
-    scene.client.sendall(encode(*split("XREAD BLOCK 0 STREAMS s $")))
+    # The node sends the proxy the ID that `$` stands for.
+    with scene.links.passing([scene.home], REPLIES, b"1-1"):
+        scene.client.sendall(encode(*split("XREAD BLOCK 0 STREAMS s $")))
     scene.wait_until_blocked()
-    time.sleep(0.1)
     with scene.failover():
         scene.other.call("XADD", "s", "2-1", "f", "v")
     assert scene.read(1) == [[[b"s", [[b"2-1", [b"f", b"v"]]]]]]
@@ -369,7 +382,12 @@ def test_watched_transaction_commits_after_a_failover(scene, key, failovers):
     ids=str,
 )
 def test_conflict_during_a_failover_aborts_the_transaction(scene, key, conflict):
-    scene.client.pipeline(("SET", "expiring", 1, "PX", 2000), ("WATCH", key))
+    def watches_before_the_expiry():
+        replies = scene.client.pipeline(*split("UNWATCH", "SET expiring 1 PX 2000", f"WATCH {key}"))
+        assert replies == ["OK"] * 3
+        return scene.other.call("EXISTS", "expiring")
+
+    wait_for("a watch that starts before the expiry", watches_before_the_expiry)
     with scene.failover(lost=(REQUESTS, REPLIES)):
         scene.other.pipeline(*split(*conflict))
         if key == "expiring":
@@ -420,7 +438,6 @@ def test_resent_watch_does_not_vouch_for_an_older_read(scene):
 
 
 @pytest.mark.slow
-@pytest.mark.measures
 def test_reply_of_a_value_s_size_is_cached(scene):
     value = b"x" * 8 * MIB
     scene.other.call("RPUSH", "queue", value, "next")
@@ -488,7 +505,7 @@ def test_write_in_an_evicted_session_is_in_doubt(scene):
 
 @pytest.mark.slow
 def test_session_with_an_unknown_outcome_is_not_reused(new_scene):
-    scene = new_scene("--timeout", "500ms")
+    scene = new_scene(*SHORT_TIMEOUT)
     with scene.links.cut(scene.cluster.nodes, [REPLIES]):
         assert codes(scene.client.pipeline(("INCRBY", "n", 100))) == ["INDOUBT"]
     scene.wait_for_nodes(3)
@@ -498,7 +515,7 @@ def test_session_with_an_unknown_outcome_is_not_reused(new_scene):
 @pytest.mark.slow
 @pytest.mark.parametrize("bystander", ["PING", "SUBSCRIBE news", "CLIENT TRACKING ON REDIRECT {}"])
 def test_write_in_doubt_cannot_overtake_a_later_one_whoever_writes_next(new_scene, bystander):
-    scene = new_scene("--timeout", "1s")
+    scene = new_scene(*SHORT_TIMEOUT)
     with scene.failover(("SET", "k", "late"), lost=[REQUESTS]):
         assert scene.read(1) == ["INDOUBT"]
     scene.wait_for_nodes(2)
@@ -651,7 +668,8 @@ def test_subscriber_that_leaves_a_failed_node_gets_its_messages_first(scene, end
 
 
 @pytest.mark.slow
-def test_subscriber_can_quit_when_no_node_answers(scene):
+def test_subscriber_can_quit_when_no_node_answers(new_scene):
+    scene = new_scene(*SHORT_TIMEOUT)
     scene.client.call("SUBSCRIBE", "news")
     with scene.links.cut(scene.cluster.nodes):
         assert scene.client.call("QUIT") == "OK"
@@ -687,10 +705,14 @@ def test_subscriber_of_very_many_channels_resumes(own_scene, count):
 
 @pytest.mark.slow
 def test_client_that_leaves_a_waiting_write_is_counted_and_told_the_remedy(scene):
+    clients, count = [scene.client, scene.proxy.connect()], scene.proxy.metrics()["commands_total"]
     with scene.links.cut(scene.cluster.nodes):
-        for client in (scene.client, scene.proxy.connect()):
+        for client in clients:
             client.sendall(encode(("INCR", "n")))
-            time.sleep(0.5)
+        wait_for("the writes", lambda: scene.proxy.metrics()["commands_total"] == count + 2)
+        # A write counts once it has waited for 200 ms.
+        time.sleep(0.5)
+        for client in clients:
             client.close()
         wait_for("the count", lambda: scene.proxy.metrics()["abandoned_total"] == 2)
     wait_for_log(scene.proxy.log, "set the library's timeout above")
@@ -708,8 +730,7 @@ def test_unrelated_writes_during_a_failover_cost_a_subscriber_nothing(
     scene, keyspace = Scene(cluster.start(), links, cleanup), b"__keyspace@0__:order:17"
     for channel in ("order-events", keyspace):
         scene.client.call("SUBSCRIBE", channel)
-    # The next probes ask all nodes to keep their history.
-    time.sleep(0.5)
+    links.wait_until_history_is_kept()
     with scene.failover():
         for status in ("paid", "shipped"):
             scene.other.pipeline(("PUBLISH", "order-events", status), ("SET", "order:17", status))
@@ -723,22 +744,22 @@ def test_unrelated_writes_during_a_failover_cost_a_subscriber_nothing(
 
 
 @pytest.mark.slow
-def test_subscriber_is_closed_if_the_history_is_too_short(scene):
+def test_subscriber_is_closed_if_the_history_is_too_short(new_scene):
+    # The proxy waits this long for the old node, which may have a longer history.
+    scene = new_scene(*SHORT_TIMEOUT)
     scene.client.call("SUBSCRIBE", "news")
     with scene.failover():
         scene.other.call("PUBLISH", "news", "dropped")
         for _ in range(40):
-            wait_for(
-                "a message", lambda: scene.other.call("PUBLISH", "filler", b"x" * 2 * MIB) == 0
-            )
+            assert scene.other.call("PUBLISH", "filler", b"x" * 2 * MIB) == 0
     scene.assert_closed()
-    wait_for("the cause in the log", lambda: "COMPACTED" in scene.proxy.log.read_text(), 5)
+    wait_for_log(scene.proxy.log, "COMPACTED")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("missed", ["nothing", "a message", "a message and a write"])
 def test_subscriber_never_skips_what_a_loaded_snapshot_covers(new_cluster, missed):
-    cluster = new_cluster(1)
+    cluster = new_cluster(1, DEFAULT_ELECTIONS)
     links = Links(cluster)
     (node,) = cluster.start().nodes
     proxy = Proxy(cluster).start()
@@ -750,7 +771,10 @@ def test_subscriber_never_skips_what_a_loaded_snapshot_covers(new_cluster, misse
     # change nothing, because the snapshot will.
     for _ in range(2):
         assert node.call("DEL", "missing") == 0
-        time.sleep(2)
+        time.sleep(1.1)
+        # The report is now due, so it precedes the second reply.
+        for _ in range(2):
+            assert subscriber.call("PING") == [b"pong", b""]
     with links.cut([node]):
         wait_for("the proxy to notice", lambda: ready_nodes(proxy) == 0)
         if "message" in missed:
@@ -768,7 +792,7 @@ def test_subscriber_never_skips_what_a_loaded_snapshot_covers(new_cluster, misse
     else:
         with pytest.raises(ConnectionError):
             subscriber.read()
-        wait_for("the cause in the log", lambda: "COMPACTED" in proxy.log.read_text())
+        wait_for_log(proxy.log, "COMPACTED")
 
 
 def test_cache_is_invalidated_at_once_and_tracking_continues(scene):
@@ -799,7 +823,9 @@ def test_tracking_connection_is_closed_if_it_cannot_be_resumed(scene):
     with scene.failover():
         assert scene.read(1) == [INVALIDATE_ALL]
         scene.assert_closed()
-        assert 2.5 < time.monotonic() - start < 4
+        elapsed_s = time.monotonic() - start
+    assert elapsed_s > 2.5
+    assert not STOPWATCH or elapsed_s < 4
 
 
 @pytest.mark.slow
@@ -811,7 +837,7 @@ def test_blocked_tracking_connection_survives_two_failovers(scene):
         (second,) = wait_for("a new waiter", lambda: blocked_on(scene.others))
     time.sleep(3)
     with scene.links.cut([second]):
-        wait_for("a second failover", lambda: scene.proxy.failovers() >= 2, timeout_s=5)
+        wait_for("a second failover", lambda: scene.proxy.failovers() >= 2)
         scene.other.call("RPUSH", "queue", "job")
         reply = next(it for it in iter(scene.client.read, None) if it != INVALIDATE_ALL)
     assert reply == [b"queue", b"job"]
@@ -833,7 +859,7 @@ def test_connection_is_closed_if_its_login_fails_on_the_new_node(scene, change):
     "command", ["CONFIG SET timeout 0", "ACL SETUSER bob", "DEBUG SLEEP 0", "CLIENT KILL ID 999999"]
 )
 def test_unanswered_administrative_command_closes_the_connection(new_scene, command):
-    scene = new_scene("--timeout", "500ms")
+    scene = new_scene(*SHORT_TIMEOUT)
     with scene.links.cut([scene.home], [REPLIES]):
         scene.client.sendall(encode(command.split()))
         scene.assert_closed()
@@ -854,22 +880,27 @@ def test_state_of_one_node_closes_the_connection(scene, command):
 @pytest.mark.slow
 @pytest.mark.measures
 def test_without_a_majority_only_a_command_that_has_left_is_in_doubt(own_scene):
-    scene = own_scene(None, "--timeout", "1s")
+    scene = own_scene(None, *SHORT_TIMEOUT)
     waiter, subscriber = scene.proxy.connect(), scene.proxy.connect()
-    subscriber.call("SUBSCRIBE", "news")
+    direct = scene.home.connect()
+    for client in (subscriber, direct):
+        client.call("SUBSCRIBE", "news")
     waiter.sendall(encode(("BLPOP", "queue", 0)))
     wait_for("the waiter", lambda: blocked_on(scene.cluster.nodes))
     # The waiter has borrowed the only session, and a write without one would not be sent.
     scene.client.call("SET", "k", "new")
     with paused(scene.others):
         assert codes(scene.client.pipeline(*split("INCR a", "GET a"))) == ["INDOUBT"] * 2
-        assert scene.proxy.get("/readyz").status_code == 503 and scene.proxy.get("/healthz").ok
+        wait_for("the outage", lambda: scene.proxy.get("/readyz").status_code == 503)
+        assert scene.proxy.get("/healthz").ok
         for client in (scene.client, scene.proxy.connect()):
             start = time.monotonic()
             assert codes(client.pipeline(*split("INCR b", "GET b"))) == ["LOADING"] * 2
-            assert 0.9 < time.monotonic() - start < 2
-        # This outlasts the time after which a node closes its subscribers.
-        time.sleep(2)
+            late_s = time.monotonic() - start - SHORT_TIMEOUT_S
+            assert late_s > -0.1
+            assert not STOPWATCH or late_s < 1
+        # The outage lasts until the node has closed its subscribers.
+        direct.input.read()
     scene.cluster.wait_ready()
     scene.wait_for_nodes(3)
     assert scene.client.pipeline(*split("GET b", "RPUSH queue job")) == [None, 1]
@@ -883,14 +914,14 @@ def test_without_a_majority_only_a_command_that_has_left_is_in_doubt(own_scene):
 def test_pause_of_the_proxy_is_not_taken_for_a_node_s_failure(scene):
     scene.client.call("WATCH", "k")
     with paused([scene.proxy]):
-        time.sleep(1)
+        time.sleep(2 * NODE_TIMEOUT_S)
     assert scene.client.pipeline(*split("MULTI", "INCR n", "EXEC"))[2] == [1]
     assert scene.proxy.failovers() == 0
 
 
 @pytest.mark.slow
 def test_transaction_that_met_an_outage_does_not_run_in_part(new_scene):
-    scene = new_scene("--timeout", "300ms")
+    scene = new_scene(*SHORT_TIMEOUT)
     scene.client.pipeline(*split("MULTI", "INCR a"))
     with scene.links.cut(scene.cluster.nodes):
         assert codes(scene.client.pipeline(("INCR", "b"))) == ["LOADING"]
@@ -926,7 +957,7 @@ def test_node_that_stops_does_not_end_a_wait_or_fail_a_write(own_scene, drain_ms
 
 @pytest.mark.slow
 def test_waiting_clients_are_served_after_a_reboot_that_closes_no_connection(new_cluster):
-    cluster = new_cluster(1)
+    cluster = new_cluster(1, DEFAULT_ELECTIONS)
     links = Links(cluster)
     (node,) = cluster.start().nodes
     proxy = Proxy(cluster).start()
@@ -967,9 +998,10 @@ def test_connection_outlasts_the_replacement_of_every_node(new_cluster):
 
 @pytest.mark.slow
 def test_restore_closes_only_connections_with_state_from_the_old_cluster(new_cluster):
-    cluster = new_cluster(1).start()
+    cluster = new_cluster(1, DEFAULT_ELECTIONS).start()
     (node,) = cluster.nodes
-    proxy = Proxy(cluster, "--timeout", "1s").start()
+    # The proxy waits this long for the old cluster.
+    proxy = Proxy(cluster, *SHORT_TIMEOUT).start()
     plain, subscriber, watcher, waiter = (proxy.connect() for _ in range(4))
     plain.pipeline(*split("SELECT 1", "INCR n"))
     node.back_up(cluster.root / "backup.rkv")

@@ -1,13 +1,16 @@
-"""A connection that moves to the leader only for its lease reads loses nothing if the move fails."""
+"""A connection that moves to the leader for its lease reads loses nothing if the move fails."""
 
 import itertools
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from client_proxy import Proxy
-from harness import wait_for
+from harness import LATE_ELECTIONS, TIMEOUT_S, wait_for
 
-LEASES = {"raft.lease": True, "client.read_mode": "lease", "raft.election_timeout_ms": [600, 900]}
+LEASES = LATE_ELECTIONS | {"raft.lease": True, "client.read_mode": "lease"}
+# The proxy waits 5 s before a move, and twice as long after each one that it gives up. It also does
+# that when a busy machine makes the leader seem distant.
+MOVE_S = 4 * TIMEOUT_S
 # The command that makes the leader refuse a new link, and the one that undoes it.
 OBSTACLES = {
     "changed password": ("ACL SETUSER orders resetpass >autumn", "ACL SETUSER orders >spring"),
@@ -37,17 +40,17 @@ def check_move(cluster, obstacle):
         has_rejected = b"rejected_connections:0" not in admin.call("INFO", "stats").split()
         return has_rejected or admin.call("ACL", "LOG")
 
-    wait_for("a link to the leader", lambda: is_served_by(old))
+    wait_for("a link to the leader", lambda: is_served_by(old), MOVE_S)
     link = client.call("CLIENT", "ID")
     create, remove = OBSTACLES[obstacle]
     admin.call(*create.split())
     wait_for("the transfer", lambda: old.call("RAFT", "TRANSFER", new.id))
-    wait_for("a refused move", was_refused)
+    wait_for("a refused move", was_refused, MOVE_S)
     for _ in range(20):
         assert was_refused()
 
     admin.call(*remove.split())
-    wait_for("the move", lambda: is_served_by(new))
+    wait_for("the move", lambda: is_served_by(new), MOVE_S)
     assert is_served_by(new)
     assert client.call("ACL", "WHOAMI") == b"orders"
     wait_for("the old link to close", lambda: b"user=orders" not in old.call("CLIENT", "LIST"))

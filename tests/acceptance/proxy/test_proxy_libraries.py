@@ -24,7 +24,7 @@ import pytest
 from client_proxy import REPLIES, Links, Proxy
 from demos import Demo
 from faults import Network
-from harness import HOST, NODE_ENV, TIMEOUT_S, Connection, paused, wait_for
+from harness import HOST, NODE_ENV, STOPWATCH, TIMEOUT_S, Connection, paused, wait_for
 from security import free_demo_base_port
 
 HERE = Path(__file__).parent
@@ -34,6 +34,8 @@ FAULTS = ["kill", "hang", "cut", "cut replies", "cut peers"]
 ROLES = ["leader", "follower"]
 # A workload cannot complete this many batches on replies that were already in flight.
 STEP = 5
+# redis-py resends a write after its own timeout, which suffices only on a quiet machine.
+LIBRARY_ENV = {} if STOPWATCH else {"SOCKET_TIMEOUT_S": str(TIMEOUT_S)}
 
 
 class Application:
@@ -55,7 +57,7 @@ class Application:
                 stderr=log,
                 bufsize=0,
                 cwd=cluster.root,
-                env=NODE_ENV,
+                env=NODE_ENV | LIBRARY_ENV,
                 process_group=0,
             )
         cluster.enter_context(self.process)
@@ -82,7 +84,7 @@ class Application:
             wait_for(f"{name} to advance {when}", lambda n=name, g=goal: self.batches()[n] >= g)
 
     def finish(self):
-        output, _ = self.process.communicate(timeout=TIMEOUT_S)
+        output, _ = self.process.communicate(timeout=2 * TIMEOUT_S)
         assert self.process.returncode == 0
         return json.loads(output)
 
@@ -150,11 +152,13 @@ def check(cluster, library, schedule):
     assert metrics["resent_total"] > 0
 
 
+@pytest.mark.measures
 def test_redis_py_sees_no_kill_or_lost_reply(new_cluster):
     check(new_cluster(3), "redis-py", [("cut replies", "leader"), ("kill", "leader")])
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 @pytest.mark.parametrize("library", [*NODE_PACKAGES, *PYTHON_MODULES])
 def test_library_sees_no_fault(new_cluster, library):
     check(new_cluster(3), library, 2 * list(itertools.product(FAULTS, ROLES)))

@@ -13,13 +13,15 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from client_proxy import Proxy
+from client_proxy import NODE_TIMEOUT_S, SHORT_TIMEOUT, Proxy
 from harness import (
     BIN,
     FIXED_MEMORY_LIMIT,
     KIB,
     LONG_REQUESTS,
     MIB,
+    STOPWATCH,
+    TIMEOUT_S,
     Cluster,
     ReplyError,
     encode,
@@ -129,9 +131,7 @@ def test_refusals_in_a_pipeline_affect_only_their_own_commands(cluster, leader, 
 def test_error_of_a_script_is_not_taken_for_the_node_s(proxy):
     for command in ("EVAL", "EVAL_RO"):
         for text in ("OOM mine", "SESSIONGAP 1", "EXECUTED mine", "LOADING mine", "INDOUBT mine"):
-            with proxy.connect() as client:
-                client.settimeout(3)
-                (reply,) = client.pipeline((command, f"return redis.error_reply('{text}')", 0))
+            (reply,) = proxy.pipeline((command, f"return redis.error_reply('{text}')", 0))
             assert isinstance(reply, ReplyError) and str(reply) == text
 
 
@@ -164,10 +164,10 @@ def test_idle_pop_adds_no_log_entry(cluster, leader, proxy, ending):
 @pytest.mark.slow
 def test_client_pause_holds_a_write(new_cluster):
     client = Proxy(new_cluster(3).start()).start().connect()
-    start = time.monotonic()
-    client.call("CLIENT", "PAUSE", 1500)
+    start, pause_s = time.monotonic(), 2 * NODE_TIMEOUT_S
+    client.call("CLIENT", "PAUSE", int(pause_s * 1000))
     assert client.call("INCR", "n") == 1
-    assert time.monotonic() - start >= 1.4
+    assert time.monotonic() - start >= pause_s - 0.1
 
 
 @pytest.mark.parametrize("selector", ["ID {}", "TYPE normal"])
@@ -175,7 +175,6 @@ def test_client_kill_is_passed_on(cluster, proxy, selector):
     client = proxy.connect()
     selector = selector.format(client.call("CLIENT", "ID"))
     assert node_of(cluster, client).call("CLIENT", "KILL", *selector.split()) >= 1
-    client.settimeout(3)
     assert client.recv(1) == b""
 
 
@@ -219,6 +218,7 @@ def test_client_cannot_send_the_proxy_s_own_commands(proxy):
     assert codes(proxy.pipeline(*split("PROXY OPEN", "proxy status 1"))) == ["ERR", "ERR"]
 
 
+@pytest.mark.measures
 def test_clients_that_leave_free_their_sockets(cluster, proxy):
     wait_for("all nodes", lambda: ready_nodes(proxy) == 3)
     on_nodes, own = total(cluster, "connected_clients"), descriptors(proxy)
@@ -229,8 +229,9 @@ def test_clients_that_leave_free_their_sockets(cluster, proxy):
     wait_for("the waiters", lambda: total(cluster, "blocked_clients") == 2)
     for client in clients:
         client.close()
-    wait_for("the links to close", lambda: total(cluster, "connected_clients") <= on_nodes, 3)
-    wait_for("the sockets to close", lambda: descriptors(proxy) <= own, 3)
+    limit_s = 3 if STOPWATCH else TIMEOUT_S
+    wait_for("the links to close", lambda: total(cluster, "connected_clients") <= on_nodes, limit_s)
+    wait_for("the sockets to close", lambda: descriptors(proxy) <= own, limit_s)
     assert {"clients": 0, "buffer_bytes": 0}.items() <= proxy.metrics().items()
 
 
@@ -282,7 +283,8 @@ def test_stalled_clients_starve_no_other(proxy, stall):
         with suppress(TimeoutError):
             client.sendall(stalled)
     other = proxy.connect()
-    other.settimeout(5)
+    if STOPWATCH:
+        other.settimeout(5)
     assert other.call("INCR", "n") == 1
 
 
@@ -325,16 +327,17 @@ def test_promtool_accepts_the_metrics(proxy):
 
 
 @pytest.mark.slow
-def test_sigterm_answers_running_commands_and_loses_no_element(cluster, leader, proxy):
+def test_sigterm_answers_running_commands_and_loses_no_element(cluster, leader, cleanup):
+    # The proxy must exit without waiting for its timeout.
+    proxy = Proxy(cluster, "--node-timeout", "10s", "--timeout", "1h").start()
+    cleanup.callback(proxy.kill)
     idle, waiter, busy = proxy.connect(), proxy.connect(), proxy.connect()
     assert idle.call("INCR", "n") == 1
     waiter.sendall(encode(("BLPOP", "queue", 0)))
     wait_for("the waiter", lambda: total(cluster, "blocked_clients") == 1)
     busy.sendall(encode(("EVAL", "for i = 1, 2e7 do end return redis.call('INCR', 'n')", 0)))
     wait_for("the script to arrive", lambda: proxy.metrics()["commands_total"] == 3)
-    start = time.monotonic()
     proxy.stop()
-    assert time.monotonic() - start < 10
     assert (busy.read(), idle.recv(1)) == (2, b"")
     assert leader.pipeline(*split("RPUSH queue job", "LLEN queue")) == [1, 1]
 
@@ -345,7 +348,7 @@ def test_unix_socket_replaces_only_a_stale_socket(leader, tmp_path, cleanup):
 
     def ping():
         with socket.socket(socket.AF_UNIX) as client:
-            client.settimeout(5)
+            client.settimeout(TIMEOUT_S)
             client.connect(str(path))
             client.sendall(b"PING\r\n")
             return client.recv(7) == b"+PONG\r\n"
@@ -367,7 +370,7 @@ def test_unix_socket_replaces_only_a_stale_socket(leader, tmp_path, cleanup):
     second = start("--socket-mode", "600")
     assert mode(path) == 0o600
     second.terminate()
-    assert second.wait(5) == 0 and not path.exists()
+    assert second.wait(TIMEOUT_S) == 0 and not path.exists()
 
 
 @pytest.mark.slow
@@ -463,7 +466,7 @@ def test_ca_is_replaced_under_a_running_proxy(new_cluster, is_forgotten):
     for node in cluster.nodes:
         install(node, issue(cluster.root / "node.pem", old), both)
         node.tls = trusting(both)
-    proxy = Proxy(cluster.start(), "--cacert", trusted, "--timeout", "2s").start()
+    proxy = Proxy(cluster.start(), "--cacert", trusted, *SHORT_TIMEOUT).start()
     client = proxy.connect()
     assert client.call("INCR", "n") == 1
     if not is_forgotten:

@@ -11,11 +11,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from client_proxy import REPLIES, Links, Proxy
+from client_proxy import REPLIES, SHORT_TIMEOUT, Links, Proxy
 from harness import (
     BIN,
     HOST,
     NODE_ENV,
+    STOPWATCH,
     TIMEOUT_S,
     Cluster,
     Connection,
@@ -67,6 +68,23 @@ def new_proxy(distant, cleanup):
     return create
 
 
+def redis_py(proxy):
+    """A client that depends on the machine's speed only if the test measures."""
+    redis = pytest.importorskip("redis")
+    if STOPWATCH:
+        return redis.Redis(port=proxy.port)
+
+    class WholePipelines(redis.Connection):
+        def pack_commands(self, commands):
+            # The proxy takes a pause of 100 ms between two chunks for the end of the pipeline.
+            return [b"".join(super().pack_commands(commands))]
+
+    retry = redis.retry.Retry(redis.backoff.ConstantBackoff(0.05), int(TIMEOUT_S / 0.05))
+    client = redis.Redis(port=proxy.port, socket_timeout=TIMEOUT_S, retry=retry)
+    client.connection_pool.connection_class = WholePipelines
+    return client
+
+
 def restart_during(proxy, progress):
     """Restart the proxy several times, each after `progress` has returned a new value."""
     for _ in range(RESTARTS):
@@ -91,10 +109,11 @@ def test_busy_ioredis_counts_each_increment_once(new_proxy, cleanup):
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 @pytest.mark.parametrize("length", [20, 5000])
 def test_redis_py_pipeline_that_is_resent_whole_runs_once(new_proxy, length):
     proxy, is_done = new_proxy(), threading.Event()
-    node, library = (proxy.cluster.nodes[0], pytest.importorskip("redis").Redis(port=proxy.port))
+    node, library = proxy.cluster.nodes[0], redis_py(proxy)
 
     def count():
         for first in itertools.count(1, length):
@@ -118,9 +137,10 @@ def test_redis_py_pipeline_that_is_resent_whole_runs_once(new_proxy, length):
 
 
 @pytest.mark.slow
+@pytest.mark.measures
 def test_redis_py_workers_get_each_job_once(new_proxy):
     proxy, jobs = new_proxy(), []
-    node, library = (proxy.cluster.nodes[0], pytest.importorskip("redis").Redis(port=proxy.port))
+    node, library = proxy.cluster.nodes[0], redis_py(proxy)
     numbers, is_done = itertools.count(), threading.Event()
 
     def produce():
@@ -128,11 +148,13 @@ def test_redis_py_workers_get_each_job_once(new_proxy):
             node.call("RPUSH", "order-jobs", next(numbers))
 
     def work():
-        while (job := library.blpop("order-jobs", 1)) or not is_done.is_set():
+        while not producing.done() or node.call("LLEN", "order-jobs"):
+            job = library.blpop("order-jobs", 1)
             jobs.extend([int(job[1])] if job else [])
 
     with ThreadPoolExecutor(9) as pool:
-        tasks = [pool.submit(task) for task in [produce, *[work] * 8]]
+        producing = pool.submit(produce)
+        tasks = [producing, *(pool.submit(work) for _ in range(8))]
         try:
             restart_during(proxy, lambda: len(jobs))
         finally:
@@ -169,7 +191,7 @@ def test_idle_connection_in_a_pool_does_not_hold_up_the_exit(new_proxy):
 @pytest.mark.slow
 def test_what_is_left_at_the_exit_gets_indoubt_and_is_logged(distant, new_proxy):
     cluster, links = distant
-    proxy = new_proxy("--timeout", "2s")
+    proxy = new_proxy(*SHORT_TIMEOUT)
     writer, waiter = proxy.connect(), proxy.connect()
     waiter.sendall(encode(("BLPOP", "order-jobs", 0)))
     wait_for("the waiter", lambda: blocked_on(cluster.nodes))
@@ -186,7 +208,7 @@ def test_what_is_left_at_the_exit_gets_indoubt_and_is_logged(distant, new_proxy)
 def test_only_a_stopping_proxy_gives_up_its_addresses(distant, new_proxy, tmp_path):
     cluster, links = distant
     path = tmp_path / "proxy.sock"
-    proxy = new_proxy("--listen", path, "--timeout", "10s")
+    proxy = new_proxy("--listen", path, "--timeout", "1h")
     command = [BIN / "raftkvd", "proxy", "--nodes", cluster.nodes[0].address, "--listen"]
     for address in (proxy.address, path):
         assert "in use" in run(*command, address, code=1)
