@@ -5,7 +5,7 @@ import re
 import shutil
 
 import pytest
-from harness import MIB, SLOW_SCRIPTS, TIMEOUT_S, paused, wait_for
+from harness import LONG_REQUESTS, MIB, STOPWATCH, TIMEOUT_S, paused, wait_for
 from playwright.sync_api import expect, sync_playwright
 
 CHROMIUM = shutil.which("chromium")
@@ -27,6 +27,11 @@ def context():
         context.set_default_timeout(TIMEOUT_S * 1000)
         expect.set_options(timeout=TIMEOUT_S * 1000)
         yield context
+
+
+@pytest.fixture
+def node(new_node):
+    return new_node(LONG_REQUESTS)
 
 
 @pytest.fixture
@@ -86,7 +91,7 @@ def test_failover_and_unreachable_node(page, new_cluster):
     expect_text(page, "#status", "healthy 3 of 3 members ok; the cluster survives 1 more failure")
 
     leader.kill()
-    expect(row).to_contain_text("unreachable", timeout=1000)
+    expect(row).to_contain_text("unreachable", timeout=1000 if STOPWATCH else None)
     expect_text(page, "#members", "leader")
     expect_text(page, "#events", re.compile(f"node [^{leader.id}] became leader"))
     expect_text(page, "#status strong", "degraded")
@@ -149,6 +154,7 @@ def test_editing_is_compare_and_swap_and_keeps_ttl(page, node):
     assert 500 < node.call("TTL", "config") <= 600
 
     click(page, "config")
+    expect(value).to_have_value("merged")
     submit(page, "Delete")
     expect_keys(page)
 
@@ -323,6 +329,7 @@ def test_long_search_pages_stops_and_continues(page, node):
 
     hold_listings(page, "key:003999")
     page.fill("#search", "*999")
+    expect_text(page, "#page", "4,000 keys so far")
     click(page, "Stop searching")
     expect_text(page, "#page", "Searched 4,000 keys; the result does not update")
     click(page, "key:000999")
@@ -509,8 +516,7 @@ def test_election_and_figures_from_before_the_page_was_opened(page, trio):
 
 
 @pytest.mark.slow
-def test_slow_log_clients_and_scripts(page, new_node):
-    node = new_node(SLOW_SCRIPTS)
+def test_slow_log_clients_and_scripts(page, node):
     costly = node.call("SCRIPT", "LOAD", "for i = 1, 1e7 do end").decode()
     node.call("CONFIG", "SET", "slowlog-log-slower-than", 1000)
     with node.connect() as first, node.connect() as second:

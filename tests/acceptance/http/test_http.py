@@ -13,7 +13,18 @@ from email.utils import parsedate_to_datetime
 
 import pytest
 import requests
-from harness import HOST, KIB, MIB, TIMEOUT_S, Cluster, Connection, paused, wait_for
+from harness import (
+    HOST,
+    KIB,
+    LONG_REQUESTS,
+    MIB,
+    STOPWATCH,
+    TIMEOUT_S,
+    Cluster,
+    Connection,
+    paused,
+    wait_for,
+)
 from large_values import BASIC_SIZES, COMMAND_LIMIT
 
 PUT = b"PUT /kv/k?raw HTTP/1.1\r\nHost: localhost\r\n"
@@ -22,7 +33,7 @@ CHUNKED = PUT + b"Transfer-Encoding: chunked\r\n\r\n"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with Cluster(tmp_path_factory.mktemp("http") / "cluster", 3) as cluster:
+    with Cluster(tmp_path_factory.mktemp("http") / "cluster", 3, LONG_REQUESTS) as cluster:
         yield cluster.start()
 
 
@@ -123,7 +134,7 @@ def test_curl_batch(follower):
 
 
 def test_curl_uploads_the_largest_value(new_cluster, tmp_path):
-    follower = new_cluster(3, BASIC_SIZES).start().leader_first()[1]
+    follower = new_cluster(3, BASIC_SIZES | LONG_REQUESTS).start().leader_first()[1]
     file = tmp_path / "value"
     for size, status in [(8 * MIB, 200), (8 * MIB + 1, 413)]:
         file.write_bytes(b"x" * size)
@@ -132,9 +143,9 @@ def test_curl_uploads_the_largest_value(new_cluster, tmp_path):
 
 
 def test_ttl(follower):
-    ok(follower, "PUT /kv/k", json={"value": "1", "ttl_ms": 60_000})
+    ok(follower, "PUT /kv/k", json={"value": "1", "ttl_ms": 600_000})
     ok(follower, "PUT /kv/k?keep_ttl", json={"value": "2"})
-    assert 30_000 < ok(follower, "GET /kv/k")["ttl_ms"] <= 60_000
+    assert 500_000 < ok(follower, "GET /kv/k")["ttl_ms"] <= 600_000
     ok(follower, "PUT /kv/k", json={"value": "3"})
     assert "ttl_ms" not in ok(follower, "GET /kv/k")
     assert send(follower, "POST /cas", data="key=k&old=3&value=4&ttl_ms=1").text == "OK"
@@ -286,7 +297,8 @@ MALFORMED = {
     ],
 )
 def test_framing_error_closes_the_connection(follower, wire, data, expected):
-    wire.settimeout(40)
+    # The node waits 30 s for a body.
+    wire.settimeout(30 + TIMEOUT_S)
     wire.sendall(data)
     status, body = read_response(wire)
     assert (status, set(json.loads(body)["error"])) == (expected, {"code", "message"})
@@ -417,7 +429,8 @@ def test_watch_resumes_on_another_node_inside_a_transaction(cluster, follower):
             assert next(events)["type"] == "del"
 
 
-def test_watch_from_a_compacted_revision(node):
+def test_watch_from_a_compacted_revision(new_node):
+    node = new_node(LONG_REQUESTS)
     revision = ok(node, "PUT /kv/k?raw")["revision"]
     node.fill(20, b"x" * MIB)
     response = send(node, f"GET /watch?from={revision}", stream=True)
@@ -436,10 +449,11 @@ def test_full_node_is_unhealthy_but_ready(node):
 
 
 def test_minority_serves_only_stale_reads(new_cluster):
-    leader, *others = new_cluster(3, {"client.request_timeout_ms": 800}).start().leader_first()
+    leader, *others = new_cluster(3).start().leader_first()
     ok(leader, "PUT /kv/k?raw", data="v")
     with paused(others):
         assert error(send(leader, "PUT /kv/unknown?raw")) == (504, "indoubt")
+        wait_for("the leader to step down", lambda: leader.info()["raft_role"] != "leader")
         for request in ("PUT /kv/k?raw", "GET /kv/k", "GET /health", "GET /readyz"):
             response = send(leader, request)
             assert error(response) == (503, "unavailable")
@@ -451,8 +465,10 @@ def test_minority_serves_only_stale_reads(new_cluster):
     assert leader.call("GET", "k") == b"v"
 
 
+@pytest.mark.measures
 def test_clients_of_survivors_see_no_error_when_the_leader_is_killed(new_cluster):
-    leader, *survivors = new_cluster(3).start().leader_first()
+    # On a quiet machine, the election must end within the default request timeout.
+    leader, *survivors = new_cluster(3, {} if STOPWATCH else LONG_REQUESTS).start().leader_first()
     started, killed = threading.Barrier(3, timeout=TIMEOUT_S), threading.Event()
 
     def count(node):

@@ -40,6 +40,7 @@ def browser():
         pytest.skip("chromium is not installed")
     # The name must not be localhost, which browsers treat like HTTPS.
     arguments = ["--disable-gpu", "--no-proxy-server", f"--host-resolver-rules=MAP *.test {HOST}"]
+    expect.set_options(timeout=TIMEOUT_S * 1000)
     with sync_playwright() as playwright:
         yield playwright.chromium.launch(executable_path=CHROMIUM, args=arguments)
 
@@ -77,7 +78,7 @@ def test_dashboard_reads_writes_and_watches(browser, node, start_nginx, directiv
     port = start_nginx(node, directive)
     reload(node, {"http.allowed_hosts": [entry.format(port=port)]})
     with browser.new_page() as page:
-        page.set_default_timeout(10_000)
+        page.set_default_timeout(TIMEOUT_S * 1000)
         page.goto(f"http://{NAME}:{port}/")
         expect(page.locator("#health")).to_contain_text("1 of 1 reachable")
         page.get_by_role("button", name="New key", exact=True).click()
