@@ -88,8 +88,8 @@ def check_forms(migration, replica, name, group, all_forms, values):
         replies = source.pipeline(*(case.command for case in page))
         accepted += sum(not isinstance(reply, ReplyError) for reply in replies)
         keys = [key for case in page for key in case.keys]
-        # This read deletes the keys that have expired.
-        theirs = contents(source, keys)
+        # This read deletes the keys that have expired. No stream command lets a key expire.
+        theirs = None if group == "stream" else contents(source, keys)
         # A problem is printed after its group has been applied, and before the next one is.
         migration.catch_up()
         migration.catch_up()
