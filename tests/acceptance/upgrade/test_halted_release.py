@@ -1,20 +1,21 @@
-"""The files that a node of release 0.5.0 left after panics. See tests/fixtures/v6/README.md."""
+"""The files that nodes of releases 0.5.0 and 0.6.0 left after panics. See tests/fixtures/v6."""
 
 import json
 import shutil
 
 import pytest
+from harness import DEFAULT_ELECTIONS, LONG_REQUESTS, wait_for_log
 from panicking import arm, supervised, wait_halted
 from recordings import FIXTURES
 from transfer import execute
 
-FIXTURE = FIXTURES / "v6"
+pytestmark = pytest.mark.parametrize("version", ["v6", "v7"])
 
 
 @pytest.fixture
-def halted(new_cluster):
-    (node,) = new_cluster(1).nodes
-    shutil.copytree(FIXTURE / "halted", node.data)
+def halted(new_cluster, version):
+    (node,) = new_cluster(1, DEFAULT_ELECTIONS | LONG_REQUESTS).nodes
+    shutil.copytree(FIXTURES / version / "halted", node.data)
     return node
 
 
@@ -25,7 +26,7 @@ def test_upgraded_node_applies_the_entry_and_accepts_the_refused_commands(halted
     assert halted.call("GET", "panic:run:profile") is None
     assert halted.call("EVAL", "return redis.call('INCR', KEYS[1])", 1, "panic:run:counter") == 1
     # The old release ran with leases, and this node does not.
-    assert "waiting for the last lease" in halted.log.read_text()
+    wait_for_log(halted.log, "waiting for the last lease")
 
 
 def test_upgraded_node_with_the_same_bug_halts_again(halted):
@@ -36,8 +37,8 @@ def test_upgraded_node_with_the_same_bug_halts_again(halted):
     assert restarts == {halted.id: 2}
 
 
-def test_backup_of_the_halted_node_is_still_marked_as_incomplete(backup):
-    file = FIXTURE / "incomplete.snap"
+def test_backup_of_the_halted_node_is_still_marked_as_incomplete(backup, version):
+    file = FIXTURES / version / "incomplete.snap"
     found = execute("raftkvd", "snapshot", "inspect", file, "--json", code=1)
     assert json.loads(found.stdout)["incomplete"]
     assert "INCOMPLETE" in backup.refusal(source=file)

@@ -2,11 +2,12 @@
 
 import re
 import socket
+import zlib
 from collections import defaultdict
 
 import pytest
 from frames import HELLO, PREFACE, Frame
-from harness import wait_for
+from harness import LONG_REQUESTS, MIB, wait_for
 from recordings import FIXTURES
 
 # A push has neither a session nor a sequence number.
@@ -17,6 +18,8 @@ PROGRESS = re.compile(rb"\0{16}@([\0\x01]\x10\0{3}.{16}|\x03\x08\0{3}.{8})", re.
 CURSOR = re.compile(rb"(.{16}@[\0-\x02]\x10\0{3}.{8}).{8}", re.DOTALL)
 # The lineage, the node's address and a client's ID.
 VARYING = re.compile(rb":-576\d{16}|\$\d+\r\n127\.0\.0\.1:\d+|\nid\r\n:\d+")
+# A transcript gives a long run of tildes by its length.
+TILDES = re.compile(rb"<(\d+)~>")
 
 
 class Link:
@@ -37,15 +40,24 @@ class Link:
         return queue.pop(0)
 
 
+def parse(text):
+    frame = Frame.parse(text)
+    return frame._replace(payload=TILDES.sub(lambda it: b"~" * int(it[1]), frame.payload))
+
+
 def masked(frame):
     if frame.kind == HELLO:
         # The fields between the sender and the cluster's name describe one run of one build.
         return frame._replace(payload=frame.payload[:11] + frame.payload[72:])
+    if len(frame.payload) > MIB:
+        # A chunk of a large value has nothing that varies, and would fill a failure's report.
+        return frame._replace(payload=zlib.crc32(frame.payload))
     return frame._replace(payload=VARYING.sub(b"?", CURSOR.sub(rb"\1", frame.payload)))
 
 
-@pytest.mark.parametrize("version", ["v5", "v6"])
-def test_node_answers_a_released_proxy(node, version):
+@pytest.mark.parametrize("version", ["v5", "v6", "v7"])
+def test_node_answers_a_released_proxy(new_node, version):
+    node = new_node(LONG_REQUESTS | {"limits.large_command_memory": 128 * MIB})
     links, cursors = defaultdict(lambda: Link(node)), {}
     lines = (FIXTURES / version / "proxy.transcript").read_text().splitlines()
     for number, line in enumerate(lines, 1):
@@ -54,7 +66,7 @@ def test_node_answers_a_released_proxy(node, version):
         if text == "end":
             link.connection.shutdown(socket.SHUT_WR)
             continue
-        recorded = Frame.parse(text)
+        recorded = parse(text)
         if direction == ">":
             if b"CHECK\r\n$16\r\n" in recorded.payload:
                 # The command that this check asks about was sent on another link.

@@ -2,6 +2,7 @@
 
 use crate::common::{Cluster, Options};
 use raftkv::config::SyncMode;
+use raftkv::kv::machine::StateMachine;
 use raftkv::kv::{command, in_session, loader::Loader};
 use raftkv::node::restore::replay;
 use raftkv::proto::args::{Args, push_arg};
@@ -12,11 +13,11 @@ use raftkv::types::ServerId;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const VERSIONS: [&str; 7] = ["v1", "v2", "v3", "v3-0.2.0", "v4", "v5", "v6"];
+const VERSIONS: [&str; 8] = ["v1", "v2", "v3", "v3-0.2.0", "v4", "v5", "v6", "v7"];
 /// The versions that also have a continuous backup.
-const CONTINUOUS_VERSIONS: [&str; 3] = ["v4", "v5", "v6"];
+const CONTINUOUS_VERSIONS: [&str; 4] = ["v4", "v5", "v6", "v7"];
 /// The versions that also have the objects of a backup in S3.
-const S3_VERSIONS: [&str; 2] = ["v5", "v6"];
+const S3_VERSIONS: [&str; 3] = ["v5", "v6", "v7"];
 
 fn fixture(version: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(version).join(name)
@@ -131,21 +132,41 @@ fn sessions_keep_their_cached_replies() {
         };
         let (_storage, recovered) = Storage::open(&options).unwrap();
         let snapshot = storage::shelf::path(&dir.join("snap"), recovered.snapshot.unwrap().0.id);
-        let mut loader = Loader::new();
-        loader.feed(&std::fs::read(snapshot).unwrap()).unwrap();
-        let (_, mut machine) = loader.finish().unwrap();
+        let mut machine = load(&snapshot);
         recovered.entries.iter().for_each(|entry| replay(&mut machine, entry));
-        for (line, expected) in cases(version, "sessions.expected") {
-            let mut bytes = Vec::new();
-            line.split(' ').for_each(|word| push_arg(&mut bytes, word.as_bytes()));
-            let (mark, args) =
-                in_session::parse_do(Args::new(line.split(' ').count() as u32, &bytes)).unwrap();
-            let wrapped = in_session::InSession::new(mark, command::resolve(args).unwrap(), args);
-            let mut reply = Vec::new();
-            machine
-                .execute(BatchCommand { code: wrapped.row().code, args: wrapped.args() })
-                .encode(Protocol::Resp2, &mut reply);
-            assert_eq!(reply.escape_ascii().to_string(), expected, "{line}");
-        }
+        check_sessions(machine, version);
+    }
+}
+
+/// This is the only recorded snapshot with a large reply of a pooled session.
+#[test]
+fn backup_keeps_large_cached_replies() {
+    check_sessions(load(&fixture("v7", "backup.snap")), "v7");
+}
+
+fn load(snapshot: &Path) -> StateMachine {
+    let mut loader = Loader::new();
+    loader.feed(&std::fs::read(snapshot).unwrap()).unwrap();
+    loader.finish().unwrap().1
+}
+
+fn check_sessions(mut machine: StateMachine, version: &str) {
+    for (line, expected) in cases(version, "sessions.expected") {
+        let mut bytes = Vec::new();
+        line.split(' ').for_each(|word| push_arg(&mut bytes, word.as_bytes()));
+        let (mark, args) =
+            in_session::parse_do(Args::new(line.split(' ').count() as u32, &bytes)).unwrap();
+        let wrapped = in_session::InSession::new(mark, command::resolve(args).unwrap(), args);
+        let mut reply = Vec::new();
+        machine
+            .execute(BatchCommand { code: wrapped.row().code, args: wrapped.args() })
+            .encode(Protocol::Resp2, &mut reply);
+        // The recorder abridges a reply above 1 MiB in the same way.
+        let text = if reply.len() > 1024 * 1024 {
+            format!("{} bytes with CRC-32 {:08x}", reply.len(), crc32fast::hash(&reply))
+        } else {
+            reply.escape_ascii().to_string()
+        };
+        assert_eq!(text, expected, "{line}");
     }
 }
