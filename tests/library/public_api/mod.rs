@@ -22,6 +22,7 @@ mod added_in_0_2_0;
 mod added_in_0_3_0;
 mod added_in_0_4_0;
 mod added_in_0_5_0;
+mod added_in_0_6_0;
 
 const _: () = {
     use raftkv::limits::{
