@@ -1,8 +1,10 @@
 """The cluster in tests/fixtures/v5-crashed, whose log ends release 0.4.0 at every start."""
 
+import fcntl
 import shutil
 
 import pytest
+from harness import LONG_REQUESTS
 from keyspace import pairs
 from recordings import FIXTURES, assert_replies, use_fixed_ports
 
@@ -11,11 +13,14 @@ FIXTURE = FIXTURES / "v5-crashed"
 
 @pytest.fixture
 def crashed(new_cluster):
-    cluster = new_cluster(3)
-    use_fixed_ports(cluster)
-    for node in cluster.nodes:
-        shutil.copytree(FIXTURE / node.data.name, node.data)
-    return cluster
+    cluster = new_cluster(3, LONG_REQUESTS)
+    # Parallel workers take turns with the fixed ports, however long each test takes.
+    with open(__file__) as lock, cluster:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        use_fixed_ports(cluster)
+        for node in cluster.nodes:
+            shutil.copytree(FIXTURE / node.data.name, node.data)
+        yield cluster
 
 
 def assert_complete(node):

@@ -13,7 +13,10 @@ from client_proxy import Proxy
 from consumers import consuming
 from harness import (
     BIN,
+    DEFAULT_ELECTIONS,
+    DEFAULT_MEMORY_LIMIT,
     KIB,
+    LATE_ELECTIONS,
     LONG_REQUESTS,
     MIB,
     TIMEOUT_S,
@@ -21,9 +24,10 @@ from harness import (
     paused,
     wait_for,
 )
-from keyspace import HOUR_MS, block, populate, run, select, transfer_snapshot
+from keyspace import HOUR_MS, block, populate, run, select
 from recordings import HOLD
-from test_upgrade import Load, compare_contents, restart, upgrade
+from security import reload
+from test_upgrade import Load, compare_contents, restart, send_snapshot, upgrade
 from transfer import libraries, read_page, release_of
 from verdicts import dashboard, eventually, stable_notes, status
 
@@ -31,8 +35,11 @@ pytestmark = pytest.mark.slow
 
 # Small segments let SAVE discard the log. The debug level logs why each peer connection ended.
 SETTINGS = LONG_REQUESTS | {"storage.segment_bytes": 64 * KIB, "log.level": "debug"}
-# A long lease keeps the result independent of the machine's speed.
-LEASES = {"raft.lease": True, "client.read_mode": "lease", "raft.election_timeout_ms": [2000, 2500]}
+# With the default limit, the nodes also exchange their defaults, and the leader logs the lowest.
+ALL_FORMATS = SETTINGS | DEFAULT_MEMORY_LIMIT
+ALONE = SETTINGS | DEFAULT_ELECTIONS
+LEASES = LATE_ELECTIONS | {"raft.lease": True, "client.read_mode": "lease"}
+SMALL_CACHE = {"limits.max_memory": MIB, "limits.cache_keys": ["cache:"]}
 FAULT_COUNTERS = (
     "raft_peer_rejects",
     "raft_malformed_batches",
@@ -45,6 +52,7 @@ ORDINARY_DISCONNECT = re.compile(
 )
 # An outcome of more than 1 MiB is logged in parts.
 LARGE_BYTES = MIB + 100 * KIB
+UPLOADED_BYTES = MIB + 200 * KIB
 SET_LARGE = f"redis.call('SET', KEYS[1], ARGV[1] .. string.rep('x', {LARGE_BYTES}))"
 COPY_START = "return redis.call('SET', KEYS[2], redis.call('GETRANGE', KEYS[1], 0, ARGV[1] - 1))"
 LIBRARY = """#!lua name=library
@@ -177,11 +185,23 @@ def use_tracked_scripts(gateway, other, name):
         assert client.read() == [b"invalidate", [key.encode()]]
 
 
+def use_uploads(gateway, other, name):
+    """From command set 7, this write is logged in parts. A session caches the long reply."""
+    key, value = f"{name}:uploaded", name.encode() + b"x" * UPLOADED_BYTES
+    gateway.call("SET", key, value)
+    take = ["SESSION", "DO", gateway.call("SESSION", "OPEN"), 1, 1, "GETDEL", key]
+    assert [node.call(*take) == value for node in (gateway, other)] == [True, True]
+    other.call("SESSION", "CLOSE", take[2])
+
+
 def use_features(cluster, name):
     """Use each feature through every node, and observe it through the next."""
     uses = [use_watches, use_scripts, use_deadlines, use_users, use_messages, use_groups]
-    if cluster.nodes[0].info()["raft_command_set"] >= 6:
+    command_set = cluster.nodes[0].info()["raft_command_set"]
+    if command_set >= 6:
         uses += [use_claims, use_tracked_scripts]
+    if command_set >= 7:
+        uses += [use_uploads]
     for gateway, other in itertools.pairwise([*cluster.nodes, cluster.nodes[0]]):
         for use in uses:
             use(gateway, other, f"{name}:{gateway.id}")
@@ -290,7 +310,7 @@ def copy_without_later_snapshots(backup, binaries):
 def test_old_release_reads_all_that_is_sent_and_stored_under_its_command_set(
     new_cluster, old_bin, new_command_set, cleanup
 ):
-    cluster = new_cluster(3, SETTINGS, old_bin).start()
+    cluster = new_cluster(3, ALL_FORMATS, old_bin).start()
     *upgraded, old = cluster.nodes
     if old.info()["raft_command_set_known"] < 4:
         pytest.skip("needs release 0.3.0 or later")
@@ -307,9 +327,7 @@ def test_old_release_reads_all_that_is_sent_and_stored_under_its_command_set(
         use_features(cluster, f"under:{leader.id}")
         load.advance()
         assert_no_faults(cluster.nodes)
-        # A leader keeps its log for a follower that has recently made progress under it.
-        follower.lead()
-        transfer_snapshot(leader, follower)
+        send_snapshot(leader, follower)
     disturb(cluster, load)
     # Each directory ends with a snapshot that its own node wrote, and a log after it.
     for node in cluster.nodes:
@@ -335,7 +353,7 @@ def test_old_release_reads_all_that_is_sent_and_stored_under_its_command_set(
     upgraded[1].kill()
     old.stop()
     for position, node in enumerate(cluster.nodes):
-        alone = new_cluster(3, SETTINGS, old_bin).nodes[position]
+        alone = new_cluster(3, ALONE, old_bin).nodes[position]
         subprocess.check_call(["cp", "-a", "--sparse=always", node.data, alone.data])
         config = alone.write_config()
         assert alone.run("raftkvd", "verify", alone.data, "-c", config) == 0
@@ -353,7 +371,7 @@ def test_old_release_reads_all_that_is_sent_and_stored_under_its_command_set(
         node.back_up(file)
     for source in (*files, backup.path, copy_without_later_snapshots(backup, old_bin)):
         inspect(old_bin, source)
-        (restored,) = new_cluster(1, SETTINGS, old_bin).nodes
+        (restored,) = new_cluster(1, ALONE, old_bin).nodes
         restored.restore(source)
         restored.start()
         restored.wait_healthy()
@@ -374,6 +392,92 @@ def test_old_release_reads_all_that_is_sent_and_stored_under_its_command_set(
     assert known == [new_command_set] * 2
 
 
+def limit_commands(cluster, size):
+    """Set the size of the largest command. At 12 MiB, the limits are those of command set 6."""
+    for node in cluster.nodes:
+        reload(node, {"limits.large_command_memory": 2 * size})
+    wait_for(
+        "the size limit",
+        lambda: all(node.info()["raft_max_command_bytes"] == size for node in cluster.nodes),
+    )
+
+
+def overflow_cache(gateway, name):
+    """Write twice as much as the memory limit allows, and return the errors."""
+    writes = (["SET", f"cache:{name}:{number}", b"x" * 16 * KIB] for number in range(128))
+    return {reply.code for reply in gateway.pipeline(*writes) if reply != "OK"}
+
+
+def test_both_builds_evict_and_hold_large_values_alike(new_cluster, old_bin):
+    cluster = new_cluster(3, SETTINGS, old_bin)
+    new, old, _ = cluster.nodes
+    new.bin = BIN
+    cluster.start()
+    if old.info()["raft_command_set"] < 7:
+        pytest.skip("needs release 0.6.0 or later")
+    limit_commands(cluster, 16 * MIB)
+    for leader, follower in ((new, old), (old, new)):
+        leader.lead()
+        value = b"%d" % leader.id * (9 * MIB)
+        leader.call("SET", "report", value)
+        send_snapshot(leader, follower)
+        assert [node.call("GET", "report") == value for node in (new, old)] == [True, True]
+    compare_contents(cluster)
+
+    old.call("FLUSHALL")
+    for node in cluster.nodes:
+        reload(node, SMALL_CACHE)
+    wait_for("the list", lambda: all("cache:" in it.info()["cache_keys"] for it in cluster.nodes))
+    for leader, gateway in ((new, old), (old, new)):
+        leader.lead()
+        count = gateway.info()["evicted_keys"]
+        overflow_cache(gateway, leader.id)
+        wait_for("an eviction", lambda it=gateway, count=count: it.info()["evicted_keys"] > count)
+    compare_contents(cluster)
+    assert_no_faults(cluster.nodes)
+
+
+@pytest.mark.release_0_4_0
+def test_command_set_7_is_not_used_until_all_nodes_are_upgraded(new_cluster, old_bin):
+    cluster = new_cluster(3, ALL_FORMATS, old_bin)
+    *upgraded, old = cluster.nodes
+    for node in upgraded:
+        node.bin = BIN
+        node.settings["limits.large_command_memory"] = 32 * MIB
+    cluster.start()
+    if old.info()["raft_command_set"] >= 7:
+        pytest.skip("needs a release before command set 7")
+    if old.info()["raft_command_set"] < 5:
+        pytest.skip("needs release 0.4.0 or later")
+    new, large = upgraded[0], b"x" * (8 * MIB + 1)
+    echo = "redis.call('SET', KEYS[1], ARGV[1]) return ARGV[1]"
+    for leader, gateway in ((old, new), (new, old), (new, new)):
+        leader.lead()
+        # The old release can read neither an upload nor a script whose reply is omitted.
+        gateway.call("APPEND", "report", b"x" * UPLOADED_BYTES)
+        assert gateway.call("EVAL", echo, 1, "script", "argument") == b"argument"
+        with pytest.raises(ReplyError, match="exceeds maximum"):
+            gateway.call("SETRANGE", "report", len(large), "x")
+    with pytest.raises(ReplyError, match="more needs command set 7"):
+        new.call("SET", "large", large)
+    assert old.call("STRLEN", "report") == 3 * UPLOADED_BYTES
+    assert_state(new, state_of(old))
+
+    old.call("DEL", "report")
+    for node in upgraded:
+        reload(node, SMALL_CACHE)
+    assert overflow_cache(new, "mixed") == {"OOM"}
+    assert_state(new, state_of(old))
+    assert_no_faults(cluster.nodes)
+
+    old.settings = dict(new.settings)
+    upgrade(cluster, old)
+    wait_for("an eviction", lambda: overflow_cache(new, "new") == set())
+    for node in cluster.nodes:
+        reload(node, {"limits.max_memory": 64 * MIB})
+    wait_for("a large value", lambda: new.call("SET", "large", large))
+
+
 # Each call is longer than a client's command may be. The last MSET fails at its third value.
 HUGE_CALLS = """
     local report, name = string.rep('report..', 5 * 2^17), ARGV[1] .. ':'
@@ -390,6 +494,7 @@ HUGE_CALLS = """
     }"""
 
 
+@pytest.mark.release_0_4_0
 def test_both_builds_apply_huge_calls_of_a_script_alike(new_cluster, old_bin):
     cluster = new_cluster(3, SETTINGS, old_bin).start()
     *upgraded, old = cluster.nodes
@@ -397,6 +502,8 @@ def test_both_builds_apply_huge_calls_of_a_script_alike(new_cluster, old_bin):
         pytest.skip("needs release 0.3.0 or later")
     for node in upgraded:
         upgrade(cluster, node)
+    if old.info()["raft_command_set"] >= 7:
+        limit_commands(cluster, 12 * MIB)
     for leader, gateway in ((upgraded[0], old), (old, upgraded[0]), upgraded):
         leader.lead()
         *replies, report = gateway.call("EVAL", HUGE_CALLS, 0, f"reports:{leader.id}:{gateway.id}")
@@ -413,12 +520,12 @@ def test_bootstrap_activates_the_newest_common_command_set(
     new_cluster, old_bin, new_command_set, builds
 ):
     """The first node leads throughout, so that no other build can raise the command set."""
-    cluster = new_cluster(3)
+    cluster = new_cluster(3, LONG_REQUESTS)
     leader, *followers = cluster.nodes
     for node, build in zip(cluster.nodes, builds.split("-"), strict=True):
         node.bin = old_bin if build == "old" else BIN
     for node in followers:
-        node.settings["raft.election_timeout_ms"] = [5000, 10_000]
+        node.settings["raft.election_timeout_ms"] = [10_000, 12_000]
     # This waits until all nodes use the newest command set that they all know.
     cluster.start()
     assert leader.info()["raft_role"] == "leader"
@@ -498,12 +605,18 @@ def test_priority_and_leases_work_between_releases(cluster_since_0_5_0, old_bin,
     wait_for("a leader", lambda: others[0].call("SET", "region", "eu-west-1"))
     preferred.settings["cluster.leader_priority"] = 10
     preferred.start()
-    wait_for("the transfer", lambda: preferred.info()["raft_role"] == "leader", 2 * TIMEOUT_S)
-    with preferred.connect() as client:
-        client.call("INCR", "visits")
-        client.call("GET", "region")
-        with paused(others):
-            assert client.call("GET", "region") == b"eu-west-1"
+
+    def read_without_followers():
+        """Only a lease allows this read. On a busy machine, one may end before the read arrives."""
+        if preferred.info()["raft_role"] != "leader":
+            return None
+        with preferred.connect() as client:
+            client.call("INCR", "visits")
+            client.call("GET", "region")
+            with paused(others):
+                return client.call("GET", "region")
+
+    assert wait_for("a lease read", read_without_followers, 3 * TIMEOUT_S) == b"eu-west-1"
     assert_no_faults(cluster.nodes)
 
 

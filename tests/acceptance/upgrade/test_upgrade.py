@@ -10,13 +10,26 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from client_proxy import Proxy
-from harness import BIN, KIB, SMALL_LOG, TIMEOUT_S, Node, ReplyError, wait_for
+from harness import (
+    BIN,
+    DEFAULT_ELECTIONS,
+    KIB,
+    LONG_REQUESTS,
+    SMALL_LOG,
+    TIMEOUT_S,
+    Node,
+    ReplyError,
+    wait_for,
+)
 from keyspace import HOUR_MS, TYPES, add, dump, run, select, transfer_snapshot
 from payloads import seal, string
 from random_commands import Generator
 from recordings import HOLD, start_at_command_set_5
 from transfer import release_of
 
+SETTINGS = SMALL_LOG | LONG_REQUESTS
+# Each writer of a load sends at most this many.
+WRITES_PER_S = 40
 INCR = "return redis.call('INCR', KEYS[1])"
 # Replicas agree on the last value only if they apply the same recorded effects.
 COUNT = """
@@ -48,7 +61,7 @@ class Load:
 
     def run(self, writer):
         name = writer.__name__
-        while not self.stopping.wait(0.01):
+        while not self.stopping.wait(1 / WRITES_PER_S):
             try:
                 with random.choice(self.cluster.nodes).connect() as connection:
                     self.attempts[name] += 1
@@ -113,8 +126,8 @@ class Load:
             assert connection.call("SESSION", "DO", *mark, *script) == number
 
     def advance(self):
-        """Wait for 100 more writes of each kind. Peers compare digests about once a second."""
-        goals = {name: len(keys) + 100 for name, keys in self.acknowledged.items()}
+        """Wait for a second's worth of each kind of write. Peers compare digests that often."""
+        goals = {name: len(keys) + WRITES_PER_S for name, keys in self.acknowledged.items()}
 
         def reached():
             for future in self.futures:
@@ -170,6 +183,12 @@ def upgrade(cluster, node):
     cluster.wait_ready()
 
 
+def send_snapshot(leader, follower):
+    """A leader would keep its log for 30 s for a follower that has made progress in its term."""
+    follower.lead()
+    transfer_snapshot(leader, follower)
+
+
 def compare_contents(cluster):
     """From command set 6, nodes of both releases must compute the same hash of their contents."""
     if cluster.nodes[0].info()["raft_command_set"] < 6:
@@ -195,7 +214,7 @@ def check_oversized_transaction(cluster, gateway):
 
 @pytest.mark.slow
 def test_both_builds_apply_collections_and_permissions_alike(new_cluster, old_bin):
-    cluster = new_cluster(3, SMALL_LOG, old_bin).start()
+    cluster = new_cluster(3, SETTINGS, old_bin).start()
     new, old, _ = cluster.nodes
     if old.info()["raft_command_set"] < 3:
         pytest.skip("this release has no collections or users")
@@ -233,7 +252,7 @@ def all_entries(node):
 
 @pytest.mark.slow
 def test_rolling_upgrade_under_load(new_cluster, old_bin, new_command_set, cleanup):
-    cluster = new_cluster(3, SMALL_LOG, old_bin).start()
+    cluster = new_cluster(3, SETTINGS, old_bin).start()
     first, second, third = cluster.nodes
     old_command_set = first.info()["raft_command_set"]
     load = Load(cluster)
@@ -246,7 +265,7 @@ def test_rolling_upgrade_under_load(new_cluster, old_bin, new_command_set, clean
             leader.lead()
             check_oversized_transaction(cluster, follower)
             load.advance()
-            transfer_snapshot(leader, follower)
+            send_snapshot(leader, follower)
             load.advance()
         assert {node.info()["raft_command_set"] for node in cluster.nodes} == {old_command_set}
 
@@ -303,7 +322,7 @@ def command_sets(cluster):
 
 @pytest.mark.slow
 def test_upgrade_is_taken_back_under_load(new_cluster, old_bin, new_command_set, cleanup):
-    cluster = new_cluster(3, SMALL_LOG, old_bin).start()
+    cluster = new_cluster(3, SETTINGS, old_bin).start()
     first, second, third = cluster.nodes
     old_sets = command_sets(cluster)
     load = Load(cluster)
@@ -322,10 +341,12 @@ def test_upgrade_is_taken_back_under_load(new_cluster, old_bin, new_command_set,
     for leader, follower in ((first, second), (third, first)):
         leader.lead()
         load.advance()
-        transfer_snapshot(leader, follower)
+        send_snapshot(leader, follower)
     cluster.kill()
     for node in cluster.nodes:
         node.start()
+    for node in cluster.nodes:
+        node.wait_healthy()
     load.advance()
     assert command_sets(cluster) == old_sets
 
@@ -349,12 +370,12 @@ def test_upgrade_is_taken_back_under_load(new_cluster, old_bin, new_command_set,
 def test_one_member_holds_an_upgrade_until_it_is_finalized(
     new_cluster, old_bin, new_command_set, is_holder_last
 ):
-    cluster = new_cluster(3, SMALL_LOG, old_bin).start()
+    cluster = new_cluster(3, SETTINGS, old_bin).start()
     adds_command_set = command_sets(cluster) != {new_command_set}
     if not adds_command_set:
         # The only upgrade to finalize is one that the old release was already holding.
         cluster.kill()
-        cluster = start_at_command_set_5(new_cluster(3, SMALL_LOG, old_bin))
+        cluster = start_at_command_set_5(new_cluster(3, SETTINGS, old_bin))
     first, second, third = cluster.nodes
     first.call("SET", "key", "value")
     old_sets = command_sets(cluster)
@@ -400,7 +421,7 @@ def test_one_member_holds_an_upgrade_until_it_is_finalized(
 @pytest.mark.slow
 @pytest.mark.release_0_4_0
 def test_single_node_holds_its_upgrade(new_cluster, old_bin):
-    cluster = new_cluster(1, SMALL_LOG, old_bin).start()
+    cluster = new_cluster(1, SETTINGS | DEFAULT_ELECTIONS, old_bin).start()
     (node,) = cluster.nodes
     node.call("SET", "key", "old")
     old_sets = command_sets(cluster)
@@ -413,7 +434,7 @@ def test_single_node_holds_its_upgrade(new_cluster, old_bin):
 
 
 def test_new_cluster_ignores_the_hold_and_an_invalid_value_is_refused(new_cluster, new_command_set):
-    (node,) = new_cluster(1).nodes
+    (node,) = new_cluster(1, DEFAULT_ELECTIONS).nodes
     node.env = {"RAFTKV_UPGRADE_HOLD": "ture"}
     node.start()
     assert node.process.wait(TIMEOUT_S) == 2
@@ -428,7 +449,7 @@ def test_new_cluster_ignores_the_hold_and_an_invalid_value_is_refused(new_cluste
 @pytest.mark.slow
 def test_script_cache_is_equal_on_old_and_new_nodes(new_cluster, old_bin):
     """Eviction is replicated, so its rules may change only with the command set."""
-    cluster = new_cluster(3, SMALL_LOG, old_bin).start()
+    cluster = new_cluster(3, SETTINGS, old_bin).start()
     first, second, third = cluster.nodes
     if first.info()["raft_command_set"] < 3:
         pytest.skip("the old release has no scripts")
@@ -457,7 +478,7 @@ def test_script_cache_is_equal_on_old_and_new_nodes(new_cluster, old_bin):
 
 @pytest.mark.slow
 def test_command_set_4_is_refused_until_all_nodes_are_upgraded(new_cluster, old_bin):
-    cluster = new_cluster(3, SMALL_LOG, old_bin).start()
+    cluster = new_cluster(3, SETTINGS, old_bin).start()
     first, second, third = cluster.nodes
     if first.info()["raft_command_set"] != 3:
         pytest.skip("needs a release with command set 3")
@@ -496,7 +517,7 @@ def test_command_set_4_is_refused_until_all_nodes_are_upgraded(new_cluster, old_
 
 @pytest.mark.slow
 def test_proxy_refuses_to_start_until_the_cluster_is_upgraded(new_cluster, old_bin):
-    cluster = new_cluster(3, None, old_bin).start()
+    cluster = new_cluster(3, LONG_REQUESTS, old_bin).start()
     if cluster.nodes[0].info()["raft_command_set"] >= 5:
         pytest.skip("the previous release already supports the proxy")
     cluster.bin = BIN
@@ -510,7 +531,7 @@ def test_proxy_refuses_to_start_until_the_cluster_is_upgraded(new_cluster, old_b
 
 @pytest.mark.slow
 def test_log_with_long_group_names_is_replayed_after_an_upgrade(new_cluster, old_bin):
-    cluster = new_cluster(1, None, old_bin).start()
+    cluster = new_cluster(1, LONG_REQUESTS | DEFAULT_ELECTIONS, old_bin).start()
     (node,) = cluster.nodes
     if node.info()["raft_command_set"] < 3 or release_of(old_bin) == "0.4.0":
         pytest.skip("this release has no streams, or crashes on these commands")
@@ -525,7 +546,7 @@ def test_log_with_long_group_names_is_replayed_after_an_upgrade(new_cluster, old
 
 @pytest.fixture
 def string_only_cluster(new_cluster, old_bin):
-    cluster = new_cluster(3, SMALL_LOG, old_bin).start()
+    cluster = new_cluster(3, SETTINGS, old_bin).start()
     if cluster.nodes[0].info()["raft_command_set_known"] >= 3:
         pytest.skip("the previous release already has collections and databases")
     return cluster
