@@ -454,7 +454,8 @@ def strings(count):
 
 
 def a_stream(count):
-    return [*(["XADD", "k", i, "f", 1] for i in ids(count)), ["XGROUP", "CREATE", "k", "g", 0]]
+    script = "for i = 1, ARGV[1] do redis.call('XADD', 'k', i, 'f', 1) end"
+    return [["EVAL", script, 0, count], ["XGROUP", "CREATE", "k", "g", 0]]
 
 
 def pending(count):

@@ -92,25 +92,25 @@ def test_log_leaves_space_for_a_snapshot_that_began_with_ample_space(node_on_dis
 @pytest.mark.parametrize("remedy", ["FLUSHALL", "DEL", "free-space"])
 @pytest.mark.sample(every=2)
 def test_full_disk_clears_without_a_restart(node_on_disk, remedy):
-    node = node_on_disk(717 * MIB)
+    node, count, value = node_on_disk(717 * MIB), 10_000, b"v" * 10 * KIB
     if remedy == "free-space":
         other_file = leave_free(node, MIB)
     with pytest.raises(ReplyError, match="MISCONF"):
         # Overwrites leave snapshots and a long log. The larger values then cannot fit.
-        for size in [KIB] * 12 + [10 * KIB]:
-            node.fill(100_000, b"x" * size)
+        for factor in [1] * 12 + [10]:
+            node.fill(count, value * factor)
 
     if remedy == "FLUSHALL":
         node.call("FLUSHALL")
     elif remedy == "DEL":
         keys = node.call("KEYS", "*")
-        for first in range(100, len(keys), 10_000):
-            node.call("DEL", *keys[first : first + 10_000])
+        for first in range(100, len(keys), 1000):
+            node.call("DEL", *keys[first : first + 1000])
     else:
         other_file.unlink()
-    wait_for("writes to resume", lambda: node.call("SET", "key", 1) and node.fill(100_000))
+    wait_for("writes to resume", lambda: node.call("SET", "key", 1) and node.fill(count, value))
     for _ in range(12):
-        node.fill(100_000)
+        node.fill(count, value)
     node.wait_healthy()
 
 
