@@ -325,8 +325,10 @@ impl CommandSet {
     pub(crate) const FIFTH: CommandSet = CommandSet(5);
     /// The version of release 0.5.0.
     pub(crate) const SIXTH: CommandSet = CommandSet(6);
-    /// Adds large values, and commands that are logged in parts.
+    /// The version of release 0.6.0.
     pub(crate) const SEVENTH: CommandSet = CommandSet(7);
+    /// The version of release 0.7.0.
+    pub(crate) const EIGHTH: CommandSet = CommandSet(8);
 }
 
 impl Default for CommandSet {

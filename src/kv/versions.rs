@@ -20,7 +20,7 @@ pub struct Build {
 
 /// This build. A release that adds logged commands raises `known`, and their specs name that
 /// version. Existing commands must keep their meaning under the versions that they had.
-pub const THIS: Build = Build { known: CommandSet::SEVENTH, newer: NEWER.0.split_at(NEWER.1).0 };
+pub const THIS: Build = Build { known: CommandSet::EIGHTH, newer: NEWER.0.split_at(NEWER.1).0 };
 
 /// The commands whose spec names a version after the first, and how many there are.
 const NEWER: ([(&str, CommandSet); SPECS.len()], usize) = {

@@ -85,6 +85,6 @@ pub mod prelude {
     pub const SET_5: CommandSet = CommandSet::FIFTH;
     /// The command set of release 0.5.0.
     pub const SET_6: CommandSet = CommandSet::SIXTH;
-    /// The command set that added large values.
+    /// The command set of release 0.6.0.
     pub const SET_7: CommandSet = CommandSet::SEVENTH;
 }

@@ -75,7 +75,7 @@ fn run(node: &mut Node, from_s: u64) -> Vec<Effect> {
 
 #[test]
 fn sole_leader_activates_its_newest_command_set() {
-    for (build, in_force) in [(THIS, CommandSet(7)), (OLD, CommandSet::FIRST), (NEW, NEW.known)] {
+    for (build, in_force) in [(THIS, CommandSet(8)), (OLD, CommandSet::FIRST), (NEW, NEW.known)] {
         let mut node = node(1, build, 1, None);
         assert!(run(&mut node, 1).is_empty());
         assert!(node.raft().is_leader());
