@@ -120,9 +120,8 @@ def test_repairs_its_files(backup, node, accident, is_running):
 @pytest.mark.parametrize(
     "accident", [lambda path: path.unlink(), truncate], ids=["deleted", "truncated"]
 )
-def test_rewrites_an_open_log_file_that_was_changed(backup, node, accident):
-    # A report of the age is a log entry, which would give a truncated file its expected size.
-    node.call("ACL", "SETUSER", "default", "-raft|backedup")
+@pytest.mark.parametrize("later_writes", [0, 1, 100])
+def test_rewrites_an_open_log_file_that_was_changed(backup, node, accident, later_writes):
     backup.start(node)
     # If the audit notices the accident first, its snapshot would take the place of the rewrite.
     node.call("ACL", "SETUSER", "default", "-raft|snapshot", "-raft|export")
@@ -130,6 +129,7 @@ def test_rewrites_an_open_log_file_that_was_changed(backup, node, accident):
     backup.catch_up(node)
     with paused([backup.tool]):
         accident(*backup.files("log-*.tmp"))
+        node.fill(later_writes, b"later")
     backup.tool.expect("another program")
     backup.tool.expect("recorded again")
     backup.stop(node)

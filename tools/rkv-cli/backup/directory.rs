@@ -15,7 +15,7 @@ use raftkv::backup::location::Location;
 use raftkv::backup::{Error, ErrorKind, Result};
 use raftkv::proto::entry::Entry;
 use raftkv::types::LogIndex;
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{FlockOperation, OFlags, fcntl_setfl, flock};
 
 use super::status::Position;
 
@@ -178,6 +178,8 @@ impl Directory {
     fn open_log(&mut self, first: LogIndex) -> Result<&mut OpenLog> {
         if self.open.is_none() {
             let file = create_file(&self.path.join(log_name(first, None)))?;
+            // A write at the old offset would give a truncated file its expected size again.
+            fcntl_setfl(&file, OFlags::APPEND).map_err(|error| named(&self.path)(error.into()))?;
             sync_directory(&self.path)?;
             self.open = Some(OpenLog { file, first, bytes: 0, synced_bytes: 0, since: None });
         }
