@@ -21,3 +21,9 @@ pub(crate) fn count() {
 pub fn take() -> usize {
     STEPS.take()
 }
+
+/// The operations of this thread since the last [`take`].
+#[cfg(feature = "testing")]
+pub(crate) fn total() -> usize {
+    STEPS.get()
+}

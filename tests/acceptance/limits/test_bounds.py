@@ -13,6 +13,7 @@ from typing import NamedTuple
 from urllib.request import urlopen
 
 import pytest
+from costs import COUNTS_WORK, spent
 from harness import (
     BIN,
     DEFAULT_MEMORY_LIMIT,
@@ -600,26 +601,17 @@ SCALING = {
     "SETBIT": (800, lambda n: expand(f"SET k v^{KIB * n}"), many("SETBIT k {} 1")),
 }
 MAX_RATIO = 25
-# Shorter times are mostly noise.
-MIN_CPU_S = 0.005
-
-
-def cpu_seconds(node):
-    """The process's CPU clock, as from clock_getcpuclockid(3)."""
-    return time.clock_gettime(~node.process.pid << 3 | 2)
+# Lower costs are mostly noise.
+MIN_COST_S = 0.005 if STOPWATCH else 0.0001
 
 
 def check_scaling(size, measure):
-    if not STOPWATCH:
-        # The commands must still succeed at the larger size.
-        measure(10 * size)
-        return
     # Other processes can slow one attempt down through the caches.
-    for _ in range(2):
+    for _ in range(2 if STOPWATCH else 1):
         small, large = measure(size), measure(10 * size)
-        if large <= MAX_RATIO * max(small, MIN_CPU_S):
+        if large <= MAX_RATIO * max(small, MIN_COST_S):
             return
-    pytest.fail(f"{small:.3f} s of CPU for {size}, and {large:.3f} s for {10 * size}")
+    pytest.fail(f"{small:.4f} s for {size}, and {large:.4f} s for {10 * size}")
 
 
 @pytest.mark.slow
@@ -630,13 +622,13 @@ def test_time_is_linear(new_node, name):
     size, data, commands = SCALING[name]
 
     def measure(n):
-        node = new_node(UNLIMITED | {"storage.snapshot_log_bytes": 1024 * MIB})
+        node = new_node(UNLIMITED | COUNTS_WORK | {"storage.snapshot_log_bytes": 1024 * MIB})
         assert exchange(node, data(n)) == []
-        start = cpu_seconds(node)
+        start = spent(node)
         assert exchange(node, commands(n)) == []
-        spent = cpu_seconds(node) - start
+        cost = spent(node) - start
         node.kill()
-        return spent
+        return cost
 
     check_scaling(size, measure)
 
@@ -662,7 +654,7 @@ def test_time_to_serve_waiters_is_linear(new_node, name):
     wait, serve = WAITERS[name]
 
     def measure(n):
-        node = new_node(UNLIMITED)
+        node = new_node(UNLIMITED | COUNTS_WORK)
         node.call("XGROUP", "CREATE", "s", "g", "$", "MKSTREAM")
         with ExitStack() as stack:
             producer, *waiters = (stack.enter_context(node.connect()) for _ in range(n + 1))
@@ -670,13 +662,13 @@ def test_time_to_serve_waiters_is_linear(new_node, name):
                 waiter.sendall(encode(*expand(wait, number)))
             gauges = ("blocked_clients", "pubsub_channels", "pubsub_patterns")
             wait_for("the waiters", lambda: sum(map(node.info().get, gauges)) == n)
-            start = cpu_seconds(node)
+            start = spent(node)
             for command in repeat(serve, n):
                 producer.call(*command)
             assert not any(errors_in(waiter.read()) for waiter in waiters)
-            spent = cpu_seconds(node) - start
+            cost = spent(node) - start
             node.kill()
-        return spent
+        return cost
 
     if os.sysconf("SC_OPEN_MAX") < 10_000:
         pytest.skip("needs 10,000 file descriptors")
@@ -707,13 +699,13 @@ def test_time_to_block_and_serve_a_crowd_is_linear(new_node, name):
     prepare, wait, serve = CROWDS[name]
 
     def measure(n):
-        node = new_node(UNLIMITED | {"limits.max_clients": n + 100})
+        node = new_node(UNLIMITED | COUNTS_WORK | {"limits.max_clients": n + 100})
         node.call("XGROUP", "CREATE", "s", "g", "$", "MKSTREAM")
         assert exchange(node, repeat(prepare, n if prepare else 0)) == []
         with ExitStack() as stack:
             waiters = [stack.enter_context(node.connect()) for _ in range(n)]
             last_id = waiters[-1].call("CLIENT", "ID")
-            start = cpu_seconds(node)
+            start = spent(node)
             for number, waiter in enumerate(waiters, 1):
                 waiter.sendall(encode(*expand(wait, number)))
                 # Each client arrives in a turn of its own.
@@ -721,10 +713,10 @@ def test_time_to_block_and_serve_a_crowd_is_linear(new_node, name):
             wait_for("the waiters", lambda: node.info()["blocked_clients"] == n)
             assert exchange(node, repeat(serve, last_id if name == "WAIT" else n)) == []
             assert not any(errors_in(waiter.read()) for waiter in waiters)
-            spent = cpu_seconds(node) - start
+            cost = spent(node) - start
             node.kill()
-        print(f"{name}: {spent:.3f} s of CPU for {n} clients")
-        return spent
+        print(f"{name}: {cost:.3f} s for {n} clients")
+        return cost
 
     size = int(os.environ.get("RAFTKV_CROWD", "9000"))
     if os.sysconf("SC_OPEN_MAX") < size + 1000:

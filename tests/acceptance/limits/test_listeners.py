@@ -5,7 +5,6 @@ from harness import (
     KIB,
     LONG_REQUESTS,
     MIB,
-    SLOW_SCRIPTS,
     Cluster,
     encode,
     wait_for,
@@ -13,7 +12,7 @@ from harness import (
 )
 from keyspace import run
 
-SETTINGS = LONG_REQUESTS | SLOW_SCRIPTS | {"client.notify_keyspace_events": "KEA"}
+SETTINGS = LONG_REQUESTS | {"client.notify_keyspace_events": "KEA"}
 SET_BITS = [["SETBIT", "visitors", 8 * MIB + bit, 1] for bit in range(60)]
 PUBLISHER = """local message = string.rep('m', ARGV[1])
 for _ = 1, ARGV[2] do redis.call('PUBLISH', 'reports', message) end"""

@@ -1,11 +1,11 @@
 """Inputs whose parts are each within a limit, but whose sum or product is not."""
 
 import re
-import time
 from itertools import islice
 
 import pytest
 from client_proxy import Proxy
+from costs import COUNTS_WORK, spent
 from harness import (
     BIN,
     HOST,
@@ -338,14 +338,15 @@ def test_size_of_a_selector_is_checked_before_its_rules(shared_node, is_split):
 
 @pytest.mark.measures
 @pytest.mark.parametrize("start", [">", "+", "1-1"])
-def test_repeated_stream_with_a_long_group_name_is_checked_once(node, start):
+def test_repeated_stream_with_a_long_group_name_is_checked_once(new_node, start):
+    node = new_node(COUNTS_WORK)
     group, count = "g" * 64 * KIB, 400_000 if STOPWATCH else 4000
     node.call("XGROUP", "CREATE", "jobs", group, "$", "MKSTREAM")
     streams = [*["jobs"] * count, *[start] * (count - 1), "invalid"]
-    started = time.monotonic()
+    before = spent(node)
     with pytest.raises(ReplyError, match="Invalid stream ID"):
         node.call("XREADGROUP", "GROUP", group, "worker-1", "STREAMS", *streams)
-    assert not STOPWATCH or time.monotonic() - started < 5
+    assert spent(node) - before < count * 12.5e-6
 
 
 def test_long_plan_of_a_membership_change_reaches_a_follower(new_cluster):

@@ -111,6 +111,12 @@ fn debug(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     if !call.backend.config.client.debug_commands {
         return Err(CommandError::DebugOff.into());
     }
+    // The work since the start, with which tests of real nodes compare costs without a clock.
+    #[cfg(feature = "testing")]
+    if args.get(1) == Some(b"WORK") {
+        let steps = crate::testing::steps::total() * limits::LOOKUP_WORK;
+        return Ok(Reply::count(call.backend.replica.store().work().done() as usize + steps));
+    }
     match general::debug(args)? {
         // This pauses all clients of this node, but Raft continues. SIGSTOP suspends a whole node.
         Debug::Sleep(ms) => {
