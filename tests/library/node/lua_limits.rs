@@ -1,10 +1,13 @@
 //! No Lua function or operator stalls the event loop or outlasts the end of its script.
 //!
-//! Times are this thread's CPU time, so other processes hardly affect them.
+//! Time is simulated: each pause that a script offers counts as a fixed time. That cannot reveal a
+//! loop without a pause, so the number of pauses is recorded too. With `RAFTKV_STOPWATCH=1`, times
+//! are this thread's CPU time instead, and the data is larger.
 #![cfg(feature = "lua")]
 
 use std::cell::Cell;
 use std::process::Command;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use raftkv::node::{Input, Requests};
@@ -24,16 +27,28 @@ const LONGEST_TURN: Duration = Duration::from_millis(50);
 const LONGEST_STOP: Duration = Duration::from_millis(30);
 /// How long a case runs before it is stopped, for each MiB.
 const RUN_TIME: Duration = Duration::from_millis(4);
+/// The simulated time between two pauses.
+const PAUSE_INTERVAL: Duration = Duration::from_micros(20);
+
+static STOPWATCH: LazyLock<bool> = LazyLock::new(|| {
+    std::env::var("RAFTKV_STOPWATCH").is_ok_and(|value| !matches!(value.as_str(), "" | "0"))
+});
 
 thread_local! {
+    /// How often scripts have read their clock, which they do at each pause.
+    static PAUSES: Cell<u32> = const { Cell::new(0) };
     /// The minutes that the scripts' clock is ahead. Once it is, it gains one at each reading.
     static SKIPPED: Cell<u32> = const { Cell::new(0) };
     /// The longest call of the node.
     static LONGEST: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-fn cpu_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap()
+fn now() -> Duration {
+    if *STOPWATCH {
+        clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap()
+    } else {
+        PAUSE_INTERVAL * PAUSES.get()
+    }
 }
 
 pub(super) fn leader() -> World {
@@ -41,13 +56,14 @@ pub(super) fn leader() -> World {
     SKIPPED.set(0);
     LONGEST.set(Duration::ZERO);
     world.observer = |handle| {
-        let start = cpu_time();
+        let start = now();
         handle();
-        LONGEST.set(LONGEST.get().max(cpu_time() - start));
+        LONGEST.set(LONGEST.get().max(now() - start));
     };
     world.node.set_script_clock(|| {
+        PAUSES.set(PAUSES.get() + 1);
         SKIPPED.set(SKIPPED.get() + SKIPPED.get().min(1));
-        cpu_time() + Duration::from_secs(60) * SKIPPED.get()
+        now() + Duration::from_secs(60) * SKIPPED.get()
     });
     world
 }
@@ -91,27 +107,36 @@ fn measure(script: &str, mib: u32, stop: fn(&mut World), cause: &str) -> (Durati
     send(&mut world, script);
     let has_started = |world: &World| world.node.machine().store().contains(b"started");
     assert_eq!(run(&mut world, has_started), None, "{script}");
-    let end = cpu_time() + RUN_TIME * mib;
-    assert_eq!(run(&mut world, |_| cpu_time() > end), None, "{script}");
+    let end = now() + RUN_TIME * mib;
+    assert_eq!(run(&mut world, |_| now() > end), None, "{script}");
     stop(&mut world);
-    let stopped = cpu_time();
+    let stopped = now();
     let reply = run(&mut world, |_| false).unwrap();
-    let took = cpu_time() - stopped;
+    let took = now() - stopped;
     assert!(reply.contains(cause) && !has_started(&world), "{script}: {reply}");
     (LONGEST.get(), took)
 }
 
-/// Repeats each statement of lua_limits.txt on data of `mib` MiB, until `stop` ends the script with
-/// an error that contains `cause`.
-fn check_cases(mib: u32, stop: fn(&mut World), cause: &str) {
-    let mib = std::env::var("RAFTKV_LUA_MIB").map_or(mib, |text| text.parse().unwrap());
-    let cases = std::fs::read_to_string("tests/library/node/lua_limits.txt").unwrap();
-    let (mut setup, mut failures) = ("", Vec::new());
-    for line in cases.lines().filter(|line| !line.is_empty() && !line.starts_with("--")) {
-        let Some(statement) = line.strip_prefix("  ") else {
+/// The statements of lua_limits.txt, each after the line that prepares its data.
+fn cases() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let mut setup = "";
+    let lines = include_str!("lua_limits.txt").lines();
+    lines.filter(|line| !line.is_empty() && !line.starts_with("--")).filter_map(move |line| {
+        let statement = line.strip_prefix("  ");
+        if statement.is_none() {
             setup = line;
-            continue;
-        };
+        }
+        Some((setup, statement?))
+    })
+}
+
+/// Repeats each statement until `stop` ends the script with an error that contains `cause`. The
+/// data has `mib` MiB if CPU time is measured.
+fn check_cases(mib: u32, stop: fn(&mut World), cause: &str) {
+    let mib = if *STOPWATCH { mib } else { 2 };
+    let mib = std::env::var("RAFTKV_LUA_MIB").map_or(mib, |text| text.parse().unwrap());
+    let mut failures = Vec::new();
+    for (setup, statement) in cases() {
         let script = format!(
             "local N, _ = {mib} * 2^20 {setup} redis.call('SET', 'started', 1) \
              while true do {statement} end"
@@ -188,20 +213,61 @@ fn longest_turn_in_server(script: &str) -> Duration {
     Duration::from_micros(micros.unwrap_or_else(|| panic!("{output:?}")).parse().unwrap())
 }
 
+/// Statements that hand the large string `s` to the node.
+const ENDINGS: [&str; 7] = [
+    "return s",
+    "return {ok = s}",
+    "return {err = s}",
+    "error(s)",
+    "return {big_number = s}",
+    "return {verbatim_string = {format = 'txt', string = s}}",
+    "s = s:sub(1, 2^22) local t = {} for i = 1, 20 do t[i] = s end \
+     redis.call('RPUSH', 'list', unpack(t)) return 1",
+];
+
+/// The pauses of a script that works on 1 MiB, up to `most`.
+fn count_pauses(script: &str, most: u32) -> u32 {
+    let mut world = leader();
+    PAUSES.set(0);
+    send(&mut world, &format!("local N, _ = 2^20 {script}"));
+    run(&mut world, |_| PAUSES.get() >= most);
+    PAUSES.get().min(most)
+}
+
+/// `RAFTKV_WRITE=1` rewrites lua_pauses.txt. Accept a lower count only if `.ci/extended timing`
+/// passes with it.
 #[test]
 #[ignore = "slow"]
+fn every_function_offers_as_many_pauses_as_recorded() {
+    /// Many statements would run for hours.
+    const MOST: u32 = 1000;
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/library/node/lua_pauses.txt");
+    let endings = ENDINGS.map(|ending| ("local s = ('a'):rep(N)", ending));
+    let mut lines = Vec::new();
+    for (setup, statement) in cases().chain(endings) {
+        let before = count_pauses(setup, u32::MAX);
+        let after = count_pauses(&format!("{setup} {statement}"), before + MOST);
+        lines.push((after.saturating_sub(before), statement));
+    }
+    if std::env::var_os("RAFTKV_WRITE").is_some() {
+        let text: String = lines.iter().map(|(count, text)| format!("{count} {text}\n")).collect();
+        std::fs::write(path, text).unwrap();
+    }
+    let recorded = std::fs::read_to_string(path).unwrap();
+    assert_eq!(recorded.lines().count(), lines.len());
+    for (line, (count, statement)) in recorded.lines().zip(lines) {
+        let (expected, text) = line.split_once(' ').unwrap();
+        let expected: u32 = expected.parse().unwrap();
+        assert_eq!(text, statement);
+        // Work that is left over from an earlier script can move a pause.
+        assert!(count + 2 + expected / 20 >= expected, "{count} of {expected} pauses: {statement}");
+    }
+}
+
+#[test]
+#[ignore = "run by `.ci/extended timing`"]
 fn huge_result_or_call_does_not_stall_the_loop() {
-    let endings = [
-        "return s",
-        "return {ok = s}",
-        "return {err = s}",
-        "error(s)",
-        "return {big_number = s}",
-        "return {verbatim_string = {format = 'txt', string = s}}",
-        "s = s:sub(1, 2^22) local t = {} for i = 1, 20 do t[i] = s end \
-         redis.call('RPUSH', 'list', unpack(t)) return 1",
-    ];
-    for ending in endings {
+    for ending in ENDINGS {
         // As in `check_cases`, a stall in the code repeats.
         let is_within_limit = (0..3).any(|_| {
             let script = format!("local s = ('a'):rep(48 * 2^20) {ending}");

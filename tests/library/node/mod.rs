@@ -7,6 +7,7 @@ mod cluster_clock;
 mod compaction;
 mod default_memory_limit;
 mod delays;
+mod detection;
 mod divergence;
 mod eviction;
 mod exactly_once;

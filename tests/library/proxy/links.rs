@@ -198,3 +198,30 @@ fn a_pop_is_cancelled_even_if_its_own_size_keeps_the_buffers_over_the_limit() {
     network.server.feed();
     assert_eq!(network.server.operate("LLEN empty"), ":3\r\n");
 }
+
+#[test]
+fn a_failover_does_not_restart_the_timeout_of_a_blocked_client() {
+    for command in ["BLPOP empty 3", "XREAD BLOCK 3000 STREAMS empty $", "WAIT 5 3000"] {
+        let mut network = Network::new();
+        network.send(&[command]);
+        let sent = network.server.now;
+        (0..15).for_each(|_| network.tick());
+        network.reset_links();
+        assert_eq!(error_code(&network.receive(1)[0]), None, "{command}");
+        let waited = network.server.now.since(sent);
+        assert!((3000..=3300).contains(&waited.as_millis()), "{command}: {waited:?}");
+    }
+}
+
+#[test]
+fn a_tracking_client_that_cannot_be_resumed_is_closed_in_time() {
+    let mut network = Network::new();
+    call(&mut network, &["HELLO 3", "CLIENT TRACKING ON", "GET a"]);
+    network.refuse_connections(2 * TIMEOUT);
+    network.reset_links();
+    let since = network.server.now;
+    assert_eq!(network.receive(2), [INVALIDATE_ALL]);
+    assert_eq!(network.client, None);
+    let waited = network.server.now.since(since);
+    assert!((2500..3000).contains(&waited.as_millis()), "{waited:?}");
+}

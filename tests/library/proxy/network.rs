@@ -198,6 +198,11 @@ impl Network {
         }
     }
 
+    /// No new connection reaches the node for this long.
+    pub fn refuse_connections(&mut self, duration: Duration) {
+        self.outage_until = self.server.now.after(duration);
+    }
+
     /// Starts a graceful stop of the proxy.
     pub fn stop(&mut self) {
         self.proxy.stop(self.server.now, TIMEOUT);
