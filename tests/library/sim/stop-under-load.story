@@ -36,4 +36,4 @@ t=3000.000ms -- everything heals
 t=3000.000ms n2 starts (boot 2, term 1, 11 entries)
 t=4006.000ms n4: MetaCut at 55
 t=4126.000ms n4 starts (boot 2, term 2, 170 entries)
-trace f8e57bf57762bfba
+trace 4eccfb388a4eace9
