@@ -79,9 +79,12 @@ pub fn copy_leader(cluster: &mut Cluster, id: ServerId) {
     cluster.distrust(id);
     let needed = cluster.node(leader).unwrap().raft().log().last_index().next();
     let deadline = cluster.now().after(Duration::from_secs(120));
+    // Each open connection slows down every later turn of the simulator.
+    let (writer, write) =
+        (cluster.connect(leader), format!("SET report:daily {}", "x".repeat(4000)));
     while cluster.node(leader).unwrap().raft().log().first_index() <= needed {
         assert!(cluster.now() < deadline, "the log is not compacted");
-        assert_eq!(cluster.call(leader, &format!("SET report:daily {}", "x".repeat(4000))), ok());
+        assert_eq!(ask(cluster, writer, &[&write]), [ok()]);
         cluster.run_for(Duration::from_millis(100));
     }
     cluster.start(id);
