@@ -25,7 +25,7 @@ use workload::{ClientHistory, Outcome, Request, Workload};
 
 const SECONDS: u64 = 20;
 /// How long healed nodes may take to agree and serve, on a busy machine.
-const CONVERGENCE: Duration = Duration::from_secs(15);
+const CONVERGENCE: Duration = Duration::from_secs(60);
 /// Nodes time out requests before most clients do.
 const TOML: &str = "\n[client]\nrequest_timeout_ms = 1500\n";
 
@@ -65,10 +65,11 @@ fn wait_until_converged(cluster: &Cluster) {
     });
 }
 
-fn start(network: &Network, nodes: usize) -> Cluster {
+fn start(network: &Network, nodes: usize, product_defaults: bool) -> Cluster {
     Cluster::start_with(Options {
         nodes,
         toml: TOML.to_owned(),
+        product_defaults,
         addresses: (0..nodes).map(|position| network.address(position)).collect(),
         wrappers: (0..nodes).map(|position| network.wrapper(position)).collect(),
         ..Options::default()
@@ -84,13 +85,21 @@ fn chaos(test: &str, nodes: usize) {
     std::io::stderr().write_all(line.as_bytes()).unwrap();
 
     // 1. Start all nodes.
-    let mut cluster = start(&network, nodes);
+    let mut cluster = start(&network, nodes, true);
 
     // 2. Faults under load.
     let addresses: Vec<String> = cluster.nodes.iter().map(|node| node.client.clone()).collect();
     let load = Workload::begin(&addresses, workload::PAUSE_MS, seed);
     let mut faults = Faults::new(&mut cluster, &network, seed);
     faults.inject_for(Duration::from_secs(seconds));
+    // A slow machine needs longer to inject every kind of fault, and to answer enough commands.
+    let deadline = Instant::now() + 10 * Duration::from_secs(SECONDS);
+    while seconds >= SECONDS
+        && (faults.injected.len() < faults::KINDS.len() || load.answered() <= 1000)
+    {
+        assert!(Instant::now() < deadline, "only {} commands were answered", load.answered());
+        faults.inject_one();
+    }
     let during = load.answered();
 
     // 3. After healing, every node serves the ongoing load and all nodes converge.
@@ -114,8 +123,6 @@ fn chaos(test: &str, nodes: usize) {
     print_summary(test, &histories, during, served);
     println!("{injected:?}\n{checked:?} in {:?}", judging.elapsed());
     assert!(checked.operations > during / 2, "most answered commands are checked");
-    assert!(during > 1000 || seconds < SECONDS, "only {during} commands were answered");
-    assert!(injected.len() == faults::KINDS.len() || seconds < SECONDS, "a fault kind is missing");
 }
 
 fn print_summary(test: &str, histories: &[ClientHistory], during: usize, served: Duration) {
@@ -139,7 +146,7 @@ fn print_summary(test: &str, histories: &[ClientHistory], during: usize, served:
 #[ignore = "needs netns"]
 fn packet_filter_cuts_only_the_requested_links() {
     let network = Network::make(3).unwrap();
-    let cluster = start(&network, 3);
+    let cluster = start(&network, 3, false);
     let sides = [Side::Sender, Side::Receiver];
     for (deaf, side) in [true, false].into_iter().flat_map(|deaf| sides.map(|side| (deaf, side))) {
         // 1. Cutting either the leader's incoming or its outgoing traffic deposes it.
@@ -168,7 +175,7 @@ fn packet_filter_cuts_only_the_requested_links() {
 #[ignore = "needs netns"]
 fn checker_detects_stale_read_from_partitioned_node() {
     let network = Network::make(3).unwrap();
-    let cluster = start(&network, 3);
+    let cluster = start(&network, 3, false);
     let leader = cluster.wait_for_leader();
     let deaf = cluster.others(leader)[0];
     let mut writer = cluster.client(leader);

@@ -158,6 +158,7 @@ fn soak_replaces_every_member_under_faults() {
     let mut cluster = Cluster::start_with(Options {
         nodes: 3,
         toml: TOML.to_owned(),
+        product_defaults: true,
         addresses: (0..SERVERS).map(|position| network.address(position)).collect(),
         wrappers: (0..SERVERS).map(|position| network.wrapper(position)).collect(),
         ..Options::default()

@@ -167,11 +167,14 @@ fn connection_closed_while_idle_does_not_put_a_write_in_doubt() {
     // 1. The server closes the connection after each reply, as if it had restarted.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
+    let (closed, wait_for_close) = std::sync::mpsc::channel();
     let server = thread::spawn(move || {
         for _ in 0..2 {
             let (mut stream, _) = listener.accept().unwrap();
             let _ = stream.read(&mut [0; 100]).unwrap();
             stream.write_all(b":1\r\n").unwrap();
+            stream.shutdown(std::net::Shutdown::Both).unwrap();
+            closed.send(()).unwrap();
         }
     });
     // 2. The client notices that the first connection is closed before it sends on it.
@@ -179,7 +182,7 @@ fn connection_closed_while_idle_does_not_put_a_write_in_doubt() {
     options.wire = Wire::Text;
     let mut client = Client::new(options);
     assert_eq!(client.command(&["INCR", "a"]).unwrap(), Value::Integer(1));
-    thread::sleep(Duration::from_millis(200));
+    wait_for_close.recv().unwrap();
     assert_eq!(client.command(&["INCR", "a"]).unwrap(), Value::Integer(1));
     server.join().unwrap();
 }
@@ -211,7 +214,7 @@ fn command_reads_a_reply_larger_than_a_frame() {
 #[test]
 fn blocking_command_may_outlast_the_reply_timeout_alone_and_in_a_pipeline() {
     let server = Server::start(|_| {
-        std::thread::sleep(Duration::from_millis(500));
+        std::thread::sleep(Duration::from_millis(2000));
         Action::Reply(b"+job\r\n".to_vec())
     });
     let (mut client, pop) = (client_of(&[&server.endpoint]), vec!["BLPOP", "jobs", "10"]);
@@ -342,12 +345,12 @@ fn long_command_outlasts_the_reply_timeout_only_on_a_node_that_answers() {
     for is_alive in [true, false] {
         let server = Server::start(move |line| {
             if line != "PING" {
-                thread::sleep(Duration::from_millis(600));
+                thread::sleep(Duration::from_millis(2250));
             }
             if is_alive { ok(line) } else { Action::Silence }
         });
         let mut options = Options::new(vec![server.endpoint.clone()]);
-        options.reply_timeout = Duration::from_millis(400);
+        options.reply_timeout = Duration::from_millis(1500);
         let result = Client::new(options).command(&["SET", "a", &"x".repeat(2 << 20)]);
         assert_eq!(result.is_ok(), is_alive, "{result:?}");
     }

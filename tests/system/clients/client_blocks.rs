@@ -3,8 +3,6 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::thread;
-use std::time::Duration;
 
 use raftkv::client::{Client, ClientError};
 use raftkv::proto::reply_decoder::Value;
@@ -61,7 +59,7 @@ fn watch_is_lost_with_a_connection_that_was_closed_while_idle() {
     let first = Server::start_with_sessions(|_| Action::Last(b"+OK\r\n".to_vec()));
     let mut client = client_of(&[&first]);
     send(&mut client, "WATCH a").unwrap();
-    thread::sleep(Duration::from_millis(200));
+    first.wait_for_close();
     must_be_lost(&mut client, &["SET b 1"]);
     let transaction = client.transaction(&[vec!["SET", "b", "1"]]);
     assert!(matches!(transaction, Err(ClientError::BlockLost)), "{transaction:?}");

@@ -64,7 +64,7 @@ fn write_with_a_lost_reply_is_resent_with_the_same_number() {
         assert_eq!(second.received(), ["GET a", "5/2/2 INCR a"]);
         // 3. Dropping the client closes the session.
         drop(client);
-        std::thread::sleep(Duration::from_millis(200));
+        second.wait_for_close();
         assert_eq!(second.received(), ["SESSION CLOSE 5"]);
     }
 }

@@ -2,7 +2,7 @@
 //! script, and records them.
 
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 
@@ -33,6 +33,7 @@ pub struct Server {
     pub endpoint: String,
     received: Receiver<String>,
     tokens: Receiver<String>,
+    closed: Receiver<()>,
 }
 
 impl Server {
@@ -56,14 +57,28 @@ impl Server {
         let endpoint = listener.local_addr().unwrap().to_string();
         let (sender, received) = channel();
         let (token_sender, tokens) = channel();
+        let (close_sender, closed) = channel();
         thread::spawn(move || {
             for stream in listener.incoming() {
                 let script = script.clone();
                 let sender = (sender.clone(), token_sender.clone());
-                thread::spawn(move || serve(stream.unwrap(), &script, &sender));
+                let close_sender = close_sender.clone();
+                thread::spawn(move || {
+                    let stream = stream.unwrap();
+                    serve(&stream, &script, &sender);
+                    // A child process that another test is starting may share the descriptor.
+                    let _ = stream.shutdown(Shutdown::Write);
+                    drop(stream);
+                    let _ = close_sender.send(());
+                });
             }
         });
-        Server { endpoint, received, tokens }
+        Server { endpoint, received, tokens, closed }
+    }
+
+    /// Waits until one more connection has ended.
+    pub fn wait_for_close(&self) {
+        self.closed.recv_timeout(crate::common::cluster::WAIT_TIMEOUT).expect("a connection ends");
     }
 
     /// The tokens of `SESSION OPEN` requests, which are recorded without them.
@@ -77,7 +92,7 @@ impl Server {
     }
 }
 
-fn serve(mut stream: TcpStream, script: &impl Fn(&str) -> Option<Action>, received: &Recorders) {
+fn serve(mut stream: &TcpStream, script: &impl Fn(&str) -> Option<Action>, received: &Recorders) {
     let mut buffer = vec![0; 1 << 16];
     let mut first = [0];
     if stream.peek(&mut first).unwrap_or(0) == 0 {

@@ -194,7 +194,8 @@ fn nodes_that_are_all_corrupt_do_not_bootstrap_an_empty_cluster() {
     for position in 0..3 {
         wait_until_recovering(&cluster, position);
     }
-    std::thread::sleep(Duration::from_secs(2));
+    // Longer than two election timeouts.
+    std::thread::sleep(Duration::from_secs(4));
     for position in 0..3 {
         wait_until_recovering(&cluster, position);
         assert!(cluster.nodes[position].data.join("damaged-1/meta").exists());

@@ -134,7 +134,7 @@ fn growing_to_five_and_shrinking_to_three_under_load_causes_no_errors() {
     eventually("it is still removed", WAIT_TIMEOUT, || {
         (cluster.info(0)?.get("raft_role")? == "removed").then_some(())
     });
-    std::thread::sleep(Duration::from_secs(1));
+    std::thread::sleep(Duration::from_secs(2));
     assert_eq!(cluster.info_number(2, "raft_term"), term, "no election took place");
 }
 

@@ -1,14 +1,14 @@
 //! A leader paused for longer than the election timeout finds reads queued in its sockets when it
 //! resumes. It must not answer them with values that were overwritten in the meantime.
 
-use crate::common::{Client, Cluster, Reply, eventually};
+use crate::common::{Client, Cluster, Options, Reply, eventually};
 
 const ROUNDS: usize = 8;
 const READERS: usize = 16;
 
 #[test]
 fn paused_leader_never_answers_with_a_stale_value() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_with(Options::with_long_requests());
     for round in 0..ROUNDS {
         // 1. Clients are connected to the leader, and have read from it.
         cluster.wait_until_caught_up();
@@ -56,7 +56,7 @@ fn paused_leader_never_answers_with_a_stale_value() {
 
 #[test]
 fn paused_leader_forwards_queued_writes_to_the_new_leader() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_with(Options::with_long_requests());
     let leader = cluster.wait_for_leader();
     let mut client = cluster.client(leader);
     client.must(&["SET", "n", "0"]);

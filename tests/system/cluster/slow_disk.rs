@@ -1,12 +1,13 @@
 //! A stalled disk on one node: a leader transfers leadership, and commits do not wait for a
 //! follower.
 //!
-//! strace attaches to the running node and delays each of its syncs by seconds. The tests are
-//! `#[ignore]`d because they need strace.
+//! strace attaches to the running node and holds each of its syncs until it detaches, so a command
+//! that succeeds meanwhile has not waited for that disk. The tests are `#[ignore]`d because they
+//! need strace.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::Signal;
 
@@ -15,10 +16,8 @@ use crate::common::{Cluster, Options, Reply, eventually};
 
 /// Makes each sync a separate system call on its own thread.
 const THREAD: &str = "\n[storage]\nsync = \"thread\"\n";
-/// Extra latency of each sync: many election timeouts.
-const DELAY: Duration = Duration::from_secs(4);
-/// Far less than one delayed sync, and far more than a commit takes on a busy machine.
-const UNDELAYED: Duration = Duration::from_secs(2);
+/// Extra latency of each sync: longer than any test.
+const DELAY: Duration = Duration::from_secs(600);
 
 /// Delays a running process's syncs until dropped.
 struct Delay {
@@ -51,23 +50,24 @@ impl Drop for Delay {
 }
 
 fn start() -> Cluster {
-    let cluster = Cluster::start_with(Options { toml: THREAD.to_owned(), ..Options::default() });
+    let mut options = Options::with_long_requests();
+    options.toml += THREAD;
+    let cluster = Cluster::start_with(options);
     cluster.wait_until_caught_up();
     cluster
 }
 
-/// Writes sequentially for `duration`. Returns the number of writes and the longest wait.
-fn write_for(cluster: &Cluster, through: usize, duration: Duration) -> (usize, Duration) {
+/// Writes sequentially, until the node at `stalled` has logged that its disk is stalled.
+fn write_during_stall(cluster: &Cluster, through: usize, stalled: usize) {
     let mut client = cluster.client(through);
-    let (end, mut longest, mut count) = (Instant::now() + duration, Duration::ZERO, 0);
-    while Instant::now() < end {
-        let sent = Instant::now();
-        let reply = client.must(&["INCR", "n"]);
-        assert!(matches!(reply, Reply::Integer(_)), "{reply:?}");
-        longest = longest.max(sent.elapsed());
-        count += 1;
-    }
-    (count, longest)
+    eventually("the stall is logged", WAIT_TIMEOUT, || {
+        let is_logged = cluster.nodes[stalled].logged().contains("disk stalled: a WAL write");
+        for _ in 0..50 {
+            let reply = client.must(&["INCR", "n"]);
+            assert!(matches!(reply, Reply::Integer(_)), "{reply:?}");
+        }
+        is_logged.then_some(())
+    });
 }
 
 #[test]
@@ -81,9 +81,7 @@ fn follower_with_stalled_disk_does_not_slow_writes() {
     let delay = Delay::attach(cluster.nodes[slow].process_id(), &log);
     // 1. Writes through the leader and the other follower are unaffected.
     for through in [leader, other] {
-        let (count, longest) = write_for(&cluster, through, Duration::from_secs(3));
-        println!("{count} writes, the longest took {longest:?}");
-        assert!(longest < UNDELAYED && count > 50, "{count} writes, the longest {longest:?}");
+        write_during_stall(&cluster, through, slow);
     }
     assert!(std::fs::read_to_string(&log).unwrap().contains("sync("), "its syncs are delayed");
     // 2. The stalled node stays reachable and still answers reads.
@@ -106,19 +104,12 @@ fn leader_with_stalled_disk_transfers_leadership() {
     let delay = Delay::attach(cluster.nodes[leader].process_id(), &log);
     // 1. The first write stalls the leader's disk. It still commits without an error, through a
     //    majority that excludes that disk or through the next leader.
-    let sent = Instant::now();
     assert_eq!(client.must(&["INCR", "n"]), Reply::Integer(1));
-    println!("the write took {:?}", sent.elapsed());
-    assert!(sent.elapsed() < UNDELAYED);
-    // 2. Another node becomes leader long before the sync finishes.
-    let next = eventually("another node leads", UNDELAYED, || {
+    // 2. Another node becomes leader while the sync is still held.
+    eventually("another node leads", WAIT_TIMEOUT, || {
         cluster.leader().filter(|next| *next != leader)
     });
-    println!("node {} led {:?} after the write was sent", next + 1, sent.elapsed());
-    let (count, longest) = write_for(&cluster, other, Duration::from_secs(1));
-    assert!(longest < UNDELAYED && count > 20, "{count} writes, the longest {longest:?}");
-    let log = cluster.nodes[leader].logged();
-    assert!(log.contains("disk stalled: a WAL write"), "the stall is not logged: {log}");
+    write_during_stall(&cluster, other, leader);
     drop(delay);
     eventually("the disk stall clears", WAIT_TIMEOUT, || {
         cluster.nodes[leader].logged().contains("disk stall cleared").then_some(())

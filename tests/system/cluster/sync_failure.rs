@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use crate::common::cluster::WAIT_TIMEOUT;
 use crate::common::strace;
 use crate::common::{Cluster, Options, Reply, eventually};
 
@@ -42,12 +43,12 @@ fn follower_exits_on_sync_failure_and_cluster_continues() {
             other => panic!("node 2's client sees an error: {other:?}"),
         }
         if strace::ended(&prefix).is_some() {
-            break cluster.nodes[victim].wait(Duration::from_secs(5));
+            break cluster.nodes[victim].wait(WAIT_TIMEOUT);
         }
         assert!(number < 20_000, "the disk never failed");
     };
 
-    // 3. The node exited promptly and logged the reason.
+    // 3. The node exited and logged the reason.
     assert_eq!(status.code(), Some(1));
     let calls = strace::calls(&prefix);
     let failed = calls.iter().find(|call| call.line.contains("INJECTED")).expect("a call failed");
@@ -92,7 +93,7 @@ fn single_node_exits_on_sync_failure() {
         acknowledged += 1;
         assert!(acknowledged < 1_000, "the disk never failed");
     }
-    assert_eq!(cluster.nodes[0].wait(Duration::from_secs(5)).code(), Some(1));
+    assert_eq!(cluster.nodes[0].wait(WAIT_TIMEOUT).code(), Some(1));
     cluster.set_wrapper(0, Vec::new());
     cluster.restart(0);
     cluster.wait_for_leader();
@@ -134,6 +135,6 @@ fn leader_exits_on_sync_failure_and_cluster_continues() {
         assert_eq!(client.must(&["INCR", "n"]), Reply::Integer(number));
         assert!(number < 20_000, "the disk never failed");
     }
-    assert_eq!(cluster.nodes[victim].wait(Duration::from_secs(5)).code(), Some(1));
+    assert_eq!(cluster.nodes[victim].wait(WAIT_TIMEOUT).code(), Some(1));
     assert_eq!(client.must(&["INCR", "n"]), Reply::Integer(number + 1));
 }

@@ -46,7 +46,7 @@ fn majority_syncs_before_each_acknowledgement() {
     // 1. Three nodes, each traced into files of its own.
     let mut cluster = Cluster::prepare(Options {
         // Tracing slows a node down, so use timeouts that keep it from losing leadership.
-        toml: "\n[raft]\nelection_timeout_ms = [1000, 2000]\nheartbeat_ms = 100\n\
+        toml: "\n[raft]\nelection_timeout_ms = [2000, 2400]\nheartbeat_ms = 100\n\
                [storage]\nsync = \"thread\"\n"
             .to_owned(),
         ..Options::default()

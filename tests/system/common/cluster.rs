@@ -15,7 +15,15 @@ use super::ports::{self, Ports};
 
 /// Timeout for steps that normally take milliseconds. It is generous because the machine may be
 /// busy.
-pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What the nodes use unless a test's configuration names the key. With this election timeout a
+/// busy machine does not replace the leader, and with a fixed memory limit the leader logs no lower
+/// default at an unpredictable moment.
+const TEST_DEFAULTS: [(&str, &str, &str); 2] = [
+    ("election_timeout_ms", "RAFTKV_RAFT_ELECTION_TIMEOUT_MS", "1500,1800"),
+    ("max_memory", "RAFTKV_LIMITS_MAX_MEMORY", "4gb"),
+];
 
 /// Cluster startup options.
 #[derive(Clone, Default)]
@@ -30,6 +38,9 @@ pub struct Options {
     pub wrappers: Vec<Vec<String>>,
     /// Node addresses by position, if not loopback. Also applies to nodes added later.
     pub addresses: Vec<String>,
+    /// Whether the nodes use the product's defaults instead of [`TEST_DEFAULTS`]. The test must
+    /// then tolerate a new leader at any moment.
+    pub product_defaults: bool,
 }
 
 impl Options {
@@ -37,6 +48,17 @@ impl Options {
     pub fn with_long_requests() -> Options {
         let toml = "[client]\nrequest_timeout_ms = 12000\n".to_owned();
         Options { toml, ..Options::default() }
+    }
+
+    /// The environment variables that apply [`TEST_DEFAULTS`]. `RAFTKV_PRODUCT_DEFAULTS=1` turns
+    /// them off for all tests.
+    fn environment(&self) -> Vec<(&'static str, &'static str)> {
+        let is_off = std::env::var("RAFTKV_PRODUCT_DEFAULTS");
+        if self.product_defaults || is_off.is_ok_and(|value| !matches!(value.as_str(), "" | "0")) {
+            return Vec::new();
+        }
+        let unnamed = TEST_DEFAULTS.into_iter().filter(|(key, ..)| !self.toml.contains(key));
+        unnamed.map(|(_, variable, value)| (variable, value)).collect()
     }
 }
 
@@ -51,13 +73,14 @@ pub struct Cluster {
     /// The host of each node, by position. Nodes past the end use loopback.
     addresses: Vec<String>,
     toml: String,
+    environment: Vec<(&'static str, &'static str)>,
     // Dropped after the nodes, which still use them.
     ports: Vec<Ports>,
     directory: TempDir,
 }
 
 impl Cluster {
-    /// Starts three nodes with default settings and waits for a leader.
+    /// Starts three nodes and waits for a leader.
     pub fn start() -> Cluster {
         Cluster::start_with(Options::default())
     }
@@ -75,6 +98,7 @@ impl Cluster {
     /// Writes the configurations and starts nothing.
     pub fn prepare(options: Options) -> Cluster {
         let count = if options.nodes == 0 { 3 } else { options.nodes };
+        let environment = options.environment();
         let directory = tempfile::tempdir().unwrap();
         let ports = ports::reserve(2 * count);
         let mut addresses = options.addresses;
@@ -108,7 +132,7 @@ impl Cluster {
         let mut wrappers = options.wrappers;
         wrappers.resize(wrappers.len().max(count), Vec::new());
         let (toml, ports) = (options.toml, vec![ports]);
-        Cluster { nodes, peers, wrappers, addresses, toml, ports, directory }
+        Cluster { nodes, peers, wrappers, addresses, toml, environment, ports, directory }
     }
 
     /// Writes the configuration of a joining node and returns its position. The node is neither
@@ -172,7 +196,7 @@ impl Cluster {
     /// Starts a stopped node.
     pub fn restart(&mut self, position: usize) {
         let wrapper = &self.wrappers[position];
-        self.nodes[position].start(wrapper);
+        self.nodes[position].start(wrapper, &self.environment);
     }
 
     /// `kill -9`

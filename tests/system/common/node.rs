@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::cluster::WAIT_TIMEOUT;
 use super::eventually;
 
 /// A node, running or stopped.
@@ -30,7 +31,7 @@ impl Node {
     }
 
     /// Starts the node. `wrapper` is a command that runs it, such as strace with its options.
-    pub fn start(&mut self, wrapper: &[String]) {
+    pub fn start(&mut self, wrapper: &[String], environment: &[(&str, &str)]) {
         assert!(self.child.is_none(), "node {} is already running", self.id);
         let log = OpenOptions::new().create(true).append(true).open(&self.log).unwrap();
         let program = env!("CARGO_BIN_EXE_raftkvd").to_owned();
@@ -44,6 +45,7 @@ impl Node {
             .arg("--end-with-parent")
             .arg(std::process::id().to_string())
             .args(&self.arguments)
+            .envs(environment.iter().copied())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)
@@ -74,7 +76,7 @@ impl Node {
     pub fn kill(&mut self) {
         if self.child.is_some() {
             self.signal(Signal::KILL);
-            self.wait(Duration::from_secs(10));
+            self.wait(WAIT_TIMEOUT);
         }
     }
 
