@@ -6,14 +6,14 @@ export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 # Without cached bytecode, every pytest worker compiles all tests again.
 unset PYTHONDONTWRITEBYTECODE
 logs=$(mktemp -d)
-# Each skipped test or linter adds a line "SKIPPED NAME: REASON" to the first file.
-# The second file is printed when the script exits.
-touch "$logs/skipped" "$logs/last"
-trap 'jobs -p | xargs -r kill 2>/dev/null || true; cat "$logs/last" || true; rm -rf "$logs"' EXIT
+# Each skipped test or linter adds a line "SKIPPED NAME: REASON" to this file.
+touch "$logs/skipped"
+trap 'jobs -p | xargs -r kill 2>/dev/null || true; rm -rf "$logs"' EXIT
+source .ci/cache.sh
 
-# Releases 0.1.0, 0.2.0, 0.3.0, 0.4.0 and 0.5.0.
+# Releases 0.1.0, 0.2.0, 0.3.0, 0.4.0, 0.5.0 and 0.6.0.
 # shellcheck disable=SC2034
-released_commits=(972fdd5 50ea855 978354d a02ee56 150c3b6)
+released_commits=(972fdd5 50ea855 978354d a02ee56 150c3b6 1613c90)
 
 step() { printf '\n== %s (after %d:%02d)\n' "$*" $((SECONDS / 60)) $((SECONDS % 60)); }
 
@@ -30,6 +30,20 @@ check_skips() {
   echo "Provide what they need, or set RAFTKV_ALLOW_SKIPS to a regular expression that matches"
   echo "these lines. RAFTKV_ALLOW_SKIPS=. allows every skip; see docs/TESTING.md."
   return 1
+}
+
+# Smaller sizes for the scale tests than their defaults.
+use_small_sizes() { export RAFTKV_BACKLOG=15000 RAFTKV_JOBS=1000 RAFTKV_MIGRATION_KEYS=75000; }
+
+# A newer Clippy finds new warnings. The workflows in .github name the same version.
+use_pinned_rust() {
+  local version=1.95.0
+  if cargo "+$version" clippy --version >/dev/null 2>&1 ||
+    rustup toolchain install "$version" --profile minimal -c clippy -c rustfmt; then
+    export RUSTUP_TOOLCHAIN=$version
+  else
+    echo "Rust $version is not available; using $(rustc --version)"
+  fi
 }
 
 as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
@@ -82,23 +96,30 @@ install_acceptance_tools() {
   # Newer Debian releases package it separately.
   command -v promtool >/dev/null || install_packages promtool
   install_python_tools
-  pip install -q -r tests/acceptance/requirements-libraries.txt
-  install_node_packages bullmq ioredis redis redlock@5.0.0-beta.2 \
-    socket.io socket.io-client @socket.io/redis-adapter
-  # Debian lacks these servers or their versions. The tests that need one are skipped without it.
+  pip install -q -c .ci/constraints.txt -r tests/acceptance/requirements-libraries.txt
+  install_node_packages
+  install_reference_servers
+}
+
+# Debian lacks these servers or their versions. The tests that need one are skipped without it.
+install_reference_servers() {
   command -v micromamba >/dev/null || return 0
-  install_conda_program REDIS6_SERVER redis-6 redis-server=6 redis-server
-  install_conda_program REDIS_SERVER redis-7.4 redis-server=7.4 redis-server
-  install_conda_program REDIS8_SERVER redis-8.8 redis-server=8.8 redis-server
-  install_conda_program VALKEY_SERVER valkey-9 valkey-server=9 valkey-server
-  install_conda_program RCLONE rclone rclone rclone
-  install_conda_program WEED seaweedfs seaweedfs weed
+  install_conda_program REDIS6_SERVER redis-6 redis-server=6.2.6 redis-server
+  install_conda_program REDIS_SERVER redis-7.4 redis-server=7.4.7 redis-server
+  install_conda_program REDIS8_SERVER redis-8.8 redis-server=8.8.0 redis-server
+  install_conda_program VALKEY_SERVER valkey-9 valkey-server=9.1.0 valkey-server
+  install_conda_program RCLONE rclone rclone=1.73.3 rclone
+  install_conda_program WEED seaweedfs seaweedfs=4.18 weed
 }
 
 # Usage: install_conda_program VARIABLE FOLDER PACKAGE PROGRAM. Exports the program's path.
 install_conda_program() {
   local prefix=$PWD/target/$2
-  [ -x "$prefix/bin/$4" ] || micromamba create -qy -p "$prefix" -c conda-forge "$3"
+  if [ "$(cat "$prefix/package" 2>/dev/null)" != "$3" ]; then
+    rm -rf "$prefix"
+    micromamba create -qy -p "$prefix" -c conda-forge "$3"
+    echo "$3" >"$prefix/package"
+  fi
   export "$1=$prefix/bin/$4"
 }
 
@@ -106,7 +127,7 @@ install_python_tools() {
   python3 -c 'import venv, ensurepip' 2>/dev/null || install_packages python3-venv
   [ -x target/ci-python/bin/pip ] || python3 -m venv target/ci-python
   hash -r
-  pip install -q -r tests/acceptance/requirements.txt -r .ci/requirements.txt
+  pip install -q -c .ci/constraints.txt -r tests/acceptance/requirements.txt -r .ci/requirements.txt
 }
 
 install_nightly() {
@@ -115,59 +136,73 @@ install_nightly() {
 
 install_node_packages() {
   command -v npm >/dev/null || return 0
-  mkdir -p target/ci-node
-  npm install --loglevel error --no-fund --no-audit --prefix target/ci-node "$@"
+  local installed=target/ci-node/node_modules/package-lock.json
+  cmp -s .ci/node/package-lock.json "$installed" && return
+  install -m 644 -D -t target/ci-node .ci/node/package{,-lock}.json
+  npm ci --loglevel error --no-fund --no-audit --ignore-scripts --prefix target/ci-node
+  cp .ci/node/package-lock.json "$installed"
 }
 
-# Usage: build_released COMMIT [OPT_LEVEL].
-# Puts raftkvd and rkv-cli of a released commit into target/released/COMMIT, from the user's cache
-# if possible. A build shares the dependencies in target/release and replaces the programs there,
-# so build this version afterwards.
-build_released() {
-  local released=$PWD/target/released/$1 level=${2:-1} program
-  local cache=${XDG_CACHE_HOME:-~/.cache}/raftkv/$1-opt-level-$level
-  rm -rf "$released"
-  mkdir -p "$released"
-  if [ -s "$cache/raftkvd" ] && [ -s "$cache/rkv-cli" ]; then
-    install "$cache"/{raftkvd,rkv-cli} "$released"
-    return
-  fi
-  git archive --prefix=source/ "$1" | tar -x -C "$released"
-  # Dependencies are only shared if they have the same settings, so the release gets our profiles.
-  {
-    git show "$1:Cargo.toml" | awk '/^\[/ { is_profile = /^\[profile[].]/ } !is_profile'
-    awk '/^\[/ { is_profile = /^\[profile[].]/ } is_profile' Cargo.toml
-  } >"$released/source/Cargo.toml"
-  cargo build --quiet --release --locked --manifest-path "$released/source/Cargo.toml" \
-    --target-dir "$PWD/target" --config "profile.release.package.raftkv.opt-level=$level" \
-    --bin raftkvd --bin rkv-cli
-  rm -rf "$released/source"
-  for program in raftkvd rkv-cli; do
-    install "target/release/$program" "$released"
-    copy_atomically "$released/$program" "$cache/$program" ||
-      echo "cannot write $cache/$program; the next run will build it again"
-  done
+# Runs `cargo test`, and prints each test's duration. Tests of real processes mostly wait.
+timed_cargo_test() {
+  RUST_TEST_THREADS=$(($(nproc) * 3)) cargo test --no-fail-fast \
+    --config "target.'cfg(all())'.runner = ['$PWD/.ci/time-tests']" "$@"
 }
 
-# Usage: copy_atomically FROM TO. Neither a concurrent reader nor a crash finds TO incomplete.
-copy_atomically() {
-  local partial
-  mkdir -p "${2%/*}" && partial=$(mktemp "$2.XXXXXX") || return
-  if ! { cp -p "$1" "$partial" && sync "$partial" && mv "$partial" "$2"; }; then
-    rm -f "$partial"
-    return 1
-  fi
+# Whether this machine can run a test that is marked #[ignore = "$1"].
+can_run() {
+  case $1 in
+    slow) true ;;
+    "needs hiredis") echo '#include <hiredis/hiredis.h>' | cc -E - ;;
+    "needs io_uring")
+      # System call 425 is io_uring_setup.
+      python3 -c 'import ctypes as c; exit(c.CDLL(None).syscall(425, 1, c.c_buffer(120)) < 0)'
+      ;;
+    "needs mount") unshare --mount mount -t tmpfs tmpfs "$logs" ;;
+    "needs netns") unshare --net nft list ruleset ;;
+    "needs node-clients")
+      NODE_PATH=target/ci-node/node_modules node -e "require('ioredis'); require('redis')"
+      ;;
+    "needs redis-cli") redis-cli --version ;;
+    "needs redis-py") python3 -c 'import redis' ;;
+    "needs redis-server") [ -x "${REDIS_SERVER:-}" ] && [ -x "${REDIS8_SERVER:-}" ] ;;
+    "needs script") script --version ;;
+    "needs strace") strace -D -f -o /dev/null true ;;
+    *) false ;;
+  esac </dev/null >/dev/null 2>&1
+}
+
+# Usage: run_ignored_tests OUTPUT TARGET ... Runs the tests that an output of `cargo test` lists as
+# ignored, and records those that cannot run here.
+run_ignored_tests() {
+  local runnable=() name reason
+  while read -r name reason; do
+    if [[ $reason = "run by "* ]]; then
+      continue
+    elif can_run "$reason"; then
+      runnable+=("$name")
+    else
+      echo "SKIPPED $name: ${reason:-ignored without a reason}" >>"$logs/skipped"
+    fi
+  done < <(sed -nE 's/^test (\S+) \.\.\. ignored(, (.*))?$/\1 \3/p' "$1")
+  [ ${#runnable[@]} -gt 0 ] || return 1
+  timed_cargo_test "${@:2}" -- --ignored --exact "${runnable[@]}"
 }
 
 # Runs acceptance tests with the given pytest arguments, and records the result in $logs/python.
 # Their data is kept in memory if there is space, unless they have the marker `disk`.
 acceptance() (
-  status=0
+  status=0 parent=${TMPDIR:-/tmp}
   free_gib=$(df -BG --output=avail /dev/shm | tr -dc 0-9)
   if [ "$free_gib" -ge $(($(nproc) * 6)) ] && [[ $(findmnt -no OPTIONS /dev/shm) != *noexec* ]]; then
-    export PYTEST_DEBUG_TEMPROOT=/dev/shm
+    parent=/dev/shm
   fi
-  pytest -q -rfEs --color=no --durations=5 --dist worksteal "$@" | tee "$logs/pytest" || status=$?
+  # Under its default root, pytest deletes the files of concurrent runs.
+  root=$(mktemp -d -p "$parent")
+  trap 'rm -rf "$root"' EXIT
+  pytest --basetemp "$root" -q -rfEs --color=no --durations=15 --dist worksteal "$@" |
+    tee "$logs/pytest" || status=$?
+  cat "$logs/pytest" >>"$logs/pytest-all"
   sed -n '/^=* short test summary info =*$/,$ { /^SKIPPED /p }' "$logs/pytest" >>"$logs/skipped"
   tail -n 1 "$logs/pytest" >>"$logs/python"
   # Exit code 5 means that the selection has no test.
@@ -175,14 +210,4 @@ acceptance() (
 )
 
 # Usage: acceptance_in_parallel MARKS [ARGUMENT ...]. Most of these tests wait, so several share a core.
-acceptance_in_parallel() {
-  acceptance -n $(($(nproc) * 2)) -m "($1) and not measures" "${@:2}"
-}
-
-# The same for the tests that measure, which get a core each or the whole machine.
-# Nothing else should run meanwhile.
-acceptance_apart() {
-  local status=0
-  acceptance -n "$(nproc)" -m "($1) and measures and not alone" "${@:2}" || status=$?
-  acceptance -n 0 -m "($1) and measures and alone" "${@:2}" && return "$status"
-}
+acceptance_in_parallel() { acceptance -n $(($(nproc) * 4)) -m "$@"; }

@@ -27,6 +27,11 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/setup
+      - uses: actions/cache@v4
+        with:
+          path: ~/.cache/raftkv
+          key: raftkv-${{ hashFiles('Cargo.toml', '**/Cargo.lock', '.ci/*.sh') }}
+          restore-keys: raftkv-
       - run: .ci/run
         env:
           # With cgroup v2, a group that contains processes cannot limit the memory of its children.

@@ -14,8 +14,8 @@ jobs:
       fail-fast: false
       matrix:
         # Keep this list equal to all_parts in .ci/extended.
-        part: [sweep, fuzz, soak, acceptance, snapshots, suites, upgrade, partition, kubernetes,
-          install, packages, portable, macos, instructions, features, msrv]
+        part: [sweep, fuzz, soak, acceptance, timing, busy, overload, snapshots, suites, upgrade,
+          partition, kubernetes, install, packages, portable, macos, instructions, features, msrv]
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     # The partition test needs the runner's Docker engine, so it runs without a container.
@@ -42,5 +42,5 @@ jobs:
       - name: cargo deny check advisories
         run: |
           source .ci/common.sh
-          install_conda_program CARGO_DENY cargo-deny-0.19 cargo-deny=0.19 cargo-deny
+          install_conda_program CARGO_DENY cargo-deny-0.19 cargo-deny=0.19.0 cargo-deny
           "$CARGO_DENY" --locked check advisories

@@ -32,8 +32,8 @@ jobs:
         run: |
           source .ci/common.sh
           install_packages python3-venv wrk
-          install_node_packages --ignore-scripts bullmq@6.9.0 ioredis@6.2.0
-          install_conda_program VALKEY_SERVER valkey-9 valkey-server=9 valkey-server
+          install_node_packages
+          install_conda_program VALKEY_SERVER valkey-9 valkey-server=9.1.0 valkey-server
           PATH=$PATH:${VALKEY_SERVER%/*} deploy/release.sh
       - uses: actions/upload-artifact@v6
         with:

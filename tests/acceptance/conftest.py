@@ -29,7 +29,6 @@ from harness import (
     FROM_SNAPSHOT,
     LATE_ELECTIONS,
     LONG_REQUESTS,
-    SLOW_SCRIPTS,
     STOPWATCH,
     Cluster,
     is_enabled,
@@ -50,7 +49,6 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         if "old_bin" in item.fixturenames:
             item.add_marker(pytest.mark.upgrade)
-            # .ci/run builds the earlier release while the quick tests run.
             item.add_marker(pytest.mark.slow)
         if item.get_closest_marker("only_measures"):
             item.add_marker(pytest.mark.measures)
@@ -245,7 +243,7 @@ def new_command_set(new_node):
 
 @pytest.fixture(scope="module")
 def module_cluster(tmp_path_factory):
-    with Cluster(tmp_path_factory.mktemp("module") / "cluster", 3, SLOW_SCRIPTS) as cluster:
+    with Cluster(tmp_path_factory.mktemp("module") / "cluster", 3) as cluster:
         yield cluster.start()
 
 

@@ -10,12 +10,12 @@ import random
 from pathlib import Path
 
 import pytest
-from harness import LONG_REQUESTS, SLOW_SCRIPTS, Cluster, wait_for
+from harness import LONG_REQUESTS, Cluster, wait_for
 from keyspace import dump, populate
 from random_commands import Generator
 
 # An emulated node is slow.
-SETTINGS = LONG_REQUESTS | SLOW_SCRIPTS | {"raft.election_timeout_ms": [1500, 3000]}
+SETTINGS = LONG_REQUESTS | {"raft.election_timeout_ms": [1500, 3000]}
 TOPICS = [
     "string", "bits", "hyperloglog", "keyspace", "conditional", "hash", "field-ttl", "geo", "list",
     "set", "zset", "sort", "stream", "newer-hash", "newer-string", "newer-zset", "newer-stream",

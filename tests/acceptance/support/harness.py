@@ -34,7 +34,6 @@ MIB = 1024 * KIB
 TIMEOUT_S = 30.0
 # For tests with heavy requests, whose result must not depend on the speed of the machine.
 LONG_REQUESTS = {"client.request_timeout_ms": 25_000}
-SLOW_SCRIPTS = {"scripts.time_limit_ms": 5000}
 SMALL_LOG = {"storage.segment_bytes": 64 * KIB, "storage.snapshot_log_bytes": 64 * KIB}
 # The tests' default, with which a busy machine does not replace the leader. A test that names it
 # keeps it in the runs that use the product's defaults.
