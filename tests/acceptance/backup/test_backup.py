@@ -289,3 +289,16 @@ def test_restore_from_standard_input(backup, node):
         assert "standard input" in backup.refusal(source="-", stdin=invalid)
     backup.path.mkdir()
     assert "no snapshot" in backup.refusal()
+
+
+@pytest.mark.slow
+def test_retention_keeps_only_one_snapshot_from_before_the_period(backup, node):
+    backup.start(node, "--snapshot-every", "300ms", "--seal-every", "100ms")
+    with counting(node):
+        backup.tool.wait_until("three snapshots", lambda: len(backup.files("*.rkv")) >= 3)
+    backup.stop(node)
+    newest = backup.files("*.rkv")[-1]
+    backup.start(node, "--keep", "1ms")
+    backup.tool.wait_until("retention", lambda: backup.files("*.rkv") == [newest])
+    backup.stop(node)
+    assert_equal(node, backup.restore())

@@ -1,4 +1,5 @@
-//! How long a start, a failover and a shutdown delay clients, with the default election timeouts.
+//! How long a start, a failover and a shutdown delay clients, with the default election timeouts,
+//! and how soon `INFO` shows their load.
 //!
 //! Simulated time makes these bounds independent of the machine. The tests in `tests/system/cluster`
 //! run the same situations on real processes, and check only their results.
@@ -78,5 +79,25 @@ fn nodes_that_stop_together_exit_without_a_successor() {
         cluster.run_until(Duration::from_secs(5), "the first leader", |it| it.leader().is_some());
         cluster.ids().into_iter().for_each(|id| cluster.stop(id));
         cluster.run_until(Duration::from_secs(5), "their exit", |it| it.alive().is_empty());
+    }
+}
+
+#[test]
+fn info_shows_the_rate_of_commands_within_three_seconds() {
+    let (mut cluster, leader) = bootstrapped(1);
+    let client = cluster.connect(leader);
+    for (pipeline, expected) in [(10, 900..=1100), (0, 0..=1)] {
+        for _ in 0..300 {
+            if pipeline > 0 {
+                cluster.send(client, &vec!["GET orders:count"; pipeline]);
+            }
+            cluster.run_for(Duration::from_millis(10));
+        }
+        let (Value::Bulk(text) | Value::Text(text)) = cluster.call(leader, "INFO stats") else {
+            panic!("INFO has text");
+        };
+        let text = String::from_utf8(text).unwrap();
+        let rate = text.lines().find_map(|line| line.strip_prefix("instantaneous_ops_per_sec:"));
+        assert!(expected.contains(&rate.unwrap().parse::<u64>().unwrap()), "{rate:?}");
     }
 }
