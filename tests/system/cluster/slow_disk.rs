@@ -16,8 +16,10 @@ use crate::common::{Cluster, Options, Reply, eventually};
 
 /// Makes each sync a separate system call on its own thread.
 const THREAD: &str = "\n[storage]\nsync = \"thread\"\n";
-/// Extra latency of each sync: longer than any test.
-const DELAY: Duration = Duration::from_secs(600);
+/// A delay of each sync that outlasts any test.
+const STALLED: Duration = Duration::from_secs(600);
+/// A delay of more than two election timeouts.
+const SLOW: Duration = Duration::from_secs(4);
 
 /// Delays a running process's syncs until dropped.
 struct Delay {
@@ -25,8 +27,8 @@ struct Delay {
 }
 
 impl Delay {
-    fn attach(process: u32, log: &Path) -> Delay {
-        let inject = format!("inject=fdatasync,fsync:delay_exit={}", DELAY.as_micros());
+    fn attach(process: u32, log: &Path, delay: Duration) -> Delay {
+        let inject = format!("inject=fdatasync,fsync:delay_exit={}", delay.as_micros());
         let mut command = Command::new("strace");
         command.args(["-f", "-q", "-p", &process.to_string(), "-e", "trace=fdatasync,fsync"]);
         command.args(["-e", &inject, "-o"]).arg(log);
@@ -78,19 +80,21 @@ fn follower_with_stalled_disk_does_not_slow_writes() {
     let [slow, other] = cluster.others(leader)[..] else { panic!("expected three running nodes") };
     let term = cluster.info_number(leader, "raft_term");
     let log = cluster.directory().join("strace.log");
-    let delay = Delay::attach(cluster.nodes[slow].process_id(), &log);
+    let delay = Delay::attach(cluster.nodes[slow].process_id(), &log, STALLED);
     // 1. Writes through the leader and the other follower are unaffected.
     for through in [leader, other] {
         write_during_stall(&cluster, through, slow);
     }
     assert!(std::fs::read_to_string(&log).unwrap().contains("sync("), "its syncs are delayed");
-    // 2. The stalled node stays reachable and still answers reads.
-    assert_eq!(cluster.info_number(leader, "raft_term"), term, "no election took place");
-    let answer = cluster.client(slow).must(&["GET", "n"]);
-    assert!(!answer.is_error(), "{answer:?}");
-    // 3. It catches up once its disk recovers.
+    // 2. The stalled node stays reachable, and catches up once its disk recovers.
+    assert_eq!(cluster.info_number(slow, "raft_term"), term);
     drop(delay);
     cluster.wait_until_caught_up();
+    // 3. It answers reads while its syncs are only slow.
+    let _delay = Delay::attach(cluster.nodes[slow].process_id(), &log, SLOW);
+    assert_eq!(cluster.client(leader).must(&["SET", "n", "latest"]), Reply::ok());
+    assert_eq!(cluster.client(slow).must(&["GET", "n"]), Reply::bulk("latest"));
+    assert_eq!(cluster.info_number(leader, "raft_term"), term, "no election took place");
 }
 
 #[test]
@@ -101,7 +105,7 @@ fn leader_with_stalled_disk_transfers_leadership() {
     let other = cluster.others(leader)[0];
     let mut client = cluster.client(other);
     let log = cluster.directory().join("strace.log");
-    let delay = Delay::attach(cluster.nodes[leader].process_id(), &log);
+    let delay = Delay::attach(cluster.nodes[leader].process_id(), &log, STALLED);
     // 1. The first write stalls the leader's disk. It still commits without an error, through a
     //    majority that excludes that disk or through the next leader.
     assert_eq!(client.must(&["INCR", "n"]), Reply::Integer(1));
@@ -124,7 +128,7 @@ fn node_with_stalled_disk_still_shuts_down() {
     let leader = cluster.wait_for_leader();
     let slow = cluster.others(leader)[0];
     let log = cluster.directory().join("strace.log");
-    let _delay = Delay::attach(cluster.nodes[slow].process_id(), &log);
+    let delay = Delay::attach(cluster.nodes[slow].process_id(), &log, STALLED);
     // This write is still syncing when the signal arrives. A clean exit would need more syncs.
     assert_eq!(cluster.client(leader).must(&["INCR", "n"]), Reply::Integer(1));
     let newest = cluster.info_number(leader, "raft_last_log_index");
@@ -132,10 +136,12 @@ fn node_with_stalled_disk_still_shuts_down() {
         (cluster.info_number(slow, "raft_last_log_index") >= newest).then_some(())
     });
     cluster.nodes[slow].signal(Signal::TERM);
-    let status = cluster.nodes[slow].wait(WAIT_TIMEOUT);
-    let logged = cluster.nodes[slow].logged();
-    assert_eq!(status.code(), Some(1), "{logged}");
-    assert!(logged.contains("without sealing the log"), "{logged}");
+    eventually("the node gives up its last sync", WAIT_TIMEOUT, || {
+        cluster.nodes[slow].logged().contains("without sealing the log").then_some(())
+    });
+    // The exit cannot be collected while strace holds a thread.
+    drop(delay);
+    assert_eq!(cluster.nodes[slow].wait(WAIT_TIMEOUT).code(), Some(1));
     // Nothing is missing.
     cluster.restart(slow);
     cluster.wait_until_caught_up();
