@@ -26,7 +26,7 @@ from harness import (
     paused,
     wait_for,
 )
-from keyspace import PATIENT, block, next_change, no_election, run
+from keyspace import block, next_change, no_election, run
 from memory_use import peak_mib
 
 slow = pytest.mark.slow
@@ -38,6 +38,7 @@ DEFAULT_REQUEST_TIMEOUT_S = 2.5
 # How late a reply may be that is due at a fixed time. The default time limit of a script is longer,
 # so a reply that waits for the end of an endless script is too late in either case.
 SLACK_S = 2 if STOPWATCH else TIMEOUT_S
+PATIENCE_S = 300
 UNDECIDED = ("CLUSTERDOWN", "INDOUBT")
 
 INCR = "return redis.call('INCR', KEYS[1])"
@@ -64,6 +65,20 @@ def cluster(new_cluster):
 @pytest.fixture
 def nodes(cluster):
     return cluster.leader_first()
+
+
+@pytest.fixture
+def start_patiently(new_cluster):
+    """A factory of clusters for a script that needs seconds of CPU, and so minutes on a busy machine."""
+
+    def start(settings=None):
+        if STOPWATCH:
+            return new_cluster(3).start()
+        cluster = new_cluster(3, {"scripts.time_limit_ms": PATIENCE_S * 1000} | (settings or {}))
+        cluster.reply_timeout_s = PATIENCE_S
+        return cluster.start()
+
+    return start
 
 
 def send(node, *commands):
@@ -162,7 +177,8 @@ MOVE = ["EVAL", MOVE_DUE_JOBS, 3, "delayed", "ready", "notify", "+inf"]
 @on_each_role
 @pytest.mark.parametrize("count", [10_000, pytest.param(100_000, marks=slow)])
 @pytest.mark.measures
-def test_script_moves_a_backlog_of_due_jobs(nodes, role, count):
+def test_script_moves_a_backlog_of_due_jobs(start_patiently, role, count):
+    nodes = start_patiently().leader_first()
     jobs = add_due_jobs(nodes[LEADER], count)
     with (
         no_election(nodes),
@@ -175,8 +191,8 @@ def test_script_moves_a_backlog_of_due_jobs(nodes, role, count):
 
 @slow
 @pytest.mark.measures
-def test_large_script_takes_effect_once_when_the_leader_is_killed(new_cluster):
-    cluster = new_cluster(3, PATIENT).start()
+def test_large_script_takes_effect_once_when_the_leader_is_killed(start_patiently):
+    cluster = start_patiently({"client.request_timeout_ms": PATIENCE_S * 1000})
     leader, follower, _ = nodes = cluster.leader_first()
     jobs = add_due_jobs(leader, 100_000)
     follower.call("INCR", "barrier")
@@ -339,7 +355,8 @@ def test_huge_transaction_of_scripts_at_max_memory_is_refused(new_cluster, role)
 
 @slow
 @pytest.mark.measures
-def test_huge_transaction_of_scripts_commits_whole(nodes):
+def test_huge_transaction_of_scripts_commits_whole(start_patiently):
+    nodes = start_patiently().leader_first()
     digest = nodes[FOLLOWER].call("SCRIPT", "LOAD", "#!lua\n" + INCR)
     with no_election(nodes):
         reply = huge_transaction(nodes[FOLLOWER], digest)

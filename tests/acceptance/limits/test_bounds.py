@@ -915,6 +915,7 @@ def test_explicit_zero_is_unlimited(new_node, confine):
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [10 * KIB, 100 * KIB])
 @pytest.mark.heavy
+@pytest.mark.measures
 @pytest.mark.sample(every=2)
 def test_catch_up_under_load_stays_within_the_documented_bound(new_cluster, cleanup, size):
     data_bytes = 72 * MIB
@@ -922,23 +923,38 @@ def test_catch_up_under_load_stays_within_the_documented_bound(new_cluster, clea
     load = f"-q -c {leader.address} --keys {data_bytes // size} --value-bytes {size} --clients 32"
     bench = [BIN / "rkv-bench", *load.split(), "-P", str(max(4, 160 * KIB // size))]
     subprocess.check_call([*bench, "--fill", "-s", "1"], timeout=2 * TIMEOUT_S)
-    writer = cleanup.enter_context(subprocess.Popen([*bench, "-s", "600"]))
-    cleanup.callback(writer.kill)
 
-    def wait_for_snapshots(node, count):
+    def start_writer():
+        writer = cleanup.enter_context(subprocess.Popen([*bench, "-s", "1200"]))
+        cleanup.callback(writer.kill)
+        return writer
+
+    def wait_for_snapshots(node, count, unless=lambda: False):
         seen = set()
 
         def taken():
             seen.add(node.info()["raft_snapshot_index"])
-            return len(seen) > count
+            return len(seen) > count or unless()
 
         wait_for(f"{count} snapshots on {node}", taken, 4 * TIMEOUT_S)
 
+    def has_received():
+        return follower.info()["raft_snapshot_index"] >= needed
+
+    writer = start_writer()
     # The peak depends on how far behind the follower is when it takes its own snapshot.
     for outage in range(4):
         follower.kill()
         # The leader discards the entries that the follower needs, and must send a snapshot.
         wait_for_snapshots(leader, 2)
+        needed = leader.info()["raft_snapshot_index"]
         follower.start()
-        wait_for_snapshots(follower, 3)
+        wait_for_snapshots(leader, 2, unless=has_received)
+        if not STOPWATCH and not has_received():
+            # On a busy machine the writes can outrun the transfer, which then starts again.
+            writer.kill()
+            wait_for("the leader's snapshot", has_received, 4 * TIMEOUT_S)
+            writer = start_writer()
+        wait_for("the leader's snapshot", has_received, 4 * TIMEOUT_S)
+        wait_for_snapshots(follower, 2)
         check_peaks({f"outage {outage}": peak_bytes(follower)}, documented_bound(data_bytes))

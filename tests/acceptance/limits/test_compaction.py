@@ -231,6 +231,7 @@ def test_refill_after_a_flush_during_a_snapshot(new_node):
 @pytest.mark.parametrize("outage_rounds", [1, 5], ids=["from-the-log", "from-a-snapshot"])
 @pytest.mark.disk
 @pytest.mark.heavy
+@pytest.mark.measures
 def test_catch_up_under_load(new_cluster, outage_rounds):
     cluster = new_cluster(3, LONG_REQUESTS).start()
     leader, _, absent = cluster.leader_first()
@@ -249,8 +250,12 @@ def test_catch_up_under_load(new_cluster, outage_rounds):
     has_caught_up = threading.Event()
 
     def write():
-        while not has_caught_up.is_set():
+        for _ in itertools.count() if STOPWATCH else range(4):
+            if has_caught_up.is_set():
+                break
             overwrite()
+        # On a busy machine the writes can outrun the transfer, which then starts again and again.
+        has_caught_up.wait()
         # Each node then takes snapshots of its own under this load.
         for _ in range(2):
             overwrite()

@@ -235,6 +235,8 @@ class Node:
 
     def connect_anonymously(self) -> Connection:
         connection = TlsConnection(self.tls) if self.tls else Connection()
+        if not self.tls:
+            connection.settimeout(self._cleanup.reply_timeout_s)
         try:
             self._cleanup.enter_context(connection).connect((HOST, self.port))
         except OSError:
@@ -311,6 +313,8 @@ class Cluster(ExitStack):
         super().__init__()
         root.mkdir()
         self.root, self.settings, self.bin = root, settings or {}, binaries
+        # How long a new plaintext connection waits for a reply.
+        self.reply_timeout_s = TIMEOUT_S
         self.nodes = [Node(self, node_id) for node_id in range(1, size + 1)]
         for node in self.nodes:
             node.members = list(self.nodes)
