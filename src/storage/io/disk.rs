@@ -179,6 +179,11 @@ pub trait Disk {
         false
     }
 
+    /// Whether an open file has been deleted, moved or replaced, so that `path` no longer names it.
+    fn has_lost_name(&self, _file: FileId, _path: &Path) -> bool {
+        false
+    }
+
     /// Durably creates a directory and its parents, unless they exist.
     fn create_directory(&mut self, path: &Path) -> Result<(), DiskError>;
     /// The names in a directory, in any order.

@@ -5,7 +5,7 @@
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -290,6 +290,17 @@ fn kind_of(kind: fs::FileType) -> FileKind {
     }
 }
 
+/// A file's device and inode. No other file gets them while this one is open.
+pub(crate) fn identity(status: &fs::Metadata) -> (u64, u64) {
+    (status.dev(), status.ino())
+}
+
+/// Whether `path` names no file. Any other error proves nothing.
+pub(crate) fn is_missing(path: &Path) -> bool {
+    use io::ErrorKind::{NotADirectory, NotFound};
+    path.metadata().is_err_and(|error| matches!(error.kind(), NotFound | NotADirectory))
+}
+
 impl Disk for RealDisk {
     fn free_bytes(&mut self, directory: &Path) -> Option<u64> {
         let space = rustix::fs::statvfs(directory).ok().filter(|space| space.f_blocks > 0)?;
@@ -298,6 +309,13 @@ impl Disk for RealDisk {
 
     fn is_shared(&mut self, file: FileId) -> bool {
         !files::is_last_reference(&self.files[file.0].file)
+    }
+
+    fn has_lost_name(&self, file: FileId, path: &Path) -> bool {
+        match (self.files[file.0].file.metadata(), path.metadata()) {
+            (Ok(open), Ok(named)) => identity(&open) != identity(&named),
+            _ => is_missing(path),
+        }
     }
 
     fn create_directory(&mut self, path: &Path) -> Result<(), DiskError> {

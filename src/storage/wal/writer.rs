@@ -310,7 +310,7 @@ impl Writer {
                 if !is_on(Mutation::IgnoresSyncError) {
                     result?;
                 }
-                return Ok(self.written(disk));
+                return self.written(disk);
             }
             Token::Fill => self.preallocator.filled(disk, &mut self.current, result)?,
             Token::Prepare => self.preallocator.prepared(disk, result)?,
@@ -322,7 +322,7 @@ impl Writer {
         Ok(None)
     }
 
-    fn written(&mut self, disk: &mut dyn Disk) -> Option<WalSeq> {
+    fn written(&mut self, disk: &mut dyn Disk) -> Result<Option<WalSeq>, StorageError> {
         self.durable_position = self.position;
         self.held.stands_alone |= std::mem::take(&mut self.is_carrying);
         match self.in_flight.take().expect("a write is in flight") {
@@ -330,12 +330,25 @@ impl Writer {
                 if is_reset {
                     self.compaction.void_all();
                 }
-                return (seq > WalSeq::ZERO).then_some(seq);
+                return Ok((seq > WalSeq::ZERO).then_some(seq));
             }
-            InFlight::Continues => self.enter_next(disk),
+            InFlight::Continues => {
+                // Once the segment is closed, nothing would show that the log has a hole there.
+                self.check_name(disk)?;
+                self.enter_next(disk);
+            }
             InFlight::Seal => {}
         }
-        None
+        Ok(None)
+    }
+
+    /// Fails if the active segment is not the file that the next start would read.
+    pub(crate) fn check_name(&self, disk: &dyn Disk) -> Result<(), DiskError> {
+        let Segment { file, path, .. } = &self.current;
+        if disk.has_lost_name(*file, path) {
+            return Err(DiskError::new("stat", path, std::io::ErrorKind::NotFound.into()));
+        }
+        Ok(())
     }
 
     /// Starts pending work after a completion.

@@ -67,6 +67,38 @@ fn open_refuses_missing_files() {
     assert!(refused(dir.path(), FIRST).to_string().contains("missing"));
 }
 
+/// The records in such a segment are not in the file that the next start reads, so a later segment
+/// would leave a hole in the log.
+#[test]
+fn log_does_not_continue_after_a_segment_that_was_deleted_or_replaced() {
+    let replace = |path: &Path| {
+        fs::copy(path, path.with_extension("copy")).unwrap();
+        fs::rename(path.with_extension("copy"), path).unwrap();
+    };
+    let delete = |path: &Path| fs::remove_file(path).unwrap();
+    for sync in engines() {
+        for lose in [replace, delete] {
+            // The second segment is lost before its first record.
+            for file in [FIRST, SECOND] {
+                let dir = tempfile::tempdir().unwrap();
+                let (mut storage, _) = open(&options(dir.path(), sync, 64 * 1024));
+                let (path, mut is_lost) = (dir.path().join(file), false);
+                let error = (1..=30).find_map(|seq| {
+                    if !is_lost && path.exists() {
+                        lose(&path);
+                        is_lost = true;
+                    }
+                    persist(&mut storage, seq, &entries(vec![entry(seq, 1, &[1; 8000])])).err()
+                });
+                assert!(
+                    matches!(&error, Some(StorageError::Disk(it)) if it.file == path),
+                    "{error:?}"
+                );
+            }
+        }
+    }
+}
+
 #[test]
 fn open_refuses_a_segment_of_another_directory() {
     let (dir, other) = (directory(SyncMode::Thread), directory(SyncMode::Thread));
