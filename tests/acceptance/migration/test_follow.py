@@ -313,6 +313,10 @@ def test_large_migration_needs_under_two_seconds_without_writers(new_cluster, ne
             *commands(old),
         ]
 
+    def count_lookups():
+        infos = [server.info() for server in (migration.source, gateway)]
+        return sum(info["keyspace_hits"] + info["keyspace_misses"] for info in infos)
+
     cluster = new_cluster(3, None if STOPWATCH else LONG_REQUESTS).start()
     leader, gateway, _ = cluster.leader_first()
     migration = new_migration(leader)
@@ -328,10 +332,13 @@ def test_large_migration_needs_under_two_seconds_without_writers(new_cluster, ne
         tool.expect("caught up", timeout_s=timeout_s)
         load.advance(200)
         stopped = time.monotonic()
+    lookups = count_lookups()
     migration.command("--finish")
     assert gateway.call("DEL", "first write") == 0
     assert not STOPWATCH or time.monotonic() - stopped < 2
     tool.wait()
+    # The cut-over's work does not grow with the data.
+    assert count_lookups() - lookups < MIGRATION_KEYS / 10
     assert_equal(migration.source, gateway)
 
 

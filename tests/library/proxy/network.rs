@@ -198,6 +198,30 @@ impl Network {
         }
     }
 
+    /// The number of working links, including the control connection.
+    pub fn link_count(&self) -> usize {
+        self.links.len()
+    }
+
+    /// The client closes its connection.
+    pub fn leave(&mut self) {
+        self.proxy.ended(self.server.now, self.client.unwrap());
+        self.exchange();
+    }
+
+    /// The newest link silently stops delivering.
+    pub fn drop_packets(&mut self) {
+        let (&socket, &(connection, _)) = self.links.iter().max_by_key(|(_, it)| it.0).unwrap();
+        self.links.remove(&socket);
+        self.fail(socket, connection, Symptom::Silence);
+    }
+
+    /// No link delivers anything any more, and no new one is made for this long.
+    pub fn drop_all_packets(&mut self, duration: Duration) {
+        self.links.clear();
+        self.refuse_connections(duration);
+    }
+
     /// No new connection reaches the node for this long.
     pub fn refuse_connections(&mut self, duration: Duration) {
         self.outage_until = self.server.now.after(duration);
