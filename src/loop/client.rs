@@ -674,4 +674,8 @@ impl Client {
         let is_owed = self.conversation.awaited() > 0;
         !after.is_zero() && !is_owed && now.since(self.last_active) >= after
     }
+
+    pub(super) fn recount(&self) {
+        self.output.recount();
+    }
 }

@@ -29,6 +29,7 @@ use crate::proto::hello::Hello;
 use crate::proto::http::Invalid;
 use crate::proto::reply::{Protocol, Reply};
 use crate::sys::sockets;
+use crate::testing::recount;
 use crate::tls::{NodeTls, Transport};
 use crate::types::{ClientId, Instant, Lineage};
 
@@ -73,6 +74,7 @@ pub(super) struct Clients {
     shared: Shared,
     sweep_at: Instant,
     sweep_from: usize,
+    recounts: recount::Schedule,
     pub(super) policy: Policy,
     pub(super) tls: Option<Arc<NodeTls>>,
 }
@@ -118,6 +120,7 @@ impl Clients {
             shared: Shared::default(),
             sweep_at: Instant::ZERO,
             sweep_from: 0,
+            recounts: Default::default(),
         }
     }
 
@@ -454,6 +457,9 @@ impl Clients {
     /// Flushes a bounded number of connections, because ten thousand would take 100 ms. Connections
     /// with only push messages have a lower bound.
     pub(super) fn flush(&mut self, now: Instant, registry: &Registry) {
+        if self.recounts.is_due() {
+            self.recount();
+        }
         let left = self.dirty.len().saturating_sub(limits::FLUSHED_CLIENTS);
         for _ in left..self.dirty.len() {
             let id = self.dirty.pop_front().expect("bounded by the queue's length");
@@ -596,6 +602,25 @@ impl Clients {
             client.in_dirty = true;
             self.dirty.push_back(id);
         }
+    }
+
+    #[cold]
+    fn recount(&mut self) {
+        let clients = || self.slots.iter().map(|(_, client)| client);
+        let bytes = clients().map(|client| client.counted_bytes).sum();
+        recount::same("the size of the clients' buffers", self.buffered_bytes, bytes);
+        clients().for_each(Client::recount);
+        let is_open =
+            |id: &ClientId| self.slots.get(id.slot as usize).is_some_and(|it| it.id == *id);
+        let readers = self.ready.iter().filter(|id| is_open(id)).count();
+        recount::same(
+            "the queue of readable clients",
+            readers,
+            clients().filter(|it| it.in_ready).count(),
+        );
+        let reserves_for_open = self.shared.large.senders().all(|id| is_open(&id));
+        recount::holds("each large command has a client", reserves_for_open);
+        self.recounts.done(self.slots.len());
     }
 }
 

@@ -125,4 +125,9 @@ impl LargeMemory {
         self.pushes.push((end, Arc::downgrade(&charge)));
         Some(charge)
     }
+
+    /// The clients whose large commands are arriving.
+    pub(super) fn senders(&self) -> impl Iterator<Item = ClientId> {
+        self.commands.iter().map(|command| command.client)
+    }
 }

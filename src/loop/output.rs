@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use super::large_memory::Charge;
 use crate::limits;
+use crate::testing::recount;
 
 /// The largest chunk, and about the most that one flush writes of chunks.
 const CHUNK_BYTES: usize = 2 * 1024 * 1024;
@@ -165,6 +166,13 @@ impl Output {
             self.bytes.drain(..self.written);
             self.written = 0;
         }
+    }
+
+    pub(super) fn recount(&self) {
+        let sizes = || self.chunks.iter().map(|(chunk, charge)| (chunk.len(), charge.is_some()));
+        recount::same("the size of the chunks", self.chunk_bytes, sizes().map(|it| it.0).sum());
+        let charged_bytes = sizes().filter(|(_, is_charged)| *is_charged).map(|it| it.0).sum();
+        recount::same("the size of the large output", self.charged_bytes, charged_bytes);
     }
 }
 

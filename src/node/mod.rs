@@ -23,6 +23,7 @@ mod notices;
 mod panics;
 mod priority;
 mod queues;
+mod recount;
 mod replica;
 mod replies;
 mod requests;
@@ -73,6 +74,7 @@ use crate::proto::message::{Message, Packet};
 use crate::proto::peer_note::PeerNote;
 use crate::proto::stored_log::RecoveredPrefix;
 use crate::raft::{Action, InitialMember, Raft, Setup};
+use crate::testing::recount::Schedule;
 pub use crate::types::SnapshotReader;
 use crate::types::{Incarnation, Instant, LogIndex, ServerId, SnapshotId, Term};
 
@@ -87,6 +89,7 @@ pub struct Node {
     /// Reused buffer for Raft's output.
     actions: Vec<Action>,
     compactor: compaction::Compactor,
+    recounts: Schedule,
 }
 
 impl Node {
@@ -176,6 +179,7 @@ impl Node {
             followed: (Term::ZERO, None),
             actions: Vec::new(),
             compactor: Default::default(),
+            recounts: Schedule::default(),
         }
     }
 
@@ -330,6 +334,9 @@ impl Node {
                 self.end_turn(now, effects);
                 if self.has_lost_files() {
                     lost_files::withhold(effects);
+                }
+                if self.recounts.is_due() {
+                    self.recount();
                 }
             }
             Input::Stop => {

@@ -89,6 +89,10 @@ impl CachedKeys {
             output.extend(encoded);
         }
     }
+
+    pub fn bytes(&self) -> usize {
+        self.keys.iter().map(|key| size(key)).sum()
+    }
 }
 
 impl Drop for CachedKeys {

@@ -55,6 +55,7 @@ pub use io::{Effect, SocketId};
 pub use node::NodeReport;
 
 use crate::limits;
+use crate::testing::recount;
 use crate::types::Instant;
 
 /// What the operator chooses.
@@ -141,6 +142,7 @@ pub struct Proxy {
     transient_bytes: usize,
     /// The connections with subscriptions or watches.
     listeners: usize,
+    recounts: recount::Schedule,
 }
 
 impl Proxy {
@@ -173,6 +175,7 @@ impl Proxy {
             timers: BTreeSet::new(),
             transient_bytes: 0,
             listeners: 0,
+            recounts: Default::default(),
         }
     }
 
@@ -271,6 +274,9 @@ impl Proxy {
     pub fn take_effects(&mut self, effects: &mut Vec<Effect>) {
         assert!(effects.is_empty(), "effects are executed in order");
         std::mem::swap(&mut self.shared.io.effects, effects);
+        if self.recounts.is_due() {
+            self.recount();
+        }
     }
 
     /// Whether a node can serve the writes of a new client.
@@ -373,5 +379,35 @@ impl Proxy {
                 "all connections together hold more than --max-buffer, and it holds the most";
             self.update(id, |connection, shared| connection.give_up(shared, cause));
         }
+    }
+
+    #[cold]
+    fn recount(&mut self) {
+        let (shared, entries) = (&self.shared, || self.connections.values());
+        let sum = |term: fn(&Entry) -> usize| entries().map(|entry| term(entry)).sum::<usize>();
+        recount::same("the size of the buffers", shared.buffer_bytes, sum(|it| it.bytes));
+        recount::same("the transient bytes", self.transient_bytes, sum(|it| it.transient_bytes));
+        recount::same(
+            "the listeners",
+            self.listeners,
+            sum(|it| it.connection.is_listening().into()),
+        );
+        let cached_bytes = sum(|it| it.connection.cached_key_bytes());
+        recount::same("the size of the cached keys", shared.cached_bytes.get(), cached_bytes);
+        let transfers = sum(|it| it.connection.has_large_transfer().into());
+        recount::same("the large transfers", shared.large_transfers.len(), transfers);
+        recount::same(
+            "the claims",
+            shared.pool.claims(),
+            sum(|it| it.connection.has_claim().into()),
+        );
+        let timers = self.connections.iter().map(|(id, entry)| (entry.timer, *id));
+        let timers = timers.filter(|(time, _)| *time != Instant::NEVER).collect();
+        recount::same("the set of timers", &self.timers, &timers);
+        let borrowed = entries().filter_map(|entry| entry.connection.session_id());
+        let holders = recount::tally(borrowed.chain(shared.pool.session_ids()));
+        recount::holds("each session has one holder", holders.values().all(|count| *count == 1));
+        let items = holders.len() + sum(|it| 1 + it.connection.recount());
+        self.recounts.done(items + cached_bytes / limits::PROXY_COMMAND_COST);
     }
 }

@@ -103,4 +103,14 @@ impl Pool {
     pub fn len(&self) -> usize {
         self.by_user.values().map(Vec::len).sum()
     }
+
+    /// The idle and the doubtful sessions.
+    pub fn session_ids(&self) -> impl Iterator<Item = SessionId> {
+        let doubtful = self.doubtful.values().flat_map(|it| it.sessions.iter().copied());
+        self.by_user.values().flatten().map(|session| session.id).chain(doubtful)
+    }
+
+    pub fn claims(&self) -> usize {
+        self.doubtful.values().filter(|doubtful| doubtful.is_claimed).count()
+    }
 }

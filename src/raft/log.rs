@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use crate::limits;
 use crate::proto::entry::Entry;
 use crate::proto::stored_log::StoredLog;
+use crate::testing::recount;
 use crate::types::{ClusterTime, LogIndex, SnapshotId, Term};
 
 /// The last compacted entry, which a snapshot includes.
@@ -277,6 +278,18 @@ impl Log {
     /// (§3.6.1).
     pub fn is_up_to_date(&self, last_index: LogIndex, last_term: Term) -> bool {
         (last_term, last_index) >= (self.last_term(), self.last_index())
+    }
+
+    pub(crate) fn entries_in_memory(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(super) fn recount(&self) {
+        recount::same(
+            "the size of the log",
+            self.bytes,
+            self.entries.iter().map(entry_bytes).sum(),
+        );
     }
 }
 

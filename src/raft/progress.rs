@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::sending::Sending;
 use crate::limits;
+use crate::testing::recount;
 use crate::testing::{Mark, reached};
 use crate::types::{DiskSpace, Instant, LogIndex, ReadRound, SnapshotId};
 
@@ -267,6 +268,11 @@ impl Progress {
         self.mode = Mode::Probe { waiting: false, after: next_index.prev() };
         self.in_flight.clear();
         self.in_flight_bytes = 0;
+    }
+
+    pub(super) fn recount(&self) {
+        let bytes = self.in_flight.iter().map(|(_, bytes)| bytes).sum();
+        recount::same("the size of the entries in flight", self.in_flight_bytes, bytes);
     }
 }
 

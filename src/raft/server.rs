@@ -421,6 +421,13 @@ impl Raft {
         (self.withheld.len(), messages, bytes)
     }
 
+    pub(crate) fn recount(&self) {
+        self.log.recount();
+        if let Role::Leader(leading) = &self.role {
+            leading.followers.values().for_each(|progress| progress.recount());
+        }
+    }
+
     /// Whether, within the last election timeout, this leader has heard from a majority or this
     /// follower has heard from its leader.
     pub(crate) fn has_quorum_contact(&self, now: Instant) -> bool {

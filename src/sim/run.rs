@@ -147,6 +147,7 @@ pub const INVARIANTS: &[&str] = &[
     "hard-state",
     "monotone",
     "bounded",
+    "recount",
     "fail-stop",
     "convergence",
     "reproducible",
@@ -388,7 +389,24 @@ fn run_phases(world: &mut World) {
     priorities::check(world, Duration::from_millis(timeout_ms));
     scrubbing::check_comparison(world, Duration::from_millis(timeout_ms));
     scrubbing::check_repair(world, Duration::from_millis(timeout_ms));
+    check_nothing_is_held(world, Duration::from_millis(timeout_ms));
     only_copy::is_refused(world);
+}
+
+/// *recount*: once all clients have vanished, whatever they were doing, no node holds anything for
+/// them.
+fn check_nothing_is_held(world: &mut World, timeout: Duration) {
+    let deadline = world.now.after(timeout + limits::UPLOAD_SILENCE);
+    loop {
+        world.remove_clients();
+        world.run_for(Duration::from_millis(20));
+        let mut nodes = world.healthy().into_iter().filter_map(|id| Some((id, world.node(id)?)));
+        let Some((id, what)) = nodes.find_map(|(id, node)| Some((id, node.held_for_clients()?)))
+        else {
+            return;
+        };
+        assert!(world.now < deadline, "recount: n{id} has no client, but still holds {what}");
+    }
 }
 
 /// *cluster-view*: after any faults, a client of one node soon gets answers about all nodes.

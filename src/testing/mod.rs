@@ -11,6 +11,7 @@ pub mod compat;
 pub mod mark;
 #[cfg(feature = "testing")]
 pub mod panics;
+pub(crate) mod recount;
 #[doc(hidden)]
 pub mod steps;
 

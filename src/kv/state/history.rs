@@ -20,6 +20,7 @@ pub(crate) use remnants::Retained;
 use crate::limits;
 use crate::proto::batch::NEVER_LOGGED;
 use crate::proto::proxy::Cursor;
+use crate::testing::recount;
 use crate::testing::steps;
 use crate::types::{ClusterTime, LogIndex, Revision};
 
@@ -520,6 +521,14 @@ impl History {
     /// Whether all messages and keyspace events after `position` are still available.
     pub(crate) fn has_for_subscribers(&self, position: Position) -> bool {
         position.chunk >= self.remnants.first
+    }
+
+    pub(in crate::kv) fn recount(&self) {
+        let bytes = self.chunks.iter().map(|chunk| chunk.bytes.capacity()).sum();
+        recount::same("the size of the history", self.bytes, bytes);
+        let message_bytes = self.chunks.iter().map(|chunk| chunk.message_bytes).sum();
+        recount::same("the size of the messages", self.message_bytes, message_bytes);
+        self.remnants.recount();
     }
 }
 

@@ -14,6 +14,7 @@ use crate::limits;
 use crate::proto::clock_note::ClockNote;
 use crate::proto::entry::Entry;
 use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::recount;
 use crate::types::{ClusterTime, LeaseId};
 
 /// The estimated overhead of a lease, and of an attached key beyond one copy of its bytes.
@@ -264,6 +265,17 @@ impl Leases {
         }
         self.folded = folded;
         Some(())
+    }
+
+    pub(in crate::kv) fn recount(&self, is_stored: impl Fn(&[u8]) -> bool) {
+        let by_deadline = self.table.iter().map(|(id, lease)| (lease.deadline, *id)).collect();
+        recount::same("the index of leases", &self.by_deadline, &by_deadline);
+        let attached =
+            self.table.iter().flat_map(|(id, it)| it.keys.iter().map(|key| (key.clone(), *id)));
+        recount::same("the index of attached keys", &self.by_key, &attached.collect());
+        recount::holds("each attached key exists", self.by_key.keys().all(|key| is_stored(key)));
+        let key_bytes: usize = self.by_key.keys().map(|key| ATTACHED_BYTES + key.len()).sum();
+        recount::same("the size of the leases", self.bytes, self.count() * LEASE_BYTES + key_bytes);
     }
 }
 

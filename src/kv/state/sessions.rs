@@ -27,6 +27,7 @@ use crate::proto::kept_reply::{
 };
 use crate::proto::reply::Reply;
 use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::recount;
 use crate::testing::{Mark, reached};
 use crate::types::{ClusterTime, CommandSet, RequestSeq, SessionId};
 
@@ -487,6 +488,36 @@ impl Sessions {
             self.order_of(id, is_dormant).insert((used, id));
         }
         Some(())
+    }
+
+    pub(in crate::kv) fn recount(&self) {
+        let mut counted = Sessions::default();
+        for (id, session) in &self.table {
+            let (mut small, mut large) = (0, 0);
+            for reply in &session.replies {
+                match reply {
+                    Cached::Small(reply) => small += cost(reply, self.command_set),
+                    Cached::Large(reply) => large += reply.size,
+                }
+            }
+            recount::same("a session's size", (session.bytes, session.large_bytes), (small, large));
+            *counted.bytes_of(*id) += small;
+            counted.large_bytes += large;
+            counted.order_of(*id, session.is_dormant).insert((session.used, *id));
+            counted.unused.extend(session.token.clone().map(|token| (token, *id)));
+        }
+        let [kept, counted] = [self, &counted].map(|it| {
+            (
+                it.bytes,
+                it.pooled_bytes,
+                it.large_bytes,
+                &it.by_use,
+                &it.pooled,
+                &it.dormant,
+                &it.unused,
+            )
+        });
+        recount::same("the summary of the sessions", kept, counted);
     }
 }
 

@@ -9,6 +9,7 @@ mod contents;
 mod field_expiry;
 mod pages;
 mod random;
+mod recount;
 mod roots;
 mod savepoint;
 mod snapshots;

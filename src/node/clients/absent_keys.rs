@@ -73,4 +73,8 @@ impl AbsentKeys {
         let watchers = std::mem::take(&mut self.watchers).into_values().flatten();
         watchers.for_each(|client| clients.watched_key_changed(client));
     }
+
+    pub fn clients(&self) -> impl Iterator<Item = ClientId> {
+        self.watchers.values().flatten().copied()
+    }
 }

@@ -31,6 +31,12 @@ pub(super) struct Unsent {
     end: usize,
 }
 
+impl Unsent {
+    pub(super) fn unsent_bytes(&self) -> usize {
+        self.end.min(self.length)
+    }
+}
+
 #[derive(Default, Debug)]
 pub(super) struct LargeOutput {
     /// The value of `limits.large_command_memory`.
@@ -49,7 +55,7 @@ impl Outbox {
             it.end = it.end.saturating_sub(bytes);
             it.end > 0
         });
-        let left: usize = self.large_pushes.iter().map(|it| it.end.min(it.length)).sum();
+        let left: usize = self.large_pushes.iter().map(Unsent::unsent_bytes).sum();
         std::mem::replace(&mut self.large_bytes, left) - left
     }
 }

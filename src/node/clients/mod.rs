@@ -12,6 +12,7 @@ mod large_pops;
 mod links;
 mod login;
 pub mod numbers;
+mod recount;
 mod retries;
 mod script_window;
 mod state;

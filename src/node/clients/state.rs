@@ -23,6 +23,7 @@ use crate::node::effect::Effect;
 use crate::node::notices::Notices;
 use crate::node::requests::Requests;
 use crate::proto::reply::Reply;
+use crate::testing::recount;
 use crate::testing::{Mark, reached};
 use crate::types::{ClientId, LogIndex};
 
@@ -100,7 +101,7 @@ impl Parked {
 }
 
 /// The bytes of all parked commands, by the cause of their wait.
-#[derive(Clone, Copy, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct ParkedBytes {
     pub by_node: usize,
     pub by_clients: usize,
@@ -344,5 +345,14 @@ impl Clients {
     /// Puts back the connections that this turn had no time for. They come first in the next turn.
     pub fn reschedule(&mut self, ids: impl Iterator<Item = ClientId>) {
         self.scheduled.splice(..0, ids);
+    }
+
+    pub(super) fn recount_parked(&self) {
+        let mut totals = ParkedBytes::default();
+        for (_, Client { parked, .. }) in self.iter_with_ids() {
+            *totals.of(parked) += parked.ordinary_bytes();
+            totals.large += parked.large_bytes;
+        }
+        recount::same("the size of the parked commands", self.parked_bytes, totals);
     }
 }

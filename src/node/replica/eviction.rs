@@ -28,6 +28,7 @@ use crate::proto::entry::EntryKind;
 use crate::proto::memory_note::MemoryNote;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::upload::{GROWS_CODE, UploadStep};
+use crate::testing::recount;
 use crate::types::{Instant, LogIndex, ServerId, Term};
 
 /// How many times its own size a batch of very short keys and values adds to the store.
@@ -39,6 +40,13 @@ pub(super) struct Eviction {
     lists: BTreeMap<ServerId, CacheKeys>,
     survey: Survey,
     leading: Leading,
+}
+
+impl Eviction {
+    pub fn recount(&self) {
+        let bytes = self.leading.growth.iter().map(|(_, bytes)| bytes).sum();
+        recount::same("the growth of unapplied batches", self.leading.growth_bytes, bytes);
+    }
 }
 
 /// A leader's state, for one term.

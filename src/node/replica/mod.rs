@@ -407,6 +407,14 @@ impl Replica {
         assert!(after.last_applied <= after.commit_index, "monotone: applied <= commit");
         self.monotone = after;
     }
+
+    pub fn recount(&self) {
+        self.raft.recount();
+        self.store().recount();
+        self.scripts.recount();
+        self.omissions.recount();
+        self.eviction.recount();
+    }
 }
 
 /// Returns the batch without its commands if `refused` is set and one of the commands could add

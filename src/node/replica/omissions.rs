@@ -15,6 +15,7 @@ use bytes::Bytes;
 use super::Replica;
 use crate::limits;
 use crate::proto::batch::{BatchCommand, commands_of};
+use crate::testing::recount;
 use crate::types::{LogIndex, Term};
 
 type EntryId = (LogIndex, Term);
@@ -68,6 +69,11 @@ impl Omissions {
         while let Some(first) = self.replies.first_entry().filter(|it| it.key().0 <= index) {
             self.reply_bytes -= first.remove().len();
         }
+    }
+
+    pub fn recount(&self) {
+        let bytes = self.replies.values().map(Bytes::len).sum();
+        recount::same("the size of the unlogged replies", self.reply_bytes, bytes);
     }
 }
 

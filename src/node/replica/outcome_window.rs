@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::node::write_window::WriteWindow;
+use crate::testing::recount;
 use crate::types::{Instant, LogIndex};
 
 /// The entries of one turn. They travel together, so they are one measurement.
@@ -65,5 +66,10 @@ impl OutcomeWindow {
             self.window.note_latency(now, oldest.in_flight_bytes, took);
             self.window.measure(now, oldest.in_flight_bytes, took, timeout);
         }
+    }
+
+    pub fn recount(&self) {
+        let bytes = self.turns.iter().map(|turn| turn.bytes).sum();
+        recount::same("the size of the outcomes in flight", self.in_flight_bytes, bytes);
     }
 }

@@ -49,6 +49,7 @@ use crate::proto::message::GrowthRefusal;
 use crate::proto::part::Part;
 use crate::proto::upload::UploadStep;
 use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::recount;
 use crate::types::{ClusterTime, Instant, LogIndex, Term};
 
 /// A trial replays at most this many bytes of unapplied entries. If there are more, it waits until
@@ -182,6 +183,13 @@ impl Sequencer {
 
     fn part_bytes(&self) -> usize {
         self.part_bytes.unwrap_or(PART_BYTES)
+    }
+
+    pub fn recount(&self) {
+        let keys = self.held.iter().map(|held| key_of(&held.payload)).collect();
+        recount::same("the set of held batches", &self.keys, &keys);
+        recount::same("the number of held batches", self.keys.len(), self.held.len());
+        self.window.recount();
     }
 }
 

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use crate::kv::state::history::{Change, ChangeKind, Detail};
 use crate::limits;
+use crate::testing::recount;
 use crate::types::{ClusterTime, Revision};
 
 /// A change that owns its key and value. The backlogs of nested prefixes share it.
@@ -150,5 +151,20 @@ impl Backlogs {
                 backlog.pop(&mut self.bytes);
             }
         }
+    }
+
+    pub fn recount(&self, is_watched: impl Fn(&[u8]) -> bool) {
+        let (mut seen, mut memory) = (BTreeSet::new(), 0);
+        for backlog in self.by_prefix.values().chain([&self.flushes]) {
+            let bytes = backlog.changes.iter().map(|saved| saved.size()).sum();
+            recount::same("the size of a backlog", backlog.bytes, bytes);
+            for saved in &backlog.changes {
+                memory += saved.cost(usize::from(!seen.insert(Arc::as_ptr(saved))));
+            }
+        }
+        recount::same("the size of the backlogs", self.bytes, memory);
+        let by_size = self.by_prefix.iter().map(|(prefix, it)| (it.bytes, prefix.clone()));
+        recount::same("the index of backlogs", &self.by_size, &by_size.collect());
+        recount::holds("each backlog is watched", self.by_prefix.keys().all(|it| is_watched(it)));
     }
 }

@@ -135,4 +135,9 @@ impl Queue {
     pub fn ready_prefixes(&self) -> impl Iterator<Item = &Prefix> {
         self.ready.values().map(|(_, prefix)| prefix)
     }
+
+    /// The clients that [`Queue::forget`] would remove.
+    pub fn clients(&self) -> impl Iterator<Item = ClientId> {
+        self.lagging.keys().chain(self.stalled.keys()).chain(&self.drained).copied()
+    }
 }

@@ -281,6 +281,16 @@ impl Subscriptions {
             || !self.shard_subscribers.is_empty();
         !listens && self.trackers.is_empty()
     }
+
+    pub fn recount(&self, clients: &Clients) {
+        self.watches.recount(clients);
+        self.subscribers.recount(clients);
+        self.shard_subscribers.recount(clients);
+        self.trackers.recount(clients);
+        clients.check_connected("a monitor", self.monitors.clients());
+        let proxied = self.proxied.listeners.iter().chain(&self.proxied.history_keepers);
+        clients.check_connected("a proxy's listener", proxied.copied());
+    }
 }
 
 impl Subscriptions {

@@ -49,6 +49,10 @@ impl Monitors {
     pub fn is_empty(&self) -> bool {
         self.clients.is_empty()
     }
+
+    pub fn clients(&self) -> impl Iterator<Item = ClientId> {
+        self.clients.iter().copied()
+    }
 }
 
 impl Subscriptions {

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::{Bound, Deref};
 
+use crate::testing::recount;
+
 /// The bytes that end a pattern's literal prefix.
 const WILDCARDS: [u8; 4] = *b"*?[\\";
 
@@ -72,6 +74,11 @@ impl<T: Default> Patterns<T> {
         // A channel that itself contains a wildcard can lead to one pattern several times.
         likely.dedup_by_key(|(pattern, _)| *pattern);
         likely
+    }
+
+    pub fn recount(&self) {
+        let offsets = recount::tally(self.all.keys().map(|pattern| wildcard_at(pattern)));
+        recount::same("the table of wildcards", &self.wildcards_at, &offsets);
     }
 }
 

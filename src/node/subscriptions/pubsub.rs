@@ -28,6 +28,7 @@ use crate::proto::args::Args;
 use crate::proto::proxy::Note;
 use crate::proto::reply::{Protocol, Reply, push_bulk, push_count};
 use crate::proto::subscriber_count::Count;
+use crate::testing::recount;
 use crate::testing::steps;
 use crate::types::ClientId;
 
@@ -730,6 +731,27 @@ impl Subscribers {
             pattern.is_none_or(|pattern| glob::matches_counted(pattern, name, steps))
         };
         Reply::Array(self.channels.keys().filter(wanted).map(|name| Reply::bulk(name)).collect())
+    }
+
+    pub(super) fn recount(&self, clients: &Clients) {
+        self.patterns.recount();
+        let (mut count, mut bytes) = (0, 0);
+        for (id, own) in self.of_clients.iter().chain(&self.ended) {
+            for (names, table) in
+                [(&own.channels, &self.channels), (&own.patterns, &*self.patterns)]
+            {
+                let is_listed = |name| table.get(name).is_some_and(|it| it.contains_key(id));
+                recount::holds("each subscription is in both tables", names.iter().all(is_listed));
+                count += names.len();
+                bytes += names.iter().map(|name| name_bytes(name)).sum::<usize>();
+            }
+        }
+        let audiences = || self.channels.values().chain(self.patterns.values());
+        recount::same("the number of subscriptions", audiences().map(Audience::len).sum(), count);
+        recount::holds("each channel has a subscriber", audiences().all(|it| !it.is_empty()));
+        recount::same("the size of the subscriptions", self.bytes, bytes);
+        let ids = self.of_clients.keys().chain(self.resuming.keys()).chain(self.paused.keys());
+        clients.check_connected("a subscription", ids.copied());
     }
 }
 

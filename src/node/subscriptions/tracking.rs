@@ -23,6 +23,7 @@ use crate::node::effect::Effect;
 use crate::proto::args::Args;
 use crate::proto::reply::{Protocol, Reply, push_bulk, push_count, push_nil, push_number};
 use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::recount;
 use crate::types::{ClientId, Revision};
 
 type Key = Box<[u8]>;
@@ -123,14 +124,19 @@ impl Trackers {
         self.bytes
     }
 
-    /// Stops tracking for a client. Its keys stay in the table until they change.
+    /// Stops tracking for a client. Its keys stay in the table until they change, or until no client
+    /// tracks any more.
     pub fn end(&mut self, client: ClientId) {
+        self.remove_tracker(client);
+        if self.of_clients.is_empty() {
+            (self.readers, self.bytes, self.evicted) = Default::default();
+        }
+    }
+
+    fn remove_tracker(&mut self, client: ClientId) {
         if let Some(tracker) = self.of_clients.remove(&client) {
             self.noloop_count -= usize::from(tracker.switch.noloop);
             self.broadcasters.remove(&client);
-        }
-        if self.of_clients.is_empty() {
-            self.evicted = Default::default();
         }
     }
 
@@ -187,7 +193,7 @@ impl Trackers {
 
     /// Records the keys that the scripts of a command have read.
     pub fn note_script_reads(&mut self, client: ClientId, reads: Reads) {
-        if is_on(Mutation::ScriptReadsNotTracked) {
+        if !self.has(client) || is_on(Mutation::ScriptReadsNotTracked) {
             return;
         }
         if reads.is_incomplete() {
@@ -413,13 +419,27 @@ impl Trackers {
     }
 
     fn begin(&mut self, client: ClientId, switch: Tracking, redirect: Option<(u64, ClientId)>) {
-        self.end(client);
+        self.remove_tracker(client);
         self.noloop_count += usize::from(switch.noloop);
         if switch.mode == Mode::Broadcast {
             self.broadcasters.insert(client);
         }
         let (is_pending, marked) = (false, VecDeque::new());
         self.of_clients.insert(client, Tracker { switch, redirect, is_pending, marked });
+    }
+
+    pub fn recount(&self, clients: &Clients) {
+        let bytes = self.readers.iter().map(|(key, it)| it.len() * reader_bytes(key)).sum();
+        recount::same("the size of the tracked keys", self.bytes, bytes);
+        let noloop = self.of_clients.values().filter(|tracker| tracker.switch.noloop).count();
+        recount::same("the number of NOLOOP clients", self.noloop_count, noloop);
+        let broadcasters =
+            self.of_clients.iter().filter(|(_, it)| it.switch.mode == Mode::Broadcast);
+        recount::holds(
+            "the BCAST clients are indexed",
+            broadcasters.map(|(id, _)| id).eq(&self.broadcasters),
+        );
+        clients.check_connected("tracking", self.of_clients.keys().copied());
     }
 }
 

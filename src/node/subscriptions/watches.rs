@@ -25,6 +25,7 @@ use crate::node::clients::Clients;
 use crate::node::effect::Effect;
 use crate::proto::reply::Protocol;
 use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::recount;
 use crate::testing::steps;
 use crate::types::{ClientId, Instant, Revision};
 
@@ -707,6 +708,27 @@ impl Watches {
                 }
             }
         }
+    }
+
+    pub fn recount(&self, clients: &Clients) {
+        let (mut count, mut bytes) = (0, 0);
+        for (id, prefixes) in self.of_clients.iter().chain(&self.ended) {
+            let is_member =
+                |it| self.groups.get(it).is_some_and(|it: &Group| it.members.contains_key(id));
+            recount::holds("each watch is in its group", prefixes.iter().all(is_member));
+            count += prefixes.len();
+            bytes += prefixes.iter().map(|prefix| watch_bytes(prefix)).sum::<usize>();
+        }
+        let members = self.groups.values().map(|group| group.members.len()).sum();
+        recount::same("the number of watches", members, count);
+        recount::same("the size of the watches", self.bytes, bytes);
+        let lengths = recount::tally(self.groups.keys().map(|prefix| prefix.len()));
+        recount::same("the table of prefix lengths", &self.lengths, &lengths);
+        self.backlogs.recount(|prefix| self.groups.contains_key(prefix));
+        clients.check_connected(
+            "a watch",
+            self.of_clients.keys().copied().chain(self.queue.clients()),
+        );
     }
 }
 

@@ -368,7 +368,7 @@ impl Connection {
             || self.setup.obstacle().is_some()
             || !self.setup.watched.is_empty();
         if has_state {
-            self.queue.clear();
+            self.clear_queue();
             self.give_up(shared, "it has state from a cluster that has been replaced");
         } else {
             self.clear_numbers(true);

@@ -9,6 +9,7 @@ use crate::proto::hello::{HelloRefused, Refusal};
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::resp::{Decoded, RequestDecoder};
 use crate::proxy::request::{Class, Command, Request};
+use crate::testing::recount;
 use crate::types::Instant;
 
 #[derive(Default, Debug)]
@@ -58,6 +59,11 @@ impl Input {
     /// Whether the client sends faster than the cluster answers.
     pub fn is_backed_up(&self) -> bool {
         self.undecoded_bytes > limits::PROXY_OUTPUT_BYTES
+    }
+
+    pub fn recount(&self) {
+        let bytes = self.undecoded.iter().map(Vec::len).sum();
+        recount::same("the size of the undecoded input", self.undecoded_bytes, bytes);
     }
 }
 

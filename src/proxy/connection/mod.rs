@@ -30,6 +30,7 @@ mod input;
 mod large;
 mod moving;
 mod receive;
+mod recount;
 mod send;
 mod silence;
 mod stop;
@@ -347,6 +348,12 @@ impl Connection {
             }
             self.lose_link(shared, true);
         }
+    }
+
+    /// Drops the commands that will get no reply.
+    fn clear_queue(&mut self) {
+        self.queue.clear();
+        (self.queue_bytes, self.writes, self.numbered) = (0, 0, 0);
     }
 
     /// Does whatever has become possible or due, and hands the output to the driver.

@@ -96,7 +96,7 @@ impl Connection {
             return self.close(shared);
         }
         self.drop_link(shared);
-        self.queue.clear();
+        self.clear_queue();
         self.input.discard();
         shared.io.flush(self.client, &mut self.output);
         shared.io.effects.push(Effect::CloseWrite(self.client));

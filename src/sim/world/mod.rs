@@ -194,6 +194,8 @@ pub struct World {
     pub(super) random: Xoshiro256PlusPlus,
     pub(super) story: Story,
     pub(super) is_healing: bool,
+    /// False once the clients have vanished, together with the proxy and the operators.
+    has_clients: bool,
     pub(super) fault_counts: BTreeMap<&'static str, u64>,
     event_queue: EventQueue,
     pub(super) config: Config,
@@ -249,6 +251,7 @@ impl World {
             random,
             story: Story::new(is_tracing),
             is_healing: false,
+            has_clients: true,
             fault_counts: BTreeMap::new(),
             event_queue: EventQueue::default(),
             config: config_of(script),
@@ -395,8 +398,30 @@ impl World {
         }
     }
 
+    /// Stops all clients for good, and resets their connections.
+    pub(super) fn remove_clients(&mut self) {
+        self.has_clients = false;
+        for id in self.alive() {
+            let process = self.servers[&id].process.as_ref().expect("it is alive");
+            for stream in process.client_streams() {
+                self.deliver(id, PendingInput::Reset(stream));
+            }
+        }
+    }
+
     fn handle_event(&mut self, event: Event) {
         match event {
+            Event::Client { .. }
+            | Event::TimeOut { .. }
+            | Event::Visitor { .. }
+            | Event::VisitEnds { .. }
+            | Event::Watcher { .. }
+            | Event::WatchEnds { .. }
+            | Event::Proxy(_)
+            | Event::Library
+            | Event::Application { .. }
+            | Event::Operator { .. }
+                if !self.has_clients => {}
             Event::Turn { server } => {
                 self.track_availability(server);
                 let process = self.servers[&server].process.as_ref();
@@ -486,6 +511,7 @@ impl World {
                 self.deliver(id, PendingInput::Bytes(stream, bytes));
             }
             (Host::Server(id), Arrival::Closed) => self.deliver(id, PendingInput::Closed(stream)),
+            _ if !self.has_clients => {}
             (Host::Client(client), Arrival::Bytes(bytes)) => {
                 self.client_receives(client, stream, &bytes);
             }

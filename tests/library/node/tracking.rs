@@ -38,6 +38,17 @@ fn tracking(cluster: &mut Cluster, id: ServerId, args: &str) -> Connection {
 }
 
 #[test]
+fn turning_tracking_on_again_keeps_the_keys_that_were_read() {
+    let (mut cluster, leader) = bootstrapped(1, calm());
+    let client = tracking(&mut cluster, leader, "");
+    exchange(&mut cluster, client, &["GET a"]);
+    assert_eq!(exchange(&mut cluster, client, &["CLIENT TRACKING ON NOLOOP"]), [ok()]);
+    cluster.call(leader, "SET a 1");
+    cluster.run_for(Duration::from_millis(50));
+    assert_eq!(cluster.replies(client), [invalid(&["a"])]);
+}
+
+#[test]
 fn read_key_is_invalidated_once_on_every_node() {
     let (mut cluster, leader) = bootstrapped(1, calm());
     let clients: Vec<Connection> =

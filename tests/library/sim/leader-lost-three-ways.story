@@ -44,4 +44,4 @@ t=14400.459ms n1 votes for n3, term 5
 t=14400.521ms n3 is leader, term 5
 t=28005.000ms n3: Stale in /data/log/0000000000000001.wal at 4608
 t=28435.000ms n3 starts (boot 3, term 5, 54 entries)
-trace 556592e96e7ded81
+trace 9e739f751abd45e8

@@ -36,4 +36,5 @@ t=3000.000ms -- everything heals
 t=3000.000ms n2 starts (boot 2, term 1, 11 entries)
 t=4006.000ms n4: MetaCut at 55
 t=4126.000ms n4 starts (boot 2, term 2, 170 entries)
-trace 4eccfb388a4eace9
+t=4130.218ms n5 is pre_candidate, term 2
+trace d6a34a8f29dc9e84

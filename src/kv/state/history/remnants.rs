@@ -12,6 +12,7 @@ use super::{
     Change, ChangeKind, Chunk, Detail, HEADER_BYTES, Position, detail_of, message_number, read,
 };
 use crate::proto::proxy::Cursor;
+use crate::testing::recount;
 
 /// The start of a collection's event holds its class and name.
 const EVENT_NAME_BYTES: usize = 64;
@@ -122,6 +123,14 @@ impl Remnants {
             let (after, _) = remnant.change(*remnant.places.get(passed)?);
             Some(Position { offset: after.offset - 1, ..after })
         })
+    }
+
+    pub fn recount(&self) {
+        recount::same(
+            "the size of the remnants",
+            self.bytes,
+            self.all.iter().map(Remnant::size).sum(),
+        );
     }
 }
 

@@ -71,7 +71,7 @@ pub(super) fn pages_of(record: RecordRef<'_>) -> Option<[u8; ID_BYTES]> {
 }
 
 /// The soonest field deadline, if the record is the root of a hash that has any.
-fn next_of(record: RecordRef<'_>) -> Option<ClusterTime> {
+pub(super) fn next_of(record: RecordRef<'_>) -> Option<ClusterTime> {
     record.is_collection().then(|| RootHeader::expiring(record.value).next)?
 }
 

@@ -14,13 +14,24 @@ use crate::limits;
 use crate::types::{ClusterTime, LeaseId, Revision};
 
 /// Record counts, maintained on every write.
-#[derive(Debug, Default, Clone)]
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct Counts {
     /// Keys and keys with a TTL per space. Those of database 0 are the remainder.
     spaces: [(usize, usize); scope::SPACES],
     pub collections: usize,
     /// The hashes with field deadlines in each database.
     pub expiring_hashes: [usize; limits::DATABASES as usize],
+}
+
+impl Counts {
+    #[inline]
+    pub fn add(&mut self, space: u8, keys: isize, expiring: isize) {
+        if space > 0
+            && let Some(count) = self.spaces.get_mut(usize::from(space))
+        {
+            *count = (count.0.wrapping_add_signed(keys), count.1.wrapping_add_signed(expiring));
+        }
+    }
 }
 
 const KEYSPACE_EVENTS: &[u8] = b"notify-keyspace-events";
@@ -104,11 +115,7 @@ impl Store {
     /// Adjusts the counts of keys and of keys with a TTL in the stored key's space.
     #[inline]
     pub(super) fn count_key(&mut self, stored: &[u8], keys: isize, expiring: isize) {
-        if let (space @ 1.., _) = self.split(stored)
-            && let Some(count) = self.counts.spaces.get_mut(usize::from(space))
-        {
-            *count = (count.0.wrapping_add_signed(keys), count.1.wrapping_add_signed(expiring));
-        }
+        self.counts.add(self.split(stored).0, keys, expiring);
     }
 
     /// Adds a newly inserted record to the sizes, counts and deadlines.

@@ -11,7 +11,7 @@
 //!
 //! A read that must follow a write waits beside the batch and never enters the log.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,6 +30,7 @@ use crate::proto::message::{BatchId, GatewayId};
 use crate::proto::reply::Reply;
 use crate::proto::upload::{self, UploadStep};
 use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::recount;
 use crate::testing::{Mark, reached};
 use crate::types::{BatchSeq, Boot, ClientId, Instant, LogIndex};
 
@@ -569,6 +570,27 @@ impl Gateway {
             self.pending.retain(|pending| !pending.is_given_up);
             self.pending_bytes = self.pending.iter().map(Pending::bytes).sum();
         }
+    }
+
+    pub fn recount(&self) {
+        let pending_bytes = self.pending.iter().map(Pending::bytes).sum();
+        recount::same("the size of the pending batches", self.pending_bytes, pending_bytes);
+        let waiting_bytes = self.waiting.iter().map(UnsentBatch::bytes).sum();
+        recount::same("the size of the waiting batches", self.waiting_bytes, waiting_bytes);
+        let numbers = self.next_seq.0 - self.pending.len() as u64..self.next_seq.0;
+        let has_no_gap = self.pending.iter().map(|pending| pending.seq.0).eq(numbers);
+        recount::holds("the pending batches have the last numbers, in order", has_no_gap);
+        let mut last_of = BTreeMap::new();
+        for origin in self.batches().flat_map(|(writes, _)| writes) {
+            let before = last_of.insert(origin.client, origin.number());
+            recount::holds("a client's writes keep their order", before < Some(origin.number()));
+        }
+    }
+
+    /// The unanswered writes and reads of each batch, oldest first.
+    pub fn batches(&self) -> impl Iterator<Item = (&[Origin], &HeldReads)> {
+        let unsent = self.waiting.iter().chain(&self.open).map(|it| (&it.origins[..], &it.reads));
+        self.pending.iter().map(|it| (&it.origins[..], &it.reads)).chain(unsent)
     }
 }
 

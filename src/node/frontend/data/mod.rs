@@ -52,6 +52,7 @@ use crate::node::replica::Replica;
 use crate::node::replies::{loading, not_done, not_executed};
 use crate::proto::message::GrowthRefusal;
 use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::recount;
 use crate::testing::{Mark, reached};
 use crate::types::{Boot, ClientId, Instant, LogIndex};
 
@@ -517,6 +518,24 @@ impl DataPath {
     pub fn abort_long_read(&mut self, clients: &mut Clients, effects: &mut Vec<Effect>) {
         if let Some(read) = self.long_read.take() {
             clients.answer(read.origin, loading(0), effects);
+        }
+    }
+
+    pub fn recount(&self, clients: &Clients) {
+        self.gateway.recount();
+        self.uploader.recount(clients);
+        self.reads.recount(clients);
+        let is_connected = |origin: &Origin| clients.get(origin.client).is_some();
+        let batches = self.gateway.batches().chain(self.own_batch.as_ref().map(OwnBatch::commands));
+        let batched =
+            batches.flat_map(|(writes, reads)| writes.iter().copied().chain(reads.origins()));
+        let writing = batched.chain(self.uploader.origins()).filter(is_connected).count();
+        recount::same("the commands in batches", clients.sum(|it| it.writing), writing);
+        let reading = self.reads.origins().filter(is_connected).count();
+        // A client that is cut off has lost the slots of its listings.
+        if clients.sum(|it| it.is_cut_off().into()) == 0 {
+            let kept = clients.sum(|it| it.reading - it.listings());
+            recount::same("the pending reads", kept, reading);
         }
     }
 }

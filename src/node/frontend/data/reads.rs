@@ -24,6 +24,7 @@ use crate::proto::args::Args;
 use crate::proto::message::{Message, ReadId};
 use crate::proto::reply::Reply;
 use crate::testing::bugs::{Mutation, is_on};
+use crate::testing::recount;
 use crate::testing::{Mark, reached};
 use crate::types::{Boot, ClientId, ClusterTime, Instant, LogIndex, ReadRound, ServerId};
 
@@ -469,6 +470,18 @@ impl Reads {
         }
         self.early.clear();
         self.remote.clear();
+    }
+
+    pub fn recount(&self, clients: &Clients) {
+        let bytes = self.groups.iter().map(|group| group.reads.bytes()).sum();
+        recount::same("the size of the pending reads", self.bytes, bytes);
+        clients.check_connected("a throttled read", self.throttled.keys().copied());
+    }
+
+    /// The reads that count towards [`Client::reading`](crate::node::clients::Client::reading).
+    pub fn origins(&self) -> impl Iterator<Item = Origin> {
+        let groups = self.groups.iter().chain(&self.open_group).chain(&self.deferred);
+        groups.map(|group| &group.reads).chain(self.throttled.values()).flat_map(HeldReads::origins)
     }
 }
 

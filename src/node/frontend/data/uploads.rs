@@ -33,6 +33,7 @@ use crate::node::replies::refusal;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
 use crate::proto::upload::{Head, UploadId, UploadStep};
+use crate::testing::recount;
 use crate::types::{Identity, Instant, ServerId};
 
 /// Stands for an upload's number in the steps that belong to no client.
@@ -334,5 +335,16 @@ impl Uploader {
                 gateway.push_step(now, UPKEEP, UploadStep::Drop(id), false, None);
             }
         }
+    }
+
+    pub(super) fn origins(&self) -> impl Iterator<Item = Origin> {
+        self.queue.iter().map(|upload| upload.origin)
+    }
+
+    pub(super) fn recount(&self, clients: &Clients) {
+        let bytes = self.queue.iter().map(|upload| upload.head.total_bytes).sum();
+        recount::same("the size of the uploads", self.bytes, bytes);
+        let uploading = self.origins().filter(|it| clients.get(it.client).is_some()).count();
+        recount::same("the uploading clients", clients.sum(|it| it.is_uploading.into()), uploading);
     }
 }

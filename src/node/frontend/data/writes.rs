@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::DataPath;
 use super::gateway::Pending;
-use super::pending_reads::Responder;
+use super::pending_reads::{HeldReads, Responder};
 use super::uploads::Uploader;
 use crate::kv::acl::ANONYMOUS;
 use crate::kv::dispatch::audience::count_receivers;
@@ -60,6 +60,10 @@ pub struct OwnBatch {
 impl OwnBatch {
     pub fn upload(&self) -> Option<u64> {
         self.pending.upload
+    }
+
+    pub fn commands(&self) -> (&[Origin], &HeldReads) {
+        (&self.pending.origins, &self.pending.reads)
     }
 }
 

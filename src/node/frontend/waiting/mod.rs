@@ -37,8 +37,9 @@ use timers::TimerTable;
 
 use super::data::DataPath;
 use crate::node::backend::Backend;
-use crate::node::clients::Event;
+use crate::node::clients::{Clients, Event};
 use crate::node::effect::Effect;
+use crate::testing::recount;
 use crate::types::{ClientId, Instant, ServerId};
 
 /// What happens when a deadline passes.
@@ -193,6 +194,18 @@ impl Waits {
             data.busy.leader_is_busy(now, holds_writes);
             let until = now.after(backend.config.raft.election_timeout.1);
             self.timers.set(Timer::LeaderBusy, if holds_writes { until } else { Instant::NEVER });
+        }
+    }
+
+    pub fn recount(&self, clients: &Clients) {
+        self.timers.recount();
+        self.blocking.recount(clients);
+        self.progress.recount(clients);
+        let is_waiting = |id| self.blocking.has(id) || self.progress.has(id);
+        for (id, client) in clients.iter_with_ids() {
+            let needs_entry = client.blocked_on().is_some_and(|event| event != Event::Time)
+                && !client.is_cut_off();
+            recount::holds("each blocked client has a wait", !needs_entry || is_waiting(id));
         }
     }
 }

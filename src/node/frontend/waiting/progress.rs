@@ -13,9 +13,10 @@ use super::{Timer, Timers};
 use crate::diagnosis::FILES_LOST;
 use crate::limits;
 use crate::node::backend::Backend;
-use crate::node::clients::{Event, Origin};
+use crate::node::clients::{Clients, Event, Origin};
 use crate::node::effect::Effect;
 use crate::proto::reply::Reply;
+use crate::testing::recount;
 use crate::types::{ClientId, Instant, LogIndex};
 
 #[derive(Clone, Copy, Debug)]
@@ -167,6 +168,17 @@ impl ProgressWaits {
             finished.extend(waiting.take_while(|(index, _)| *index <= known).map(|(_, id)| id));
         }
         finished.into_iter().for_each(|id| self.end(timers, backend, id, None, effects));
+    }
+
+    pub fn has(&self, id: ClientId) -> bool {
+        self.goals.contains_key(&id)
+    }
+
+    pub fn recount(&self, clients: &Clients) {
+        clients.check_connected("a WAIT or SAVE", self.goals.keys().copied());
+        let replicas = self.replicas.values().flatten().map(|(_, id)| id);
+        let mut indexed = replicas.chain(&self.endless).chain(&self.saving);
+        recount::holds("each indexed WAIT or SAVE has a goal", indexed.all(|id| self.has(*id)));
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::testing::recount;
 use crate::types::Instant;
 
 #[derive(Debug)]
@@ -49,6 +50,16 @@ impl<T: Ord + Clone> TimerTable<T> {
         let (_, timer) = self.by_deadline.pop_first()?;
         self.deadlines.remove(&timer);
         Some(timer)
+    }
+
+    pub fn recount(&self) {
+        recount::same("the number of timers", self.by_deadline.len(), self.deadlines.len());
+        let is_indexed =
+            |(deadline, timer): &(Instant, T)| self.deadlines.get(timer) == Some(deadline);
+        recount::holds(
+            "each timer is indexed by its deadline",
+            self.by_deadline.iter().all(is_indexed),
+        );
     }
 }
 

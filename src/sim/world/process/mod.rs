@@ -56,6 +56,8 @@ pub(crate) enum PendingInput {
     /// A client has closed only its sending side.
     Ended(StreamId),
     Closed(StreamId),
+    /// A client's connection has failed, so its unread input is lost.
+    Reset(StreamId),
     /// A peer connection became writable.
     Writable(StreamId),
     /// A client stopped or resumed reading.
@@ -309,6 +311,7 @@ impl Process {
                 self.clients.get_mut(&stream).into_iter().for_each(Conversation::end_input);
             }
             PendingInput::Closed(stream) => self.closed(stream),
+            PendingInput::Reset(stream) => self.forget_client(stream),
             PendingInput::Writable(stream) => {
                 if let Some(link) = self.peers.get_mut(&stream) {
                     link.waits_writable = false;
@@ -496,6 +499,10 @@ impl Process {
         for (stream, link) in &mut self.peers {
             link.send_space = free_bytes(*stream);
         }
+    }
+
+    pub fn client_streams(&self) -> Vec<StreamId> {
+        self.clients.keys().copied().collect()
     }
 
     /// The connections that are waiting to become writable.

@@ -17,7 +17,9 @@ use crate::kv::state::history::{ChangeKind, History, Position};
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::node::backend::Backend;
+use crate::node::clients::Clients;
 use crate::node::frontend::waiting::{Timer, Timers};
+use crate::testing::recount;
 use crate::types::{ClientId, Instant, LogIndex, ServerId};
 
 /// If the change history drops changes that were not seen yet, all waiters are examined again. With
@@ -256,5 +258,29 @@ impl Waiters {
             self.order.ignore_ahead_of(queue, waiter.arrival, backend.replica.id());
         }
         self.marked.insert((key, Some(class)));
+    }
+
+    pub fn has(&self, id: ClientId) -> bool {
+        self.by_client.contains_key(&id)
+    }
+
+    pub fn recount(&self, clients: &Clients) {
+        let (mut queues, mut woken) = (BTreeMap::<Key, Queue>::new(), BTreeSet::new());
+        for (id, waiter) in &self.by_client {
+            woken.extend(waiter.waker.map(|(entry, _)| (entry, *id)));
+            for key in &waiter.keys {
+                let queue = queues.entry(key.clone()).or_default();
+                queue.insert(waiter.place(key), *id, waiter.is_unserved());
+            }
+        }
+        recount::same("the table of queues", &self.queues, &queues);
+        recount::same("the set of woken pops", &self.woken, &woken);
+        let blocked = self.by_client.values().filter(|waiter| waiter.is_blocked()).count();
+        recount::same("the number of blocked clients", self.blocked, blocked);
+        let tickets: BTreeSet<u64> = self.by_client.values().map(|waiter| waiter.ticket).collect();
+        let are_waiting = self.order.own_tickets().all(|ticket| tickets.contains(&ticket));
+        recount::holds("each announced waiter exists", are_waiting);
+        let idle = self.by_client.iter().filter(|(_, it)| !it.is_attempting && !it.is_cancelled());
+        clients.check_connected("a waiter", idle.map(|(id, _)| *id));
     }
 }

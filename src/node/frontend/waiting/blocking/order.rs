@@ -121,4 +121,8 @@ impl WaiterOrder {
             self.remote.remove(&(queue, node));
         }
     }
+
+    pub fn own_tickets(&self) -> impl Iterator<Item = u64> {
+        self.own.iter().map(|(.., ticket)| *ticket)
+    }
 }

@@ -23,7 +23,7 @@ pub type Place = (Class, StreamId, u64);
 
 type Places = BTreeMap<Place, ClientId>;
 
-#[derive(Debug, Default)]
+#[derive(PartialEq, Eq, Debug, Default)]
 pub struct Queue {
     waiters: Places,
     /// The waiters that a new element would wake.

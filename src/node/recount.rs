@@ -1,0 +1,44 @@
+//! Recomputes a node's counters and indexes; see [`crate::testing::recount`].
+
+use super::Node;
+use super::backend::Backend;
+use crate::limits;
+
+impl Node {
+    #[cold]
+    pub(super) fn recount(&mut self) {
+        let Backend { clients, replica, subscriptions, .. } = &self.backend;
+        clients.recount();
+        self.frontend.data.recount(clients);
+        self.frontend.waits.recount(clients);
+        subscriptions.recount(clients);
+        replica.recount();
+        let listener_bytes: usize = subscriptions.queues().iter().map(|queue| queue.held).sum();
+        let store = replica.store();
+        self.recounts.done(
+            clients.len()
+                + listener_bytes / limits::WATCH_BYTES
+                + store.stored()
+                + store.sessions().len()
+                + store.leases().count()
+                + replica.raft().log().entries_in_memory(),
+        );
+    }
+
+    /// The name of something that this node holds only for the sake of clients, if there is any.
+    pub(crate) fn held_for_clients(&self) -> Option<&'static str> {
+        let backend = &self.backend;
+        let queues = self.frontend.queues(backend).into_iter();
+        let queues = queues.chain(backend.subscriptions.queues()).map(|it| (it.name, it.held > 0));
+        let others = [
+            ("a connection", backend.clients.len() > 0),
+            ("a command", !self.frontend.is_idle()),
+            ("a large pop", backend.clients.has_large_pops()),
+            ("a listener", !backend.subscriptions.is_empty()),
+            ("a held batch", backend.replica.holds_batches()),
+            ("an upload", !backend.replica.store().uploads().is_empty()),
+            ("an export", backend.snapshots.is_exporting()),
+        ];
+        queues.chain(others).find(|(_, is_held)| *is_held).map(|(name, _)| name)
+    }
+}
