@@ -122,6 +122,7 @@ impl Node {
     /// whether disk or memory is full, and whether to hand over, because both decide which writes
     /// the leader appends.
     fn submit_requests(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+        self.backend.replica.measure_outcomes(now, self.backend.config.client.request_timeout);
         self.frontend.data.observe_work(&mut self.backend, now, effects);
         self.frontend.data.advance_uploads(&mut self.backend, now, effects);
         self.frontend.seal_turn(&mut self.backend, now);
@@ -182,7 +183,6 @@ impl Node {
     /// Runs a slice of the leader's script. A trial ends if any other entry is appended, so it
     /// starts after this turn's writes and background entries.
     fn run_trial(&mut self, now: Instant, effects: &mut Vec<Effect>) {
-        self.backend.replica.measure_outcomes(now, self.backend.config.client.request_timeout);
         let is_store_free = self.is_store_free();
         if self.backend.replica.can_advance_scripts(is_store_free)
             && !self.backend.large_data.take_has_risen()

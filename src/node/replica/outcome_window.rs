@@ -56,9 +56,11 @@ impl OutcomeWindow {
         self.turns.push_back(Appended { at: now, last_index: index, bytes, in_flight_bytes });
     }
 
-    /// Sizes the window by the time that the entries up to `index` took to commit.
+    /// Sizes the window by the time that the entries up to `index` took to commit. Returns whether
+    /// any outcome was among them.
     #[inline]
-    pub fn committed(&mut self, now: Instant, index: LogIndex, timeout: Duration) {
+    pub fn committed(&mut self, now: Instant, index: LogIndex, timeout: Duration) -> bool {
+        let before = self.turns.len();
         while self.turns.front().is_some_and(|oldest| oldest.last_index <= index) {
             let oldest = self.turns.pop_front().expect("just seen");
             let took = now.since(oldest.at);
@@ -66,6 +68,7 @@ impl OutcomeWindow {
             self.window.note_latency(now, oldest.in_flight_bytes, took);
             self.window.measure(now, oldest.in_flight_bytes, took, timeout);
         }
+        self.turns.len() < before
     }
 
     pub fn recount(&self) {

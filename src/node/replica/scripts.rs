@@ -162,7 +162,7 @@ pub(super) struct Sequencer {
     last_large_entry: LogIndex,
     /// Whether a huge batch was queued in this turn.
     is_turn_spent: bool,
-    /// When a script last ran, or a part was appended.
+    /// When a script last ran, a part was appended, or an outcome was committed.
     progressed: Instant,
     /// The batches whose scripts have taken long in this turn, for their gateways' slow logs.
     costly: Vec<(BatchId, Duration)>,
@@ -303,9 +303,9 @@ impl Replica {
         self.scripts.is_running() || self.scripts.spill.is_some()
     }
 
-    /// Whether batches are held, and a trial has run or a part was appended recently. While they
-    /// wait for large entries to commit, that may have been up to `commit_time` ago. The last of
-    /// those batches has waited longest, so its own commit counts too.
+    /// Whether batches are held, and have made progress recently. While they wait for large entries
+    /// to commit, that may have been up to `commit_time` ago. The last of those batches has waited
+    /// longest, so its own commit counts too.
     pub fn is_sequencing(&self, now: Instant, commit_time: impl FnOnce() -> Duration) -> bool {
         if !self.holds_batches() {
             return self.scripts.last_large_entry > self.raft.commit_index()
@@ -321,10 +321,13 @@ impl Replica {
         self.scripts.part_bytes = bytes;
     }
 
-    /// Must run in every turn, so that the [`OutcomeWindow`] sees when entries are committed.
+    /// Must run in every turn, so that the [`OutcomeWindow`] sees when entries are committed. It
+    /// precedes [`Replica::is_sequencing`], for which a commit must not look like an idle moment.
     #[inline]
     pub fn measure_outcomes(&mut self, now: Instant, request_timeout: Duration) {
-        self.scripts.window.committed(now, self.raft.commit_index(), request_timeout);
+        if self.scripts.window.committed(now, self.raft.commit_index(), request_timeout) {
+            self.scripts.progressed = now;
+        }
     }
 
     /// Whether [`Replica::advance_scripts`] has something to do.

@@ -125,6 +125,33 @@ fn a_burst_of_outcomes_of_any_size_fills_the_link_without_errors_or_slow_reads()
     }
 }
 
+/// The leader is busy all the time, wherever the commits of the outcomes fall among its slow turns.
+#[test]
+fn a_burst_of_outcomes_gets_no_errors_at_any_interval_between_commits() {
+    for interval_ms in (110..140).step_by(4) {
+        println!("a commit every {interval_ms} ms");
+        let settings = Settings {
+            election_min_ms: 1500,
+            election_max_ms: 1800,
+            request_timeout_ms: 2500,
+            segment_kib: 32 * 1024,
+            turn_us: 60_000,
+            ..Cluster::calm()
+        };
+        let (mut cluster, leader) = bootstrapped_with(1, settings);
+        cluster.use_real_part_size(leader);
+        assert_eq!(cluster.call(leader, "SETRANGE template 204799 x"), Value::Integer(204_800));
+        let (ids @ [follower, other], link_kib) =
+            (followers(&cluster, leader), 200_000 / interval_ms);
+        ids.iter().for_each(|id| cluster.strike(Kind::Slow, leader.0, id.0, link_kib));
+        let mut clients = burst(&mut cluster, follower, 60, FETCH);
+        cluster.run_for(SECOND / 2);
+        clients.extend(burst(&mut cluster, other, 1, "INCR orders"));
+        cluster.run_for(20 * SECOND);
+        assert_eq!(successes(&mut cluster, &clients), clients.len());
+    }
+}
+
 #[test]
 fn a_burst_of_outcomes_takes_few_round_trips_on_a_fast_link() {
     for delay_us in [30_000, 110_000] {
