@@ -99,7 +99,7 @@ impl Priorities {
         is_due
     }
 
-    /// An operator's transfer has started, and may end on this node before `until`.
+    /// An operator's transfer to this node has started, and may end before `until`.
     pub fn expect_choice(&mut self, until: Instant) {
         self.chosen_until = until;
     }

@@ -35,7 +35,7 @@ pub enum PeerNote<'a> {
     /// The sender's report for `rkv-cli status`, as JSON.
     Report(&'a [u8]),
     Priority(Priority),
-    /// An operator's transfer of the leadership begins.
+    /// An operator's transfer of the leadership to the receiver begins.
     Chosen,
     /// Asks the leader for a comparison of the contents.
     Compare {

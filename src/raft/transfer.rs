@@ -63,6 +63,12 @@ impl Raft {
         matches!(&self.role, Role::Leader(leading) if leading.transfer.is_some())
     }
 
+    /// The voter to which a transfer is in progress.
+    pub(crate) fn transfer_target(&self) -> Option<ServerId> {
+        let Role::Leader(leading) = &self.role else { return None };
+        leading.transfer.as_ref().map(|transfer| transfer.to)
+    }
+
     /// Whether the oldest write in flight has taken longer than an election timeout, and much
     /// longer than usual for this disk. The factor allows for one write queueing after another.
     pub fn is_disk_stalled(&self, now: Instant) -> bool {

@@ -109,9 +109,9 @@ impl Backend {
         if !self.members.take_leader_choice() {
             return;
         }
-        match self.replica.raft().is_handing_over() {
-            true => self.broadcast(&PeerNote::Chosen, effects),
-            false => self.priorities.pin(now, self.replica.raft().current_term()),
+        match self.replica.raft().transfer_target() {
+            Some(target) => notes::send(self, target, &PeerNote::Chosen, effects),
+            None => self.priorities.pin(now, self.replica.raft().current_term()),
         }
     }
 

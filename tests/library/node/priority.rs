@@ -149,6 +149,22 @@ fn an_operators_transfer_stands_until_an_election_or_a_new_priority() {
     }
 }
 
+#[test]
+fn the_successor_of_a_chosen_leader_is_not_pinned() {
+    let ends: [fn(&mut Cluster, ServerId); 2] = [Cluster::stop, Cluster::kill];
+    for (seed, end) in (0..8).zip(ends.into_iter().cycle()) {
+        let (mut cluster, [leader, preferred, _]) = preferring(seed);
+        assert_eq!(cluster.call(leader, &format!("RAFT TRANSFER {preferred}")), ok());
+        cluster.converge(SECOND);
+        end(&mut cluster, preferred);
+        cluster.run_until(5 * SECOND, "the exit", |it| it.node(preferred).is_none());
+        cluster.start(preferred);
+        cluster.set_leader_priority(preferred, 10);
+        cluster.run_until(SECOND, "a successor", |it| it.leader().is_some());
+        await_leader(&mut cluster, preferred, 30);
+    }
+}
+
 /// Commits and reads arrive in the same turns, and the reads are pipelined.
 #[test]
 fn lease_reads_take_no_round_trip_beside_writes() {
