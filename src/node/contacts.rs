@@ -100,11 +100,11 @@ impl Contacts {
         Memory { default_limit: config.default_max_memory(), machine: self.machine }
     }
 
-    /// Whether every voter has reported its memory while the log had this default. A voter whose
-    /// report is older may have shrunk since, and told only the leader.
-    pub fn have_voters_reported(&self, raft: &Raft, logged_default: u64) -> bool {
+    /// Whether every member has reported its memory while the log had this default. One whose report
+    /// is older may have shrunk since, and told only the leader. A learner may share a voter's machine.
+    pub fn have_members_reported(&self, raft: &Raft, logged_default: u64) -> bool {
         let has_reported = |id| self.memories.get(&id).is_some_and(|(_, at)| *at == logged_default);
-        raft.membership().voters().all(|id| id == raft.id() || has_reported(id))
+        raft.membership().members().iter().all(|it| it.id == raft.id() || has_reported(it.id))
     }
 
     /// The lowest default memory limit of any known voter. Members on one machine split theirs.

@@ -31,7 +31,7 @@ impl Backend {
     pub fn update_memory_limit(&mut self) {
         let raft = self.replica.raft();
         let lowest = self.contacts.lowest_default_limit(&self.config, raft).unwrap_or(0);
-        let is_complete = self.contacts.have_voters_reported(raft, self.replica.logged_default());
+        let is_complete = self.contacts.have_members_reported(raft, self.replica.logged_default());
         self.replica.set_known_default_limit(lowest, is_complete);
     }
 
@@ -114,7 +114,7 @@ impl Backend {
                 if is_explicit { "limits.max_memory" } else { "the smallest voter's memory" };
             self.notices.push(format!(
                 "memory limit reached: commands that add data get OOM; delete keys, add memory or \
-                 set limits.max_memory, and start or remove any voter that is down \
+                 set limits.max_memory, and start or remove any member that is down \
                  limit_bytes={limit} source=\"{source}\""
             ));
         }

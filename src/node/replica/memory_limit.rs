@@ -13,7 +13,7 @@ use crate::types::{Instant, Term};
 pub(super) struct Limits {
     /// The lowest default of the voters that this node has heard from since its start, or 0.
     known_default: u64,
-    /// The logged default, if every voter has reported since it was logged. Only then can
+    /// The logged default, if every member has reported since it was logged. Only then can
     /// `known_default` replace it with a higher one.
     superseded_default: Option<u64>,
     /// What this node last appended as leader, and in which term.
@@ -28,13 +28,13 @@ fn lower(a: u64, b: u64) -> u64 {
 }
 
 impl Replica {
-    pub fn set_known_default_limit(&mut self, bytes: u64, knows_all_voters: bool) {
+    pub fn set_known_default_limit(&mut self, bytes: u64, knows_all_members: bool) {
         self.limits.known_default = bytes;
-        self.limits.superseded_default = knows_all_voters.then(|| self.logged_default());
+        self.limits.superseded_default = knows_all_members.then(|| self.logged_default());
     }
 
     #[inline]
-    fn knows_all_voters(&self) -> bool {
+    fn knows_all_members(&self) -> bool {
         self.limits.superseded_default == Some(self.logged_default())
     }
 
@@ -46,7 +46,7 @@ impl Replica {
 
     #[inline]
     fn lowest_default(&self) -> u64 {
-        let logged = if self.knows_all_voters() { 0 } else { self.logged_default() };
+        let logged = if self.knows_all_members() { 0 } else { self.logged_default() };
         lower(self.limits.known_default, logged)
     }
 
@@ -67,13 +67,13 @@ impl Replica {
         appended.filter(|(term, _)| *term == self.raft.current_term()).map(|(_, bytes)| bytes)
     }
 
-    /// Sets the limit that this node logs as leader. A change of the limit is logged at once. If
-    /// the log has no limit yet, the entry is deferred until the first batch, so that a new cluster
-    /// appends nothing more after it has become ready.
+    /// Sets the limit that this node logs as leader. A change is logged at once, and so is a default,
+    /// which a restart could lose. The first explicit limit waits for the first batch, so that a new
+    /// cluster appends nothing more after it has become ready.
     #[inline]
     pub fn set_memory_limit(&mut self, now: Instant, limit: u64) {
         self.memory_limit = limit;
-        if self.logged_memory_limit() > 0 || self.is_evicting() {
+        if self.logged_memory_limit() > 0 || self.limits.known_default > 0 || self.is_evicting() {
             self.log_memory_limit(now);
         }
     }
@@ -104,7 +104,7 @@ impl Replica {
     /// Whether entries of earlier terms may still change the default that this leader relies on.
     /// The limit in those entries then stays in force.
     fn has_outdated_default(&self) -> bool {
-        !self.knows_all_voters()
+        !self.knows_all_members()
             && self.logged_command_set().logs_default_limit()
             && self.machine.last_term() != self.raft.current_term()
     }

@@ -115,6 +115,11 @@ impl Cluster {
         self.start(id);
     }
 
+    /// Puts a server on a machine whose RAM it shares with others, from its next start on.
+    pub fn set_machine(&mut self, id: ServerId, machine: u64) {
+        self.world.servers.get_mut(&id).expect("a known server").machine = machine;
+    }
+
     /// Sets a running node's `cluster.leader_priority` until it restarts.
     pub fn set_leader_priority(&mut self, id: ServerId, priority: u64) {
         self.world.node_mut(id).expect("a running server").set_leader_priority(priority);

@@ -148,6 +148,7 @@ impl World {
         node.set_script_timer(scripts::SETTINGS.timer);
         node.set_part_bytes(Some(PART_BYTES));
         node.record_omissions();
+        node.set_machine(server.machine);
         if self.script.settings.value_bytes % 2 == 1 {
             node.set_unsplit_bytes(UNSPLIT_BYTES);
         }

@@ -110,6 +110,8 @@ pub(crate) struct Server {
     pub tries_again_at: Instant,
     /// The memory limit that it derives from its RAM, or 0.
     pub default_memory_limit: u64,
+    /// Servers with the same number share their RAM, unless it is 0.
+    pub machine: u64,
     /// The build that it runs.
     pub build: Build,
     /// How often its machine has moved to another address.
@@ -165,6 +167,7 @@ impl Server {
             failed_starts: 0,
             tries_again_at: Instant::ZERO,
             default_memory_limit: 0,
+            machine: 0,
             build,
             moves: 0,
             relocated: None,

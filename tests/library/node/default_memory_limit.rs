@@ -103,6 +103,37 @@ fn the_limit_rises_once_that_voter_grows_has_an_explicit_limit_or_is_removed() {
 }
 
 #[test]
+fn the_limit_outlasts_a_restart_before_the_first_write() {
+    let (mut cluster, leader) = bootstrapped(1);
+    let [small, other] = followers(&cluster, leader);
+    for (id, bytes) in [(leader, LARGE), (other, LARGE), (small, SMALL)] {
+        cluster.restart_with_default_limit(id, bytes);
+    }
+    assert_limit(&mut cluster, SMALL);
+    cluster.kill(small);
+    restart(&mut cluster, &[leader, other]);
+    assert_limit(&mut cluster, SMALL);
+}
+
+#[test]
+fn a_learner_that_is_down_keeps_its_share_of_a_machine_until_it_is_removed() {
+    let (mut cluster, leader) = bootstrapped(1);
+    let [learner, voter] = followers(&cluster, leader);
+    let addresses = format!("{} 10.0.0.{learner}:7101", cluster.addresses(learner)[0]);
+    assert_eq!(cluster.call(leader, &format!("RAFT REMOVE {learner}")), ok());
+    assert_eq!(cluster.call(leader, &format!("RAFT ADD {learner} {addresses} LEARNER")), ok());
+    [learner, voter].into_iter().for_each(|id| cluster.set_machine(id, 1));
+    cluster.ids().into_iter().for_each(|id| cluster.restart_with_default_limit(id, LARGE));
+    assert_limit(&mut cluster, LARGE / 2);
+    assert_eq!(cluster.call(leader, "SET invoice open"), ok());
+    cluster.kill(learner);
+    restart(&mut cluster, &[leader, voter]);
+    assert_limit(&mut cluster, LARGE / 2);
+    assert_eq!(cluster.call(leader, &format!("RAFT REMOVE {learner}")), ok());
+    assert_limit(&mut cluster, LARGE);
+}
+
+#[test]
 fn an_explicit_limit_of_the_leader_does_not_outlast_it() {
     let (mut cluster, leader) = with_large_defaults(2);
     assert_eq!(cluster.call(leader, "CONFIG SET maxmemory 1"), ok());
