@@ -124,7 +124,8 @@ impl Node {
     fn submit_requests(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         self.backend.replica.measure_outcomes(now, self.backend.config.client.request_timeout);
         self.frontend.data.observe_work(&mut self.backend, now, effects);
-        self.frontend.data.advance_uploads(&mut self.backend, now, effects);
+        let is_paused = self.frontend.waits.pause.holds(now, true);
+        self.frontend.data.advance_uploads(&mut self.backend, now, is_paused, effects);
         self.frontend.seal_turn(&mut self.backend, now);
         let log_space = if self.backend.snapshots.is_loading_full(&self.backend.replica) {
             DiskSpace::Exhausted.into()

@@ -312,6 +312,51 @@ fn an_upload_does_not_run_if_its_connection_closes_during_a_long_script() {
 }
 
 #[test]
+fn a_pause_holds_an_upload_and_a_long_one_frees_its_budget() {
+    for (is_forwarded, seconds) in [(false, 4), (true, 4), (false, 20), (true, 20)] {
+        let (mut cluster, leader) = with_delay(1000);
+        let id = if is_forwarded { followers(&cluster, leader)[0] } else { leader };
+        let client = start(&mut cluster, id, "APPEND report");
+        assert_eq!(cluster.call(id, &format!("CLIENT PAUSE {seconds}000 WRITE")), ok());
+        cluster.run_for(seconds * SECOND - SECOND / 2);
+        assert_eq!(cluster.call(id, "EXISTS report"), Value::Integer(0));
+        assert_eq!(info(&mut cluster, leader, "upload_bytes") == 0, seconds == 20);
+        assert_eq!(await_replies(&mut cluster, client, 1), [Value::Integer(BYTES)]);
+        assert_all_hold(&mut cluster, BYTES);
+    }
+}
+
+#[test]
+fn an_upload_does_not_run_if_its_connection_closes_during_a_pause() {
+    let (mut cluster, leader) = with_delay(1000);
+    start(&mut cluster, leader, "APPEND report");
+    assert_eq!(cluster.call(leader, "CLIENT PAUSE 1000 WRITE"), ok());
+    // The upload came through the node's first connection.
+    let client = raftkv::types::ClientId { slot: 0, generation: 1 };
+    cluster.give(leader, Input::ClientGone { client });
+    assert_all_hold(&mut cluster, 0);
+}
+
+#[test]
+fn an_upload_gets_the_refusal_that_a_new_write_would_get() {
+    for (change, code) in [("MIRROR SET 1", "READONLY"), ("CONFIG SET maxmemory 1", "OOM")] {
+        for (command, is_forwarded) in SETTERS.iter().flat_map(|it| [(it, false), (it, true)]) {
+            let (mut cluster, leader) = with_delay(1000);
+            let id = if is_forwarded { followers(&cluster, leader)[0] } else { leader };
+            let client = start(&mut cluster, id, command);
+            assert_eq!(cluster.call(id, change), ok());
+            let reply = await_replies(&mut cluster, client, 1).remove(0);
+            // A follower's own memory limit does not apply to scripts.
+            if code == "READONLY" || !is_forwarded || command.starts_with("SET") {
+                assert_error(&reply, code);
+                assert_all_hold(&mut cluster, 0);
+            }
+            assert_eq!(reply, cluster.call(id, &format!("{command} short")));
+        }
+    }
+}
+
+#[test]
 fn an_upload_is_refused_when_the_limit_falls_below_it() {
     let (mut cluster, leader) = with_delay(1000);
     let [gateway, _] = followers(&cluster, leader);

@@ -232,6 +232,7 @@ impl DataPath {
         &mut self,
         backend: &mut Backend,
         now: Instant,
+        is_paused: bool,
         effects: &mut Vec<Effect>,
     ) {
         if self.uploader.is_empty()
@@ -243,7 +244,7 @@ impl DataPath {
         let (leads, is_busy) = (backend.replica.raft().is_leader(), self.busy.is_busy(now));
         self.uploader.excuse_silence(|id| !leads || is_busy && backend.is_reachable(id));
         let applying = self.own_batch.as_ref().and_then(OwnBatch::upload);
-        self.uploader.advance(&mut self.gateway, backend, now, applying, effects);
+        self.uploader.advance(&mut self.gateway, backend, now, applying, is_paused, effects);
     }
 
     /// Runs the start of a read that a proxy has numbered, and discards the result. Such a read is

@@ -14,13 +14,17 @@
 //! - A gateway drops those of its node's uploads that it does not know, as after a timeout or a
 //!   restart. The leader drops those of a node that has gone silent.
 //!
+//! Whatever would refuse or hold a write on arrival does so again before that last step. During a
+//! `CLIENT PAUSE` no step is sent, so a long pause frees the budget as a silent node does.
+//!
 //! An upload has no timeout. It fails if one of its parts times out, and while it waits for the
 //! budget it sends empty ones. The cost is one more round trip, and one more copy on every node.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::gateway::Gateway;
-use crate::kv::dispatch::logged::Owned;
+use super::gateway::{Gateway, withdrawn};
+use crate::kv::commands::data::mirror;
+use crate::kv::dispatch::logged::{self, Owned};
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
 use crate::kv::trial::{Growth, has_script};
@@ -30,6 +34,7 @@ use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
 use crate::node::replica::Replica;
 use crate::node::replies::refusal;
+use crate::proto::batch::BatchCommand;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
 use crate::proto::upload::{Head, UploadId, UploadStep};
@@ -67,6 +72,16 @@ impl Outgoing {
         self.head.total_bytes - self.sent_bytes
     }
 
+    /// The error that it would get if it arrived now, unless the log decides that anyway.
+    fn refusal(&self, backend: &Backend) -> Option<Reply> {
+        let store = backend.replica.store();
+        if store.is_mirror() && is_refused_by_mirror(self.command.logged()) {
+            return Some(Reply::Error(mirror::REFUSAL.into()));
+        }
+        let exceeds_own_limit = self.grows && backend.is_over_quota() && !store.is_full();
+        exceeds_own_limit.then(|| refusal(GrowthRefusal::Memory))
+    }
+
     /// Whether the budget covers it. Commands of the basic size have a share that large ones cannot
     /// take, so they do not wait for those.
     fn is_admitted(&self, store: &Store) -> bool {
@@ -79,6 +94,18 @@ impl Outgoing {
         let own_bytes = self.head.total_bytes;
         fits(store.sizes().command_bytes.max(own_bytes), usize::MAX)
             || fits(limits::COMMAND_BYTES, limits::COMMAND_BYTES)
+    }
+}
+
+fn is_refused_by_mirror(command: BatchCommand<'_>) -> bool {
+    let is_refused = |it: BatchCommand<'_>| {
+        TABLE.by_code(it.code).is_some_and(|spec| mirror::is_refused(spec, it.args))
+    };
+    let sent = logged::sent(command);
+    if logged::is_exec(sent.code) {
+        logged::statements(sent.args).any(is_refused)
+    } else {
+        is_refused(sent)
     }
 }
 
@@ -201,6 +228,7 @@ impl Uploader {
         backend: &mut Backend,
         now: Instant,
         applying: Option<u64>,
+        is_paused: bool,
         effects: &mut Vec<Effect>,
     ) {
         self.time_out(gateway, &mut backend.clients, effects);
@@ -224,25 +252,53 @@ impl Uploader {
         if replica.raft().growth_refusal() == Some(GrowthRefusal::Disk) {
             self.spare_reserve(replica, clients, effects);
         }
-        let store = replica.store();
+        if is_paused {
+            self.drop_those_of_closed(clients, effects);
+        } else {
+            self.run_complete(gateway, backend, now, effects);
+        }
+        let in_flight: BTreeSet<u64> = gateway.unapplied_steps().chain(applying).collect();
+        if !is_paused {
+            self.send_parts(gateway, backend, now, &in_flight);
+        }
+        if !in_flight.contains(&UPKEEP) && !backend.replay.is_behind() {
+            self.drop_abandoned(gateway, backend, now, &in_flight);
+            if let Some(bytes) = backend.take_unlogged_limit() {
+                gateway.push_step(now, UPKEEP, UploadStep::Limit(bytes), false, None);
+            }
+        }
+    }
+
+    /// As for any paused command, a client that leaves takes its write back.
+    fn drop_those_of_closed(&mut self, clients: &mut Clients, effects: &mut Vec<Effect>) {
+        let senders = self.origins().map(|origin| origin.client);
+        let closed: Vec<_> = senders.filter(|id| clients.get(*id).is_none()).collect();
+        self.refuse(|it| closed.contains(&it.origin.client), &withdrawn(), clients, effects);
+    }
+
+    /// Sends the last step of each upload whose parts have all been applied.
+    fn run_complete(
+        &mut self,
+        gateway: &mut Gateway,
+        backend: &mut Backend,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) {
+        let store = backend.replica.store();
         let is_complete = |it: &Outgoing| store.uploads().complete(it.head.id).is_some();
-        while let Some(Outgoing { origin, head, command, grows, has_script, .. }) =
-            self.take(clients, is_complete)
-        {
+        while let Some(upload) = self.take(&mut backend.clients, is_complete) {
+            let Outgoing { origin, head, ref command, grows, has_script, .. } = upload;
+            if let Some(reply) = upload.refusal(backend) {
+                backend.clients.write_done(origin.client);
+                backend.clients.answer(origin, reply, effects);
+                continue;
+            }
             // The leader cannot examine the command when it appends this step.
             let needs_trial = has_script
                 || Growth::is_unpredictable(command.logged(), store, &mut true)
                 || store.memory_limit > 0 && Growth::of(command.logged()) > Growth::Small;
             let step = UploadStep::Run { id: head.id, needs_trial };
             gateway.push_step(now, head.id.number, step, grows, Some(origin));
-        }
-        let in_flight: BTreeSet<u64> = gateway.unapplied_steps().chain(applying).collect();
-        self.send_parts(gateway, backend, now, &in_flight);
-        if !in_flight.contains(&UPKEEP) && !backend.replay.is_behind() {
-            self.drop_abandoned(gateway, backend, now, &in_flight);
-            if let Some(bytes) = backend.take_unlogged_limit() {
-                gateway.push_step(now, UPKEEP, UploadStep::Limit(bytes), false, None);
-            }
         }
     }
 
@@ -319,19 +375,15 @@ impl Uploader {
     ) {
         let own = backend.members.identity();
         for id in backend.replica.store().uploads().iter().map(|upload| upload.head.id) {
-            let is_abandoned = if id.server == own.server {
-                id.nonce != own.nonce
-                    || !in_flight.contains(&id.number)
-                        && !self.queue.iter().any(|it| it.head.id == id)
-            } else {
-                let mut patience = limits::UPLOAD_SILENCE;
-                if backend.is_reachable(id.server) {
-                    patience += backend.config.client.request_timeout;
-                }
-                backend.replica.raft().is_leader()
-                    && now.since(*self.heard.entry(id.server).or_insert(now)) >= patience
-            };
-            if is_abandoned {
+            let is_known = id.nonce == own.nonce
+                && (in_flight.contains(&id.number) || self.queue.iter().any(|it| it.head.id == id));
+            let mut patience = limits::UPLOAD_SILENCE;
+            if backend.is_reachable(id.server) {
+                patience += backend.config.client.request_timeout;
+            }
+            let is_silent = backend.replica.raft().is_leader()
+                && now.since(*self.heard.entry(id.server).or_insert(now)) >= patience;
+            if id.server == own.server && !is_known || is_silent {
                 gateway.push_step(now, UPKEEP, UploadStep::Drop(id), false, None);
             }
         }
