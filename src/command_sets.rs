@@ -161,3 +161,11 @@ since! {
     /// The leader logs the lowest default memory limit of any voter.
     logs_default_limit,
 }
+
+since! {
+    EIGHTH:
+    /// While there are cache keys, the replies that sessions hold get no command refused.
+    evicts_for_replies,
+    /// Far above the memory limit, `XREADGROUP` adds only few pending entries and consumers.
+    bounds_pending_entries,
+}

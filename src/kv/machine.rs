@@ -226,7 +226,7 @@ impl StateMachine {
     ) -> Option<Reply> {
         match logged::upload_step(command).filter(|_| self.command_set().has_large_values()) {
             Some(step) => self.upload_slice(step, command, until, audience),
-            None => self.command_slice(command, self.store.is_full(), until, audience),
+            None => self.command_slice(command, self.store.refuses_growth(), until, audience),
         }
     }
 
@@ -255,7 +255,12 @@ impl StateMachine {
                 }
                 let command = uploaded.command();
                 let is_too_large = command.args.encoded().len() as u64 > self.store.allowance();
-                self.command_slice(command, self.store.is_full() || is_too_large, until, audience)?
+                self.command_slice(
+                    command,
+                    self.store.refuses_growth() || is_too_large,
+                    until,
+                    audience,
+                )?
             }
             None if matches!(step, UploadStep::Run { .. }) => Reply::Error(UPLOAD_LOST.into()),
             None => Reply::OK,

@@ -280,23 +280,44 @@ impl Store {
         self.estimate(RECORD_BYTES, DEADLINE_BYTES) + tables
     }
 
-    /// Whether commands that add data are refused. An empty store counts as one byte.
+    /// Whether the store has reached its limit. An empty store counts as one byte.
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
         self.memory_limit > 0 && self.used_bytes().max(1) as u64 >= self.memory_limit
     }
 
+    /// Whether commands that add data are refused.
+    #[inline]
+    pub(crate) fn refuses_growth(&self) -> bool {
+        self.is_full() && self.charged_bytes().max(1) as u64 >= self.memory_limit
+    }
+
+    /// The memory by which commands are admitted or refused.
+    fn charged_bytes(&self) -> usize {
+        self.used_bytes() - if self.exempts_replies() { self.sessions.bytes() } else { 0 }
+    }
+
+    /// Whether cached replies only cause evictions. The leader cannot know their size before it
+    /// appends a command, so it could not free memory in time for the commands after that one. The
+    /// bound on memory stays the same, because replies are also cached in a full store.
+    fn exempts_replies(&self) -> bool {
+        self.has_cache() && self.command_set.evicts_for_replies()
+    }
+
+    /// How much can be added before the store has overshot its limit as far as it may.
+    pub(crate) fn headroom(&self) -> u64 {
+        let limit = self.memory_limit;
+        if limit == 0 {
+            return u64::MAX;
+        }
+        let ceiling = limit.saturating_add((limit / 8).max(limits::MEMORY_OVERSHOOT_BYTES));
+        ceiling.saturating_sub(self.charged_bytes() as u64)
+    }
+
     /// The memory that a command which starts now may add, for data and for its own work. There is
     /// always enough for one value, so that a consumer can drain a store far over the limit.
     pub(crate) fn allowance(&self) -> u64 {
-        let limit = self.memory_limit;
-        let ceiling = limit.saturating_add((limit / 8).max(limits::MEMORY_OVERSHOOT_BYTES));
-        let minimum = 2 * limits::VALUE_BYTES as u64;
-        if limit == 0 {
-            u64::MAX
-        } else {
-            ceiling.saturating_sub(self.used_bytes() as u64).max(minimum)
-        }
+        self.headroom().max(2 * limits::VALUE_BYTES as u64)
     }
 
     /// The size estimate that the digest includes. Its formula must never change.

@@ -272,7 +272,7 @@ impl Trial {
             budget_bytes = budget_bytes.min(FULL_DISK_BYTES);
         }
         let is_full = || Refusal { is_disk_full: false, reply: Reply::Error(OUT_OF_MEMORY.into()) };
-        let refusal = attempt.refusal.clone().or_else(|| store.is_full().then(is_full));
+        let refusal = attempt.refusal.clone().or_else(|| store.refuses_growth().then(is_full));
         let batch = Batch::decode_again(payload).expect("it was checked when it arrived");
         let omits_reply = store.command_set().abridges_scripts() && abridge::may_omit_reply(batch);
         store.scripts.recording = Some(Recording {

@@ -263,7 +263,7 @@ impl Replica {
     /// Whether a batch that adds this much must wait for an eviction.
     pub(super) fn lacks_memory_for(&self, bytes: u64) -> bool {
         let Leading { growth_bytes, exhausted_at, .. } = self.eviction.leading;
-        let expected = self.store().committed_bytes() as u64 + growth_bytes + bytes;
+        let expected = self.store().committed_charged_bytes() as u64 + growth_bytes + bytes;
         let is_hopeless = growth_bytes == 0 && exhausted_at == Some(self.last_applied());
         self.raised_limit().is_none() || expected >= self.logged_memory_limit() && !is_hopeless
     }

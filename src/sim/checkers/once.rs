@@ -72,7 +72,7 @@ impl ReferenceStore {
     /// Applies the next committed entry.
     pub fn apply(&mut self, entry: &Entry, omitted: Omitted) {
         self.digest = None;
-        self.had_space |= !self.store().is_full();
+        self.had_space |= !self.store().refuses_growth();
         self.evictions.begin_entry(&mut self.machine, entry);
         let mut takes_effect = false;
         match entry.kind {

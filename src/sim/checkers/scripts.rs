@@ -87,7 +87,7 @@ pub(super) fn check(
     let shown = || sent.args.get(1).unwrap_or_default().escape_ascii().to_string();
     let is_logged =
         |stopped: &String| error.is_some_and(|text| text == stopped) && logged[0].writes.is_empty();
-    match machine.rerun(original, command, &SETTINGS, machine.store().is_full()) {
+    match machine.rerun(original, command, &SETTINGS, machine.store().refuses_growth()) {
         Ok(effects) if effects == logged => {}
         // A script can catch the error of a leader that is out of memory.
         Ok(_) if machine.rerun(original, command, &SETTINGS, true).as_ref() == Ok(&logged) => {}

@@ -26,6 +26,7 @@ mod many_listeners;
 mod monitor;
 mod operators;
 mod panics;
+mod pending_entries;
 mod priority;
 mod recording;
 mod redis_replies;

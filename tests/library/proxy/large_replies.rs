@@ -3,6 +3,7 @@
 use raftkv::node::{Input, Requests};
 use raftkv::proto::args::push_arg;
 
+use super::network::Network;
 use super::server::{Output, Server, client};
 
 /// Two replies of this size fit the node's budget, and exceed its largest command.
@@ -128,5 +129,36 @@ fn a_script_s_long_reply_is_cached_or_the_script_has_no_effect() {
     assert_eq!(server.operate("LLEN full"), ":1\r\n");
     for _ in 0..2 {
         assert!(server.call(worker, &take(&sessions[2], "getdel")).len() > 8 << 20);
+    }
+}
+
+#[test]
+fn a_cached_reply_gets_no_write_refused_while_cache_keys_remain() {
+    let pages: String = (50..70).map(|it| format!(" cache:{it}")).collect();
+    let read = format!("MGET{pages}");
+    let writes: &[&[&str]] = &[
+        &["INCR orders"],
+        &["MULTI", "INCR orders", "EXEC"],
+        #[cfg(feature = "lua")]
+        &["EVAL return(redis.call('incr',KEYS[1])) 1 orders"],
+    ];
+    for write in writes {
+        let mut network = Network::new();
+        network.server =
+            Server::with_config("[limits]\nmax_memory = 50000000\ncache_keys = ['cache:']");
+        wait(&mut network.server);
+        for number in 0..70 {
+            network.server.operate(&format!("SETRANGE cache:{number} 1000000 x"));
+        }
+        for orders in [1, 2] {
+            network.send(&["INCR visits"]);
+            network.receive(1);
+            let pipeline = [&["INCR visits", &read], *write].concat();
+            network.send(&pipeline);
+            let replies = network.receive(pipeline.len());
+            assert!(orders > 1 || replies[1].len() > 20_000_000, "the pages are missing");
+            let last = replies.last().unwrap();
+            assert!(last.ends_with(&format!(":{orders}\r\n")), "{write:?}: {last}");
+        }
     }
 }

@@ -12,7 +12,7 @@ mod large_replies;
 mod links;
 mod network;
 mod scenarios;
-mod server;
+pub(crate) mod server;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -53,6 +53,7 @@ pub(super) struct Savepoint {
     pub capture: Option<Box<Capture>>,
     totals: Totals,
     content_bytes: usize,
+    charged_bytes: usize,
     counts: Counts,
     wall_offset: WallOffset,
     memory_limit: u64,
@@ -70,6 +71,7 @@ impl Store {
             capture: self.capture.take(),
             totals: self.totals(),
             content_bytes: self.content_bytes,
+            charged_bytes: self.charged_bytes(),
             counts: self.counts.clone(),
             wall_offset: self.wall_offset,
             memory_limit: self.memory_limit,
@@ -100,6 +102,11 @@ impl Store {
         self.undo
             .as_ref()
             .map_or_else(|| self.used_bytes(), |savepoint| savepoint.totals.used_bytes)
+    }
+
+    /// The part of [`Store::committed_bytes`] by which commands are admitted or refused.
+    pub(crate) fn committed_charged_bytes(&self) -> usize {
+        self.undo.as_ref().map_or_else(|| self.charged_bytes(), |savepoint| savepoint.charged_bytes)
     }
 
     /// [`Totals::revision`], without computing the rest.

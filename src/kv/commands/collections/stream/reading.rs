@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use super::claims::{Claims, Search};
 use super::layout::{
-    self, Delivery, Extent, Group, Id, Meta, entry_key, id_of, open_group, parse_id, show,
+    self, ALL, Delivery, Extent, Group, Id, Meta, entry_key, id_of, open_group, parse_id, show,
 };
 use crate::kv::commands::collections::blocking::Retry;
 use crate::kv::dispatch::Wait;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Kind::Stream;
-use crate::kv::state::collection::Pair;
+use crate::kv::state::collection::{Collection, Pair};
+use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::args::push_arg;
 use crate::proto::integer::parse_integer;
@@ -20,6 +21,20 @@ use crate::types::CommandSet;
 const STEP_ENTRIES: usize = 64;
 /// `CLAIM` takes at most this many entries, which is more than fit in a reply.
 const CLAIMED_ENTRIES: usize = 1024 * 1024;
+
+/// Once the store has overshot its memory limit, a consumer gets at most this many pending entries,
+/// and a group this many consumers. A consumer that acknowledges its entries can still drain a queue.
+const PENDING_WITHOUT_MEMORY: usize = 128;
+const CONSUMERS_WITHOUT_MEMORY: usize = 1024;
+
+const TOO_MANY_PENDING: &str = "OOM the memory limit is exceeded, and this consumer has too many \
+                                pending entries; acknowledge them with XACK before it reads more";
+const TOO_MANY_CONSUMERS: &str = "OOM the memory limit is exceeded, and this group has too many \
+                                  consumers; use an existing name, or XGROUP DELCONSUMER";
+
+fn lacks_memory(store: &Store) -> bool {
+    store.headroom() == 0 && store.command_set().bounds_pending_entries()
+}
 
 /// The arguments of either command.
 #[derive(Default)]
@@ -126,6 +141,36 @@ impl<'a> Request<'a> {
         Ok(starts)
     }
 
+    /// How many more entries of a stream may be read, as far as memory is concerned.
+    fn affordable(&self, store: &Store, stream: &Collection, group: &Group, at: usize) -> usize {
+        if self.skips_ack || self.ids[at] != b">" || !lacks_memory(store) {
+            return usize::MAX;
+        }
+        let consumer = self.reader.map(|(_, consumer)| consumer);
+        PENDING_WITHOUT_MEMORY.saturating_sub(group.pending(store, stream, consumer, ALL).len())
+    }
+
+    /// Refuses a read that would add a pending entry or a consumer for which there is no memory.
+    fn check_memory(&self, call: &Call<'_>) -> Outcome<()> {
+        let store = call.store();
+        let Some((_, consumer)) = self.reader.filter(|_| lacks_memory(store)) else {
+            return Ok(());
+        };
+        let positions = (0..self.keys.len()).map(|at| ((self.keys[at], self.ids[at] == b">"), at));
+        for at in positions.collect::<BTreeMap<_, _>>().into_values() {
+            let (stream, Some(group), after) = self.open(call, at)? else { continue };
+            let is_known = stream.get(store, &group.consumer_key(consumer)).is_some();
+            let may_join = group.consumers(store, &stream).len() < CONSUMERS_WITHOUT_MEMORY;
+            ensure(is_known || may_join, TOO_MANY_CONSUMERS)?;
+            let has_entries = !layout::entries_after(store, &stream, after).is_empty();
+            ensure(
+                !has_entries || self.affordable(store, &stream, &group, at) > 0,
+                TOO_MANY_PENDING,
+            )?;
+        }
+        Ok(())
+    }
+
     /// For each key, the lowest ID after which it is read.
     pub fn positions(&self) -> BTreeMap<Vec<u8>, Id> {
         let mut positions = BTreeMap::new();
@@ -178,7 +223,8 @@ impl<'a> Request<'a> {
         }
         let (mut stream, group, after) = self.open(call, at)?;
         let (done, now) = (call.job.out.count, call.unix_ms() as i64);
-        let wanted = STEP_ENTRIES.min(self.count - done);
+        let affordable = group.as_ref().map(|it| self.affordable(call.store(), &stream, it, at));
+        let wanted = STEP_ENTRIES.min(self.count - done).min(affordable.unwrap_or(usize::MAX));
         let (store, out) = call.io();
         let consumer = self.reader.unwrap_or_default().1;
         let is_new = self.ids[at] == b">";
@@ -283,6 +329,7 @@ pub fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let streams = 0..request.keys.len();
     if !call.job.is_resumed {
         request.starts(call)?;
+        request.check_memory(call)?;
     }
     // Each step saves its own stream, and repeats until that is done.
     call.each(streams.clone(), |call, at| {
