@@ -81,6 +81,9 @@ pub(crate) const EVICTION_SCAN_KEYS: usize = 16 * 1024;
 pub(crate) const EVICTION_RECORDS: usize = 4096;
 pub(crate) const EVICTION_KEY_BYTES: usize = 256 * 1024;
 
+/// The bytes of keys in unapplied evictions. Every write queues after them on a slow link.
+pub(crate) const EVICTION_WINDOW_BYTES: usize = 2 * EVICTION_KEY_BYTES;
+
 /// By how much the data may exceed a memory limit while eviction catches up. Writes wait beyond it.
 pub(crate) fn eviction_slack(limit: u64) -> u64 {
     (limit / 16).max(16 << 20)

@@ -13,17 +13,22 @@
 //! So while there is something to evict, the leader logs a higher limit than the configured one, and
 //! holds back any batch that could reach it. Once nothing is left, it logs the configured limit.
 //!
+//! A large write waits outside that queue, so that it delays no other; see `reservations.rs`.
+//!
 //! The cost is that the data can exceed the limit by [`limits::eviction_slack`].
 
 use std::collections::{BTreeMap, VecDeque};
 
+use bytes::Bytes;
+
 use super::Replica;
+use super::reservations::Reservations;
 use crate::config::CacheKeys;
 use crate::kv::state::store::{CacheKey, Store, Survey, read_hash};
 use crate::kv::trial::Growth;
 use crate::limits;
 use crate::proto::args::{Args, push_arg};
-use crate::proto::batch::{ACL_CODE, commands_of};
+use crate::proto::batch::{ACL_CODE, Batch, BatchStatus, commands_of};
 use crate::proto::entry::EntryKind;
 use crate::proto::memory_note::MemoryNote;
 use crate::proto::message::GrowthRefusal;
@@ -53,8 +58,11 @@ impl Eviction {
 #[derive(Debug, Default)]
 struct Leading {
     term: Term,
-    /// The last list or eviction that was appended. The next waits until this one is applied.
+    /// No list or eviction is appended until this entry is applied.
     awaited: LogIndex,
+    /// The evictions that are not applied yet, oldest first.
+    unapplied: VecDeque<Unapplied>,
+    reservations: Reservations,
     /// The configured memory limit, and the higher one to log for it.
     raised_limit: Option<(u64, u64)>,
     /// The applied index at which a sweep has found nothing that could be evicted.
@@ -67,6 +75,13 @@ struct Leading {
     sweep: Sweep,
 }
 
+#[derive(Debug)]
+struct Unapplied {
+    index: LogIndex,
+    key_bytes: usize,
+    freed_bytes: u64,
+}
+
 #[derive(Debug, Default)]
 struct Sweep {
     /// The next stored key to examine.
@@ -75,6 +90,8 @@ struct Sweep {
     cutoff: u64,
     /// The earliest and the latest use of the keys that this sweep has kept.
     kept: Option<(u64, u64)>,
+    /// The previous sweep has kept no key that was last used before this revision.
+    oldest: u64,
     has_chosen: bool,
     /// In each slot, a key's hash and the low bits of the revision at which it was read.
     reads: Vec<[u32; 2]>,
@@ -87,14 +104,18 @@ struct Choice {
     count: u32,
     records: usize,
     bytes: u64,
+    /// Whether the next choice would be wrong until this one is applied. A new sweep would choose the
+    /// same keys again, and pages beyond `records` would be mistaken for live data.
+    is_awaited: bool,
 }
 
 impl Choice {
-    fn add(&mut self, record_sizes: impl Iterator<Item = usize>) {
-        for bytes in record_sizes.take(limits::EVICTION_RECORDS - self.records) {
+    fn add(&mut self, mut record_sizes: impl Iterator<Item = usize>) {
+        for bytes in record_sizes.by_ref().take(limits::EVICTION_RECORDS - self.records) {
             self.records += 1;
             self.bytes += bytes as u64;
         }
+        self.is_awaited |= record_sizes.next().is_some();
     }
 }
 
@@ -107,10 +128,8 @@ impl Sweep {
     }
 
     /// Continues until enough is chosen, or for one turn. Returns `None` if nothing can be freed.
-    fn choose(&mut self, store: &Store, wanted_bytes: u64) -> Option<Choice> {
-        let (mut choice, start) = (Choice::default(), std::mem::take(&mut self.next));
-        // These pages are about to be freed anyway, so no key must be evicted in their place.
-        choice.add(store.garbage_sizes());
+    fn choose(&mut self, store: &Store, mut choice: Choice, wanted_bytes: u64) -> Option<Choice> {
+        let start = std::mem::take(&mut self.next);
         for (examined, key) in store.cache_keys_from(&start).enumerate() {
             if choice.bytes >= wanted_bytes
                 || choice.records == limits::EVICTION_RECORDS
@@ -136,10 +155,11 @@ impl Sweep {
         }
         let has_found =
             std::mem::take(&mut self.has_chosen) || self.kept.is_some() || choice.records > 0;
+        self.oldest = self.kept.map_or(store.revision().0 + 1, |(earliest, _)| earliest);
         if let Some((earliest, latest)) = self.kept.take() {
             self.cutoff = earliest + (latest - earliest) / 4;
         }
-        has_found.then_some(choice)
+        has_found.then_some(Choice { is_awaited: true, ..choice })
     }
 }
 
@@ -268,6 +288,24 @@ impl Replica {
         self.raised_limit().is_none() || expected >= self.logged_memory_limit() && !is_hopeless
     }
 
+    /// Returns the batch without its commands if it would complete a large write that does not fit
+    /// yet. The gateway then sends that part again.
+    pub(super) fn without_early_part(&mut self, payload: &[u8]) -> Option<Bytes> {
+        if !self.is_evicting() {
+            return None;
+        }
+        let (store, index) = (self.machine.store(), self.raft.log().last_index().next());
+        let free_bytes =
+            self.logged_memory_limit().saturating_sub(store.committed_charged_bytes() as u64);
+        let Leading { reservations, sweep, .. } = &mut self.eviction.leading;
+        let needed =
+            reservations.reserve(payload, self.memory_limit, index, store.committed_revision())?;
+        if needed.bytes < free_bytes || sweep.oldest > needed.since.0 {
+            return None;
+        }
+        Some(Batch::decode(payload)?.emptied(BatchStatus::Whole))
+    }
+
     /// Records the most that the last entry adds to the store.
     pub(super) fn note_growth(&mut self, bytes: u64) {
         if bytes > 0 && self.is_evicting() {
@@ -294,26 +332,27 @@ impl Replica {
             && !self.is_log_reserved()
     }
 
-    fn log_eviction_note(&mut self, now: Instant, note: MemoryNote<'_>) {
-        self.raft.propose(now, EntryKind::Empty, note.encode());
-        self.eviction.leading.awaited = self.raft.log().last_index();
-    }
-
     /// Logs the list on which the voters agree, and returns whether it has changed.
     fn log_cache_keys(&mut self, now: Instant) -> bool {
         let logged = &self.store().cache.keys;
         let voters = self.raft.membership().voters();
         let lists = voters.map(|id| self.eviction.lists.get(&id).unwrap_or(logged).clone());
         let agreed = lists.reduce(|one, other| one.intersection(&other)).filter(|it| it != logged);
-        agreed.map(|keys| self.log_eviction_note(now, MemoryNote::CacheKeys(keys))).is_some()
+        let Some(keys) = agreed else { return false };
+        self.raft.propose(now, EntryKind::Empty, MemoryNote::CacheKeys(keys).encode());
+        self.eviction.leading.awaited = self.raft.log().last_index();
+        true
     }
 
-    /// The bytes to free, for the limit's sake and for the first batch that is held.
+    /// The bytes to free for the limit's sake, for the first batch that is held, and for large writes.
     fn excess_bytes(&self) -> Option<u64> {
         let (limit, margin) = (self.memory_limit, limits::eviction_margin(self.memory_limit));
+        let Leading { reservations, unapplied, .. } = &self.eviction.leading;
         let ceiling = limit.saturating_add(limits::eviction_slack(limit));
-        let target = (limit - margin).min(ceiling.saturating_sub(self.held_growth()));
-        Some((self.store().committed_bytes() as u64).checked_sub(target)? + margin.max(1))
+        let growth = self.held_growth().max(reservations.bytes_to_free(limit));
+        let target = (limit - margin).min(ceiling.saturating_sub(growth));
+        let freed: u64 = unapplied.iter().map(|it| it.freed_bytes).sum();
+        Some((self.store().committed_bytes() as u64).checked_sub(target + freed)? + margin.max(1))
     }
 
     /// Whether [`Replica::advance_eviction`] has keys to examine.
@@ -336,6 +375,8 @@ impl Replica {
         }
         self.note_cache_reads(&self.store().cache.reads.take());
         let (applied, used) = (self.last_applied(), self.store().committed_bytes() as u64);
+        self.eviction.leading.unapplied.retain(|it| it.index > applied);
+        self.eviction.leading.reservations.release_ended(self.machine.store(), applied);
         if self.can_advance_eviction() && !self.log_cache_keys(now) {
             self.evict(now);
         }
@@ -345,8 +386,8 @@ impl Replica {
         let raised =
             limit.saturating_add(excess + slack).min(self.raised_limit().unwrap_or(u64::MAX));
         let leading = &mut self.eviction.leading;
-        leading.is_full &= used >= limit;
-        leading.is_full |= used >= limit && leading.exhausted_at == Some(applied);
+        let is_exhausted = leading.is_full || leading.exhausted_at == Some(applied);
+        leading.is_full = used >= limit && is_exhausted;
         leading.raised_limit = Some((limit, raised));
         while let Some(&(_, bytes)) = leading.growth.front().filter(|(at, _)| *at <= applied) {
             leading.growth.pop_front();
@@ -357,14 +398,32 @@ impl Replica {
     fn evict(&mut self, now: Instant) {
         let (applied, wanted_bytes) = (self.last_applied(), self.excess_bytes().unwrap_or(0));
         let (store, leading) = (self.machine.store(), &mut self.eviction.leading);
-        let Some(choice) = leading.sweep.choose(store, wanted_bytes) else {
-            leading.exhausted_at = Some(applied);
+        let mut garbage = Choice::default();
+        if leading.unapplied.is_empty() {
+            // These pages are about to be freed anyway, so no key must be evicted in their place.
+            garbage.add(store.garbage_sizes());
+        }
+        let Some(choice) = leading.sweep.choose(store, garbage, wanted_bytes) else {
+            match leading.unapplied.back() {
+                Some(last) => leading.awaited = last.index,
+                None => leading.exhausted_at = Some(applied),
+            }
             return;
         };
         leading.is_full &= choice.count == 0;
         if choice.records > 0 {
             let (chosen_at, keys) = (store.revision(), Args::new(choice.count, &choice.keys));
-            self.log_eviction_note(now, MemoryNote::Eviction { chosen_at, keys });
+            let note = MemoryNote::Eviction { chosen_at, keys };
+            self.raft.propose(now, EntryKind::Empty, note.encode());
+            let (index, key_bytes) = (self.raft.log().last_index(), choice.keys.len());
+            leading.unapplied.push_back(Unapplied { index, key_bytes, freed_bytes: choice.bytes });
         }
+        let key_bytes: usize = leading.unapplied.iter().map(|it| it.key_bytes).sum();
+        let awaited = if choice.is_awaited {
+            leading.unapplied.back()
+        } else {
+            leading.unapplied.front().filter(|_| key_bytes >= limits::EVICTION_WINDOW_BYTES)
+        };
+        leading.awaited = awaited.map_or(leading.awaited, |it| it.index);
     }
 }

@@ -39,6 +39,7 @@ mod memory_limit;
 mod omissions;
 mod outcome_window;
 mod part_sizes;
+mod reservations;
 mod scripts;
 mod versions;
 mod wall_clock;
@@ -341,6 +342,7 @@ impl Replica {
         }
         self.log_memory_limit(now);
         self.log_grown_lag(now);
+        let payload = self.without_early_part(&payload).unwrap_or(payload);
         if let Some(payload) = self.hold(payload) {
             let payload = without_growth(&payload, self.batch_refusal()).unwrap_or(payload);
             self.propose_batch(now, payload);

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use raftkv::proto::reply_decoder::Value;
-use raftkv::sim::Cluster;
+use raftkv::sim::script::Settings;
+use raftkv::sim::{Cluster, Connection};
 use raftkv::types::ServerId;
 
-use super::values::{ask, await_replies, bootstrapped, bulk, followers, ok};
+use super::values::{ask, await_replies, bootstrapped, bootstrapped_with, bulk, followers, ok};
 
 const SECOND: Duration = Duration::from_secs(1);
 const LIMIT: u64 = 200_000;
@@ -218,4 +219,95 @@ fn a_write_above_the_limit_and_a_live_migration_evict_nothing() {
     cluster.set_cache(leader, LIMIT / 2, CACHE);
     cluster.run_for(SECOND);
     assert_eq!(count(&mut cluster, leader, "views:*"), 150);
+}
+
+const ROUND_TRIP: Duration = Duration::from_millis(60);
+
+/// A cluster with `count` cache keys whose names have `length` digits, and then with a slow network.
+fn with_small_keys(count: usize, length: usize, limit: u64) -> (Cluster, ServerId) {
+    let (mut cluster, leader) =
+        bootstrapped_with(1, Settings { segment_kib: 32 * 1024, ..Cluster::calm() });
+    cluster.alive().into_iter().for_each(|id| cluster.set_cache(id, limit, CACHE));
+    cluster.run_for(SECOND);
+    let client = cluster.connect(leader);
+    for numbers in Vec::from_iter(0..count).chunks(500) {
+        let pairs: String = numbers.iter().map(|it| format!(" views:{it:0length$} x")).collect();
+        assert_eq!(ask(&mut cluster, client, &[&format!("MSET{pairs}")]), [ok()]);
+    }
+    let delay_us = ROUND_TRIP.as_micros() as u64 / 2;
+    let slow = Settings { delay_min_us: delay_us, delay_max_us: delay_us, ..Cluster::calm() };
+    cluster.set_conditions(&slow);
+    cluster.run_for(SECOND);
+    (cluster, leader)
+}
+
+/// Starts a transaction that stores 19 MB. In the simulator, no single value can be as large.
+fn start_large_write(cluster: &mut Cluster, id: ServerId, prefix: &str) -> Connection {
+    let (client, value) = (cluster.connect(id), "x".repeat(6_400_000));
+    ask(cluster, client, &["MULTI"]);
+    (0..3).for_each(|it| _ = ask(cluster, client, &[&format!("SET {prefix}{it} {value}")]));
+    cluster.send(client, &["EXEC"]);
+    client
+}
+
+/// Sends small writes until the large one is answered. Returns that reply and their longest time.
+fn write_beside(cluster: &mut Cluster, id: ServerId, large: Connection) -> (Value, Duration) {
+    let (client, mut longest) = (cluster.connect(id), Duration::ZERO);
+    for _ in 0..200 {
+        let (mut reply, sent) = (cluster.replies(large), cluster.now());
+        assert_eq!(ask(cluster, client, &["SET lock worker-1 PX 3000"]), [ok()]);
+        longest = longest.max(cluster.now().since(sent));
+        if let Some(reply) = reply.pop() {
+            return (reply, longest);
+        }
+    }
+    panic!("the large write starves");
+}
+
+#[test]
+fn an_eviction_of_many_small_keys_takes_few_round_trips() {
+    let (mut cluster, leader) = with_small_keys(30_000, 5, 100_000_000);
+    // After 100,000 more revisions, all those keys are old enough for one sweep.
+    let (client, line) = (cluster.connect(leader), format!("MSET{}", " views:z x".repeat(5000)));
+    ask(&mut cluster, client, &[line.as_str(); 20]);
+    let start = cluster.now();
+    cluster.set_cache(leader, LIMIT, CACHE);
+    let used = |it: &Cluster| it.node(leader).unwrap().machine().store().used_bytes() as u64;
+    cluster.run_until(5 * SECOND, "the eviction", |it| used(it) < LIMIT);
+    assert!(used(&cluster) > LIMIT * 9 / 10, "too much was evicted");
+    let took = cluster.now().since(start);
+    assert!(took < 4 * ROUND_TRIP, "{took:?}");
+}
+
+#[test]
+fn small_writes_do_not_wait_for_the_eviction_that_a_large_one_needs() {
+    for is_forwarded in [false, true] {
+        let (mut cluster, leader) = with_small_keys(19_000, 1000, 20_000_000);
+        let id = if is_forwarded { followers(&cluster, leader)[0] } else { leader };
+        let large = start_large_write(&mut cluster, id, "report:");
+        let (reply, longest) = write_beside(&mut cluster, id, large);
+        assert_eq!(reply, Value::Array(vec![ok(); 3]));
+        // The client's own connection takes one, and so does forwarding.
+        assert!(longest < 5 * ROUND_TRIP, "{longest:?}");
+    }
+}
+
+#[test]
+fn a_large_write_does_not_wait_for_memory_that_no_eviction_can_free() {
+    let (mut cluster, leader) = with_small_keys(1000, 5, 20_000_000);
+    for number in 0..3 {
+        let line = format!("SETRANGE archive:{number} 6000000 x");
+        assert_eq!(cluster.call(leader, &line), Value::Integer(6_000_001));
+    }
+    let (client, large) =
+        (cluster.connect(leader), start_large_write(&mut cluster, leader, "archive:"));
+    // The cache never stays empty.
+    for number in 0..2000 {
+        cluster.send(client, &[&format!("SET views:new:{number} x")]);
+        cluster.run_for(ROUND_TRIP / 6);
+        if let [reply] = &cluster.replies(large)[..] {
+            return assert_eq!(*reply, Value::Array(vec![ok(); 3]));
+        }
+    }
+    panic!("the large write starves");
 }
