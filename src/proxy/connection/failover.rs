@@ -31,8 +31,12 @@ impl Connection {
 
     /// Whether its link is ready, on a node that can serve it.
     pub(super) fn is_served(&self, shared: &Shared) -> bool {
-        let is_usable = |link: &Link| shared.cluster.usability(link.node) == Usability::Usable;
-        self.link.as_ref().is_some_and(|it| it.is_ready && !it.is_half_closed && is_usable(it))
+        self.link.as_ref().is_some_and(|it| it.is_ready && !it.is_half_closed)
+            && self.has_usable_node(shared)
+    }
+
+    fn has_usable_node(&self, shared: &Shared) -> bool {
+        self.link.as_ref().is_some_and(|it| shared.cluster.usability(it.node) == Usability::Usable)
     }
 
     /// Whether the client would notice the replacement of its link.
@@ -49,7 +53,7 @@ impl Connection {
             }
             _ => self.handshake_deadline(shared),
         };
-        next_attempt.min(self.final_deadline(shared))
+        next_attempt.min(self.final_deadline())
     }
 
     /// A set-up may wait for an election, but the node must at least have accepted the link. A node
@@ -65,13 +69,12 @@ impl Connection {
         start.after(allowed).min(link.since.after(limits::PROXY_LINK_TIMEOUT))
     }
 
-    /// When the connection is closed unless a node serves it.
-    fn final_deadline(&self, shared: &Shared) -> Instant {
-        match (self.phase, self.retries.failing_since) {
+    /// When the connection is closed unless a node serves it. A set-up on a usable node may take any
+    /// time, as during a long script, because the client's cache was emptied with the last link.
+    fn final_deadline(&self) -> Instant {
+        match (self.phase, self.retries.cut_off_since) {
             (Phase::Settling(until), _) => until,
-            (_, Some(since)) if self.setup.has_cache() && !self.is_served(shared) => {
-                since.after(limits::UNAVAILABLE_GRACE)
-            }
+            (_, Some(since)) if self.setup.has_cache() => since.after(limits::UNAVAILABLE_GRACE),
             _ => Instant::NEVER,
         }
     }
@@ -95,6 +98,7 @@ impl Connection {
         if self.is_served(shared) {
             let is_waiting = self.queue.front().is_none_or(|oldest| oldest.class.blocks());
             self.retries.failing_since.take_if(|_| is_waiting);
+            self.retries.cut_off_since = None;
         } else {
             self.supervise_unserved(shared);
         }
@@ -121,12 +125,15 @@ impl Connection {
                 self.retries.slow_links += u32::from(is_slow);
             }
         }
+        let is_cut_off = self.needs_link() && !self.has_usable_node(shared);
+        self.retries.cut_off_since =
+            self.retries.cut_off_since.or(Some(shared.now)).filter(|_| is_cut_off);
         if !self.needs_link() {
             self.retries.failing_since = None;
             return;
         }
         self.retries.failing_since.get_or_insert(shared.now);
-        if shared.now >= self.final_deadline(shared) {
+        if shared.now >= self.final_deadline() {
             self.give_up(shared, "it caches keys, and no node could serve it for 2.5 s");
         } else if self.has_left(shared) {
             self.fail_queue(shared);

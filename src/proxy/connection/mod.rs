@@ -151,6 +151,8 @@ struct Retries {
     paused_until: Instant,
     /// Since when the connection has needed a node and got no reply from one.
     failing_since: Option<Instant>,
+    /// Since when it has needed a node, and has had no link to a usable one.
+    cut_off_since: Option<Instant>,
     /// The nodes that have lacked the history for resuming. One that has refused a watch has the
     /// revision after which its history starts.
     compacted: BTreeMap<u64, Option<Revision>>,
@@ -162,7 +164,16 @@ impl Default for Retries {
     fn default() -> Retries {
         let (tried, paused_until, failing_since, compacted, slow_links) = Default::default();
         let backoff = Backoff::CLIENT;
-        Retries { tried, backoff, paused_until, failing_since, compacted, slow_links }
+        let cut_off_since = None;
+        Retries {
+            tried,
+            backoff,
+            paused_until,
+            failing_since,
+            cut_off_since,
+            compacted,
+            slow_links,
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 use raftkv::limits;
 use raftkv::proto::args::push_arg;
 use raftkv::proto::frame::{FrameKind, encode_frame};
+use raftkv::types::Instant;
 
 use super::network::Ending::Failure;
 use super::network::Fate::{self, *};
@@ -224,4 +225,17 @@ fn a_tracking_client_that_cannot_be_resumed_is_closed_in_time() {
     assert_eq!(network.client, None);
     let waited = network.server.now.since(since);
     assert!((2500..3000).contains(&waited.as_millis()), "{waited:?}");
+}
+
+#[test]
+fn a_tracking_client_waits_while_a_usable_node_delays_its_set_up() {
+    let mut network = Network::new();
+    call(&mut network, &["HELLO 3", "CLIENT TRACKING ON", "GET a"]);
+    network.server.operate("CLIENT PAUSE 12000");
+    network.reset_links();
+    assert_eq!(network.receive(2), [INVALIDATE_ALL; 2]);
+    assert!(network.server.now > Instant::ZERO.after(3 * TIMEOUT), "the set-up was not delayed");
+    call(&mut network, &["GET a"]);
+    network.server.operate("SET a 1");
+    assert_eq!(network.receive(1), [">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\na\r\n"]);
 }
