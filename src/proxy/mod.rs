@@ -305,8 +305,12 @@ impl Proxy {
     /// gets an error. The driver exits once [`Proxy::clients`] is 0, or soon after that time.
     pub fn stop(&mut self, now: Instant, patience: Duration) {
         let (since, until) = (now, now.after(patience));
+        self.shared.now = now;
+        if self.shared.stop.is_none() {
+            self.connections.values_mut().for_each(|it| it.connection.begin_stop(&self.shared));
+        }
         let stop = self.shared.stop.get_or_insert(Stop { since, until });
-        (stop.until, self.shared.now) = (stop.until.min(until), now);
+        stop.until = stop.until.min(until);
         self.update_all(|_, _| {});
     }
 

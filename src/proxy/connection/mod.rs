@@ -226,6 +226,8 @@ pub(super) struct Connection {
     has_failed: bool,
     /// Whether commands have got an error because the proxy had to stop.
     has_stopped_late: bool,
+    /// When the client is due its first reply since the start of a stop.
+    reply_due: Instant,
     retries: Retries,
     transfer: Transfer,
 }
@@ -258,6 +260,7 @@ impl Connection {
             returns: 0,
             has_failed: false,
             has_stopped_late: false,
+            reply_due: Instant::NEVER,
             retries: Retries::default(),
             transfer: Transfer::default(),
         }

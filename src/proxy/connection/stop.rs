@@ -27,6 +27,15 @@ pub(in crate::proxy) struct Stop {
 }
 
 impl Connection {
+    pub fn begin_stop(&mut self, shared: &Shared) {
+        self.reply_due = self.reply_deadline(shared).min(shared.now.after(shared.settings.timeout));
+    }
+
+    /// When replies stop being held back. The timeout applies during a stop too.
+    fn hold_end(&self, stop: Stop) -> Instant {
+        stop.since.after(limits::PROXY_STOP_HOLD).min(self.reply_due)
+    }
+
     /// When the input is cut, unless more arrives.
     fn cut_at(&self, stop: Stop) -> Instant {
         if self.input.is_cut || self.phase != Phase::Open {
@@ -48,15 +57,13 @@ impl Connection {
         let Some(stop) = shared.stop else { return Instant::NEVER };
         match self.phase {
             Phase::Closing(until) => until,
-            _ if self.holds_output(shared) => {
-                self.cut_at(stop).min(stop.since.after(limits::PROXY_STOP_HOLD))
-            }
+            _ if self.holds_output(shared) => self.cut_at(stop).min(self.hold_end(stop)),
             _ => self.cut_at(stop),
         }
     }
 
     pub(super) fn holds_output(&self, shared: &Shared) -> bool {
-        shared.stop.is_some_and(|stop| shared.now < stop.since.after(limits::PROXY_STOP_HOLD))
+        shared.stop.is_some_and(|stop| shared.now < self.hold_end(stop))
             && !self.input.is_cut
             && self.output.len() < limits::PROXY_OUTPUT_BYTES
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::network::Ending::Failure;
 use super::network::Fate::{AtOnce, Never};
-use super::network::Symptom::Silence;
+use super::network::Symptom::{Outage, Silence};
 use super::network::{Network, TIMEOUT};
 use super::plan;
 
@@ -67,6 +67,24 @@ fn a_write_outlasts_an_outage_just_below_the_timeout() {
         network.send(&["INCR n"]);
         network.drop_all_packets(TIMEOUT - SECOND / 2);
         expect_within(&mut network, TIMEOUT, ":1");
+    }
+}
+
+#[test]
+fn a_stop_holds_no_reply_back_beyond_the_timeout() {
+    for ticks_left in 1..=4 {
+        let mut network = Network::new();
+        network.plan = vec![plan("INCR n", &[Failure(Outage, Never)])];
+        network.send(&["INCR n"]);
+        let left = ticks_left * SECOND / 10;
+        let stop_at = network.server.now.after(TIMEOUT - left);
+        while network.server.now < stop_at {
+            network.tick();
+        }
+        network.stop();
+        // The client is in the middle of its next command, so it does not count as quiet.
+        network.proxy.receive(network.server.now, network.client.unwrap(), b"*1\r\n$4\r\nPI");
+        expect_within(&mut network, left, "INDOUBT");
     }
 }
 
