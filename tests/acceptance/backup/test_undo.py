@@ -222,6 +222,27 @@ def test_verify_finds_each_kind_of_difference(node, saved):
     cli(node, "import", path, "--verify")
 
 
+def test_verify_counts_evicted_keys_apart(new_cluster, tmp_path):
+    settings = LONG_REQUESTS | {"limits.cache_keys": ["page:", "db3/"]}
+    (node,) = new_cluster(1, settings).start().nodes
+    wait_for("the list", lambda: "page:" in node.info()["cache_keys"])
+    for database, prefix in (0, "page:"), (3, "view:"):
+        writes = [["SET", f"{prefix}{number}", b"x" * 10 * KIB] for number in range(100)]
+        run(node, ["SELECT", database], *writes, ["SELECT", 0])
+    node.call("MSET", "view:lock", 1, "order", 1)
+    node.back_up(path := tmp_path / "backup.rkv")
+    restored = new_cluster(1, settings | {"limits.max_memory": MIB})
+    restored.nodes[0].restore(path)
+    (copy,) = restored.start().nodes
+    wait_for("the eviction", lambda: copy.info()["used_memory_dataset"] < MIB)
+    copy.call("CONFIG", "SET", "maxmemory", 0)
+    output = cli(copy, "import", path, "--verify")
+    assert f"evicted: {copy.info()['evicted_keys']}," in output and "problems: 0" in output
+    # A cache key with another value was not evicted, and neither was a missing key outside the list.
+    run(copy, ["SET", "page:0", "other"], ["DEL", "view:lock"])
+    assert "problems: 2" in cli(copy, "import", path, "--verify", code=1)
+
+
 def test_blocked_client_gets_a_restored_job(node, saved):
     node.call("RPUSH", "jobs", "first")
     path = saved()

@@ -26,6 +26,7 @@ use clap::Args;
 use raftkv::backup::location::Location;
 use raftkv::backup::time::Moment;
 use raftkv::client::{ClientError, Options};
+use raftkv::config::CacheKeys;
 use raftkv::kv::glob;
 use raftkv::kv::key_export::{self, Key};
 use raftkv::kv::machine::StateMachine;
@@ -34,7 +35,7 @@ use raftkv::proto::reply_decoder::Value;
 
 use super::copy::copy_libraries;
 use super::load;
-use super::server::{ByteStrings, PAGE, Result, Server, byte_strings, flatten};
+use super::server::{ByteStrings, PAGE, Result, Server, byte_strings, flatten, info_field};
 use super::sizes::Sizes;
 use super::{Arguments, Report, describe_key};
 use crate::connect::connector;
@@ -132,6 +133,7 @@ struct Counts {
     expired: u64,
     leased: u64,
     deleted: u64,
+    evicted: u64,
 }
 
 /// A key of the backup that is about to be written.
@@ -147,6 +149,8 @@ struct Import<'a> {
     report: &'a mut Report,
     machine: &'a StateMachine,
     pattern: Vec<u8>,
+    /// The keys that the cluster may evict.
+    cache_keys: CacheKeys,
     database: u8,
     counts: Counts,
 }
@@ -166,9 +170,18 @@ pub fn run(
         import_libraries(&mut cluster, &machine, arguments, report)?;
     }
     let pattern = pattern.clone().map_or(b"*".into(), std::ffi::OsString::into_encoded_bytes);
-    let (machine, counts) = (&machine, Counts::default());
-    let mut import =
-        Import { cluster, options, arguments, report, machine, pattern, database: 0, counts };
+    let (machine, counts, cache_keys) = (&machine, Counts::default(), cache_keys(&mut cluster)?);
+    let mut import = Import {
+        cluster,
+        options,
+        arguments,
+        report,
+        machine,
+        pattern,
+        cache_keys,
+        database: 0,
+        counts,
+    };
     let databases = (0..limits::DATABASES).filter(|database| db.is_none_or(|db| db == *database));
     let total: usize = databases.clone().map(|database| import.keys(database).count()).sum();
     if total == 0 && arguments.prune && !dry_run && db.is_none() && import.pattern == b"*" {
@@ -197,10 +210,11 @@ pub fn run(
             false => anyhow!("the import is incomplete, and can be repeated: {error}"),
         })?;
     }
-    let Counts { copied, unchanged, kept, expired, leased, deleted } = import.counts;
+    let Counts { copied, unchanged, kept, expired, leased, deleted, evicted } = import.counts;
     let rest = format!("expired since: {expired}, on leases: {leased}");
     if arguments.verify {
-        return Ok(format!("verified: {unchanged}, {rest}"));
+        let evicted = if evicted > 0 { format!(", evicted: {evicted}") } else { String::new() };
+        return Ok(format!("verified: {unchanged}, {rest}{evicted}"));
     }
     if copied == 0 && !arguments.backup.names_a_point() && location.is_directory()? {
         import.report.note(
@@ -301,6 +315,9 @@ impl<'a> Import<'a> {
         match found {
             Found::Equal => self.counts.unchanged += 1,
             Found::Expired => self.counts.expired += 1,
+            Found::Missing if *verify && self.cache_keys.contains(self.database, key.name) => {
+                self.counts.evicted += 1
+            }
             Found::Missing if *verify => self.problem(key.name, "it is missing in the cluster"),
             Found::Different if *verify => self.problem(key.name, "it differs from the backup"),
             Found::Unreadable(error) if *verify || !replace => {
@@ -427,6 +444,13 @@ impl<'a> Import<'a> {
             }
         }
     }
+}
+
+/// The list that is in force in the cluster. Releases before 0.6.0 have none.
+fn cache_keys(cluster: &mut Server) -> Result<CacheKeys> {
+    let info = cluster.info()?;
+    let items: Vec<String> = serde_json::from_str(info_field(&info, "cache_keys").unwrap_or("[]"))?;
+    CacheKeys::parse(&items).map_err(|error| anyhow!("unexpected cache_keys in INFO: {error}"))
 }
 
 /// The Unix time in milliseconds by the cluster's clock, which decides what has expired.
