@@ -74,7 +74,7 @@ class LongLog:
     def is_replaying(self, node):
         return node.info()["raft_applied_index"] < self.end
 
-    def start_slowly(self, node, replay_s=TIMEOUT_S):
+    def start_slowly(self, node, replay_s=30):
         """Return a function that lets the replay finish at full speed."""
         node.bin = self.cluster.root
         node.start()

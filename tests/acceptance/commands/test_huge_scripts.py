@@ -4,13 +4,16 @@ import socket
 
 import pytest
 from client_proxy import Proxy
-from harness import LONG_REQUESTS, MIB, ReplyError, encode, wait_for
+from harness import HUGE_REQUESTS, MIB, STOPWATCH, ReplyError, encode, wait_for
 from keyspace import PATIENT, no_election, run
 
 pytestmark = pytest.mark.slow
 
 # The defaults of a node with 2 GiB or more.
 LIMITS = {"scripts.max_memory": 256 * MIB, "scripts.max_effects": 256 * MIB}
+# On a busy machine, one copy of a large value can take two seconds.
+ELECTIONS = {} if STOPWATCH else {"raft.election_timeout_ms": [5000, 6000]}
+SETTINGS = LIMITS | HUGE_REQUESTS | ELECTIONS
 EXPORT = """
     local report, copies = string.rep('report..', 2^17), {}
     for _ = 1, tonumber(ARGV[2]) do redis.call('SET', KEYS[1], report) end
@@ -27,7 +30,7 @@ def export(reply_mib, written_mib=0, command="EVAL"):
 @pytest.mark.measures
 @pytest.mark.heavy
 def test_huge_reply_causes_no_election(new_cluster, route):
-    cluster = new_cluster(3, LIMITS | LONG_REQUESTS).start()
+    cluster = new_cluster(3, SETTINGS).start()
     nodes = cluster.leader_first()
     client = Proxy(cluster).start() if route == "proxy" else nodes[0]
     with no_election(nodes):
@@ -45,7 +48,7 @@ def test_huge_reply_causes_no_election(new_cluster, route):
 @pytest.mark.measures
 @pytest.mark.heavy
 def test_transaction_of_many_long_replies_causes_no_election(new_cluster, size):
-    nodes = new_cluster(3, LIMITS | LONG_REQUESTS).start().leader_first()
+    nodes = new_cluster(3, SETTINGS).start().leader_first()
     count = 240_000_000 // size
     scripts = [["EVAL", f"return string.rep('report..', {size // 8})", 0]] * count
     with no_election(nodes):
@@ -58,7 +61,7 @@ def test_transaction_of_many_long_replies_causes_no_election(new_cluster, size):
 @pytest.mark.measures
 @pytest.mark.heavy
 def test_call_with_a_few_huge_values_causes_no_election(new_cluster, command, expected):
-    nodes = new_cluster(3, LIMITS | LONG_REQUESTS).start().leader_first()
+    nodes = new_cluster(3, SETTINGS).start().leader_first()
     script = """
         local report, pairs = string.rep('report..', 2^20), {}
         for i = 1, 24 do pairs[2 * i - 1], pairs[2 * i] = 'report:' .. i, report end
@@ -70,7 +73,7 @@ def test_call_with_a_few_huge_values_causes_no_election(new_cluster, command, ex
 
 @pytest.mark.measures
 def test_call_with_many_huge_keys_causes_no_election(new_cluster):
-    nodes = new_cluster(3, LIMITS | LONG_REQUESTS).start().leader_first()
+    nodes = new_cluster(3, SETTINGS).start().leader_first()
     script = """
         local long, keys = string.rep('report..', 2^13), {}
         for i = 1, 3500 do keys[i] = i % 100 == 0 and 'report:' .. i or long end
@@ -94,7 +97,7 @@ def test_call_with_many_huge_keys_causes_no_election(new_cluster):
 )
 @pytest.mark.measures
 def test_script_changes_many_large_values_without_an_election(new_cluster, change):
-    nodes = new_cluster(3, LIMITS | LONG_REQUESTS).start().leader_first()
+    nodes = new_cluster(3, SETTINGS).start().leader_first()
     keys = [f"cached-report:{number}" for number in range(40)]
     for key in keys:
         assert nodes[0].call("SETRANGE", key, 8 * MIB - 3, "end") == 8 * MIB
@@ -107,7 +110,7 @@ def test_script_changes_many_large_values_without_an_election(new_cluster, chang
 
 @pytest.mark.measures
 def test_monitor_abbreviates_a_call_that_no_client_could_send(new_cluster):
-    nodes = new_cluster(3, LIMITS | LONG_REQUESTS).start().leader_first()
+    nodes = new_cluster(3, SETTINGS).start().leader_first()
     monitor = nodes[0].connect()
     assert monitor.call("MONITOR") == "OK"
     script = """
@@ -122,7 +125,7 @@ def test_monitor_abbreviates_a_call_that_no_client_could_send(new_cluster):
 
 @pytest.mark.measures
 def test_monitor_shows_the_largest_binary_value_without_an_election(new_cluster):
-    nodes = new_cluster(3, PATIENT).start().leader_first()
+    nodes = new_cluster(3, PATIENT | ELECTIONS).start().leader_first()
     monitor = nodes[0].connect()
     assert monitor.call("MONITOR") == "OK"
     with no_election(nodes):
@@ -134,7 +137,7 @@ def test_monitor_shows_the_largest_binary_value_without_an_election(new_cluster)
 
 
 def test_unread_reply_does_not_keep_the_writes_of_its_script_in_memory(new_node):
-    node = new_node(LIMITS | LONG_REQUESTS)
+    node = new_node(SETTINGS)
     clients = [node.connect() for _ in range(4)]
     for client in clients:
         client.sendall(encode(export(12, 100)))

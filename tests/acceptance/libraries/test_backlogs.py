@@ -15,13 +15,13 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
-from harness import HOST, NODE_ENV, wait_for
+from harness import HOST, NODE_ENV, STOPWATCH, TIMEOUT_S, wait_for
 from keyspace import PATIENT, no_election, replace_leader
 
 pytestmark = [pytest.mark.slow, pytest.mark.measures]
 BACKLOG = int(os.environ.get("RAFTKV_BACKLOG", "50000"))
 KILLS = 3
-STALL_TIMEOUT_S = 60
+STALL_TIMEOUT_S = 2 * TIMEOUT_S
 WORK_TIMEOUT_S = 600
 HERE = Path(__file__).parent
 
@@ -156,6 +156,8 @@ def test_bullmq_drains_a_long_queue(server, bullmq):
 def test_huey_works_off_delayed_jobs_through_leader_kills(server, cleanup):
     huey_jobs = pytest.importorskip("huey_jobs")
     gateway, url = server.gateway, f"redis://{server.gateway.address}"
+    # Huey loses the due jobs if redis-py stops waiting for the script that takes them.
+    url += "" if STOPWATCH else f"?socket_timeout={TIMEOUT_S}"
     jobs = huey_jobs.Jobs(url)
     with ThreadPoolExecutor(16) as pool:
         list(pool.map(jobs.add_due, range(BACKLOG)))

@@ -17,6 +17,7 @@ from costs import COUNTS_WORK, spent
 from harness import (
     BIN,
     DEFAULT_MEMORY_LIMIT,
+    HUGE_REQUESTS,
     KIB,
     LONG_REQUESTS,
     MIB,
@@ -622,7 +623,8 @@ def test_time_is_linear(new_node, name):
     size, data, commands = SCALING[name]
 
     def measure(n):
-        node = new_node(UNLIMITED | COUNTS_WORK | {"storage.snapshot_log_bytes": 1024 * MIB})
+        settings = UNLIMITED | HUGE_REQUESTS | COUNTS_WORK
+        node = new_node(settings | {"storage.snapshot_log_bytes": 1024 * MIB})
         assert exchange(node, data(n)) == []
         start = spent(node)
         assert exchange(node, commands(n)) == []

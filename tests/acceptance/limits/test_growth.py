@@ -435,8 +435,9 @@ def write_cost(nodes):
         for _ in range(100):
             connection.call("SET", "unrelated", 1)
             totals.append(sum(map(spent, nodes)))
-    # The slower the machine, the more periodic work falls between the writes.
-    average = statistics.mean if STOPWATCH else statistics.median
+    # The slower the machine, the more periodic work falls between the writes. A cost that grows
+    # with the waiters is part of every write, and so of the cheapest.
+    average = statistics.mean if STOPWATCH else min
     return average(after - before for before, after in pairwise(totals))
 
 

@@ -129,7 +129,7 @@ def test_metrics_show_the_backup_age_and_a_migration(node):
         return get(node.url + "/stats").json()
 
     node.call("RAFT", "BACKEDUP", time.time_ns() // 1_000_000 - 600_000)
-    assert stats()["backup_age_seconds"] == pytest.approx(600, abs=TIMEOUT_S)
+    assert stats()["backup_age_seconds"] == pytest.approx(600, abs=30)
     node.call("RAFT", "BACKEDUP", 0)
     assert "backup_age_seconds" not in stats()
     node.call("MIRROR", "SET", "position")

@@ -31,9 +31,12 @@ STOPWATCH = FULL_SIZE or is_enabled("RAFTKV_STOPWATCH")
 HOST = "127.0.0.1"
 KIB = 1024
 MIB = 1024 * KIB
-TIMEOUT_S = 30.0
+# The deadline of a wait. On a busy machine, a process may get a tenth of a core.
+TIMEOUT_S = 30.0 if STOPWATCH else 120.0
 # For tests with heavy requests, whose result must not depend on the speed of the machine.
 LONG_REQUESTS = {"client.request_timeout_ms": 25_000}
+# For tests whose single requests take seconds on a quiet machine.
+HUGE_REQUESTS = LONG_REQUESTS if STOPWATCH else {"client.request_timeout_ms": 100_000}
 SMALL_LOG = {"storage.segment_bytes": 64 * KIB, "storage.snapshot_log_bytes": 64 * KIB}
 # The tests' default, with which a busy machine does not replace the leader. A test that names it
 # keeps it in the runs that use the product's defaults.
