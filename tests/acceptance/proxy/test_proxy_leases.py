@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from client_proxy import Proxy
-from harness import LATE_ELECTIONS, TIMEOUT_S, wait_for
+from harness import LATE_ELECTIONS, TIMEOUT_S, paused, wait_for
 
 LEASES = LATE_ELECTIONS | {"raft.lease": True, "client.read_mode": "lease"}
 # The proxy waits 5 s before a move, and twice as long after each one that it gives up. It also does
@@ -21,8 +21,9 @@ OBSTACLES = {
 
 def check_move(cluster, obstacle):
     cluster.start()
-    old, new, _ = cluster.leader_first()
+    old, new, other = cluster.leader_first()
     admin = new.connect()
+    connections = [admin, old.connect(), other.connect()]
     admin.call("ACL", "SETUSER", "orders", "on", ">spring", "~*", "+@all")
     cluster.wait_ready()
     # A busy machine must not cause a failover, which gives up the old link.
@@ -44,7 +45,14 @@ def check_move(cluster, obstacle):
     link = client.call("CLIENT", "ID")
     create, remove = OBSTACLES[obstacle]
     admin.call(*create.split())
-    wait_for("the transfer", lambda: old.call("RAFT", "TRANSFER", new.id))
+    # A probe between the two leaders would find the old node unavailable, and cause a failover.
+    with paused([proxy]):
+        # These replies follow those to the probes in flight.
+        for connection in connections:
+            connection.call("PING")
+        wait_for("the transfer", lambda: old.call("RAFT", "TRANSFER", new.id))
+        for connection in connections:
+            connection.call("DBSIZE")
     wait_for("a refused move", was_refused, MOVE_S)
     for _ in range(20):
         assert was_refused()
