@@ -219,7 +219,10 @@ impl Watches {
         let (groups, mut key, mut needs) = (&*groups, Vec::new(), BTreeMap::new());
         move |change, detail| {
             if change.kind == ChangeKind::Cleared {
-                return backlogs.add_flush(Saved::new(change, detail));
+                if !groups.is_empty() {
+                    backlogs.add_flush(Saved::new(change, detail));
+                }
+                return;
             }
             let mut saved = None;
             for (prefix, group) in matching(groups, lengths, (change, detail), &mut key) {
@@ -298,6 +301,10 @@ impl Watches {
         if group.members.is_empty() {
             self.groups.remove(prefix);
             self.backlogs.remove(prefix);
+            if self.groups.is_empty() {
+                // The flushes were kept for all prefixes.
+                self.backlogs = Backlogs::default();
+            }
             self.advanced.remove(prefix);
             let count = self.lengths.get_mut(&prefix.len()).expect("each group was counted");
             *count -= 1;
