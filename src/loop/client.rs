@@ -114,6 +114,8 @@ pub(super) struct Client {
     deadline: Instant,
     /// Since when the connection has lacked a handshake or a login.
     untrusted_since: Option<Instant>,
+    /// Since when its timeouts are suspended.
+    suspended_since: Option<Instant>,
 }
 
 /// State shared by all client connections.
@@ -167,6 +169,7 @@ impl Client {
             last_active: now,
             stalled_since: None,
             untrusted_since: None,
+            suspended_since: None,
             deadline: Instant::NEVER,
         }
     }
@@ -184,13 +187,34 @@ impl Client {
         }
     }
 
-    pub(super) fn is_handshaking(&self) -> bool {
-        self.stream.is_handshaking()
+    pub(super) fn is_http(&self) -> bool {
+        self.conversation.http().is_some()
     }
 
+    pub(super) fn has_unread_tls_hello(&self) -> bool {
+        self.stream.has_unread_hello()
+    }
+
+    /// Whether the next read would work on a TLS handshake.
+    pub(super) fn needs_handshake(&self) -> bool {
+        self.stream.is_in_handshake() || self.stream.has_unread_hello()
+    }
+
+    /// Starts or ends the time limit for the handshake and the login, and resumes the timeouts.
     pub(super) fn set_authenticated(&mut self, is_authenticated: bool, now: Instant) {
+        if let Some(waited) = self.suspended_since.take().map(|since| now.since(since)) {
+            self.untrusted_since = self.untrusted_since.map(|since| since.after(waited));
+            self.last_active = now.min(self.last_active.after(waited));
+        }
         let is_trusted = is_authenticated && !self.stream.awaits_handshake();
         self.untrusted_since = (!is_trusted).then(|| self.untrusted_since.unwrap_or(now));
+    }
+
+    /// Suspends the timeouts if its handshake or its first command waits to be read, because that
+    /// delay is the node's. Later input earns no time, or a flood would never have to log in.
+    pub(super) fn suspend_timeouts(&mut self, now: Instant) -> bool {
+        self.suspended_since = (self.in_ready && self.received_bytes == 0).then_some(now);
+        self.suspended_since.is_some()
     }
 
     /// Whether no reply waits for the socket.
@@ -267,9 +291,7 @@ impl Client {
             self.skipped = Some(0);
             return;
         }
-        if (can_explain || self.conversation.http().is_some())
-            && self.is_flushed()
-            && self.conversation.awaited() == 0
+        if (can_explain || self.is_http()) && self.is_flushed() && self.conversation.awaited() == 0
         {
             self.abort(Invalid(503, "overloaded", &OVER_BUFFER_LIMIT["ERR ".len()..]), now, shared);
         } else {
@@ -424,7 +446,7 @@ impl Client {
             self.last_active = now;
         }
         match (awaited_hello, self.conversation.awaits_hello()) {
-            _ if self.conversation.http().is_some() => self.update_http_state(incomplete, now),
+            _ if self.is_http() => self.update_http_state(incomplete, now),
             (false, true) => self.deadline = now.after(limits::HELLO_TIMEOUT),
             (_, false) => self.deadline = Instant::NEVER,
             (true, true) => {}
@@ -647,10 +669,9 @@ impl Client {
     /// Whether a deadline has passed. A large command that stalls must give up its reservation.
     pub(super) fn is_overdue(&self, now: Instant) -> bool {
         // An HTTP connection has no login: each request brings its own.
-        let is_http = self.conversation.http().is_some();
         let untrusted = self
             .untrusted_since
-            .map(|since| if is_http { since.max(self.last_active) } else { since });
+            .map(|since| if self.is_http() { since.max(self.last_active) } else { since });
         // Input that waits in the socket is held back by this node, and not by the client.
         let (is_open, is_large) =
             (self.phase == Phase::Open, self.conversation.reserved_bytes() > 0);
@@ -666,11 +687,7 @@ impl Client {
     /// Whether it has been inactive for `after` with no reply outstanding. Zero disables the
     /// timeout, except for HTTP.
     pub(super) fn is_idle_for(&self, now: Instant, after: Duration) -> bool {
-        let after = if after.is_zero() && self.conversation.http().is_some() {
-            HTTP_IDLE_TIMEOUT
-        } else {
-            after
-        };
+        let after = if after.is_zero() && self.is_http() { HTTP_IDLE_TIMEOUT } else { after };
         let is_owed = self.conversation.awaited() > 0;
         !after.is_zero() && !is_owed && now.since(self.last_active) >= after
     }

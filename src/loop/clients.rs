@@ -17,9 +17,9 @@ use mio::{Interest, Registry, Token};
 use slab::Slab;
 
 use super::client::{Allowance, Client, Phase, Shared};
+use super::handshakes::Handshakes;
 use super::large_memory::LargeMemory;
 use super::listener::Port;
-use super::security::HANDSHAKES_PER_TURN;
 use crate::config::Config;
 use crate::driver::conversation::{Conversation, Inbox};
 use crate::driver::http::Policy;
@@ -54,6 +54,8 @@ pub(super) struct Clients {
     refused: u64,
     /// Connections to read, longest waiting first.
     ready: VecDeque<ClientId>,
+    /// Connections that have left `ready` to wait for their handshake's turn.
+    handshakes: Handshakes,
     /// Connections to flush, longest waiting first. Each turn flushes a bounded number.
     dirty: VecDeque<ClientId>,
     /// Connections whose only output is push messages, longest waiting first. Each turn flushes a
@@ -109,6 +111,7 @@ impl Clients {
             budget_bytes: limits::CLIENT_BUFFERS_BYTES,
             refused: 0,
             ready: VecDeque::new(),
+            handshakes: Handshakes::default(),
             dirty: VecDeque::new(),
             pushed: VecDeque::new(),
             gone: Vec::new(),
@@ -232,7 +235,8 @@ impl Clients {
         client.readable |= event.is_readable() || event.is_read_closed();
         client.read_closed |= event.is_read_closed();
         let id = client.id;
-        if event.is_error() {
+        // A client that has given up waiting must not cost a signature.
+        if event.is_error() || event.is_read_closed() && client.has_unread_tls_hello() {
             client.cut_off();
         }
         if event.is_writable() && !client.in_dirty {
@@ -246,6 +250,7 @@ impl Clients {
     pub(super) fn has_ready(&self, allowance: impl Allowance) -> bool {
         let mut ready = self.ready.iter().map(|id| self.slots.get(id.slot as usize));
         ready.any(|client| client.is_none_or(|it| it.read_budget(allowance, 0) > 0))
+            || self.handshakes.len() > 0
     }
 
     /// Whether the last turn left connections unflushed.
@@ -299,7 +304,8 @@ impl Clients {
         is_authenticated: impl Fn(ClientId) -> bool,
         allowance: impl Allowance,
     ) -> Vec<ClientId> {
-        let (mut handshakes, mut throttled) = (0, Vec::new());
+        let (handshakes, mut throttled) = (self.handshakes.take_turn(), Vec::new());
+        handshakes.iter().for_each(|id| self.ready.push_front(*id));
         let before = self.shared.input_bytes;
         for _ in 0..self.ready.len() {
             // Incomplete commands count towards the budget too.
@@ -325,12 +331,9 @@ impl Clients {
                 throttled.push(id);
                 continue;
             }
-            if client.is_handshaking() {
-                handshakes += 1;
-                if handshakes > HANDSHAKES_PER_TURN {
-                    self.ready.push_back(id);
-                    continue;
-                }
+            if client.needs_handshake() && !handshakes.contains(&id) {
+                self.handshakes.add(id, client.is_http());
+                continue;
             }
             let is_logged_in = !self.policy.requires_auth || is_authenticated(id);
             client.set_authenticated(is_logged_in, now);
@@ -505,6 +508,7 @@ impl Clients {
         for id in self.gone.drain(..) {
             let client = self.slots.remove(id.slot as usize);
             assert_eq!(client.id, id, "a slot is reused only after removal");
+            self.handshakes.remove(id);
             report(id);
         }
     }
@@ -536,6 +540,9 @@ impl Clients {
             };
             let id = client.id;
             client.set_authenticated(!self.policy.requires_auth || is_authenticated(id), now);
+            if client.suspend_timeouts(now) {
+                continue;
+            }
             if client.check_stall(now) && holds_up_others(id) {
                 log::warn!(
                     "client evicted: it has stopped reading, and others need its share of \
@@ -612,7 +619,7 @@ impl Clients {
         clients().for_each(Client::recount);
         let is_open =
             |id: &ClientId| self.slots.get(id.slot as usize).is_some_and(|it| it.id == *id);
-        let readers = self.ready.iter().filter(|id| is_open(id)).count();
+        let readers = self.ready.iter().filter(|id| is_open(id)).count() + self.handshakes.len();
         recount::same(
             "the queue of readable clients",
             readers,

@@ -13,6 +13,9 @@ use crate::node::Request;
 use crate::proto::reply::OVER_LARGE_MEMORY;
 use crate::types::ServerId;
 
+#[path = "handshakes_tests.rs"]
+mod handshakes;
+
 const FIRST_TOKEN: usize = 100;
 
 /// A few connections and the poll they are registered with.
@@ -55,13 +58,16 @@ impl Bench {
 
     /// Returns the client's socket, and its ID unless it was refused.
     fn connect(&mut self) -> (std::net::TcpStream, Option<ClientId>) {
+        self.connect_to(Port::Client)
+    }
+
+    fn connect_to(&mut self, port: Port) -> (std::net::TcpStream, Option<ClientId>) {
         let outer = std::net::TcpStream::connect(self.listener.local_addr().unwrap()).unwrap();
         outer.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         let (inner, address) = self.listener.accept().unwrap();
         inner.set_nonblocking(true).unwrap();
         let stream = TcpStream::from_std(inner);
-        let admitted =
-            self.clients.admit(Port::Client, stream, address, self.poll.registry(), self.now);
+        let admitted = self.clients.admit(port, stream, address, self.poll.registry(), self.now);
         (outer, admitted.map(|(id, _)| id))
     }
 
@@ -69,23 +75,25 @@ impl Bench {
     fn commands(&mut self, count: usize) -> Requests {
         let mut requests = Requests::default();
         for _ in 0..100 {
-            self.poll.poll(&mut self.events, Some(Duration::from_millis(2))).unwrap();
-            for event in &self.events {
-                self.clients.on_event(event.token().0 - FIRST_TOKEN, event);
-            }
-            self.clients.read_queries(
-                self.now,
-                &mut self.scratch,
-                &mut requests,
-                false,
-                |_| true,
-                |_, _, _| usize::MAX,
-            );
+            self.poll(Duration::from_millis(2));
+            self.read(&mut requests);
             if count > 0 && requests.len() >= count {
                 break;
             }
         }
         requests
+    }
+
+    fn poll(&mut self, timeout: Duration) {
+        self.poll.poll(&mut self.events, Some(timeout)).unwrap();
+        for event in &self.events {
+            self.clients.on_event(event.token().0 - FIRST_TOKEN, event);
+        }
+    }
+
+    fn read(&mut self, requests: &mut Requests) {
+        let Bench { clients, now, scratch, .. } = self;
+        clients.read_queries(*now, scratch, requests, false, |_| true, |_, _, _| usize::MAX);
     }
 
     fn answer(&mut self, id: ClientId, reply: Reply) {

@@ -8,6 +8,7 @@ mod client;
 mod clients;
 mod copy_file;
 mod drain;
+mod handshakes;
 mod large_memory;
 mod lease_file;
 mod listener;

@@ -85,12 +85,22 @@ impl Transport {
         matches!(self.layer, Layer::Plain)
     }
 
+    /// Whether a handshake is under way, or may still begin.
     pub(crate) fn is_handshaking(&self) -> bool {
-        match &self.layer {
-            Layer::Plain => false,
-            Layer::Undecided(..) => true,
-            Layer::Tls(session) => session.connection.is_handshaking(),
-        }
+        matches!(self.layer, Layer::Undecided(..)) || self.is_in_handshake()
+    }
+
+    /// Whether a handshake has begun and has not ended.
+    pub(crate) fn is_in_handshake(&self) -> bool {
+        matches!(&self.layer, Layer::Tls(session) if session.connection.is_handshaking())
+    }
+
+    /// Whether the other side has begun a handshake of which nothing has been read.
+    pub(crate) fn has_unread_hello(&self) -> bool {
+        let mut first = [0];
+        matches!(self.layer, Layer::Undecided(..))
+            && self.socket.peek(&mut first).is_ok()
+            && first[0] == HANDSHAKE_RECORD
     }
 
     /// Whether the connection is of no use until the other side completes a handshake.
