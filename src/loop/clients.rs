@@ -250,7 +250,7 @@ impl Clients {
     pub(super) fn has_ready(&self, allowance: impl Allowance) -> bool {
         let mut ready = self.ready.iter().map(|id| self.slots.get(id.slot as usize));
         ready.any(|client| client.is_none_or(|it| it.read_budget(allowance, 0) > 0))
-            || self.handshakes.len() > 0
+            || self.handshakes.waiting() > 0
     }
 
     /// Whether the last turn left connections unflushed.
@@ -304,8 +304,8 @@ impl Clients {
         is_authenticated: impl Fn(ClientId) -> bool,
         allowance: impl Allowance,
     ) -> Vec<ClientId> {
-        let (handshakes, mut throttled) = (self.handshakes.take_turn(), Vec::new());
-        handshakes.iter().for_each(|id| self.ready.push_front(*id));
+        let mut throttled = Vec::new();
+        self.handshakes.begin_turn(|id| self.ready.push_front(id));
         let before = self.shared.input_bytes;
         for _ in 0..self.ready.len() {
             // Incomplete commands count towards the budget too.
@@ -331,8 +331,7 @@ impl Clients {
                 throttled.push(id);
                 continue;
             }
-            if client.needs_handshake() && !handshakes.contains(&id) {
-                self.handshakes.add(id, client.is_http());
+            if client.needs_handshake() && !self.handshakes.admit(id, client.is_http()) {
                 continue;
             }
             let is_logged_in = !self.policy.requires_auth || is_authenticated(id);
@@ -619,7 +618,8 @@ impl Clients {
         clients().for_each(Client::recount);
         let is_open =
             |id: &ClientId| self.slots.get(id.slot as usize).is_some_and(|it| it.id == *id);
-        let readers = self.ready.iter().filter(|id| is_open(id)).count() + self.handshakes.len();
+        let readers =
+            self.ready.iter().filter(|id| is_open(id)).count() + self.handshakes.waiting();
         recount::same(
             "the queue of readable clients",
             readers,

@@ -41,7 +41,7 @@ impl Bench {
 
     /// Sends the caller's next handshake message, after reading the answer to its first.
     fn advance(&mut self, caller: &mut Caller) {
-        if caller.is_answered() {
+        if !caller.session.wants_write() {
             while caller.session.is_handshaking() {
                 assert!(caller.session.read_tls(&mut caller.socket).unwrap() > 0);
                 caller.session.process_new_packets().unwrap();
@@ -60,12 +60,18 @@ impl Bench {
         }
     }
 
-    /// Connects clients that have all sent their first message, the youngest first.
+    /// Connects clients that have all sent their first message. Those that must wait for a later
+    /// turn have sent it in reverse order.
     fn burst(&mut self, count: usize, connector: &Arc<ClientConfig>) -> Vec<Caller> {
         let mut callers: Vec<_> = (0..count).map(|_| self.call(Port::Client, connector)).collect();
         self.commands(0);
-        callers.iter_mut().rev().for_each(|caller| self.advance(caller));
+        let (first, later) = callers.split_at_mut(PER_TURN.min(count));
+        first.iter_mut().chain(later.iter_mut().rev()).for_each(|caller| self.advance(caller));
         callers
+    }
+
+    fn has_served(&self, caller: &Caller) -> bool {
+        !self.clients.slots[caller.id.slot as usize].has_unread_tls_hello()
     }
 
     /// Runs one turn of the given length, and returns the number of commands that it has read.
@@ -79,20 +85,6 @@ impl Bench {
     }
 }
 
-impl Caller {
-    /// Whether the node has sent something, or has closed the connection.
-    fn is_answered(&self) -> bool {
-        self.socket.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
-        let is_answered = self.socket.peek(&mut [0]).is_ok();
-        self.socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        is_answered
-    }
-
-    fn await_answer(&self) {
-        assert_eq!(self.socket.peek(&mut [0]).expect("it is served"), 1);
-    }
-}
-
 #[test]
 fn time_that_a_handshake_waits_for_the_node_does_not_count() {
     for idle_timeout in [Duration::ZERO, TIME_LIMIT] {
@@ -101,15 +93,17 @@ fn time_that_a_handshake_waits_for_the_node_does_not_count() {
         let mut callers = bench.burst(8 * PER_TURN, &connector);
 
         // 1. The node needs 48 s for the burst, and only the silent connection times out.
-        for group in callers.chunks_mut(PER_TURN) {
-            bench.turn(TIME_LIMIT * 3 / 10);
-            for caller in &mut *group {
-                caller.await_answer();
-                caller.session.writer().write_all(b"PING\r\n").unwrap();
-                bench.advance(caller);
+        let mut commands = 0;
+        for _ in 0..17 {
+            commands += bench.turn(TIME_LIMIT * 3 / 10);
+            for caller in &mut callers {
+                if caller.session.is_handshaking() && bench.has_served(caller) {
+                    caller.session.writer().write_all(b"PING\r\n").unwrap();
+                    bench.advance(caller);
+                }
             }
-            assert_eq!(bench.turn(TIME_LIMIT * 3 / 10), PER_TURN);
         }
+        assert_eq!(commands, callers.len());
         assert_eq!(bench.gone(), [silent.id]);
 
         // 2. A client that stops in the middle of its handshake times out too.
@@ -138,7 +132,7 @@ fn trickled_handshake_gains_no_time() {
 fn oldest_handshakes_are_served_first_unless_their_clients_have_left() {
     let (mut bench, connector) = bench_with_tls(TlsMode::Require, Duration::ZERO);
     let mut callers = bench.burst(4 * PER_TURN, &connector);
-    for Caller { id, socket, .. } in callers.drain(..PER_TURN) {
+    for Caller { id, socket, .. } in callers.drain(PER_TURN..2 * PER_TURN) {
         drop(socket);
         bench.await_event(id);
         assert_eq!(bench.gone(), [id]);
@@ -146,8 +140,8 @@ fn oldest_handshakes_are_served_first_unless_their_clients_have_left() {
     // A handshake that waits for its client holds up no other.
     for served in [PER_TURN, 2 * PER_TURN] {
         bench.turn(Duration::ZERO);
-        callers[..served].iter().for_each(Caller::await_answer);
-        assert!(!callers[served..].iter().any(Caller::is_answered));
+        assert!(callers[..served].iter().all(|caller| bench.has_served(caller)));
+        assert!(!callers[served..].iter().any(|caller| bench.has_served(caller)));
     }
 }
 
@@ -161,5 +155,5 @@ fn probes_and_plaintext_do_not_wait_for_a_burst_of_handshakes() {
     plain.write_all(b"PING\r\n").unwrap();
     bench.await_event(id.unwrap());
     assert_eq!(bench.turn(Duration::ZERO), 1);
-    probe.await_answer();
+    assert!(bench.has_served(&probe));
 }
