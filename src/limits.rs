@@ -629,8 +629,8 @@ pub const EXPORT_CHUNK_BYTES: usize = 256 * 1024;
 /// Outstanding RAFT EXPORT requests across all clients. Further ones are refused.
 pub const EXPORT_CHUNKS: usize = 16;
 /// For this long after an export request, the snapshot threshold is multiplied by
-/// [`EXPORT_DEFERS`], so that the exported file lasts longer. RAFT SNAPSHOT still starts a
-/// snapshot.
+/// [`EXPORT_DEFERS`], so that the exported file lasts longer. RAFT SNAPSHOT and a lack of disk
+/// space still start a snapshot.
 pub const EXPORT_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// See [`EXPORT_IDLE_TIMEOUT`].
 pub const EXPORT_DEFERS: u64 = 4;

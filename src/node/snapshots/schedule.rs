@@ -48,7 +48,9 @@ impl Snapshots {
                 && replica.raft().membership_at(applied).is_some();
             return self.is_asked && !is_busy;
         }
-        let pinned = replica.raft().pinned_snapshot(now);
+        // A follower or a backup that reads a snapshot postpones the next one, but never at the
+        // cost of its space: a log that has filled the disk can no longer be compacted.
+        let pinned = replica.raft().pinned_snapshot(now).filter(|_| !self.is_disk_tight());
         // While an older snapshot is pinned, another one would only add a file to the disk.
         let is_newest = pinned.is_none() || pinned == replica.raft().snapshot().map(|(id, _)| id);
         // Once writes have resumed, they could fill the disk again within the retry delay.
@@ -74,13 +76,12 @@ impl Snapshots {
             return false;
         }
         let mut threshold = snapshot_threshold(config, replica);
-        if self.exports.is_active(now) {
-            threshold = threshold.saturating_mul(limits::EXPORT_DEFERS);
-        }
-        if self.is_disk_tight() && !self.exports.is_active(now) {
+        if self.is_disk_tight() {
             // A snapshot frees only the part of the log that did not add data.
             let growth = (replica.store().used_bytes() as u64).saturating_sub(self.used_at_attempt);
             threshold = threshold.min(tight_threshold(config, replica) + growth);
+        } else if self.exports.is_active(now) {
+            threshold = threshold.saturating_mul(limits::EXPORT_DEFERS);
         }
         let is_grown = self.logged_bytes >= threshold;
         is_urgent || (is_grown && pinned.is_none() && has_new_entries(replica))

@@ -29,6 +29,12 @@ impl Cluster {
         self.world.servers[&id].disk.with(|state| state.media = disk.0);
     }
 
+    /// Gives a server's disk a size, and lets its process see how much of that is free.
+    pub fn set_disk_size(&mut self, id: ServerId, bytes: u64) {
+        let disk = &self.world.servers[&id].disk;
+        disk.with(|state| (state.capacity, state.reports_free_space) = (Some(bytes), true));
+    }
+
     /// Restarts a server on another binary, with or without the bug that `testing::panics` injects.
     pub fn replace_binary(&mut self, id: ServerId, has_panicking_commands: bool) {
         self.kill(id);

@@ -41,6 +41,7 @@ impl SimDisk {
             has_failed: false,
             has_unreaped_failure: false,
             capacity: None,
+            reports_free_space: false,
             was_full: false,
             injected_errors: 0,
             injected_full: 0,
@@ -141,6 +142,12 @@ impl SimDisk {
 }
 
 impl Disk for SimDisk {
+    fn free_bytes(&mut self, _: &Path) -> Option<u64> {
+        let state = self.0.borrow();
+        let capacity = state.capacity.filter(|_| state.reports_free_space)?;
+        Some(capacity.saturating_sub(state.media.used()))
+    }
+
     fn create_directory(&mut self, _: &Path) -> Result<(), DiskError> {
         Ok(())
     }

@@ -64,6 +64,8 @@ pub(crate) struct State {
     pub(crate) has_unreaped_failure: bool,
     /// The maximum total size of all files, in bytes.
     pub capacity: Option<u64>,
+    /// Whether the process can ask for the free space. Otherwise it finds out through ENOSPC.
+    pub reports_free_space: bool,
     /// Whether ENOSPC was reported since space was last available.
     pub was_full: bool,
     /// The number of I/O errors and of ENOSPC errors reported.

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 from faults import stalled_disk
-from harness import KIB, LONG_REQUESTS, MIB, TIMEOUT_S, ReplyError, encode, wait_for
+from harness import BIN, KIB, LONG_REQUESTS, MIB, TIMEOUT_S, ReplyError, encode, wait_for
 from verdicts import eventually, outline, status
 
 pytestmark = pytest.mark.disk
@@ -85,6 +85,21 @@ def test_log_leaves_space_for_a_snapshot_that_began_with_ample_space(node_on_dis
     for _ in range(50):
         node.fill(20, b"v" * 100 * KIB)
     node.save()
+    assert "the disk is full" not in node.log.read_text()
+
+
+def test_slow_backup_is_ended_before_the_log_takes_the_space_for_a_snapshot(node_on_disk):
+    node = node_on_disk(112 * MIB, LONG_REQUESTS | {"storage.segment_bytes": 4 * MIB})
+    value = b"v" * 10 * KIB
+    node.fill(2000, value)
+    command = [BIN / "rkv-cli", "-c", node.address, "--timeout", "120", "snapshot", "save", "-"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as save:
+        for _ in range(75):
+            save.stdout.read(128 * KIB)
+            node.fill(200, value)
+        _, errors = save.communicate(timeout=TIMEOUT_S)
+    assert save.returncode == 1
+    assert b"deleted its snapshot before the download ended" in errors
     assert "the disk is full" not in node.log.read_text()
 
 

@@ -3,6 +3,7 @@
 //! `rkv-sim --seeds A..B` runs more seeds. The scripts in `tests/library/sim/` are minimized
 //! failures.
 
+mod bystanders;
 mod locks;
 mod marks;
 mod mutants;

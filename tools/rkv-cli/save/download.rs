@@ -148,7 +148,9 @@ impl Node {
                 return Ok(downloaded);
             }
         }
-        let text = "snapshots are being replaced faster than they can be downloaded";
+        let text = "the node deleted its snapshot before the download ended, because it has taken a \
+                    newer one; read faster, save while there are fewer writes, or give the node \
+                    more disk space and a higher storage.snapshot_log_bytes";
         Err(anyhow!("{}: {text}", self.endpoint))
     }
 
