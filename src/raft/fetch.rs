@@ -7,6 +7,7 @@
 use super::server::{Raft, Role};
 use crate::limits;
 use crate::proto::entry::Entry;
+use crate::proto::stored_log::StoredLog;
 use crate::types::LogIndex;
 
 #[derive(Debug, Default)]
@@ -95,13 +96,18 @@ impl Raft {
         }
     }
 
+    /// What [`Raft::restore_covered`] would add to the log.
+    pub(crate) fn covered_entries(&self) -> Option<&StoredLog> {
+        let (covered, base) = (&self.snapshots.covered, self.log.base().last);
+        (covered.last() == Some((base.index, base.term))).then_some(covered)
+    }
+
     /// A restarted node's log begins after its snapshot. If a follower needs earlier entries, this
     /// extends the log by those that are still on disk and cheaper to send than the snapshot.
     pub(super) fn restore_covered(&mut self) {
-        let (covered, base) = (std::mem::take(&mut self.snapshots.covered), self.log.base().last);
-        if let Some((snapshot, bytes)) = self.snapshots.newest
-            && covered.last() == Some((base.index, base.term))
-        {
+        let continues = self.covered_entries().is_some();
+        let covered = std::mem::take(&mut self.snapshots.covered);
+        if let Some((snapshot, bytes)) = self.snapshots.newest.filter(|_| continues) {
             self.log.prepend(covered);
             let break_even = self.log.index_before(snapshot.index, bytes);
             self.snapshots.break_even = Some(break_even);

@@ -235,6 +235,7 @@ impl Checkers {
             self.holders.forgets((id, incarnation));
         }
         self.disk_completed(id, media);
+        self.check_covered_terms(id, node);
         let term = node.raft().current_term();
         if !self.may_forget(id) {
             assert!(term >= promised, "hard-state: n{id} promised {promised}, came back in {term}");

@@ -117,6 +117,11 @@ impl StableLog {
                 id.index.0 as u32
             }
             Body::Continued(last) => {
+                let written = self.log.at(last.index).filter(|_| last.term > Term::ZERO);
+                assert!(
+                    written.is_none_or(|written| written.term == last.term),
+                    "log-matching: a segment continues {last:?}, but {written:?} was written"
+                );
                 if self.log.last_index() == LogIndex::ZERO {
                     self.log = Fingerprints::after(last.index);
                 }
@@ -208,6 +213,21 @@ pub(super) fn check_recovered(
 }
 
 impl Checkers {
+    /// Checks the terms that a restarted node remembers below its snapshot. It would send them to a
+    /// lagging follower, which discards its own entries where they differ.
+    pub(super) fn check_covered_terms(&self, id: ServerId, node: &Node) {
+        let Some(covered) = node.raft().covered_entries() else { return };
+        let (first, _) = covered.sizes().last().expect("it ends with the snapshot's entry");
+        for index in (first.0..=node.raft().log().base().last.index.0).map(LogIndex) {
+            let written = self.committed_at(index).map(|fingerprint| fingerprint.term);
+            assert_eq!(
+                covered.term_at(index),
+                written,
+                "log-matching: n{id} misread entry {index}"
+            );
+        }
+    }
+
     /// Checks that the vote or acknowledgement in an outgoing message is already durable.
     pub fn sends(&mut self, id: ServerId, packet: &Packet) {
         let committed = LogIndex(self.committed());
