@@ -8,6 +8,8 @@ const { Queue, Worker } = require("bullmq");
 const [action, port, count] = [process.argv[2], Number(process.argv[3]), Number(process.argv[4])];
 const connection = { host: "127.0.0.1", port };
 const BULK = 100;
+// A lock's renewal waits for the worker's own scripts, so the default of 30 s needs a quiet machine.
+const lock = ["", "0"].includes(process.env.RAFTKV_STOPWATCH ?? "") ? { lockDuration: 600_000 } : {};
 
 function fail(error) {
   console.error(error);
@@ -35,7 +37,7 @@ async function work(total) {
     started.add(number);
     return number * number;
   };
-  const worker = new Worker("jobs", square, { connection, concurrency: 50 });
+  const worker = new Worker("jobs", square, { connection, concurrency: 50, ...lock });
   worker.on("error", fail).on("failed", (_job, error) => fail(error));
   let completed = 0;
   await new Promise((resolve) => worker.on("completed", () => ++completed === total && resolve()));
