@@ -4,10 +4,10 @@ import subprocess
 import time
 
 import pytest
-from harness import HOST, KIB, ReplyError, paused, wait_for
+from harness import HOST, KIB, LONG_REQUESTS, ReplyError, paused, wait_for
 from keyspace import LIBRARY, dump, run, select
 from reference import REDIS_7, REDIS_8, VALKEY
-from transfer import assert_equal, cli
+from transfer import Background, assert_equal, cli
 
 pytest_plugins = ["migration"]
 slow = pytest.mark.slow
@@ -98,6 +98,23 @@ def test_refuses_a_sentinel(migration):
     migration.owner.callback(sentinel.kill)
     migration.url = f"redis://{HOST}:{port}"
     wait_for("the refusal", lambda: "is a Sentinel" in migration.command("--follow", code=1))
+
+
+@slow
+@pytest.mark.parametrize("flag", ["--finish", "--abort"])
+def test_end_of_an_import_waits_for_a_lagging_node(new_cluster, new_migration, flag):
+    cluster = new_cluster(3, LONG_REQUESTS).start()
+    leader, lagging, _ = cluster.leader_first()
+    migration = new_migration(leader)
+    migration.follow()
+    source = [migration.url] if flag == "--finish" else []
+    with paused([lagging]):
+        tool = Background(cluster, leader, "--timeout", "120", "import", *source, flag)
+        wait_for("the end of the import", lambda: leader.call("MIRROR", "GET") is None)
+        with pytest.raises(subprocess.TimeoutExpired):
+            tool.process.wait(1)
+    tool.wait()
+    assert lagging.call("SET", "first write", 1) == "OK"
 
 
 # What the application writes to the restarted source before the import has reconnected.

@@ -11,6 +11,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
+use raftkv::client::{Options, Wire};
 use raftkv::limits;
 use raftkv::proto::reply_decoder::Value;
 
@@ -19,6 +20,7 @@ use super::position::{LastImport, Position};
 use super::server::{Result, Server, byte_strings};
 use super::source::Status;
 use super::{Remote, Report};
+use crate::connect::connector;
 
 /// The cut-over needs the source to take no write for this long.
 const QUIET: Duration = Duration::from_millis(500);
@@ -113,6 +115,7 @@ impl Progress {
 
 pub fn finish(
     mut cluster: Server,
+    options: &Options,
     remote: &Remote,
     protects: bool,
     report: &mut Report,
@@ -152,6 +155,7 @@ pub fn finish(
         report
             .problem("the source changed during the cut-over; --verify lists the keys that differ");
     }
+    await_nodes(&cluster, options);
     if let Some(warning) = target.replica_warning() {
         report.note(&warning);
     }
@@ -172,7 +176,29 @@ fn end(cluster: &mut Server, position: &Position, protects: bool) -> Result<bool
     Ok(matches!(reply, Value::Array(parts) if parts.first() == Some(&Value::Integer(1))))
 }
 
-pub fn abort(mut cluster: Server) -> Result<String> {
+/// Waits until the nodes have applied the end of the import, because each refuses writes until then.
+/// A node that cannot be reached, fails or takes longer than the reply timeout is left behind.
+fn await_nodes(cluster: &Server, options: &Options) {
+    let deadline = Instant::now() + options.reply_timeout;
+    let await_node = |endpoint: &str| {
+        let Ok(mut node) = connector().open(endpoint, Wire::Text, options.connect_timeout) else {
+            return;
+        };
+        // The node may serve stale reads.
+        while let Some(left) = deadline.checked_duration_since(Instant::now())
+            && let Ok(Value::Bulk(_)) = node.call(&["MIRROR", "GET"], left)
+        {
+            std::thread::sleep(POLL);
+        }
+    };
+    std::thread::scope(|scope| {
+        for endpoint in cluster.0.endpoints() {
+            scope.spawn(move || await_node(endpoint));
+        }
+    });
+}
+
+pub fn abort(mut cluster: Server, options: &Options) -> Result<String> {
     if cluster.0.command(&["MIRROR", "GET"])? == Value::Nil {
         bail!(NO_IMPORT);
     }
@@ -180,5 +206,6 @@ pub fn abort(mut cluster: Server) -> Result<String> {
     cluster.0.command(&["MIRROR", "SET", &Position::default().encode()])?;
     std::thread::sleep(ABORT_NOTICE);
     cluster.0.command(&["MIRROR", "END"])?;
+    await_nodes(&cluster, options);
     Ok("the import was aborted; the copy may be incomplete".into())
 }

@@ -343,7 +343,7 @@ fn migrate(
         let _ = own.0.discover();
     }
     if arguments.abort {
-        return cutover::abort(own);
+        return cutover::abort(own, options);
     }
     match arguments.file() {
         _ if arguments.users => users::import(own, arguments, report),
@@ -353,7 +353,9 @@ fn migrate(
             let remote = Remote::parse(arguments)?;
             match () {
                 () if arguments.follow => follow::run(own, &remote, arguments, report),
-                () if arguments.finish => cutover::finish(own, &remote, arguments.protect, report),
+                () if arguments.finish => {
+                    cutover::finish(own, options, &remote, arguments.protect, report)
+                }
                 () if arguments.verify => verify::run(own, &remote, report),
                 () if is_import => {
                     // A stale replica may be the last copy of the data, so this is no error.
