@@ -41,13 +41,13 @@ impl Handshakes {
         if served.contains(&id) {
             return true;
         }
-        let has_space = served.len() < HANDSHAKES_PER_TURN;
-        if has_space {
+        let is_served = served.len() < HANDSHAKES_PER_TURN;
+        if is_served {
             served.push(id);
         } else {
             waiting.insert((id.generation, id));
         }
-        has_space
+        is_served
     }
 
     pub(super) fn remove(&mut self, id: ClientId) {
