@@ -7,7 +7,16 @@ import subprocess
 
 import pytest
 from faults import stalled_disk
-from harness import BIN, KIB, LONG_REQUESTS, MIB, TIMEOUT_S, ReplyError, encode, wait_for
+from harness import (
+    BIN,
+    KIB,
+    LONG_REQUESTS,
+    MIB,
+    TIMEOUT_S,
+    ReplyError,
+    encode,
+    wait_for,
+)
 from verdicts import eventually, outline, status
 
 pytestmark = pytest.mark.disk
