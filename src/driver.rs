@@ -2,10 +2,13 @@
 //! simulator tests what the server runs.
 //!
 //! [`turn`] fixes the order of a turn; [`conversation`] and [`peers`] decode client and peer
-//! connections. This file connects the node to storage. Only [`persist_handshake`] blocks.
+//! connections; `ledger` accounts for the clients' buffers. This file connects the node to storage. Only [`persist_handshake`] blocks.
 
 pub mod conversation;
 pub(crate) mod http;
+pub(crate) mod large_memory;
+pub(crate) mod ledger;
+pub(crate) mod output;
 pub mod peers;
 pub mod turn;
 
@@ -79,6 +82,7 @@ pub(crate) fn align(node: &mut Node, storage: &mut Storage, now: Instant) {
     storage.store_identity(node.lineage());
     let spare_bytes = storage.make_space(node.machine().store().used_bytes() as u64);
     node.set_spare_disk(spare_bytes);
+    node.offer_log(now, |log| storage.remove_log_early(log));
     while let Some(from) = node.exchange_log_read(storage.take_log_read()) {
         storage.read_log(from);
     }

@@ -1,8 +1,9 @@
-//! All of the program's limits, with compile-time checks of the relations between them.
+//! The limits that several modules share or that users can reach, with compile-time checks of the
+//! relations between them.
 //!
-//! Each limit documents what happens when it is reached. No other module hard-codes a limit. The
-//! submodules, re-exported here, hold the limits for notifications, free memory, peer connections,
-//! the proxy, sessions and leases, large values, and snapshots.
+//! Each limit documents what happens when it is reached. The submodules, re-exported here, hold the
+//! limits for notifications, free memory, peer connections, the proxy, sessions and leases, large
+//! values, and snapshots. The core reads a limit in bytes through [`scaled`].
 
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ mod listeners;
 mod memory;
 mod peers;
 mod proxy;
+mod scale;
 mod sessions;
 mod sizes;
 mod snapshots;
@@ -22,6 +24,7 @@ pub use listeners::*;
 pub(crate) use memory::*;
 pub use peers::*;
 pub use proxy::*;
+pub use scale::*;
 pub use sessions::*;
 pub use sizes::*;
 pub use snapshots::*;

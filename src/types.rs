@@ -370,6 +370,18 @@ pub use self::DiskSpace as Room;
 #[doc(hidden)]
 pub use self::LogSpace as LogRoom;
 
+/// The part of a follower's log that a snapshot would replace if the disk had space for it, and
+/// that a quorum of other nodes holds too.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DispensableLog {
+    /// The snapshot's last entry.
+    pub through: LogIndex,
+    /// The last entry that the state machine has applied.
+    pub applied: LogIndex,
+    /// At least the size of the snapshot.
+    pub snapshot_bytes: u64,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::http::{NO_MEMORY, Policy, Session};
-use crate::limits::{self, Sizes};
+use crate::limits::{self, Sizes, scaled};
 use crate::node::Requests;
 use crate::proto::args::Args;
 use crate::proto::frame::{
@@ -103,8 +103,8 @@ impl Inbox<'_> {
     pub(super) fn lacks_memory_for(&self, args: Args<'_>) -> bool {
         let bytes = args.encoded().len();
         self.lacks_memory(bytes)
-            && (bytes > limits::COMMAND_BYTES
-                || args.iter().any(|arg| arg.len() > limits::VALUE_BYTES))
+            && (bytes > scaled(limits::COMMAND_BYTES)
+                || args.iter().any(|arg| arg.len() > scaled(limits::VALUE_BYTES)))
     }
 }
 
@@ -238,7 +238,7 @@ impl Conversation {
     /// Whether the reply needs [`answer_in_chunks`](Conversation::answer_in_chunks).
     #[inline]
     pub(crate) fn is_long(reply: &Reply) -> bool {
-        reply.held_bytes() > limits::COPIED_REPLY_BYTES
+        reply.held_bytes() > scaled(limits::COPIED_REPLY_BYTES)
     }
 
     /// Like [`answer`](Conversation::answer), but returns the output, which shares the reply's
@@ -272,7 +272,7 @@ impl Conversation {
     /// `messages` except over HTTP. `None` if they are short enough to copy.
     pub(crate) fn push_in_chunks(&mut self, messages: &Bytes) -> Option<Vec<Bytes>> {
         match &mut self.wire {
-            _ if messages.len() <= limits::COPIED_REPLY_BYTES => None,
+            _ if messages.len() <= scaled(limits::COPIED_REPLY_BYTES) => None,
             Wire::Http(session) => {
                 let mut events = Vec::new();
                 session.push(messages, &mut events);
@@ -313,7 +313,7 @@ impl Conversation {
             self.commands.refuse_for_memory();
             count += 1;
         }
-        self.commands.set_sizes(Sizes::BASIC);
+        self.commands.set_sizes(Sizes::basic());
         self.awaits_memory = false;
         loop {
             let (consumed, decoded) = self.commands.decode(bytes, &mut args);
@@ -333,7 +333,8 @@ impl Conversation {
     }
 
     fn receive_text(&mut self, mut bytes: &[u8], inbox: &mut Inbox<'_>) -> Flow {
-        let mut long = (self.commands.held_bytes() > limits::COPIED_COMMAND_BYTES).then(Vec::new);
+        let mut long =
+            (self.commands.held_bytes() > scaled(limits::COPIED_COMMAND_BYTES)).then(Vec::new);
         loop {
             let out = if let Some(args) = &mut long { args } else { inbox.requests.arena() };
             let (consumed, decoded) = self.commands.decode(bytes, out);
@@ -458,7 +459,8 @@ impl Part<'_> {
     #[inline]
     fn decode(self, commands: &mut RequestDecoder, inbox: &mut Inbox<'_>) -> Option<Flow> {
         let (client, start) = (inbox.client, inbox.requests.arena().len());
-        let is_long = commands.held_bytes() + self.bytes.len() > limits::COPIED_COMMAND_BYTES;
+        let is_long =
+            commands.held_bytes() + self.bytes.len() > scaled(limits::COPIED_COMMAND_BYTES);
         let mut long = is_long.then(Vec::new);
         let out = if let Some(args) = &mut long { args } else { inbox.requests.arena() };
         let (consumed, decoded) = commands.decode(self.bytes, out);

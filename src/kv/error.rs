@@ -5,7 +5,7 @@
 use std::borrow::Cow;
 
 use super::unsupported;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::args::Args;
 use crate::proto::reply::{Reply, escape_echo};
 use crate::types::CommandSet;
@@ -430,7 +430,7 @@ impl CommandError {
                 "EXECABORT Transaction discarded because of previous errors.".into()
             }
             CommandError::TransactionTooLong => {
-                format!("ERR the transaction is longer than {} bytes", limits::COMMAND_BYTES).into()
+                format!("ERR the transaction is longer than {} bytes", scaled(limits::COMMAND_BYTES)).into()
             }
             CommandError::WatchTooWide => {
                 format!("ERR a client can watch at most {} keys", limits::LOCAL_COMMAND_ARGS).into()
@@ -445,7 +445,7 @@ impl CommandError {
                     .into()
             }
             CommandError::TransactionsFull => {
-                let mib = limits::TRANSACTIONS_BYTES >> 20;
+                let mib = scaled(limits::TRANSACTIONS_BYTES) >> 20;
                 format!("ERR queued commands and watched keys on this node exceed {mib} MiB").into()
             }
             CommandError::IdleTime => "ERR access times of keys are not tracked".into(),
@@ -457,7 +457,7 @@ impl CommandError {
             }
             CommandError::InvalidCursor => "ERR invalid cursor".into(),
             CommandError::ValuesReply => {
-                let mib = limits::RANGE_REPLY_BYTES >> 20;
+                let mib = scaled(limits::RANGE_REPLY_BYTES) >> 20;
                 format!("ERR the values exceed {mib} MiB together: ask for fewer keys").into()
             }
             CommandError::TransactionTakesLong => {
@@ -469,7 +469,7 @@ impl CommandError {
                 .into()
             }
             CommandError::RangeReply => {
-                let mib = limits::RANGE_REPLY_BYTES >> 20;
+                let mib = scaled(limits::RANGE_REPLY_BYTES) >> 20;
                 format!("ERR the range's reply exceeds {mib} MiB: use LIMIT").into()
             }
             CommandError::RangeKeys => {

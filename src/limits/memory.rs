@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::STORE_PAGE_BYTES;
+use super::{STORE_PAGE_BYTES, scaled};
 
 /// An allocation of at least this size gets pages of its own, which are free as soon as it is.
 /// Smaller ones share pages with others of their size class.
@@ -86,12 +86,12 @@ pub(crate) const EVICTION_WINDOW_BYTES: usize = 2 * EVICTION_KEY_BYTES;
 
 /// By how much the data may exceed a memory limit while eviction catches up. Writes wait beyond it.
 pub(crate) fn eviction_slack(limit: u64) -> u64 {
-    (limit / 16).max(16 << 20)
+    (limit / 16).max(scaled(16 << 20))
 }
 
 /// Eviction starts this far below a memory limit, and ends twice as far below.
 pub(crate) fn eviction_margin(limit: u64) -> u64 {
-    (limit / 128).min(1 << 20)
+    (limit / 128).min(scaled(1 << 20))
 }
 
 /// The size of the leader's table of recent reads. A read replaces any other in its slot.

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::{COMMAND_BYTES, KEY_BYTES, VALUE_BYTES};
+use super::{COMMAND_BYTES, KEY_BYTES, VALUE_BYTES, scaled};
 
 /// The maximum size of a value, element or message from command set 7 on.
 pub const LARGE_VALUE_BYTES: usize = 64 * 1024 * 1024;
@@ -64,8 +64,8 @@ pub(crate) const COPY_NOTE_LIFETIME: Duration = Duration::from_secs(3);
 /// How much longer than usual a node may be silent while it copies a command or reply of this size.
 #[inline]
 pub(crate) fn copy_time(bytes: usize) -> Duration {
-    match bytes.min(LARGE_COMMAND_BYTES).checked_sub(COMMAND_BYTES) {
-        Some(excess) => COPY_TIME_PER_MIB * (excess >> 20) as u32,
+    match bytes.min(scaled(LARGE_COMMAND_BYTES)).checked_sub(scaled(COMMAND_BYTES)) {
+        Some(excess) => COPY_TIME_PER_MIB * (excess / scaled(1 << 20)) as u32,
         None => Duration::ZERO,
     }
 }
@@ -79,19 +79,21 @@ pub(crate) struct Sizes {
 
 impl Sizes {
     /// The limits up to command set 6, and the least that any cluster has.
-    pub const BASIC: Sizes = Sizes { value_bytes: VALUE_BYTES, command_bytes: COMMAND_BYTES };
-    pub const LARGEST: Sizes =
-        Sizes { value_bytes: LARGE_VALUE_BYTES, command_bytes: LARGE_COMMAND_BYTES };
+    pub fn basic() -> Sizes {
+        Sizes { value_bytes: scaled(VALUE_BYTES), command_bytes: scaled(COMMAND_BYTES) }
+    }
+
+    pub fn largest() -> Sizes {
+        Sizes { value_bytes: scaled(LARGE_VALUE_BYTES), command_bytes: scaled(LARGE_COMMAND_BYTES) }
+    }
 
     /// The limits if a command may take `bytes`.
     pub fn within(bytes: usize) -> Sizes {
-        if bytes <= COMMAND_BYTES {
-            return Sizes::BASIC;
+        if bytes <= scaled(COMMAND_BYTES) {
+            return Sizes::basic();
         }
-        Sizes {
-            value_bytes: bytes.min(LARGE_VALUE_BYTES),
-            command_bytes: bytes.min(LARGE_COMMAND_BYTES),
-        }
+        let Sizes { value_bytes, command_bytes } = Sizes::largest();
+        Sizes { value_bytes: bytes.min(value_bytes), command_bytes: bytes.min(command_bytes) }
     }
 
     /// The limit on a kind of reply that has the limit `basic_bytes` up to command set 6.
@@ -101,7 +103,7 @@ impl Sizes {
 
     /// The error for an argument that exceeds its limit.
     pub fn value_error(self) -> String {
-        let remedy = if self.value_bytes < LARGE_VALUE_BYTES { REMEDY } else { "" };
+        let remedy = if self.value_bytes < scaled(LARGE_VALUE_BYTES) { REMEDY } else { "" };
         format!("ERR argument is larger than {} bytes{remedy}", self.value_bytes)
     }
 
@@ -112,13 +114,13 @@ impl Sizes {
 
     /// The end of an error about a command or a reply, if an operator could raise its limit.
     pub fn remedy(self) -> &'static str {
-        if self == Sizes::LARGEST { "" } else { REMEDY }
+        if self == Sizes::largest() { "" } else { REMEDY }
     }
 }
 
 impl Default for Sizes {
     fn default() -> Sizes {
-        Sizes::BASIC
+        Sizes::basic()
     }
 }
 

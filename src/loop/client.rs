@@ -3,7 +3,6 @@
 //! `read_query` and `flush` correspond to Redis's `readQueryFromClient` and `writeToClient`. A
 //! connection never blocks, and never reads more than its budget for one turn.
 
-use std::borrow::Cow;
 use std::io::{ErrorKind, Read};
 use std::time::Duration;
 
@@ -11,11 +10,11 @@ use bytes::Bytes;
 use mio::{Interest, Registry, Token};
 
 use super::backlog::Backlog;
-use super::large_memory::LargeMemory;
-use super::output::{Flushed, Output, Spares};
 use super::security::Refusals;
 use crate::driver::conversation::{Conversation, Flow, Inbox};
 use crate::driver::http::Session;
+use crate::driver::ledger::{Account, Ledger};
+use crate::driver::output::Flushed;
 use crate::limits;
 use crate::node::Traffic;
 use crate::proto::http::Invalid;
@@ -25,8 +24,6 @@ use crate::sys::sockets;
 use crate::tls::Transport;
 use crate::types::{ClientId, Instant};
 
-/// Replies up to this size are never dropped; the number of awaited commands bounds them.
-const SMALL_REPLY_BYTES: usize = 1024;
 const HTTP_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 const HTTP_BODY_TIMEOUT: Duration = Duration::from_secs(30);
 const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -43,10 +40,6 @@ const UNTRUSTED_READ_BYTES: usize = 8 * 1024;
 const UNTRUSTED_TIMEOUT: Duration = Duration::from_secs(10);
 const TOO_MUCH_UNTRUSTED: Invalid =
     Invalid(401, "unauthorized", "an unauthenticated connection may buffer at most 64 KiB");
-const REPLY_DROPPED: Reply = Reply::Error(Cow::Borrowed(
-    "ERR reply dropped: more than 64 MiB of replies are unread; the command was executed",
-));
-const _: () = assert!(limits::CLIENT_OUTPUT_BYTES == 64 << 20, "REPLY_DROPPED names it");
 
 /// The signature of `Node::read_allowance`.
 pub(super) trait Allowance: Fn(ClientId, usize, usize) -> usize + Copy {}
@@ -75,13 +68,11 @@ pub(super) struct Client {
     pub(super) id: ClientId,
     stream: Transport,
     conversation: Conversation,
-    output: Output,
+    pub(super) account: Account,
     backlog: Backlog,
     /// Set once its backlog has exceeded the budget: the commands skipped and not yet answered. No
     /// later command runs either, because a skipped one may have been a MULTI.
     skipped: Option<u64>,
-    /// Its part of the total that is checked against the budget, without what is large.
-    pub(super) counted_bytes: usize,
     phase: Phase,
     /// The socket may have input. Readiness is edge-triggered, so it is remembered here.
     pub(super) readable: bool,
@@ -103,13 +94,7 @@ pub(super) struct Client {
     sent_bytes: u64,
     /// Whether the socket is registered for writability.
     waits_writable: bool,
-    /// Pushed bytes that have not yet been reported to the node as written.
-    pushed_bytes: usize,
-    /// Whether the node was last told that this client has too much unread output.
-    is_behind: bool,
     last_active: Instant,
-    /// When a sweep first found unread output, unless the socket has accepted some since.
-    stalled_since: Option<Instant>,
     /// When the connection is closed unconditionally.
     deadline: Instant,
     /// Since when the connection has lacked a handshake or a login.
@@ -121,8 +106,7 @@ pub(super) struct Client {
 /// State shared by all client connections.
 #[derive(Default, Debug)]
 pub(super) struct Shared {
-    pub(super) spares: Spares,
-    pub(super) large: LargeMemory,
+    pub(super) ledger: Ledger,
     /// Bytes read from clients since the start.
     pub(super) input_bytes: u64,
     /// Bytes written to clients since the start.
@@ -147,10 +131,9 @@ impl Client {
             id,
             stream,
             conversation,
-            output: Output::default(),
+            account: Account::new(id),
             backlog: Backlog::default(),
             skipped: None,
-            counted_bytes: 0,
             phase: Phase::Open,
             // Input may have arrived before the socket was registered.
             readable: true,
@@ -164,10 +147,7 @@ impl Client {
             received_bytes: 0,
             sent_bytes: 0,
             waits_writable: false,
-            pushed_bytes: 0,
-            is_behind: false,
             last_active: now,
-            stalled_since: None,
             untrusted_since: None,
             suspended_since: None,
             deadline: Instant::NEVER,
@@ -183,7 +163,7 @@ impl Client {
             received_bytes: self.received_bytes,
             sent_bytes: self.sent_bytes,
             input_buffer_bytes: self.backlog.held_bytes() + self.conversation.held_bytes(),
-            output_buffer_bytes: self.output.pending_bytes(),
+            output_buffer_bytes: self.account.output.pending_bytes(),
         }
     }
 
@@ -219,7 +199,7 @@ impl Client {
 
     /// Whether no reply waits for the socket.
     pub(super) fn is_flushed(&self) -> bool {
-        self.output.pending_bytes() == 0 && !self.stream.wants_write()
+        self.account.output.pending_bytes() == 0 && !self.stream.wants_write()
     }
 
     /// Whether it has no command outstanding, and at most the start of one.
@@ -236,7 +216,7 @@ impl Client {
                 Some(owed) => {
                     self.readable || !self.backlog.is_empty() || owed > 0 && self.may_execute()
                 }
-                None if self.is_paused() => self.readable,
+                None if self.account.is_paused() => self.readable,
                 None => self.may_execute() && (self.readable || self.has_backlog()),
             },
             Phase::Lingering => self.readable,
@@ -244,47 +224,28 @@ impl Client {
         }
     }
 
-    /// Whether it must read replies before more of its requests are executed.
-    fn is_paused(&self) -> bool {
-        self.is_behind || self.output.pending_bytes() > limits::CLIENT_OUTPUT_PAUSE_BYTES
-    }
-
     fn may_execute(&self) -> bool {
         // The outstanding command may be the login, which lifts the limits.
         let may_log_in = self.untrusted_since.is_some()
             && self.conversation.awaited() > 0
             && self.conversation.held_bytes() > UNTRUSTED_READ_BYTES;
-        !self.is_paused() && self.conversation.can_decode_more() && !may_log_in
+        !self.account.is_paused() && self.conversation.can_decode_more() && !may_log_in
     }
 
-    /// The bytes that count towards either budget. A backlog that is being discarded does not.
-    pub(super) fn buffered_bytes(&self) -> usize {
-        let backlog = if self.skipped.is_some() { 0 } else { self.backlog.held_bytes() };
-        match self.phase {
-            Phase::Gone => 0,
-            _ => backlog + self.output.held_bytes() + self.conversation.held_bytes(),
-        }
-    }
-
-    /// Updates its part of the memory for large commands and replies, and returns its other
-    /// buffered bytes.
+    /// Updates its part of the ledger. A backlog that is being discarded does not count.
     #[inline]
-    pub(super) fn account(&mut self, shared: &mut Shared) -> usize {
-        if self.phase == Phase::Gone {
-            self.output.discard(&mut shared.spares);
-            shared.large.set_command(self.id, 0, 0);
-            return 0;
+    pub(super) fn settle(&mut self, ledger: &mut Ledger) {
+        let backlog_bytes = if self.skipped.is_some() { 0 } else { self.backlog.held_bytes() };
+        match self.phase {
+            Phase::Gone => ledger.release(&mut self.account),
+            _ => ledger.settle(&mut self.account, &self.conversation, backlog_bytes),
         }
-        let reserved_bytes = self.conversation.reserved_bytes();
-        let received_bytes = if reserved_bytes > 0 { self.conversation.held_bytes() } else { 0 };
-        shared.large.set_command(self.id, reserved_bytes, received_bytes);
-        self.buffered_bytes() - received_bytes - self.output.charged_bytes()
     }
 
     /// Frees buffers because the budget is exceeded. The client gets errors where that is possible:
     /// after a bare disconnect, client libraries resend commands that have already run.
     pub(super) fn evict(&mut self, now: Instant, shared: &mut Shared) {
-        let (id, bytes) = (self.id.generation, self.buffered_bytes());
+        let (id, bytes) = (self.id.generation, self.account.buffered_bytes());
         log::warn!("client evicted: limits.max_client_buffers exceeded client={id} bytes={bytes}");
         let can_explain = self.phase == Phase::Open && self.conversation.is_text();
         if can_explain && self.skipped.is_none() && !self.backlog.is_empty() {
@@ -295,7 +256,6 @@ impl Client {
         {
             self.abort(Invalid(503, "overloaded", &OVER_BUFFER_LIMIT["ERR ".len()..]), now, shared);
         } else {
-            self.output.discard(&mut shared.spares);
             self.phase = Phase::Gone;
         }
         self.backlog = Backlog::default();
@@ -309,7 +269,7 @@ impl Client {
         inbox: &mut Inbox<'_>,
         shared: &mut Shared,
     ) -> Option<usize> {
-        if self.phase != Phase::Open || self.skipped.is_none() && self.is_paused() {
+        if self.phase != Phase::Open || self.skipped.is_none() && self.account.is_paused() {
             return None;
         }
         let cost = if self.conversation.http().is_some_and(Session::has_input) {
@@ -347,7 +307,7 @@ impl Client {
 
     /// How much may be read now. Input that is only buffered or discarded needs no allowance.
     pub(super) fn read_budget(&self, allowance: impl Allowance, taken_bytes: usize) -> usize {
-        match self.phase == Phase::Open && self.skipped.is_none() && !self.is_paused() {
+        match self.phase == Phase::Open && self.skipped.is_none() && !self.account.is_paused() {
             true => allowance(self.id, self.conversation.held_bytes(), taken_bytes),
             false => usize::MAX,
         }
@@ -363,7 +323,10 @@ impl Client {
         budget: usize,
     ) {
         let is_trusted = self.untrusted_since.is_none();
-        if !is_trusted && self.phase == Phase::Open && self.buffered_bytes() > UNTRUSTED_BYTES {
+        if !is_trusted
+            && self.phase == Phase::Open
+            && self.account.buffered_bytes() > UNTRUSTED_BYTES
+        {
             self.abort(TOO_MUCH_UNTRUSTED, now, shared);
         }
         let mut budget =
@@ -395,7 +358,7 @@ impl Client {
                     // must still be read.
                     self.readable = count == window || self.read_closed;
                     match self.phase {
-                        Phase::Open if self.skipped.is_none() && self.is_paused() => {
+                        Phase::Open if self.skipped.is_none() && self.account.is_paused() => {
                             self.backlog.push(&scratch[..count]);
                             if count >= limits::CLIENT_PROGRESS_BYTES {
                                 self.last_active = now;
@@ -433,12 +396,16 @@ impl Client {
         let commands = inbox.requests.len();
         let incomplete = self.conversation.http().and_then(Session::incomplete);
         let awaited_hello = self.conversation.awaits_hello();
-        let pending = self.output.pending_bytes();
-        let flow = self.conversation.receive(bytes, inbox, self.output.buffer(&mut shared.spares));
-        if self.output.pending_bytes() == 0 {
-            self.output.discard(&mut shared.spares);
+        let pending = self.account.output.pending_bytes();
+        let flow = self.conversation.receive(
+            bytes,
+            inbox,
+            self.account.output.buffer(&mut shared.ledger.spares),
+        );
+        if self.account.output.pending_bytes() == 0 {
+            self.account.output.discard(&mut shared.ledger.spares);
         }
-        let answered_hello = self.output.pending_bytes() > pending;
+        let answered_hello = self.account.output.pending_bytes() > pending;
         if inbox.requests.len() > commands
             || answered_hello
             || bytes.len() >= limits::CLIENT_PROGRESS_BYTES
@@ -485,7 +452,7 @@ impl Client {
     }
 
     fn abort(&mut self, reason: Invalid, now: Instant, shared: &mut Shared) {
-        self.conversation.abort(reason, self.output.buffer(&mut shared.spares));
+        self.conversation.abort(reason, self.account.output.buffer(&mut shared.ledger.spares));
         self.close(now);
     }
 
@@ -497,8 +464,7 @@ impl Client {
         }
     }
 
-    /// Answers the oldest unanswered command. A large reply is replaced by an error if too much
-    /// output is unread.
+    /// Answers the oldest unanswered command.
     pub(super) fn reply(
         &mut self,
         now: Instant,
@@ -509,26 +475,8 @@ impl Client {
         if self.phase >= Phase::Closing {
             return;
         }
-        // Commands that are already in the log cannot be paused, and a disconnect would make
-        // the client resend them.
-        let is_dropped =
-            self.exceeds_output_limit(shared) && reply.held_bytes() > SMALL_REPLY_BYTES;
-        let reply = if is_dropped { REPLY_DROPPED } else { reply };
-        if Conversation::is_long(&reply) {
-            let chunks = self.conversation.answer_in_chunks(protocol, reply);
-            let charge = shared.large.charge(&chunks);
-            self.output.share(chunks, charge);
-        } else {
-            self.conversation.answer(protocol, reply, self.output.buffer(&mut shared.spares));
-        }
+        self.account.reply(&mut shared.ledger, &mut self.conversation, protocol, reply);
         self.update_http_state(None, now);
-    }
-
-    /// Whether too much output is unread. Large replies count only beyond their own budget.
-    #[inline]
-    fn exceeds_output_limit(&self, shared: &Shared) -> bool {
-        let beyond = self.output.pending_bytes().saturating_sub(limits::CLIENT_OUTPUT_BYTES);
-        beyond > 0 && beyond + shared.large.excess_bytes() > self.output.charged_bytes()
     }
 
     /// Appends push messages.
@@ -538,34 +486,8 @@ impl Client {
         }
         // A subscriber is not idle while it receives messages.
         self.last_active = now;
-        self.pushed_bytes += bytes.len();
-        if let Some(chunks) = self.conversation.push_in_chunks(bytes) {
-            let charge = shared.large.charge_push(&chunks);
-            self.output.share(chunks, charge);
-        } else {
-            self.conversation.push(bytes, self.output.buffer(&mut shared.spares));
-        }
+        self.account.push(&mut shared.ledger, &mut self.conversation, bytes);
         self.update_http_state(None, now);
-    }
-
-    /// The pushed bytes that the socket has accepted since the last report, once that is all of
-    /// them or half a window.
-    pub(super) fn take_drained(&mut self) -> Option<usize> {
-        let left = self.pushed_bytes.min(self.output.pending_bytes());
-        let taken = self.pushed_bytes - left;
-        let should_report = taken > 0 && (left == 0 || taken >= limits::PUSH_WINDOW_BYTES / 2);
-        should_report.then(|| {
-            self.pushed_bytes = left;
-            taken
-        })
-    }
-
-    /// Whether the client is now behind (its unread output exceeds `limit`) or has caught up (to
-    /// half of `limit`). `None` if that has not changed.
-    pub(super) fn take_behind(&mut self, limit: usize) -> Option<bool> {
-        let limit = if self.is_behind { limit / 2 } else { limit };
-        let is_behind = self.output.pending_bytes() > limit;
-        (std::mem::replace(&mut self.is_behind, is_behind) != is_behind).then_some(is_behind)
     }
 
     /// Starts closing. Replies that are already buffered are still written.
@@ -605,14 +527,12 @@ impl Client {
         if self.phase >= Phase::Lingering {
             return;
         }
-        let before = self.output.pending_bytes();
-        let sent_before = shared.output_bytes;
+        let before = shared.output_bytes;
         let flushed =
-            self.output.flush(&mut self.stream, &mut shared.spares, &mut shared.output_bytes);
-        self.sent_bytes += shared.output_bytes - sent_before;
-        if self.output.pending_bytes() < before {
+            self.account.flush(&mut shared.ledger, &mut self.stream, &mut shared.output_bytes);
+        self.sent_bytes += shared.output_bytes - before;
+        if shared.output_bytes > before {
             // The client is still reading, so don't truncate a reply because its link is slow.
-            self.stalled_since = None;
             self.last_active = now;
             if self.phase == Phase::Closing {
                 self.deadline = now.after(limits::CLIENT_CLOSE_TIMEOUT);
@@ -660,12 +580,6 @@ impl Client {
         self.deadline = self.deadline.min(now.after(limits::CLIENT_CLOSE_TIMEOUT));
     }
 
-    /// Whether its socket has accepted none of its output for [`limits::LARGE_OUTPUT_STALL`].
-    pub(super) fn check_stall(&mut self, now: Instant) -> bool {
-        self.output.pending_bytes() > 0
-            && now.since(*self.stalled_since.get_or_insert(now)) >= limits::LARGE_OUTPUT_STALL
-    }
-
     /// Whether a deadline has passed. A large command that stalls must give up its reservation.
     pub(super) fn is_overdue(&self, now: Instant) -> bool {
         // An HTTP connection has no login: each request brings its own.
@@ -690,9 +604,5 @@ impl Client {
         let after = if after.is_zero() && self.is_http() { HTTP_IDLE_TIMEOUT } else { after };
         let is_owed = self.conversation.awaited() > 0;
         !after.is_zero() && !is_owed && now.since(self.last_active) >= after
-    }
-
-    pub(super) fn recount(&self) {
-        self.output.recount();
     }
 }

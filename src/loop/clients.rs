@@ -18,11 +18,11 @@ use slab::Slab;
 
 use super::client::{Allowance, Client, Phase, Shared};
 use super::handshakes::Handshakes;
-use super::large_memory::LargeMemory;
 use super::listener::Port;
 use crate::config::Config;
 use crate::driver::conversation::{Conversation, Inbox};
 use crate::driver::http::Policy;
+use crate::driver::ledger::{Account, Ledger};
 use crate::limits;
 use crate::node::{ClientInfo, Requests, Traffic};
 use crate::proto::hello::Hello;
@@ -43,9 +43,6 @@ pub(super) struct Clients {
     /// The token of slot 0.
     first_token: usize,
     max_clients: usize,
-    /// The buffers of all clients without what [`LargeMemory`] counts, and their limit.
-    buffered_bytes: usize,
-    budget_bytes: usize,
     idle_timeout: Duration,
     /// The handshake that this node sends to a framed client.
     host: Hello,
@@ -107,8 +104,6 @@ impl Clients {
             accepted: 0,
             tls: None,
             policy: Policy::default(),
-            buffered_bytes: 0,
-            budget_bytes: limits::CLIENT_BUFFERS_BYTES,
             refused: 0,
             ready: VecDeque::new(),
             handshakes: Handshakes::default(),
@@ -127,8 +122,9 @@ impl Clients {
         }
     }
 
-    pub(super) fn with_budget(self, budget_bytes: usize) -> Clients {
-        Clients { budget_bytes, ..self }
+    pub(super) fn with_budget(mut self, budget_bytes: usize) -> Clients {
+        self.ledger().budget_bytes = budget_bytes;
+        self
     }
 
     /// Updates the lineage that framed clients are greeted with.
@@ -136,47 +132,19 @@ impl Clients {
         self.host.lineage = lineage;
     }
 
-    pub(super) fn set_budget(&mut self, budget_bytes: usize) {
-        self.budget_bytes = budget_bytes;
+    pub(super) fn ledger(&mut self) -> &mut Ledger {
+        &mut self.shared.ledger
     }
 
-    pub(super) fn large_memory(&mut self) -> &mut LargeMemory {
-        &mut self.shared.large
+    fn accounts(&self) -> impl Iterator<Item = &Account> {
+        self.slots.iter().map(|(_, client)| &client.account)
     }
 
-    /// The bytes that count towards the budget.
-    fn used_bytes(&self) -> usize {
-        self.buffered_bytes + self.shared.large.excess_bytes()
-    }
-
-    /// Evicts the largest consumers until the buffers fit the budget. A popped element for which
-    /// memory is reserved does not count against its client.
+    /// Evicts the largest consumers until the buffers fit the budget.
     pub(super) fn enforce_budget(&mut self, now: Instant) {
-        while self.used_bytes() > self.budget_bytes {
-            // Freeing large commands and replies helps only as far as they exceed their own budget.
-            let excess = self.shared.large.excess_bytes();
-            let (_, client) = self
-                .slots
-                .iter_mut()
-                .max_by_key(|(_, client)| {
-                    let bytes = client.buffered_bytes();
-                    let unreserved = bytes.saturating_sub(self.shared.large.pop_bytes(client.id));
-                    (unreserved.clamp(client.counted_bytes, client.counted_bytes + excess), bytes)
-                })
-                .expect("the bytes belong to clients");
-            client.evict(now, &mut self.shared);
-            let id = client.id;
+        while let Some(id) = self.shared.ledger.next_eviction(self.accounts()) {
+            self.slots[id.slot as usize].evict(now, &mut self.shared);
             self.settle(id);
-        }
-    }
-
-    /// The unread bytes above which a client is paused.
-    fn pause_bytes(&self, id: ClientId) -> usize {
-        match self.used_bytes() > self.budget_bytes / 2 {
-            // The node keeps the reservation for as long as the client is behind.
-            _ if self.shared.large.pop_bytes(id) > 0 => 0,
-            true => limits::CLIENT_OUTPUT_PAUSE_BYTES_LOW,
-            false => limits::CLIENT_OUTPUT_PAUSE_BYTES,
         }
     }
 
@@ -342,8 +310,8 @@ impl Clients {
                 requests: &mut *requests,
                 host: &self.host,
                 policy: &self.policy,
-                sizes: self.shared.large.sizes,
-                free_bytes: is_logged_in.then(|| self.shared.large.free_bytes(id)),
+                sizes: self.shared.ledger.large.sizes,
+                free_bytes: is_logged_in.then(|| self.shared.ledger.large.free_bytes(id)),
             };
             client.read_query(now, scratch, &mut inbox, &mut self.shared, budget);
             self.settle(id);
@@ -355,11 +323,11 @@ impl Clients {
 
     /// Answers a client's oldest unanswered command, unless the client is gone.
     pub(super) fn reply(&mut self, id: ClientId, protocol: Protocol, reply: Reply, now: Instant) {
-        let pause_bytes = self.pause_bytes(id);
         if let Some(client) = lookup(&mut self.slots, id) {
             client.reply(now, protocol, reply, &mut self.shared);
             // Check here, because a full socket is never flushed.
-            self.behind.extend(client.take_behind(pause_bytes).map(|is_behind| (id, is_behind)));
+            let change = client.account.take_behind(&self.shared.ledger);
+            self.behind.extend(change.map(|is_behind| (id, is_behind)));
             // A reply does not wait in the `pushed` queue.
             if client.wants_flush() && !client.in_dirty {
                 client.in_dirty = true;
@@ -484,18 +452,16 @@ impl Clients {
     }
 
     fn flush_client(&mut self, id: ClientId, now: Instant, registry: &Registry) {
-        let pause_bytes = self.pause_bytes(id);
         let Some(client) = lookup(&mut self.slots, id) else {
             return;
         };
         let token = Token(self.first_token + id.slot as usize);
         client.flush(now, registry, token, &mut self.shared);
-        if let Some(taken) = client.take_drained() {
+        if let Some(taken) = client.account.take_drained() {
             self.drained.push((id, taken));
-            // A smaller amount cannot have filled the node's push window.
-            self.has_drained_much |= taken >= limits::PUSH_WINDOW_BYTES / 2;
+            self.has_drained_much |= Account::may_unblock(taken);
         }
-        if let Some(is_behind) = client.take_behind(pause_bytes) {
+        if let Some(is_behind) = client.account.take_behind(&self.shared.ledger) {
             self.behind.push((id, is_behind));
             self.has_drained_much |= !is_behind;
         }
@@ -542,7 +508,7 @@ impl Clients {
             if client.suspend_timeouts(now) {
                 continue;
             }
-            if client.check_stall(now) && holds_up_others(id) {
+            if client.account.check_stall(now, &holds_up_others) {
                 log::warn!(
                     "client evicted: it has stopped reading, and others need its share of \
                      limits.large_command_memory client={}",
@@ -587,9 +553,7 @@ impl Clients {
         let Some(client) = lookup(&mut self.slots, id) else {
             return;
         };
-        let bytes = client.account(&mut self.shared);
-        self.buffered_bytes += bytes;
-        self.buffered_bytes -= std::mem::replace(&mut client.counted_bytes, bytes);
+        client.settle(&mut self.shared.ledger);
         if client.phase() == Phase::Gone {
             if !client.in_gone {
                 client.in_gone = true;
@@ -613,9 +577,7 @@ impl Clients {
     #[cold]
     fn recount(&mut self) {
         let clients = || self.slots.iter().map(|(_, client)| client);
-        let bytes = clients().map(|client| client.counted_bytes).sum();
-        recount::same("the size of the clients' buffers", self.buffered_bytes, bytes);
-        clients().for_each(Client::recount);
+        self.shared.ledger.recount(self.accounts());
         let is_open =
             |id: &ClientId| self.slots.get(id.slot as usize).is_some_and(|it| it.id == *id);
         let readers =
@@ -625,8 +587,6 @@ impl Clients {
             readers,
             clients().filter(|it| it.in_ready).count(),
         );
-        let reserves_for_open = self.shared.large.senders().all(|id| is_open(&id));
-        recount::holds("each large command has a client", reserves_for_open);
         self.recounts.done(self.slots.len());
     }
 }

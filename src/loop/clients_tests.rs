@@ -187,7 +187,7 @@ fn client_that_does_not_read_is_paused_and_past_the_limit_cut_off() {
     assert_eq!(resumed, 1);
 
     // 3. It stops reading for good, and the buffer budget evicts it.
-    bench.clients.budget_bytes = limits::CLIENT_OUTPUT_BYTES;
+    bench.clients.ledger().budget_bytes = limits::CLIENT_OUTPUT_BYTES;
     for _ in 0..13 {
         bench.answer(id, reply.clone());
         bench.clients.enforce_budget(Instant::ZERO);
@@ -198,8 +198,8 @@ fn client_that_does_not_read_is_paused_and_past_the_limit_cut_off() {
 #[test]
 fn declared_lengths_share_the_large_budget_until_their_clients_leave() {
     let mut bench = Bench::new(10, Duration::ZERO);
-    bench.clients.large_memory().sizes = limits::Sizes::LARGEST;
-    bench.clients.large_memory().budget_bytes = 100_000_000;
+    bench.clients.ledger().large.sizes = limits::Sizes::largest();
+    bench.clients.ledger().large.budget_bytes = 100_000_000;
     let mut clients = [bench.connect(), bench.connect()];
     for (outer, _) in &mut clients {
         outer.write_all(b"*1\r\n$60000000\r\n").unwrap();
@@ -207,20 +207,20 @@ fn declared_lengths_share_the_large_budget_until_their_clients_leave() {
     let requests = bench.commands(1);
     assert_eq!(requests.len(), 1);
     assert_eq!(requests.get(0).unwrap().1, Request::Refused(OVER_LARGE_MEMORY));
-    assert_eq!(bench.clients.large_memory().largest_command_bytes(), 60_000_004);
+    assert_eq!(bench.clients.ledger().large.largest_command_bytes(), 60_000_004);
 
     drop(clients);
     bench.commands(0);
     bench.flush();
-    assert_eq!(bench.clients.large_memory().largest_command_bytes(), 0);
+    assert_eq!(bench.clients.ledger().large.largest_command_bytes(), 0);
 }
 
 #[test]
 fn large_output_is_neither_dropped_nor_evicted_while_its_budget_lasts() {
     let value = Bytes::from(vec![0_u8; limits::LARGE_VALUE_BYTES]);
     let mut bench = Bench::new(10, Duration::ZERO);
-    bench.clients.budget_bytes = limits::CLIENT_BUFFERS_BYTES_MIN as usize;
-    bench.clients.large_memory().budget_bytes = 4 * value.len();
+    bench.clients.ledger().budget_bytes = limits::CLIENT_BUFFERS_BYTES_MIN as usize;
+    bench.clients.ledger().large.budget_bytes = 4 * value.len();
 
     // 1. A message counts once for all of its subscribers, which leaves space for three replies.
     let subscribers: Vec<_> = (0..5).map(|_| bench.connect()).collect();
@@ -236,19 +236,19 @@ fn large_output_is_neither_dropped_nor_evicted_while_its_budget_lasts() {
         bench.clients.enforce_budget(bench.now);
     }
     assert_eq!(bench.gone(), []);
-    assert_eq!(bench.clients.used_bytes(), 3 * "$67108864\r\n\r\n".len());
+    assert_eq!(bench.clients.ledger().used_bytes(), 3 * "$67108864\r\n\r\n".len());
 
     // 2. Beyond both budgets, the largest consumer is evicted.
-    bench.clients.large_memory().budget_bytes = 3 * value.len();
+    bench.clients.ledger().large.budget_bytes = 3 * value.len();
     bench.clients.enforce_budget(bench.now);
-    assert_eq!((bench.gone(), bench.clients.used_bytes()), (vec![id], 0));
+    assert_eq!((bench.gone(), bench.clients.ledger().used_bytes()), (vec![id], 0));
 }
 
 #[test]
 fn large_command_loses_its_reservation_only_when_it_stalls() {
     let mut bench = Bench::new(10, Duration::ZERO);
-    bench.clients.large_memory().sizes = limits::Sizes::LARGEST;
-    bench.clients.large_memory().budget_bytes = 100_000_000;
+    bench.clients.ledger().large.sizes = limits::Sizes::largest();
+    bench.clients.ledger().large.budget_bytes = 100_000_000;
     let (mut outer, id) = bench.connect();
     outer.set_nodelay(true).unwrap();
     outer.write_all(b"*1\r\n$60000000\r\n").unwrap();
@@ -259,7 +259,7 @@ fn large_command_loses_its_reservation_only_when_it_stalls() {
         bench.now = bench.now.after(Duration::from_secs(20));
         bench.clients.sweep(bench.now, |_| false, |_| true, |_| false);
         assert_eq!(bench.gone().pop(), id.filter(|_| is_closed));
-        assert_eq!(bench.clients.large_memory().largest_command_bytes() == 0, is_closed);
+        assert_eq!(bench.clients.ledger().large.largest_command_bytes() == 0, is_closed);
     }
 }
 
@@ -267,7 +267,7 @@ fn large_command_loses_its_reservation_only_when_it_stalls() {
 fn reader_of_a_popped_element_is_evicted_only_if_it_stalls_while_others_wait() {
     let value = Bytes::from(vec![0_u8; limits::LARGE_VALUE_BYTES]);
     let mut bench = Bench::new(10, Duration::ZERO);
-    bench.clients.budget_bytes = limits::CLIENT_BUFFERS_BYTES_MIN as usize;
+    bench.clients.ledger().budget_bytes = limits::CLIENT_BUFFERS_BYTES_MIN as usize;
     let mut clients = [bench.connect(), bench.connect()];
     let [worker, other] = [0, 1].map(|at: usize| clients[at].1.unwrap());
     clients[0].0.write_all(b"LPOP a\r\n").unwrap();
@@ -275,8 +275,8 @@ fn reader_of_a_popped_element_is_evicted_only_if_it_stalls_while_others_wait() {
     assert_eq!(bench.commands(2).len(), 2);
 
     // 1. The worker has the larger reply, but the other client has no reservation.
-    bench.clients.large_memory().set_spare(0, std::iter::once((worker, value.len())));
-    assert_eq!(bench.clients.pause_bytes(worker), 0);
+    bench.clients.ledger().large.set_spare(0, std::iter::once((worker, value.len())));
+    assert_eq!(bench.clients.ledger().pause_bytes(worker), 0);
     bench.answer(worker, Reply::Bulk(value.clone()));
     bench.answer(other, Reply::Bulk(value.slice(..40 << 20)));
     bench.clients.enforce_budget(bench.now);

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 
 use mio::{Interest, Registry, Token};
 
-use super::output::{Flushed, Output, Spares};
+use crate::driver::output::{Flushed, Output, Spares};
 use crate::driver::peers::{PeerDecoder, PeerEvent, PeerProtocolError};
 use crate::limits;
 use crate::proto::frame::{FrameKind, PREFACE, encode_frame};

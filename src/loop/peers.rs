@@ -18,10 +18,10 @@ mod join;
 
 use self::join::JoinTarget;
 use super::names::Names;
-use super::output::Spares;
 use super::peer::{Fault, PeerConnection, Stage};
 use super::security::{HANDSHAKES_PER_TURN, Refusals};
 use crate::config::TlsMode;
+use crate::driver::output::Spares;
 use crate::driver::peers::{self as rules, PeerEvent};
 use crate::limits;
 use crate::node::{Peer, PeerTraffic};

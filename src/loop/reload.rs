@@ -46,7 +46,7 @@ impl Server {
 
     pub(super) fn apply_settings(&mut self) {
         let settings = self.node.settings();
-        self.clients.set_budget(settings.max_client_buffers);
+        self.clients.ledger().budget_bytes = settings.max_client_buffers;
         self.clients.policy.own_address.clone_from(&settings.own().http);
         self.clients.policy.allowed_hosts.clone_from(&settings.allowed_hosts);
         self.exporter = Exporter::configure(self.exporter.take(), settings);

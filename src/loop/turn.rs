@@ -469,18 +469,10 @@ impl Server {
         self.handle(Input::LogRoom { room: space });
     }
 
-    /// Gives the client connections what the node leaves of `limits.large_command_memory`.
-    fn update_large_memory(&mut self) {
-        let (node, large) = (&self.node, self.clients.large_memory());
-        large.sizes = node.sizes();
-        large.set_spare(node.spare_reply_bytes(), node.reserved_pops());
-        large.budget_bytes = node.large_command_memory().saturating_sub(node.large_command_bytes());
-    }
-
     /// Step 4, second half: executes all of the node's effects in order. Returns whether any of
     /// them appended to the WAL.
     fn execute_effects(&mut self) -> Result<bool, LoopError> {
-        self.update_large_memory();
+        self.clients.ledger().follow(&self.node);
         let mut has_appended = false;
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
@@ -608,7 +600,7 @@ impl Steps for Server {
     /// Step 1, clients: collects their commands into a batch. While the node has too many pending,
     /// commands stay in the sockets and TCP applies backpressure.
     fn read_clients(&mut self) {
-        self.update_large_memory();
+        self.clients.ledger().follow(&self.node);
         self.clients.policy.requires_auth = self.node.requires_auth();
         // A node whose requests wait for a script must still see health checks and SCRIPT KILL.
         let is_rationed = !self.reads_clients();
@@ -623,10 +615,8 @@ impl Steps for Server {
             );
             throttled.into_iter().for_each(|id| self.node.client_throttled(self.now, id));
         }
-        let bytes = self.clients.large_memory().largest_command_bytes();
-        if bytes > limits::COMMAND_BYTES {
-            self.node.expect_large_command(bytes);
-        }
+        let bytes = self.clients.ledger().large.largest_command_bytes();
+        self.node.expect_large_command(bytes);
     }
 
     /// Step 2: reports durable WAL writes and snapshot I/O to the node.

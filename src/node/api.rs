@@ -24,7 +24,9 @@ use crate::proto::entry::Entry;
 use crate::proto::hello::{Hello, HelloRefused};
 use crate::proto::scrub::{ScrubOrder, ScrubStatus};
 use crate::raft::Raft;
-use crate::types::{ClientId, Instant, Lineage, LogIndex, ServerId, Term, WallClock};
+use crate::types::{
+    ClientId, DispensableLog, Instant, Lineage, LogIndex, ServerId, Term, WallClock,
+};
 
 impl Node {
     /// Whether a login or a subscription would be decided on the local state now, without a read
@@ -420,6 +422,11 @@ impl Node {
 
     pub(crate) fn set_spare_disk(&mut self, bytes: u64) {
         self.backend.snapshots.set_spare_disk(bytes);
+    }
+
+    /// Calls `remove` if the log may go to make space for a snapshot. It returns whether it did.
+    pub(crate) fn offer_log(&mut self, now: Instant, remove: impl FnOnce(DispensableLog) -> bool) {
+        self.backend.snapshots.offer_log(now, remove);
     }
 
     pub(crate) fn note_dropped_log_lines(&mut self, count: u64) {

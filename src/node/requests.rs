@@ -7,7 +7,7 @@
 use bytes::Bytes;
 
 use crate::kv::dispatch::ReadMode;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::args::Args;
 use crate::proto::frame::SessionMark;
 use crate::proto::otlp::TraceParent;
@@ -118,7 +118,7 @@ impl Requests {
         args: Vec<u8>,
         context: HttpContext,
     ) {
-        if args.len() > limits::COPIED_COMMAND_BYTES {
+        if args.len() > scaled(limits::COPIED_COMMAND_BYTES) {
             self.push_long(client, None, count, args.into());
         } else {
             self.arena().extend_from_slice(&args);

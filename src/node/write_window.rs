@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::types::Instant;
 
 #[derive(Debug)]
@@ -51,7 +51,7 @@ impl Measurement {
 
 impl Default for WriteWindow {
     fn default() -> WriteWindow {
-        let bytes = limits::WRITE_WINDOW_BYTES_MIN;
+        let bytes = scaled(limits::WRITE_WINDOW_BYTES_MIN);
         WriteWindow {
             bytes,
             confirmed_at: Instant::ZERO,
@@ -99,9 +99,10 @@ impl WriteWindow {
         let speed = target.div_duration_f64(took);
         let fitting = (bytes as f64 * speed.min(2.0)) as usize;
         let next = if speed < 1.0 { self.bytes.min(fitting) } else { self.bytes.max(fitting) };
-        self.bytes = next.clamp(limits::WRITE_WINDOW_BYTES_MIN, limits::GATEWAY_WINDOW_BYTES);
+        self.bytes = next
+            .clamp(scaled(limits::WRITE_WINDOW_BYTES_MIN), scaled(limits::GATEWAY_WINDOW_BYTES));
         self.is_probing = speed < 1.0
-            && next <= limits::WRITE_WINDOW_BYTES_MIN
+            && next <= scaled(limits::WRITE_WINDOW_BYTES_MIN)
             && !self.quickest.is_some_and(|small| small.is_recent(now));
         if fitting >= self.bytes / 2 {
             self.confirmed_at = now;
@@ -112,7 +113,7 @@ impl WriteWindow {
     /// count too if they may have travelled in the same message.
     #[inline]
     pub fn note_latency(&mut self, now: Instant, bytes: usize, took: Duration) {
-        if bytes <= Measurement::SMALL_BYTES
+        if bytes <= scaled(Measurement::SMALL_BYTES)
             && self.quickest.is_none_or(|old| took < old.took || !old.is_recent(now))
         {
             self.quickest = Some(Measurement { at: now, bytes, took });
@@ -123,7 +124,7 @@ impl WriteWindow {
     /// and the quickest small one.
     #[inline]
     fn fixed_latency(&self, bytes: usize, took: Duration) -> Duration {
-        let small = self.quickest.filter(|_| bytes > Measurement::SMALL_BYTES);
+        let small = self.quickest.filter(|_| bytes > scaled(Measurement::SMALL_BYTES));
         small.map_or(Duration::ZERO, |small| {
             let share = small.bytes as f64 / (bytes - small.bytes) as f64;
             small.took.min(took).saturating_sub(took.saturating_sub(small.took).mul_f64(share))
@@ -134,7 +135,7 @@ impl WriteWindow {
     #[inline]
     pub fn expire(&mut self, now: Instant) {
         if now >= self.confirmed_at.after(limits::WRITE_WINDOW_LIFETIME) {
-            self.bytes = limits::WRITE_WINDOW_BYTES_MIN;
+            self.bytes = scaled(limits::WRITE_WINDOW_BYTES_MIN);
         }
     }
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use httparse::{Error, Status};
 
-use crate::limits::{self, Sizes};
+use crate::limits::{self, Sizes, scaled};
 
 /// The request line and headers together.
 pub const HEAD_BYTES: usize = 64 * 1024;
@@ -37,7 +37,7 @@ const BAD_CHUNK: Invalid = malformed("invalid chunked encoding");
 /// Checks the length of a body. The largest value fits, also in base64.
 fn check_body(bytes: u64, sizes: Sizes) -> Result<(), Invalid> {
     let limit = BODY_BYTES.max(sizes.command_bytes).max(sizes.value_bytes / 2 * 3);
-    if bytes > limits::LARGE_COMMAND_BYTES as u64 {
+    if bytes > scaled(limits::LARGE_COMMAND_BYTES) as u64 {
         return Err(BODY_TOO_LARGE);
     }
     if bytes > limit as u64 { Err(BODY_OVER_SETTING) } else { Ok(()) }

@@ -8,7 +8,7 @@ use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
 
 use super::reply::Reply;
-use crate::limits;
+use crate::limits::{self, scaled};
 
 const SIMPLE: u8 = 0;
 const ERROR: u8 = 1;
@@ -80,7 +80,7 @@ pub(crate) fn encode_reply_head(reply: &Reply, out: &mut Vec<u8>) -> Bytes {
 
 /// Like [`decode_reply`], but shares the bytes of a long reply.
 pub(crate) fn decode_shared_reply(bytes: Bytes) -> Option<Reply> {
-    match bytes.len() > limits::SESSION_REPLY_BYTES {
+    match bytes.len() > scaled(limits::SESSION_REPLY_BYTES) {
         true => decode_whole(&bytes, &|string: &[u8]| bytes.slice_ref(string)),
         false => decode_reply(&bytes),
     }

@@ -16,6 +16,7 @@ use super::args::push_arg;
 use super::message::Message;
 use super::proxy::LinkName;
 use crate::config::CacheKeys;
+use crate::limits::scaled;
 use crate::types::{BatchSeq, Boot, Incarnation, LogIndex, ServerId, Term};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -113,7 +114,10 @@ pub struct LargeNote {
 
 impl Default for LargeNote {
     fn default() -> LargeNote {
-        LargeNote { command_bytes: crate::limits::LARGE_COMMAND_BYTES, delay: Duration::ZERO }
+        LargeNote {
+            command_bytes: scaled(crate::limits::LARGE_COMMAND_BYTES),
+            delay: Duration::ZERO,
+        }
     }
 }
 

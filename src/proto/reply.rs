@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 
 use super::integer::push_integer;
-use crate::limits::COPIED_REPLY_BYTES;
+use crate::limits::{COPIED_REPLY_BYTES, scaled};
 
 /// The error for the commands that a node discards because its clients' buffers are full.
 pub(crate) const OVER_BUFFER_LIMIT: &str =
@@ -224,7 +224,7 @@ impl Chunks {
 
     fn push_bytes(&mut self, bytes: Bytes, always_copied_bytes: usize) {
         self.total_bytes += bytes.len();
-        if self.total_bytes > COPIED_REPLY_BYTES && bytes.len() > always_copied_bytes {
+        if self.total_bytes > scaled(COPIED_REPLY_BYTES) && bytes.len() > always_copied_bytes {
             self.complete.extend([Bytes::from(std::mem::take(&mut self.copied)), bytes]);
         } else {
             self.copied.extend_from_slice(&bytes);

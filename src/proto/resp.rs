@@ -9,7 +9,7 @@ use super::args::{Args, push_arg};
 use super::inline::split_line;
 use super::integer::parse_integer;
 use super::reply::{OVER_LARGE_MEMORY, Reply, escape_echo};
-use crate::limits::{self, Sizes};
+use crate::limits::{self, Sizes, scaled};
 
 /// What [`RequestDecoder::decode`] found.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -39,7 +39,7 @@ impl Refusal {
     pub fn reply(self) -> Reply {
         match self {
             Refusal::CommandTooLarge => {
-                let limit = limits::COMMAND_BYTES;
+                let limit = scaled(limits::COMMAND_BYTES);
                 Reply::Error(format!("ERR command is larger than {limit} bytes").into())
             }
         }
@@ -189,7 +189,7 @@ struct Target<'a> {
 #[inline]
 fn decode_whole_array(input: &[u8], out: &mut Vec<u8>) -> Option<(usize, u32)> {
     // The wire form is longer than the encoded one, so a command in this window is within limits.
-    let window = &input[..input.len().min(limits::VALUE_BYTES)];
+    let window = &input[..input.len().min(scaled(limits::VALUE_BYTES))];
     let mut rest = window;
     let count = take_length(b'*', &mut rest).filter(|count| (1..=limits::ARGS).contains(count))?;
     for _ in 0..count {
@@ -241,7 +241,7 @@ impl RequestDecoder {
 
     /// A decoder for the largest commands that any cluster accepts.
     pub fn for_large_commands() -> RequestDecoder {
-        RequestDecoder { sizes: Some(Sizes::LARGEST), ..RequestDecoder::default() }
+        RequestDecoder { sizes: Some(Sizes::largest()), ..RequestDecoder::default() }
     }
 
     /// Sets the limits for the following arguments.
@@ -253,7 +253,7 @@ impl RequestDecoder {
     /// sizes.
     #[inline]
     pub(crate) fn large_bytes(&self) -> usize {
-        let is_large = self.has_large_value || self.command_bytes > limits::COMMAND_BYTES;
+        let is_large = self.has_large_value || self.command_bytes > scaled(limits::COMMAND_BYTES);
         if is_large && !self.is_refused() { self.command_bytes } else { 0 }
     }
 
@@ -306,7 +306,7 @@ impl RequestDecoder {
         let decoded = self.advance(&mut input, &mut Target { bytes: &mut pending, start: 0 });
         match decoded {
             Decoded::Command { .. }
-                if out.is_empty() && pending.len() > limits::COPIED_COMMAND_BYTES =>
+                if out.is_empty() && pending.len() > scaled(limits::COPIED_COMMAND_BYTES) =>
             {
                 *out = pending;
             }
@@ -491,7 +491,7 @@ impl RequestDecoder {
 
     /// Adds an argument to the command's size, and discards the buffered arguments at the limit.
     fn count_bytes(&mut self, length: usize, target: &mut Target<'_>) {
-        self.has_large_value |= length > limits::VALUE_BYTES;
+        self.has_large_value |= length > scaled(limits::VALUE_BYTES);
         self.command_bytes = self.command_bytes.saturating_add(length + size_of::<u32>());
         if self.command_bytes > self.sizes.unwrap_or_default().command_bytes {
             self.command_bytes = usize::MAX;
@@ -517,7 +517,7 @@ impl RequestDecoder {
             (Some(Exceeded::Memory), _) => OVER_LARGE_MEMORY.into(),
             (Some(Exceeded::Value), Some(sizes)) => sizes.value_error().into(),
             (Some(Exceeded::Value), None) => {
-                format!("ERR argument is larger than {} bytes", limits::VALUE_BYTES).into()
+                format!("ERR argument is larger than {} bytes", scaled(limits::VALUE_BYTES)).into()
             }
             (Some(Exceeded::Args), _) => {
                 format!("ERR command has more than {} arguments", limits::ARGS).into()

@@ -13,7 +13,7 @@ use super::answer::values;
 use super::request::Command;
 use crate::kv::dispatch::args::is;
 use crate::kv::table::TABLE;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::reply::{push_bulk, push_count};
 use crate::proto::reply_decoder::Value;
 
@@ -71,7 +71,7 @@ impl CachedKeys {
 
     /// Invalidates keys of this connection while all connections together have too many.
     pub fn enforce_limit(&mut self, output: &mut Vec<u8>) {
-        self.invalidate_down_to(limits::PROXY_CACHED_KEYS_BYTES, output);
+        self.invalidate_down_to(scaled(limits::PROXY_CACHED_KEYS_BYTES), output);
     }
 
     fn invalidate_down_to(&mut self, total_bytes: usize, output: &mut Vec<u8>) {

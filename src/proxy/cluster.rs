@@ -79,6 +79,11 @@ impl Cluster {
         }
     }
 
+    /// Whether any node has been usable yet.
+    pub fn was_reached(&self) -> bool {
+        self.usable_at > Instant::ZERO
+    }
+
     pub fn lineage(&self) -> Option<Lineage> {
         self.lineage
     }

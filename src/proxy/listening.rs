@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::answer::{integer, values};
 use super::request::{Command, Request};
 use crate::kv::commands::server::watches::{as_arrays, push_compacted};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::proxy::Cursor;
 use crate::proto::reply_decoder::Value;
 use crate::testing::bugs::{Mutation, is_on};
@@ -142,7 +142,7 @@ impl Listening {
             };
             // Each command must stay within the size that a node accepts.
             let longest = names.iter().map(|name| name.len()).fold(1, usize::max);
-            let count = (limits::VALUE_BYTES / longest).clamp(1, NAMES);
+            let count = (scaled(limits::VALUE_BYTES) / longest).clamp(1, NAMES);
             commands.extend(names.chunks(count).map(subscribe));
         }
     }

@@ -54,7 +54,7 @@ use connection::{Connection, Shared, Stop};
 pub use io::{Effect, SocketId};
 pub use node::NodeReport;
 
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::testing::recount;
 use crate::types::Instant;
 
@@ -83,7 +83,7 @@ impl Settings {
             login: None,
             timeout: Duration::from_secs(4),
             node_timeout: Duration::from_millis(250),
-            max_buffer_bytes: limits::PROXY_BUFFERS_BYTES_MAX,
+            max_buffer_bytes: scaled(limits::PROXY_BUFFERS_BYTES_MAX),
             secret: 0,
         }
     }
@@ -244,7 +244,7 @@ impl Proxy {
     /// Whether the driver should read from a socket now.
     pub fn wants_input(&self, socket: SocketId) -> bool {
         // During a stop, a client that is not read would seem to have ended its pipeline.
-        let is_short = self.transient_bytes > limits::PROXY_BUFFERS_BYTES
+        let is_short = self.transient_bytes > scaled(limits::PROXY_BUFFERS_BYTES)
             && !(self.shared.stop.is_some() && socket.is_client());
         let entry = self.connections.get(&socket.owner());
         entry.is_none_or(|entry| entry.connection.wants_input(socket, is_short))

@@ -5,7 +5,7 @@
 //! and the new node aborts the transaction.
 
 use super::request::Command;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::testing::bugs::{Mutation, is_on};
 
 #[derive(Default, Debug)]
@@ -37,7 +37,7 @@ impl Watched {
     /// watched its first keys. A node of release 0.4.0 sends none either.
     pub fn record(&mut self, database: u8, command: &Command) {
         match self.revisions.take() {
-            Some(revisions) if !self.is_lost && self.bytes < limits::COMMAND_BYTES => {
+            Some(revisions) if !self.is_lost && self.bytes < scaled(limits::COMMAND_BYTES) => {
                 self.bytes += revisions.cost() + command.cost();
                 self.commands.push((database, [revisions, command.clone()]));
             }

@@ -192,9 +192,11 @@ impl Raft {
             let known_index = leader_commit.min(self.log.last_index());
             self.commit_index = self.commit_index.max(known_index);
         }
-        if self.log_is_full() && prev_log_index > self.log.last_index() {
+        let has_match = self.following().verified_index > LogIndex::ZERO;
+        if self.log_is_full() && has_match && prev_log_index > self.log.last_index() {
             // A rejection would make the leader resend entries that do not fit, over and over. Once
-            // there is space, the next heartbeat is rejected and the leader backs up.
+            // there is space, the next heartbeat is rejected and the leader backs up. But without a
+            // match, this node could not learn that its log is committed, nor take a snapshot of it.
             reached(Mark::FullLogRefusesEntry);
             let following = self.following();
             following.read_round = following.read_round.max(read_round);

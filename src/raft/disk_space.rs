@@ -119,6 +119,15 @@ impl Raft {
         self.log_is_full() && following.leader_commit > self.commit_index
     }
 
+    /// Whether this follower cannot catch up without a new snapshot, while a quorum that does not
+    /// include it holds every committed entry of its log. That follows from a commit index beyond
+    /// the log's end, which also keeps it from winning an election (§3.6.1).
+    pub(crate) fn has_dispensable_log(&self) -> bool {
+        let Role::Follower(following) = &self.role else { return false };
+        let needs_snapshot = self.log_is_full() || self.receiving().is_some();
+        needs_snapshot && following.leader_commit > self.log.last_index()
+    }
+
     /// Whether the log has space only for terms and votes, or too little for the next entry.
     pub(crate) fn log_is_full(&self) -> bool {
         let refused_bytes = match &self.role {

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::sending::Sending;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::testing::recount;
 use crate::testing::{Mark, reached};
 use crate::types::{DiskSpace, Instant, LogIndex, ReadRound, SnapshotId};
@@ -121,7 +121,7 @@ impl Progress {
     /// Whether the window is full.
     pub fn is_full(&self) -> bool {
         self.in_flight.len() >= limits::PEER_WINDOW_MESSAGES
-            || self.in_flight_bytes >= limits::PEER_WINDOW_BYTES
+            || self.in_flight_bytes >= scaled(limits::PEER_WINDOW_BYTES)
     }
 
     /// Records that `bytes` of entries, ending at `last_index`, were sent.

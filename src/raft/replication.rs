@@ -12,7 +12,7 @@ use super::catch_up::Turnover;
 use super::progress::Progress;
 use super::server::{Raft, Role};
 use super::transfer::Transfer;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{AppendEntries, AppendEntriesResponse, AppendOutcome, Message};
 use crate::testing::bugs::{Mutation, is_on};
@@ -112,7 +112,7 @@ impl Raft {
         matches!(&self.role, Role::Leader(leading) if leading.transfer.is_none())
             && !self.log_is_full()
             && !self.is_halted()
-            && self.log.bytes() < self.most_log_bytes() + limits::UNCOMMITTED_BYTES
+            && self.log.bytes() < self.most_log_bytes() + scaled(limits::UNCOMMITTED_BYTES)
     }
 
     /// Heartbeats and check-quorum: a leader that has not heard from a majority within an election
@@ -176,7 +176,7 @@ impl Raft {
                 leading.followers.get_mut(&to).expect("the caller iterates over followers");
             let has_entries = !is_installing && progress.next_index <= self.log.last_index();
             // The rest waits for later turns; each response triggers one.
-            let has_budget = sent_bytes < limits::APPEND_TURN_BYTES;
+            let has_budget = sent_bytes < scaled(limits::APPEND_TURN_BYTES);
             let has_more = has_entries
                 && progress.is_open()
                 && has_budget
@@ -191,7 +191,7 @@ impl Raft {
             }
             let mut entries = match has_more {
                 true => {
-                    let (bytes, count) = (limits::APPEND_BYTES, limits::APPEND_ENTRIES);
+                    let (bytes, count) = (scaled(limits::APPEND_BYTES), limits::APPEND_ENTRIES);
                     self.log.slice(progress.next_index, bytes, count)
                 }
                 false => Vec::new(),
@@ -199,7 +199,7 @@ impl Raft {
             // A follower that does not know the leader yet cannot count the parts of a large
             // message as contact, so send an empty one first.
             let is_due = progress.is_probed() && leading.heartbeat_due.contains(&to);
-            if is_due && payload_bytes(&entries) > limits::FIRST_PROBE_BYTES {
+            if is_due && payload_bytes(&entries) > scaled(limits::FIRST_PROBE_BYTES) {
                 entries.clear();
             }
             // Entries are acknowledged only once durable, and commit index updates not at all. A

@@ -13,7 +13,7 @@ use super::append::InstallAnswer;
 use super::log::Base;
 use super::membership::Membership;
 use super::server::{Raft, Role};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::message::{InstallOutcome, InstallSnapshot, InstallSnapshotResponse, Message};
 use crate::proto::stored_log::StoredLog;
 use crate::testing::bugs::{Mutation, is_on};
@@ -197,7 +197,7 @@ impl Raft {
     pub(super) fn most_tail_bytes(&self) -> usize {
         // With frequent snapshots the tail is short, and a single entry may exceed it.
         let some = limits::LOG_TAIL_ENTRIES * self.log.largest_bytes();
-        let tail_bytes = self.log_tail_bytes.max(some.min(limits::LOG_TAIL_BYTES as usize));
+        let tail_bytes = self.log_tail_bytes.max(some.min(scaled(limits::LOG_TAIL_BYTES) as usize));
         limits::LOG_INSTALL_TAILS.saturating_mul(tail_bytes)
     }
 

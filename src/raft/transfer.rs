@@ -7,7 +7,7 @@ use super::change::ChangeRefused;
 use super::progress::Progress;
 use super::server::{Raft, Role};
 use super::successor::Urgency;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::message::Message;
 use crate::testing::{Mark, reached};
 use crate::types::{Instant, ServerId, Term};
@@ -101,7 +101,7 @@ impl Raft {
     /// The followers commit without this disk meanwhile.
     fn is_disk_merely_busy(&self, now: Instant) -> bool {
         self.disk_stall(now) < limits::STALL
-            && self.durability.in_flight_bytes() >= limits::BUSY_DISK_BYTES
+            && self.durability.in_flight_bytes() >= scaled(limits::BUSY_DISK_BYTES)
     }
 
     /// Starts a transfer to the best voter that satisfies `fit`, unless one is in progress. Returns

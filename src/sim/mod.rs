@@ -4,6 +4,7 @@
 //! injections of `faults`, while `checkers` and [`linearizability`] verify invariants. [`shrink`]
 //! minimises a failing script. Tests can also steer a [`Cluster`] directly.
 
+mod aftermath;
 mod checkers;
 mod cluster;
 mod faults;

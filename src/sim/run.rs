@@ -8,6 +8,7 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 use std::time::Duration;
 
+use super::aftermath;
 use super::checkers::{clocks, pushes};
 use super::faults::{only_copy, partial_healing, priorities, scrubbing};
 use super::script::{Kind, Script};
@@ -169,6 +170,8 @@ pub const INVARIANTS: &[&str] = &[
     "contents-equal",
     "scrub-repairs",
     "leader-priority",
+    "full-service",
+    "restore-equal",
 ];
 
 /// The reason that a run failed.
@@ -261,7 +264,8 @@ fn attempt(script: &Script, is_tracing: bool) -> (Result<Outcome, Failure>, Stor
         }
     };
     // After a panic the world may be inconsistent, so do not run its destructors.
-    if outcome.is_err() {
+    if let Some(mut world) = world.filter(|_| outcome.is_err()) {
+        world.small_sizes = None;
         std::mem::forget(world);
     }
     (outcome, story)
@@ -389,24 +393,8 @@ fn run_phases(world: &mut World) {
     priorities::check(world, Duration::from_millis(timeout_ms));
     scrubbing::check_comparison(world, Duration::from_millis(timeout_ms));
     scrubbing::check_repair(world, Duration::from_millis(timeout_ms));
-    check_nothing_is_held(world, Duration::from_millis(timeout_ms));
+    aftermath::check(world, Duration::from_millis(timeout_ms));
     only_copy::is_refused(world);
-}
-
-/// *recount*: once all clients have vanished, whatever they were doing, no node holds anything for
-/// them.
-fn check_nothing_is_held(world: &mut World, timeout: Duration) {
-    let deadline = world.now.after(timeout + limits::UPLOAD_SILENCE);
-    loop {
-        world.remove_clients();
-        world.run_for(Duration::from_millis(20));
-        let mut nodes = world.healthy().into_iter().filter_map(|id| Some((id, world.node(id)?)));
-        let Some((id, what)) = nodes.find_map(|(id, node)| Some((id, node.held_for_clients()?)))
-        else {
-            return;
-        };
-        assert!(world.now < deadline, "recount: n{id} has no client, but still holds {what}");
-    }
 }
 
 /// *cluster-view*: after any faults, a client of one node soon gets answers about all nodes.
@@ -455,7 +443,7 @@ fn check_cluster_view(world: &mut World, timeout: Duration) {
 
 /// Waits up to `timeout` for all nodes to converge. Progress in a snapshot transfer restarts the
 /// timeout, up to [`LONGEST_CONVERGENCE`] times its length in total.
-fn converge(world: &mut World, timeout: Duration) {
+pub(super) fn converge(world: &mut World, timeout: Duration) {
     let began = world.now;
     let mut deadline = world.now.after(timeout);
     let end = world.now.after(timeout * LONGEST_CONVERGENCE);
@@ -617,7 +605,7 @@ fn ask(
     replies
 }
 
-fn new_client(world: &mut World) -> usize {
+pub(super) fn new_client(world: &mut World) -> usize {
     let settings = world.script.settings.clone();
     let random = world.random.clone();
     let number = world.clients.len();

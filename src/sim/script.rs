@@ -116,6 +116,7 @@ settings! {
     /// Keys that the clients share.
     keys = 3,
     /// The size of the largest value, in bytes. If it is odd, most writes are uploaded in parts.
+    /// Above 8 MiB, it and all of the product's size limits are divided by 256.
     value_bytes = 8,
     /// Hellos per thousand that are lost, duplicated or delayed.
     hello_pm = 0,
@@ -296,6 +297,11 @@ impl Settings {
     /// The number of nodes in a run, including spares.
     pub fn machines(&self) -> u64 {
         self.nodes + self.spares
+    }
+
+    /// Whether the run shrinks the product's size limits; see [`crate::limits::scaled`].
+    pub(crate) fn has_small_sizes(&self) -> bool {
+        self.value_bytes > crate::limits::VALUE_BYTES as u64
     }
 }
 

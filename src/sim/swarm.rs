@@ -102,8 +102,17 @@ pub fn script(seed: u64) -> Script {
     let mut script = Script { seed, settings, faults };
     proxy::configure(&mut script);
     script.settings.value_bytes |= u64::from(seed % UPLOADS_IN >= UPLOADS_FROM);
+    // An older build takes no large values.
+    let may_scale = cfg!(feature = "testing") && script.settings.upgrades == 0;
+    if may_scale && SMALL_SIZES_AT.contains(&(seed % SMALL_SIZES_IN)) {
+        script.settings.value_bytes = 2 * crate::limits::VALUE_BYTES as u64;
+    }
     script
 }
+
+/// About a sixth of the seeds shrink all size limits, and write values that are large by those.
+const SMALL_SIZES_IN: u64 = 31;
+const SMALL_SIZES_AT: [u64; 5] = [11, 14, 17, 19, 24];
 
 /// About a quarter of the seeds upload most of their writes in parts.
 const UPLOADS_IN: u64 = 185;

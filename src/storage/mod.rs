@@ -49,13 +49,13 @@ use wal::segment::{FIRST_RECORD, Owner};
 use wal::writer::Writer;
 
 use crate::config::SyncMode;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::entry::{LogWrite, Recovered};
 use crate::proto::stored_log::RecoveredPrefix;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{
-    Boot, ClusterId, Divergence, Identity, Lineage, LogIndex, LogSpace, Nonce, ServerId,
-    SnapshotId, SnapshotKind, WalSeq,
+    Boot, ClusterId, DiskSpace, DispensableLog, Divergence, Identity, Lineage, LogIndex, LogSpace,
+    Nonce, ServerId, SnapshotId, SnapshotKind, WalSeq,
 };
 
 /// The directory to open, and its expected owner.
@@ -101,6 +101,8 @@ pub struct Storage {
     /// A fatal error from a method that could not return it. The next call returns it.
     failed: Option<StorageError>,
     upkeep: upkeep::Upkeep,
+    /// See [`Storage::remove_log_early`].
+    removed_log: Option<DispensableLog>,
     scrub: scrub::Scrub,
     prefix: RecoveredPrefix,
     /// `None` on a simulated disk.
@@ -239,6 +241,7 @@ impl Storage {
             engine: ("simulated", String::new()),
             failed: None,
             upkeep: upkeep::Upkeep::default(),
+            removed_log: None,
             scrub: scrub::Scrub::default(),
             prefix,
             presence: None,
@@ -422,7 +425,10 @@ impl Storage {
 
     /// The free space left for the log.
     pub fn log_space(&self) -> LogSpace {
-        self.writer.log_space()
+        match self.missing_log() {
+            Some(_) => LogSpace { state: DiskSpace::Exhausted, entry_bytes: 0 },
+            None => self.writer.log_space(),
+        }
     }
 
     /// Retries allocation on a full disk. Call it about once a second while space is not ample.
@@ -499,6 +505,12 @@ impl Storage {
     /// A disk operation failed. The log is then in the same state as after a crash.
     pub fn close(mut self) -> Result<(), StorageError> {
         self.report_unrepaired();
+        if self.missing_log().is_some() {
+            log::warn!(
+                "stopping without a snapshot of the log that was removed to make space; the next \
+                 start will quarantine the data directory, and this node must then be readmitted"
+            );
+        }
         self.writer.stop();
         self.snapshots.stop();
         self.submit()?;
@@ -537,7 +549,7 @@ fn read_files(
     let segment_bytes = segment_size(options.segment_bytes);
     let place = Place { log, names, owner: Owner::of(meta), boot: meta.boot, segment_bytes };
     let kept_bytes = (purpose == Purpose::Stream)
-        .then_some(limits::LOG_TAIL_BYTES.min(segment_bytes / 32) as usize);
+        .then_some(scaled(limits::LOG_TAIL_BYTES).min(segment_bytes / 32) as usize);
     match recovery::recover_keeping(disk, &place, &catalog, kept_bytes) {
         Ok(found) => Ok((catalog, place, found)),
         Err(error) => {

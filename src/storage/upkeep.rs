@@ -8,7 +8,7 @@ use super::error::StorageError;
 use super::io::disk::Token;
 use crate::proto::entry::Entry;
 use crate::proto::stored_log::RecoveredPrefix;
-use crate::types::{Lineage, LogIndex};
+use crate::types::{DispensableLog, Lineage, LogIndex};
 
 #[derive(Default)]
 pub(super) struct Upkeep {
@@ -67,6 +67,15 @@ impl Storage {
 
     /// Starts reading a run of durable entries.
     pub(crate) fn read_log(&mut self, from: LogIndex) {
+        if self.missing_log().is_some_and(|it| it.applied < from && from <= it.through) {
+            // The node cannot go on with this directory.
+            let what = format!(
+                "entry {from} was removed to make space for a snapshot, but the leader has changed \
+                 before it was sent; start this node again, and readmit it with RAFT ADD"
+            );
+            self.failed.get_or_insert(StorageError::corrupt(&self.dir.join("log"), 0, what));
+            return;
+        }
         self.writer.compaction.reader.request(from, self.snapshots.includes(from));
         self.attempt(|storage| storage.writer.go_on(&mut *storage.disk));
     }
@@ -101,6 +110,9 @@ impl Storage {
     /// Returns the free space beyond what a snapshot of `data_bytes` and the log written meanwhile
     /// need. If there is none, removes the fallback snapshot and the log that only it needs.
     pub(crate) fn make_space(&mut self, data_bytes: u64) -> u64 {
+        if self.missing_log().is_none() && self.removed_log.take().is_some() {
+            log::info!("a snapshot has replaced the removed log; this node can be stopped again");
+        }
         let reserve = data_bytes + data_bytes / 2 + 3 * self.writer.segment_bytes();
         let free = if self.log_space().is_starved() { 0 } else { self.free_bytes() };
         let spare = free.saturating_sub(reserve);
@@ -112,6 +124,34 @@ impl Storage {
             });
         }
         spare
+    }
+
+    /// Removes the log that a snapshot will replace, if that makes the snapshot fit. Returns whether
+    /// it does. Until the snapshot is durable, the log takes no writes, so none relies on this
+    /// directory. A restart meanwhile finds a gap, and quarantines the directory.
+    pub(crate) fn remove_log_early(&mut self, log: DispensableLog) -> bool {
+        let segment = self.writer.segment_bytes();
+        let covered = self.writer.compaction.kept().take_while(|it| it.highest <= log.through);
+        let (freed, through) = covered
+            .fold((0, LogIndex::ZERO), |(sum, last), it| (sum + segment, last.max(it.highest)));
+        // The log's next segment takes its space first.
+        let helps = self.free_bytes() < log.snapshot_bytes && freed >= log.snapshot_bytes + segment;
+        if !helps || self.missing_log().is_some() {
+            return false;
+        }
+        log::warn!(
+            "the disk has no space for a snapshot; removing the log through entry {through}, \
+             which a majority of the other nodes holds: if this node stops before the snapshot \
+             is written, it must be readmitted"
+        );
+        self.removed_log = Some(DispensableLog { through, ..log });
+        self.attempt(|storage| storage.writer.compact(&mut *storage.disk, through));
+        true
+    }
+
+    /// The log that was removed early, until a snapshot covers it.
+    pub(super) fn missing_log(&self) -> Option<DispensableLog> {
+        self.removed_log.filter(|log| !self.snapshots.includes(log.through))
     }
 
     pub(super) fn attempt(&mut self, duty: impl FnOnce(&mut Storage) -> Result<(), StorageError>) {

@@ -171,10 +171,10 @@ def backup(new_cluster):
 
 
 @pytest.fixture
-def node_on_disk(tmp_path, cleanup, new_cluster):
-    """A factory of a running node whose data directory is on a tmpfs of the given size."""
+def small_disk(tmp_path, cleanup):
+    """A factory of a tmpfs of the given size, which returns a data directory on it."""
 
-    def create(size, settings=LONG_REQUESTS):
+    def create(size):
         disk = tmp_path / "disk"
         disk.mkdir()
         mount = ["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", disk]
@@ -182,8 +182,19 @@ def node_on_disk(tmp_path, cleanup, new_cluster):
             pytest.skip("needs the privilege to mount a tmpfs")
         # io_uring keeps files open for a moment after the process has exited.
         cleanup.callback(subprocess.check_call, ["umount", "--lazy", disk])
+        return disk / "data"
+
+    return create
+
+
+@pytest.fixture
+def node_on_disk(small_disk, new_cluster):
+    """A factory of a running node whose data directory is on a tmpfs of the given size."""
+
+    def create(size, settings=LONG_REQUESTS):
+        data = small_disk(size)
         cluster = new_cluster(1, settings)
-        cluster.nodes[0].data = disk / "data"
+        cluster.nodes[0].data = data
         return cluster.start().nodes[0]
 
     return create

@@ -11,7 +11,7 @@ mod tests;
 
 use super::file::Value;
 use super::{ClientConfig, Config, ConfigError, Overrides, check};
-use crate::limits;
+use crate::limits::{self, scaled};
 pub(crate) use parameter::Parameter;
 pub(super) use parameter::memory_bytes;
 pub(crate) use reload::Changes;
@@ -209,8 +209,8 @@ impl From<Config> for Settings {
             tls: Default::default(),
             cache_keys: Default::default(),
             auth: Default::default(),
-            max_client_buffers: limits::CLIENT_BUFFERS_BYTES,
-            large_command_memory: limits::LARGE_MEMORY_BYTES,
+            max_client_buffers: scaled(limits::CLIENT_BUFFERS_BYTES),
+            large_command_memory: scaled(limits::LARGE_MEMORY_BYTES),
         }
     }
 }

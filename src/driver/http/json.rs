@@ -9,7 +9,7 @@ use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
 
 use super::response::Response;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::reply::Reply;
 use crate::proto::reply_decoder::Value;
 
@@ -85,7 +85,8 @@ impl Serialize for Json<'_> {
 fn as_text(bytes: &[u8]) -> Option<&str> {
     let text = str::from_utf8(bytes).ok()?;
     let controls = bytes.iter().filter(|byte| **byte < b' ' && !byte.is_ascii_whitespace());
-    (bytes.len() <= limits::VALUE_BYTES || controls.count() <= bytes.len() / 16).then_some(text)
+    (bytes.len() <= scaled(limits::VALUE_BYTES) || controls.count() <= bytes.len() / 16)
+        .then_some(text)
 }
 
 /// Parses a body. `expected` completes the error message.

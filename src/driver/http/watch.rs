@@ -2,7 +2,7 @@
 
 use super::json::Json;
 use super::response::{Framing, write_common_head};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
 
 pub(super) fn begin(framing: Framing, revision: i64, out: &mut Vec<u8>) {
@@ -62,7 +62,7 @@ fn chunk(framing: Framing, mut bytes: Vec<u8>, out: &mut Vec<u8>) {
     if !framing.is_http_10 {
         out.extend_from_slice(format!("{:x}\r\n", bytes.len()).as_bytes());
     }
-    if bytes.len() > out.len().max(limits::COPIED_REPLY_BYTES) {
+    if bytes.len() > out.len().max(scaled(limits::COPIED_REPLY_BYTES)) {
         // Moving a long event within its buffer is several times faster than filling new pages.
         bytes.extend_from_slice(out);
         bytes.rotate_right(out.len());

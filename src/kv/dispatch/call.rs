@@ -30,7 +30,7 @@ use crate::kv::error::{CommandError, OUT_OF_MEMORY};
 use crate::kv::rng::Rng;
 use crate::kv::state::collection::{Collection, Kind, Pair};
 use crate::kv::state::store::{RootHeader, Store};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::args::{Args, Suffix};
 use crate::proto::reply::Reply;
 
@@ -242,7 +242,7 @@ impl<'s> Call<'s> {
     /// write.
     pub fn reserve(&mut self, key_bytes: usize) -> Outcome<()> {
         self.job.reserved_bytes += (key_bytes + MAP_ENTRY_BYTES) as u64;
-        let allowance = self.store().allowance().max(limits::MEMORY_OVERSHOOT_BYTES);
+        let allowance = self.store().allowance().max(scaled(limits::MEMORY_OVERSHOOT_BYTES));
         ensure(self.job.reserved_bytes <= allowance, OUT_OF_MEMORY)
     }
 

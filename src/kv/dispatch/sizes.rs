@@ -7,11 +7,11 @@
 use super::Outcome;
 use crate::kv::error::CommandError;
 use crate::kv::state::store::Store;
-use crate::limits;
+use crate::limits::{self, scaled};
 
 /// The end of an error about a value, if more memory would raise the limit.
 pub fn value_remedy(store: &Store) -> &'static str {
-    if store.sizes().value_bytes < limits::LARGE_VALUE_BYTES { remedy(store) } else { "" }
+    if store.sizes().value_bytes < scaled(limits::LARGE_VALUE_BYTES) { remedy(store) } else { "" }
 }
 
 /// The same for a command or a reply.
@@ -22,7 +22,7 @@ pub fn remedy(store: &Store) -> &'static str {
 /// Fails unless a string may grow to this length.
 #[inline]
 pub fn check_string(store: &Store, bytes: usize) -> Outcome<()> {
-    if bytes <= limits::VALUE_BYTES || bytes <= store.sizes().value_bytes {
+    if bytes <= scaled(limits::VALUE_BYTES) || bytes <= store.sizes().value_bytes {
         return Ok(());
     }
     let (error, most) = (CommandError::ValueTooLong, store.sizes().value_bytes);
@@ -44,12 +44,17 @@ impl ReplyLimit {
     /// Fails if a reply is too large. `is_single` means that it has only one element.
     #[inline]
     pub fn check(&self, store: &Store, bytes: usize, is_single: bool) -> Outcome<()> {
-        if bytes <= self.basic_bytes { Ok(()) } else { self.check_large(store, bytes, is_single) }
+        if bytes <= scaled(self.basic_bytes) {
+            Ok(())
+        } else {
+            self.check_large(store, bytes, is_single)
+        }
     }
 
     #[cold]
     fn check_large(&self, store: &Store, bytes: usize, is_single: bool) -> Outcome<()> {
-        let (most, [before, after]) = (store.sizes().reply_bytes(self.basic_bytes), self.error);
+        let (most, [before, after]) =
+            (store.sizes().reply_bytes(scaled(self.basic_bytes)), self.error);
         if bytes <= most || is_single && store.command_set().has_large_values() {
             return Ok(());
         }

@@ -7,7 +7,7 @@
 
 use std::cell::Cell;
 
-use crate::limits;
+use crate::limits::{self, scaled};
 
 /// Other copies may keep taking the block, so nothing waits longer than for three of them.
 const MOST_TURNS: usize = 3 * limits::LARGE_VALUE_BYTES / limits::TURN_BYTES;
@@ -42,7 +42,7 @@ impl CopyMemory {
     /// Records that a command has touched this many bytes at once, and may have taken the block.
     #[inline]
     pub(super) fn note_work(&self, bytes: usize) {
-        if bytes > limits::COMMAND_BYTES {
+        if bytes > scaled(limits::COMMAND_BYTES) {
             self.is_ready.update(|is_ready| is_ready.and(Some(false)));
         }
     }
@@ -50,7 +50,7 @@ impl CopyMemory {
     /// Whether a copy may start. Otherwise the caller asks again in the next turn.
     #[inline]
     pub fn admits(&self, copier: Copier, bytes: usize) -> bool {
-        if bytes <= limits::COMMAND_BYTES {
+        if bytes <= scaled(limits::COMMAND_BYTES) {
             return true;
         }
         let (turn, waiting) = (self.turn.get(), &self.waiting_since[copier as usize]);

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::limits::VALUE_BYTES;
+use crate::limits::{VALUE_BYTES, scaled};
 
 /// Counts the values above [`VALUE_BYTES`].
 #[derive(Clone, Default, Debug)]
@@ -16,11 +16,11 @@ impl LargeValues {
     /// Records that a value has changed its size. A missing value has the size 0.
     #[inline]
     pub fn resize(&mut self, key: &[u8], before: usize, after: usize) {
-        if after > VALUE_BYTES {
+        if after > scaled(VALUE_BYTES) {
             *self.by_size.entry(after).or_default() += 1;
             *self.by_key_and_size.entry((key.to_vec(), after)).or_default() += 1;
         }
-        if before > VALUE_BYTES {
+        if before > scaled(VALUE_BYTES) {
             decrement(&mut self.by_size, before);
             decrement(&mut self.by_key_and_size, (key.to_vec(), before));
         }

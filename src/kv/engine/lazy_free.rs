@@ -7,7 +7,7 @@
 use std::fmt;
 
 use super::records::Records;
-use crate::limits;
+use crate::limits::{self, scaled};
 
 /// Each step frees one record, or other data of one key, and yields its size without overhead.
 type Job = Box<dyn Iterator<Item = usize> + Send>;
@@ -89,13 +89,13 @@ impl LazyFreeQueue {
     /// pauses; otherwise a client that fills and flushes the store fast enough could exhaust
     /// memory.
     pub fn is_full(&self) -> bool {
-        self.jobs.len() > MAX_JOBS || self.value_bytes > limits::LAZY_FREE_QUEUE_BYTES
+        self.jobs.len() > MAX_JOBS || self.value_bytes > scaled(limits::LAZY_FREE_QUEUE_BYTES)
     }
 
     /// Frees at most [`limits::DISCARD_KEYS`] keys, and at most [`limits::DISCARD_BYTES`] plus one
     /// value.
     pub fn free_slice(&mut self) {
-        let (mut keys, mut bytes) = (limits::DISCARD_KEYS, limits::DISCARD_BYTES);
+        let (mut keys, mut bytes) = (limits::DISCARD_KEYS, scaled(limits::DISCARD_BYTES));
         while keys > 0
             && bytes > 0
             && let Some(value) = self.values.pop()

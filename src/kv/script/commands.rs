@@ -10,7 +10,7 @@ use crate::kv::dispatch::Executor;
 use crate::kv::dispatch::logged::{self, Logged};
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::Store;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::reply::escape_echo;
 
 pub const EVAL: u16 = 110;
@@ -159,7 +159,7 @@ pub(super) fn arguments(args: Args<'_>, keys: i64) -> Outcome<(usize, Args<'_>)>
 /// not count the shebang line, with which one script could displace the whole cache.
 pub(super) fn check_source(store: &Store, source: &[u8]) -> Outcome<()> {
     ensure(
-        source.len() <= limits::VALUE_BYTES || !store.command_set().has_large_values(),
+        source.len() <= scaled(limits::VALUE_BYTES) || !store.command_set().has_large_values(),
         "ERR a script must be at most 1 MiB of source text",
     )
 }

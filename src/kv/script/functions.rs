@@ -18,7 +18,7 @@ use crate::kv::glob;
 use crate::kv::state::functions::{Function, Library};
 use crate::kv::state::scope::Scope;
 use crate::kv::state::store::Store;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::rdb::{self, primitives, tag};
 use crate::proto::reply::escape_echo;
 
@@ -314,7 +314,10 @@ fn store(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     }
     let (mut count, mut bytes) = (0, 0);
     for library in store.libraries().filter(stays).chain(new.iter().copied()) {
-        ensure(library.record.len() <= limits::VALUE_BYTES, "ERR a library has at most 8 MiB")?;
+        ensure(
+            library.record.len() <= scaled(limits::VALUE_BYTES),
+            "ERR a library has at most 8 MiB",
+        )?;
         (count, bytes) = (count + library.functions().count(), bytes + library.record.len());
     }
     ensure(count <= FUNCTIONS && bytes <= LIBRARIES_BYTES, too_many())?;

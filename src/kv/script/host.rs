@@ -17,7 +17,7 @@ use crate::kv::state::reads::Reads;
 use crate::kv::state::scope::Scope;
 use crate::kv::state::scripts::{Activity, Question, Usage};
 use crate::kv::state::store::Store;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::Reply;
@@ -229,7 +229,7 @@ impl Host {
     }
 
     fn report_call(&mut self, args: Args<'_>) {
-        let (count, encoded) = match args.encoded().len() > limits::COMMAND_BYTES {
+        let (count, encoded) = match args.encoded().len() > scaled(limits::COMMAND_BYTES) {
             true => (3, abbreviate(args)),
             false => (args.len(), args.encoded().to_vec()),
         };
@@ -239,7 +239,7 @@ impl Host {
 
     /// Beyond the limit, every monitor is disconnected for the output that it has already.
     fn report(&mut self, activity: Activity, bytes: usize) {
-        if self.activity_bytes <= 2 * limits::PUSH_LIMIT_BYTES {
+        if self.activity_bytes <= 2 * scaled(limits::PUSH_LIMIT_BYTES) {
             self.activity_bytes += bytes + MONITOR_LINE_BYTES;
             self.activity.push(activity);
         }
@@ -312,7 +312,7 @@ impl Host {
         if !is_data && !command.has(Trait::InScripts) {
             return Err(error("ERR This Redis command is not allowed from script"));
         }
-        if args.encoded().len() > limits::VALUE_BYTES {
+        if args.encoded().len() > scaled(limits::VALUE_BYTES) {
             check_sizes(executor.store(), command, args)
                 .map_err(|text| Reply::Error(text.into()))?;
         }

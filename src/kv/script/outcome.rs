@@ -17,7 +17,7 @@ use crate::kv::state::digest::fold;
 use crate::kv::state::scope::Scope;
 use crate::kv::state::scripts::{Environment, Outcomes};
 use crate::kv::state::store::Store;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::admin::decode_args;
 use crate::proto::args::Args;
 use crate::proto::batch::BatchCommand;
@@ -153,9 +153,11 @@ impl Replay {
     /// Takes the next outcome. `None` if there is none, or if it was recorded on another state.
     pub fn take(scripts: &mut Environment, state: StateId) -> Option<Replay> {
         let (recorded, mut replay) = Replay::decode(&mut scripts.outcomes)?;
-        if scripts.staged_bytes > limits::COPIED_REPLY_BYTES {
+        if scripts.staged_bytes > scaled(limits::COPIED_REPLY_BYTES) {
             match replay.reply.ready_bytes() {
-                copied @ ..=limits::SESSION_REPLY_BYTES => replay.copied_bytes = copied,
+                copied if copied <= scaled(limits::SESSION_REPLY_BYTES) => {
+                    replay.copied_bytes = copied
+                }
                 shared if shared >= scripts.staged_bytes / 2 => {}
                 shared => replay.copy = Some(Vec::with_capacity(shared)),
             }

@@ -17,7 +17,7 @@ use large_values::LargeValues;
 use remnants::Remnants;
 pub(crate) use remnants::Retained;
 
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::batch::NEVER_LOGGED;
 use crate::proto::proxy::Cursor;
 use crate::testing::recount;
@@ -162,7 +162,7 @@ impl Default for History {
             message_bytes: 0,
             remnants: Remnants::default(),
             large: LargeValues::default(),
-            max_bytes: limits::HISTORY_BYTES,
+            max_bytes: scaled(limits::HISTORY_BYTES),
             defers_eviction: false,
             spare: None,
             floor: Revision::ZERO,
@@ -193,7 +193,7 @@ impl History {
     }
 
     /// Sets the size limit for future changes.
-    pub(in crate::kv) fn bound(&mut self, max_bytes: usize) {
+    pub(crate) fn bound(&mut self, max_bytes: usize) {
         self.max_bytes = max_bytes;
     }
 
@@ -235,7 +235,7 @@ impl History {
         value: &[u8],
         deadline: Option<ClusterTime>,
     ) {
-        match value.len() > limits::LARGE_REPLY_BYTES {
+        match value.len() > scaled(limits::LARGE_REPLY_BYTES) {
             true => self.push_large(kind, revision, key, value, deadline),
             false => self.append(kind, revision, key, value, deadline),
         }
@@ -290,19 +290,20 @@ impl History {
     /// Whether a key's value of this size is copied.
     #[inline]
     pub(in crate::kv) fn would_keep(&self, bytes: usize) -> bool {
-        self.has_space_for(bytes) && (bytes <= limits::LARGE_REPLY_BYTES || self.large.are_watched)
+        self.has_space_for(bytes)
+            && (bytes <= scaled(limits::LARGE_REPLY_BYTES) || self.large.are_watched)
     }
 
     /// Whether a change of this size is recorded. It is not if there are no subscribers, and the
     /// next change would evict it.
     #[inline]
     fn has_space_for(&self, bytes: usize) -> bool {
-        bytes <= self.max_bytes || self.max_bytes >= limits::HISTORY_BYTES
+        bytes <= self.max_bytes || self.max_bytes >= scaled(limits::HISTORY_BYTES)
     }
 
     /// Starts a chunk with space for `needed` bytes.
     fn begin_chunk(&mut self, needed: usize) {
-        let capacity = needed.max(limits::HISTORY_CHUNK_BYTES);
+        let capacity = needed.max(scaled(limits::HISTORY_CHUNK_BYTES));
         if let Some(newest) = self.chunks.back_mut() {
             newest.last_message = self.last_message;
         }
@@ -322,7 +323,7 @@ impl History {
         let oldest = self.chunks.pop_front().expect("the caller has checked");
         // Messages have the same space in all, however many of them are in remnants.
         self.message_bytes -= oldest.message_bytes;
-        let space = limits::HISTORY_BYTES.saturating_sub(self.message_bytes);
+        let space = scaled(limits::HISTORY_BYTES).saturating_sub(self.message_bytes);
         self.remnants.add(self.first, &oldest, space);
         self.first += 1;
         (self.floor, self.message_floor) = (oldest.last, oldest.last_message);
@@ -354,7 +355,7 @@ impl History {
             self.evict_oldest();
         }
         // A large change's memory is unlikely to fit the next one.
-        self.spare.take_if(|bytes| bytes.capacity() > limits::HISTORY_CHUNK_BYTES);
+        self.spare.take_if(|bytes| bytes.capacity() > scaled(limits::HISTORY_CHUNK_BYTES));
     }
 
     /// The position before the oldest change.

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::types::Revision;
 
 const REVISIONS_BYTES: usize = 2 * size_of::<u64>();
@@ -26,7 +26,7 @@ impl Reads {
 
     /// Whether other keys have been read too.
     pub fn is_incomplete(&self) -> bool {
-        self.bytes > limits::SCRIPT_READS_BYTES
+        self.bytes > scaled(limits::SCRIPT_READS_BYTES)
     }
 
     /// Each key, with the revisions at its first and last read.

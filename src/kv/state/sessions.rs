@@ -19,7 +19,7 @@ use bytes::Bytes;
 
 use super::sections::{Captured, Row, fold, take_number};
 use crate::kv::engine::relocation::{Budget, Cursor};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::frame::SessionMark;
 use crate::proto::kept_reply::{
     bound_errors, decode_reply, decode_shared_reply, encode_reply, encode_reply_in_chunks,
@@ -349,14 +349,15 @@ impl Sessions {
         }
         let (before, large_before, set) = (session.bytes, session.large_bytes, self.command_set);
         let size = if set.has_large_values() { stable_size(reply) } else { reply.ready_bytes() };
-        if size > limits::LARGE_REPLY_BYTES && id.is_pooled() && set.has_large_values() {
-            match has_space && size <= limits::KEPT_LARGE_REPLY_BYTES {
+        if size > scaled(limits::LARGE_REPLY_BYTES) && id.is_pooled() && set.has_large_values() {
+            match has_space && size <= scaled(limits::KEPT_LARGE_REPLY_BYTES) {
                 true => session.push_large(id, encode_reply_in_chunks(reply), size, set),
                 false => session.push(id, Box::default(), set),
             }
         } else if has_space
             && set.has_large_values()
-            && (cache_bytes(id) - limits::SESSION_REPLY_COST..=limits::KEPT_LARGE_REPLY_BYTES)
+            && (cache_bytes(id) - limits::SESSION_REPLY_COST
+                ..=scaled(limits::KEPT_LARGE_REPLY_BYTES))
                 .contains(&size)
         {
             session.push_large(id, encode_reply_in_chunks(reply), size, set);
@@ -375,10 +376,10 @@ impl Sessions {
         // The digest excludes the reply: a later version may word it differently, and would then
         // appear to have diverged.
         self.folded = fold(self.folded, id.0 ^ last.0 << 32);
-        while self.pooled_bytes > limits::POOLED_SESSIONS_BYTES {
+        while self.pooled_bytes > scaled(limits::POOLED_SESSIONS_BYTES) {
             self.make_dormant(*self.pooled.first().expect("dormant sessions have no replies"));
         }
-        while self.bytes > limits::SESSIONS_BYTES {
+        while self.bytes > scaled(limits::SESSIONS_BYTES) {
             self.evict_oldest();
         }
     }
@@ -398,7 +399,7 @@ impl Sessions {
             }
             self.bytes += session.bytes;
         }
-        while self.bytes > limits::SESSIONS_BYTES {
+        while self.bytes > scaled(limits::SESSIONS_BYTES) {
             self.evict_oldest();
         }
     }
@@ -644,7 +645,11 @@ fn is_expired(used: ClusterTime, now: ClusterTime) -> bool {
 
 /// The limit on one session's cached replies.
 fn cache_bytes(id: SessionId) -> usize {
-    if id.is_pooled() { limits::POOLED_SESSION_REPLY_BYTES } else { limits::SESSION_REPLY_BYTES }
+    if id.is_pooled() {
+        scaled(limits::POOLED_SESSION_REPLY_BYTES)
+    } else {
+        scaled(limits::SESSION_REPLY_BYTES)
+    }
 }
 
 fn cost(reply: &[u8], set: CommandSet) -> usize {

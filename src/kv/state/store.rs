@@ -41,7 +41,7 @@ use crate::kv::engine::reply_arena::ReplyArena;
 use crate::kv::engine::slab::Handle;
 use crate::kv::engine::work::Work;
 use crate::kv::state::user::Users;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::entry::Entry;
 use crate::proto::lag_note::WallOffset;
 use crate::proto::memory_note::MemoryNote;
@@ -197,7 +197,7 @@ impl Store {
         if self.command_set.has_large_values() {
             self.uploads.sizes()
         } else {
-            limits::Sizes::BASIC
+            limits::Sizes::basic()
         }
     }
 
@@ -310,14 +310,14 @@ impl Store {
         if limit == 0 {
             return u64::MAX;
         }
-        let ceiling = limit.saturating_add((limit / 8).max(limits::MEMORY_OVERSHOOT_BYTES));
+        let ceiling = limit.saturating_add((limit / 8).max(scaled(limits::MEMORY_OVERSHOOT_BYTES)));
         ceiling.saturating_sub(self.charged_bytes() as u64)
     }
 
     /// The memory that a command which starts now may add, for data and for its own work. There is
     /// always enough for one value, so that a consumer can drain a store far over the limit.
     pub(crate) fn allowance(&self) -> u64 {
-        self.headroom().max(2 * limits::VALUE_BYTES as u64)
+        self.headroom().max(2 * scaled(limits::VALUE_BYTES) as u64)
     }
 
     /// The size estimate that the digest includes. Its formula must never change.
@@ -348,8 +348,13 @@ impl Store {
     /// Sets the history's size limit, which is lower if no client subscribes to changes.
     pub(in crate::kv) fn bound_history(&mut self, has_subscribers: bool) {
         let share = self.used_bytes() / limits::HISTORY_IDLE_SHARE;
-        let idle_limit = share.clamp(limits::HISTORY_IDLE_BYTES, limits::HISTORY_BYTES);
-        self.history.bound(if has_subscribers { limits::HISTORY_BYTES } else { idle_limit });
+        let idle_limit =
+            share.clamp(scaled(limits::HISTORY_IDLE_BYTES), scaled(limits::HISTORY_BYTES));
+        self.history.bound(if has_subscribers {
+            scaled(limits::HISTORY_BYTES)
+        } else {
+            idle_limit
+        });
         self.history.bound_large(self.sizes().command_bytes);
     }
 
@@ -800,7 +805,7 @@ impl Store {
     /// Adds a published message to the change history. Uses no revision.
     pub(in crate::kv) fn publish(&mut self, channel: &[u8], message: &[u8], is_sharded: bool) {
         // Nobody can subscribe to such a name, and it would empty the history.
-        if channel.len() > limits::VALUE_BYTES {
+        if channel.len() > scaled(limits::VALUE_BYTES) {
             return;
         }
         self.log_detailed(

@@ -75,7 +75,7 @@ impl Uploads {
 
     #[inline]
     pub(super) fn sizes(&self) -> Sizes {
-        self.limit_bytes.map_or(Sizes::LARGEST, Sizes::within)
+        self.limit_bytes.map_or(Sizes::largest(), Sizes::within)
     }
 
     pub(super) fn clear(&mut self) {

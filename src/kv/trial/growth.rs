@@ -11,7 +11,7 @@ use crate::kv::dispatch::{Expansion, Spec, Trait, logged};
 use crate::kv::state::scope;
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::batch::{ACL_CODE, BatchCommand, commands_of};
 
 /// An upper bound on how much a batch can add to the store.
@@ -97,7 +97,7 @@ impl Growth {
             Expansion::Copy => growth = growth.and(Growth::OneCopy),
             Expansion::Unbounded => growth = Growth::Unbounded,
         });
-        if padding > limits::MEMORY_OVERSHOOT_BYTES { Growth::Unbounded } else { growth }
+        if padding > scaled(limits::MEMORY_OVERSHOOT_BYTES) { Growth::Unbounded } else { growth }
     }
 }
 

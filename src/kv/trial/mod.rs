@@ -55,7 +55,7 @@ use crate::kv::state::scope::Scope;
 use crate::kv::state::scripts::{Outcomes, Recording, Refusal, ScriptSettings};
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::batch::{
     Batch, BatchBuilder, BatchCommand, BatchStatus, changes_users, commands_of,
 };
@@ -367,8 +367,9 @@ impl Running {
             // A transaction never drops the reply of a pop, so its replies can exceed their limit.
             // The excess counts as memory that the command uses.
             let replies = machine.unfinished.as_ref().map_or(0, |job| job.reply_bytes());
-            let excess = replies
-                .saturating_sub(machine.store.sizes().reply_bytes(limits::TRANSACTION_REPLY_BYTES));
+            let excess = replies.saturating_sub(
+                machine.store.sizes().reply_bytes(scaled(limits::TRANSACTION_REPLY_BYTES)),
+            );
             if (machine.store.used_bytes() + excess) as u64 > self.ceiling {
                 return Step::Void(position, OUT_OF_MEMORY.to_owned());
             }

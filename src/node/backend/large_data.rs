@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use super::Backend;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::peer_note::LargeNote;
 use crate::types::{Instant, ServerId};
 
@@ -45,7 +45,7 @@ impl Backend {
     /// Reports a command that will copy this many bytes at once.
     #[inline]
     pub fn expect_copy(&mut self, bytes: usize) {
-        if bytes > limits::COMMAND_BYTES {
+        if bytes > scaled(limits::COMMAND_BYTES) {
             self.large_data.expected_bytes = self.large_data.expected_bytes.max(bytes);
             self.health.check_soon();
         }

@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 
 use super::{Clients, Origin, Outbox};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::node::effect::Effect;
 use crate::types::ClientId;
 
@@ -64,12 +64,15 @@ impl Clients {
     /// The memory for large pushes, which one push may exceed. Exempt replies have as much again,
     /// and so do the reservations of pops.
     pub fn large_budget(&self) -> usize {
-        self.large.memory.clamp(2 * limits::COMMAND_BYTES, limits::LARGE_OUTPUT_BYTES)
+        self.large
+            .memory
+            .clamp(2 * scaled(limits::COMMAND_BYTES), scaled(limits::LARGE_OUTPUT_BYTES))
     }
 
     /// The unread large pushes that one client may have. The messages of any one transaction fit.
     pub fn large_push_limit(&self) -> usize {
-        limits::Sizes::within(self.large.memory / 2).command_bytes + limits::PUSH_LIMIT_BYTES
+        limits::Sizes::within(self.large.memory / 2).command_bytes
+            + scaled(limits::PUSH_LIMIT_BYTES)
     }
 
     fn large_pushes(&self) -> impl Iterator<Item = Arc<LargePush>> {

@@ -16,7 +16,7 @@ use crate::kv::state::collection::Kind;
 use crate::kv::state::scope::Scope;
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::node::effect::Effect;
 use crate::types::ClientId;
 
@@ -63,7 +63,7 @@ impl LargePops {
 /// The size of the large elements that a command may pop. A script may pop from the lists, sets and
 /// sorted sets that it declares.
 pub fn large_pop_bytes(store: &Store, scope: Scope, (command, args): CommandArgs<'_>) -> usize {
-    if store.largest_value_bytes() <= limits::LARGE_REPLY_BYTES || !command.is_write() {
+    if store.largest_value_bytes() <= scaled(limits::LARGE_REPLY_BYTES) || !command.is_write() {
         return 0;
     }
     let mut total = 0;
@@ -79,7 +79,7 @@ pub fn large_pop_bytes(store: &Store, scope: Scope, (command, args): CommandArgs
         TABLE.visit_targets(spec, args, &mut |target, _| {
             if let Target::Key(key) = target
                 && let Some((kind, bytes)) = store.within(scope, || store.largest_record_of(key))
-                && bytes > limits::LARGE_REPLY_BYTES
+                && bytes > scaled(limits::LARGE_REPLY_BYTES)
                 && pops_from(kind)
             {
                 largest = bytes.max(largest);
@@ -102,7 +102,7 @@ impl Clients {
         let slot = self.get(id).map(|it| it.oldest() + it.outbox.slots.len() as u64);
         let budget = self.large_budget();
         // The estimate for a transaction counts the same element for each of its pops.
-        let bytes = bytes.min(budget.max(limits::LARGE_VALUE_BYTES));
+        let bytes = bytes.min(budget.max(scaled(limits::LARGE_VALUE_BYTES)));
         let pops = &mut self.pops;
         let is_next = is_granted || !pops.has(id) && pops.next_place().is_none();
         let is_reserved = is_next && pops.fits(bytes, budget);

@@ -46,7 +46,7 @@ use crate::kv::resend::invites_resend;
 use crate::kv::state::history::History;
 use crate::kv::state::history::Position;
 use crate::kv::state::scope::Scope;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::frame::SessionMark;
 use crate::proto::proxy::{EXECUTED, LinkName, Note};
 use crate::proto::reply::{Protocol, Reply};
@@ -217,7 +217,7 @@ enum Slot {
 /// What a push in a slot counts towards [`limits::CLIENT_OUTPUT_BYTES`]. Only the limits on pushes
 /// apply to a large one.
 fn held_by_push(bytes: &[u8]) -> usize {
-    if bytes.len() > limits::LARGE_REPLY_BYTES { 0 } else { bytes.len() }
+    if bytes.len() > scaled(limits::LARGE_REPLY_BYTES) { 0 } else { bytes.len() }
 }
 
 /// All connections, by the driver's dense slots.
@@ -507,7 +507,8 @@ impl Clients {
             self.settle_guard(origin.client, &mut reply);
         }
         let bytes = reply.held_bytes();
-        let has_exemption = bytes > limits::LARGE_REPLY_BYTES && self.exempt_reply(origin, bytes);
+        let has_exemption =
+            bytes > scaled(limits::LARGE_REPLY_BYTES) && self.exempt_reply(origin, bytes);
         let Some(client) = self.find(origin.client) else { return };
         // This holds for a client that was cut off too: its waiter stays until the attempt ends.
         if client.is_attempt(origin) {
@@ -519,7 +520,8 @@ impl Clients {
         if client.outbox.left_in != turn {
             (client.outbox.left_in, client.outbox.left_bytes) = (turn, 0);
         }
-        if client.outbox.held_bytes + client.outbox.left_bytes > limits::CLIENT_OUTPUT_BYTES {
+        if client.outbox.held_bytes + client.outbox.left_bytes > scaled(limits::CLIENT_OUTPUT_BYTES)
+        {
             self.cut_off(origin.client, effects);
             return;
         }
@@ -599,13 +601,13 @@ impl Clients {
     pub fn pushes_in(&mut self, id: ClientId) -> Option<Protocol> {
         let has_capacity = self.has_push_capacity();
         let client = self.find(id).filter(|client| !client.closing)?;
-        (has_capacity && client.outbox.pushed_bytes < limits::PUSH_WINDOW_BYTES)
+        (has_capacity && client.outbox.pushed_bytes < scaled(limits::PUSH_WINDOW_BYTES))
             .then_some(client.protocol)
     }
 
     /// Whether the unsent pushes of all clients are below their limit.
     pub fn has_push_capacity(&self) -> bool {
-        self.pushed_bytes < limits::PUSHED_BYTES
+        self.pushed_bytes < scaled(limits::PUSHED_BYTES)
     }
 
     /// Whether the client has unsent pushes, so that a call to [`Clients::drained`] will follow.
@@ -620,19 +622,23 @@ impl Clients {
 
     /// Sends a push that cannot be postponed, or closes a client that is too far behind.
     pub fn push_or_cut(&mut self, id: ClientId, bytes: Bytes, effects: &mut Vec<Effect>) {
-        let is_full = self.pushed_bytes >= limits::PUSHED_BYTES;
+        let is_full = self.pushed_bytes >= scaled(limits::PUSHED_BYTES);
         let Some(client) = self.find(id) else { return };
         let unread = client.outbox.pushed_bytes - client.outbox.large_bytes;
         // A client that keeps up may exceed the node's limit by a little, so that it does not
         // pay for the others.
-        let is_prompt = unread + bytes.len() <= limits::PUSH_RESERVE_BYTES;
-        if unread > limits::PUSH_LIMIT_BYTES {
-            let reason =
-                format!("it has over {} MiB of unread messages", limits::PUSH_LIMIT_BYTES >> 20);
+        let is_prompt = unread + bytes.len() <= scaled(limits::PUSH_RESERVE_BYTES);
+        if unread > scaled(limits::PUSH_LIMIT_BYTES) {
+            let reason = format!(
+                "it has over {} MiB of unread messages",
+                scaled(limits::PUSH_LIMIT_BYTES) >> 20
+            );
             self.drop_listener(id, &reason, effects);
         } else if is_full && !is_prompt {
-            let reason =
-                format!("all clients have {} MiB of unread messages", limits::PUSHED_BYTES >> 20);
+            let reason = format!(
+                "all clients have {} MiB of unread messages",
+                scaled(limits::PUSHED_BYTES) >> 20
+            );
             self.drop_listener(id, &reason, effects);
         } else {
             self.push(id, bytes, effects);
@@ -768,7 +774,7 @@ impl Clients {
     pub fn reserve_block(&mut self, bytes: usize) -> Result<(), String> {
         let most = self.most_block_bytes();
         if self.block_bytes + bytes > most {
-            let remedy = if most > limits::TRANSACTIONS_BYTES {
+            let remedy = if most > scaled(limits::TRANSACTIONS_BYTES) {
                 " (limits.large_command_memory)"
             } else {
                 ""
@@ -783,7 +789,7 @@ impl Clients {
     }
 
     pub fn most_block_bytes(&self) -> usize {
-        self.large.memory.max(limits::TRANSACTIONS_BYTES)
+        self.large.memory.max(scaled(limits::TRANSACTIONS_BYTES))
     }
 
     /// Removes and returns the start of a client's next `WATCH`.
@@ -948,7 +954,7 @@ impl Client {
             };
             self.outbox.held_bytes -= bytes;
             // One huge reply must not cost the client its connection.
-            self.outbox.left_bytes += bytes.min(limits::CLIENT_OUTPUT_PAUSE_BYTES);
+            self.outbox.left_bytes += bytes.min(scaled(limits::CLIENT_OUTPUT_PAUSE_BYTES));
         }
     }
 }

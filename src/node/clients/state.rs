@@ -18,7 +18,7 @@
 use std::ops::Range;
 
 use super::{Client, Clients, Origin};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::node::effect::Effect;
 use crate::node::notices::Notices;
 use crate::node::requests::Requests;
@@ -192,14 +192,16 @@ impl Clients {
             let start = parked.requests.bytes();
             parked.requests.push_from(batch, position);
             let bytes = parked.requests.bytes() - start;
-            if bytes > limits::COMMAND_BYTES {
+            if bytes > scaled(limits::COMMAND_BYTES) {
                 parked.large_bytes += bytes;
                 totals.large += bytes;
             }
         }
-        let (bytes, limit) = (parked.ordinary_bytes(), limits::HELD_CLIENT_BYTES);
+        let (bytes, limit) = (parked.ordinary_bytes(), scaled(limits::HELD_CLIENT_BYTES));
         *totals.of(parked) += bytes - before;
-        if parked.is_caused_by_client && (bytes > limit || totals.by_clients > limits::HELD_BYTES) {
+        if parked.is_caused_by_client
+            && (bytes > limit || totals.by_clients > scaled(limits::HELD_BYTES))
+        {
             let (address, wait) = (client.info.address, client.describe_wait());
             notices.push(format!(
                 "closed the client at {address}: it sent {bytes} bytes while {wait} (limit {limit})"

@@ -21,7 +21,7 @@ use crate::kv::engine::work::Until;
 use crate::kv::error::CommandError;
 use crate::kv::panic_site::REFUSAL;
 use crate::kv::table::TABLE;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::node::backend::Backend;
 use crate::node::clients::{Barrier, Clients, Origin};
 use crate::node::effect::Effect;
@@ -225,14 +225,14 @@ impl Frontend {
             };
             return backend.clients.answer(origin, reply, effects);
         }
-        if args.encoded().len() > limits::VALUE_BYTES
+        if args.encoded().len() > scaled(limits::VALUE_BYTES)
             && let Some(error) = size_error(backend, (command, args))
         {
             abort_transaction(&mut backend.clients, id);
             return backend.clients.answer(origin, Reply::Error(error.into()), effects);
         }
         if let Some(Expansion::Padding(bytes)) = command.expansion.map(|expansion| expansion(args))
-            && bytes <= limits::LARGE_VALUE_BYTES as u64
+            && bytes <= scaled(limits::LARGE_VALUE_BYTES) as u64
         {
             backend.expect_copy(bytes as usize);
         }

@@ -12,7 +12,7 @@ use super::waiting::barrier::Reason;
 use crate::kv::commands::server::config::sets_keyspace_events;
 use crate::kv::dispatch::{Channels, CommandArgs, Flags, ReadMode, Spec, Trait};
 use crate::kv::table::TABLE;
-use crate::limits::{self, Sizes};
+use crate::limits::{self, Sizes, scaled};
 use crate::node::backend::Backend;
 use crate::node::clients::{Barrier, Client, Login};
 use crate::node::replica::Replica;
@@ -198,9 +198,9 @@ fn depends_on_command_set(
     let is_in_transaction = client.block.queued().is_some() && (is_exec || command.is_data());
     !replica.has_newest_command_set()
         && (replica.not_yet(command, args).is_some() && !is_exempt_read
-            || args.encoded().len() > limits::UNSPLIT_COMMAND_BYTES
+            || args.encoded().len() > scaled(limits::UNSPLIT_COMMAND_BYTES)
                 && in_force < replica.logged_command_set()
-            || args.encoded().len() > limits::VALUE_BYTES
+            || args.encoded().len() > scaled(limits::VALUE_BYTES)
                 && size_error(backend, (command, args)).is_some()
             || client.settings.database > 0 && !in_force.has_spaces()
             || is_exec && client.block.absent_keys().next().is_some()
@@ -219,5 +219,5 @@ pub fn size_error(backend: &Backend, (command, args): CommandArgs<'_>) -> Option
         return exceeds(backend.replica.store().sizes());
     }
     // No setting raises these limits, so the error must not suggest one.
-    exceeds(Sizes::BASIC).map(|error| error.replace(Sizes::BASIC.remedy(), ""))
+    exceeds(Sizes::basic()).map(|error| error.replace(Sizes::basic().remedy(), ""))
 }

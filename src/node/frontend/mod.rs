@@ -43,7 +43,7 @@ use super::effect::Effect;
 use super::queues::{Queue, TURN_AT_MOST, queue};
 use crate::config::Settings;
 use crate::kv::engine::work::Until;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::node::clients::Clients;
 use crate::proto::peer_note::CensusChunk;
 use crate::types::{Boot, ClientId, Instant, ServerId};
@@ -76,7 +76,7 @@ impl Frontend {
     pub fn has_capacity(&self, clients: &Clients) -> bool {
         self.data.gateway.has_capacity()
             && self.data.reads.has_capacity()
-            && clients.parked_bytes().by_node < limits::GATEWAY_WAITING_BYTES
+            && clients.parked_bytes().by_node < scaled(limits::GATEWAY_WAITING_BYTES)
     }
 
     /// Whether no client is waiting for a reply.
@@ -254,23 +254,23 @@ impl Frontend {
         let (waiting, waiting_bytes) = self.data.gateway.waiting_held();
         let (groups, group_bytes, remote) = self.data.reads.held();
         // All parked commands may be released in one turn.
-        let waiting_most = 2 * (limits::GATEWAY_WAITING_BYTES + TURN_AT_MOST);
+        let waiting_most = 2 * (scaled(limits::GATEWAY_WAITING_BYTES) + TURN_AT_MOST);
         // Each script is a batch. A turn takes commands from sockets and from parked ones.
         let waiting_batches_most =
-            limits::GATEWAY_WINDOW_BATCHES + limits::TURN_BYTES / limits::ARG_COST_BYTES;
-        let window_most = limits::GATEWAY_WINDOW_BYTES + TURN_AT_MOST;
+            limits::GATEWAY_WINDOW_BATCHES + scaled(limits::TURN_BYTES) / limits::ARG_COST_BYTES;
+        let window_most = scaled(limits::GATEWAY_WINDOW_BYTES) + TURN_AT_MOST;
         let (parked, clients) = (backend.clients.parked_bytes(), &backend.clients);
         [
             queue("GATEWAY_WINDOW_BATCHES", batches, limits::GATEWAY_WINDOW_BATCHES),
             queue("GATEWAY_WINDOW_BYTES", batch_bytes, window_most),
             queue("GATEWAY_WINDOW_BATCHES (waiting)", waiting, waiting_batches_most),
             queue("GATEWAY_WAITING_BYTES", waiting_bytes + parked.by_node, waiting_most),
-            queue("HELD_BYTES", parked.by_clients, limits::HELD_BYTES),
+            queue("HELD_BYTES", parked.by_clients, scaled(limits::HELD_BYTES)),
             queue("GATEWAY_READ_GROUPS", groups, limits::GATEWAY_READ_GROUPS),
             queue("GATEWAY_WAITING_BYTES (reads)", group_bytes, waiting_most),
             queue("LEADER_READ_REQUESTS", remote, limits::LEADER_READ_REQUESTS),
             // Each client may receive one turn's changes beyond the limit.
-            queue("PUSHED_BYTES", clients.pushed_bytes(), 2 * limits::PUSHED_BYTES),
+            queue("PUSHED_BYTES", clients.pushed_bytes(), 2 * scaled(limits::PUSHED_BYTES)),
             queue("TRANSACTIONS_BYTES", clients.block_bytes(), clients.most_block_bytes()),
             // Each client waits for one thing at a time.
             queue(

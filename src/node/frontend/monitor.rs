@@ -8,7 +8,7 @@ use crate::kv::dispatch::Spec;
 use crate::kv::error::CommandError;
 use crate::kv::state::scripts::Activity;
 use crate::kv::table::TABLE;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::node::auth::LoggedDenial;
 use crate::node::backend::Backend;
 use crate::node::effect::Effect;
@@ -64,8 +64,8 @@ fn format_line(
     command: &Spec,
     args: Args<'_>,
 ) -> Vec<u8> {
-    if args.encoded().len() <= limits::COMMAND_BYTES
-        && args.iter().all(|arg| arg.len() <= limits::VALUE_BYTES)
+    if args.encoded().len() <= scaled(limits::COMMAND_BYTES)
+        && args.iter().all(|arg| arg.len() <= scaled(limits::VALUE_BYTES))
     {
         return monitor::line(database, time, source, command, args);
     }

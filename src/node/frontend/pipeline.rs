@@ -16,7 +16,7 @@ use super::resolved::{Resolved, resolve};
 use super::transaction::has_write;
 use super::{Frontend, access};
 use crate::kv::dispatch::{Flags, ReadMode, Task, Trait, during};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::node::backend::Backend;
 use crate::node::clients::{Client, Clients, Login, Obstacle, State, large_pop_bytes};
 use crate::node::effect::Effect;
@@ -65,12 +65,12 @@ impl Frontend {
         }
         let mut scheduled = backend.clients.take_scheduled().into_iter();
         let mut cost = 0;
-        while cost < limits::TURN_BYTES
+        while cost < scaled(limits::TURN_BYTES)
             && !self.data.is_budget_spent(backend)
             && let Some(id) = scheduled.next()
         {
             let mut parked = backend.clients.take_parked(id);
-            let rest = parked.split_off_excess(limits::TURN_BYTES - cost);
+            let rest = parked.split_off_excess(scaled(limits::TURN_BYTES) - cost);
             cost += parked.cost();
             self.route_requests(backend, now, &parked, effects);
             if !rest.is_empty() {

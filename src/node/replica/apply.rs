@@ -13,7 +13,7 @@ use crate::kv::engine::copy_memory::Copier;
 use crate::kv::engine::work::Until;
 use crate::kv::state::uploads::Uploaded;
 use crate::kv::trial::upload_step;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::batch::{Batch, BatchCommand};
 use crate::proto::entry::Entry;
 use crate::proto::reply::Reply;
@@ -93,7 +93,7 @@ impl Replica {
         self.has_entry_ready()
             && !self.is_outdated()
             && !self.is_in_trial()
-            && budget.bytes < limits::APPLY_BYTES
+            && budget.bytes < scaled(limits::APPLY_BYTES)
             && !self.store().work().is_over(budget.until)
             && self
                 .store()

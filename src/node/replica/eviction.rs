@@ -26,7 +26,7 @@ use super::reservations::Reservations;
 use crate::config::CacheKeys;
 use crate::kv::state::store::{CacheKey, Store, Survey, read_hash};
 use crate::kv::trial::Growth;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::args::{Args, push_arg};
 use crate::proto::batch::{ACL_CODE, Batch, BatchStatus, commands_of};
 use crate::proto::entry::EntryKind;
@@ -133,7 +133,7 @@ impl Sweep {
         for (examined, key) in store.cache_keys_from(&start).enumerate() {
             if choice.bytes >= wanted_bytes
                 || choice.records == limits::EVICTION_RECORDS
-                || choice.keys.len() >= limits::EVICTION_KEY_BYTES
+                || choice.keys.len() >= scaled(limits::EVICTION_KEY_BYTES)
                 || examined == limits::EVICTION_SCAN_KEYS
             {
                 self.next = key.stored.to_vec();
@@ -422,7 +422,7 @@ impl Replica {
         let awaited = if choice.is_awaited {
             leading.unapplied.back()
         } else {
-            leading.unapplied.front().filter(|_| key_bytes >= limits::EVICTION_WINDOW_BYTES)
+            leading.unapplied.front().filter(|_| key_bytes >= scaled(limits::EVICTION_WINDOW_BYTES))
         };
         leading.awaited = awaited.map_or(leading.awaited, |it| it.index);
     }

@@ -65,7 +65,7 @@ use crate::kv::state::scripts::ScriptSettings;
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
 use crate::kv::versions::{Build, THIS};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::batch::{Batch, BatchStatus};
 use crate::proto::entry::EntryKind;
 use crate::proto::message::{GatewayId, GrowthRefusal};
@@ -236,8 +236,8 @@ impl Replica {
         let received_most =
             limits::SNAPSHOT_LONG_WINDOW_BYTES as usize + limits::SNAPSHOT_CHUNK_BYTES;
         // A single change that is larger than the whole history is kept alone.
-        let history_most = limits::HISTORY_BYTES + limits::FRAME_BYTES;
-        let in_flight_most = limits::PEER_WINDOW_BYTES + limits::FRAME_BYTES;
+        let history_most = scaled(limits::HISTORY_BYTES) + limits::FRAME_BYTES;
+        let in_flight_most = scaled(limits::PEER_WINDOW_BYTES) + limits::FRAME_BYTES;
         let (pooled, pooled_bytes) = store.sessions().pooled_totals();
         [
             queue("WITHHELD_MESSAGES", withheld, limits::WITHHELD_MESSAGES),
@@ -248,25 +248,25 @@ impl Replica {
             queue(
                 "HISTORY_BYTES (remnants)",
                 store.history().remnant_bytes(),
-                limits::HISTORY_BYTES,
+                scaled(limits::HISTORY_BYTES),
             ),
             queue(
                 "HISTORY_BYTES (large)",
                 store.history().large_bytes(),
-                2 * limits::LARGE_COMMAND_BYTES,
+                2 * scaled(limits::LARGE_COMMAND_BYTES),
             ),
             queue("SESSIONS", store.sessions().len() - pooled, limits::SESSIONS),
             queue(
                 "SESSIONS_BYTES",
                 store.sessions().bytes() - pooled_bytes - store.sessions().large_bytes(),
-                limits::SESSIONS_BYTES,
+                scaled(limits::SESSIONS_BYTES),
             ),
             queue("POOLED_SESSIONS", pooled, limits::POOLED_SESSIONS),
-            queue("POOLED_SESSIONS_BYTES", pooled_bytes, limits::POOLED_SESSIONS_BYTES),
+            queue("POOLED_SESSIONS_BYTES", pooled_bytes, scaled(limits::POOLED_SESSIONS_BYTES)),
             queue(
                 "UNLOGGED_REPLY_BYTES",
                 self.omissions.reply_bytes(),
-                limits::UNLOGGED_REPLY_BYTES,
+                scaled(limits::UNLOGGED_REPLY_BYTES),
             ),
             queue("LEASES", store.leases().count(), limits::LEASES),
             queue("LEASES_BYTES", store.leases().bytes(), limits::LEASES_BYTES),

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::Replica;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::batch::{BatchCommand, commands_of};
 use crate::testing::recount;
 use crate::types::{LogIndex, Term};
@@ -50,7 +50,7 @@ impl Omissions {
     }
 
     pub fn free_bytes(&self) -> usize {
-        limits::UNLOGGED_REPLY_BYTES.saturating_sub(self.reply_bytes)
+        scaled(limits::UNLOGGED_REPLY_BYTES).saturating_sub(self.reply_bytes)
     }
 
     pub fn add(&mut self, entry: EntryId, omitted: Omitted) {

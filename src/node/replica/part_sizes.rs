@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::types::Instant;
 
 /// The limit on uncommitted parts. It lets the leader notice that a disk is filling up while that
@@ -29,7 +29,7 @@ pub(super) struct PartSizes {
 impl PartSizes {
     /// Returns the size of the part that is appended now.
     pub fn next(&mut self, now: Instant, most_bytes: usize) -> usize {
-        let mut bytes = SMALLEST_BYTES;
+        let mut bytes = scaled(SMALLEST_BYTES);
         if self.latest.len() as u64 == PARTS_IN_FLIGHT
             && let Some((appended, committed_bytes)) = self.latest.pop_front()
         {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::verify::{VerifyError, Verifying};
 use super::{Loading, Snapshots};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::node::effect::Effect;
 use crate::node::membership::Members;
 use crate::node::replica::Replica;
@@ -31,7 +31,8 @@ impl Snapshots {
         let Some(loading) = self.loading.as_ref().filter(|_| !replica.cannot_load()) else {
             return false;
         };
-        let most_bytes = loading.total.max(loading.log_bytes + limits::LOADING_LOG_BYTES as u64);
+        let most_bytes =
+            loading.total.max(loading.log_bytes + scaled(limits::LOADING_LOG_BYTES) as u64);
         replica.raft().log_bytes_after_snapshot() as u64 >= most_bytes
     }
 
@@ -93,7 +94,7 @@ impl Snapshots {
         };
         let offset = loading.loader.bytes();
         let left = usize::try_from(loading.total - offset).unwrap_or(usize::MAX);
-        let length = left.min(limits::SNAPSHOT_LOAD_BYTES);
+        let length = left.min(scaled(limits::SNAPSHOT_LOAD_BYTES));
         loading.is_reading = true;
         let (id, reader) = (loading.id, SnapshotReader::Load);
         effects.push(Effect::ReadSnapshot { id, offset, length, reader });

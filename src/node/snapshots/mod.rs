@@ -27,13 +27,13 @@ use crate::config::{Config, Settings};
 use crate::kv::loader::Loader;
 use crate::kv::machine::SnapshotContext;
 use crate::kv::state::capture::SnapshotProgress;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::entry::Entry;
 use crate::proto::snapshot::{SnapshotEnd, SnapshotHeader};
 use crate::raft::Snapshot;
 use crate::raft::membership::Membership;
 use crate::testing::bugs::{Mutation, is_on};
-use crate::types::{ClusterTime, Instant, LogIndex, SnapshotId, SnapshotKind};
+use crate::types::{ClusterTime, DispensableLog, Instant, LogIndex, SnapshotId, SnapshotKind};
 
 /// The log bytes that an entry needs in addition to its payload.
 const ENTRY_BYTES: u64 = 64;
@@ -60,6 +60,8 @@ pub struct Snapshots {
     last_save: ClusterTime,
     /// Whether the last attempt failed because the disk was full.
     lacks_space: bool,
+    /// The log that may go to make space for a snapshot that has failed in this turn.
+    dispensable: Option<DispensableLog>,
     /// How much more the disk can take before it is tight, once the driver has reported that.
     spare_disk_bytes: Option<u64>,
     /// Log bytes applied since a snapshot was last started, whether or not it succeeded.
@@ -149,7 +151,7 @@ impl Taking {
     /// usually lasts only until the next slice. But no old record is encoded before the sections
     /// and the current large record are written, so meanwhile the limit is `value_bytes` higher.
     fn is_backlog_full(&self, mut progress: SnapshotProgress, value_bytes: usize) -> bool {
-        if progress.records == 0 || self.unsubmitted_bytes() > limits::VALUE_BYTES {
+        if progress.records == 0 || self.unsubmitted_bytes() > scaled(limits::VALUE_BYTES) {
             progress.backlog_bytes = progress.backlog_bytes.saturating_sub(value_bytes);
         }
         self.pace.is_backlog_full(progress)
@@ -219,6 +221,14 @@ impl Snapshots {
 
     pub fn set_spare_disk(&mut self, bytes: u64) {
         self.spare_disk_bytes = Some(bytes);
+    }
+
+    /// Calls `remove` if the log may go to make space for a snapshot. If it has started to remove
+    /// the log, the snapshot is taken again soon, because the node cannot restart without it.
+    pub fn offer_log(&mut self, now: Instant, remove: impl FnOnce(DispensableLog) -> bool) {
+        if self.dispensable.take().is_some_and(remove) {
+            self.retry_at = now.after(limits::SNAPSHOT_RETRY / 20);
+        }
     }
 
     /// Whether free space is low. Snapshots then start early, and writes may not outrun them.
@@ -362,11 +372,11 @@ impl Snapshots {
         let next_at = progress.map(|progress| taking.pace.next_at(progress, logged_bytes));
         if taking.is_ready() && next_at.is_some_and(|next_at| next_at <= now) {
             let encoded = taking.encoded.len();
-            let capacity = limits::SNAPSHOT_WRITE_BYTES + 2 * limits::SNAPSHOT_SLICE_BYTES;
+            let capacity = limits::SNAPSHOT_WRITE_BYTES + 2 * scaled(limits::SNAPSHOT_SLICE_BYTES);
             taking.encoded.reserve_exact(capacity.saturating_sub(encoded));
             taking.end = replica
                 .machine_mut()
-                .snapshot_slice(limits::SNAPSHOT_SLICE_BYTES, &mut taking.encoded);
+                .snapshot_slice(scaled(limits::SNAPSHOT_SLICE_BYTES), &mut taking.encoded);
             taking.pace.note_slice(now, taking.encoded.len() - encoded, logged_bytes, is_waiting);
             taking.submit_writes(effects);
         }
@@ -415,6 +425,18 @@ impl Snapshots {
         kind: SnapshotKind,
         id: SnapshotId,
     ) {
+        let (raft, applied) = (replica.raft(), replica.last_applied());
+        let bytes = match kind {
+            SnapshotKind::Own => Some(replica.store().used_bytes() as u64),
+            SnapshotKind::Received => raft.receiving().map(|(.., total)| total),
+        };
+        let may_dispense =
+            raft.has_dispensable_log() && applied >= raft.commit_index() && !self.has_lost_files;
+        self.dispensable = bytes.filter(|_| may_dispense).map(|snapshot_bytes| DispensableLog {
+            through: id.index,
+            applied,
+            snapshot_bytes,
+        });
         match kind {
             SnapshotKind::Own if self.taking() == Some(id) => {
                 self.abandon_own(replica);
@@ -495,7 +517,7 @@ fn percent_taken(progress: SnapshotProgress, used_bytes: u64) -> u64 {
 /// The minimum bytes of applied log that stay in memory.
 pub fn log_tail_bytes(config: &Config) -> usize {
     let share = config.storage.snapshot_log_bytes / limits::LOG_TAIL_SHARE;
-    share.min(limits::LOG_TAIL_BYTES) as usize
+    share.min(scaled(limits::LOG_TAIL_BYTES)) as usize
 }
 
 /// The snapshot metadata that Raft needs.

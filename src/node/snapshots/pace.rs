@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::kv::state::capture::SnapshotProgress;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::types::Instant;
 
 /// The pace of one snapshot.
@@ -26,14 +26,14 @@ impl Pace {
     /// Paces a snapshot that starts now. The next one is due after `threshold_bytes` of log.
     pub fn new(now: Instant, threshold_bytes: u64) -> Pace {
         let log_budget_bytes = (threshold_bytes / limits::SNAPSHOT_PACE_SHARE).max(1);
-        let backlog_bytes = limits::SNAPSHOT_BACKLOG_BYTES;
+        let backlog_bytes = scaled(limits::SNAPSHOT_BACKLOG_BYTES);
         Pace { log_budget_bytes, backlog_bytes, next_at: now, logged_bytes: 0 }
     }
 
     /// A small store gets a smaller backlog, so that memory stays in proportion to the data.
     pub fn for_store(self, used_bytes: usize) -> Pace {
         let share = used_bytes / limits::SNAPSHOT_BACKLOG_SHARE;
-        Pace { backlog_bytes: share.clamp(limits::VALUE_BYTES, self.backlog_bytes), ..self }
+        Pace { backlog_bytes: share.clamp(scaled(limits::VALUE_BYTES), self.backlog_bytes), ..self }
     }
 
     pub fn is_backlog_full(&self, progress: SnapshotProgress) -> bool {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use crate::kv::state::history::{Change, ChangeKind, Detail};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::testing::recount;
 use crate::types::{ClusterTime, Revision};
 
@@ -103,7 +103,7 @@ impl Backlogs {
 
     pub fn add(&mut self, prefix: &[u8], saved: Arc<Saved>) {
         self.update(prefix, |backlog, memory| backlog.push(saved, memory));
-        while self.bytes > limits::WATCH_BACKLOG_BYTES
+        while self.bytes > scaled(limits::WATCH_BACKLOG_BYTES)
             && let Some((1.., largest)) = self.by_size.last().cloned()
         {
             self.update(&largest, |backlog, memory| backlog.floor = backlog.pop(memory));

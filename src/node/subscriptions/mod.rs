@@ -42,7 +42,7 @@ use crate::kv::commands::server::watches::parse as parse_watch;
 use crate::kv::dispatch::{Access, Target};
 use crate::kv::state::history::{History, Position};
 use crate::kv::table::TABLE;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::args::Args;
 use crate::proto::reply::{Protocol, Reply};
 use crate::types::{ClientId, Instant, LogIndex, Revision, ServerId};
@@ -147,7 +147,7 @@ impl Subscriptions {
 
     /// Whether so many changes are undelivered that the history could drop some within this turn.
     pub fn is_falling_behind(&self, history: &History) -> bool {
-        history.bytes_after(self.position) > limits::HISTORY_BYTES / 16
+        history.bytes_after(self.position) > scaled(limits::HISTORY_BYTES) / 16
     }
 
     /// Tells the history what the listeners need of it. It must precede applying entries.
@@ -265,11 +265,15 @@ impl Subscriptions {
     }
 
     pub fn queues(&self) -> [Queue; 4] {
-        let tracked_most = limits::TRACKED_BYTES + limits::KEY_BYTES + limits::WATCH_BYTES;
+        let tracked_most = scaled(limits::TRACKED_BYTES) + limits::KEY_BYTES + limits::WATCH_BYTES;
         [
             queue("WATCHES_BYTES", self.watches.bytes(), limits::WATCHES_BYTES),
             queue("WATCHES_BYTES (subscriptions)", self.subscribers.bytes(), limits::WATCHES_BYTES),
-            queue("WATCH_BACKLOG_BYTES", self.watches.backlog_bytes(), limits::WATCH_BACKLOG_BYTES),
+            queue(
+                "WATCH_BACKLOG_BYTES",
+                self.watches.backlog_bytes(),
+                scaled(limits::WATCH_BACKLOG_BYTES),
+            ),
             queue("TRACKED_BYTES", self.trackers.bytes(), tracked_most),
         ]
     }

@@ -21,7 +21,7 @@ use crate::kv::glob;
 use crate::kv::state::history::{Change, ChangeKind, Detail, History, Position};
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::node::clients::Clients;
 use crate::node::effect::Effect;
 use crate::proto::args::Args;
@@ -480,7 +480,7 @@ impl Subscribers {
                 cost += limits::WATCH_BYTES + bytes.len();
                 match clients.is_proxied(*client) {
                     // Each proxied client gets a copy, so the limit must apply before it is made.
-                    true if cost > limits::PUSHED_BYTES => {
+                    true if cost > scaled(limits::PUSHED_BYTES) => {
                         *withheld.entry(*client).or_default() += bytes.len()
                     }
                     true => proxied.entry(*client).or_default().extend_from_slice(&bytes),
@@ -490,7 +490,8 @@ impl Subscribers {
         }
         for (client, bytes) in withheld {
             // Others can resume. This one would exceed the limit again each time.
-            if bytes + proxied.remove(&client).map_or(0, |it| it.len()) > limits::PROXY_COPIES_BYTES
+            if bytes + proxied.remove(&client).map_or(0, |it| it.len())
+                > scaled(limits::PROXY_COPIES_BYTES)
             {
                 clients.notify_proxy(client, Note::Killed, effects);
             }
@@ -527,7 +528,7 @@ impl Subscribers {
             }
         }
         let (label, note) = (self.label(b"message"), self.delivered(cursors, after));
-        let most_bytes = clients.large_push_limit().max(limits::PROXY_COPIES_BYTES);
+        let most_bytes = clients.large_push_limit().max(scaled(limits::PROXY_COPIES_BYTES));
         let mut copied = 0;
         for (client, patterns) in receivers {
             if let Some(earlier) = proxied.remove(&client) {
@@ -556,7 +557,7 @@ impl Subscribers {
             append(&mut name, change.value);
             let push = match clients.find_large_push(&name) {
                 Some(push) => push,
-                None if copied > clients.large_budget().min(limits::PUSHED_BYTES) => {
+                None if copied > clients.large_budget().min(scaled(limits::PUSHED_BYTES)) => {
                     clients.drop_listener(client, TOO_MANY_COPIES, effects);
                     continue;
                 }
@@ -634,7 +635,7 @@ impl Subscribers {
         let mut position = self.resuming.values().copied().fold(live, Position::min);
         let mut delivery = Delivery { clients, effects, live, proxied: BTreeMap::new() };
         let (mut cost, mut before) = (0, position);
-        while cost < limits::PUBLISH_TURN_BYTES
+        while cost < scaled(limits::PUBLISH_TURN_BYTES)
             && let Some((change, detail)) = history.next_for_subscribers(&mut position)
         {
             let is_own = change.kind == ChangeKind::Message && detail.is_special == self.is_sharded;
@@ -649,7 +650,7 @@ impl Subscribers {
             };
             before = position;
         }
-        let is_cut_short = cost >= limits::PUBLISH_TURN_BYTES;
+        let is_cut_short = cost >= scaled(limits::PUBLISH_TURN_BYTES);
         self.left_at = Some(position.max(live)).filter(|at| is_cut_short && *at < history.end());
         self.resuming.retain(|_, at| {
             *at = position.max(*at);

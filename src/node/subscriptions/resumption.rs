@@ -15,7 +15,7 @@ use super::{Kind, Subscriptions};
 use crate::config::{NotifyFlags, Settings};
 use crate::kv::state::history::{Position, Retained};
 use crate::kv::state::store::Store;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::node::clients::Clients;
 use crate::node::effect::Effect;
 use crate::node::replica::Replica;
@@ -152,7 +152,7 @@ impl Subscriptions {
         let end = Some(cursors.at(history.end()));
         let is_due = now.since(time) >= limits::PROXY_MARK_INTERVAL
             && end != self.proxied.marked_cursor
-            || history.bytes_after(position) > limits::PROXY_MARK_BYTES
+            || history.bytes_after(position) > scaled(limits::PROXY_MARK_BYTES)
                 && position != history.end();
         if !is_due {
             return;

@@ -5,7 +5,7 @@
 //! are therefore read once and sorted by key, and each watch looks up its own.
 
 use crate::kv::state::history::{Change, ChangeKind, Detail, History, Position};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::types::Revision;
 
 /// What a change costs in addition to its key.
@@ -28,7 +28,7 @@ impl<'a> SharedScan<'a> {
     /// depend on the turn, so watches that are served in different turns stay together.
     pub fn new(history: &'a History, after: Revision, mut position: Position) -> Self {
         let (mut changes, mut flushes, mut last, mut bytes) = (Vec::new(), Vec::new(), after, 0);
-        while bytes < limits::WATCH_CATCH_UP_BYTES
+        while bytes < scaled(limits::WATCH_CATCH_UP_BYTES)
             && let Some((change, detail)) = history.next_detailed(&mut position)
         {
             bytes += CHANGE_BYTES + change.key.len();

@@ -17,7 +17,7 @@ use crate::kv::error::CommandError;
 use crate::kv::state::history::{Change, ChangeKind, History, Position};
 use crate::kv::state::reads::Reads;
 use crate::kv::table::TABLE;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::node::clients::{Client, Clients, Origin};
 use crate::node::effect::Effect;
 use crate::proto::args::Args;
@@ -203,7 +203,7 @@ impl Trackers {
     }
 
     fn note_key(&mut self, client: ClientId, key: &[u8], [first, last]: [Revision; 2]) {
-        if self.bytes >= limits::TRACKED_BYTES {
+        if self.bytes >= scaled(limits::TRACKED_BYTES) {
             self.flooded.insert(client);
             return;
         }
@@ -218,7 +218,7 @@ impl Trackers {
     /// Remembers a change that leaves the history before it has been delivered.
     pub fn note_evicted(&mut self, change: &Change<'_>) {
         let (keys, bytes) = &mut self.evicted;
-        if self.of_clients.is_empty() || *bytes > limits::TRACKED_BACKLOG_BYTES {
+        if self.of_clients.is_empty() || *bytes > scaled(limits::TRACKED_BACKLOG_BYTES) {
             return;
         }
         if change.kind == ChangeKind::Cleared {
@@ -249,7 +249,8 @@ impl Trackers {
     ) {
         let (authors, (changed, bytes)) =
             (std::mem::take(&mut self.authors), std::mem::take(&mut self.evicted));
-        let Some(mut position) = from.filter(|_| bytes <= limits::TRACKED_BACKLOG_BYTES) else {
+        let Some(mut position) = from.filter(|_| bytes <= scaled(limits::TRACKED_BACKLOG_BYTES))
+        else {
             return self.invalidate_all(subscribers, clients, effects);
         };
         let mut invalidations = Invalidations::default();
@@ -358,10 +359,10 @@ impl Trackers {
     /// Evicts keys from a full table. Their readers are notified as if the keys had changed.
     fn evict(&mut self) -> Vec<(Key, Readers)> {
         let mut evicted = Vec::new();
-        if self.bytes < limits::TRACKED_BYTES {
+        if self.bytes < scaled(limits::TRACKED_BYTES) {
             return evicted;
         }
-        while self.bytes > limits::TRACKED_BYTES - limits::TRACKED_FORGOTTEN_BYTES
+        while self.bytes > scaled(limits::TRACKED_BYTES) - scaled(limits::TRACKED_FORGOTTEN_BYTES)
             && let Some((key, readers)) = self.readers.pop_first()
         {
             self.bytes -= readers.len() * reader_bytes(&key);

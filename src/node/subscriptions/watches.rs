@@ -20,7 +20,7 @@ use crate::kv::commands::server::watches::{
     as_arrays, push_change, push_compacted, push_progress, push_update,
 };
 use crate::kv::state::history::{Change, ChangeKind, Detail, History, Position};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::node::clients::Clients;
 use crate::node::effect::Effect;
 use crate::proto::reply::Protocol;
@@ -415,7 +415,7 @@ impl Watches {
         let mut position = from;
         let mut key = Vec::new();
         // Each prefix gets its own copy of a change.
-        let mut free_bytes = 4 * limits::PUBLISH_TURN_BYTES;
+        let mut free_bytes = 4 * scaled(limits::PUBLISH_TURN_BYTES);
         let mut flushed = 0;
         while free_bytes > 0
             && let Some((change, detail)) = history.next_detailed(&mut position)
@@ -440,7 +440,7 @@ impl Watches {
             for (prefix, _) in matching(&self.groups, &self.lengths, (&change, detail), &mut key) {
                 let messages = messages.entry(prefix).or_default();
                 // Changes that exceed one slice are delivered by the catch-up path.
-                if messages.bytes.len() <= limits::WATCH_SLICE_BYTES && free_bytes > 0 {
+                if messages.bytes.len() <= scaled(limits::WATCH_SLICE_BYTES) && free_bytes > 0 {
                     free_bytes = free_bytes.saturating_sub(messages.add(prefix, &change, detail));
                 }
             }
@@ -451,7 +451,7 @@ impl Watches {
             // The messages are incomplete, so every watch catches up from the history instead.
             return self.reset(delivered);
         }
-        let mut budget = limits::PUBLISH_TURN_BYTES;
+        let mut budget = scaled(limits::PUBLISH_TURN_BYTES);
         for (prefix, messages) in outgoing {
             self.deliver_group(&prefix, &messages, delivered, &mut budget, clients, effects);
         }
@@ -468,7 +468,8 @@ impl Watches {
     ) {
         let group = self.groups.get_mut(prefix).expect("only watched prefixes have messages");
         group.was_notified = true;
-        let is_slice = messages.bytes.len() <= limits::WATCH_SLICE_BYTES && !messages.lacks_large;
+        let is_slice =
+            messages.bytes.len() <= scaled(limits::WATCH_SLICE_BYTES) && !messages.lacks_large;
         let mut shared = Shared::default();
         for (client, pace) in &mut group.members {
             if *pace != Pace::Live || has_ended(&self.ended, *client, prefix) {
@@ -503,7 +504,7 @@ impl Watches {
         effects: &mut Vec<Effect>,
     ) {
         self.has_more = false;
-        let mut budget = limits::WATCH_CATCH_UP_BYTES;
+        let mut budget = scaled(limits::WATCH_CATCH_UP_BYTES);
         let mut has_memory = None;
         // Watches that fell behind together continue after the same revision.
         let (mut found, mut shared) = (None, None::<SharedScan<'_>>);
@@ -779,7 +780,7 @@ fn read_slice<'a>(
     budget: &mut usize,
 ) -> (Messages, Option<Change<'a>>) {
     let mut messages = Messages::default();
-    while *budget > 0 && messages.bytes.len() < limits::WATCH_SLICE_BYTES {
+    while *budget > 0 && messages.bytes.len() < scaled(limits::WATCH_SLICE_BYTES) {
         let Some((change, detail)) = next(*after) else {
             break;
         };

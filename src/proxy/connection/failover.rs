@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use super::silence::Silence;
 use super::timeout::close_commands;
 use super::{Connection, Expected, Link, Phase, Retries, Shared};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proxy::cluster::Usability;
 use crate::proxy::request::{Class, Command, Request};
 use crate::proxy::wire::Wire;
@@ -178,7 +178,7 @@ impl Connection {
         let has_lost_watch = self.setup.watched.is_lost && !is_on(Mutation::ProxyForgetsWatch);
         let resume = (self.was_ready && !is_on(Mutation::ProxyResubscribesAtEnd))
             .then(|| self.setup.listening.resume(has_lost_watch));
-        if resume.as_ref().is_some_and(|it| it.bytes.len() > limits::COMMAND_BYTES) {
+        if resume.as_ref().is_some_and(|it| it.bytes.len() > scaled(limits::COMMAND_BYTES)) {
             self.give_up(shared, "its newest subscriptions are too large to resume (over 12 MiB)");
             // A blocking pop may still have to be cancelled.
             return self.connect(shared);
@@ -303,7 +303,7 @@ impl Connection {
             self.retries = Retries { failing_since, ..Retries::default() };
         }
         let is_first_upload =
-            !self.has_failed && self.request_bytes() > limits::UNSPLIT_COMMAND_BYTES;
+            !self.has_failed && self.request_bytes() > scaled(limits::UNSPLIT_COMMAND_BYTES);
         if let Some(link) = self.link.as_mut().filter(|_| is_broken || is_first_upload) {
             // A long command gets the whole timeout for its next attempt. One that its node has
             // given up does not, or nodes that always give up could hold it for ever. An upload

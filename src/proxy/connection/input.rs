@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use super::{Connection, Shared};
-use crate::limits::{self, Sizes};
+use crate::limits::{self, Sizes, scaled};
 use crate::proto::frame::{FrameKind, PREFACE, PREFACE_BYTE, encode_frame};
 use crate::proto::hello::{HelloRefused, Refusal};
 use crate::proto::reply::{Protocol, Reply};
@@ -58,7 +58,7 @@ impl Input {
 
     /// Whether the client sends faster than the cluster answers.
     pub fn is_backed_up(&self) -> bool {
-        self.undecoded_bytes > limits::PROXY_OUTPUT_BYTES
+        self.undecoded_bytes > scaled(limits::PROXY_OUTPUT_BYTES)
     }
 
     pub fn recount(&self) {
@@ -120,10 +120,12 @@ impl Connection {
     fn next_sizes(&self, shared: &Shared) -> Option<Sizes> {
         let logs_in = |request: &Request| matches!(request.name(), "auth" | "hello");
         match shared.cluster.needs_login {
-            _ if self.setup.has_login() => Some(Sizes::LARGEST),
-            Some(false) => Some(Sizes::LARGEST),
+            _ if self.setup.has_login() => Some(Sizes::largest()),
+            Some(false) => Some(Sizes::largest()),
+            // The command may be valid, and no client can have logged in yet.
+            None if !shared.cluster.was_reached() => Some(Sizes::largest()),
             Some(true) if self.queue.back().is_some_and(logs_in) => None,
-            _ => Some(Sizes::BASIC),
+            _ => Some(Sizes::basic()),
         }
     }
 
@@ -132,7 +134,7 @@ impl Connection {
         let (mut used, now) = (0, self.input.arrived);
         while used < bytes.len() && !self.input.is_finished {
             if self.queue.len() >= limits::PROXY_QUEUE
-                || self.queue_bytes > limits::PROXY_QUEUE_BYTES
+                || self.queue_bytes > scaled(limits::PROXY_QUEUE_BYTES)
             {
                 return used;
             }

@@ -6,8 +6,8 @@
 //! done or its own client stalls, so the first one always makes progress.
 
 use super::{Connection, Phase, Shared};
-use crate::limits;
 use crate::limits::copy_time;
+use crate::limits::{self, scaled};
 use crate::proxy::io::SocketId;
 use crate::types::Instant;
 
@@ -48,8 +48,8 @@ impl Connection {
     #[inline]
     fn unpaced_reply_bytes(&self, shared: &Shared) -> usize {
         match shared.buffer_bytes > shared.settings.max_buffer_bytes / 2 && self.numbered > 0 {
-            true => limits::PROXY_UNPACED_BYTES,
-            false => limits::COMMAND_BYTES,
+            true => scaled(limits::PROXY_UNPACED_BYTES),
+            false => scaled(limits::COMMAND_BYTES),
         }
     }
 
@@ -57,7 +57,7 @@ impl Connection {
         let reply_bytes = self.link.as_ref().map_or(0, |link| link.wire.bytes());
         shared.cluster.expect_copies(copy_time(self.request_bytes().max(reply_bytes)), shared.now);
 
-        let is_large = |bytes: usize| bytes > limits::COMMAND_BYTES;
+        let is_large = |bytes: usize| bytes > scaled(limits::COMMAND_BYTES);
         let is_paced = reply_bytes > self.unpaced_reply_bytes(shared);
         let link = self.link.as_ref().filter(|_| is_paced).map(|it| it.wire.socket);
         let growing = link.or(is_large(self.input.command_bytes()).then_some(self.client));
@@ -106,7 +106,8 @@ impl Connection {
     pub(super) fn suspect_large_reply(&self, shared: &mut Shared) {
         let Some(link) = self.link.as_ref().filter(|link| link.sent > 0) else { return };
         if self.queue[0].is_in_doubt && shared.now.since(link.since) < limits::COPY_NOTE_LIFETIME {
-            let time = copy_time(limits::LARGE_COMMAND_BYTES).min(shared.settings.timeout / 2);
+            let time =
+                copy_time(scaled(limits::LARGE_COMMAND_BYTES)).min(shared.settings.timeout / 2);
             shared.cluster.expect_copies(time, shared.now);
         }
     }

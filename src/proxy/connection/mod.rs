@@ -53,7 +53,7 @@ use super::setup::Setup;
 use super::wire::Wire;
 use super::{Counters, Settings};
 use crate::failover::Backoff;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::types::{Instant, Revision};
 
 /// What all connections use.
@@ -308,7 +308,7 @@ impl Connection {
             return false;
         }
         if socket != self.client {
-            let limit = if is_short { 0 } else { limits::PROXY_OUTPUT_BYTES };
+            let limit = if is_short { 0 } else { scaled(limits::PROXY_OUTPUT_BYTES) };
             // Other connections wait for a claim to end, so a slow client must not delay that.
             return self.backlog <= limit
                 || self.claim.is_some()
@@ -377,7 +377,7 @@ impl Connection {
             self.decode_more(shared);
             self.supervise(shared);
             self.cut_input(shared);
-            self.release_replies(limits::PROXY_PROMPT_RELEASE_BYTES);
+            self.release_replies(scaled(limits::PROXY_PROMPT_RELEASE_BYTES));
             self.send_requests(shared);
             self.return_session(shared);
             self.answer_last(shared);
@@ -467,7 +467,8 @@ impl Connection {
         // What a working link has been given runs at once, as it would on Redis.
         let has_failed = self.has_failed || !self.is_served(shared) || self.is_suspect();
         // Only closing its session frees a large reply that will never be acknowledged.
-        let has_large_reply = self.link.iter().any(|it| it.wire.bytes() > limits::VALUE_BYTES);
+        let has_large_reply =
+            self.link.iter().any(|it| it.wire.bytes() > scaled(limits::VALUE_BYTES));
         self.drop_link(shared);
         let pop = self.queue.front().is_some_and(|it| it.class == Class::Pop && it.is_in_doubt);
         if (has_failed || has_large_reply) && !(pop && self.phase == Phase::Open) {

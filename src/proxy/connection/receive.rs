@@ -22,7 +22,7 @@ use crate::failover::is_size_refusal;
 use crate::kv::dispatch::Trait;
 use crate::kv::error::CommandError;
 use crate::kv::resend::CONFLICT;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::proxy::{CANCELLED, Cursor, Note};
 use crate::proxy::answer::{Answer, error, integer, is_nil};
 use crate::proxy::cached_keys::CachedKeys;
@@ -94,7 +94,7 @@ impl Connection {
             Some(Note::Watched(revision)) if is_ready => {
                 self.setup.listening.changes_delivered(revision)
             }
-            Some(Note::Rewritten(args)) if args.encoded().len() > limits::COMMAND_BYTES => {
+            Some(Note::Rewritten(args)) if args.encoded().len() > scaled(limits::COMMAND_BYTES) => {
                 return self.give_up(
                     shared,
                     "its XREAD is too large to resend with stream IDs (over 12 MiB)",

@@ -11,7 +11,7 @@
 //! advance, so it is estimated from the connection's recent replies.
 
 use super::{Connection, Expected, Link, Phase, Shared};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::frame::SessionMark;
 use crate::proxy::cluster::Usability;
 use crate::proxy::io::Effect;
@@ -38,7 +38,10 @@ pub(super) struct ReplySizes([usize; 2]);
 
 impl Default for ReplySizes {
     fn default() -> ReplySizes {
-        ReplySizes([limits::PROXY_FIRST_READ_BYTES, limits::PROXY_USUAL_REPLY_BYTES])
+        ReplySizes([
+            scaled(limits::PROXY_FIRST_READ_BYTES),
+            scaled(limits::PROXY_USUAL_REPLY_BYTES),
+        ])
     }
 }
 
@@ -46,14 +49,14 @@ impl ReplySizes {
     /// A large reply raises the estimate at once, and small ones lower it gradually.
     pub fn record(&mut self, class: Class, bytes: usize) {
         let size = &mut self.0[usize::from(class != Class::Read)];
-        let least = if class == Class::Read { limits::PROXY_USUAL_REPLY_BYTES } else { 0 };
+        let least = if class == Class::Read { scaled(limits::PROXY_USUAL_REPLY_BYTES) } else { 0 };
         *size = (*size - *size / 8).max(bytes).max(least);
     }
 
     /// Whether a command of this class may follow so many others in flight.
     fn allows(&self, class: Class, in_flight: usize) -> bool {
         let size = self.0[usize::from(class != Class::Read)];
-        in_flight == 0 || (in_flight + 1) * size <= limits::PROXY_REPLY_BYTES
+        in_flight == 0 || (in_flight + 1) * size <= scaled(limits::PROXY_REPLY_BYTES)
     }
 }
 
@@ -182,10 +185,10 @@ impl Connection {
         if self.numbered > 0 || self.link.as_ref().is_some_and(|link| link.awaited > 0) {
             return;
         }
-        self.release_replies(limits::PROXY_RELEASE_BYTES);
+        self.release_replies(scaled(limits::PROXY_RELEASE_BYTES));
         let Some(mut session) = self.session.take() else { return };
         // A large reply that no link could release must not stay behind in an unused session.
-        let must_close = session.is_retired || session.cached_bytes > limits::VALUE_BYTES;
+        let must_close = session.is_retired || session.cached_bytes > scaled(limits::VALUE_BYTES);
         if must_close && !is_on(Mutation::ProxyReusesDoubtfulSession) {
             shared.pool.put_doubtful(self.setup.user(), session.id);
             return self.send_requests(shared);

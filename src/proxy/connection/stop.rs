@@ -13,7 +13,7 @@
 //! would cause a reset, and the client could drop replies that it has not read yet.
 
 use super::{Connection, Phase, Shared};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proxy::io::Effect;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::Instant;
@@ -65,7 +65,7 @@ impl Connection {
     pub(super) fn holds_output(&self, shared: &Shared) -> bool {
         shared.stop.is_some_and(|stop| shared.now < self.hold_end(stop))
             && !self.input.is_cut
-            && self.output.len() < limits::PROXY_OUTPUT_BYTES
+            && self.output.len() < scaled(limits::PROXY_OUTPUT_BYTES)
     }
 
     pub(super) fn cut_input(&mut self, shared: &Shared) {

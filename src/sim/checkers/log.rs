@@ -6,9 +6,14 @@ use std::collections::BTreeMap;
 
 use super::fingerprints::Fingerprints;
 use super::{Checkers, fingerprint};
+use crate::limits::is_scaled;
 use crate::node::Node;
 use crate::proto::entry::{Entry, EntryKind};
 use crate::types::{Instant, LogIndex, ServerId, Term};
+
+/// In a run with small limits, a larger store is hashed only at intervals of that many entries.
+const COSTLY_STORE_BYTES: usize = 128 * 1024;
+const COSTLY_STORE_ENTRIES: u64 = 32;
 
 impl Checkers {
     pub(super) fn check_log(&mut self, now: Instant, id: ServerId, node: &Node) {
@@ -127,6 +132,11 @@ impl Checkers {
         let running = node.machine().digest();
         let known = *self.running.entry(applied).or_insert(running);
         assert_eq!(known, running, "state-machine-safety: the digest of n{id} at {applied}");
+        // With small limits, one write takes hundreds of entries, which change no contents.
+        let is_costly = is_scaled() && node.machine().store().used_bytes() > COSTLY_STORE_BYTES;
+        if is_costly && !applied.0.is_multiple_of(COSTLY_STORE_ENTRIES) {
+            return;
+        }
         let digest = super::digest(node.machine().store());
         if applied == self.once.last_applied() {
             assert_eq!(self.once.digest(), digest, "exactly-once: the store of n{id} at {applied}");

@@ -21,6 +21,7 @@ mod once;
 pub(super) mod pushes;
 mod replay;
 pub(super) mod replies;
+mod restores;
 pub(super) mod rules;
 pub(super) mod scripts;
 mod snapshots;

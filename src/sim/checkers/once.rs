@@ -11,6 +11,7 @@ use crate::kv::state::history::ChangeKind;
 use crate::kv::state::store::Store;
 use crate::kv::versions;
 use crate::kv::versions::{Build, THIS};
+use crate::limits;
 use crate::node::Omitted;
 use crate::proto::batch::{Batch, BatchCommand};
 use crate::proto::compare_note::CompareNote;
@@ -134,11 +135,19 @@ impl ReferenceStore {
     }
 
     fn execute(&mut self, index: LogIndex, command: BatchCommand<'_>) {
+        // The checks of watches need the history in full, also in a run with small limits.
+        self.machine.history_mut().bound(limits::HISTORY_BYTES);
+        self.machine.history_mut().bound_large(usize::MAX);
         let mut position = self.store().history().end();
         self.machine.execute(command);
-        while let Some((change, _)) = self.machine.store().history().next_detailed(&mut position) {
+        while let Some((change, detail)) =
+            self.machine.store().history().next_detailed(&mut position)
+        {
             if change.kind == ChangeKind::Message {
-                self.messages.push((index, change.key.to_vec(), change.value.to_vec()));
+                let history = self.machine.store().history();
+                let large = detail.is_large.then(|| history.large_value(&change)).flatten();
+                let payload = large.unwrap_or(change.value).to_vec();
+                self.messages.push((index, change.key.to_vec(), payload));
             }
         }
     }

@@ -27,6 +27,8 @@ fn next(
             }
         });
     Some(next.map(|(change, detail)| {
+        let value = if detail.is_large { history.large_value(&change) } else { Some(change.value) };
+        let change = Change { value: value.expect("the reference keeps large values"), ..change };
         let mut words = notification_fields(prefix, &change);
         if change.kind == ChangeKind::Set && detail.is_special {
             // A collection's change is reported without a value.

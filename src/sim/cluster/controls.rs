@@ -1,21 +1,66 @@
-//! Controls for tests: swapping disks and binaries, moving servers and forging handshakes.
+//! Controls for tests: careless clients, swapped disks and binaries, moved servers and forged
+//! handshakes.
 
 use std::time::Duration;
 
-use super::Cluster;
+use super::{Cluster, Connection};
 use crate::driver;
 use crate::node::{Input, Verdict};
 use crate::proto::hello::{Hello, HelloRefused};
 use crate::sim::faults::corruption::Damage;
 use crate::sim::world::World;
 use crate::sim::world::media::Media;
-use crate::sim::world::process::Process;
+use crate::sim::world::process::{PendingInput, Process};
+use crate::sim::world::proxy::ANY_NODE;
 use crate::types::ServerId;
 
 /// A disk that was taken out of its server.
 pub struct RemovedDisk(Media);
 
 impl Cluster {
+    /// Starts a proxy. Clients reach it under the returned ID.
+    pub fn start_proxy(&mut self) -> ServerId {
+        self.world.start_plain_proxy(false);
+        ANY_NODE
+    }
+
+    /// Sends only the first `bytes` of a command.
+    pub fn send_start(&mut self, connection: Connection, line: &str, bytes: usize) {
+        let start = self.world.clients[connection.0].lines(&[line]).slice(..bytes);
+        assert!(self.world.client_sends_bytes(connection.0, start), "the node must be running");
+    }
+
+    /// Makes a client that is connected to a node stop or resume reading.
+    pub fn set_reading(&mut self, connection: Connection, is_reading: bool) {
+        let client = &self.world.clients[connection.0];
+        let input = if is_reading { PendingInput::Unstuck } else { PendingInput::Stuck };
+        if let Some(stream) = client.stream.filter(|_| client.server != ANY_NODE) {
+            self.world.deliver(client.server, input(stream));
+        }
+    }
+
+    /// Closes a client's connection. Its next send opens a new one.
+    pub fn disconnect(&mut self, connection: Connection) {
+        self.world.drop_client(connection.0);
+        self.world.schedule_network();
+    }
+
+    /// Whether a client has a connection that neither side has closed.
+    pub fn is_connected(&self, connection: Connection) -> bool {
+        self.world.clients[connection.0].stream.is_some()
+    }
+
+    /// Runs the checks that end a seeded run: full service, restores, and that nothing is held for
+    /// clients. No client works afterwards.
+    pub fn check_aftermath(&mut self, timeout: Duration) {
+        crate::sim::aftermath::check(&mut self.world, timeout);
+    }
+
+    /// Sets a running node's `limits.cache_keys` until it restarts.
+    pub fn set_cache_keys(&mut self, id: ServerId, keys: &[&str]) {
+        self.world.set_cache_keys(id, keys);
+    }
+
     /// Replaces the disk of a stopped server with an empty one, and returns the old one.
     pub fn exchange_disk(&mut self, id: ServerId) -> RemovedDisk {
         let media = self.world.servers[&id].disk.with(|state| state.media.clone());
@@ -31,8 +76,13 @@ impl Cluster {
 
     /// Gives a server's disk a size, and lets its process see how much of that is free.
     pub fn set_disk_size(&mut self, id: ServerId, bytes: u64) {
-        let disk = &self.world.servers[&id].disk;
-        disk.with(|state| (state.capacity, state.reports_free_space) = (Some(bytes), true));
+        self.world.servers[&id].disk.with(|state| state.capacity = Some(bytes));
+        self.report_free_space(id);
+    }
+
+    /// Lets a server's process see how much of its disk is free.
+    pub fn report_free_space(&mut self, id: ServerId) {
+        self.world.servers[&id].disk.with(|state| state.reports_free_space = true);
     }
 
     /// Restarts a server on another binary, with or without the bug that `testing::panics` injects.

@@ -13,7 +13,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use super::sessions::{Answered, Meaning, SentCommand, Session};
 use super::transactions::{Watch, stands_alone};
 use crate::kv::commands::data::session::SESSION_OVER;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
 use crate::sim::checkers::history::{Operation, Recorder};
@@ -593,7 +593,7 @@ impl Client {
                 vec![arg("APPEND"), arg("journal"), token.into_bytes()]
             }
             88..92 => {
-                let length = self.random.random_range(0..=settings.value_bytes) as usize;
+                let length = self.random.random_range(0..=scaled(settings.value_bytes)) as usize;
                 let first = self.random.random_range(0..26);
                 // Vary the bytes so that misplaced ones are detected.
                 let letters: Vec<u8> = (b'a'..=b'z').cycle().skip(first).take(26).collect();

@@ -15,12 +15,13 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use super::coordinators::{self, Answer, Coordinator};
 use super::{queues, streams};
 use crate::config::CacheKeys;
-use crate::limits;
+use crate::limits::{self, Sizes};
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
 use crate::sim::checkers::Checkers;
 use crate::sim::checkers::replies::ReplyCheck;
 use crate::sim::script::Settings;
+use crate::sim::world::link;
 use crate::sim::world::link::Port;
 use crate::sim::world::network::{Host, StreamId};
 use crate::sim::world::process::PendingInput;
@@ -68,7 +69,8 @@ const TOO_LONG_IN_ALL: &str = "MSET v0 (large) v1 (large)";
 /// For a visitor that sends large values, one pipeline in this many has a command over a limit.
 const TOO_LONG_IN: u64 = 50;
 
-/// One visitor in this many sends large values, which dominate the simulator's run time.
+/// One visitor in this many sends large values, which dominate the simulator's run time. With
+/// small size limits they are cheap, so the first visitor always does.
 const LARGE_IN: u64 = 20;
 
 /// Command templates: `K` is a key, `V` a value, `B` a large value, `L` a lease, `N` a number up to
@@ -178,7 +180,8 @@ impl Visitor {
                 .then(|| Coordinator::new(number, seed, settings)),
             sends_oversized: settings.upgrades == 0,
             uses_streams: streams::are_used(seed, settings),
-            is_for_large: random.random_range(0..LARGE_IN) == 0,
+            is_for_large: random.random_range(0..LARGE_IN) == 0
+                || settings.has_small_sizes() && number == 0,
             random: Xoshiro256PlusPlus::seed_from_u64(random.random_range(0..=u64::MAX)),
         };
         (0..settings.visitors).map(visitor).collect()
@@ -225,7 +228,8 @@ impl Visitor {
             let is_for_stream = self.uses_streams && self.random.random_bool(0.5);
             self.push_one_of(if is_for_stream { streams::COMMANDS } else { commands });
         }
-        if self.is_for_large && self.random.random_range(0..TOO_LONG_IN) == 0 {
+        let too_long_in = if limits::is_scaled() { TOO_LONG_IN / 10 } else { TOO_LONG_IN };
+        if self.is_for_large && self.random.random_range(0..too_long_in) == 0 {
             let too_long = [TOO_LONG_A_VALUE, TOO_LONG_IN_ALL][self.random.random_range(0..2)];
             self.lines.push(too_long.to_owned());
         }
@@ -245,7 +249,7 @@ impl Visitor {
         match word {
             "K" => format!("v{}", random.random_range(0..8)),
             "V" => "7".repeat(1 << random.random_range(0..9)),
-            "B" if self.is_for_large => "8".repeat(1 << random.random_range(9..21)),
+            "B" if self.is_for_large => "8".repeat(limits::scaled(1 << random.random_range(9..21))),
             "H" if self.is_for_large => "h".repeat(limits::KEY_BYTES + 1),
             "B" | "H" => "v0".to_owned(),
             "J" => format!("job:{:064}", random.random::<u128>()),
@@ -269,13 +273,14 @@ fn encode(line: &str, out: &mut Vec<u8>) {
     let value;
     let words: Vec<&[u8]> = match line {
         TOO_LONG_A_VALUE => {
-            value = vec![b'9'; limits::VALUE_BYTES + 1];
+            value = vec![b'9'; link::decoded_sizes(Sizes::largest()).value_bytes + 1];
             vec![b"SET", b"v0", &value]
         }
         OVERSIZED_TRANSACTION => return encode(&oversized_transaction(), out),
         TOO_LONG_IN_ALL => {
-            let large = &[b'9'; limits::COMMAND_BYTES / 2];
-            vec![b"MSET", b"v0", large, b"v1", large]
+            let sizes = link::decoded_sizes(Sizes::largest());
+            value = vec![b'9'; sizes.command_bytes / 3];
+            vec![b"MSET", b"v0", &value, b"v1", &value, b"v0", &value]
         }
         line => line.split(' ').map(str::as_bytes).collect(),
     };

@@ -186,10 +186,8 @@ impl World {
 
     fn connect_client(&mut self, number: usize) -> bool {
         if self.proxy.is_some() && self.clients[number].behaviour.listens() {
-            let (stream, _) = self.connect_to_proxy(Host::Client(number));
             self.clients[number].server = ANY_NODE;
-            self.clients[number].connected(stream, ANY_NODE, &mut self.recorder);
-            return true;
+            return self.connect_client_to(number, ANY_NODE);
         }
         let nodes = self.script.settings.machines();
         // After healing, connect only to nodes that can answer.
@@ -205,11 +203,14 @@ impl World {
 
     /// Sends lines to the client's node, for a client controlled by a test.
     pub(crate) fn client_sends_lines(&mut self, number: usize, lines: &[&str]) -> bool {
+        self.client_sends_bytes(number, self.clients[number].lines(lines))
+    }
+
+    pub(crate) fn client_sends_bytes(&mut self, number: usize, bytes: bytes::Bytes) -> bool {
         let server = self.clients[number].server;
         if self.clients[number].stream.is_none() && !self.connect_client_to(number, server) {
             return false;
         }
-        let bytes = self.clients[number].lines(lines);
         let stream = self.clients[number].stream.expect("it was just connected");
         self.network.send(self.now, stream, 0, bytes);
         self.schedule_network();
@@ -218,6 +219,11 @@ impl World {
 
     fn connect_client_to(&mut self, number: usize, server: ServerId) -> bool {
         let (here, there) = (Host::Client(number), Host::Server(server));
+        if server == ANY_NODE {
+            let (stream, _) = self.connect_to_proxy(here);
+            self.clients[number].connected(stream, server, &mut self.recorder);
+            return true;
+        }
         if self.node(server).is_none() || !self.network.passes(here, there) {
             return false;
         }

@@ -1,15 +1,16 @@
 //! A simulated server's connection endpoints, with their input and output buffers.
 //!
-//! These replace `loop/peer.rs` and `loop/client.rs`. Protocol handling is shared with the real
-//! server through [`crate::driver`].
+//! These replace `loop/peer.rs` and `loop/client.rs`. Protocol handling and the accounting of
+//! buffers are shared with the real server through [`crate::driver`].
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
 use crate::driver::conversation::{Conversation as Codec, Flow, Inbox};
+use crate::driver::ledger::{Account, Ledger};
 use crate::driver::peers::{PeerDecoder, PeerEvent, PeerProtocolError};
-use crate::limits;
+use crate::limits::{self, Sizes, scaled};
 use crate::node::{Node, Requests};
 use crate::proto::frame::{FrameKind, PREFACE, encode_frame};
 use crate::proto::hello::{Hello, HelloRefused};
@@ -143,12 +144,18 @@ impl PeerLink {
     }
 }
 
+/// The sizes that a simulated node decodes if it could afford `affordable`. At their real sizes,
+/// large commands would take too long to simulate.
+pub(crate) fn decoded_sizes(affordable: Sizes) -> Sizes {
+    if limits::is_scaled() { affordable } else { Sizes::basic() }
+}
+
 /// One connection with a client.
 pub(crate) struct Conversation {
     pub id: ClientId,
     /// Bytes received and not yet read.
     pub unread: Vec<u8>,
-    pub out: Vec<u8>,
+    pub account: Account,
     /// The node wants it closed after its replies are sent.
     pub is_closing: bool,
     /// It is closed and can be removed.
@@ -161,9 +168,10 @@ pub(crate) struct Conversation {
     pub is_half_closed: bool,
     /// The node has not been told that yet.
     has_unreported_end: bool,
-    /// Bytes pushed since the node was last notified that the output had drained.
-    pushed_bytes: usize,
-    is_behind: bool,
+    /// What the node has yet to be told: pushed bytes that have drained, and each time that the
+    /// client has fallen behind (`true`) or caught up.
+    pub drained_bytes: usize,
+    pub behind: Vec<bool>,
     codec: Codec,
 }
 
@@ -172,15 +180,15 @@ impl Conversation {
         Conversation {
             id,
             unread: Vec::new(),
-            out: Vec::new(),
+            account: Account::new(id),
             is_closing: false,
             is_closed: false,
             is_stuck: false,
             is_finishing: false,
             is_half_closed: false,
             has_unreported_end: false,
-            pushed_bytes: 0,
-            is_behind: false,
+            drained_bytes: 0,
+            behind: Vec::new(),
             codec: Codec::default(),
         }
     }
@@ -199,8 +207,8 @@ impl Conversation {
         !self.unread.is_empty()
             && !self.is_closing
             && !self.is_closed
-            && self.out.len() <= limits::CLIENT_OUTPUT_PAUSE_BYTES
-            && self.codec.awaited() < limits::CLIENT_AWAITED_COMMANDS
+            && !self.account.is_paused()
+            && self.codec.can_decode_more()
     }
 
     /// Whether a command is unread, incomplete or unanswered.
@@ -210,7 +218,7 @@ impl Conversation {
 
     /// Whether the connection can be removed.
     pub fn is_over(&self) -> bool {
-        let is_flushed = self.out.is_empty() || self.is_stuck;
+        let is_flushed = self.account.output.pending_bytes() == 0 || self.is_stuck;
         let is_done = self.unread.is_empty() && self.codec.awaited() == 0 && is_flushed;
         self.is_closed || self.is_finishing && is_done
     }
@@ -222,62 +230,71 @@ impl Conversation {
 
     /// Decodes buffered input into commands, within one turn's budget. Nothing is read after a
     /// protocol error.
-    pub fn read(&mut self, requests: &mut Requests, host: &Hello, allowance: usize) -> Flow {
-        let budget = self.unread.len().min(allowance).min(limits::READ_BUDGET_BYTES);
+    pub fn read(
+        &mut self,
+        ledger: &mut Ledger,
+        requests: &mut Requests,
+        host: &Hello,
+        allowance: usize,
+    ) -> Flow {
+        let budget = self.unread.len().min(allowance).min(scaled(limits::READ_BUDGET_BYTES));
         let policy = &Default::default();
-        // Commands that exceed the larger sizes would take too long to simulate.
-        let (sizes, free_bytes) = (limits::Sizes::BASIC, None);
+        let sizes = decoded_sizes(ledger.large.sizes);
+        let free_bytes = Some(ledger.large.free_bytes(self.id));
         let mut inbox = Inbox { policy, client: self.id, requests, host, sizes, free_bytes };
-        let flow = self.codec.receive(&self.unread[..budget], &mut inbox, &mut self.out);
+        let output = self.account.output.buffer(&mut ledger.spares);
+        let flow = self.codec.receive(&self.unread[..budget], &mut inbox, output);
         self.unread.drain(..budget);
         if flow != Flow::Open {
             self.unread.clear();
             self.is_finishing = true;
         }
+        self.settle(ledger);
         flow
     }
 
     /// Appends a push message.
-    pub fn push(&mut self, bytes: &[u8]) {
-        if self.is_closed {
-            return;
+    pub fn push(&mut self, ledger: &mut Ledger, bytes: &Bytes) {
+        if !self.is_closed && !self.is_closing {
+            self.account.push(ledger, &mut self.codec, bytes);
+            self.settle(ledger);
         }
-        self.pushed_bytes += bytes.len();
-        self.codec.push(bytes, &mut self.out);
+    }
+
+    /// Appends the reply to the oldest command.
+    pub fn answer(&mut self, ledger: &mut Ledger, protocol: Protocol, reply: Reply) {
+        if !self.is_closed {
+            assert!(self.codec.awaited() > 0, "exactly-once: the core answers each command once");
+            self.account.reply(ledger, &mut self.codec, protocol, reply);
+            self.behind.extend(self.account.take_behind(ledger));
+            self.settle(ledger);
+        }
+    }
+
+    /// Removes and returns all of its output.
+    pub fn flush(&mut self, ledger: &mut Ledger) -> Bytes {
+        let mut written = Vec::new();
+        while self.account.output.pending_bytes() > 0 {
+            self.account.flush(ledger, &mut written, &mut 0).expect("a vector takes everything");
+        }
+        self.drained_bytes += self.account.take_drained().unwrap_or(0);
+        self.behind.extend(self.account.take_behind(ledger));
+        self.settle(ledger);
+        written.into()
     }
 
     /// Whether the node must be notified that the output has drained.
     pub fn is_awaited(&self) -> bool {
-        let is_relieved = self.is_behind && self.out.len() <= limits::CLIENT_OUTPUT_PAUSE_BYTES;
-        let is_drained = self.out.is_empty() && self.pushed_bytes >= limits::PUSH_WINDOW_BYTES / 2;
-        is_relieved || is_drained
+        self.behind.contains(&false) || Account::may_unblock(self.drained_bytes)
     }
 
-    /// The number of bytes pushed since the last call, once all of them have been sent.
-    pub fn take_drained(&mut self) -> Option<usize> {
-        let is_drained = self.out.is_empty() && self.pushed_bytes > 0;
-        is_drained.then(|| std::mem::take(&mut self.pushed_bytes))
+    /// Ends the connection at once.
+    pub fn cut_off(&mut self, ledger: &mut Ledger) {
+        self.is_closed = true;
+        ledger.release(&mut self.account);
     }
 
-    /// Returns whether the output exceeds the threshold that pauses reads, if that has changed.
-    pub fn take_behind(&mut self) -> Option<bool> {
-        let is_behind = self.out.len() > limits::CLIENT_OUTPUT_PAUSE_BYTES;
-        (std::mem::replace(&mut self.is_behind, is_behind) != is_behind).then_some(is_behind)
-    }
-
-    /// Appends the reply to the oldest command. Returns false if the client exceeded its output
-    /// limit and must be disconnected.
-    pub fn answer(&mut self, protocol: Protocol, reply: &Reply) -> bool {
-        if self.is_closed {
-            return true;
-        }
-        assert!(self.codec.awaited() > 0, "exactly-once: the core answers each command once");
-        self.codec.answer(protocol, reply.clone(), &mut self.out);
-        let is_within = self.out.len() <= limits::CLIENT_OUTPUT_BYTES;
-        if !is_within {
-            self.out = Vec::new();
-            self.is_closed = true;
-        }
-        is_within
+    fn settle(&mut self, ledger: &mut Ledger) {
+        ledger.settle(&mut self.account, &self.codec, 0);
     }
 }

@@ -47,7 +47,7 @@ use super::workload::misc_clients::Visitor;
 use super::workload::operators::Request;
 use super::workload::watchers::Watcher;
 use crate::config::{Config, NodeConfig, Overrides, Readmit};
-use crate::limits;
+use crate::limits::{self, SmallSizes};
 use crate::node::{Node, Role};
 use crate::types::{Instant, ServerId};
 
@@ -215,6 +215,7 @@ pub struct World {
     /// An operator has used FORCE.
     pub(super) has_forced: bool,
     pub(crate) ledger: super::workload::queues::Ledger,
+    pub(super) small_sizes: Option<SmallSizes>,
 }
 
 impl World {
@@ -266,6 +267,7 @@ impl World {
             is_repaired: false,
             is_relocating: false,
             has_forced: false,
+            small_sizes: settings.has_small_sizes().then(SmallSizes::begin),
         };
         for (id, disk) in (1..).map(ServerId).zip(disks) {
             if settings.rough_disks > 0 {

@@ -169,11 +169,19 @@ pub(crate) enum ProxyEvent {
 }
 
 impl World {
+    /// Starts a proxy with its faults and applications.
     pub(super) fn start_proxy(&mut self) {
+        self.start_plain_proxy(!is_calm(&self.script));
+        self.schedule(Duration::from_millis(500), Event::Proxy(ProxyEvent::Fault));
+        self.start_applications();
+        self.start_library();
+    }
+
+    pub(crate) fn start_plain_proxy(&mut self, may_time_out_early: bool) {
         let mut random = Xoshiro256PlusPlus::seed_from_u64(self.script.seed ^ SALT);
         let nodes = (1..=self.script.settings.nodes).map(|id| client_address(ServerId(id), 0));
         let mut settings = proxy::Settings::new(nodes.collect());
-        if !is_calm(&self.script) && random.random_bool(0.7) {
+        if may_time_out_early && random.random_bool(0.7) {
             settings.timeout = Duration::from_millis(random.random_range(100..600));
         }
         let (processes, forced, streams, sockets, dialling) = Default::default();
@@ -191,9 +199,6 @@ impl World {
         self.proxy_host().start_process();
         self.applications = Some(Applications::new(&self.script));
         self.schedule(Duration::ZERO, Event::Proxy(ProxyEvent::Tick));
-        self.schedule(Duration::from_millis(500), Event::Proxy(ProxyEvent::Fault));
-        self.start_applications();
-        self.start_library();
     }
 
     /// Stops the proxy and starts its successor, unless a restart is in progress.

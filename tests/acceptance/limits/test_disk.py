@@ -97,6 +97,35 @@ def test_log_leaves_space_for_a_snapshot_that_began_with_ample_space(node_on_dis
     assert "the disk is full" not in node.log.read_text()
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_follower_that_is_full_of_log_catches_up_by_itself(small_disk, new_cluster, restarts):
+    data = small_disk(200 * MIB)
+    cluster = new_cluster(3, SEGMENTS_OF_1_MIB)
+    leader, _, follower = cluster.nodes
+    follower.data = data
+    cluster.start()
+    leader.lead()
+
+    def has_caught_up():
+        return follower.info()["raft_applied_index"] >= leader.info()["raft_applied_index"]
+
+    for _ in range(4):
+        leader.fill(8 * 256, VALUE)
+    wait_for("the follower has the log", has_caught_up)
+    if restarts:
+        follower.stop()
+    leave_free(follower, 256 * KIB)
+    leader.fill(8 * 256, b"w" * 4000)
+    if restarts:
+        follower.start()
+    wait_for("the follower has made space", has_caught_up)
+    assert "removing the log" in follower.log.read_text()
+    follower.kill()
+    follower.start()
+    follower.wait_healthy()
+    assert follower.call("GET", "key:002047") == b"w" * 4000
+
+
 def test_slow_backup_is_ended_before_the_log_takes_the_space_for_a_snapshot(node_on_disk):
     node = node_on_disk(112 * MIB, LONG_REQUESTS | {"storage.segment_bytes": 4 * MIB})
     value = b"v" * 10 * KIB

@@ -272,6 +272,37 @@ fn syncs_use_the_standard_library() {
     assert_eq!(check_syncs(&Source::new("src/storage/a.rs", "rustix::fs::fsync(file)")).len(), 1);
 }
 
+/// A limit that the simulator shrinks in one place and not in another would contradict itself.
+#[test]
+fn core_scales_a_limit_everywhere_or_nowhere() {
+    let is_core = |it: &Source| {
+        let top = it.module().into_iter().next().unwrap_or_default();
+        (top == "driver" || top != "failover" && PURE.contains(&&*top))
+            && !it.path.contains("tests")
+    };
+    // Each use of a limit outside constants and tests, and whether it is scaled.
+    let mut uses = Vec::new();
+    for source in sources().into_iter().filter(is_core) {
+        let code = source.text.split("mod tests {").next().unwrap();
+        for (number, line) in (1..).zip(code.lines()) {
+            // A `ReplyLimit` scales its own field.
+            let is_exempt =
+                ["//", "const ", ".expect(", "basic_bytes: "].iter().any(|it| line.contains(it));
+            for (at, prefix) in line.match_indices("limits::").filter(|_| !is_exempt) {
+                let mut rest = line[at + prefix.len()..].chars();
+                let name: String =
+                    rest.by_ref().take_while(|it| it.is_uppercase() || *it == '_').collect();
+                let is_scaled = line[..at].trim_end_matches("crate::").ends_with("scaled(");
+                uses.push((is_scaled, source.violation(number, &name), name));
+            }
+        }
+    }
+    let scaled: Vec<&String> = uses.iter().filter(|it| it.0).map(|it| &it.2).collect();
+    assert!(scaled.len() > 100, "the uses were found");
+    let unscaled = uses.iter().filter(|it| !it.0 && scaled.contains(&&it.2));
+    assert_none(&unscaled.map(|it| it.1.clone()).collect::<Vec<_>>());
+}
+
 #[test]
 fn imports_go_downwards() {
     assert_none(&violations(check_layers));

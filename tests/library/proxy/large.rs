@@ -31,6 +31,17 @@ fn a_protected_cluster_s_client_gets_space_for_a_large_value_only_after_its_logi
 }
 
 #[test]
+fn a_new_proxy_takes_a_large_value_before_it_has_reached_a_node() {
+    let mut network = Network::new();
+    let now = network.server.now;
+    let client = network.proxy.accept(now);
+    network.proxy.receive(now, client, b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$67108864\r\n");
+    network.proxy.receive(now, client, &[0; 100_000]);
+    (0..10).for_each(|_| network.tick());
+    assert!(network.proxy.is_ready() && network.proxy.report().buffer_bytes >= 100_000);
+}
+
+#[test]
 fn large_commands_are_read_in_turn_and_a_stalled_one_loses_its_place() {
     let mut network = Network::with(|settings| settings.max_buffer_bytes = 3 * COMMAND_BYTES);
     let [first, second] = [(); 2].map(|()| begin_upload(&mut network, "", COMMAND_BYTES));

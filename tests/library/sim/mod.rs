@@ -4,9 +4,11 @@
 //! failures.
 
 mod bystanders;
+mod full_disks;
 mod locks;
 mod marks;
 mod mutants;
+mod neighbours;
 mod slowness;
 
 use std::path::PathBuf;

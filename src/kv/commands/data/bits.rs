@@ -6,7 +6,7 @@ use super::substrings::clamp;
 use crate::config::NotifyFlags;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::Store;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::integer::parse_integer;
 use crate::types::CommandSet;
 
@@ -19,7 +19,11 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .notifies("setbit", NotifyFlags::STRING)
         .expansion(|args| {
             let bytes = bit_offset(args).map_or(0, |at| at / 8);
-            Expansion::Padding(if bytes < limits::LARGE_VALUE_BYTES { bytes as u64 } else { 0 })
+            Expansion::Padding(if bytes < scaled(limits::LARGE_VALUE_BYTES) {
+                bytes as u64
+            } else {
+                0
+            })
         })
         .doc(
             "key offset value",
@@ -106,8 +110,11 @@ fn bit_offset(args: Args<'_>) -> Result<usize, CommandError> {
 
 /// Fails unless a stored value can have this many bits.
 pub(super) fn check_bits(set: CommandSet, bits: usize) -> Outcome<()> {
-    let max_bytes =
-        if set.has_large_values() { limits::LARGE_VALUE_BYTES } else { limits::VALUE_BYTES };
+    let max_bytes = if set.has_large_values() {
+        scaled(limits::LARGE_VALUE_BYTES)
+    } else {
+        scaled(limits::VALUE_BYTES)
+    };
     match bits > 8 * max_bytes {
         false => Ok(()),
         true if !set.explains_string_errors() => Err(CommandError::BitOffset.into()),

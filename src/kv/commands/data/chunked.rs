@@ -2,7 +2,7 @@
 
 use crate::kv::dispatch::Run;
 use crate::kv::dispatch::prelude::*;
-use crate::limits;
+use crate::limits::{self, scaled};
 
 const _: () = assert!(limits::CHUNK_ARGS.is_multiple_of(2), "a chunk holds whole pairs");
 
@@ -13,7 +13,7 @@ pub fn is_small(call: &Call<'_>, args: Args<'_>) -> bool {
 
 /// Whether the command may have hundreds of MiB in a few arguments. Its chunks are then pairs.
 fn is_huge(args: Args<'_>) -> bool {
-    args.encoded().len() > limits::COMMAND_BYTES
+    args.encoded().len() > scaled(limits::COMMAND_BYTES)
 }
 
 /// Runs `handler` chunk by chunk. Integer replies are summed and arrays are concatenated.
@@ -35,7 +35,7 @@ pub fn in_chunks(call: &mut Call<'_>, args: Args<'_>, handler: Run) -> Outcome {
             Reply::Integer(count) => job.total += *count as usize,
             Reply::Array(values) => {
                 job.total += values.iter().map(Reply::held_bytes).sum::<usize>();
-                ensure(job.total <= limits::RANGE_REPLY_BYTES, CommandError::ValuesReply)?;
+                ensure(job.total <= scaled(limits::RANGE_REPLY_BYTES), CommandError::ValuesReply)?;
                 job.parts().append(values);
             }
             _ => {}

@@ -3,7 +3,7 @@
 use crate::kv::commands::collections::preview;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::Item;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::integer::parse_integer;
 use crate::proto::kept_reply::stable_size;
 
@@ -65,7 +65,7 @@ fn kinfo(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         LIMIT.check(call.store(), call.job.total, args.len() == 2)?;
         call.job.parts().push(item);
         rest = rest.skip(1);
-        if call.job.total > LIMIT.basic_bytes && call.is_spent() && !rest.is_empty() {
+        if call.job.total > scaled(LIMIT.basic_bytes) && call.is_spent() && !rest.is_empty() {
             return call.pause_before(rest);
         }
     }

@@ -6,7 +6,7 @@
 use crate::kv::dispatch::Output;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::Item;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::integer::parse_integer;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
@@ -131,12 +131,13 @@ fn krange(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         let (key, item) = next?;
         let cost = if values { 4 * ITEM_BYTES + item.value.len() } else { ITEM_BYTES } + key.len();
         call.store().work().add(cost);
-        let is_exempt = item.value.len() > limits::VALUE_BYTES && std::mem::take(&mut admits_large);
+        let is_exempt =
+            item.value.len() > scaled(limits::VALUE_BYTES) && std::mem::take(&mut admits_large);
         bytes += if is_exempt { 0 } else { cost };
         if out.count == limits::RANGE_REPLY_KEYS {
             return Err(CommandError::RangeKeys.into());
         }
-        if bytes > limits::RANGE_REPLY_BYTES {
+        if bytes > scaled(limits::RANGE_REPLY_BYTES) {
             return Err(CommandError::RangeReply.into());
         }
         if values {

@@ -10,7 +10,7 @@ use super::{keys, set};
 use crate::config::NotifyFlags;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::Store;
-use crate::limits;
+use crate::limits::{self, scaled};
 
 /// MSET's code in the log.
 const MSET: u16 = 6;
@@ -202,7 +202,7 @@ fn mget_chunk(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         bytes += value.map_or(0, <[u8]>::len);
         values.push(value);
         // Bound the reply as it grows, because the same key may be named thousands of times.
-        if bytes + values.len() * Reply::Nil.size_hint() > limits::RANGE_REPLY_BYTES {
+        if bytes + values.len() * Reply::Nil.size_hint() > scaled(limits::RANGE_REPLY_BYTES) {
             return Err(CommandError::ValuesReply.into());
         }
     }

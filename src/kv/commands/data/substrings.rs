@@ -4,7 +4,7 @@
 
 use crate::config::NotifyFlags;
 use crate::kv::dispatch::prelude::*;
-use crate::limits::{LARGE_VALUE_BYTES, VALUE_BYTES};
+use crate::limits::{LARGE_VALUE_BYTES, VALUE_BYTES, scaled};
 use crate::proto::integer::parse_integer;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
@@ -28,14 +28,16 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .complexity("O(N) where N is the length of the returned string.")
         .errors(help::NOT_AN_INTEGER),
     Spec::new("setrange", 4, Write(31, SET_1, setrange))
-        .check(|args| parse_patch(args, LARGE_VALUE_BYTES).map(drop))
-        .basic_size_check(|args| parse_patch(args, VALUE_BYTES).map(drop))
+        .check(|args| parse_patch(args, scaled(LARGE_VALUE_BYTES)).map(drop))
+        .basic_size_check(|args| parse_patch(args, scaled(VALUE_BYTES)).map(drop))
         .group(Group::String)
         .with(&[Flags::DENYOOM])
         .keys(Keys::one(&["RW", "update"]))
         .notifies("setrange", NotifyFlags::STRING)
         .expansion(|args| {
-            Expansion::Padding(parse_patch(args, LARGE_VALUE_BYTES).map_or(0, |(at, _)| at as u64))
+            Expansion::Padding(
+                parse_patch(args, scaled(LARGE_VALUE_BYTES)).map_or(0, |(at, _)| at as u64),
+            )
         })
         .doc(
             "key offset value",
@@ -102,7 +104,7 @@ fn parse_patch(args: Args<'_>, max_bytes: usize) -> Result<(usize, &[u8]), Comma
 
 fn setrange(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let store = call.store_mut();
-    let (offset, patch) = parse_patch(args, LARGE_VALUE_BYTES)?;
+    let (offset, patch) = parse_patch(args, scaled(LARGE_VALUE_BYTES))?;
     if !patch.is_empty() {
         sizes::check_string(store, offset + patch.len())?;
     }

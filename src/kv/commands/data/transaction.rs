@@ -11,7 +11,7 @@ use crate::kv::dispatch::logged::Watched;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::creations::KeyHash;
 use crate::kv::state::store::Store;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::kept_reply::stable_size;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::Revision;
@@ -158,7 +158,7 @@ pub(super) fn run_statements<'a>(
     let counts_memory = call.store().command_set().counts_transaction_memory();
     let legacy_limit = call.store().work().until(limits::TRANSACTION_WORK);
     let keeps_pops = call.store().command_set().has_large_values();
-    let max_bytes = call.store().sizes().reply_bytes(limits::TRANSACTION_REPLY_BYTES);
+    let max_bytes = call.store().sizes().reply_bytes(scaled(limits::TRANSACTION_REPLY_BYTES));
     loop {
         let current = rest;
         let Some(statement) = next(&mut rest) else {

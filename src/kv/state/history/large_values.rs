@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 
 use super::{Change, ChangeKind, Detail, History, Position, Retained};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::proxy::Cursor;
 use crate::types::{ClusterTime, Instant, Revision};
 
@@ -39,7 +39,7 @@ impl Default for LargeValues {
     fn default() -> LargeValues {
         LargeValues {
             all: VecDeque::new(),
-            max_bytes: limits::COMMAND_BYTES,
+            max_bytes: scaled(limits::COMMAND_BYTES),
             are_watched: true,
             are_subscribed: true,
             last: Revision::ZERO,

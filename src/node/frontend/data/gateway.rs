@@ -19,7 +19,7 @@ use bytes::Bytes;
 use super::pending_reads::HeldReads;
 use crate::kv::dispatch::Spec;
 use crate::kv::trial::has_script;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
 use crate::node::replies::{not_done, within};
@@ -174,7 +174,7 @@ impl Gateway {
 
     /// Whether more commands may be accepted. `limits.rs` describes what happens otherwise.
     pub fn has_capacity(&self) -> bool {
-        self.waiting_bytes < limits::GATEWAY_WAITING_BYTES
+        self.waiting_bytes < scaled(limits::GATEWAY_WAITING_BYTES)
             && self.waiting.len() < limits::GATEWAY_WINDOW_BATCHES
     }
 
@@ -351,7 +351,7 @@ impl Gateway {
     /// Returns `None` if no batch is open or it may not grow.
     pub fn keep_open_until(&mut self, last: LogIndex) -> Option<LogIndex> {
         let unsent = self.open.as_mut()?;
-        let may_grow = unsent.bytes() < limits::PENDING_BATCH_BYTES && !unsent.is_script;
+        let may_grow = unsent.bytes() < scaled(limits::PENDING_BATCH_BYTES) && !unsent.is_script;
         may_grow.then(|| *unsent.open_until.get_or_insert(last))
     }
 
@@ -368,7 +368,7 @@ impl Gateway {
     pub fn number_next(&mut self, now: Instant) -> Option<Bytes> {
         let gateway = self.id?;
         let next_bytes = self.waiting.front()?.bytes();
-        let has_capacity = self.pending_bytes + next_bytes <= limits::GATEWAY_WINDOW_BYTES
+        let has_capacity = self.pending_bytes + next_bytes <= scaled(limits::GATEWAY_WINDOW_BYTES)
             && self.pending.len() < limits::GATEWAY_WINDOW_BATCHES;
         if !has_capacity && !self.pending.is_empty() {
             return None;

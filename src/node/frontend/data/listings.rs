@@ -10,7 +10,7 @@ use crate::kv::commands::data::scan;
 use crate::kv::dispatch::{Task, during, sizes};
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
 use crate::node::telemetry::slowlog::note_costly_read;
@@ -95,7 +95,7 @@ impl Listings {
             note_costly_read(clients, *origin, command, args, took);
         }
         listing.count += slice.count;
-        let max_bytes = store.sizes().reply_bytes(limits::CLIENT_OUTPUT_BYTES);
+        let max_bytes = store.sizes().reply_bytes(scaled(limits::CLIENT_OUTPUT_BYTES));
         if listing.encoded.len() > max_bytes {
             let (mib, remedy) = (max_bytes >> 20, sizes::remedy(store));
             let text = format!("ERR the reply exceeds {mib} MiB: use SCAN{remedy}");

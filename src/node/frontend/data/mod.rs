@@ -44,7 +44,7 @@ use crate::kv::engine::work::Until;
 use crate::kv::rng::Rng;
 use crate::kv::table::TABLE;
 use crate::kv::trial::has_script;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::node::backend::Backend;
 use crate::node::clients::{Client, Clients, Origin};
 use crate::node::effect::Effect;
@@ -192,7 +192,7 @@ impl DataPath {
             && backend.replica.machine().command_set().has_large_values()
             && !command.flags.contains(Flags::BLOCKING)
             && is_logged(backend, origin, command)
-            && (args.encoded().len() > limits::COMMAND_BYTES
+            && (args.encoded().len() > scaled(limits::COMMAND_BYTES)
                 || backend.growth_refusal() != Some(GrowthRefusal::Disk)
                 || !has_script(command.logged(args)))
     }
@@ -427,15 +427,15 @@ impl DataPath {
         let queued_bytes = || client.block.transaction.as_ref().map_or(0, |it| it.arena.len());
         // The next long command stays in its socket, where it takes no memory.
         if !self.uploader.is_empty()
-            && partial_bytes + parked_bytes + queued_bytes() + limits::READ_BUDGET_BYTES
-                >= limits::UNSPLIT_COMMAND_BYTES
+            && partial_bytes + parked_bytes + queued_bytes() + scaled(limits::READ_BUDGET_BYTES)
+                >= scaled(limits::UNSPLIT_COMMAND_BYTES)
             && (client.is_uploading && !self.busy.holds_writes()
                 || self.uploader.bytes() >= backend.config.sizes().command_bytes)
         {
             return 0;
         }
         // What is parked now may stay parked through several uploads, and would keep all clients waiting.
-        let awaits_uploads = parked_bytes >= limits::UNSPLIT_COMMAND_BYTES
+        let awaits_uploads = parked_bytes >= scaled(limits::UNSPLIT_COMMAND_BYTES)
             && !backend.replica.store().uploads().is_empty();
         if window.is_open(taken_bytes) && parked_bytes < window.bytes() && !awaits_uploads {
             return window.chunk_bytes();
@@ -450,8 +450,8 @@ impl DataPath {
         }
 
         let is_light = client.writing == 0
-            && partial_bytes + parked_bytes + queued_bytes() < limits::SMALL_REQUEST_BYTES;
-        if is_light { limits::SMALL_REQUEST_BYTES } else { 0 }
+            && partial_bytes + parked_bytes + queued_bytes() < scaled(limits::SMALL_REQUEST_BYTES);
+        if is_light { scaled(limits::SMALL_REQUEST_BYTES) } else { 0 }
     }
 
     /// Notes whether this turn leaves work unfinished. It must run before batches are sent.

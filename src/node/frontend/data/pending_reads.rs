@@ -18,7 +18,7 @@ use crate::kv::error::CommandError;
 use crate::kv::state::scripts::ScriptSettings;
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::node::clients::{Client, Clients, Login, Origin};
 use crate::node::contacts::Contacts;
 use crate::node::effect::Effect;
@@ -160,7 +160,7 @@ impl HeldReads {
 /// Whether a read must wait for a later turn, because it may copy a large value.
 #[inline]
 pub fn awaits_memory(store: &Store, origin: Origin, command: &Spec, args: Args<'_>) -> bool {
-    if store.largest_value_bytes() <= limits::COMMAND_BYTES {
+    if store.largest_value_bytes() <= scaled(limits::COMMAND_BYTES) {
         return false;
     }
     let mut largest = 0;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use super::DataPath;
 use super::pending_reads::{HeldReads, Responder, ThrottledReads};
 use crate::kv::dispatch::{ReadContext, Spec};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::node::backend::Backend;
 use crate::node::clients::{Barrier, Clients, Origin};
 use crate::node::effect::Effect;
@@ -141,7 +141,7 @@ impl Reads {
     /// Whether more reads may be accepted.
     pub fn has_capacity(&self) -> bool {
         self.groups.len() < limits::GATEWAY_READ_GROUPS
-            && self.bytes < limits::GATEWAY_WAITING_BYTES
+            && self.bytes < scaled(limits::GATEWAY_WAITING_BYTES)
     }
 
     /// The number of pending groups, their bytes, and the number of followers' requests.

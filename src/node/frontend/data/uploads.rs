@@ -28,7 +28,7 @@ use crate::kv::dispatch::logged::{self, Owned};
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
 use crate::kv::trial::{Growth, has_script};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::node::backend::Backend;
 use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
@@ -93,7 +93,7 @@ impl Outgoing {
         };
         let own_bytes = self.head.total_bytes;
         fits(store.sizes().command_bytes.max(own_bytes), usize::MAX)
-            || fits(limits::COMMAND_BYTES, limits::COMMAND_BYTES)
+            || fits(scaled(limits::COMMAND_BYTES), scaled(limits::COMMAND_BYTES))
     }
 }
 
@@ -134,7 +134,7 @@ impl Default for Uploader {
             sent_at: Instant::ZERO,
             failure: None,
             heard: BTreeMap::new(),
-            unsplit_bytes: limits::UNSPLIT_COMMAND_BYTES,
+            unsplit_bytes: scaled(limits::UNSPLIT_COMMAND_BYTES),
         }
     }
 }
@@ -350,8 +350,8 @@ impl Uploader {
                 self.sent_at = now;
             }
         }
-        let bytes = gateway.window().chunk_bytes().min(limits::UPLOAD_PART_BYTES);
-        for _ in 0..limits::TURN_BYTES / bytes {
+        let bytes = gateway.window().chunk_bytes().min(scaled(limits::UPLOAD_PART_BYTES));
+        for _ in 0..scaled(limits::TURN_BYTES) / bytes {
             // One part is always in flight, however much other clients write.
             if !std::mem::take(&mut is_idle) && !gateway.has_space_for_part(bytes, timeout) {
                 break;

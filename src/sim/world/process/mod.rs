@@ -14,6 +14,7 @@ use peers::{Dial, JoinProbe};
 
 use super::link::{self, Conversation, PeerLink, Port};
 use super::network::StreamId;
+use crate::driver::ledger::Ledger;
 use crate::driver::turn;
 use crate::kv::engine::work::Until;
 use crate::node::{ClientInfo, Effect, Facts, Input, Node, PeersStamp, Requests};
@@ -102,6 +103,7 @@ pub(crate) struct Process {
     peers: BTreeMap<StreamId, PeerLink>,
     clients: BTreeMap<StreamId, Conversation>,
     by_client: BTreeMap<ClientId, StreamId>,
+    ledger: Ledger,
     slots: Vec<bool>,
     generation: u32,
     established: BTreeMap<ServerId, StreamId>,
@@ -175,6 +177,7 @@ impl Process {
             peers: BTreeMap::new(),
             clients: BTreeMap::new(),
             by_client: BTreeMap::new(),
+            ledger: Ledger::default(),
             slots: Vec::new(),
             generation: 0,
             established: BTreeMap::new(),
@@ -370,15 +373,36 @@ impl Process {
     }
 
     fn forget_client(&mut self, stream: StreamId) {
-        if let Some(client) = self.clients.remove(&stream) {
+        if let Some(mut client) = self.clients.remove(&stream) {
+            client.cut_off(&mut self.ledger);
             self.outputs.extend(client.is_half_closed.then_some(Output::Close(stream)));
             self.by_client.remove(&client.id);
             self.gone.push(client.id);
         }
     }
 
+    fn evict(&mut self, id: ClientId) {
+        let stream = self.by_client[&id];
+        self.clients.get_mut(&stream).expect("it has an account").cut_off(&mut self.ledger);
+        self.fault_counts.push(("client-cut-off", 1));
+        self.outputs.push(Output::Close(stream));
+    }
+
+    fn enforce_budget(&mut self) {
+        while let Some(id) = self.ledger.next_eviction(self.clients.values().map(|it| &it.account))
+        {
+            self.evict(id);
+        }
+    }
+
     fn observe(&mut self, now: Instant) {
         self.observe_at = now.after(limits::OBSERVE_INTERVAL);
+        self.ledger.recount(self.clients.values().map(|it| &it.account));
+        let holds_up_others = |id| self.node.holds_up_others(id);
+        let is_stalled =
+            |it: &mut Conversation| it.account.check_stall(now, holds_up_others).then_some(it.id);
+        let stalled: Vec<_> = self.clients.values_mut().filter_map(is_stalled).collect();
+        stalled.into_iter().for_each(|id| self.evict(id));
         if self.log_space.is_starved() {
             self.storage.retry_allocation();
             self.disk_ready = true;
@@ -401,6 +425,7 @@ impl Process {
     ) -> Result<(), StorageError> {
         self.left = dies_after.unwrap_or(usize::MAX);
         self.has_submitted = false;
+        self.ledger.follow(&self.node);
         let mut has_appended = false;
         for effect in std::mem::take(&mut self.effects) {
             if !self.survives_step() {
@@ -444,21 +469,19 @@ impl Process {
                 }
             }
             Effect::Reply { client, protocol, reply } => {
-                let stream = self.by_client.get(&client).copied();
-                if let Some(stream) = stream
-                    && let Some(conversation) = self.clients.get_mut(&stream)
-                    && !conversation.answer(protocol, &reply)
+                if let Some(stream) = self.by_client.get(&client)
+                    && let Some(conversation) = self.clients.get_mut(stream)
                 {
-                    self.fault_counts.push(("client-cut-off", 1));
-                    self.outputs.push(Output::Close(stream));
+                    conversation.answer(&mut self.ledger, protocol, reply);
+                    self.enforce_budget();
                 }
             }
             Effect::Push { client, bytes } => {
                 if let Some(stream) = self.by_client.get(&client)
                     && let Some(conversation) = self.clients.get_mut(stream)
-                    && !conversation.is_closing
                 {
-                    conversation.push(&bytes);
+                    conversation.push(&mut self.ledger, &bytes);
+                    self.enforce_budget();
                 }
             }
             Effect::Close { client } => {

@@ -4,15 +4,16 @@
 //! hellos.
 
 use super::{DialTarget, Output, Process};
+use crate::driver;
 use crate::driver::peers::{PeerEvent, dial_pause, first_dial, gives_way};
 use crate::driver::turn;
+use crate::limits::{self, scaled};
 use crate::node::Input;
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
 use crate::sim::world::link::{PeerLink, Stage};
 use crate::sim::world::network::StreamId;
 use crate::storage::StorageError;
 use crate::types::{Instant, ServerId};
-use crate::{driver, limits};
 
 /// An address at which this node asks for admission.
 pub(super) struct JoinProbe {
@@ -130,7 +131,7 @@ impl Process {
     /// Reads every readable connection, each within a turn's budget.
     pub(super) fn read_links(&mut self) -> Result<(), StorageError> {
         for stream in std::mem::take(&mut self.ready) {
-            let mut budget = limits::READ_BUDGET_BYTES;
+            let mut budget = scaled(limits::READ_BUDGET_BYTES);
             while budget > 0
                 && let Some(link) = self.peers.get_mut(&stream)
             {

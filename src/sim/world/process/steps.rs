@@ -3,14 +3,15 @@
 //! This is the counterpart of `loop/turn.rs`, without sockets or timers.
 
 use super::{Output, Process};
+use crate::driver;
 use crate::driver::conversation::Flow;
 use crate::driver::turn::{self, Steps};
+use crate::limits::{self, scaled};
 use crate::node::Input;
 use crate::sim::world::link::Conversation;
 use crate::sim::world::network::StreamId;
 use crate::storage::{SnapshotEvent, StorageError};
 use crate::types::{ClientId, SnapshotKind};
-use crate::{driver, limits};
 
 impl Steps for Process {
     type Error = StorageError;
@@ -36,6 +37,7 @@ impl Steps for Process {
         if !self.node.accepts_requests() {
             return;
         }
+        self.ledger.follow(&self.node);
         let wants_read =
             |(id, client): (&StreamId, &Conversation)| client.wants_read().then_some(*id);
         let behind = self.clients.range(self.next_client..).filter_map(wants_read);
@@ -44,7 +46,7 @@ impl Steps for Process {
         let mut first_throttled = None;
         for id in due {
             self.next_client = first_throttled.unwrap_or(id);
-            if self.requests.cost() >= limits::TURN_BYTES {
+            if self.requests.cost() >= scaled(limits::TURN_BYTES) {
                 return;
             }
             let client = self.clients.get_mut(&id).expect("it was just listed");
@@ -52,11 +54,16 @@ impl Steps for Process {
             if allowance == 0 {
                 first_throttled.get_or_insert(id);
                 self.node.client_throttled(self.now, client.id);
-            } else if client.read(&mut self.requests, &self.host, allowance) != Flow::Open {
-                self.fault_counts.push(("nonsense-from-client", 1));
+            } else if client.wants_read() {
+                let flow = client.read(&mut self.ledger, &mut self.requests, &self.host, allowance);
+                self.fault_counts
+                    .extend((flow != Flow::Open).then_some(("nonsense-from-client", 1)));
+                self.enforce_budget();
+                self.is_busy = true;
             }
         }
         self.next_client = first_throttled.unwrap_or(StreamId(0));
+        self.node.expect_large_command(self.ledger.large.largest_command_bytes());
     }
 
     fn complete_writes(&mut self) -> Result<(), StorageError> {
@@ -103,8 +110,10 @@ impl Steps for Process {
         for client in self.clients.values_mut().filter_map(Conversation::take_end) {
             self.node.client_half_closed(client, &mut self.effects);
         }
-        let behind: Vec<(ClientId, bool)> =
-            self.clients.values_mut().filter_map(|c| Some((c.id, c.take_behind()?))).collect();
+        let mut behind = Vec::new();
+        for client in self.clients.values_mut() {
+            behind.extend(client.behind.drain(..).map(|is_behind| (client.id, is_behind)));
+        }
         for (client, is_behind) in behind {
             self.handle(Input::Behind { client, is_behind });
         }
@@ -112,8 +121,9 @@ impl Steps for Process {
             let batch = std::mem::take(&mut self.requests);
             self.handle(Input::Requests { batch });
         }
+        let drained = self.clients.values_mut().filter(|it| it.drained_bytes > 0);
         let drained: Vec<(ClientId, usize)> =
-            self.clients.values_mut().filter_map(|c| Some((c.id, c.take_drained()?))).collect();
+            drained.map(|it| (it.id, std::mem::take(&mut it.drained_bytes))).collect();
         for (client, bytes) in drained {
             self.handle(Input::Drained { client, bytes });
         }
@@ -158,17 +168,17 @@ impl Steps for Process {
     }
 
     fn flush_clients(&mut self) {
-        let Process { clients, outputs, left, .. } = self;
+        let Process { clients, outputs, left, ledger, .. } = self;
         for (stream, client) in clients {
             if *left == 0 {
                 return;
             }
-            if !client.out.is_empty() && !client.is_stuck {
+            if client.account.output.pending_bytes() > 0 && !client.is_stuck {
                 *left -= 1;
-                outputs.push(Output::Send(*stream, std::mem::take(&mut client.out).into()));
+                outputs.push(Output::Send(*stream, client.flush(ledger)));
             }
             if client.is_closing && !client.is_closed {
-                client.is_closed = true;
+                client.cut_off(ledger);
                 outputs.push(Output::Close(*stream));
             }
         }

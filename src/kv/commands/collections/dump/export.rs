@@ -6,7 +6,7 @@ use crate::kv::commands::collections::stream::layout::{self, ALL, Extent, Group,
 use crate::kv::commands::collections::{elements, members, sorted_set};
 use crate::kv::state::collection::{Collection, Kind, Pair};
 use crate::kv::state::store::Store;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::rdb::primitives::{push_length, push_string};
 use crate::proto::rdb::{self, tag};
 
@@ -217,7 +217,8 @@ fn node_entries<'a>(
 ) -> impl Iterator<Item = Pair<'a>> {
     let mut bytes = 0;
     tree.iter(store, ranks, false).take(rdb::NODE_ENTRIES).take_while(move |(_, value)| {
-        let has_space = bytes < limits::VALUE_BYTES || !store.command_set().has_large_values();
+        let has_space =
+            bytes < scaled(limits::VALUE_BYTES) || !store.command_set().has_large_values();
         bytes += value.len();
         has_space
     })

@@ -10,7 +10,7 @@ use crate::config::NotifyFlags;
 use crate::kv::commands::data::expiry::Lifetime;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::{Collection, GENERIC_EVENT};
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::rdb::{self, Decoder, Type};
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
@@ -57,7 +57,7 @@ fn expansion(args: Args<'_>) -> Expansion {
         Some(Type::Stream) => Expansion::Unbounded,
         Some(Type::String) => {
             let expanded = decompressed_bytes(&payload[1..]).unwrap_or(0);
-            Expansion::Padding(expanded.min(bytes).min(limits::LARGE_VALUE_BYTES as u64))
+            Expansion::Padding(expanded.min(bytes).min(scaled(limits::LARGE_VALUE_BYTES) as u64))
         }
         _ => Expansion::Padding(bytes),
     }

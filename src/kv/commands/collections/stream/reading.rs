@@ -12,7 +12,7 @@ use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Kind::Stream;
 use crate::kv::state::collection::{Collection, Pair};
 use crate::kv::state::store::Store;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::args::push_arg;
 use crate::proto::integer::parse_integer;
 use crate::types::CommandSet;
@@ -344,7 +344,7 @@ pub fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             let entries = call.job.out.array();
             call.job.total += entries.held_bytes();
             call.job.parts().extend([Reply::bulk(request.keys[at]), entries]);
-            call.stop_if(call.job.total > limits::RANGE_REPLY_BYTES);
+            call.stop_if(call.job.total > scaled(limits::RANGE_REPLY_BYTES));
         }
         Ok(())
     })?;

@@ -36,6 +36,7 @@ use super::Timers;
 use crate::kv::commands::collections::blocking::{Retry, Wanted, with_wait};
 use crate::kv::dispatch::CommandArgs;
 use crate::kv::dispatch::logged::Owned;
+use crate::limits::scaled;
 use crate::node::backend::{Backend, notes};
 use crate::node::clients::{Client, Clients, Event, Origin, large_pop_bytes};
 use crate::node::effect::Effect;
@@ -180,12 +181,13 @@ impl Waiters {
                 || Retry::of(&reply).is_some()
                 || reply == KEY_EXISTS && waiter.is_cancelled();
             // Replacing `$` with IDs makes XREAD longer, and a proxy must be able to resend it.
-            let is_too_large = Retry::of(&reply)
-                .is_some_and(|Retry(args)| args.encoded().len() > crate::limits::COMMAND_BYTES);
+            let is_too_large = Retry::of(&reply).is_some_and(|Retry(args)| {
+                args.encoded().len() > scaled(crate::limits::COMMAND_BYTES)
+            });
             if is_too_large && backend.clients.is_proxied(id) {
                 let error = format!(
                     "ERR too many streams to wait for; name fewer (at most {} MiB with their IDs)",
-                    crate::limits::COMMAND_BYTES >> 20
+                    scaled(crate::limits::COMMAND_BYTES) >> 20
                 );
                 let error = Reply::Error(error.into());
                 self.answer(timers, &mut backend.clients, id, error, effects);

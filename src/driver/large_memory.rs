@@ -9,15 +9,15 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 
-use crate::limits::{self, Sizes};
+use crate::limits::{self, Sizes, scaled};
 use crate::types::ClientId;
 
 #[derive(Default, Debug)]
-pub(super) struct LargeMemory {
+pub(crate) struct LargeMemory {
     /// The largest value and command that the node affords.
-    pub(super) sizes: Sizes,
+    pub(crate) sizes: Sizes,
     /// The setting, less what the node holds.
-    pub(super) budget_bytes: usize,
+    pub(crate) budget_bytes: usize,
     /// What replies may take in addition. A popped element has freed its size in the store, and would
     /// be lost with its client.
     spare_bytes: usize,
@@ -40,7 +40,7 @@ struct Incomplete {
 
 /// Counts a large reply or push until its last chunk is dropped, which is when its memory is freed.
 #[derive(Debug)]
-pub(super) struct Charge {
+pub(crate) struct Charge {
     bytes: usize,
     total: Arc<AtomicUsize>,
 }
@@ -53,7 +53,7 @@ impl Drop for Charge {
 
 impl LargeMemory {
     /// Sets the additional memory for replies, which covers at least the reservations of `pops`.
-    pub(super) fn set_spare(
+    pub(crate) fn set_spare(
         &mut self,
         bytes: usize,
         pops: impl Iterator<Item = (ClientId, usize)>,
@@ -65,13 +65,13 @@ impl LargeMemory {
 
     /// What is reserved for a client's popped element, or 0.
     #[inline]
-    pub(super) fn pop_bytes(&self, client: ClientId) -> usize {
+    pub(crate) fn pop_bytes(&self, client: ClientId) -> usize {
         self.pops.iter().find(|(id, _)| *id == client).map_or(0, |(_, bytes)| *bytes)
     }
 
     /// Records a client's incomplete command. Without a reservation, it has no large one.
     #[inline]
-    pub(super) fn set_command(
+    pub(crate) fn set_command(
         &mut self,
         client: ClientId,
         reserved_bytes: usize,
@@ -86,19 +86,19 @@ impl LargeMemory {
     }
 
     /// What a client's command may reserve.
-    pub(super) fn free_bytes(&self, client: ClientId) -> usize {
+    pub(crate) fn free_bytes(&self, client: ClientId) -> usize {
         let others = self.commands.iter().filter(|command| command.client != client);
         self.budget_bytes.saturating_sub(others.map(|command| command.reserved_bytes).sum())
     }
 
     /// The declared size of the largest incomplete command, or 0.
-    pub(super) fn largest_command_bytes(&self) -> usize {
+    pub(crate) fn largest_command_bytes(&self) -> usize {
         self.commands.iter().map(|command| command.reserved_bytes).max().unwrap_or(0)
     }
 
     /// The bytes that are held beyond the budget.
     #[inline]
-    pub(super) fn excess_bytes(&self) -> usize {
+    pub(crate) fn excess_bytes(&self) -> usize {
         let input_bytes: usize = self.commands.iter().map(|command| command.received_bytes).sum();
         let output_bytes =
             self.output_bytes.load(Ordering::Relaxed).saturating_sub(self.spare_bytes);
@@ -106,16 +106,16 @@ impl LargeMemory {
     }
 
     /// Counts a reply, if it is large.
-    pub(super) fn charge(&self, chunks: &[Bytes]) -> Option<Arc<Charge>> {
+    pub(crate) fn charge(&self, chunks: &[Bytes]) -> Option<Arc<Charge>> {
         let bytes: usize = chunks.iter().map(Bytes::len).sum();
-        (bytes > limits::LARGE_REPLY_BYTES).then(|| {
+        (bytes > scaled(limits::LARGE_REPLY_BYTES)).then(|| {
             self.output_bytes.fetch_add(bytes, Ordering::Relaxed);
             Arc::new(Charge { bytes, total: Arc::clone(&self.output_bytes) })
         })
     }
 
     /// Counts a large push once, however many clients share its memory.
-    pub(super) fn charge_push(&mut self, chunks: &[Bytes]) -> Option<Arc<Charge>> {
+    pub(crate) fn charge_push(&mut self, chunks: &[Bytes]) -> Option<Arc<Charge>> {
         let end = chunks.last()?.as_ptr_range().end.addr();
         self.pushes.retain(|(_, charge)| charge.strong_count() > 0);
         if let Some((_, charge)) = self.pushes.iter().find(|(address, _)| *address == end) {
@@ -126,8 +126,13 @@ impl LargeMemory {
         Some(charge)
     }
 
+    /// Whether any large reply or push is counted.
+    pub(crate) fn has_output(&self) -> bool {
+        self.output_bytes.load(Ordering::Relaxed) > 0
+    }
+
     /// The clients whose large commands are arriving.
-    pub(super) fn senders(&self) -> impl Iterator<Item = ClientId> {
+    pub(crate) fn senders(&self) -> impl Iterator<Item = ClientId> {
         self.commands.iter().map(|command| command.client)
     }
 }

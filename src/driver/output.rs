@@ -20,7 +20,7 @@ const CALL_BYTES: usize = 4096;
 
 /// The pending output of one socket.
 #[derive(Default, Debug)]
-pub(super) struct Output {
+pub(crate) struct Output {
     /// The output before `bytes`, and its total size. No chunk is empty.
     chunks: VecDeque<(Bytes, Option<Arc<Charge>>)>,
     chunk_bytes: usize,
@@ -33,7 +33,7 @@ pub(super) struct Output {
 
 /// The result of a flush.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Flushed {
+pub(crate) enum Flushed {
     /// Everything was written.
     All,
     /// The socket is full.
@@ -44,7 +44,7 @@ pub(super) enum Flushed {
 
 /// A pool of empty buffers.
 #[derive(Default, Debug)]
-pub(super) struct Spares {
+pub(crate) struct Spares {
     buffers: Vec<Vec<u8>>,
 }
 
@@ -64,7 +64,7 @@ impl Spares {
 
 impl Output {
     /// The buffer that encoders append to.
-    pub(super) fn buffer(&mut self, spares: &mut Spares) -> &mut Vec<u8> {
+    pub(crate) fn buffer(&mut self, spares: &mut Spares) -> &mut Vec<u8> {
         if self.bytes.capacity() == 0 {
             self.bytes = spares.take();
         }
@@ -72,7 +72,7 @@ impl Output {
     }
 
     /// Appends chunks without copying them. The `charge` is kept until all of them are written.
-    pub(super) fn share(&mut self, chunks: Vec<Bytes>, charge: Option<Arc<Charge>>) {
+    pub(crate) fn share(&mut self, chunks: Vec<Bytes>, charge: Option<Arc<Charge>>) {
         let buffered = Bytes::from(std::mem::take(&mut self.bytes));
         self.queue(&buffered, None);
         chunks.iter().for_each(|whole| self.queue(whole, charge.as_ref()));
@@ -88,22 +88,22 @@ impl Output {
     }
 
     /// The held bytes that belong to large replies and pushes.
-    pub(super) fn charged_bytes(&self) -> usize {
+    pub(crate) fn charged_bytes(&self) -> usize {
         self.charged_bytes
     }
 
     /// Bytes that were not written yet.
-    pub(super) fn pending_bytes(&self) -> usize {
+    pub(crate) fn pending_bytes(&self) -> usize {
         self.held_bytes() - self.written
     }
 
     /// The pending bytes, and the written ones that are still in the buffer.
-    pub(super) fn held_bytes(&self) -> usize {
+    pub(crate) fn held_bytes(&self) -> usize {
         self.chunk_bytes + self.bytes.len()
     }
 
     /// Writes until the buffer is empty or the socket is full, and adds the bytes to `counted`.
-    pub(super) fn flush(
+    pub(crate) fn flush(
         &mut self,
         socket: &mut impl Write,
         spares: &mut Spares,
@@ -149,7 +149,7 @@ impl Output {
     }
 
     /// Discards all output and returns the buffer to the pool.
-    pub(super) fn discard(&mut self, spares: &mut Spares) {
+    pub(crate) fn discard(&mut self, spares: &mut Spares) {
         self.written = 0;
         if self.chunks.capacity() > 0 {
             (self.chunks, self.chunk_bytes, self.charged_bytes) = Default::default();
@@ -168,7 +168,7 @@ impl Output {
         }
     }
 
-    pub(super) fn recount(&self) {
+    pub(crate) fn recount(&self) {
         let sizes = || self.chunks.iter().map(|(chunk, charge)| (chunk.len(), charge.is_some()));
         recount::same("the size of the chunks", self.chunk_bytes, sizes().map(|it| it.0).sum());
         let charged_bytes = sizes().filter(|(_, is_charged)| *is_charged).map(|it| it.0).sum();
