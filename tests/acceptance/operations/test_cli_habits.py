@@ -5,9 +5,10 @@ import pty
 import select
 import subprocess
 
+import pytest
 from harness import BIN, wait_for
-from keyspace import run
-from transfer import cli
+from keyspace import dump, run
+from transfer import cli, execute, text_of
 
 
 def test_scan(node):
@@ -20,6 +21,31 @@ def test_scan(node):
     assert sorted(found.splitlines()) == ["user:1", "user:é 2"]
     cli(node, "--pattern", "*", code=2)
     cli(node, "--scan", "GET", "key", code=2)
+
+
+@pytest.mark.parametrize("option", ["--db", "--text", "url"])
+def test_every_mode_uses_the_selected_database(node, option):
+    def tool(*arguments, **options):
+        if option == "url":
+            target = ["-u", f"redis://{node.address}/3"]
+        else:
+            target = ["-c", node.address, "--db", 3] + ["--text"] * (option == "--text")
+        return text_of(execute("rkv-cli", *target, *arguments, **options))
+
+    run(node, ["MSET", "count", 100, "decoy", "d" * 1000])
+    before = dump(node)
+    assert tool("INCR", "count") == "1\n"
+    assert tool(stdin=b"INCR count\nGET count\nMULTI\nINCR count\nEXEC\n").split()[-1] == "3"
+    tool("--pipe", stdin=b"INCR count\nGET count\nEXISTS decoy\nINCR count\n")
+    tool("--latency", "--count", 2, "INCR", "count")
+    tool("-x", "SET", "logo", stdin=b"image")
+    assert sorted(tool("--scan").split()) == ["count", "logo"]
+    largest = tool("--bigkeys")
+    assert "logo" in largest and "decoy" not in largest
+    changes = tool("--watch", "", "--from", 0, "--count", 8)
+    assert "logo" in changes and "decoy" not in changes
+    assert {key: value for key, value in dump(node).items() if key[0] == 0} == before
+    assert run(node, ["SELECT", 3], ["MGET", "count", "logo"])[1] == [b"7", b"image"]
 
 
 def test_last_argument_from_standard_input(node):

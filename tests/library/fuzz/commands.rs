@@ -3,6 +3,7 @@
 
 #[path = "../../../fuzz/checks/commands.rs"]
 mod checks;
+mod databases;
 mod differences;
 mod large;
 mod redis;
