@@ -89,6 +89,11 @@ impl Habit {
                 let script = "EVAL redis.call('SET','cache:scripted',string.rep('s',1000)) 0";
                 vec![script.to_owned(); 400]
             }
+            // The outcome of each of these exceeds a part.
+            Habit::RunsScripts if cluster.draw(2) == 0 => {
+                let script = "EVAL redis.call('SET','cache:scripted',string.rep('s',2000)) 0";
+                vec![script.to_owned(); 200]
+            }
             Habit::RunsScripts => {
                 let body = "redis.call('SET','cache:scripted:'..i,string.rep('s',900))";
                 vec![format!("EVAL for\ti=1,20\tdo\t{body}\tend 0")]

@@ -183,7 +183,7 @@ impl DataPath {
             self.has_moved_keys = false;
         }
         if is_script && let Some(client) = backend.clients.find(origin.client) {
-            client.scripts.sent();
+            client.scripts.sent(now);
             self.has_filled_window = client.scripts.is_full();
         }
     }
