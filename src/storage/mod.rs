@@ -433,6 +433,10 @@ impl Storage {
 
     /// Retries allocation on a full disk. Call it about once a second while space is not ample.
     pub fn retry_allocation(&mut self) {
+        // The space of a log that was removed early is for the snapshot, unless a vote needs it.
+        if self.missing_log().is_some() && !self.writer.is_stuck() {
+            return;
+        }
         if let Err(error) = self.writer.retry_allocation(&mut *self.disk) {
             self.failed = Some(error);
         }

@@ -134,8 +134,9 @@ impl Storage {
         let covered = self.writer.compaction.kept().take_while(|it| it.highest <= log.through);
         let (freed, through) = covered
             .fold((0, LogIndex::ZERO), |(sum, last), it| (sum + segment, last.max(it.highest)));
-        // The log's next segment takes its space first.
-        let helps = self.free_bytes() < log.snapshot_bytes && freed >= log.snapshot_bytes + segment;
+        // The attempt that has just failed may still take the free space.
+        let free = self.free_bytes().max(self.snapshots.transient_bytes());
+        let helps = free < log.snapshot_bytes && free + freed >= log.snapshot_bytes + segment / 8;
         if !helps || self.missing_log().is_some() {
             return false;
         }

@@ -407,9 +407,7 @@ impl Writer {
         };
         let entry_bytes = at_once.saturating_sub(reserve);
         let left = (promised + self.preallocator.promised()).saturating_sub(self.pending_bytes);
-        // A queued write fits in neither this segment nor the next, whatever space they have left.
-        let is_stuck = self.needs_submit && self.in_flight.is_none();
-        let state = if is_stuck || left < reserve {
+        let state = if self.is_stuck() || left < reserve {
             reached(Mark::RoomExhausted);
             DiskSpace::Exhausted
         } else if left < limits::LOG_SCARCE_BYTES.min(segment / 2) {
@@ -418,6 +416,12 @@ impl Writer {
             DiskSpace::Ample
         };
         LogSpace { state, entry_bytes }
+    }
+
+    /// Whether a queued write fits in neither this segment nor the next, whatever space they have
+    /// left.
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.needs_submit && self.in_flight.is_none()
     }
 
     /// Retries allocation on a full disk.

@@ -22,17 +22,23 @@ impl Run {
     /// The follower has a log of all data and of `rounds` overwrites. Then its disk is full, and the
     /// others go on without it. It has a snapshot from before the overwrites, if there are any.
     fn new(seed: u64, rounds: u64) -> Run {
+        Run::with_sizes(seed, rounds, 16, 0)
+    }
+
+    /// The data has `padding_bytes` that the log lacks.
+    fn with_sizes(seed: u64, rounds: u64, free_kib: u64, padding_bytes: u64) -> Run {
         let mut cluster = Cluster::with(seed, Settings { readmit: 1, ..Cluster::calm() });
         cluster.converge(Duration::from_secs(10));
         let leader = cluster.leader().unwrap();
         let follower = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
         let mut run = Run { cluster, leader, follower, rounds: 0 };
         run.overwrite(1);
+        run.cluster.call(leader, &format!("SETRANGE padding {padding_bytes} x"));
         if rounds > 0 {
             run.take_snapshot(follower);
         }
         run.overwrite(rounds);
-        run.cluster.strike(Kind::Full, follower.0, 16, 0);
+        run.cluster.strike(Kind::Full, follower.0, free_kib, 0);
         // Small entries fill the log up to its reserve, which the next election then uses.
         let connection = run.cluster.connect(leader);
         while !run.cluster.node(follower).unwrap().raft().is_left_behind() {
@@ -130,15 +136,29 @@ fn follower_that_is_full_of_log_gets_out_by_itself() {
     }
 }
 
+/// Less than a segment is free in each case, so the log cannot grow.
 #[test]
-fn log_stays_if_the_snapshot_would_not_fit_in_its_place() {
-    let mut run = Run::new(1, 0);
-    let segments = run.segments();
-    run.cluster.report_free_space(run.follower);
-    run.cluster.run_for(Duration::from_secs(30));
-    assert_eq!((run.segments(), run.has_caught_up()), (segments, false));
-    run.cluster.strike(Kind::Space, run.follower.0, 0, 0);
-    run.check_recovery();
+fn log_is_removed_exactly_if_the_snapshot_then_fits() {
+    let mut outcomes = Vec::new();
+    for free_kib in [0, 16, 48, 60] {
+        let mut run = Run::with_sizes(1, 0, free_kib, 50_000);
+        let segments = run.segments();
+        let data_bytes = run.cluster.node(run.follower).unwrap().machine().store().used_bytes();
+        let usable_bytes = (segments - 1) * SEGMENT_BYTES + free_kib * 1024;
+        let fits = usable_bytes >= data_bytes as u64 + SEGMENT_BYTES / 8;
+        println!("{free_kib} KiB free, {segments} segments, {data_bytes} bytes of data");
+        run.cluster.report_free_space(run.follower);
+        run.cluster.run_for(Duration::from_secs(30));
+        if fits {
+            assert!(run.cluster.node(run.follower).unwrap().status().snapshot.is_some());
+        } else {
+            assert_eq!((run.segments(), run.has_caught_up()), (segments, false));
+        }
+        run.cluster.strike(Kind::Space, run.follower.0, 0, 0);
+        run.check_recovery();
+        outcomes.push(fits);
+    }
+    assert!(outcomes.contains(&true) && outcomes.contains(&false), "{outcomes:?}");
 }
 
 #[test]
