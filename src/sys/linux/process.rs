@@ -61,19 +61,29 @@ pub fn container_limit_bytes() -> u64 {
     cgroup_limit(&groups, |path| fs::read_to_string(path).ok())
 }
 
-/// The lowest limit of the process's cgroup and its ancestors, in version 1 or 2 (cgroups(7)).
+/// The lowest limit of the process's cgroup and its ancestors, in version 1 or 2 (cgroups(7)). Above
+/// `memory.high`, the process is throttled. In version 1, a container sees the limits of the
+/// ancestors outside it only in `memory.stat`.
 fn cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> u64 {
+    const VERSION_1: [(&str, &str); 2] =
+        [("memory.limit_in_bytes", ""), ("memory.stat", "hierarchical_memory_limit ")];
+    const VERSION_2: [(&str, &str); 2] = [("memory.max", ""), ("memory.high", "")];
     let memberships =
         groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(':')? {
-            ("", group) => Some(("/sys/fs/cgroup", group, "memory.max")),
-            ("memory", group) => Some(("/sys/fs/cgroup/memory", group, "memory.limit_in_bytes")),
+            ("", group) => Some(("/sys/fs/cgroup", group, VERSION_2)),
+            ("memory", group) => Some(("/sys/fs/cgroup/memory", group, VERSION_1)),
             _ => None,
         });
-    let files = memberships.flat_map(|(root, group, file)| {
+    let files = memberships.flat_map(|(root, group, files)| {
         let ancestors = Path::new(group.trim_start_matches('/')).ancestors();
-        ancestors.map(move |group| Path::new(root).join(group).join(file))
+        ancestors.flat_map(move |group| {
+            files.map(|(file, label)| (Path::new(root).join(group).join(file), label))
+        })
     });
-    files.filter_map(|file| read(&file)?.trim().parse().ok()).min().unwrap_or(u64::MAX)
+    let limits = files.filter_map(|(file, label)| {
+        read(&file)?.lines().find_map(|line| line.strip_prefix(label)?.parse().ok())
+    });
+    limits.min().unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -91,5 +101,20 @@ mod tests {
         assert_eq!(cgroup_limit("0::/a/b\n", read), 512);
         assert_eq!(cgroup_limit("3:cpu:/a\n2:memory:/container\n", read), 256);
         assert_eq!(cgroup_limit("0::/\n", read), u64::MAX);
+    }
+
+    #[test]
+    fn cgroup_limit_includes_throttling_and_hidden_ancestors() {
+        let read = |path: &Path| match path.to_str()?.strip_prefix("/sys/fs/cgroup/")? {
+            "system.slice/raftkv.service/memory.max" => Some("1024\n".to_owned()),
+            "system.slice/memory.high" => Some("512\n".to_owned()),
+            "memory/memory.limit_in_bytes" => Some("9223372036854771712\n".to_owned()),
+            "memory/memory.stat" => Some(
+                "cache 1\nhierarchical_memory_limit 256\nhierarchical_memsw_limit 2\n".to_owned(),
+            ),
+            _ => None,
+        };
+        assert_eq!(cgroup_limit("0::/system.slice/raftkv.service\n", read), 512);
+        assert_eq!(cgroup_limit("9:memory:/ecs/task/container\n", read), 256);
     }
 }
