@@ -433,6 +433,22 @@ def test_single_node_holds_its_upgrade(new_cluster, old_bin):
     assert (node.call("GET", "key"), command_sets(cluster)) == (b"new", old_sets)
 
 
+def test_database_rules_are_refused_until_command_set_8(new_cluster, old_bin):
+    cluster = new_cluster(1, SETTINGS | DEFAULT_ELECTIONS, old_bin).start()
+    (node,) = cluster.nodes
+    is_held = max(command_sets(cluster)) < 8
+    node.env = HOLD
+    restart(cluster, node, BIN)
+    rules = (["DB=1"], ["resetdbs"], ["alldbs"], ["(+get db=1)"], ["(db=1", "+get)"])
+    changes = [["ACL", "SETUSER", "app", *rule] for rule in rules]
+    if is_held:
+        for reply in node.pipeline(*changes):
+            assert "command set 8" in str(reply)
+        assert node.call("ACL", "USERS") == [b"default"]
+        assert finalize(node)[0] == 0
+    assert node.pipeline(*changes) == ["OK"] * len(changes)
+
+
 def test_new_cluster_ignores_the_hold_and_an_invalid_value_is_refused(new_cluster, new_command_set):
     (node,) = new_cluster(1, DEFAULT_ELECTIONS).nodes
     node.env = {"RAFTKV_UPGRADE_HOLD": "ture"}
