@@ -185,6 +185,37 @@ groups:
           summary: Connections exceed 90% of limits.max_clients.
           runbook_url: docs/MONITORING.md#raftkvclientsnearlimit
 
+      - alert: RaftkvLimitReached
+        # Memory and disk space have their own alerts, and so do connections that stay near their limit.
+        expr: >-
+          increase(raftkv_limit_reached_total{limit!~"memory|disk|clients"}[5m]) > 0
+          or (increase(raftkv_limit_reached_total{limit="clients"}[5m]) > 0
+          unless ignoring (limit) min_over_time(raftkv_clients[5m]) / raftkv_clients_limit > 0.9)
+        labels: {severity: warning}
+        annotations:
+          summary: A limit that all clients share has refused a command or closed a client.
+          runbook_url: docs/MONITORING.md#raftkvlimitreached
+
+      - alert: RaftkvLongScript
+        # The range keeps the alert from flapping while a client retries its script.
+        expr: max_over_time(raftkv_script_running_seconds[2m]) >= 5
+        labels: {severity: warning}
+        annotations:
+          summary: A script has kept other commands waiting for 5 seconds or more.
+          runbook_url: docs/MONITORING.md#raftkvlongscript
+
+      - alert: RaftkvSlowWrites
+        # Commits cover all writes. The common commands add the time that a write waits before that.
+        expr: >-
+          histogram_quantile(0.99, rate(raftkv_commit_duration_seconds_bucket[2m])) > 0.5
+          or histogram_quantile(0.99, sum without (command) (rate(raftkv_command_duration_seconds_bucket{
+          command=~"[mh]?set|setex|del|incr(by)?|[lr]push|[sxz]add|publish|eval(sha)?|fcall|exec"}[2m]))) > 0.5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The 99th percentile of write latency exceeds 500 ms.
+          runbook_url: docs/MONITORING.md#raftkvslowwrites
+
       - alert: RaftkvClockSkew
         expr: abs(raftkv_clock_skew_seconds) > 1
         for: 5m

@@ -555,3 +555,70 @@ tests:
               summary: A client of the proxy has seen a failure.
               runbook_url: docs/MONITORING.md#raftkvproxyclientsfailing
       - {alertname: RaftkvProxyClientsFailing, eval_time: 15m, exp_alerts: []}
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_limit_reached_total{instance="bad",limit="watches"}', values: '0x7 1x22'}
+      - {series: 'raftkv_limit_reached_total{instance="bad",limit="clients"}', values: '0x7 1x22'}
+      - {series: 'raftkv_clients{instance="bad"}', values: '10x30'}
+      - {series: 'raftkv_clients_limit{instance="bad"}', values: '100x30'}
+      - {series: 'raftkv_limit_reached_total{instance="restarted",limit="watches"}', values: '3x7 0x22'}
+      - {series: 'raftkv_limit_reached_total{instance="full",limit="memory"}', values: '0x7 1x22'}
+      - {series: 'raftkv_limit_reached_total{instance="full",limit="disk"}', values: '0x7 1x22'}
+      - {series: 'raftkv_limit_reached_total{instance="full",limit="clients"}', values: '0x7 1x22'}
+      - {series: 'raftkv_clients{instance="full"}', values: '100x30'}
+      - {series: 'raftkv_clients_limit{instance="full"}', values: '100x30'}
+    alert_rule_test:
+      - alertname: RaftkvLimitReached
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {instance: "bad", limit: "watches", severity: warning}
+            exp_annotations:
+              summary: A limit that all clients share has refused a command or closed a client.
+              runbook_url: docs/MONITORING.md#raftkvlimitreached
+          - exp_labels: {instance: "bad", limit: "clients", severity: warning}
+            exp_annotations:
+              summary: A limit that all clients share has refused a command or closed a client.
+              runbook_url: docs/MONITORING.md#raftkvlimitreached
+      - {alertname: RaftkvLimitReached, eval_time: 15m, exp_alerts: []}
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_script_running_seconds{instance="bad"}', values: '0x8 40 0x20'}
+      - {series: 'raftkv_script_running_seconds{instance="good"}', values: '2x30'}
+    alert_rule_test:
+      - alertname: RaftkvLongScript
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {instance: "bad", severity: warning}
+            exp_annotations:
+              summary: A script has kept other commands waiting for 5 seconds or more.
+              runbook_url: docs/MONITORING.md#raftkvlongscript
+      - {alertname: RaftkvLongScript, eval_time: 15m, exp_alerts: []}
+
+  - interval: 1m
+    input_series:
+      - {series: 'raftkv_commit_duration_seconds_bucket{instance="bad-commits",le="0.1"}', values: '0+90x30'}
+      - {series: 'raftkv_commit_duration_seconds_bucket{instance="bad-commits",le="1"}', values: '0+100x30'}
+      - {series: 'raftkv_commit_duration_seconds_bucket{instance="bad-commits",le="+Inf"}', values: '0+100x30'}
+      - {series: 'raftkv_command_duration_seconds_bucket{instance="bad-commands",command="set",le="0.1"}', values: '0+90x30'}
+      - {series: 'raftkv_command_duration_seconds_bucket{instance="bad-commands",command="set",le="1"}', values: '0+100x30'}
+      - {series: 'raftkv_command_duration_seconds_bucket{instance="bad-commands",command="set",le="+Inf"}', values: '0+100x30'}
+      - {series: 'raftkv_command_duration_seconds_bucket{instance="good",command="set",le="0.1"}', values: '0+100x30'}
+      - {series: 'raftkv_command_duration_seconds_bucket{instance="good",command="set",le="1"}', values: '0+100x30'}
+      - {series: 'raftkv_command_duration_seconds_bucket{instance="good",command="set",le="+Inf"}', values: '0+100x30'}
+      - {series: 'raftkv_command_duration_seconds_bucket{instance="good",command="keys",le="0.1"}', values: '0x30'}
+      - {series: 'raftkv_command_duration_seconds_bucket{instance="good",command="keys",le="1"}', values: '0+100x30'}
+      - {series: 'raftkv_command_duration_seconds_bucket{instance="good",command="keys",le="+Inf"}', values: '0+100x30'}
+    alert_rule_test:
+      - alertname: RaftkvSlowWrites
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {instance: "bad-commits", severity: warning}
+            exp_annotations:
+              summary: The 99th percentile of write latency exceeds 500 ms.
+              runbook_url: docs/MONITORING.md#raftkvslowwrites
+          - exp_labels: {instance: "bad-commands", severity: warning}
+            exp_annotations:
+              summary: The 99th percentile of write latency exceeds 500 ms.
+              runbook_url: docs/MONITORING.md#raftkvslowwrites

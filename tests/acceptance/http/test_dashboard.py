@@ -5,7 +5,7 @@ import re
 import shutil
 
 import pytest
-from harness import LONG_REQUESTS, MIB, STOPWATCH, TIMEOUT_S, paused, wait_for
+from harness import LONG_REQUESTS, MIB, STOPWATCH, TIMEOUT_S, encode, paused, wait_for
 from playwright.sync_api import expect, sync_playwright
 
 CHROMIUM = shutil.which("chromium")
@@ -123,6 +123,22 @@ def test_paused_members_and_lost_quorum(page, new_cluster):
             expect(page.locator("#events .bad")).to_contain_text(["unavailable: "])
     expect_text(page, "#health", "3 of 3 reachable")
     expect(page.locator("#events .good")).to_contain_text(["this node is available again"])
+
+
+@pytest.mark.slow
+def test_long_script_and_reached_limit_are_not_green(page, node):
+    def expect_health(text, tone):
+        expect(page.locator(f"#health.{tone}")).to_have_text(text)
+        expect(page.locator(f"#status strong.{tone}")).to_have_text("healthy")
+
+    page.goto(node.url)
+    node.connect().sendall(encode(("EVAL", "while true do end", 0)))
+    expect_health("Long script", "warn")
+    node.call("SCRIPT", "KILL")
+    expect_health("1 of 1 reachable", "good")
+    node.pipeline(("PSUBSCRIBE", *range(5000)))
+    expect_health("Limit reached", "warn")
+    expect(page.locator("#status .badge.warn")).to_have_text("Note")
 
 
 def test_editing_is_compare_and_swap_and_keeps_ttl(page, node):

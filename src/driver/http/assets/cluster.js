@@ -21,7 +21,7 @@ import { byId, formatMicros, formatTime, html, render, setText } from "./dom.js"
  * @property {number | null} loop_percent
  */
 
-/** @typedef {{message: string, action: string | null}} Finding */
+/** @typedef {{code: string, message: string, action: string | null}} Finding */
 
 /**
  * The server's diagnosis, which is what `rkv-cli status` prints.
@@ -47,6 +47,11 @@ import { byId, formatMicros, formatTime, html, render, setText } from "./dom.js"
 
 const POLL_MS = 250;
 const VERDICT_TONES = { healthy: "good", unknown: "warn", degraded: "warn", unavailable: "bad" };
+/** The notes that affect clients without changing the verdict, with their text in the header. */
+const WARNINGS = new Map([
+  ["script_running", "Long script"],
+  ["limit_reached", "Limit reached"],
+]);
 
 /** @param {AbortSignal} signal */
 export function startCluster(signal) {
@@ -60,13 +65,15 @@ function showCluster({ id, name, leader, members, events, status }) {
   setText("offline", "");
   setText("cluster-error", "");
 
-  showStatus(status);
+  const warning = status.notes.map(({ code }) => WARNINGS.get(code)).find(Boolean);
+  showStatus(status, Boolean(warning));
 
   const reachable = members.filter((member) => member.reachable);
   const availability = events.find((event) => event.kind === "availability");
   if (!members.some((member) => member.id === id)) showHealth("Not a member", "warn");
   else if (!reachable.some((member) => member.id === leader)) showHealth("No leader", "bad");
   else if (availability && eventTone(availability) === "bad") showHealth("Unavailable", "bad");
+  else if (warning && reachable.length === members.length) showHealth(warning, "warn");
   else
     showHealth(
       `${reachable.length} of ${members.length} reachable`,
@@ -79,14 +86,18 @@ function showCluster({ id, name, leader, members, events, status }) {
   render(byId("events"), events.map(eventRow));
 }
 
-/** @param {Status} status */
-function showStatus({ verdict, summary, problems, not_checked, notes }) {
-  const headline = html("strong", { class: VERDICT_TONES[verdict] }, verdict);
+/**
+ * @param {Status} status
+ * @param {boolean} hasWarning
+ */
+function showStatus({ verdict, summary, problems, not_checked, notes }, hasWarning) {
+  const tone = hasWarning && verdict === "healthy" ? "warn" : VERDICT_TONES[verdict];
+  const headline = html("strong", { class: tone }, verdict);
   render(byId("status"), [
     html("p", {}, headline, ` ${summary}`),
     ...problems.map((finding) => findingRow("Problem", "bad", finding)),
     ...not_checked.map((finding) => findingRow("Not checked", "warn", finding)),
-    ...notes.map((finding) => findingRow("Note", "muted", finding)),
+    ...notes.map((note) => findingRow("Note", WARNINGS.has(note.code) ? "warn" : "muted", note)),
   ]);
 }
 
