@@ -210,11 +210,12 @@ def test_the_socket_outlives_snapshots_reloads_and_restarts(listening, path):
 def test_the_client_limit_covers_the_socket(new_node, cleanup, path):
     new_node({"client.unix_socket": str(path), "limits.max_clients": 20})
     clients = [cleanup.enter_context(UnixConnection(path)) for _ in range(30)]
-    assert "max number of clients" in str(clients[-1].read())
-    assert clients[0].call("PING") == "PONG"
+    # The newest ones can inherit the places of the fixture's closed connections.
+    assert "max number of clients" in str(clients[24].read())
+    assert clients[0].call("INCR", "n") == 1
     for client in clients:
         client.close()
-    wait_for("a free connection", lambda: call(path, "PING"))
+    wait_for("a free connection", lambda: call(path, "GET", "n"))
 
 
 @pytest.mark.slow

@@ -87,7 +87,7 @@ def total(cluster, field):
 
 
 def is_full(node):
-    return "max number of clients" in str(node.pipeline(("PING",)))
+    return "max number of clients" in str(node.pipeline(("GET", "k")))
 
 
 def descriptors(proxy):
@@ -294,7 +294,7 @@ def test_full_proxy_refuses_a_client(new_proxy):
     assert first.call("PING") == "PONG"
     assert str(proxy.connect().read()) == "ERR max number of clients reached"
     first.close()
-    assert wait_for("a free place", lambda: proxy.call("PING")) == "PONG"
+    assert wait_for("a free place", lambda: proxy.call("SET", "k", 1)) == "OK"
 
 
 def test_client_goes_to_the_next_node_if_one_is_full(cluster, proxy, cleanup):
