@@ -135,7 +135,7 @@ impl Storage {
         let (freed, through) = covered
             .fold((0, LogIndex::ZERO), |(sum, last), it| (sum + segment, last.max(it.highest)));
         // The attempt that has just failed may still take the free space.
-        let free = self.free_bytes().max(self.snapshots.transient_bytes());
+        let free = self.free_bytes().max(std::mem::take(&mut self.snapshots.failed_at_bytes));
         let helps = free < log.snapshot_bytes && free + freed >= log.snapshot_bytes + segment / 8;
         if !helps || self.missing_log().is_some() {
             return false;

@@ -64,6 +64,8 @@ pub struct Snapshots {
     received: Slot,
     reads: Reads,
     sweep: Sweep,
+    /// How much the disk had accepted of the last snapshot that did not fit.
+    pub(crate) failed_at_bytes: u64,
     events: VecDeque<SnapshotEvent>,
     /// A counter that makes temporary file names unique.
     started: u64,
@@ -140,6 +142,7 @@ impl Snapshots {
         let mut snapshots = Snapshots {
             directory: catalog.directory,
             dir_file: catalog.names,
+            failed_at_bytes: 0,
             kept: kept.map(|(id, length)| Kept { id, length, file: None }).collect(),
             own: Slot::default(),
             received: Slot::default(),
@@ -519,6 +522,7 @@ impl Snapshots {
     }
 
     fn full(&mut self, disk: &mut dyn Disk, kind: SnapshotKind) -> Result<(), StorageError> {
+        self.failed_at_bytes = self.slot(kind).writing.as_ref().map_or(0, |it| it.written);
         let writing = self.slot(kind).writing.as_ref().expect("a snapshot is being written");
         let id = writing.id;
         self.abandon(disk, kind)?;
