@@ -166,6 +166,7 @@ since! {
     EIGHTH:
     /// While there are cache keys, the replies that sessions hold get no command refused.
     evicts_for_replies,
-    /// Far above the memory limit, `XREADGROUP` adds only few pending entries and consumers.
+    /// Far above the memory limit, `XREADGROUP` adds only few pending entries. It and the claims
+    /// add only few consumers.
     bounds_pending_entries,
 }

@@ -61,5 +61,9 @@ fn consumers_with_ever_new_names_are_stopped_and_a_known_one_continues() {
     let mut replies = (0..1100).map(|it| read(server, &format!("pod-{it} COUNT 1")));
     let error = replies.find_map(Result::err).expect("no name was refused");
     assert!(error.starts_with("-OOM") && error.contains("DELCONSUMER"), "{error}");
+    for claim in ["XCLAIM jobs workers", "XAUTOCLAIM jobs workers"] {
+        assert_eq!(server.call(0, &format!("{claim} newcomer 3600000 0-1")), error);
+        assert!(server.operate(&format!("{claim} worker 3600000 0-1")).starts_with('*'));
+    }
     assert_eq!(read(server, "worker COUNT 1").unwrap().len(), 1);
 }

@@ -4,6 +4,7 @@ use super::layout::{
     self, ALL, Delivery, Group, Id, delivery_time, entry_key, id_of, is_idle_since, open_group,
     parse_bound, parse_id, show, show_entry,
 };
+use super::reading::admit_consumer;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::Kind::Stream;
 use crate::kv::state::collection::{Collection, Pair};
@@ -180,6 +181,15 @@ impl<'a> Claim<'a> {
         })
     }
 
+    /// A claim that has begun must finish, even if it has used up the memory meanwhile.
+    fn admit(&self, call: &Call<'_>, stream: &Collection, group: &Group) -> Outcome<()> {
+        if call.job.is_resumed {
+            Ok(())
+        } else {
+            admit_consumer(call.store(), stream, group, self.consumer)
+        }
+    }
+
     /// Outputs the entry if it is taken over. A deleted entry goes to `job.parts`.
     fn take(&self, call: &mut Call<'_>, stream: &mut Collection, group: &Group, id: Id) {
         let (key, now) = (entry_key(id), call.unix_ms() as i64);
@@ -240,6 +250,7 @@ pub fn claim(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             _ => return Err(format!("ERR Unrecognized XCLAIM option '{shown}'").into()),
         }
     }
+    claim.admit(call, &stream, &group)?;
     call.steps(&mut stream, 0..ids.len(), |call, stream, at| {
         claim.take(call, stream, &group, ids[at]);
         Ok(())
@@ -263,6 +274,7 @@ pub fn auto_claim(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     }
     ensure(count <= i64::MAX as usize / 16, BAD_COUNT)?;
     let (mut stream, group) = open_group(call, args[0], args[1])?;
+    claim.admit(call, &stream, &group)?;
     // `job.total` counts the attempts. Deleted entries have left the list.
     let next = |call: &Call<'_>, stream: &Collection| {
         let rank = group

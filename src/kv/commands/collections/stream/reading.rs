@@ -36,6 +36,19 @@ fn lacks_memory(store: &Store) -> bool {
     store.headroom() == 0 && store.command_set().bounds_pending_entries()
 }
 
+/// Refuses a new consumer for which there is no memory.
+pub(super) fn admit_consumer(
+    store: &Store,
+    stream: &Collection,
+    group: &Group,
+    name: &[u8],
+) -> Outcome<()> {
+    let fits = !lacks_memory(store)
+        || stream.get(store, &group.consumer_key(name)).is_some()
+        || group.consumers(store, stream).len() < CONSUMERS_WITHOUT_MEMORY;
+    ensure(fits, TOO_MANY_CONSUMERS)
+}
+
 /// The arguments of either command.
 #[derive(Default)]
 pub struct Request<'a> {
@@ -159,9 +172,7 @@ impl<'a> Request<'a> {
         let positions = (0..self.keys.len()).map(|at| ((self.keys[at], self.ids[at] == b">"), at));
         for at in positions.collect::<BTreeMap<_, _>>().into_values() {
             let (stream, Some(group), after) = self.open(call, at)? else { continue };
-            let is_known = stream.get(store, &group.consumer_key(consumer)).is_some();
-            let may_join = group.consumers(store, &stream).len() < CONSUMERS_WITHOUT_MEMORY;
-            ensure(is_known || may_join, TOO_MANY_CONSUMERS)?;
+            admit_consumer(store, &stream, &group, consumer)?;
             let has_entries = !layout::entries_after(store, &stream, after).is_empty();
             ensure(
                 !has_entries || self.affordable(store, &stream, &group, at) > 0,
