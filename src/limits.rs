@@ -351,6 +351,11 @@ pub const EXPIRE_KEYS: usize = 256;
 
 /// The entries in flight whose only purpose is to remove expired keys.
 pub const EXPIRY_ENTRIES: usize = 32;
+/// Expired hash fields get one more of those whenever the store has grown by this much meanwhile.
+pub(crate) const EXPIRY_GROWTH_BYTES: usize = 64 * 1024;
+
+/// The waits that time out in one turn. The others follow in the next turns.
+pub(crate) const TURN_TIMEOUTS: usize = 256;
 
 /// The expired but not yet removed keys that DBSIZE and INFO exclude and that RANDOMKEY skips. If a
 /// million expire at once, DBSIZE counts most of them until they are removed.
@@ -375,7 +380,8 @@ pub const KEYS_SLICE: usize = 4 * 1024;
 /// Concurrent KEYS commands that span several turns. Further ones are refused.
 pub const LISTINGS: usize = 16;
 
-/// Client connections, unless configured. Further ones get an error reply and are closed.
+/// Client connections, unless configured. Further ones are served only if they are probes or
+/// operators; see `driver/reserve.rs`.
 pub const CLIENTS: usize = 10_000;
 
 /// Bytes of one client's unread replies above which further large ones are replaced by an error. A
@@ -461,6 +467,9 @@ pub const SHUTDOWN_LINGER: Duration = Duration::from_millis(100);
 
 /// How long accepting pauses when the kernel is out of memory or descriptors.
 pub const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+
+/// The same while the reserve for probes and operators is busy with TLS handshakes.
+pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(2);
 
 /// How long a clean stop may take before the process ends anyway.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -615,7 +624,7 @@ pub const IDLE_TIMEOUT_MS_MAX: u64 = 30 * 24 * 3_600_000;
 pub const CLIENTS_MAX: usize = 1_000_000;
 
 /// File descriptors that a node needs beside its clients': listeners, peers, segments, snapshots,
-/// the ring, and some to spare.
+/// the ring, the reserve for probes and operators, and some to spare.
 pub const SPARE_DESCRIPTORS: u64 = 256;
 
 /// Nodes compare digests of their state at intervals of this many log entries.
@@ -662,7 +671,7 @@ pub const WAITING_CLIENTS: usize = CLIENTS;
 /// The bytes that one client may send while held by WAIT, SAVE, DEBUG SLEEP or CLIENT PAUSE. A
 /// client that sends more is disconnected.
 pub const HELD_CLIENT_BYTES: usize = 16 * 1024 * 1024;
-/// The same limit across all clients. The client that exceeds it is disconnected.
+/// The same limit across all clients. The client that holds the most is disconnected.
 pub const HELD_BYTES: usize = 4 * HELD_CLIENT_BYTES;
 /// The longest DEBUG SLEEP, in seconds.
 pub const DEBUG_SLEEP_S: f64 = 60.0;

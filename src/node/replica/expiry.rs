@@ -16,7 +16,7 @@
 use bytes::Bytes;
 
 use super::Replica;
-use crate::limits;
+use crate::limits::{self, scaled};
 use crate::proto::entry::EntryKind;
 use crate::proto::message::GrowthRefusal;
 use crate::testing::bugs::{Mutation, is_on};
@@ -67,6 +67,7 @@ impl Replica {
     /// Appends an empty entry when a deadline is due. Its timestamp expires the keys on every node.
     pub fn expire_keys(&mut self, now: Instant) {
         self.raft.logs_leader_seen = self.next_lease_tick().is_some();
+        self.least_bytes_in_expiry.take_if(|_| !self.machine.store().has_dead_fields());
         if !self.raft.is_leader() {
             return;
         }
@@ -89,9 +90,18 @@ impl Replica {
 
     /// Appends extra entries for a backlog of expired keys, even while other entries are in flight.
     /// Applying an entry removes a bounded number of expired keys, but can set more TTLs than that.
+    ///
+    /// A hash field costs over ten times as much to remove as a key, and a read waits for all
+    /// committed entries. So fields get one entry at a time, and more only if memory is at stake.
     pub(super) fn remove_dead_keys(&mut self, now: Instant) {
         let (store, most) = (self.machine.store(), limits::EXPIRE_KEYS * limits::EXPIRY_ENTRIES);
-        let dead = store.dead(most).max(store.dead_fields(most));
+        let used = store.used_bytes();
+        let least = self.least_bytes_in_expiry.map_or(used, |least| least.min(used));
+        self.least_bytes_in_expiry = Some(least);
+        let paced =
+            (1 + (used - least) / scaled(limits::EXPIRY_GROWTH_BYTES)) * limits::EXPIRE_KEYS;
+        let fields = if store.is_full() { most } else { most.min(paced) };
+        let dead = store.dead(most).max(store.dead_fields(fields));
         let last = self.raft.log().last_index().0;
         let in_flight = last.saturating_sub(self.last_applied().0);
         for _ in in_flight..(dead / limits::EXPIRE_KEYS) as u64 {

@@ -99,6 +99,8 @@ pub struct Replica {
     interrupted: Option<Applying>,
     /// Whether the last turn far exceeded its work budget.
     has_overrun: bool,
+    /// The store's smallest size since expired hash fields began to await their removal.
+    least_bytes_in_expiry: Option<usize>,
     /// The store's revision before the command that is running.
     revision_before: Revision,
     checkpoints: Checkpoints,
@@ -133,6 +135,7 @@ impl Replica {
             machine: StateMachine::default(),
             interrupted: None,
             has_overrun: false,
+            least_bytes_in_expiry: None,
             revision_before: Revision::ZERO,
             checkpoints: Checkpoints::default(),
             skew: SkewReports::default(),

@@ -131,6 +131,64 @@ fn key_expiry_keeps_up_with_write_load() {
     assert!(stored < 20_000, "{stored} of 200,000 are still there");
 }
 
+/// Commands that give a hash 1,000 new fields, which expire after `ms`.
+fn expiring_fields(round: usize, ms: u64) -> [String; 2] {
+    let names = || (0..1000).map(|n| format!(" {round}:{n}"));
+    let pairs: String = names().map(|name| name + " v").collect();
+    let expire = format!("HPEXPIRE carts {ms} FIELDS 1000{}", names().collect::<String>());
+    [format!("HSET carts{pairs}"), expire]
+}
+
+/// A read waits for every committed entry, and each of these removes fields.
+#[test]
+fn many_expiring_fields_put_one_entry_at_a_time_before_a_read() {
+    let (mut cluster, leader) = bootstrapped(8);
+    let client = cluster.connect(leader);
+    let lines: Vec<String> = (0..20).flat_map(|round| expiring_fields(round, 2000)).collect();
+    after(&mut cluster, client, 1000, &lines.iter().map(String::as_str).collect::<Vec<_>>());
+    let (deadline, mut most) = (cluster.now().after(Duration::from_secs(3)), 0);
+    while cluster.now() < deadline {
+        cluster.step();
+        let status = cluster.node(leader).unwrap().status();
+        most = most.max(status.last_log_index.0 - status.last_applied.0);
+    }
+    assert_eq!(most, 1);
+    assert_eq!(cluster.call(leader, "DBSIZE"), Value::Integer(0));
+}
+
+#[test]
+fn field_expiry_keeps_up_with_write_load() {
+    let (mut cluster, leader) = bootstrapped(8);
+    let client = cluster.connect(leader);
+    let used_bytes = |it: &Cluster| it.node(leader).unwrap().machine().store().used_bytes();
+    let mut sizes = Vec::new();
+    for round in 0..40 {
+        let lines = [0, 1, 2, 3].map(|part| expiring_fields(4 * round + part, 10)).concat();
+        after(&mut cluster, client, 5, &lines.iter().map(String::as_str).collect::<Vec<_>>());
+        sizes.push(used_bytes(&cluster));
+    }
+    let (early, late) = sizes.split_at(10);
+    assert!(late.iter().max().unwrap() < &(2 * early.iter().max().unwrap()), "{sizes:?}");
+}
+
+/// A copy creates fields far more cheaply than expiry removes them.
+#[test]
+fn field_expiry_speeds_up_while_the_store_grows() {
+    let (mut cluster, leader) = bootstrapped(8);
+    let client = cluster.connect(leader);
+    let mut lines: Vec<String> = (0..20).flat_map(|round| expiring_fields(round, 2000)).collect();
+    lines.push("SETRANGE template 1000000 x".to_owned());
+    after(&mut cluster, client, 2005, &lines.iter().map(String::as_str).collect::<Vec<_>>());
+    cluster.send(client, &["COPY template copy"]);
+    let (deadline, mut most) = (cluster.now().after(Duration::from_secs(1)), 0);
+    while cluster.now() < deadline {
+        cluster.step();
+        let status = cluster.node(leader).unwrap().status();
+        most = most.max(status.last_log_index.0 - status.last_applied.0);
+    }
+    assert!(most >= 10, "{most} entries at a time");
+}
+
 #[test]
 fn backlog_after_client_pause_runs_across_several_turns() {
     let (mut cluster, leader) = bootstrapped(3);

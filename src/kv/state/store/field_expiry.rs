@@ -73,6 +73,11 @@ impl Store {
         next.is_some_and(|next| next <= self.expiry_clock())
     }
 
+    #[inline]
+    pub(crate) fn has_dead_fields(&self) -> bool {
+        self.next_field_deadline().is_some_and(|deadline| deadline <= self.expiry_clock())
+    }
+
     /// A lower bound on the number of expired fields that await removal, up to `limit`.
     pub(crate) fn dead_fields(&self, limit: usize) -> usize {
         let mut due = self.due_hashes();

@@ -36,6 +36,7 @@ use script_kill::ScriptKills;
 use timers::TimerTable;
 
 use super::data::DataPath;
+use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::{Clients, Event};
 use crate::node::effect::Effect;
@@ -143,7 +144,9 @@ impl Waits {
         if is_stopping {
             self.cancel_all(backend, Cause::Stopping, effects);
         }
-        while let Some(timer) = self.timers.pop_expired(now) {
+        // A cancelled wait is due at time zero, and must end before anything is popped for it.
+        let mut times = std::iter::repeat_n(now, limits::TURN_TIMEOUTS);
+        while let Some(timer) = self.timers.pop_expired(times.next().unwrap_or(Instant::ZERO)) {
             self.fire(timer, data, backend, now, effects);
         }
         self.progress.release_finished(&mut self.timers, backend, effects);
