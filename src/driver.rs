@@ -10,6 +10,7 @@ pub(crate) mod large_memory;
 pub(crate) mod ledger;
 pub(crate) mod output;
 pub mod peers;
+pub(crate) mod reserve;
 pub mod turn;
 
 use crate::node::{Effect, Input, Node, Verdict};

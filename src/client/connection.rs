@@ -287,10 +287,11 @@ impl Connection {
         loop {
             let unread = &self.input[self.input_used..];
             let mut rest = unread;
-            if let Some(reason) = unread.strip_prefix(b"-ERR this port requires TLS")
-                && reason.trim_ascii().is_empty()
+            // A node that has too many clients, or wants TLS, says so in plain text.
+            if let Some(reason) = unread.strip_prefix(b"-ERR ").map(<[u8]>::trim_ascii_end)
+                && matches!(reason, b"this port requires TLS" | b"max number of clients reached")
             {
-                return Err(LinkError::Connect(io::Error::other("this port requires TLS")));
+                return Err(LinkError::Connect(io::Error::other(String::from_utf8_lossy(reason))));
             }
             if let Some(frame) = self.frames.decode(&mut rest)? {
                 self.input_used += unread.len() - rest.len();

@@ -42,8 +42,14 @@ fn is_near(used: u64, limit: u64) -> bool {
 
 /// Every node stores all data, so a lack of memory is reported once.
 fn space(cluster: &Cluster<'_>, found: &mut Findings) {
+    let largest = cluster.reports().find_map(|it| it.largest_keys.as_ref());
+    let consumer = largest.map_or(String::new(), |keys| format!("; {keys}"));
+    let search = largest
+        .map_or("in each database, `rkv-cli -n NUMBER --bigkeys`".to_owned(), |keys| {
+            cluster.command(&format!("-n {} --bigkeys", keys.database))
+        });
     let add_memory = &*format!(
-        "delete keys (`rkv-cli --bigkeys` finds the largest), or add memory, list a cache in \
+        "delete keys ({search} finds the largest), or add memory, list a cache in \
          limits.cache_keys or raise limits.max_memory on every node and run {}",
         cluster.command_on_each("CONFIG RELOAD")
     );
@@ -58,12 +64,13 @@ fn space(cluster: &Cluster<'_>, found: &mut Findings) {
             false => "enlarge the full disks, or delete keys or unrelated files; `df` shows them",
         };
         let message = format!("node {id} refuses commands that add data: {error}");
+        let message = message.trim_end_matches('.').to_owned() + &consumer;
         found.problem("writes_refused", None, message, action.to_owned());
     } else if let Some(report) = tight.min_by_key(|it| it.memory_limit_bytes) {
         let (used, limit) = (size(kept(report)), size(report.memory_limit_bytes));
         let data =
             if report.memory_evictable_bytes > 0 { "data outside the cache" } else { "data" };
-        let message = format!("the {data} takes {used} of the memory limit of {limit}");
+        let message = format!("the {data} takes {used} of the memory limit of {limit}{consumer}");
         found.problem("memory_low", None, message, add_memory.to_owned());
     }
 }
@@ -134,7 +141,10 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
     if is_near(report.clients, report.clients_limit) {
         problem(
             "clients_near_limit",
-            format!("node {id} has {} of at most {} clients", report.clients, report.clients_limit),
+            format!(
+                "node {id} has {} clients, and its limit is {}",
+                report.clients, report.clients_limit
+            ),
             &format!(
                 "look for leaked connections with `rkv-cli -c {address} CLIENT LIST`, or raise \
                  limits.max_clients and restart it"

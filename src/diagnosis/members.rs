@@ -474,6 +474,17 @@ impl<'a> Cluster<'a> {
                               cluster that has your data";
                 return found.problem("not_a_member", None, message, action.to_owned());
             }
+            // No node that has answered knows the members.
+            Ok(report) if self.view.members.is_empty() => {
+                let cause = report.health_error.as_deref().unwrap_or("it has no data");
+                let message =
+                    format!("node {} at {address} has no members yet: {cause}", report.id);
+                let action = format!(
+                    "start or reconnect the nodes that it waits for; `rkv-cli -c {address} RAFT \
+                     HEALTH` shows its progress"
+                );
+                return found.problem("not_a_member", None, message, action);
+            }
             Ok(report) if self.view.member(report.id).is_none() => {
                 format!("node {} at {address} is not a member", report.id)
             }

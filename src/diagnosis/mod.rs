@@ -12,6 +12,7 @@ mod checks;
 mod commands;
 mod delays;
 mod integrity;
+pub(crate) mod limits;
 mod members;
 mod report;
 #[cfg(test)]
@@ -244,6 +245,7 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
     }
     cluster.check(&mut found);
     delays::run(&cluster, &mut found);
+    limits::run(&cluster, &mut found);
     checks::run(&cluster, now_seconds, &mut found);
     integrity::run(&cluster, &mut found);
     found.protect_majority(&cluster.needed_voters());
@@ -267,7 +269,10 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
             format!("the cluster survives at least {}", count(spare, "more failure"))
         }
     };
-    let mut summary = format!("{working} of {} ok; {outlook}", count(members.len(), "member"));
+    let mut summary = match members.len() {
+        0 => format!("no node that answered knows the members yet; {outlook}"),
+        all => format!("{working} of {} ok; {outlook}", count(all, "member")),
+    };
     if cluster.view.is_mirror {
         summary += "; a migration blocks writes";
     }

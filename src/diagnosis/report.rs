@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::limits::{LargestKeys, Shortage};
 use super::{Blockers, Diagnosis, Speed};
 use crate::proto::trust::Trust;
 
@@ -88,6 +89,12 @@ pub struct Report {
     pub(crate) speed: Speed,
     #[serde(default)]
     pub(crate) blockers: Blockers,
+    /// The shared limits that were reached in the last minutes, the latest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) shortages: Vec<Shortage>,
+    /// Known only while memory or disk space is short.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) largest_keys: Option<LargestKeys>,
     /// Whether `certificate_expiry` is that of a CA in `tls.ca_file`.
     #[serde(default)]
     pub(crate) is_ca_expiry: bool,

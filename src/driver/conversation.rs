@@ -12,8 +12,9 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::http::{NO_MEMORY, Policy, Session};
+use super::reserve::Purpose;
 use crate::limits::{self, Sizes, scaled};
-use crate::node::Requests;
+use crate::node::{Request, Requests};
 use crate::proto::args::Args;
 use crate::proto::frame::{
     ClientTag, FLAG_CONTINUES, FLAG_IN_SESSION, Frame, FrameDecoder, FrameKind, PREFACE,
@@ -21,7 +22,9 @@ use crate::proto::frame::{
 };
 use crate::proto::hello::{Hello, HelloRefused, Refusal, Role};
 use crate::proto::http::Invalid;
-use crate::proto::reply::{OVER_LARGE_MEMORY, Protocol, Reply};
+use crate::proto::reply::{
+    OVER_LARGE_MEMORY, Protocol, Reply, TOO_MANY_CLIENTS, TOO_MANY_FRAMED_CLIENTS,
+};
 use crate::proto::resp::{Decoded, RequestDecoder};
 use crate::types::{ClientId, RequestSeq, ServerId, SessionId};
 
@@ -50,6 +53,8 @@ pub(crate) struct Conversation {
     /// What the incomplete command has reserved, and whether it waits to reserve more.
     reserved_bytes: usize,
     awaits_memory: bool,
+    /// What its commands have shown of the client, if it is in the [reserve](super::reserve).
+    purpose: Option<Purpose>,
 }
 
 /// The connection's wire protocol.
@@ -120,6 +125,45 @@ impl Conversation {
         if let Wire::Http(session) = &self.wire { Some(session) } else { None }
     }
 
+    /// Admits only the commands of probes and operators from now on, or else all of them again.
+    pub(crate) fn set_in_reserve(&mut self, is_in_reserve: bool) {
+        self.purpose = is_in_reserve.then_some(Purpose::Any);
+        if let Wire::Http(session) = &mut self.wire {
+            session.keeps_alive = !is_in_reserve;
+        }
+    }
+
+    /// `None` unless the connection is in the reserve.
+    pub(crate) fn purpose(&self) -> Option<Purpose> {
+        self.purpose
+    }
+
+    /// Whether an HTTP request has just been refused for lack of memory, unseen by the node.
+    pub(crate) fn take_http_memory_refusal(&mut self) -> bool {
+        let Wire::Http(session) = &mut self.wire else { return false };
+        std::mem::take(&mut session.has_lacked_memory)
+    }
+
+    /// Replaces the requests from `first` on by an error, starting at the first of an application.
+    #[cold]
+    fn screen(&mut self, first: usize, inbox: &mut Inbox<'_>) -> Option<Flow> {
+        let position = (first..inbox.requests.len()).find(|position| {
+            if let Some((_, Request::Command(args) | Request::InSession(_, args))) =
+                inbox.requests.get(*position)
+            {
+                self.purpose = self.purpose.max(Some(Purpose::of(args)));
+            }
+            self.purpose == Some(Purpose::Application)
+        })?;
+        inbox.requests.truncate(position);
+        let error = match self.wire {
+            Wire::Framed(_) => TOO_MANY_FRAMED_CLIENTS,
+            _ => TOO_MANY_CLIENTS,
+        };
+        inbox.requests.push_malformed(inbox.client, error);
+        Some(Flow::Ended)
+    }
+
     /// Whether more commands may be decoded before earlier ones are answered.
     pub(crate) fn can_decode_more(&self) -> bool {
         let is_serial = self.awaits_memory || self.http().is_some();
@@ -146,7 +190,9 @@ impl Conversation {
         output: &mut Vec<u8>,
     ) -> Flow {
         let (awaited, mut reserved_bytes) = (self.awaited, self.reserved_bytes());
+        let first = inbox.requests.len();
         let flow = self.decode(bytes, inbox, output);
+        let flow = self.purpose.and_then(|_| self.screen(first, inbox)).unwrap_or(flow);
         (self.reserved_bytes, self.awaits_memory) = (0, false);
         let large_bytes = self.large_bytes();
         if large_bytes == 0 || flow != Flow::Open || inbox.free_bytes.is_none() {
@@ -532,7 +578,6 @@ fn check_hello(frame: &Frame<'_>, host: &Hello) -> Result<(), (Refusal, &'static
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::Request;
     use crate::proto::frame::encode_client_request;
     use crate::types::{RequestSeq, SessionId};
 

@@ -418,8 +418,8 @@ impl CommandError {
             )
             .into(),
             CommandError::TooManyClients(most) => format!(
-                "ERR CONFIG SET failed (possibly related to argument 'maxclients') - The operating \
-                 system is not able to handle the specified number of clients, try with {most}"
+                "ERR CONFIG SET failed (possibly related to argument 'maxclients') - this node was \
+                 started for {most} clients; raise limits.max_clients and ulimit -n, and restart it"
             )
             .into(),
             CommandError::WhileMonitoring => "ERR Replica can't interact with the keyspace".into(),

@@ -13,6 +13,7 @@ pub(crate) mod engine;
 pub mod error;
 pub mod glob;
 pub mod key_export;
+pub(crate) mod largest_keys;
 pub mod loader;
 pub mod machine;
 pub mod manual;

@@ -208,6 +208,7 @@ impl fmt::Display for Site {
             Stage::Maintaining(Maintenance::Snapshot) => write!(f, "writing a snapshot"),
             Stage::Maintaining(Maintenance::Comparison) => write!(f, "hashing for a comparison"),
             Stage::Maintaining(Maintenance::Compaction) => write!(f, "compacting its memory"),
+            Stage::Maintaining(Maintenance::Sizing) => write!(f, "looking for the largest keys"),
             Stage::Maintaining(Maintenance::Expiry) => {
                 write!(f, "expiring a key that is due later")
             }

@@ -47,6 +47,8 @@ pub const PUSH_WINDOW_BYTES: usize = 256 * 1024;
 /// The same limit for notifications and invalidations, which cannot be deferred. At the limit, the
 /// client is closed.
 pub const PUSH_LIMIT_BYTES: usize = 8 * 1024 * 1024;
+/// That limit while less than half of [`PUSHED_BYTES`] is in use. It is Redis's.
+pub(crate) const PUSH_LIMIT_BYTES_HIGH: usize = 32 * 1024 * 1024;
 
 /// The same limit across a node's clients. At the limit, watches pause, and a client is closed if
 /// it would have more than `PUSH_RESERVE_BYTES` unread.

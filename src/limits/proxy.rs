@@ -131,6 +131,9 @@ pub(crate) const PROXY_READS: usize = 16;
 /// then loses its place among the large transfers.
 pub(crate) const PROXY_LINGER: Duration = Duration::from_secs(10);
 
+/// The closed clients that a full proxy waits for, once their output is written.
+pub(crate) const PROXY_LINGERING_CLIENTS: usize = 16;
+
 /// Connections to the health check and the metrics. A further one replaces the oldest.
 pub(crate) const PROXY_HTTP_CLIENTS: usize = 64;
 

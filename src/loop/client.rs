@@ -3,7 +3,7 @@
 //! `read_query` and `flush` correspond to Redis's `readQueryFromClient` and `writeToClient`. A
 //! connection never blocks, and never reads more than its budget for one turn.
 
-use std::io::{ErrorKind, Read};
+use std::io::{ErrorKind, Read, Write as _};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,15 +11,16 @@ use mio::{Interest, Registry, Token};
 
 use super::backlog::Backlog;
 use super::security::Refusals;
+use crate::diagnosis::limits::{CLIENT_BUFFERS, LARGE_COMMAND_MEMORY, Limit};
 use crate::driver::conversation::{Conversation, Flow, Inbox};
 use crate::driver::http::Session;
 use crate::driver::ledger::{Account, Ledger};
 use crate::driver::output::Flushed;
+use crate::driver::reserve::{Occupant, Purpose};
 use crate::limits;
 use crate::node::Traffic;
 use crate::proto::http::Invalid;
-use crate::proto::reply::OVER_BUFFER_LIMIT;
-use crate::proto::reply::{Protocol, Reply};
+use crate::proto::reply::{OVER_BUFFER_LIMIT, Protocol, Reply, TOO_MANY_CLIENTS};
 use crate::sys::sockets;
 use crate::tls::Transport;
 use crate::types::{ClientId, Instant};
@@ -40,6 +41,8 @@ const UNTRUSTED_READ_BYTES: usize = 8 * 1024;
 const UNTRUSTED_TIMEOUT: Duration = Duration::from_secs(10);
 const TOO_MUCH_UNTRUSTED: Invalid =
     Invalid(401, "unauthorized", "an unauthenticated connection may buffer at most 64 KiB");
+
+const TOO_MANY: Invalid = Invalid(503, "overloaded", TOO_MANY_CLIENTS.split_at("ERR ".len()).1);
 
 /// The signature of `Node::read_allowance`.
 pub(super) trait Allowance: Fn(ClientId, usize, usize) -> usize + Copy {}
@@ -116,6 +119,10 @@ pub(super) struct Shared {
     /// Whether input has been discarded from a lingering connection.
     pub(super) has_discarded: bool,
     pub(super) refusals: Refusals,
+    /// Connections that were turned away at `limits.max_clients` since the start.
+    pub(super) turned_away: u64,
+    /// The shared limits that clients have reached, to be reported to the node.
+    pub(super) shortages: Vec<(&'static Limit, ClientId)>,
     /// Clients that have closed their side while a reply is outstanding.
     pub(super) half_closed: Vec<ClientId>,
 }
@@ -163,12 +170,49 @@ impl Client {
             received_bytes: self.received_bytes,
             sent_bytes: self.sent_bytes,
             input_buffer_bytes: self.backlog.held_bytes() + self.conversation.held_bytes(),
+            reserved_bytes: self.conversation.reserved_bytes(),
             output_buffer_bytes: self.account.output.pending_bytes(),
         }
     }
 
     pub(super) fn is_http(&self) -> bool {
         self.conversation.http().is_some()
+    }
+
+    /// Gives it an ordinary place.
+    pub(super) fn leave_reserve(&mut self) {
+        self.conversation.set_in_reserve(false);
+    }
+
+    /// What it is doing in the reserve.
+    pub(super) fn occupant(&self, now: Instant) -> Occupant {
+        if self.phase >= Phase::Lingering {
+            Occupant::Closing
+        } else if self.received_bytes == 0 && self.in_ready {
+            Occupant::Arriving
+        } else {
+            let has_sent = self.received_bytes > 0 || self.stream.is_in_handshake();
+            let is_busy = self.in_ready || self.conversation.awaited() > 0;
+            let active_at = if is_busy { now } else { self.last_active };
+            Occupant::of(self.conversation.purpose(), has_sent, active_at)
+        }
+    }
+
+    /// Whether it idles in the reserve, although it is no operator's.
+    pub(super) fn wastes_reserve(&self, now: Instant) -> bool {
+        self.conversation.purpose().is_some() && self.occupant(now).deadline() <= now
+    }
+
+    /// Closes a connection in the reserve at once, with an error if it can take one.
+    pub(super) fn turn_away(&mut self, shared: &mut Shared) {
+        shared.turned_away += u64::from(self.phase == Phase::Open);
+        if self.phase == Phase::Open && self.is_flushed() {
+            let mut refusal = Vec::new();
+            self.conversation.abort(TOO_MANY, &mut refusal);
+            // Best effort: such a short message fits in an empty send buffer.
+            let _ = self.stream.write(&refusal).and_then(|_| self.stream.flush());
+        }
+        self.cut_off();
     }
 
     pub(super) fn has_unread_tls_hello(&self) -> bool {
@@ -247,6 +291,7 @@ impl Client {
     pub(super) fn evict(&mut self, now: Instant, shared: &mut Shared) {
         let (id, bytes) = (self.id.generation, self.account.buffered_bytes());
         log::warn!("client evicted: limits.max_client_buffers exceeded client={id} bytes={bytes}");
+        shared.shortages.push((&CLIENT_BUFFERS, self.id));
         let can_explain = self.phase == Phase::Open && self.conversation.is_text();
         if can_explain && self.skipped.is_none() && !self.backlog.is_empty() {
             self.skipped = Some(0);
@@ -405,6 +450,9 @@ impl Client {
         if self.account.output.pending_bytes() == 0 {
             self.account.output.discard(&mut shared.ledger.spares);
         }
+        if self.conversation.take_http_memory_refusal() {
+            shared.shortages.push((&LARGE_COMMAND_MEMORY, self.id));
+        }
         let answered_hello = self.account.output.pending_bytes() > pending;
         if inbox.requests.len() > commands
             || answered_hello
@@ -420,7 +468,11 @@ impl Client {
         }
         match flow {
             Flow::Open => {}
-            Flow::Ended => self.finish_reading(),
+            Flow::Ended => {
+                let is_refused = self.conversation.purpose() == Some(Purpose::Application);
+                shared.turned_away += u64::from(is_refused);
+                self.finish_reading();
+            }
             Flow::Violated => {
                 shared.violations += 1;
                 self.close(now);

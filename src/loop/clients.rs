@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
-use std::io::Write;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,21 +19,19 @@ use super::client::{Allowance, Client, Phase, Shared};
 use super::handshakes::Handshakes;
 use super::listener::Port;
 use crate::config::Config;
+use crate::diagnosis::limits::{CLIENT_BUFFERS, CLIENTS, Limit};
 use crate::driver::conversation::{Conversation, Inbox};
 use crate::driver::http::Policy;
 use crate::driver::ledger::{Account, Ledger};
+use crate::driver::reserve::{Occupant, Place, Places, Source};
 use crate::limits;
 use crate::node::{ClientInfo, Requests, Traffic};
 use crate::proto::hello::Hello;
-use crate::proto::http::Invalid;
 use crate::proto::reply::{Protocol, Reply};
-use crate::sys::sockets;
+use crate::sys::{process, sockets};
 use crate::testing::recount;
 use crate::tls::{NodeTls, Transport};
 use crate::types::{ClientId, Instant, Lineage};
-
-/// Redis's error for a connection over the limit.
-const TOO_MANY: Invalid = Invalid(503, "overloaded", "max number of clients reached");
 
 /// All client connections.
 #[derive(Debug)]
@@ -42,13 +39,12 @@ pub(super) struct Clients {
     slots: Slab<Client>,
     /// The token of slot 0.
     first_token: usize,
-    max_clients: usize,
+    places: Places<ClientId>,
     idle_timeout: Duration,
     /// The handshake that this node sends to a framed client.
     host: Hello,
     /// The number of connections accepted, which is also the newest one's ID.
     accepted: u64,
-    refused: u64,
     /// Connections to read, longest waiting first.
     ready: VecDeque<ClientId>,
     /// Connections that have left `ready` to wait for their handshake's turn.
@@ -98,13 +94,12 @@ impl Clients {
         Clients {
             slots: Slab::new(),
             first_token,
-            max_clients: config.limits.max_clients,
+            places: Places::new(config.limits.max_clients, process::open_files_limit()),
             idle_timeout: config.client.idle_timeout,
             host,
             accepted: 0,
             tls: None,
             policy: Policy::default(),
-            refused: 0,
             ready: VecDeque::new(),
             handshakes: Handshakes::default(),
             dirty: VecDeque::new(),
@@ -148,7 +143,12 @@ impl Clients {
         }
     }
 
-    /// Registers a new connection, or refuses it if there are too many.
+    /// How many connections a listener may hand over now.
+    pub(super) fn admissions(&self, port: Port, now: Instant) -> usize {
+        self.places.admissions(port == Port::Http, describe(&self.slots, now))
+    }
+
+    /// Registers a new connection. Beyond the limit, it gets a place in the reserve.
     pub(super) fn admit(
         &mut self,
         port: Port,
@@ -162,16 +162,6 @@ impl Clients {
             Port::Http => Conversation::over_http(local_address.ip().to_canonical().is_loopback()),
             _ => Conversation::default(),
         };
-        if self.slots.len() >= self.max_clients {
-            let mut refusal = Vec::new();
-            conversation.abort(TOO_MANY, &mut refusal);
-            self.refused += 1;
-            // Best effort: such a short message fits in an empty send buffer.
-            let _ = stream.write(&refusal);
-            return None;
-        }
-        // A connection that was already reset has no address, and was dropped above.
-
         sockets::tune_client(&stream);
         let slot = self.slots.vacant_key();
         let token = Token(self.first_token + slot);
@@ -182,11 +172,19 @@ impl Clients {
             slot: u32::try_from(slot).expect("max_clients is far below 2^32"),
             generation: self.accepted as u32,
         };
+        let is_http = port == Port::Http;
+        let source = Source { is_http, host: (port != Port::Unix).then(|| address.ip()) };
+        let place = self.places.admit(id, source, describe(&self.slots, now));
+        if let Place::Reserved { displaced } = place {
+            conversation.set_in_reserve(true);
+            self.shared.shortages.push((&CLIENTS, id));
+            if let Some(other) = displaced {
+                self.slots[other.slot as usize].turn_away(&mut self.shared);
+                self.settle(other);
+            }
+        }
         let tls = self.tls.as_ref().filter(|_| port != Port::Unix).map(|tls| {
-            (
-                &tls.for_clients,
-                if port == Port::Http { tls.settings.http } else { tls.settings.client },
-            )
+            (&tls.for_clients, if is_http { tls.settings.http } else { tls.settings.client })
         });
         let stream = Transport::accepted(stream, tls);
         let inserted = self.slots.insert(Client::new(id, stream, conversation, now));
@@ -254,6 +252,10 @@ impl Clients {
                 report(id, client.traffic());
             }
         }
+    }
+
+    pub(super) fn report_shortages(&mut self, mut report: impl FnMut(&'static Limit, ClientId)) {
+        self.shared.shortages.drain(..).for_each(|(limit, id)| report(limit, id));
     }
 
     pub(super) fn take_half_closed(&mut self) -> Vec<ClientId> {
@@ -474,15 +476,18 @@ impl Clients {
             let client = self.slots.remove(id.slot as usize);
             assert_eq!(client.id, id, "a slot is reused only after removal");
             self.handshakes.remove(id);
+            self.places.leave(id);
             report(id);
         }
     }
 
     /// Sets the connection limit and the idle timeout (zero for none). Lowering the limit closes no
-    /// existing connection.
-    pub(super) fn set_bounds(&mut self, (max_clients, idle_timeout): (usize, Duration)) {
-        self.max_clients = max_clients;
-        self.idle_timeout = idle_timeout;
+    /// existing connection. Free places go to the connections in the reserve.
+    pub(super) fn set_bounds(&mut self, bounds: (usize, Duration), now: Instant) {
+        (self.places.limit, self.idle_timeout) = bounds;
+        while let Some(id) = self.places.promote(describe(&self.slots, now)) {
+            self.slots[id.slot as usize].leave_reserve();
+        }
     }
 
     /// Checks a slice of the connections for timeouts. A client for which `listens` is true, such
@@ -515,6 +520,10 @@ impl Clients {
                     id.generation
                 );
                 client.cut_off();
+                self.shared.shortages.push((&CLIENT_BUFFERS, id));
+                self.settle(id);
+            } else if client.wastes_reserve(now) {
+                client.turn_away(&mut self.shared);
                 self.settle(id);
             } else if client.is_overdue(now)
                 || client.is_idle_for(now, self.idle_timeout) && !listens(id)
@@ -535,7 +544,7 @@ impl Clients {
     pub(super) fn stats(&self) -> ClientStats {
         ClientStats {
             accepted: self.accepted,
-            refused: self.refused,
+            refused: self.shared.turned_away,
             input_bytes: self.shared.input_bytes,
             output_bytes: self.shared.output_bytes,
             violations: self.shared.violations,
@@ -577,6 +586,7 @@ impl Clients {
     #[cold]
     fn recount(&mut self) {
         let clients = || self.slots.iter().map(|(_, client)| client);
+        self.places.recount(self.slots.len());
         self.shared.ledger.recount(self.accounts());
         let is_open =
             |id: &ClientId| self.slots.get(id.slot as usize).is_some_and(|it| it.id == *id);
@@ -589,6 +599,10 @@ impl Clients {
         );
         self.recounts.done(self.slots.len());
     }
+}
+
+fn describe(slots: &Slab<Client>, now: Instant) -> impl Fn(ClientId) -> Occupant {
+    move |id| slots[id.slot as usize].occupant(now)
 }
 
 /// The connection with this ID, unless its slot is empty or has been reused.

@@ -142,7 +142,10 @@ fn client_over_the_limit_is_refused_and_free_slots_are_reused() {
     let mut bench = Bench::new(1, Duration::ZERO);
     let (first, id) = bench.connect();
     let (mut second, refused) = bench.connect();
-    assert_eq!(refused, None);
+    bench.commands(0);
+    let later = bench.now.after(crate::driver::reserve::PATIENCE);
+    bench.clients.sweep(later, |_| false, |_| true, |_| false);
+    assert_eq!(bench.gone(), [refused.unwrap()]);
     let mut refusal = String::new();
     second.read_to_string(&mut refusal).unwrap();
     assert_eq!(refusal, "-ERR max number of clients reached\r\n");

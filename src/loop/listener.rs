@@ -224,11 +224,23 @@ impl Listener {
     }
 
     /// Hands each waiting connection to `admit`, a bounded number of them.
-    pub(super) fn accept(&mut self, now: Instant, mut admit: impl FnMut(TcpStream, SocketAddr)) {
+    pub(super) fn accept(&mut self, now: Instant, admit: impl FnMut(TcpStream, SocketAddr)) {
+        self.accept_at_most(usize::MAX, now, admit);
+    }
+
+    pub(super) fn accept_at_most(
+        &mut self,
+        most: usize,
+        now: Instant,
+        mut admit: impl FnMut(TcpStream, SocketAddr),
+    ) {
         if now < self.resume_at {
             return;
         }
-        for _ in 0..limits::ACCEPTS {
+        if most == 0 {
+            self.resume_at = now.after(limits::ACCEPT_PAUSE);
+        }
+        for _ in 0..most.min(limits::ACCEPTS) {
             let Some(socket) = self.socket.as_ref().filter(|_| self.ready) else {
                 return;
             };

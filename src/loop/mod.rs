@@ -131,6 +131,8 @@ pub struct Server {
     /// The log's disk space, as last reported to the node.
     log_space: LogSpace,
     observe_at: Instant,
+    /// When the search for the largest keys continues.
+    size_keys_at: Instant,
     check_files_at: Instant,
     longest_turn: Duration,
     /// The longest turn since the last report to the node.
@@ -243,6 +245,7 @@ impl Server {
             signals_ready: true,
             log_space: DiskSpace::Ample.into(),
             observe_at: now,
+            size_keys_at: now,
             check_files_at: now,
             longest_turn: Duration::ZERO,
             longest_recent_turn: Duration::ZERO,

@@ -178,6 +178,7 @@ impl Server {
             self.clients.deadline(),
             self.listeners.deadline(),
             self.observe_at,
+            self.size_keys_at,
             self.stop_deadline.unwrap_or(Instant::NEVER),
             self.drain_deadline(),
             self.linger_until.unwrap_or(Instant::NEVER),
@@ -251,8 +252,10 @@ impl Server {
     fn accept(&mut self) {
         let Server { listeners, clients, peers, node, effects, poll, now, .. } = self;
         let registry = poll.registry();
-        for (port, listener) in listeners.iter_mut() {
-            listener.accept(*now, |stream, address| {
+        clients.set_bounds(node.client_bounds(), *now);
+        for (port, listener) in listeners.iter_mut().filter(|(_, it)| it.deadline() <= *now) {
+            let most = if port == Port::Peer { usize::MAX } else { clients.admissions(port, *now) };
+            listener.accept_at_most(most, *now, |stream, address| {
                 if port == Port::Peer {
                     peers.admit(stream, registry, *now);
                 } else if let Some((client, info)) =
@@ -391,6 +394,7 @@ impl Server {
             peers: self.peers.traffic(),
             dropped_spans: self.exporter.as_ref().map_or(0, |exporter| exporter.dropped()),
         };
+        self.size_keys_at = self.now;
         self.node.share_progress(&mut self.effects);
         self.node.sample(self.now, &mut self.effects);
         self.node.share_report(self.now, &mut self.effects);
@@ -658,7 +662,9 @@ impl Steps for Server {
             self.update_peers();
         }
         self.peers.maintain(self.poll.registry(), self.now);
-        self.clients.set_bounds(self.node.client_bounds());
+        if self.size_keys_at <= self.now {
+            self.size_keys_at = self.node.search_largest_keys(self.now);
+        }
         self.clients.sweep(
             self.now,
             |client| self.node.listens(client),
@@ -690,6 +696,7 @@ impl Steps for Server {
             .into_iter()
             .for_each(|client| node.client_half_closed(client, effects));
         clients.report_traffic(|client, traffic| node.set_traffic(client, traffic));
+        clients.report_shortages(|limit, client| node.note_shortage(*now, limit, client));
         clients.report_behind(|client, is_behind| {
             node.handle(*now, Input::Behind { client, is_behind }, effects);
         });

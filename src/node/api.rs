@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::Node;
 use super::backend::{Backend, notes};
 use super::effect::Effect;
+use super::frontend::blockers::observe_script;
 use super::frontend::{Cause, access, finish_reload, share_report};
 use super::membership::Verdict;
 use super::panics::Panics;
@@ -15,6 +16,7 @@ use super::telemetry::Telemetry;
 use super::telemetry::metrics::IntegrityMetrics;
 use crate::config::Settings;
 use crate::config::settings::Changes;
+use crate::diagnosis::limits::Limit;
 use crate::kv::acl;
 use crate::kv::machine::StateMachine;
 use crate::kv::script::Timer;
@@ -178,6 +180,26 @@ impl Node {
     /// Updates the recent figures. The driver calls it once a second.
     pub(crate) fn sample(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         self.backend.sample(now, effects);
+        observe_script(&self.frontend.data, &self.frontend.waits, &mut self.backend, now);
+    }
+
+    /// Reports that a client has reached a limit which the driver enforces.
+    pub(crate) fn note_shortage(&mut self, now: Instant, limit: &Limit, client: ClientId) {
+        self.backend.clients.note_shortage(limit, client);
+        self.review_shortages(now);
+    }
+
+    #[inline]
+    pub(super) fn review_shortages(&mut self, now: Instant) {
+        if !self.backend.clients.hits.new.is_empty() {
+            self.backend.review_shortages(now, |id| self.frontend.data.uploader.bytes_of(id));
+        }
+    }
+
+    /// Looks for what takes the memory, if that is short. The driver calls it once a second, and at
+    /// the time that it returns.
+    pub(crate) fn search_largest_keys(&mut self, now: Instant) -> Instant {
+        self.backend.search_largest_keys(now)
     }
 
     pub(crate) fn take_audit_lines(&mut self) -> Vec<String> {

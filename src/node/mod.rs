@@ -170,6 +170,7 @@ impl Node {
             health: Default::default(),
             replay: Default::default(),
             memory: Default::default(),
+            shortages: Default::default(),
             large_data: Default::default(),
         };
         Node {

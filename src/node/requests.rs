@@ -164,6 +164,12 @@ impl Requests {
         self.push_text(client, Kind::Malformed, error);
     }
 
+    /// Drops the requests from `position` on.
+    pub(crate) fn truncate(&mut self, position: usize) {
+        self.args -= self.heads.drain(position..).map(|head| head.kind.args()).sum::<usize>();
+        self.arena.truncate(self.end());
+    }
+
     /// Whether there are no requests.
     pub fn is_empty(&self) -> bool {
         self.heads.is_empty()

@@ -250,6 +250,7 @@ impl Node {
         self.backend.clients.prevent_resends(effects);
         self.backend.adopt_unstored_events();
         self.backend.notices.append(&mut self.backend.clients.notices);
+        self.review_shortages(now);
         self.backend.clients.end_turn();
         self.backend.observe_turn(now, effects);
     }

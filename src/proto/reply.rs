@@ -17,6 +17,11 @@ pub(crate) const OVER_BUFFER_LIMIT: &str =
 pub(crate) const OVER_LARGE_MEMORY: &str =
     "OOM not executed: this node's limits.large_command_memory is in use; try again later";
 
+/// Redis's error for a connection beyond `limits.max_clients`.
+pub(crate) const TOO_MANY_CLIENTS: &str = "ERR max number of clients reached";
+/// The same with frames. Such a client would take `ERR` for the outcome of a write that it has resent.
+pub(crate) const TOO_MANY_FRAMED_CLIENTS: &str = "CLUSTERDOWN max number of clients reached";
+
 /// Which version of Redis's protocol a connection speaks.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Protocol {

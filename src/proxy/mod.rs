@@ -54,6 +54,7 @@ use connection::{Connection, Shared, Stop};
 pub use io::{Effect, SocketId};
 pub use node::NodeReport;
 
+use crate::driver::reserve::{Occupant, Place, Places, Source};
 use crate::limits::{self, scaled};
 use crate::testing::recount;
 use crate::types::Instant;
@@ -94,6 +95,8 @@ impl Settings {
 pub struct Counters {
     /// Accepted client connections.
     pub connections: u64,
+    /// Those that were turned away at the limit on clients.
+    pub refused: u64,
     /// Commands received.
     pub commands: u64,
     /// Connections that have continued on a new link.
@@ -134,10 +137,17 @@ struct Entry {
     is_listening: bool,
 }
 
+fn describe(connections: &BTreeMap<u64, Box<Entry>>) -> impl Fn(u64) -> Occupant {
+    |id| connections[&id].connection.occupant()
+}
+
 /// All client connections, and the cluster that serves them.
 pub struct Proxy {
     shared: Shared,
     connections: BTreeMap<u64, Box<Entry>>,
+    places: Places<u64>,
+    /// When the log may next say that the limit on clients is reached.
+    warn_at: Instant,
     timers: BTreeSet<(Instant, u64)>,
     transient_bytes: usize,
     /// The connections with subscriptions or watches.
@@ -172,11 +182,23 @@ impl Proxy {
                 large_transfers: Vec::new(),
             },
             connections: BTreeMap::new(),
+            places: Places::new(limits::CLIENTS_MAX, u64::MAX),
+            warn_at: Instant::ZERO,
             timers: BTreeSet::new(),
             transient_bytes: 0,
             listeners: 0,
             recounts: Default::default(),
         }
+    }
+
+    /// Limits the clients of a new proxy, whose process may open so many `descriptors`.
+    pub(crate) fn with_limit(self, max_clients: usize, descriptors: u64) -> Proxy {
+        Proxy { places: Places::new(max_clients, descriptors), ..self }
+    }
+
+    /// How many connections a listener may hand over now.
+    pub(crate) fn admissions(&self) -> usize {
+        self.places.admissions(false, describe(&self.connections))
     }
 
     /// A client has connected. Returns the ID of its socket.
@@ -192,11 +214,29 @@ impl Proxy {
         };
         self.connections.insert(socket.owner(), Box::new(entry));
         self.shared.counters.connections += 1;
-        if self.shared.stop.is_some() {
+        let place =
+            self.places.admit(socket.owner(), Source::default(), describe(&self.connections));
+        if self.shared.stop.is_some() || place != Place::Ordinary {
             self.shared.now = now;
-            self.update(socket.owner(), |_, _| {});
+            self.update(socket.owner(), |it, _| it.set_in_reserve(place != Place::Ordinary));
+        }
+        if let Place::Reserved { displaced } = place {
+            displaced.inspect(|id| _ = self.update(*id, Connection::turn_away));
+            self.warn_of_limit(now);
         }
         socket
+    }
+
+    fn warn_of_limit(&mut self, now: Instant) {
+        if now >= self.warn_at {
+            self.warn_at = now.after(limits::PROXY_LOG_INTERVAL);
+            let text = format!(
+                "reached --max-clients, so only probes and administrative commands get in; CLIENT \
+                 LIST shows the clients that have sent a command max_clients={}",
+                self.places.limit
+            );
+            self.shared.io.log(log::Level::Warn, text);
+        }
     }
 
     /// Bytes have arrived on a socket.
@@ -350,6 +390,11 @@ impl Proxy {
         (entry.bytes, entry.is_listening) = (bytes, is_listening);
         if is_over {
             self.connections.remove(&id);
+            self.places.leave(id);
+            if let Some(next) = self.places.promote(describe(&self.connections)) {
+                let entry = self.connections.get_mut(&next).expect("it has a place");
+                entry.connection.set_in_reserve(false);
+            }
         }
         true
     }
@@ -389,6 +434,7 @@ impl Proxy {
     fn recount(&mut self) {
         let (shared, entries) = (&self.shared, || self.connections.values());
         let sum = |term: fn(&Entry) -> usize| entries().map(|entry| term(entry)).sum::<usize>();
+        self.places.recount(self.connections.len());
         recount::same("the size of the buffers", shared.buffer_bytes, sum(|it| it.bytes));
         recount::same("the transient bytes", self.transient_bytes, sum(|it| it.transient_bytes));
         recount::same(

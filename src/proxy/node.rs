@@ -299,6 +299,10 @@ impl Node {
         self.warn(io, now, &format!("a new connection has failed: {cause}"));
     }
 
+    pub fn report_full(&mut self, io: &mut Io, now: Instant) {
+        self.warn(io, now, "it has reached limits.max_clients, and refuses further clients");
+    }
+
     pub fn report_dead_link(&mut self, io: &mut Io, now: Instant) {
         self.warn(io, now, "a client's connection to it has stopped delivering, and is replaced");
     }

@@ -290,6 +290,10 @@ impl Setup {
         self.login.as_ref().map(|[user, password]| Command::new([&b"AUTH"[..], user, password]))
     }
 
+    pub fn replay_watches(&self) -> Vec<Command> {
+        self.watched.replay(self.database)
+    }
+
     /// The commands that follow the login and the watched keys, without those of the transaction.
     /// Each must succeed.
     pub fn replay(&self) -> Vec<Command> {

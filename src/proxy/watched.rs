@@ -50,8 +50,9 @@ impl Watched {
         *self = Watched { is_lost: true, is_kept: self.is_kept, ..Watched::default() };
     }
 
-    /// The commands that repeat the watches on a link that is in database 0, and leave it there.
-    pub fn replay(&self) -> Vec<Command> {
+    /// The commands that repeat the watches on a link that is in database 0. They return there only
+    /// if the client has `selected` it, because its user may lack the permission.
+    pub fn replay(&self, selected: u8) -> Vec<Command> {
         let select = |database: u8| Command::new([b"SELECT", database.to_string().as_bytes()]);
         let (mut commands, mut current) = (Vec::new(), 0);
         for (database, pair) in &self.commands {
@@ -60,7 +61,7 @@ impl Watched {
             }
             commands.extend_from_slice(&pair[usize::from(is_on(Mutation::ProxyWatchesAfresh))..]);
         }
-        commands.extend((current != 0).then(|| select(0)));
+        commands.extend((current != 0 && selected == 0).then(|| select(0)));
         commands
     }
 }

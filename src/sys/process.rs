@@ -22,6 +22,10 @@ pub(crate) fn address_space_bytes() -> u64 {
     limits.into_iter().flatten().min().unwrap_or(u64::MAX)
 }
 
+pub(crate) fn open_files_limit() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
 /// Raises the soft limit on open files to the hard limit, or to at least `needed` if there is no
 /// hard limit. Returns the resulting limit, or `None` if unlimited.
 pub fn raise_open_files(needed: u64) -> Option<u64> {

@@ -39,6 +39,9 @@ pub(super) const NO_MEMORY: Invalid =
 pub(crate) struct Session {
     decoder: Decoder,
     is_loopback: bool,
+    /// Whether a further request may follow, if the client wants that.
+    pub keeps_alive: bool,
+    pub has_lacked_memory: bool,
     framing: Framing,
     state: State,
     /// The decoder may hold a complete request.
@@ -68,7 +71,7 @@ enum State {
 
 impl Session {
     pub fn new(is_loopback: bool) -> Session {
-        Session { is_loopback, ..Session::default() }
+        Session { is_loopback, keeps_alive: true, ..Session::default() }
     }
 
     pub fn held_bytes(&self) -> usize {
@@ -151,7 +154,7 @@ impl Session {
         self.is_admitted = false;
         self.lost_races = 0;
         self.framing = Framing::of(&request);
-        if inbox.policy.is_closing {
+        if inbox.policy.is_closing || !self.keeps_alive {
             self.framing = self.framing.closing();
         }
         self.execute(request, None, inbox, out);
@@ -185,6 +188,7 @@ impl Session {
             Ok((command, _))
                 if request.body.len() <= BODY_BYTES && inbox.lacks_memory_for(command.args()) =>
             {
+                self.has_lacked_memory = true;
                 self.respond(Response::from_error(OVER_LARGE_MEMORY), out);
             }
             Ok((command, context)) => {
@@ -253,6 +257,7 @@ impl Session {
 
     /// Ends the connection with an error.
     pub fn abort(&mut self, Invalid(status, code, message): Invalid, out: &mut Vec<u8>) {
+        self.has_lacked_memory = message == NO_MEMORY.2;
         self.framing = Framing { is_head: self.decoder.is_head(), ..Framing::default() };
         self.decoder = Decoder::default();
         self.respond(Response::error(status, code, message), out);

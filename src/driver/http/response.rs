@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::proto::http::Request;
 use crate::proto::integer::push_integer;
-use crate::proto::reply::OVER_LARGE_MEMORY;
+use crate::proto::reply::{OVER_LARGE_MEMORY, TOO_MANY_CLIENTS};
 
 pub(super) const JSON: &str = "application/json";
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
@@ -97,7 +97,7 @@ impl Response {
             "CLUSTERDOWN" | "TRYAGAIN" | "READONLY" => (503, "unavailable"),
             "LOADING" => (503, "loading"),
             "INDOUBT" => (504, "indoubt"),
-            _ if error == OVER_LARGE_MEMORY => (503, "overloaded"),
+            _ if error == OVER_LARGE_MEMORY || error == TOO_MANY_CLIENTS => (503, "overloaded"),
             "OOM" => (507, "out_of_memory"),
             "MISCONF" => (507, "out_of_disk"),
             // The cluster's sizes may be below this node's.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{DEFAULT, User, legacy};
 use crate::kv::dispatch::clauses::{self, Test};
 use crate::kv::dispatch::logged::{self, Logged};
-use crate::kv::dispatch::{Access, Channels, Flags, HELP, Spec, Stop, Table, Target, Trait};
+use crate::kv::dispatch::{Access, Channels, Flags, Group, HELP, Spec, Stop, Table, Target, Trait};
 use crate::kv::glob;
 use crate::kv::state::scope::{SESSION_OWNERS, Scope};
 use crate::kv::state::store::Store;
@@ -44,6 +44,7 @@ impl Denial {
             "command" => {
                 format!("User {user} has no permissions to run the '{}' command", self.object)
             }
+            "database" => return self.logged_reply(),
             kind => format!("No permissions to access a {kind}"),
         };
         Reply::Error(format!("NOPERM {text}").into())
@@ -57,6 +58,7 @@ impl Denial {
     fn message(&self) -> String {
         let action = match self.reason {
             "command" => format!("run the '{}' command", self.object),
+            "database" => return "NOPERM No permissions to access database".to_owned(),
             kind => format!("access one of the {kind}s used as arguments"),
         };
         format!("NOPERM this user has no permissions to {action}")
@@ -75,6 +77,16 @@ fn require(is_allowed: bool, reason: &'static str, object: &[u8]) -> Result<(), 
     } else {
         Err(Denial { reason, object: escape_echo(object, limits::ECHO_BYTES) })
     }
+}
+
+/// Valkey's rule: the command takes keys, or is in a category for data.
+fn uses_selected_database(spec: &Spec) -> bool {
+    let is_exempt =
+        spec.has(Trait::Unrestricted) || matches!(spec.name, "swapdb" | "config|events");
+    let has_keys =
+        spec.keys.first > 0 && spec.group != Group::PubSub || spec.has(Trait::MovableKeys);
+    !is_exempt
+        && (has_keys || spec.categories().any(|it| matches!(it, "@keyspace" | "@read" | "@write")))
 }
 
 /// What a check depends on besides the user and the command.
@@ -105,6 +117,7 @@ impl Context<'_> {
             && user.commands.is_empty()
             && user.has_all_keys()
             && user.channels == ["*"]
+            && user.databases.is_none()
         {
             return Ok(());
         }
@@ -116,20 +129,26 @@ impl Context<'_> {
             let inner = self.table.by_code(sent.code);
             return inner.map_or(Ok(()), |inner| self.check(user, inner, sent.args));
         }
+        if logged::is_exec(spec.code) {
+            return logged::statements_with_databases(args).try_for_each(|(database, inner)| {
+                let scope =
+                    Scope { database: database.unwrap_or(self.scope.database), ..self.scope };
+                let spec = self.table.by_code(inner.code).filter(|it| !logged::is_exec(it.code));
+                spec.map_or(Ok(()), |spec| Context { scope, ..self }.check(user, spec, inner.args))
+            });
+        }
         let mut result = Ok(());
         self.table.visit_carried(sent, &mut |inner, args| {
             if result.is_ok() {
                 result = self.check(user, inner, args);
             }
         });
-        if logged::is_exec(spec.code) {
-            return result;
-        }
         // One set of rules must allow the whole command. As in Redis, the denial that is reported
         // comes from the set that allows the most arguments.
         let progress = |denial: &Denial| {
             let position = args.iter().position(|arg| arg == denial.object.as_bytes());
-            (denial.reason != "command").then_some(position)
+            (denial.reason != "database")
+                .then_some((denial.reason != "command").then_some(position))
         };
         let mut verdict = self.check_rules(user, spec, args, &result);
         for selector in &user.selectors {
@@ -150,6 +169,9 @@ impl Context<'_> {
         args: Args<'_>,
         carried: &Result<(), Denial>,
     ) -> Result<(), Denial> {
+        if user.databases.is_some() {
+            self.check_databases(user, spec, args)?;
+        }
         let mut result = carried.clone();
         if let Some(governing) = self.governing_command(spec) {
             self.require_command(user, governing, args)?;
@@ -174,6 +196,20 @@ impl Context<'_> {
             });
         }
         result
+    }
+
+    /// As in Valkey, a denial names the database if the command does, and otherwise the command.
+    fn check_databases(self, user: &User, spec: &Spec, args: Args<'_>) -> Result<(), Denial> {
+        let others = spec.databases.map(|find| find(self.store, args)).unwrap_or_default();
+        if let Some(denied) = others.into_iter().find(|it| !user.may_use_database(*it)) {
+            return require(false, "database", denied.to_string().as_bytes());
+        }
+        let is_allowed = if spec.has(Trait::AllDatabases) {
+            (0..limits::DATABASES).all(|database| user.may_use_database(database))
+        } else {
+            user.may_use_database(self.scope.database) || !uses_selected_database(spec)
+        };
+        require(is_allowed, "database", spec.name.as_bytes())
     }
 
     fn is_legacy(self) -> bool {
@@ -318,6 +354,12 @@ impl User {
             .iter()
             .rfind(matches)
             .map_or(self.has_all_commands, |rule| rule.starts_with('+'))
+    }
+
+    /// Whether it may read these keys, and so learn their names.
+    pub fn may_see(&self, database: u8, target: Target<'_>) -> bool {
+        let mut rule_sets = self.rule_sets().filter(|rules| rules.may_use_database(database));
+        rule_sets.any(|rules| rules.may_access(target, Access::Read))
     }
 
     /// A prefix or a range must lie within one pattern of the form `literal*`.

@@ -417,6 +417,14 @@ pub fn next_statement<'a>(rest: &mut Args<'a>) -> Option<BatchCommand<'a>> {
 
 /// The statements of a [`Composite`], without their scopes.
 pub fn statements(args: Args<'_>) -> impl Iterator<Item = BatchCommand<'_>> {
+    statements_with_databases(args).map(|(_, statement)| statement)
+}
+
+/// The same, each with its database if a queued `SELECT` has changed that.
+pub fn statements_with_databases(
+    args: Args<'_>,
+) -> impl Iterator<Item = (Option<u8>, BatchCommand<'_>)> {
     let mut rest = visit_watched(args, |_, _| {});
-    std::iter::from_fn(move || next_statement(rest.as_mut()?)).map(unscoped)
+    std::iter::from_fn(move || next_statement(rest.as_mut()?))
+        .map(|it| (matches!(it.code, SCOPED | SCOPED_GROWS).then(|| database(it)), unscoped(it)))
 }

@@ -87,4 +87,5 @@ pub mod prelude {
     pub const SET_6: CommandSet = CommandSet::SIXTH;
     /// The command set of release 0.6.0.
     pub const SET_7: CommandSet = CommandSet::SEVENTH;
+    pub const SET_8: CommandSet = CommandSet::EIGHTH;
 }

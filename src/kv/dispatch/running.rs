@@ -42,6 +42,8 @@ pub enum Maintenance {
     Comparison,
     /// Moving records to free memory.
     Compaction,
+    /// Looking for the keys that take the most memory.
+    Sizing,
     /// Expiring keys ahead of time, which only an offline tool does.
     Expiry,
 }

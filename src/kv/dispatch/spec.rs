@@ -87,6 +87,10 @@ pub enum Trait {
     Waits,
     /// The node's log records who has run it.
     Audited,
+    /// It creates something of which the cluster holds a limited number, such as a lease.
+    Allocates,
+    /// It reads or changes the keys of every database.
+    AllDatabases,
     /// It needs no permission.
     Unrestricted,
     /// The HTTP API uses it internally, and there it needs no permission.
@@ -102,7 +106,7 @@ pub enum Trait {
     /// It is fast, but reads revisions, and so must wait while a trial run hides the store.
     ReadsRevisions,
     /// It is answered even while the store is hidden. This is for health checks, and for what a
-    /// client needs to connect, to find the leader and to kill a script.
+    /// client needs to connect, to find the leader, and to find and stop a script or its client.
     IgnoresStore,
     /// It shows only the store's totals. A trial run does not change these, so it is answered
     /// during one, but it waits for an entry that is half applied.
@@ -182,6 +186,7 @@ impl Access {
 pub type Visitor<'a, 'f> = dyn FnMut(Target<'a>, Access) + 'f;
 type Targets = for<'a> fn(Args<'a>, &mut Visitor<'a, '_>);
 type Permissions = fn(&Store, Args<'_>, &mut dyn FnMut(Target<'_>, Access));
+type Databases = fn(&Store, Args<'_>) -> Vec<u8>;
 type Implied = fn(Args<'_>) -> Option<&'static str>;
 type Predicate = fn(Args<'_>) -> bool;
 type Fallback = fn(Args<'_>) -> Option<&'static Spec>;
@@ -256,6 +261,7 @@ pub struct Spec {
     pub subcommands: &'static [Spec],
     pub(super) targets: Option<Targets>,
     pub permissions: Option<Permissions>,
+    pub databases: Option<Databases>,
     pub implied: Option<Implied>,
     pub channels: Option<Channels>,
     pub(super) accepts_any_type: Option<Predicate>,
@@ -311,6 +317,7 @@ impl Spec {
             subcommands: &[],
             targets: None,
             permissions: None,
+            databases: None,
             implied: None,
             channels: None,
             accepts_any_type: None,
@@ -352,6 +359,8 @@ impl Spec {
         /// Sets a function that names a second command whose permission is also needed, because
         /// with these arguments this command can do the same work.
         implied: Implied => Some;
+        /// Finds the databases that it uses besides the selected one. The arguments may be invalid.
+        databases: Databases => Some;
         channels: Channels => Some;
         /// Exempts a string command from the type check, for the arguments that pass the test.
         accepts_any_type: Predicate => Some;

@@ -56,6 +56,7 @@ pub const COMMANDS: &[Spec] = &[
 ];
 
 pub const LOAD: Spec = declare("function|load", -3, Write(263, SET_4, load))
+    .marked(Trait::Allocates)
     .marked(Trait::Audited)
     .with(&[Flags::DENYOOM, Flags::CATEGORY_WRITE])
     .marked(Trait::RunsScript)

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 
 use crate::limits;
+use crate::proto::integer::parse_integer;
 
 const MARK: [u8; 8] = [0xff; 8];
 pub const PREFIX_BYTES: usize = MARK.len() + 1;
@@ -67,6 +68,11 @@ impl Scope {
             may_block: false,
         }
     }
+}
+
+/// The database that an argument names, if it is valid.
+pub fn parse_database(number: &[u8]) -> Option<u8> {
+    u8::try_from(parse_integer(number)?).ok().filter(|database| *database < limits::DATABASES)
 }
 
 #[inline]

@@ -246,6 +246,14 @@ impl Sessions {
         self.folded = fold(self.folded, id.0);
     }
 
+    /// Whether one more session with its replies could evict another, or another's replies.
+    pub(crate) fn is_short(&self) -> bool {
+        let more = scaled(limits::SESSION_REPLY_BYTES);
+        self.by_use.len() >= limits::SESSIONS
+            || self.bytes + more > scaled(limits::SESSIONS_BYTES)
+            || self.pooled_bytes + more > scaled(limits::POOLED_SESSIONS_BYTES)
+    }
+
     /// Whether there are as many sessions of this one's kind as may exist.
     fn is_full_for(&self, id: SessionId) -> bool {
         match id.is_pooled() {

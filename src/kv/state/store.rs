@@ -55,7 +55,7 @@ const SKIPPED_KEY_BYTES: usize = 8;
 
 /// The overhead of a record beyond its key and value: header, padding, tree and index slots, and a
 /// share of the pivots. The estimate is the same on every node.
-const RECORD_BYTES: usize = 42;
+pub(in crate::kv) const RECORD_BYTES: usize = 42;
 
 /// The overhead of a deadline beyond its copy of the key.
 const DEADLINE_BYTES: usize = 48;

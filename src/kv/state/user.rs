@@ -54,6 +54,8 @@ pub struct User {
     pub(in crate::kv) has_all_commands: bool,
     pub(in crate::kv) keys: Vec<KeyPattern>,
     pub(in crate::kv) channels: Vec<String>,
+    /// The databases that it may use; `None` means all. From command set 8.
+    pub(in crate::kv) databases: Option<BTreeSet<i32>>,
     /// Further sets of permissions, each of which can allow a command by itself. From command set 4.
     pub selectors: Vec<User>,
 }
@@ -76,12 +78,15 @@ impl User {
             "resetchannels" => self.channels.clear(),
             "allcommands" | "+@all" => (self.has_all_commands, self.commands) = (true, Vec::new()),
             "nocommands" | "-@all" => (self.has_all_commands, self.commands) = (false, Vec::new()),
+            "alldbs" => self.databases = None,
+            "resetdbs" => self.databases = Some(BTreeSet::new()),
             "reset" => *self = User::default(),
             _ if rule.starts_with('(') => self.selectors.push(User::selector(rule)?),
             _ if rule.contains(|c: char| c.is_ascii_whitespace() || c == '\0') => {
                 return Err("Syntax error");
             }
             _ if rule.len() > 1024 => return Err("The rule is longer than 1024 bytes"),
+            _ if lower.starts_with("db=") => self.databases = Some(parse_databases(&lower[3..])?),
             _ if rule.starts_with(['+', '-']) => {
                 self.commands.retain(|known| known[1..] != lower[1..]);
                 self.commands.push(lower);
@@ -96,12 +101,39 @@ impl User {
         let mut selector = User::default();
         for rule in User::selector_rules(text).ok_or("Syntax error")? {
             let is_permission = rule.starts_with(['+', '-', '~', '%', '&'])
+                || User::is_database_rule(rule)
                 || "allkeys resetkeys allchannels resetchannels allcommands nocommands"
                     .split(' ')
                     .any(|keyword| keyword.eq_ignore_ascii_case(rule));
             if is_permission { selector.apply(rule) } else { Err("Syntax error") }?;
         }
         Ok(selector)
+    }
+
+    pub fn is_database_rule(rule: &str) -> bool {
+        let rule = rule.to_ascii_lowercase();
+        rule.starts_with("db=") || rule == "alldbs" || rule == "resetdbs"
+    }
+
+    /// Whether this set of rules allows a database.
+    #[inline]
+    pub fn may_use_database(&self, database: u8) -> bool {
+        self.databases.as_ref().is_none_or(|own| own.contains(&database.into()))
+    }
+
+    /// Whether its own rules or a selector have a list of databases.
+    pub fn lists_databases(&self) -> bool {
+        self.rule_sets().any(|rules| rules.databases.is_some())
+    }
+
+    /// The rule for its databases, unless it may use all.
+    pub fn database_rule(&self) -> Option<String> {
+        let numbers: Vec<_> = self.databases.as_ref()?.iter().map(i32::to_string).collect();
+        Some(if numbers.is_empty() {
+            "resetdbs".into()
+        } else {
+            format!("db={}", numbers.join(","))
+        })
     }
 
     /// The rules inside `(rule ...)`.
@@ -213,7 +245,8 @@ impl User {
     fn describe_permissions(&self) -> String {
         let [commands, keys, channels] = self.permissions();
         let reset = if channels == "&*" { "" } else { "resetchannels" };
-        let rules = [&keys, reset, &channels, &commands];
+        let databases = self.database_rule().unwrap_or_default();
+        let rules = [&keys, reset, &channels, &databases, &commands];
         rules.into_iter().filter(|rule| !rule.is_empty()).collect::<Vec<_>>().join(" ")
     }
 
@@ -252,6 +285,15 @@ impl User {
     }
 }
 
+/// Parses the list of `db=1,2`. As in Valkey, it can name a database that does not exist.
+fn parse_databases(list: &str) -> Result<BTreeSet<i32>, &'static str> {
+    let parse = |text: &str| {
+        let number = i32::try_from(text.parse::<i128>().or(Err("Syntax error"))?).ok();
+        number.filter(|it| *it >= 0).ok_or("The provided database ID is out of range")
+    };
+    list.split(',').map(parse).collect()
+}
+
 /// The users that the log has defined.
 #[derive(Debug, Default, Clone, PartialEq)]
 pub struct Users(BTreeMap<Vec<u8>, Arc<User>>);
@@ -273,6 +315,11 @@ impl Users {
 
     pub fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
         self.0.get(name).or_else(|| BUILT_IN.iter().find(|user| user.name.as_bytes() == name))
+    }
+
+    /// The user with this name, if its rules list databases.
+    pub fn confined(&self, name: &str) -> Option<&User> {
+        self.0.get(name.as_bytes()).map(Arc::as_ref).filter(|user| user.lists_databases())
     }
 
     pub fn all(&self) -> impl Iterator<Item = &Arc<User>> {

@@ -102,6 +102,7 @@ fn metrics(report: &Report) -> prometheus::Result<String> {
     let registry = prometheus::Registry::new_custom(Some("raftkv_proxy".to_owned()), None)?;
     let Counters {
         connections,
+        refused,
         commands,
         failovers,
         resent,
@@ -112,6 +113,7 @@ fn metrics(report: &Report) -> prometheus::Result<String> {
     } = report.counters;
     for (name, help, value) in [
         ("connections_total", "Accepted client connections.", connections),
+        ("connections_refused_total", "Connections turned away at --max-clients.", refused),
         ("commands_total", "Commands received from clients.", commands),
         ("failovers_total", "Times that a connection has continued on a new link.", failovers),
         ("resent_total", "Commands that were sent again after a failure.", resent),

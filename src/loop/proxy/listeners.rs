@@ -129,9 +129,9 @@ impl Listeners {
     }
 
     /// Hands a bounded number of waiting connections to `admit`.
-    pub fn accept(&mut self, now: Instant, mut admit: impl FnMut(Socket)) {
+    pub fn accept(&mut self, most: usize, now: Instant, mut admit: impl FnMut(Socket)) {
         for (_, listener) in &mut self.0 {
-            listener.accept(now, |stream, _| admit(Socket::accepted(stream)));
+            listener.accept_at_most(most, now, |stream, _| admit(Socket::accepted(stream)));
         }
     }
 

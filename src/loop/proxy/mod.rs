@@ -27,6 +27,7 @@ use super::names::Names;
 use crate::limits;
 use crate::proxy::{Effect, Proxy, Settings, SocketId};
 use crate::sys::clock::Clock;
+use crate::sys::process;
 use crate::types::Instant;
 
 /// Tokens below [`SocketId::FIRST`]: the signals, the HTTP listener and its clients, and from
@@ -46,7 +47,7 @@ pub struct Options {
     pub http: Option<String>,
     /// How to connect to the nodes, if they use TLS.
     pub tls: Option<Arc<rustls::ClientConfig>>,
-    /// Further clients get an error.
+    /// Further clients are served only if they are probes or operators.
     pub max_clients: usize,
     /// The listening sockets that the service manager has kept, by name.
     pub inherited: Vec<(String, OwnedFd)>,
@@ -108,7 +109,8 @@ impl ProxyServer {
         }
         Ok(ProxyServer {
             timeout: settings.timeout,
-            proxy: Proxy::new(settings),
+            proxy: Proxy::new(settings)
+                .with_limit(options.max_clients, process::open_files_limit()),
             file_times: options.modification_times(),
             files_due_at: Instant::ZERO,
             options,
@@ -253,12 +255,7 @@ impl ProxyServer {
         if let Some(http) = &mut self.http {
             http.accept(self.poll.registry(), now);
         }
-        self.listeners.accept(now, |mut socket| {
-            if self.proxy.clients() >= self.options.max_clients {
-                socket.append(b"-ERR max number of clients reached\r\n".to_vec());
-                let _best_effort = socket.flush();
-                return;
-            }
+        self.listeners.accept(self.proxy.admissions(), now, |mut socket| {
             let id = self.proxy.accept(now);
             match socket.register(self.poll.registry(), id) {
                 Ok(()) => _ = self.sockets.insert(id, socket),
@@ -399,6 +396,13 @@ impl ProxyServer {
     fn drop_lingering(&mut self, now: Instant) {
         while let Some((_, id)) = self.lingering.first().filter(|(until, _)| *until <= now) {
             self.remove(*id);
+        }
+        // Sockets that a client never closes must not take the descriptors of new connections.
+        let spare = 2 * self.options.max_clients.saturating_sub(self.proxy.clients());
+        let excess = self.lingering.len().saturating_sub(spare + limits::PROXY_LINGERING_CLIENTS);
+        let flushed = self.lingering.iter().filter(|(_, id)| self.sockets[id].backlog() == 0);
+        for (_, id) in flushed.take(excess).copied().collect::<Vec<_>>() {
+            self.remove(id);
         }
     }
 }

@@ -8,6 +8,7 @@ mod leadership;
 mod memory;
 pub mod notes;
 mod replay;
+mod shortages;
 
 use std::time::Duration;
 
@@ -52,6 +53,7 @@ pub struct Backend {
     pub replay: replay::Replay,
     pub memory: memory::MemoryLimit,
     pub large_data: large_data::LargeData,
+    pub(crate) shortages: shortages::Shortages,
 }
 
 impl Backend {
@@ -222,6 +224,7 @@ impl Backend {
             config: &self.config,
             is_for_proxy: false,
             commands: &self.clients.stats,
+            limits_reached: &self.clients.hits.totals,
             scripts: &self.replica.store().scripts.times,
             identity: self.members.identity(),
             status: self.status(),

@@ -15,6 +15,7 @@ pub mod numbers;
 mod recount;
 mod retries;
 mod script_window;
+mod shortages;
 mod state;
 pub mod stats;
 pub mod transaction;
@@ -40,6 +41,7 @@ use super::input::ClientInfo;
 use super::notices::Notices;
 use super::replies::SILENCE;
 use crate::config::{NotifyFlags, Settings};
+use crate::diagnosis::limits::UNREAD_MESSAGES;
 use crate::kv::acl::Proof;
 use crate::kv::dispatch::{ConnectionSettings, Spec, Trait};
 use crate::kv::resend::invites_resend;
@@ -148,6 +150,8 @@ pub struct Profile {
     /// The commands that have been answered.
     pub commands: u64,
     pub traffic: Traffic,
+    /// Its calls of the commands that have [`Trait::Allocates`].
+    pub allocations: BTreeMap<&'static str, usize>,
 }
 
 /// What the driver knows of a connection.
@@ -157,6 +161,8 @@ pub struct Traffic {
     pub sent_bytes: u64,
     pub input_buffer_bytes: usize,
     pub output_buffer_bytes: usize,
+    /// What its incomplete command has reserved of `limits.large_command_memory`.
+    pub reserved_bytes: usize,
 }
 
 /// The commands since a connection last had none outstanding; see [`retries`].
@@ -249,6 +255,7 @@ pub struct Clients {
 
     pub stats: stats::CommandStats,
     pub audit: audit::Audit,
+    pub(crate) hits: shortages::Hits,
     /// This turn's reads that have themselves taken long, for the slow log.
     pub costly_reads: VecDeque<stats::CostlyRead>,
     /// The results of attempts by blocking commands.
@@ -342,6 +349,7 @@ impl Clients {
                 active: now,
                 commands: 0,
                 traffic: Traffic::default(),
+                allocations: BTreeMap::new(),
             },
             parked: Parked::default(),
             burst: Burst::default(),
@@ -587,7 +595,9 @@ impl Clients {
             client.outbox.slots.get(origin.slot.checked_sub(client.outbox.first_slot)? as usize)
         });
         let command = if let Some(Slot::Command { command, .. }) = slot { *command } else { None };
-        self.stats.count_error(command, error.strip_prefix(EXECUTED).unwrap_or(error));
+        let text = error.strip_prefix(EXECUTED).unwrap_or(error);
+        self.stats.count_error(command, text);
+        self.note_refusal(origin.client, text);
         if let Some(open) = self.find(origin.client).and_then(|it| it.block.transaction.as_mut()) {
             open.invites_resend |= invites_resend(error.as_bytes());
         }
@@ -623,16 +633,19 @@ impl Clients {
     /// Sends a push that cannot be postponed, or closes a client that is too far behind.
     pub fn push_or_cut(&mut self, id: ClientId, bytes: Bytes, effects: &mut Vec<Effect>) {
         let is_full = self.pushed_bytes >= scaled(limits::PUSHED_BYTES);
+        let is_tight = self.pushed_bytes >= scaled(limits::PUSHED_BYTES) / 2;
+        let limit = if is_tight {
+            scaled(limits::PUSH_LIMIT_BYTES)
+        } else {
+            scaled(limits::PUSH_LIMIT_BYTES_HIGH)
+        };
         let Some(client) = self.find(id) else { return };
         let unread = client.outbox.pushed_bytes - client.outbox.large_bytes;
         // A client that keeps up may exceed the node's limit by a little, so that it does not
         // pay for the others.
         let is_prompt = unread + bytes.len() <= scaled(limits::PUSH_RESERVE_BYTES);
-        if unread > scaled(limits::PUSH_LIMIT_BYTES) {
-            let reason = format!(
-                "it has over {} MiB of unread messages",
-                scaled(limits::PUSH_LIMIT_BYTES) >> 20
-            );
+        if unread > limit {
+            let reason = format!("it has over {} MiB of unread messages", limit >> 20);
             self.drop_listener(id, &reason, effects);
         } else if is_full && !is_prompt {
             let reason = format!(
@@ -651,11 +664,12 @@ impl Clients {
         self.cut_off(id, effects);
     }
 
-    /// Logs what was done to a client that is still connected, and why.
+    /// Logs what was done to a listener that has fallen behind, and why.
     pub fn report(&mut self, id: ClientId, action: &str, reason: &str) {
         if let Some(client) = self.get(id).filter(|client| !client.outbox.is_cut_off) {
             let address = self.show_address(client.info.address);
             self.notices.push(format!("{action} the client at {address}: {reason}"));
+            self.note_shortage(&UNREAD_MESSAGES, id);
         }
     }
 
@@ -861,6 +875,11 @@ impl Client {
             is_http: self.is_http,
             ..Scope::default()
         }
+    }
+
+    /// The database in which its next command would run, after any `SELECT` that is queued.
+    pub fn next_database(&self) -> u8 {
+        self.block.transaction.as_ref().and_then(|it| it.database).unwrap_or(self.settings.database)
     }
 
     pub fn user(&self) -> &str {

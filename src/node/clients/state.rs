@@ -18,6 +18,7 @@
 use std::ops::Range;
 
 use super::{Client, Clients, Origin};
+use crate::diagnosis::limits::WAITING_COMMANDS;
 use crate::limits::{self, scaled};
 use crate::node::effect::Effect;
 use crate::node::notices::Notices;
@@ -202,7 +203,19 @@ impl Clients {
         if parked.is_caused_by_client
             && (bytes > limit || totals.by_clients > scaled(limits::HELD_BYTES))
         {
+            // Closing the largest consumer frees at least what this client has just added.
+            let holders = self.iter_with_ids().filter(|(_, it)| it.parked.is_caused_by_client);
+            let (id, client) = holders
+                .max_by_key(|(_, it)| it.parked.ordinary_bytes())
+                .expect("this one holds some");
             let (address, wait) = (client.info.address, client.describe_wait());
+            let bytes = client.parked.ordinary_bytes();
+            let limit = if bytes > limit {
+                limit.to_string()
+            } else {
+                format!("{} for all clients", scaled(limits::HELD_BYTES))
+            };
+            self.note_shortage(&WAITING_COMMANDS, id);
             notices.push(format!(
                 "closed the client at {address}: it sent {bytes} bytes while {wait} (limit {limit})"
             ));

@@ -7,6 +7,7 @@ use crate::kv::dispatch::logged::Effect;
 use crate::kv::dispatch::{CommandArgs, Spec};
 use crate::kv::error::CommandError;
 use crate::kv::resend::KeySample;
+use crate::kv::state::scope::parse_database;
 use crate::kv::table::TABLE;
 use crate::limits;
 use crate::proto::args::Args;
@@ -44,6 +45,8 @@ pub struct Transaction {
     pub arena: Vec<u8>,
     /// The total number of queued arguments.
     pub args: usize,
+    /// The database of the last queued `SELECT`.
+    pub database: Option<u8>,
     /// The strongest effect of the queued commands.
     pub effect: Effect,
     /// A command was refused, so EXEC will fail.
@@ -130,6 +133,11 @@ impl CarriedWatch {
     }
 }
 
+/// The database that a command selects.
+pub fn selected_by((command, args): CommandArgs<'_>) -> Option<u8> {
+    if command.name == "select" { parse_database(args.get(1)?) } else { None }
+}
+
 pub fn watched_bytes(key: &[u8]) -> usize {
     limits::WATCHED_KEY_BYTES + 2 * key.len()
 }
@@ -163,6 +171,7 @@ impl Transaction {
         self.args += args.len();
         if let Ok(command) = command {
             self.effect = self.effect.max(TABLE.effect_of(command, args));
+            self.database = selected_by((command, args)).or(self.database);
         }
         self.queued.push(Queued { command, count, start, end });
     }

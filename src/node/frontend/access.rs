@@ -13,6 +13,7 @@ use crate::config::PasswordHash;
 use crate::kv::acl::{self, DEFAULT, Denial, Proof, RECOVERY};
 use crate::kv::dispatch::{self, CommandArgs, Flags, Group, NEVER_LOGGED, ReadMode, Trait};
 use crate::kv::error::CommandError;
+use crate::kv::state::scope::Scope;
 use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::auth::LoggedDenial;
@@ -207,6 +208,15 @@ fn log_denial(
 pub(super) fn check(
     backend: &Backend,
     client: &Client,
+    call: CommandArgs<'_>,
+) -> Result<(), Option<Denial>> {
+    check_in(backend, client, client.next_database(), call)
+}
+
+fn check_in(
+    backend: &Backend,
+    client: &Client,
+    database: u8,
     (command, args): CommandArgs<'_>,
 ) -> Result<(), Option<Denial>> {
     if command.flags.contains(Flags::NO_AUTH)
@@ -225,7 +235,7 @@ pub(super) fn check(
     }
     let store = backend.replica.store();
     let user = store.users().get(client.user().as_bytes());
-    acl::Context { table: &TABLE, store, scope: client.scope() }
+    acl::Context { table: &TABLE, store, scope: Scope { database, ..client.scope() } }
         .check_enabled(user, command, args)
         .and_then(|()| user.map_or(Ok(()), |user| user.check_session_use(&TABLE, command)))
         .map_err(Some)
@@ -236,10 +246,11 @@ pub(super) fn authorize(
     backend: &mut Backend,
     now: Instant,
     id: ClientId,
+    database: u8,
     call: CommandArgs<'_>,
 ) -> Result<(), Reply> {
     let Some(client) = backend.clients.get(id) else { return Ok(()) };
-    let Err(denial) = check(backend, client, call) else { return Ok(()) };
+    let Err(denial) = check_in(backend, client, database, call) else { return Ok(()) };
     let Some(denial) = denial else { return Err(unauthenticated(backend, client)) };
     let reply = denial.reply(&escape_echo(client.user().as_bytes(), limits::ECHO_BYTES));
     log_denial(backend, now, id, None, denial);
@@ -290,7 +301,8 @@ pub(super) fn admit(
     call: CommandArgs<'_>,
     (read_mode, was_admitted): (ReadMode, bool),
 ) -> Result<(), Reply> {
-    let mut result = authorize(backend, now, id, call);
+    let database = backend.clients.get(id).map_or(0, Client::next_database);
+    let mut result = authorize(backend, now, id, database, call);
     if result.is_ok() && !was_admitted && is_refused_while_joining(backend, call, read_mode) {
         let joining = Reply::Error("CLUSTERDOWN this node is still joining the cluster".into());
         result = Err(backend.unavailable_error().unwrap_or(joining));

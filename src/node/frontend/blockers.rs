@@ -21,3 +21,20 @@ pub fn find(data: &DataPath, waits: &Waits, backend: &Backend, now: Instant) -> 
         .and_then(|batch| Some((batch.seq.0, clients.sender(batch.client_at(0)?)?)));
     Blockers { script, sent_script, pause: waits.pause.describe(now) }
 }
+
+/// Logs a long script each time that its age has doubled. Runs once a second.
+pub fn observe_script(data: &DataPath, waits: &Waits, backend: &mut Backend, now: Instant) {
+    let Blockers { script, sent_script, .. } = find(data, waits, backend, now);
+    let seconds = script.as_ref().map_or(0, |it| it.age_seconds);
+    let before = std::mem::replace(&mut backend.telemetry.script_seconds, seconds);
+    let script = script.filter(|_| before.checked_ilog2() != seconds.checked_ilog2());
+    let Some(RunningScript { name, batch, reader, .. }) = script else { return };
+    let own = backend.replica.id().0;
+    let writer = sent_script.filter(|(seq, _)| batch == Some((own, *seq))).map(|(_, it)| it);
+    backend.notices.push(format!(
+        "a script keeps other commands waiting, and SCRIPT KILL stops it; {} of node {} sent it \
+         script={name} seconds={seconds}",
+        writer.or(reader).map_or("a client".to_owned(), |it| it.to_string()),
+        batch.map_or(own, |(gateway, _)| gateway)
+    ));
+}

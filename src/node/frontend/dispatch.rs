@@ -249,6 +249,9 @@ impl Frontend {
         {
             return backend.clients.answer(origin, early.reply(), effects);
         }
+        if command.has(Trait::Allocates) {
+            backend.note_allocation(id, command);
+        }
         if let Some(queued) = queue_command(backend, id, command, args) {
             backend.clients.answer(origin, queued, effects);
             return;

@@ -15,7 +15,7 @@
 //! This file has the events that concern several parts.
 
 pub(super) mod access;
-mod blockers;
+pub mod blockers;
 mod client_list;
 mod data;
 mod dispatch;

@@ -236,6 +236,11 @@ impl Snapshots {
         self.spare_disk_bytes == Some(0)
     }
 
+    /// Whether the last snapshot failed for lack of disk space.
+    pub fn lacks_space(&self) -> bool {
+        self.lacks_space
+    }
+
     pub fn last_save(&self) -> ClusterTime {
         self.last_save
     }

@@ -11,6 +11,7 @@ mod events;
 mod monitors;
 mod patterns;
 mod peers;
+mod prefix_index;
 mod pubsub;
 mod resumption;
 mod shared_scan;
@@ -19,6 +20,8 @@ mod watches;
 
 pub use audience::Reachable;
 pub use changes::Action;
+use std::ops::Range;
+
 use changes::{Changes, charge};
 use events::EventSetting;
 use monitors::Monitors;
@@ -94,6 +97,19 @@ impl Subscriptions {
         self.subscribers.count(client) + self.shard_subscribers.count(client) > 0
     }
 
+    /// The accounted size of a client's subscriptions, or of its patterns if those are used up.
+    pub fn subscription_bytes(&self, client: ClientId) -> usize {
+        let lacks_patterns = self.subscribers.totals().1 >= limits::PATTERNS;
+        let both =
+            [&self.subscribers, &self.shard_subscribers].into_iter().filter(|_| !lacks_patterns);
+        let channels = both.flat_map(|it| it.names(Kind::Channel, client));
+        channels.chain(self.subscribers.names(Kind::Pattern, client)).map(pubsub::name_bytes).sum()
+    }
+
+    pub fn watch_bytes(&self, client: ClientId) -> usize {
+        self.watches.prefixes(client).map(|(_, prefix)| pubsub::name_bytes(prefix)).sum()
+    }
+
     /// The position up to which a subscriber has been sent its messages.
     pub fn delivered_to(&self, client: ClientId, history: &History) -> Position {
         let both = [&self.subscribers, &self.shard_subscribers].into_iter();
@@ -113,11 +129,15 @@ impl Subscriptions {
         let rules_for = |command| -> Vec<_> {
             user.rule_sets().filter(|rules| rules.may_run_by_name(&TABLE, command, None)).collect()
         };
-        let may_read = |command, prefixes: &mut dyn Iterator<Item = &[u8]>| {
+        let may_read = |command, prefixes: &mut dyn Iterator<Item = (Range<u8>, &[u8])>| {
             let mut rules = None;
-            for prefix in prefixes {
+            for (databases, prefix) in prefixes {
                 let rules = rules.get_or_insert_with(|| rules_for(command));
-                if !rules.iter().any(|it| it.may_access(Target::Prefix(prefix), Access::Read)) {
+                let allows = |rules: &&User| {
+                    rules.may_access(Target::Prefix(prefix), Access::Read)
+                        && databases.clone().all(|database| rules.may_use_database(database))
+                };
+                if !rules.iter().any(allows) {
                     return false;
                 }
             }
@@ -134,12 +154,13 @@ impl Subscriptions {
                 })
             }
         };
-        may_read("monitor", &mut self.monitors.has(client).then_some(&b""[..]).into_iter())
-            && may_read("kwatch", &mut self.watches.prefixes(client))
-            && may_read(
-                "client|tracking",
-                &mut self.trackers.broadcast_prefixes(client).into_iter(),
-            )
+        let monitored = self.monitors.has(client).then_some((0..limits::DATABASES, &b""[..]));
+        let mut watched = self.watches.prefixes(client).map(|(own, prefix)| (own..own + 1, prefix));
+        // The databases of invalidations and keyspace events are checked at their delivery.
+        let tracked = self.trackers.broadcast_prefixes(client);
+        may_read("monitor", &mut monitored.into_iter())
+            && may_read("kwatch", &mut watched)
+            && may_read("client|tracking", &mut tracked.into_iter().map(|prefix| (0..0, prefix)))
             && may_subscribe("subscribe", Kind::Channel, false)
             && may_subscribe("psubscribe", Kind::Pattern, false)
             && may_subscribe("ssubscribe", Kind::Channel, true)
@@ -257,7 +278,10 @@ impl Subscriptions {
             Instant::ZERO
         } else if !is_visible {
             Instant::NEVER
-        } else if self.subscribers.has_more() || self.shard_subscribers.has_more() {
+        } else if self.subscribers.has_more()
+            || self.shard_subscribers.has_more()
+            || self.trackers.has_garbage()
+        {
             Instant::ZERO
         } else {
             self.watches.deadline()
@@ -360,7 +384,7 @@ impl Subscriptions {
                     true => Some(*position),
                     false => (saved_after <= *delivered).then(|| history.start()),
                 };
-                trackers.feed(history, from, subscribers, clients, effects);
+                trackers.feed(store, from, subscribers, clients, effects);
             }
             watches.feed((history, saved_after), *position, *delivered, revision, clients, effects);
             let is_up_to_date = replica.raft().staleness(now) < limits::WATCH_MARK_INTERVAL;
@@ -373,6 +397,7 @@ impl Subscriptions {
                 self.mark_positions(replica, clients, now, effects);
             }
         }
+        self.trackers.free_slice();
         self.position = history.end();
         self.entry_starts.clear();
         self.delivered = revision;

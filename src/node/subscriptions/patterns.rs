@@ -1,23 +1,22 @@
 //! A table of channel patterns that finds those which may match a channel without trying them all.
 
 use std::collections::BTreeMap;
-use std::ops::{Bound, Deref};
+use std::ops::Deref;
 
+use super::prefix_index::PrefixIndex;
 use crate::testing::recount;
 
 /// The bytes that end a pattern's literal prefix.
 const WILDCARDS: [u8; 4] = *b"*?[\\";
 
-/// The offset of the first wildcard, or the pattern's length if it has none.
-fn wildcard_at(pattern: &[u8]) -> usize {
-    pattern.iter().position(|byte| WILDCARDS.contains(byte)).unwrap_or(pattern.len())
+fn literal_prefix(pattern: &[u8]) -> &[u8] {
+    pattern.split(|byte| WILDCARDS.contains(byte)).next().unwrap_or_default()
 }
 
 #[derive(Default, Debug)]
 pub struct Patterns<T> {
     all: BTreeMap<Box<[u8]>, T>,
-    /// The number of patterns whose first wildcard is at each offset.
-    wildcards_at: BTreeMap<usize, usize>,
+    by_prefix: PrefixIndex<Box<[u8]>>,
 }
 
 impl<T> Deref for Patterns<T> {
@@ -32,19 +31,14 @@ impl<T: Default> Patterns<T> {
     /// The value of a pattern, which is added if it is missing.
     pub fn entry(&mut self, pattern: &[u8]) -> &mut T {
         self.all.entry(pattern.into()).or_insert_with(|| {
-            *self.wildcards_at.entry(wildcard_at(pattern)).or_default() += 1;
+            self.by_prefix.insert(literal_prefix(pattern), pattern.into());
             T::default()
         })
     }
 
     pub fn remove(&mut self, pattern: &[u8]) {
-        if self.all.remove(pattern).is_some() {
-            let at = wildcard_at(pattern);
-            let count = self.wildcards_at.get_mut(&at).expect("each pattern was counted");
-            *count -= 1;
-            if *count == 0 {
-                self.wildcards_at.remove(&at);
-            }
+        if let Some((owned, _)) = self.all.remove_entry(pattern) {
+            self.by_prefix.remove(literal_prefix(pattern), &owned);
         }
     }
 
@@ -55,30 +49,16 @@ impl<T: Default> Patterns<T> {
     /// The patterns whose literal prefix matches `channel`, in sorted order. A turn with a thousand
     /// PUBLISH commands cannot compare each with thousands of patterns.
     pub fn likely(&self, channel: &[u8]) -> Vec<(&[u8], &T)> {
-        let mut likely = Vec::new();
-        for at in self.wildcards_at.keys().take_while(|at| **at <= channel.len()) {
-            for wildcard in WILDCARDS {
-                let start = [&channel[..*at], &[wildcard]].concat();
-                let from = (Bound::Included(&start[..]), Bound::Unbounded);
-                let after = self.all.range::<[u8], _>(from);
-                let same = after.take_while(|(pattern, _)| pattern.starts_with(&start));
-                likely.extend(same.map(|(pattern, value)| (&**pattern, value)));
-            }
-        }
-        if wildcard_at(channel) == channel.len()
-            && let Some((pattern, value)) = self.all.get_key_value(channel)
-        {
-            likely.push((pattern, value));
-        }
+        let mut likely: Vec<_> =
+            self.by_prefix.find(channel).map(|it| (&**it, &self.all[it])).collect();
         likely.sort_unstable_by_key(|(pattern, _)| *pattern);
-        // A channel that itself contains a wildcard can lead to one pattern several times.
-        likely.dedup_by_key(|(pattern, _)| *pattern);
         likely
     }
 
     pub fn recount(&self) {
-        let offsets = recount::tally(self.all.keys().map(|pattern| wildcard_at(pattern)));
-        recount::same("the table of wildcards", &self.wildcards_at, &offsets);
+        let mut index = PrefixIndex::default();
+        self.all.keys().for_each(|pattern| index.insert(literal_prefix(pattern), pattern.clone()));
+        recount::same("the index of the patterns", &self.by_prefix, &index);
     }
 }
 
@@ -103,8 +83,8 @@ mod tests {
             assert!(all.eq(likely.filter(is_match)), "{channel:?}");
         }
         let likely = table.likely(b"other");
-        assert_eq!(likely.len(), 6, "five with a leading wildcard, and other*: {likely:?}");
+        assert_eq!(likely.len(), 7, "six without a literal prefix, and other*: {likely:?}");
         patterns.iter().for_each(|pattern| table.remove(pattern.as_bytes()));
-        assert!(table.wildcards_at.is_empty());
+        assert_eq!(table.by_prefix, PrefixIndex::default());
     }
 }

@@ -15,8 +15,10 @@ use bytes::Bytes;
 use super::patterns::Patterns;
 use super::resumption::Cursors;
 use crate::config::NotifyFlags;
+use crate::kv::acl::Users;
 use crate::kv::commands::data::swap;
 use crate::kv::commands::server::pubsub;
+use crate::kv::dispatch::Channels;
 use crate::kv::glob;
 use crate::kv::state::history::{Change, ChangeKind, Detail, History, Position};
 use crate::kv::state::store::Store;
@@ -76,6 +78,32 @@ struct Delivery<'a> {
     live: Position,
     /// The messages for each client of a proxy.
     proxied: BTreeMap<ClientId, Vec<u8>>,
+}
+
+/// What decides which subscribers may get a keyspace event.
+#[derive(Clone, Copy)]
+struct Event<'a> {
+    database: u8,
+    users: &'a Users,
+}
+
+impl Event<'_> {
+    /// One set of a user's rules must allow both the database and the subscription.
+    fn is_hidden(
+        self,
+        clients: &Clients,
+        id: ClientId,
+        pattern: Option<&[u8]>,
+        channel: &[u8],
+    ) -> bool {
+        let Some(user) = clients.get(id).and_then(|it| self.users.confined(it.user())) else {
+            return false;
+        };
+        let (usage, name) =
+            pattern.map_or((Channels::Subscribe, channel), |it| (Channels::SubscribePattern, it));
+        let mut rule_sets = user.rule_sets().filter(|it| it.may_use_database(self.database));
+        !rule_sets.any(|rules| rules.may_use_channel(&TABLE, usage, name))
+    }
 }
 
 /// One client's subscriptions.
@@ -450,6 +478,7 @@ impl Subscribers {
         after: Position,
         channel: &[u8],
         parts: &[&[u8]],
+        event: Option<Event<'_>>,
         delivery: &mut Delivery<'_>,
     ) -> usize {
         let Delivery { clients, effects, live, proxied } = delivery;
@@ -466,7 +495,12 @@ impl Subscribers {
         for (pattern, listeners) in by_name.into_iter().chain(by_pattern) {
             let mut encoded: [Option<Bytes>; 2] = [None, None];
             for (client, since) in listeners {
-                if *since >= after || !self.lacks(client, after, *live) {
+                let is_hidden =
+                    |event: Event<'_>| event.is_hidden(clients, *client, pattern, channel);
+                if *since >= after
+                    || !self.lacks(client, after, *live)
+                    || event.is_some_and(is_hidden)
+                {
                     skipped += SKIPPED_BYTES;
                     continue;
                 }
@@ -591,7 +625,7 @@ impl Subscribers {
     ) {
         let (live, proxied) = (Position::default(), BTreeMap::new());
         let delivery = &mut Delivery { clients, effects, live, proxied };
-        self.send_message(Position::END, channel, &[text.as_bytes()], delivery);
+        self.send_message(Position::END, channel, &[text.as_bytes()], None, delivery);
     }
 
     /// Whether messages are left for the next turn.
@@ -644,9 +678,14 @@ impl Subscribers {
                     self.send_large(cursors, [before, position], &change, &mut delivery)
                 }
                 (true, false) => {
-                    self.send_message(position, change.key, &[change.value], &mut delivery)
+                    self.send_message(position, change.key, &[change.value], None, &mut delivery)
                 }
-                (false, _) => self.send_events(position, (&change, detail), flags, &mut delivery),
+                (false, _) => self.send_events(
+                    position,
+                    (&change, detail),
+                    (flags, cursors.store.users()),
+                    &mut delivery,
+                ),
             };
             before = position;
         }
@@ -683,14 +722,14 @@ impl Subscribers {
         &self,
         after: Position,
         (change, detail): (&Change<'_>, Detail),
-        flags: NotifyFlags,
+        (flags, users): (NotifyFlags, &Users),
         delivery: &mut Delivery<'_>,
     ) -> usize {
         // As in Redis, swapping databases emits no events.
         if change.command == swap::CODE {
             return 0;
         }
-        let mut cost = 0;
+        let (mut cost, source) = (0, Some(Event { database: detail.database, users }));
         let named = (detail.is_special && change.kind == ChangeKind::Set).then(|| {
             let (class, event) = change.value.split_at(1);
             // The name may be followed by a space and what the event concerns.
@@ -713,13 +752,13 @@ impl Subscribers {
             if flags.contains(NotifyFlags::KEYSPACE) {
                 let channel =
                     [format!("__keyspace@{}__:", detail.database).as_bytes(), change.key].concat();
-                cost += self.send_message(after, &channel, &[event.as_bytes()], delivery);
+                cost += self.send_message(after, &channel, &[event.as_bytes()], source, delivery);
             }
             if flags.contains(NotifyFlags::KEYEVENT) {
                 let channel =
                     [format!("__keyevent@{}__:", detail.database).as_bytes(), event.as_bytes()]
                         .concat();
-                cost += self.send_message(after, &channel, &[change.key], delivery);
+                cost += self.send_message(after, &channel, &[change.key], source, delivery);
             }
         }
         cost

@@ -9,13 +9,16 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 
 use super::Subscriptions;
+use super::prefix_index::PrefixIndex;
 use super::pubsub::Subscribers;
+use crate::kv::acl::User;
 use crate::kv::commands::server::tracking;
 use crate::kv::commands::server::tracking::{Mode, Tracking};
-use crate::kv::dispatch::CommandArgs;
+use crate::kv::dispatch::{CommandArgs, Target};
 use crate::kv::error::CommandError;
-use crate::kv::state::history::{Change, ChangeKind, History, Position};
+use crate::kv::state::history::{Change, ChangeKind, Position};
 use crate::kv::state::reads::Reads;
+use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
 use crate::limits::{self, scaled};
 use crate::node::clients::{Client, Clients, Origin};
@@ -23,7 +26,7 @@ use crate::node::effect::Effect;
 use crate::proto::args::Args;
 use crate::proto::reply::{Protocol, Reply, push_bulk, push_count, push_nil, push_number};
 use crate::testing::bugs::{Mutation, is_on};
-use crate::testing::recount;
+use crate::testing::{recount, steps};
 use crate::types::{ClientId, Revision};
 
 type Key = Box<[u8]>;
@@ -52,6 +55,9 @@ pub struct Trackers {
     flooded: BTreeSet<ClientId>,
     /// Clients in BCAST mode.
     broadcasters: BTreeSet<ClientId>,
+    by_prefix: PrefixIndex<ClientId>,
+    /// An earlier table of readers, which is freed a slice per turn.
+    garbage: BTreeMap<Key, Readers>,
 }
 
 #[derive(Debug)]
@@ -129,7 +135,28 @@ impl Trackers {
     pub fn end(&mut self, client: ClientId) {
         self.remove_tracker(client);
         if self.of_clients.is_empty() {
-            (self.readers, self.bytes, self.evicted) = Default::default();
+            self.evicted = Default::default();
+            self.forget_reads();
+        }
+    }
+
+    fn forget_reads(&mut self) {
+        let readers = std::mem::take(&mut self.readers);
+        if readers.len() > self.garbage.len().max(limits::DISCARD_KEYS) {
+            self.garbage = readers;
+        }
+        self.bytes = 0;
+    }
+
+    #[inline]
+    pub fn has_garbage(&self) -> bool {
+        !self.garbage.is_empty()
+    }
+
+    #[inline]
+    pub fn free_slice(&mut self) {
+        for _ in 0..self.garbage.len().min(limits::DISCARD_KEYS) {
+            self.garbage.pop_first();
         }
     }
 
@@ -137,6 +164,7 @@ impl Trackers {
         if let Some(tracker) = self.of_clients.remove(&client) {
             self.noloop_count -= usize::from(tracker.switch.noloop);
             self.broadcasters.remove(&client);
+            tracker.switch.prefixes.iter().for_each(|it| self.by_prefix.remove(it, &client));
         }
     }
 
@@ -241,7 +269,7 @@ impl Trackers {
     /// `from`. That is `None` if undelivered changes have been lost.
     pub fn feed(
         &mut self,
-        history: &History,
+        store: &Store,
         from: Option<Position>,
         subscribers: &Subscribers,
         clients: &mut Clients,
@@ -254,19 +282,17 @@ impl Trackers {
             return self.invalidate_all(subscribers, clients, effects);
         };
         let mut invalidations = Invalidations::default();
+        let confined = |id| clients.get(id).and_then(|it| store.users().confined(it.user()));
         for (key, revision) in &changed {
-            self.note_change(key, *revision, None, &mut invalidations);
+            self.note_change((None, key), *revision, None, confined, &mut invalidations);
         }
         let mut flushed = None;
-        while let Some((change, _)) = history.next_detailed(&mut position) {
+        while let Some((change, detail)) = store.history().next_detailed(&mut position) {
             match change.kind {
                 ChangeKind::Message => {}
                 ChangeKind::Cleared => {
-                    invalidations = Invalidations {
-                        keys: BTreeMap::new(),
-                        all: self.of_clients.keys().copied().collect(),
-                        broadcast: invalidations.broadcast,
-                    };
+                    invalidations.keys.clear();
+                    invalidations.all = self.of_clients.keys().copied().collect();
                     // One pass for the first flush and one for the last bound the work of a turn.
                     if flushed.replace(change.revision).is_none() {
                         self.forget_reads_before(change.revision);
@@ -274,7 +300,8 @@ impl Trackers {
                 }
                 _ => {
                     let by = author(&authors, change.revision);
-                    self.note_change(change.key, change.revision, by, &mut invalidations);
+                    let key = (Some(detail.database), change.key);
+                    self.note_change(key, change.revision, by, confined, &mut invalidations);
                 }
             }
         }
@@ -296,6 +323,10 @@ impl Trackers {
 
     /// Forgets the reads that the flush with this revision has invalidated.
     fn forget_reads_before(&mut self, revision: Revision) {
+        // The invalidation follows the replies to the later reads too, so it covers those.
+        if self.readers.len() > limits::DISCARD_KEYS {
+            return self.forget_reads();
+        }
         self.bytes = 0;
         self.readers.retain(|key, readers| {
             readers.retain(|_, [first, last]| {
@@ -307,11 +338,14 @@ impl Trackers {
         });
     }
 
+    /// A change that has left the history has no database. `confined` finds the user of a client
+    /// that may not use every database.
     fn note_change<'a>(
         &mut self,
-        key: &'a [u8],
+        (database, key): (Option<u8>, &'a [u8]),
         revision: Revision,
         by: Option<ClientId>,
+        confined: impl Fn(ClientId) -> Option<&'a User>,
         invalidations: &mut Invalidations<'a>,
     ) {
         let silent = by.filter(|client| self.is_noloop(*client));
@@ -335,14 +369,13 @@ impl Trackers {
         if invalidations.broadcast > limits::BROADCASTS {
             return;
         }
-        for client in &self.broadcasters {
-            let Some(tracker) = self.of_clients.get(client) else { continue };
-            let prefixes = &tracker.switch.prefixes;
-            let concerns = prefixes.iter().any(|prefix| key.starts_with(prefix));
-            let is_own = by == Some(*client) && tracker.switch.noloop;
-            if concerns && !is_own {
-                invalidations.keys.entry(*client).or_default().insert(key);
-                invalidations.broadcast += 1;
+        for client in self.by_prefix.find(key).filter(|client| silent != Some(**client)) {
+            steps::count();
+            invalidations.broadcast += 1;
+            match (confined(*client), database) {
+                (Some(_), None) => _ = invalidations.all.insert(*client),
+                (Some(user), Some(database)) if !user.may_see(database, Target::Key(key)) => {}
+                _ => _ = invalidations.keys.entry(*client).or_default().insert(key),
             }
         }
         if invalidations.broadcast > limits::BROADCASTS {
@@ -378,8 +411,7 @@ impl Trackers {
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) {
-        self.readers.clear();
-        self.bytes = 0;
+        self.forget_reads();
         let all: Vec<ClientId> = self.of_clients.keys().copied().collect();
         for client in all {
             self.invalidate(client, None, subscribers, clients, effects);
@@ -425,6 +457,7 @@ impl Trackers {
         if switch.mode == Mode::Broadcast {
             self.broadcasters.insert(client);
         }
+        switch.prefixes.iter().for_each(|prefix| self.by_prefix.insert(prefix, client));
         let (is_pending, marked) = (false, VecDeque::new());
         self.of_clients.insert(client, Tracker { switch, redirect, is_pending, marked });
     }
@@ -440,6 +473,11 @@ impl Trackers {
             "the BCAST clients are indexed",
             broadcasters.map(|(id, _)| id).eq(&self.broadcasters),
         );
+        let mut index = PrefixIndex::default();
+        for (id, tracker) in &self.of_clients {
+            tracker.switch.prefixes.iter().for_each(|prefix| index.insert(prefix, *id));
+        }
+        recount::same("the index of the BCAST prefixes", &self.by_prefix, &index);
         clients.check_connected("tracking", self.of_clients.keys().copied());
     }
 }

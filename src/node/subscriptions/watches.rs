@@ -195,8 +195,9 @@ impl Watches {
         self.of_clients.contains_key(&client) && !self.queue.is_lagging(client)
     }
 
-    pub fn prefixes(&self, client: ClientId) -> impl Iterator<Item = &[u8]> {
-        self.of_clients.get(&client).into_iter().flatten().map(|prefix| &prefix[1..])
+    /// The database and the prefix of each of its watches.
+    pub fn prefixes(&self, client: ClientId) -> impl Iterator<Item = (u8, &[u8])> {
+        self.of_clients.get(&client).into_iter().flatten().map(|prefix| (prefix[0], &prefix[1..]))
     }
 
     pub fn count(&self) -> usize {

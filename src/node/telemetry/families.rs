@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::latencies::Histogram;
 use super::metrics::{MemberMetrics, Metrics};
+use crate::diagnosis::limits::LIMITS;
 
 pub enum Sample {
     Integer(u64),
@@ -158,6 +159,7 @@ fn scalars(metrics: &Metrics<'_>) -> Vec<Family> {
         ("clients", "Open client connections.", clients.connected as u64),
         ("clients_limit", "limits.max_clients.", metrics.config.limits.max_clients as u64),
         ("clients_blocked", "Clients in a blocking command.", clients.blocked as u64),
+        ("script_running_seconds", "How long the current script has run.", process.script_seconds),
         ("watchers", "Active watches.", clients.watches as u64),
         ("connections_total", "Accepted client connections.", facts.connections_accepted),
         ("connections_refused_total", "Connections over the limit.", facts.connections_refused),
@@ -192,6 +194,12 @@ fn breakdowns(metrics: &Metrics<'_>) -> Vec<Family> {
             "The server's version.",
             "version",
             [(env!("CARGO_PKG_VERSION"), 1)],
+        ),
+        labelled(
+            "limit_reached_total",
+            "Times that a client has reached a limit which all clients share.",
+            "limit",
+            LIMITS.iter().map(|it| (it.name, *metrics.limits_reached.get(it.name).unwrap_or(&0))),
         ),
         labelled("role", "This node's current role.", "role", [(metrics.status.role.name(), 1)]),
         labelled(

@@ -34,6 +34,8 @@ pub struct Metrics<'a> {
     pub snapshots: SnapshotMetrics,
     pub integrity: IntegrityMetrics<'a>,
     pub commands: &'a CommandStats,
+    /// How often each shared limit was reached, by its name.
+    pub limits_reached: &'a BTreeMap<&'static str, u64>,
     pub scripts: &'a RefCell<ScriptTimes>,
 }
 
@@ -46,6 +48,7 @@ pub struct ProcessMetrics<'a> {
     /// Commands, input bytes and output bytes per second, between the last two measurements.
     pub rates: [f64; 3],
     pub misdirected: u64,
+    pub script_seconds: u64,
     pub dropped_log_lines: u64,
     pub latencies: &'a Latencies,
     pub events: &'a Events,

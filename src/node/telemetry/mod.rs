@@ -35,6 +35,8 @@ pub struct Telemetry {
     rates: [f64; 3],
     misdirected: u64,
     dropped_log_lines: u64,
+    /// How long the running script had run at the last sample, or 0.
+    pub script_seconds: u64,
     slowlog: Slowlog,
     pub events: events::Events,
     pub history: history::History,
@@ -66,6 +68,7 @@ impl Telemetry {
             peer_reports: Default::default(),
             trust: None,
             misdirected: 0,
+            script_seconds: 0,
             dropped_log_lines: 0,
             slowlog: Slowlog::default(),
         };
@@ -142,6 +145,7 @@ impl Telemetry {
             commands: self.commands,
             rates: self.rates,
             misdirected: self.misdirected,
+            script_seconds: self.script_seconds,
             dropped_log_lines: self.dropped_log_lines,
             latencies: &self.slowlog.latencies,
             events: &self.events,

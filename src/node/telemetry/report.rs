@@ -14,20 +14,14 @@ use crate::kv::error::CommandError;
 use crate::proto::reply::Reply;
 use crate::types::Instant;
 
-/// `own` builds this node's report. `shows_clients` is whether the asker may run `CLIENT LIST`.
+/// `own` builds this node's report. `permitted` removes from a report what the asker may not see.
 pub fn render(
     metrics: &Metrics<'_>,
     name: &[u8],
     own: impl FnOnce() -> Result<Report, String>,
     (peers, now): (&PeerReports, Instant),
-    shows_clients: bool,
+    permitted: impl Fn(Report) -> Report + Copy,
 ) -> Reply {
-    let permitted = |mut report: Report| {
-        if !shows_clients {
-            report.blockers.hide_client_details();
-        }
-        report
-    };
     let own = || own().map(permitted);
     let peers = peers.recent(now, metrics).map(|(address, report)| (address, permitted(report)));
     let document = match &name.to_ascii_lowercase()[..] {

@@ -198,7 +198,7 @@ impl Connection {
         let closes = self.claim.as_ref().map_or(Vec::new(), |claim| close_commands(claim));
         closes.iter().for_each(|command| send(command, Expected::Close));
         if !is_on(Mutation::ProxyForgetsWatch) {
-            self.setup.watched.replay().iter().for_each(|command| send(command, Expected::Watch));
+            self.setup.replay_watches().iter().for_each(|command| send(command, Expected::Watch));
         }
         self.setup.replay().iter().for_each(|command| send(command, Expected::Setup));
         self.setup.queued().for_each(|command| send(command, Expected::Queued));

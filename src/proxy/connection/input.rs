@@ -20,7 +20,7 @@ pub(super) struct Input {
     undecoded_bytes: usize,
     /// When the last bytes arrived, or else when the client connected.
     pub arrived: Instant,
-    has_begun: bool,
+    pub has_begun: bool,
     /// The client has sent more while it had unanswered commands, so it may write before it reads.
     pub has_overlapped: bool,
     /// The proxy stops, and discards all further input.
@@ -145,7 +145,7 @@ impl Connection {
             used += consumed;
             let request = match decoded {
                 Decoded::Incomplete => break,
-                Decoded::Command { count } => Request::new(Command { count, bytes: args }, now),
+                Decoded::Command { count } => self.screen(shared, Command { count, bytes: args }),
                 Decoded::Refused(why) => {
                     Request::refused(&encode(Some(self.input.decoder.explain(why))), now)
                 }

@@ -21,6 +21,7 @@
 //! | `failover` | Opens and replaces links. |
 //! | `large` | Paces large commands and replies. |
 //! | `moving` | Moves to a leader that serves lease reads. |
+//! | `reserve` | Serves only probes and operators beyond the limit on clients. |
 //! | `silence` | Finds a link that has died although its node is healthy. |
 //! | `timeout` | Ends the wait for a reply, and keeps the unanswered writes from running late. |
 //! | `stop` | Closes the connection between two pipelines when the proxy stops. |
@@ -31,6 +32,7 @@ mod large;
 mod moving;
 mod receive;
 mod recount;
+mod reserve;
 mod send;
 mod silence;
 mod stop;
@@ -52,6 +54,7 @@ use super::request::{Class, Request};
 use super::setup::Setup;
 use super::wire::Wire;
 use super::{Counters, Settings};
+use crate::driver::reserve::Purpose;
 use crate::failover::Backoff;
 use crate::limits::{self, scaled};
 use crate::types::{Instant, Revision};
@@ -158,6 +161,8 @@ struct Retries {
     compacted: BTreeMap<u64, Option<Revision>>,
     /// How many links in a row have had no handshake in time.
     slow_links: u32,
+    /// Whether the last node that has answered a new link had too many clients.
+    was_turned_away: bool,
 }
 
 impl Default for Retries {
@@ -173,6 +178,7 @@ impl Default for Retries {
             cut_off_since,
             compacted,
             slow_links,
+            was_turned_away: false,
         }
     }
 }
@@ -230,6 +236,8 @@ pub(super) struct Connection {
     reply_due: Instant,
     retries: Retries,
     transfer: Transfer,
+    /// What its commands have shown of the client, if it is in the reserve.
+    purpose: Option<Purpose>,
 }
 
 impl Connection {
@@ -263,6 +271,7 @@ impl Connection {
             reply_due: Instant::NEVER,
             retries: Retries::default(),
             transfer: Transfer::default(),
+            purpose: None,
         }
     }
 
@@ -372,6 +381,9 @@ impl Connection {
 
     /// Does whatever has become possible or due, and hands the output to the driver.
     pub fn advance(&mut self, shared: &mut Shared) {
+        if shared.read_at >= self.reserve_deadline() {
+            self.turn_away(shared);
+        }
         if matches!(self.phase, Phase::Open | Phase::Settling(_)) {
             self.return_to_leader(shared);
             self.decode_more(shared);
@@ -407,6 +419,7 @@ impl Connection {
             self.check_deadline(shared),
             self.reply_deadline(shared),
             self.stop_deadline(shared),
+            self.reserve_deadline(),
             self.transfer.read_until.unwrap_or(Instant::NEVER),
             self.quit_deadline(shared).unwrap_or(Instant::NEVER),
         ];

@@ -24,6 +24,7 @@ use crate::kv::error::CommandError;
 use crate::kv::resend::CONFLICT;
 use crate::limits::{self, scaled};
 use crate::proto::proxy::{CANCELLED, Cursor, Note};
+use crate::proto::reply::TOO_MANY_FRAMED_CLIENTS;
 use crate::proxy::answer::{Answer, error, integer, is_nil};
 use crate::proxy::cached_keys::CachedKeys;
 use crate::proxy::io::SocketId;
@@ -164,6 +165,13 @@ impl Connection {
                     self.session = None;
                 }
             }
+            (Expected::Attach, _) if *reply == error(TOO_MANY_FRAMED_CLIENTS.as_bytes()) => {
+                if let Some(node) = shared.cluster.node_mut(self.link().node) {
+                    node.report_full(&mut shared.io, shared.now);
+                }
+                self.retries.was_turned_away = true;
+                return self.lose_link(shared, false);
+            }
             (_, Answer::Unavailable { .. }) => return self.lose_link(shared, false),
             (Expected::Session, _) => {
                 self.link().awaited -= 1;
@@ -186,6 +194,7 @@ impl Connection {
                 return self.replace_link(shared);
             }
             (Expected::Attach, _) => {
+                self.retries.was_turned_away = false;
                 let link = self.link();
                 link.is_attached = true;
                 if let Some(node) = shared.cluster.node_mut(link.node) {

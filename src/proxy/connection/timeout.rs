@@ -79,6 +79,9 @@ impl Connection {
         self.abandon_session(shared);
         let cause = match stop.is_some() {
             true => "the proxy has stopped",
+            false if self.retries.was_turned_away && shared.cluster.usable_count() > 0 => {
+                "no node could serve this in time: max number of clients reached"
+            }
             false => "no node could serve this in time",
         };
         let (count, text) = match may_have_run {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use crate::driver::conversation::{Conversation as Codec, Flow, Inbox};
 use crate::driver::ledger::{Account, Ledger};
 use crate::driver::peers::{PeerDecoder, PeerEvent, PeerProtocolError};
+use crate::driver::reserve::Occupant;
 use crate::limits::{self, Sizes, scaled};
 use crate::node::{Node, Requests};
 use crate::proto::frame::{FrameKind, PREFACE, encode_frame};
@@ -191,6 +192,15 @@ impl Conversation {
             behind: Vec::new(),
             codec: Codec::default(),
         }
+    }
+
+    pub fn set_in_reserve(&mut self, is_in_reserve: bool) {
+        self.codec.set_in_reserve(is_in_reserve);
+    }
+
+    /// What it is doing in the reserve. Among equals, the oldest connection is displaced.
+    pub fn occupant(&self) -> Occupant {
+        Occupant::of(self.codec.purpose(), self.codec.is_text(), Default::default())
     }
 
     pub fn end_input(&mut self) {

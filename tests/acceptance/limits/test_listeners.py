@@ -123,9 +123,17 @@ def test_slow_subscriber_is_closed_with_a_log_line(nodes, listen):
     slow, other = listen(leader, ["SUBSCRIBE", "reports"]), listen(leader, ["SUBSCRIBE", "orders"])
     wait_for("the disconnection", lambda: leader.call("PUBLISH", "reports", b"r" * 4 * MIB) == 0)
     port = slow.getsockname()[1]
-    wait_for_log(leader.log, f"closed the client at 127.0.0.1:{port}: it has over 8 MiB of unread")
+    wait_for_log(leader.log, f"closed the client at 127.0.0.1:{port}: it has over 32 MiB of unread")
     other.sendall(encode(["PING"]))
     assert other.read() == [b"pong", b""]
+
+
+def test_subscriber_that_pauses_during_20_mb_gets_every_message(nodes, listen):
+    subscriber = listen(nodes[1], ["SUBSCRIBE", "reports"])
+    reports = [b"%0100000d" % number for number in range(200)]
+    run(nodes[0], *(["PUBLISH", "reports", report] for report in reports))
+    nodes[1].call("DBSIZE")
+    assert all(subscriber.read()[2] == report for report in reports)
 
 
 def test_change_under_nested_prefixes_counts_once(nodes, listen):

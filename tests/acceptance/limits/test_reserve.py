@@ -23,6 +23,7 @@ LOGIN = ("AUTH", PASSWORD)
 FOREVER = "while true do end"
 # What each leaked connection sends.
 LEAKS = {"silent": b"", "PING": b"PING\r\n", "INFO": b"INFO server\r\n", "GET": b"GET k\r\n"}
+LEAKS["admin"] = b"CONFIG GET timeout\r\n"
 LEAKS["partial"] = b"*2\r\n$3\r\nGET"
 
 
@@ -118,6 +119,7 @@ def test_applications_get_an_error_and_nothing_runs(node, tmp_path):
     assert bystander.pipeline(["DBSIZE"], ["ACL", "USERS"]) == [0, [b"default"]]
     wait_for_log(node.log, "limits.max_clients")
     cli(node, "diagnose", tmp_path / "report")
+    cli(node, "snapshot", "save", tmp_path / "backup")
     cli(node, "CONFIG", "SET", "maxclients", 100)
     assert wait_for("a free place", lambda: node.call(*write)) == 1
 

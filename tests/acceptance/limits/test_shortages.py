@@ -211,6 +211,14 @@ def leases(_node, hog, bystander):
 
 
 @case()
+def leased_keys(_node, hog, _bystander):
+    lease = hog.call("LEASE", "GRANT", 3_600_000)
+    assert is_refused(hog, *(("SET", f"report:{it}", 1, "LEASE", lease) for it in range(10_001)))
+    yield
+    assert hog.call("SET", "report:10000", 1, "EX", 3600) == "OK"
+
+
+@case()
 def sessions(_node, hog, bystander):
     hog.pipeline(*[("SESSION", "OPEN")] * 16_384)
     bystander.call("SESSION", "OPEN")

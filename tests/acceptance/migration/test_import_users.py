@@ -86,7 +86,7 @@ def test_changes_the_own_user_last_and_only_if_an_administrator_remains(import_f
     before = node.call("ACL", "GETUSER", "default")
     for text, reason in {
         f"user default {ADMIN}\nuser z on +json.get": "only after all others",
-        f"user default {ADMIN}\nuser z on db=1": "only after all others",
+        f"user default {ADMIN}\nuser z on db=x": "only after all others",
         f"user default {ADMIN} +@json": "Unknown command",
         f"user default {ADMIN} off": "ACL SETUSER afterwards",
         f"user default {ADMIN} resetpass": "ACL SETUSER afterwards",

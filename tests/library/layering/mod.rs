@@ -28,7 +28,8 @@ const ORDERS: [(&str, &str); 3] = [
     (
         "kv",
         "unsupported error glob engine rng state dispatch acl script commands table manual \
-         versions resend panic_site machine loader salvage rdb_export key_export trial compat",
+         versions resend panic_site machine loader salvage rdb_export key_export largest_keys \
+         trial compat",
     ),
     (
         "node",

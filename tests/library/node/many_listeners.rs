@@ -520,3 +520,42 @@ fn watches_from_one_revision_each_get_their_own_changes_in_order() {
         assert!(events.eq(expected.iter()), "{}", &str::from_utf8(pushed).unwrap()[..200]);
     }
 }
+
+#[test]
+fn changes_do_not_visit_the_prefixes_and_patterns_that_they_miss() {
+    for command in ["CLIENT TRACKING ON BCAST PREFIX", "PSUBSCRIBE"] {
+        let mut scene = Scene::new(200);
+        scene.call(OTHER, "CONFIG SET notify-keyspace-events KA");
+        for slot in scene.slots() {
+            scene.call(slot, &format!("HELLO 3;{command} {}:*", "x".repeat(slot as usize)));
+        }
+        let pairs: String = (0..1000).map(|it| format!(" {} paid", name(it))).collect();
+        assert_eq!(scene.call(OTHER, &format!("MSET{pairs}")), ["+OK"]);
+        scene.assert_turns_within(SLICE, command);
+    }
+}
+
+#[test]
+fn tracked_keys_are_freed_over_several_turns() {
+    for command in ["SET a 1;FLUSHALL;GET a", "CLIENT TRACKING OFF"] {
+        let mut scene = Scene::new(1);
+        scene.call(FIRST, "HELLO 3;CLIENT TRACKING ON");
+        for names in (0..COUNT).map(name).collect::<Vec<_>>().chunks(5000) {
+            scene.call(FIRST, &format!("EXISTS {}", names.join(" ")));
+        }
+        assert_eq!(scene.call(FIRST, command)[0], "+OK");
+        scene.assert_turns_within(SLICE, command);
+    }
+}
+
+#[test]
+fn blocked_clients_time_out_over_several_turns() {
+    let mut scene = Scene::new(3000);
+    assert_eq!(scene.call_all("BLPOP jobs 0.01"), [""; 0]);
+    scene.world.now = scene.world.now.after(std::time::Duration::from_millis(20));
+    scene.turn(World::turn);
+    let first = scene.world.take_replies().len();
+    scene.settle();
+    assert!((1..500).contains(&first), "{first} in one turn");
+    assert_eq!(first + scene.world.take_replies().len(), 3000);
+}

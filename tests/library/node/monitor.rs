@@ -163,8 +163,8 @@ fn config_set_validates_timeout_and_maxclients() {
         refused(
             "maxclients",
             &format!(
-                "The operating system is not able to handle the specified number of clients, \
-                 try with {most}"
+                "this node was started for {most} clients; raise limits.max_clients and ulimit -n, \
+                 and restart it"
             ),
         ),
         simple("OK"),

@@ -12,6 +12,7 @@ use raftkv::sim::script::{Kind, Settings};
 use raftkv::sim::{Cluster, Connection};
 use raftkv::types::{Instant, ServerId};
 
+use super::leaks::Leak;
 use super::neighbours::{Habit, LARGE_BYTES, Neighbour};
 
 const SEEDS: std::ops::Range<u64> = 0..12;
@@ -278,11 +279,15 @@ impl Run {
         let mut expected = vec![ok(), ok()];
         let mut load = Caller::new(&mut self.cluster, load_route, 20, &[select]);
         let mut backup = Caller::new(&mut self.cluster, backup_node, 200, &["PING".to_owned()]);
+        // The neighbours reconnect, which a full node would refuse.
+        let mut leak =
+            (self.mix.habits == 0).then(|| Leak::new(&mut self.cluster, self.healthy[0]));
         let (mut snapshot, mut count) = (None, 0);
         // The nodes forget what they have measured of their links meanwhile.
         let idle = LOAD_TICKS / 2..LOAD_TICKS / 2 + 3000 * u64::from(self.mix.has_changing_links);
         for tick in 0..LOAD_TICKS + idle.end - idle.start {
             self.tick(idle.contains(&tick), &[]);
+            leak.iter_mut().for_each(|leak| leak.tick(&mut self.cluster, tick));
             self.move_slow_follower(tick);
             self.move_leader(tick);
             if tick == idle.end && !idle.is_empty() {
@@ -322,6 +327,7 @@ impl Run {
             self.tick(true, &[]);
         }
         self.neighbours.iter_mut().for_each(|it| it.leave(&mut self.cluster));
+        leak.into_iter().for_each(|leak| leak.end(&mut self.cluster));
         self.cluster.calm_down();
         self.cluster.heal();
         // What is in flight on a slow link would stay slow.

@@ -5,6 +5,7 @@
 
 mod bystanders;
 mod full_disks;
+mod leaks;
 mod locks;
 mod marks;
 mod mutants;

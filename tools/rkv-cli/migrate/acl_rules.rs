@@ -70,6 +70,7 @@ enum Kind {
     Password,
     Command,
     Channel,
+    Database,
     Other,
 }
 
@@ -79,6 +80,7 @@ fn kind(rule: &str) -> Kind {
         b"nopass" | b"resetpass" | [b'#' | b'!', ..] => Kind::Password,
         [b'+' | b'-', ..] => Kind::Command,
         b"resetchannels" | [b'&', ..] => Kind::Channel,
+        b"alldbs" | b"resetdbs" | [b'd', b'b', b'=', ..] => Kind::Database,
         _ => Kind::Other,
     }
 }
@@ -87,7 +89,7 @@ fn kind(rule: &str) -> Kind {
 fn normalize<'a>(words: impl Iterator<Item = &'a str>) -> Vec<String> {
     let mut rules: Vec<_> = words.filter_map(convert).collect();
     rules.sort_by_key(|rule| kind(rule));
-    for default in ["off", "-@all", "resetchannels"] {
+    for default in ["off", "-@all", "resetchannels", "alldbs"] {
         let first = rules.iter().position(|rule| kind(rule) == kind(default));
         if let Some(at) = first.filter(|at| rules[*at] == default) {
             rules.remove(at);
@@ -103,8 +105,7 @@ fn convert(rule: &str) -> Option<String> {
         hex::encode(ring::digest::digest(&ring::digest::SHA256, password.as_bytes()))
     };
     Some(match (&rule.to_ascii_lowercase()[..], rule.split_at_checked(1)) {
-        // Valkey lists `alldbs` for each user and selector that is not limited to some databases.
-        ("sanitize-payload" | "skip-sanitize-payload" | "alldbs", _) => return None,
+        ("sanitize-payload" | "skip-sanitize-payload", _) => return None,
         ("allkeys", _) => "~*".into(),
         ("allchannels", _) => "&*".into(),
         ("allcommands", _) => "+@all".into(),

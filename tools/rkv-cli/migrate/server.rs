@@ -128,7 +128,14 @@ impl Server {
     pub fn databases(&mut self) -> Result<Vec<(u64, u64)>> {
         // On raftkv, `INFO` shows the node's local state, which may be stale. A linearizable read
         // first makes the node catch up.
-        self.0.command(&["DBSIZE"])?;
+        let mut read = self.0.command(&["DBSIZE"]);
+        for database in 0..raftkv::limits::DATABASES {
+            let is_forbidden = matches!(&read, Err(ClientError::Reply(it)) if it.text.ends_with("access database"));
+            if is_forbidden && self.0.command(&["SELECT", &database.to_string()]).is_ok() {
+                read = self.0.command(&["DBSIZE"]);
+            }
+        }
+        read?;
         let parse = |line: &str| {
             let (database, counts) = line.strip_prefix("db")?.split_once(":keys=")?;
             Some((database.parse().ok()?, counts.split(',').next()?.parse().ok()?))

@@ -51,6 +51,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "After a mass expiry, the count includes expired keys not yet removed, as in Redis.",
         ),
     Spec::new("flushall", -1, Write(25, SET_1, flushall))
+        .marked(Trait::AllDatabases)
         .marked(Trait::Audited)
         .check(check_flushall)
         .group(Group::Server)
@@ -68,9 +69,13 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .with(&[Flags::CATEGORY_DANGEROUS, Flags::CATEGORY_KEYSPACE])
         .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::Write))
         .doc("[ASYNC | SYNC]", "Remove all keys", help::OK)
-        .complexity("O(1); memory is freed incrementally.")
+        .complexity("O(N) where N is the number of keys in the selected database")
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
-        .errors("`ERR syntax error`"),
+        .errors("`ERR syntax error`")
+        .differs(
+            "If another database has keys, other commands wait until the keys are removed, also \
+             with ASYNC. Use KDEL with LIMIT to empty a large database in steps.",
+        ),
 ];
 
 fn del(call: &mut Call<'_>, args: Args<'_>) -> Outcome {

@@ -17,6 +17,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("lease", -2, Container)
 
 const SUBCOMMANDS: &[Spec] = &[
     Spec::new("lease|grant", -3, Write(95, SET_1, grant))
+        .marked(Trait::Allocates)
         .check(|args| parse_grant(args).map(drop))
         .with(&[Flags::DENYOOM, Flags::FAST])
         .doc(
@@ -38,6 +39,7 @@ const SUBCOMMANDS: &[Spec] = &[
     Spec::new("lease|keepalive", 3, Write(96, SET_1, keep_alive))
         .check(|args| parse_id(args).map(drop))
         .with(&[Flags::FAST])
+        .databases(databases_of_keys)
         .permissions(|store, args, visit| visit_keys(store, args, Access::Write, visit))
         .doc(
             "lease",
@@ -49,6 +51,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .own(),
     Spec::new("lease|revoke", 3, Write(97, SET_1, revoke))
         .check(|args| parse_id(args).map(drop))
+        .databases(databases_of_keys)
         .permissions(|store, args, visit| visit_keys(store, args, Access::Write, visit))
         .doc("lease", "Revoke a lease and delete its keys", "The number of keys deleted.")
         .complexity(
@@ -59,6 +62,7 @@ const SUBCOMMANDS: &[Spec] = &[
     Spec::new("lease|ttl", -3, Read(98, SET_1, ttl))
         .check(|args| parse_ttl(args).map(drop))
         .with(&[Flags::FAST])
+        .databases(databases_of_keys)
         .permissions(|store, args, visit| visit_keys(store, args, Access::Read, visit))
         .doc(
             "lease [KEYS]",
@@ -80,6 +84,7 @@ const SUBCOMMANDS: &[Spec] = &[
     Spec::new("lease|attach", 4, Write(118, SET_3, attach))
         .with(&[Flags::DENYOOM])
         .keys(Keys { first: 3, last: 3, ..Keys::one(&["RW", "update"]) })
+        .databases(databases_of_keys)
         .permissions(attach_permissions)
         .marked(Trait::ParsesFirst)
         .doc(
@@ -118,6 +123,11 @@ fn visit_keys(
     for key in lease.iter().flat_map(|lease| &lease.keys) {
         visit(Target::Key(store.split(key).1), access);
     }
+}
+
+fn databases_of_keys(store: &Store, args: Args<'_>) -> Vec<u8> {
+    let lease = parse_id(args).ok().and_then(|id| store.leases().get(id, store.clock()));
+    lease.iter().flat_map(|lease| &lease.keys).map(|key| store.split(key).0).collect()
 }
 
 fn attach_permissions(store: &Store, args: Args<'_>, visit: &mut dyn FnMut(Target<'_>, Access)) {

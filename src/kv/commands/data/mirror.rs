@@ -35,6 +35,7 @@ const SUBCOMMANDS: &[Spec] = &[
     Spec::new("mirror|set", 3, Write(SET, SET_4, set))
         .group(Group::Server)
         .with(&[Flags::ADMIN, Flags::NOSCRIPT])
+        .marked(Trait::AllDatabases)
         .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::Write))
         .doc(
             "position",
@@ -51,6 +52,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .marked(Trait::Audited)
         .group(Group::Server)
         .with(&[Flags::ADMIN, Flags::NOSCRIPT])
+        .marked(Trait::AllDatabases)
         .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::Write))
         .doc("", "End a live import, and resume expiry and writes", help::OK)
         .own()
@@ -65,6 +67,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .marked(Trait::Audited)
         .group(Group::Server)
         .with(&[Flags::ADMIN, Flags::NOSCRIPT])
+        .marked(Trait::AllDatabases)
         .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::Write))
         .doc("ON | OFF", "Refuse or allow the start of another live import", help::OK)
         .own()

@@ -74,11 +74,10 @@ const SUBCOMMANDS: &[Spec] = &[
         "Shorten the timeout of the next blocking command",
         help::OK,
     ),
-    internal("proxy|open", 2, Write(277, SET_5, open)).marked(Trait::ManagesSessions).doc(
-        "",
-        "Open a session for a proxy's pool",
-        "The session ID.",
-    ),
+    internal("proxy|open", 2, Write(277, SET_5, open))
+        .marked(Trait::Allocates)
+        .marked(Trait::ManagesSessions)
+        .doc("", "Open a session for a proxy's pool", "The session ID."),
     internal("proxy|settle", 3, Write(278, SET_5, settle)).marked(Trait::ManagesSessions).doc(
         "error",
         "Use up a session number, so that no other copy of its command can run",

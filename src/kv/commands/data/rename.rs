@@ -5,7 +5,7 @@
 use crate::config::NotifyFlags;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::{Collection, GENERIC_EVENT, Kind};
-use crate::kv::state::scope::Scope;
+use crate::kv::state::scope::{Scope, parse_database};
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::proto::integer::parse_integer;
@@ -41,7 +41,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .keys(Keys::two(&["RO", "access"], &["OW", "update"]))
         .notifies("copy_to", NotifyFlags::GENERIC)
         .expansion(|_| Expansion::Copy)
-        .newer_form(SET_3, names_other_database)
+        .newer_form(SET_3, |args| named_databases(args).any(|number| number != b"0"))
+        .databases(|_, args| named_databases(args).filter_map(parse_database).collect())
         .doc(
             "source destination [DB destination-db] [REPLACE]",
             "Copy a key",
@@ -52,6 +53,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .errors("`ERR source and destination objects are the same`, `ERR DB index is out of range`")
         .differs("The copy inherits the source's lease."),
     Spec::new("move", 3, Write(106, SET_3, move_key))
+        .databases(|_, args| Vec::from_iter(args.get(2).and_then(parse_database)))
         .marked(Trait::MovesKeys)
         .with(&[Flags::FAST])
         .keys(Keys::UPDATES)
@@ -144,9 +146,10 @@ fn parse_copy(args: Args<'_>) -> Result<(&[u8], &[u8], bool), CommandError> {
     if from == to && !has_database { Err(CommandError::SameKey) } else { Ok((from, to, replaces)) }
 }
 
-fn names_other_database(args: Args<'_>) -> bool {
-    let mut options = args.iter().zip(args.iter().skip(1)).skip(3);
-    options.any(|(name, value)| is(name, "db") && value != b"0")
+/// The values of all `DB` options of `COPY`.
+fn named_databases(args: Args<'_>) -> impl Iterator<Item = &[u8]> {
+    let options = args.iter().zip(args.iter().skip(1)).skip(3);
+    options.filter_map(|(name, value)| is(name, "db").then_some(value))
 }
 
 fn copy(call: &mut Call<'_>, args: Args<'_>) -> Outcome {

@@ -48,6 +48,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("session", -2, Container
 
 const SUBCOMMANDS: &[Spec] = &[
     Spec::new("session|open", -2, Write(90, SET_1, open))
+        .marked(Trait::Allocates)
         .check(|args| token_of(args).map(drop))
         .group(Group::Connection)
         .with(&[Flags::NOSCRIPT, Flags::FAST])

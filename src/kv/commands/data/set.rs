@@ -257,11 +257,20 @@ pub(super) fn permissions(
     args: Args<'_>,
     visit: &mut dyn FnMut(Target<'_>, Access),
 ) {
-    // Attaching a key to another user's lease would keep that user from renewing it.
-    let lease = parse(args).ok().and_then(|set| store.leases().get(set.lease?, store.clock()));
-    if let Some(key) = lease.and_then(|lease| lease.keys.first()) {
-        visit(Target::Key(store.split(key).1), Access::Write);
+    if let Some((_, key)) = key_of_lease(store, args) {
+        visit(Target::Key(key), Access::Write);
     }
     let access = if reads_value(args) { Access::ReadWrite } else { Access::Write };
     visit(Target::Key(args.get(1).unwrap_or_default()), access);
+}
+
+pub(super) fn databases(store: &Store, args: Args<'_>) -> Vec<u8> {
+    Vec::from_iter(key_of_lease(store, args).map(|(database, _)| database))
+}
+
+/// One key of the lease that it attaches to, with its database. Attaching a key to another user's
+/// lease would keep that user from renewing it.
+fn key_of_lease<'a>(store: &'a Store, args: Args<'_>) -> Option<(u8, &'a [u8])> {
+    let lease = store.leases().get(parse(args).ok()?.lease?, store.clock())?;
+    Some(store.split(lease.keys.first()?))
 }

@@ -25,6 +25,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .accepts_any_type(|args| !set::reads_value(args))
         .newer_form(SET_3, set::has_third_set_condition)
         .permissions(set::permissions)
+        .databases(set::databases)
         .doc(
             "key value [NX | XX | IFEQ old | IFREV revision] [GET | REV] [LEASE lease] [EX seconds \
              | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",

@@ -19,6 +19,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("swapdb", 3, Write(CODE,
     .group(Group::Server)
     .since("4.0.0")
     .fallback(fallback)
+    .databases(|_, args| parse(args).map_or(Vec::new(), Vec::from))
     .marked(Trait::MovesKeys)
     .with(&[Flags::FAST, Flags::CATEGORY_DANGEROUS, Flags::CATEGORY_KEYSPACE])
     .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::ReadWrite))

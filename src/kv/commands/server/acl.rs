@@ -117,10 +117,6 @@ fn strings(items: impl IntoIterator<Item = impl AsRef<str>>) -> Reply {
     Reply::Array(items.into_iter().map(|item| Reply::bulk(item.as_ref().as_bytes())).collect())
 }
 
-fn map<const N: usize>(fields: [(&'static str, Reply); N]) -> Reply {
-    Reply::Map(fields.map(|(name, value)| (Reply::Word(name), value)).into())
-}
-
 /// A user as this node sees it: with the password from `auth.password_file`, if that applies.
 fn with_file_password(call: &LocalCall<'_>, user: &User) -> User {
     let mut user = user.clone();
@@ -146,19 +142,28 @@ fn get_user(call: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
         return Ok(Reply::Nil);
     };
     let user = with_file_password(call, user);
+    // Libraries read the fields by position, so the databases come last, and only if they matter.
+    let map = |rules: &User, mut fields: Vec<(&'static str, Reply)>| {
+        let rule = rules.database_rule().map_or("alldbs".into(), |it| it.replace("resetdbs", ""));
+        fields.extend(user.lists_databases().then(|| ("databases", Reply::Bulk(rule.into()))));
+        Reply::Map(fields.into_iter().map(|(name, value)| (Reply::Word(name), value)).collect())
+    };
     let [commands, keys, channels] = user.permissions().map(|rules| Reply::Bulk(rules.into()));
     let selectors = user.selectors.iter().map(|selector| {
         let [commands, keys, channels] = selector.permissions().map(|it| Reply::Bulk(it.into()));
-        map([("commands", commands), ("keys", keys), ("channels", channels)])
+        map(selector, vec![("commands", commands), ("keys", keys), ("channels", channels)])
     });
-    Ok(map([
-        ("flags", strings(user.flags())),
-        ("passwords", strings(user.passwords.iter().map(|hash| hash.to_hex()))),
-        ("commands", commands),
-        ("keys", keys),
-        ("channels", channels),
-        ("selectors", Reply::Array(selectors.collect())),
-    ]))
+    Ok(map(
+        &user,
+        vec![
+            ("flags", strings(user.flags())),
+            ("passwords", strings(user.passwords.iter().map(|hash| hash.to_hex()))),
+            ("commands", commands),
+            ("keys", keys),
+            ("channels", channels),
+            ("selectors", Reply::Array(selectors.collect())),
+        ],
+    ))
 }
 
 fn list_categories(call: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
@@ -174,7 +179,9 @@ fn list_categories(call: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
     Ok(strings(members.map(|command| command.name)))
 }
 
-fn dry_run(&mut LocalCall { table, store, .. }: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
+fn dry_run(call: &mut LocalCall<'_>, args: Args<'_>) -> Outcome {
+    let (table, store) = (call.table, call.store);
+    let scope = Scope { database: call.connection.database, ..Scope::default() };
     let missing = |what, at| {
         let name = escape_echo(args.get(at).unwrap_or_default(), limits::ECHO_BYTES);
         format!("ERR {what} '{name}' not found")
@@ -186,14 +193,20 @@ fn dry_run(&mut LocalCall { table, store, .. }: &mut LocalCall<'_>, args: Args<'
     if !command.takes(tried.len()) {
         return Err(CommandError::WrongArity(command.name).into());
     }
-    let verdict = Context { table, store, scope: Scope::default() }.check(user, command, tried);
+    let verdict = Context { table, store, scope }.check(user, command, tried);
     let Err(Denial { reason, object }) =
         verdict.and_then(|()| user.check_session_use(table, command))
     else {
         return Ok(Reply::OK);
     };
     let verb = if reason == "command" { "run" } else { "access" };
-    let text = format!("This user has no permissions to {verb} the '{object}' {reason}");
+    let text = match reason {
+        "database" => {
+            let object = object.split('|').next().unwrap_or_default();
+            format!("User {} has no permissions to access database {object}", user.name)
+        }
+        _ => format!("This user has no permissions to {verb} the '{object}' {reason}"),
+    };
     Ok(Reply::Bulk(text.into()))
 }
 
@@ -283,7 +296,18 @@ fn join_selector<'a>(
 
 /// The command set that a change needs.
 pub fn needed_set(change: Args<'_>) -> CommandSet {
-    if has_selector(change) { SET_4 } else { SET_3 }
+    let limits_databases = |rule: &str| match User::selector_rules(rule) {
+        Some(mut rules) => rules.any(User::is_database_rule),
+        None => User::is_database_rule(rule),
+    };
+    let mut rules = change.iter().skip(3).filter_map(|rule| str::from_utf8(rule).ok());
+    if change.get(0) == Some(b"acl|setuser") && rules.any(limits_databases) {
+        SET_8
+    } else if has_selector(change) {
+        SET_4
+    } else {
+        SET_3
+    }
 }
 
 fn has_selector(change: Args<'_>) -> bool {

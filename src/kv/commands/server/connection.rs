@@ -7,6 +7,7 @@ use crate::config::Settings;
 use crate::kv::dispatch::Credentials;
 pub use crate::kv::dispatch::ReadMode;
 use crate::kv::dispatch::prelude::*;
+use crate::kv::state::scope::parse_database;
 use crate::limits;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::{Protocol, escape_echo};
@@ -37,6 +38,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("select", 2, Local(select))
         .marked(Trait::Probes)
         .check(check_select)
+        .databases(|_, args| Vec::from_iter(args.get(1).and_then(parse_database)))
         .group(Group::Connection)
         .with(&[Flags::LOADING, Flags::STALE, Flags::FAST])
         .marked(Trait::InScripts)

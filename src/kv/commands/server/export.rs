@@ -11,6 +11,7 @@ pub(in crate::kv) const EXPORT: Spec = Spec::new("raft|export", 6, Node)
     .check(|args| parse(args).map(drop))
     .group(Group::Raft)
     .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])
+    .marked(Trait::AllDatabases)
     .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::Read))
     .doc(
         "index term offset length",
@@ -26,6 +27,7 @@ pub(in crate::kv) const LOG: Spec = Spec::new("raft|log", 4, Node)
     .check(|args| parse_log(args).map(drop))
     .group(Group::Raft)
     .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])
+    .marked(Trait::AllDatabases)
     .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::Read))
     .doc(
         "index max-bytes",

@@ -190,10 +190,12 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
 
 const SLOWLOG_SUBCOMMANDS: &[Spec] = &[
     Spec::new("slowlog|get", -2, Node)
+        .marked(Trait::IgnoresStore)
         .marked(Trait::InScripts)
         .check(|args| slowlog_count(args).map(drop))
         .group(Group::Server)
         .with(&[Flags::LOADING, Flags::STALE, Flags::ADMIN])
+        .marked(Trait::AllDatabases)
         .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::Read))
         .doc(
             "[count]",

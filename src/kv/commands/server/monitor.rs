@@ -12,6 +12,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("monitor", 1, Node)
     .marked(Trait::Listens)
     .group(Group::Server)
     .with(&[Flags::LOCAL, Flags::ADMIN])
+    .marked(Trait::AllDatabases)
     .permissions(|_, _, visit| visit(Target::EVERYTHING, Access::Read))
     .doc(
         "",
@@ -24,7 +25,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("monitor", 1, Node)
         "Shows commands from this node's clients when they are accepted, before the outcome is \
              known. Queued commands therefore appear at EXEC even if WATCH aborts the transaction. \
              The calls of a script appear on the node that ran it, which is the leader unless it is \
-             read-only. A monitor with 8 MiB of unread output is disconnected.",
+             read-only. A monitor with 32 MiB of unread output is disconnected.",
     )];
 
 /// Whether monitors see this command. Admin commands are hidden because they may contain secrets.

@@ -30,7 +30,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .complexity("O(N) where N is the number of channels to subscribe to.")
         .since("2.0.0")
         .errors("`ERR too many subscriptions on this node`")
-        .differs("A client with 8 MiB of unread messages is disconnected."),
+        .differs("A client with [too many unread messages](COMPATIBILITY.md#client-buffers) is disconnected."),
     Spec::new("psubscribe", -2, Node)
         .marked(Trait::NotInTransactions)
         .marked(Trait::WhileSubscribed)

@@ -72,7 +72,7 @@ impl Store {
         self.cache.keys.contains(database, key)
     }
 
-    fn is_evictable(&self, stored: &[u8]) -> bool {
+    pub(in crate::kv) fn is_evictable(&self, stored: &[u8]) -> bool {
         self.has_cache() && self.is_listed(stored) && self.leases.of_key(stored).is_none()
     }
 

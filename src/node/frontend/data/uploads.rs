@@ -39,7 +39,7 @@ use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
 use crate::proto::upload::{Head, UploadId, UploadStep};
 use crate::testing::recount;
-use crate::types::{Identity, Instant, ServerId};
+use crate::types::{ClientId, Identity, Instant, ServerId};
 
 /// Stands for an upload's number in the steps that belong to no client.
 const UPKEEP: u64 = 0;
@@ -149,6 +149,14 @@ impl Uploader {
     #[inline]
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    pub fn bytes_of(&self, client: ClientId) -> usize {
+        self.queue
+            .iter()
+            .filter(|it| it.origin.client == client)
+            .map(|it| it.head.total_bytes)
+            .sum()
     }
 
     /// Takes a command in the form in which the log would carry it.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{Handlers, LATER, NodeCall};
 use crate::diagnosis::{CONTRADICTED, DRAINING, Report};
-use crate::kv::dispatch::Outcome;
+use crate::kv::dispatch::{Outcome, Target};
 use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::backend::health::Impairment;
@@ -47,14 +47,20 @@ fn render_report(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let client = call.backend.clients.get(call.id);
     let shows_clients =
         client.is_some_and(|it| access::check(call.backend, it, (list, args)).is_ok());
+    let user = client.and_then(|it| call.backend.replica.store().users().get(it.user().as_bytes()));
+    let permitted = |mut report: Report| {
+        if !shows_clients {
+            report.hide_client_details();
+        }
+        if let Some(keys) = &mut report.largest_keys {
+            keys.prefix.take_if(|it| {
+                !user.is_some_and(|user| user.may_see(keys.database, Target::Prefix(it)))
+            });
+        }
+        report
+    };
     let own = || own_report(call.data, call.waits, call.backend, call.now, &metrics);
-    Ok(report::render(
-        &metrics,
-        args.get(2).unwrap_or_default(),
-        own,
-        (peers, call.now),
-        shows_clients,
-    ))
+    Ok(report::render(&metrics, args.get(2).unwrap_or_default(), own, (peers, call.now), permitted))
 }
 
 fn own_report(
@@ -69,6 +75,8 @@ fn own_report(
     let is_open = backend.auth.is_open(&backend.config, backend.replica.store().users());
     let mut report = report::node(metrics, &health(data, backend, now))?;
     report.blockers = blockers::find(data, waits, backend, now);
+    report.shortages = backend.shortages.report(now);
+    report.largest_keys = backend.shortages.largest_keys.clone();
     for node in backend.members.joiners(&backend.config, &backend.replica, now) {
         let addresses = [&node.peer, &node.client].into_iter().chain(&node.http);
         report.joiners.insert(node.id.0, addresses.cloned().collect());
@@ -91,13 +99,17 @@ pub fn share_report(
         return;
     }
     let metrics = backend.metrics_from_totals(now);
-    let Ok(report) = own_report(data, waits, backend, now, &metrics) else { return };
-    let report = serde_json::to_vec(&report).expect("a report has only string keys");
-    // A peer closes the connection if a note, with its name and lengths, is too long.
-    if report.len() + 64 <= limits::ADMIN_BYTES {
-        peers
-            .into_iter()
-            .for_each(|id| notes::send(backend, id, &PeerNote::Report(&report), effects));
+    let Ok(mut report) = own_report(data, waits, backend, now, &metrics) else { return };
+    loop {
+        let json = serde_json::to_vec(&report).expect("a report has only string keys");
+        // A peer closes the connection if a note, with its name and lengths, is too long.
+        if json.len() + 64 <= limits::ADMIN_BYTES {
+            let note = PeerNote::Report(&json);
+            return peers.into_iter().for_each(|id| notes::send(backend, id, &note, effects));
+        }
+        if report.shortages.pop().is_none() {
+            return;
+        }
     }
 }
 

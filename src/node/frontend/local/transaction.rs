@@ -21,7 +21,7 @@ use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::guard::Guard;
-use crate::node::clients::transaction::{Transaction, watched_bytes};
+use crate::node::clients::transaction::{Transaction, selected_by, watched_bytes};
 use crate::node::frontend::access;
 use crate::node::frontend::monitor::{show_invalid, show_monitors};
 use crate::node::frontend::transaction::{abort_because, too_long};
@@ -189,8 +189,11 @@ fn find_refusal(
         return None;
     }
     // Permissions may have changed since the commands were queued.
-    let mut commands = transaction.valid_commands();
-    commands.find_map(|command| access::authorize(backend, call.now, call.id, command).err())
+    let mut database = backend.clients.get(call.id)?.settings.database;
+    transaction.valid_commands().find_map(|command| {
+        database = selected_by(command).unwrap_or(database);
+        access::authorize(backend, call.now, call.id, database, command).err()
+    })
 }
 
 /// Encodes the transaction as one command. Local commands in it are executed now.

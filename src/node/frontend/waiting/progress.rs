@@ -196,7 +196,15 @@ fn save_reply(backend: &Backend, through: LogIndex) -> Reply {
             "MISCONF this node is stopping; the snapshot was not completed".into()
         }
         Some((id, _)) if id.index >= through => return Reply::OK,
-        _ => "MISCONF the snapshot was aborted: the disk is full".into(),
+        None if through == LogIndex::ZERO => {
+            "CLUSTERDOWN this node has applied nothing since it started, so it has nothing to save; \
+             it needs a leader first"
+                .into()
+        }
+        _ if backend.snapshots.lacks_space() => {
+            "MISCONF the snapshot was aborted: the disk is full".into()
+        }
+        _ => "ERR the snapshot was not completed; see this node's log, and try again".into(),
     })
 }
 

@@ -14,7 +14,9 @@ use peers::{Dial, JoinProbe};
 
 use super::link::{self, Conversation, PeerLink, Port};
 use super::network::StreamId;
+use crate::diagnosis::limits::{CLIENT_BUFFERS, CLIENTS};
 use crate::driver::ledger::Ledger;
+use crate::driver::reserve::{Place, Places, Source};
 use crate::driver::turn;
 use crate::kv::engine::work::Until;
 use crate::node::{ClientInfo, Effect, Facts, Input, Node, PeersStamp, Requests};
@@ -104,6 +106,7 @@ pub(crate) struct Process {
     clients: BTreeMap<StreamId, Conversation>,
     by_client: BTreeMap<ClientId, StreamId>,
     ledger: Ledger,
+    places: Places<StreamId>,
     slots: Vec<bool>,
     generation: u32,
     established: BTreeMap<ServerId, StreamId>,
@@ -178,6 +181,7 @@ impl Process {
             clients: BTreeMap::new(),
             by_client: BTreeMap::new(),
             ledger: Ledger::default(),
+            places: Places::new(0, u64::MAX),
             slots: Vec::new(),
             generation: 0,
             established: BTreeMap::new(),
@@ -356,9 +360,24 @@ impl Process {
         let client = ClientId { slot: slot as u32, generation: self.generation };
         let address = std::net::SocketAddr::from(([127, 0, 0, 1], 50_000));
         let info = ClientInfo { id: self.generation.into(), address, local_address: address };
-        self.clients.insert(stream, Conversation::new(client));
+        self.fill_places();
+        let place = self.places.admit(stream, Source::default(), |it| self.clients[&it].occupant());
+        let mut conversation = Conversation::new(client);
+        conversation.set_in_reserve(place != Place::Ordinary);
+        self.clients.insert(stream, conversation);
         self.by_client.insert(client, stream);
         self.handle(Input::ClientArrived { client, info });
+        if let Place::Reserved { displaced } = place {
+            self.node.note_shortage(self.now, &CLIENTS, client);
+            displaced.into_iter().for_each(|other| self.cut_off(other));
+        }
+    }
+
+    fn fill_places(&mut self) {
+        self.places.limit = self.node.client_bounds().0;
+        while let Some(stream) = self.places.promote(|it| self.clients[&it].occupant()) {
+            self.clients.get_mut(&stream).expect("it has a place").set_in_reserve(false);
+        }
     }
 
     /// Handles a close by the other side. Data received before it is read first.
@@ -377,12 +396,17 @@ impl Process {
             client.cut_off(&mut self.ledger);
             self.outputs.extend(client.is_half_closed.then_some(Output::Close(stream)));
             self.by_client.remove(&client.id);
+            self.places.leave(stream);
             self.gone.push(client.id);
         }
     }
 
     fn evict(&mut self, id: ClientId) {
-        let stream = self.by_client[&id];
+        self.node.note_shortage(self.now, &CLIENT_BUFFERS, id);
+        self.cut_off(self.by_client[&id]);
+    }
+
+    fn cut_off(&mut self, stream: StreamId) {
         self.clients.get_mut(&stream).expect("it has an account").cut_off(&mut self.ledger);
         self.fault_counts.push(("client-cut-off", 1));
         self.outputs.push(Output::Close(stream));
@@ -397,6 +421,7 @@ impl Process {
 
     fn observe(&mut self, now: Instant) {
         self.observe_at = now.after(limits::OBSERVE_INTERVAL);
+        self.places.recount(self.clients.len());
         self.ledger.recount(self.clients.values().map(|it| &it.account));
         let holds_up_others = |id| self.node.holds_up_others(id);
         let is_stalled =

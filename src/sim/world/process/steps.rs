@@ -38,6 +38,7 @@ impl Steps for Process {
             return;
         }
         self.ledger.follow(&self.node);
+        self.fill_places();
         let wants_read =
             |(id, client): (&StreamId, &Conversation)| client.wants_read().then_some(*id);
         let behind = self.clients.range(self.next_client..).filter_map(wants_read);

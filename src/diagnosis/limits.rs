@@ -1,0 +1,192 @@
+//! The limits that clients can exhaust together, and the findings for those that were reached.
+//!
+//! One table serves the log, the metric and `status`. A limit that has refused a command does not
+//! keep the cluster from serving others, so its finding is a note.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::delays::Sender;
+use super::members::Cluster;
+use super::report::Report;
+use super::{Findings, count, duration, size};
+use crate::proto::reply::{OVER_LARGE_MEMORY, escape_echo};
+
+/// What makes a client the largest consumer of a limit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Usage {
+    Connections,
+    /// The bytes of its commands, transaction and replies.
+    Buffers,
+    Transaction,
+    Subscriptions,
+    Watches,
+    Monitors,
+    Listings,
+    /// How often it has sent this command, whose result outlasts the connection.
+    Calls(&'static str),
+    /// The client that the limit has stopped is named instead.
+    Offender,
+    /// The data takes it. Such a limit has a log line and a finding of its own.
+    Keys,
+}
+
+#[derive(Debug)]
+pub(crate) struct Limit {
+    /// Its label in the metric, and its name in reports.
+    pub name: &'static str,
+    pub subject: &'static str,
+    /// How the errors start that it causes. The other cases are counted where they happen.
+    pub errors: &'static [&'static str],
+    pub usage: Usage,
+    /// `{cli}` stands for `rkv-cli` with the node's address, and `{id}` for the largest consumer.
+    remedy: &'static str,
+}
+
+const KILL: &str = "fix that program; `{cli} CLIENT KILL ID {id}` frees what that connection holds";
+
+/// Declares each limit, and the list of all.
+macro_rules! limits {
+    ($($constant:ident = ($name:expr, $subject:expr, $usage:expr, $errors:expr, $remedy:expr);)+) => {
+        $(pub(crate) static $constant: Limit =
+            Limit { name: $name, subject: $subject, usage: $usage, errors: &$errors, remedy: $remedy };)+
+        pub(crate) static LIMITS: &[&Limit] = &[$(&$constant),+];
+    };
+}
+
+limits! {
+    CLIENTS = ("clients", "limits.max_clients", Usage::Connections, [],
+        "fix a program that leaks connections, or raise the limit and `ulimit -n` and restart the \
+         node; meanwhile, `{cli} CONFIG SET timeout 60` closes those that are idle for a minute");
+    CLIENT_BUFFERS = ("client_buffers", "a limit on the clients' buffers", Usage::Offender, [],
+        "make that client read its replies or send less at once; the log names the setting to raise");
+    LARGE_COMMAND_MEMORY = ("large_command_memory", "limits.large_command_memory", Usage::Buffers,
+        [OVER_LARGE_MEMORY], KILL);
+    UNREAD_MESSAGES = ("unread_messages", "a limit on unread messages", Usage::Offender, [],
+        "send that client fewer messages or changes, or check that it keeps reading them");
+    WAITING_COMMANDS = ("waiting_commands", "the limit on commands that follow a blocked one",
+        Usage::Offender, [], "make that client wait for its replies before it sends more");
+    TRANSACTIONS = ("transactions", "the limit on queued commands and watched keys",
+        Usage::Transaction, ["ERR queued commands and watched keys"], KILL);
+    SUBSCRIPTIONS = ("subscriptions", "the limit on subscriptions", Usage::Subscriptions,
+        ["ERR too many subscriptions on this node"], KILL);
+    WATCHES = ("watches", "the limit on watches", Usage::Watches,
+        ["ERR too many watches on this node"], KILL);
+    MONITORS = ("monitors", "the limit on MONITOR clients", Usage::Monitors,
+        ["ERR too many monitors"], KILL);
+    LISTINGS = ("listings", "the limit on KEYS commands in progress", Usage::Listings,
+        ["ERR too many large KEYS commands"], "make that program use SCAN instead");
+    LEASES = ("leases", "the limit on leases", Usage::Calls("lease|grant"),
+        ["ERR too many leases"],
+        "use shorter TTLs; `{cli} LEASE LIST` shows the leases, and LEASE REVOKE deletes one with \
+         its keys");
+    LEASED_KEYS = ("leased_keys", "a limit on the keys of leases", Usage::Offender,
+        ["ERR too many keys are attached to leases"],
+        "attach fewer keys to one lease, or give keys a TTL instead");
+    SESSIONS = ("sessions", "a limit on sessions or their replies", Usage::Calls("session|open"), [],
+        "the least recently used sessions are closed; make programs reuse or close theirs");
+    FUNCTIONS = ("functions", "the limit on function libraries", Usage::Calls("function|load"),
+        ["ERR all libraries together"],
+        "`{cli} FUNCTION LIST` shows them, and FUNCTION DELETE removes one");
+    SCRIPT_TIME = ("script_time", "scripts.time_limit_ms", Usage::Offender,
+        ["ERR the script exceeded scripts.time_limit_ms",
+         "EXECABORT Transaction discarded because of: the script exceeded scripts.time_limit_ms"],
+        "fix that client's script, or lower the limit so that other commands wait less");
+    MEMORY = ("memory", "the memory limit", Usage::Keys,
+        ["OOM command not allowed", "OOM the memory limit is exceeded"], "");
+    DISK = ("disk", "the disks' capacity", Usage::Keys, ["MISCONF too many of the nodes' disks"], "");
+}
+
+/// A limit that a node has reached in the last minutes.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Shortage {
+    pub limit: String,
+    /// How often it has refused a command or closed a client since it was first reached.
+    pub times: u64,
+    pub age_seconds: u64,
+    /// The largest consumer if there is an `amount`, or else a client that was affected.
+    pub client: Option<Sender>,
+    /// What all connections with that client's host, user and name use together.
+    pub amount: Option<u64>,
+}
+
+/// The database and the prefix that take the most memory outside the cache.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct LargestKeys {
+    pub database: u8,
+    pub database_bytes: u64,
+    /// `None` if no prefix stands out, or if the asker may not read its keys.
+    pub prefix: Option<Vec<u8>>,
+    pub prefix_bytes: u64,
+}
+
+impl fmt::Display for LargestKeys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "database {} takes about {}", self.database, size(self.database_bytes))?;
+        let Some(prefix) = &self.prefix else { return Ok(()) };
+        let (prefix, bytes) = (escape_echo(prefix, 100), size(self.prefix_bytes));
+        write!(f, ", and {bytes} of that are in keys that start with \"{prefix}\"")
+    }
+}
+
+impl Limit {
+    /// Says who has used it, or whom it has affected.
+    pub fn describe_consumer(&self, Shortage { client, amount, .. }: &Shortage) -> String {
+        let Some(client) = client else { return String::new() };
+        let used = match (self.usage, *amount) {
+            (Usage::Offender, _) => return format!("; it has stopped {client}"),
+            (_, None) => return format!("; it has affected {client}"),
+            (
+                Usage::Buffers | Usage::Transaction | Usage::Subscriptions | Usage::Watches,
+                Some(bytes),
+            ) => size(bytes),
+            (Usage::Calls(name), Some(calls)) => {
+                let command = name.to_ascii_uppercase().replace('|', " ");
+                format!("{} of {command}", count(calls as usize, "call"))
+            }
+            (_, Some(amount)) => amount.to_string(),
+        };
+        format!(
+            "; the largest consumer on this node is {client}, whose host, user and name account \
+             for {used}"
+        )
+    }
+
+    fn remedy(&self, cli: &str, shortage: &Shortage) -> String {
+        match shortage.client.as_ref().filter(|_| shortage.amount.is_some()) {
+            None if self.remedy == KILL => format!("`{cli} CLIENT LIST` shows who uses it now"),
+            client => (self.remedy.replace("{cli}", cli))
+                .replace("{id}", &client.map_or(0, |it| it.id).to_string()),
+        }
+    }
+}
+
+impl Report {
+    /// Removes the identities of clients.
+    pub(crate) fn hide_client_details(&mut self) {
+        self.blockers.hide_client_details();
+        let clients = self.shortages.iter_mut().filter_map(|it| it.client.as_mut());
+        clients.for_each(|client| client.details.clear());
+    }
+}
+
+pub(super) fn run(cluster: &Cluster<'_>, found: &mut Findings) {
+    for member in &cluster.evidence {
+        let Ok(report) = member.report else { continue };
+        for shortage in &report.shortages {
+            // A newer node may know more limits.
+            let Some(limit) = LIMITS.iter().find(|it| it.name == shortage.limit) else { continue };
+            let message = format!(
+                "node {} has reached {} {}, last {} ago{}",
+                report.id,
+                limit.subject,
+                count(shortage.times as usize, "time"),
+                duration(shortage.age_seconds),
+                limit.describe_consumer(shortage)
+            );
+            let action = limit.remedy(&format!("rkv-cli -c {}", member.listed.client), shortage);
+            found.note_on("limit_reached", report.id, message, action);
+        }
+    }
+}
