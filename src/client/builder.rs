@@ -2,14 +2,13 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
-use std::{fmt, io};
 
 use percent_encoding::percent_decode_str;
 
-use super::{Client, Connection, LinkError, Options, Wire, encode_command, is_endpoint};
-use crate::proto::reply_decoder::Value;
-use crate::tls::{self, Transport};
+use super::connector::{Connector, Login};
+use super::secret::Secret;
+use super::{Client, Options, is_endpoint};
+use crate::tls;
 
 /// Builds a [`Client`].
 ///
@@ -33,13 +32,14 @@ pub struct Builder {
     endpoints: Vec<String>,
     user: Option<Vec<u8>>,
     password: Option<Vec<u8>>,
+    password_file: Option<PathBuf>,
     database: Option<u8>,
     has_tls: bool,
     ca_file: Option<PathBuf>,
     identity: Option<[PathBuf; 2]>,
 }
 
-/// An endpoint or a certificate file is invalid.
+/// An endpoint, a password file or a certificate file is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct BuildError(String);
@@ -68,6 +68,15 @@ impl Builder {
     /// Sets the password.
     pub fn password(self, password: impl Into<Vec<u8>>) -> Builder {
         Builder { password: Some(password.into()), ..self }
+    }
+
+    /// Takes the password from a file, unless [`password`](Builder::password) or a URL gives one.
+    /// Final line breaks are dropped.
+    ///
+    /// This file and those of the certificates are read again for each new connection, so they can
+    /// be replaced while the client runs. If one becomes invalid, its last contents stay in use.
+    pub fn password_file(self, path: impl Into<PathBuf>) -> Builder {
+        Builder { password_file: Some(path.into()), ..self }
     }
 
     /// Selects a database.
@@ -104,22 +113,32 @@ impl Builder {
         let given = std::mem::take(&mut self.endpoints);
         let endpoints =
             given.iter().map(|endpoint| self.parse(endpoint.trim())).collect::<Result<_, _>>()?;
-        let identity = self.identity.as_ref().map(|files| files.each_ref().map(PathBuf::as_path));
-        let tls = self
-            .has_tls
-            .then(|| tls::connector(self.ca_file.as_deref(), identity))
-            .transpose()
-            .map_err(BuildError)?;
-        let login = match (self.user, self.password) {
-            (None, None) => Vec::new(),
-            (user, password) => {
-                vec!["AUTH".into(), user.unwrap_or("default".into()), password.unwrap_or_default()]
-            }
+        let tls = self.has_tls.then(|| self.load_tls()).transpose().map_err(BuildError)?;
+        let password = match (self.password, self.password_file) {
+            (None, Some(path)) => Some(
+                Secret::load(vec![path], |paths| tls::read_password(&paths[0]))
+                    .map_err(BuildError)?,
+            ),
+            (password, _) => password.map(Secret::Fixed),
         };
+        let login = (self.user.is_some() || password.is_some()).then(|| Login {
+            user: Some(self.user.unwrap_or("default".into())),
+            password: password.unwrap_or(Secret::Fixed(Vec::new())),
+        });
         Ok((
             Connector { tls, login, database: self.database.unwrap_or(0) },
             Options::new(endpoints),
         ))
+    }
+
+    fn load_tls(&self) -> Result<Secret<Arc<rustls::ClientConfig>>, String> {
+        let paths = self.ca_file.iter().chain(self.identity.iter().flatten()).cloned().collect();
+        let has_ca = self.ca_file.is_some();
+        Secret::load(paths, move |paths| {
+            let ca = has_ca.then(|| paths[0].as_path());
+            let own = paths.last_chunk().map(|files| files.each_ref().map(PathBuf::as_path));
+            tls::connector(ca, own)
+        })
     }
 
     /// Parses `unix:///path`, with an optional `?db=N` as in redis-py.
@@ -170,72 +189,6 @@ impl Builder {
         } else {
             Err(invalid("host:port, such as 127.0.0.1:7101"))
         }
-    }
-}
-
-/// Opens connections with a [`Builder`]'s TLS settings, credentials and database.
-#[derive(Clone, Default)]
-pub struct Connector {
-    tls: Option<Arc<rustls::ClientConfig>>,
-    /// The `AUTH` command, or nothing.
-    pub(super) login: Vec<Vec<u8>>,
-    pub(super) database: u8,
-}
-
-impl fmt::Debug for Connector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Connector").field("database", &self.database).finish_non_exhaustive()
-    }
-}
-
-impl Connector {
-    /// The database that its connections select.
-    pub fn database(&self) -> u8 {
-        self.database
-    }
-
-    /// A client that connects through this connector.
-    pub fn client(&self, options: Options) -> Client {
-        let mut client = Client::new(options);
-        client.setup.connector = self.clone();
-        client
-    }
-
-    /// Like [`Connection::open`], and logs in.
-    pub fn open(
-        &self,
-        endpoint: &str,
-        wire: Wire,
-        timeout: Duration,
-    ) -> Result<Connection, LinkError> {
-        let mut connection = Connection::open_with(endpoint, wire, timeout, self.tls.as_ref())?;
-        for command in self.preamble() {
-            if let Value::Error(text) = connection.call(&command, timeout)? {
-                return Err(LinkError::Connect(io::Error::new(
-                    io::ErrorKind::PermissionDenied,
-                    text,
-                )));
-            }
-        }
-        Ok(connection)
-    }
-
-    /// For event loops: wraps a socket, appends the first commands to `output` and counts them.
-    #[doc(hidden)]
-    pub fn wrap(
-        &self,
-        socket: mio::net::TcpStream,
-        endpoint: &str,
-        output: &mut Vec<u8>,
-    ) -> io::Result<(Transport, usize)> {
-        let count = self.preamble().inspect(|command| encode_command(command, output)).count();
-        Ok((Transport::dialled(socket, self.tls.as_ref(), endpoint)?, count))
-    }
-
-    fn preamble(&self) -> impl Iterator<Item = Vec<Vec<u8>>> {
-        let select =
-            (self.database > 0).then(|| vec!["SELECT".into(), self.database.to_string().into()]);
-        Some(self.login.clone()).filter(|login| !login.is_empty()).into_iter().chain(select)
     }
 }
 

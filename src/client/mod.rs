@@ -14,6 +14,7 @@
 mod builder;
 mod command;
 mod connection;
+mod connector;
 mod deadline;
 mod driver;
 mod leases;
@@ -21,13 +22,15 @@ mod lock;
 mod options;
 mod prefix;
 mod request;
+mod secret;
 mod setup;
 mod typed;
 mod watch;
 
-pub use builder::{BuildError, Builder, Connector};
+pub use builder::{BuildError, Builder};
 pub use command::encode_command;
 pub use connection::{Connection, Wire};
+pub use connector::Connector;
 pub use driver::Client;
 pub use leases::Lease;
 pub use lock::LockGuard;

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use super::builder::Connector;
 use super::command::is_command;
 use super::connection::Connection;
+use super::connector::{Connector, Login};
+use super::secret::Secret;
 use crate::failover::{Failover, LinkError, Outcome};
 use crate::proto::reply_decoder::Value;
 
@@ -62,7 +63,9 @@ impl Setup {
         } else if is_done && is_command(args, "AUTH") {
             // A session belongs to the user who opened it.
             failover.forget_session();
-            self.connector.login = args.iter().map(|arg| arg.as_ref().to_vec()).collect();
+            let mut given = args[1..].iter().map(|arg| arg.as_ref().to_vec());
+            let password = given.next_back().map(Secret::Fixed);
+            self.connector.login = password.map(|password| Login { user: given.next(), password });
         } else if is_done && is_command(args, "RESET") {
             self.database = (self.connector.database > 0).then(|| b"0".to_vec());
         }

@@ -10,16 +10,12 @@ use clap::error::ErrorKind;
 use clap::{ArgAction, Args, Command};
 use percent_encoding::percent_decode_str;
 use raftkv::client::{Client, Connector, LinkError, Wire};
-use raftkv::config::text;
 
 const DEFAULT_NODE: &str = "127.0.0.1:7101";
 
 static CONNECTOR: OnceLock<Connector> = OnceLock::new();
 
-/// The answer to `--askpass`, which is asked for only once.
-static TYPED_PASSWORD: OnceLock<String> = OnceLock::new();
-
-/// What is unusual about the password file. It may be a pipe, so it cannot be read again.
+/// What is unusual about the password file.
 static PASSWORD_DOUBT: OnceLock<String> = OnceLock::new();
 
 /// How long [`explain_refused_password`] waits for each node.
@@ -86,7 +82,7 @@ pub struct ConnectArguments {
 
     /// The password; other users of this machine can see flags [env: RAFTKV_PASSWORD]
     #[arg(short = 'a', long, alias = "pass")]
-    pub password: Option<String>,
+    password: Option<String>,
 
     /// Read the password from the terminal, or from the first line of stdin
     #[arg(long, conflicts_with = "password")]
@@ -94,7 +90,7 @@ pub struct ConnectArguments {
 
     /// A file with the password
     #[arg(long, value_name = "FILE", env = "RAFTKV_PASSWORD_FILE")]
-    pub password_file: Option<PathBuf>,
+    password_file: Option<PathBuf>,
 
     /// The database number
     #[arg(long, value_name = "NUMBER")]
@@ -130,8 +126,16 @@ impl ConnectArguments {
         let (connector, endpoints) = self
             .resolve()
             .unwrap_or_else(|problem| command.error(ErrorKind::ValueValidation, problem).exit());
+        if let Some((file, doubt)) = self.password_file().zip(connector.password_doubt()) {
+            PASSWORD_DOUBT.get_or_init(|| format!("{}: {doubt}", file.display()));
+        }
         CONNECTOR.get_or_init(|| connector);
         endpoints
+    }
+
+    /// The password file, unless another flag takes precedence.
+    pub fn password_file(&self) -> Option<&PathBuf> {
+        self.password_file.as_ref().filter(|_| self.password.is_none() && !self.askpass)
     }
 
     /// Whether only the default address is in use.
@@ -150,7 +154,7 @@ impl ConnectArguments {
         let of_url = login.and_then(|login| Some(login.split_once(':')?.0));
         let of_url = of_url.map(|user| percent_decode_str(user).decode_utf8_lossy().into_owned());
         let user = self.user.clone().or(of_url).filter(|user| !user.is_empty());
-        let password_file = self.password_file.as_ref().filter(|_| self.password.is_none());
+        let password_file = self.password_file();
         let is_piped = password_file.is_some_and(|file| !file.is_file());
         let files = [
             ("--password-file", password_file.filter(|_| !is_piped)),
@@ -192,13 +196,9 @@ impl ConnectArguments {
         if let Some(password) = &self.password {
             builder = builder.password(password.as_str());
         } else if self.askpass {
-            builder = builder.password(TYPED_PASSWORD.get_or_init(ask_password).as_str());
+            builder = builder.password(ask_password());
         } else if let Some(file) = &self.password_file {
-            let password = raftkv::tls::read_password(file).map_err(anyhow::Error::msg)?;
-            if let Some(doubt) = text::password_doubt(&password) {
-                PASSWORD_DOUBT.get_or_init(|| format!("{}: {doubt}", file.display()));
-            }
-            builder = builder.password(password);
+            builder = builder.password_file(file);
         } else if let Some(password) =
             std::env::var_os("RAFTKV_PASSWORD").filter(|password| !password.is_empty())
         {

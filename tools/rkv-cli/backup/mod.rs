@@ -35,7 +35,7 @@ use raftkv::backup::location::Location;
 use raftkv::client::{Options, Wire};
 
 use crate::Outcome;
-use crate::connect::{ConnectArguments, connector};
+use crate::connect::ConnectArguments;
 use status::Shared;
 
 /// Keep snapshots and the committed log, for restores to any point in time
@@ -112,7 +112,7 @@ fn start(
     };
     // Only the framed protocol reports the cluster's lineage.
     let options = Options { wire: Wire::Frames, sessions: false, ..options.clone() };
-    let shared = Shared::new(connector().clone(), options.endpoints.clone())?;
+    let shared = Shared::new(options.endpoints.clone())?;
     let backup = Arc::new(Backup { arguments, options, destination, local, shared });
     let lock = directory::Lock::acquire(&backup.local)?;
     if backup.is_remote() {

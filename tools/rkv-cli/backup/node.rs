@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use raftkv::client::{Connection, Connector, Options};
+use raftkv::client::{Connection, Options};
 use raftkv::proto::reply_decoder::Value;
 use raftkv::types::LogIndex;
 
 use super::status::Barrier;
+use crate::connect::connector;
 
 /// Why a node cannot be used.
 pub enum Failure {
@@ -32,8 +33,8 @@ pub struct Node {
 }
 
 impl Node {
-    pub fn open(connector: &Connector, endpoint: &str, options: &Options) -> Result<Node, Failure> {
-        let connection = connector.open(endpoint, options.wire, options.connect_timeout);
+    pub fn open(endpoint: &str, options: &Options) -> Result<Node, Failure> {
+        let connection = connector().open(endpoint, options.wire, options.connect_timeout);
         let connection = connection.map_err(|error| Failure::Other(error.to_string()))?;
         Ok(Node { connection, timeout: options.reply_timeout, next: LogIndex::ZERO })
     }

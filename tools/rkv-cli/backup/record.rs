@@ -19,7 +19,7 @@ use super::Backup;
 use super::directory::{Directory, Lock};
 use super::node::{Failure, Node};
 use super::status::{Barrier, Position, Problems, log};
-use crate::connect::ConnectArguments;
+use crate::connect::{ConnectArguments, connector};
 
 /// The pause after a reply that was not full. Longer pauses cost the node less.
 const POLL_PAUSE: Duration = Duration::from_millis(50);
@@ -151,7 +151,9 @@ impl Recorder<'_> {
         {
             return self.storage_failed(&error);
         }
-        self.reload_credentials();
+        if let Some(problem) = connector().file_problem() {
+            self.problems.log(format!("keeping the old credentials: {problem}"));
+        }
         Ok(if is_lost || is_compacted && !is_stuck { Duration::ZERO } else { pause })
     }
 
@@ -178,7 +180,7 @@ impl Recorder<'_> {
         if self.backup.shared.lock().position.is_none() {
             bail!(problem);
         }
-        let file = self.connect.password_file.as_ref().filter(|_| self.connect.password.is_none());
+        let file = self.connect.password_file();
         let advice = match file.filter(|file| file.is_file() || !file.exists()) {
             _ if !is_login => "its user needs that permission again".to_owned(),
             Some(file) => format!("put the new password in {}", file.display()),
@@ -194,18 +196,6 @@ impl Recorder<'_> {
         };
         self.problems.log(format!("{problem}; the backup records nothing, and {advice}"));
         Ok(LONG_RETRY_PAUSE)
-    }
-
-    /// Reads the password and certificate files again. A pipe can be read only once.
-    fn reload_credentials(&mut self) {
-        if self.connect.password_file.as_ref().is_some_and(|file| file.exists() && !file.is_file())
-        {
-            return;
-        }
-        match self.connect.resolve() {
-            Ok((connector, _)) => self.backup.shared.lock().connector = connector,
-            Err(problem) => self.problems.log(format!("keeping the old credentials: {problem}")),
-        }
     }
 
     /// Opens the directory of `lineage`, unless it is open.
@@ -246,8 +236,7 @@ impl Recorder<'_> {
     /// Reads from one node until that fails or the process is asked to stop.
     fn read_from(&mut self, endpoint: &str) -> Result<(), Stop> {
         let Backup { arguments, options, shared, destination, .. } = self.backup;
-        let connector = shared.lock().connector.clone();
-        let mut node = Node::open(&connector, endpoint, options)?;
+        let mut node = Node::open(endpoint, options)?;
         node.call(&["CLIENT", "READMODE", "linearizable"])?;
         let first = node.barrier()?;
         self.refused_since = None;

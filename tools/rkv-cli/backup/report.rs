@@ -10,6 +10,7 @@ use raftkv::client::Options;
 use super::Backup;
 use super::node::{Failure, Node};
 use super::status::Problems;
+use crate::connect::connector;
 
 /// How often the nodes learn the position, so that they keep their logs readable.
 const RESERVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -29,15 +30,12 @@ pub fn run(backup: &Arc<Backup>) {
     let (mut nodes, mut problems) = (BTreeMap::new(), Problems::default());
     let (mut client, mut reported) = (None, None::<Reported>);
     loop {
-        let (connector, endpoints) = {
-            let status = backup.shared.lock();
-            (status.connector.clone(), status.endpoints.clone())
-        };
+        let endpoints = backup.shared.lock().endpoints.clone();
         let options = Options { endpoints, ..backup.options.clone() };
-        let finder = client.get_or_insert_with(|| connector.client(options));
+        let finder = client.get_or_insert_with(|| connector().client(options));
         let is_found = finder.discover().is_ok();
         let endpoints = finder.endpoints().to_vec();
-        // A new client gets the current credentials.
+        // A new client has not seen the cluster's earlier lineage.
         client.take_if(|_| !is_found);
         let (position, complete_ms, gap_ms, is_unread) = {
             let mut status = backup.shared.lock();
@@ -46,8 +44,7 @@ pub fn run(backup: &Arc<Backup>) {
             (status.position, status.complete_ms, status.gap_ms, status.is_unread)
         };
         for endpoint in endpoints {
-            let node =
-                nodes.remove(&endpoint).or_else(|| Node::open(&connector, &endpoint, &quick).ok());
+            let node = nodes.remove(&endpoint).or_else(|| Node::open(&endpoint, &quick).ok());
             let Some((mut node, position)) = node.zip(position) else { continue };
             if node.lineage() != Some(position.lineage)
                 || matches!(node.read(position.next, 0), Err(Failure::Other(_)))

@@ -115,8 +115,7 @@ fn take(
     let _ = fs::remove_file(path);
     let mut file = create_file(path)?;
     let options = Options { endpoints: vec![endpoint], ..backup.options.clone() };
-    let connector = backup.shared.lock().connector.clone();
-    let downloaded = save::download_quietly(&connector, &options, lineage, (&mut file, path))
+    let downloaded = save::download_quietly(&options, lineage, (&mut file, path))
         .map_err(|error| Error { kind: ErrorKind::Unavailable, message: error.to_string() })?;
     // A snapshot that is stored before the log has reached it would look like the end of a gap.
     while log_end.load(Ordering::Relaxed) < downloaded.index.0 {

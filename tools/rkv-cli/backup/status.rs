@@ -7,7 +7,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::anyhow;
 use raftkv::backup::{Error, ErrorKind};
-use raftkv::client::Connector;
 use raftkv::types::LogIndex;
 
 /// How often a problem that persists is logged again.
@@ -44,8 +43,6 @@ pub struct Stored {
 
 #[derive(Default)]
 pub struct Status {
-    /// Connects with the credentials as they were last read from their files.
-    pub connector: Connector,
     pub endpoints: Vec<String>,
     /// Whether `endpoints` has all members, and not only those of the command line.
     pub has_all_members: bool,
@@ -80,17 +77,14 @@ pub struct Shared {
 
 impl Shared {
     /// Also makes SIGTERM and SIGINT ask for a stop. A second signal ends the process.
-    pub fn new(connector: Connector, endpoints: Vec<String>) -> anyhow::Result<Shared> {
+    pub fn new(endpoints: Vec<String>) -> anyhow::Result<Shared> {
         let is_signalled = Arc::default();
         for signal in [signal_hook::consts::SIGTERM, signal_hook::consts::SIGINT] {
             signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(&is_signalled))
                 .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&is_signalled)))
                 .map_err(|error| anyhow!("cannot handle signals: {error}"))?;
         }
-        Ok(Shared {
-            status: Status { connector, endpoints, ..Status::default() }.into(),
-            is_signalled,
-        })
+        Ok(Shared { status: Status { endpoints, ..Status::default() }.into(), is_signalled })
     }
 
     pub fn lock(&self) -> MutexGuard<'_, Status> {

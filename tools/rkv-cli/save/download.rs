@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, bail};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use raftkv::backup::snapshot::Copier;
-use raftkv::client::{Connection, Connector, Options};
+use raftkv::client::{Connection, Options};
 use raftkv::diagnosis::FILES_LOST;
 use raftkv::failover::{Backoff, Endpoints, Next};
 use raftkv::limits;
@@ -22,6 +22,7 @@ use raftkv::proto::snapshot::SnapshotEnd;
 use raftkv::types::{LogIndex, SnapshotId, Term};
 
 use super::named;
+use crate::connect::connector;
 
 /// The number of chunk requests in flight.
 const CHUNKS_IN_FLIGHT: usize = 4;
@@ -57,12 +58,11 @@ pub struct Downloaded {
 
 /// Downloads a current snapshot of this lineage without showing progress.
 pub fn download_quietly(
-    connector: &Connector,
     options: &Options,
     lineage: u64,
     to: (&mut File, &Path),
 ) -> Result<Downloaded> {
-    let mut node = Node::connect(connector, options)?;
+    let mut node = Node::connect(options)?;
     if node.connection.lineage() != Some(lineage) {
         bail!("{}: it belongs to another cluster now", node.endpoint);
     }
@@ -155,12 +155,12 @@ impl Node {
     }
 
     /// Connects to the first reachable node.
-    pub fn connect(connector: &Connector, options: &Options) -> Result<Node> {
+    pub fn connect(options: &Options) -> Result<Node> {
         let (mut problems, timeout) = (Vec::new(), options.reply_timeout);
         let mut endpoints = Endpoints::new(options.endpoints.clone(), Backoff::CLIENT);
         loop {
             let endpoint = endpoints.target().to_owned();
-            match connector.open(&endpoint, options.wire, timeout) {
+            match connector().open(&endpoint, options.wire, timeout) {
                 Ok(connection) => {
                     return Ok(Node { endpoint, connection, timeout, is_quiet: false });
                 }

@@ -18,7 +18,6 @@ use raftkv::backup::snapshot::{INCOMPLETE_WARNING, MIGRATION_WARNING};
 use raftkv::client::Options;
 use raftkv::proto::snapshot::SnapshotEnd;
 
-use crate::connect::connector;
 pub use download::download_quietly;
 use download::{Downloaded, Node};
 pub use target::Target;
@@ -82,7 +81,7 @@ pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<Str
     let exists = format!("{location} already exists; --force overwrites it");
     let not_replaced =
         format!("the node is halted, and its incomplete data must not replace {location}");
-    let connect = || Node::connect(connector(), options);
+    let connect = || Node::connect(options);
     let saved = match location {
         _ if wanted.is_stdout() && io::stdout().is_terminal() => {
             bail!("stdout is a terminal; redirect it or name a file");
@@ -133,7 +132,7 @@ pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<Str
 /// Downloads a current snapshot into a temporary file.
 pub fn download(options: &Options, file: &mut File) -> Result<()> {
     let to = Some((file, Path::new("the temporary file")));
-    Node::connect(connector(), options)?.download(false, to).map(drop)
+    Node::connect(options)?.download(false, to).map(drop)
 }
 
 #[cfg(test)]
