@@ -6,8 +6,6 @@ a TTL of at least 10 s, which tolerates a busy machine.
 
 import itertools
 import os
-import pty
-import select
 import shlex
 import signal
 import socket
@@ -15,19 +13,17 @@ import subprocess
 import threading
 import time
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 from client_proxy import Links
 from faults import spawn
 from harness import BIN, HOST, KIB, MIB, ROOT, TIMEOUT_S, ReplyError, paused, wait_for
+from terminals import DEFAULT_SIGNALS, Terminal, is_running
 
 NAME = "lock:report"
 USAGE, LOST, HELD, CLUSTER_ERROR, NOT_EXECUTABLE, NOT_FOUND = 2, 123, 124, 125, 126, 127
 FORWARDED = ["HUP", "INT", "QUIT", "TERM", "USR1", "USR2", "ALRM"]
 ACL_RULE = "'~lock:*' +txn +lease +set +get +getrev '+raft|nodes'"
-# A shell that starts the tests in the background makes them ignore SIGINT and SIGQUIT.
-DEFAULT_SIGNALS = ["env", "--default-signal"]
 
 # Shell scripts. The kernel holds the file lock of EXCLUSIVE until the script and all its
 # descendants have ended, so any overlap makes the second script fail.
@@ -39,29 +35,6 @@ GRANDCHILD = "exec 8<&0; (cat <&8 &)"
 
 def shell(*lines):
     return ["sh", "-c", "\n".join(lines)]
-
-
-def is_running(pid):
-    with suppress(FileNotFoundError, ProcessLookupError):
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] not in "ZX"
-    return False
-
-
-class Terminal:
-    def __init__(self, cleanup):
-        self.keyboard, self.device = pty.openpty()
-        cleanup.callback(os.close, self.keyboard)
-        cleanup.callback(os.close, self.device)
-        self.screen = ""
-
-    def type(self, text):
-        os.write(self.keyboard, text.encode())
-
-    def expect(self, text):
-        while text not in self.screen:
-            is_readable = select.select([self.keyboard], [], [], TIMEOUT_S)[0]
-            assert is_readable, f"no {text!r} in {self.screen!r}"
-            self.screen += os.read(self.keyboard, 4 * KIB).decode()
 
 
 class Job:

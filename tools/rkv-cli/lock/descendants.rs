@@ -1,4 +1,4 @@
-//! Finds the command's processes, including those outside its process group.
+//! Finds the command's processes, whichever process group they are in.
 //!
 //! Ordinary wrappers such as `timeout` start a group of their own, and must end with the command.
 //! A daemon starts a new session, and is left alone. Without Linux's `/proc`, nothing is found.
@@ -8,17 +8,22 @@ use std::fs;
 use rustix::process::{Pid, getpid};
 
 pub struct Process {
-    pub group: Pid,
+    pub id: Pid,
+    /// `None` if it is in the group of this process.
+    pub group: Option<Pid>,
     pub is_stopped: bool,
+    /// Tells it from a later process with the same ID.
+    start_ticks: i64,
 }
 
 /// The fields of `/proc/PID/stat` that are needed. An ID from another PID namespace is 0.
 struct Stat {
-    id: i32,
+    id: i64,
     is_stopped: bool,
-    parent: i32,
-    group: i32,
-    session: i32,
+    parent: i64,
+    group: i64,
+    session: i64,
+    start_ticks: i64,
 }
 
 fn read(name: &str) -> Option<Stat> {
@@ -28,26 +33,41 @@ fn read(name: &str) -> Option<Stat> {
     // The program's name, in parentheses, can contain any character.
     let mut fields = text.rsplit_once(") ")?.1.split(' ');
     let is_stopped = fields.next()? == "T";
-    let mut number = || fields.next()?.parse().ok();
-    Some(Stat { id, is_stopped, parent: number()?, group: number()?, session: number()? })
+    let mut number = |skipped| fields.nth(skipped)?.parse().ok();
+    let (parent, group, session) = (number(0)?, number(0)?, number(0)?);
+    Some(Stat { id, is_stopped, parent, group, session, start_ticks: number(15)? })
 }
 
-/// The descendants of this process that are in its session, but not in its group, parents first.
-pub fn list() -> Vec<Process> {
-    // The IDs in another namespace's `/proc` would name the wrong processes.
-    let Some(own) = read("self").filter(|own| own.id == getpid().as_raw_pid()) else {
-        return Vec::new();
+/// The IDs in another namespace's `/proc` would name the wrong processes.
+fn read_own() -> Option<Stat> {
+    read("self").filter(|own| own.id == i64::from(getpid().as_raw_pid()))
+}
+
+/// Whether [`list`] finds every descendant. With `hidepid`, `/proc` lacks those of other users.
+pub fn are_visible() -> bool {
+    read_own().is_some() && read("1").is_some()
+}
+
+/// The descendants of this process that are in its session, parents first, without the `excluded`
+/// ones and their own descendants.
+pub fn list(excluded: &[Process]) -> Vec<Process> {
+    let Some(own) = read_own() else { return Vec::new() };
+    let pid = |id: i64| Pid::from_raw(id.max(0) as i32);
+    let is_excluded = |stat: &Stat| {
+        excluded.iter().any(|it| (Some(it.id), it.start_ticks) == (pid(stat.id), stat.start_ticks))
     };
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let mut others: Vec<_> = entries
         .filter_map(|entry| read(entry.file_name().to_str()?))
-        .filter(|other| other.session == own.session && other.group != own.group)
+        .filter(|other| other.session == own.session && !is_excluded(other))
         .collect();
     let (mut parents, mut found) = (vec![own.id], Vec::new());
     while let Some(parent) = parents.pop() {
-        for Stat { id, group, is_stopped, .. } in others.extract_if(.., |it| it.parent == parent) {
+        for child in others.extract_if(.., |it| it.parent == parent) {
+            let Stat { id, group, is_stopped, start_ticks, .. } = child;
+            let group = pid(group).filter(|_| group != own.group);
             parents.push(id);
-            found.extend(Pid::from_raw(group.max(0)).map(|group| Process { group, is_stopped }));
+            found.extend(pid(id).map(|id| Process { id, group, is_stopped, start_ticks }));
         }
     }
     found

@@ -1,61 +1,76 @@
-//! A command's process group, with its signals and its use of the terminal.
+//! A command's processes, and the signals that they get.
 //!
-//! The group gets the terminal only when it stops for lack of it, so a pager after `rkv-cli` in a
-//! pipeline keeps working. Ctrl-Z suspends neither side: a suspended `rkv-cli` would not renew the
-//! lock, and a suspended command would keep the terminal from the shell.
+//! On a terminal, the command stays in the process group of `rkv-cli`, as under `flock`. It is then
+//! in the foreground together with the calling script and the rest of the pipeline, and all of them
+//! see a Ctrl-C. Its processes must be signalled one by one, so it gets a group of its own if they
+//! cannot be found, and if there is no terminal.
 
 use std::collections::HashSet;
-use std::fs::File;
 use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use raftkv::sys::process::{ignore, tie_to_this_process};
+use raftkv::sys::process::tie_to_this_process;
 use rustix::io::Errno;
-use rustix::process::{self, Pid, Signal, WaitOptions};
-use rustix::termios::{tcgetpgrp, tcsetpgrp};
-use signal_hook::consts::signal::*;
+use rustix::process::{self, Pid, Signal, WaitOptions, WaitStatus};
+use signal_hook::consts::SIGINT;
 
-use super::descendants;
+use super::descendants::{self, Process};
 use super::signals::Signals;
-
-/// How often to look for a stopped descendant, of which only its own parent is notified.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+use super::terminal::Terminal;
 
 const KILL_ROUNDS: u32 = 100;
 const KILL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub struct Group<'a> {
-    /// The ID of the command's process, and of its group.
+    /// The ID of the command's process, and of its group if it has one.
     id: Pid,
+    /// The children that this process has inherited, such as the `tee` in `> >(tee log)`.
+    inherited: Vec<Process>,
     signals: &'a Signals,
-    exit_code: Option<u8>,
-    terminal: Option<File>,
-    needs_terminal: bool,
+    /// A signal arrived while the command was being started, so it may have missed that.
+    is_signalled_early: bool,
+    status: Option<WaitStatus>,
+    terminal: Terminal,
 }
 
 impl<'a> Group<'a> {
     pub fn spawn(mut command: Command, signals: &'a Signals) -> io::Result<Group<'a>> {
-        ignore(SIGTSTP);
+        let terminal = Terminal::open()?;
         tie_to_this_process(&mut command);
-        let id = Pid::from_child(&command.process_group(0).spawn()?);
-        // The command must not inherit these two, because they show that it needs the terminal.
-        ignore(SIGTTIN);
-        ignore(SIGTTOU);
-        let terminal = File::open("/dev/tty").ok();
-        Ok(Group { id, signals, exit_code: None, terminal, needs_terminal: false })
+        if !(terminal.exists() && descendants::are_visible()) {
+            command.process_group(0);
+        }
+        let inherited = descendants::list(&[]);
+        let id = Pid::from_child(&command.spawn()?);
+        let is_signalled_early = signals.exit_code().is_some();
+        Ok(Group { id, inherited, signals, is_signalled_early, status: None, terminal })
     }
 
     /// Sends a signal to all processes, and wakes those that are stopped so that they handle it.
     pub fn signal(&self, signal: Signal) {
+        self.signal_unless_typed(signal, false);
+    }
+
+    /// A signal that was typed has already reached the group of this process. Many programs take a
+    /// second Ctrl-C as an order to skip their clean-up.
+    fn signal_unless_typed(&self, signal: Signal, is_typed: bool) {
+        // A process may have ended. If it refuses the signal, the caller sees it survive.
+        let signals = [signal, Signal::CONT];
         // Parents come first, or a script could see its child die and start the next one.
-        let others = descendants::list().into_iter().map(|process| process.group);
+        let others = descendants::list(&self.inherited).into_iter().map(|it| (it.id, it.group));
         let mut seen = HashSet::new();
-        for group in [self.id].into_iter().chain(others).filter(|group| seen.insert(*group)) {
-            // The group may have ended. If it refuses the signal, the caller sees it survive.
-            let _ = process::kill_process_group(group, signal);
-            let _ = process::kill_process_group(group, Signal::CONT);
+        for (id, group) in [(self.id, Some(self.id))].into_iter().chain(others) {
+            match group {
+                Some(group) if seen.insert(group) => {
+                    signals.iter().for_each(|it| _ = process::kill_process_group(group, *it));
+                }
+                None if !is_typed => {
+                    signals.iter().for_each(|it| _ = process::kill_process(id, *it))
+                }
+                _ => {}
+            }
         }
     }
 
@@ -70,30 +85,25 @@ impl<'a> Group<'a> {
     }
 
     /// Forwards signals while `condition` holds, which is checked every `tick`. Returns the
-    /// command's exit code as soon as the whole group has ended.
+    /// command's exit code as soon as all processes have ended.
     pub fn wait_while(&mut self, tick: Duration, condition: impl Fn() -> bool) -> Option<u8> {
-        let mut searched_at = Instant::now();
         loop {
             self.reap();
-            if self.exit_code.is_some()
+            if let Some(status) = self.status
                 && process::test_kill_process_group(self.id) == Err(Errno::SRCH)
-                && descendants::list().is_empty()
+                && descendants::list(&self.inherited).is_empty()
             {
-                return self.exit_code;
+                let killed = status.terminating_signal().map(|signal| 128 + signal);
+                return status.exit_status().or(killed).map(|code| code as u8);
             }
             if !condition() {
                 return None;
             }
-            if self.terminal.is_some() && searched_at.elapsed() >= SEARCH_INTERVAL {
-                self.needs_terminal |= descendants::list().iter().any(|it| it.is_stopped);
-                searched_at = Instant::now();
-            }
-            if self.needs_terminal && self.pass_terminal(process::getpgrp(), self.id) {
-                self.needs_terminal = false;
+            if self.terminal.poll(self.id, || descendants::list(&self.inherited)) {
                 self.signal(Signal::CONT);
             }
-            if let Some(signal) = self.signals.next(tick) {
-                self.signal(signal);
+            if let Some((signal, is_typed)) = self.signals.next(tick) {
+                self.signal_unless_typed(signal, is_typed && !self.is_signalled_early);
             }
         }
     }
@@ -104,27 +114,22 @@ impl<'a> Group<'a> {
             process::wait(WaitOptions::NOHANG | WaitOptions::UNTRACED)
         {
             match status.stopping_signal() {
-                Some(SIGTTIN | SIGTTOU) => self.needs_terminal = true,
-                Some(SIGTSTP) => self.signal(Signal::CONT),
-                None if id == self.id => {
-                    let killed = status.terminating_signal().map(|signal| 128 + signal);
-                    self.exit_code = status.exit_status().or(killed).map(|code| code as u8);
-                }
-                _ => {}
+                Some(signal) => self.terminal.note_stop(signal),
+                None if id == self.id => self.status = Some(status),
+                None => {}
             }
         }
-    }
-
-    /// Makes `to` the foreground group if `from` is, and returns whether it did.
-    fn pass_terminal(&self, from: Pid, to: Pid) -> bool {
-        self.terminal
-            .as_ref()
-            .is_some_and(|it| tcgetpgrp(it) == Ok(from) && tcsetpgrp(it, to).is_ok())
     }
 }
 
 impl Drop for Group<'_> {
     fn drop(&mut self) {
-        self.pass_terminal(self.id, process::getpgrp());
+        // While the command had the terminal, a Ctrl-C did not reach the calling script.
+        if self.terminal.take_back(self.id)
+            && self.status.and_then(WaitStatus::terminating_signal) == Some(SIGINT)
+            && self.signals.exit_code().is_none()
+        {
+            let _ = process::kill_current_process_group(Signal::INT);
+        }
     }
 }

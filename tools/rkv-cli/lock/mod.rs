@@ -7,6 +7,7 @@
 mod descendants;
 mod group;
 mod signals;
+mod terminal;
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, IsTerminal as _};
@@ -31,7 +32,7 @@ const NOT_FOUND: u8 = 127;
 
 const AFTER_HELP: &str = "\
 The command gets the fencing token in RAFTKV_LOCK_TOKEN. If the lock cannot be renewed, the
-command's process group gets SIGTERM and then SIGKILL before it expires.
+command and its descendants get SIGTERM and then SIGKILL before it expires.
 
 Exit code: that of the command; 123 if the lock was lost; 124 if it was still held after --wait;
 125 after another failure to get it; 126 or 127 if the command could not be started.";
@@ -74,15 +75,16 @@ pub fn run(options: Options, command: &[Vec<u8>]) -> ExitCode {
     let arguments = Arguments::parse_from(command.iter().map(|arg| OsStr::from_bytes(arg)));
     let signals = match Signals::install() {
         Ok(signals) => signals,
-        Err(error) => return report((FAILED, format!("cannot handle signals: {error}"))),
+        Err(error) => return report((FAILED, format!("cannot handle signals: {error}"))).into(),
     };
-    let result = run_locked(options, &arguments, &signals);
-    result.inspect(|code| signals.repeat_interrupt(*code)).map_or_else(report, ExitCode::from)
+    let code = run_locked(options, &arguments, &signals).unwrap_or_else(report);
+    signals.repeat_interrupt(code);
+    ExitCode::from(code)
 }
 
-fn report((code, message): Failure) -> ExitCode {
+fn report((code, message): Failure) -> u8 {
     eprintln!("rkv-cli: {message}");
-    ExitCode::from(code)
+    code
 }
 
 fn run_locked(options: Options, arguments: &Arguments, signals: &Signals) -> Result<u8, Failure> {

@@ -11,36 +11,48 @@ use std::{io, thread};
 use raftkv::sys::process::is_ignored;
 use rustix::process::Signal;
 use signal_hook::consts::signal::*;
+use signal_hook::iterator::SignalsInfo;
+use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 
 const FORWARDED: [i32; 7] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM];
+
+/// Linux's `si_code` for a signal that no process has sent.
+const SI_KERNEL: i32 = 0x80;
 
 const RELEASE_TIME: Duration = Duration::from_secs(3);
 
 pub struct Signals {
-    received: mpsc::Receiver<i32>,
+    /// Each signal, and whether it was typed on the terminal.
+    received: mpsc::Receiver<(i32, bool)>,
     /// The last signal, or 0.
     last: Arc<AtomicUsize>,
     is_forwarding: Arc<AtomicBool>,
+    has_seen_ctrl_c: Arc<AtomicBool>,
 }
 
 impl Signals {
     pub fn install() -> io::Result<Signals> {
         let (sender, received) = mpsc::channel();
-        let signals = Signals { received, last: Arc::default(), is_forwarding: Arc::default() };
-        let mut arrivals = signal_hook::iterator::Signals::new([SIGCHLD])?;
+        let (last, is_forwarding, has_seen_ctrl_c) = Default::default();
+        let signals = Signals { received, last, is_forwarding, has_seen_ctrl_c };
+        let mut arrivals = SignalsInfo::<WithRawSiginfo>::new([SIGCHLD])?;
         // Under `nohup`, the command must inherit that SIGHUP is ignored.
         for signal in FORWARDED.into_iter().filter(|signal| !is_ignored(*signal)) {
             signal_hook::flag::register_usize(signal, signals.last.clone(), signal as usize)?;
             arrivals.add_signal(signal)?;
         }
         let is_forwarding = signals.is_forwarding.clone();
+        let has_seen_ctrl_c = signals.has_seen_ctrl_c.clone();
         thread::spawn(move || {
-            arrivals.forever().try_for_each(|signal| {
+            arrivals.forever().try_for_each(|info| {
+                let signal = info.si_signo;
+                let is_typed = info.si_code == SI_KERNEL && matches!(signal, SIGINT | SIGQUIT);
+                has_seen_ctrl_c.fetch_or(is_typed && signal == SIGINT, SeqCst);
                 if signal != SIGCHLD && !is_forwarding.load(SeqCst) {
                     thread::sleep(RELEASE_TIME);
                     signal_hook::low_level::exit(128 + signal);
                 }
-                sender.send(signal)
+                sender.send((signal, is_typed))
             })
         });
         Ok(signals)
@@ -57,16 +69,19 @@ impl Signals {
         Some(128 + self.last.load(SeqCst) as u8).filter(|code| *code > 128)
     }
 
-    /// Waits for a signal to forward. Returns early if a child has changed its state.
-    pub fn next(&self, timeout: Duration) -> Option<Signal> {
-        let received = self.received.recv_timeout(timeout).ok();
-        received.filter(|signal| *signal != SIGCHLD).and_then(Signal::from_named_raw)
+    /// Waits for a signal to forward, and also returns whether it was typed. Returns early if a
+    /// child has changed its state.
+    pub fn next(&self, timeout: Duration) -> Option<(Signal, bool)> {
+        let (signal, is_typed) = self.received.recv_timeout(timeout).ok()?;
+        Some((Signal::from_named_raw(signal).filter(|it| *it != Signal::CHILD)?, is_typed))
     }
 
-    /// Dies of SIGINT if that has caused `code`. A shell would otherwise continue its script after
-    /// Ctrl-C. Process 1 cannot die of its own signal.
+    /// Dies of SIGINT if that has caused `code`, or if the command has failed after a Ctrl-C. A shell
+    /// would otherwise continue its script. Process 1 cannot die of its own signal.
     pub fn repeat_interrupt(&self, code: u8) {
-        if code == 128 + SIGINT as u8 && self.exit_code() == Some(code) && std::process::id() != 1 {
+        let is_interrupted = code == 128 + SIGINT as u8 && self.exit_code() == Some(code)
+            || code != 0 && self.has_seen_ctrl_c.load(SeqCst);
+        if is_interrupted && std::process::id() != 1 {
             let _ = signal_hook::low_level::emulate_default_handler(SIGINT);
         }
     }
