@@ -139,11 +139,12 @@ def test_pager_keeps_the_terminal_after_the_command_has_asked(either):
     either.expect("ready 0")
 
 
-def test_background_job_asks_after_fg(either):
-    command = either.start("$WRAPPER ./ask &")
+@pytest.mark.parametrize("pipeline", ["", "| cat"])
+def test_background_job_asks_after_fg(shell, pipeline):
+    command = shell.start(f"$WRAPPER ./ask {pipeline} &")
     wait_for("the command to stop", lambda: is_stopped(command))
-    either.enter("echo $((6 * 7)); fg\n", "42")
-    either.enter("May\n", "answer=May")
+    shell.enter("echo $((6 * 7)); fg\n", "42")
+    shell.enter("May\n", "answer=May")
 
 
 def test_prompt_of_a_suspended_script_leaves_the_input_to_the_shell(either):
@@ -155,8 +156,9 @@ def test_prompt_of_a_suspended_script_leaves_the_input_to_the_shell(either):
     either.enter("May\n", "answer=May")
 
 
-def test_ctrl_z_does_not_leave_the_command_suspended(shell):
-    shell.start("$WRAPPER ./ask")
+@pytest.mark.parametrize("pipeline", ["", "| cat"])
+def test_ctrl_z_does_not_leave_the_job_suspended(shell, pipeline):
+    shell.start(f"$WRAPPER ./ask {pipeline}")
     shell.enter("\x1a", "^Z")
     shell.enter("May\n", "answer=May")
     shell.expect("ready 0")
@@ -190,3 +192,22 @@ def test_command_and_its_descendants_end_but_not_their_neighbours(
         shell.expect(output)
     assert not any(map(is_running, pids))
     assert not shared_node.call("EXISTS", name)
+
+
+def test_loss_is_reported_after_a_ctrl_c_that_the_command_has_survived(shell, shared_node, name):
+    shell.start("""$WRAPPER sh -c 'trap "" INT; ./work'""", "working")
+    shell.enter("\x03", "^C")
+    shared_node.call("DEL", name)
+    shell.expect("ready 123")
+
+
+def test_script_gets_the_terminal_back_from_the_job_of_a_killed_shell(shell, shared_node, name):
+    shell.enter("""sh -c 'env PS1=inner\\$? $WRAPPER bash --norc -i; ./ask'\n""", "inner0")
+    shell.start("./work", "working")
+    shared_node.call("DEL", name)
+    shell.expect("asking")
+    shell.enter("May\n", "answer=May")
+
+
+def test_message_from_the_background_does_not_wait_for_the_terminal(shell):
+    shell.enter('stty tostop; $WRAPPER ./missing & wait $!; echo "code=$?"\n', "code=127")

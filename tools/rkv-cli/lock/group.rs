@@ -12,20 +12,20 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use raftkv::sys::process::tie_to_this_process;
-use rustix::io::Errno;
 use rustix::process::{self, Pid, Signal, WaitOptions, WaitStatus};
 use signal_hook::consts::SIGINT;
 
 use super::descendants::{self, Process};
 use super::signals::Signals;
-use super::terminal::Terminal;
+use super::terminal::{Terminal, group_exists};
 
 const KILL_ROUNDS: u32 = 100;
 const KILL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub struct Group<'a> {
-    /// The ID of the command's process, and of its group if it has one.
-    id: Pid,
+    /// The ID of the command's process, and of its group if it has one. Once both have ended, it is
+    /// `None`, because another process can get that ID.
+    id: Option<Pid>,
     /// The children that this process has inherited, such as the `tee` in `> >(tee log)`.
     inherited: Vec<Process>,
     signals: &'a Signals,
@@ -43,7 +43,7 @@ impl<'a> Group<'a> {
             command.process_group(0);
         }
         let inherited = descendants::list(&[]);
-        let id = Pid::from_child(&command.spawn()?);
+        let id = Some(Pid::from_child(&command.spawn()?));
         let is_signalled_early = signals.exit_code().is_some();
         Ok(Group { id, inherited, signals, is_signalled_early, status: None, terminal })
     }
@@ -61,7 +61,7 @@ impl<'a> Group<'a> {
         // Parents come first, or a script could see its child die and start the next one.
         let others = descendants::list(&self.inherited).into_iter().map(|it| (it.id, it.group));
         let mut seen = HashSet::new();
-        for (id, group) in [(self.id, Some(self.id))].into_iter().chain(others) {
+        for (id, group) in self.id.map(|id| (id, Some(id))).into_iter().chain(others) {
             match group {
                 Some(group) if seen.insert(group) => {
                     signals.iter().for_each(|it| _ = process::kill_process_group(group, *it));
@@ -90,7 +90,7 @@ impl<'a> Group<'a> {
         loop {
             self.reap();
             if let Some(status) = self.status
-                && process::test_kill_process_group(self.id) == Err(Errno::SRCH)
+                && self.id.is_none()
                 && descendants::list(&self.inherited).is_empty()
             {
                 let killed = status.terminating_signal().map(|signal| 128 + signal);
@@ -115,10 +115,11 @@ impl<'a> Group<'a> {
         {
             match status.stopping_signal() {
                 Some(signal) => self.terminal.note_stop(signal),
-                None if id == self.id => self.status = Some(status),
+                None if Some(id) == self.id => self.status = Some(status),
                 None => {}
             }
         }
+        self.id.take_if(|id| self.status.is_some() && !group_exists(*id));
     }
 }
 

@@ -78,7 +78,9 @@ pub fn run(options: Options, command: &[Vec<u8>]) -> ExitCode {
         Err(error) => return report((FAILED, format!("cannot handle signals: {error}"))).into(),
     };
     let code = run_locked(options, &arguments, &signals).unwrap_or_else(report);
-    signals.repeat_interrupt(code);
+    if code != LOST {
+        signals.repeat_interrupt(code);
+    }
     ExitCode::from(code)
 }
 

@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-use raftkv::sys::process::{ignore, is_ignored};
-use rustix::process::{Pid, getpgrp, test_kill_process_group};
+use raftkv::sys::process::{ignore, is_ignored, own_group};
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_current_process_group, test_kill_process_group};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use signal_hook::consts::signal::*;
 use signal_hook::flag;
@@ -31,6 +32,7 @@ pub struct Terminal {
     has_suspended: Arc<AtomicBool>,
     resume_at: Option<Instant>,
     searched_at: Instant,
+    was_in_foreground: bool,
 }
 
 impl Terminal {
@@ -47,13 +49,16 @@ impl Terminal {
             }
         }
         let device = File::open("/dev/tty").ok();
-        Ok(Terminal {
+        let mut terminal = Terminal {
             device,
             is_needed,
             has_suspended,
             resume_at: None,
             searched_at: Instant::now(),
-        })
+            was_in_foreground: false,
+        };
+        terminal.was_in_foreground = terminal.is_in_foreground();
+        Ok(terminal)
     }
 
     pub fn exists(&self) -> bool {
@@ -69,41 +74,63 @@ impl Terminal {
         }
     }
 
-    /// Whether to send SIGCONT to the processes of `command` now.
-    pub fn poll(&mut self, command: Pid, processes: impl Fn() -> Vec<Process>) -> bool {
-        let now = Instant::now();
+    /// Whether to send SIGCONT to the command's processes now. `group` is the ID that the command's
+    /// own group has, or would have.
+    pub fn poll(&mut self, group: Option<Pid>, processes: impl Fn() -> Vec<Process>) -> bool {
+        let (now, is_in_foreground) = (Instant::now(), self.is_in_foreground());
+        self.was_in_foreground |= is_in_foreground;
         if self.has_suspended.swap(false, SeqCst) {
             self.resume_at = Some(now + SUSPENSION);
         }
-        if self.resume_at.is_some() {
-            return self.resume_at.take_if(|at| *at <= now).is_some();
-        }
-        if !(self.exists() && self.is_foreground(getpgrp())) {
-            return false;
+        let is_resumed = self.resume_at.take_if(|at| *at <= now).is_some();
+        if !is_in_foreground || self.resume_at.is_some() {
+            return is_resumed;
         }
         let mut is_needed = self.is_needed.swap(false, SeqCst);
         if now - self.searched_at >= SEARCH_INTERVAL {
             is_needed |= processes().iter().any(|it| it.is_stopped && it.group.is_some());
             self.searched_at = now;
         }
-        // Linux would also accept a process that leads no group.
-        if is_needed && test_kill_process_group(command) != Err(rustix::io::Errno::SRCH) {
-            self.set_foreground(command);
+        if is_needed || is_resumed {
+            // The rest of the pipeline has stopped too, and the command may wait for it.
+            let _ = kill_current_process_group(Signal::CONT);
         }
-        is_needed
+        // Linux would also accept a process that leads no group.
+        if is_needed && group.is_some_and(group_exists) {
+            self.set_foreground(group);
+        }
+        is_needed || is_resumed
     }
 
-    /// Takes the terminal back from `command`, and returns whether that had it.
-    pub fn take_back(&self, command: Pid) -> bool {
+    /// Takes the terminal back from the command's `group`, or from one that has ended. Returns
+    /// whether it did.
+    pub fn take_back(&self, group: Option<Pid>) -> bool {
         ignore(SIGTTOU);
-        self.is_foreground(command) && self.set_foreground(getpgrp())
+        self.was_in_foreground
+            && self.foreground().is_some_and(|it| Some(it) == group || !group_exists(it))
+            && self.set_foreground(own_group())
     }
 
-    fn is_foreground(&self, group: Pid) -> bool {
-        self.device.as_ref().is_some_and(|it| tcgetpgrp(it) == Ok(group))
+    fn foreground(&self) -> Option<Pid> {
+        tcgetpgrp(self.device.as_ref()?).ok()
     }
 
-    fn set_foreground(&self, group: Pid) -> bool {
-        self.device.as_ref().is_some_and(|it| tcsetpgrp(it, group).is_ok())
+    fn is_in_foreground(&self) -> bool {
+        self.foreground().is_some_and(|it| Some(it) == own_group())
     }
+
+    fn set_foreground(&self, group: Option<Pid>) -> bool {
+        self.device.as_ref().zip(group).is_some_and(|(it, group)| tcsetpgrp(it, group).is_ok())
+    }
+}
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        // Under `stty tostop`, a message from the background would run the handler again and again.
+        ignore(SIGTTOU);
+    }
+}
+
+pub fn group_exists(group: Pid) -> bool {
+    test_kill_process_group(group) != Err(Errno::SRCH)
 }
