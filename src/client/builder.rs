@@ -121,9 +121,9 @@ impl Builder {
             ),
             (password, _) => password.map(Secret::Fixed),
         };
-        let login = (self.user.is_some() || password.is_some()).then(|| Login {
-            user: Some(self.user.unwrap_or("default".into())),
-            password: password.unwrap_or(Secret::Fixed(Vec::new())),
+        let login = (self.user.is_some() || password.is_some()).then(|| {
+            let user = self.user.unwrap_or("default".into());
+            Login::new(Some(user), password.unwrap_or(Secret::Fixed(Vec::new())))
         });
         Ok((
             Connector { tls, login, database: self.database.unwrap_or(0) },

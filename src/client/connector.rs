@@ -1,6 +1,6 @@
 //! Opening a connection: TLS, the login and the database.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -21,8 +21,38 @@ pub struct Connector {
 /// The arguments of `AUTH`.
 #[derive(Clone)]
 pub(super) struct Login {
-    pub user: Option<Vec<u8>>,
-    pub password: Secret<Vec<u8>>,
+    user: Option<Vec<u8>>,
+    password: Secret<Vec<u8>>,
+    /// The last password that a node has accepted.
+    accepted: Arc<Mutex<Option<Vec<u8>>>>,
+}
+
+impl Login {
+    pub fn new(user: Option<Vec<u8>>, password: Secret<Vec<u8>>) -> Login {
+        Login { user, password, accepted: Arc::default() }
+    }
+
+    fn command(&self, password: &[u8]) -> Vec<Vec<u8>> {
+        ["AUTH".into()].into_iter().chain(self.user.clone()).chain([password.into()]).collect()
+    }
+
+    /// Logs in. A file can get its new password before the cluster does, so the last accepted one
+    /// is tried too.
+    fn send(&self, connection: &mut Connection, timeout: Duration) -> Result<Value, LinkError> {
+        let accepted = || self.accepted.lock().expect("it is only copied");
+        let (password, earlier) = (self.password.read().0, accepted().clone());
+        let reply = connection.call(&self.command(&password), timeout)?;
+        match (&reply, earlier) {
+            (Value::Error(text), Some(earlier))
+                if text.starts_with("WRONGPASS") && earlier != password =>
+            {
+                return connection.call(&self.command(&earlier), timeout);
+            }
+            (Value::Error(_), _) => {}
+            _ => *accepted() = Some(password),
+        }
+        Ok(reply)
+    }
 }
 
 impl fmt::Debug for Connector {
@@ -51,18 +81,28 @@ impl Connector {
         wire: Wire,
         timeout: Duration,
     ) -> Result<Connection, LinkError> {
-        let mut connection = Connection::open_with(endpoint, wire, timeout, self.tls().as_ref())?;
-        for command in self.preamble() {
-            if let Value::Error(text) = connection.call(&command, timeout)? {
-                let text = match self.file_problem() {
-                    Some(problem) => format!("{text} (kept the old credentials: {problem})"),
-                    None => text,
-                };
-                let error = io::Error::new(io::ErrorKind::PermissionDenied, text);
-                return Err(LinkError::Connect(error));
-            }
+        let opened = Connection::open_with(endpoint, wire, timeout, self.tls().as_ref());
+        if let (Err(LinkError::Io(_)), Some(tls)) = (&opened, &self.tls) {
+            // The handshake may have failed because the system has got a new CA.
+            tls.expire();
+        }
+        let mut connection = opened?;
+        if let Some(login) = &self.login {
+            self.check(login.send(&mut connection, timeout)?)?;
+        }
+        if let Some(select) = self.select() {
+            self.check(connection.call(&select, timeout)?)?;
         }
         Ok(connection)
+    }
+
+    fn check(&self, reply: Value) -> Result<(), LinkError> {
+        let Value::Error(text) = reply else { return Ok(()) };
+        let text = match self.file_problem() {
+            Some(problem) => format!("{text} (kept the old credentials: {problem})"),
+            None => text,
+        };
+        Err(LinkError::Connect(io::Error::new(io::ErrorKind::PermissionDenied, text)))
     }
 
     /// For event loops: wraps a socket, appends the first commands to `output` and counts them.
@@ -95,11 +135,11 @@ impl Connector {
     }
 
     pub(super) fn preamble(&self) -> impl Iterator<Item = Vec<Vec<u8>>> {
-        let login = self.login.as_ref().map(|Login { user, password }| {
-            ["AUTH".into()].into_iter().chain(user.clone()).chain([password.read().0]).collect()
-        });
-        let select =
-            (self.database > 0).then(|| vec!["SELECT".into(), self.database.to_string().into()]);
-        login.into_iter().chain(select)
+        let login = self.login.as_ref().map(|login| login.command(&login.password.read().0));
+        login.into_iter().chain(self.select())
+    }
+
+    fn select(&self) -> Option<Vec<Vec<u8>>> {
+        (self.database > 0).then(|| vec!["SELECT".into(), self.database.to_string().into()])
     }
 }

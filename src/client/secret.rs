@@ -19,8 +19,14 @@ pub(super) enum Secret<T> {
 pub(super) struct Files<T> {
     paths: Vec<PathBuf>,
     load: Box<Load<T>>,
-    /// The last valid value, and the contents that it came from.
-    last: Mutex<(T, Vec<Option<Vec<u8>>>)>,
+    /// The last valid value, and the contents that it came from unless it has expired.
+    last: Mutex<(T, Option<Contents>)>,
+}
+
+type Contents = Vec<Option<Vec<u8>>>;
+
+fn read_all(paths: &[PathBuf]) -> Option<Contents> {
+    Some(paths.iter().map(|path| fs::read(path).ok()).collect())
 }
 
 impl<T: Clone> Secret<T> {
@@ -33,11 +39,18 @@ impl<T: Clone> Secret<T> {
         if !paths.iter().all(|path| path.is_file()) {
             return load(&paths).map(Secret::Fixed);
         }
-        let value = load(&paths)?;
+        let (contents, value) = (read_all(&paths), load(&paths)?);
         // The process may change its working directory.
         let paths = paths.into_iter().map(|it| std::path::absolute(&it).unwrap_or(it)).collect();
-        let last = Mutex::new((value, Vec::new()));
+        let last = Mutex::new((value, contents));
         Ok(Secret::InFiles(Arc::new(Files { paths, load: Box::new(load), last })))
+    }
+
+    /// Has it loaded again, because what it takes from elsewhere may have changed.
+    pub fn expire(&self) {
+        if let Secret::InFiles(files) = self {
+            files.last.lock().expect("loading does not panic").1 = None;
+        }
     }
 
     /// The latest valid value, and the reason if the files no longer give one.
@@ -47,7 +60,7 @@ impl<T: Clone> Secret<T> {
             Secret::InFiles(files) => files,
         };
         let mut last = files.last.lock().expect("loading does not panic");
-        let contents: Vec<_> = files.paths.iter().map(|path| fs::read(path).ok()).collect();
+        let contents = read_all(&files.paths);
         if contents != last.1 {
             match (files.load)(&files.paths) {
                 Ok(value) => *last = (value, contents),

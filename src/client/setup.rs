@@ -65,7 +65,7 @@ impl Setup {
             failover.forget_session();
             let mut given = args[1..].iter().map(|arg| arg.as_ref().to_vec());
             let password = given.next_back().map(Secret::Fixed);
-            self.connector.login = password.map(|password| Login { user: given.next(), password });
+            self.connector.login = password.map(|password| Login::new(given.next(), password));
         } else if is_done && is_command(args, "RESET") {
             self.database = (self.connector.database > 0).then(|| b"0".to_vec());
         }

@@ -52,16 +52,18 @@ def assert_clients_outlast(rotate, node, start, flags):
     assert holder_log.read_text() == waiter_log.read_text() == "started\n"
 
 
-def test_password_rotation_ends_no_client(node, start, tmp_path):
+@pytest.mark.parametrize("change", ["complete", "file only", "file removed"])
+def test_password_rotation_ends_no_client(node, start, tmp_path, change):
     file = tmp_path / "app.password"
     file.write_text("old-password\n")
     node.call("ACL", "SETUSER", "app", "on", ">old-password", "~*", "+@all")
 
     def rotate():
-        node.call("ACL", "SETUSER", "app", ">new-password")
-        file.with_suffix(".new").write_text("new-password\n")
-        file.with_suffix(".new").replace(file)
-        node.call("ACL", "SETUSER", "app", "resetpass", ">new-password")
+        file.unlink()
+        if change != "file removed":
+            file.write_text("new-password\n")
+        if change == "complete":
+            node.call("ACL", "SETUSER", "app", "resetpass", ">new-password")
 
     assert_clients_outlast(rotate, node, start, ["--user", "app", "--password-file", file])
 
