@@ -4,16 +4,19 @@
 //! A value that cannot be read is reported as zero, never as an error.
 #![allow(unsafe_code, reason = "rustix does not wrap getrusage, sigaction or sysconf")]
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::os::unix::fs::MetadataExt as _;
 
-use super::platform::process::{container_limit_bytes, machine_name};
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, setrlimit};
+
+use super::platform::process::{container_limit, machine_name};
 pub use super::platform::process::{exit_with_parent, tie_to_this_process};
 pub(crate) use super::platform::process::{open_executable, peak_resident_bytes, resident_bytes};
 
 /// The memory that this process may use: the machine's, or less under a cgroup limit or `ulimit`.
 /// Much of a process's address space is only reserved, so half of it counts.
 pub fn memory_limit_bytes() -> u64 {
-    ram_bytes().min(container_limit_bytes()).min(address_space_bytes() / 2)
+    let container_bytes = container_limit().map_or(u64::MAX, |(bytes, _)| bytes);
+    ram_bytes().min(container_bytes).min(address_space_bytes() / 2)
 }
 
 /// The lower of `ulimit -v` and `ulimit -d`.
@@ -41,11 +44,14 @@ pub fn raise_open_files(needed: u64) -> Option<u64> {
     Some([wanted, wanted.min(OPEN_MAX)].into_iter().find(is_set).unwrap_or(allowed))
 }
 
-/// A number that is the same for all processes on this machine, also in containers. `None` if a
-/// cgroup gives this process memory of its own.
+/// A number that is the same for the processes that share a machine's RAM, or one cgroup's limit.
 pub(crate) fn shared_memory_id() -> Option<u64> {
-    let name = machine_name()?;
-    (container_limit_bytes() >= ram_bytes()).then(|| xxhash_rust::xxh3::xxh3_64(&name))
+    let mut name = machine_name()?;
+    if let Some((_, file)) = container_limit().filter(|(bytes, _)| *bytes < ram_bytes()) {
+        // Every container sees its own cgroup under the same path.
+        name.extend(file.parent()?.metadata().ok()?.ino().to_le_bytes());
+    }
+    Some(xxhash_rust::xxh3::xxh3_64(&name))
 }
 
 pub(crate) fn ram_bytes() -> u64 {
@@ -79,6 +85,12 @@ pub fn ignores_hangup() -> bool {
 pub fn ignore(signal: libc::c_int) {
     // SAFETY: no handler is installed.
     unsafe { libc::signal(signal, libc::SIG_IGN) };
+}
+
+/// The ID of this process's group, unless that belongs to another PID namespace.
+pub fn own_group() -> Option<Pid> {
+    // SAFETY: it only looks a number up.
+    Pid::from_raw(unsafe { libc::getpgrp() })
 }
 
 /// Whether this process ignores a signal.

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rustix::process::{
@@ -55,16 +55,16 @@ pub fn tie_to_this_process(command: &mut Command) {
     unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
 }
 
-/// The memory limit of the process's cgroup, or `u64::MAX`.
-pub fn container_limit_bytes() -> u64 {
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+/// The memory limit of the process's cgroup, and the file that sets it.
+pub fn container_limit() -> Option<(u64, PathBuf)> {
+    let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     cgroup_limit(&groups, |path| fs::read_to_string(path).ok())
 }
 
 /// The lowest limit of the process's cgroup and its ancestors, in version 1 or 2 (cgroups(7)). Above
 /// `memory.high`, the process is throttled. In version 1, a container sees the limits of the
 /// ancestors outside it only in `memory.stat`.
-fn cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> u64 {
+fn cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<(u64, PathBuf)> {
     const VERSION_1: [(&str, &str); 2] =
         [("memory.limit_in_bytes", ""), ("memory.stat", "hierarchical_memory_limit ")];
     const VERSION_2: [(&str, &str); 2] = [("memory.max", ""), ("memory.high", "")];
@@ -81,26 +81,36 @@ fn cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> u64 {
         })
     });
     let limits = files.filter_map(|(file, label)| {
-        read(&file)?.lines().find_map(|line| line.strip_prefix(label)?.parse().ok())
+        let bytes = read(&file)?.lines().find_map(|line| line.strip_prefix(label)?.parse().ok());
+        bytes.zip(Some(file))
     });
-    limits.min().unwrap_or(u64::MAX)
+    // Of equal limits, that of the outermost cgroup covers the most processes.
+    limits.min_by_key(|(bytes, file)| (*bytes, file.components().count()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn limit(bytes: u64, file: &str) -> Option<(u64, PathBuf)> {
+        Some((bytes, Path::new("/sys/fs/cgroup").join(file)))
+    }
+
     #[test]
     fn cgroup_limit_is_the_lowest_of_the_ancestors() {
         let read = |path: &Path| match path.to_str()?.strip_prefix("/sys/fs/cgroup/")? {
             "a/b/memory.max" => Some("max\n".to_owned()),
+            "a/b/memory.high" => Some("512\n".to_owned()),
             "a/memory.max" => Some("512\n".to_owned()),
             "memory/memory.limit_in_bytes" => Some("256\n".to_owned()),
             _ => None,
         };
-        assert_eq!(cgroup_limit("0::/a/b\n", read), 512);
-        assert_eq!(cgroup_limit("3:cpu:/a\n2:memory:/container\n", read), 256);
-        assert_eq!(cgroup_limit("0::/\n", read), u64::MAX);
+        assert_eq!(cgroup_limit("0::/a/b\n", read), limit(512, "a/memory.max"));
+        assert_eq!(
+            cgroup_limit("3:cpu:/a\n2:memory:/container\n", read),
+            limit(256, "memory/memory.limit_in_bytes")
+        );
+        assert_eq!(cgroup_limit("0::/\n", read), None);
     }
 
     #[test]
@@ -114,7 +124,13 @@ mod tests {
             ),
             _ => None,
         };
-        assert_eq!(cgroup_limit("0::/system.slice/raftkv.service\n", read), 512);
-        assert_eq!(cgroup_limit("9:memory:/ecs/task/container\n", read), 256);
+        assert_eq!(
+            cgroup_limit("0::/system.slice/raftkv.service\n", read),
+            limit(512, "system.slice/memory.high")
+        );
+        assert_eq!(
+            cgroup_limit("9:memory:/ecs/task/container\n", read),
+            limit(256, "memory/memory.stat")
+        );
     }
 }

@@ -55,6 +55,6 @@ pub fn exit_with_parent(parent: i32) -> bool {
 }
 
 /// No limit is known.
-pub fn container_limit_bytes() -> u64 {
-    u64::MAX
+pub fn container_limit() -> Option<(u64, std::path::PathBuf)> {
+    None
 }

@@ -878,6 +878,15 @@ def test_default_limit_protects_the_smallest_voter(new_cluster, confine, confine
     check_full_node_recovers(leader)
 
 
+@pytest.mark.disk
+def test_members_in_one_cgroup_split_its_limit(new_cluster, confine):
+    cluster = new_cluster(2, DEFAULT_MEMORY_LIMIT)
+    for node in cluster.nodes:
+        confine(node, 1024 * MIB, "shared")
+    node = cluster.start().nodes[0]
+    wait_for("half of the default", lambda: 200 * MIB < reported_limit(node) < 300 * MIB)
+
+
 def check_full_node_recovers(node):
     wait_for("OOM", lambda: "OOM" in str(node.pipeline(["SET", "another", 1])))
     keys = node.call("KEYS", "*")
