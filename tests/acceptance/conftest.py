@@ -101,6 +101,15 @@ def cleanup(request, tmp_path):
         os.sync()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def remove_shared_data(tmp_path_factory):
+    """Frees the data of a module's shared clusters, which would add up to 10 GiB in memory."""
+    yield
+    for data in tmp_path_factory.getbasetemp().glob("*/cluster/node[0-9]"):
+        if not data.parent.parent.name.startswith("template"):
+            shutil.rmtree(data)
+
+
 @pytest.fixture
 def new_cluster(tmp_path, cleanup):
     """A factory of clusters that are not started yet."""
@@ -213,11 +222,12 @@ def confine(tmp_path, cleanup):
     def remove(group):
         wait_for(f"{group} to be empty", lambda: group.rmdir() or True)
 
-    def apply(node, limit):
-        group = parent / f"raftkv-test-{os.getpid()}-{node.id}"
+    def apply(node, limit, name=None):
+        group = parent / f"raftkv-test-{os.getpid()}-{name or node.id}"
         try:
-            group.mkdir()
-            cleanup.callback(remove, group)
+            if not group.exists():
+                group.mkdir()
+                cleanup.callback(remove, group)
             (group / ("memory.limit_in_bytes" if version_1 else "memory.max")).write_text(
                 str(limit)
             )
