@@ -79,8 +79,8 @@ pub(crate) const PROXY_RENEWAL_SHORT: Duration = Duration::from_secs(5);
 /// A node that refuses new connections is tried this often.
 pub(crate) const PROXY_RENEWAL_RETRY: Duration = Duration::from_secs(1);
 
-/// The longest wait for a link's handshake. The first attempts get less, in case a packet was lost.
-/// Later ones get more, because the node may be accepting thousands of links at once.
+/// The longest wait for a link's handshake after the node has accepted the older links. The first
+/// attempts get less, in case a packet was lost.
 pub(crate) const PROXY_LINK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a node is asked about a silent link that waits for pushes or for a blocking command.

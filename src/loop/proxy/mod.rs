@@ -36,6 +36,9 @@ const SIGNALS: Token = Token(0);
 const HTTP: usize = 1;
 const LISTENERS: usize = HTTP + 1 + limits::PROXY_HTTP_CLIENTS;
 
+/// The clients that one turn accepts if each needs a TLS handshake, for which the others wait.
+const TLS_ACCEPTS: usize = 16;
+
 /// The proxy's own login and its TLS configuration, which are read from files.
 pub type Secrets = (Option<[Vec<u8>; 2]>, Option<Arc<rustls::ClientConfig>>);
 
@@ -151,7 +154,8 @@ impl ProxyServer {
             let polled_at = self.clock.now();
             events.iter().for_each(|event| self.note(event, polled_at));
             self.execute(polled_at);
-            self.accept(polled_at);
+            let most = if self.options.tls.is_some() { TLS_ACCEPTS } else { usize::MAX };
+            self.accept(most, polled_at);
             for _ in 0..self.readable.len() {
                 let id = self.readable.pop_front().expect("it was counted");
                 self.read(id, &mut buffer);
@@ -190,7 +194,7 @@ impl ProxyServer {
                     self.stop_at = now;
                 }
                 _ => {
-                    self.accept(now);
+                    self.accept(usize::MAX, now);
                     self.listeners.close(self.poll.registry());
                     self.http.iter_mut().for_each(Http::close);
                     log::info!("stopping once the clients' commands have been answered");
@@ -251,11 +255,11 @@ impl ProxyServer {
         }
     }
 
-    fn accept(&mut self, now: Instant) {
+    fn accept(&mut self, most: usize, now: Instant) {
         if let Some(http) = &mut self.http {
             http.accept(self.poll.registry(), now);
         }
-        self.listeners.accept(self.proxy.admissions(), now, |mut socket| {
+        self.listeners.accept(self.proxy.admissions().min(most), now, |mut socket| {
             let id = self.proxy.accept(now);
             match socket.register(self.poll.registry(), id) {
                 Ok(()) => _ = self.sockets.insert(id, socket),

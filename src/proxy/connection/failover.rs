@@ -66,7 +66,7 @@ impl Connection {
         // A node that is still accepting older links has not reached this one.
         let (opened_at, accepted_at) = node.last_attach;
         let start = if opened_at <= link.since { accepted_at.max(link.since) } else { link.since };
-        start.after(allowed).min(link.since.after(limits::PROXY_LINK_TIMEOUT))
+        start.after(allowed.min(limits::PROXY_LINK_TIMEOUT))
     }
 
     /// When the connection is closed unless a node serves it. A set-up on a usable node may take any

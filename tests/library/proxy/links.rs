@@ -66,6 +66,21 @@ fn a_command_is_neither_resent_nor_failed_while_its_node_receives_parts_of_it() 
 }
 
 #[test]
+fn a_node_that_works_through_a_burst_of_links_is_not_dialled_again() {
+    let (mut network, clients) = (Network::new(), 150);
+    call(&mut network, &["PING"]);
+    network.unaccepted = Some(Default::default());
+    let before = network.server.outputs.len();
+    for _ in 0..clients {
+        network.client = None;
+        network.send(&["BLPOP empty 0"]);
+    }
+    (0..=clients).for_each(|_| network.tick());
+    assert_eq!(network.server.outputs.len() - before, clients);
+    assert!(network.server.operate("INFO clients").contains("blocked_clients:150"));
+}
+
+#[test]
 fn a_long_command_does_not_time_out_on_a_healthy_old_node() {
     let mut network = Network::new();
     imitate_old_node(&mut network);

@@ -118,6 +118,8 @@ pub struct Network {
     pub failed_link: Option<SocketId>,
     /// A subcommand of `PROXY` that does not reach the node, and the reply that it gets instead.
     pub stub: Option<(&'static str, Vec<u8>)>,
+    /// The new links that wait for a node which accepts one per tick, if it is that slow.
+    pub unaccepted: Option<VecDeque<SocketId>>,
 }
 
 impl Network {
@@ -148,6 +150,7 @@ impl Network {
             attempts,
             failed_link: None,
             stub: None,
+            unaccepted: None,
         }
     }
 
@@ -235,6 +238,7 @@ impl Network {
     /// Lets 100 ms pass.
     pub fn tick(&mut self) {
         assert!(self.server.now < Instant::ZERO.after(10 * TIMEOUT), "the client waits for ever");
+        self.unaccepted.iter_mut().for_each(|links| _ = links.pop_front());
         self.server.tick();
         self.proxy.tick(self.server.now, self.server.now);
         self.exchange();
@@ -246,7 +250,9 @@ impl Network {
             let mut effects = Vec::new();
             self.proxy.take_effects(&mut effects);
             effects.into_iter().for_each(|effect| self.execute(effect));
-            let busy = self.links.iter_mut().find(|(_, (connection, link))| {
+            let mut accepted = (self.links.iter_mut())
+                .filter(|(socket, _)| !self.unaccepted.iter().any(|it| it.contains(socket)));
+            let busy = accepted.find(|(_, (connection, link))| {
                 !link.requests.is_empty() || !self.server.outputs[*connection].is_empty()
             });
             let Some((&socket, &mut (connection, ref mut link))) = busy else { return };
@@ -284,6 +290,7 @@ impl Network {
         match effect {
             Effect::Connect(socket, _) if self.server.now >= self.outage_until => {
                 self.links.insert(socket, (self.server.connect(), Link::default()));
+                self.unaccepted.iter_mut().for_each(|links| links.push_back(socket));
             }
             Effect::Send(socket, bytes) if socket.is_client() => {
                 let mut rest = &bytes[..];
