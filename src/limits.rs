@@ -351,7 +351,8 @@ pub const EXPIRE_KEYS: usize = 256;
 
 /// The entries in flight whose only purpose is to remove expired keys.
 pub const EXPIRY_ENTRIES: usize = 32;
-/// Expired hash fields get one more of those whenever the store has grown by this much meanwhile.
+/// Expired hash fields get one more of those whenever the store has grown by this much meanwhile,
+/// and by a 64th of its free memory.
 pub(crate) const EXPIRY_GROWTH_BYTES: usize = 64 * 1024;
 
 /// The waits that time out in one turn. The others follow in the next turns.

@@ -286,6 +286,11 @@ impl Store {
         self.memory_limit > 0 && self.used_bytes().max(1) as u64 >= self.memory_limit
     }
 
+    /// What is left of the memory limit, or 0 without one.
+    pub(crate) fn free_bytes(&self) -> usize {
+        (self.memory_limit as usize).saturating_sub(self.used_bytes())
+    }
+
     /// Whether commands that add data are refused.
     #[inline]
     pub(crate) fn refuses_growth(&self) -> bool {

@@ -98,8 +98,8 @@ impl Replica {
         let used = store.used_bytes();
         let least = self.least_bytes_in_expiry.map_or(used, |least| least.min(used));
         self.least_bytes_in_expiry = Some(least);
-        let paced =
-            (1 + (used - least) / scaled(limits::EXPIRY_GROWTH_BYTES)) * limits::EXPIRE_KEYS;
+        let step = scaled(limits::EXPIRY_GROWTH_BYTES).max(store.free_bytes() / 64);
+        let paced = (1 + (used - least) / step) * limits::EXPIRE_KEYS;
         let fields = if store.is_full() { most } else { most.min(paced) };
         let dead = store.dead(most).max(store.dead_fields(fields));
         let last = self.raft.log().last_index().0;

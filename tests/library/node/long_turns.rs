@@ -173,8 +173,15 @@ fn field_expiry_keeps_up_with_write_load() {
 
 /// A copy creates fields far more cheaply than expiry removes them.
 #[test]
-fn field_expiry_speeds_up_while_the_store_grows() {
+fn field_expiry_speeds_up_only_if_growth_takes_the_free_memory() {
+    let [tight, ample] = [8 << 20, 1 << 30].map(entries_at_a_time_after_a_copy);
+    assert!(tight >= 10 && ample <= 2, "{tight} and {ample} entries at a time");
+}
+
+/// The copy's own entry counts too.
+fn entries_at_a_time_after_a_copy(max_memory: u64) -> u64 {
     let (mut cluster, leader) = bootstrapped(8);
+    cluster.ids().into_iter().for_each(|id| cluster.set_cache(id, max_memory, &[]));
     let client = cluster.connect(leader);
     let mut lines: Vec<String> = (0..20).flat_map(|round| expiring_fields(round, 2000)).collect();
     lines.push("SETRANGE template 1000000 x".to_owned());
@@ -186,7 +193,7 @@ fn field_expiry_speeds_up_while_the_store_grows() {
         let status = cluster.node(leader).unwrap().status();
         most = most.max(status.last_log_index.0 - status.last_applied.0);
     }
-    assert!(most >= 10, "{most} entries at a time");
+    most
 }
 
 #[test]
