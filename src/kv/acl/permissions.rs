@@ -356,6 +356,18 @@ impl User {
             .map_or(self.has_all_commands, |rule| rule.starts_with('+'))
     }
 
+    /// Its sets of rules that allow both a database and a command.
+    pub fn rule_sets_in(
+        &self,
+        database: u8,
+        table: &Table,
+        command: &str,
+    ) -> impl Iterator<Item = &User> {
+        self.rule_sets().filter(move |rules| {
+            rules.may_use_database(database) && rules.may_run_by_name(table, command, None)
+        })
+    }
+
     /// Whether it may read these keys, and so learn their names.
     pub fn may_see(&self, database: u8, target: Target<'_>) -> bool {
         let mut rule_sets = self.rule_sets().filter(|rules| rules.may_use_database(database));

@@ -99,9 +99,11 @@ impl Event<'_> {
         let Some(user) = clients.get(id).and_then(|it| self.users.confined(it.user())) else {
             return false;
         };
-        let (usage, name) =
-            pattern.map_or((Channels::Subscribe, channel), |it| (Channels::SubscribePattern, it));
-        let mut rule_sets = user.rule_sets().filter(|it| it.may_use_database(self.database));
+        let (command, usage, name) = match pattern {
+            Some(pattern) => ("psubscribe", Channels::SubscribePattern, pattern),
+            None => ("subscribe", Channels::Subscribe, channel),
+        };
+        let mut rule_sets = user.rule_sets_in(self.database, &TABLE, command);
         !rule_sets.any(|rules| rules.may_use_channel(&TABLE, usage, name))
     }
 }

@@ -14,7 +14,7 @@ use super::pubsub::Subscribers;
 use crate::kv::acl::User;
 use crate::kv::commands::server::tracking;
 use crate::kv::commands::server::tracking::{Mode, Tracking};
-use crate::kv::dispatch::{CommandArgs, Target};
+use crate::kv::dispatch::{Access, CommandArgs, Target};
 use crate::kv::error::CommandError;
 use crate::kv::state::history::{Change, ChangeKind, Position};
 use crate::kv::state::reads::Reads;
@@ -374,7 +374,7 @@ impl Trackers {
             invalidations.broadcast += 1;
             match (confined(*client), database) {
                 (Some(_), None) => _ = invalidations.all.insert(*client),
-                (Some(user), Some(database)) if !user.may_see(database, Target::Key(key)) => {}
+                (Some(user), Some(database)) if !may_track(user, database, key) => {}
                 _ => _ = invalidations.keys.entry(*client).or_default().insert(key),
             }
         }
@@ -597,6 +597,12 @@ impl Subscriptions {
         }
         Ok(())
     }
+}
+
+/// One set of a user's rules must allow the database, the tracking and the key.
+fn may_track(user: &User, database: u8, key: &[u8]) -> bool {
+    let mut rule_sets = user.rule_sets_in(database, &TABLE, "client|tracking");
+    rule_sets.any(|rules| rules.may_access(Target::Key(key), Access::Read))
 }
 
 #[cfg(test)]

@@ -258,6 +258,8 @@ def test_a_watch_ends_when_its_database_is_withdrawn(follower):
     "listen", ["PSUBSCRIBE __keyspace*", "PSUBSCRIBE __keyevent*", "CLIENT TRACKING ON BCAST"]
 )
 def test_listeners_get_no_keys_of_other_databases(server, listen):
+    # This selector has all databases, but allows no listening.
+    server.call("ACL", "SETUSER", "app", "(+publish +exists &* ~*)")
     server.call("CONFIG", "SET", "notify-keyspace-events", "KEA")
     client = server.connect(*APP)
     send(client, f"HELLO 3; {listen}")
@@ -372,5 +374,13 @@ def test_a_confined_user_imports_a_file_of_its_database(node, tmp_path):
     client.call("SET", "k", "v")
     cli(node, "export", path)
     client.call("FLUSHDB")
-    cli(node, "--user", "app", "-a", "password", "import", path)
-    assert client.call("GET", "k") == b"v"
+    node.call("SET", "secret", "s")
+    cli(node, "--user", "app", "-a", "password", "import", path, "--prune")
+    assert (client.call("GET", "k"), node.call("GET", "secret")) == (b"v", b"s")
+
+
+def test_flushall_needs_every_database_and_not_as_many(follower):
+    for first in (1, 0):
+        set_user(follower, f"{ALL} db={','.join(map(str, range(first, first + 16)))}")
+        reply = follower.call("ACL", "DRYRUN", "app", "FLUSHALL")
+        assert (reply == "OK") == (first == 0), reply

@@ -8,6 +8,8 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 
+use raftkv::client::ClientError;
+
 use super::server::{Result, Server, byte_strings};
 use super::{Report, describe_key};
 
@@ -45,7 +47,13 @@ pub fn check(
     let is_at_source = source_keys.into_lookup();
     let mut count = 0;
     for &(database, size) in databases {
-        target.0.command(&["SELECT", &database.to_string()])?;
+        match target.0.command(&["SELECT", &database.to_string()]) {
+            Err(ClientError::Reply(reply)) if reply.code() == "NOPERM" => {
+                report.note(&format!("database {database} is left as it is: {}", reply.text));
+                continue;
+            }
+            selected => _ = selected?,
+        }
         report.begin(format!("checking db {database}"), size, false);
         let mut cursor = None;
         while let Some(mut keys) = target.scan(&[b"SCAN"], &mut cursor)? {
