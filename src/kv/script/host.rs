@@ -239,7 +239,7 @@ impl Host {
 
     /// Beyond the limit, every monitor is disconnected for the output that it has already.
     fn report(&mut self, activity: Activity, bytes: usize) {
-        if self.activity_bytes <= 2 * scaled(limits::PUSH_LIMIT_BYTES) {
+        if self.activity_bytes <= scaled(limits::PUSH_LIMIT_BYTES_HIGH) / 4 * 5 {
             self.activity_bytes += bytes + MONITOR_LINE_BYTES;
             self.activity.push(activity);
         }

@@ -734,7 +734,10 @@ impl Clients {
         client.closing = true;
         client.outbox.slots.clear();
         client.outbox.large_pushes.clear();
-        client.outbox.pushed_bytes -= std::mem::take(&mut client.outbox.large_bytes);
+        // Its pushes must not cost the next subscriber its connection too.
+        let large_bytes = std::mem::take(&mut client.outbox.large_bytes);
+        let pushed_bytes = std::mem::take(&mut client.outbox.pushed_bytes);
+        self.pushed_bytes -= pushed_bytes - large_bytes;
         effects.push(Effect::Close { client: id });
     }
 

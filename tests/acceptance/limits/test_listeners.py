@@ -1,5 +1,8 @@
 """Only a listener's own traffic can cost it a message, a watch or its connection."""
 
+import itertools
+from contextlib import suppress
+
 import pytest
 from harness import (
     KIB,
@@ -134,6 +137,27 @@ def test_subscriber_that_pauses_during_20_mb_gets_every_message(nodes, listen):
     run(nodes[0], *(["PUBLISH", "reports", report] for report in reports))
     nodes[1].call("DBSIZE")
     assert all(subscriber.read()[2] == report for report in reports)
+
+
+def test_full_budget_closes_only_as_many_subscribers_as_it_must(nodes, listen):
+    subscribers = [listen(nodes[1], ["SUBSCRIBE", "reports"]) for _ in range(8)]
+    for _ in range(25):
+        run(nodes[0], ["PUBLISH", "reports", bytes(MIB)])
+    nodes[1].call("DBSIZE")
+    complete = 0
+    for subscriber in subscribers:
+        with suppress(ConnectionError):
+            complete += all(len(subscriber.read()[2]) == MIB for _ in range(25))
+    assert 4 <= complete < len(subscribers)
+
+
+def test_monitor_gets_every_call_of_a_large_script(nodes, listen):
+    monitor = listen(nodes[0], ["MONITOR"])
+    calls = "for _ = 1, 200 do redis.call('ECHO', ARGV[1]) end redis.call('SET', 'report', 'ready')"
+    nodes[0].call("EVAL", calls, 0, "x" * 100_000)
+    nodes[0].call("ECHO", "end")
+    lines = list(itertools.takewhile(lambda it: not it.endswith('"end"'), iter(monitor.read, None)))
+    assert lines[-1].endswith('"SET" "report" "ready"')
 
 
 def test_change_under_nested_prefixes_counts_once(nodes, listen):
