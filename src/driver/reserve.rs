@@ -64,8 +64,8 @@ impl Purpose {
     }
 }
 
-/// What a connection in the reserve is doing. The earlier variants are displaced first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+/// What a connection in the reserve is doing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Occupant {
     Closing,
     /// It has sent nothing since it connected at this time.
@@ -94,6 +94,17 @@ impl Occupant {
             Occupant::Silent(since) => since.after(PATIENCE),
             Occupant::Undecided(since) => since.after(TYPING_TIME),
             _ => Instant::NEVER,
+        }
+    }
+
+    /// The lowest is displaced first. A new connection is silent for a moment too, so it must not
+    /// rank below one that has idled since its set-up.
+    fn rank(self) -> (u8, Instant) {
+        match self {
+            Occupant::Closing => (0, Instant::ZERO),
+            Occupant::Silent(since) | Occupant::Undecided(since) => (1, since),
+            Occupant::Arriving => (2, Instant::ZERO),
+            Occupant::Operator(since) => (3, since),
         }
     }
 
@@ -184,7 +195,8 @@ impl<Id: Copy + Ord> Places<Id> {
     #[inline]
     pub fn promote(&mut self, describe: impl Fn(Id) -> Occupant) -> Option<Id> {
         let waiting = self.reserves.iter().flatten().take_while(|_| self.ordinary < self.limit);
-        let best = waiting.map(|(id, _)| (describe(*id), *id)).max();
+        let best =
+            waiting.map(|(id, _)| (describe(*id), *id)).max_by_key(|(it, id)| (it.rank(), *id));
         let (_, id) = best.filter(|(it, _)| *it != Occupant::Closing)?;
         self.leave(id);
         self.ordinary += 1;
@@ -205,7 +217,7 @@ fn least_useful(occupants: &[(Occupant, Source)]) -> usize {
         let (occupant, source) = occupants[*place];
         let is_crowd = occupants.iter().filter(|it| it.1 == source).count() > occupants.len() / 4;
         let is_excess = occupant.is_operator() && operators > occupants.len() / 2;
-        (occupant != Occupant::Closing, !is_crowd, !is_excess, occupant)
+        (occupant != Occupant::Closing, !is_crowd, !is_excess, occupant.rank())
     };
     (0..occupants.len()).min_by_key(worth).expect("a reserve has places")
 }
@@ -261,6 +273,7 @@ mod tests {
         let cases = [
             ([Operator(early), Silent(early), Closing, Undecided(early)], Some(2)),
             ([Operator(early), Silent(late), Silent(early), Undecided(early)], Some(2)),
+            ([Operator(early), Silent(late), Silent(late), Undecided(early)], Some(3)),
             ([Operator(early), Undecided(late), Arriving, Operator(early)], Some(1)),
             ([Operator(late), Operator(early), Operator(late), Silent(early)], Some(1)),
             ([Operator(late), Operator(early), Arriving, Arriving], None),

@@ -6,6 +6,7 @@ import shlex
 import socket
 import ssl
 import subprocess
+import time
 from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
@@ -209,6 +210,24 @@ def test_full_proxy_serves_operators_and_connected_clients(module_cluster, trio,
     assert wait_for("a free place", lambda: proxy.call("INCR", "n")) == 3
     assert "Too many open files" not in proxy.log.read_text()
     proxy.kill()
+
+
+@pytest.mark.parametrize("route", ["node", "proxy"])
+def test_probes_that_connect_together_displace_the_leak_and_not_each_other(new_cluster, route):
+    cluster = new_cluster(1, SMALL if route == "node" else {}).start()
+    server = cluster.nodes[0] if route == "node" else Proxy(cluster, "--max-clients", LIMIT).start()
+    for _ in range(LIMIT + 40):
+        assert server.connect().call("PING") == "PONG"
+    started = time.monotonic()
+    probes = [server.connect() for _ in range(3)]
+    # This one is accepted after them, while they are still silent.
+    assert server.call("PING") == "PONG"
+    replies = []
+    for probe in probes:
+        with suppress(ConnectionError):
+            replies += probe.pipeline(["PING"])
+    # A connection that is silent for a second is turned away, as on a very busy machine.
+    assert replies == ["PONG"] * 3 or time.monotonic() - started > 1
 
 
 @pytest.fixture(scope="module")
