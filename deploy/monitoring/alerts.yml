@@ -289,6 +289,7 @@ groups:
           + increase(raftkv_proxy_in_doubt_total[5m])
           + increase(raftkv_proxy_closed_total[5m])
           + increase(raftkv_proxy_abandoned_total[5m]) > 0
+          or increase(raftkv_proxy_connections_refused_total[5m]) > 0
         labels: {severity: warning}
         annotations:
           summary: A client of the proxy has seen a failure.

@@ -530,6 +530,7 @@ tests:
       - {series: 'raftkv_proxy_in_doubt_total{instance="abandoned"}', values: '0x30'}
       - {series: 'raftkv_proxy_closed_total{instance="abandoned"}', values: '0x30'}
       - {series: 'raftkv_proxy_abandoned_total{instance="abandoned"}', values: '0x7 1x22'}
+      - {series: 'raftkv_proxy_connections_refused_total{instance="full"}', values: '0x7 1x22'}
       - {series: 'raftkv_proxy_timeouts_total{instance="restarted"}', values: '3x7 0x22'}
       - {series: 'raftkv_proxy_in_doubt_total{instance="restarted"}', values: '3x7 0x22'}
       - {series: 'raftkv_proxy_closed_total{instance="restarted"}', values: '3x7 0x22'}
@@ -547,6 +548,10 @@ tests:
               summary: A client of the proxy has seen a failure.
               runbook_url: docs/MONITORING.md#raftkvproxyclientsfailing
           - exp_labels: {instance: "closed", severity: warning}
+            exp_annotations:
+              summary: A client of the proxy has seen a failure.
+              runbook_url: docs/MONITORING.md#raftkvproxyclientsfailing
+          - exp_labels: {instance: "full", severity: warning}
             exp_annotations:
               summary: A client of the proxy has seen a failure.
               runbook_url: docs/MONITORING.md#raftkvproxyclientsfailing

@@ -30,7 +30,7 @@ impl Diagnosis {
 
 /// Quotes a word for a shell, if it needs that.
 pub fn quoted(word: &str) -> String {
-    match word.chars().all(|it| it.is_alphanumeric() || "/._-:,".contains(it)) {
+    match !word.is_empty() && word.chars().all(|it| it.is_alphanumeric() || "/._-:,".contains(it)) {
         true => word.to_owned(),
         false => format!("'{}'", word.replace('\'', r"'\''")),
     }

@@ -6,6 +6,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value as Json;
 
 use super::delays::Sender;
 use super::members::Cluster;
@@ -40,7 +41,8 @@ pub(crate) struct Limit {
     /// How the errors start that it causes. The other cases are counted where they happen.
     pub errors: &'static [&'static str],
     pub usage: Usage,
-    /// `{cli}` stands for `rkv-cli` with the node's address, and `{id}` for the largest consumer.
+    /// `{cli}` stands for `rkv-cli` with the node's address, `{id}` for the largest consumer's
+    /// largest connection, and `{filters}` for all of its connections.
     remedy: &'static str,
 }
 
@@ -58,7 +60,7 @@ macro_rules! limits {
 limits! {
     CLIENTS = ("clients", "limits.max_clients", Usage::Connections, [],
         "fix a program that leaks connections, or raise the limit and `ulimit -n` and restart the \
-         node; meanwhile, `{cli} CONFIG SET timeout 60` closes those that are idle for a minute");
+         node; meanwhile, `{cli} CLIENT KILL {filters} NODE SELF` closes that consumer's connections");
     CLIENT_BUFFERS = ("client_buffers", "a limit on the clients' buffers", Usage::Offender, [],
         "make that client read its replies or send less at once; the log names the setting to raise");
     LARGE_COMMAND_MEMORY = ("large_command_memory", "limits.large_command_memory", Usage::Buffers,
@@ -74,16 +76,16 @@ limits! {
     WATCHES = ("watches", "the limit on watches", Usage::Watches,
         ["ERR too many watches on this node"], KILL);
     MONITORS = ("monitors", "the limit on MONITOR clients", Usage::Monitors,
-        ["ERR too many monitors"], KILL);
+        ["ERR too many monitors on this node"], KILL);
     LISTINGS = ("listings", "the limit on KEYS commands in progress", Usage::Listings,
         ["ERR too many large KEYS commands"], "make that program use SCAN instead");
     LEASES = ("leases", "the limit on leases", Usage::Calls("lease|grant"),
-        ["ERR too many leases"],
+        ["ERR too many leases (at most"],
         "use shorter TTLs; `{cli} LEASE LIST` shows the leases, and LEASE REVOKE deletes one with \
          its keys");
     LEASED_KEYS = ("leased_keys", "a limit on the keys of leases", Usage::Offender,
         ["ERR too many keys are attached to leases"],
-        "attach fewer keys to one lease, or give keys a TTL instead");
+        "spread the keys over more leases; if all leases together are full, give keys a TTL instead");
     SESSIONS = ("sessions", "a limit on sessions or their replies", Usage::Calls("session|open"), [],
         "the least recently used sessions are closed; make programs reuse or close theirs");
     FUNCTIONS = ("functions", "the limit on function libraries", Usage::Calls("function|load"),
@@ -109,6 +111,8 @@ pub(crate) struct Shortage {
     pub client: Option<Sender>,
     /// What all connections with that client's host, user and name use together.
     pub amount: Option<u64>,
+    /// The filters of `CLIENT KILL` that select those connections, quoted for a shell.
+    pub filters: Option<String>,
 }
 
 /// The database and the prefix that take the most memory outside the cache.
@@ -126,7 +130,27 @@ impl fmt::Display for LargestKeys {
         write!(f, "database {} takes about {}", self.database, size(self.database_bytes))?;
         let Some(prefix) = &self.prefix else { return Ok(()) };
         let (prefix, bytes) = (escape_echo(prefix, 100), size(self.prefix_bytes));
-        write!(f, ", and {bytes} of that are in keys that start with \"{prefix}\"")
+        write!(f, ", and {bytes} of that are in keys{BEFORE_PREFIX}\"{prefix}\"")
+    }
+}
+
+/// Precedes the prefix, which ends the message of a finding.
+const BEFORE_PREFIX: &str = " that start with ";
+
+/// Removes the prefixes of keys from reports and findings, because one can be a key's whole name.
+pub fn hide_key_prefixes(json: &mut Json) {
+    if let Some(prefix) = json.pointer_mut("/largest_keys/prefix") {
+        *prefix = Json::Null;
+    }
+    match json {
+        Json::Array(items) => items.iter_mut().for_each(hide_key_prefixes),
+        Json::Object(fields) => fields.values_mut().for_each(hide_key_prefixes),
+        Json::String(text) => {
+            if let Some(place) = text.find(&format!("keys{BEFORE_PREFIX}")) {
+                text.replace_range(place.., "keys with one prefix");
+            }
+        }
+        _ => {}
     }
 }
 
@@ -145,7 +169,8 @@ impl Limit {
                 let command = name.to_ascii_uppercase().replace('|', " ");
                 format!("{} of {command}", count(calls as usize, "call"))
             }
-            (_, Some(amount)) => amount.to_string(),
+            (Usage::Listings, Some(amount)) => count(amount as usize, "command"),
+            (_, Some(amount)) => count(amount as usize, "connection"),
         };
         format!(
             "; the largest consumer on this node is {client}, whose host, user and name account \
@@ -154,11 +179,20 @@ impl Limit {
     }
 
     fn remedy(&self, cli: &str, shortage: &Shortage) -> String {
-        match shortage.client.as_ref().filter(|_| shortage.amount.is_some()) {
-            None if self.remedy == KILL => format!("`{cli} CLIENT LIST` shows who uses it now"),
-            client => (self.remedy.replace("{cli}", cli))
-                .replace("{id}", &client.map_or(0, |it| it.id).to_string()),
+        let largest = shortage.client.as_ref().filter(|_| shortage.amount.is_some());
+        let fields = [
+            ("{cli}", Some(cli.to_owned())),
+            ("{id}", largest.map(|it| it.id.to_string())),
+            ("{filters}", shortage.filters.clone()),
+        ];
+        let mut remedy = self.remedy.to_owned();
+        for (name, value) in fields.into_iter().filter(|(name, _)| self.remedy.contains(name)) {
+            let Some(value) = value else {
+                return format!("`{cli} CLIENT LIST` shows who uses it now");
+            };
+            remedy = remedy.replace(name, &value);
         }
+        remedy
     }
 }
 
@@ -166,8 +200,10 @@ impl Report {
     /// Removes the identities of clients.
     pub(crate) fn hide_client_details(&mut self) {
         self.blockers.hide_client_details();
-        let clients = self.shortages.iter_mut().filter_map(|it| it.client.as_mut());
-        clients.for_each(|client| client.details.clear());
+        for shortage in &mut self.shortages {
+            shortage.client.iter_mut().for_each(|client| client.details.clear());
+            shortage.filters = None;
+        }
     }
 }
 

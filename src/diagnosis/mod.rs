@@ -22,6 +22,7 @@ use serde::Serialize;
 
 pub use commands::quoted;
 pub(crate) use delays::{Blockers, ClientPause, RunningScript, SLOW_US, Sender, Speed};
+pub use limits::hide_key_prefixes;
 pub use members::{Member, State};
 pub use report::{Report, explain_found, is_compared};
 

@@ -231,8 +231,9 @@ impl Proxy {
         if now >= self.warn_at {
             self.warn_at = now.after(limits::PROXY_LOG_INTERVAL);
             let text = format!(
-                "reached --max-clients, so only probes and administrative commands get in; CLIENT \
-                 LIST shows the clients that have sent a command max_clients={}",
+                "reached --max-clients, so only probes and administrative commands get in; close \
+                 leaked connections with CLIENT KILL, or restart this proxy if CLIENT LIST does not \
+                 show them max_clients={}",
                 self.places.limit
             );
             self.shared.io.log(log::Level::Warn, text);

@@ -246,11 +246,16 @@ impl Sessions {
         self.folded = fold(self.folded, id.0);
     }
 
-    /// Whether one more session with its replies could evict another, or another's replies.
-    pub(crate) fn is_short(&self) -> bool {
+    /// Whether one more session could evict another.
+    pub(crate) fn is_full(&self) -> bool {
+        self.by_use.len() >= limits::SESSIONS || self.pooled_totals().0 >= limits::POOLED_SESSIONS
+    }
+
+    /// Whether one session's replies could evict another session, or its replies.
+    #[inline]
+    pub(crate) fn lacks_space_for_replies(&self) -> bool {
         let more = scaled(limits::SESSION_REPLY_BYTES);
-        self.by_use.len() >= limits::SESSIONS
-            || self.bytes + more > scaled(limits::SESSIONS_BYTES)
+        self.bytes + more > scaled(limits::SESSIONS_BYTES)
             || self.pooled_bytes + more > scaled(limits::POOLED_SESSIONS_BYTES)
     }
 

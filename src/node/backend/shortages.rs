@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::Backend;
 use crate::diagnosis::limits::{LIMITS, LargestKeys, SESSIONS, Shortage, Usage};
+use crate::diagnosis::quoted;
 use crate::kv::dispatch::{Maintenance, Spec, Task, Trait, during};
 use crate::kv::largest_keys::Search;
 use crate::limits;
@@ -15,6 +16,8 @@ use crate::types::{ClientId, Instant};
 const REPORTED: Duration = Duration::from_secs(300);
 /// The least time between two log lines about one limit, and between two searches for keys.
 const QUIET: Duration = Duration::from_secs(10);
+/// A longer command is not printed.
+const FILTERS_BYTES: usize = 512;
 /// The search for the largest keys takes this part of a turn's work, at this interval.
 const SEARCH_SHARE: u64 = 4;
 const SEARCH_INTERVAL: Duration = Duration::from_millis(4);
@@ -50,13 +53,22 @@ impl Shortages {
     }
 }
 
+/// The filters of `CLIENT KILL` that select the connections with a client's host, user and name.
+fn kill_filters(client: &Client) -> Option<String> {
+    let [user, name] = [client.user(), &client.settings.name].map(quoted);
+    let filters = format!("IP {} USER {user} NAME {name}", client.info.address.ip());
+    Some(filters).filter(|it| it.len() <= FILTERS_BYTES)
+}
+
 impl Backend {
     /// Counts a command that has [`Trait::Allocates`].
     #[cold]
     pub fn note_allocation(&mut self, id: ClientId, command: &Spec) {
         let Some(client) = self.clients.find(id) else { return };
-        *client.profile.allocations.entry(command.name).or_default() += 1;
-        if command.has(Trait::ManagesSessions) && self.replica.store().sessions().is_short() {
+        let opens_session = command.has(Trait::ManagesSessions);
+        let name = if opens_session { "session|open" } else { command.name };
+        *client.profile.allocations.entry(name).or_default() += 1;
+        if opens_session && self.replica.store().sessions().is_full() {
             self.clients.note_shortage(&SESSIONS, id);
         }
     }
@@ -99,6 +111,7 @@ impl Backend {
                 age_seconds: 0,
                 client: largest.map_or(affected, |(_, id)| self.clients.sender(id)),
                 amount: largest.map(|(amount, _)| amount as u64),
+                filters: largest.and_then(|(_, id)| kill_filters(self.clients.get(id)?)),
             };
             let mut next_line = earlier.map_or(now, |it| it.next_line);
             if now >= next_line {
@@ -174,8 +187,10 @@ impl Backend {
     fn set_largest_keys(&mut self, keys: LargestKeys) {
         let earlier = self.shortages.largest_keys.take();
         if keys.database_bytes > 0 {
-            if earlier.is_none_or(|it| it.database != keys.database || it.prefix != keys.prefix) {
-                self.notices.push(format!("space is short; {keys}"));
+            if earlier.is_none_or(|it| it.database != keys.database) {
+                // Logs are attached to bug reports, and a prefix can be a key's whole name.
+                let database = LargestKeys { prefix: None, ..keys };
+                self.notices.push(format!("space is short; {database}"));
             }
             self.shortages.largest_keys = Some(keys);
         }

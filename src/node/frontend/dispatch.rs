@@ -15,6 +15,7 @@ use super::transaction::{abort_transaction, queue_command, queue_invalid, refuse
 use super::waiting::barrier::Reason;
 use super::waiting::{Cause, Waits};
 use super::{Frontend, access};
+use crate::diagnosis::limits::SESSIONS;
 use crate::kv::commands::data::mirror;
 use crate::kv::dispatch::{CommandArgs, Executor, Expansion, Flags, ReadMode, Trait};
 use crate::kv::engine::work::Until;
@@ -251,6 +252,11 @@ impl Frontend {
         }
         if command.has(Trait::Allocates) {
             backend.note_allocation(id, command);
+        }
+        if (is_in_session || command.has(Trait::NamesSession))
+            && backend.replica.store().sessions().lacks_space_for_replies()
+        {
+            backend.clients.note_shortage(&SESSIONS, id);
         }
         if let Some(queued) = queue_command(backend, id, command, args) {
             backend.clients.answer(origin, queued, effects);

@@ -98,14 +98,14 @@ def case(settings=None):
 
 
 @case({"limits.max_clients": 8})
-def clients(node, _hog, _bystander):
+def clients(node, _hog, bystander):
+    # No idle timeout would close subscribers.
     with pytest.raises((ReplyError, ConnectionError)):
         for _ in range(8):
-            connect(node, HOG).call("GET", "cart")
-    assert "OK" in (yield)
-    # A shorter timeout has the same effect without the minute's wait.
-    assert cli("-c", node.address, "CONFIG", "SET", "timeout", 1).returncode == 0
+            connect(node, HOG).call("SUBSCRIBE", "reports")
+    yield
     wait_for("a free connection", lambda: node.call("SET", "cart", 1))
+    assert bystander.call("GET", "cart") == b"1"
 
 
 @case({"limits.max_client_buffers": 32 * MIB})
@@ -278,6 +278,33 @@ def test_many_items_that_take_little_of_the_limit_are_not_blamed(node, limit, co
     assert HOG in log_line(node, f"limit={limit} ")
 
 
+def test_replies_that_evict_sessions_are_reported(node):
+    hog = connect(node, HOG)
+    hog.call("SET", "report", bytes(60_000))
+    for session in hog.pipeline(*[("SESSION", "OPEN")] * 24):
+        write = ("GETSET", "report", bytes(60_000))
+        hog.pipeline(*(("SESSION", "DO", session, it, 1, *write) for it in range(1, 17)))
+    assert reached(node)["sessions"] > 0
+    assert HOG in log_line(node, "limit=sessions ")
+
+
+def test_error_of_a_script_is_no_limit(node):
+    assert is_refused(node, ("EVAL", "return redis.error_reply('ERR too many leases today')", 0))
+    assert not any(reached(node).values())
+
+
+def test_kill_selects_clients_by_host_and_name(node):
+    hogs, unnamed = [connect(node, HOG) for _ in range(2)], node.connect()
+    operator, kill = connect(node, "operator"), ("CLIENT", "KILL", "IP")
+    assert unnamed.call("PING") == "PONG"
+    assert operator.call(*kill, "192.0.2.1", "NAME", HOG) == 0
+    assert operator.call(*kill, HOST, "NAME", HOG) == 2
+    assert [it.input.read() for it in hogs] == [b"", b""]
+    assert unnamed.call("PING") == "PONG"
+    operator.call(*kill, HOST, "NAME", "")
+    assert unnamed.input.read() == b""
+
+
 def test_refused_client_is_not_blamed_for_one_that_has_left(node):
     node.pipeline(*(load_library(f"reports{it}", 512) for it in range(32)))
     bystander = connect(node, BYSTANDER)
@@ -300,8 +327,8 @@ def fill_queue(node):
 
 def assert_blames_the_queue(node, code):
     problem = finding(lambda: status([node]), code, "degraded", "database")
-    for text in problem["message"], log_line(node, "space is short"):
-        assert re.search(r'database 3 takes about \d\.\d MiB.*"bull:', text)
+    assert re.search(r'database 3 takes about \d\.\d MiB.*"bull:', problem["message"])
+    assert re.search(r"database 3 takes about \d\.\d MiB", log_line(node, "space is short"))
     return problem
 
 
@@ -310,6 +337,9 @@ def test_list_that_fills_the_memory_is_found(new_node):
     client = fill_queue(node)
     assert reached(node)["memory"] == 1
     assert QUEUE in run_remedy(assert_blames_the_queue(node, "writes_refused"))
+    # Both are attached to bug reports.
+    for text in cli("-c", node.address, "diagnose", "-").stdout, node.log.read_text():
+        assert "database 3" in text and "bull:" not in text and '"prefix": [' not in text
     client.call("DEL", QUEUE)
     poll("free memory", lambda: status([node])["verdict"] == "healthy")
 
@@ -325,7 +355,7 @@ def test_full_cache_is_not_blamed(new_node):
     wait_for("an empty cache", lambda: is_refused(client, push) and not node.call("KEYS", "page:*"))
     wait_for("a refusal", lambda: is_refused(client, push))
     assert QUEUE in run_remedy(assert_blames_the_queue(node, "writes_refused"))
-    assert not re.search("space is short.*page:", node.log.read_text())
+    assert not re.search("space is short; database 0", node.log.read_text())
 
 
 def test_list_that_fills_the_disk_is_found(node_on_disk):

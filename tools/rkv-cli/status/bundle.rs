@@ -89,12 +89,13 @@ fn collect(path: &Path, endpoints: &[String], timeout: Duration) -> anyhow::Resu
             }
         }
     }
-    let bundle = json!({
+    let mut bundle = json!({
         "version": env!("CARGO_PKG_VERSION"),
         "time": humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
         "status": judge(&answers),
         "nodes": nodes,
     });
+    raftkv::diagnosis::hide_key_prefixes(&mut bundle);
     let text = format!("{bundle:#}\n");
     let written = match path == Path::new("-") {
         true => io::stdout().write_all(text.as_bytes()),

@@ -37,7 +37,7 @@ pub(in crate::kv) const KILL: Spec = Spec::new("client|kill", -3, Node)
     .with(&[Flags::LOCAL, Flags::ADMIN])
     .doc(
         "ip:port | [ID client-id] [TYPE type] [USER username] [ADDR ip:port] [LADDR ip:port] \
-         [SKIPME yes | no] [MAXAGE seconds] [NODE id | SELF | ALL]",
+         [IP ip] [NAME name] [SKIPME yes | no] [MAXAGE seconds] [NODE id | SELF | ALL]",
         "Kill the connection of a client",
         "`OK` for the address form, otherwise the number of connections closed.",
     )
@@ -304,7 +304,7 @@ pub fn kill(args: Args<'_>) -> Result<Kill<'_>, CommandError> {
             kill.address = Some(value);
         } else if is(filter, "laddr") {
             kill.local_address = Some(value);
-        } else if is(filter, "user") || is(filter, "maxage") {
+        } else if ["user", "maxage", "ip", "name"].iter().any(|name| is(filter, name)) {
             // The node checks and applies these, because `Kill` has no fields for them.
         } else if is(filter, "skipme") && is(value, "yes") {
             kill.includes_self = false;

@@ -86,6 +86,7 @@ pub fn kill(
 ) -> Result<usize, CommandError> {
     let (kill, user) = (clients::kill(args)?, filter(args, "user"));
     let (address, local) = (kill.address, kill.local_address);
+    let (host, name) = (filter(args, "ip"), filter(args, "name"));
     let min_age_s = filter(args, "maxage").and_then(parse_integer).unwrap_or(0);
     let is_shown_as =
         |text: &[u8], address| text == backend.clients.show_address(address).as_bytes();
@@ -96,6 +97,8 @@ pub fn kill(
             && (client.profile.last_command != "proxy|status" || kill.id.is_some() || address.is_some())
             && now.since(client.profile.since).as_secs() >= min_age_s as u64
             && user.is_none_or(|user| user == client.user().as_bytes())
+            && name.is_none_or(|name| name == client.settings.name.as_bytes())
+            && host.is_none_or(|host| host == client.info.address.ip().to_string().as_bytes())
             && kill.kind.is_none_or(|kind| kind == kind_of(backend, *id))
             && address.is_none_or(|text| is_shown_as(text, client.info.address))
             && local.is_none_or(|text| is_shown_as(text, client.info.local_address))
