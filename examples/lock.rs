@@ -11,7 +11,8 @@
 //! Limits: an owner that stalls for longer than `ttl` (a process pause, a slow network) still
 //! believes that it holds the lock. No lock with a timeout can prevent that, hence the token: the
 //! protected resource must remember the largest token it has seen and refuse smaller ones, as
-//! [`Guarded`] does. The lock is not fair: the first client to retry gets it.
+//! [`Guarded`] does. The lock is not fair: the first client to retry gets it. `ACQUIRE` waits in
+//! order instead.
 //!
 //! ```sh
 //! raftkvd demo

@@ -169,4 +169,6 @@ since! {
     /// Far above the memory limit, `XREADGROUP` adds only few pending entries. It and the claims
     /// add only few consumers.
     bounds_pending_entries,
+    /// At the memory limit, writes that grow nothing still run, and small locks have a reserve.
+    has_lock_reserve,
 }

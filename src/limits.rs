@@ -70,6 +70,20 @@ pub(crate) const MEMORY_OVERHEAD_BYTES: u64 = 128 << 20;
 /// One command, transaction or script may exceed the memory limit by an eighth, and at least by
 /// this.
 pub(crate) const MEMORY_OVERSHOOT_BYTES: u64 = 32 << 20;
+
+/// How far one command may exceed the memory `limit`.
+pub(crate) fn overshoot(limit: u64) -> u64 {
+    (limit / 8).max(scaled(MEMORY_OVERSHOOT_BYTES))
+}
+
+/// Locks are granted until the store is this far beyond that overshoot.
+pub(crate) const LOCK_RESERVE_BYTES: u64 = 1 << 20;
+/// The longest command that may use the reserve for locks.
+pub(crate) const LOCK_COMMAND_BYTES: usize = 2048;
+/// A `SET NX` with a longer TTL is not taken for a lock.
+pub(crate) const LOCK_TTL_MS: i64 = 600_000;
+/// The longest owner that `ACQUIRE` accepts.
+pub(crate) const LOCK_OWNER_BYTES: usize = 1024;
 /// A store that hovers around its limit is logged at most this often.
 pub(crate) const MEMORY_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 

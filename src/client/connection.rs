@@ -248,6 +248,11 @@ impl Connection {
         }
     }
 
+    /// Makes the system notice if the connection dies while nothing is sent on it.
+    pub(super) fn keep_alive(&self) {
+        crate::sys::sockets::tune_link(&self.stream);
+    }
+
     /// Whether the server has closed the connection or sent unsolicited data. Check this before
     /// sending: a command sent on such a connection gets no reply, whereas an unsent one has
     /// definitely not been executed.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use rand::TryRng;
 use rand::rngs::SysRng;
 
-use super::connection::{Connection, Wire};
+use super::connection::{Connection, Wire, after};
 use super::deadline::Deadline;
 use super::options::Options;
 use super::request::Request;
@@ -19,6 +19,10 @@ use crate::types;
 
 /// The timeout for sending `SESSION CLOSE`.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// How often a blocked command asks its caller whether to go on, and checks that its node runs.
+const WAIT_STEP: Duration = Duration::from_millis(100);
+const NODE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A client of a cluster. Connects when it is first used.
 #[derive(Debug)]
@@ -162,6 +166,52 @@ impl Client {
         self.drive(request, on_overdue).pop().expect("each command gets a result")
     }
 
+    /// Sends a blocking command. Its connection counts as lost if `should_wait` returns false, or if
+    /// its node stops answering on a second connection.
+    pub(super) fn command_while(
+        &mut self,
+        args: &[impl AsRef<[u8]>],
+        mut should_wait: impl FnMut() -> bool,
+    ) -> Outcome {
+        self.drop_closed();
+        self.failover.submit(Command::new(args));
+        let receive = |client: &mut Client, request: Request<'_, _>, index| {
+            let answer = client.await_reply(request.extra_timeout(index), &mut should_wait);
+            client.report(request, answer)
+        };
+        let mut results = self.drive_with(Request::Command(args), |_| {}, receive);
+        results.pop().expect("each command gets a result")
+    }
+
+    fn await_reply(
+        &mut self,
+        blocking_time: Duration,
+        should_wait: &mut impl FnMut() -> bool,
+    ) -> Result<Value, LinkError> {
+        let timeout = self.options.reply_timeout;
+        let (until, mut check_at) = (after(blocking_time + timeout), after(NODE_CHECK_INTERVAL));
+        self.connection().keep_alive();
+        self.connection().flush(after(timeout))?;
+        loop {
+            match self.connection().receive(after(WAIT_STEP)) {
+                Err(LinkError::TimedOut) if Instant::now() < until && should_wait() => {}
+                answer => return answer,
+            }
+            if Instant::now() >= check_at {
+                // Any answer will do, even a refusal. `HELLO` needs no permission.
+                let Client { setup, failover, options, .. } = self;
+                let second =
+                    setup.connector.open(failover.endpoints().current(), options.wire, timeout);
+                if let Err(error @ (LinkError::TimedOut | LinkError::Connect(_))) =
+                    second.and_then(|mut second| second.call(&["HELLO"], timeout))
+                {
+                    return self.connection().receive(after(WAIT_STEP)).or(Err(error));
+                }
+                check_at = after(NODE_CHECK_INTERVAL);
+            }
+        }
+    }
+
     /// Sends a request that has one result.
     pub(super) fn execute<A: AsRef<[u8]>>(
         &mut self,
@@ -177,14 +227,23 @@ impl Client {
     /// commands that were submitted.
     fn drive<A: AsRef<[u8]>>(
         &mut self,
-        mut request: Request<'_, A>,
+        request: Request<'_, A>,
+        on_overdue: impl FnMut(&str),
+    ) -> Vec<Outcome> {
+        self.drive_with(request, on_overdue, Client::receive)
+    }
+
+    fn drive_with<'a, A: AsRef<[u8]>>(
+        &mut self,
+        mut request: Request<'a, A>,
         mut on_overdue: impl FnMut(&str),
+        mut receive: impl FnMut(&mut Client, Request<'a, A>, usize),
     ) -> Vec<Outcome> {
         let mut results = Vec::new();
         loop {
             let Some(action) = self.failover.poll(self.now()) else {
                 let Some(index) = self.failover.awaited() else { return results };
-                self.receive(request, index);
+                receive(self, request, index);
                 continue;
             };
             match action {

@@ -14,7 +14,8 @@ impl Client {
     /// Waits for the lock `name` without a time limit, and holds it until the guard is dropped. If
     /// this process dies, the lock is free after `ttl`, which must be between a second and a day.
     ///
-    /// The lock is the key `name`. It is neither fair nor reentrant.
+    /// The lock is the key `name`. Clients get it in the order in which they ask. It is not
+    /// reentrant.
     ///
     /// ```no_run
     /// # use std::time::Duration;
@@ -52,15 +53,15 @@ impl Client {
         self.lock_while(name.as_ref(), ttl, Some(wait), |_| true)
     }
 
-    /// Passes the reason for each further attempt to `should_wait`, and fails with that reason if
-    /// it returns false.
+    /// Calls `should_wait` often, with the reason for the wait if there is a new one, and gives up
+    /// if it returns false.
     #[doc(hidden)]
     pub fn lock_while(
         &self,
         name: &[u8],
         ttl: Duration,
         wait: Option<Duration>,
-        mut should_wait: impl FnMut(&LockError) -> bool,
+        mut should_wait: impl FnMut(Option<&LockError>) -> bool,
     ) -> Result<LockGuard, LockError> {
         let clock = Clock::start();
         let wait_until = wait.map(|wait| clock.now().after(wait));
@@ -85,12 +86,16 @@ impl Client {
         let shared = Arc::new(Shared { lock: Mutex::new(lock), clock });
         loop {
             must_discover = must_discover && client.discover().is_err_and(|it| it.is_temporary());
-            shared.send(&mut client)?;
+            shared.send(&mut client, || should_wait(None))?;
             if let Some(token) = shared.lock().token() {
                 return Ok(LockGuard::start(token, shared.clone(), client));
             }
-            if let Some(obstacle) = shared.lock().obstacle.take().filter(|it| !should_wait(it)) {
-                return Err(obstacle);
+            let obstacle = shared.lock().obstacle.take();
+            if !should_wait(obstacle.as_ref()) {
+                // The lock may just have been granted. If this fails, it expires instead.
+                shared.lock().release(shared.clock.now());
+                let _ = shared.send(&mut client, || true);
+                return Err(obstacle.unwrap_or(ClientError::NotSent.into()));
             }
             thread::sleep(shared.pause().unwrap_or_default());
         }
@@ -119,7 +124,7 @@ impl LockGuard {
             while let Some(pause) = renewed.pause()
                 && stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout)
             {
-                renewed.send(&mut client).expect("a failed renewal is retried");
+                renewed.send(&mut client, || true).expect("a failed renewal is retried");
             }
             client
         });
@@ -160,7 +165,7 @@ impl LockGuard {
         self.shared.lock().release(self.shared.clock.now());
         while let Some(pause) = self.shared.pause() {
             thread::sleep(pause);
-            self.shared.send(&mut client)?;
+            self.shared.send(&mut client, || true)?;
         }
         Ok(self.shared.lock().was_held_until_release())
     }
@@ -190,10 +195,18 @@ impl Shared {
         self.lock().due().map(|due| due.since(self.clock.now()))
     }
 
-    fn send(&self, client: &mut Client) -> Result<(), LockError> {
-        let command = self.lock().command();
+    fn send(
+        &self,
+        client: &mut Client,
+        should_wait: impl FnMut() -> bool,
+    ) -> Result<(), LockError> {
         let sent_at = self.clock.now();
-        let result = client.command(&command);
+        let command = self.lock().command(sent_at);
+        let is_waiting = self.lock().is_waiting();
+        let result = match is_waiting {
+            true => client.command_while(&command, should_wait),
+            false => client.command(&command),
+        };
         // Without a session, the client would stay with a node that cannot commit.
         if matches!(result, Err(ClientError::InDoubt(Doubt::Server(_)))) {
             client.failover.leave_node();

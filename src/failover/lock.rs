@@ -5,7 +5,11 @@
 //! That revision is the fencing token.
 //!
 //! A lease never ends early, counted from when its renewal was sent. So the holder knows on its own
-//! clock how long no other client can get the lock, and needs no message to learn of its expiry.
+//! clock how long no other client can get the lock, and needs no message to learn of its expiry. A
+//! grant can come at any time during a wait, so the lock counts as held only after its first renewal.
+//!
+//! The client waits in `ACQUIRE`. If the cluster refuses that command, because it is older or the
+//! user lacks the permission, the client polls the key and takes it with a `TXN`, which is not fair.
 //!
 //! Every command may run twice or late, so the lock needs no session. A repeated acquisition finds
 //! its own value. A late one blocks the others for at most one TTL. A late renewal or release names
@@ -22,7 +26,7 @@ use crate::types::Instant;
 pub const LOCK_TTLS: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(86_400);
 
-/// The pause between a waiter's reads, and after a failure.
+/// The pause between the reads of a client that polls, and after a failure.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Even with a long TTL, a holder learns within this time that its key was deleted.
@@ -51,9 +55,16 @@ pub enum LockError {
 
 #[derive(Clone, Copy, Debug)]
 enum State {
-    Acquiring,
-    /// Another client holds the lock. Only reads are sent, so waiting adds nothing to the log.
+    /// `GETREV` finds the holder, whom an error must name.
+    Reading,
+    /// `ACQUIRE` waits for the lock.
     Waiting,
+    /// `TXN` tries to take it once.
+    Trying,
+    /// The first renewal is outstanding.
+    Granted {
+        token: u64,
+    },
     Held {
         token: u64,
         until: Instant,
@@ -92,6 +103,8 @@ pub struct Lock {
     state: State,
     due: Instant,
     failing_since: Option<Instant>,
+    /// Whether the cluster has refused `ACQUIRE`.
+    must_poll: bool,
     /// Why the last acquisition or renewal must be tried again.
     pub obstacle: Option<LockError>,
 }
@@ -104,9 +117,22 @@ impl Lock {
         }
         // The IDs that the cluster assigns are far below these.
         let lease = random >> 2 | 1 << 62;
-        let (name, value) = (name.to_vec(), format!("{owner}:{lease}"));
-        let (state, due) = (State::Acquiring, Instant::ZERO);
-        Ok(Lock { name, value, lease, times, state, due, failing_since: None, obstacle: None })
+        Ok(Lock {
+            name: name.to_vec(),
+            value: format!("{owner}:{lease}"),
+            lease,
+            times,
+            state: State::Reading,
+            due: Instant::ZERO,
+            failing_since: None,
+            must_poll: false,
+            obstacle: None,
+        })
+    }
+
+    /// Whether the next command blocks, so that its reply may take any time.
+    pub fn is_waiting(&self) -> bool {
+        matches!(self.state, State::Waiting)
     }
 
     /// How long a node has to answer. Two nodes can hang during one renewal.
@@ -142,19 +168,23 @@ impl Lock {
         matches!(self.state, State::Released { was_held: true })
     }
 
-    /// The command to send.
-    pub fn command(&self) -> Vec<Vec<u8>> {
+    /// The command to send now.
+    pub fn command(&self, now: Instant) -> Vec<Vec<u8>> {
         let (lease, ttl_ms) = (self.lease, self.times.ttl.as_millis());
-        let renew = format!("3 LEASE KEEPALIVE {lease}");
         let template = match self.state {
-            // Both branches renew the lease, because an earlier copy may have granted it.
-            State::Acquiring => format!(
+            State::Reading => "GETREV name".to_owned(),
+            State::Waiting => {
+                let left = self.times.wait_until.map(|until| until.since(now).as_secs_f64());
+                let timeout = left.map_or(0.0, |seconds| seconds.max(0.001));
+                format!("ACQUIRE name value {timeout:.3} PX {ttl_ms} LEASE {lease}")
+            }
+            State::Trying => format!(
                 "TXN IF MISSING name THEN 4 LEASE GRANT {ttl_ms} {lease} \
-                 THEN 5 SET name value LEASE {lease} THEN {renew} THEN 2 GETREV name \
-                 ELSE {renew} ELSE 2 GETREV name"
+                 THEN 5 SET name value LEASE {lease} THEN 2 GETREV name ELSE 2 GETREV name"
             ),
-            State::Waiting => "GETREV name".to_owned(),
-            State::Held { token, .. } => format!("TXN IF REV name {token} THEN {renew}"),
+            State::Granted { token } | State::Held { token, .. } => {
+                format!("TXN IF REV name {token} THEN 3 LEASE KEEPALIVE {lease}")
+            }
             _ => format!("LEASE REVOKE {lease}"),
         };
         let fill = |argument| match argument {
@@ -175,15 +205,38 @@ impl Lock {
     ) -> Result<(), LockError> {
         (self.due, self.obstacle) = (now.after(PAUSE), None);
         match (self.state, result) {
-            (State::Acquiring, Ok(reply)) => return self.attempted(&reply, sent_at, now),
-            (State::Waiting, Ok(reply)) => match holder(&reply) {
-                Some((value, _)) if value != self.value.as_bytes() => return self.wait(value, now),
-                _ => (self.state, self.due) = (State::Acquiring, now),
-            },
-            (State::Acquiring | State::Waiting, Err(error)) if error.is_temporary() => {
-                return self.retry(error.into(), sent_at, now);
+            (State::Reading, Ok(reply)) => return self.read(holder(&reply), now),
+            (State::Waiting, Ok(Value::Integer(token))) => self.grant(token.unsigned_abs(), now),
+            (State::Waiting, Ok(_)) => (self.state, self.due) = (State::Reading, now),
+            (State::Waiting, Err(ClientError::Reply(reply)))
+                if matches!(reply.code(), "ERR" | "NOPERM") =>
+            {
+                (self.state, self.due, self.must_poll) = (State::Reading, now, true)
             }
-            (State::Acquiring | State::Waiting, Err(error)) => return Err(error.into()),
+            (State::Waiting, Err(error)) if error.is_temporary() => {
+                self.state = State::Reading;
+                return self.retry(error.into(), now, now);
+            }
+            (State::Trying, Ok(reply)) => return self.tried(branch_replies(&reply), now),
+            (State::Granted { token }, Ok(reply)) => match branch_replies(&reply) {
+                [Value::Integer(_)] if now.since(sent_at) <= self.times.ttl / 3 => {
+                    self.hold(token, sent_at)
+                }
+                [Value::Integer(_)] => return self.retry(LockError::TooSlow, sent_at, now),
+                _ => {
+                    self.state = State::Reading;
+                    return self.retry(LockError::TooSlow, sent_at, now);
+                }
+            },
+            (
+                State::Reading | State::Waiting | State::Trying | State::Granted { .. },
+                Err(error),
+            ) => {
+                return match error.is_temporary() {
+                    true => self.retry(error.into(), sent_at, now),
+                    false => Err(error.into()),
+                };
+            }
 
             (State::Held { until, .. }, _) if now >= until => self.state = State::Lost,
             (State::Held { token, .. }, Ok(reply)) => match branch_replies(&reply) {
@@ -212,24 +265,24 @@ impl Lock {
         Ok(())
     }
 
-    fn attempted(
-        &mut self,
-        reply: &Value,
-        sent_at: Instant,
-        now: Instant,
-    ) -> Result<(), LockError> {
-        let replies = branch_replies(reply);
+    fn read(&mut self, found: Option<(&[u8], u64)>, now: Instant) -> Result<(), LockError> {
+        match found {
+            Some((value, token)) if value == self.value.as_bytes() => self.grant(token, now),
+            None if self.must_poll => (self.state, self.due) = (State::Trying, now),
+            Some(_) if self.must_poll => self.state = State::Reading,
+            _ => (self.state, self.due) = (State::Waiting, now),
+        }
+        let Some((value, _)) = found.filter(|(value, _)| *value != self.value.as_bytes()) else {
+            return Ok(());
+        };
+        self.failing_since = None;
+        let holder = value[..value.len().min(200)].escape_ascii().to_string();
+        self.try_again(LockError::Held { holder }, true, now)
+    }
+
+    fn tried(&mut self, replies: &[Value], now: Instant) -> Result<(), LockError> {
         match (replies.last().and_then(holder), replies) {
-            (Some((value, token)), [.., Value::Integer(_), _])
-                if value == self.value.as_bytes() =>
-            {
-                if now.since(sent_at) > self.times.ttl / 3 {
-                    return self.retry(LockError::TooSlow, sent_at, now);
-                }
-                self.hold(token, sent_at);
-                Ok(())
-            }
-            (Some((value, _)), _) => self.wait(value, now),
+            (found @ Some(_), _) => self.read(found, now),
             // The key has another type, or the lease or the key could not be created.
             (
                 None,
@@ -239,17 +292,15 @@ impl Lock {
         }
     }
 
+    fn grant(&mut self, token: u64, now: Instant) {
+        (self.state, self.due) = (State::Granted { token }, now);
+    }
+
     fn hold(&mut self, token: u64, sent_at: Instant) {
         let ttl = self.times.ttl;
         // The margin is for the cluster clock's rounding, and for clocks that run at different rates.
         self.state = State::Held { token, until: sent_at.after(ttl - ttl / 50) };
         self.due = sent_at.after(RENEWAL_INTERVAL_MAX.min(ttl / 5));
-    }
-
-    fn wait(&mut self, value: &[u8], now: Instant) -> Result<(), LockError> {
-        (self.state, self.failing_since) = (State::Waiting, None);
-        let holder = value[..value.len().min(200)].escape_ascii().to_string();
-        self.try_again(LockError::Held { holder }, true, now)
     }
 
     fn retry(&mut self, error: LockError, sent_at: Instant, now: Instant) -> Result<(), LockError> {

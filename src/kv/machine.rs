@@ -11,6 +11,7 @@ use super::dispatch::{
 };
 use super::engine::work::Until;
 use super::error::OUT_OF_MEMORY;
+use super::reserve;
 use super::state::capture::SnapshotProgress;
 use super::state::creations::Creations;
 use super::state::dedup::{Gateways, Verdict};
@@ -294,6 +295,7 @@ impl StateMachine {
             && TABLE.grows(spec, command.args)
             && logged::mark(command)
                 .is_none_or(|mark| self.store.sessions.is_new(mark, self.store.clock()))
+            && !self.admits_when_full(command)
         {
             return Some(Reply::Error(OUT_OF_MEMORY.into()));
         }
@@ -310,6 +312,14 @@ impl StateMachine {
             .with_user(user)
             .with_audience(audience)
             .run(spec, command.args, &mut self.unfinished)
+    }
+
+    fn admits_when_full(&self, command: BatchCommand<'_>) -> bool {
+        let (store, sent, database) =
+            (&self.store, logged::sent(command), logged::database(command));
+        (TABLE.by_code(sent.code)).is_some_and(|spec| {
+            reserve::admits(store, store.memory_limit, database, spec, sent.args)
+        })
     }
 
     /// Starts a snapshot of the current state and appends the file's first bytes to `out`. Must be

@@ -21,6 +21,7 @@ pub mod panic_site;
 #[doc(hidden)]
 pub mod rdb_export;
 pub(crate) mod resend;
+pub(crate) mod reserve;
 pub mod rng;
 pub mod salvage;
 pub(crate) mod script;

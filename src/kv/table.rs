@@ -3,8 +3,8 @@
 use super::commands::collections;
 use super::commands::data::{
     bitfield, bits, bounded_counter, compare, conditional, counters, describe, expiry,
-    get_and_modify, hyperloglog, keys, lcs, lease, mirror, object, proxy, range, rename, scan,
-    scoped, session, strings, substrings, swap, transaction, txn, upload,
+    get_and_modify, hyperloglog, keys, lcs, lease, lock, mirror, object, proxy, range, rename,
+    scan, scoped, session, strings, substrings, swap, transaction, txn, upload,
 };
 use super::commands::server::{
     acl, cluster, config, connection, general, latency, monitor, pubsub, watches,
@@ -48,6 +48,7 @@ static NAMED: &[&[Spec]] = &[
     object::COMMANDS,
     expiry::COMMANDS,
     lease::COMMANDS,
+    lock::COMMANDS,
     transaction::COMMANDS,
     txn::COMMANDS,
     watches::COMMANDS,

@@ -242,7 +242,7 @@ impl Node {
             }
             Input::PeerDown { peer } => {
                 self.backend.replica.raft_mut().peer_down(now, peer);
-                self.frontend.waits.blocking.peer_down(peer);
+                self.frontend.waits.blocking.peer_down(&mut self.frontend.waits.timers, peer);
                 self.backend.subscriptions.peers.forget(peer);
                 self.backend.contacts.peer_down(peer);
                 self.backend.replica.set_cache_keys_of(peer, None);

@@ -148,12 +148,17 @@ pub struct Contents {
     pub copied_at: LogIndex,
 }
 
+/// When a client has blocked, in microseconds of the cluster clock. Releases up to 0.6.0 send the
+/// index of their last applied entry instead, so their clients count as older.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub struct Arrival(pub u64);
+
 /// The sender's oldest blocked client on one queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OldestWaiter {
     pub queue_hash: u64,
     /// `None` if no client waits any more.
-    pub arrival: Option<LogIndex>,
+    pub arrival: Option<Arrival>,
 }
 
 /// A part of a command about the receiver's clients, or of the reply to one.
@@ -333,11 +338,11 @@ impl Contents {
 
 impl OldestWaiter {
     fn encode(self) -> [u64; 2] {
-        [self.queue_hash, self.arrival.map_or(NO_WAITER, |index| index.0)]
+        [self.queue_hash, self.arrival.map_or(NO_WAITER, |arrival| arrival.0)]
     }
 
     fn decode(queue_hash: u64, arrival: u64) -> OldestWaiter {
-        OldestWaiter { queue_hash, arrival: (arrival != NO_WAITER).then_some(LogIndex(arrival)) }
+        OldestWaiter { queue_hash, arrival: (arrival != NO_WAITER).then_some(Arrival(arrival)) }
     }
 }
 

@@ -94,6 +94,12 @@ impl ClusterClock {
         self.base.map(|base| base.plus_ms(elapsed_ms))
     }
 
+    /// The estimate, or else one from a timestamp that may have been delayed.
+    pub(crate) fn guess(&self, now: Instant) -> Option<ClusterTime> {
+        let running = |it: Timestamp| it.time.plus_ms(now.since(it.received).as_millis() as u64);
+        self.estimate(now).or(self.unconfirmed.map(running))
+    }
+
     /// Handles a timestamp from the leader of `term`.
     ///
     /// The timestamp may have been delayed in the network or in a paused process's socket. One that

@@ -380,6 +380,11 @@ impl Raft {
         self.clock.estimate(now)
     }
 
+    /// The same, but already in the first moments after a start. It must not decide any expiry.
+    pub(crate) fn guess_cluster_time(&self, now: Instant) -> ClusterTime {
+        self.clock.guess(now).unwrap_or_default()
+    }
+
     /// The time until the cluster clock reaches `time`.
     pub fn until(&self, now: Instant, time: ClusterTime) -> Duration {
         self.clock.until(now, time)

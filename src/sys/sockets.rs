@@ -3,6 +3,7 @@
 //! Failures are not errors: a socket still works without these options, only less promptly, and one
 //! that was already reset rejects all of them.
 
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 use mio::net::TcpStream;
@@ -49,10 +50,10 @@ pub(crate) fn discard_on_close(stream: &TcpStream) {
     let _ = sockopt::set_socket_linger(stream, Some(Duration::ZERO));
 }
 
-/// For a proxy's connection to a node. The probes keep an idle one alive in firewalls, and detect a
-/// dead connection to a node of release 0.4.0, which the proxy cannot ask about it.
-pub(crate) fn tune_link(stream: &TcpStream) {
-    let _ = stream.set_nodelay(true);
+/// For a connection to a node from a proxy or a blocked client. The probes keep an idle one alive in
+/// firewalls, and detect a dead one that its owner cannot ask the node about.
+pub(crate) fn tune_link(stream: &impl AsFd) {
+    let _ = sockopt::set_tcp_nodelay(stream, true);
     let _ = sockopt::set_socket_keepalive(stream, true);
     let _ = sockopt::set_tcp_keepidle(stream, LINK_KEEPALIVE);
     let _ = sockopt::set_tcp_keepintvl(stream, Duration::from_secs(1));

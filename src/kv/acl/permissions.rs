@@ -258,7 +258,12 @@ impl Context<'_> {
                 .filter(|_| self.is_legacy())
                 .unwrap_or_else(|| spec.is_in_category(category))
         };
-        require(user.may_run_named(spec.name, args.get(1), is_in), "command", spec.name.as_bytes())
+        // Rules that were written for a lock before `ACQUIRE` existed allow it too.
+        let may_lock =
+            || ["set", "getrev"].iter().all(|it| user.may_run_by_name(self.table, it, None));
+        let by_default = || user.has_all_commands || spec.name == "acquire" && may_lock();
+        let is_allowed = user.rule_for(spec.name, args.get(1), is_in).unwrap_or_else(by_default);
+        require(is_allowed, "command", spec.name.as_bytes())
     }
 
     /// A request that can do the work of a Redis command needs that command's permission too.
@@ -340,6 +345,16 @@ impl User {
         first_arg: Option<&[u8]>,
         is_in_category: impl Fn(&str) -> bool,
     ) -> bool {
+        self.rule_for(command, first_arg, is_in_category).unwrap_or(self.has_all_commands)
+    }
+
+    /// Whether the last rule that matches a command allows it.
+    fn rule_for(
+        &self,
+        command: &str,
+        first_arg: Option<&[u8]>,
+        is_in_category: impl Fn(&str) -> bool,
+    ) -> Option<bool> {
         let matches = |rule: &&String| match &rule[1..] {
             category if category.starts_with('@') => is_in_category(category),
             name => {
@@ -350,10 +365,7 @@ impl User {
                     })
             }
         };
-        self.commands
-            .iter()
-            .rfind(matches)
-            .map_or(self.has_all_commands, |rule| rule.starts_with('+'))
+        self.commands.iter().rfind(matches).map(|rule| rule.starts_with('+'))
     }
 
     /// Its sets of rules that allow both a database and a command.

@@ -55,7 +55,7 @@ pub use output::{Output, format_double};
 pub use running::{Maintenance, Task, during, with_tasks};
 pub use signature::{Flags, Group, Keys};
 pub use spec::{
-    Access, Channels, Check, CommandArgs, Credentials, Events, Expansion, Handler, Run, Spec,
+    Access, Channels, Check, CommandArgs, Credentials, Events, Expansion, Handler, Need, Run, Spec,
     Target, Trait, Visitor, Wait,
 };
 pub use table::{CODE_LIMIT, HELP, Table, flatten};
@@ -67,8 +67,8 @@ pub mod prelude {
     pub use super::Handler::{Container, Local, Node, Read, Write};
     pub use super::args::{ArgSlice, at_least, counted_keys, ensure, integer, is, operand};
     pub use super::{
-        Access, Call, Expansion, Flags, Group, Keys, LocalCall, Open, Outcome, SYNTAX, Spec, Stop,
-        Target, Trait, Visitor, do_nothing, help, list_subcommands, sizes, string_at,
+        Access, Call, Expansion, Flags, Group, Keys, LocalCall, Need, Open, Outcome, SYNTAX, Spec,
+        Stop, Target, Trait, Visitor, do_nothing, help, list_subcommands, sizes, string_at,
     };
     pub use crate::kv::error::CommandError;
     pub use crate::proto::args::Args;

@@ -97,10 +97,10 @@ pub enum Trait {
     UnrestrictedOverHttp,
     /// The HTTP API uses it to get a key, and there it needs the permission of `GET`.
     GetOverHttp,
-
-    // The remaining properties are for local commands.
     /// It runs only after all earlier commands of its connection have been answered.
     AwaitsEarlier,
+
+    // The remaining properties are for local commands.
     /// It may block or pause its connection, so the commands after it are routed separately.
     DelaysLater,
     /// It is fast, but reads revisions, and so must wait while a trial run hides the store.
@@ -229,6 +229,36 @@ pub enum Expansion {
     Unbounded,
 }
 
+/// What a `DENYOOM` command needs of a full store, in ascending order; see `kv/reserve.rs`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Need {
+    /// It changes nothing, or replaces a value with one that is no larger.
+    Nothing,
+    /// It creates a lock or a lease.
+    Lock,
+    /// It creates a key in the way of Redis's lock libraries, which caches use too.
+    PossibleLock,
+    Memory,
+}
+
+impl Need {
+    /// The need of a command that stores `value` as the string `key`.
+    pub fn to_set(store: &Store, key: Option<&[u8]>, value: Option<&[u8]>) -> Need {
+        let old = key.filter(|key| store.root(key).is_none()).and_then(|key| store.get_part(key));
+        let fits = old.zip(value).is_some_and(|(old, value)| value.len() <= old.value.len());
+        if fits { Need::Nothing } else { Need::Memory }
+    }
+
+    /// The need of a command that adds at most a few bytes if its first key exists.
+    pub fn unless_present(store: &Store, args: Args<'_>) -> Need {
+        if args.get(1).is_some_and(|key| store.contains(key)) {
+            Need::Nothing
+        } else {
+            Need::Memory
+        }
+    }
+}
+
 /// What a blocking command waits for.
 pub struct Wait<'a> {
     pub keys: ArgSlice<'a>,
@@ -270,6 +300,7 @@ pub struct Spec {
     changes_users: Option<Predicate>,
     pub credentials: Option<fn(Args<'_>) -> Credentials<'_>>,
     pub expansion: Option<fn(Args<'_>) -> Expansion>,
+    pub needs: fn(&Store, Args<'_>) -> Need,
     pub wait: Option<fn(ArgSlice<'_>) -> Option<Wait<'_>>>,
     pub events: Events,
     pub since: &'static str,
@@ -326,6 +357,7 @@ impl Spec {
             changes_users: None,
             credentials: None,
             expansion: None,
+            needs: |_, _| Need::Memory,
             wait: None,
             events: Events::DEFAULT,
             since: "1.0.0",
@@ -374,6 +406,8 @@ impl Spec {
         credentials: fn(Args<'_>) -> Credentials<'_> => Some;
         /// For a command that can add far more data than it carries.
         expansion: fn(Args<'_>) -> Expansion => Some;
+        /// For a `DENYOOM` command that may run at the memory limit. The arguments may be invalid.
+        needs: fn(&Store, Args<'_>) -> Need;
         /// The release of Redis that introduced it, or that of raftkv if Redis lacks it.
         since: &'static str;
         complexity: &'static str;

@@ -298,7 +298,7 @@ impl Store {
     }
 
     /// The memory by which commands are admitted or refused.
-    fn charged_bytes(&self) -> usize {
+    pub(in crate::kv) fn charged_bytes(&self) -> usize {
         self.used_bytes() - if self.exempts_replies() { self.sessions.bytes() } else { 0 }
     }
 
@@ -315,8 +315,7 @@ impl Store {
         if limit == 0 {
             return u64::MAX;
         }
-        let ceiling = limit.saturating_add((limit / 8).max(scaled(limits::MEMORY_OVERSHOOT_BYTES)));
-        ceiling.saturating_sub(self.charged_bytes() as u64)
+        limit.saturating_add(limits::overshoot(limit)).saturating_sub(self.charged_bytes() as u64)
     }
 
     /// The memory that a command which starts now may add, for data and for its own work. There is

@@ -5,6 +5,8 @@
 //! While cache keys can be evicted, only the leader's limit counts; see `replica/eviction.rs`.
 
 use super::{Backend, notes};
+use crate::kv::dispatch::CommandArgs;
+use crate::kv::reserve;
 use crate::limits;
 use crate::node::clients::Client;
 use crate::node::effect::Effect;
@@ -83,7 +85,30 @@ impl Backend {
         self.replica.raft().growth_refusal().filter(is_current).or_else(own)
     }
 
-    /// The same for one client's next command. The log decides instead if it enforces this node's
+    /// The same for one client's next command, which the [`reserve`] may exempt unless it is part of a
+    /// transaction.
+    #[inline]
+    pub fn growth_refusal_of(
+        &self,
+        client: &Client,
+        call: CommandArgs<'_>,
+    ) -> Option<GrowthRefusal> {
+        self.growth_refusal_for(client).filter(|refusal| {
+            let (store, own) = (self.replica.store(), self.memory_limit());
+            let limit = [own, store.memory_limit].into_iter().filter(|it| *it > 0).min();
+            *refusal == GrowthRefusal::Disk
+                || client.block.transaction.is_some()
+                || !reserve::admits(
+                    store,
+                    limit.unwrap_or(0),
+                    client.settings.database,
+                    call.0,
+                    call.1,
+                )
+        })
+    }
+
+    /// The same for any command of one client. The log decides instead if it enforces this node's
     /// limit and the client has unapplied writes, which may free memory. It also decides for a
     /// write in a session, which may be a retry of one that has run.
     #[inline]

@@ -144,7 +144,8 @@ impl Frontend {
                     client.is_covered = matches!(client.barrier, Some((Barrier::Passed(_), _)));
                 }
                 begin_request(backend, id);
-                let refusal = backend.clients.get(id).and_then(|it| backend.growth_refusal_for(it));
+                let refusal =
+                    backend.clients.get(id).and_then(|it| backend.growth_refusal_of(it, call));
                 self.dispatch(backend, now, (id, is_permitted, refusal), call, in_batch, effects);
                 backend.clients.find(id).into_iter().for_each(|it| it.is_covered = false);
             }

@@ -77,7 +77,7 @@ fn gate_unusual(
         command.has(Trait::ChangesMembership) && !leads_with_current_users(&backend.replica);
     let has_cluster_view = backend.has_cluster_view(id);
     let lacks_memory = || {
-        backend.growth_refusal_for(client) == Some(GrowthRefusal::Memory)
+        backend.growth_refusal_of(client, call) == Some(GrowthRefusal::Memory)
             && !is_on(Mutation::OomIgnoresPipeline)
             && (TABLE.grows(command, args) || is_exec && client.block.grows())
     };

@@ -193,6 +193,7 @@ impl Frontend {
         self.data.reads.forget_remote();
         self.data.busy.is_held_by_leader = false;
         self.waits.timers.stop(&Timer::LeaderBusy);
+        self.waits.blocking.restart_deferrals(&mut self.waits.timers);
     }
 
     /// The node is shutting down, so the commands that `CLIENT PAUSE` holds will never run.

@@ -12,7 +12,7 @@
 use super::Checkers;
 use super::replay::{Log, Replay};
 use super::scripts::{self, is_interruption};
-use crate::kv::commands::collections::blocking::{Wanted, with_wait};
+use crate::kv::commands::collections::blocking::{Wanted, may_end_wait, with_wait};
 use crate::kv::dispatch::{Executor, ReadContext, Spec, Wait, logged};
 use crate::kv::engine::work::Until;
 use crate::kv::error::OUT_OF_MEMORY;
@@ -243,12 +243,12 @@ impl ReplyCheck {
             }
         }
         if *got == Value::Nil && with_wait(spec, sent.args(), |_| ()).is_some() {
-            let wanted = Wanted::of(spec, sent.args());
+            let wanted = Wanted::of(spec, sent.args(), 0);
             let is_empty = |store: &Store| {
                 // A stream still exists when a group has read all of its entries.
                 let can_serve = |key: &[u8]| match wanted.group {
                     Some(_) => wanted.available(store, key) > 0,
-                    None => store.contains(key),
+                    None => may_end_wait(store, spec, sent.args()),
                 };
                 let has_none = |wait: Wait<'_>| !wait.keys.iter().copied().any(can_serve);
                 with_wait(spec, sent.args(), has_none) == Some(true)

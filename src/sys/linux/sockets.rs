@@ -1,6 +1,7 @@
 //! Socket options and addresses that only Linux has; see tcp(7) and unix(7).
 
 use std::io;
+use std::os::fd::AsFd;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::SocketAddr;
 use std::time::Duration;
@@ -15,7 +16,7 @@ pub fn set_cork(stream: &TcpStream, is_corked: bool) {
 }
 
 /// Closes the connection if sent data stays unacknowledged for this long.
-pub fn set_user_timeout(stream: &TcpStream, timeout: Duration) {
+pub fn set_user_timeout(stream: &impl AsFd, timeout: Duration) {
     let _ = sockopt::set_tcp_user_timeout(stream, timeout.as_millis() as u32);
 }
 

@@ -6,6 +6,7 @@ a TTL of at least 10 s, which tolerates a busy machine.
 
 import itertools
 import os
+import re
 import shlex
 import signal
 import socket
@@ -15,7 +16,7 @@ import time
 from contextlib import suppress
 
 import pytest
-from client_proxy import Links
+from client_proxy import Links, Proxy
 from faults import spawn
 from harness import BIN, HOST, KIB, MIB, ROOT, TIMEOUT_S, ReplyError, paused, wait_for
 from terminals import DEFAULT_SIGNALS, Terminal, is_running
@@ -519,3 +520,60 @@ def test_holder_renews_at_the_memory_limit_and_is_not_evicted(new_node, lock):
     assert node.call("GETREV", NAME)[1] == holder.token
     assert holder.finish() == 0
     assert_released(node)
+
+
+def test_contender_gets_the_lock_at_the_memory_limit(new_node, lock, waiter):
+    node = new_node({"limits.max_memory": MIB})
+    node.call("RPUSH", "reports", bytes(2 * MIB))
+    assert node.pipeline(("RPUSH", "reports", "more"))[0].code == "OOM"
+    holder = lock(node.address).started()
+    successor = waiter(node.address)
+    assert holder.finish() == 0
+    assert successor.started().finish() == 0
+
+
+@pytest.mark.slow
+def test_jobs_on_all_nodes_run_in_order_and_a_killed_waiter_is_skipped(new_cluster, lock):
+    nodes = new_cluster(3).start().nodes
+    holder, jobs = lock(nodes[0].address, "--ttl", "5m").started(), []
+    for node in nodes * 2:
+        jobs.append(lock(node.address, "--ttl", "5m"))
+        wait_for("it", lambda: sum(it.info()["blocked_clients"] for it in nodes) == len(jobs))
+    jobs.pop(0).process.kill()
+    wait_for("its end", lambda: sum(it.info()["blocked_clients"] for it in nodes) == len(jobs))
+    for job in jobs:
+        assert holder.finish() == 0
+        holder = job.started()
+    assert holder.finish() == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("obstacle", ["permissions", "old node", "held upgrade"])
+def test_lock_polls_where_it_may_not_wait(request, new_cluster, lock, waiter, obstacle):
+    binaries = BIN if obstacle == "permissions" else request.getfixturevalue("old_bin")
+    cluster = new_cluster(1, binaries=binaries).start()
+    (node,) = cluster.nodes
+    if obstacle == "permissions":
+        node.call("ACL", "SETUSER", "default", "-@blocking")
+    if obstacle == "held upgrade":
+        node.stop()
+        node.bin, node.env = BIN, {"RAFTKV_UPGRADE_HOLD": "true"}
+        node.start()
+        node.wait_healthy()
+    holder = lock(node.address).started()
+    successor = waiter(Proxy(cluster).start().address, flags=["--text"])
+    assert lock(node.address, "--wait", "200ms").wait() == HELD
+    assert holder.finish() == 0
+    assert successor.started().token > holder.token
+    assert successor.finish() == 0
+    assert_released(node)
+
+
+def test_client_unblock_with_an_error_ends_a_waiter(server, lock):
+    server.call("SET", NAME, "worker-1")
+    job = lock(server.address)
+    pattern = rb"id=(\d+) .* cmd=acquire"
+    client = wait_for("the wait", lambda: re.search(pattern, server.call("CLIENT", "LIST")))
+    assert server.call("CLIENT", "UNBLOCK", client[1], "ERROR") == 1
+    assert job.wait() == CLUSTER_ERROR
+    assert "UNBLOCKED" in job.stderr.read_text()

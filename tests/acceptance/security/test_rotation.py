@@ -36,7 +36,7 @@ def assert_clients_outlast(rotate, node, start, flags):
     def connections(name):
         return node.call("CLIENT", "LIST").count(f"cmd={name}".encode())
 
-    wait_for("the clients", lambda: connections("kwatch") and connections("getrev"))
+    wait_for("the clients", lambda: connections("kwatch") and connections("acquire"))
     node.call("SET", "config:mode", "slow")
     wait_for_log(watcher_log, "slow")
     rotate()

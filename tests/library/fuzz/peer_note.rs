@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raftkv::proto::peer_note::{
-    Alive, CensusChunk, Contents, LargeNote, Memory, OldestWaiter, PeerNote, Priority,
+    Alive, Arrival, CensusChunk, Contents, LargeNote, Memory, OldestWaiter, PeerNote, Priority,
 };
 use raftkv::types::{Boot, Incarnation, LogIndex, ServerId, Term};
 
@@ -43,7 +43,7 @@ pub fn samples() -> Vec<(&'static str, PeerNote<'static>, Vec<u8>)> {
     let priority =
         Priority { priority: 5, is_fit: true, age_ms: 900, unreachable_voters: vec![ServerId(3)] };
     let waiters = vec![
-        OldestWaiter { queue_hash: 8, arrival: Some(LogIndex(2)) },
+        OldestWaiter { queue_hash: 8, arrival: Some(Arrival(2)) },
         OldestWaiter { queue_hash: 9, arrival: None },
     ];
     let census = |is_first, is_last, is_answer, bytes| {

@@ -28,7 +28,7 @@ const ORDERS: [(&str, &str); 3] = [
     (
         "kv",
         "unsupported error glob engine rng state dispatch acl script commands table manual \
-         versions resend panic_site machine loader salvage rdb_export key_export largest_keys \
+         versions resend reserve panic_site machine loader salvage rdb_export key_export largest_keys \
          trial compat",
     ),
     (

@@ -139,7 +139,7 @@ fn an_explicit_limit_of_the_leader_does_not_outlast_it() {
     assert_eq!(cluster.call(leader, "CONFIG SET maxmemory 1"), ok());
     cluster.run_for(SECOND);
     let survivors = followers(&cluster, leader);
-    assert_ne!(cluster.call(survivors[0], "SET invoice paid"), ok());
+    assert_ne!(cluster.call(survivors[0], "SET invoice overdue"), ok());
     cluster.kill(leader);
     restart(&mut cluster, &survivors);
     assert_limit(&mut cluster, LARGE);

@@ -17,6 +17,7 @@ mod incidents;
 mod integrity;
 mod lineage;
 mod loading;
+mod locks;
 mod log_readers;
 mod long_turns;
 mod lost_files;

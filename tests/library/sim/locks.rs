@@ -99,8 +99,11 @@ impl Run {
             }
             (2..5, None, _) if client.lock.token().is_some() => client.lock.release(now),
             (_, Some((connection, sent_at)), _) => {
+                // The driver finds the dead node of a waiter in other ways.
+                let patience =
+                    client.lock.reply_timeout() * if client.lock.is_waiting() { 6 } else { 1 };
                 let result = match cluster.replies(connection).pop().filter(|_| fault > 60) {
-                    None if now.since(sent_at) < client.lock.reply_timeout() => return,
+                    None if now.since(sent_at) < patience => return,
                     Some(Value::Error(text)) if !text.starts_with("INDOUBT") => {
                         Err(ClientError::Reply(ErrorReply { text }))
                     }
@@ -109,9 +112,10 @@ impl Run {
                     }
                     Some(value) => Ok(value),
                 };
+                cluster.disconnect(connection);
                 (client.node, client.in_flight) = (client.node + u64::from(result.is_err()), None);
                 let (before, is_release) =
-                    (client.lock.token(), client.lock.command()[0] == b"LEASE");
+                    (client.lock.token(), client.lock.command(now)[0] == b"LEASE");
                 if let Err(error) = client.lock.record(result, sent_at.after(self.error), now) {
                     assert!(is_release, "a waiter gave up: {error}");
                     client.lock = new_lock(cluster);
@@ -129,7 +133,7 @@ impl Run {
                 }
             }
             (_, None, Some(due)) if now >= due => {
-                let line = String::from_utf8(client.lock.command().join(&b' ')).unwrap();
+                let line = String::from_utf8(client.lock.command(now).join(&b' ')).unwrap();
                 client.in_flight = Some((send(cluster, client.node, &line), now));
                 self.sent.push(line);
             }

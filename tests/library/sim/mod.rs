@@ -4,6 +4,7 @@
 //! failures.
 
 mod bystanders;
+mod fairness;
 mod full_disks;
 mod leaks;
 mod locks;

@@ -144,7 +144,7 @@ fn acquire(
     let Arguments { name, ttl, wait, .. } = arguments;
     let mut must_announce = io::stderr().is_terminal();
     connector().client(options).lock_while(name.as_bytes(), *ttl, *wait, |obstacle| {
-        if std::mem::take(&mut must_announce) {
+        if let Some(obstacle) = obstacle.filter(|_| std::mem::take(&mut must_announce)) {
             eprintln!("rkv-cli: waiting for the lock {}: {obstacle}", name.display());
         }
         signals.exit_code().is_none()

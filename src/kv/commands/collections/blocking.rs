@@ -8,6 +8,7 @@ pub use super::stream::layout::Id as StreamId;
 use super::stream::layout::{self, Group};
 use super::stream::reading::Request;
 use super::{members, peek, syntax};
+use crate::kv::commands::data::lock::{self, Holder};
 use crate::kv::dispatch::Wait;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::collection::{Collection, Kind};
@@ -19,6 +20,15 @@ use crate::proto::integer::parse_integer;
 pub fn with_wait<T>(spec: &Spec, args: Args<'_>, look: impl FnOnce(Wait<'_>) -> T) -> Option<T> {
     let operands: Vec<_> = args.iter().skip(1).collect();
     spec.wait?(&operands).map(look)
+}
+
+/// Whether a blocking write would find what it waits for, or fail. A key that exists counts.
+pub fn may_end_wait(store: &Store, spec: &Spec, args: Args<'_>) -> bool {
+    let is_ready = |key: &&[u8]| match spec.kind {
+        Some(_) => store.contains(key),
+        None => !lock::is_held_by_another(store, args),
+    };
+    with_wait(spec, args, |wait| wait.keys.iter().any(is_ready)) == Some(true)
 }
 
 /// `key [key ...] timeout`
@@ -86,7 +96,10 @@ impl Wakes {
 /// What a waiting command needs, parsed once.
 #[derive(Debug)]
 pub struct Wanted {
-    pub kind: Kind,
+    /// The type of the collection. A lock has none.
+    pub kind: Option<Kind>,
+    /// The identity under which `ACQUIRE` would hold its lock.
+    pub holder: Option<Holder>,
     /// The consumer group of `XREADGROUP`.
     pub group: Option<Vec<u8>>,
     /// For `XREAD`, the ID after which each stream is read.
@@ -97,15 +110,23 @@ pub struct Wanted {
 
 impl Wanted {
     /// The need of a blocking command with valid arguments.
-    pub fn of(spec: &Spec, args: Args<'_>) -> Wanted {
-        let kind = spec.kind.expect("it belongs to a type");
-        if kind != Kind::Stream {
-            return Wanted { kind, group: None, positions: BTreeMap::new(), min_idle: None };
+    pub fn of(spec: &Spec, args: Args<'_>, database: u8) -> Wanted {
+        let kind = spec.kind;
+        if kind != Some(Kind::Stream) {
+            let holder = kind.is_none().then(|| Holder::requested(args, database)).flatten();
+            return Wanted {
+                kind,
+                holder,
+                group: None,
+                positions: BTreeMap::new(),
+                min_idle: None,
+            };
         }
         let words: Vec<_> = args.iter().skip(1).collect();
         let request = Request::parse(&words, spec.is_write()).unwrap_or_default();
         Wanted {
             kind,
+            holder: None,
             group: request.group().map(Vec::from),
             positions: request.positions(),
             min_idle: request.min_idle,
@@ -136,11 +157,12 @@ impl Wanted {
     /// How many clients with this need `key` could serve now. A missing group wakes all of them,
     /// with an error.
     pub fn available(&self, store: &Store, key: &[u8]) -> usize {
-        let tree = peek(store, key).filter(|tree| tree.kind == self.kind);
-        let tree = tree.unwrap_or(Collection::new(self.kind));
+        let Some(kind) = self.kind else { return lock::is_unheld(store, key).into() };
+        let tree = peek(store, key).filter(|tree| tree.kind == kind);
+        let tree = tree.unwrap_or(Collection::new(kind));
         let unread = |after| layout::entries_after(store, &tree, after).len();
         match (&self.group, self.positions.get(key)) {
-            _ if self.kind != Kind::Stream => members::count(&tree),
+            _ if kind != Kind::Stream => members::count(&tree),
             (Some(group), _) => {
                 Group::find(store, &tree, group).map_or(usize::MAX, |group| unread(group.last))
             }

@@ -14,7 +14,7 @@ pub(in crate::kv) mod sort;
 pub(in crate::kv) mod sorted_ranges;
 pub(in crate::kv) mod sorted_set;
 pub(in crate::kv) mod stream;
-mod syntax;
+pub(super) mod syntax;
 
 use crate::kv::dispatch::format_double;
 use crate::kv::dispatch::prelude::*;

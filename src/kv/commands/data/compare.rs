@@ -2,12 +2,14 @@
 
 use super::expiry::{Lifetime, Unit};
 use crate::kv::dispatch::prelude::*;
+use crate::kv::state::store::Store;
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("cas", -4, Write(13, SET_1, cas))
         .check(|args| parse_cas(args).map(drop))
         .group(Group::String)
         .with(&[Flags::DENYOOM, Flags::FAST])
+        .needs(need_of_cas)
         .keys(Keys::UPDATES)
         .notifies_expire()
         .doc(
@@ -79,6 +81,12 @@ fn parse_cas(args: Args<'_>) -> Result<Cas<'_>, CommandError> {
         _ => return Err(CommandError::Syntax),
     };
     Ok(Cas { key, old, new, lifetime })
+}
+
+fn need_of_cas(store: &Store, args: Args<'_>) -> Need {
+    let swaps = |cas: &Cas<'_>| store.get(cas.key).is_some_and(|item| item.value == cas.old);
+    let grows = parse_cas(args).is_ok_and(|cas| cas.new.len() > cas.old.len() && swaps(&cas));
+    if grows { Need::Memory } else { Need::Nothing }
 }
 
 fn cas(call: &mut Call<'_>, args: Args<'_>) -> Outcome {

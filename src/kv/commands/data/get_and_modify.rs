@@ -8,6 +8,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("getset", 3, Write(26, SET_1, getset))
         .group(Group::String)
         .with(&[Flags::DENYOOM, Flags::FAST])
+        .needs(|store, args| Need::to_set(store, args.get(1), args.get(2)))
         .keys(Keys::UPDATES)
         .doc(
             "key value",

@@ -20,6 +20,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .marked(Trait::Allocates)
         .check(|args| parse_grant(args).map(drop))
         .with(&[Flags::DENYOOM, Flags::FAST])
+        .needs(|_, _| Need::Lock)
         .doc(
             "milliseconds [lease]",
             "Create a lease and return its ID",

@@ -15,6 +15,7 @@ pub(crate) mod hyperloglog;
 pub mod keys;
 pub mod lcs;
 pub mod lease;
+pub(crate) mod lock;
 pub(crate) mod mirror;
 pub mod object;
 pub mod proxy;

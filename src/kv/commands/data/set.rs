@@ -8,6 +8,7 @@ use super::lease::lease_id;
 use crate::kv::dispatch::NEVER_LOGGED;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::{Item, Store};
+use crate::limits;
 use crate::proto::integer::parse_integer;
 use crate::types::{LeaseId, Revision};
 
@@ -237,6 +238,19 @@ pub(in crate::kv) fn apply(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         store.attach(set.key, lease);
     }
     Ok(if set.rev { Reply::Integer(revision.signed()) } else { reply })
+}
+
+pub(super) fn need(store: &Store, args: Args<'_>) -> Need {
+    let Ok(set) = parse(args) else { return Need::Nothing };
+    let if_new = match (set.condition, set.expiry) {
+        _ if !set.condition.holds(store.get_part(set.key)) => Need::Nothing,
+        _ if set.lease.is_some() => Need::Lock,
+        (Condition::Missing, Expiry::Set(Lifetime::For(..=limits::LOCK_TTL_MS))) => {
+            Need::PossibleLock
+        }
+        _ => Need::Memory,
+    };
+    if_new.min(Need::to_set(store, Some(set.key), Some(set.value)))
 }
 
 pub(in crate::kv) fn has_third_set_condition(args: Args<'_>) -> bool {

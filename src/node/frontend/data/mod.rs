@@ -32,7 +32,7 @@ use gateway::Gateway;
 use listings::Listings;
 use long_read::LongRead;
 use pending_reads::Responder;
-pub use pending_reads::{KEY_EXISTS, probe};
+pub use pending_reads::{MAY_SUCCEED, probe};
 use reads::Reads;
 use uploads::Uploader;
 use writes::OwnBatch;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::listings::Listings;
 use super::long_read::LongRead;
 use crate::kv::acl;
-use crate::kv::commands::collections::blocking::with_wait;
+use crate::kv::commands::collections::blocking::may_end_wait;
 use crate::kv::dispatch::{Executor, Task, during, prefetch_keys};
 use crate::kv::dispatch::{ReadContext, Spec};
 use crate::kv::dispatch::{Target, Trait};
@@ -174,13 +174,12 @@ pub fn awaits_memory(store: &Store, origin: Origin, command: &Spec, args: Args<'
     !store.work().copy_memory.admits(Copier::Read, largest)
 }
 
-/// The result of a probe that has found a key. No blocking command has this reply.
-pub const KEY_EXISTS: Reply = Reply::OK;
+/// The result of a probe if an attempt may succeed. No blocking command has this reply.
+pub const MAY_SUCCEED: Reply = Reply::OK;
 
-/// Checks whether a blocking write such as `BLPOP` would find any of its keys, without running it.
+/// Checks whether a blocking write such as `BLPOP` would have to wait, without running it.
 pub fn probe(store: &Store, command: &Spec, args: Args<'_>) -> Reply {
-    let exists = with_wait(command, args, |wait| wait.keys.iter().any(|key| store.contains(key)));
-    if exists == Some(true) { KEY_EXISTS } else { Reply::NilArray }
+    if may_end_wait(store, command, args) { MAY_SUCCEED } else { Reply::NilArray }
 }
 
 /// What is needed to deliver the result of a read.

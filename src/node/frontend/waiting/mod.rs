@@ -169,7 +169,7 @@ impl Waits {
     ) {
         let timers = &mut self.timers;
         match timer {
-            Timer::Deferral(deferral) => self.blocking.end_deferral(backend, deferral),
+            Timer::Deferral(deferral) => self.blocking.end_deferral(backend, now, deferral),
             Timer::Blocked(id) => match backend.clients.get(id).and_then(|it| it.blocked_on()) {
                 Some(Event::Data) => {
                     let may_write = backend.has_visible_state() && !self.pause.holds(now, true);

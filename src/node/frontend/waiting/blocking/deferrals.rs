@@ -11,7 +11,7 @@ use crate::node::frontend::waiting::{Timer, Timers};
 use crate::types::Instant;
 
 /// A class of a key. The queue comes first, because announcements name only that.
-pub type Deferral = (QueueId, Key, Kind);
+pub type Deferral = (QueueId, Key, Option<Kind>);
 
 #[derive(Debug, Default)]
 pub struct Deferrals(BTreeSet<Deferral>);
@@ -44,12 +44,14 @@ impl Deferrals {
         class_of(deferral)
     }
 
-    pub fn of(&self, queue: QueueId) -> impl Iterator<Item = (Key, Class)> {
-        let from_first = self.0.range((queue, Key::default(), Kind::Hash)..);
-        from_first.take_while(move |deferral| deferral.0 == queue).cloned().map(class_of)
+    /// Ends all deferrals, and returns their classes.
+    pub fn end_all(&mut self, timers: &mut Timers) -> impl Iterator<Item = (Key, Class)> {
+        let all = std::mem::take(&mut self.0).into_iter();
+        all.inspect(|deferral| timers.stop(&Timer::Deferral(deferral.clone()))).map(class_of)
     }
 
-    pub fn all(&self) -> impl Iterator<Item = (Key, Class)> {
-        self.0.iter().cloned().map(class_of)
+    pub fn of(&self, queue: QueueId) -> impl Iterator<Item = (Key, Class)> {
+        let from_first = self.0.range((queue, Key::default(), None)..);
+        from_first.take_while(move |deferral| deferral.0 == queue).cloned().map(class_of)
     }
 }

@@ -49,7 +49,9 @@ impl Waiters {
     fn next_in_line(&self, key: &Key, kind: Kind, count: usize, own: ServerId) -> Vec<ClientId> {
         let mut next = Vec::new();
         let Some(waiters) = self.queues.get(key) else { return next };
-        for class @ (_, taken_from) in waiters.classes().take(SCANNED).filter(|it| it.0 == kind) {
+        for class @ (_, taken_from) in
+            waiters.classes().take(SCANNED).filter(|it| it.0 == Some(kind))
+        {
             // The waiters that are filtered out here already have an element.
             let unserved = (waiters.waiters(class).take(SCANNED))
                 .map(|id| (id, &self.by_client[&id]))

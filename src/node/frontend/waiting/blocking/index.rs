@@ -12,13 +12,16 @@ use super::order::{QueueId, WaiterOrder};
 use super::queue::{Class, Queue};
 use super::waiter::{Key, Waiter};
 use crate::kv::commands::collections::blocking::Wakes;
+use crate::kv::commands::data::lock::Holder;
 use crate::kv::state::collection::Kind;
 use crate::kv::state::history::{ChangeKind, History, Position};
+use crate::kv::state::scope::Scope;
 use crate::kv::state::store::Store;
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::Clients;
 use crate::node::frontend::waiting::{Timer, Timers};
+use crate::proto::peer_note::Arrival;
 use crate::testing::recount;
 use crate::types::{ClientId, Instant, LogIndex, ServerId};
 
@@ -34,6 +37,9 @@ pub struct Waiters {
     pub(super) marked: BTreeSet<(Key, Option<Class>)>,
     /// The pops in flight that have a waker, by its entry.
     woken: BTreeSet<(LogIndex, ClientId)>,
+    /// The waiters for locks that have no attempt in flight. One may hold its lock already, through
+    /// an earlier copy of its command.
+    holders: BTreeSet<(Holder, ClientId)>,
     /// The number of waiters that are reported as blocked.
     blocked: usize,
     /// The changes before this position in the history have marked their classes.
@@ -90,6 +96,9 @@ impl Waiters {
         let waiter = &self.by_client[&id];
         if let Some(woken) = waiter.waker.map(|(entry, _)| (entry, id)) {
             _ = if is_present { self.woken.insert(woken) } else { self.woken.remove(&woken) };
+        }
+        if let Some(it) = waiter.wanted.holder.filter(|_| !waiter.is_attempting).zip(Some(id)) {
+            _ = if is_present { self.holders.insert(it) } else { self.holders.remove(&it) };
         }
         if waiter.is_blocked() {
             self.blocked = if is_present { self.blocked + 1 } else { self.blocked - 1 };
@@ -176,9 +185,10 @@ impl Waiters {
                 _ if !self.queues.contains_key(&key) => continue,
                 ChangeKind::Set if detail.is_special => match Wakes::of(change.value) {
                     Wakes::Nobody => continue,
-                    Wakes::Group(name) => {
-                        Some((Kind::Stream, Some(QueueId::new(key.0, &key.1, &name))))
-                    }
+                    Wakes::Group(name) => Some((
+                        Some(Kind::Stream),
+                        Some(QueueId::of(Some(Kind::Stream), &key, &name)),
+                    )),
                     Wakes::Anybody => None,
                 },
                 _ => None,
@@ -197,46 +207,72 @@ impl Waiters {
         self.marked.extend(self.queues.keys().map(|key| (key.clone(), None)));
     }
 
-    /// Takes the next key that was marked, with its classes that must be looked at.
-    pub(super) fn pop_marked(&mut self) -> Option<(Key, Vec<Class>)> {
+    /// Takes the next key that was marked, with its classes that must be looked at, and whether the
+    /// key has changed.
+    pub(super) fn pop_marked(&mut self) -> Option<(Key, Vec<Class>, bool)> {
         let (key, class) = self.marked.pop_first()?;
         let all = || self.queues.get(&key).into_iter().flat_map(Queue::unserved_classes).collect();
         let classes = class.map_or_else(all, |class| vec![class]);
-        Some((key, classes))
+        Some((key, classes, class.is_none()))
     }
 
     /// The first unserved waiter of a class, if the key has an element for it. If that element is
-    /// left to an older waiter on another node, the class is deferred, at most until
-    /// `deferred_until`.
+    /// left to an older waiter on another node, the class is deferred.
     pub(super) fn next_servable(
         &mut self,
         timers: &mut Timers,
-        store: &Store,
-        (key, class): (&Key, Class),
-        own: ServerId,
-        deferred_until: Instant,
+        backend: &Backend,
+        now: Instant,
+        (key, class, has_changed): (&Key, Class, bool),
     ) -> Option<ClientId> {
+        let (store, own) = (backend.replica.store(), backend.replica.id());
         if let Some((id, claimed)) = self.queues.get(key).and_then(|it| it.first_unserved(class)) {
             let waiter = &self.by_client[&id];
             let unclaimed = waiter.available(store, key).saturating_sub(claimed);
             let contested = class.1.filter(|_| !waiter.is_attempting);
-            let ahead = |queue| self.order.ahead_of(queue, waiter.arrival, own).count();
-            if unclaimed > contested.map_or(0, ahead) {
+            let ahead = || {
+                contested.into_iter().flat_map(|it| self.order.ahead_of(it, waiter.arrival, own))
+            };
+            if unclaimed > ahead().count() {
                 return Some(id);
-            } else if unclaimed > 0 {
-                self.deferrals.begin(timers, key, class, deferred_until);
+            } else if let Some((.., slowness)) = ahead().min().filter(|_| unclaimed > 0) {
+                // A job should start soon. A lock waits until a failed leader would be noticed.
+                let raft = &backend.config.raft;
+                let usual = class.0.map_or(raft.election_timeout.1, |_| 2 * raft.heartbeat);
+                self.deferrals.begin(timers, key, class, now.after(usual * slowness));
                 return None;
+            } else if let Some(queue) = contested.filter(|_| has_changed && claimed == 0) {
+                self.order.note_miss(queue, own);
             }
         }
         self.deferrals.end(timers, key, class);
-        None
+        class.0.is_none().then(|| self.waiting_holder(store, key))?
+    }
+
+    /// A waiter that already holds the lock `key`, wherever it stands in the queue.
+    fn waiting_holder(&self, store: &Store, (database, key): &Key) -> Option<ClientId> {
+        let scope = Scope { database: *database, ..Scope::default() };
+        let holder = store.within(scope, || Holder::of(store, key))?;
+        let next = self.holders.range((holder, ClientId { slot: 0, generation: 0 })..).next();
+        next.filter(|(found, _)| *found == holder).map(|(_, id)| *id)
+    }
+
+    /// Whether an attempt of this waiter could take a lock from one that has come before it.
+    pub(super) fn could_overtake(&self, backend: &Backend, id: ClientId) -> bool {
+        let waiter = &self.by_client[&id];
+        let Some((key, holder)) = waiter.lock() else { return false };
+        let (store, class, own) =
+            (backend.replica.store(), waiter.class(key), backend.replica.id());
+        let is_after = |queue| self.order.ahead_of(queue, waiter.arrival, own).next().is_some();
+        (self.queues[key].waiters(class).next() != Some(id) || class.1.is_some_and(is_after))
+            && store.within(waiter.origin.scope, || Holder::of(store, &key.1)) != Some(holder)
     }
 
     /// Whether a waiter on any node has found `key` empty, so that an attempt by a new one could
     /// overtake it.
-    pub(super) fn is_contended(&self, key: &Key, kind: Kind, own: ServerId) -> bool {
-        let queue = QueueId::new(key.0, &key.1, b"");
-        self.order.ahead_of(queue, LogIndex(u64::MAX), own).next().is_some()
+    pub(super) fn is_contended(&self, key: &Key, kind: Option<Kind>, own: ServerId) -> bool {
+        let queue = QueueId::of(kind, key, b"");
+        self.order.ahead_of(queue, Arrival(u64::MAX), own).next().is_some()
             || self.queues.get(key).is_some_and(|waiters| {
                 let mut waiters = waiters.waiters((kind, Some(queue)));
                 let mut ends = waiters.next().into_iter().chain(waiters.next_back());
@@ -244,20 +280,26 @@ impl Waiters {
             })
     }
 
-    /// Stops leaving a queue's elements to other nodes, which have not taken them in time.
+    /// Passes over the node that has not taken a queue's element in time.
     ///
-    /// A stream entry can be taken or deleted without marking its class, so the element may be
-    /// gone. The other nodes keep their place in that case, provided that the store is visible to
-    /// check it.
-    pub fn end_deferral(&mut self, backend: &Backend, deferral: Deferral) {
+    /// It keeps its place if this node has lost contact with the cluster. It also does if the
+    /// element is gone, because a stream entry can be taken or deleted without marking its class.
+    pub fn end_deferral(&mut self, backend: &Backend, now: Instant, deferral: Deferral) {
         let (key, class) = self.deferrals.expire(deferral);
         let newest = self.queues.get(&key).and_then(|queue| queue.waiters(class).next_back());
         if let Some((waiter, queue)) = newest.map(|id| &self.by_client[&id]).zip(class.1)
+            && backend.replica.leader_in_reach().is_some()
+            && backend.replica.raft().has_quorum_contact(now)
             && (!backend.has_visible_state() || waiter.available(backend.replica.store(), &key) > 0)
         {
-            self.order.ignore_ahead_of(queue, waiter.arrival, backend.replica.id());
+            self.order.pass_over_first(queue, waiter.arrival, backend.replica.id());
         }
         self.marked.insert((key, Some(class)));
+    }
+
+    /// Decides again whether to defer each deferred class, and for how long.
+    pub fn restart_deferrals(&mut self, timers: &mut Timers) {
+        self.marked.extend(self.deferrals.end_all(timers).map(|(key, class)| (key, Some(class))));
     }
 
     pub fn has(&self, id: ClientId) -> bool {
@@ -275,6 +317,9 @@ impl Waiters {
         }
         recount::same("the table of queues", &self.queues, &queues);
         recount::same("the set of woken pops", &self.woken, &woken);
+        let idle = self.by_client.iter().filter(|(_, waiter)| !waiter.is_attempting);
+        let holders = idle.filter_map(|(id, waiter)| Some((waiter.wanted.holder?, *id))).collect();
+        recount::same("the index of waiters for locks", &self.holders, &holders);
         let blocked = self.by_client.values().filter(|waiter| waiter.is_blocked()).count();
         recount::same("the number of blocked clients", self.blocked, blocked);
         let tickets: BTreeSet<u64> = self.by_client.values().map(|waiter| waiter.ticket).collect();

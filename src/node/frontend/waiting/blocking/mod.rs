@@ -15,6 +15,8 @@
 //! Because of the probe, an idle worker writes nothing to the log, and an outage leaves none of its
 //! pops in doubt.
 //!
+//! `ACQUIRE` waits in the same way, for a key that is missing or its own.
+//!
 //! [`index`] finds the waiter to wake, [`order`] keeps waiters on different nodes in order, and
 //! [`handoff`] saves a commit when the push comes through the same node.
 
@@ -34,22 +36,25 @@ use waiter::{Key, Waiter, Waker};
 
 use super::Timers;
 use crate::kv::commands::collections::blocking::{Retry, Wanted, with_wait};
-use crate::kv::dispatch::CommandArgs;
 use crate::kv::dispatch::logged::Owned;
+use crate::kv::dispatch::{CommandArgs, Wait};
 use crate::limits::scaled;
 use crate::node::backend::{Backend, notes};
 use crate::node::clients::{Client, Clients, Event, Origin, large_pop_bytes};
 use crate::node::effect::Effect;
-use crate::node::frontend::data::{DataPath, KEY_EXISTS, probe};
+use crate::node::frontend::data::{DataPath, MAY_SUCCEED, probe};
 use crate::node::replies::SILENCE;
 use crate::proto::peer_note::{OldestWaiter, PeerNote};
 use crate::proto::proxy::Note;
 use crate::proto::reply::Reply;
-use crate::types::{ClientId, Instant, LogIndex, ServerId};
+use crate::types::{ClientId, ClusterTime, Instant, LogIndex, ServerId};
 
 /// A read after a push waits for a chain of at most this many blocked moves, each of which wakes
 /// the next. Without a limit, busy queues could delay it forever.
 const CHAINED_MOVES: u8 = 3;
+
+/// A waiter's timeout is extended in steps of this length while its lock passes to an earlier one.
+const HAND_OVER_WAIT: Duration = Duration::from_millis(10);
 
 /// The number of announcements in one note.
 const NOTE_WAITERS: usize = 256;
@@ -83,20 +88,21 @@ impl Waiters {
             return false;
         };
         let (is_half_closed, mark) = (client.is_half_closed, client.mark);
-        let waited_ms = std::mem::take(&mut client.waited_ms);
+        let waited = Duration::from_millis(std::mem::take(&mut client.waited_ms));
         origin.scope.may_block = true;
         backend.clients.block(origin, Event::Data);
         if self.is_empty() {
             self.position = backend.replica.store().history().end();
         }
         // If others are waiting already, an attempt could take an element that is theirs.
-        let (wanted, own) = (Wanted::of(command, args), backend.replica.id());
+        let (wanted, own) =
+            (Wanted::of(command, args, origin.scope.database), backend.replica.id());
         let is_contended = |key: &Key| self.is_contended(key, wanted.kind, own);
         let only_joins = keys.iter().all(is_contended) && only_misses && !is_half_closed;
         self.last_ticket += 1;
         let until = match timeout_ms {
             0 => Instant::NEVER,
-            ms => now.after(Duration::from_millis(ms.min(1 << 40).saturating_sub(waited_ms))),
+            ms => now.after(Duration::from_millis(ms.min(1 << 40)).saturating_sub(waited)),
         };
         let waiter = Waiter {
             origin,
@@ -106,7 +112,7 @@ impl Waiters {
             wanted,
             keys,
             ticket: self.last_ticket,
-            arrival: backend.replica.last_applied(),
+            arrival: self.order.arrive(backend.replica.raft().guess_cluster_time(now), waited),
             until,
             timeout_reply: Reply::NilArray,
             is_attempting: !only_joins,
@@ -179,7 +185,7 @@ impl Waiters {
             let is_refused = waiter.is_handed_off && handoff::is_refusal(&reply);
             let is_empty = matches!(reply, Reply::Nil | Reply::NilArray)
                 || Retry::of(&reply).is_some()
-                || reply == KEY_EXISTS && waiter.is_cancelled();
+                || reply == MAY_SUCCEED && waiter.is_cancelled();
             // Replacing `$` with IDs makes XREAD longer, and a proxy must be able to resend it.
             let is_too_large = Retry::of(&reply).is_some_and(|Retry(args)| {
                 args.encoded().len() > scaled(crate::limits::COMMAND_BYTES)
@@ -197,8 +203,8 @@ impl Waiters {
                 {
                     backend.clients.notify_proxy(id, Note::Rewritten(args), effects);
                 }
-                self.resume_waiting(timers, id, &reply, is_refused);
-            } else if reply == KEY_EXISTS {
+                self.resume_waiting(timers, backend.replica.id(), id, &reply, is_refused);
+            } else if reply == MAY_SUCCEED {
                 self.attempt(timers, data, backend, now, (id, false), effects);
             } else {
                 self.answer(timers, &mut backend.clients, id, reply, effects);
@@ -211,16 +217,19 @@ impl Waiters {
     fn resume_waiting(
         &mut self,
         timers: &mut Timers,
+        own: ServerId,
         id: ClientId,
         reply: &Reply,
         is_refused: bool,
     ) {
-        self.by_client[&id].set_waiting(&mut self.order, true);
+        let waiter = &self.by_client[&id];
+        waiter.set_waiting(&mut self.order, true);
+        waiter.queues().for_each(|queue| self.order.note_miss(queue, own));
         self.update(timers, id, |waiter| {
             // The attempt has replaced `$` in `XREAD` by the ID that it meant at that time.
             if let Some(Retry(args)) = Retry::of(reply) {
                 waiter.command = Owned::new(waiter.command.spec, args.iter());
-                waiter.wanted = Wanted::of(waiter.command.spec, args);
+                waiter.wanted = Wanted::of(waiter.command.spec, args, waiter.origin.scope.database);
             }
             (waiter.is_attempting, waiter.is_handed_off, waiter.waker) = (false, false, None);
             waiter.has_missed |= !is_refused;
@@ -265,19 +274,19 @@ impl Waiters {
         effects: &mut Vec<Effect>,
     ) {
         self.follow(backend.replica.store().history());
-        let (own, until) = (backend.replica.id(), now.after(2 * backend.config.raft.heartbeat));
-        while let Some((key, classes)) = self.pop_marked() {
+        while let Some((key, classes, has_changed)) = self.pop_marked() {
             for class in classes {
                 let last_ticket = self.last_ticket;
                 while let Some(id) =
-                    self.next_servable(timers, backend.replica.store(), (&key, class), own, until)
+                    self.next_servable(timers, backend, now, (&key, class, has_changed))
                 {
+                    let is_lock = class.0.is_none();
                     self.update(timers, id, |waiter| {
                         waiter.is_attempting = true;
-                        waiter.waker = waiter.command.spec.is_write().then_some(waker);
+                        waiter.waker = class.0.and(class.1).map(|_| waker);
                     });
                     if !self.is_handed_off(id) {
-                        self.attempt(timers, data, backend, now, (id, false), effects);
+                        self.attempt(timers, data, backend, now, (id, is_lock), effects);
                     }
                     // If it waits for other clients' memory, the later waiters of its class wait too.
                     if let Some(waiter) = self.by_client.get(&id).filter(|it| !it.is_attempting) {
@@ -285,7 +294,11 @@ impl Waiters {
                         if !has_unread || waiter.ticket > last_ticket {
                             break;
                         }
-                        self.move_to_back(timers, id, backend.replica.last_applied());
+                        self.move_to_back(
+                            timers,
+                            id,
+                            backend.replica.raft().guess_cluster_time(now),
+                        );
                     }
                 }
             }
@@ -294,10 +307,10 @@ impl Waiters {
 
     /// Lets the other waiters overtake one that must first read its previous element, which it may
     /// never do. It leaves the order across nodes until [`Waiters::wake`].
-    fn move_to_back(&mut self, timers: &mut Timers, id: ClientId, arrival: LogIndex) {
+    fn move_to_back(&mut self, timers: &mut Timers, id: ClientId, now: ClusterTime) {
         self.by_client[&id].set_waiting(&mut self.order, false);
         self.last_ticket += 1;
-        let ticket = self.last_ticket;
+        let (ticket, arrival) = (self.last_ticket, self.order.arrive(now, Duration::ZERO));
         self.update(timers, id, |waiter| (waiter.ticket, waiter.arrival) = (ticket, arrival));
     }
 
@@ -318,10 +331,32 @@ impl Waiters {
         if !backend.clients.awaits(origin) {
             self.remove(timers, id);
         } else if !(may_probe && begin_probe(data, backend, now, origin, sent))
+            && self.is_its_turn(timers, backend, now, id)
             && self.reserve_reply(timers, backend, now, id)
         {
             self.by_client[&id].route(data, backend, now, false, effects);
         }
+    }
+
+    /// Returns `false`, and the waiter to its queue, if it must leave a free lock to another. It
+    /// times out once it has seen the lock held, so clients that only try cannot starve the others.
+    fn is_its_turn(
+        &mut self,
+        timers: &mut Timers,
+        backend: &Backend,
+        now: Instant,
+        id: ClientId,
+    ) -> bool {
+        if !self.could_overtake(backend, id) {
+            return true;
+        }
+        self.update(timers, id, |waiter| {
+            (waiter.is_attempting, waiter.waker) = (false, None);
+            waiter.until = waiter.until.max(now.after(HAND_OVER_WAIT));
+        });
+        self.mark_classes_of(id);
+        self.joined.push(id);
+        false
     }
 
     /// Reserves memory for the large element that an attempt may pop. If there is none, it returns
@@ -398,9 +433,9 @@ impl Waiters {
         announce(backend, peer, &self.order.all(), effects);
     }
 
-    pub fn peer_down(&mut self, peer: ServerId) {
+    pub fn peer_down(&mut self, timers: &mut Timers, peer: ServerId) {
         self.order.forget(peer);
-        self.marked.extend(self.deferrals.all().map(|(key, class)| (key, Some(class))));
+        self.restart_deferrals(timers);
     }
 
     /// Handles a `waiters` note.
@@ -426,12 +461,13 @@ fn begin_probe(
     let store = backend.replica.store();
     // A probe is not part of a batch, so it could overtake the client's earlier writes.
     let client = backend.clients.find(origin.client).filter(|client| client.writing == 0);
-    let Some(client) = client.filter(|_| {
-        with_wait(command, args, |wait| wait.only_misses) == Some(true)
-            && store.within(origin.scope, || probe(store, command, args)) != KEY_EXISTS
-    }) else {
-        return false;
+    // A lock that looks like the client's own may have been released through another node.
+    let may_miss = |wait: Wait<'_>| match command.kind {
+        Some(_) => wait.only_misses && probe(store, command, args) != MAY_SUCCEED,
+        None => store.contains(wait.keys[0]),
     };
+    let may_miss = || store.within(origin.scope, || with_wait(command, args, may_miss));
+    let Some(client) = client.filter(|_| may_miss() == Some(true)) else { return false };
     client.reading += 1;
     data.reads.push(now, None, origin, (command, args));
     true

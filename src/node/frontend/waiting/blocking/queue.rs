@@ -7,19 +7,20 @@ use std::ops::RangeInclusive;
 use super::order::QueueId;
 use crate::kv::commands::collections::blocking::StreamId;
 use crate::kv::state::collection::Kind;
+use crate::proto::peer_note::Arrival;
 use crate::types::ClientId;
 
 /// The most waiters, or classes, that one search looks at.
 pub const SCANNED: usize = 32;
 
-/// The waiters of one key that compete for the same elements: their type, and their queue unless
-/// they only read.
-pub type Class = (Kind, Option<QueueId>);
+/// The waiters of one key that compete for the same elements: their type, which a lock does not
+/// have, and their queue unless they only read.
+pub type Class = (Option<Kind>, Option<QueueId>);
 
 /// A waiter's position: its class, the stream ID after which it reads (0 unless it is an `XREAD`),
-/// and its ticket. With this order, if the first waiter of a class cannot be served, none of the
-/// others can.
-pub type Place = (Class, StreamId, u64);
+/// its arrival and its ticket. With this order, if the first waiter of a class cannot be served, none
+/// of the others can.
+pub type Place = (Class, StreamId, Arrival, u64);
 
 type Places = BTreeMap<Place, ClientId>;
 
@@ -34,7 +35,7 @@ pub struct Queue {
 }
 
 fn all_of(class: Class) -> RangeInclusive<Place> {
-    (class, 0, 0)..=(class, StreamId::MAX, u64::MAX)
+    (class, 0, Arrival(0), 0)..=(class, StreamId::MAX, Arrival(u64::MAX), u64::MAX)
 }
 
 fn classes(places: &Places) -> impl Iterator<Item = Class> {

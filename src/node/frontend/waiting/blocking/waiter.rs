@@ -3,6 +3,7 @@
 use super::order::{QueueId, WaiterOrder};
 use super::queue::{Class, Place};
 use crate::kv::commands::collections::blocking::Wanted;
+use crate::kv::commands::data::lock::Holder;
 use crate::kv::dispatch::logged::Owned;
 use crate::kv::state::store::Store;
 use crate::node::backend::Backend;
@@ -10,6 +11,7 @@ use crate::node::clients::Origin;
 use crate::node::effect::Effect;
 use crate::node::frontend::data::DataPath;
 use crate::proto::frame::SessionMark;
+use crate::proto::peer_note::Arrival;
 use crate::proto::reply::Reply;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::{Instant, LogIndex};
@@ -29,11 +31,9 @@ pub struct Waiter {
     pub command: Owned,
     pub wanted: Wanted,
     pub keys: Vec<Key>,
-    /// Orders it among the waiters of this node.
+    pub arrival: Arrival,
+    /// Orders it among the waiters of this node that have the same arrival.
     pub ticket: u64,
-    /// The last entry that this node had applied when it arrived. This orders it among the waiters
-    /// of other nodes.
-    pub arrival: LogIndex,
     /// Its timeout. A cancelled waiter has [`Instant::ZERO`].
     pub until: Instant,
     /// When it looks for entries to claim; see [`Wanted::poll_interval`].
@@ -69,9 +69,13 @@ impl Waiter {
     }
 
     /// The queue whose elements it takes, or `None` if it only reads, as `XREAD` does.
-    pub fn queue(&self, (database, key): &Key) -> Option<QueueId> {
+    pub fn queue(&self, key: &Key) -> Option<QueueId> {
         let group = self.wanted.group.as_deref().unwrap_or_default();
-        self.command.spec.is_write().then(|| QueueId::new(*database, key, group))
+        self.command.spec.is_write().then(|| QueueId::of(self.wanted.kind, key, group))
+    }
+
+    pub fn queues(&self) -> impl Iterator<Item = QueueId> {
+        self.keys.iter().filter_map(|key| self.queue(key))
     }
 
     /// Whether it is reported as blocked. It is not during its first attempt, which may succeed.
@@ -100,7 +104,12 @@ impl Waiter {
     }
 
     pub fn place(&self, key: &Key) -> Place {
-        (self.class(key), self.wanted.position(&key.1), self.ticket)
+        (self.class(key), self.wanted.position(&key.1), self.arrival, self.ticket)
+    }
+
+    /// The lock that it waits for, and its identity as that lock's holder.
+    pub fn lock(&self) -> Option<(&Key, Holder)> {
+        self.keys.first().zip(self.wanted.holder)
     }
 
     /// Whether any of its streams may have an entry to claim at this Unix time.
@@ -116,7 +125,7 @@ impl Waiter {
 
     /// Adds it to the order across nodes, or removes it.
     pub fn set_waiting(&self, order: &mut WaiterOrder, is_waiting: bool) {
-        for queue in self.keys.iter().filter_map(|key| self.queue(key)) {
+        for queue in self.queues() {
             order.set_waiting(queue, self.arrival, self.ticket, is_waiting);
         }
     }

@@ -1,0 +1,48 @@
+//! The writes that a full store still admits, so that coordination continues.
+//!
+//! A write that grows nothing always runs, such as the extension of a lock. A small new lock may
+//! exceed the limit by a bounded amount. `SET NX` with a short TTL gets less of that reserve than
+//! `ACQUIRE` and leases do, so an application that creates many such keys cannot use it up.
+//!
+//! The log decides, from the replicated state. A gateway asks the same question of its own state,
+//! so that it need not log a write that would be refused.
+
+use super::dispatch::{Need, Spec, clauses, logged};
+use super::state::scope::Scope;
+use super::state::store::Store;
+use super::table::TABLE;
+use crate::limits::{self, scaled};
+use crate::proto::args::Args;
+
+/// Whether a `DENYOOM` command may run in `database`, although the store has reached `limit`.
+#[cold]
+pub fn admits(store: &Store, limit: u64, database: u8, spec: &Spec, args: Args<'_>) -> bool {
+    let bytes = args.encoded().len();
+    // The parts of a longer command take memory themselves.
+    if !store.command_set().has_lock_reserve() || bytes > scaled(limits::UNSPLIT_COMMAND_BYTES) {
+        return false;
+    }
+    let reserve =
+        match store.within(Scope { database, ..store.scope() }, || need(store, spec, args)) {
+            Need::Nothing => return true,
+            Need::Lock => limits::overshoot(limit) + scaled(limits::LOCK_RESERVE_BYTES),
+            Need::PossibleLock => limits::overshoot(limit) / 2,
+            Need::Memory => return false,
+        };
+    bytes <= limits::LOCK_COMMAND_BYTES
+        && (store.charged_bytes() as u64) < limit.saturating_add(reserve)
+}
+
+fn need(store: &Store, spec: &Spec, args: Args<'_>) -> Need {
+    if spec.code != logged::TXN {
+        return if TABLE.grows(spec, args) { (spec.needs)(store, args) } else { Need::Nothing };
+    }
+    let (mut writes, mut most) = (0, Need::Nothing);
+    for (_, args) in clauses::branches(args) {
+        let Ok(spec) = TABLE.resolve_branch(args) else { return Need::Memory };
+        writes += usize::from(spec.is_write());
+        most = most.max(need(store, spec, args));
+    }
+    // One write can make another grow the store, for example by deleting its key first.
+    if writes > 1 { most.max(Need::Lock) } else { most }
+}
