@@ -36,6 +36,7 @@ impl Line {
         let mut nodes = cluster.ids();
         nodes.sort_by_key(|id| Some(*id) != cluster.leader());
         cluster.call(nodes[0], "SET lock first");
+        cluster.run_for(5 * MS);
         Line { cluster, case, nodes, clients: Vec::new(), owners: 0, last_token: 0 }
     }
 
