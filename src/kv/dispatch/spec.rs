@@ -248,15 +248,6 @@ impl Need {
         let fits = old.zip(value).is_some_and(|(old, value)| value.len() <= old.value.len());
         if fits { Need::Nothing } else { Need::Memory }
     }
-
-    /// The need of a command that adds at most a few bytes if its first key exists.
-    pub fn unless_present(store: &Store, args: Args<'_>) -> Need {
-        if args.get(1).is_some_and(|key| store.contains(key)) {
-            Need::Nothing
-        } else {
-            Need::Memory
-        }
-    }
 }
 
 /// What a blocking command waits for.

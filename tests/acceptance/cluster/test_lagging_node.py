@@ -223,7 +223,7 @@ def test_exec_aborts_if_a_watched_key_was_created_and_deleted(nodes):
 def test_write_after_the_delete_that_frees_memory_is_accepted(new_cluster):
     nodes = new_cluster(3, {"limits.max_memory": 200 * KIB}).start().leader_first()
     writes = [
-        [("SET", "k", 1)],
+        [("APPEND", "k", 1)],
         [("RPUSH", "list", 1)],
         [("MULTI",), ("SET", "k", 1), ("EXEC",)],
         [("EVAL", "return redis.call('SET', 'k', 1)", 0)],
@@ -232,7 +232,7 @@ def test_write_after_the_delete_that_frees_memory_is_accepted(new_cluster):
 
     def fill(client):
         wait_for("free memory", lambda: client.call("SET", "large", b"x" * 300 * KIB))
-        assert codes(client.pipeline(("SET", "k", 1))) == ["OOM"]
+        assert codes(client.pipeline(("SET", "new", 1))) == ["OOM"]
 
     for commands in writes:
         for node in nodes[0], nodes[2]:

@@ -183,7 +183,7 @@ def test_resend_after_the_proxy_reached_no_node(new_cluster):
 @contextmanager
 def full_memory(node):
     node.call("CONFIG", "SET", "maxmemory", 1)
-    wait_for("OOM", lambda: node.pipeline(["SET", "report", "draft"]) != ["OK"])
+    wait_for("OOM", lambda: "OOM" in str(node.pipeline(["APPEND", "report", "draft"])))
     yield
     node.call("CONFIG", "SET", "maxmemory", 0)
 

@@ -8,7 +8,7 @@ from reference import REFERENCES
 GROWS = "the value grows although every write fails, and a new value has a new revision"
 # Write commands without cases.
 EXEMPT = {
-    "only raftkv has them": "cad cas kdel lease|attach lease|revoke txn xsetpending",
+    "only raftkv has them": "acquire cad cas kdel lease|attach lease|revoke txn xsetpending",
     "they change no key": """function|delete function|flush function|load function|restore
         lease|grant lease|keepalive proxy|open proxy|release proxy|settle session|close
         session|open""",

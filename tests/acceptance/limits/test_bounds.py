@@ -293,7 +293,7 @@ MEMORY = [
 
 # The memory that these commands need is proportional to their arguments or to one stored element.
 CONSTANT_SIZE = """
-    bitcount cad cas dbsize decr decrby del delex delifeq digest exists expire expireat expiretime
+    acquire bitcount cad cas dbsize decr decrby del delex delifeq digest exists expire expireat expiretime
     flushall flushdb getbit incr incrby incrbyfloat kdel memory|usage mset msetex msetnx
     object|encoding object|freq object|idletime object|refcount persist pexpire pexpireat
     pfadd pfcount pfmerge ssubscribe sunsubscribe
@@ -888,7 +888,7 @@ def test_members_in_one_cgroup_split_its_limit(new_cluster, confine):
 
 
 def check_full_node_recovers(node):
-    wait_for("OOM", lambda: "OOM" in str(node.pipeline(["SET", "another", 1])))
+    wait_for("OOM", lambda: "OOM" in str(node.pipeline(["APPEND", "another", 1])))
     keys = node.call("KEYS", "*")
     assert node.call("GET", keys[0])
     assert node.call("DEL", *keys) == len(keys)

@@ -348,7 +348,7 @@ EXEMPT = {
     "the argument is a value and bounds nothing": """xcfgset xclaim xgroup|create xgroup|setid xnack
         xsetid xsetpending zinter zinterstore zunion zunionstore""",
     "they do not read the data set": "acl|log client|pause client|unblock slowlog|get",
-    "they only wait, and are tested below": "wait waitaof",
+    "they only wait, and are tested below": "acquire wait waitaof",
 }
 
 
@@ -393,6 +393,7 @@ WAITERS = {
         "XREADGROUP GROUP g c{i} BLOCK {timeout} CLAIM 600000 STREAMS pending >",
         "XREADGROUP GROUP empty c{i} COUNT 5 BLOCK {timeout} CLAIM 1 STREAMS pending >",
     ],
+    "locks": ["ACQUIRE lock c{i} {timeout} PX 30000", "ACQUIRE lock c {timeout} PX 30000 LEASE 1{i}"],
     # With a timeout of 0, a follower replies at once.
     "replicas": ["WAIT 9 600000", "WAITAOF 1 9 600000"],
 }
@@ -409,6 +410,7 @@ def nodes(tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("waiting") / "cluster", 3, SETTINGS) as cluster:
         nodes = cluster.start().leader_first()
         with nodes[0].connect() as connection:
+            connection.call("SET", "lock", "holder")
             connection.call(*add_entries("pending", LARGE))
             connection.call("XGROUP", "CREATE", "pending", "g", 0)
             connection.call("XGROUP", "CREATE", "pending", "empty", "$")

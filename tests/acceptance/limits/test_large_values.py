@@ -397,7 +397,7 @@ def test_full_node_refuses_a_large_set_and_runs_a_large_del(node):
     keys = [(b"cache:%d:" % number).ljust(KIB, b"k") for number in range(14_000)]
     node.call("MSET", *(argument for key in keys[::7] for argument in (key, "html")))
     node.call("CONFIG", "SET", "maxmemory", MIB)
-    wait_for("the memory limit", lambda: "OOM" in str(node.pipeline(["SET", "probe", 1])))
+    wait_for("the memory limit", lambda: "OOM" in str(node.pipeline(["APPEND", "probe", 1])))
     error = refusal(node, "SET", "report", document(14 * MIB))
     assert error.startswith("OOM")
     assert_same(node.call("DEL", *keys), 2000)

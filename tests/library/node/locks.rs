@@ -105,7 +105,7 @@ fn permissions_cover_the_key_the_lease_and_the_other_keys_of_the_lease() {
 fn write_that_grows_nothing_runs_however_full_the_store_is() {
     for database in [0, 3] {
         let server = &mut large_store();
-        check(server, &format!("SELECT {database} => +OK\nMSET lock worker-1 count 5 => +OK"));
+        check(server, &format!("SELECT {database} => +OK\nSET lock worker-1 => +OK"));
         exceed_limit(server, 34 * MIB);
         check(
             server,
@@ -119,10 +119,6 @@ fn write_that_grows_nothing_runs_however_full_the_store_is() {
             PSETEX lock 30000 worker-4 => +OK
             GETSET lock worker-5 => $8
             TXN IF VALUE lock worker-5 THEN 3 SET lock worker-6 ELSE 2 GET lock => *2
-            INCR count => :6
-            DECRBY count 2 => :4
-            INCRBY count 4 => :8
-            DECR count => :7
             SET lock a-longer-owner => -OOM
             SET lock a-longer-owner IFEQ worker-6 => -OOM
             CAS lock worker-6 a-longer-owner => -OOM
@@ -131,7 +127,6 @@ fn write_that_grows_nothing_runs_however_full_the_store_is() {
             TXN THEN 2 DEL lock THEN 4 SET lock a-longer-owner NX => -OOM
             SET new a => -OOM
             SETNX new a => -OOM
-            INCR new => -OOM
             ACQUIRE new me 0 PX 5000 => -OOM
             STRLEN lock => :8",
         );

@@ -14,7 +14,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("incr", 2, Write(9, SET_1, |call, args| add(call, args, 1)))
         .group(Group::String)
         .with(&[Flags::DENYOOM, Flags::FAST])
-        .needs(Need::unless_present)
         .keys(Keys::UPDATES)
         .notifies("incrby", NotifyFlags::STRING)
         .doc("key", "Increment the integer value of a key by one", "The new value.")
@@ -26,7 +25,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("decr", 2, Write(10, SET_1, |call, args| add(call, args, -1)))
         .group(Group::String)
         .with(&[Flags::DENYOOM, Flags::FAST])
-        .needs(Need::unless_present)
         .keys(Keys::UPDATES)
         .notifies("incrby", NotifyFlags::STRING)
         .doc("key", "Decrement the integer value of a key by one", "The new value.")
@@ -38,7 +36,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .check(|args| increment(args).map(drop))
         .group(Group::String)
         .with(&[Flags::DENYOOM, Flags::FAST])
-        .needs(Need::unless_present)
         .keys(Keys::UPDATES)
         .notifies("incrby", NotifyFlags::STRING)
         .doc(
@@ -54,7 +51,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .check(|args| decrement(args).map(drop))
         .group(Group::String)
         .with(&[Flags::DENYOOM, Flags::FAST])
-        .needs(Need::unless_present)
         .keys(Keys::UPDATES)
         .notifies("incrby", NotifyFlags::STRING)
         .doc(

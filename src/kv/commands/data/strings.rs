@@ -76,7 +76,10 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("setnx", 3, Write(7, SET_1, setnx))
         .group(Group::String)
         .with(&[Flags::DENYOOM, Flags::FAST])
-        .needs(Need::unless_present)
+        .needs(|store, args| match store.contains(args.get(1).unwrap_or_default()) {
+            true => Need::Nothing,
+            false => Need::Memory,
+        })
         .keys(Keys::one(&["OW", "insert"]))
         .accepts_any_type(|_| true)
         .doc(
