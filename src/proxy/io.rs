@@ -51,6 +51,15 @@ pub enum Effect {
     Exit(String),
 }
 
+/// Prepares a buffer that [`Io::flush`] has emptied, so that it need not grow in many small steps.
+#[inline]
+pub(super) fn prepared(output: &mut Vec<u8>) -> &mut Vec<u8> {
+    if output.capacity() == 0 {
+        output.reserve(4096);
+    }
+    output
+}
+
 /// Collects effects and hands out socket IDs.
 #[derive(Debug)]
 pub(super) struct Io {

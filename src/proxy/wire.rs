@@ -1,6 +1,6 @@
 //! One framed connection to a node: encodes commands and reassembles replies.
 
-use super::io::{Effect, Io, SocketId};
+use super::io::{Effect, Io, SocketId, prepared};
 use crate::failover::encode_request;
 use crate::kv::versions::THIS;
 use crate::proto::frame::{
@@ -53,7 +53,7 @@ impl Wire {
     ) {
         // Replies come in order, so the tag only has to differ from that of a push.
         let tag = ClientTag { session: SessionId::ZERO, sequence: RequestSeq(1) };
-        encode_request(tag, mark, args, self.is_older, &mut self.output);
+        encode_request(tag, mark, args, self.is_older, prepared(&mut self.output));
     }
 
     /// Sends a command of the proxy's own, outside any session.

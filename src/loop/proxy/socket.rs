@@ -101,7 +101,11 @@ impl Socket {
         result
     }
 
-    pub fn append(&mut self, bytes: Vec<u8>) {
+    pub fn append(&mut self, mut bytes: Vec<u8>) {
+        // The backlog counts lengths, so a chunk that has to wait must not keep spare capacity.
+        if self.backlog > 0 {
+            bytes.shrink_to_fit();
+        }
         self.backlog += bytes.len();
         self.output.push_back(bytes);
     }

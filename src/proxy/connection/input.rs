@@ -140,7 +140,8 @@ impl Connection {
             }
             let Some(sizes) = self.next_sizes(shared) else { return used };
             self.input.decoder.set_sizes(sizes);
-            let mut args = Vec::new();
+            // Most commands then need one allocation.
+            let mut args = Vec::with_capacity((bytes.len() - used).min(192));
             let (consumed, decoded) = self.input.decoder.decode(&bytes[used..], &mut args);
             used += consumed;
             let request = match decoded {

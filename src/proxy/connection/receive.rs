@@ -27,7 +27,7 @@ use crate::proto::proxy::{CANCELLED, Cursor, Note};
 use crate::proto::reply::TOO_MANY_FRAMED_CLIENTS;
 use crate::proxy::answer::{Answer, error, integer, is_nil};
 use crate::proxy::cached_keys::CachedKeys;
-use crate::proxy::io::SocketId;
+use crate::proxy::io::{SocketId, prepared};
 use crate::proxy::pool::Session;
 use crate::proxy::request::{Class, Command};
 use crate::proxy::wire::Incoming;
@@ -439,11 +439,11 @@ impl Connection {
         let is_conflict = self.setup.watched.is_kept && request.name() == "exec" && is_nil(reply);
         let conflict = is_conflict.then(|| error(CONFLICT.as_bytes()));
         if self.setup.record(request, reply, start) && self.phase == Phase::Open {
-            self.output.extend_from_slice(conflict.as_deref().unwrap_or(reply));
+            prepared(&mut self.output).extend_from_slice(conflict.as_deref().unwrap_or(reply));
         }
         if self.queue.is_empty() && self.input.bytes() == 0 {
             (self.has_written, self.window) = (false, limits::PROXY_WINDOW);
-            self.queue.shrink_to(4);
+            self.queue.shrink_to(16);
         }
     }
 
