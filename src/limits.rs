@@ -261,6 +261,12 @@ pub(crate) const WRITE_WINDOW_TIMEOUT_SHARE: u32 = 12;
 pub(crate) const WRITE_WINDOW_BYTES_MIN: usize = 256 * 1024;
 /// A larger window that is not used for this long starts over, because the links may have changed.
 pub(crate) const WRITE_WINDOW_LIFETIME: Duration = Duration::from_secs(5);
+/// The bytes of writes that may be in flight even beside light clients.
+pub(crate) const BULK_LIMIT_BYTES_MIN: usize = 32 * 1024;
+/// A light client sends at most this many bytes at a time.
+pub(crate) const LIGHT_REQUEST_BYTES: usize = 1024;
+/// For how long it then counts as active. A lock is renewed at least this often.
+pub(crate) const LIGHT_CLIENT_LIFETIME: Duration = Duration::from_secs(12);
 /// A command or transaction below this size is read even while the window is full, if its
 /// connection has no write in flight.
 pub(crate) const SMALL_REQUEST_BYTES: usize = 8 * 1024;

@@ -10,6 +10,7 @@ mod api;
 mod apply;
 mod auth;
 mod backend;
+mod bulk_limit;
 mod clients;
 mod compaction;
 mod contacts;

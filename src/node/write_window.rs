@@ -15,6 +15,7 @@
 
 use std::time::Duration;
 
+use super::bulk_limit::BulkLimit;
 use crate::limits::{self, scaled};
 use crate::types::Instant;
 
@@ -31,6 +32,9 @@ pub struct WriteWindow {
     free_bytes: usize,
     /// The end of the last turn in which that was not zero.
     open_at: Instant,
+    /// What the next turn may take from one connection.
+    share_bytes: usize,
+    pub bulk_limit: BulkLimit,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -59,6 +63,8 @@ impl Default for WriteWindow {
             is_probing: false,
             free_bytes: bytes,
             open_at: Instant::ZERO,
+            share_bytes: bytes / 4,
+            bulk_limit: BulkLimit::default(),
         }
     }
 }
@@ -69,8 +75,14 @@ impl WriteWindow {
         self.bytes
     }
 
-    /// What one connection may send in one turn, and the size at which a batch is sealed. With
-    /// several batches in the window, the links carry one while the disks write another.
+    /// What one connection may send in one turn.
+    #[inline]
+    pub fn share_bytes(&self) -> usize {
+        self.share_bytes
+    }
+
+    /// The size at which a batch is sealed. With several batches in the window, the links carry one
+    /// while the disks write another.
     #[inline]
     pub fn chunk_bytes(&self) -> usize {
         self.bytes / 4
@@ -146,9 +158,11 @@ impl WriteWindow {
         if self.free_bytes > 0 {
             self.open_at = now;
         }
-        self.free_bytes = match self.most_bytes().saturating_sub(held_bytes) {
-            free if free >= self.chunk_bytes() / 2 => free,
-            _ if oldest.is_none_or(|since| since > self.open_at) => self.chunk_bytes(),
+        let limit = self.bulk_limit.bytes(now).unwrap_or(usize::MAX);
+        self.share_bytes = self.chunk_bytes().min(limit / 2);
+        self.free_bytes = match self.most_bytes().min(limit).saturating_sub(held_bytes) {
+            free if free >= self.share_bytes / 2 => free,
+            _ if oldest.is_none_or(|since| since > self.open_at) => self.share_bytes,
             _ => 0,
         };
     }

@@ -104,3 +104,10 @@ impl Clients {
         }
     }
 }
+
+impl super::Burst {
+    /// Whether the connection has recently sent more than the node would read.
+    pub fn was_throttled(&self, now: Instant) -> bool {
+        self.throttled_at.is_some_and(|at| now.since(at) < Duration::from_secs(1))
+    }
+}

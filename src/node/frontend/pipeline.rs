@@ -134,6 +134,9 @@ impl Frontend {
             .clone()
             .map(|position| resolve(batch, position, backend.replica.panics()))
             .collect();
+        if self.data.gateway.has_load() && is_light(client, &resolved, now) {
+            self.data.gateway.note_light_client(now);
+        }
         let mut begin = 0;
         while begin < resolved.len() {
             let rest = &resolved[begin..];
@@ -262,6 +265,20 @@ impl Frontend {
             }
         }
     }
+}
+
+/// Whether a run has a few small commands on data, and is not the end of a long pipeline.
+fn is_light(client: &Client, run: &[Resolved<'_>], now: Instant) -> bool {
+    let bytes = |request: &Resolved<'_>| match request {
+        Resolved::Command(command, args) | Resolved::InSession(_, command, args) => {
+            usize::from(command.is_data()) * args.encoded().len()
+        }
+        _ => 0,
+    };
+    client.writing == 0
+        && !client.burst.was_throttled(now)
+        && run.len() <= 8
+        && (1..=limits::LIGHT_REQUEST_BYTES).contains(&run.iter().map(bytes).sum())
 }
 
 /// Whether a command must wait until an earlier change of subscriptions is complete.

@@ -34,7 +34,7 @@ const ORDERS: [(&str, &str); 3] = [
     (
         "node",
         "effect notices queues replies requests status input shutdown compaction contacts priority \
-         write_window panics clients telemetry replica auth membership snapshots integrity \
+         bulk_limit write_window panics clients telemetry replica auth membership snapshots integrity \
          subscriptions backend frontend Node api apply turn lost_files recount",
     ),
     (

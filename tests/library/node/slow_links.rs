@@ -116,6 +116,64 @@ fn a_bulk_load_is_fast_although_every_commit_takes_long() {
 }
 
 #[test]
+fn a_light_client_on_any_node_waits_behind_little_of_a_bulk_load() {
+    for (loader, light) in [(0, 0), (0, 1), (1, 1), (1, 0)] {
+        let (mut cluster, leader) = with_delay(1000);
+        let nodes = [leader, followers(&cluster, leader)[0]];
+        let (start, client) = (cluster.now(), load(&mut cluster, nodes[loader], 8000, 1000));
+        let (mut answered, mut delays) = (0, Vec::new());
+        while answered < 8000 {
+            let sent = cluster.now();
+            assert_eq!(cluster.call(nodes[light], "SET lock:orders worker-1"), ok());
+            delays.push(cluster.now().since(sent));
+            answered += cluster.replies(client).len();
+        }
+        delays.sort();
+        let median = delays[delays.len() / 2];
+        let used = link_time(8000 * 1000).div_duration_f64(cluster.now().since(start));
+        assert!(
+            median < link_time(100_000) && used > 0.85,
+            "{loader}, {light}: {median:?}, {used}"
+        );
+    }
+}
+
+#[test]
+fn a_light_client_does_not_slow_a_bulk_load_whose_commits_take_long() {
+    for (delay_min_us, delay_max_us, sync_ms) in
+        [(40_000, 40_000, 0), (100, 100, 20), (100, 10_000, 0)]
+    {
+        let [alone, beside] = [false, true].map(|has_light_client| {
+            let (election_min_ms, election_max_ms, segment_kib) = (1000, 2000, 32 * 1024);
+            let settings = Settings {
+                delay_min_us,
+                delay_max_us,
+                election_min_ms,
+                election_max_ms,
+                segment_kib,
+                ..Cluster::calm()
+            };
+            let mut cluster = Cluster::with(1, settings);
+            cluster.run_for(10 * SECOND);
+            cluster.ids().into_iter().for_each(|id| cluster.slow_down(id, sync_ms * SECOND / 1000));
+            let leader = cluster.leader().unwrap();
+            let (start, client) = (cluster.now(), load(&mut cluster, leader, 2000, 10_000));
+            let mut answered = 0;
+            while answered < 2000 {
+                cluster.call(leader, if has_light_client { "INCR orders" } else { "PING" });
+                cluster.run_for(SECOND / 100);
+                answered += cluster.replies(client).len();
+            }
+            cluster.now().since(start)
+        });
+        assert!(
+            beside < 2 * alone + SECOND,
+            "{delay_max_us} µs, {sync_ms} ms: {alone:?}, {beside:?}"
+        );
+    }
+}
+
+#[test]
 fn a_large_write_is_not_resent_while_it_is_on_its_way() {
     for bytes in [800_000, 1_150_000, 1_500_000, 2_200_000] {
         let (mut cluster, leader) = with_delay(1000);

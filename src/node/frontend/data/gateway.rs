@@ -20,6 +20,7 @@ use super::pending_reads::HeldReads;
 use crate::kv::dispatch::Spec;
 use crate::kv::trial::has_script;
 use crate::limits::{self, scaled};
+use crate::node::bulk_limit::BulkLimit;
 use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
 use crate::node::replies::{not_done, within};
@@ -181,6 +182,16 @@ impl Gateway {
     #[inline]
     pub fn window(&self) -> &WriteWindow {
         &self.window
+    }
+
+    /// Whether its writes could delay a light client.
+    #[inline]
+    pub fn has_load(&self) -> bool {
+        BulkLimit::is_load(self.pending_bytes + self.waiting_bytes)
+    }
+
+    pub fn note_light_client(&mut self, now: Instant) {
+        self.window.bulk_limit.note_light_client(now);
     }
 
     /// Must run in every turn, after its last write.
@@ -469,6 +480,10 @@ impl Gateway {
         (self.took, self.applied_at) = (now.since(pending.since), now);
         self.window.note_latency(now, pending.in_flight_bytes + self.pending_bytes, self.took);
         self.window.measure(now, pending.in_flight_bytes, self.took, timeout);
+        if self.window.bulk_limit.bytes(now).is_some() {
+            let command_bytes = pending.payload.len() / pending.origins.len().max(1);
+            self.window.bulk_limit.measure(now, pending.in_flight_bytes, command_bytes, self.took);
+        }
         pending
     }
 

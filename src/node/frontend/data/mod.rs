@@ -438,7 +438,7 @@ impl DataPath {
         let awaits_uploads = parked_bytes >= scaled(limits::UNSPLIT_COMMAND_BYTES)
             && !backend.replica.store().uploads().is_empty();
         if window.is_open(taken_bytes) && parked_bytes < window.bytes() && !awaits_uploads {
-            return window.chunk_bytes();
+            return window.share_bytes();
         }
         // In an outage, commands must not time out one window after another. During a long script,
         // a closed connection must be noticed.

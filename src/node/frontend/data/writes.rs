@@ -24,6 +24,7 @@ use crate::kv::state::uploads::Uploaded;
 use crate::kv::table::TABLE;
 use crate::kv::trial::Growth;
 use crate::kv::trial::has_script;
+use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::backend::health::Impairment;
 use crate::node::clients::Clients;
@@ -314,7 +315,13 @@ impl DataPath {
                 });
                 true
             }
-            Verdict::Apply => !(is_on(Mutation::LosesForeignWrite) && backend.replica.id().0 == 1),
+            Verdict::Apply => {
+                // The light clients of other nodes wait for the same log.
+                if self.gateway.has_load() && is_light(batch) {
+                    self.gateway.note_light_client(now);
+                }
+                !(is_on(Mutation::LosesForeignWrite) && backend.replica.id().0 == 1)
+            }
             Verdict::Gap if is_own => {
                 self.gateway.note_gap(now);
                 false
@@ -349,6 +356,12 @@ impl DataPath {
             self.gateway.overtaken(*epoch, *seq, clients, effects);
         }
     }
+}
+
+/// Whether a batch has a single small command.
+fn is_light(batch: Batch<'_>) -> bool {
+    let mut sizes = batch.commands().map(|command| command.args.encoded().len());
+    sizes.next().is_some_and(|bytes| bytes <= limits::LIGHT_REQUEST_BYTES) && sizes.next().is_none()
 }
 
 /// Logs the administrative commands that have run inside `sent`.
