@@ -8,6 +8,7 @@ import tempfile
 import time
 from argparse import Namespace
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -55,6 +56,14 @@ QUEUE_TARGETS = {BULLMQ: (0.53, 1.6, 0.0), BULLMQ_10_KB: (0.0, 0.0, 2.1)}
 PACKAGED_HEADLINE_TARGETS = {"SET, 1 client, p50": 1.4}
 PACKAGED_CPU_TARGETS = CPU_TARGETS | {"GET, pipeline 16": 0.9}
 PACKAGED_QUEUE_TARGETS = QUEUE_TARGETS | {BULLMQ: (0.6, 1.3, 0.0)}
+# Name, rkv-bench flags and percentile.
+EQUALS = [
+    ("SET, 1 client, p50", "-w set --clients 1", "p50"),
+    ("GET, 1 client, p50", "-w get --clients 1", "p50"),
+    ("SET, 50 clients", "-w set", ""),
+    ("SET, pipeline 16", "-w set -P 16", ""),
+    ("GET, pipeline 16", "-w get -P 16", ""),
+]
 BASIC = {"SET, 50 clients": "-w set", "GET, 50 clients": "-w get"}
 # Name, rkv-bench flags, and whether the throughput is reported.
 PROXY_LOADS = [
@@ -63,6 +72,17 @@ PROXY_LOADS = [
     ("GET and SET, 1 connection, pipeline 50", "-w mixed --clients 1 -P 50", True),
 ]
 PIPELINED = {"SET, pipeline 16": "-w set -P 16", "GET, pipeline 16": "-w get -P 16"}
+
+
+class RaftkvAlone(Raftkv):
+    name = "raftkv, 1 node"
+    nodes = 1
+
+
+class ValkeyConfirmed(ValkeyReplicated):
+    """Its loads wait until one of the two replicas has synced each write."""
+
+    name = "Valkey + 2 replicas, WAITAOF"
 
 
 @dataclass
@@ -215,6 +235,44 @@ def headline(run: Run) -> Iterator[Row]:
         yield row
         if cpu.target:
             yield cpu
+
+
+def equals(run: Run) -> Iterator[Row]:
+    """Compare each size of cluster with the Valkey that has the closest guarantee."""
+    keys, seconds = run.options.keys, run.options.seconds
+    for ours, theirs, light_targets in [(RaftkvAlone, Valkey, (1.0, 0)), (Raftkv, ValkeyConfirmed, (2.0, 1.0))]:
+        if (Valkey if theirs is Valkey else ValkeyReplicated) not in run.kinds:
+            continue
+        running: list[Server] = [run.start(ours, keys), run.start(theirs, keys)]
+        for name, flags, percentile in EQUALS:
+            if run.options.only in (name := f"{ours.name}: {name}"):
+                cases: Cases = {
+                    it.name: (it, partial(loads.resp, it, flags + confirmation(it, flags), keys, seconds, percentile))
+                    for it in running
+                }
+                yield run.compare(name, cases, theirs.name, unit="ms" if percentile else RATE)
+        for command, target in zip(("set", "get"), light_targets, strict=True):
+            if run.options.only in (name := f"{ours.name}: {command.upper()} beside four bulk loads, p50"):
+                bulk = Row(f"{name}, their rate", RATE, {it.name: [] for it in running}, theirs.name)
+                cases = {it.name: (it, partial(beside_bulk, bulk, it, command, keys, seconds)) for it in running}
+                yield run.compare(name, cases, theirs.name, target, "ms")
+                yield bulk
+        run.cleanup.close()
+
+
+def confirmation(server: Server, flags: str) -> str:
+    """The flag with which a write waits for a majority, if the server does not do that by itself."""
+    return " --waitaof 1" if isinstance(server, ValkeyConfirmed) and "-w set" in flags else ""
+
+
+def beside_bulk(bulk: Row, server: Server, command: str, keys: int, seconds: int) -> float:
+    """Return the median latency of 50 light commands a second, and add the bulk rate to `bulk`."""
+    heavy, light = "-w set --clients 4 -P 2000", f"-w {command} --clients 10"
+    with ThreadPoolExecutor() as pool:
+        rate = pool.submit(loads.resp, server, heavy + confirmation(server, heavy), keys, seconds)
+        latency = loads.resp(server, f"{light} --rate 50{confirmation(server, light)}", keys, seconds, "p50")
+    bulk.samples[server.name].append(rate.result())
+    return latency
 
 
 def followers(run: Run) -> Iterator[Row]:
@@ -566,7 +624,7 @@ def limited(run: Run) -> Iterator[Row]:
 
 
 GROUPS = (
-    queues, headline, followers, http, tls, script, distant, zones, faults, proxy, collections, commands, copies,
+    queues, equals, headline, followers, http, tls, script, distant, zones, faults, proxy, collections, commands, copies,
     memory, large, checks, limited,
 )
 ALL = {group.__name__: group for group in GROUPS}

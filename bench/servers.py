@@ -213,6 +213,7 @@ class Cluster(Server):
 
 class Raftkv(Cluster):
     name = "raftkv, 3 nodes"
+    nodes = 3
 
     @staticmethod
     def missing(tools):
@@ -222,13 +223,13 @@ class Raftkv(Cluster):
     def prepare(self):
         ports = free_ports(9)
         self.peer_ports, self.spare_ports = ports[3:6], ports[6:]
-        self.endpoints = [f"127.0.0.1:{port}" for port in ports[:3]]
+        self.endpoints = [f"127.0.0.1:{port}" for port in ports[: self.nodes]]
         text = '[cluster]\nname = "bench"\n'
-        for number in range(3):
+        for number in range(self.nodes):
             text += f'\n[[cluster.node]]\nid = {number + 1}\npeer = "127.0.0.1:{ports[3 + number]}"\n'
             text += f'client = "{self.endpoints[number]}"\n'
         (self.folder / "node.toml").write_text(text)
-        for number in range(1, 4):
+        for number in range(1, self.nodes + 1):
             command = [f"{self.tools}/raftkvd", "-c", "node.toml", "--id", str(number)]
             self.commands.append(command + ["--data-dir", f"data{number}"])
 

@@ -69,6 +69,10 @@ pub struct LoadArguments {
     #[arg(long, value_name = "COMMANDS", value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     rate: Option<u64>,
 
+    /// Count a batch only once `WAITAOF` has confirmed it on this many replicas
+    #[arg(long, value_name = "REPLICAS", conflicts_with = "sessions")]
+    waitaof: Option<u32>,
+
     /// The share of reads in percent, for --workload mixed
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(0..=100))]
     reads: u32,
@@ -192,6 +196,7 @@ fn plan_of(arguments: &LoadArguments, endpoints: &[String]) -> io::Result<Plan> 
         },
         connections: arguments.clients as usize,
         pipeline: arguments.pipeline as usize,
+        waitaof: arguments.waitaof,
         rate: arguments.rate.map(|rate| rate as f64),
         warm_up: Duration::from_secs(arguments.warm_up),
         measure: match arguments.requests {

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Registry, Token};
-use raftkv::proto::reply_decoder::ReplyDecoder;
+use raftkv::client::encode_command;
+use raftkv::proto::reply_decoder::{ReplyDecoder, Value};
 
 use crate::report::{Report, Second};
 use crate::schedule::Schedule;
@@ -54,6 +55,8 @@ pub struct Plan {
     pub connections: usize,
     /// Commands in a batch.
     pub pipeline: usize,
+    /// The replicas that a `WAITAOF` after each batch waits for.
+    pub waitaof: Option<u32>,
     /// For an open loop, the total commands per second over all connections.
     pub rate: Option<f64>,
     /// How long the load runs before measuring starts.
@@ -79,6 +82,8 @@ struct Connection {
     sent: usize,
     /// Requests of the current batch without a reply.
     awaited: usize,
+    /// The errors, if any, of the replies that count once `WAITAOF` has confirmed them.
+    unconfirmed: Vec<Option<String>>,
     batch: Option<Batch>,
     /// The due times of unsent batches, in an open loop.
     overdue: VecDeque<Instant>,
@@ -162,6 +167,7 @@ impl Connection {
             output: Vec::new(),
             sent: 0,
             awaited: 0,
+            unconfirmed: Vec::new(),
             batch: None,
             overdue: VecDeque::new(),
         }
@@ -266,6 +272,10 @@ impl Worker<'_> {
             connection.commands.push_next(&mut connection.output);
         }
         connection.awaited = batch.count;
+        if let Some(replicas) = self.plan.waitaof {
+            encode_command(&["WAITAOF", "1", &replicas.to_string(), "0"], &mut connection.output);
+            connection.awaited += 1;
+        }
         true
     }
 
@@ -301,9 +311,7 @@ impl Worker<'_> {
         let mut input = &self.buffer[..count];
         loop {
             let reply = match connection.decoder.decode(&mut input) {
-                Ok(Some(raftkv::proto::reply_decoder::Value::Error(_)))
-                    if connection.preamble > 0 =>
-                {
+                Ok(Some(Value::Error(_))) if connection.preamble > 0 => {
                     return self.drop_connection(connection, "login-refused");
                 }
                 Ok(Some(_)) if connection.preamble > 0 => {
@@ -315,9 +323,17 @@ impl Worker<'_> {
                 Ok(Some(_)) | Err(_) => return self.drop_connection(connection, "not-a-reply"),
             };
             connection.awaited -= 1;
-            let error = connection.commands.error_of(&reply);
             let batch = connection.batch.expect("a reply is awaited for a batch only");
-            self.tally.replied(batch, now, error.as_deref());
+            if self.plan.waitaof.is_none() {
+                self.tally.replied(batch, now, connection.commands.error_of(&reply).as_deref());
+            } else if connection.awaited > 0 {
+                connection.unconfirmed.push(connection.commands.error_of(&reply));
+            } else {
+                let refusal = matches!(reply, Value::Error(_)).then_some("not-confirmed");
+                for error in connection.unconfirmed.drain(..) {
+                    self.tally.replied(batch, now, error.as_deref().or(refusal));
+                }
+            }
         }
     }
 
@@ -359,6 +375,7 @@ impl Worker<'_> {
         connection.output.clear();
         connection.sent = 0;
         connection.awaited = 0;
+        connection.unconfirmed.clear();
         connection.address = (connection.address + 1) % self.plan.addresses.len();
         connection.connect_at = Instant::now() + RECONNECT_PAUSE;
     }
