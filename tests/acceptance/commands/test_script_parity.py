@@ -103,8 +103,8 @@ ALL_CASES = load_cases()
 CASES = [case for case in ALL_CASES if not case.topic.startswith("waking")]
 WAKING = [case for case in ALL_CASES if case.topic.startswith("waking")]
 # The replies of these commands contain durations, revisions, sizes or counts of replicas.
-VARYING_NUMBERS = """getrev hpttl httl kinfo klist krange lease memory object pttl time ttl xinfo
-    xpending wait waitaof"""
+VARYING_NUMBERS = """acquire getrev hpttl httl kinfo klist krange lease memory object pttl time ttl
+    xinfo xpending wait waitaof"""
 # These choose at random.
 RANDOM = ["hrandfield", "randomkey", "spop", "srandmember", "zrandmember"]
 READERS = {

@@ -884,7 +884,7 @@ def test_members_in_one_cgroup_split_its_limit(new_cluster, confine):
     for node in cluster.nodes:
         confine(node, 1024 * MIB, "shared")
     node = cluster.start().nodes[0]
-    wait_for("half of the default", lambda: 200 * MIB < reported_limit(node) < 300 * MIB)
+    wait_for("half of the default", lambda: 200 * MIB < (reported_limit(node) or 0) < 300 * MIB)
 
 
 def check_full_node_recovers(node):

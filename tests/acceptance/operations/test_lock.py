@@ -547,19 +547,26 @@ def test_jobs_on_all_nodes_run_in_order_and_a_killed_waiter_is_skipped(new_clust
     assert holder.finish() == 0
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("obstacle", ["permissions", "old node", "held upgrade"])
-def test_lock_polls_where_it_may_not_wait(request, new_cluster, lock, waiter, obstacle):
-    binaries = BIN if obstacle == "permissions" else request.getfixturevalue("old_bin")
-    cluster = new_cluster(1, binaries=binaries).start()
+def test_lock_polls_for_a_user_who_may_not_block(new_cluster, lock, waiter):
+    cluster = new_cluster(1).start()
+    cluster.nodes[0].call("ACL", "SETUSER", "default", "-@blocking")
+    check_hand_over(cluster, lock, waiter)
+
+
+@pytest.mark.parametrize("is_held", [False, True], ids=["old node", "held upgrade"])
+def test_lock_polls_before_the_upgrade(new_cluster, old_bin, lock, waiter, is_held):
+    cluster = new_cluster(1, binaries=old_bin).start()
     (node,) = cluster.nodes
-    if obstacle == "permissions":
-        node.call("ACL", "SETUSER", "default", "-@blocking")
-    if obstacle == "held upgrade":
+    if is_held:
         node.stop()
         node.bin, node.env = BIN, {"RAFTKV_UPGRADE_HOLD": "true"}
         node.start()
         node.wait_healthy()
+    check_hand_over(cluster, lock, waiter)
+
+
+def check_hand_over(cluster, lock, waiter):
+    (node,) = cluster.nodes
     holder = lock(node.address).started()
     successor = waiter(Proxy(cluster).start().address, flags=["--text"])
     assert lock(node.address, "--wait", "200ms").wait() == HELD
