@@ -200,7 +200,7 @@ fn put(out: &mut Vec<u8>, number: u64) {
 
 /// Decodes a frame's payload.
 pub fn decode(payload: &Bytes) -> Result<Packet, PeerError> {
-    let mut reader = Reader { rest: payload.clone() };
+    let mut reader = Reader { payload, rest: payload };
     let envelope = Envelope {
         cluster: ClusterId(reader.u64()?),
         from: ServerId(reader.u64()?),
@@ -232,7 +232,7 @@ pub fn decode(payload: &Bytes) -> Result<Packet, PeerError> {
             Message::AppendEntriesResponse(decode_append_response(&mut reader)?)
         }
         TIMEOUT_NOW => Message::TimeoutNow { term: Term(reader.u64()?) },
-        FORWARD => Message::Forward { batch: std::mem::take(&mut reader.rest) },
+        FORWARD => Message::Forward { batch: reader.remainder() },
         READ_INDEX => Message::ReadIndex { id: reader.read_id()? },
         READ_INDEX_RESPONSE => {
             let id = reader.read_id()?;
@@ -253,7 +253,7 @@ pub fn decode(payload: &Bytes) -> Result<Packet, PeerError> {
     Ok(Packet { envelope, message })
 }
 
-fn decode_append_entries(reader: &mut Reader) -> Result<AppendEntries, PeerError> {
+fn decode_append_entries(reader: &mut Reader<'_>) -> Result<AppendEntries, PeerError> {
     let mut request = AppendEntries {
         term: Term(reader.u64()?),
         prev_log_index: LogIndex(reader.u64()?),
@@ -281,13 +281,13 @@ fn decode_append_entries(reader: &mut Reader) -> Result<AppendEntries, PeerError
         let time = ClusterTime(reader.u64()?);
         let kind = EntryKind::from_code(reader.u8()?).ok_or(PeerError::BadField("entry kind"))?;
         let length = reader.u32()? as usize;
-        let payload = reader.bytes(length)?;
+        let payload = reader.payload.slice_ref(reader.take(length)?);
         request.entries.push(Entry { index, term, time, kind, payload });
     }
     Ok(request)
 }
 
-fn decode_append_response(reader: &mut Reader) -> Result<AppendEntriesResponse, PeerError> {
+fn decode_append_response(reader: &mut Reader<'_>) -> Result<AppendEntriesResponse, PeerError> {
     let term = Term(reader.u64()?);
     let read_round = ReadRound(reader.u64()?);
     let kind = reader.u8()?;
@@ -308,14 +308,14 @@ fn decode_append_response(reader: &mut Reader) -> Result<AppendEntriesResponse, 
     Ok(AppendEntriesResponse { term, read_round, room: space, outcome })
 }
 
-fn decode_install_snapshot(reader: &mut Reader) -> Result<InstallSnapshot, PeerError> {
+fn decode_install_snapshot(reader: &mut Reader<'_>) -> Result<InstallSnapshot, PeerError> {
     let term = Term(reader.u64()?);
     let snapshot = reader.snapshot_id()?;
     let offset = reader.u64()?;
     let total = reader.u64()?;
     let cluster_time = ClusterTime(reader.u64()?);
     let crc = reader.u32()?;
-    let bytes = std::mem::take(&mut reader.rest);
+    let bytes = reader.remainder();
     let ends_at = offset.checked_add(bytes.len() as u64);
     if bytes.len() > limits::SNAPSHOT_CHUNK_BYTES || ends_at.is_none_or(|end| end > total) {
         return Err(PeerError::BadField("snapshot chunk length"));
@@ -326,7 +326,7 @@ fn decode_install_snapshot(reader: &mut Reader) -> Result<InstallSnapshot, PeerE
     Ok(InstallSnapshot { term, snapshot, offset, total, cluster_time, bytes })
 }
 
-fn decode_install_response(reader: &mut Reader) -> Result<InstallSnapshotResponse, PeerError> {
+fn decode_install_response(reader: &mut Reader<'_>) -> Result<InstallSnapshotResponse, PeerError> {
     let term = Term(reader.u64()?);
     let snapshot = reader.snapshot_id()?;
     let asked = reader.u64()?;
@@ -340,10 +340,10 @@ fn decode_install_response(reader: &mut Reader) -> Result<InstallSnapshotRespons
 
 /// The arguments fill the rest of the payload. Malformed ones are rejected before reaching a
 /// leader.
-fn decode_admin(reader: &mut Reader) -> Result<Message, PeerError> {
+fn decode_admin(reader: &mut Reader<'_>) -> Result<Message, PeerError> {
     let id = AdminId { boot: Boot(reader.u64()?), number: reader.u64()? };
     let term = Term(reader.u64()?);
-    let words = std::mem::take(&mut reader.rest);
+    let words = reader.remainder();
     let fits = words.len() <= limits::ADMIN_BYTES;
     if !fits || admin::decode_args(&words).is_none() {
         return Err(PeerError::BadField("request arguments"));
@@ -351,40 +351,43 @@ fn decode_admin(reader: &mut Reader) -> Result<Message, PeerError> {
     Ok(Message::Admin { id, term, words })
 }
 
-fn decode_admin_response(reader: &mut Reader) -> Result<Message, PeerError> {
+fn decode_admin_response(reader: &mut Reader<'_>) -> Result<Message, PeerError> {
     let id = AdminId { boot: Boot(reader.u64()?), number: reader.u64()? };
     let code = reader.u8()?;
     let length = reader.u32()? as usize;
-    let text = reader.bytes(length)?;
-    let text = std::str::from_utf8(&text).ok().filter(|text| text.len() <= limits::ADMIN_BYTES);
+    let text = reader.take(length)?;
+    let text = std::str::from_utf8(text).ok().filter(|text| text.len() <= limits::ADMIN_BYTES);
     let answer = text.and_then(|text| Answer::from_parts(code, text));
     let answer = answer.ok_or(PeerError::BadField("the answer to a request"))?;
     Ok(Message::AdminResponse { id, answer })
 }
 
 /// Takes fields off the front of a payload.
-struct Reader {
-    rest: Bytes,
+struct Reader<'a> {
+    payload: &'a Bytes,
+    rest: &'a [u8],
 }
 
-impl Reader {
-    fn bytes(&mut self, length: usize) -> Result<Bytes, PeerError> {
-        if length > self.rest.len() {
-            return Err(PeerError::Truncated);
-        }
-        Ok(self.rest.split_to(length))
+impl<'a> Reader<'a> {
+    fn take(&mut self, length: usize) -> Result<&'a [u8], PeerError> {
+        self.rest.split_off(..length).ok_or(PeerError::Truncated)
+    }
+
+    /// Takes all remaining bytes, which share the payload's memory.
+    fn remainder(&mut self) -> Bytes {
+        self.payload.slice_ref(std::mem::take(&mut self.rest))
     }
 
     fn u8(&mut self) -> Result<u8, PeerError> {
-        Ok(self.bytes(1)?[0])
+        Ok(self.take(1)?[0])
     }
 
     fn u32(&mut self) -> Result<u32, PeerError> {
-        Ok(LittleEndian::read_u32(&self.bytes(4)?))
+        Ok(LittleEndian::read_u32(self.take(4)?))
     }
 
     fn u64(&mut self) -> Result<u64, PeerError> {
-        Ok(LittleEndian::read_u64(&self.bytes(8)?))
+        Ok(LittleEndian::read_u64(self.take(8)?))
     }
 
     fn flag(&mut self, field: &'static str) -> Result<bool, PeerError> {

@@ -75,6 +75,11 @@ impl Raft {
         if !membership.is_voter(self.id) {
             return self.resign(now);
         }
+        let is_joining = |it: &Member| !it.has_incarnation() || it.is_awaiting_promotion();
+        if leading.turnover.rounds.is_empty() && !membership.members().iter().any(is_joining) {
+            debug_assert!(self.next_with_incarnation().or(self.next_with_promotion(now)).is_none());
+            return;
+        }
         if self.may_change().is_ok()
             && let Some(next) =
                 self.next_with_incarnation().or_else(|| self.next_with_promotion(now))

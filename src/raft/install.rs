@@ -31,7 +31,7 @@ impl Raft {
             return false;
         };
         let progress = leading.followers.get_mut(&to).expect("the caller iterates over followers");
-        if progress.sending().is_some() {
+        if progress.is_installing() {
             return true;
         }
         if progress.next_index >= first_index {

@@ -24,6 +24,7 @@ pub struct Base {
 #[derive(Default, Debug)]
 pub struct Log {
     base: Base,
+    last_index: LogIndex,
     /// The entries after `base` that are only on disk.
     stored: StoredLog,
     /// Runs of stored entries that were read back.
@@ -44,6 +45,7 @@ impl Log {
 
     pub(super) fn with_stored(base: Base, stored: StoredLog, entries: Vec<Entry>) -> Log {
         let mut log = Log { base, stored, ..Log::default() };
+        log.last_index = log.memory_base().last.index;
         for entry in entries {
             log.append(entry);
         }
@@ -72,7 +74,7 @@ impl Log {
 
     /// The index of the last entry, discarded ones included; 0 if there never was one.
     pub fn last_index(&self) -> LogIndex {
-        self.entries.back().map_or_else(|| self.memory_base().last.index, |entry| entry.index)
+        self.last_index
     }
 
     /// The term of the last entry, 0 if there never was one.
@@ -120,6 +122,7 @@ impl Log {
         let bytes = entry_bytes(&entry);
         self.bytes += bytes;
         self.largest = self.largest.max(bytes);
+        self.last_index = entry.index;
         self.entries.push_back(entry);
     }
 
@@ -129,6 +132,7 @@ impl Log {
         let kept = from.prev().0.saturating_sub(self.memory_base().last.index.0);
         self.stored.truncate_from(from);
         self.fetched.clear();
+        self.last_index = self.last_index.min(from.prev());
         let removed = self.entries.drain(kept as usize..);
         self.bytes -= removed.map(|entry| entry_bytes(&entry)).sum::<usize>();
     }
@@ -219,7 +223,7 @@ impl Log {
 
     /// Discards all entries and restarts the log after a snapshot.
     pub fn reset(&mut self, base: Base) {
-        *self = Log { base, ..Log::default() };
+        *self = Log::new(base, Vec::new());
     }
 
     /// The lowest index such that the entries up to it use at least `bytes` of memory or number
@@ -285,6 +289,8 @@ impl Log {
     }
 
     pub(super) fn recount(&self) {
+        let last_index = self.memory_base().last.index.0 + self.entries.len() as u64;
+        recount::same("the last index of the log", self.last_index.0, last_index);
         recount::same(
             "the size of the log",
             self.bytes,

@@ -239,6 +239,16 @@ impl Progress {
         }
     }
 
+    /// Whether the follower has been sent this commit index and this read round.
+    pub fn was_told(&self, commit_index: LogIndex, read_round: ReadRound) -> bool {
+        self.commit_told >= commit_index && self.round_told >= read_round
+    }
+
+    /// Whether a snapshot is being sent to this follower.
+    pub fn is_installing(&self) -> bool {
+        matches!(self.mode, Mode::Snapshot(_))
+    }
+
     /// The snapshot transfer to this follower, if any.
     pub fn sending(&mut self) -> Option<&mut Sending> {
         match &mut self.mode {

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use super::announce::Announcements;
 use super::catch_up::Turnover;
@@ -148,12 +149,23 @@ impl Raft {
                 leading.rounds_sent.push_back((leading.read_round, now));
             }
         }
-        let ids: Vec<ServerId> = leading.followers.keys().copied().collect();
-        for id in ids {
+        let mut outdated = SmallVec::<[ServerId; 8]>::new();
+        for (id, progress) in &leading.followers {
+            if progress.next_index <= self.log.last_index()
+                || progress.is_installing()
+                || !progress.was_told(self.commit_index, leading.read_round)
+                || leading.heartbeat_due.contains(id)
+            {
+                outdated.push(*id);
+            }
+        }
+        for &id in &outdated {
             if self.links.contains_key(&id) {
                 let is_installing = self.needs_snapshot(now, id);
                 self.replicate_to(now, id, is_installing);
-                self.request_chunks(now, id);
+                if is_installing {
+                    self.request_chunks(now, id);
+                }
             }
         }
         // A leader that is a quorum by itself needs no response to renew its lease.
@@ -171,7 +183,8 @@ impl Raft {
             let Role::Leader(leading) = &mut self.role else {
                 return;
             };
-            let read_round = leading.read_round;
+            let (read_round, is_heartbeat_due) =
+                (leading.read_round, leading.heartbeat_due.contains(&to));
             let progress =
                 leading.followers.get_mut(&to).expect("the caller iterates over followers");
             let has_entries = !is_installing && progress.next_index <= self.log.last_index();
@@ -184,9 +197,7 @@ impl Raft {
             if has_entries && progress.is_full() {
                 reached(Mark::WindowClosed);
             }
-            let has_update =
-                progress.commit_told < commit_index || progress.round_told < read_round;
-            if !has_more && !has_update && !leading.heartbeat_due.contains(&to) {
+            if !has_more && progress.was_told(commit_index, read_round) && !is_heartbeat_due {
                 return;
             }
             let mut entries = match has_more {
@@ -198,7 +209,7 @@ impl Raft {
             };
             // A follower that does not know the leader yet cannot count the parts of a large
             // message as contact, so send an empty one first.
-            let is_due = progress.is_probed() && leading.heartbeat_due.contains(&to);
+            let is_due = progress.is_probed() && is_heartbeat_due;
             if is_due && payload_bytes(&entries) > scaled(limits::FIRST_PROBE_BYTES) {
                 entries.clear();
             }
@@ -222,7 +233,7 @@ impl Raft {
             sent_bytes += payload_bytes(&entries) + entries.len() * limits::ENTRY_WORK;
             progress.commit_told = commit_index;
             progress.round_told = read_round;
-            if is_bare {
+            if is_bare && is_heartbeat_due {
                 leading.heartbeat_due.remove(&to);
             }
             let request = AppendEntries {

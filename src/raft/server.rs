@@ -591,6 +591,9 @@ impl Raft {
         if self.abandons_receiving() {
             actions.push(Action::AbandonSnapshot);
         }
+        if self.snapshots.chunks.is_empty() && self.chunk_reads.is_empty() {
+            return;
+        }
         actions.extend(self.snapshots.chunks.drain(..).map(Action::WriteSnapshot));
         let wanted = self.chunk_reads.drain(..);
         actions.extend(wanted.map(|ChunkRead { to, snapshot, offset, length }| {

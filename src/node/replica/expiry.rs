@@ -58,10 +58,9 @@ impl Replica {
 
     /// When [`Replica::expire_keys`] will next have to append an entry.
     pub fn expiry_deadline(&self, now: Instant) -> Instant {
-        if !self.is_timekeeper() || self.holds_batches() {
-            return Instant::NEVER;
-        }
-        self.next_time_to_log().map_or(Instant::NEVER, |time| now.after(self.raft.until(now, time)))
+        let time = self.raft.is_leader().then(|| self.next_time_to_log()).flatten();
+        time.filter(|_| self.is_timekeeper() && !self.holds_batches())
+            .map_or(Instant::NEVER, |time| now.after(self.raft.until(now, time)))
     }
 
     /// Appends an empty entry when a deadline is due. Its timestamp expires the keys on every node.

@@ -367,12 +367,12 @@ impl Snapshots {
 
     /// Encodes at most one slice per turn, when the pacing allows and the driver keeps up.
     fn encode_slice(&mut self, replica: &mut Replica, now: Instant, effects: &mut Vec<Effect>) {
-        let logged_bytes = self.logged_bytes;
-        let progress = replica.machine().snapshot_progress();
-        let is_waiting = replica.raft().log().last_index() > replica.machine().last_applied();
         let Some(taking) = &mut self.taking else {
             return;
         };
+        let logged_bytes = self.logged_bytes;
+        let progress = replica.machine().snapshot_progress();
+        let is_waiting = replica.raft().log().last_index() > replica.machine().last_applied();
         taking.submit_writes(effects);
         let next_at = progress.map(|progress| taking.pace.next_at(progress, logged_bytes));
         if taking.is_ready() && next_at.is_some_and(|next_at| next_at <= now) {

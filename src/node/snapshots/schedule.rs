@@ -36,6 +36,16 @@ impl Snapshots {
             // As in Redis, LASTSAVE starts at the time when the process did.
             self.last_save = replica.unix_time(now);
         }
+        let has_reason = self.is_asked
+            || replica.raft().wants_snapshot()
+            || replica.log_space().state != DiskSpace::Ample
+            || self.is_disk_tight()
+            || self.logged_bytes >= config.storage.snapshot_log_bytes;
+        debug_assert!(has_reason || !self.should_begin(config, replica, now));
+        has_reason && self.should_begin(config, replica, now)
+    }
+
+    fn should_begin(&mut self, config: &Settings, replica: &mut Replica, now: Instant) -> bool {
         if replica.panics().postpones(Maintenance::Snapshot) {
             return false;
         }

@@ -251,19 +251,17 @@ impl Writer {
         let last = bodies.len() - 1;
         bodies.iter().for_each(|body| self.note(body));
         self.compaction.reader.note_write(&self.current, self.position, &bodies);
-        let mut next_tail = Vec::with_capacity(BLOCK_BYTES);
         let blocks = BlockBuffer::build(self.tail.len() + bytes, |out| {
             let start = out.len();
-            out.extend_from_slice(&self.tail);
+            out.append(&mut self.tail);
             for (at, body) in bodies.into_iter().enumerate() {
                 let record = Record { write: self.last_write, ends_write: at == last, body };
                 record::encode(self.current.key, &record, out);
             }
             let partial = end as usize % BLOCK_BYTES;
             assert_eq!((out.len() - start) % BLOCK_BYTES, partial);
-            next_tail.extend_from_slice(&out[out.len() - partial..]);
+            self.tail.extend_from_slice(&out[out.len() - partial..]);
         });
-        self.tail = next_tail;
         self.position = end;
         self.is_unsealed = matches!(purpose, InFlight::Log { .. });
         self.in_flight = Some(purpose);

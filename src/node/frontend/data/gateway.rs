@@ -374,6 +374,11 @@ impl Gateway {
         }
     }
 
+    /// Whether a batch waits to be sent, for the first time or again.
+    pub fn has_output(&self) -> bool {
+        self.must_resend || !self.waiting.is_empty()
+    }
+
     /// Numbers the oldest waiting batch and returns its payload for sending. Returns `None` if the
     /// window is full or this node is not admitted yet.
     pub fn number_next(&mut self, now: Instant) -> Option<Bytes> {

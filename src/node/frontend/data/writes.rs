@@ -264,6 +264,9 @@ impl DataPath {
             let (reply, clients) = (|| not_executed(cause), &mut backend.clients);
             self.gateway.refuse_unsent(now, Duration::ZERO, reply, clients, effects);
         }
+        if !self.gateway.has_output() {
+            return;
+        }
         let Some(leader) = backend.replica.leader_in_reach() else {
             return;
         };
