@@ -4,6 +4,8 @@
 //! [`Requests::push_command`]. No command needs an allocation of its own, but a long one keeps
 //! the buffer in which it arrived, so that neither adding nor parking it makes a copy.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use crate::kv::dispatch::ReadMode;
@@ -210,6 +212,14 @@ impl Requests {
     #[doc(hidden)]
     pub fn split_behind(&mut self, most: usize) -> Requests {
         self.split_off_excess(most)
+    }
+
+    /// The clients, each with the positions of its consecutive requests.
+    pub(super) fn runs(&self) -> impl Iterator<Item = (ClientId, Range<usize>)> {
+        self.heads.chunk_by(|one, next| one.client == next.client).scan(0, |end, run| {
+            *end += run.len();
+            Some((run[0].client, *end - run.len()..*end))
+        })
     }
 
     /// The client and the request at `position`.

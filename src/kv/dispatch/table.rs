@@ -198,7 +198,8 @@ impl Table {
         if !spec.takes(args.len()) || matches!(spec.handler, Handler::Container) {
             return Err(CommandError::WrongArity(self.full_name(spec, args)));
         }
-        if spec.keys.of(args).any(|key| key.len() > limits::KEY_BYTES) {
+        let is_too_long = |key: &[u8]| key.len() > limits::KEY_BYTES;
+        if is_too_long(args.encoded()) && spec.keys.of(args).any(is_too_long) {
             return Err(CommandError::KeyTooLong);
         }
         self.check(spec, args).map(|()| spec)

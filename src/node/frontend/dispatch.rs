@@ -9,7 +9,7 @@
 use super::gate::{Gate, gate, size_error};
 use super::local::NodeCall;
 use super::monitor::{show_invalid, show_monitors};
-use super::redirect::redirection;
+use super::redirect::{may_redirect, redirection};
 use super::resolved::Resolved;
 use super::transaction::{abort_transaction, queue_command, queue_invalid, refuse_in_transaction};
 use super::waiting::barrier::Reason;
@@ -34,6 +34,25 @@ use crate::types::{ClientId, CommandSet, Instant};
 
 const PANICKED_IN_DOUBT: &str = "INDOUBT this command has crashed a node, so it is refused; an \
     earlier copy may have been executed";
+
+/// What has been decided about a command before it is dispatched.
+#[derive(Clone, Copy)]
+pub(super) struct Known {
+    pub is_permitted: bool,
+    /// See [`is_ordinary`].
+    pub is_ordinary: bool,
+    pub growth_refusal: Option<GrowthRefusal>,
+}
+
+/// Whether a client's data commands need no check for the rare states of a connection or a node.
+/// A data command cannot change that, so it is decided once for a pipeline.
+pub(super) fn is_ordinary(backend: &Backend, id: ClientId) -> bool {
+    backend.replica.accepts_every_command()
+        && !backend.subscriptions.has(id)
+        && !may_redirect(backend, id)
+        && !backend.replica.store().is_mirror()
+        && backend.claim_refusal().is_none()
+}
 
 impl Frontend {
     /// Routes one request, unless it must wait for a read barrier.
@@ -144,9 +163,10 @@ impl Frontend {
                     client.is_covered = matches!(client.barrier, Some((Barrier::Passed(_), _)));
                 }
                 begin_request(backend, id);
-                let refusal =
+                let growth_refusal =
                     backend.clients.get(id).and_then(|it| backend.growth_refusal_of(it, call));
-                self.dispatch(backend, now, (id, is_permitted, refusal), call, in_batch, effects);
+                let known = Known { is_permitted, is_ordinary: false, growth_refusal };
+                self.dispatch(backend, now, (id, known), call, in_batch, effects);
                 backend.clients.find(id).into_iter().for_each(|it| it.is_covered = false);
             }
             Gate::Refuse(reply) => {
@@ -169,11 +189,12 @@ impl Frontend {
         &mut self,
         backend: &mut Backend,
         now: Instant,
-        (id, is_permitted, growth_refusal): (ClientId, bool, Option<GrowthRefusal>),
+        (id, known): (ClientId, Known),
         (command, args): CommandArgs<'_>,
         in_batch: bool,
         effects: &mut Vec<Effect>,
     ) {
+        let Known { is_permitted, is_ordinary, growth_refusal } = known;
         #[cfg(feature = "testing")]
         crate::testing::panics::trip("route", args.iter());
         let Some(client) = backend.clients.find(id) else {
@@ -184,7 +205,7 @@ impl Frontend {
         }
         client.profile.last_command = command.name;
         client.block.note_keys((command, args));
-        let (read_mode, is_http) = (client.settings.read_mode, client.is_http);
+        let read_mode = client.settings.read_mode;
         let is_in_session = client.mark.is_some();
         let Some(origin) = backend.clients.open_command(id, Some(command)) else {
             return;
@@ -198,53 +219,15 @@ impl Frontend {
         {
             return backend.clients.answer(origin, denied, effects);
         }
-        if !command.has(Trait::WhileSubscribed)
-            && backend.subscriptions.listens_in_resp2(&mut backend.clients, id)
-        {
-            let error = CommandError::WhileSubscribed(command.name);
-            let reply = queue_invalid(&mut backend.clients, id, error, args);
+        if is_ordinary && args.encoded().len() <= scaled(limits::VALUE_BYTES) {
+            debug_assert!(self.refuse_early(backend, now, id, (command, args), effects).is_none());
+        } else if let Some(reply) = self.refuse_early(backend, now, id, (command, args), effects) {
             return backend.clients.answer(origin, reply, effects);
-        }
-        if command.is_data() && backend.subscriptions.monitors().has(id) {
-            let reply =
-                queue_invalid(&mut backend.clients, id, CommandError::WhileMonitoring, args);
-            return backend.clients.answer(origin, reply, effects);
-        }
-        if let Some(elsewhere) = redirection(backend, id, command, args) {
-            let reply = queue_invalid(&mut backend.clients, id, elsewhere, args);
-            return backend.clients.answer(origin, reply, effects);
-        }
-        // The command set may be too old for this command. An HTTP read is exempt, because no
-        // transaction can take it into the log.
-        if let Some(early) = backend.replica.not_yet(command, args)
-            && (!is_http || command.is_write())
-        {
-            let reply = match command.fallback.and_then(|fallback| fallback(args)) {
-                Some(spec) => queue_command(backend, id, spec, args)
-                    .or_else(|| self.node_call(backend, now, id, effects).run(spec, args))
-                    .expect("a fallback replies at once"),
-                None => queue_invalid(&mut backend.clients, id, early, args),
-            };
-            return backend.clients.answer(origin, reply, effects);
-        }
-        if args.encoded().len() > scaled(limits::VALUE_BYTES)
-            && let Some(error) = size_error(backend, (command, args))
-        {
-            abort_transaction(&mut backend.clients, id);
-            return backend.clients.answer(origin, Reply::Error(error.into()), effects);
         }
         if let Some(Expansion::Padding(bytes)) = command.expansion.map(|expansion| expansion(args))
             && bytes <= scaled(limits::LARGE_VALUE_BYTES) as u64
         {
             backend.expect_copy(bytes as usize);
-        }
-        if backend.replica.store().is_mirror() && mirror::is_refused(command, args) {
-            abort_transaction(&mut backend.clients, id);
-            return backend.clients.answer(origin, Reply::Error(mirror::REFUSAL.into()), effects);
-        }
-        if let Some(refusal) = backend.claim_refusal().filter(|_| command.is_data()) {
-            abort_transaction(&mut backend.clients, id);
-            return backend.clients.answer(origin, refusal, effects);
         }
         if origin.scope.database > 0
             && let Some(early) = backend.replica.requires(CommandSet::THIRD, "select")
@@ -318,6 +301,54 @@ impl Frontend {
         }
         // This comes last, so that a client does not see the command that ended its own MONITOR.
         show_monitors(backend, now, id, command, args, effects);
+    }
+
+    /// The reply to a command that must not be queued or run. [`is_ordinary`] excludes every case
+    /// but that of a large command.
+    #[inline(never)]
+    fn refuse_early(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        id: ClientId,
+        (command, args): CommandArgs<'_>,
+        effects: &mut Vec<Effect>,
+    ) -> Option<Reply> {
+        let error = if !command.has(Trait::WhileSubscribed)
+            && backend.subscriptions.listens_in_resp2(&mut backend.clients, id)
+        {
+            Some(CommandError::WhileSubscribed(command.name))
+        } else if command.is_data() && backend.subscriptions.monitors().has(id) {
+            Some(CommandError::WhileMonitoring)
+        } else {
+            redirection(backend, id, command, args)
+        };
+        if let Some(error) = error {
+            return Some(queue_invalid(&mut backend.clients, id, error, args));
+        }
+        // The command set may be too old for this command. An HTTP read is exempt, because no
+        // transaction can take it into the log.
+        if let Some(early) = backend.replica.not_yet(command, args)
+            && (command.is_write() || backend.clients.get(id).is_some_and(|it| !it.is_http))
+        {
+            return Some(match command.fallback.and_then(|fallback| fallback(args)) {
+                Some(spec) => queue_command(backend, id, spec, args)
+                    .or_else(|| self.node_call(backend, now, id, effects).run(spec, args))
+                    .expect("a fallback replies at once"),
+                None => queue_invalid(&mut backend.clients, id, early, args),
+            });
+        }
+        let refusal = if args.encoded().len() > scaled(limits::VALUE_BYTES)
+            && let Some(error) = size_error(backend, (command, args))
+        {
+            Reply::Error(error.into())
+        } else if backend.replica.store().is_mirror() && mirror::is_refused(command, args) {
+            Reply::Error(mirror::REFUSAL.into())
+        } else {
+            backend.claim_refusal().filter(|_| command.is_data())?
+        };
+        abort_transaction(&mut backend.clients, id);
+        Some(refusal)
     }
 
     fn route_blocking(

@@ -11,6 +11,9 @@
 
 use std::ops::Range;
 
+use smallvec::SmallVec;
+
+use super::dispatch::{Known, is_ordinary};
 use super::gate::{Gate, awaits_messages, gate, is_watch};
 use super::resolved::{Resolved, resolve};
 use super::transaction::has_write;
@@ -100,15 +103,9 @@ impl Frontend {
         batch: &Requests,
         effects: &mut Vec<Effect>,
     ) {
-        let mut start = 0;
-        while let Some((client, _)) = batch.get(start) {
-            let mut end = start + 1;
-            while batch.get(end).is_some_and(|(other, _)| other == client) {
-                end += 1;
-            }
+        for (client, run) in batch.runs() {
             backend.clients.note_arrival(client);
-            self.route_run(backend, now, client, batch, start..end, effects);
-            start = end;
+            self.route_run(backend, now, client, batch, run, effects);
         }
     }
 
@@ -130,7 +127,7 @@ impl Frontend {
             return;
         }
         client.profile.active = now;
-        let resolved: Vec<Resolved<'_>> = run
+        let resolved: SmallVec<[Resolved<'_>; 1]> = run
             .clone()
             .map(|position| resolve(batch, position, backend.replica.panics()))
             .collect();
@@ -204,6 +201,8 @@ impl Frontend {
         // command may change that, for example by logging in.
         let mut skips_gate =
             is_node_usual && client.login != Login::Rejected && client.barrier.is_none();
+        let is_ordinary = skips_gate && is_ordinary(backend, id);
+        let known = Known { is_permitted: true, is_ordinary, growth_refusal: None };
         let may_pop_large = has_write && backend.replica.store().largest_value_bytes() > 0;
         for (position, request) in places.clone().zip(resolved) {
             let rest = position..places.end;
@@ -232,7 +231,7 @@ impl Frontend {
                 backend.telemetry.count_command();
                 let call = (*command, *args);
                 during(Task::Serve(*args), || {
-                    self.dispatch(backend, now, (id, true, None), call, in_batch, effects)
+                    self.dispatch(backend, now, (id, known), call, in_batch, effects)
                 });
             } else if request.has(Trait::Unsubscribes) && awaits_messages(backend, id) {
                 return backend.clients.postpone(id, (batch, rest), &mut backend.notices, effects);

@@ -12,25 +12,26 @@ use crate::node::replies::split_address;
 use crate::proto::args::Args;
 use crate::types::ClientId;
 
-/// The redirection to the leader, if this node is not the leader and the client wants one. Commands
-/// without a key run locally.
+/// Whether this node is not the leader, and the client wants to be redirected.
+pub fn may_redirect(backend: &Backend, id: ClientId) -> bool {
+    !backend.replica.raft().is_leader()
+        && backend.clients.get(id).is_some_and(|client| {
+            let is_moved = backend.config.client.redirect == Redirect::Moved;
+            (is_moved || client.settings.takes_redirects) && !client.is_http && !client.is_proxied
+        })
+}
+
+/// The redirection to the leader, if the client wants one. Commands without a key run locally.
 pub fn redirection(
-    backend: &mut Backend,
+    backend: &Backend,
     id: ClientId,
     command: &Spec,
     args: Args<'_>,
 ) -> Option<CommandError> {
-    if !command.is_data() || backend.replica.raft().is_leader() {
+    if !command.is_data() || !may_redirect(backend, id) {
         return None;
     }
-    let is_moved = backend.config.client.redirect == Redirect::Moved;
-    let client = backend.clients.find(id)?;
-    let reads_here = client.settings.read_mode == ReadMode::Stale && !command.is_write();
-    if reads_here
-        || client.is_http
-        || client.is_proxied
-        || !(is_moved || client.settings.takes_redirects)
-    {
+    if backend.clients.get(id)?.settings.read_mode == ReadMode::Stale && !command.is_write() {
         return None;
     }
     let key = command.keys.of(args).next()?;
@@ -38,8 +39,9 @@ pub fn redirection(
     let (host, port) = split_address(&backend.replica.leader_member()?.client);
     // As in Redis, an IPv6 address has no brackets.
     let leader = format!("{host}:{port}");
-    Some(match is_moved {
-        true => CommandError::Moved(key_slot(key), leader),
-        false => CommandError::Redirect(leader),
+    Some(if backend.config.client.redirect == Redirect::Moved {
+        CommandError::Moved(key_slot(key), leader)
+    } else {
+        CommandError::Redirect(leader)
     })
 }

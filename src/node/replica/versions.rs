@@ -90,6 +90,11 @@ impl Replica {
         }
     }
 
+    /// Whether [`Replica::not_yet`] refuses nothing.
+    pub fn accepts_every_command(&self) -> bool {
+        self.machine.command_set() >= self.newest_needed.max(CommandSet::SECOND)
+    }
+
     /// Returns an error if the command, with these arguments, needs a command set that is not
     /// active yet.
     #[inline]
