@@ -179,6 +179,7 @@ impl Proxy {
                 quiet_until,
                 cached_bytes: Default::default(),
                 buffer_bytes: 0,
+                spare_buffers: Default::default(),
                 large_transfers: Vec::new(),
             },
             connections: BTreeMap::new(),

@@ -11,7 +11,7 @@ use crate::proto::args::{Args, push_arg};
 use crate::types::{Instant, RequestSeq};
 
 /// A command that owns its arguments.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub(super) struct Command {
     pub count: u32,
     pub bytes: Vec<u8>,
@@ -35,6 +35,26 @@ impl Command {
 
     pub fn cost(&self) -> usize {
         self.bytes.len() + limits::PROXY_COMMAND_COST
+    }
+}
+
+/// The buffers of answered commands, so that a small command needs no allocation.
+#[derive(Default)]
+pub(super) struct SpareBuffers(Vec<Vec<u8>>);
+
+impl SpareBuffers {
+    const BUFFER_BYTES: usize = 192;
+    const MOST_BUFFERS: usize = 2048;
+
+    pub fn take(&mut self) -> Vec<u8> {
+        self.0.pop().unwrap_or_else(|| Vec::with_capacity(Self::BUFFER_BYTES))
+    }
+
+    pub fn put(&mut self, mut buffer: Vec<u8>) {
+        if buffer.capacity() == Self::BUFFER_BYTES && self.0.len() < Self::MOST_BUFFERS {
+            buffer.clear();
+            self.0.push(buffer);
+        }
     }
 }
 
@@ -225,6 +245,11 @@ impl Request {
             session_refusal: None,
             since,
         }
+    }
+
+    /// Moves it out, and leaves a request without arguments.
+    pub fn take(&mut self) -> Request {
+        std::mem::replace(self, Request::of_class(Command::default(), Class::Free, self.since))
     }
 
     /// The command's name as in `client|setname`, or empty if it is invalid.

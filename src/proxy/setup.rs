@@ -138,8 +138,8 @@ impl Setup {
     }
 
     /// Records the reply to the oldest command, and returns whether the client gets it. `start` is
-    /// the cursor that came with it.
-    pub fn record(&mut self, request: Request, reply: &[u8], start: Cursor) -> bool {
+    /// the cursor that came with it. An open transaction takes the command.
+    pub fn record(&mut self, request: &mut Request, reply: &[u8], start: Cursor) -> bool {
         let (name, is_done) = (request.name(), !reply.starts_with(b"-"));
         let is_shown = !(self.is_silent | std::mem::take(&mut self.skips_next));
         if let Some(transaction) = &mut self.transaction {
@@ -162,7 +162,7 @@ impl Setup {
                     let (_, class) = request.classify(Some(transaction.class), false);
                     transaction.class = class.unwrap_or(Class::Once);
                     transaction.bytes += request.command.cost();
-                    transaction.queued.push(request);
+                    transaction.queued.push(request.take());
                 } else if request.own_class != Class::Last {
                     // As in Redis, these two are refused without aborting the transaction.
                     let is_misplaced =
@@ -185,7 +185,7 @@ impl Setup {
                     self.watched.record(self.database, &request.command);
                     self.refused = None;
                 }
-                let is_forced = is_done && self.apply(&request, reply, start);
+                let is_forced = is_done && self.apply(request, reply, start);
                 let is_suppressed =
                     is_done && matches!(request.reply_mode, Some(ReplyMode::Off | ReplyMode::Skip));
                 (is_shown || is_forced) && !is_suppressed

@@ -1,5 +1,7 @@
 //! One framed connection to a node: encodes commands and reassembles replies.
 
+use std::borrow::Cow;
+
 use super::io::{Effect, Io, SocketId, prepared};
 use crate::failover::encode_request;
 use crate::kv::versions::THIS;
@@ -11,9 +13,9 @@ use crate::proto::reply::escape_echo;
 use crate::types::{Nonce, RequestSeq, ServerId, SessionId};
 
 /// A complete message from the node, in RESP.
-pub(super) enum Incoming {
-    Reply(Vec<u8>),
-    Push(Vec<u8>),
+pub(super) enum Incoming<'a> {
+    Reply(Cow<'a, [u8]>),
+    Push(Cow<'a, [u8]>),
 }
 
 #[derive(Debug)]
@@ -81,11 +83,12 @@ impl Wire {
     }
 
     /// Consumes `input` until a message is complete. The error says why the node is unusable.
-    pub fn receive(&mut self, input: &mut &[u8]) -> Result<Option<Incoming>, String> {
+    pub fn receive<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<Incoming<'a>>, String> {
         // A node that has too many clients, or wants TLS, says so in plain text.
         if let (None, 0, [b'-', text @ ..]) = (self.server, self.bytes(), *input) {
             return Err(escape_echo(text.trim_ascii_end(), 200));
         }
+        let whole_input = *input;
         while let Some(frame) = self.frames.decode(input).map_err(|error| error.to_string())? {
             match (frame.kind, self.server) {
                 (FrameKind::Hello, None) => {
@@ -101,15 +104,24 @@ impl Wire {
                 (FrameKind::ClientReply, Some(_)) => {
                     let (tag, resp) =
                         ClientTag::decode(frame.payload).map_err(|it| it.to_string())?;
-                    self.partial.extend_from_slice(resp);
-                    if frame.flags & FLAG_MORE == 0 {
-                        let is_push = tag.sequence == RequestSeq::ZERO;
-                        let kind = if is_push { Incoming::Push } else { Incoming::Reply };
-                        let message = kind(std::mem::take(&mut self.partial));
-                        self.frames.release();
-                        self.messages = self.messages.wrapping_add(1);
-                        return Ok(Some(message));
+                    if frame.flags & FLAG_MORE != 0 {
+                        self.partial.extend_from_slice(resp);
+                        continue;
                     }
+                    // The frame ends with the reply, so one that has arrived whole needs no copy.
+                    let consumed = &whole_input[..whole_input.len() - input.len()];
+                    let message = if self.partial.is_empty() && resp.len() <= consumed.len() {
+                        Cow::Borrowed(&consumed[consumed.len() - resp.len()..])
+                    } else {
+                        self.partial.extend_from_slice(resp);
+                        Cow::Owned(std::mem::take(&mut self.partial))
+                    };
+                    self.frames.release();
+                    self.messages = self.messages.wrapping_add(1);
+                    let is_push = tag.sequence == RequestSeq::ZERO;
+                    return Ok(Some(if is_push { Incoming::Push } else { Incoming::Reply }(
+                        message,
+                    )));
                 }
                 (kind, _) => return Err(format!("unexpected frame of kind {kind:?}")),
             }

@@ -140,8 +140,7 @@ impl Connection {
             }
             let Some(sizes) = self.next_sizes(shared) else { return used };
             self.input.decoder.set_sizes(sizes);
-            // Most commands then need one allocation.
-            let mut args = Vec::with_capacity((bytes.len() - used).min(192));
+            let mut args = shared.spare_buffers.take();
             let (consumed, decoded) = self.input.decoder.decode(&bytes[used..], &mut args);
             used += consumed;
             let request = match decoded {

@@ -50,7 +50,7 @@ use super::cached_keys::{CachedKeys, TotalBytes};
 use super::cluster::Cluster;
 use super::io::{Effect, Io, SocketId};
 use super::pool::{Claim, Pool, Session};
-use super::request::{Class, Request};
+use super::request::{Class, Request, SpareBuffers};
 use super::setup::Setup;
 use super::wire::Wire;
 use super::{Counters, Settings};
@@ -75,6 +75,7 @@ pub(super) struct Shared {
     pub cached_bytes: TotalBytes,
     /// The size of the buffers of all connections.
     pub buffer_bytes: usize,
+    pub spare_buffers: SpareBuffers,
     /// The clients with a large command or reply in progress, oldest first.
     pub large_transfers: Vec<SocketId>,
 }

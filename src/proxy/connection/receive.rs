@@ -391,7 +391,7 @@ impl Connection {
     /// Delivers a node's reply to the oldest command.
     pub(super) fn succeed(&mut self, shared: &mut Shared, reply: &[u8], start: Cursor) {
         self.note_cached_keys(shared);
-        self.deliver(reply, start);
+        shared.spare_buffers.put(self.deliver(reply, start).bytes);
         let takes_pushes = self.phase == Phase::Open && self.setup.is_resp3;
         if let Some(keys) = self.cached_keys.as_mut().filter(|_| takes_pushes) {
             keys.enforce_limit(&mut self.output);
@@ -428,8 +428,8 @@ impl Connection {
         }
     }
 
-    /// Removes the oldest command, and passes its reply to the client.
-    pub(super) fn deliver(&mut self, reply: &[u8], start: Cursor) {
+    /// Removes and returns the oldest command, and passes its reply to the client.
+    pub(super) fn deliver(&mut self, reply: &[u8], start: Cursor) -> Command {
         let mut request = self.queue.pop_front().expect("a command is answered");
         self.queue_bytes -= request.command.cost();
         self.writes -= usize::from(request.is_write());
@@ -438,13 +438,14 @@ impl Connection {
         let reply = own_reply.as_deref().unwrap_or(reply);
         let is_conflict = self.setup.watched.is_kept && request.name() == "exec" && is_nil(reply);
         let conflict = is_conflict.then(|| error(CONFLICT.as_bytes()));
-        if self.setup.record(request, reply, start) && self.phase == Phase::Open {
+        if self.setup.record(&mut request, reply, start) && self.phase == Phase::Open {
             prepared(&mut self.output).extend_from_slice(conflict.as_deref().unwrap_or(reply));
         }
         if self.queue.is_empty() && self.input.bytes() == 0 {
             (self.has_written, self.window) = (false, limits::PROXY_WINDOW);
             self.queue.shrink_to(16);
         }
+        request.command
     }
 
     /// Discards the replies in flight, so that the queue is sent again from its start. The commands
