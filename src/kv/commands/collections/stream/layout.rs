@@ -105,8 +105,10 @@ fn with_id(prefix: &[u8], id: Id) -> Vec<u8> {
 }
 
 /// The key of the entry with this ID.
-pub fn entry_key(id: Id) -> Vec<u8> {
-    with_id(&[ENTRY], id)
+pub fn entry_key(id: Id) -> [u8; 1 + ID_BYTES] {
+    let mut key = [ENTRY; 1 + ID_BYTES];
+    BigEndian::write_u128(&mut key[1..], id);
+    key
 }
 
 fn id_range(
@@ -174,16 +176,10 @@ impl Meta {
 
     /// Writes it, which creates the stream.
     pub fn put(self, store: &mut Store, stream: &mut Collection) {
-        stream.put(
-            store,
-            &[META],
-            &[
-                &self.last.to_be_bytes()[..],
-                &self.max_deleted.to_be_bytes(),
-                &self.added.to_be_bytes(),
-            ]
-            .concat(),
-        );
+        let mut value = [0; 2 * ID_BYTES + NUMBER_BYTES];
+        BigEndian::write_u128_into(&[self.last, self.max_deleted], &mut value[..2 * ID_BYTES]);
+        BigEndian::write_i64(&mut value[2 * ID_BYTES..], self.added);
+        stream.put(store, &[META], &value);
     }
 }
 
