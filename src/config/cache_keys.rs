@@ -49,6 +49,14 @@ impl CacheKeys {
         database < limits::DATABASES && self.databases_of(key) >> database & 1 == 1
     }
 
+    /// Points out a prefix that looks like a list. It is valid, because a key may contain a comma.
+    pub fn warning(&self) -> Option<String> {
+        let prefix = self.0.keys().find(|prefix| prefix.contains(','))?;
+        Some(format!(
+            "limits.cache_keys: {prefix:?} is one prefix; to list several, put each in its own quotes"
+        ))
+    }
+
     /// The keys that both lists cover.
     pub fn intersection(&self, other: &CacheKeys) -> CacheKeys {
         let common = |key: &[u8]| self.databases_of(key) & other.databases_of(key);

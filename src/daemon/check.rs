@@ -51,6 +51,9 @@ fn describe(config: &Settings) -> String {
     if let Some(warning) = raftkv::tls::ca_warning(config) {
         line("warning", warning.to_owned());
     }
+    if let Some(warning) = config.warning() {
+        line("warning", warning);
+    }
     if !config.join.is_empty() {
         line("join", config.join.join(", "));
     }

@@ -1,8 +1,9 @@
 //! The writes that a full store still admits, so that coordination continues.
 //!
-//! A write that grows nothing always runs, such as the extension of a lock. A small new lock may
-//! exceed the limit by a bounded amount. `SET NX` with a short TTL gets less of that reserve than
-//! `ACQUIRE` and leases do, so an application that creates many such keys cannot use it up.
+//! A write that grows nothing runs, such as the extension of a lock, unless it is logged in parts.
+//! A small new lock may exceed the limit by a bounded amount. `SET NX` with a short TTL gets less
+//! of that reserve than `ACQUIRE` and leases do, so an application that creates many such keys
+//! cannot use it up.
 //!
 //! The log decides, from the replicated state. A gateway asks the same question of its own state,
 //! so that it need not log a write that would be refused.

@@ -46,6 +46,9 @@ impl Server {
 
     pub(super) fn apply_settings(&mut self) {
         let settings = self.node.settings();
+        if let Some(warning) = settings.warning() {
+            log::warn!("{warning}");
+        }
         self.clients.ledger().budget_bytes = settings.max_client_buffers;
         self.clients.policy.own_address.clone_from(&settings.own().http);
         self.clients.policy.allowed_hosts.clone_from(&settings.allowed_hosts);

@@ -110,6 +110,11 @@ impl Settings {
         keys().map(|key| (key.name, (key.show)(self)))
     }
 
+    /// Describes a value that is valid, but probably a mistake.
+    pub fn warning(&self) -> Option<String> {
+        self.cache_keys.warning()
+    }
+
     /// The path of the Unix socket for clients.
     pub fn unix_socket(&self) -> Option<&str> {
         self.unix_socket.as_deref()

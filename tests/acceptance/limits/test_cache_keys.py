@@ -12,7 +12,16 @@ import pytest
 import redis
 import requests
 from client_proxy import Proxy
-from harness import KIB, LONG_REQUESTS, MIB, TIMEOUT_S, Cluster, ReplyError, wait_for
+from harness import (
+    BIN,
+    KIB,
+    LONG_REQUESTS,
+    MIB,
+    TIMEOUT_S,
+    Cluster,
+    ReplyError,
+    wait_for,
+)
 from keyspace import HOUR_MS, TYPES, dump, fill, run, select
 from memory_use import flat
 from verdicts import dashboard, eventually, problem, status
@@ -320,6 +329,18 @@ def test_bad_list_is_refused(trio, monkeypatch, mistake):
     with pytest.raises(ReplyError, match=SETTING):
         node.call("CONFIG", "RELOAD")
     wait_in_force(node, ["cache:"])
+
+
+def test_prefix_with_a_comma_is_kept_with_a_warning(new_node):
+    node = new_node({SETTING: ["cache:, page:"]})
+    wait_in_force(node, ["cache:, page:"])
+    check = [BIN / "raftkvd", "check", "-c", node.write_config()]
+    assert '"cache:, page:" is one prefix' in subprocess.check_output(check, text=True)
+    reload(node, {SETTING: ["cache:", "page:"]})
+    assert "is one prefix" not in subprocess.check_output(check, text=True)
+    reload(node, {SETTING: ["db1/a,b"]})
+    for prefix in ("cache:, page:", "a,b"):
+        assert f'"{prefix}" is one prefix' in node.log.read_text()
 
 
 def test_policy_stays_noeviction(trio):
