@@ -56,8 +56,9 @@ def test_copies_the_users_of_a_server_only_on_request(new_migration, node, serve
     assert "cannot list the source's users: NOPERM" in migration.command("--users", code=1)
 
 
-def test_copies_the_users_of_a_file(import_file, node):
-    text = "# Comment\n\n" + "".join(f"user {name} {rules}\r\n" for name, rules in USERS.items())
+@pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
+def test_copies_the_users_of_a_file(import_file, node, line_end):
+    text = line_end.join(["# Comment", "", *(f"user {name} {it}" for name, it in USERS.items())])
     node.call("ACL", "SETUSER", "app", "on", ">old", "+@all", "~*")
     assert 'user "app": not copied: it exists' in import_file(text, code=1)
     node.connect("app", "old")
@@ -70,7 +71,8 @@ def test_copies_the_users_of_a_file(import_file, node):
 def test_an_invalid_file_changes_nothing(import_file, node):
     for text, error in {
         "user a on\nusr b on >s3cret": "line 2 does not start",
-        "user a on\nuser": "line 2 does not start",
+        "user a on\r\nuser": "line 2 does not start",
+        "user a on\ruser": "line 2 does not start",
         "user a on\nuser a off": "line 2 defines",
         "user a on\nuser b (+get ~b": "line 2 has an unmatched",
         b"REDIS0012\xfa\xff": "not an ACL file",

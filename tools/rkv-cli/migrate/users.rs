@@ -79,12 +79,9 @@ fn list(server: &mut Server) -> Result<Users> {
 
 fn read_file(path: &Path) -> Result<Users> {
     let path = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
-    let text = String::from_utf8(std::fs::read(path)?);
-    parse(
-        &text.map_err(|_| {
-            anyhow!("not an ACL file: it is not UTF-8 text (an RDB file has no users)")
-        })?,
-    )
+    let text = String::from_utf8(std::fs::read(path)?)
+        .map_err(|_| anyhow!("not an ACL file: it is not UTF-8 text (an RDB file has no users)"))?;
+    parse(&text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 /// Parses the lines of `ACL LIST` or of an ACL file. An error gives only the line's number and not
