@@ -148,7 +148,7 @@ def noting_cpu(row: Row, server: Server, load: Callable[[Server], float], second
     return rate
 
 
-def on_leader_and_follower(
+def on_each_route(
     run: Run,
     name: str,
     unit: str,
@@ -156,7 +156,7 @@ def on_leader_and_follower(
     targets: tuple[float, ...],
     with_traffic: bool = False,
 ) -> Iterator[Row]:
-    """Compare both routes with the same runs of Valkey, on fresh servers.
+    """Compare the leader, a follower and the proxy with the same runs of Valkey, on fresh servers.
 
     `load` takes a server and an endpoint. It returns a figure in `unit`, the leader's CPU time per job and,
     if `with_traffic`, the peer traffic per job. `targets` apply to those, with the clients on the leader.
@@ -166,10 +166,11 @@ def on_leader_and_follower(
     figures = [("", unit, kinds), (", leader's CPU per job", "µs", kinds)]
     if with_traffic:
         figures.append((", peer bytes per job", "KB", [ValkeyReplicated]))
-    cluster = run.start(Raftkv, 0)
+    cluster = run.start(proxies.RaftkvProxied, 0)
     routes: dict[str, tuple[Server, Callable[[], str]]] = {
         "on the leader": (cluster, cluster.leader),
         "on a follower": (cluster, cluster.survivor),
+        "through the proxy": (cluster, lambda: cluster.proxy),
         **{valkey.name: (valkey, valkey.leader) for valkey in run.start_available(kinds, 0)},
     }
     results: dict[str, list[tuple[float, ...]]] = {label: [] for label in routes}
@@ -186,11 +187,12 @@ def on_leader_and_follower(
     cases: Cases = {label: (server, partial(sample, label)) for label, (server, _) in routes.items()}
     measured = run.compare(name, cases, unit=unit)
     run.cleanup.close()
-    leader, follower, *_ = routes
+    leader, follower, proxied, *_ = routes
     for index, (suffix, row_unit, others) in enumerate(figures):
         samples, snapshots = columns(index, leader, others), [] if index else measured.snapshots
         yield Row(f"{name}, {leader}{suffix}", row_unit, samples, others[0].name, targets[index], snapshots=snapshots)
-        yield Row(f"{name}, {follower}{suffix}", row_unit, columns(index, follower, others))
+        for route in (follower, proxied):
+            yield Row(f"{name}, {route}{suffix}", row_unit, columns(index, route, others))
 
 
 def queues(run: Run) -> Iterator[Row]:
@@ -208,12 +210,12 @@ def queues(run: Run) -> Iterator[Row]:
             run.skipped["peer bytes per job"] = "no ss (Debian: iproute2)"
         load = partial(rate_cpu_and_traffic, library, jobs) if with_traffic else partial(rate_and_cpu, library, jobs)
         targets = (PACKAGED_QUEUE_TARGETS if run.options.packaged else QUEUE_TARGETS).get(library, (0, 0, 0))
-        for row in on_leader_and_follower(run, name, RATE, load, targets, with_traffic):
+        for row in on_each_route(run, name, RATE, load, targets, with_traffic):
             row.note = f"{library.name} {version}; no prefilled keys"
             yield row
     jobs = 5 * run.options.jobs
     if run.options.only in (name := f"One script that moves {jobs:,} jobs"):
-        yield from on_leader_and_follower(run, name, "ms", partial(time_and_cpu_of_move, jobs), (2.5, 0))
+        yield from on_each_route(run, name, "ms", partial(time_and_cpu_of_move, jobs), (2.5, 0))
 
 
 def headline(run: Run) -> Iterator[Row]:
@@ -567,6 +569,21 @@ def proxy_speed(run: Run) -> Iterator[Row]:
         yield latency
 
 
+def proxy_cpu(run: Run) -> Iterator[Row]:
+    """Compare the proxy's CPU time per command with the leader's for a client that connects directly."""
+    rows = run.wanted({f"{name}, CPU per command": flags for name, flags in PIPELINED.items()})
+    if not rows:
+        return
+    keys, seconds = max(1, run.options.keys // 10), run.options.seconds
+    server = run.start(proxies.RaftkvProxied, keys)
+    for name, flags in rows.items():
+        cases: Cases = {
+            route: (server, partial(proxies.cpu_per_command, server, route == "proxy", flags, keys, seconds))
+            for route in ("proxy", "leader")
+        }
+        yield run.compare(name, cases, "leader", 0.6, "µs")
+
+
 def proxy_zones(run: Run) -> Iterator[Row]:
     """The round trips of a write are the latency that the relay adds, divided by one round trip."""
     if run.options.only in (name := "SET beside a follower, distant nodes"):
@@ -602,7 +619,7 @@ def proxy_connections(run: Run) -> Iterator[Row]:
 
 
 def proxy(run: Run) -> Iterator[Row]:
-    for part in (proxy_faults, proxy_speed, proxy_zones, proxy_connections):
+    for part in (proxy_faults, proxy_speed, proxy_cpu, proxy_zones, proxy_connections):
         yield from part(run)
         run.cleanup.close()
 

@@ -163,18 +163,19 @@ def median_of_many(server: Server, text: str, clients: int, seconds: int) -> flo
     return benchmark_figure(server.leader(), flags, "p50_latency_ms")
 
 
+def cpu_seconds(pid: int) -> float:
+    """The user and system time of a process so far."""
+    user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+
+
 def leader_cpu(server: Server, load: Callable[[], float]) -> tuple[float, float]:
     """Run a load; return its result and the leader's user and system time in microseconds."""
     leader = server.leader()
-    stat = Path(f"/proc/{server.processes[server.endpoints.index(leader)].pid}/stat")
-
-    def cpu_seconds() -> float:
-        user, system = stat.read_text().rpartition(")")[2].split()[11:13]
-        return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
-
-    before = cpu_seconds()
+    pid = server.processes[server.endpoints.index(leader)].pid
+    before = cpu_seconds(pid)
     result = load()
-    used = cpu_seconds() - before
+    used = cpu_seconds(pid) - before
     if server.leader() != leader:
         raise Failed("the leader changed during the run")
     return result, used * 1e6

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median
 from threading import Event
+from typing import Any
 
 import loads
 import measures
@@ -121,13 +122,28 @@ def node_of_new_connection(server: RaftkvProxied | RaftkvZoned) -> int:
     return int(info(server.proxy, "raft")["raft_node_id"]) - 1
 
 
-def rate_and_median(server: RaftkvBalanced, route: str, flags: str, keys: int, seconds: int) -> tuple[float, float]:
-    """Run rkv-bench; return thousands of requests per second, and the median latency in ms."""
+def run_load(server: Raftkv, address: str, flags: str, keys: int, seconds: int) -> dict[str, Any]:
+    """Run rkv-bench, and return its report."""
     options = f"{flags} --keys {keys} --warm-up 0 --value-bytes {len(loads.VALUE)}".split()
-    result = measures.bench(server.tools, server, options, seconds, server.address(route))
+    result: dict[str, Any] = measures.bench(server.tools, server, options, seconds, address)
     if result["errors"] or not result["requests"]:
         raise Failed(f"{result['requests']} requests, errors: {result['errors']}")
+    return result
+
+
+def rate_and_median(server: RaftkvBalanced, route: str, flags: str, keys: int, seconds: int) -> tuple[float, float]:
+    """Return thousands of requests per second, and the median latency in ms."""
+    result = run_load(server, server.address(route), flags, keys, seconds)
     return result["requests_per_second"] / 1000, result["latency_ms"]["p50"]
+
+
+def cpu_per_command(server: RaftkvProxied, is_proxied: bool, flags: str, keys: int, seconds: int) -> float:
+    """Return the µs per command of the process to which the clients connect: the proxy or the leader."""
+    address = server.proxy if is_proxied else server.leader()
+    pid = server.processes[-1 if is_proxied else server.endpoints.index(address)].pid
+    before = loads.cpu_seconds(pid)
+    requests: int = run_load(server, address, flags, keys, seconds)["requests"]
+    return 1e6 * (loads.cpu_seconds(pid) - before) / requests
 
 
 def median_of_shared(address: str, keys: int, seconds: int) -> float:
