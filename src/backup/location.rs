@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-pub use super::s3::Bucket;
+pub use super::s3::{Bucket, ServerEncryption};
 use super::{Error, ErrorKind, Result};
 
 /// The bytes that are read from a local file at a time.
@@ -92,6 +92,11 @@ impl Location {
             }
             None => Ok(Location::Local(argument.into())),
         }
+    }
+
+    /// Whether it is in object storage.
+    pub fn is_remote(&self) -> bool {
+        matches!(self, Location::Remote(..))
     }
 
     /// The file or directory with this name in this directory.

@@ -5,8 +5,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::MetadataExt;
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,6 +15,7 @@ use anyhow::{Context as _, Result, anyhow};
 use log::LevelFilter;
 use raftkv::config::{Config, Settings};
 use raftkv::sys::owner;
+use raftkv::sys::service::is_journal;
 use signal_hook::consts::SIGHUP;
 use simplelog::{ConfigBuilder, WriteLogger};
 
@@ -90,14 +90,6 @@ fn install(mut lines: Lines, json_id: Option<u64>, level: LevelFilter) -> Result
         .map_err(|_| anyhow!("a logger is already installed"))?;
     log::set_max_level(level);
     Ok(())
-}
-
-/// Whether systemd has connected this stream to its journal. Children inherit the variable even if
-/// their output is redirected, so it names the stream.
-fn is_journal(stream: BorrowedFd<'_>) -> bool {
-    let status = stream.try_clone_to_owned().and_then(|owned| File::from(owned).metadata());
-    status
-        .is_ok_and(|it| std::env::var("JOURNAL_STREAM") == Ok(format!("{}:{}", it.dev(), it.ino())))
 }
 
 /// The prefix from which the journal takes the priority of a line `[LEVEL] message`.

@@ -1,6 +1,6 @@
 //! Gives the files that root creates to the owner of their directory.
 //!
-//! An operator may run a node or a recovery tool once as root. The service's own user must still be
+//! An operator may run a node, a backup or a recovery tool once as root. The service's own user must still be
 //! able to open every file afterwards.
 
 use std::fs::File;
@@ -21,8 +21,8 @@ pub fn inherit(file: &File, path: &Path) {
     {
         WARNING.call_once(|| {
             eprintln!(
-                "raftkvd: warning: cannot give {} to the owner of its directory: {error}; run \
-                 `chown -R` on the data directory before that user starts the node",
+                "warning: cannot give {} to the owner of its directory: {error}; run `chown -R` on \
+                 that directory before its owner starts the service",
                 path.display()
             );
         });

@@ -1,18 +1,28 @@
-//! The service manager's protocols: readiness, and listening sockets that outlast a restart.
+//! The service manager's protocols: readiness, the journal, and sockets that outlast a restart.
 //!
 //! See sd_notify(3) and sd_listen_fds(3). Without a service manager, these functions do nothing.
 
 #![allow(unsafe_code, reason = "an inherited descriptor is only a number")]
 
+use std::fs::File;
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
 use std::os::fd::{BorrowedFd, FromRawFd as _, OwnedFd};
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 
 use super::platform::sockets::abstract_address;
+
+/// Whether systemd has connected this stream to its journal. Children inherit the variable even if
+/// their output is redirected, so it names the stream.
+pub fn is_journal(stream: BorrowedFd<'_>) -> bool {
+    let status = stream.try_clone_to_owned().and_then(|owned| File::from(owned).metadata());
+    status
+        .is_ok_and(|it| std::env::var("JOURNAL_STREAM") == Ok(format!("{}:{}", it.dev(), it.ino())))
+}
 
 /// Sends a message, and a descriptor if there is one. Returns whether there is a service manager.
 fn notify(text: &str, descriptor: Option<BorrowedFd<'_>>) -> io::Result<bool> {

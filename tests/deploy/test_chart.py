@@ -64,6 +64,12 @@ def test_continuous_backup_has_its_own_labels_and_claim():
     assert "PersistentVolumeClaim" not in objects
 
 
+def test_continuous_backup_takes_further_options():
+    objects = render(f"{BACKUP},continuousBackup.options={{--sse=AES256}}")
+    (container,) = objects["Deployment"]["spec"]["template"]["spec"]["containers"]
+    assert container["command"][-1] == "--sse=AES256"
+
+
 def test_pod_monitor_selects_the_sidecar():
     assert "PodMonitor" not in render("serviceMonitor.enabled=true")
     objects = render("serviceMonitor.enabled=true,serviceMonitor.proxyNamespaces={shop}")

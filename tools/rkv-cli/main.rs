@@ -19,6 +19,7 @@ mod finalize;
 #[path = "../common/generate.rs"]
 mod generate;
 mod input;
+mod journal;
 mod latency;
 mod lock;
 mod migrate;
@@ -45,7 +46,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::Parser;
-use raftkv::backup::location::Location;
 use raftkv::client::{Client, ClientError, Doubt, LinkError, Options, Wire};
 use raftkv::limits;
 use raftkv::proto::args::Args;
@@ -380,7 +380,7 @@ fn is_shutdown(args: &[Vec<u8>]) -> bool {
 /// `snapshot save FILE`
 fn run_save(wanted: Result<save::Save, save::UsageError>, options: &Options) -> ExitCode {
     let wanted = wanted.map_err(anyhow::Error::from);
-    let wanted = wanted.and_then(|wanted| Ok((Location::parse(wanted.file.as_os_str())?, wanted)));
+    let wanted = wanted.and_then(|wanted| Ok((wanted.location()?, wanted)));
     let (problem, outcome) = match wanted {
         Err(usage) => (usage, Outcome::BadUsage),
         Ok((location, wanted)) => match save::save(options, &wanted, &location) {
@@ -396,7 +396,7 @@ fn run_save(wanted: Result<save::Save, save::UsageError>, options: &Options) -> 
             Err(problem) => (problem, Outcome::Failed),
         },
     };
-    eprintln!("rkv-cli: {problem}");
+    journal::write(journal::Priority::Error, &format!("rkv-cli: {problem}"));
     ExitCode::from(outcome as u8)
 }
 

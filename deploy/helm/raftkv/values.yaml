@@ -88,6 +88,8 @@ continuousBackup:
   keep: 7d
   snapshotEvery: 24h
   sealEvery: 1m
+  # Further arguments of `rkv-cli backup`, such as --sse=AES256.
+  options: []
   # s3://BUCKET/PREFIX. The claim then holds only the files that wait for their upload.
   url: ""
   # For the bucket: a service account with web identity, or AWS_* variables as in a container's env.

@@ -1,11 +1,13 @@
 //! A blocking client for S3 and compatible stores, with only the operations that backups need.
 //!
-//! `signing` finds the settings and credentials, `request` sends and retries one request, `tls`
-//! verifies the server, and `upload` writes files. No request carries more than one part of a file,
-//! so memory stays bounded and a failure costs only that part.
+//! `signing` finds the settings and `credentials` their source, `request` sends and retries one
+//! request, `tls` verifies the server, and `upload` writes files. No request carries more than one
+//! part of a file, so memory stays bounded and a failure costs only that part.
 
+mod credentials;
 mod request;
 mod signing;
+mod system;
 mod tls;
 mod upload;
 
@@ -19,6 +21,7 @@ use super::location::{Listed, Listing};
 use super::{Error, ErrorKind, Result};
 use request::Request;
 use signing::Access;
+pub use upload::ServerEncryption;
 
 /// The size of a download's first range, which is enough for a snapshot's header.
 const FIRST_RANGE_BYTES: u64 = 256 * 1024;

@@ -10,7 +10,7 @@ use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{ConnectProxyConnector, Connector as _, TcpConnector};
 
 use super::Bucket;
-use super::signing::variable;
+use super::system::variable;
 use super::tls::Tls;
 use crate::backup::{Error, ErrorKind, Result};
 

@@ -25,9 +25,67 @@ struct Started {
     upload_id: String,
 }
 
+/// The encryption that the object store is asked for. The options are those of the AWS CLI.
+#[derive(clap::Args, Clone, Default, PartialEq, Eq, Debug)]
+#[command(about = None, long_about = None)]
+pub struct ServerEncryption {
+    /// For a URL: have the store encrypt each object, with AES256, aws:kms or aws:kms:dsse
+    #[arg(long, value_name = "ALGORITHM")]
+    pub sse: Option<String>,
+
+    /// For a URL: the KMS key to encrypt with; implies --sse aws:kms
+    #[arg(long, value_name = "KEY")]
+    pub sse_kms_key_id: Option<String>,
+}
+
+impl ServerEncryption {
+    /// Checks the options, for a destination that is in a bucket or is not.
+    pub fn check(&self, is_remote: bool) -> std::result::Result<(), &'static str> {
+        match (self.sse.as_deref(), self.sse_kms_key_id.as_deref()) {
+            (None, None) => Ok(()),
+            _ if !is_remote => Err("--sse and --sse-kms-key-id are for s3://BUCKET/PREFIX"),
+            (_, Some("")) => Err("--sse-kms-key-id needs a key's ID, ARN or alias"),
+            (Some("AES256"), Some(_)) => Err("--sse-kms-key-id needs --sse aws:kms"),
+            (None | Some("AES256" | "aws:kms" | "aws:kms:dsse"), _) => Ok(()),
+            _ => Err("--sse takes AES256, aws:kms or aws:kms:dsse"),
+        }
+    }
+
+    /// The headers of the request that creates an object. S3 refuses them on its parts.
+    fn headers(&self) -> impl Iterator<Item = (&str, &str)> {
+        let key = self.sse_kms_key_id.as_deref();
+        let algorithm = self.sse.as_deref().or(key.and(Some("aws:kms")));
+        let algorithm = algorithm.map(|it| ("x-amz-server-side-encryption", it));
+        algorithm
+            .into_iter()
+            .chain(key.map(|it| ("x-amz-server-side-encryption-aws-kms-key-id", it)))
+    }
+}
+
 impl Bucket {
     /// Stores `file` under `key`. Returns false if an object has that key and `replaces` is false.
-    pub fn upload(&self, key: &str, file: &File, replaces: bool) -> Result<bool> {
+    pub fn upload(
+        &self,
+        key: &str,
+        file: &File,
+        encryption: &ServerEncryption,
+        replaces: bool,
+    ) -> Result<bool> {
+        self.send_file(key, file, encryption, replaces).map_err(|mut error| {
+            if error.message.contains("AccessDenied") && encryption.headers().next().is_none() {
+                error.message += " (if the bucket's policy demands encryption, add --sse)";
+            }
+            error
+        })
+    }
+
+    fn send_file(
+        &self,
+        key: &str,
+        file: &File,
+        encryption: &ServerEncryption,
+        replaces: bool,
+    ) -> Result<bool> {
         let unreadable =
             |error| Error::of_io(format!("the local copy of {}", self.url(key)), &error);
         let size = file.metadata().map_err(unreadable)?.len();
@@ -37,7 +95,7 @@ impl Bucket {
             file.read_exact_at(&mut part, offset).map(|()| part).map_err(unreadable)
         };
         let id = format!("{:016x}", RandomState::new().hash_one(key));
-        let headers = &[(UPLOAD_ID, &*id)];
+        let headers = &encryption.headers().chain([(UPLOAD_ID, &*id)]).collect::<Vec<_>>();
         if size <= part_bytes {
             let request = Request { headers, body: &read_part(0)?, ..Request::new("PUT", key) };
             return self.publish(request, &id, replaces);

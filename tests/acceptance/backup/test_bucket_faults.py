@@ -1,5 +1,6 @@
 """One failure of a bucket stops only what depends on it, and stores are reached as by the AWS CLI."""
 
+import os
 import socket
 import ssl
 import threading
@@ -279,3 +280,14 @@ def test_store_that_needs_the_bucket_in_the_host_name(remote, node, monkeypatch,
         (folder / "config").write_text("[default]\ns3 =\n    addressing_style = virtual\n")
     cli(node, "snapshot", "save", remote.path)
     assert list(objects) == ["/monday.rkv"] and "intact" in remote.inspect()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.parametrize("flags", [["--spool", "spool"], []])
+def test_root_uses_a_spool_in_the_directory_of_another_user(remote, node, flags):
+    os.chown(remote.owner.root, 990, 985)
+    remote.start(node, *FAST, *flags)
+    remote.stop(node)
+    (spool,) = remote.owner.root.glob("*spool*")
+    # The default spool is private to the user who runs the backup.
+    assert {it.stat().st_uid for it in [spool, *spool.rglob("*")]} == {990 if flags else 0}

@@ -2,10 +2,20 @@
 
 import os
 import re
+import subprocess
 
 import pytest
 from client_proxy import Proxy
-from harness import HOST, TIMEOUT_S, ReplyError, encode, paused, wait_for, wait_for_log
+from harness import (
+    BIN,
+    HOST,
+    TIMEOUT_S,
+    ReplyError,
+    encode,
+    paused,
+    wait_for,
+    wait_for_log,
+)
 from test_incidents import (  # noqa: F401
     LIBRARY,
     OPERATOR,
@@ -190,6 +200,32 @@ def journal_stream(path):
     """The variable by which systemd names the stream that leads to the journal."""
     path.touch()
     return {"JOURNAL_STREAM": f"{path.stat().st_dev}:{path.stat().st_ino}"}
+
+
+def test_backup_gives_journald_the_priority_of_each_line(node, backup, monkeypatch):
+    log = backup.owner.root / "journal"
+    monkeypatch.setenv("JOURNAL_STREAM", journal_stream(log)["JOURNAL_STREAM"])
+
+    def launch(*arguments):
+        with log.open("ab") as stream:
+            process = subprocess.Popen([BIN / "rkv-cli", "-c", node.address, *arguments], stderr=stream)
+        backup.owner.callback(process.wait)
+        backup.owner.callback(process.kill)
+        return process
+
+    launch("backup", backup.path)
+    wait_for_log(log, "saved")
+    backup.files("*.rkv")[0].write_text("damaged")
+    wait_for_log(log, "DAMAGED")
+    assert launch("backup", backup.path).wait(TIMEOUT_S) == 1
+    node.kill()
+    wait_for_log(log, f"{node.address}: ")
+    assert launch("snapshot", "save", backup.owner.root / "single.rkv").wait(TIMEOUT_S) == 1
+    lines = log.read_text().splitlines()
+    assert all(re.match("<[346]>", line) for line in lines), lines
+    expected = {"saved ": "<6>", "DAMAGED": "<3>", "rkv-cli: ": "<3>"}
+    for text, priority in (expected | {f"Z {node.address}: ": "<4>"}).items():
+        assert {line[:3] for line in lines if text in line} == {priority}, lines
 
 
 def test_node_and_proxy_give_journald_the_priority_of_each_line(new_cluster):

@@ -1,4 +1,4 @@
-"""What root creates in the service's data directory belongs to the service's user."""
+"""What root creates in a directory of the service belongs to the service's user."""
 
 import os
 import subprocess
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from harness import LONG_REQUESTS, SMALL_LOG, Cluster
-from transfer import execute
+from transfer import cli, execute
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 USER, GROUP = 990, 985
@@ -41,9 +41,13 @@ def write_segments_and_a_snapshot(node):
     node.save()
 
 
-def check_service_starts(node, cleanup):
-    owners = {path: path.lstat() for path in [node.data, *node.data.rglob("*")]}
+def check_owners(directory):
+    owners = {path: path.lstat() for path in [directory, *directory.rglob("*")]}
     assert [path for path, it in owners.items() if (it.st_uid, it.st_gid) != (USER, GROUP)] == []
+
+
+def check_service_starts(node, cleanup):
+    check_owners(node.data)
     start_as_service(node, cleanup)
     assert node.call("GET", "config:region") == b"eu-west-1"
     write_segments_and_a_snapshot(node)
@@ -81,3 +85,14 @@ def test_backup_restored_by_root(service, cleanup, node, backup, source):
         backup.stop(node)
     service.restore(backup.path)
     check_service_starts(service, cleanup)
+
+
+def test_files_of_the_client_run_by_root(service, node, backup):
+    node.call("SET", "config:region", "eu-west-1")
+    backup.path = service.data / "backups/continuous"
+    backup.start(node, "--seal-every", "100ms")
+    backup.stop(node)
+    for name, *command in [("a.rkv", "snapshot", "save"), ("a.rdb", "export"), ("a.json", "diagnose")]:
+        cli(node, *command, service.data / name)
+        assert (service.data / name).exists()
+    check_owners(service.data)

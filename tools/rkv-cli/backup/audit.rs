@@ -25,6 +25,7 @@ use super::snapshots::Snapshots;
 use super::status::{Position, Problems, Stored, log};
 use super::verdicts::Verdicts;
 use super::{Backup, retention};
+use crate::journal::Priority;
 
 /// A snapshot is due after this much log, or `SNAPSHOT_FACTOR` times the last one's size if that is
 /// more. That bounds the replay of a restore.
@@ -238,7 +239,10 @@ impl Audit {
         });
         if self.finding.is_none() && everything.snapshots.is_empty() {
             let place = &archive.location;
-            log(&format!("{place} has no snapshot yet, so it can restore nothing before now"));
+            log(
+                Priority::Info,
+                &format!("{place} has no snapshot yet, so it can restore nothing before now"),
+            );
         }
         self.note_gaps(&archive, base.filter(|base| base.end >= expected), expected);
         self.next_at = Instant::now() + pause;
@@ -265,10 +269,11 @@ impl Audit {
         let was_unread =
             std::mem::replace(&mut self.backup.shared.lock().is_unread, result.is_err());
         match result {
-            Err(error) if !was_unread => log(&format!(
-                "warning: the backup continues, but cannot read anything back: {error}"
-            )),
-            Ok(()) if was_unread => log("the backup can be read back now"),
+            Err(error) if !was_unread => log(
+                Priority::Warning,
+                &format!("warning: the backup continues, but cannot read anything back: {error}"),
+            ),
+            Ok(()) if was_unread => log(Priority::Info, "the backup can be read back now"),
             _ => {}
         }
     }
@@ -341,11 +346,14 @@ impl Audit {
         if let Some(time) = found_at {
             self.backup.shared.lock().gap_ms = Some(unix_ms(time));
             let place = gaps.keys().last().map(|reached| format!("the log after entry {reached}"));
-            log(&format!(
-                "GAP: {} lacks {}; `raftkvd snapshot inspect` lists what it can restore",
-                archive.location,
-                place.as_deref().unwrap_or("an intact snapshot")
-            ));
+            log(
+                Priority::Error,
+                &format!(
+                    "GAP: {} lacks {}; `raftkvd snapshot inspect` lists what it can restore",
+                    archive.location,
+                    place.as_deref().unwrap_or("an intact snapshot")
+                ),
+            );
         }
         self.finding = Some(Finding { base, gaps: gaps.into_keys().collect() });
     }

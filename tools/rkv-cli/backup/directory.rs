@@ -14,6 +14,7 @@ use raftkv::backup::archive::{Archive, directory_name, log_name};
 use raftkv::backup::location::Location;
 use raftkv::backup::{Error, ErrorKind, Result};
 use raftkv::proto::entry::Entry;
+use raftkv::sys::owner;
 use raftkv::types::LogIndex;
 use rustix::fs::{FlockOperation, OFlags, fcntl_setfl, flock};
 
@@ -29,7 +30,7 @@ pub fn named(path: &Path) -> impl Fn(io::Error) -> Error {
 pub fn create_file(path: &Path) -> Result<File> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(true).mode(0o600);
-    options.open(path).map_err(named(path))
+    options.open(path).inspect(|file| owner::inherit(file, path)).map_err(named(path))
 }
 
 /// Creates a directory durably, if it is missing.
@@ -37,7 +38,11 @@ pub fn create_directory(path: &Path) -> Result<()> {
     if path.is_dir() {
         return Ok(());
     }
+    if let Some(parent) = path.parent().filter(|it| !it.as_os_str().is_empty() && !it.exists()) {
+        create_directory(parent)?;
+    }
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(named(path))?;
+    owner::inherit(&File::open(path).map_err(named(path))?, path);
     sync_directory(&path.join(".."))
 }
 

@@ -31,11 +31,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
-use raftkv::backup::location::Location;
+use raftkv::backup::location::{Location, ServerEncryption};
 use raftkv::client::{Options, Wire};
 
 use crate::Outcome;
 use crate::connect::ConnectArguments;
+use crate::journal::{self, Priority};
 use status::Shared;
 
 /// Keep snapshots and the committed log, for restores to any point in time
@@ -61,6 +62,21 @@ struct Arguments {
     /// For a URL: the directory in which files wait for their upload [default: one in TMPDIR]
     #[arg(long, value_name = "DIR")]
     spool: Option<PathBuf>,
+
+    #[command(flatten)]
+    encryption: ServerEncryption,
+}
+
+impl Arguments {
+    /// Checks the destination, and the options that depend on its kind.
+    fn location(&self) -> Result<Location, String> {
+        let location = Location::parse(self.destination.as_os_str())?;
+        self.encryption.check(location.is_remote())?;
+        if self.spool.is_some() && !location.is_remote() {
+            return Err("--spool is for a backup to s3://BUCKET/PREFIX".to_owned());
+        }
+        Ok(location)
+    }
 }
 
 /// The settings and the state that all threads share.
@@ -75,7 +91,7 @@ struct Backup {
 
 impl Backup {
     fn is_remote(&self) -> bool {
-        matches!(self.destination, Location::Remote(..))
+        self.destination.is_remote()
     }
 }
 
@@ -86,17 +102,14 @@ pub fn handles(command: &[Vec<u8>]) -> bool {
 pub fn run(options: &Options, command: &[Vec<u8>], connect: &ConnectArguments) -> Outcome {
     let arguments =
         Arguments::parse_from(command.iter().map(|arg| std::ffi::OsStr::from_bytes(arg)));
-    let (outcome, problem) = match Location::parse(arguments.destination.as_os_str()) {
-        Err(error) => (Outcome::BadUsage, error.message),
-        Ok(Location::Local(_)) if arguments.spool.is_some() => {
-            (Outcome::BadUsage, "--spool is for a backup to s3://BUCKET/PREFIX".to_owned())
-        }
+    let (outcome, problem) = match arguments.location() {
+        Err(problem) => (Outcome::BadUsage, problem),
         Ok(destination) => match start(arguments, options, destination, connect) {
             Ok(()) => return Outcome::Done,
             Err(problem) => (Outcome::Failed, problem.to_string()),
         },
     };
-    eprintln!("rkv-cli: {problem}");
+    journal::write(Priority::Error, &format!("rkv-cli: {problem}"));
     outcome
 }
 

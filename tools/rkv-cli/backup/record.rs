@@ -20,6 +20,7 @@ use super::directory::{Directory, Lock};
 use super::node::{Failure, Node};
 use super::status::{Barrier, Position, Problems, log};
 use crate::connect::{ConnectArguments, connector};
+use crate::journal::Priority;
 
 /// The pause after a reply that was not full. Longer pauses cost the node less.
 const POLL_PAUSE: Duration = Duration::from_millis(50);
@@ -225,7 +226,7 @@ impl Recorder<'_> {
         }
         let mut status = shared.lock();
         if status.position.is_none_or(|position| position.lineage != lineage) {
-            log(&format!("writing to {destination}"));
+            log(Priority::Info, &format!("writing to {destination}"));
             (status.position, status.complete_ms, status.gap_ms) = (None, None, None);
             status.barriers.clear();
         }
@@ -275,7 +276,7 @@ impl Recorder<'_> {
                 self.problems.clear("the log is recorded again");
             }
             if !std::mem::replace(&mut is_announced, true) {
-                log(&format!("reading from {endpoint} at entry {}", position.next));
+                log(Priority::Info, &format!("reading from {endpoint} at entry {}", position.next));
                 shared.lock().source = Some(endpoint.to_owned());
             }
             if directory.is_due(if wants_seal { Duration::ZERO } else { arguments.seal_every }) {
@@ -307,10 +308,13 @@ fn skip_missing(backup: &Backup, directory: &mut Directory) -> Result<(), Error>
     if next(directory) <= before
         && let Some(first) = directory.skip_gap()?
     {
-        log(&format!(
-            "GAP: no node has entry {first} any more; the time from there to the next snapshot cannot \
+        log(
+            Priority::Error,
+            &format!(
+                "GAP: no node has entry {first} any more; the time from there to the next snapshot cannot \
              be restored"
-        ));
+            ),
+        );
     }
     Ok(())
 }

@@ -18,6 +18,7 @@ use raftkv::types::LogIndex;
 use super::Backup;
 use super::directory::{create_directory, create_file, named, sync_directory};
 use super::status::{Stored, log};
+use crate::journal::Priority;
 use crate::save;
 
 /// The pause after a snapshot. It doubles with each failure, up to `LONGEST_PAUSE`.
@@ -71,7 +72,10 @@ impl Snapshots {
             Err(error) => {
                 pause = self.backoff.next_pause();
                 self.backup.shared.note_failure(&error);
-                log(&format!("the snapshot failed, and will be retried in {pause:?}: {error}"));
+                log(
+                    Priority::Warning,
+                    &format!("the snapshot failed, and will be retried in {pause:?}: {error}"),
+                );
             }
         }
         self.next_attempt = Instant::now() + pause;
@@ -131,7 +135,9 @@ fn take(
         backup.destination.join(&directory_name(lineage)).join(&snapshot_name(downloaded.index));
     let mut bytes = downloaded.end.bytes;
     match &target {
-        Location::Remote(bucket, key) => _ = bucket.upload(key, &file, true)?,
+        Location::Remote(bucket, key) => {
+            bucket.upload(key, &file, &backup.arguments.encryption, true)?;
+        }
         Location::Local(name) => match snapshot::verify(&target, None) {
             // An intact file never changes, because a copy of the directory may rely on that.
             Ok(old) => bytes = old.end.bytes,
@@ -142,9 +148,9 @@ fn take(
         },
     }
     backup.shared.note_stored(target.to_string(), Stored { bytes, entries: None });
-    log(&format!("saved {target}"));
+    log(Priority::Info, &format!("saved {target}"));
     if downloaded.is_migrating {
-        log(&format!("warning: {MIGRATION_WARNING}"));
+        log(Priority::Warning, &format!("warning: {MIGRATION_WARNING}"));
     }
     Ok(())
 }

@@ -9,6 +9,8 @@ use anyhow::anyhow;
 use raftkv::backup::{Error, ErrorKind};
 use raftkv::types::LogIndex;
 
+use crate::journal::{self, Priority};
+
 /// How often a problem that persists is logged again.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -111,11 +113,9 @@ impl Shared {
     }
 }
 
-pub fn log(text: &str) {
-    use std::io::Write as _;
+pub fn log(priority: Priority, text: &str) {
     let now = humantime::format_rfc3339_millis(SystemTime::now());
-    // The log may be on the disk that is full, and that must not end the backup.
-    let _ = writeln!(std::io::stderr(), "{now} {text}");
+    journal::write(priority, &format!("{now} {text}"));
 }
 
 /// The current problems of one job. Each is logged when it appears, and then once a minute.
@@ -126,7 +126,7 @@ impl Problems {
     pub fn log(&mut self, problem: String) {
         self.0.retain(|_, logged| logged.elapsed() < REMINDER_INTERVAL);
         self.0.entry(problem).or_insert_with_key(|problem| {
-            log(problem);
+            log(Priority::Warning, problem);
             Instant::now()
         });
     }
@@ -134,7 +134,7 @@ impl Problems {
     /// Forgets them, and logs `recovery` if there were any.
     pub fn clear(&mut self, recovery: &str) {
         if !std::mem::take(&mut self.0).is_empty() {
-            log(recovery);
+            log(Priority::Info, recovery);
         }
     }
 }

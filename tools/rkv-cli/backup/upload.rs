@@ -3,9 +3,10 @@
 //! The spool is a local backup directory that holds only what is not uploaded yet. It lets the log
 //! be recorded while the bucket is down, and a restarted process continues from it.
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::os::unix::fs::MetadataExt as _;
+use std::io::Write as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,8 +17,9 @@ use raftkv::backup::location::Location;
 use raftkv::backup::{ErrorKind, Result};
 
 use super::Backup;
-use super::directory::{create_directory, named};
+use super::directory::{create_file, named};
 use super::status::{Problems, Stored, log};
+use crate::journal::Priority;
 
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -31,7 +33,8 @@ pub fn default_spool(destination: &Location) -> anyhow::Result<PathBuf> {
     let (user, mut hasher) = (rustix::process::geteuid().as_raw(), DefaultHasher::new());
     destination.to_string().hash(&mut hasher);
     let path = std::env::temp_dir().join(format!("raftkv-spool-{user}-{:016x}", hasher.finish()));
-    create_directory(&path)?;
+    // Unlike other directories, this one stays root's if TMPDIR belongs to another user.
+    DirBuilder::new().recursive(true).mode(0o700).create(&path).map_err(named(&path))?;
     let status = path.symlink_metadata().map_err(named(&path))?;
     match status.is_dir() && status.uid() == user {
         true => Ok(path),
@@ -62,7 +65,7 @@ pub fn claim_spool(backup: &Backup) -> anyhow::Result<()> {
         }
         _ => {}
     }
-    log(&format!("files wait for their upload in {spool}"));
+    log(Priority::Info, &format!("files wait for their upload in {spool}"));
     Ok(())
 }
 
@@ -72,8 +75,9 @@ fn has_data(archive: &Archive) -> bool {
 
 fn mark_spool(backup: &Backup) -> Result<()> {
     let path = backup.local.join(DESTINATION);
-    let written = fs::write(&path, format!("{}\n", backup.destination));
-    written.and_then(|()| File::open(&path)?.sync_all()).map_err(named(&path))
+    let mut file = create_file(&path)?;
+    let written = file.write_all(format!("{}\n", backup.destination).as_bytes());
+    written.and_then(|()| file.sync_all()).map_err(named(&path))
 }
 
 /// The spool's directories that have files.
@@ -126,9 +130,13 @@ fn upload_all(backup: &Backup, problems: &mut Problems) -> Result<()> {
                 unreachable!("only a remote backup has a spool");
             };
             if let Some(damage) = archive.read_log(log)?.damage {
-                super::status::log(&format!("a file is lost before its upload: {damage}"));
+                super::status::log(
+                    Priority::Error,
+                    &format!("a file is lost before its upload: {damage}"),
+                );
             } else {
-                bucket.upload(key, &File::open(path).map_err(named(path))?, true)?;
+                let file = File::open(path).map_err(named(path))?;
+                bucket.upload(key, &file, &backup.arguments.encryption, true)?;
                 let (bytes, entries) = (log.file.bytes, Some([log.first, log.last]));
                 backup.shared.note_stored(to.to_string(), Stored { bytes, entries });
                 problems.clear("the log is uploaded again");

@@ -8,6 +8,7 @@ use raftkv::backup::location::{Listed, Location};
 use raftkv::backup::{Error, ErrorKind, Result, snapshot};
 
 use super::status::{Stored, log};
+use crate::journal::Priority;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
@@ -55,12 +56,12 @@ impl Verdicts {
                 return Err(error);
             }
             Err(error) if matches!(error.kind, ErrorKind::Damaged | ErrorKind::Missing) => {
-                log(&format!("DAMAGED: {error}"));
+                log(Priority::Error, &format!("DAMAGED: {error}"));
                 Verdict::Damaged
             }
             Err(error) if is_remote && error.is_withheld() => {
                 if before != Some(Verdict::Unreadable) {
-                    log(&format!("warning: a file cannot be verified: {error}"));
+                    log(Priority::Warning, &format!("warning: a file cannot be verified: {error}"));
                 }
                 Verdict::Unreadable
             }

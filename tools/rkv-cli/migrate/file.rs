@@ -139,7 +139,7 @@ pub fn export(
     replaces: bool,
     report: &mut Report,
 ) -> Result<String> {
-    let wanted = Save { file: path.into(), force: replaces, stale: false };
+    let wanted = Save { file: path.into(), force: replaces, ..Save::default() };
     if wanted.is_stdout() && io::stdout().is_terminal() {
         bail!("stdout is a terminal; redirect it or name a file");
     }

@@ -13,37 +13,48 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use raftkv::backup::location::Location;
+use raftkv::backup::location::{Location, ServerEncryption};
 use raftkv::backup::snapshot::{INCOMPLETE_WARNING, MIGRATION_WARNING};
 use raftkv::client::Options;
 use raftkv::proto::snapshot::SnapshotEnd;
 
+use crate::journal::{self, Priority};
 pub use download::download_quietly;
 use download::{Downloaded, Node};
 pub use target::Target;
 
 /// The arguments of `snapshot save`.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Save {
     pub file: PathBuf,
     /// Overwrite the file.
     pub force: bool,
     /// Save the node's local state without confirming with a quorum that it is current.
     pub stale: bool,
+    pub encryption: ServerEncryption,
 }
 
 impl Save {
     pub fn is_stdout(&self) -> bool {
         self.file == Path::new("-")
     }
+
+    /// Checks the destination, and the options that depend on its kind.
+    pub fn location(&self) -> Result<Location> {
+        let location = Location::parse(self.file.as_os_str())?;
+        self.encryption.check(location.is_remote()).map_err(anyhow::Error::msg)?;
+        Ok(location)
+    }
 }
 
 /// The arguments of `snapshot` are invalid.
 #[derive(PartialEq, Eq, Debug, thiserror::Error)]
-#[error("usage: rkv-cli snapshot save FILE [--force] [--stale]")]
+#[error(
+    "usage: rkv-cli snapshot save FILE [--force] [--stale] [--sse ALGORITHM] [--sse-kms-key-id KEY]"
+)]
 pub struct UsageError;
 
-/// Parses `snapshot save FILE [--force] [--stale]`. Returns `None` for any other command.
+/// Parses `snapshot save FILE` and its options. Returns `None` for any other command.
 pub fn parse(args: &[Vec<u8>]) -> Option<Result<Save, UsageError>> {
     let is = |index: usize, word: &[u8]| {
         args.get(index).is_some_and(|arg: &Vec<u8>| arg.eq_ignore_ascii_case(word))
@@ -51,21 +62,25 @@ pub fn parse(args: &[Vec<u8>]) -> Option<Result<Save, UsageError>> {
     if !is(0, b"snapshot") {
         return None;
     }
-    if !is(1, b"save") {
-        return Some(Err(UsageError));
-    }
-    let mut save = Save { file: PathBuf::new(), force: false, stale: false };
-    for arg in &args[2..] {
-        match arg.as_slice() {
-            b"--force" => save.force = true,
-            b"--stale" => save.stale = true,
-            option if option.starts_with(b"--") => return Some(Err(UsageError)),
-            _ if !save.file.as_os_str().is_empty() => return Some(Err(UsageError)),
-            name => save.file = PathBuf::from(OsString::from_vec(name.to_vec())),
+    Some(is(1, b"save").then(|| parse_operands(&args[2..])).flatten().ok_or(UsageError))
+}
+
+fn parse_operands(args: &[Vec<u8>]) -> Option<Save> {
+    let (mut save, mut args) = (Save::default(), args.iter().map(Vec::as_slice));
+    while let Some(arg) = args.next() {
+        let mut parts = arg.splitn(2, |byte| *byte == b'=');
+        let (name, attached) = (parts.next()?, parts.next());
+        let mut value = || String::from_utf8(attached.or_else(|| args.next())?.to_vec()).ok();
+        match (name, attached) {
+            (b"--force", None) => save.force = true,
+            (b"--stale", None) => save.stale = true,
+            (b"--sse", _) => save.encryption.sse = Some(value()?),
+            (b"--sse-kms-key-id", _) => save.encryption.sse_kms_key_id = Some(value()?),
+            _ if arg.starts_with(b"--") || !save.file.as_os_str().is_empty() => return None,
+            _ => save.file = PathBuf::from(OsString::from_vec(arg.to_vec())),
         }
     }
-    let has_file = !save.file.as_os_str().is_empty();
-    Some(if has_file { Ok(save) } else { Err(UsageError) })
+    Some(save).filter(|save| !save.file.as_os_str().is_empty())
 }
 
 /// Errors are printed with `{error}`, so each message includes the text of its cause.
@@ -115,16 +130,18 @@ pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<Str
                 bail!(not_replaced);
             }
             eprintln!("uploading {} bytes", saved.end.bytes);
-            bucket.upload(key, &file, wanted.force)?.then_some(saved).context(exists)?
+            let is_stored = bucket.upload(key, &file, &wanted.encryption, wanted.force)?;
+            is_stored.then_some(saved).context(exists)?
         }
     };
     let Downloaded { index, end: SnapshotEnd { records, bytes }, .. } = saved;
+    let warn = |text: &str| journal::write(Priority::Warning, &format!("warning: {text}"));
     if saved.is_incomplete {
-        eprintln!("warning: {INCOMPLETE_WARNING}");
+        warn(INCOMPLETE_WARNING);
     }
-    saved.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    saved.warnings.iter().for_each(|warning| warn(warning));
     if saved.is_migrating {
-        eprintln!("warning: {MIGRATION_WARNING}");
+        warn(MIGRATION_WARNING);
     }
     Ok(format!("saved {records} records, {bytes} bytes, up to entry {index}, to {location}"))
 }
@@ -145,7 +162,8 @@ mod tests {
 
     #[test]
     fn parse_reads_the_file_and_options_in_any_order() {
-        let save = |force, stale| Some(Ok(Save { file: PathBuf::from("f"), force, stale }));
+        let save =
+            |force, stale| Some(Ok(Save { file: "f".into(), force, stale, ..Save::default() }));
         assert_eq!(parse(&words("snapshot save f")), save(false, false));
         assert_eq!(parse(&words("SNAPSHOT SAVE --force f --stale")), save(true, true));
         assert_eq!(parse(&words("get snapshot")), None);

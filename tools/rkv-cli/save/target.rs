@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use raftkv::proto::snapshot::{BLOCK_HEADER_BYTES, MAGIC};
+use raftkv::sys::owner;
 use rustix::fs::{CWD, FlockOperation, OFlags, RenameFlags, flock, renameat_with};
 use rustix::io::Errno;
 
@@ -42,6 +43,7 @@ impl Target {
         }
         // A file system without modes refuses this, and the backup is still worth having.
         let _ = file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o600));
+        owner::inherit(&file, &temporary);
         file.set_len(0).map_err(|error| named(&temporary, &error))?;
         Ok(Target { path, temporary, file, force: wanted.force, is_done: false })
     }
@@ -112,7 +114,7 @@ mod tests {
     fn finish_does_not_overwrite_a_file_created_meanwhile() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("backup");
-        let wanted = Save { file: file.clone(), force: false, stale: false };
+        let wanted = Save { file: file.clone(), ..Save::default() };
         let mut target = Target::begin(&wanted).unwrap();
         assert!(Target::begin(&wanted).is_err(), "two at once");
         target.file.write_all(b"ours").unwrap();
@@ -126,7 +128,7 @@ mod tests {
     fn force_does_not_overwrite_a_backup_in_progress() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("backup");
-        let wanted = Save { file: file.clone(), force: true, stale: false };
+        let wanted = Save { file: file.clone(), force: true, ..Save::default() };
         // A leftover from a killed backup does not block a new one.
         std::fs::write(directory.path().join("backup.tmp"), b"the rest of an older one").unwrap();
         let mut target = Target::begin(&wanted).unwrap();

@@ -15,6 +15,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, ensure};
 use raftkv::client::{Value, Wire};
 use raftkv::diagnosis::Answer;
+use raftkv::sys::owner;
 use serde_json::{Value as Json, json};
 
 use super::{judge, survey};
@@ -99,7 +100,9 @@ fn collect(path: &Path, endpoints: &[String], timeout: Duration) -> anyhow::Resu
     let text = format!("{bundle:#}\n");
     let written = match path == Path::new("-") {
         true => io::stdout().write_all(text.as_bytes()),
-        false => File::create_new(path).and_then(|mut file| file.write_all(text.as_bytes())),
+        false => File::create_new(path)
+            .inspect(|file| owner::inherit(file, path))
+            .and_then(|mut file| file.write_all(text.as_bytes())),
     };
     if written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::BrokenPipe) {
         return Ok(());

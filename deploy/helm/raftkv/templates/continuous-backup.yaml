@@ -43,6 +43,9 @@ spec:
             {{- range $key, $period := pick $backup "keep" "snapshotEvery" "sealEvery" }}
             - {{ printf "--%s=%s" (kebabcase $key) $period | quote }}
             {{- end }}
+            {{- range $backup.options }}
+            - {{ quote . }}
+            {{- end }}
           env:
             {{- include "raftkv.clientEnv" . | nindent 12 }}
             - {name: RAFTKV_ENDPOINTS, value: {{ join "," $endpoints | quote }}}
