@@ -56,7 +56,7 @@ services:
     profiles: [backup]
     entrypoint: [rkv-cli]
     # The image's user owns /data, and so owns a new volume that is mounted there.
-    command: [backup, /data, --keep, "${BACKUP_KEEP:-7d}"]
+    command: backup /data --keep ${BACKUP_KEEP:-7d} ${BACKUP_OPTIONS:-}
     environment:
       RAFTKV_ENDPOINTS: node1:7101,node2:7101,node3:7101
       TMPDIR: /data

@@ -45,8 +45,8 @@ fn parse_and_run() -> ExitCode {
         Some(Subcommands::Proxy(proxy)) => daemon::proxy::run(proxy),
         Some(Subcommands::Snapshot { command }) => match command {
             SnapshotSubcommands::Restore(restore) => snapshot::restore::restore(restore),
-            SnapshotSubcommands::Inspect { file, last, json } => {
-                snapshot::inspect::inspect(file, *last, *json)
+            SnapshotSubcommands::Inspect { file, last, json, keys } => {
+                snapshot::inspect::inspect(file, keys, *last, *json)
             }
         },
         Some(Subcommands::RecoverQuorum(recover)) => recover_quorum::recover_quorum(recover),

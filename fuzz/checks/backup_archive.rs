@@ -6,6 +6,8 @@ use std::fs;
 use raftkv::backup::archive::{Archive, log_name, snapshot_name};
 use raftkv::backup::history::{Point, with_histories};
 use raftkv::backup::location::Location;
+use raftkv::backup::log_part::{LogPart, encode_frame};
+use raftkv::backup::packing::{Keys, Packing};
 use raftkv::kv::machine::StateMachine;
 use raftkv::node::restore::{begin_snapshot_of, replay};
 use raftkv::proto::entry::{Entry, EntryKind};
@@ -14,6 +16,7 @@ use raftkv::types::{ClusterId, ClusterTime, LogIndex, Term};
 
 /// The position of an entry's index in its record. Its term and contents follow.
 const INDEX_AT: usize = 32;
+const FRAME_HEADER_BYTES: usize = 48;
 
 /// Returns the number of entries in the log file, and the entry up to which the directory restores.
 pub fn check(data: &[u8]) -> (usize, Option<u64>) {
@@ -32,6 +35,17 @@ pub fn encode(entry: Entry) -> Vec<u8> {
         (Record { write: 1, ends_write: true, body: Body::Entry(entry) }, vec![]);
     record::encode(SegmentKey { number: 1, salt: 0 }, &record, &mut out);
     out
+}
+
+/// The entries from `first` to `last`, in compressed frames of two.
+pub fn frames(first: u64, last: u64) -> Vec<u8> {
+    let packing = Packing { compress: true, recipients: Vec::new() };
+    let frame = |first: u64| {
+        let last = last.min(first + 1);
+        let entries: Vec<_> = (first..=last).map(entry).flat_map(encode).collect();
+        encode_frame(&packing, LogIndex(first), &entry(last), &entries).unwrap()
+    };
+    (first..=last).step_by(2).flat_map(frame).collect()
 }
 
 fn with_fixed_checksums(data: &[u8]) -> Vec<u8> {
@@ -59,15 +73,20 @@ fn check_log(data: &[u8]) -> usize {
     let counts = archive.logs.iter().map(|log| {
         let contents = archive.read_log(log).unwrap();
         let (mut rest, mut last) = (&data[..contents.bytes as usize], first.prev());
-        for entry in &contents.entries {
-            last = last.next();
-            assert_eq!(entry.index, last);
+        for part in &contents.parts {
+            assert_eq!(part.first(), last.next());
+            last = part.last();
+            let LogPart::Entry(entry) = part else {
+                let body_bytes = u64::from_le_bytes(*rest[8..].first_chunk().unwrap()) as usize;
+                rest = &rest[(FRAME_HEADER_BYTES + body_bytes).next_multiple_of(ALIGN)..];
+                continue;
+            };
             let encoded = encode(entry.clone());
             assert_eq!(rest.split_off(..encoded.len()).unwrap()[INDEX_AT..], encoded[INDEX_AT..]);
         }
         assert!(rest.is_empty() && (log.is_open() || contents.last == log.last));
         assert_eq!(contents.damage.is_none(), last == contents.last);
-        contents.entries.len()
+        contents.parts.len()
     });
     counts.max().unwrap_or(0)
 }
@@ -88,6 +107,7 @@ fn snapshot(index: u64) -> Vec<u8> {
 /// A restore gives exactly the latest state or fails, and it succeeds if the intact files suffice.
 ///
 /// Five bytes describe a file: its kind, its first entry, its length, its damage and where that is.
+/// A length of 128 or more puts a log's entries into frames.
 fn check_directory(data: &[u8]) -> Option<u64> {
     let directory = tempfile::tempdir().unwrap();
     // What the intact files hold; the last entry that is certain to be noticed, and the last of
@@ -102,7 +122,11 @@ fn check_directory(data: &[u8]) -> Option<u64> {
             true => (snapshot_name(LogIndex(first)), snapshot(first)),
             false => (
                 log_name(LogIndex(first), (!is_open).then_some(LogIndex(last))),
-                (first..=last).map(entry).flat_map(encode).collect(),
+                if more < 128 {
+                    (first..=last).map(entry).flat_map(encode).collect()
+                } else {
+                    frames(first, last)
+                },
             ),
         };
         let (path, at) = (directory.path().join(name), usize::from(at) * bytes.len() / 256);
@@ -122,11 +146,12 @@ fn check_directory(data: &[u8]) -> Option<u64> {
         end = end.max(last);
         fs::write(path, bytes).unwrap();
     }
-    let restored = with_histories(&Location::Local(directory.path().into()), |histories| {
-        let (restored, survey) = (histories[0].state_at(Point::Latest), histories[0].survey());
-        assert_eq!(survey.unwrap().ends_in_gap(), restored.is_err(), "verification disagrees");
-        restored
-    });
+    let restored =
+        with_histories(&Location::Local(directory.path().into()), &Keys::default(), |histories| {
+            let (restored, survey) = (histories[0].state_at(Point::Latest), histories[0].survey());
+            assert_eq!(survey.unwrap().ends_in_gap(), restored.is_err(), "verification disagrees");
+            restored
+        });
     let is_covered = |start| (start + 1..=end).all(|index| intact_entries.contains(&index));
     let restored =
         restored.inspect_err(|error| assert!(!intact_snapshot.is_some_and(is_covered), "{error}"));

@@ -3,16 +3,18 @@
 //! | name | contents |
 //! |---|---|
 //! | `snapshot-INDEX.rkv` | a snapshot that ends with this entry |
-//! | `log-FIRST-LAST.rkvlog` | these entries; see [`log_archive`] |
+//! | `snapshot-INDEX-KEYS-CHECKSUM.rkv.zst.age` | the same with one or both layers; see [`Stamp`] |
+//! | `log-FIRST-LAST.rkvlog` | these entries; see [`LogPart`] |
 //! | `log-FIRST.tmp` | the newest entries; a crash may tear its end |
 //!
-//! A name determines the file's contents, because the committed log never changes. So two writers
+//! A name determines the file's entries, because the committed log never changes. So two writers
 //! cannot harm each other's files, and log files may overlap.
 
 use super::location::{Listed, Location};
-use super::{Error, ErrorKind, Result};
-use crate::proto::entry::Entry;
-use crate::proto::{log_archive, record};
+use super::log_part::LogPart;
+use super::packing::{Keys, Packing};
+use super::{Error, ErrorKind, Result, snapshot};
+use crate::proto::record;
 use crate::types::LogIndex;
 
 /// A snapshot in a listing.
@@ -20,8 +22,63 @@ use crate::types::LogIndex;
 pub struct SnapshotFile {
     /// The last entry that it includes.
     pub index: LogIndex,
+    /// `None` for a plain one.
+    pub stamp: Option<Stamp>,
     /// Its name, size and age.
     pub file: Listed,
+}
+
+/// What the name of a packed snapshot tells a backup that has no private key. The file itself stays
+/// in the standard formats.
+#[derive(Clone, Copy, Debug)]
+pub struct Stamp {
+    /// See [`Packing::key_id`].
+    pub key_id: u32,
+    checksum: u64,
+}
+
+impl Stamp {
+    /// The stamp for a snapshot that has just been verified and written with this packing.
+    pub fn of(location: &Location, index: LogIndex, packing: &Packing) -> Result<Option<Stamp>> {
+        let checksum = packing.is_on().then(|| checksum(location, index)).transpose()?;
+        Ok(checksum.map(|checksum| Stamp { key_id: packing.key_id(), checksum }))
+    }
+
+    /// The name of its snapshot's file.
+    pub fn name(self, index: LogIndex, packing: &Packing) -> String {
+        let Stamp { key_id, checksum } = self;
+        format!("snapshot-{:020}-{key_id:08x}-{checksum:016x}.rkv{}", index.0, packing.extensions())
+    }
+
+    fn parse(key_id: &str, checksum: &str) -> Option<Stamp> {
+        let key_id = u32::from_str_radix(key_id, 16).ok()?;
+        Some(Stamp { key_id, checksum: u64::from_str_radix(checksum, 16).ok()? })
+    }
+}
+
+/// The index is the seed, so a file under the name of another entry does not match.
+fn checksum(location: &Location, index: LogIndex) -> Result<u64> {
+    let mut hasher = xxhash_rust::xxh3::Xxh3::with_seed(index.0);
+    location.for_each_chunk(None, |chunk| {
+        hasher.update(chunk);
+        Ok(())
+    })?;
+    Ok(hasher.digest())
+}
+
+/// Verifies, without a private key, that a file is the snapshot with this index and stamp.
+pub fn check_snapshot(location: &Location, index: LogIndex, stamp: Option<Stamp>) -> Result<()> {
+    let problem = match stamp {
+        Some(stamp) if checksum(location, index)? == stamp.checksum => return Ok(()),
+        Some(_) => "it does not match the checksum in its name",
+        None => match snapshot::verify(location, &Keys::default(), None) {
+            Ok(contents) if contents.header.id.index == index => return Ok(()),
+            Ok(_) => "its name has the wrong entry",
+            Err(error) if error.kind == ErrorKind::Encrypted => "its name lacks its checksum",
+            Err(error) => return Err(error),
+        },
+    };
+    Err(Error::new(ErrorKind::Damaged, location, problem))
 }
 
 /// A file of consecutive entries in a listing.
@@ -38,13 +95,13 @@ pub struct LogFile {
 /// What a log file holds.
 #[derive(Clone, Debug)]
 pub struct LogContents {
-    /// The intact entries at its start.
-    pub entries: Vec<Entry>,
+    /// The intact parts at its start.
+    pub parts: Vec<LogPart>,
     /// Their size in the file.
     pub bytes: u64,
     /// The last entry that the file should have.
     pub last: LogIndex,
-    /// Why `entries` ends before that one.
+    /// Why `parts` ends before that one.
     pub damage: Option<Error>,
 }
 
@@ -100,7 +157,14 @@ impl Archive {
             let parts: Vec<_> = file.name.split(['-', '.']).collect();
             match (&parts[..], parts.get(1).and_then(|digits| index(digits))) {
                 (["snapshot", _, "rkv"], Some(index)) => {
-                    archive.snapshots.push(SnapshotFile { index, file });
+                    archive.snapshots.push(SnapshotFile { index, stamp: None, file });
+                }
+                (["snapshot", _, key_id, checksum, "rkv", layers @ ..], Some(index))
+                    if [&["zst"][..], &["age"], &["zst", "age"]].contains(&layers) =>
+                {
+                    if let stamp @ Some(_) = Stamp::parse(key_id, checksum) {
+                        archive.snapshots.push(SnapshotFile { index, stamp, file });
+                    }
                 }
                 (["log", _, last, "rkvlog"], Some(first)) => {
                     let last = index(last).filter(|last| *last >= first);
@@ -112,7 +176,7 @@ impl Archive {
                 _ => {}
             }
         }
-        archive.snapshots.sort_by_key(|snapshot| snapshot.index);
+        archive.snapshots.sort_by_key(|snapshot| (snapshot.index, snapshot.file.modified));
         archive.logs.sort_by_key(|log| (log.first, log.last));
         Ok(archive)
     }
@@ -144,29 +208,30 @@ impl Archive {
         self.logs_after(index).last().map_or(index, |log| log.last)
     }
 
-    /// Reads and verifies a log file.
+    /// Reads and verifies a log file. That needs no private key.
     pub fn read_log(&self, log: &LogFile) -> Result<LogContents> {
         let location = self.locate(&log.file);
         let (bytes, mut damage) = match location.read() {
             Err(error) if error.kind == ErrorKind::Damaged => (Vec::new(), Some(error)),
             bytes => (bytes?, None),
         };
-        let (mut entries, mut size, mut next) = (Vec::new(), 0, log.first);
+        let (mut parts, mut size, mut next) = (Vec::new(), 0, log.first);
         let mut rest = &bytes[..];
-        while (log.is_open() || next <= log.last)
-            && let Some(entry) = log_archive::take(&mut rest).filter(|entry| entry.index == next)
+        while let Some(part) = LogPart::take(&mut rest)
+            && part.first() == next
+            && (log.is_open() || part.last() <= log.last)
         {
-            entries.push(entry);
-            (size, next) = (bytes.len() - rest.len(), next.next());
+            (size, next) = (bytes.len() - rest.len(), part.last().next());
+            parts.push(part);
         }
-        // The end of an open file may be incomplete. If an intact entry follows, it is corrupt.
+        // The end of an open file may be incomplete. If an intact part follows, it is corrupt.
         let offsets = (size..if log.is_open() { bytes.len() } else { size }).step_by(record::ALIGN);
-        let later = offsets.rev().find_map(|offset| log_archive::take(&mut &bytes[offset..]));
-        let last = later.map_or(log.last, |entry| entry.index).max(next.prev());
+        let later = offsets.rev().find_map(|offset| LogPart::take(&mut &bytes[offset..]));
+        let last = later.map_or(log.last, |part| part.last()).max(next.prev());
         if last >= next {
             let problem = format!("corrupt or truncated at offset {size}, in entry {next}");
             damage.get_or_insert(Error::new(ErrorKind::Damaged, location, problem));
         }
-        Ok(LogContents { entries, bytes: size as u64, last, damage })
+        Ok(LogContents { parts, bytes: size as u64, last, damage })
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! A point needs an intact snapshot from before it, and every entry from there to the point. The
 //! newest such snapshot is used. A damaged file is skipped if other files make up for it, and the
-//! result is then exactly the same. Otherwise the restore fails; it never settles for an earlier
-//! point.
+//! result is then exactly the same. So is a file that none of the keys decrypts. Otherwise the
+//! restore fails; it never settles for an earlier point.
 //!
 //! A running backup may rename its open log file or delete old files at any time. The open file is
 //! therefore read together with the listing, and if another file disappears, the work starts again.
@@ -14,6 +14,7 @@ use std::ops::ControlFlow::{self, Break, Continue};
 
 use super::archive::{Archive, LogContents, SnapshotFile};
 use super::location::Location;
+use super::packing::Keys;
 use super::panics::{Caught, catch};
 use super::time::{Moment, show_time};
 use super::{Error, ErrorKind, Result, snapshot};
@@ -60,12 +61,15 @@ pub struct Restored {
 /// The backup of one lineage.
 pub struct History {
     pub(super) archive: Archive,
+    pub(super) keys: Keys,
     /// The contents of the open log files, by name.
     open_logs: BTreeMap<String, LogContents>,
     /// A message for each damaged file that has been met.
     damage: RefCell<BTreeSet<String>>,
     /// The same for the files in a storage class such as Glacier.
     pub(super) archived: RefCell<BTreeSet<String>>,
+    /// The same for the files that none of the keys decrypts.
+    pub(super) encrypted: RefCell<BTreeSet<String>>,
     /// The panic that has ended the last replay.
     panic: RefCell<Option<Caught>>,
 }
@@ -74,15 +78,16 @@ pub struct History {
 /// `location` itself holds. It runs again with a new listing if a file disappears meanwhile.
 pub fn with_histories<T>(
     location: &Location,
+    keys: &Keys,
     mut operation: impl FnMut(&[History]) -> Result<T>,
 ) -> Result<T> {
     for _ in 1..ATTEMPTS {
-        match find(location).and_then(|histories| operation(&histories)) {
+        match find(location, keys).and_then(|histories| operation(&histories)) {
             Err(error) if error.kind == ErrorKind::Missing => {}
             result => return result,
         }
     }
-    operation(&find(location)?)
+    operation(&find(location, keys)?)
 }
 
 /// The only lineage, or an error that lists them.
@@ -95,11 +100,11 @@ pub fn only_lineage(histories: &[History]) -> Result<&History> {
     Ok(history)
 }
 
-fn find(location: &Location) -> Result<Vec<History>> {
-    let mut found = Vec::from_iter(History::open(location.clone())?);
+fn find(location: &Location, keys: &Keys) -> Result<Vec<History>> {
+    let mut found = Vec::from_iter(History::open(location.clone(), keys)?);
     for name in location.list()?.directories {
         if name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            found.extend(History::open(location.join(&name))?);
+            found.extend(History::open(location.join(&name), keys)?);
         }
     }
     if found.iter().all(|history| history.archive.snapshots.is_empty()) {
@@ -109,8 +114,8 @@ fn find(location: &Location) -> Result<Vec<History>> {
     if found.len() > 1 {
         found.sort_by_cached_key(|History { archive, .. }| {
             let mut snapshots = archive.snapshots.iter();
-            let header =
-                snapshots.find_map(|it| snapshot::read_header(&archive.locate(&it.file)).ok());
+            let header = snapshots
+                .find_map(|it| snapshot::read_header(&archive.locate(&it.file), keys).ok());
             header.map_or(u64::MAX, |header| unix_ms_of(&header, header.clock))
         });
     }
@@ -119,7 +124,7 @@ fn find(location: &Location) -> Result<Vec<History>> {
 
 impl History {
     /// `None` if the directory has neither snapshots nor entries.
-    fn open(location: Location) -> Result<Option<History>> {
+    fn open(location: Location, keys: &Keys) -> Result<Option<History>> {
         let mut archive = Archive::list(location)?;
         let mut open_logs = BTreeMap::new();
         for place in 0..archive.logs.len() {
@@ -132,9 +137,11 @@ impl History {
         archive.logs.retain(|log| log.first <= log.last);
         Ok(archive.end().map(|_| History {
             archive,
+            keys: keys.clone(),
             open_logs,
             damage: RefCell::default(),
             archived: RefCell::default(),
+            encrypted: RefCell::default(),
             panic: RefCell::default(),
         }))
     }
@@ -158,30 +165,31 @@ impl History {
     pub fn skipped(&self) -> Vec<String> {
         let warning =
             |problem| format!("skipped a damaged file, which other files cover: {problem}");
-        let archived = self.archived.borrow();
-        let archived = archived.iter().map(|problem| format!("skipped {problem}"));
-        self.damage().into_iter().map(warning).chain(archived).collect()
+        let (archived, encrypted) = (self.archived.borrow(), self.encrypted.borrow());
+        let others = archived.iter().chain(&*encrypted).map(|problem| format!("skipped {problem}"));
+        self.damage().into_iter().map(warning).chain(others).collect()
     }
 
-    /// Records a damaged or archived file and returns `None` for it. Other errors pass.
+    /// Records a damaged, archived or encrypted file and returns `None` for it. Other errors pass.
     pub(super) fn unless_damaged<T>(&self, result: Result<T>) -> Result<Option<T>> {
-        match result {
-            Err(error) if error.kind == ErrorKind::Damaged => {
-                self.damage.borrow_mut().insert(error.message);
-                Ok(None)
-            }
-            Err(error) if error.kind == ErrorKind::Archived => {
-                self.archived.borrow_mut().insert(error.message);
-                Ok(None)
-            }
-            result => result.map(Some),
-        }
+        let error = match result {
+            Ok(value) => return Ok(Some(value)),
+            Err(error) => error,
+        };
+        let messages = match error.kind {
+            ErrorKind::Damaged => &self.damage,
+            ErrorKind::Archived => &self.archived,
+            ErrorKind::Encrypted => &self.encrypted,
+            _ => return Err(error),
+        };
+        messages.borrow_mut().insert(error.message);
+        Ok(None)
     }
 
     /// The header of a snapshot, unless it is damaged or contradicts the file's name.
     pub(super) fn header(&self, file: &SnapshotFile) -> Result<Option<SnapshotHeader>> {
         let location = self.archive.locate(&file.file);
-        let header = snapshot::read_header(&location).and_then(|header| {
+        let header = snapshot::read_header(&location, &self.keys).and_then(|header| {
             let problem = format!("despite its name, it ends with entry {}", header.id.index);
             let is_right = header.id.index == file.index;
             is_right.then_some(header).ok_or(Error::new(ErrorKind::Damaged, &location, problem))
@@ -210,11 +218,17 @@ impl History {
                     &sealed
                 }
             };
-            for entry in contents.entries.iter().skip((index.next().0 - log.first.0) as usize) {
-                if visit(entry)?.is_break() {
-                    return Ok(Break(()));
+            let (place, after) = (self.archive.locate(&log.file), index);
+            for part in contents.parts.iter().filter(|part| part.last() > after) {
+                let Some(entries) = self.unless_damaged(part.entries(&self.keys, &place))? else {
+                    break;
+                };
+                for entry in entries.iter().filter(|entry| entry.index > after) {
+                    if visit(entry)?.is_break() {
+                        return Ok(Break(()));
+                    }
+                    index = entry.index;
                 }
-                index = entry.index;
             }
             self.damage.borrow_mut().extend(contents.damage.iter().map(|it| it.message.clone()));
         }
@@ -239,7 +253,7 @@ impl History {
         salvage: &mut Salvage<'_>,
     ) -> Result<StateMachine> {
         let location = self.archive.locate(&file.file);
-        let loaded = catch(|| snapshot::load(&location, activity, salvage)).map_err(|caught| {
+        let loaded = catch(|| snapshot::load(&location, &self.keys, activity, salvage)).map_err(|caught| {
             let problem = format!(
                 "{caught}. Use a binary without that bug, or run `raftkvd snapshot restore` with \
                  --drop-panicking"
@@ -315,6 +329,9 @@ impl History {
                 }
             };
             break;
+        }
+        if !self.encrypted.borrow().is_empty() {
+            place = "cannot be reached without another key";
         }
         let what = if matches!(point, Point::Latest) { "the latest state" } else { "that point" };
         let periods = self.survey().map_err(|error| match self.take_panic() {

@@ -3,17 +3,17 @@
 use std::ffi::OsStr;
 use std::fmt;
 use std::fs::{self, File};
-use std::io::{self, Read as _};
-use std::ops::ControlFlow;
+use std::io::{self, BufRead, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use super::progress::Progress;
 pub use super::s3::{Bucket, ServerEncryption};
 use super::{Error, ErrorKind, Result};
 
 /// The bytes that are read from a local file at a time.
-const CHUNK_BYTES: usize = 256 * 1024;
+const CHUNK_BYTES: u64 = 256 * 1024;
 /// How often a directory is read in the hope of getting the same names twice in a row.
 const LIST_ATTEMPTS: usize = 20;
 
@@ -138,41 +138,47 @@ impl Location {
         Ok(listing)
     }
 
-    /// Passes this file to `consume` in chunks, each with the file's size, until that breaks.
-    pub fn read_chunks(
-        &self,
-        mut consume: impl FnMut(&[u8], u64) -> Result<ControlFlow<()>>,
-    ) -> Result<()> {
-        let path = match self {
-            Location::Local(path) => path,
-            Location::Remote(bucket, key) => return bucket.download(key, &mut consume),
+    /// Opens this file. With an `activity`, reading it shows the progress under that name. Errors
+    /// of the reader are meant for [`read_error`].
+    pub fn open(&self, activity: Option<&'static str>) -> Result<impl BufRead> {
+        let next: Box<dyn FnMut() -> Result<Chunk>> = match self {
+            Location::Local(path) => Box::new(self.open_local(path)?),
+            Location::Remote(bucket, key) => Box::new(bucket.download(key)),
         };
-        let failed = |error: io::Error| match error.raw_os_error() {
+        Ok(Reader { next, chunk: io::Cursor::default(), done: 0, activity, progress: None })
+    }
+
+    fn open_local(&self, path: &Path) -> Result<impl FnMut() -> Result<Chunk>> {
+        let failed = move |error: io::Error| match error.raw_os_error() {
             Some(libc::EIO) => Error::new(ErrorKind::Damaged, self, error),
             _ => Error::of_io(self, &error),
         };
-        let mut file = File::open(path).map_err(failed)?;
+        let file = File::open(path).map_err(failed)?;
         let status = file.metadata().map_err(failed)?;
         if !status.is_file() {
             return Err(Error::new(ErrorKind::Refused, self, "not a regular file"));
         }
-        let mut chunk = vec![0; CHUNK_BYTES];
-        loop {
-            let count = file.read(&mut chunk).map_err(failed)?;
-            if count == 0 || consume(&chunk[..count], status.len())?.is_break() {
-                return Ok(());
-            }
-        }
+        Ok(move || {
+            let mut bytes = Vec::with_capacity(CHUNK_BYTES as usize);
+            (&file).take(CHUNK_BYTES).read_to_end(&mut bytes).map_err(failed)?;
+            Ok(Chunk { bytes, file_bytes: status.len() })
+        })
     }
 
     /// Reads this whole file.
     pub fn read(&self) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        self.read_chunks(|chunk, _| {
-            bytes.extend_from_slice(chunk);
-            Ok(ControlFlow::Continue(()))
-        })?;
+        self.open(None)?.read_to_end(&mut bytes).map_err(|error| read_error(self, error))?;
         Ok(bytes)
+    }
+
+    /// Passes this file to `consume` in chunks, as it is stored.
+    pub fn for_each_chunk(
+        &self,
+        activity: Option<&'static str>,
+        consume: impl FnMut(&[u8]) -> Result<()>,
+    ) -> Result<()> {
+        drain(self, self.open(activity)?, consume)
     }
 
     /// Deletes this file if it exists.
@@ -182,6 +188,80 @@ impl Location {
             Location::Remote(bucket, key) => bucket.delete(key),
         };
         removed.or_else(|error| if error.kind == ErrorKind::Missing { Ok(()) } else { Err(error) })
+    }
+}
+
+/// The next bytes of a file, which are empty at its end.
+#[derive(Default)]
+pub(super) struct Chunk {
+    pub bytes: Vec<u8>,
+    pub file_bytes: u64,
+}
+
+struct Reader<'a> {
+    next: Box<dyn FnMut() -> Result<Chunk> + 'a>,
+    chunk: io::Cursor<Vec<u8>>,
+    done: u64,
+    activity: Option<&'static str>,
+    progress: Option<Progress>,
+}
+
+impl BufRead for Reader<'_> {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        if self.chunk.fill_buf()?.is_empty() {
+            self.chunk = io::Cursor::default();
+            let Chunk { bytes, file_bytes } = (self.next)().map_err(io::Error::other)?;
+            let count = bytes.len() as u64;
+            (self.chunk, self.done) = (io::Cursor::new(bytes), self.done + count);
+            if let Some(activity) = self.activity.filter(|_| (1..file_bytes).contains(&count)) {
+                self.progress
+                    .get_or_insert_with(|| Progress::new(activity, file_bytes))
+                    .at(self.done);
+            }
+        }
+        self.chunk.fill_buf()
+    }
+
+    fn consume(&mut self, count: usize) {
+        self.chunk.consume(count);
+    }
+}
+
+impl Read for Reader<'_> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        self.fill_buf()?;
+        self.chunk.read(out)
+    }
+}
+
+impl Drop for Reader<'_> {
+    fn drop(&mut self) {
+        self.progress.take().into_iter().for_each(Progress::end);
+    }
+}
+
+/// The error of a reader from [`Location::open`], or of a decoder on top of that reader.
+pub fn read_error(place: &Location, error: io::Error) -> Error {
+    error.downcast().unwrap_or_else(|_| {
+        let problem = "its encrypted or compressed contents are corrupt or truncated";
+        Error::new(ErrorKind::Damaged, place, problem)
+    })
+}
+
+/// Passes the rest of `input`, which comes from the file at `place`, to `consume` in chunks.
+pub(super) fn drain(
+    place: &Location,
+    mut input: impl BufRead,
+    mut consume: impl FnMut(&[u8]) -> Result<()>,
+) -> Result<()> {
+    loop {
+        let chunk = input.fill_buf().map_err(|error| read_error(place, error))?;
+        let count = chunk.len();
+        if count == 0 {
+            return Ok(());
+        }
+        consume(chunk)?;
+        input.consume(count);
     }
 }
 

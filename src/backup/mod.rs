@@ -5,11 +5,13 @@
 //!
 //! A single backup is one [`snapshot`] file. A continuous backup has an [`archive`] of snapshots
 //! and log files for each cluster lineage, which [`history`] replays to a point in [`time`]. A
-//! [`location`] is a path or an `s3://` URL.
+//! [`location`] is a path or an `s3://` URL. [`packing`] compresses and encrypts the files.
 
 pub mod archive;
 pub mod history;
 pub mod location;
+pub mod log_part;
+pub mod packing;
 pub mod panics;
 pub mod periods;
 pub mod progress;
@@ -28,6 +30,8 @@ pub enum ErrorKind {
     Damaged,
     /// The object is in a storage class such as Glacier. Another file may cover the same entries.
     Archived,
+    /// None of the keys decrypts the file. Another file may cover the same entries.
+    Encrypted,
     /// The disk or the bucket has failed, and may recover.
     Unavailable,
     /// Retrying cannot help until a setting, a permission or the request changes.

@@ -51,6 +51,8 @@ pub struct Survey {
     pub damage: Vec<String>,
     /// A message for each file in a storage class such as Glacier.
     pub archived: Vec<String>,
+    /// A message for each file that none of the keys decrypts.
+    pub encrypted: Vec<String>,
     /// Whether a live migration is in progress at the end of the last period.
     pub is_migrating: bool,
 }
@@ -81,6 +83,7 @@ impl fmt::Display for Survey {
             writeln!(out, "  restorable   {from} (revision {first_revision}) to {to}")?;
         }
         match reached {
+            None if !self.encrypted.is_empty() => writeln!(out, "  nothing without another key")?,
             None => writeln!(out, "  nothing: there is no intact snapshot")?,
             Some(reached) if self.ends_in_gap() => {
                 writeln!(out, "{}; the latest state cannot be restored", gap(reached, self.end))?;
@@ -88,6 +91,7 @@ impl fmt::Display for Survey {
             Some(_) => {}
         }
         self.archived.iter().try_for_each(|problem| writeln!(out, "  ARCHIVED     {problem}"))?;
+        self.encrypted.iter().try_for_each(|problem| writeln!(out, "  ENCRYPTED    {problem}"))?;
         self.damage.iter().try_for_each(|problem| writeln!(out, "  DAMAGED      {problem}"))
     }
 }
@@ -98,7 +102,7 @@ impl History {
         let (mut snapshots, mut periods, mut is_migrating) = (Vec::new(), Vec::new(), false);
         for file in &self.archive.snapshots {
             let Some(header) = self.header(file)? else { continue };
-            let verified = snapshot::verify(&self.archive.locate(&file.file), None);
+            let verified = snapshot::verify(&self.archive.locate(&file.file), &self.keys, None);
             snapshots.extend(self.unless_damaged(verified)?.map(|_| (file.clone(), header)));
         }
         let mut start = 0;
@@ -106,7 +110,9 @@ impl History {
             if let Some((next, _)) = snapshots.get(place + 1) {
                 let arrives =
                     |index| Ok(if index == next.index { Break(()) } else { Continue(()) });
-                if self.walk(file.index, |entry| arrives(entry.index))?.is_break() {
+                if next.index == file.index
+                    || self.walk(file.index, |entry| arrives(entry.index))?.is_break()
+                {
                     continue;
                 }
             }
@@ -124,8 +130,17 @@ impl History {
             is_migrating = snapshot::is_migrating(&machine);
         }
         let end = self.archive.end().expect("a history has files");
-        let archived = self.archived.borrow().iter().cloned().collect();
-        Ok(Survey { snapshots, periods, end, damage: self.damage(), archived, is_migrating })
+        let [archived, encrypted] =
+            [&self.archived, &self.encrypted].map(|it| it.borrow().iter().cloned().collect());
+        Ok(Survey {
+            snapshots,
+            periods,
+            end,
+            damage: self.damage(),
+            archived,
+            encrypted,
+            is_migrating,
+        })
     }
 
     /// The flushes in the `last` part of the backup, oldest first.

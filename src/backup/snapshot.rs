@@ -1,16 +1,17 @@
 //! A snapshot file as a backup: verifying it, loading it, and the name of the cluster that it is
 //! from.
 
-use std::ops::ControlFlow::{Break, Continue};
+use std::io::{BufRead as _, Read as _};
 
-use super::location::Location;
-use super::progress::Progress;
+use super::location::{Location, drain, read_error};
+use super::packing::Keys;
 use super::{Error, ErrorKind, Result};
 use crate::kv::machine::StateMachine;
 use crate::kv::salvage::Salvage;
 use crate::kv::state::scope::{self, MIRROR};
 use crate::kv::versions::THIS;
 use crate::node::restore::RestoreError;
+use crate::proto::snapshot::{BLOCK_HEADER_BYTES, MAGIC};
 use crate::proto::snapshot::{SnapshotEnd, SnapshotError, SnapshotHeader, SnapshotRecord};
 use crate::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
 use crate::proto::snapshot_encoder::SnapshotEncoder;
@@ -56,44 +57,53 @@ fn damaged(location: &Location, has_header: bool) -> impl Fn(SnapshotError) -> E
     move |error| Error::new(ErrorKind::Damaged, location, format!("{what}{error}"))
 }
 
-/// Passes a file to `consume` in chunks. With an `activity`, it shows the progress under that name.
+/// Passes a snapshot to `consume` in chunks, decrypted and decompressed. With an `activity`, it
+/// shows the progress under that name.
 pub fn for_each_chunk(
     location: &Location,
+    keys: &Keys,
     activity: Option<&'static str>,
-    mut consume: impl FnMut(&[u8]) -> Result<()>,
+    consume: impl FnMut(&[u8]) -> Result<()>,
 ) -> Result<()> {
-    let (mut progress, mut done) = (None, 0);
-    let result = location.read_chunks(|chunk, size| {
-        consume(chunk)?;
-        done += chunk.len() as u64;
-        if let Some(activity) = activity.filter(|_| size > chunk.len() as u64) {
-            progress.get_or_insert_with(|| Progress::new(activity, size)).at(done);
-        }
-        Ok(Continue(()))
-    });
-    progress.into_iter().for_each(Progress::end);
-    result
+    drain(location, keys.unpack(location, location.open(activity)?)?, consume)
+}
+
+/// Whether a file starts like a snapshot, or is encrypted and so may be one.
+pub fn is_snapshot(location: &Location) -> bool {
+    let mut start = [0; BLOCK_HEADER_BYTES + MAGIC.len()];
+    match location.open(None).and_then(|input| Keys::default().unpack(location, input)) {
+        Ok(mut input) => input.read_exact(&mut start).is_ok() && start.ends_with(&MAGIC),
+        Err(error) => matches!(error.kind, ErrorKind::Encrypted | ErrorKind::Damaged),
+    }
 }
 
 /// Reads only the header.
-pub fn read_header(location: &Location) -> Result<SnapshotHeader> {
-    let (mut decoder, mut header) = (SnapshotDecoder::new(), None);
-    location.read_chunks(|mut chunk, _| {
-        if let Some(SnapshotItem::Header(found)) =
-            decoder.decode(&mut chunk).map_err(damaged(location, true))?
-        {
-            header = Some(found);
+pub fn read_header(location: &Location, keys: &Keys) -> Result<SnapshotHeader> {
+    let (mut input, mut decoder) =
+        (keys.unpack(location, location.open(None)?)?, SnapshotDecoder::new());
+    loop {
+        let mut chunk = input.fill_buf().map_err(|error| read_error(location, error))?;
+        let count = chunk.len();
+        if count == 0 {
+            return Err(Error::new(ErrorKind::Damaged, location, "the snapshot is truncated"));
         }
-        Ok(if header.is_some() { Break(()) } else { Continue(()) })
-    })?;
-    header.ok_or_else(|| Error::new(ErrorKind::Damaged, location, "the snapshot is truncated"))
+        let item = decoder.decode(&mut chunk).map_err(damaged(location, true))?;
+        if let Some(SnapshotItem::Header(header)) = item {
+            return Ok(header);
+        }
+        input.consume(count);
+    }
 }
 
 /// Reads a whole snapshot, and verifies every checksum.
-pub fn verify(location: &Location, activity: Option<&'static str>) -> Result<Contents> {
+pub fn verify(
+    location: &Location,
+    keys: &Keys,
+    activity: Option<&'static str>,
+) -> Result<Contents> {
     let (mut decoder, mut header) = (SnapshotDecoder::new(), None);
     let (mut key_bytes, mut value_bytes, mut expiring, mut is_migrating) = (0, 0, 0, false);
-    for_each_chunk(location, activity, |mut bytes| {
+    for_each_chunk(location, keys, activity, |mut bytes| {
         while let Some(item) =
             decoder.decode(&mut bytes).map_err(damaged(location, header.is_some()))?
         {
@@ -128,12 +138,13 @@ pub(super) fn require_known(location: &Location, command_set: CommandSet) -> Res
 /// Loads a snapshot into a state machine, without the keys that `salvage` drops.
 pub fn load(
     location: &Location,
+    keys: &Keys,
     activity: Option<&'static str>,
     salvage: &mut Salvage<'_>,
 ) -> Result<(SnapshotHeader, StateMachine)> {
-    require_known(location, read_header(location)?.command_set)?;
+    require_known(location, read_header(location, keys)?.command_set)?;
     let mut loader = salvage.loader();
-    for_each_chunk(location, activity, |bytes| {
+    for_each_chunk(location, keys, activity, |bytes| {
         loader.feed(bytes).map_err(damaged(location, true))
     })?;
     let (header, mut machine) = loader.finish().map_err(damaged(location, true))?;

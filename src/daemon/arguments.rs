@@ -162,6 +162,9 @@ pub enum SnapshotSubcommands {
         /// One line of JSON instead of a table
         #[arg(long)]
         json: bool,
+
+        #[command(flatten)]
+        keys: raftkv::backup::packing::KeyFiles,
     },
 }
 
@@ -196,6 +199,9 @@ pub struct RestoreArguments {
     /// Accept a file that was saved from a halted node, although it lacks committed writes
     #[arg(long)]
     pub allow_incomplete: bool,
+
+    #[command(flatten)]
+    pub keys: raftkv::backup::packing::KeyFiles,
 
     #[command(flatten)]
     pub node: NodeArguments,

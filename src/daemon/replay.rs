@@ -6,6 +6,7 @@ use std::time::SystemTime;
 
 use anyhow::Result;
 use raftkv::backup::location::Location;
+use raftkv::backup::packing::Keys;
 use raftkv::backup::panics::{Caught, catch};
 use raftkv::backup::snapshot;
 use raftkv::event_loop::PanicFile;
@@ -29,7 +30,9 @@ pub fn replay(
     salvage: &mut Salvage<'_>,
 ) -> Result<StateMachine> {
     let mut machine = match snapshot.map(|path| Location::Local(path.to_owned())) {
-        Some(file) => catch(|| snapshot::load(&file, Some("loading"), salvage))??.1,
+        Some(file) => {
+            catch(|| snapshot::load(&file, &Keys::default(), Some("loading"), salvage))??.1
+        }
         None => StateMachine::default(),
     };
     for entry in entries {

@@ -69,7 +69,7 @@ def test_unit_backs_up_with_every_example_setting(node):
 
 def test_compose_service_backs_up(node):
     service = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]["backup"]
-    command = [re.sub(r"\$\{\w+:-(.*)\}", r"\1", text) for text in service["command"]]
+    command = shlex.split(re.sub(r"\$\{\w+:-(.*?)\}", r"\1", service["command"]))
     volume = service["volumes"][0].split(":")[1]
     check_backup(node, service["entrypoint"] + command, service["environment"], volume)
 

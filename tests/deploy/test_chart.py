@@ -64,10 +64,22 @@ def test_continuous_backup_has_its_own_labels_and_claim():
     assert "PersistentVolumeClaim" not in objects
 
 
-def test_continuous_backup_takes_further_options():
-    objects = render(f"{BACKUP},continuousBackup.options={{--sse=AES256}}")
-    (container,) = objects["Deployment"]["spec"]["template"]["spec"]["containers"]
-    assert container["command"][-1] == "--sse=AES256"
+def test_backups_take_further_options():
+    options = "options={--compress,--recipient=age1key}"
+    _, *backups = pod_specs(f"{BACKUP},backup.{options},continuousBackup.{options}")
+    ends = [spec["containers"][0]["command"][-2:] for spec in backups]
+    assert ends == [["--compress", "--recipient=age1key"]] * 2
+
+
+@pytest.mark.parametrize("inspect", ["true", "false"])
+def test_only_the_restore_gets_the_private_key(inspect):
+    restore = f"restore.source=/backup,restore.identitySecret=private,restore.inspect={inspect}"
+    assert "private" not in str(pod_specs(f"{BACKUP},{restore}"))
+    spec = render(restore)["Job"]["spec"]["template"]["spec"]
+    (container,) = spec["containers"]
+    (volume,) = (it for it in spec["volumes"] if "private" in str(it))
+    (mount,) = (it for it in container["volumeMounts"] if it["name"] == volume["name"])
+    assert container["command"][-1] == f"--identity={mount['mountPath']}/key.txt"
 
 
 def test_pod_monitor_selects_the_sidecar():

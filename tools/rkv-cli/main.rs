@@ -79,7 +79,8 @@ Examples:
   rkv-cli RAFT FINALIZE                  end the hold on an upgrade, and make it final
   rkv-cli snapshot save FILE             back up a running cluster; restore with
                                          raftkvd snapshot restore FILE. Without a majority, --stale
-                                         saves the node's local state
+                                         saves the node's local state. --compress and
+                                         --recipient KEY compress and encrypt the file
   rkv-cli backup DIR                     keep backing up, for restores to any point in time; DIR
                                          and FILE can be s3://BUCKET/PREFIX
   rkv-cli import DIR --until '10m ago'   bring back lost keys from a backup while the cluster runs

@@ -11,7 +11,7 @@ serviceMonitor:
   interval:
   proxyNamespaces:
   labels: {"*", app.kubernetes.io/name: fixed, app.kubernetes.io/instance: fixed}
-backup: {enabled: switch, schedule, existingClaim: text, file: text}
+backup: {enabled: switch, schedule, existingClaim: text, file: text, options}
 continuousBackup: {"*", size: size}
 # A test compares these with docs/CONFIGURATION.md.
 settings:

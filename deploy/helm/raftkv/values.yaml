@@ -81,6 +81,8 @@ backup:
   existingClaim: ""
   # One file per run, never deleted. A fixed name keeps only the newest backup.
   file: $(POD_NAME).rkv
+  # Further arguments of `rkv-cli snapshot save`, such as --compress and --recipient=age1...
+  options: []
 
 # A pod that keeps snapshots and the committed log, for restores to any point in time.
 continuousBackup:
@@ -88,7 +90,7 @@ continuousBackup:
   keep: 7d
   snapshotEvery: 24h
   sealEvery: 1m
-  # Further arguments of `rkv-cli backup`, such as --sse=AES256.
+  # Further arguments of `rkv-cli backup`, such as --compress, --recipient=age1... or --sse=AES256.
   options: []
   # s3://BUCKET/PREFIX. The claim then holds only the files that wait for their upload.
   url: ""
@@ -116,6 +118,8 @@ restore:
   source: ""
   # The claim to mount at /backup. Defaults to that of the continuous backup.
   claim: ""
+  # For an encrypted backup: a Secret whose `key.txt` has the private keys.
+  identitySecret: ""
   # Further arguments of `raftkvd snapshot restore`, such as --before-revision=187.
   options: []
   # Only check the source, with `raftkvd snapshot inspect`.

@@ -11,13 +11,12 @@ mod system;
 mod tls;
 mod upload;
 
-use std::ops::ControlFlow;
 use std::sync::Mutex;
 
 use serde::Deserialize;
 use ureq::http::StatusCode;
 
-use super::location::{Listed, Listing};
+use super::location::{Chunk, Listed, Listing};
 use super::{Error, ErrorKind, Result};
 use request::Request;
 use signing::Access;
@@ -126,14 +125,13 @@ impl Bucket {
         self.call(&Request::new("DELETE", key)).map(drop)
     }
 
-    /// Passes an object to `consume` in ranges, each with the object's size, until that breaks.
-    pub(super) fn download(
-        &self,
-        key: &str,
-        consume: &mut impl FnMut(&[u8], u64) -> Result<ControlFlow<()>>,
-    ) -> Result<()> {
-        let (mut offset, mut version) = (0, None);
-        loop {
+    /// Returns a function that reads the next range of an object.
+    pub(super) fn download(&self, key: &str) -> impl FnMut() -> Result<Chunk> {
+        let (mut offset, mut file_bytes, mut version) = (0, u64::MAX, None);
+        move || {
+            if offset >= file_bytes {
+                return Ok(Chunk::default());
+            }
             let length = if offset == 0 { FIRST_RANGE_BYTES } else { RANGE_BYTES };
             let headers = &[("range", &*format!("bytes={offset}-{}", offset + length - 1))];
             let accepted = &[StatusCode::RANGE_NOT_SATISFIABLE];
@@ -141,7 +139,10 @@ impl Bucket {
             let header = |name| reply.headers().get(name).and_then(|value| value.to_str().ok());
             let (received, etag) = (reply.body().len() as u64, header("etag").map(str::to_owned));
             let size = match reply.status() {
-                StatusCode::RANGE_NOT_SATISFIABLE if offset == 0 => return Ok(()),
+                StatusCode::RANGE_NOT_SATISFIABLE if offset == 0 => {
+                    file_bytes = 0;
+                    return Ok(Chunk::default());
+                }
                 _ if *version.get_or_insert(etag.clone()) != etag => {
                     let problem = "it was replaced during the download";
                     return Err(Error::new(ErrorKind::Missing, self.url(key), problem));
@@ -152,11 +153,10 @@ impl Bucket {
                     .filter(|range| received > 0 && range.starts_with(&format!("bytes {offset}-")))
                     .and_then(|range| range.rsplit('/').next()?.parse().ok()),
             };
-            let size = size.ok_or_else(|| self.unexpected(key, "it is not the requested range"))?;
+            file_bytes =
+                size.ok_or_else(|| self.unexpected(key, "it is not the requested range"))?;
             offset += received;
-            if consume(reply.body(), size)?.is_break() || offset >= size {
-                return Ok(());
-            }
+            Ok(Chunk { bytes: reply.into_body(), file_bytes })
         }
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use raftkv::backup::Result;
 use raftkv::backup::history::{History, with_histories};
 use raftkv::backup::location::Location;
+use raftkv::backup::packing::KeyFiles;
 use raftkv::backup::periods::{Flush, Period};
 use raftkv::backup::snapshot::{Contents, INCOMPLETE_WARNING, MIGRATION_WARNING, verify};
 use raftkv::backup::time::show_time;
@@ -30,16 +31,19 @@ struct Summary {
 
 /// Exits with 0, or with 1 if the backup is incomplete or damage prevents a restore of its latest
 /// state.
-pub fn inspect(path: &Path, last: Duration, json: bool) -> ExitCode {
-    let location = match Location::parse(path.as_os_str()) {
-        Ok(location) => location,
-        Err(error) => return fail(USAGE, &error.message),
-    };
+pub fn inspect(path: &Path, keys: &KeyFiles, last: Duration, json: bool) -> ExitCode {
+    let (location, keys) =
+        match Location::parse(path.as_os_str()).and_then(|it| Ok((it, keys.read()?))) {
+            Ok(both) => both,
+            Err(error) => return fail(USAGE, &error.message),
+        };
     let summary = location.is_directory().and_then(|is_directory| match is_directory {
-        true => with_histories(&location, |histories| describe_directory(histories, last, json)),
+        true => {
+            with_histories(&location, &keys, |histories| describe_directory(histories, last, json))
+        }
         false => {
             let show = if json { as_json } else { as_table };
-            let contents = verify(&location, Some("verifying"))?;
+            let contents = verify(&location, &keys, Some("verifying"))?;
             let problem = contents.header.is_incomplete().then(|| INCOMPLETE_WARNING.to_owned());
             Ok(Summary { text: show(&location, &contents), problem })
         }
@@ -74,7 +78,8 @@ fn describe_directory(histories: &[History], last: Duration, json: bool) -> Resu
             flushes.push(json!({"time": time, "revision": revision.0, "database": database}));
         }
         text.extend(survey.is_migrating.then(|| format!("  warning      {MIGRATION_WARNING}\n")));
-        let unreadable = survey.damage.last().or(survey.archived.last());
+        let unreadable =
+            survey.encrypted.last().or(survey.damage.last()).or(survey.archived.last());
         if let Some(damage) = unreadable.filter(|_| survey.ends_in_gap()) {
             problem = Some(format!("the latest state of {directory} cannot be restored; {damage}"));
         }
@@ -89,6 +94,7 @@ fn describe_directory(histories: &[History], last: Duration, json: bool) -> Resu
             "ends_in_gap": survey.ends_in_gap(),
             "damaged": survey.damage,
             "archived": survey.archived,
+            "encrypted": survey.encrypted,
             "migration_in_progress": survey.is_migrating,
             "flushes": flushes,
         }));

@@ -14,6 +14,7 @@ use rand::rngs::SysRng;
 
 use raftkv::backup::history::{Point, Restored, only_lineage, with_histories};
 use raftkv::backup::location::Location;
+use raftkv::backup::packing::Keys;
 use raftkv::backup::panics::catch;
 use raftkv::backup::snapshot::{
     self, INCOMPLETE_WARNING, MIGRATION_WARNING, for_each_chunk, name_warning,
@@ -45,6 +46,10 @@ pub fn restore(arguments: &RestoreArguments) -> ExitCode {
         Ok(location) => location,
         Err(error) => return fail(USAGE, &error.message),
     };
+    let keys = match arguments.keys.read() {
+        Ok(keys) => keys,
+        Err(error) => return fail(USAGE, &error.message),
+    };
     let point = match location.is_directory() {
         Ok(true) => Some(Point::of(arguments.until, arguments.before_revision)),
         Ok(false) if arguments.until.is_none() && arguments.before_revision.is_none() => None,
@@ -60,8 +65,8 @@ pub fn restore(arguments: &RestoreArguments) -> ExitCode {
     };
     arguments.until.iter().for_each(|moment| eprintln!("{}", moment.explain()));
     let backup = match point {
-        Some(point) => open_directory(&location, point, arguments, &config),
-        None => open_file(&location, arguments, &config),
+        Some(point) => open_directory(&location, &keys, point, arguments, &config),
+        None => open_file(&location, &keys, arguments, &config),
     };
     dropping::finish(backup.and_then(|backup| restore_into(backup, arguments.cluster, &config)))
 }
@@ -69,7 +74,7 @@ pub fn restore(arguments: &RestoreArguments) -> ExitCode {
 /// A verified backup.
 enum Source {
     /// A local snapshot file. If it is a temporary copy, that is kept open.
-    File(Location, Option<TemporaryFile>),
+    File(Location, Keys, Option<TemporaryFile>),
     State(Box<StateMachine>),
 }
 
@@ -79,12 +84,13 @@ fn warn(warnings: impl IntoIterator<Item = impl std::fmt::Display>) {
 
 fn open_directory(
     location: &Location,
+    keys: &Keys,
     point: Point,
     arguments: &RestoreArguments,
     config: &Config,
 ) -> Result<(Source, SnapshotHeader)> {
     let (Restored { machine, header }, plan) = Plan::find(|salvage| {
-        let replayed = with_histories(location, |histories| {
+        let replayed = with_histories(location, keys, |histories| {
             let history = only_lineage(histories)?;
             let restored = history.salvage_at(point, salvage);
             if let Some(caught) = history.take_panic().filter(|_| arguments.drop_panicking) {
@@ -120,9 +126,10 @@ fn prepare_state(
     Ok((Source::State(machine.into()), header))
 }
 
-/// The file is read twice, so standard input and a remote file are copied first.
+/// The file is read twice, so standard input and a remote file are copied first, as they are.
 fn open_file(
     location: &Location,
+    keys: &Keys,
     arguments: &RestoreArguments,
     config: &Config,
 ) -> Result<(Source, SnapshotHeader)> {
@@ -135,13 +142,13 @@ fn open_file(
         let file = &mut copy.insert(TemporaryFile::new().map_err(failed)?).as_file();
         match is_stdin {
             true => io::copy(&mut io::stdin(), file).map(drop).map_err(failed)?,
-            false => for_each_chunk(location, Some("downloading"), |chunk| {
+            false => location.for_each_chunk(Some("downloading"), |chunk| {
                 io::Write::write_all(file, chunk).map_err(failed)
             })?,
         }
     }
     let local = copy.as_ref().map_or(location.clone(), |copy| Location::Local(copy.path()));
-    let contents = snapshot::verify(&local, Some("verifying"))
+    let contents = snapshot::verify(&local, keys, Some("verifying"))
         .map_err(|error| anyhow!(error.message.replacen(&local.to_string(), &name, 1)))?;
     if contents.header.is_incomplete() && !arguments.allow_incomplete {
         bail!("{name}: {INCOMPLETE_WARNING}; --allow-incomplete restores it anyway");
@@ -150,11 +157,12 @@ fn open_file(
     warn(name_warning(&contents.header, None, &config.cluster.name));
     warn(contents.is_migrating.then_some(MIGRATION_WARNING));
     if arguments.drop_panicking {
-        let ((header, machine), plan) =
-            Plan::find(|salvage| Ok(catch(|| snapshot::load(&local, Some("loading"), salvage))??))?;
+        let ((header, machine), plan) = Plan::find(|salvage| {
+            Ok(catch(|| snapshot::load(&local, keys, Some("loading"), salvage))??)
+        })?;
         return prepare_state((machine, &header), plan, arguments, config);
     }
-    Ok((Source::File(local, copy), contents.header))
+    Ok((Source::File(local, keys.clone(), copy), contents.header))
 }
 
 /// Writes a snapshot file as the new cluster's. Returns its number of records and its revision.
@@ -162,11 +170,11 @@ fn rewrite(
     directory: &mut DirectoryBuilder,
     (new, nodes): (NewCluster, &[NodeConfig]),
     header: &SnapshotHeader,
-    file: &Location,
+    (file, keys): (&Location, &Keys),
 ) -> Result<(u64, Revision)> {
     let header = restored_header(header, &new)?;
     let mut rewriter = SnapshotRewriter::new(new).with_members(nodes);
-    for_each_chunk(file, Some("restoring"), |bytes| {
+    for_each_chunk(file, keys, Some("restoring"), |bytes| {
         let mut output = Vec::new();
         rewriter.feed(bytes, &mut output).map_err(|it| Error::new(ErrorKind::Damaged, file, it))?;
         let written = directory.write(header.id, output);
@@ -200,7 +208,7 @@ fn restore_into(
     let mut founding = DirectoryBuilder::begin(&options, lineage)?;
     let new = (new_cluster(config, &founding), nodes);
     let (records, revision) = match source {
-        Source::File(file, _copy) => rewrite(&mut founding, new, &header, &file)?,
+        Source::File(file, keys, _copy) => rewrite(&mut founding, new, &header, (&file, &keys))?,
         Source::State(mut machine) => {
             let revision = state::write(&mut founding, new, &header, &mut machine)?;
             (machine.store().stored() as u64, revision)

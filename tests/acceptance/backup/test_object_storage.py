@@ -14,7 +14,7 @@ from datetime import UTC, datetime, timedelta
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
-from backups import AS_OF, Backup, counting, metric, now
+from backups import AS_OF, Backup, Key, counting, metric, now
 from harness import (
     BIN,
     HOST,
@@ -112,6 +112,38 @@ def test_objects_of_a_release_are_restored(remote, version):
     remote.store.client("copy", remote.prefix, source=FIXTURES / version / "s3")
     assert len(remote.describe()["restorable"]) == 1
     assert_replies(remote.restore(), FIXTURES / version / "s3.expected")
+
+
+def test_encrypted_backup_has_nothing_in_the_clear(remote, node, tmp_path):
+    key, secret = Key(tmp_path / "key.txt"), b"a session token that must stay private"
+    node.call("SET", "in the snapshot", secret)
+    remote.start(node, *key.public)
+    node.call("SET", "in the log", secret)
+    (log,) = wait_for("the open log", lambda: list(remote.owner.root.glob("*/*/log-*.tmp")))
+
+    def has_both():
+        return remote.restore(*key.private, source=copy()).call("EXISTS", "in the log")
+
+    def copy():
+        target = tmp_path / f"copy{next(NUMBERS)}"
+        shutil.copytree(log.parent, target)
+        remote.store.client("copy", f"{remote.prefix}/{log.parent.name}", target)
+        assert not any(secret in file.read_bytes() for file in target.iterdir())
+        return target
+
+    wait_for("the write in the spool", slowly(has_both))
+    remote.tool.stop()
+    assert "--identity" in remote.refusal()
+    shutil.rmtree(log.parents[1])
+    remote.launch(node, *FAST, *key.public)
+    node.call("SET", "later", secret)
+    is_equal = slowly(lambda: remote.restore(*key.private).call("EXISTS", "later"))
+    remote.tool.wait_until("the upload", is_equal)
+    assert len(remote.describe(*key.private)["restorable"]) == 1
+    single = f"s3://{BUCKET}/single{next(NUMBERS)}.rkv"
+    cli(node, "snapshot", "save", single, "--compress", *key.public)
+    assert "--identity" in remote.refusal(source=single)
+    assert_equal(node, remote.restore(*key.private, source=single))
 
 
 def test_continuous_backup_is_inspected_restored_and_imported(remote, node):

@@ -2,9 +2,12 @@
 
 import json
 import re
+import shutil
+import subprocess
 import time
 from datetime import UTC, datetime
 
+import pytest
 import requests
 from harness import DEFAULT_ELECTIONS, TIMEOUT_S
 from transfer import LIGHT_LOAD_S, Background, execute, text_of, writing
@@ -29,6 +32,23 @@ def now():
 def counting(node):
     """A light load, which gives each log file and snapshot something new."""
     return writing(node, lambda number: [["INCR", "counter"]], LIGHT_LOAD_S)
+
+
+def stock(program, *arguments, stdin=b""):
+    """The output of a program such as age or zstd. The test is skipped without it."""
+    if not shutil.which(program):
+        pytest.skip(f"needs {program}")
+    return subprocess.check_output([program, *arguments], input=stdin, timeout=TIMEOUT_S)
+
+
+class Key:
+    """A new key pair, with the arguments that name each half."""
+
+    def __init__(self, path):
+        self.path = path
+        path.write_bytes(stock("age-keygen"))
+        self.public = ["--recipient", stock("age-keygen", "-y", path).decode().strip()]
+        self.private = ["--identity", path]
 
 
 class Backup:

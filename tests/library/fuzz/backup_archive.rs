@@ -19,6 +19,8 @@ fn seeds() -> Seeds {
         ("directory-torn", [snapshot, log, [2, 7, 3, 2, 150]].concat()),
         ("directory-covered", [snapshot, flipped, log, [0, 4, 0, 1, 250]].concat()),
         ("directory-damaged", [snapshot, flipped].concat()),
+        ("directory-frames", [[0, 2, 0, 0, 0], [1, 2, 132, 0, 0], [2, 7, 131, 2, 200]].concat()),
+        ("directory-frames-damaged", [snapshot, [2, 2, 133, 1, 128]].concat()),
     ]
 }
 
@@ -26,7 +28,8 @@ fn seeds() -> Seeds {
 fn seeds_give_their_intact_entries() {
     let results: Vec<_> = seeds().iter().map(|(_, seed)| check(seed)).collect();
     assert_eq!([results[0].0, results[1].0], [4, 1]);
-    assert_eq!(results[2..], [(0, Some(10)), (0, Some(8)), (0, Some(6)), (0, None)]);
+    assert_eq!(results[2..6], [(0, Some(10)), (0, Some(8)), (0, Some(6)), (0, None)]);
+    assert_eq!(results[6..], [(0, Some(8)), (0, None)]);
 }
 
 #[test]

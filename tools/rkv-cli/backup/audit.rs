@@ -11,12 +11,12 @@
 //! the log by the files that this process has uploaded.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
+use std::io::BufRead as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use raftkv::backup::archive::{Archive, directory_name};
-use raftkv::backup::location::{Listed, Location};
+use raftkv::backup::location::{Listed, Location, read_error};
 use raftkv::backup::{ErrorKind, Result};
 use raftkv::failover::Backoff;
 use raftkv::types::LogIndex;
@@ -31,6 +31,8 @@ use crate::journal::Priority;
 /// more. That bounds the replay of a restore.
 const SNAPSHOT_LOG_BYTES: u64 = 1024 * 1024 * 1024;
 const SNAPSHOT_FACTOR: u64 = 4;
+/// A compressed log holds about this many times as much to replay.
+const COMPRESSION_FACTOR: u64 = 8;
 const TICK: Duration = Duration::from_millis(50);
 /// The pause between audits is this many times the duration of a listing, within `LOCAL_PAUSES`.
 const PAUSE_FACTOR: u32 = 100;
@@ -49,6 +51,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The snapshot from which the log is complete.
 struct Base {
     file: Listed,
+    /// Identifies the public keys to which it is encrypted.
+    key_id: u32,
     /// The size of the log after it.
     log_bytes: u64,
     /// The last entry of that log.
@@ -173,10 +177,15 @@ impl Audit {
     }
 
     fn needs_snapshot(&self) -> bool {
+        let packing = &self.backup.arguments.packing;
+        let most_bytes = SNAPSHOT_LOG_BYTES / if packing.compress { COMPRESSION_FACTOR } else { 1 };
         self.finding.is_some()
-            && self.base().is_none_or(|Base { file, log_bytes, .. }| {
-                self.is_snapshot_old()
-                    || *log_bytes >= SNAPSHOT_LOG_BYTES.max(SNAPSHOT_FACTOR * file.bytes)
+            && self.base().is_none_or(|Base { file, key_id, log_bytes, .. }| {
+                // After a change of keys, a restore must not need the old ones, which may be lost.
+                // One snapshot per process keeps two writers with different keys from alternating.
+                *key_id != packing.key_id() && self.snapshots.stored_at.is_none()
+                    || self.is_snapshot_old()
+                    || *log_bytes >= most_bytes.max(SNAPSHOT_FACTOR * file.bytes)
             })
     }
 
@@ -234,6 +243,7 @@ impl Audit {
         self.verdicts.drop_unusable(&mut archive)?;
         let base = archive.snapshots.last().map(|newest| Base {
             file: newest.file.clone(),
+            key_id: newest.stamp.map_or(0, |stamp| stamp.key_id),
             log_bytes: archive.logs_after(newest.index).map(|log| log.file.bytes).sum(),
             end: archive.reach(newest.index),
         });
@@ -243,6 +253,13 @@ impl Audit {
                 Priority::Info,
                 &format!("{place} has no snapshot yet, so it can restore nothing before now"),
             );
+        }
+        let was_encrypted =
+            self.finding.is_none() && base.as_ref().is_some_and(|it| it.key_id != 0);
+        if was_encrypted && self.backup.arguments.packing.recipients.is_empty() {
+            let text =
+                "warning: this backup was encrypted, but without --recipient its new files are not";
+            log(Priority::Warning, text);
         }
         self.note_gaps(&archive, base.filter(|base| base.end >= expected), expected);
         self.next_at = Instant::now() + pause;
@@ -261,7 +278,10 @@ impl Audit {
     /// Reads the start of the base, until that has succeeded once.
     fn read_back(&mut self, archive: &Archive) {
         let Some(base) = self.base().filter(|_| !self.has_read_back) else { return };
-        let result = archive.locate(&base.file).read_chunks(|_, _| Ok(ControlFlow::Break(())));
+        let place = archive.locate(&base.file);
+        let result = place.open(None).and_then(|mut file| {
+            file.fill_buf().map(drop).map_err(|error| read_error(&place, error))
+        });
         self.has_read_back = result.is_ok();
         if result.as_ref().is_err_and(|error| !error.is_withheld()) {
             return;

@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 
 use raftkv::backup::archive::{Archive, directory_name, log_name};
 use raftkv::backup::location::Location;
+use raftkv::backup::log_part::{LogPart, encode_frame};
+use raftkv::backup::packing::Packing;
 use raftkv::backup::{Error, ErrorKind, Result};
 use raftkv::proto::entry::Entry;
 use raftkv::sys::owner;
@@ -22,6 +24,8 @@ use super::status::Position;
 
 /// A log file is completed at this size.
 const LOG_FILE_BYTES: u64 = 64 * 1024 * 1024;
+/// A frame is written at each sync, and when its entries reach this size.
+const FRAME_BYTES: usize = 4 * 1024 * 1024;
 
 pub fn named(path: &Path) -> impl Fn(io::Error) -> Error {
     move |error| Error::of_io(path.display(), &error)
@@ -96,6 +100,13 @@ struct OpenLog {
     since: Option<Instant>,
 }
 
+/// The entries that wait in memory for their frame.
+struct Unwritten {
+    first: LogIndex,
+    last: Entry,
+    encoded: Vec<u8>,
+}
+
 pub struct Directory {
     pub lineage: u64,
     path: PathBuf,
@@ -105,18 +116,30 @@ pub struct Directory {
     /// The next entry; `None` until the log starts, or starts again after a gap.
     next: Option<LogIndex>,
     synced: LogIndex,
-    /// The newest entry that was written, if it is known.
-    pub last_entry: Option<Entry>,
+    /// The end of the log, if it is known.
+    pub last_part: Option<LogPart>,
     open: Option<OpenLog>,
+    packing: Packing,
+    unwritten: Option<Unwritten>,
 }
 
 impl Directory {
     /// Continues where an earlier process has stopped.
-    pub fn open(root: &Path, lineage: u64, is_spool: bool) -> Result<Directory> {
+    pub fn open(root: &Path, lineage: u64, is_spool: bool, packing: Packing) -> Result<Directory> {
         let path = root.join(directory_name(lineage));
         create_directory(&path)?;
-        let (next, synced, last_entry, open) = (None, LogIndex::ZERO, None, None);
-        let mut directory = Directory { lineage, path, is_spool, next, synced, last_entry, open };
+        let (next, synced, last_part, open, unwritten) = Default::default();
+        let mut directory = Directory {
+            lineage,
+            path,
+            is_spool,
+            next,
+            synced,
+            last_part,
+            open,
+            packing,
+            unwritten,
+        };
         let list = |path: &Path| Archive::list(Location::Local(path.into()));
         let archive = list(&directory.path)?;
         for log in archive.logs.iter().filter(|log| log.is_open()) {
@@ -125,7 +148,7 @@ impl Directory {
             let file = OpenOptions::new().write(true).open(&path).map_err(named(&path))?;
             file.set_len(bytes).and_then(|()| file.sync_data()).map_err(named(&path))?;
             directory.open = Some(OpenLog { file, first, bytes, synced_bytes: bytes, since });
-            directory.next = Some(first.plus(contents.entries.len() as u64));
+            directory.next = Some(contents.parts.last().map_or(first, |part| part.last().next()));
             directory.close()?;
         }
         directory.continue_after(&list(&directory.path)?)?;
@@ -143,9 +166,9 @@ impl Directory {
         if let Some(log) = archive.logs.iter().find(|log| log.last == end && !log.is_open()) {
             match archive.read_log(log) {
                 Ok(contents) if contents.damage.is_some() => self.next = Some(log.first),
-                Ok(mut contents) => self.last_entry = contents.entries.pop(),
+                Ok(mut contents) => self.last_part = contents.parts.pop(),
                 // Recording does not depend on the permission to read the bucket.
-                Err(error) if self.is_spool && error.is_withheld() => self.last_entry = None,
+                Err(error) if self.is_spool && error.is_withheld() => self.last_part = None,
                 Err(error) => return Err(error),
             }
         }
@@ -176,7 +199,7 @@ impl Directory {
     /// Gives up the entries that no node has any more. Returns the first of them.
     pub fn skip_gap(&mut self) -> Result<Option<LogIndex>> {
         self.close()?;
-        self.last_entry = None;
+        self.last_part = None;
         Ok(self.next.take())
     }
 
@@ -193,17 +216,36 @@ impl Directory {
 
     /// Appends encoded entries, which continue the log up to `last`.
     pub fn append(&mut self, bytes: &[u8], last: Entry) -> Result<()> {
-        let path = self.path.clone();
-        let open = self.open_log(self.next.expect("the log has started"))?;
-        open.file.write_all(bytes).map_err(named(&path))?;
+        let first = self.next.expect("the log has started");
+        self.open_log(first)?.since.get_or_insert_with(Instant::now);
+        if self.packing.is_on() {
+            let earlier = self.unwritten.take().map(|it| (it.first, it.encoded));
+            let (first, mut encoded) = earlier.unwrap_or((first, Vec::new()));
+            encoded.extend_from_slice(bytes);
+            self.unwritten = Some(Unwritten { first, last: last.clone(), encoded });
+        } else {
+            self.write(bytes)?;
+        }
+        (self.next, self.last_part) = (Some(last.index.next()), Some(LogPart::Entry(last)));
+        let is_full = self.unwritten.as_ref().is_some_and(|it| it.encoded.len() >= FRAME_BYTES);
+        if is_full { self.write_frame() } else { Ok(()) }
+    }
+
+    fn write_frame(&mut self) -> Result<()> {
+        let Some(Unwritten { first, last, encoded }) = self.unwritten.take() else { return Ok(()) };
+        self.write(&encode_frame(&self.packing, first, &last, &encoded).map_err(named(&self.path))?)
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> Result<()> {
+        let open = self.open.as_mut().expect("`append` has opened it");
+        open.file.write_all(bytes).map_err(named(&self.path))?;
         open.bytes += bytes.len() as u64;
-        open.since.get_or_insert_with(Instant::now);
-        (self.next, self.last_entry) = (Some(last.index.next()), Some(last));
         Ok(())
     }
 
     /// Makes the log durable.
     pub fn sync(&mut self) -> Result<()> {
+        self.write_frame()?;
         let Some((open, next)) = self.open.as_mut().zip(self.next) else { return Ok(()) };
         let path = self.path.join(log_name(open.first, None));
         if let Err(error) = open.file.sync_data() {

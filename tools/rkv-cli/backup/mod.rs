@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use raftkv::backup::location::{Location, ServerEncryption};
+use raftkv::backup::packing::Packing;
 use raftkv::client::{Options, Wire};
 
 use crate::Outcome;
@@ -64,6 +65,9 @@ struct Arguments {
     spool: Option<PathBuf>,
 
     #[command(flatten)]
+    packing: Packing,
+
+    #[command(flatten)]
     encryption: ServerEncryption,
 }
 
@@ -72,6 +76,7 @@ impl Arguments {
     fn location(&self) -> Result<Location, String> {
         let location = Location::parse(self.destination.as_os_str())?;
         self.encryption.check(location.is_remote())?;
+        self.packing.check()?;
         if self.spool.is_some() && !location.is_remote() {
             return Err("--spool is for a backup to s3://BUCKET/PREFIX".to_owned());
         }

@@ -206,12 +206,13 @@ impl Recorder<'_> {
         }
         self.directory.take().as_mut().map_or(Ok(()), Directory::seal)?;
         self.lineage = Some(lineage);
-        let Backup { local, destination, shared, .. } = self.backup;
+        let Backup { arguments, local, destination, shared, .. } = self.backup;
         if self.lock.check().is_err() {
             self.lock = Lock::acquire(local)?;
         }
         let destination = destination.join(&directory_name(lineage));
-        let mut directory = Directory::open(local, lineage, self.backup.is_remote())?;
+        let mut directory =
+            Directory::open(local, lineage, self.backup.is_remote(), arguments.packing.clone())?;
         if self.backup.is_remote() {
             // The spool's own position is enough, so a bucket that is down must not delay the log.
             let has_position = directory.position().is_some();
@@ -336,17 +337,18 @@ fn has_same_history(node: &mut Node, directory: &Directory, now: Barrier) -> Res
     if directory.position().is_some_and(|position| position.next.prev() > now.index) {
         return Ok(false);
     }
-    let Some(own) = &directory.last_entry else { return Ok(true) };
+    let Some(own) = &directory.last_part else { return Ok(true) };
     let started = Instant::now();
     while started.elapsed() < FETCH_TIMEOUT {
-        match node.read(own.index, 1) {
+        match node.read(own.last(), 1) {
             Ok(entries) if entries.encoded.is_empty() => std::thread::sleep(FETCH_PAUSE),
             Ok(entries) => {
-                return Ok(log_archive::take(&mut &entries.encoded[..]).as_ref() == Some(own));
+                let entry = log_archive::take(&mut &entries.encoded[..]);
+                return Ok(entry.is_some_and(|entry| own.ends_with(&entry)));
             }
             Err(Failure::Compacted) => return Ok(true),
             Err(failure) => return Err(failure),
         }
     }
-    Err(Failure::Other(format!("it does not deliver entry {}", own.index)))
+    Err(Failure::Other(format!("it does not deliver entry {}", own.last())))
 }

@@ -46,8 +46,9 @@ pub fn run(backup: &Arc<Backup>) {
         for endpoint in endpoints {
             let node = nodes.remove(&endpoint).or_else(|| Node::open(&endpoint, &quick).ok());
             let Some((mut node, position)) = node.zip(position) else { continue };
+            // After a crash, the next process needs every entry that was not synced.
             if node.lineage() != Some(position.lineage)
-                || matches!(node.read(position.next, 0), Err(Failure::Other(_)))
+                || matches!(node.read(position.synced.next(), 0), Err(Failure::Other(_)))
             {
                 continue;
             }

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use raftkv::backup::archive::{directory_name, snapshot_name};
+use raftkv::backup::archive::{Stamp, check_snapshot, directory_name, snapshot_name};
 use raftkv::backup::location::Location;
-use raftkv::backup::snapshot::{self, MIGRATION_WARNING};
+use raftkv::backup::snapshot::MIGRATION_WARNING;
 use raftkv::backup::{Error, ErrorKind, Result};
 use raftkv::client::Options;
 use raftkv::failover::Backoff;
@@ -119,7 +119,8 @@ fn take(
     let _ = fs::remove_file(path);
     let mut file = create_file(path)?;
     let options = Options { endpoints: vec![endpoint], ..backup.options.clone() };
-    let downloaded = save::download_quietly(&options, lineage, (&mut file, path))
+    let packing = &backup.arguments.packing;
+    let downloaded = save::download_quietly(&options, lineage, packing, (&mut file, path))
         .map_err(|error| Error { kind: ErrorKind::Unavailable, message: error.to_string() })?;
     // A snapshot that is stored before the log has reached it would look like the end of a gap.
     while log_end.load(Ordering::Relaxed) < downloaded.index.0 {
@@ -131,16 +132,18 @@ fn take(
         drop(status);
         std::thread::sleep(POLL_PAUSE);
     }
-    let target =
-        backup.destination.join(&directory_name(lineage)).join(&snapshot_name(downloaded.index));
-    let mut bytes = downloaded.end.bytes;
+    let index = downloaded.index;
+    let stamp = Stamp::of(&Location::Local(path.into()), index, packing)?;
+    let name = stamp.map_or(snapshot_name(index), |stamp| stamp.name(index, packing));
+    let target = backup.destination.join(&directory_name(lineage)).join(&name);
+    let mut bytes = downloaded.bytes;
     match &target {
         Location::Remote(bucket, key) => {
             bucket.upload(key, &file, &backup.arguments.encryption, true)?;
         }
-        Location::Local(name) => match snapshot::verify(&target, None) {
+        Location::Local(name) => match check_snapshot(&target, index, stamp) {
             // An intact file never changes, because a copy of the directory may rely on that.
-            Ok(old) => bytes = old.end.bytes,
+            Ok(()) => bytes = name.metadata().map_err(named(name))?.len(),
             Err(_) => {
                 file.sync_all().and_then(|()| fs::rename(path, name)).map_err(named(path))?;
                 sync_directory(directory)?;

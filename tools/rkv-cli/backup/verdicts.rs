@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftkv::backup::archive::{Archive, LogFile, SnapshotFile};
+use raftkv::backup::archive::{Archive, LogFile, SnapshotFile, check_snapshot};
 use raftkv::backup::location::{Listed, Location};
-use raftkv::backup::{Error, ErrorKind, Result, snapshot};
+use raftkv::backup::{ErrorKind, Result};
 
 use super::status::{Stored, log};
 use crate::journal::Priority;
@@ -72,11 +72,7 @@ impl Verdicts {
     }
 
     pub fn of_snapshot(&mut self, archive: &Archive, it: &SnapshotFile) -> Result<Verdict> {
-        let location = archive.locate(&it.file);
-        self.of(archive, &it.file, || match snapshot::verify(&location, None)?.header.id.index {
-            index if index == it.index => Ok(()),
-            _ => Err(Error::new(ErrorKind::Damaged, &location, "its name has the wrong entry")),
-        })
+        self.of(archive, &it.file, || check_snapshot(&archive.locate(&it.file), it.index, it.stamp))
     }
 
     fn of_log(&mut self, archive: &Archive, log: &LogFile) -> Result<Verdict> {

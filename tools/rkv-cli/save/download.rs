@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, bail};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use raftkv::backup::packing::Packing;
 use raftkv::backup::snapshot::Copier;
 use raftkv::client::{Connection, Options};
 use raftkv::diagnosis::FILES_LOST;
 use raftkv::failover::{Backoff, Endpoints, Next};
 use raftkv::limits;
 use raftkv::proto::reply_decoder::Value;
-use raftkv::proto::snapshot::SnapshotEnd;
 use raftkv::types::{LogIndex, SnapshotId, Term};
 
 use super::named;
@@ -47,7 +47,9 @@ struct Source {
 pub struct Downloaded {
     /// The snapshot's last entry.
     pub index: LogIndex,
-    pub end: SnapshotEnd,
+    pub records: u64,
+    /// The size of the file.
+    pub bytes: u64,
     /// Whether a live migration was in progress.
     pub is_migrating: bool,
     /// Whether the node was halted.
@@ -60,6 +62,7 @@ pub struct Downloaded {
 pub fn download_quietly(
     options: &Options,
     lineage: u64,
+    packing: &Packing,
     to: (&mut File, &Path),
 ) -> Result<Downloaded> {
     let mut node = Node::connect(options)?;
@@ -67,17 +70,42 @@ pub fn download_quietly(
         bail!("{}: it belongs to another cluster now", node.endpoint);
     }
     node.is_quiet = true;
-    node.download(false, Some(to))
+    node.download(false, packing, Some(to))
 }
 
 /// A file and its name; `None` is stdout.
 type Destination<'a> = Option<(&'a mut File, &'a Path)>;
 
-/// Downloads the snapshot. Returns `None` if the node no longer has it.
-fn fetch(node: &mut Node, source: &Source, to: &mut Destination<'_>) -> Result<Option<Downloaded>> {
-    if let Some((file, name)) = to {
-        file.set_len(0).and_then(|()| file.rewind()).map_err(|error| named(name, &error))?;
+/// Counts the bytes that it passes on.
+struct Counting<'a>(&'a mut dyn Write, u64);
+
+impl Write for Counting<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes).inspect(|count| self.1 += *count as u64)
     }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+/// Downloads the snapshot. Returns `None` if the node no longer has it.
+fn fetch(
+    node: &mut Node,
+    source: &Source,
+    packing: &Packing,
+    to: &mut Destination<'_>,
+) -> Result<Option<Downloaded>> {
+    let mut stdout = io::stdout();
+    let (mut out, name) = match to {
+        Some((file, name)) => {
+            file.set_len(0).and_then(|()| file.rewind()).map_err(|error| named(name, &error))?;
+            (Counting(file, 0), *name)
+        }
+        None => (Counting(&mut stdout, 0), Path::new("stdout")),
+    };
+    let unwritable = |error| named(name, &error);
+    let mut packer = packing.begin(&mut out).map_err(unwritable)?;
     let (mut copier, mut output) = (Copier::new(source.id, &source.cluster_name), Vec::new());
     copier.is_incomplete = source.is_halted;
     let progress = (!node.is_quiet).then(|| Progress::new(source.bytes));
@@ -100,34 +128,23 @@ fn fetch(node: &mut Node, source: &Source, to: &mut Destination<'_>) -> Result<O
         copier.feed(&chunk, &mut output).map_err(|problem| {
             anyhow!("{}: the received snapshot is corrupt: {problem}", node.endpoint)
         })?;
-        write(to, &mut output)?;
+        packer.write_all(&output).map_err(unwritable)?;
+        output.clear();
         done += length;
         progress.iter().for_each(|progress| progress.at(done));
     }
     let is_migrating = copier.is_migrating;
     let end = copier.finish(&mut output).map_err(|error| anyhow!("{}: {error}", node.endpoint))?;
-    write(to, &mut output)?;
+    packer.write_all(&output).and_then(|()| packer.end()).map_err(unwritable)?;
     progress.iter().for_each(Progress::end);
     Ok(Some(Downloaded {
         index: source.id.index,
-        end,
+        records: end.records,
+        bytes: out.1,
         is_migrating,
         is_incomplete: source.is_halted,
         warnings: source.warnings.clone(),
     }))
-}
-
-/// Writes `bytes` and clears them.
-fn write(to: &mut Destination<'_>, bytes: &mut Vec<u8>) -> Result<()> {
-    match to {
-        Some((file, name)) => file.write_all(bytes).map_err(|error| named(name, &error))?,
-        None => io::stdout()
-            .write_all(bytes)
-            .and_then(|()| io::stdout().flush())
-            .map_err(|error| anyhow!("stdout: {error}"))?,
-    }
-    bytes.clear();
-    Ok(())
 }
 
 /// The node that the backup comes from.
@@ -140,11 +157,16 @@ pub struct Node {
 
 impl Node {
     /// Downloads a snapshot. With `stale`, it need not be current.
-    pub fn download(&mut self, stale: bool, mut to: Destination<'_>) -> Result<Downloaded> {
+    pub fn download(
+        &mut self,
+        stale: bool,
+        packing: &Packing,
+        mut to: Destination<'_>,
+    ) -> Result<Downloaded> {
         // Stdout cannot start again.
         for _ in 0..if to.is_some() { ATTEMPTS } else { 1 } {
             let source = self.snapshot(stale)?;
-            if let Some(downloaded) = fetch(self, &source, &mut to)? {
+            if let Some(downloaded) = fetch(self, &source, packing, &mut to)? {
                 return Ok(downloaded);
             }
         }

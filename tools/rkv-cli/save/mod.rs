@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use raftkv::backup::location::{Location, ServerEncryption};
+use raftkv::backup::packing::Packing;
 use raftkv::backup::snapshot::{INCOMPLETE_WARNING, MIGRATION_WARNING};
 use raftkv::client::Options;
-use raftkv::proto::snapshot::SnapshotEnd;
 
 use crate::journal::{self, Priority};
 pub use download::download_quietly;
@@ -31,6 +31,7 @@ pub struct Save {
     pub force: bool,
     /// Save the node's local state without confirming with a quorum that it is current.
     pub stale: bool,
+    pub packing: Packing,
     pub encryption: ServerEncryption,
 }
 
@@ -43,6 +44,7 @@ impl Save {
     pub fn location(&self) -> Result<Location> {
         let location = Location::parse(self.file.as_os_str())?;
         self.encryption.check(location.is_remote()).map_err(anyhow::Error::msg)?;
+        self.packing.check().map_err(anyhow::Error::msg)?;
         Ok(location)
     }
 }
@@ -50,7 +52,8 @@ impl Save {
 /// The arguments of `snapshot` are invalid.
 #[derive(PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "usage: rkv-cli snapshot save FILE [--force] [--stale] [--sse ALGORITHM] [--sse-kms-key-id KEY]"
+    "usage: rkv-cli snapshot save FILE [--force] [--stale] [--compress] [--recipient KEY]... \
+     [--sse ALGORITHM] [--sse-kms-key-id KEY]"
 )]
 pub struct UsageError;
 
@@ -74,6 +77,8 @@ fn parse_operands(args: &[Vec<u8>]) -> Option<Save> {
         match (name, attached) {
             (b"--force", None) => save.force = true,
             (b"--stale", None) => save.stale = true,
+            (b"--compress", None) => save.packing.compress = true,
+            (b"--recipient", _) => save.packing.recipients.push(value()?),
             (b"--sse", _) => save.encryption.sse = Some(value()?),
             (b"--sse-kms-key-id", _) => save.encryption.sse_kms_key_id = Some(value()?),
             _ if arg.starts_with(b"--") || !save.file.as_os_str().is_empty() => return None,
@@ -101,7 +106,7 @@ pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<Str
         _ if wanted.is_stdout() && io::stdout().is_terminal() => {
             bail!("stdout is a terminal; redirect it or name a file");
         }
-        _ if wanted.is_stdout() => connect()?.download(wanted.stale, None)?,
+        _ if wanted.is_stdout() => connect()?.download(wanted.stale, &wanted.packing, None)?,
         _ if wanted.file.as_os_str().as_encoded_bytes().ends_with(b"/")
             || location.is_directory()? =>
         {
@@ -112,7 +117,11 @@ pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<Str
         }
         Location::Local(path) => {
             let (mut node, mut target) = (connect()?, Target::begin(wanted)?);
-            let saved = node.download(wanted.stale, Some((&mut target.file, &target.temporary)))?;
+            let saved = node.download(
+                wanted.stale,
+                &wanted.packing,
+                Some((&mut target.file, &target.temporary)),
+            )?;
             if saved.is_incomplete && path.exists() {
                 bail!(not_replaced);
             }
@@ -125,16 +134,17 @@ pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<Str
             let name =
                 PathBuf::from(format!("a file in TMPDIR ({})", std::env::temp_dir().display()));
             let mut file = tempfile::tempfile().map_err(|error| named(&name, &error))?;
-            let saved = connect()?.download(wanted.stale, Some((&mut file, &name)))?;
+            let saved =
+                connect()?.download(wanted.stale, &wanted.packing, Some((&mut file, &name)))?;
             if saved.is_incomplete && bucket.exists(key)? {
                 bail!(not_replaced);
             }
-            eprintln!("uploading {} bytes", saved.end.bytes);
+            eprintln!("uploading {} bytes", saved.bytes);
             let is_stored = bucket.upload(key, &file, &wanted.encryption, wanted.force)?;
             is_stored.then_some(saved).context(exists)?
         }
     };
-    let Downloaded { index, end: SnapshotEnd { records, bytes }, .. } = saved;
+    let Downloaded { index, records, bytes, .. } = saved;
     let warn = |text: &str| journal::write(Priority::Warning, &format!("warning: {text}"));
     if saved.is_incomplete {
         warn(INCOMPLETE_WARNING);
@@ -149,7 +159,7 @@ pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<Str
 /// Downloads a current snapshot into a temporary file.
 pub fn download(options: &Options, file: &mut File) -> Result<()> {
     let to = Some((file, Path::new("the temporary file")));
-    Node::connect(options)?.download(false, to).map(drop)
+    Node::connect(options)?.download(false, &Packing::default(), to).map(drop)
 }
 
 #[cfg(test)]

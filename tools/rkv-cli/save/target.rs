@@ -6,6 +6,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
+use raftkv::backup::packing::is_packed;
 use raftkv::proto::snapshot::{BLOCK_HEADER_BYTES, MAGIC};
 use raftkv::sys::owner;
 use rustix::fs::{CWD, FlockOperation, OFlags, RenameFlags, flock, renameat_with};
@@ -70,12 +71,13 @@ impl Target {
 }
 
 /// Whether an interrupted run can have left the file: it has no data yet, or it starts like a
-/// snapshot or an RDB file.
+/// snapshot, plain or packed, or an RDB file.
 fn is_leftover(file: &File) -> io::Result<bool> {
     let mut start = [0; BLOCK_HEADER_BYTES + MAGIC.len()];
     let _count = file.read_at(&mut start, 0)?;
     Ok(start.iter().all(|byte| *byte == 0)
         || start.ends_with(&MAGIC)
+        || is_packed(&start)
         || start.starts_with(b"REDIS"))
 }
 

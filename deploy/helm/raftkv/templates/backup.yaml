@@ -17,7 +17,7 @@ spec:
           containers:
             - name: backup
               {{- include "raftkv.container" . | nindent 14 }}
-              command: [rkv-cli, snapshot, save, "/backup/{{ include "raftkv.text" .Values.backup.file }}", --force]
+              command: [rkv-cli, snapshot, save, "/backup/{{ include "raftkv.text" .Values.backup.file }}", --force{{ range .Values.backup.options }}, {{ quote . }}{{ end }}]
               env:
                 {{- include "raftkv.clientEnv" . | nindent 16 }}
                 - {name: RAFTKV_ENDPOINTS, value: {{ include "raftkv.serviceHost" . }}}

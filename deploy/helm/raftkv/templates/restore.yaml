@@ -38,6 +38,9 @@ spec:
           {{- if not $restore.inspect }}
           {{- $command = concat $command (list "--cluster") ($restore.options | default list) }}
           {{- end }}
+          {{- if $restore.identitySecret }}
+          {{- $command = append $command "--identity=/etc/raftkv/identity/key.txt" }}
+          {{- end }}
           command: {{ toJson $command }}
           env:
             - {name: RAFTKV_HOSTNAME, value: {{ $name }}-0}
@@ -52,6 +55,9 @@ spec:
             {{- if $isLocal }}
             - {name: archive, mountPath: /backup, readOnly: true}
             {{- end }}
+            {{- if $restore.identitySecret }}
+            - {name: identity, mountPath: /etc/raftkv/identity, readOnly: true}
+            {{- end }}
             {{- include "raftkv.secretMounts" . | indent 12 }}
             {{- include "raftkv.bucketMounts" $backup | indent 12 }}
       volumes:
@@ -63,6 +69,9 @@ spec:
         - name: archive
           persistentVolumeClaim:
             claimName: {{ coalesce $restore.claim $backup.existingClaim (print $name "-continuous-backup") | quote }}
+        {{- end }}
+        {{- with $restore.identitySecret }}
+        - {name: identity, secret: {secretName: {{ quote . }}, defaultMode: 0440}}
         {{- end }}
         {{- include "raftkv.secretVolumes" . | indent 8 }}
         {{- include "raftkv.bucketVolumes" $backup | indent 8 }}

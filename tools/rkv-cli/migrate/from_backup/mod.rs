@@ -24,6 +24,7 @@ use std::path::Path;
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use raftkv::backup::location::Location;
+use raftkv::backup::packing::KeyFiles;
 use raftkv::backup::time::Moment;
 use raftkv::client::{ClientError, Options};
 use raftkv::config::CacheKeys;
@@ -74,6 +75,9 @@ pub struct BackupArguments {
     /// Refuse a backup of another cluster, or from before this cluster was last restored
     #[arg(long)]
     same_cluster: bool,
+
+    #[command(flatten)]
+    keys: KeyFiles,
 }
 
 impl BackupArguments {
@@ -95,7 +99,11 @@ pub fn select(
         source::locate(source)?.filter(|it| is_import || matches!(it, Location::Remote(..)))
     else {
         let is_used = options.names_a_point() || options.pattern.is_some() || options.db.is_some();
-        if !is_used && !options.dry_run && !options.same_cluster {
+        if !is_used
+            && !options.dry_run
+            && !options.same_cluster
+            && options.keys.identities.is_empty()
+        {
             return Ok(None);
         }
         let problem = match source {
@@ -106,8 +114,8 @@ pub fn select(
             _ => format!("no such file or directory is at {source}"),
         };
         bail!(
-            "--until, --before-revision, --pattern, --db, --dry-run and --same-cluster are for an \
-             import from a raftkv backup, and {problem}"
+            "--identity, --until, --before-revision, --pattern, --db, --dry-run and --same-cluster \
+             are for an import from a raftkv backup, and {problem}"
         );
     };
     if !is_import {

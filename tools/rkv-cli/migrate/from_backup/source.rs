@@ -6,8 +6,6 @@
 //! cluster.
 
 use std::ffi::OsStr;
-use std::fs::File;
-use std::os::unix::fs::FileExt as _;
 
 use anyhow::{Context as _, bail};
 use raftkv::backup::archive::Archive;
@@ -19,7 +17,7 @@ use raftkv::backup::{Error, ErrorKind};
 use raftkv::client::Wire;
 use raftkv::kv::machine::StateMachine;
 use raftkv::kv::salvage::Salvage;
-use raftkv::proto::snapshot::{BLOCK_HEADER_BYTES, MAGIC, SnapshotHeader};
+use raftkv::proto::snapshot::SnapshotHeader;
 
 use crate::connect::connector;
 use crate::migrate::server::{Result, Server, info_field};
@@ -40,10 +38,8 @@ pub fn locate(source: &str) -> raftkv::backup::Result<Option<Location>> {
             has_files(location.clone()) || directories.iter().any(|it| has_files(location.join(it)))
         }
         Location::Local(path) => {
-            let mut start = [0; BLOCK_HEADER_BYTES + MAGIC.len()];
-            let is_read = path.is_file()
-                && File::open(path).and_then(|file| file.read_exact_at(&mut start, 0)).is_ok();
-            is_read && start.ends_with(&MAGIC) || source.ends_with(".rkv")
+            path.is_file() && snapshot::is_snapshot(&location)
+                || [".rkv", ".rkv.zst"].iter().any(|end| source.ends_with(end))
         }
     };
     Ok(is_backup.then_some(location))
@@ -55,7 +51,7 @@ pub fn load(
     cluster: &mut Server,
     report: &Report,
 ) -> Result<StateMachine> {
-    let info = cluster.info()?;
+    let (keys, info) = (arguments.keys.read()?, cluster.info()?);
     let name =
         info_field(&info, "raft_cluster").context("the destination is not a raftkv cluster")?;
     let warn = |warning: String| report.note(&format!("warning: {warning}"));
@@ -76,7 +72,7 @@ pub fn load(
         Ok(())
     };
     let machine = if location.is_directory()? {
-        with_histories(location, |histories| {
+        with_histories(location, &keys, |histories| {
             // The mistake to undo is normally in the cluster's current lineage. But `--verify` is
             // used to check a restore, and comparing the cluster with its own lineage would not
             // check that, so it has no preference.
@@ -94,7 +90,8 @@ pub fn load(
         let rule = "--until and --before-revision need the directory of a continuous backup";
         bail!("{rule}, and {location} is not one");
     } else {
-        let (header, machine) = snapshot::load(location, Some("loading"), &mut Salvage::none())?;
+        let (header, machine) =
+            snapshot::load(location, &keys, Some("loading"), &mut Salvage::none())?;
         if header.is_incomplete() {
             let advice = "restore it with --allow-incomplete, and import from that cluster";
             bail!("{location}: {}; {advice}", snapshot::INCOMPLETE_WARNING);
