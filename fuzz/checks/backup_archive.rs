@@ -16,7 +16,7 @@ use raftkv::types::{ClusterId, ClusterTime, LogIndex, Term};
 
 /// The position of an entry's index in its record. Its term and contents follow.
 const INDEX_AT: usize = 32;
-const FRAME_HEADER_BYTES: usize = 48;
+const FRAME_HEADER_BYTES: usize = 56;
 
 /// Returns the number of entries in the log file, and the entry up to which the directory restores.
 pub fn check(data: &[u8]) -> (usize, Option<u64>) {

@@ -10,6 +10,8 @@
 //! A name determines the file's entries, because the committed log never changes. So two writers
 //! cannot harm each other's files, and log files may overlap.
 
+use xxhash_rust::xxh3::Xxh3;
+
 use super::location::{Listed, Location};
 use super::log_part::LogPart;
 use super::packing::{Keys, Packing};
@@ -28,20 +30,31 @@ pub struct SnapshotFile {
     pub file: Listed,
 }
 
+impl SnapshotFile {
+    /// See [`Packing::key_id`].
+    pub fn key_id(&self) -> u32 {
+        self.stamp.map_or(0, |stamp| stamp.key_id)
+    }
+}
+
 /// What the name of a packed snapshot tells a backup that has no private key. The file itself stays
 /// in the standard formats.
 #[derive(Clone, Copy, Debug)]
 pub struct Stamp {
-    /// See [`Packing::key_id`].
-    pub key_id: u32,
+    key_id: u32,
     checksum: u64,
 }
 
 impl Stamp {
-    /// The stamp for a snapshot that has just been verified and written with this packing.
-    pub fn of(location: &Location, index: LogIndex, packing: &Packing) -> Result<Option<Stamp>> {
-        let checksum = packing.is_on().then(|| checksum(location, index)).transpose()?;
-        Ok(checksum.map(|checksum| Stamp { key_id: packing.key_id(), checksum }))
+    /// Starts the checksum of a file. The index is its seed, so a file under the name of another
+    /// entry does not match.
+    pub fn hasher(index: LogIndex) -> Xxh3 {
+        Xxh3::with_seed(index.0)
+    }
+
+    /// The stamp of a file that was written with this packing; `None` for a plain one.
+    pub fn new(packing: &Packing, checksum: u64) -> Option<Stamp> {
+        packing.is_on().then(|| Stamp { key_id: packing.key_id(), checksum })
     }
 
     /// The name of its snapshot's file.
@@ -56,9 +69,8 @@ impl Stamp {
     }
 }
 
-/// The index is the seed, so a file under the name of another entry does not match.
 fn checksum(location: &Location, index: LogIndex) -> Result<u64> {
-    let mut hasher = xxhash_rust::xxh3::Xxh3::with_seed(index.0);
+    let mut hasher = Stamp::hasher(index);
     location.for_each_chunk(None, |chunk| {
         hasher.update(chunk);
         Ok(())

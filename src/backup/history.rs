@@ -12,7 +12,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow::{self, Break, Continue};
 
-use super::archive::{Archive, LogContents, SnapshotFile};
+use super::archive::{Archive, LogContents, SnapshotFile, check_snapshot};
 use super::location::Location;
 use super::packing::Keys;
 use super::panics::{Caught, catch};
@@ -194,7 +194,13 @@ impl History {
             let is_right = header.id.index == file.index;
             is_right.then_some(header).ok_or(Error::new(ErrorKind::Damaged, &location, problem))
         });
-        self.unless_damaged(header)
+        self.unless_damaged(header.or_else(|error| {
+            // Damage to the encrypted file key looks like a wrong private key.
+            if error.kind == ErrorKind::Encrypted && file.stamp.is_some() && !self.keys.is_empty() {
+                check_snapshot(&location, file.index, file.stamp)?;
+            }
+            Err(error)
+        }))
     }
 
     /// Passes the intact entries after `index` to `visit`, up to a gap or until that breaks.

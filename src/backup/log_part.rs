@@ -18,7 +18,7 @@ use crate::types::{ClusterTime, LogIndex, Term};
 const MARKER: [u8; 4] = *b"RKV\xff";
 /// The marker and the checksum, which covers the rest of the frame.
 const UNCHECKED_BYTES: usize = 8;
-const HEADER_BYTES: usize = UNCHECKED_BYTES + 5 * size_of::<u64>();
+const HEADER_BYTES: usize = UNCHECKED_BYTES + 6 * size_of::<u64>();
 
 /// One or more consecutive entries.
 #[derive(Clone, Debug)]
@@ -34,6 +34,7 @@ pub enum LogPart {
 pub struct Frame {
     first: LogIndex,
     last: (LogIndex, Term, ClusterTime),
+    key_id: u32,
     body: Vec<u8>,
 }
 
@@ -49,7 +50,8 @@ pub fn encode_frame(
     packer.write_all(entries)?;
     packer.end()?;
     let length = (frame.len() - HEADER_BYTES) as u64;
-    let fields = [length, first.0, last.index.0, last.term.0, last.time.0].map(u64::to_le_bytes);
+    let fields = [length, first.0, last.index.0, last.term.0, last.time.0, packing.key_id().into()]
+        .map(u64::to_le_bytes);
     frame[UNCHECKED_BYTES..HEADER_BYTES].copy_from_slice(fields.as_flattened());
     frame.resize(frame.len().next_multiple_of(ALIGN), 0);
     let checksum = crc32fast::hash(&frame[UNCHECKED_BYTES..]);
@@ -60,8 +62,9 @@ pub fn encode_frame(
 fn take_frame(bytes: &mut &[u8]) -> Option<Frame> {
     let (checksum, checked) = bytes.strip_prefix(&MARKER)?.split_first_chunk()?;
     let (fields, rest) = checked.split_at_checked(HEADER_BYTES - UNCHECKED_BYTES)?;
-    let fields: [[u8; 8]; 5] = fields.as_chunks().0.try_into().ok()?;
-    let [length, first, last, term, time] = fields.map(u64::from_le_bytes);
+    let fields: [[u8; 8]; 6] = fields.as_chunks().0.try_into().ok()?;
+    let [length, first, last, term, time, key_id] = fields.map(u64::from_le_bytes);
+    let key_id = u32::try_from(key_id).ok()?;
     let body = rest.get(..usize::try_from(length).ok()?)?;
     let after = rest.get(body.len().next_multiple_of(ALIGN)..)?;
     let is_intact =
@@ -69,7 +72,7 @@ fn take_frame(bytes: &mut &[u8]) -> Option<Frame> {
     (is_intact && (1..=last).contains(&first) && last < 1 << 63).then(|| {
         *bytes = after;
         let last = (LogIndex(last), Term(term), ClusterTime(time));
-        Frame { first: LogIndex(first), last, body: body.to_vec() }
+        Frame { first: LogIndex(first), last, key_id, body: body.to_vec() }
     })
 }
 
@@ -94,6 +97,14 @@ impl LogPart {
         match self {
             LogPart::Entry(entry) => entry.index,
             LogPart::Frame(frame) => frame.last.0,
+        }
+    }
+
+    /// See [`Packing::key_id`]. `None` if it is not encrypted.
+    pub fn key_id(&self) -> Option<u32> {
+        match self {
+            LogPart::Frame(frame) if frame.key_id != 0 => Some(frame.key_id),
+            _ => None,
         }
     }
 

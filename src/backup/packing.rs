@@ -157,6 +157,10 @@ pub fn is_packed(start: &[u8]) -> bool {
 }
 
 impl Keys {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Removes the layers from `input`, which is in the file at `place`.
     pub(super) fn unpack<'a>(
         &self,
@@ -183,10 +187,10 @@ impl Keys {
     }
 
     fn no_key(&self, place: &Location) -> Error {
-        let problem = if self.0.is_empty() {
+        let problem = if self.is_empty() {
             "it is encrypted; name the file with its private key in --identity"
         } else {
-            "it is encrypted to another key than those in --identity"
+            "it is encrypted to another key than those in --identity, or its header is damaged"
         };
         Error::new(ErrorKind::Encrypted, place, problem)
     }

@@ -71,8 +71,9 @@ impl Survey {
 
 impl fmt::Display for Survey {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let state = if self.encrypted.is_empty() { "missing" } else { "missing or encrypted" };
         let gap = |reached: LogIndex, next: LogIndex| {
-            format!("  GAP          the log after entry {reached} is missing up to entry {next}")
+            format!("  GAP          the log after entry {reached} is {state} up to entry {next}")
         };
         let mut reached = None;
         for Period { entries: [first, last], unix_ms, first_revision } in &self.periods {

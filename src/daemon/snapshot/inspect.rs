@@ -78,9 +78,9 @@ fn describe_directory(histories: &[History], last: Duration, json: bool) -> Resu
             flushes.push(json!({"time": time, "revision": revision.0, "database": database}));
         }
         text.extend(survey.is_migrating.then(|| format!("  warning      {MIGRATION_WARNING}\n")));
-        let unreadable =
-            survey.encrypted.last().or(survey.damage.last()).or(survey.archived.last());
-        if let Some(damage) = unreadable.filter(|_| survey.ends_in_gap()) {
+        let unreadable = [survey.damage.last().or(survey.archived.last()), survey.encrypted.last()];
+        let damage = Vec::from_iter(unreadable.into_iter().flatten().cloned()).join("; ");
+        if survey.ends_in_gap() && !damage.is_empty() {
             problem = Some(format!("the latest state of {directory} cannot be restored; {damage}"));
         }
         let periods = survey.periods.iter().map(|Period { unix_ms, first_revision, .. }| {

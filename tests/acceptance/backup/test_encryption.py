@@ -1,6 +1,7 @@
 """Compressed and encrypted backups, compared with the stock zstd and age programs."""
 
 import json
+import os
 import random
 import re
 import shutil
@@ -19,7 +20,7 @@ FAST = ["--seal-every", "100ms"]
 MISSING = "it is encrypted; name the file with its private key in --identity"
 WRONG = "it is encrypted to another key"
 DAMAGED = "corrupt or truncated"
-FRAME = struct.Struct("<4sIQQQQQ")
+FRAME = struct.Struct("<4sIQQQQQQ")
 
 
 @pytest.fixture
@@ -62,7 +63,7 @@ def frames(log):
     """The first index, the last index and the body of each intact frame at the file's start."""
     data, found = log.read_bytes(), []
     while len(data) >= FRAME.size:
-        marker, checksum, length, first, last, _, _ = FRAME.unpack_from(data)
+        marker, checksum, length, first, last, *_ = FRAME.unpack_from(data)
         end = FRAME.size + length + -length % 8
         if marker != b"RKV\xff" or zlib.crc32(data[8:end]) != checksum:
             break
@@ -105,6 +106,13 @@ def test_any_recipient_decrypts(node, key, other_key, tmp_path):
         execute("raftkvd", "snapshot", "inspect", path, *reader.private)
 
 
+def test_private_key_can_come_from_a_pipe_with_any_line_ends(backup, node, key, tmp_path):
+    path, text = save(node, tmp_path / "saved", *key.public), key.path.read_bytes()
+    for variant in (text, text.replace(b"\n", b"\r\n"), text.split()[-1]):
+        _, output = backup.try_restore("--identity", "/dev/stdin", source=path, stdin=variant)
+        assert "AGE-SECRET-KEY" not in output
+
+
 def test_each_problem_of_a_file_has_its_message_and_changes_nothing(
     backup, node, key, other_key, tmp_path
 ):
@@ -127,7 +135,7 @@ def test_each_problem_of_a_file_has_its_message_and_changes_nothing(
 def test_mistaken_keys_are_refused_and_not_shown(backup, node, key, tmp_path):
     private = re.search("AGE-SECRET-KEY-.*", key.path.read_text())[0]
     for command in (["snapshot", "save"], ["backup"]):
-        for mistake in (private, key.path, key.public[1][:-1]):
+        for mistake in (private, key.path, key.public[1][:-1], ""):
             output = cli(node, *command, backup.path, "--recipient", mistake, code=2)
             assert "takes a public key" in output and private not in output
             assert not backup.path.exists()
@@ -264,3 +272,71 @@ def test_one_backup_mixes_plain_files_and_keys(backup, packed, node, key, other_
     backup.tool.expect("without --recipient its new files are not")
     backup.stop(node)
     assert_equal(node, backup.restore(*both))
+
+
+def test_checksum_is_that_of_the_verified_bytes(packed, node, key):
+    def spoil_download():
+        with paused([packed.tool]):
+            downloads = [it for it in packed.files("snapshot.tmp") if it.stat().st_size]
+            for download in downloads:
+                os.truncate(download, MIB)
+        return downloads
+
+    packed.start(node, "--snapshot-every", "300ms", *key.public)
+    with counting(node):
+        wait_for("a download", spoil_download)
+        packed.tool.expect("DAMAGED")
+
+
+def test_damaged_snapshot_is_not_covered_by_one_with_an_old_key(packed, node, key, other_key):
+    for current in (key, other_key, key):
+        packed.launch(node, *current.public)
+        packed.tool.expect("saved")
+        packed.stop(node)
+    packed.launch(node, *other_key.public)
+    packed.tool.expect("saved")
+    os.truncate(packed.snapshots()[-1], 9)
+    packed.tool.expect("saved", count=2)
+    packed.stop(node)
+    assert_equal(node, packed.restore(*other_key.private))
+
+
+@pytest.mark.parametrize("is_encrypted", [True, False])
+def test_log_under_a_mistaken_key_is_not_needed(packed, node, key, other_key, is_encrypted):
+    flags = key.public if is_encrypted else ["--compress"]
+    packed.start(node, *flags)
+    packed.stop(node)
+    node.call("ACL", "SETUSER", "default", "-raft|snapshot", "-raft|export")
+    packed.start(node, *other_key.public)
+    packed.stop(node)
+    assert "missing or encrypted" in packed.refusal(*key.private)
+    node.call("ACL", "SETUSER", "default", "+@all")
+    packed.start(node, *flags)
+    packed.tool.expect("saved")
+    packed.stop(node)
+    assert packed.restore(*key.private).call("GET", "mark") == node.call("GET", "mark")
+
+
+def test_retention_deletes_a_plain_snapshot_of_the_same_entry(backup, node, key):
+    backup.start(node)
+    backup.tool.stop()
+    (plain,) = backup.files("*.rkv")
+    backup.launch(node, *key.public)
+    backup.tool.expect("saved")
+    backup.tool.stop()
+    (encrypted,) = backup.files("*.age")
+    # The cluster may have logged an entry in between.
+    twin = plain.rename(plain.with_name(encrypted.name.rsplit("-", 2)[0] + ".rkv"))
+    backup.launch(node, "--keep", "1ms", *key.public)
+    backup.tool.wait_until("retention", lambda: not twin.exists())
+    assert backup.files("*.age")
+
+
+def test_damage_is_not_reported_as_a_wrong_key(packed, node, key):
+    packed.start(node, *key.public)
+    packed.stop(node)
+    (snapshot,) = packed.snapshots()
+    data = snapshot.read_bytes()
+    snapshot.write_bytes(data[:40] + (b"B" if data[40:41] == b"A" else b"A") + data[41:])
+    output = packed.inspect(*key.private, code=1)
+    assert "DAMAGED" in output and WRONG not in output

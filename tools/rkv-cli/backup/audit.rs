@@ -51,8 +51,10 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The snapshot from which the log is complete.
 struct Base {
     file: Listed,
-    /// Identifies the public keys to which it is encrypted.
-    key_id: u32,
+    /// Whether its keys are not this process's, or the log after it is encrypted to others.
+    has_other_keys: bool,
+    /// The last entry of the newest snapshot with this process's keys.
+    with_own_keys: Option<LogIndex>,
     /// The size of the log after it.
     log_bytes: u64,
     /// The last entry of that log.
@@ -172,7 +174,7 @@ impl Audit {
         // On an idle cluster, a new snapshot equals the old one and does not replace its file. The
         // file's age would then make a snapshot due forever.
         let age = self.base().map(|base| base.file.modified.elapsed().unwrap_or_default());
-        let age = self.snapshots.stored_at.map(|at| at.elapsed()).or(age);
+        let age = self.snapshots.stored.map(|(at, _)| at.elapsed()).or(age);
         age >= Some(self.backup.arguments.snapshot_every)
     }
 
@@ -180,13 +182,18 @@ impl Audit {
         let packing = &self.backup.arguments.packing;
         let most_bytes = SNAPSHOT_LOG_BYTES / if packing.compress { COMPRESSION_FACTOR } else { 1 };
         self.finding.is_some()
-            && self.base().is_none_or(|Base { file, key_id, log_bytes, .. }| {
-                // After a change of keys, a restore must not need the old ones, which may be lost.
-                // One snapshot per process keeps two writers with different keys from alternating.
-                *key_id != packing.key_id() && self.snapshots.stored_at.is_none()
-                    || self.is_snapshot_old()
-                    || *log_bytes >= most_bytes.max(SNAPSHOT_FACTOR * file.bytes)
-            })
+            && self.base().is_none_or(
+                |Base { file, has_other_keys, with_own_keys, log_bytes, .. }| {
+                    // After a change of keys, a restore must not need the old ones, which may be lost.
+                    // One intact snapshot per process keeps two writers with different keys from
+                    // alternating.
+                    let has_own =
+                        self.snapshots.stored.is_some_and(|(_, at)| Some(at) <= *with_own_keys);
+                    *has_other_keys && !has_own
+                        || self.is_snapshot_old()
+                        || *log_bytes >= most_bytes.max(SNAPSHOT_FACTOR * file.bytes)
+                },
+            )
     }
 
     /// Audits the destination once. `position` must have been read before this call, so that an
@@ -241,9 +248,15 @@ impl Audit {
             log.last = if is_remote { log.last } else { position.synced };
         }
         self.verdicts.drop_unusable(&mut archive)?;
+        let key_id = self.backup.arguments.packing.key_id();
+        let own = archive.snapshots.iter().rfind(|it| it.key_id() == key_id);
         let base = archive.snapshots.last().map(|newest| Base {
             file: newest.file.clone(),
-            key_id: newest.stamp.map_or(0, |stamp| stamp.key_id),
+            has_other_keys: newest.key_id() != key_id
+                || archive
+                    .logs_after(newest.index)
+                    .any(|log| self.verdicts.has_other_keys(log, key_id)),
+            with_own_keys: own.map(|it| it.index),
             log_bytes: archive.logs_after(newest.index).map(|log| log.file.bytes).sum(),
             end: archive.reach(newest.index),
         });
@@ -254,9 +267,8 @@ impl Audit {
                 &format!("{place} has no snapshot yet, so it can restore nothing before now"),
             );
         }
-        let was_encrypted =
-            self.finding.is_none() && base.as_ref().is_some_and(|it| it.key_id != 0);
-        if was_encrypted && self.backup.arguments.packing.recipients.is_empty() {
+        let was_encrypted = archive.snapshots.last().is_some_and(|it| it.key_id() != 0);
+        if self.finding.is_none() && was_encrypted && key_id == 0 {
             let text =
                 "warning: this backup was encrypted, but without --recipient its new files are not";
             log(Priority::Warning, text);

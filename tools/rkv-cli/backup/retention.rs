@@ -27,7 +27,8 @@ pub fn prune(
 ) -> Result<()> {
     let is_old = |it: &&SnapshotFile| it.file.modified <= start;
     for oldest in archive.snapshots.iter().rev().filter(is_old) {
-        let snapshots = archive.snapshots.iter().filter(|it| it.index < oldest.index);
+        // After a change of keys, an earlier snapshot can have the same index.
+        let snapshots = archive.snapshots.iter().take_while(|it| it.file != oldest.file);
         let logs = archive.logs.iter().filter(|it| it.last <= oldest.index && !it.is_open());
         let mut unneeded = snapshots.map(|it| &it.file).chain(logs.map(|it| &it.file)).peekable();
         if unneeded.peek().is_none() {

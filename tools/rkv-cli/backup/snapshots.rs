@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use raftkv::backup::archive::{Stamp, check_snapshot, directory_name, snapshot_name};
+use raftkv::backup::archive::{check_snapshot, directory_name, snapshot_name};
 use raftkv::backup::location::Location;
 use raftkv::backup::snapshot::MIGRATION_WARNING;
 use raftkv::backup::{Error, ErrorKind, Result};
@@ -30,15 +30,15 @@ const DOWNLOAD: &str = "snapshot.tmp";
 pub struct Snapshots {
     backup: Arc<Backup>,
     lineage: u64,
-    job: Option<JoinHandle<Result<()>>>,
+    job: Option<JoinHandle<Result<LogIndex>>>,
     /// The last entry of the destination's log, or `u64::MAX` if a new snapshot need not wait for
     /// it.
     log_end: Arc<AtomicU64>,
     /// The pauses after consecutive failures.
     backoff: Backoff,
     next_attempt: Instant,
-    /// When the last one was stored.
-    pub stored_at: Option<Instant>,
+    /// When the last one was stored, and its last entry.
+    pub stored: Option<(Instant, LogIndex)>,
 }
 
 impl Snapshots {
@@ -51,7 +51,7 @@ impl Snapshots {
             log_end,
             backoff: Backoff::exponential(PAUSE, 2, LONGEST_PAUSE),
             next_attempt,
-            stored_at: None,
+            stored: None,
         }
     }
 
@@ -65,9 +65,9 @@ impl Snapshots {
         let Some(job) = self.job.take_if(|job| job.is_finished()) else { return };
         let mut pause = PAUSE.min(self.backup.arguments.snapshot_every);
         match job.join().expect("the job does not panic") {
-            Ok(()) => {
+            Ok(index) => {
                 self.backoff.reset();
-                self.stored_at = Some(Instant::now());
+                self.stored = Some((Instant::now(), index));
             }
             Err(error) => {
                 pause = self.backoff.next_pause();
@@ -112,7 +112,7 @@ fn take(
     lineage: u64,
     path: &Path,
     log_end: &AtomicU64,
-) -> Result<()> {
+) -> Result<LogIndex> {
     let directory = path.parent().expect("it is in the lineage's directory");
     create_directory(directory)?;
     // A download of an earlier run may still have the old file open.
@@ -132,8 +132,7 @@ fn take(
         drop(status);
         std::thread::sleep(POLL_PAUSE);
     }
-    let index = downloaded.index;
-    let stamp = Stamp::of(&Location::Local(path.into()), index, packing)?;
+    let (index, stamp) = (downloaded.index, downloaded.stamp);
     let name = stamp.map_or(snapshot_name(index), |stamp| stamp.name(index, packing));
     let target = backup.destination.join(&directory_name(lineage)).join(&name);
     let mut bytes = downloaded.bytes;
@@ -155,5 +154,5 @@ fn take(
     if downloaded.is_migrating {
         log(Priority::Warning, &format!("warning: {MIGRATION_WARNING}"));
     }
-    Ok(())
+    Ok(index)
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raftkv::backup::archive::{Archive, LogFile, SnapshotFile, check_snapshot};
 use raftkv::backup::location::{Listed, Location};
+use raftkv::backup::log_part::LogPart;
 use raftkv::backup::{ErrorKind, Result};
 
 use super::status::{Stored, log};
@@ -22,7 +23,11 @@ pub enum Verdict {
 }
 
 #[derive(Default)]
-pub struct Verdicts(BTreeMap<Listed, Verdict>);
+pub struct Verdicts {
+    verdicts: BTreeMap<Listed, Verdict>,
+    /// The keys of each encrypted log file that was read. One process writes the whole file.
+    key_ids: BTreeMap<Listed, u32>,
+}
 
 impl Verdicts {
     /// Forgets the files that are gone, and trusts those that this process has `stored`.
@@ -30,11 +35,12 @@ impl Verdicts {
         let snapshots = archive.snapshots.iter().map(|snapshot| &snapshot.file);
         let files: BTreeSet<_> =
             snapshots.chain(archive.logs.iter().map(|log| &log.file)).collect();
-        self.0.retain(|file, _| files.contains(file));
+        self.verdicts.retain(|file, _| files.contains(file));
+        self.key_ids.retain(|file, _| files.contains(file));
         for file in files.into_iter().filter(|_| !stored.is_empty()) {
             let own = stored.get(&archive.locate(file).to_string());
             if own.is_some_and(|own| own.bytes == file.bytes) {
-                self.0.insert(file.clone(), Verdict::Intact);
+                self.verdicts.insert(file.clone(), Verdict::Intact);
             }
         }
     }
@@ -45,14 +51,14 @@ impl Verdicts {
         file: &Listed,
         verify: impl FnOnce() -> Result<()>,
     ) -> Result<Verdict> {
-        let before = self.0.get(file).copied();
+        let before = self.verdicts.get(file).copied();
         if let Some(verdict @ (Verdict::Intact | Verdict::Damaged)) = before {
             return Ok(verdict);
         }
         let is_remote = matches!(archive.location, Location::Remote(..));
         let verdict = match verify() {
             Err(error) if error.kind == ErrorKind::Missing && before != Some(Verdict::Missing) => {
-                self.0.insert(file.clone(), Verdict::Missing);
+                self.verdicts.insert(file.clone(), Verdict::Missing);
                 return Err(error);
             }
             Err(error) if matches!(error.kind, ErrorKind::Damaged | ErrorKind::Missing) => {
@@ -67,7 +73,7 @@ impl Verdicts {
             }
             result => result.map(|()| Verdict::Intact)?,
         };
-        self.0.insert(file.clone(), verdict);
+        self.verdicts.insert(file.clone(), verdict);
         Ok(verdict)
     }
 
@@ -76,7 +82,19 @@ impl Verdicts {
     }
 
     fn of_log(&mut self, archive: &Archive, log: &LogFile) -> Result<Verdict> {
-        self.of(archive, &log.file, || archive.read_log(log)?.damage.map_or(Ok(()), Err))
+        let mut key_id = None;
+        let verdict = self.of(archive, &log.file, || {
+            let contents = archive.read_log(log)?;
+            key_id = contents.parts.first().and_then(LogPart::key_id);
+            contents.damage.map_or(Ok(()), Err)
+        });
+        self.key_ids.extend(key_id.map(|key_id| (log.file.clone(), key_id)));
+        verdict
+    }
+
+    /// Whether a log file is known to be encrypted to other keys than these.
+    pub fn has_other_keys(&self, log: &LogFile, key_id: u32) -> bool {
+        self.key_ids.get(&log.file).is_some_and(|found| *found != key_id)
     }
 
     /// Verifies the newest snapshot and the log after it. Removes from the listing those of them that
@@ -92,8 +110,8 @@ impl Verdicts {
         for log in archive.logs.iter().filter(|log| is_needed(log)) {
             self.of_log(archive, log)?;
         }
-        archive.snapshots.retain(|it| self.0.get(&it.file) != Some(&Verdict::Damaged));
-        archive.logs.retain(|log| match self.0.get(&log.file) {
+        archive.snapshots.retain(|it| self.verdicts.get(&it.file) != Some(&Verdict::Damaged));
+        archive.logs.retain(|log| match self.verdicts.get(&log.file) {
             None | Some(Verdict::Intact) => true,
             Some(verdict) => *verdict != Verdict::Damaged && !is_needed(log),
         });

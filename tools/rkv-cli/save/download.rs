@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, bail};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use raftkv::backup::archive::Stamp;
 use raftkv::backup::packing::Packing;
 use raftkv::backup::snapshot::Copier;
 use raftkv::client::{Connection, Options};
@@ -20,6 +21,7 @@ use raftkv::failover::{Backoff, Endpoints, Next};
 use raftkv::limits;
 use raftkv::proto::reply_decoder::Value;
 use raftkv::types::{LogIndex, SnapshotId, Term};
+use xxhash_rust::xxh3::Xxh3;
 
 use super::named;
 use crate::connect::connector;
@@ -50,6 +52,7 @@ pub struct Downloaded {
     pub records: u64,
     /// The size of the file.
     pub bytes: u64,
+    pub stamp: Option<Stamp>,
     /// Whether a live migration was in progress.
     pub is_migrating: bool,
     /// Whether the node was halted.
@@ -76,16 +79,23 @@ pub fn download_quietly(
 /// A file and its name; `None` is stdout.
 type Destination<'a> = Option<(&'a mut File, &'a Path)>;
 
-/// Counts the bytes that it passes on.
-struct Counting<'a>(&'a mut dyn Write, u64);
+/// Counts and hashes the bytes that it passes on.
+struct Measured<'a> {
+    out: &'a mut dyn Write,
+    bytes: u64,
+    hasher: Xxh3,
+}
 
-impl Write for Counting<'_> {
+impl Write for Measured<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.write(bytes).inspect(|count| self.1 += *count as u64)
+        let count = self.out.write(bytes)?;
+        self.bytes += count as u64;
+        self.hasher.update(&bytes[..count]);
+        Ok(count)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.0.flush()
+        self.out.flush()
     }
 }
 
@@ -97,13 +107,14 @@ fn fetch(
     to: &mut Destination<'_>,
 ) -> Result<Option<Downloaded>> {
     let mut stdout = io::stdout();
-    let (mut out, name) = match to {
+    let (out, name): (&mut dyn Write, _) = match to {
         Some((file, name)) => {
             file.set_len(0).and_then(|()| file.rewind()).map_err(|error| named(name, &error))?;
-            (Counting(file, 0), *name)
+            (file, *name)
         }
-        None => (Counting(&mut stdout, 0), Path::new("stdout")),
+        None => (&mut stdout, Path::new("stdout")),
     };
+    let mut out = Measured { out, bytes: 0, hasher: Stamp::hasher(source.id.index) };
     let unwritable = |error| named(name, &error);
     let mut packer = packing.begin(&mut out).map_err(unwritable)?;
     let (mut copier, mut output) = (Copier::new(source.id, &source.cluster_name), Vec::new());
@@ -140,7 +151,8 @@ fn fetch(
     Ok(Some(Downloaded {
         index: source.id.index,
         records: end.records,
-        bytes: out.1,
+        bytes: out.bytes,
+        stamp: Stamp::new(packing, out.hasher.digest()),
         is_migrating,
         is_incomplete: source.is_halted,
         warnings: source.warnings.clone(),
