@@ -1,5 +1,6 @@
-"""Fixtures that several modules share: a Kubernetes API server and the image's files."""
+"""Fixtures that several modules share: a Kubernetes control plane and the image's files."""
 
+import os
 import secrets
 from pathlib import Path
 
@@ -10,7 +11,12 @@ from harness import HOST, Cluster, wait_for
 
 
 @pytest.fixture(scope="module")
-def api_server(tmp_path_factory):
+def kubernetes_version():
+    """A module overrides this to put another version of the servers on the PATH."""
+
+
+@pytest.fixture(scope="module")
+def api_server(tmp_path_factory, kubernetes_version):
     root = tmp_path_factory.mktemp("kubernetes") / "api"
     with Cluster(root, 0) as stack, pytest.MonkeyPatch.context() as patch:
         patch.chdir(root)
@@ -44,6 +50,25 @@ def api_server(tmp_path_factory):
         run("kubectl", "create", "-f", definition)
         run("kubectl", "wait", "--for=condition=Established", "-f", definition)
         yield
+
+
+@pytest.fixture(scope="module")
+def control_plane(api_server):
+    flags = f"--kubeconfig={os.environ['KUBECONFIG']}", "--secure-port=0", "--leader-elect=false"
+    controllers = "--controllers=statefulset,garbagecollector,pvc-protection"
+    with (
+        background("kube-controller-manager", *flags, controllers),
+        background("kube-scheduler", *flags),
+    ):
+        yield
+
+
+@pytest.fixture
+def clean_namespace(control_plane):
+    yield
+    run("helm", "uninstall", "raftkv", "--ignore-not-found")
+    run("kubectl", "delete", "nodes,jobs,pods", "--all", "--force")
+    run("kubectl", "delete", "pvc", "--all")
 
 
 @pytest.fixture(scope="session")

@@ -107,7 +107,8 @@ def test_documented_password_is_a_valid_bearer_token(api_server, monkeypatch):
 @pytest.mark.parametrize(
     ("values", "drain_ms", "grace_s"),
     [
-        ("replicas=3", "5000", 30),
+        ("replicas=3", "35000", 60),
+        ("settings.client.drain_ms=5000", "5000", 30),
         ("settings.client.drain_ms=600000", "600000", 625),
         ("settings.client.drain_ms=null", None, 25),
     ],
@@ -126,6 +127,7 @@ def test_grace_period_outlasts_the_drain(values, drain_ms, grace_s):
         ("join={raftkv-1:7201}", "only for initialMembers=1"),
         ("maintenance.pods={raftkv-3}", "raftkv-0 to raftkv-2"),
         ("maintenance.pods={other-1}", "raftkv-0 to raftkv-2"),
+        ("rolloutPartition=-1", "rolloutPartition"),
         ("replicaCount=5", "not allowed"),
         ("tls.enabled=true", "not allowed"),
         ("backup.enabled=true", "needs backup.existingClaim"),

@@ -1,7 +1,6 @@
 """Installs, upgrades and restores with the real controllers and scheduler, but no kubelet."""
 
 import json
-import os
 import subprocess
 
 import pytest
@@ -15,9 +14,12 @@ from namespaces import IPV4, Network
 # Release 0.4.0, whose chart has neither the cluster view nor zones.
 OLD_RELEASE = "a02ee56"
 RELEASE_050 = "150c3b6"
+RELEASE_060 = "1613c90"
 PODS = [f"raftkv-{ordinal}" for ordinal in range(3)]
 DOMAIN = "raftkv-headless.default.svc.cluster.local"
 ZONE = "topology.kubernetes.io/zone"
+
+pytestmark = pytest.mark.usefixtures("clean_namespace")
 
 
 def get(*arguments):
@@ -52,25 +54,6 @@ def set_ready(pod, is_ready):
 
 def shell(script):
     return ["bash", "-c", f"cd {DEPLOY.parent}\n{script}"]
-
-
-@pytest.fixture(scope="module")
-def control_plane(api_server):
-    flags = f"--kubeconfig={os.environ['KUBECONFIG']}", "--secure-port=0", "--leader-elect=false"
-    controllers = "--controllers=statefulset,garbagecollector,pvc-protection"
-    with (
-        background("kube-controller-manager", *flags, controllers),
-        background("kube-scheduler", *flags),
-    ):
-        yield
-
-
-@pytest.fixture(autouse=True)
-def clean_namespace(control_plane):
-    yield
-    run("helm", "uninstall", "raftkv", "--ignore-not-found")
-    run("kubectl", "delete", "nodes,jobs,pods", "--all", "--force")
-    run("kubectl", "delete", "pvc", "--all")
 
 
 def released_chart(commit, root):
@@ -118,7 +101,7 @@ def test_upgrade_keeps_the_old_defaults(old_chart, flag):
         upgraded = pod_spec()
         upgraded["containers"][0]["env"].remove({"name": "TMPDIR", "value": "/data"})
         assert upgraded == installed
-        assert min_ready_s() == 5
+        assert min_ready_s() == 35
     values = "--set=settings.client.cluster_view=true,spreadOverZones=true"
     run("helm", "upgrade", "raftkv", CHART, flag, values)
     assert features(pod_spec()) == (True, True)
@@ -138,7 +121,7 @@ def test_upgrade_from_050_warns_and_keeps_the_pods_and_claims(tmp_path, flag):
     remedy = "--set=persistence.storageClassName=null", "--set-string=image.tag=20261231"
     notes = run("helm", "upgrade", "raftkv", CHART, "--reset-then-reuse-values", *remedy)
     assert "WARNING" not in notes
-    assert min_ready_s() == 5
+    assert min_ready_s() == 35
     assert "raftkv/warnings" not in get("statefulset/raftkv")["metadata"]["annotations"]
     run("helm", "rollback", "raftkv", "1")
     assert get("statefulset/raftkv")["spec"] == installed

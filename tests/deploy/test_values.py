@@ -58,6 +58,8 @@ class Rendered:
         ("settings.cluster.name: 1.10", '"1.1"'),
         ("settings.client.unix_socket_permissions: 0660", '"432"'),
         ("settings.client.drain_ms: soon", "60s"),
+        ("settings.client.drain_ms: 34s", "35000"),
+        ("settings.client.drain_ms: null", "auto"),
         ("persistence.size: 8", "8Gi"),
         ("persistence.size: 512m", "8Gi"),
         ("continuousBackup.size: '32'", "8Gi"),
@@ -155,7 +157,7 @@ def test_null_setting_is_unset():
 @pytest.mark.parametrize(
     "drain",
     ["60s", "2m", "1m 30s", "1.5min", "90 seconds", "45000ms", "45000millis", "6e4", "0", "''"]
-    + ["'60000'", "'060000'", "'60_000'"],
+    + ["'60000'", "'060000'", "'60_000'", "auto"],
 )
 def test_chart_and_server_read_the_same_drain(drain):
     rendered = Rendered(f"settings.client.drain_ms: {drain}")
@@ -163,7 +165,16 @@ def test_chart_and_server_read_the_same_drain(drain):
     shown = run("env", f"{name}={environment(rendered.container)[name]}", BIN / "raftkvd", "check")
     drain_ms = int(re.search(r"drain_ms\D+(\d+)", shown)[1])
     assert rendered.pod["terminationGracePeriodSeconds"] == drain_ms // 1000 + 25
-    assert rendered.warnings == ""
+    if drain_ms < 35000:
+        (warning,) = rendered.warnings.splitlines()
+        assert "too short" in warning
+    else:
+        assert rendered.warnings == ""
+
+
+def test_single_node_needs_no_drain():
+    values = "replicas: 1", "initialMembers: 1", "settings.client.drain_ms: 0"
+    assert Rendered(*values).warnings == ""
 
 
 def test_unusual_duration_gets_the_longest_grace_period():

@@ -16,7 +16,7 @@ continuousBackup: {"*", size: size}
 # A test compares these with docs/CONFIGURATION.md.
 settings:
   auth: {password_file, recovery_password_file}
-  client: {always_primary, cluster_view, debug_commands, drain_ms: drain, idle_timeout_ms,
+  client: {always_primary, cluster_view, debug_commands, drain_ms, idle_timeout_ms,
     notify_keyspace_events, read_mode, redirect, request_timeout_ms, unavailable_error,
     unix_socket, unix_socket_permissions: text}
   cluster: {leader_priority, name: text, readmit}

@@ -11,10 +11,10 @@ initialMembers: 3
 # then never bootstraps, so it cannot start a second cluster after losing its volume.
 join: []
 clusterDomain: cluster.local
-# How long a rollout waits after each pod. Keep it 5 s above the lifetime of the DNS cache, so that
-# proxies learn a pod's new address before the next pod stops. Unless it is set, `helm install` uses
-# 35, `helm upgrade` keeps the installation's default, and `helm template` uses 5.
-# minReadySeconds: 35
+# How long a rollout waits after each pod. Kubernetes ignores it before 1.34; see drain_ms.
+minReadySeconds: 35
+# A rollout replaces only the pods with this ordinal or a higher one.
+rolloutPartition: 0
 
 # Sections and keys as in docs/CONFIGURATION.md.
 settings:
@@ -22,9 +22,9 @@ settings:
     always_primary: true
     # Celery and RQ workers wait out LOADING, but exit on CLUSTERDOWN.
     unavailable_error: loading
-    # A terminating pod keeps serving while Kubernetes removes it from the Service.
-    # The pod's grace period is 25 s longer. A duration such as 60s also works.
-    drain_ms: 5000
+    # How long a terminating pod keeps serving, such as 60s. Its grace period is 25 s longer.
+    # `auto` is at least 5 s, and long enough for a rollout to outlast a DNS cache of 30 s.
+    drain_ms: auto
     # Unless it is set, `helm install` turns this on, `helm upgrade` keeps the installation's
     # default, and `helm template` leaves it off.
     # cluster_view: true
@@ -124,3 +124,6 @@ restore:
   options: []
   # Only check the source, with `raftkvd snapshot inspect`.
   inspect: false
+
+# Do not set this. `helm upgrade --reuse-values` keeps an older chart's defaults, which lack it.
+valuesVersion: 1

@@ -26,7 +26,7 @@ Under `helm template`, which Argo CD uses, every lookup is empty.
 
 {{/*
 The version of the defaults that the release was first installed with, so that no upgrade changes
-behaviour. 0.5.0 has the cluster view and the spread over zones, and 0.6.0 a longer minReadySeconds.
+behaviour. From 0.5.0 on, they have the cluster view and the spread over zones.
 It is empty for older releases. The headless service records it, because a restore deletes the
 StatefulSet. `.Release.IsInstall` alone is not enough: `helm template` sets it for upgrades too.
 */}}
@@ -59,6 +59,9 @@ StatefulSet. `.Release.IsInstall` alone is not enough: `helm template` sets it f
 {{- $client := $settings.client | default dict }}
 {{- if and (kindIs "invalid" $client.cluster_view) (include "raftkv.defaultsVersion" .) }}
 {{- $_ := set $settings "client" (set $client "cluster_view" true) }}
+{{- end }}
+{{- if $client.drain_ms }}
+{{- $_ := set $client "drain_ms" (include "raftkv.drain" .) }}
 {{- end }}
 {{- range $section, $keys := $settings }}
 {{- range $key, $value := $keys }}

@@ -32,7 +32,8 @@ because releases that already have them must still upgrade.
 {{- if contains "/charts/" .Template.BasePath }}
 {{- $known = omit $known "global" "enabled" }}
 {{- end }}
-{{- include "raftkv.checkSection" (dict "path" "" "values" .Values "known" $known) | trim }}
+{{- $values := include "raftkv.checkSection" (dict "path" "" "values" .Values "known" $known) }}
+{{- print $values (include "raftkv.drainWarning" .) | trim }}
 {{- end }}
 
 {{- define "raftkv.checkSection" -}}
@@ -58,8 +59,6 @@ because releases that already have them must still upgrade.
   {{- $problem = printf "is not a string, so YAML may have changed it; quote it as %q if that is right" $text }}
 {{- else if and (eq $check "size") (regexMatch "^([0-9]{1,6}([.][0-9]+)?|.*m)$" $text) }}
   {{- $problem = printf "is %s, which Kubernetes reads as bytes or millibytes; write a size such as 8Gi" $text }}
-{{- else if and (eq $check "drain") (not (include "raftkv.millis" $value)) }}
-  {{- $problem = "is not in ms, s or m, so the pods get the longest grace period; write a duration such as 60s" }}
 {{- end }}
 {{- with $problem }}
 WARNING: {{ $.path }}{{ $key }} {{ . }}.

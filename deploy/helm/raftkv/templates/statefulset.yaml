@@ -31,14 +31,13 @@ spec:
   replicas: {{ .Values.replicas }}
   # No pod is ready without its peers, so an ordered start would deadlock.
   podManagementPolicy: Parallel
-  {{- $minReady := list "" "0.5.0" | has (include "raftkv.defaultsVersion" .) | ternary 5 35 }}
-  minReadySeconds: {{ kindIs "invalid" .Values.minReadySeconds | ternary $minReady .Values.minReadySeconds | int }}
+  minReadySeconds: {{ include "raftkv.minReadySeconds" . }}
   {{- if $maintenance.pods }}
   # The pods that are not in maintenance keep running, and match the template again afterwards.
   updateStrategy: {type: OnDelete}
   {{- else }}
-  # This is the default. OnDelete forbids `rollingUpdate`, and Helm removes only fields that it has set.
-  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
+  # OnDelete forbids `rollingUpdate`, and Helm removes only fields that it has set, so 0 is explicit.
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: {{ int .Values.rolloutPartition }}}}
   {{- end }}
   selector:
     matchLabels: {{- include "raftkv.labels" . | nindent 6 }}
@@ -50,7 +49,7 @@ spec:
       {{- include "raftkv.pod" . | nindent 6 }}
       {{- /* After the drain, a node needs up to 3 s to stop. The rest is a margin. */}}
       {{- $maxDrainMs := 600000 }}
-      {{- $drainMs := dig "client" "drain_ms" 0 .Values.settings | include "raftkv.millis" | default $maxDrainMs }}
+      {{- $drainMs := include "raftkv.drain" . | include "raftkv.millis" | default $maxDrainMs }}
       terminationGracePeriodSeconds: {{ add (div $drainMs 1000) 25 }}
       {{- $selector := dict "matchLabels" (include "raftkv.labels" . | fromYaml) }}
       {{- $term := dict "topologyKey" .Values.topologyKey "labelSelector" $selector | toJson }}
