@@ -362,6 +362,18 @@ impl Lineage {
     pub(crate) const fn is_restored(self) -> bool {
         self.0 != 0 && !self.is_bootstrapped()
     }
+
+    /// The form that operators see.
+    pub(crate) fn hex(self) -> String {
+        format!("{:016x}", self.0)
+    }
+
+    /// The inverse of [`Lineage::hex`]. Zero is not the lineage of any one cluster.
+    pub(crate) fn parse(text: &str) -> Option<Lineage> {
+        let mut bytes = [0; 8];
+        hex::decode_to_slice(text, &mut bytes).ok()?;
+        Some(Lineage(u64::from_be_bytes(bytes))).filter(|lineage| *lineage != Lineage::ZERO)
+    }
 }
 
 // Names from release 0.1.0.

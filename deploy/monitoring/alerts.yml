@@ -256,6 +256,21 @@ groups:
           summary: A live migration has blocked other writes for 6 hours.
           runbook_url: docs/MONITORING.md#raftkvmigrationunfinished
 
+      - alert: RaftkvRivalCluster
+        expr: max without (instance, pod) (raftkv_rival) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: Another lineage of this cluster serves too, so both can grant the same lock.
+          runbook_url: docs/MONITORING.md#raftkvrivalcluster
+
+      - alert: RaftkvFenced
+        expr: max without (instance, pod) (raftkv_fenced) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster is fenced, and refuses writes and linearizable reads.
+          runbook_url: docs/MONITORING.md#raftkvfenced
+
       - alert: RaftkvProxyDown
         expr: up{job="raftkv-proxy"} == 0
         for: 1m

@@ -425,6 +425,29 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'raftkv_rival{cluster="bad",instance="a"}', values: '1x10'}
+      - {series: 'raftkv_rival{cluster="bad",instance="b"}', values: '0x10'}
+      - {series: 'raftkv_rival{cluster="good",instance="c"}', values: '0x10'}
+      - {series: 'raftkv_fenced{cluster="bad",instance="a"}', values: '1x10'}
+      - {series: 'raftkv_fenced{cluster="good",instance="c"}', values: '0x10'}
+    alert_rule_test:
+      - alertname: RaftkvRivalCluster
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {cluster: "bad", severity: critical}
+            exp_annotations:
+              summary: Another lineage of this cluster serves too, so both can grant the same lock.
+              runbook_url: docs/MONITORING.md#raftkvrivalcluster
+      - alertname: RaftkvFenced
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {cluster: "bad", severity: warning}
+            exp_annotations:
+              summary: The cluster is fenced, and refuses writes and linearizable reads.
+              runbook_url: docs/MONITORING.md#raftkvfenced
+
+  - interval: 1m
+    input_series:
       - {series: 'raftkv_halted_members{instance="bad"}', values: '1x30'}
       - {series: 'raftkv_halted_members{instance="good"}', values: '0x30'}
     alert_rule_test:

@@ -15,7 +15,7 @@ use crate::failover::{
 };
 use crate::proto::frame::SessionMark;
 use crate::proto::reply_decoder::Value;
-use crate::types;
+use crate::types::{self, Lineage};
 
 /// The timeout for sending `SESSION CLOSE`.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -277,7 +277,15 @@ impl Client {
     fn open(&mut self, endpoint: &str) -> Result<(), LinkError> {
         let Options { wire, connect_timeout, .. } = self.options;
         let mut connection = self.setup.connector.open(endpoint, wire, connect_timeout)?;
+        let previous = self.failover.lineage();
         self.failover.check_lineage(connection.lineage)?;
+        if ![Lineage::ZERO, self.failover.lineage()].contains(&previous) {
+            log::warn!(
+                "moved to another cluster: {endpoint} has lineage {} instead of {}",
+                connection.lineage.hex(),
+                previous.hex()
+            );
+        }
         self.setup.select(&mut connection, connect_timeout)?;
         self.connection = Some(connection);
         Ok(())

@@ -565,7 +565,9 @@ fn state(
         Err(Missing::Refused(_)) => return State::NotChecked,
         Ok(report) => report,
     };
-    let is_unready = report.health_error.as_deref().is_some_and(|it| !is_lack_of_space(it));
+    // A fence and a lack of space are problems of the whole cluster.
+    let is_unready = report.fenced_for.is_none()
+        && report.health_error.as_deref().is_some_and(|it| !is_lack_of_space(it));
     let is_behind = |error: &str| error.ends_with(LAGGING) || error.starts_with("LOADING ");
     let allowed_lag = if report.staleness_ms > LAG_MS { 0 } else { LAG_ENTRIES };
     match () {

@@ -15,6 +15,7 @@ mod integrity;
 pub(crate) mod limits;
 mod members;
 mod report;
+mod takeover;
 #[cfg(test)]
 mod tests;
 
@@ -94,7 +95,7 @@ pub enum Verdict {
     Unknown,
     /// The cluster serves commands, and has a problem.
     Degraded,
-    /// No node answers, or those that do have no working majority.
+    /// No node answers, those that do have no working majority, or the cluster is fenced.
     Unavailable,
 }
 
@@ -218,8 +219,13 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
     let Some(cluster) = members::Cluster::new(answers) else { return without_reports(answers) };
     let spare = cluster.spare_voters(|state| state == State::Ok);
     let is_available = cluster.is_available();
+    let is_fenced = cluster.view.fenced_for.is_some();
+    takeover::run(&cluster, &mut found);
     if !is_available {
         let action = match cluster.has_halted_member() {
+            _ if is_fenced || cluster.reports().any(|it| it.rival.is_some()) => {
+                "recover nothing, because another cluster has taken over"
+            }
             _ if cluster.reports().any(Report::has_lost_files) => {
                 "stop no node yet, and follow the advice for those that have lost their files"
             }
@@ -252,7 +258,7 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
     found.protect_majority(&cluster.needed_voters());
 
     let verdict = match () {
-        () if !is_available => Verdict::Unavailable,
+        () if !is_available || is_fenced => Verdict::Unavailable,
         () if !found.problems.is_empty() => Verdict::Degraded,
         () if !found.not_checked.is_empty() => Verdict::Unknown,
         () => Verdict::Healthy,
@@ -262,6 +268,7 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
     let tolerated = is_available.then_some(spare.unwrap_or(0));
     let is_exact = members.iter().all(|member| member.state != State::NotChecked);
     let outlook = match (tolerated, is_exact) {
+        _ if is_fenced => "the cluster is fenced".to_owned(),
         (None, _) => "the cluster cannot serve commands".to_owned(),
         (Some(0), true) => "the cluster survives no further failure".to_owned(),
         (Some(0), false) => "the cluster may survive no further failure".to_owned(),
@@ -271,7 +278,7 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
         }
     };
     let mut summary = match members.len() {
-        0 => format!("no node that answered knows the members yet; {outlook}"),
+        0 => "no node that answered knows the members yet, so none of them can serve".to_owned(),
         all => format!("{working} of {} ok; {outlook}", count(all, "member")),
     };
     if cluster.view.is_mirror {

@@ -56,6 +56,10 @@ pub struct Report {
     pub(super) known_command_set: u64,
     pub(super) upgrade_held_by: Vec<u64>,
     pub(super) claimed_by: Option<u64>,
+    /// The lineage of another cluster that serves beside this one.
+    pub(super) rival: Option<String>,
+    /// The lineage of the cluster that has replaced this one, if this one is fenced.
+    pub(super) fenced_for: Option<String>,
     /// The peer addresses that it needs as its `join` key, if it needs one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) missing_join: Vec<String>,
@@ -103,6 +107,9 @@ pub struct Report {
     /// The configured nodes that ask to join, each with its addresses for `RAFT ADD`.
     #[serde(default)]
     pub(crate) joiners: BTreeMap<u64, Vec<String>>,
+    /// The client addresses of the other nodes in its configuration, while it knows no members.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) configured: Vec<String>,
     /// The recent reports of the other members, for an asker that cannot reach them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) relayed: Vec<Report>,
@@ -231,6 +238,8 @@ impl Report {
             known_command_set: number("raft_command_set_known")?,
             upgrade_held_by: ids("raft_upgrade_held_by"),
             claimed_by: number("raft_claimed_by").ok(),
+            rival: optional("raft_rival"),
+            fenced_for: optional("raft_fenced_for"),
             missing_join: Vec::new(),
             leader_priority: number("raft_leader_priority").unwrap_or(0),
             is_pinned: text("raft_leader_pinned") == Ok("yes"),
@@ -286,9 +295,9 @@ impl Report {
         self.due_index = earlier.commit_index;
     }
 
-    /// The client addresses of the members that the node knows.
+    /// The client addresses of the members that the node knows, or else of the configured nodes.
     pub fn addresses(&self) -> impl Iterator<Item = &str> {
-        self.members.iter().map(|member| member.client.as_str())
+        self.members.iter().map(|member| &member.client).chain(&self.configured).map(String::as_str)
     }
 
     pub(super) fn has_foreign_peers(&self) -> bool {

@@ -192,6 +192,11 @@ impl Failover {
         Ok(())
     }
 
+    /// The lineage of the last node that was accepted and had one; zero before that.
+    pub(crate) fn lineage(&self) -> Lineage {
+        self.lineage
+    }
+
     /// The connection of [`Action::Connect`] is ready for commands.
     pub fn connected(&mut self) {
         assert_eq!(self.state, State::Connecting);

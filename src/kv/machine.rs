@@ -5,6 +5,7 @@
 use bytes::Bytes;
 
 use super::acl;
+use super::commands::server::fence;
 use super::dispatch::logged::Logged;
 use super::dispatch::{
     Audience, Executor, Maintenance, Nobody, Resume, Task, during, logged, prefetch_keys,
@@ -289,12 +290,16 @@ impl StateMachine {
         if !spec.is_write() {
             return Some(Reply::Error("ERR a batch carries only writes".into()));
         }
+        if let Some(successor) = self.store.fenced_for
+            && self.would_start(command)
+            && TABLE.by_code(logged::sent(command).code).is_some_and(fence::is_refused)
+        {
+            return Some(fence::refusal(successor));
+        }
         // A transaction or a script is one command here, so it is admitted or refused whole.
         if lacks_memory
-            && self.unfinished.is_none()
             && TABLE.grows(spec, command.args)
-            && logged::mark(command)
-                .is_none_or(|mark| self.store.sessions.is_new(mark, self.store.clock()))
+            && self.would_start(command)
             && !self.admits_when_full(command)
         {
             return Some(Reply::Error(OUT_OF_MEMORY.into()));
@@ -312,6 +317,13 @@ impl StateMachine {
             .with_user(user)
             .with_audience(audience)
             .run(spec, command.args, &mut self.unfinished)
+    }
+
+    /// Whether a command can still be refused: it has not begun, and no copy of it has run.
+    fn would_start(&self, command: BatchCommand<'_>) -> bool {
+        self.unfinished.is_none()
+            && logged::mark(command)
+                .is_none_or(|mark| self.store.sessions.is_new(mark, self.store.clock()))
     }
 
     fn admits_when_full(&self, command: BatchCommand<'_>) -> bool {
@@ -473,6 +485,10 @@ impl StateMachine {
             Section::Sessions if bytes.starts_with(&Store::DEFAULT_LIMIT_MARKER) => {
                 let limit = bytes[Store::DEFAULT_LIMIT_MARKER.len()..].try_into().ok();
                 limit.map(|limit| self.store.default_limit = u64::from_le_bytes(limit))
+            }
+            Section::Sessions if bytes.starts_with(&Store::FENCE_MARKER) => {
+                let successor = bytes[Store::FENCE_MARKER.len()..].try_into().ok();
+                successor.map(|it| self.store.fenced_for = Some(Lineage(u64::from_le_bytes(it))))
             }
             Section::Sessions => self.store.sessions.restore(bytes),
             Section::Leases => self.store.leases.restore(bytes),

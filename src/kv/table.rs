@@ -7,7 +7,7 @@ use super::commands::data::{
     scan, scoped, session, strings, substrings, swap, transaction, txn, upload,
 };
 use super::commands::server::{
-    acl, cluster, config, connection, general, latency, monitor, pubsub, watches,
+    acl, cluster, config, connection, fence, general, latency, monitor, pubsub, watches,
 };
 use super::dispatch::{Spec, Table, flatten};
 use super::script;
@@ -74,6 +74,7 @@ static INTERNAL: &[&[Spec]] = &[
     upload::INTERNAL,
     acl::INTERNAL,
     std::slice::from_ref(&config::STORE_EVENTS),
+    std::slice::from_ref(&fence::STORE_FENCE),
 ];
 
 const SPEC_COUNT: usize = flatten(INTERNAL, &mut [], flatten(NAMED, &mut [], 0));

@@ -259,10 +259,14 @@ impl Cluster {
             }
         };
         self.is_confirmed |= is_due;
-        if is_due && self.lineage.replace(lineage).is_some() {
-            let text = "the nodes now belong to another cluster; closing the connections that have \
-                        state from the previous one";
-            io.log(Level::Warn, text.to_owned());
+        if is_due && let Some(previous) = self.lineage.replace(lineage) {
+            let text = format!(
+                "the nodes now belong to another cluster, with lineage {} instead of {}; closing \
+                 the connections that have state from the previous one",
+                lineage.hex(),
+                previous.hex()
+            );
+            io.log(Level::Warn, text);
             self.change = Change::Lineage;
         }
     }

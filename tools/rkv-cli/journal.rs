@@ -22,3 +22,25 @@ pub fn write(priority: Priority, text: &str) {
     // The log may be on the disk that is full, and that must not end a backup.
     let _ = stderr.write_all(lines.as_bytes());
 }
+
+/// Shows the warnings of the client library, such as that of a move to another cluster.
+pub fn show_client_warnings() {
+    log::set_logger(&ClientWarnings).expect("no other logger is installed");
+    log::set_max_level(log::LevelFilter::Warn);
+}
+
+struct ClientWarnings;
+
+impl log::Log for ClientWarnings {
+    fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
+        metadata.target().starts_with("raftkv::client")
+    }
+
+    fn log(&self, record: &log::Record<'_>) {
+        if self.enabled(record.metadata()) {
+            write(Priority::Warning, &format!("rkv-cli: warning: {}", record.args()));
+        }
+    }
+
+    fn flush(&self) {}
+}

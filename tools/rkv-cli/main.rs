@@ -457,6 +457,7 @@ fn run(arguments: Arguments, command: &[Vec<u8>], options: Options) -> io::Resul
 }
 
 fn main() -> ExitCode {
+    journal::show_client_warnings();
     output::exit_code(parse_and_run())
 }
 

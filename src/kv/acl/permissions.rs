@@ -81,8 +81,8 @@ fn require(is_allowed: bool, reason: &'static str, object: &[u8]) -> Result<(), 
 
 /// Valkey's rule: the command takes keys, or is in a category for data.
 fn uses_selected_database(spec: &Spec) -> bool {
-    let is_exempt =
-        spec.has(Trait::Unrestricted) || matches!(spec.name, "swapdb" | "config|events");
+    let is_exempt = spec.has(Trait::Unrestricted)
+        || matches!(spec.name, "swapdb" | "config|events" | "raft|store-fence");
     let has_keys =
         spec.keys.first > 0 && spec.group != Group::PubSub || spec.has(Trait::MovableKeys);
     !is_exempt
@@ -242,6 +242,8 @@ impl Context<'_> {
             true if spec.name == "proxy|rewatch" => self.table.lookup(b"watch"),
             true => None,
             false if spec.name == "config|events" => self.table.find(b"config|set"),
+            // The receiving node has checked whichever of its two commands the client has sent.
+            false if spec.name == "raft|store-fence" => None,
             false => Some(spec),
         }
     }

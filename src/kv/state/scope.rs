@@ -49,6 +49,8 @@ pub struct Scope {
     pub tracks_reads: bool,
     /// The client will wait if a read finds nothing. Never logged.
     pub may_block: bool,
+    /// The client accepts this node's state, however old it is. Never logged.
+    pub is_stale: bool,
 }
 
 impl Scope {
@@ -65,7 +67,7 @@ impl Scope {
             is_resp3: byte & 16 != 0,
             is_http: byte & 32 != 0,
             tracks_reads: byte & 64 != 0,
-            may_block: false,
+            ..Scope::default()
         }
     }
 }

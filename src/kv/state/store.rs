@@ -45,7 +45,7 @@ use crate::limits::{self, scaled};
 use crate::proto::entry::Entry;
 use crate::proto::lag_note::WallOffset;
 use crate::proto::memory_note::MemoryNote;
-use crate::types::{ClusterTime, CommandSet, Revision};
+use crate::types::{ClusterTime, CommandSet, Lineage, Revision};
 
 /// The memory that clearing even a one-key store frees, in bytes of [`Work`].
 const CLEARED_BYTES: usize = 64 * 1024;
@@ -111,6 +111,8 @@ pub struct Store {
     pub(crate) memory_limit: u64,
     /// The lowest default memory limit of any voter that was logged last; 0 means none.
     pub(crate) default_limit: u64,
+    /// The cluster that has replaced this one, according to `RAFT FENCE`.
+    pub(crate) fenced_for: Option<Lineage>,
     pub(crate) cache: cache::Cache,
     /// Lookups that missed and that hit. Statistics, not replicated state.
     lookups: [Cell<u64>; 2],

@@ -9,10 +9,12 @@ use std::time::Duration;
 use super::Backend;
 use super::notes;
 use crate::diagnosis::{FILES_LOST, FOREIGN_PEERS};
+use crate::kv::commands::server::fence;
 use crate::kv::panic_site::Site;
 use crate::limits;
 use crate::node::effect::Effect;
-use crate::node::membership::STRAY;
+use crate::node::membership::{STRAY, Standing};
+use crate::node::notices::CLUSTER_MISMATCH;
 use crate::node::status::Role;
 use crate::proto::peer_note::{Alive, PeerNote};
 use crate::types::{Instant, LogIndex, ServerId};
@@ -232,8 +234,10 @@ impl Backend {
             self.replay.fall_behind();
         }
         self.report_health(now, impairment, now.since(since));
-        let must_disconnect = impairment.is_some()
-            && now.since(since) >= limits::UNAVAILABLE_GRACE.max(4 * timeout)
+        self.review_rivals(now, impairment);
+        let has_outage =
+            impairment.is_some() && now.since(since) >= limits::UNAVAILABLE_GRACE.max(4 * timeout);
+        let must_disconnect = (has_outage || self.replica.store().fenced_for.is_some())
             && now >= self.health.next_disconnect;
         if must_disconnect {
             self.health.next_disconnect = now.after(limits::UNAVAILABLE_DISCONNECT_INTERVAL);
@@ -264,6 +268,23 @@ impl Backend {
         }
     }
 
+    fn review_rivals(&mut self, now: Instant, impairment: Option<Impairment>) {
+        let standing = match (self.replica.store().fenced_for, impairment) {
+            (Some(_), _) => Standing::Fenced,
+            // A node that replays its log may not have reached a fence yet.
+            (None, None) if !self.replay.is_behind() => Standing::Serving,
+            (None, _) => Standing::Unavailable,
+        };
+        if let Some(rival) = self.members.rivals.review(now, standing) {
+            self.notices.push(format!(
+                "{CLUSTER_MISMATCH}: lineage {} serves beside this cluster, which has lineage \
+                 {}; stop or fence one of them, as `rkv-cli status` explains",
+                rival.hex(),
+                self.members.lineage().hex()
+            ));
+        }
+    }
+
     fn report_health(&mut self, now: Instant, impairment: Option<Impairment>, lasted: Duration) {
         let raft = self.replica.raft();
         let time_ms = raft.clock.wall(now).map_or(0, |wall| wall.0);
@@ -273,8 +294,10 @@ impl Backend {
         if !events.has_just_paused(now) {
             events.observe_peers(time_ms, peers);
         }
-        // An ordinary election is shorter, and has an event of its own.
-        if impairment.is_none() || lasted >= self.config.raft.election_timeout.1 {
+        if let Some(successor) = self.replica.store().fenced_for {
+            events.observe_availability(time_ms, Some(&fence::cause(successor)));
+        } else if impairment.is_none() || lasted >= self.config.raft.election_timeout.1 {
+            // An ordinary election is shorter, and has an event of its own.
             events.observe_availability(time_ms, impairment.as_ref().map(|cause| cause as _));
         }
     }

@@ -292,6 +292,8 @@ impl Backend {
                 postponed_after: self.replica.panics().postponements().collect(),
                 missing_join: self.members.missing_join(&self.config, &self.replica),
                 claimed_by: self.members.claimed_by(&self.replica, now),
+                rival: self.members.rivals.current(),
+                fenced_for: self.replica.store().fenced_for,
             },
             members: self.member_metrics(now),
             integrity: self.integrity_metrics(),

@@ -10,7 +10,7 @@ use super::admin::{halting_risk, list, refusal};
 use crate::node::replica::Replica;
 use crate::proto::admin::{AdminRequest, Answer};
 use crate::raft::change::ChangeRefused;
-use crate::raft::membership::Membership;
+use crate::raft::membership::{Member, Membership};
 use crate::types::{Instant, ServerId};
 
 impl Members {
@@ -129,22 +129,24 @@ impl Members {
     }
 }
 
-/// One warning per member that advertises a loopback address, if another member is remote.
+/// One warning per member that advertises a loopback address, if another member's address of that
+/// kind is remote. If all client addresses are loopback, they are ports that containers publish.
 pub(crate) fn loopback_warnings(membership: &Membership) -> Vec<String> {
     let members = membership.members();
-    let warnings = members.iter().filter_map(|member| {
-        let address = [&member.peer, &member.client].into_iter().find(|own| is_loopback(own))?;
-        let remote =
-            members.iter().find(|other| other.id != member.id && !is_loopback(&other.peer))?;
+    let warning = |member: &Member, address: fn(&Member) -> &str| {
+        let own = Some(address(member)).filter(|own| is_loopback(own))?;
+        let remote = members.iter().find(|other| !is_loopback(address(other)))?;
         Some(format!(
-            "node {id} advertises the loopback address {address}, which is unreachable from other \
+            "node {id} advertises the loopback address {own}, which is unreachable from other \
              machines, but node {} is at {}; change the address with RAFT MOVE {id}",
             remote.id,
-            remote.peer,
+            address(remote),
             id = member.id
         ))
-    });
-    warnings.collect()
+    };
+    let first =
+        |member| warning(member, |it| &it.peer).or_else(|| warning(member, |it| &it.client));
+    members.iter().filter_map(first).collect()
 }
 
 fn is_loopback(address: &str) -> bool {

@@ -43,7 +43,7 @@ impl Members {
             role: Role::Peer,
             cluster: config.cluster.name.clone(),
             sender: identity.server,
-            receiver: peer,
+            receiver: self.rivals.receiver(peer),
             sender_incarnation: identity.incarnation,
             receiver_incarnation,
             boot: identity.boot,

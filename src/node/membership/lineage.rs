@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::Members;
+use super::{Members, Standing};
 use crate::config::Settings;
 use crate::limits;
 use crate::node::notices::{CLUSTER_MISMATCH, Notices};
@@ -53,11 +53,16 @@ impl Members {
         if self.may_share_history(replica, hello) {
             return Ok(());
         }
-        let text = lineage_text(hello, self.identity.server, self.lineage_state.lineage);
+        let own = self.lineage_state.lineage;
+        let text = lineage_text(hello, self.identity.server, own, self.rivals.own);
         if !hello.is_blank {
+            if own.is_restored() {
+                self.rivals.note_hello(now, hello);
+            }
             // A lone node would otherwise accept writes until its own next probe.
             if replica.raft().membership().members().len() == 1
                 && config.cluster.nodes.iter().any(|node| node.id == hello.sender)
+                && !self.rivals.is_fenced(hello.lineage)
             {
                 self.lineage_state.mismatch_seen = Some(now);
             }
@@ -155,7 +160,10 @@ impl Members {
         if text.starts_with(BOTH_BLANK) {
             return;
         }
-        self.lineage_state.mismatch_seen = Some(now);
+        // A fenced cluster is no reason for this one to stop.
+        if !self.rivals.note_refusal(now, peer, text) {
+            self.lineage_state.mismatch_seen = Some(now);
+        }
         let mut notice = format!("{CLUSTER_MISMATCH}: refused by a peer: {text}");
         if let Some(new) = peer.and_then(|id| replica.member(id)).filter(|it| !it.has_incarnation())
         {
@@ -262,7 +270,7 @@ impl Members {
 }
 
 /// Describes a lineage mismatch, within [`limits::REFUSAL_BYTES`].
-fn lineage_text(hello: &Hello, own: ServerId, lineage: Lineage) -> String {
+fn lineage_text(hello: &Hello, own: ServerId, lineage: Lineage, standing: Standing) -> String {
     let (peer, theirs) = (hello.sender, hello.lineage);
     if hello.is_blank {
         return format!(
@@ -283,10 +291,12 @@ fn lineage_text(hello: &Hello, own: ServerId, lineage: Lineage) -> String {
             );
         }
     };
-    format!(
+    let text = format!(
         "server {peer} has data of lineage {:016x}, server {own} of {:016x}: the cluster was \
          restored, and {before} belongs to the old cluster; with an empty data directory it can \
          join the other",
         theirs.0, lineage.0
-    )
+    );
+    let suffix = standing.suffix(lineage);
+    format!("{text:.0$}{suffix}", limits::REFUSAL_BYTES - suffix.len())
 }

@@ -5,9 +5,11 @@ mod admission;
 mod dry_run;
 mod handshake;
 mod lineage;
+mod rivals;
 mod versions;
 
 pub(super) use lineage::STRAY;
+pub(super) use rivals::Standing;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,6 +19,7 @@ use admission::Admission;
 pub(crate) use dry_run::loopback_warnings;
 pub use handshake::Verdict;
 use lineage::LineageState;
+use rivals::Rivals;
 use versions::Versions;
 
 use super::clients::Clients;
@@ -32,6 +35,7 @@ use crate::types::{Identity, Instant, Lineage, ServerId};
 pub struct Members {
     identity: Identity,
     lineage_state: LineageState,
+    pub rivals: Rivals,
     /// The newest process of every peer that this data directory has met.
     known_peers: BTreeMap<ServerId, Identity>,
     admission: Admission,
@@ -47,6 +51,7 @@ impl Members {
         Members {
             identity,
             lineage_state: LineageState::new(lineage),
+            rivals: Rivals::default(),
             known_peers: known_peers.into_iter().map(|peer| (peer.server, peer)).collect(),
             admission: Admission::default(),
             versions: Versions::default(),

@@ -106,6 +106,8 @@ fn scalars(metrics: &Metrics<'_>) -> Vec<Family> {
             raft.postponed_after.len() as u64,
         ),
         ("halted_members", "Members that are known to be halted.", raft.halted_members as u64),
+        ("rival", "Whether another lineage serves beside this one.", raft.rival.is_some().into()),
+        ("fenced", "Whether the cluster is fenced.", raft.fenced_for.is_some().into()),
         ("revision", "The store revision.", store.revision.0),
         ("keys", "Keys in all databases.", store.keys as u64),
         ("expiring_keys", "Keys with a TTL.", store.expiring as u64),

@@ -155,6 +155,10 @@ pub struct RaftMetrics<'a> {
     pub recovering_reason: Option<&'a str>,
     /// A node of another cluster that counts this lone node as its member.
     pub claimed_by: Option<ServerId>,
+    /// Another cluster that serves beside this one since a restore or a quorum recovery.
+    pub rival: Option<Lineage>,
+    /// The cluster that has replaced this one, if this one is fenced.
+    pub fenced_for: Option<Lineage>,
     /// The peer addresses that this node needs as its `join` key, if it needs one.
     pub missing_join: Vec<&'a str>,
     /// The panic that has halted this node.

@@ -83,7 +83,8 @@ def test_each_administrative_command_is_logged_with_its_result(guarded, nodes, r
         CLIENT PAUSE 1 WRITE, CLIENT UNPAUSE, SCRIPT FLUSH, SCRIPT KILL, FUNCTION DELETE shipping,
         FUNCTION FLUSH, FUNCTION KILL, SLOWLOG RESET, DEBUG SLEEP 0, RAFT REMOVE 9, RAFT PROMOTE 9,
         RAFT ADD 1 {addresses}, RAFT REPLACE 8 9 {addresses},
-        RAFT MOVE 9 {addresses}, RAFT TRANSFER 9, RAFT RETRY"""
+        RAFT MOVE 9 {addresses}, RAFT TRANSFER 9, RAFT RETRY,
+        RAFT FENCE 00000000000005ed 00000000000006ed, RAFT UNFENCE 00000000000005ed"""
     commands = [line.split() for line in lines.split(",")]
     commands += [["FUNCTION", "LOAD", LIBRARY]]
     commands += [["FUNCTION", "RESTORE", node.call("FUNCTION", "DUMP"), "REPLACE"]]

@@ -1,5 +1,7 @@
 """`status` notes each configured node that asks to join and is not a member."""
 
+import shutil
+
 import pytest
 from harness import wait_for
 from verdicts import dashboard, eventually, follow, poll, status
@@ -36,3 +38,21 @@ def test_nodes_left_out_of_a_restore_are_noted_until_added_or_stopped(node, new_
     wait_for("the new voter", lambda: restored.voters() == {restored.id, added.id})
     assert wait_for("the data", lambda: added.call("GET", "config:region")) == b"eu-west-1"
     poll("the stopped node's note to expire", noted)
+
+
+def test_status_on_an_emptied_node_finds_the_recovered_cluster(new_cluster):
+    cluster = new_cluster(3).start()
+    emptied, _, survivor = cluster.nodes
+    cluster.kill()
+    flags = ("-c", survivor.write_config(), "--yes-i-lost-the-majority-for-good")
+    assert survivor.run("raftkvd", "recover-quorum", *flags) == 0
+    shutil.rmtree(emptied.data)
+    survivor.start()
+    emptied.start()
+    survivor.wait_healthy()
+
+    note = poll("the note", lambda: awaiting(status([emptied])).get(emptied.id))
+    found = status([emptied])
+    assert (found["verdict"], found["leader"]) == ("degraded", survivor.id)
+    follow(note, f"RAFT ADD 1 {emptied.peer_address} {emptied.address} {emptied.http_address}")
+    eventually(lambda: status([emptied]), "healthy")

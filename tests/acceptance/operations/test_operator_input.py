@@ -387,6 +387,14 @@ def test_dry_run_names_loopback_addresses_among_remote_members(new_cluster):
         assert re.findall(rb"loopback address (\S+),", plan) == ([named] if named else [])
 
 
+def test_client_ports_that_containers_publish_on_loopback_get_no_warning(new_cluster):
+    cluster = new_cluster(1)
+    (node,) = cluster.nodes
+    node.peer_host = "127.1"
+    cluster.start()
+    assert b"loopback" not in node.call("RAFT", "ADD", 2, "node2:7201", "127.0.0.1:2", "DRYRUN")
+
+
 def test_adding_a_remote_node_to_a_loopback_one_gets_a_warning(node, new_cluster, cleanup):
     (new,) = new_cluster(1).nodes
     addresses = [f"127.1:{new.peer_port}", f"127.1:{new.port}"]

@@ -385,7 +385,7 @@ OWN_CATEGORIES = {
         raft|health raft|info raft|nodes raft|report""",
     "@admin @slow @dangerous": """config|reload raft|add raft|export raft|log raft|move
         raft|promote raft|remove raft|replace raft|retry raft|snapshot raft|transfer
-        raft|scrub raft|compare
+        raft|scrub raft|compare raft|fence raft|unfence
         raft|backedup mirror|end mirror|get mirror|protect mirror|result mirror|set""",
     "@admin @slow": """sentinel|get-master-addr-by-name sentinel|master sentinel|masters
         sentinel|replicas sentinel|sentinels sentinel|slaves""",

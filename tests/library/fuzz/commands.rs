@@ -27,7 +27,9 @@ const NEVER_SUCCEED: &[(&str, &str)] = &[
     ("config|reload", "only the event loop reads the configuration file"),
     ("config|rewrite", "it is documented to always fail"),
     ("proxy|settle", "it replies with the error that it is given"),
+    ("raft|fence", "it must name the cluster's random lineage"),
     ("raft|transfer", "the cluster has no other voter"),
+    ("raft|unfence", "it must name the cluster's random lineage"),
     ("shutdown ABORT", "a shutdown cannot be aborted"),
 ];
 

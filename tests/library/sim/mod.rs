@@ -5,6 +5,7 @@
 
 mod bystanders;
 mod fairness;
+mod fence;
 mod full_disks;
 mod leaks;
 mod locks;

@@ -69,7 +69,7 @@ fn log_codes_are_stable() {
                      284 xdelex, 285 xackdel, 286 xnack, 287 xcfgset, 288 xidmprecord";
     let sixth_set = "289 script|reads, 290 config|events";
     let seventh_set = "291 upload|writes, 292 upload|grows";
-    let (third_set, eighth_set) = (&third_set.join(", "), "293 acquire");
+    let (third_set, eighth_set) = (&third_set.join(", "), "293 acquire, 294 raft|store-fence");
     let all = [expected, third_set, fourth_set, fifth_set, sixth_set, seventh_set, eighth_set];
     assert_eq!(codes.join(", "), all.join(", "));
 }

@@ -2,7 +2,7 @@
 //!
 //! The node handles these commands itself. They never enter the log, so they have no log code.
 
-use super::{clients, config, export, introspection, membership, tracking};
+use super::{clients, config, export, fence, introspection, membership, tracking};
 use crate::config::Settings;
 use crate::kv::dispatch::Credentials;
 pub use crate::kv::dispatch::ReadMode;
@@ -290,6 +290,8 @@ const RAFT_SUBCOMMANDS: &[Spec] = &[
     membership::REPLACE,
     membership::MOVE,
     membership::TRANSFER,
+    fence::FENCE,
+    fence::UNFENCE,
 ];
 
 fn check_ping(args: Args<'_>) -> Result<(), CommandError> {

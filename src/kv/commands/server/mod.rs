@@ -6,6 +6,7 @@ pub mod cluster;
 pub(crate) mod config;
 pub mod connection;
 pub mod export;
+pub(crate) mod fence;
 pub mod general;
 pub mod introspection;
 pub mod latency;

@@ -13,7 +13,7 @@ use crate::kv::engine::work::Until;
 use crate::kv::state::capture::Capture;
 use crate::limits;
 use crate::proto::lag_note::WallOffset;
-use crate::types::{ClusterTime, Revision};
+use crate::types::{ClusterTime, Lineage, Revision};
 
 /// The number of records that `Store::fingerprint` covers.
 #[cfg(feature = "testing")]
@@ -58,6 +58,7 @@ pub(super) struct Savepoint {
     wall_offset: WallOffset,
     memory_limit: u64,
     default_limit: u64,
+    fenced_for: Option<Lineage>,
 }
 
 impl Store {
@@ -76,6 +77,7 @@ impl Store {
             wall_offset: self.wall_offset,
             memory_limit: self.memory_limit,
             default_limit: self.default_limit,
+            fenced_for: self.fenced_for,
         }));
     }
 
@@ -134,7 +136,7 @@ impl Store {
         }
         self.leases.roll_back();
         self.sessions.roll_back();
-        self.default_limit = savepoint.default_limit;
+        (self.default_limit, self.fenced_for) = (savepoint.default_limit, savepoint.fenced_for);
         let Savepoint { capture, totals, content_bytes, counts, wall_offset, memory_limit, .. } =
             *savepoint;
         self.creations.roll_back(totals.revision);

@@ -272,7 +272,7 @@ impl DataPath {
         &mut self,
         backend: &mut Backend,
         now: Instant,
-        origin: Origin,
+        mut origin: Origin,
         (command, args): CommandArgs<'_>,
         effects: &mut Vec<Effect>,
     ) {
@@ -282,7 +282,8 @@ impl DataPath {
         let replica = &mut backend.replica;
         let leased = leased_index(replica, now, read_mode);
         let is_current = client.is_covered || leased.is_some() && !replica.has_unapplied();
-        let is_at_once = read_mode == ReadMode::Stale || is_current && !follows_read;
+        origin.scope.is_stale = read_mode == ReadMode::Stale;
+        let is_at_once = origin.scope.is_stale || is_current && !follows_read;
         if is_at_once && leased.is_some() {
             reached(Mark::LeaseRead);
         }

@@ -9,6 +9,7 @@ use super::listings::Listings;
 use super::long_read::LongRead;
 use crate::kv::acl;
 use crate::kv::commands::collections::blocking::may_end_wait;
+use crate::kv::commands::server::fence;
 use crate::kv::dispatch::{Executor, Task, during, prefetch_keys};
 use crate::kv::dispatch::{ReadContext, Spec};
 use crate::kv::dispatch::{Target, Trait};
@@ -222,6 +223,12 @@ impl Responder<'_> {
             if let Err(denial) = checker.check_enabled(user, command, args) {
                 return self.clients.answer(origin, denial.logged_reply(), self.effects);
             }
+        }
+        if let Some(successor) = store.fenced_for
+            && !origin.scope.is_stale
+            && fence::is_refused(command)
+        {
+            return self.clients.answer(origin, fence::refusal(successor), self.effects);
         }
         // The only writes that take the path of reads are the probes of blocking commands.
         if command.is_write() {

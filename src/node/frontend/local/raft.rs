@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::{Handlers, LATER, NodeCall};
 use crate::diagnosis::{CONTRADICTED, DRAINING, Report};
+use crate::kv::commands::server::fence;
 use crate::kv::dispatch::{Outcome, Target};
 use crate::kv::table::TABLE;
 use crate::limits;
@@ -39,6 +40,8 @@ pub const HANDLERS: Handlers = &[
     ("raft|replace", send_to_leader),
     ("raft|move", send_to_leader),
     ("raft|transfer", send_to_leader),
+    ("raft|fence", log_fence),
+    ("raft|unfence", log_fence),
 ];
 
 fn render_report(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
@@ -80,6 +83,10 @@ fn own_report(
     for node in backend.members.joiners(&backend.config, &backend.replica, now) {
         let addresses = [&node.peer, &node.client].into_iter().chain(&node.http);
         report.joiners.insert(node.id.0, addresses.cloned().collect());
+    }
+    if backend.replica.raft().membership().is_empty() {
+        let others = backend.config.cluster.nodes.iter().filter(|it| it.id != backend.replica.id());
+        report.configured = others.map(|node| node.client.clone()).collect();
     }
     Ok(report.with_security(is_current.then_some(is_open), backend.telemetry.trust.clone()))
 }
@@ -142,6 +149,32 @@ fn send_to_leader(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     LATER
 }
 
+/// Logs `RAFT FENCE` or `RAFT UNFENCE`, if it is meant for this cluster.
+fn log_fence(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    let (origin, own) = (call.slot()?, call.backend.members.lineage());
+    let (named, successor) = fence::parse(args)?;
+    if let Some(why) = call.backend.unavailable_error() {
+        return Ok(why);
+    }
+    if named != own {
+        return Err(format!(
+            "ERR this cluster has the lineage {}, not {}; send the command to a node of the \
+             cluster that it names first",
+            own.hex(),
+            named.hex()
+        )
+        .into());
+    }
+    if successor == Some(own) {
+        return Err(
+            "ERR the second lineage must be that of the cluster that has replaced this one".into(),
+        );
+    }
+    let (backend, logged) = (&mut *call.backend, (&fence::STORE_FENCE, args));
+    call.data.route(backend, call.now, origin, logged, call.in_batch, call.effects);
+    LATER
+}
+
 fn export_snapshot(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let (origin, Backend { snapshots, clients, .. }) = (call.slot()?, &mut *call.backend);
     snapshots.begin_export(clients, call.now, origin, args, call.effects);
@@ -167,7 +200,9 @@ pub(super) fn ability(data: &DataPath, backend: &Backend, now: Instant) -> Reply
     if let Some(why) = backend.unavailable_error() {
         return why;
     }
-
+    if let Some(successor) = backend.replica.store().fenced_for {
+        return refused(format!("CLUSTERDOWN {}", fence::cause(successor)));
+    }
     match (backend.impairment(now), backend.replica.raft().bootstrap_problem()) {
         (Some(cause @ Impairment::NoLeader), Some(problem)) => {
             return refused(format!("CLUSTERDOWN {cause}: {problem}"));

@@ -1,0 +1,71 @@
+//! `RAFT FENCE` and `RAFT UNFENCE`: stop a cluster that another has replaced, and undo that.
+//!
+//! The fence is replicated state, and it is checked where a command meets the store: when a write
+//! is applied, and when a read has reached its read index. Once the fence is committed, no node can
+//! therefore acknowledge a later write or answer a later linearizable read, however far it lags.
+//!
+//! The store does not know its cluster's lineage, so the receiving node checks that argument, and
+//! then logs [`STORE_FENCE`].
+
+use crate::kv::dispatch::prelude::*;
+use crate::proto::batch::ACL_CODE;
+use crate::types::Lineage;
+
+const fn declare(name: &'static str, arity: i32) -> Spec {
+    Spec::new(name, arity, Node)
+        .marked(Trait::Audited)
+        .marked(Trait::AwaitsEarlier)
+        .marked(Trait::DelaysLater)
+        .marked(Trait::NotInTransactions)
+        .group(Group::Raft)
+        .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])
+        .newer_form(SET_8, |_| true)
+        .errors("`ERR` if the first lineage is not this cluster's")
+        .own()
+        .since("0.7.0")
+}
+
+pub(in crate::kv) const FENCE: Spec = declare("raft|fence", 4).doc(
+    "lineage successor-lineage",
+    "Make this cluster refuse writes and linearizable reads, because another has replaced it",
+    "`OK` once a majority has stored the fence.",
+);
+
+pub(in crate::kv) const UNFENCE: Spec =
+    declare("raft|unfence", 3).doc("lineage", "Let a fenced cluster serve again", help::OK);
+
+/// Either command in the log, with the client's arguments.
+pub static STORE_FENCE: Spec = Spec::new("raft|store-fence", -3, Write(294, SET_8, store_fence))
+    .group(Group::Raft)
+    .with(&[Flags::ADMIN]);
+
+/// Parses either command into the lineage that it is meant for and, for a fence, the successor.
+pub fn parse(args: Args<'_>) -> Outcome<(Lineage, Option<Lineage>)> {
+    let lineage = |arg: &[u8]| {
+        let lineage = str::from_utf8(arg).ok().and_then(Lineage::parse);
+        lineage.ok_or("ERR a lineage has 16 hexadecimal digits, as raft_lineage in INFO raft has")
+    };
+    Ok((lineage(args.get(2).unwrap_or_default())?, args.get(3).map(lineage).transpose()?))
+}
+
+fn store_fence(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
+    (_, call.store_mut().fenced_for) = parse(args)?;
+    Ok(Reply::OK)
+}
+
+/// Whether a fenced cluster refuses this data command. It can still be administered, and clients
+/// may need a session for that.
+pub fn is_refused(spec: &Spec) -> bool {
+    !spec.flags.contains(Flags::ADMIN) && spec.code != ACL_CODE && !spec.has(Trait::ManagesSessions)
+}
+
+/// Why a fenced cluster does not serve.
+pub fn cause(successor: Lineage) -> String {
+    format!("this cluster is fenced, because lineage {} has replaced it", successor.hex())
+}
+
+/// The reply to a refused command. Its code makes clients try another node.
+#[cold]
+pub fn refusal(successor: Lineage) -> Reply {
+    Reply::Error(format!("CLUSTERDOWN {}; the command was not executed", cause(successor)).into())
+}
