@@ -150,6 +150,8 @@ def test_background_job_asks_after_fg(shell, pipeline):
 def test_prompt_of_a_suspended_script_leaves_the_input_to_the_shell(either):
     command = either.start("sh deploy ./ask")
     either.enter("\x1a", "Stopped")
+    # The shell reports only the script. A read that has not seen its signal yet takes any input.
+    wait_for("the suspension", lambda: is_stopped(command))
     either.enter("sleep 2; echo $((6 * 7))\n", "42")
     wait_for("the command to stop", lambda: is_stopped(command))
     either.enter("echo $((6 * 8)); fg\n", "48")
