@@ -4,7 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::members::{Cluster, is_lack_of_space};
+use super::Unready;
+use super::members::Cluster;
 use super::report::Report;
 use super::{AWAIT_PAGES, Findings, JOIN_MISSING, duration, join_remedy, nodes, quoted, size};
 use crate::proto::trust::Trust;
@@ -54,14 +55,17 @@ fn space(cluster: &Cluster<'_>, found: &mut Findings) {
         cluster.command_on_each("CONFIG RELOAD")
     );
     let refusal = cluster.reports().filter(|it| it.is_available).find_map(|it| {
-        Some((it.id, it.health_error.as_deref().filter(|error| is_lack_of_space(error))?))
+        Some((
+            it.id,
+            it.health_error.as_deref().filter(|error| Unready::of(error).is_lack_of_space())?,
+        ))
     });
     let kept = |it: &Report| it.memory_used_bytes.saturating_sub(it.memory_evictable_bytes);
     let tight = cluster.reports().filter(|it| is_near(kept(it), it.memory_limit_bytes));
     if let Some((id, error)) = refusal {
-        let action = match error.starts_with("OOM") {
-            true => add_memory,
-            false => "enlarge the full disks, or delete keys or unrelated files; `df` shows them",
+        let action = match Unready::of(error) {
+            Unready::MemoryFull => add_memory,
+            _ => "enlarge the full disks, or delete keys or unrelated files; `df` shows them",
         };
         let message = format!("node {id} refuses commands that add data: {error}");
         let message = message.trim_end_matches('.').to_owned() + &consumer;

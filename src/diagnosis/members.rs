@@ -4,8 +4,7 @@ use serde::Serialize;
 
 use super::report::{Listed, Report, explain_found};
 use super::{
-    AWAIT_PAGES, Answer, CONTRADICTED, Findings, LAGGING, Missing, RELAYED, access_advice, delays,
-    nodes,
+    AWAIT_PAGES, Answer, Findings, Missing, RELAYED, Unready, access_advice, delays, nodes,
 };
 
 /// A member that lacks more entries than this is catching up. The alert rule has the same value.
@@ -304,20 +303,28 @@ impl<'a> Cluster<'a> {
                 };
                 return found.skip("no_report", node, message, action);
             }
-            _ if member.report.as_ref().is_ok_and(|report| report.has_lost_files()) => (
-                "member_lost_files",
-                format!("the files of node {id} were deleted while it ran; it has only its memory"),
-                match self.is_available() {
-                    true => format!(
-                        "stop it, empty its data directory, start it, and run {}",
-                        self.command(&format!("RAFT ADD {id}"))
+            _ if member
+                .report
+                .as_ref()
+                .is_ok_and(|it| it.unready() == Some(Unready::FilesLost)) =>
+            {
+                (
+                    "member_lost_files",
+                    format!(
+                        "the files of node {id} were deleted while it ran; it has only its memory"
                     ),
-                    false => format!(
-                        "do not stop it before `rkv-cli -c {client} snapshot save node{id}.rkv \
+                    match self.is_available() {
+                        true => format!(
+                            "stop it, empty its data directory, start it, and run {}",
+                            self.command(&format!("RAFT ADD {id}"))
+                        ),
+                        false => format!(
+                            "do not stop it before `rkv-cli -c {client} snapshot save node{id}.rkv \
                          --stale` has saved its data; see docs/RECOVERY.md"
-                    ),
-                },
-            ),
+                        ),
+                    },
+                )
+            }
             _ if member.listed.found.is_some() => {
                 let [cause, action] = explain_found(member.listed.found.as_deref().unwrap_or(""));
                 ("cluster_mismatch", format!("node {id} is missing: {cause}"), action.to_owned())
@@ -409,7 +416,7 @@ impl<'a> Cluster<'a> {
                 )
             }
             // `integrity.rs` reports this, with its remedy.
-            State::NotReady if cause.ends_with(CONTRADICTED) => return,
+            State::NotReady if Unready::of(cause) == Unready::Contradicted => return,
             State::Failing | State::NotReady => (
                 "member_failing",
                 format!("node {id} fails its health check: {cause}"),
@@ -508,11 +515,6 @@ fn is_installing(snapshot_state: &str) -> bool {
     snapshot_state.starts_with("receiving") || snapshot_state.starts_with("loading")
 }
 
-/// Whether an error of `RAFT HEALTH` is about the cluster's free space, and not about the node.
-pub(super) fn is_lack_of_space(error: &str) -> bool {
-    error.starts_with("OOM") || error.starts_with("MISCONF")
-}
-
 impl<'a> Evidence<'a> {
     fn new(view: &'a Report, listed: &'a Listed, answers: &'a [Answer]) -> Evidence<'a> {
         let is_own = |report: &&Report| report.id == listed.id && is_same_cluster(view, report);
@@ -559,23 +561,23 @@ fn state(
         Ok(report) if report.role == "recovering" => return State::Recovering,
         _ if listed.role == "recovering" => return State::Recovering,
         // A halted node gives no report if it cannot check the login.
-        Err(Missing::Silent(why)) if why.contains("this node is halted") => return State::Halted,
+        Err(Missing::Silent(why)) if Unready::of(why) == Unready::Halted => return State::Halted,
         Err(_) if !listed.is_reachable => return State::Down,
         Err(Missing::Silent(_) | Missing::Unreachable(_)) => return State::NoAnswer,
         Err(Missing::Refused(_)) => return State::NotChecked,
         Ok(report) => report,
     };
+    let unready = report.unready();
     // A fence and a lack of space are problems of the whole cluster.
-    let is_unready = report.fenced_for.is_none()
-        && report.health_error.as_deref().is_some_and(|it| !is_lack_of_space(it));
-    let is_behind = |error: &str| error.ends_with(LAGGING) || error.starts_with("LOADING ");
+    let is_unready =
+        report.fenced_for.is_none() && unready.is_some_and(|it| !it.is_lack_of_space());
     let allowed_lag = if report.staleness_ms > LAG_MS { 0 } else { LAG_ENTRIES };
     match () {
-        () if report.has_lost_files() => State::Failing,
+        () if unready == Some(Unready::FilesLost) => State::Failing,
         () if !listed.is_reachable && view.is_available => State::CutOff,
         () if report.halted_by.is_some() => State::Halted,
         () if is_installing(&report.snapshot_state) => State::CatchingUp,
-        () if report.health_error.as_deref().is_some_and(is_behind) => State::CatchingUp,
+        () if unready == Some(Unready::CatchingUp) => State::CatchingUp,
         () if !report.is_available => State::Failing,
         () if lag.is_some_and(|lag| lag > allowed_lag) => State::CatchingUp,
         () if report.applied_index < report.due_index => State::CatchingUp,

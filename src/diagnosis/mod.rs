@@ -18,6 +18,7 @@ mod report;
 mod takeover;
 #[cfg(test)]
 mod tests;
+mod unready;
 
 use serde::Serialize;
 
@@ -26,21 +27,7 @@ pub(crate) use delays::{Blockers, ClientPause, RunningScript, SLOW_US, Sender, S
 pub use limits::hide_key_prefixes;
 pub use members::{Member, State};
 pub use report::{Report, explain_found, is_compared};
-
-/// The health error of a node whose files are gone.
-pub const FILES_LOST: &str = "the files in this node's data directory were deleted while it ran";
-
-/// The health error of a node that was recovered or restored while its old cluster still runs.
-pub const FOREIGN_PEERS: &str = "this node's configured peers belong to another cluster";
-
-/// The health error of a node that a comparison has named.
-pub const CONTRADICTED: &str = "this node's contents differ from those of the majority";
-
-/// The whole health error of a node that drains.
-pub const DRAINING: &str = "CLUSTERDOWN this node is draining before it stops";
-
-/// The health error of a follower that only needs time.
-pub const LAGGING: &str = "this node's log is behind the leader's";
+pub use unready::{CONTRADICTED, DRAINING, FILES_LOST, FOREIGN_PEERS, HALTED, LAGGING, Unready};
 
 /// What is wrong with a member whose configuration lists only itself.
 pub const JOIN_MISSING: &str = "would start a second cluster if it lost its disk, because its \
@@ -226,10 +213,10 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
             _ if is_fenced || cluster.reports().any(|it| it.rival.is_some()) => {
                 "recover nothing, because another cluster has taken over"
             }
-            _ if cluster.reports().any(Report::has_lost_files) => {
+            _ if cluster.reports().any(|it| it.unready() == Some(Unready::FilesLost)) => {
                 "stop no node yet, and follow the advice for those that have lost their files"
             }
-            _ if cluster.reports().any(Report::has_foreign_peers) => {
+            _ if cluster.reports().any(|it| it.unready() == Some(Unready::ForeignPeers)) => {
                 "two clusters share these addresses, so recover nothing; ask the other nodes for \
                  their status too, and decide which cluster has the data to keep"
             }
@@ -316,7 +303,7 @@ fn without_reports(answers: &[Answer]) -> Diagnosis {
         match report {
             Ok(_) => {}
             // A halted node gives no report while it cannot check the login.
-            Err(Missing::Silent(why)) if why.contains("this node is halted") => found.problem(
+            Err(Missing::Silent(why)) if Unready::of(why) == Unready::Halted => found.problem(
                 "member_halted",
                 None,
                 format!("{address} gave no report: {why}"),

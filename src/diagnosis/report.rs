@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::limits::{LargestKeys, Shortage};
-use super::{Blockers, Diagnosis, Speed};
+use super::{Blockers, Diagnosis, Speed, Unready};
 use crate::proto::trust::Trust;
 
 /// One node's state at one moment.
@@ -300,12 +300,9 @@ impl Report {
         self.members.iter().map(|member| &member.client).chain(&self.configured).map(String::as_str)
     }
 
-    pub(super) fn has_foreign_peers(&self) -> bool {
-        self.health_error.as_ref().is_some_and(|error| error.ends_with(super::FOREIGN_PEERS))
-    }
-
-    pub(super) fn has_lost_files(&self) -> bool {
-        self.health_error.as_ref().is_some_and(|error| error.ends_with(super::FILES_LOST))
+    /// Why the node fails its health check, if it does.
+    pub(super) fn unready(&self) -> Option<Unready> {
+        self.health_error.as_deref().map(Unready::of)
     }
 
     pub(super) fn member(&self, id: u64) -> Option<&Listed> {

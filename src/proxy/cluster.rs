@@ -342,7 +342,7 @@ impl Cluster {
         match node.condition {
             _ if self.is_usable(node) => Usability::Usable,
             _ if node.is_contradicted() => Usability::Replaced,
-            Condition::Unavailable(_) if is_reachable(node) && !node.is_left_behind => {
+            Condition::Unavailable(..) if is_reachable(node) && !node.is_left_behind => {
                 Usability::Reachable
             }
             _ if node.answers() || self.nodes.iter().any(is_reachable) => Usability::Replaced,
@@ -393,7 +393,7 @@ impl Cluster {
         Some(match &node.condition {
             _ if self.is_usable(node) => return node.refusal.clone(),
             Condition::Unknown => "it has not answered yet".to_owned(),
-            Condition::Down(reason) | Condition::Unavailable(reason) => reason.clone(),
+            Condition::Down(reason) | Condition::Unavailable(_, reason) => reason.clone(),
             Condition::Outdated => outdated(),
             Condition::Ready if self.lineage.is_none() => {
                 "other nodes have not answered yet".to_owned()

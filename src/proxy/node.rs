@@ -18,7 +18,7 @@ use super::Settings;
 use super::control::{Answered, Control};
 use super::io::{Io, SocketId};
 use super::wire::Wire;
-use crate::diagnosis::{CONTRADICTED, DRAINING};
+use crate::diagnosis::Unready;
 use crate::limits;
 use crate::proto::proxy::{CHECKED_LINKS, LinkState};
 use crate::proto::reply_decoder::Value;
@@ -31,7 +31,7 @@ pub(super) enum Condition {
     /// It does not answer, for this reason.
     Down(String),
     /// It answers, but cannot serve, for this reason.
-    Unavailable(String),
+    Unavailable(Unready, String),
     /// It, or its cluster's command set, predates the proxy.
     Outdated,
     Ready,
@@ -167,12 +167,12 @@ impl Node {
 
     /// Whether it serves, but asks clients to leave.
     pub fn is_draining(&self) -> bool {
-        matches!(&self.condition, Condition::Unavailable(reason) if reason == DRAINING)
+        matches!(self.condition, Condition::Unavailable(Unready::Draining, _))
     }
 
     /// Whether it would answer reads from data that a majority contradicts.
     pub fn is_contradicted(&self) -> bool {
-        matches!(&self.condition, Condition::Unavailable(reason) if reason.ends_with(CONTRADICTED))
+        matches!(self.condition, Condition::Unavailable(Unready::Contradicted, _))
     }
 
     pub fn answers(&self) -> bool {
@@ -398,7 +398,7 @@ impl Node {
         let condition = match &state[..] {
             b"ready" => Condition::Ready,
             b"outdated" => Condition::Outdated,
-            reason => Condition::Unavailable(text(reason)),
+            reason => Condition::Unavailable(Unready::of(&text(reason)), text(reason)),
         };
         self.set_condition(condition, now);
         let member = |member: &Value| match member {
@@ -451,7 +451,7 @@ impl Node {
         if std::mem::discriminant(&condition) != std::mem::discriminant(&self.condition) {
             (self.since, self.is_left_behind) = (now, false);
         }
-        let may_be_election = matches!(condition, Condition::Unavailable(_))
+        let may_be_election = matches!(condition, Condition::Unavailable(..))
             && now.since(self.since) < limits::PROXY_PROBE_HURRY;
         self.next_probe = now.after(match may_be_election {
             true => limits::PROXY_PROBE_INTERVAL_SHORT,

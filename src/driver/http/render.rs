@@ -4,7 +4,7 @@ use super::batch::{self, Kind};
 use super::conditions::MISSING;
 use super::json::Json;
 use super::response::{Response, TEXT};
-use crate::diagnosis::DRAINING;
+use crate::diagnosis::Unready;
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::reply_decoder::ReplyDecoder;
 
@@ -35,13 +35,14 @@ impl Shape {
     pub fn render(&self, reply: &Reply) -> Response {
         let not_found = || Response::error(404, "not_found", "the key does not exist");
         match (self, reply, parts(reply)) {
-            (Shape::Health { drain_status, .. }, Reply::Error(reason), _) if reason == DRAINING => {
+            (Shape::Health { drain_status, .. }, Reply::Error(reason), _)
+                if Unready::of(reason) == Unready::Draining =>
+            {
                 Response::error(*drain_status, "unavailable", reason)
             }
             // A full node stays ready: clients must reach it to read and to delete.
             (Shape::Health { needs_space, .. }, Reply::Error(reason), _)
-                if *needs_space
-                    || !(reason.starts_with("OOM") || reason.starts_with("MISCONF")) =>
+                if *needs_space || !Unready::of(reason).is_lack_of_space() =>
             {
                 Response::error(503, "unavailable", reason)
             }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::Backend;
 use super::notes;
-use crate::diagnosis::{FILES_LOST, FOREIGN_PEERS};
+use crate::diagnosis::{FILES_LOST, FOREIGN_PEERS, HALTED, LAGGING};
 use crate::kv::commands::server::fence;
 use crate::kv::panic_site::Site;
 use crate::limits;
@@ -62,10 +62,10 @@ impl fmt::Display for Impairment {
                 write!(f, "another cluster has added this node, but this node {STRAY}")
             }
             Impairment::Halted(index) => {
-                write!(f, "this node is halted because applying entry {index} makes it panic")
+                write!(f, "{HALTED} because applying entry {index} makes it panic")
             }
             Impairment::CannotLoad => {
-                f.write_str("this node is halted because loading a snapshot makes it panic")
+                write!(f, "{HALTED} because loading a snapshot makes it panic")
             }
             Impairment::NoLeader => f.write_str("this node knows no leader"),
             Impairment::NoQuorum(leader) => write!(
@@ -78,7 +78,7 @@ impl fmt::Display for Impairment {
             }
             Impairment::DiskFull => f.write_str("this node's disk is full and it can't replicate"),
             Impairment::DiskStalled => f.write_str("this node's disk is stalled"),
-            Impairment::Lagging => f.write_str(crate::diagnosis::LAGGING),
+            Impairment::Lagging => f.write_str(LAGGING),
         }
     }
 }

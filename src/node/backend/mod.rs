@@ -25,6 +25,7 @@ use super::telemetry::Telemetry;
 use super::telemetry::history::Sample;
 use super::telemetry::metrics::{ClientMetrics, MemberMetrics, Metrics, RaftMetrics, StoreMetrics};
 use crate::config::Settings;
+use crate::diagnosis::HALTED;
 use crate::kv::state::scope::Scope;
 use crate::limits;
 use crate::node::effect::Effect;
@@ -84,7 +85,7 @@ impl Backend {
             return Some(Reply::Error(format!("CLUSTERDOWN {cause}").into()));
         }
         let site = self.replica.halt_cause()?;
-        let text = format!("CLUSTERDOWN this node is halted: it has panicked twice while {site}");
+        let text = format!("CLUSTERDOWN {HALTED}: it has panicked twice while {site}");
         Some(Reply::Error(text.into()))
     }
 

@@ -16,7 +16,7 @@ use raftkv::backup::archive::Stamp;
 use raftkv::backup::packing::Packing;
 use raftkv::backup::snapshot::Copier;
 use raftkv::client::{Connection, Options};
-use raftkv::diagnosis::FILES_LOST;
+use raftkv::diagnosis::Unready;
 use raftkv::failover::{Backoff, Endpoints, Next};
 use raftkv::limits;
 use raftkv::proto::reply_decoder::Value;
@@ -299,7 +299,7 @@ impl Node {
     /// How to get the entries that the node has in its log but has not applied.
     fn advice_for_unapplied(&mut self, is_halted: bool) -> &'static str {
         let health = self.connection.call(&["RAFT", "HEALTH"], self.timeout);
-        if matches!(health, Ok(Value::Error(text)) if text.ends_with(FILES_LOST)) {
+        if matches!(health, Ok(Value::Error(text)) if Unready::of(&text) == Unready::FilesLost) {
             "this node has lost its files, so save the other nodes too, and use the file with the \
              highest entry"
         } else if is_halted {

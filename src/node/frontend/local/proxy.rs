@@ -2,7 +2,7 @@
 
 use super::raft::ability;
 use super::{Handlers, NodeCall};
-use crate::diagnosis::{CONTRADICTED, DRAINING};
+use crate::diagnosis::{CONTRADICTED, DRAINING, Unready};
 use crate::kv::commands::server::connection::ReadMode;
 use crate::kv::dispatch::Outcome;
 use crate::kv::error::CommandError;
@@ -11,7 +11,7 @@ use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::transaction::CarriedWatch;
 use crate::node::frontend::access;
-use crate::node::replies::{not_executed, refusal};
+use crate::node::replies::not_executed;
 use crate::node::subscriptions::Resumption;
 use crate::proto::args::Args;
 use crate::proto::integer::parse_integer;
@@ -38,7 +38,8 @@ fn status(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let backend = &mut *call.backend;
     backend.subscriptions.keep_history_for(call.id, is_set(args, 2));
     let verdict = ability(call.data, backend, call.now);
-    let is_short_of_space = backend.growth_refusal().is_some_and(|why| verdict == refusal(why));
+    let is_short_of_space =
+        matches!(&verdict, Reply::Error(why) if Unready::of(why).is_lack_of_space());
     let state = match verdict {
         Reply::Error(_) if !is_short_of_space && backend.replica.raft().is_contradicted() => {
             Reply::Bulk(format!("CLUSTERDOWN {CONTRADICTED}").into())

@@ -1,0 +1,68 @@
+//! Why a node is not ready, for the programs that act on its answer.
+//!
+//! `RAFT HEALTH` and `PROXY STATUS` answer with text, and proxies and tools of every release read
+//! it. The texts that they act on are therefore fixed, and only this file interprets them.
+
+/// The health error of a node whose files are gone.
+pub const FILES_LOST: &str = "the files in this node's data directory were deleted while it ran";
+
+/// The health error of a node that was recovered or restored while its old cluster still runs.
+pub const FOREIGN_PEERS: &str = "this node's configured peers belong to another cluster";
+
+/// The health error of a node that a comparison has named.
+pub const CONTRADICTED: &str = "this node's contents differ from those of the majority";
+
+/// The whole health error of a node that drains.
+pub const DRAINING: &str = "CLUSTERDOWN this node is draining before it stops";
+
+/// The health error of a follower that only needs time.
+pub const LAGGING: &str = "this node's log is behind the leader's";
+
+/// The start of the cause in the errors of a halted node.
+pub const HALTED: &str = "this node is halted";
+
+/// The meaning of a health error.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Unready {
+    /// It still serves, but asks clients to leave.
+    Draining,
+    /// It would answer reads from data that a majority contradicts.
+    Contradicted,
+    /// It lacks committed entries, or loads or replays them.
+    CatchingUp,
+    /// An entry or a snapshot makes it panic.
+    Halted,
+    /// It has only its memory.
+    FilesLost,
+    /// Its configured peers run another cluster.
+    ForeignPeers,
+    /// The cluster refuses to add data for lack of memory. Reads and deletions work.
+    MemoryFull,
+    /// The same for lack of disk space.
+    DisksFull,
+    /// Any other cause, such as a missing leader.
+    Other,
+}
+
+impl Unready {
+    /// Classifies an error's text.
+    pub fn of(error: &str) -> Unready {
+        match error.split(' ').next() {
+            _ if error == DRAINING => Unready::Draining,
+            _ if error.ends_with(CONTRADICTED) => Unready::Contradicted,
+            _ if error.ends_with(LAGGING) => Unready::CatchingUp,
+            _ if error.ends_with(FILES_LOST) => Unready::FilesLost,
+            _ if error.ends_with(FOREIGN_PEERS) => Unready::ForeignPeers,
+            _ if error.contains(HALTED) => Unready::Halted,
+            Some("LOADING") => Unready::CatchingUp,
+            Some("OOM") => Unready::MemoryFull,
+            Some("MISCONF") => Unready::DisksFull,
+            _ => Unready::Other,
+        }
+    }
+
+    /// Whether it is about the cluster's free space, and not about the node.
+    pub fn is_lack_of_space(self) -> bool {
+        matches!(self, Unready::MemoryFull | Unready::DisksFull)
+    }
+}
