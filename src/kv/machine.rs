@@ -23,9 +23,9 @@ use super::state::store::{Need, Store};
 use super::state::uploads::{Uploaded, Uploads};
 use super::table::TABLE;
 use crate::proto::batch::BatchCommand;
+use crate::proto::empty_payload::Part;
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{BatchId, GatewayId};
-use crate::proto::part::Part;
 use crate::proto::reply::Reply;
 use crate::proto::snapshot::{
     ClusterRecord, Section, SnapshotEnd, SnapshotFault, SnapshotHeader, SnapshotRecord,

@@ -15,9 +15,8 @@
 pub mod admin;
 pub mod args;
 pub mod batch;
-pub(crate) mod clock_note;
-pub(crate) mod compare_note;
 pub(crate) mod crc32;
+pub(crate) mod empty_payload;
 pub mod entry;
 pub mod frame;
 pub mod hello;
@@ -26,13 +25,10 @@ pub mod http;
 pub mod inline;
 pub mod integer;
 pub mod kept_reply;
-pub(crate) mod lag_note;
 #[doc(hidden)]
 pub mod log_archive;
-pub(crate) mod memory_note;
 pub mod message;
 pub(crate) mod otlp;
-pub(crate) mod part;
 pub mod peer_message;
 #[doc(hidden)]
 pub mod peer_note;
@@ -53,6 +49,7 @@ pub(crate) mod subscriber_count;
 pub(crate) mod trust;
 pub(crate) mod upload;
 pub(crate) mod varint;
+pub(crate) mod wall_offset;
 
 /// The version of Redis that this server answers like.
 pub(crate) const REDIS_VERSION: &str = "7.4.0";

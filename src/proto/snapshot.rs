@@ -28,8 +28,8 @@ use std::fmt;
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
 
-use super::lag_note::WallOffset;
 use super::message::GatewayId;
+use super::wall_offset::WallOffset;
 use crate::limits;
 use crate::types::{
     BatchSeq, Boot, ClusterId, ClusterTime, CommandSet, Incarnation, Lineage, LogIndex, Revision,

@@ -7,7 +7,7 @@
 use super::log::entry_bytes;
 use super::membership::Membership;
 use super::server::{Raft, Role};
-use crate::proto::clock_note::ClockNote;
+use crate::proto::empty_payload::EmptyPayload;
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{
     AppendEntries, AppendEntriesResponse, AppendOutcome, InstallOutcome, InstallSnapshotResponse,
@@ -316,7 +316,10 @@ impl Raft {
     fn begins_term(&self, entry: &Entry) -> bool {
         let before = self.log.term_at(entry.index.prev());
         let is_empty = entry.kind == EntryKind::Empty && entry.payload.is_empty()
-            || ClockNote::of(entry).is_some();
+            || matches!(
+                EmptyPayload::of(entry),
+                Some(EmptyPayload::LeaderLastSeen(_) | EmptyPayload::WallOffset(_))
+            );
         is_empty && before.is_some_and(|before| entry.term > before)
     }
 

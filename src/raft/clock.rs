@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use crate::proto::lag_note::WallOffset;
+use crate::proto::wall_offset::WallOffset;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::{Mark, reached};
 use crate::types::{ClusterTime, Instant, LogIndex, Term, WallClock};

@@ -33,7 +33,7 @@ use super::membership::{Member, Membership};
 use super::replication::Leading;
 use super::server::{Raft, Role};
 use crate::limits;
-use crate::proto::clock_note::ClockNote;
+use crate::proto::empty_payload::EmptyPayload;
 use crate::proto::entry::EntryKind;
 use crate::proto::message::{Message, RequestVote, Vote};
 use crate::testing::bugs::{Mutation, is_on};
@@ -372,7 +372,7 @@ impl Raft {
             // Put the time at which a leader last served into the log, so that the leases of
             // `LEASE GRANT` outlive the outage.
             let seen = self.leader_seen.filter(|_| self.logs_leader_seen);
-            let note = seen.map(|time| ClockNote::LeaderLastSeen(time).encode());
+            let note = seen.map(|time| EmptyPayload::LeaderLastSeen(time).encode());
             self.append_own(now, EntryKind::Empty, note.unwrap_or_default());
         }
         self.track_members(now);

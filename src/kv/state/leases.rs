@@ -11,7 +11,7 @@ use super::store::Store;
 use crate::kv::engine::relocation::{Budget, Cursor};
 use crate::kv::error::CommandError;
 use crate::limits;
-use crate::proto::clock_note::ClockNote;
+use crate::proto::empty_payload::EmptyPayload;
 use crate::proto::entry::Entry;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::recount;
@@ -392,11 +392,11 @@ impl Store {
         let Some(tick_ms) = self.lease_tick_ms() else { return };
         let last_entry = self.clock();
         let is_exact = self.command_set().credits_exact_outages();
-        let (since, min_outage_ms) = match (is_exact, is_new_term, ClockNote::of(entry)) {
+        let (since, min_outage_ms) = match (is_exact, is_new_term, EmptyPayload::of(entry)) {
             (false, false, _) => return,
             (false, true, _) => (last_entry, limits::LEASE_OUTAGE_MS),
             // A leader that was reachable but logged no tick was not committing either.
-            (_, true, Some(ClockNote::LeaderLastSeen(seen))) => {
+            (_, true, Some(EmptyPayload::LeaderLastSeen(seen))) => {
                 (seen.clamp(last_entry, last_entry.plus_ms(tick_ms)), 1)
             }
             (_, true, _) => (last_entry, 1),

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 
 use super::buffer;
-use crate::proto::part::Part;
+use crate::proto::empty_payload::Part;
 use crate::types::SnapshotId;
 
 #[derive(Debug)]

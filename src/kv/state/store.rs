@@ -42,9 +42,9 @@ use crate::kv::engine::slab::Handle;
 use crate::kv::engine::work::Work;
 use crate::kv::state::user::Users;
 use crate::limits::{self, scaled};
+use crate::proto::empty_payload::EmptyPayload;
 use crate::proto::entry::Entry;
-use crate::proto::lag_note::WallOffset;
-use crate::proto::memory_note::MemoryNote;
+use crate::proto::wall_offset::WallOffset;
 use crate::types::{ClusterTime, CommandSet, Lineage, Revision};
 
 /// The memory that clearing even a one-key store frees, in bytes of [`Work`].
@@ -167,8 +167,8 @@ impl Store {
         self.credit_leases(entry, is_new_term);
         self.advance_clock(entry.time);
         self.wall_offset.apply(entry);
-        if let Some(note) = MemoryNote::of(entry) {
-            self.apply_memory_note(note);
+        if let Some(payload) = EmptyPayload::of(entry) {
+            self.apply_memory_decision(payload);
         }
         self.expire_due(limits::EXPIRE_KEYS);
         self.sessions.expire(self.clock);

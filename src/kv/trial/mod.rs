@@ -59,9 +59,8 @@ use crate::limits::{self, scaled};
 use crate::proto::batch::{
     Batch, BatchBuilder, BatchCommand, BatchStatus, changes_users, commands_of,
 };
+use crate::proto::empty_payload::EmptyPayload;
 use crate::proto::entry::{Entry, EntryKind};
-use crate::proto::memory_note::MemoryNote;
-use crate::proto::part::Part;
 use crate::proto::reply::Reply;
 use crate::proto::upload::UploadStep;
 use crate::testing::bugs::{Mutation, is_on};
@@ -101,10 +100,10 @@ pub fn has_scripts(payload: &[u8]) -> bool {
 /// does not cover. So do the steps of uploads, but a trial can skip those that only add or drop bytes.
 pub fn is_replayable(entry: &Entry) -> bool {
     match entry.kind {
-        EntryKind::Empty => {
-            Part::of(entry).is_none()
-                && !matches!(MemoryNote::of(entry), Some(MemoryNote::CacheKeys(_)))
-        }
+        EntryKind::Empty => !matches!(
+            EmptyPayload::of(entry),
+            Some(EmptyPayload::Part(_) | EmptyPayload::CacheKeys(_))
+        ),
         EntryKind::Batch => {
             !changes_users(entry)
                 && !matches!(

@@ -10,8 +10,8 @@ use crate::kv::reserve;
 use crate::limits;
 use crate::node::clients::Client;
 use crate::node::effect::Effect;
+use crate::proto::empty_payload::EmptyPayload;
 use crate::proto::entry::Entry;
-use crate::proto::memory_note::MemoryNote;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::peer_note::PeerNote;
 use crate::testing::bugs::{Mutation, is_on};
@@ -55,7 +55,7 @@ impl Backend {
 
     /// Logs the list that an entry has put in force, if it has.
     pub fn report_cache_keys(&mut self, entry: &Entry) {
-        if let Some(MemoryNote::CacheKeys(keys)) = MemoryNote::of(entry) {
+        if let Some(EmptyPayload::CacheKeys(keys)) = EmptyPayload::of(entry) {
             self.notices.push(format!(
                 "the evictable keys have changed to those that all voters have in limits.cache_keys \
                  in_force={keys} own={} index={}", self.config.cache_keys, entry.index));

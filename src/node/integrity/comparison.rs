@@ -1,6 +1,6 @@
 //! Decides when the replicas hash their contents, and paces this node's hash.
 //!
-//! The leader appends a [`CompareNote`]. Each node that applies it hashes its store as of that
+//! The leader appends an [`EmptyPayload::Comparison`]. Each node that applies it hashes its store as of that
 //! entry (`kv/state/contents.rs`), and then sends the result to the others once a second.
 //!
 //! A periodic comparison is due when the cluster clock enters a new interval. That depends on the
@@ -14,7 +14,7 @@ use crate::config::Settings;
 use crate::kv::panic_site::Maintenance;
 use crate::limits;
 use crate::node::replica::Replica;
-use crate::proto::compare_note::CompareNote;
+use crate::proto::empty_payload::EmptyPayload;
 use crate::proto::entry::Entry;
 use crate::types::{ClusterTime, Identity, Instant, LogIndex, Term};
 
@@ -34,8 +34,8 @@ pub struct Comparison {
     pub logged_mismatch: Option<String>,
     /// The hashes that this process has completed.
     completed: u64,
-    /// The note whose hash is in progress.
-    hashing: Option<(LogIndex, CompareNote)>,
+    /// The entry whose hash is in progress, and whether an operator has asked for it.
+    hashing: Option<(LogIndex, bool)>,
     next_slice: Instant,
     /// A client wants a comparison after this index.
     requested_after: Option<LogIndex>,
@@ -83,14 +83,16 @@ impl Comparison {
         before: ClusterTime,
     ) {
         self.last_time.get_or_insert(if before.0 == 0 { entry.time } else { before });
-        let Some(note) = CompareNote::of(entry) else { return };
+        let Some(EmptyPayload::Comparison { is_requested }) = EmptyPayload::of(entry) else {
+            return;
+        };
         (self.last_index, self.last_time) = (entry.index, Some(entry.time));
         let was_requested = self.requested_after.take_if(|after| *after < entry.index).is_some();
-        let note = CompareNote { is_requested: note.is_requested || was_requested };
-        let is_wanted = note.is_requested || !config.compare_interval.is_zero();
+        let is_requested = is_requested || was_requested;
+        let is_wanted = is_requested || !config.compare_interval.is_zero();
         if is_wanted && !replica.panics().postpones(Maintenance::Comparison) {
             replica.machine_mut().begin_hash();
-            self.hashing = Some((entry.index, note));
+            self.hashing = Some((entry.index, is_requested));
         }
     }
 
@@ -108,8 +110,8 @@ impl Comparison {
         own: Identity,
         now: Instant,
     ) -> Progress {
-        let Some((index, note)) = self.hashing else { return Progress::None };
-        if !note.is_requested && config.compare_interval.is_zero() {
+        let Some((index, is_requested)) = self.hashing else { return Progress::None };
+        if !is_requested && config.compare_interval.is_zero() {
             replica.machine_mut().abandon_hash();
         }
         let mut work = 0;
@@ -131,7 +133,7 @@ impl Comparison {
     /// On the leader, appends a note if there is none after `after`.
     pub fn serve_request(&mut self, replica: &mut Replica, now: Instant, after: LogIndex) {
         if self.last_index <= after {
-            self.append(replica, now, CompareNote { is_requested: true });
+            self.append(replica, now, EmptyPayload::Comparison { is_requested: true });
         }
     }
 
@@ -152,20 +154,20 @@ impl Comparison {
         let period = |time: ClusterTime| time.0.saturating_add(phase % interval_ms) / interval_ms;
         let has_others = replica.raft().membership().members().len() > 1;
         if has_others && period(replica.estimate(now)) > period(last) {
-            self.append(replica, now, CompareNote { is_requested: false });
+            self.append(replica, now, EmptyPayload::Comparison { is_requested: false });
         }
     }
 
     /// Does nothing while an earlier note may be unapplied or is being hashed. A new one would
     /// restart the hashes, and frequent requests could keep them from ever finishing.
-    fn append(&mut self, replica: &mut Replica, now: Instant, note: CompareNote) {
+    fn append(&mut self, replica: &mut Replica, now: Instant, payload: EmptyPayload<'_>) {
         let (applied, term) = (replica.last_applied(), replica.raft().current_term());
         let is_current = replica.raft().log().term_at(applied) == Some(term);
         if is_current
             && self.appended <= (term, applied)
             && self.hashing.is_none()
             && replica.machine().command_set().compares_contents()
-            && let Some(index) = replica.append_empty(now, note.encode())
+            && let Some(index) = replica.append_empty(now, payload.encode())
         {
             self.appended = (term, index);
         }

@@ -29,12 +29,12 @@ use crate::kv::trial::Growth;
 use crate::limits::{self, scaled};
 use crate::proto::args::{Args, push_arg};
 use crate::proto::batch::{ACL_CODE, Batch, BatchStatus, commands_of};
+use crate::proto::empty_payload::EmptyPayload;
 use crate::proto::entry::EntryKind;
-use crate::proto::memory_note::MemoryNote;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::upload::{GROWS_CODE, UploadStep};
 use crate::testing::recount;
-use crate::types::{Instant, LogIndex, ServerId, Term};
+use crate::types::{Instant, LogIndex, ServerId};
 
 /// How many times its own size a batch of very short keys and values adds to the store.
 const GROWTH_FACTOR: u64 = 8;
@@ -44,20 +44,11 @@ pub(super) struct Eviction {
     /// The lists of this node and of connected peers. It stays empty unless some node has one.
     lists: BTreeMap<ServerId, CacheKeys>,
     survey: Survey,
-    leading: Leading,
 }
 
-impl Eviction {
-    pub fn recount(&self) {
-        let bytes = self.leading.growth.iter().map(|(_, bytes)| bytes).sum();
-        recount::same("the growth of unapplied batches", self.leading.growth_bytes, bytes);
-    }
-}
-
-/// A leader's state, for one term.
+/// A leader's progress, for one term.
 #[derive(Debug, Default)]
-struct Leading {
-    term: Term,
+pub(super) struct Evicting {
     /// No list or eviction is appended until this entry is applied.
     awaited: LogIndex,
     /// The evictions that are not applied yet, oldest first.
@@ -73,6 +64,13 @@ struct Leading {
     growth: VecDeque<(LogIndex, u64)>,
     growth_bytes: u64,
     sweep: Sweep,
+}
+
+impl Evicting {
+    pub fn recount(&self) {
+        let bytes = self.growth.iter().map(|(_, bytes)| bytes).sum();
+        recount::same("the growth of unapplied batches", self.growth_bytes, bytes);
+    }
 }
 
 #[derive(Debug)]
@@ -182,7 +180,6 @@ impl Replica {
             self.eviction.survey.advance(store);
         }
         self.eviction.lists.insert(self.id, own.clone());
-        self.follow_eviction_term();
         if self.may_log_eviction() {
             self.log_cache_keys(now);
         }
@@ -203,7 +200,7 @@ impl Replica {
         }
         let revision = self.store().committed_revision().0 as u32;
         let slots = limits::recent_reads_bytes(self.memory_limit) / size_of::<[u32; 2]>();
-        let reads = &mut self.eviction.leading.sweep.reads;
+        let reads = &mut self.evicting_mut().sweep.reads;
         if reads.len() != slots {
             *reads = vec![[0; 2]; slots];
         }
@@ -215,7 +212,7 @@ impl Replica {
     /// Whether writes are left to the leader at the memory limit, because it may free memory.
     #[inline]
     pub fn expects_eviction(&self) -> bool {
-        self.store().has_cache() && !(self.raft.is_leader() && self.eviction.leading.is_full)
+        self.store().has_cache() && !(self.raft.is_leader() && self.evicting().is_full)
     }
 
     #[inline]
@@ -226,7 +223,7 @@ impl Replica {
     /// Whether this leader frees memory for writes instead of refusing them.
     #[inline]
     pub(super) fn is_evicting(&self) -> bool {
-        self.manages_cache() && !self.eviction.leading.is_full && !self.saves_log_space()
+        self.manages_cache() && !self.evicting().is_full && !self.saves_log_space()
     }
 
     /// The memory limit that the replicas should enforce.
@@ -239,8 +236,7 @@ impl Replica {
     }
 
     fn raised_limit(&self) -> Option<u64> {
-        let Leading { term, raised_limit, .. } = self.eviction.leading;
-        let (configured, raised) = raised_limit.filter(|_| term == self.raft.current_term())?;
+        let (configured, raised) = self.evicting().raised_limit?;
         (configured == self.memory_limit).then_some(raised)
     }
 
@@ -282,7 +278,7 @@ impl Replica {
 
     /// Whether a batch that adds this much must wait for an eviction.
     pub(super) fn lacks_memory_for(&self, bytes: u64) -> bool {
-        let Leading { growth_bytes, exhausted_at, .. } = self.eviction.leading;
+        let &Evicting { growth_bytes, exhausted_at, .. } = self.evicting();
         let expected = self.store().committed_charged_bytes() as u64 + growth_bytes + bytes;
         let is_hopeless = growth_bytes == 0 && exhausted_at == Some(self.last_applied());
         self.raised_limit().is_none() || expected >= self.logged_memory_limit() && !is_hopeless
@@ -297,7 +293,7 @@ impl Replica {
         let (store, index) = (self.machine.store(), self.raft.log().last_index().next());
         let free_bytes =
             self.logged_memory_limit().saturating_sub(store.committed_charged_bytes() as u64);
-        let Leading { reservations, sweep, .. } = &mut self.eviction.leading;
+        let Evicting { reservations, sweep, .. } = &mut self.leading.get_mut(&self.raft).eviction;
         let needed =
             reservations.reserve(payload, self.memory_limit, index, store.committed_revision())?;
         if needed.bytes < free_bytes || sweep.oldest > needed.since.0 {
@@ -309,16 +305,19 @@ impl Replica {
     /// Records the most that the last entry adds to the store.
     pub(super) fn note_growth(&mut self, bytes: u64) {
         if bytes > 0 && self.is_evicting() {
-            self.eviction.leading.growth.push_back((self.raft.log().last_index(), bytes));
-            self.eviction.leading.growth_bytes += bytes;
+            let (index, leading) = (self.raft.log().last_index(), self.evicting_mut());
+            leading.growth.push_back((index, bytes));
+            leading.growth_bytes += bytes;
         }
     }
 
-    fn follow_eviction_term(&mut self) {
-        let term = self.raft.current_term();
-        if self.eviction.leading.term != term {
-            self.eviction.leading = Leading { term, ..Leading::default() };
-        }
+    #[inline]
+    fn evicting(&self) -> &Evicting {
+        &self.leading.get(&self.raft).eviction
+    }
+
+    fn evicting_mut(&mut self) -> &mut Evicting {
+        &mut self.leading.get_mut(&self.raft).eviction
     }
 
     /// Whether this leader knows the current list, and can append an entry without delaying a script.
@@ -326,7 +325,7 @@ impl Replica {
         let applied = self.last_applied();
         self.raft.accepts_proposals()
             && self.machine.last_term() == self.raft.current_term()
-            && applied >= self.eviction.leading.awaited
+            && applied >= self.evicting().awaited
             && self.machine.command_set().evicts_cache_keys()
             && !self.machine.is_mid_command()
             && !self.is_log_reserved()
@@ -339,15 +338,15 @@ impl Replica {
         let lists = voters.map(|id| self.eviction.lists.get(&id).unwrap_or(logged).clone());
         let agreed = lists.reduce(|one, other| one.intersection(&other)).filter(|it| it != logged);
         let Some(keys) = agreed else { return false };
-        self.raft.propose(now, EntryKind::Empty, MemoryNote::CacheKeys(keys).encode());
-        self.eviction.leading.awaited = self.raft.log().last_index();
+        self.raft.propose(now, EntryKind::Empty, EmptyPayload::CacheKeys(keys).encode());
+        self.evicting_mut().awaited = self.raft.log().last_index();
         true
     }
 
     /// The bytes to free for the limit's sake, for the first batch that is held, and for large writes.
     fn excess_bytes(&self) -> Option<u64> {
         let (limit, margin) = (self.memory_limit, limits::eviction_margin(self.memory_limit));
-        let Leading { reservations, unapplied, .. } = &self.eviction.leading;
+        let Evicting { reservations, unapplied, .. } = self.evicting();
         let ceiling = limit.saturating_add(limits::eviction_slack(limit));
         let growth = self.held_growth().max(reservations.bytes_to_free(limit));
         let target = (limit - margin).min(ceiling.saturating_sub(growth));
@@ -360,7 +359,7 @@ impl Replica {
     pub fn can_advance_eviction(&self) -> bool {
         self.manages_cache()
             && self.excess_bytes().is_some()
-            && self.eviction.leading.exhausted_at != Some(self.last_applied())
+            && self.evicting().exhausted_at != Some(self.last_applied())
             && self.may_log_eviction()
             && !self.saves_log_space()
     }
@@ -368,15 +367,15 @@ impl Replica {
     /// Runs after entries have been applied, and before any write is judged by the new state.
     pub fn advance_eviction(&mut self, now: Instant, limit: u64, own: &CacheKeys) {
         self.memory_limit = limit;
-        self.follow_eviction_term();
         self.eviction.lists.entry(self.id).or_insert_with(|| own.clone());
         if !self.manages_cache() || self.machine.last_term() != self.raft.current_term() {
             return;
         }
         self.note_cache_reads(&self.store().cache.reads.take());
         let (applied, used) = (self.last_applied(), self.store().committed_bytes() as u64);
-        self.eviction.leading.unapplied.retain(|it| it.index > applied);
-        self.eviction.leading.reservations.release_ended(self.machine.store(), applied);
+        let leading = &mut self.leading.get_mut(&self.raft).eviction;
+        leading.unapplied.retain(|it| it.index > applied);
+        leading.reservations.release_ended(self.machine.store(), applied);
         if self.can_advance_eviction() && !self.log_cache_keys(now) {
             self.evict(now);
         }
@@ -385,7 +384,7 @@ impl Replica {
         let excess = used.saturating_sub(limit).next_multiple_of(slack / 4);
         let raised =
             limit.saturating_add(excess + slack).min(self.raised_limit().unwrap_or(u64::MAX));
-        let leading = &mut self.eviction.leading;
+        let leading = self.evicting_mut();
         let is_exhausted = leading.is_full || leading.exhausted_at == Some(applied);
         leading.is_full = used >= limit && is_exhausted;
         leading.raised_limit = Some((limit, raised));
@@ -397,7 +396,8 @@ impl Replica {
 
     fn evict(&mut self, now: Instant) {
         let (applied, wanted_bytes) = (self.last_applied(), self.excess_bytes().unwrap_or(0));
-        let (store, leading) = (self.machine.store(), &mut self.eviction.leading);
+        let (store, leading) =
+            (self.machine.store(), &mut self.leading.get_mut(&self.raft).eviction);
         let mut garbage = Choice::default();
         if leading.unapplied.is_empty() {
             // These pages are about to be freed anyway, so no key must be evicted in their place.
@@ -410,10 +410,12 @@ impl Replica {
             }
             return;
         };
-        leading.is_full &= choice.count == 0;
+        if choice.count > 0 {
+            leading.is_full = false;
+        }
         if choice.records > 0 {
             let (chosen_at, keys) = (store.revision(), Args::new(choice.count, &choice.keys));
-            let note = MemoryNote::Eviction { chosen_at, keys };
+            let note = EmptyPayload::Eviction { chosen_at, keys };
             self.raft.propose(now, EntryKind::Empty, note.encode());
             let (index, key_bytes) = (self.raft.log().last_index(), choice.keys.len());
             leading.unapplied.push_back(Unapplied { index, key_bytes, freed_bytes: choice.bytes });

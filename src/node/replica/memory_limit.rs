@@ -5,9 +5,9 @@
 //! itself cannot serve that purpose: it may be one leader's setting, or be raised for eviction.
 
 use super::Replica;
+use crate::proto::empty_payload::EmptyPayload;
 use crate::proto::entry::EntryKind;
-use crate::proto::memory_note::MemoryNote;
-use crate::types::{Instant, Term};
+use crate::types::Instant;
 
 #[derive(Debug, Default)]
 pub(super) struct Limits {
@@ -16,9 +16,6 @@ pub(super) struct Limits {
     /// The logged default, if every member has reported since it was logged. Only then can
     /// `known_default` replace it with a higher one.
     superseded_default: Option<u64>,
-    /// What this node last appended as leader, and in which term.
-    appended_limit: Option<(Term, u64)>,
-    appended_default: Option<(Term, u64)>,
 }
 
 /// The lower of two limits, where 0 means none.
@@ -53,18 +50,13 @@ impl Replica {
     /// The memory limit that this leader has appended in its term, or else the applied one.
     #[inline]
     pub(super) fn logged_memory_limit(&self) -> u64 {
-        self.of_this_term(self.limits.appended_limit).unwrap_or(self.store().memory_limit)
+        self.leading.get(&self.raft).memory_limit.unwrap_or(self.store().memory_limit)
     }
 
     /// The same for the lowest default of any voter.
     #[inline]
     pub fn logged_default(&self) -> u64 {
-        self.of_this_term(self.limits.appended_default).unwrap_or(self.store().default_limit)
-    }
-
-    #[inline]
-    fn of_this_term(&self, appended: Option<(Term, u64)>) -> Option<u64> {
-        appended.filter(|(term, _)| *term == self.raft.current_term()).map(|(_, bytes)| bytes)
+        self.leading.get(&self.raft).default_limit.unwrap_or(self.store().default_limit)
     }
 
     /// Sets the limit that this node logs as leader. A change is logged at once, and so is a default,
@@ -82,11 +74,11 @@ impl Replica {
     pub(super) fn log_memory_limit(&mut self, now: Instant) {
         // A lower default may have been applied since the limit was set.
         self.memory_limit = self.memory_limit_for(self.memory_limit);
-        let (bytes, term) = (self.limit_to_log(), self.raft.current_term());
+        let bytes = self.limit_to_log();
         let default = Some(self.lowest_default()).filter(|default| {
             *default != self.logged_default() && self.logged_command_set().logs_default_limit()
         });
-        let note = MemoryNote::Limit { bytes, default };
+        let note = EmptyPayload::MemoryLimit { bytes, default };
         if (self.logged_memory_limit() != bytes || default.is_some())
             && self.logged_command_set().logs_memory_limit()
             && self.raft.accepts_proposals()
@@ -94,10 +86,9 @@ impl Replica {
             && !self.has_outdated_default()
             && self.raft.propose(now, EntryKind::Empty, note.encode()).is_some()
         {
-            self.limits.appended_limit = Some((term, bytes));
-            if let Some(bytes) = default {
-                self.limits.appended_default = Some((term, bytes));
-            }
+            let leading = self.leading.get_mut(&self.raft);
+            leading.memory_limit = Some(bytes);
+            leading.default_limit = default.or(leading.default_limit);
         }
     }
 

@@ -35,6 +35,7 @@ mod divergence;
 mod eviction;
 mod expiry;
 mod halt;
+mod leading;
 mod memory_limit;
 mod omissions;
 mod outcome_window;
@@ -123,6 +124,7 @@ pub struct Replica {
     memory_limit: u64,
     limits: memory_limit::Limits,
     eviction: eviction::Eviction,
+    leading: leading::PerTerm,
     panics: Panics,
 }
 
@@ -146,6 +148,7 @@ impl Replica {
             memory_limit: 0,
             limits: Default::default(),
             eviction: Default::default(),
+            leading: Default::default(),
             panics: Panics::default(),
             newest_needed: THIS.newest(),
             beyond: None,
@@ -418,7 +421,7 @@ impl Replica {
         self.store().recount();
         self.scripts.recount();
         self.omissions.recount();
-        self.eviction.recount();
+        self.leading.get(&self.raft).eviction.recount();
     }
 }
 

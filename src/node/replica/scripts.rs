@@ -43,10 +43,10 @@ use crate::kv::trial::{Attempt, Growth, Step, Trial, has_scripts, is_replayable,
 use crate::limits;
 use crate::node::replies::refusal;
 use crate::proto::batch::{Batch, BatchKey, BatchStatus, commands_of, key_of};
+use crate::proto::empty_payload::Part;
 use crate::proto::entry::EntryKind;
 use crate::proto::message::BatchId;
 use crate::proto::message::GrowthRefusal;
-use crate::proto::part::Part;
 use crate::proto::upload::UploadStep;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::recount;

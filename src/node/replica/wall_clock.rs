@@ -20,16 +20,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use super::Replica;
 use crate::node::notices::Notices;
-use crate::proto::clock_note::ClockNote;
+use crate::proto::empty_payload::EmptyPayload;
 use crate::proto::entry::{Entry, EntryKind, Recovered};
-use crate::proto::lag_note::{self, WallOffset};
 use crate::proto::message::Message;
 use crate::proto::snapshot::SnapshotHeader;
-use crate::types::{Instant, LogIndex, ServerId, Term, WallClock};
+use crate::proto::wall_offset::WallOffset;
+use crate::types::{Instant, LogIndex, ServerId, WallClock};
 
 /// Two clocks agree if they differ by at most this much. The leader removes smaller differences
 /// gradually, by slewing the cluster clock.
@@ -52,9 +50,6 @@ pub struct SkewReports {
     offsets: BTreeMap<ServerId, (i64, Instant)>,
     /// Whether this node's wall clock was skewed at its last reading.
     is_skewed: bool,
-    /// The term in which this node last appended an offset or a lag, and the value of
-    /// [`WallOffset::lagging_ms`] after that entry.
-    logged: Option<(Term, i64)>,
 }
 
 impl Replica {
@@ -123,7 +118,7 @@ impl Replica {
             |id| offsets.get(&id).is_some_and(|(ms, _)| ms.abs_diff(offset_ms) <= TOLERANCE_MS);
         if self.raft.membership().is_quorum(agrees) {
             offsets.clear();
-            self.append_note(now, ClockNote::WallOffset(offset_ms).encode(), offset_ms);
+            self.append_offset(now, EmptyPayload::WallOffset(offset_ms), offset_ms);
             self.log_grown_lag(now);
         }
     }
@@ -139,9 +134,9 @@ impl Replica {
         })
     }
 
-    fn append_note(&mut self, now: Instant, note: Bytes, lagging_ms: i64) {
-        if self.raft.propose(now, EntryKind::Empty, note).is_some() {
-            self.skew.logged = Some((self.raft.current_term(), lagging_ms));
+    fn append_offset(&mut self, now: Instant, payload: EmptyPayload<'_>, lagging_ms: i64) {
+        if self.raft.propose(now, EntryKind::Empty, payload.encode()).is_some() {
+            self.leading.get_mut(&self.raft).lagging_ms = Some(lagging_ms);
         }
     }
 
@@ -149,7 +144,7 @@ impl Replica {
     /// terms may still change it.
     fn logged_lagging_ms(&self) -> Option<i64> {
         let term = self.raft.current_term();
-        let own = self.skew.logged.filter(|(logged_in, _)| *logged_in == term).map(|(_, ms)| ms);
+        let own = self.leading.get(&self.raft).lagging_ms;
         let is_current = self.raft.log().term_at(self.last_applied()) == Some(term);
         own.or(is_current.then(|| self.store().wall_offset.lagging_ms()))
     }
@@ -169,7 +164,7 @@ impl Replica {
             && is_behind(own_ms, self.logged_lagging_ms().unwrap_or(offset_ms))
             && self.may_log_lag()
         {
-            self.append_note(now, lag_note::encode(own_ms), own_ms);
+            self.append_offset(now, EmptyPayload::LeaderOffset(own_ms), own_ms);
         }
     }
 
@@ -180,7 +175,7 @@ impl Replica {
             && own_ms > logged_ms.saturating_add(LAG_DECLINE_MS)
             && self.may_log_lag()
         {
-            self.append_note(now, lag_note::encode(own_ms), own_ms);
+            self.append_offset(now, EmptyPayload::LeaderOffset(own_ms), own_ms);
         }
     }
 
@@ -204,7 +199,7 @@ pub fn recovered_wall_offset(recovered: &Recovered, markers: &[Entry]) -> (LogIn
     let (mut index, mut offset) = saved.unwrap_or_default();
     for entry in markers.iter().chain(&recovered.entries) {
         offset.apply(entry);
-        if let Some(ClockNote::WallOffset(_)) = ClockNote::of(entry) {
+        if let Some(EmptyPayload::WallOffset(_)) = EmptyPayload::of(entry) {
             index = entry.index;
         }
     }

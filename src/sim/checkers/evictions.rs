@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::kv::machine::StateMachine;
 use crate::kv::state::history::ChangeKind;
 use crate::kv::state::scope::qualify;
+use crate::proto::empty_payload::EmptyPayload;
 use crate::proto::entry::{Entry, EntryKind};
-use crate::proto::memory_note::MemoryNote;
 use crate::raft::membership::Membership;
 use crate::types::ServerId;
 
@@ -49,12 +49,12 @@ impl EvictionCheck {
                 Membership::decode(&entry.payload).expect("it is valid").voters().collect();
         }
         let (store, mut evictable) = (machine.store(), BTreeSet::new());
-        match MemoryNote::of(entry) {
-            Some(MemoryNote::CacheKeys(keys)) => {
+        match EmptyPayload::of(entry) {
+            Some(EmptyPayload::CacheKeys(keys)) => {
                 keys.ranges().for_each(|(database, prefix)| self.check_range(database, prefix));
                 self.logged = keys.ranges().map(|(database, it)| (database, it.into())).collect();
             }
-            Some(MemoryNote::Eviction { chosen_at, keys }) if !store.is_mirror() => {
+            Some(EmptyPayload::Eviction { chosen_at, keys }) if !store.is_mirror() => {
                 evictable.extend(keys.iter().filter(|key| {
                     self.is_logged(store.split(key))
                         && store.leases().of_key(key).is_none()

@@ -14,7 +14,7 @@ use crate::kv::versions::{Build, THIS};
 use crate::limits;
 use crate::node::Omitted;
 use crate::proto::batch::{Batch, BatchCommand};
-use crate::proto::compare_note::CompareNote;
+use crate::proto::empty_payload::EmptyPayload;
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{BatchId, GatewayId};
 use crate::raft::membership::Membership;
@@ -77,7 +77,9 @@ impl ReferenceStore {
         self.evictions.begin_entry(&mut self.machine, entry);
         let mut takes_effect = false;
         match entry.kind {
-            EntryKind::Empty if CompareNote::of(entry).is_some() => {
+            EntryKind::Empty
+                if matches!(EmptyPayload::of(entry), Some(EmptyPayload::Comparison { .. })) =>
+            {
                 self.machine.begin_hash();
                 self.hashes.extend(self.machine.hash_slice(usize::MAX).map(|it| (entry.index, it)));
             }

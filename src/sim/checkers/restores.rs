@@ -9,8 +9,8 @@ use crate::backup::snapshot::Copier;
 use crate::kv::loader::Loader;
 use crate::kv::machine::StateMachine;
 use crate::node::restore::{begin_snapshot_of, replay};
+use crate::proto::empty_payload::Part;
 use crate::proto::entry::EntryKind;
-use crate::proto::part::Part;
 use crate::types::ClusterId;
 
 /// The most backups that a run takes for each reason.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use crate::proto::part::Part;
+use crate::proto::empty_payload::Part;
 use crate::sim::script::{Fault, Kind};
 use crate::sim::workload::coordinators;
 use crate::sim::world::{Event, World};

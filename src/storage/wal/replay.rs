@@ -10,9 +10,8 @@ use super::segment::{FIRST_RECORD, Segment};
 use super::terms::Terms;
 use crate::limits;
 use crate::proto::batch::changes_users;
-use crate::proto::clock_note::ClockNote;
+use crate::proto::empty_payload::EmptyPayload::{self, LeaderLastSeen, LeaderOffset, WallOffset};
 use crate::proto::entry::{Entry, EntryKind, HardState};
-use crate::proto::lag_note;
 use crate::proto::record::{Body, RecordError};
 use crate::proto::stored_log::{RecoveredPrefix, StoredLog};
 use crate::storage::error::StorageError;
@@ -253,8 +252,10 @@ impl Replay {
             for entry in self.entries.drain(..) {
                 self.prefix.stored.push(&entry);
                 if matches!(entry.kind, EntryKind::Membership | EntryKind::CommandSet)
-                    || ClockNote::of(&entry).is_some()
-                    || lag_note::of(&entry).is_some()
+                    || matches!(
+                        EmptyPayload::of(&entry),
+                        Some(LeaderLastSeen(_) | WallOffset(_) | LeaderOffset(_))
+                    )
                     || changes_users(&entry)
                 {
                     self.prefix.markers.push(entry);

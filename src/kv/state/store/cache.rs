@@ -16,7 +16,7 @@ use crate::kv::state::scope::{self, FIELD_DEADLINES, GARBAGE, PAGES, SETTINGS};
 use crate::limits;
 use crate::proto::args::Args;
 use crate::proto::batch::NEVER_LOGGED;
-use crate::proto::memory_note::MemoryNote;
+use crate::proto::empty_payload::EmptyPayload;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::types::Revision;
 
@@ -76,18 +76,19 @@ impl Store {
         self.has_cache() && self.is_listed(stored) && self.leases.of_key(stored).is_none()
     }
 
-    pub(super) fn apply_memory_note(&mut self, note: MemoryNote<'_>) {
-        match note {
-            MemoryNote::Limit { bytes, default } => {
+    pub(super) fn apply_memory_decision(&mut self, payload: EmptyPayload<'_>) {
+        match payload {
+            EmptyPayload::MemoryLimit { bytes, default } => {
                 self.memory_limit = bytes;
                 self.default_limit = default.unwrap_or(self.default_limit);
             }
             _ if !self.command_set.evicts_cache_keys() => {}
-            MemoryNote::CacheKeys(keys) => {
+            EmptyPayload::CacheKeys(keys) => {
                 self.set_internal(SETTINGS, CACHE_KEYS, Some(&keys.encode()));
                 self.cache.keys = keys;
             }
-            MemoryNote::Eviction { chosen_at, keys } => self.evict(chosen_at, keys),
+            EmptyPayload::Eviction { chosen_at, keys } => self.evict(chosen_at, keys),
+            _ => {}
         }
     }
 

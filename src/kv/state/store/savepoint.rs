@@ -12,7 +12,7 @@ use crate::kv::engine::slab::Handle;
 use crate::kv::engine::work::Until;
 use crate::kv::state::capture::Capture;
 use crate::limits;
-use crate::proto::lag_note::WallOffset;
+use crate::proto::wall_offset::WallOffset;
 use crate::types::{ClusterTime, Lineage, Revision};
 
 /// The number of records that `Store::fingerprint` covers.

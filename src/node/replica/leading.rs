@@ -1,0 +1,42 @@
+//! What a leader remembers about its own entries, which is valid for one term.
+//!
+//! It can be reached only together with the current term, so no code has to reset it, and none can
+//! read that of an earlier term. The batches that wait for a script are kept apart, in `scripts.rs`,
+//! because their trial must be rolled back before they are dropped.
+
+use super::eviction::Evicting;
+use crate::raft::Raft;
+use crate::types::Term;
+
+#[derive(Debug, Default)]
+pub(super) struct Leading {
+    pub eviction: Evicting,
+    /// The memory limit and the lowest default limit that were last appended.
+    pub memory_limit: Option<u64>,
+    pub default_limit: Option<u64>,
+    /// [`WallOffset::lagging_ms`](crate::proto::wall_offset::WallOffset::lagging_ms) after the last
+    /// offset that was appended.
+    pub lagging_ms: Option<i64>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct PerTerm {
+    term: Term,
+    state: Leading,
+    /// What any later term starts with.
+    initial: Leading,
+}
+
+impl PerTerm {
+    #[inline]
+    pub fn get(&self, raft: &Raft) -> &Leading {
+        if self.term == raft.current_term() { &self.state } else { &self.initial }
+    }
+
+    pub fn get_mut(&mut self, raft: &Raft) -> &mut Leading {
+        if self.term != raft.current_term() {
+            (self.term, self.state) = (raft.current_term(), Leading::default());
+        }
+        &mut self.state
+    }
+}
