@@ -8,7 +8,7 @@ import re
 import pytest
 import yaml
 from chart import BACKUP, CHART, MUTUAL_TLS, TLS, pod_specs, render
-from commands import DEPLOY, run
+from commands import DEPLOY, manual_section, run, shell_blocks
 from harness import BIN
 
 
@@ -96,10 +96,9 @@ def test_pod_monitor_selects_the_sidecar():
 
 
 def test_documented_password_is_a_valid_bearer_token(api_server, monkeypatch):
-    page = (DEPLOY.parent / "docs/KUBERNETES.md").read_text()
-    (commands,) = (block for block in page.split("```sh\n") if "create secret" in block)
+    (commands,) = shell_blocks(manual_section("KUBERNETES.md", "Secure the cluster"))
     monkeypatch.setenv("PATH", str(BIN), prepend=os.pathsep)
-    run("bash", "-eo", "pipefail", "-c", commands.partition("```")[0])
+    run("bash", "-eo", "pipefail", "-c", commands)
     encoded = run("kubectl", "get", "secret/raftkv-auth", "-o", "jsonpath={.data.password}")
     assert re.fullmatch(rb"[!-~]+", base64.b64decode(encoded))
 
