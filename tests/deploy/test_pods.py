@@ -20,6 +20,8 @@ class Pods(ExitStack):
     def __init__(self, root, image, values):
         super().__init__()
         self.root, self.image, self.network = root, image, unique_name()
+        # `docker stop` would kill a node during the default drain.
+        values += ",settings.client.drain_ms=5000"
         containers = (spec["containers"][0] for spec in pod_specs(values))
         self.server, self.backup, self.continuous_backup = containers
         self.running = set()
