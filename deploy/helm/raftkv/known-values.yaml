@@ -3,14 +3,16 @@
 "*":
 global: parent
 enabled: parent
-image: {repository: text, tag: text, pullPolicy, pullSecrets}
+image: {repository: text, tag: text, digest: digest, pullPolicy, pullSecrets}
+commonLabels: &labels {"*", app.kubernetes.io/name: fixed, app.kubernetes.io/instance: fixed}
+podLabels: *labels
 persistence: {size: size, storageClass: text}
 service: {type, annotations}
 serviceMonitor:
   enabled: switch
   interval:
   proxyNamespaces:
-  labels: {"*", app.kubernetes.io/name: fixed, app.kubernetes.io/instance: fixed}
+  labels: *labels
 backup: {enabled: switch, schedule, existingClaim: text, file: text, options}
 continuousBackup: {"*", size: size}
 # A test compares these with docs/CONFIGURATION.md.

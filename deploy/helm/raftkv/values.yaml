@@ -1,8 +1,14 @@
 image:
   repository: raftkv
   tag: ""  # Defaults to the chart's appVersion. Quote a tag that looks like a number.
+  digest: ""  # Such as sha256:0123... It replaces the tag.
   pullPolicy: IfNotPresent
   pullSecrets: []
+
+# The name of the StatefulSet and the service, in at most 45 characters. Never change it later.
+fullnameOverride: ""
+# Labels for all objects and pods, but not for the nodes' volume claims.
+commonLabels: {}
 
 replicas: 3
 # The pods that bootstrap the cluster. Further pods wait for RAFT ADD. Never raise it later.
@@ -35,7 +41,8 @@ settings:
     http: "[::]:7301"
 
 auth:
-  existingSecret: ""  # A Secret with the key `password`.
+  existingSecret: ""  # A Secret with the password.
+  existingSecretPasswordKey: ""  # Its key. Defaults to `password`.
 tls:
   existingSecret: ""  # A Secret with `tls.crt`, `tls.key` and `ca.crt`.
   requireClientCertificates: false
@@ -62,6 +69,22 @@ podSecurityContext:
   fsGroup: 65532
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
+
+# These apply to the nodes, both backups and the restore.
+podLabels: {}
+priorityClassName: ""
+serviceAccount:
+  name: ""  # An existing account. The chart creates none.
+# Lists as in a pod's spec. A variable replaces the chart's variable of the same name.
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
+
+# Admits only the release's own pods, and these entries of a NetworkPolicy's `from`.
+networkPolicy:
+  enabled: false
+  clients: []  # For ports 7101 and 7301: applications, proxies and Prometheus.
+  peers: []  # For port 7201: nodes outside this release.
 
 service:
   type: ClusterIP

@@ -1,19 +1,43 @@
 {{/* A CronJob's name has at most 52 characters, including "-backup". */}}
 {{- define "raftkv.name" -}}
-{{ contains "raftkv" .Release.Name | ternary .Release.Name (print .Release.Name "-raftkv") | trunc 45 | trimSuffix "-" }}
+{{- $default := contains "raftkv" .Release.Name | ternary .Release.Name (print .Release.Name "-raftkv") }}
+{{- .Values.fullnameOverride | default ($default | trunc 45 | trimSuffix "-") }}
 {{- end }}
 
 {{- define "raftkv.domain" -}}
 {{ include "raftkv.name" . }}-headless.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
+{{- define "raftkv.passwordKey" -}}
+{{ .Values.auth.existingSecretPasswordKey | default "password" }}
+{{- end }}
+
 {{- define "raftkv.serviceHost" -}}
 {{ include "raftkv.name" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
-{{- define "raftkv.labels" -}}
+{{/* Selects the nodes. An upgrade cannot change a selector, so it has none of the user's labels. */}}
+{{- define "raftkv.selector" -}}
 app.kubernetes.io/name: raftkv
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{/*
+The labels of an object or a pod. Takes a list: the root context, the value of app.kubernetes.io/name,
+and any maps of labels that win over commonLabels. A label that is null counts as unset.
+*/}}
+{{- define "raftkv.labels" -}}
+{{- $root := first . }}
+{{- $fixed := dict "app.kubernetes.io/name" (index . 1) "app.kubernetes.io/instance" $root.Release.Name }}
+{{- $labels := dict }}
+{{- range concat (list $root.Values.commonLabels) (slice . 2) (list $fixed) }}
+{{- range $key, $value := . }}
+{{- if not (kindIs "invalid" $value) }}
+{{- $_ := set $labels $key $value }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- toJson $labels }}
 {{- end }}
 
 {{/*
@@ -43,7 +67,7 @@ StatefulSet. `.Release.IsInstall` alone is not enough: `helm template` sets it f
 - {name: RAFTKV_DISCOVERY_DNS, value: {{ include "raftkv.domain" . }}}
 - {name: RAFTKV_DISCOVERY_SIZE, value: {{ quote .Values.initialMembers }}}
 {{- if .Values.auth.existingSecret }}
-- {name: RAFTKV_AUTH_PASSWORD_FILE, value: /etc/raftkv/auth/password}
+- {name: RAFTKV_AUTH_PASSWORD_FILE, value: /etc/raftkv/auth/{{ include "raftkv.passwordKey" . }}}
 {{- end }}
 {{- if .Values.tls.existingSecret }}
 - {name: RAFTKV_TLS_CERT_FILE, value: /etc/raftkv/tls/tls.crt}
@@ -83,24 +107,37 @@ resources:
 {{- end }}
 
 {{/*
-The variables for a bucket. Takes the values under continuousBackup and a temporary directory.
-The user's own variables win, and server-side apply refuses a name that occurs twice.
+A container's variables. Takes a list: the chart's variables as YAML, and the user's lists. Of two
+variables with one name, the later one wins, because server-side apply refuses a name that occurs twice.
+Kubernetes expands $(NAME) only from earlier variables, so the winner takes the earlier place, unless it
+has such a reference itself.
 */}}
-{{- define "raftkv.bucketEnv" -}}
-{{- $defaults := dict "TMPDIR" .tmp }}
-{{- if .backup.caSecret }}
-{{- $_ := set $defaults "AWS_CA_BUNDLE" "/etc/raftkv/bucket-ca/ca.crt" }}
+{{- define "raftkv.env" -}}
+{{- $all := first . | fromYamlArray }}
+{{- range rest . }}
+{{- $all = concat $all (. | default list) }}
 {{- end }}
-{{- range .backup.env }}
-{{- $_ := unset $defaults .name }}
-- {{ toJson . }}
+{{- $names := list }}
+{{- $variables := dict }}
+{{- range $all }}
+{{- if contains "$(" (toString .value) }}
+{{- $names = without $names .name }}
 {{- end }}
-{{- range $name, $value := $defaults }}
-- {name: {{ $name }}, value: {{ $value }}}
+{{- $names = append $names .name }}
+{{- $_ := set $variables .name . }}
+{{- end }}
+{{- range uniq $names }}
+- {{ get $variables . | toJson }}
 {{- end }}
 {{- end }}
 
-{{/* These two take the values under continuousBackup. */}}
+{{/* These three take the values under continuousBackup. */}}
+{{- define "raftkv.bucketEnv" -}}
+{{- if .caSecret }}
+- {name: AWS_CA_BUNDLE, value: /etc/raftkv/bucket-ca/ca.crt}
+{{- end }}
+{{- end }}
+
 {{- define "raftkv.bucketMounts" -}}
 {{- if .caSecret }}
 - {name: bucket-ca, mountPath: /etc/raftkv/bucket-ca, readOnly: true}
@@ -121,10 +158,28 @@ securityContext: {{ toJson .Values.podSecurityContext }}
 imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
 nodeSelector: {{ toJson .Values.nodeSelector }}
 tolerations: {{ toJson .Values.tolerations }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
+{{- end }}
+
+{{/*
+Takes a service account's name. Kubernetes copies each of these fields to the other, and Helm removes
+only fields that it has set. Without the deprecated one, no upgrade could remove the account.
+*/}}
+{{- define "raftkv.account" -}}
+{{- with . }}
+serviceAccountName: {{ quote . }}
+serviceAccount: {{ quote . }}
+{{- end }}
 {{- end }}
 
 {{- define "raftkv.container" -}}
-image: "{{ include "raftkv.text" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion | include "raftkv.text" }}"
+{{- $version := .Values.image.tag | default .Chart.AppVersion | include "raftkv.text" | print ":" }}
+{{- if include "raftkv.isDigest" .Values.image.digest }}
+{{- $version = print "@" .Values.image.digest }}
+{{- end -}}
+image: "{{ include "raftkv.text" .Values.image.repository }}{{ $version }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{ include "raftkv.containerSecurity" . }}
 {{- end }}
@@ -139,7 +194,7 @@ securityContext:
 {{- define "raftkv.clientEnv" -}}
 - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
 {{- if .Values.auth.existingSecret }}
-- {name: RAFTKV_PASSWORD_FILE, value: /etc/raftkv/auth/password}
+- {name: RAFTKV_PASSWORD_FILE, value: /etc/raftkv/auth/{{ include "raftkv.passwordKey" . }}}
 {{- end }}
 {{- if .Values.tls.existingSecret }}
 - {name: RAFTKV_CACERT, value: /etc/raftkv/tls/ca.crt}
@@ -150,18 +205,24 @@ securityContext:
 {{- end }}
 {{- end }}
 
-{{- define "raftkv.secretMounts" -}}
+{{- define "raftkv.sharedMounts" -}}
 {{- range $name, $section := pick .Values "auth" "tls" }}
 {{- if $section.existingSecret }}
 - {name: {{ $name }}, mountPath: /etc/raftkv/{{ $name }}, readOnly: true}
 {{- end }}
 {{- end }}
+{{- range .Values.extraVolumeMounts }}
+- {{ toJson . }}
+{{- end }}
 {{- end }}
 
-{{- define "raftkv.secretVolumes" -}}
+{{- define "raftkv.sharedVolumes" -}}
 {{- range $name, $section := pick .Values "auth" "tls" }}
 {{- with $section.existingSecret }}
 - {name: {{ $name }}, secret: {secretName: {{ quote . }}, defaultMode: 0440}}
 {{- end }}
+{{- end }}
+{{- range .Values.extraVolumes }}
+- {{ toJson . }}
 {{- end }}
 {{- end }}

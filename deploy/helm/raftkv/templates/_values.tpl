@@ -8,6 +8,10 @@
 {{ if and . (not (regexMatch "^(?i:false|no?|off|0)$" (toString .))) }}true{{ end }}
 {{- end }}
 
+{{- define "raftkv.isDigest" -}}
+{{ if regexMatch "^(sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128})$" (toString .) }}true{{ end }}
+{{- end }}
+
 {{/* The milliseconds in 5000, "60s" or "1m 30s". Empty for units other than ms, s and m. */}}
 {{- define "raftkv.millis" -}}
 {{- $text := include "raftkv.text" (default 0 .) | nospace | replace "_" "" }}
@@ -59,6 +63,8 @@ because releases that already have them must still upgrade.
   {{- $problem = printf "is not a string, so YAML may have changed it; quote it as %q if that is right" $text }}
 {{- else if and (eq $check "size") (regexMatch "^([0-9]{1,6}([.][0-9]+)?|.*m)$" $text) }}
   {{- $problem = printf "is %s, which Kubernetes reads as bytes or millibytes; write a size such as 8Gi" $text }}
+{{- else if and (eq $check "digest") $text (not (include "raftkv.isDigest" $value)) }}
+  {{- $problem = "is ignored, so the pods use image.tag; write sha256: and 64 hexadecimal digits" }}
 {{- end }}
 {{- with $problem }}
 WARNING: {{ $.path }}{{ $key }} {{ . }}.

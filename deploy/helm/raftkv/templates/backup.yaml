@@ -1,32 +1,39 @@
+{{- define "raftkv.snapshotEnv" }}
+{{ include "raftkv.clientEnv" . }}
+- {name: RAFTKV_ENDPOINTS, value: {{ include "raftkv.serviceHost" . }}}
+{{- end }}
 {{- if include "raftkv.isOn" .Values.backup.enabled }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
   name: {{ include "raftkv.name" . }}-backup
-  labels: {{- include "raftkv.labels" . | nindent 4 }}
+  labels: {{ include "raftkv.labels" (list . "raftkv") }}
 spec:
   schedule: {{ quote .Values.backup.schedule }}
   concurrencyPolicy: Forbid
   jobTemplate:
+    metadata:
+      labels: {{ include "raftkv.labels" (list . "raftkv-snapshot") }}
     spec:
-      # These pods must not have the labels that the services and the disruption budget select.
       template:
+        metadata:
+          # The selectors of the nodes and of the continuous backup must not match these pods.
+          labels: {{ include "raftkv.labels" (list . "raftkv-snapshot" .Values.podLabels) }}
         spec:
           {{- include "raftkv.pod" . | nindent 10 }}
+          {{- (.Values.serviceAccount).name | include "raftkv.account" | indent 10 }}
           restartPolicy: OnFailure
           containers:
             - name: backup
               {{- include "raftkv.container" . | nindent 14 }}
               command: [rkv-cli, snapshot, save, "/backup/{{ include "raftkv.text" .Values.backup.file }}", --force{{ range .Values.backup.options }}, {{ quote . }}{{ end }}]
-              env:
-                {{- include "raftkv.clientEnv" . | nindent 16 }}
-                - {name: RAFTKV_ENDPOINTS, value: {{ include "raftkv.serviceHost" . }}}
+              env: {{- include "raftkv.env" (list (include "raftkv.snapshotEnv" .) .Values.extraEnv) | indent 16 }}
               volumeMounts:
                 - {name: backup, mountPath: /backup}
-                {{- include "raftkv.secretMounts" . | indent 16 }}
+                {{- include "raftkv.sharedMounts" . | indent 16 }}
           volumes:
             - name: backup
               persistentVolumeClaim:
                 claimName: {{ required "backup.enabled needs backup.existingClaim" .Values.backup.existingClaim | include "raftkv.text" | quote }}
-            {{- include "raftkv.secretVolumes" . | indent 12 }}
+            {{- include "raftkv.sharedVolumes" . | indent 12 }}
 {{- end }}

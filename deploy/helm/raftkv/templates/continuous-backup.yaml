@@ -1,33 +1,37 @@
-{{- /* `helm upgrade --reuse-values` from a chart without this section leaves it unset. */}}
-{{- $backup := .Values.continuousBackup | default dict }}
-{{- if $backup.enabled }}
-{{- $name := print (include "raftkv.name" .) "-continuous-backup" }}
-{{- /* The services, the disruption budget and the anti-affinity must not select this pod. */}}
-{{- $labels := dict "app.kubernetes.io/name" "raftkv-backup" "app.kubernetes.io/instance" .Release.Name }}
+{{- define "raftkv.continuousBackupEnv" }}
 {{- /* Unlike the client service, the pods' own names also reach nodes that are not ready. */}}
 {{- $endpoints := list }}
 {{- range until (int .Values.initialMembers) }}
 {{- $endpoints = append $endpoints (printf "%s-%d.%s:7101" (include "raftkv.name" $) . (include "raftkv.domain" $)) }}
 {{- end }}
+{{ include "raftkv.clientEnv" . }}
+- {name: RAFTKV_ENDPOINTS, value: {{ join "," $endpoints | quote }}}
+{{- include "raftkv.bucketEnv" .Values.continuousBackup }}
+- {name: TMPDIR, value: /backup}
+{{- end }}
+{{- /* `helm upgrade --reuse-values` from a chart without this section leaves it unset. */}}
+{{- $backup := .Values.continuousBackup | default dict }}
+{{- if $backup.enabled }}
+{{- $name := print (include "raftkv.name" .) "-continuous-backup" }}
+{{- /* The services, the disruption budget and the anti-affinity must not select this pod. */}}
+{{- $selector := dict "app.kubernetes.io/name" "raftkv-backup" "app.kubernetes.io/instance" .Release.Name }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}
-  labels: {{ toJson $labels }}
+  labels: {{ include "raftkv.labels" (list . "raftkv-backup") }}
 spec:
   replicas: 1
   # Only one process can use the directory.
   strategy: {type: Recreate}
   selector:
-    matchLabels: {{ toJson $labels }}
+    matchLabels: {{ toJson $selector }}
   template:
     metadata:
-      labels: {{ toJson $labels }}
+      labels: {{ include "raftkv.labels" (list . "raftkv-backup" .Values.podLabels) }}
     spec:
       {{- include "raftkv.pod" . | nindent 6 }}
-      {{- with $backup.serviceAccountName }}
-      serviceAccountName: {{ quote . }}
-      {{- end }}
+      {{- $backup.serviceAccountName | default (.Values.serviceAccount).name | include "raftkv.account" | indent 6 }}
       containers:
         - name: backup
           {{- include "raftkv.container" . | nindent 10 }}
@@ -46,20 +50,17 @@ spec:
             {{- range $backup.options }}
             - {{ quote . }}
             {{- end }}
-          env:
-            {{- include "raftkv.clientEnv" . | nindent 12 }}
-            - {name: RAFTKV_ENDPOINTS, value: {{ join "," $endpoints | quote }}}
-            {{- include "raftkv.bucketEnv" (dict "backup" $backup "tmp" "/backup") | indent 12 }}
+          env: {{- include "raftkv.env" (list (include "raftkv.continuousBackupEnv" .) .Values.extraEnv $backup.env) | indent 12 }}
           resources: {{ toJson $backup.resources }}
           volumeMounts:
             - {name: archive, mountPath: /backup}
-            {{- include "raftkv.secretMounts" . | indent 12 }}
+            {{- include "raftkv.sharedMounts" . | indent 12 }}
             {{- include "raftkv.bucketMounts" $backup | indent 12 }}
       volumes:
         - name: archive
           persistentVolumeClaim:
             claimName: {{ $backup.existingClaim | default $name | quote }}
-        {{- include "raftkv.secretVolumes" . | indent 8 }}
+        {{- include "raftkv.sharedVolumes" . | indent 8 }}
         {{- include "raftkv.bucketVolumes" $backup | indent 8 }}
 {{- if not $backup.existingClaim }}
 ---
@@ -67,7 +68,7 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: {{ $name }}
-  labels: {{ toJson $labels }}
+  labels: {{ include "raftkv.labels" (list . "raftkv-backup") }}
   annotations: {helm.sh/resource-policy: keep}
 spec:
   accessModes: [ReadWriteOnce]

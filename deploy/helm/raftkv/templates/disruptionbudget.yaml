@@ -2,8 +2,8 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ include "raftkv.name" . }}
-  labels: {{- include "raftkv.labels" . | nindent 4 }}
+  labels: {{ include "raftkv.labels" (list . "raftkv") }}
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {{- include "raftkv.labels" . | nindent 6 }}
+    matchLabels: {{- include "raftkv.selector" . | nindent 6 }}

@@ -4,7 +4,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: {{ include "raftkv.name" . }}-proxy
-  labels: {{ merge (include "raftkv.labels" . | fromYaml) .Values.serviceMonitor.labels | toJson }}
+  labels: {{ include "raftkv.labels" (list . "raftkv" .Values.serviceMonitor.labels) }}
 spec:
   namespaceSelector:
     matchNames: {{ toJson .Values.serviceMonitor.proxyNamespaces }}

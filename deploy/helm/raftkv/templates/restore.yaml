@@ -1,3 +1,9 @@
+{{- define "raftkv.restoreEnv" }}
+- {name: RAFTKV_HOSTNAME, value: {{ include "raftkv.name" . }}-0}
+{{ include "raftkv.nodeEnv" . }}
+{{- include "raftkv.bucketEnv" (.Values.continuousBackup | default dict) }}
+- {name: TMPDIR, value: /restore-tmp}
+{{- end }}
 {{- /*
 Restores into the first pod's claim. The other pods start empty and copy the data, so their volumes
 are created where the StatefulSet's anti-affinity puts them. They cannot bootstrap an empty cluster,
@@ -12,25 +18,22 @@ because that needs every initial member.
 {{- $backup := .Values.continuousBackup | default dict }}
 {{- $action := $restore.inspect | default false | ternary "inspect" "restore" }}
 {{- $isLocal := hasPrefix "/" $restore.source }}
-{{- /* The services, the disruption budget and the anti-affinity must not select this pod. */}}
-{{- $labels := dict "app.kubernetes.io/name" "raftkv-restore" "app.kubernetes.io/instance" .Release.Name }}
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ $name }}-{{ $action }}
   namespace: {{ quote .Release.Namespace }}
-  labels: {{ toJson $labels }}
+  labels: {{ include "raftkv.labels" (list . "raftkv-restore") }}
 spec:
   backoffLimit: 0
   template:
     metadata:
-      labels: {{ toJson $labels }}
+      {{- /* The services, the disruption budget and the anti-affinity must not select this pod. */}}
+      labels: {{ include "raftkv.labels" (list . "raftkv-restore" .Values.podLabels) }}
     spec:
       {{- include "raftkv.pod" . | nindent 6 }}
       restartPolicy: Never
-      {{- with $backup.serviceAccountName }}
-      serviceAccountName: {{ quote . }}
-      {{- end }}
+      {{- $backup.serviceAccountName | default (.Values.serviceAccount).name | include "raftkv.account" | indent 6 }}
       containers:
         - name: {{ $action }}
           {{- include "raftkv.container" . | nindent 10 }}
@@ -42,13 +45,10 @@ spec:
           {{- $command = append $command "--identity=/etc/raftkv/identity/key.txt" }}
           {{- end }}
           command: {{ toJson $command }}
-          env:
-            - {name: RAFTKV_HOSTNAME, value: {{ $name }}-0}
-            {{- include "raftkv.nodeEnv" . | nindent 12 }}
-            {{- include "raftkv.bucketEnv" (dict "backup" $backup "tmp" "/tmp") | indent 12 }}
+          env: {{- include "raftkv.env" (list (include "raftkv.restoreEnv" .) .Values.extraEnv $backup.env) | indent 12 }}
           resources: {{ toJson .Values.resources }}
           volumeMounts:
-            - {name: tmp, mountPath: /tmp}
+            - {name: restore-tmp, mountPath: /restore-tmp}
             {{- if not $restore.inspect }}
             - {name: data, mountPath: /data}
             {{- end }}
@@ -58,10 +58,10 @@ spec:
             {{- if $restore.identitySecret }}
             - {name: identity, mountPath: /etc/raftkv/identity, readOnly: true}
             {{- end }}
-            {{- include "raftkv.secretMounts" . | indent 12 }}
+            {{- include "raftkv.sharedMounts" . | indent 12 }}
             {{- include "raftkv.bucketMounts" $backup | indent 12 }}
       volumes:
-        - {name: tmp, emptyDir: {}}
+        - {name: restore-tmp, emptyDir: {}}
         {{- if not $restore.inspect }}
         - {name: data, persistentVolumeClaim: {claimName: data-{{ $name }}-0}}
         {{- end }}
@@ -73,7 +73,7 @@ spec:
         {{- with $restore.identitySecret }}
         - {name: identity, secret: {secretName: {{ quote . }}, defaultMode: 0440}}
         {{- end }}
-        {{- include "raftkv.secretVolumes" . | indent 8 }}
+        {{- include "raftkv.sharedVolumes" . | indent 8 }}
         {{- include "raftkv.bucketVolumes" $backup | indent 8 }}
 {{- if not $restore.inspect }}
 ---
@@ -82,7 +82,7 @@ kind: PersistentVolumeClaim
 metadata:
   name: data-{{ $name }}-0
   namespace: {{ quote .Release.Namespace }}
-  labels: {{- include "raftkv.labels" . | nindent 4 }}
+  labels: {{ include "raftkv.labels" (list . "raftkv") }}
 spec: {{- include "raftkv.dataClaim" . | nindent 2 }}
 {{- end }}
 {{- end }}

@@ -3,12 +3,12 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ include "raftkv.name" . }}
-  labels: {{ merge (include "raftkv.labels" . | fromYaml) .Values.serviceMonitor.labels | toJson }}
+  labels: {{ include "raftkv.labels" (list . "raftkv" .Values.serviceMonitor.labels) }}
 spec:
   # The alerts expect job="raftkv", and the Grafana dashboard a `cluster` label.
   jobLabel: app.kubernetes.io/name
   selector:
-    matchLabels: {{- include "raftkv.labels" . | nindent 6 }}
+    matchLabels: {{- include "raftkv.selector" . | nindent 6 }}
       app.kubernetes.io/component: headless
   endpoints:
     - port: http
@@ -17,7 +17,7 @@ spec:
         - {targetLabel: cluster, replacement: {{ include "raftkv.name" . }}.{{ .Release.Namespace }}}
       {{- with .Values.auth.existingSecret }}
       authorization:
-        credentials: {name: {{ quote . }}, key: password}
+        credentials: {name: {{ quote . }}, key: {{ include "raftkv.passwordKey" $ | quote }}}
       {{- end }}
       {{- with .Values.tls.existingSecret }}
       scheme: https

@@ -2,8 +2,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "raftkv.name" . }}-headless
-  labels: {{- include "raftkv.labels" . | nindent 4 }}
-    app.kubernetes.io/component: headless
+  labels: {{ include "raftkv.labels" (list . "raftkv" (dict "app.kubernetes.io/component" "headless")) }}
   {{- with include "raftkv.defaultsVersion" . }}
   annotations: {raftkv/defaults: {{ quote . }}}
   {{- end }}
@@ -11,7 +10,7 @@ spec:
   clusterIP: None
   # Peers must resolve each other before any of them is ready.
   publishNotReadyAddresses: true
-  selector: {{- include "raftkv.labels" . | nindent 4 }}
+  selector: {{- include "raftkv.selector" . | nindent 4 }}
   ports:
     - {name: client, port: 7101}
     - {name: peer, port: 7201}
@@ -21,11 +20,11 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "raftkv.name" . }}
-  labels: {{- include "raftkv.labels" . | nindent 4 }}
+  labels: {{ include "raftkv.labels" (list . "raftkv") }}
   annotations: {{ toJson .Values.service.annotations }}
 spec:
   type: {{ .Values.service.type }}
-  selector: {{- include "raftkv.labels" . | nindent 4 }}
+  selector: {{- include "raftkv.selector" . | nindent 4 }}
   ports:
     - {name: client, port: 7101}
     - {name: http, port: 7301}

@@ -1,4 +1,16 @@
+{{- define "raftkv.serverEnv" }}
+{{ include "raftkv.clientEnv" . }}
+- {name: RAFTKV_ENDPOINTS, value: "$(POD_NAME).{{ include "raftkv.domain" . }}"}
+{{ include "raftkv.nodeEnv" . }}
+{{- /* On all pods but the first, discovery replaces this list. */}}
+{{- with .Values.join }}
+- {name: RAFTKV_JOIN, value: {{ join "," . | quote }}}
+{{- end }}
+- {name: TMPDIR, value: /data}
+{{- end }}
 {{- $name := include "raftkv.name" . }}
+{{- include "raftkv.checkName" . }}
+{{- include "raftkv.checkExtras" . }}
 {{- if lt (int .Values.replicas) (int .Values.initialMembers) }}
 {{- fail "replicas is below initialMembers, so the cluster could not bootstrap; set both" }}
 {{- end }}
@@ -7,6 +19,9 @@
 {{- end }}
 {{- if and .Values.tls.requireClientCertificates (not .Values.tls.existingSecret) }}
 {{- fail "tls.requireClientCertificates needs tls.existingSecret" }}
+{{- end }}
+{{- if and .Values.auth.existingSecretPasswordKey (not .Values.auth.existingSecret) }}
+{{- fail "auth.existingSecretPasswordKey needs auth.existingSecret" }}
 {{- end }}
 {{- /* `helm upgrade --reuse-values` from a chart without this section leaves it unset. */}}
 {{- $maintenance := .Values.maintenance | default dict }}
@@ -20,7 +35,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
-  labels: {{- include "raftkv.labels" . | nindent 4 }}
+  labels: {{ include "raftkv.labels" (list . "raftkv") }}
   {{- /* `helm template` does not print the notes. This annotation restarts no pod. */}}
   {{- with include "raftkv.warnings" . }}
   annotations:
@@ -40,18 +55,19 @@ spec:
   updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: {{ int .Values.rolloutPartition }}}}
   {{- end }}
   selector:
-    matchLabels: {{- include "raftkv.labels" . | nindent 6 }}
+    matchLabels: {{- include "raftkv.selector" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "raftkv.labels" . | nindent 8 }}
+      labels: {{ include "raftkv.labels" (list . "raftkv" .Values.podLabels) }}
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       {{- include "raftkv.pod" . | nindent 6 }}
+      {{- (.Values.serviceAccount).name | include "raftkv.account" | indent 6 }}
       {{- /* After the drain, a node needs up to 3 s to stop. The rest is a margin. */}}
       {{- $maxDrainMs := 600000 }}
       {{- $drainMs := include "raftkv.drain" . | include "raftkv.millis" | default $maxDrainMs }}
       terminationGracePeriodSeconds: {{ add (div $drainMs 1000) 25 }}
-      {{- $selector := dict "matchLabels" (include "raftkv.labels" . | fromYaml) }}
+      {{- $selector := dict "matchLabels" (include "raftkv.selector" . | fromYaml) }}
       {{- $term := dict "topologyKey" .Values.topologyKey "labelSelector" $selector | toJson }}
       affinity:
         podAntiAffinity:
@@ -99,15 +115,7 @@ spec:
           {{- else }}
           command: [raftkvd]
           {{- end }}
-          env:
-            {{- include "raftkv.clientEnv" . | nindent 12 }}
-            - {name: RAFTKV_ENDPOINTS, value: "$(POD_NAME).{{ include "raftkv.domain" . }}"}
-            {{- include "raftkv.nodeEnv" . | nindent 12 }}
-            {{- /* On all pods but the first, discovery replaces this list. */}}
-            {{- with .Values.join }}
-            - {name: RAFTKV_JOIN, value: {{ join "," . | quote }}}
-            {{- end }}
-            - {name: TMPDIR, value: /data}
+          env: {{- include "raftkv.env" (list (include "raftkv.serverEnv" .) .Values.extraEnv) | indent 12 }}
           ports:
             - {name: client, containerPort: 7101}
             - {name: peer, containerPort: 7201}
@@ -141,8 +149,8 @@ spec:
             {{- if $maintenance.pods }}
             - {name: tools, mountPath: /bin, readOnly: true}
             {{- end }}
-            {{- include "raftkv.secretMounts" . | indent 12 }}
-      {{- $volumes := include "raftkv.secretVolumes" . }}
+            {{- include "raftkv.sharedMounts" . | indent 12 }}
+      {{- $volumes := include "raftkv.sharedVolumes" . }}
       {{- if $maintenance.pods }}
       {{- $volumes = print $volumes "\n- {name: tools, emptyDir: {}}" }}
       {{- end }}
