@@ -88,6 +88,8 @@ fn recover(arguments: &RecoverArguments, config: &Config) -> Result<String, Reco
         "server {} is the only member of a new cluster \"{}\" (lineage {:016x}): {} records\n\
          revisions continue after {}\n\
          the old files are in {}\n\
+         if the other members may return, remove them from `cluster.node` and `join` in its file,\n\
+         because it would stop serving beside them\n\
          start it; then, for each additional server, with an empty data directory:\n  \
          raftkvd -c node.toml --id N --join {}\n  \
          rkv-cli -c {} RAFT ADD N peer-address client-address [http-address]\n",

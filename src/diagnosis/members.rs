@@ -325,6 +325,12 @@ impl<'a> Cluster<'a> {
                     },
                 )
             }
+            // It has taken over, so it must be neither removed nor emptied.
+            _ if member.listed.found.as_deref() == Some("other_cluster")
+                && super::takeover::is_reported(self) =>
+            {
+                return;
+            }
             _ if member.listed.found.is_some() => {
                 let [cause, action] = explain_found(member.listed.found.as_deref().unwrap_or(""));
                 ("cluster_mismatch", format!("node {id} is missing: {cause}"), action.to_owned())

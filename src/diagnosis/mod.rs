@@ -210,8 +210,8 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
     takeover::run(&cluster, &mut found);
     if !is_available {
         let action = match cluster.has_halted_member() {
-            _ if is_fenced || cluster.reports().any(|it| it.rival.is_some()) => {
-                "recover nothing, because another cluster has taken over"
+            _ if takeover::is_reported(&cluster) => {
+                "recover nothing, and follow the advice about the other cluster"
             }
             _ if cluster.reports().any(|it| it.unready() == Some(Unready::FilesLost)) => {
                 "stop no node yet, and follow the advice for those that have lost their files"

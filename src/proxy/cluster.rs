@@ -258,6 +258,18 @@ impl Cluster {
                     && (has_majority || !lineage.is_bootstrapped())
             }
         };
+        if is_due
+            && !self.is_confirmed
+            && let Some(other) = ready.clone().find(|node| node.lineage != lineage)
+        {
+            let text = format!(
+                "node {} is not used: it belongs to another cluster, with lineage {} instead of {}",
+                other.address,
+                other.lineage.hex(),
+                lineage.hex()
+            );
+            io.log(Level::Warn, text);
+        }
         self.is_confirmed |= is_due;
         if is_due && let Some(previous) = self.lineage.replace(lineage) {
             let text = format!(

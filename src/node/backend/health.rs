@@ -273,11 +273,15 @@ impl Backend {
             (Some(_), _) => Standing::Fenced,
             // A node that replays its log may not have reached a fence yet.
             (None, None) if !self.replay.is_behind() => Standing::Serving,
+            // It only stands back for the old cluster, whose operator must still choose between them.
+            (None, Some(Impairment::ForeignPeers)) if self.members.lineage().is_restored() => {
+                Standing::Serving
+            }
             (None, _) => Standing::Unavailable,
         };
         if let Some(rival) = self.members.rivals.review(now, standing) {
             self.notices.push(format!(
-                "{CLUSTER_MISMATCH}: lineage {} serves beside this cluster, which has lineage \
+                "{CLUSTER_MISMATCH}: lineage {} runs beside this cluster, which has lineage \
                  {}; stop or fence one of them, as `rkv-cli status` explains",
                 rival.hex(),
                 self.members.lineage().hex()

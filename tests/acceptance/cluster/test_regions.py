@@ -51,6 +51,8 @@ def regions(new_cluster):
     home, (learner, *spares) = cluster.nodes[:3], cluster.nodes[3:]
     for node in cluster.nodes:
         node.members = home if node in home else [node]
+    # As in the file that `raftkvd add-node` writes.
+    learner.members = [*home, learner]
     for node in home:
         node.start()
     wait_for("the newest command set", lambda: home[0].call("ACQUIRE", "warm-up", "me", 1, "PX", 1))
@@ -67,6 +69,7 @@ def test_takeover_fence_and_the_way_back(regions):
 
     for node in home:
         node.kill()
+    learner.members, learner.settings["join"] = [learner], None
     take_over(learner)
     new = lineage(learner)
     for node in spares:
@@ -81,17 +84,22 @@ def test_takeover_fence_and_the_way_back(regions):
     problem(home[:1], "rival_cluster")
     assert "recover nothing" in problem(home[:1], "no_quorum")["action"]
     eventually(lambda: status(away), "healthy")
-    assert "serves beside" not in learner.log.read_text()
+    assert "runs beside" not in learner.log.read_text()
 
     for node in home[1:]:
         node.start()
     for side, other in [(home, new), (away, old)]:
-        assert f"lineage {other} serves" in problem(side, "rival_cluster")["message"]
+        assert f"lineage {other} runs" in problem(side, "rival_cluster")["message"]
     time.sleep(LAPSE_S)
     assert outline(status(spares)) == ["degraded", "rival_cluster"]
+    assert outline(status(home)) == ["degraded", "rival_cluster"]
+    assert "`rkv-cli" not in problem(away, "rival_cluster")["action"], "pasting must not fence it"
+    late = Proxy(cluster, seeds=[learner, *home]).start()
+    wait_for_log(late.log, "belongs to another cluster")
+    late.stop()
     assert "rival_cluster" in outline(dashboard(learner))
     assert b"raftkv_rival 1" in learner.call("RAFT", "REPORT", "METRICS")
-    assert f"lineage {old} serves beside this cluster" in learner.log.read_text()
+    assert f"lineage {old} runs beside this cluster" in learner.log.read_text()
     assert home[0].call("ACQUIRE", "lock:export", "worker-c", 1, "PX", 600_000), (
         "nothing has fenced"
     )
@@ -106,7 +114,7 @@ def test_takeover_fence_and_the_way_back(regions):
         assert requests.get(f"{node.url}/readyz", timeout=TIMEOUT_S).status_code == 503
         assert requests.get(f"{node.url}/livez", timeout=TIMEOUT_S).ok
         wait_for_log(node.log, "unavailable: this cluster is fenced")
-    assert outline(status(home))[:2] == ["unavailable", "cluster_fenced"]
+    assert outline(status(home)) == ["unavailable", "cluster_fenced"]
     eventually(lambda: status(away), "healthy")
 
     # A client that knows both regions moves on by itself.
@@ -134,13 +142,13 @@ def test_lone_node_that_lists_the_old_voters_serves_once_they_are_fenced(regions
     old = lineage(learner)
     for node in home:
         node.kill()
-    learner.members = [*home, learner]
     take_over(learner)
     for node in home:
         node.start()
     wait_for("the rival", lambda: rival(learner) == old)
     assert outline(status([learner]))[:2] == ["unavailable", "rival_cluster"]
-    wait_for("the fence", lambda: home[0].call("RAFT", "FENCE", old, lineage(learner)))
+    eventually(lambda: status(home), "degraded", "rival_cluster")
+    follow(problem(home, "rival_cluster"), f"RAFT FENCE {old} {lineage(learner)}")
     learner.wait_healthy()
 
     for node in home:
