@@ -81,7 +81,11 @@ def redis_py(proxy):
 
     retry = redis.retry.Retry(redis.backoff.ConstantBackoff(0.05), int(TIMEOUT_S / 0.05))
     client = redis.Redis(port=proxy.port, socket_timeout=TIMEOUT_S, retry=retry)
-    client.connection_pool.connection_class = WholePipelines
+    pool, take = client.connection_pool, client.connection_pool.get_connection
+    pool.connection_class = WholePipelines
+    # The pool replaces a closed connection only once, and outside `retry`. If the next restart
+    # closes that one before this thread runs again, it fails without having sent the command.
+    pool.get_connection = lambda: retry.call_with_retry(take, lambda *_: None)
     return client
 
 

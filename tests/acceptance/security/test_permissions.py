@@ -506,6 +506,9 @@ OWN_COMMANDS = [
     Case("RAFT RETRY", ADMIN),
     Case("RAFT SCRUB", ADMIN),
     Case("RAFT COMPARE", ADMIN),
+    # Neither lineage is the cluster's, so a permitted command changes nothing.
+    Case("RAFT FENCE 00000000000005ed 00000000000006ed", ADMIN),
+    Case("RAFT UNFENCE 00000000000005ed", ADMIN),
     Case("RAFT EXPORT 1 1 0 100", ADMIN, "R"),
     Case("RAFT LOG 0 0", ADMIN, "R"),
     Case("RAFT BACKEDUP 0", ADMIN),
