@@ -1,5 +1,5 @@
 //! The components that the frontend dispatches to, and the decisions that need several of them:
-//! whether this node can serve ([`health`], [`replay`]) and whether the store may grow ([`memory`]).
+//! whether this node can serve ([`readiness`]) and whether the store may grow ([`memory`]).
 
 pub mod health;
 mod integrity;
@@ -7,6 +7,7 @@ mod large_data;
 mod leadership;
 mod memory;
 pub mod notes;
+pub mod readiness;
 mod replay;
 mod shortages;
 
@@ -17,7 +18,6 @@ use super::integrity::{Comparison, Scrubber};
 use super::membership::Members;
 use super::notices::Notices;
 use super::replica::Replica;
-use super::replies::loading;
 use super::snapshots::Snapshots;
 use super::status::{Role, Status};
 use super::subscriptions::Subscriptions;
@@ -25,12 +25,10 @@ use super::telemetry::Telemetry;
 use super::telemetry::history::Sample;
 use super::telemetry::metrics::{ClientMetrics, MemberMetrics, Metrics, RaftMetrics, StoreMetrics};
 use crate::config::Settings;
-use crate::diagnosis::HALTED;
 use crate::kv::state::scope::Scope;
 use crate::limits;
 use crate::node::effect::Effect;
 use crate::proto::peer_note::PeerNote;
-use crate::proto::reply::Reply;
 use crate::raft::RoleName;
 use crate::types::{ClientId, Instant};
 
@@ -58,44 +56,6 @@ pub struct Backend {
 }
 
 impl Backend {
-    /// The error to reply with if this node is inactive, removed, halted or loading, and so does
-    /// not follow the cluster's changes.
-    pub fn unavailable_error(&self) -> Option<Reply> {
-        let refused = |text: String| Some(Reply::Error(text.into()));
-        if let Some(reason) = self.members.recovering_reason() {
-            return refused(format!("CLUSTERDOWN this node is inactive: {reason}"));
-        }
-        if self.role() == Role::Removed {
-            return refused("CLUSTERDOWN this node was removed from the cluster".to_owned());
-        }
-        let refusal = self.halt_refusal().or_else(|| self.claim_refusal());
-        refusal.or_else(|| self.snapshots.loading_percent().map(loading))
-    }
-
-    /// Whether [`Backend::halt_refusal`] has an error.
-    #[inline]
-    pub fn is_halted(&self) -> bool {
-        self.replica.raft().is_halted() || self.health.has_lost_files
-    }
-
-    /// The error of a node that is halted before a committed entry, or has lost its files.
-    pub fn halt_refusal(&self) -> Option<Reply> {
-        if self.health.has_lost_files {
-            let cause = health::Impairment::FilesLost;
-            return Some(Reply::Error(format!("CLUSTERDOWN {cause}").into()));
-        }
-        let site = self.replica.halt_cause()?;
-        let text = format!("CLUSTERDOWN {HALTED}: it has panicked twice while {site}");
-        Some(Reply::Error(text.into()))
-    }
-
-    /// The error for data commands while this node is empty and another cluster has added it.
-    #[inline]
-    pub fn claim_refusal(&self) -> Option<Reply> {
-        let cause = self.health.holds_writes().filter(|it| *it == health::Impairment::Claimed)?;
-        Some(Reply::Error(format!("CLUSTERDOWN {cause}").into()))
-    }
-
     /// Whether this client's commands about clients and subscribers cover all nodes.
     pub fn has_cluster_view(&self, id: ClientId) -> bool {
         self.config.cluster_view || self.clients.is_proxied(id)

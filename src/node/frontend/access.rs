@@ -18,6 +18,7 @@ use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::auth::LoggedDenial;
 use crate::node::backend::Backend;
+use crate::node::backend::readiness::NotReady;
 use crate::node::clients::{Client, Confirmation, Credentials, Login};
 use crate::node::effect::Effect;
 use crate::proto::args::Args;
@@ -27,7 +28,7 @@ use crate::types::{ClientId, Instant, LogIndex};
 /// The error of a node that has not applied the last change of users in its log.
 fn users_unknown(backend: &Backend) -> Reply {
     let loading = "LOADING this node has not loaded the cluster's users yet";
-    backend.halt_refusal().unwrap_or(Reply::Error(loading.into()))
+    backend.halt().map_or(Reply::Error(loading.into()), NotReady::reply)
 }
 
 pub fn is_authenticated(backend: &Backend, client: &Client) -> bool {
@@ -305,7 +306,7 @@ pub(super) fn admit(
     let mut result = authorize(backend, now, id, database, call);
     if result.is_ok() && !was_admitted && is_refused_while_joining(backend, call, read_mode) {
         let joining = Reply::Error("CLUSTERDOWN this node is still joining the cluster".into());
-        result = Err(backend.unavailable_error().unwrap_or(joining));
+        result = Err(backend.check_following().map_or_else(NotReady::reply, |()| joining));
     }
     // A proxy sends these on its own behalf, also between its client's `MULTI` and `EXEC`.
     if matches!(call.0.name, "proxy|open" | "proxy|release") {

@@ -51,7 +51,7 @@ pub(super) fn is_ordinary(backend: &Backend, id: ClientId) -> bool {
         && !backend.subscriptions.has(id)
         && !may_redirect(backend, id)
         && !backend.replica.store().is_mirror()
-        && backend.claim_refusal().is_none()
+        && backend.claim().is_none()
 }
 
 impl Frontend {
@@ -345,7 +345,7 @@ impl Frontend {
         } else if backend.replica.store().is_mirror() && mirror::is_refused(command, args) {
             Reply::Error(mirror::REFUSAL.into())
         } else {
-            backend.claim_refusal().filter(|_| command.is_data())?
+            backend.claim().filter(|_| command.is_data())?.reply()
         };
         abort_transaction(&mut backend.clients, id);
         Some(refusal)

@@ -41,9 +41,9 @@ pub fn gate(data: &DataPath, backend: &Backend, id: ClientId, call: CommandArgs<
     };
     if backend.is_halted()
         && needs_current_state(call)
-        && let Some(refusal) = backend.halt_refusal()
+        && let Some(why) = backend.halt()
     {
-        return Gate::Refuse(refusal);
+        return Gate::Refuse(why.reply());
     }
     let is_permitted = client.login != Login::Rejected && access::is_unprotected(backend)
         || access::check(backend, client, call).is_ok();

@@ -52,8 +52,7 @@ fn store_events(call: &mut NodeCall<'_>, events: NotifyFlags, can_move: bool) ->
     let backend = &mut *call.backend;
     let is_current = has_passed_barrier
         && !backend.health.is_out_of_service()
-        && !backend.snapshots.is_loading()
-        && backend.unavailable_error().is_none();
+        && backend.check_following().is_ok();
     let obstacle = match call.origin {
         None => "it was sent in a transaction",
         _ if !is_current && can_move => return Ok(not_executed("this node is unavailable")),

@@ -1,14 +1,14 @@
 //! The `PROXY` commands that need no log: a node's status, and the start of a proxied connection.
 
-use super::raft::ability;
 use super::{Handlers, NodeCall};
-use crate::diagnosis::{CONTRADICTED, DRAINING, Unready};
+use crate::diagnosis::DRAINING;
 use crate::kv::commands::server::connection::ReadMode;
 use crate::kv::dispatch::Outcome;
 use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::backend::Backend;
+use crate::node::backend::readiness::NotReady;
 use crate::node::clients::transaction::CarriedWatch;
 use crate::node::frontend::access;
 use crate::node::replies::not_executed;
@@ -37,14 +37,13 @@ fn is_set(args: Args<'_>, position: usize) -> bool {
 fn status(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let backend = &mut *call.backend;
     backend.subscriptions.keep_history_for(call.id, is_set(args, 2));
-    let verdict = ability(call.data, backend, call.now);
-    let is_short_of_space =
-        matches!(&verdict, Reply::Error(why) if Unready::of(why).is_lack_of_space());
-    let state = match verdict {
-        Reply::Error(_) if !is_short_of_space && backend.replica.raft().is_contradicted() => {
-            Reply::Bulk(format!("CLUSTERDOWN {CONTRADICTED}").into())
-        }
-        Reply::Error(why) if !is_short_of_space => Reply::bulk(why.as_bytes()),
+    let verdict = match backend.readiness(call.now, call.data.gateway.id().is_some()) {
+        Ok(()) | Err(NotReady::Full(_)) => Ok(()),
+        Err(_) if backend.replica.raft().is_contradicted() => Err(NotReady::Contradicted),
+        Err(why) => Err(why),
+    };
+    let state = match verdict.map_err(NotReady::reply) {
+        Err(Reply::Error(why)) => Reply::bulk(why.as_bytes()),
         _ if !backend.replica.machine().command_set().has_pooled_sessions() => {
             Reply::Word("outdated")
         }
@@ -124,8 +123,8 @@ fn shorten_wait(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
 
 /// The proxy has repeated the connection's subscriptions, and this moves their start back.
 fn resume(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
-    if let Some(refusal) = call.backend.unavailable_error() {
-        return Ok(refusal);
+    if let Err(why) = call.backend.check_following() {
+        return Ok(why.reply());
     }
     let operands: Vec<_> = args.iter().skip(3).collect();
     let cursor = |bytes: &[u8]| Cursor::decode(bytes).ok_or(CommandError::Syntax);

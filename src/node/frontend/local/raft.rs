@@ -3,18 +3,17 @@
 use bytes::Bytes;
 
 use super::{Handlers, LATER, NodeCall};
-use crate::diagnosis::{CONTRADICTED, DRAINING, Report};
+use crate::diagnosis::Report;
 use crate::kv::commands::server::fence;
 use crate::kv::dispatch::{Outcome, Target};
 use crate::kv::table::TABLE;
 use crate::limits;
-use crate::node::backend::health::Impairment;
+use crate::node::backend::readiness::NotReady;
 use crate::node::backend::{Backend, notes};
 use crate::node::effect::Effect;
 use crate::node::frontend::data::DataPath;
 use crate::node::frontend::waiting::Waits;
 use crate::node::frontend::{access, blockers};
-use crate::node::replies::{left_behind, loading, refusal};
 use crate::node::snapshots::log_export;
 use crate::node::telemetry::metrics::Metrics;
 use crate::node::telemetry::{info, report};
@@ -121,8 +120,8 @@ pub fn share_report(
 }
 
 fn request_scrub(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
-    if let Some(why) = call.backend.halt_refusal().filter(|_| call.backend.health.has_lost_files) {
-        return Ok(why);
+    if let Some(why) = call.backend.halt().filter(|_| call.backend.health.has_lost_files) {
+        return Ok(why.reply());
     }
     call.backend.scrubber.request();
     Ok(Reply::OK)
@@ -130,8 +129,8 @@ fn request_scrub(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
 
 fn request_comparison(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     let backend = &mut *call.backend;
-    if let Some(why) = backend.unavailable_error() {
-        return Ok(why);
+    if let Err(why) = backend.check_following() {
+        return Ok(why.reply());
     }
     if !backend.replica.logged_command_set().compares_contents() {
         let text =
@@ -153,8 +152,8 @@ fn send_to_leader(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
 fn log_fence(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let (origin, own) = (call.slot()?, call.backend.members.lineage());
     let (named, successor) = fence::parse(args)?;
-    if let Some(why) = call.backend.unavailable_error() {
-        return Ok(why);
+    if let Err(why) = call.backend.check_following() {
+        return Ok(why.reply());
     }
     if named != own {
         return Err(format!(
@@ -186,53 +185,12 @@ fn export_log(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     Ok(log_export::read(&mut call.backend.replica, call.now, reader, args))
 }
 
-/// `RAFT HEALTH`: whether this node can serve a linearizable write now.
-pub(super) fn health(data: &DataPath, backend: &Backend, now: Instant) -> Reply {
-    match backend.health.is_draining {
-        true => backend.unavailable_error().unwrap_or(Reply::Error(DRAINING.into())),
-        false => ability(data, backend, now),
-    }
-}
-
-/// The same without regard to a drain, during which the node still serves.
-pub(super) fn ability(data: &DataPath, backend: &Backend, now: Instant) -> Reply {
-    let refused = |text: String| Reply::Error(text.into());
-    if let Some(why) = backend.unavailable_error() {
-        return why;
-    }
-    if let Some(successor) = backend.replica.store().fenced_for {
-        return refused(format!("CLUSTERDOWN {}", fence::cause(successor)));
-    }
-    match (backend.impairment(now), backend.replica.raft().bootstrap_problem()) {
-        (Some(cause @ Impairment::NoLeader), Some(problem)) => {
-            return refused(format!("CLUSTERDOWN {cause}: {problem}"));
-        }
-        (Some(cause @ Impairment::NoLeader), None)
-            if backend.config.awaits_restore && backend.replica.is_blank() =>
-        {
-            let problem = "this node was prepared for a restore, and waits for the node with \
-                               the lowest ID to be restored and started";
-            return refused(format!("CLUSTERDOWN {cause}: {problem}"));
-        }
-        (Some(Impairment::DiskFull), _) => return left_behind(),
-        (Some(cause), _) => return refused(format!("CLUSTERDOWN {cause}")),
-        (None, _) => {}
-    }
-    if backend.should_be_avoided() {
-        return refused(format!("CLUSTERDOWN {CONTRADICTED}"));
-    }
-    if backend.replica.raft().is_leader() && !backend.replica.raft().is_ready() {
-        let text = "CLUSTERDOWN this leader has not committed an entry of its term yet";
-        return refused(text.to_owned());
-    }
-    if data.gateway.id().is_none() {
-        return refused("CLUSTERDOWN this node has not applied its admission yet".to_owned());
-    }
-    if backend.replay.is_behind() {
-        return loading(backend.replay_percent().unwrap_or(0));
-    }
-    if let Some(why) = backend.growth_refusal() {
-        return refusal(why);
-    }
-    Reply::OK
+/// `RAFT HEALTH`: whether this node can serve a linearizable write now, and does not drain.
+fn health(data: &DataPath, backend: &Backend, now: Instant) -> Reply {
+    let verdict = if backend.health.is_draining {
+        backend.check_following().and(Err(NotReady::Draining))
+    } else {
+        backend.readiness(now, data.gateway.id().is_some())
+    };
+    verdict.map_or_else(NotReady::reply, |()| Reply::OK)
 }

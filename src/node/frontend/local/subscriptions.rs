@@ -43,8 +43,8 @@ fn change(call: &mut NodeCall<'_>, names: (Kind, bool), is_start: bool, args: Ar
 }
 
 fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
-    if let Some(refusal) = call.backend.unavailable_error() {
-        return Ok(refusal);
+    if let Err(why) = call.backend.check_following() {
+        return Ok(why.reply());
     }
     let (database, client) = (call.client().settings.database, (call.id, call.client().is_proxied));
     let Backend { subscriptions, replica, .. } = &mut *call.backend;

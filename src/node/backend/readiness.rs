@@ -1,0 +1,174 @@
+//! The verdict on whether this node can serve, and the error for each reason why it cannot.
+//!
+//! The health checks, the status for proxies and the node's report all use [`Backend::readiness`].
+//! The reasons for which the node refuses commands outright come first in it, so a node that refuses
+//! a command for one of them also fails its health check with the same error.
+
+use super::Backend;
+use super::health::Impairment;
+use crate::diagnosis::{CONTRADICTED, DRAINING, HALTED};
+use crate::kv::commands::server::fence;
+use crate::kv::panic_site::Site;
+use crate::node::replies::{left_behind, loading, refusal};
+use crate::node::status::Role;
+use crate::proto::message::GrowthRefusal;
+use crate::proto::reply::Reply;
+use crate::types::{Instant, Lineage};
+
+/// Why a node fails its health check. Other programs read the error's text, and
+/// [`Unready`](crate::diagnosis::Unready) interprets it for them.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum NotReady<'a> {
+    /// Its data directory has not been admitted, for this reason.
+    Inactive(&'a str),
+    /// It has panicked twice here.
+    Halted(&'a Site),
+    /// It has loaded this percentage of a snapshot, or replayed it of its log.
+    Loading(u64),
+    /// The cluster with this lineage has replaced its own.
+    Fenced(Lineage),
+    /// It has never had a leader, for this reason.
+    NotStarted(String),
+    Impaired(Impairment),
+    /// A majority contradicts its contents, and another voter can serve its clients.
+    Contradicted,
+    /// It leads, but has not committed an entry of its term.
+    NewLeader,
+    /// Its gateway is not registered yet, so it cannot send writes.
+    NotAdmitted,
+    /// Only commands that add data are refused.
+    Full(GrowthRefusal),
+    /// It still serves, but asks clients to leave.
+    Draining,
+}
+
+impl NotReady<'_> {
+    pub fn reply(self) -> Reply {
+        let cause = match self {
+            Self::Loading(percent) => return loading(percent),
+            Self::Impaired(Impairment::DiskFull) => return left_behind(),
+            Self::Full(why) => return refusal(why),
+            Self::Draining => return Reply::Error(DRAINING.into()),
+            Self::Inactive(reason) => format!("{}: {reason}", Impairment::Inactive),
+            Self::Halted(site) => format!("{HALTED}: it has panicked twice while {site}"),
+            Self::Fenced(successor) => fence::cause(successor),
+            Self::NotStarted(problem) => format!("{}: {problem}", Impairment::NoLeader),
+            Self::Impaired(cause) => cause.to_string(),
+            Self::Contradicted => CONTRADICTED.to_owned(),
+            Self::NewLeader => "this leader has not committed an entry of its term yet".to_owned(),
+            Self::NotAdmitted => "this node has not applied its admission yet".to_owned(),
+        };
+        Reply::Error(format!("CLUSTERDOWN {cause}").into())
+    }
+}
+
+impl Backend {
+    /// Whether this node can serve a linearizable write now. A drain does not count, because the
+    /// node serves until it stops.
+    pub fn readiness(&self, now: Instant, has_gateway: bool) -> Result<(), NotReady<'_>> {
+        self.check_following()?;
+        if let Some(successor) = self.replica.store().fenced_for {
+            return Err(NotReady::Fenced(successor));
+        }
+        if let Some(cause) = self.impairment(now) {
+            let problem = self.start_problem().filter(|_| cause == Impairment::NoLeader);
+            return Err(problem.map_or(NotReady::Impaired(cause), NotReady::NotStarted));
+        }
+        let raft = self.replica.raft();
+        if self.should_be_avoided() {
+            Err(NotReady::Contradicted)
+        } else if raft.is_leader() && !raft.is_ready() {
+            Err(NotReady::NewLeader)
+        } else if !has_gateway {
+            Err(NotReady::NotAdmitted)
+        } else if self.replay.is_behind() {
+            Err(NotReady::Loading(self.replay_percent().unwrap_or(0)))
+        } else {
+            self.growth_refusal().map_or(Ok(()), |why| Err(NotReady::Full(why)))
+        }
+    }
+
+    /// Fails if this node is inactive, removed, halted or loading, and so does not follow the
+    /// cluster's changes.
+    pub fn check_following(&self) -> Result<(), NotReady<'_>> {
+        if let Some(reason) = self.members.recovering_reason() {
+            return Err(NotReady::Inactive(reason));
+        }
+        if self.role() == Role::Removed {
+            return Err(NotReady::Impaired(Impairment::Removed));
+        }
+        let loading = || self.snapshots.loading_percent().map(NotReady::Loading);
+        self.halt().or_else(|| self.claim()).or_else(loading).map_or(Ok(()), Err)
+    }
+
+    /// Whether [`Backend::halt`] has a reason.
+    #[inline]
+    pub fn is_halted(&self) -> bool {
+        self.replica.raft().is_halted() || self.health.has_lost_files
+    }
+
+    /// The reason if this node is halted before a committed entry, or has lost its files.
+    pub fn halt(&self) -> Option<NotReady<'_>> {
+        if self.health.has_lost_files {
+            return Some(NotReady::Impaired(Impairment::FilesLost));
+        }
+        self.replica.halt_cause().map(NotReady::Halted)
+    }
+
+    /// The reason to refuse data commands if this node is empty and another cluster has added it.
+    #[inline]
+    pub fn claim(&self) -> Option<NotReady<'_>> {
+        self.health.holds_writes().filter(|it| *it == Impairment::Claimed).map(NotReady::Impaired)
+    }
+
+    /// What a node that has no log yet is waiting for.
+    fn start_problem(&self) -> Option<String> {
+        const RESTORE: &str = "this node was prepared for a restore, and waits for the node with \
+                               the lowest ID to be restored and started";
+        let awaits_restore = self.config.awaits_restore && self.replica.is_blank();
+        self.replica.raft().bootstrap_problem().or(awaits_restore.then(|| RESTORE.to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::diagnosis::Unready;
+    use crate::kv::panic_site::Stage;
+    use crate::types::{LogIndex, ServerId};
+
+    #[test]
+    fn other_programs_understand_each_reason_from_its_text() {
+        let site = Site { stage: Stage::Loading, commands: Vec::new(), key: None };
+        let impaired = NotReady::Impaired;
+        for (reason, meaning) in [
+            (NotReady::Inactive("its data directory is empty"), Unready::Other),
+            (NotReady::Halted(&site), Unready::Halted),
+            (NotReady::Loading(40), Unready::CatchingUp),
+            (NotReady::Fenced(Lineage(7)), Unready::Other),
+            (NotReady::NotStarted("waiting for node 2".to_owned()), Unready::Other),
+            (NotReady::Contradicted, Unready::Contradicted),
+            (NotReady::NewLeader, Unready::Other),
+            (NotReady::NotAdmitted, Unready::Other),
+            (NotReady::Full(GrowthRefusal::Memory), Unready::MemoryFull),
+            (NotReady::Full(GrowthRefusal::Disk), Unready::DisksFull),
+            (NotReady::Draining, Unready::Draining),
+            (impaired(Impairment::Inactive), Unready::Other),
+            (impaired(Impairment::Removed), Unready::Other),
+            (impaired(Impairment::FilesLost), Unready::FilesLost),
+            (impaired(Impairment::ForeignPeers), Unready::ForeignPeers),
+            (impaired(Impairment::Claimed), Unready::Other),
+            (impaired(Impairment::Halted(LogIndex(9))), Unready::Halted),
+            (impaired(Impairment::CannotLoad), Unready::Halted),
+            (impaired(Impairment::NoLeader), Unready::Other),
+            (impaired(Impairment::NoQuorum(ServerId(2))), Unready::Other),
+            (impaired(Impairment::Unheard(ServerId(2))), Unready::Other),
+            (impaired(Impairment::DiskFull), Unready::Other),
+            (impaired(Impairment::DiskStalled), Unready::Other),
+            (impaired(Impairment::Lagging), Unready::CatchingUp),
+        ] {
+            let Reply::Error(text) = reason.reply() else { panic!("the reply is no error") };
+            assert_eq!(Unready::of(&text), meaning, "{text}");
+        }
+    }
+}
