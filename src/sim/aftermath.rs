@@ -15,6 +15,7 @@ pub(super) fn check(world: &mut World, timeout: Duration) {
     if limits::is_scaled() {
         // An earlier check may have restarted a node.
         converge(world, timeout);
+        await_snapshot_loads(world, timeout);
         let proxy = world.proxy.is_some().then_some(ANY_NODE);
         for route in world.healthy().into_iter().chain(proxy) {
             check_full_service(world, route, timeout);
@@ -22,6 +23,17 @@ pub(super) fn check(world: &mut World, timeout: Duration) {
     }
     check_nothing_is_held(world, timeout);
     world.checkers.check_restores(world.script.seed);
+}
+
+/// A node that loads a snapshot already reports its index as applied, but answers `LOADING`.
+fn await_snapshot_loads(world: &mut World, timeout: Duration) {
+    let deadline = world.now.after(timeout);
+    for id in world.healthy() {
+        while world.node(id).is_some_and(|node| node.status().loading_percent.is_some()) {
+            assert!(world.now < deadline, "full-service: n{id} does not finish loading");
+            world.run_for(Duration::from_millis(1));
+        }
+    }
 }
 
 /// *full-service*: a node or the proxy takes the largest value that the cluster allows, and returns

@@ -22,6 +22,8 @@ pub(crate) fn check(world: &mut World, timeout: Duration) {
     if !world.script.seed.is_multiple_of(CHECKED_IN) || !is_fast || voters.len() < 2 {
         return;
     }
+    // A change of priority that closely follows an operator's transfer does not overrule it.
+    world.run_for(2 * limits::PRIORITY_TRANSIT);
     let shift = world.random.random_range(0..voters.len());
     voters.rotate_left(shift);
     for (id, priority) in voters.iter().zip(0..) {
