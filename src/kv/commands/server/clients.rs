@@ -76,7 +76,7 @@ pub(in crate::kv) const UNPAUSE: Spec = Spec::new("client|unpause", 2, Node)
     .doc("", "Resume processing of clients that were paused", help::OK)
     .complexity("O(N) where N is the number of paused clients")
     .since("6.2.0")
-    .differs("An ALL pause also blocks this command, as in Redis.");
+    .differs("It also runs during an ALL pause.");
 
 pub(in crate::kv) const REPLY: Spec = Spec::new("client|reply", 3, Node)
     .marked(Trait::NotInTransactions)
