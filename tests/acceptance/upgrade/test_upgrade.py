@@ -437,6 +437,8 @@ def test_database_rules_are_refused_until_command_set_8(new_cluster, old_bin):
     cluster = new_cluster(1, SETTINGS | DEFAULT_ELECTIONS, old_bin).start()
     (node,) = cluster.nodes
     is_held = max(command_sets(cluster)) < 8
+    # A 0.1.0 cluster without any write counts as new, and ignores the hold.
+    node.call("SET", "key", "old")
     node.env = HOLD
     restart(cluster, node, BIN)
     rules = (["DB=1"], ["resetdbs"], ["alldbs"], ["(+get db=1)"], ["(db=1", "+get)"])
