@@ -4,7 +4,8 @@
 The texts come from the crates that Cargo has downloaded and from the documentation that the Rust
 toolchain installs, so run this with the toolchain that builds the binaries. Procedural macros and
 build dependencies are not linked and are left out, except for the Lua that build.rs compiles.
-If a component has no licence text, the script prints nothing and exits with 1.
+A crate that was published without its licence file gets the standard texts of the licences that it
+declares. If a component still has no licence text, the script prints nothing and exits with 1.
 """
 
 import argparse
@@ -26,9 +27,6 @@ LICENCE_FILE = re.compile(
 )
 # A shorter file only refers to a licence. The shortest ones in use, 0BSD and ISC, exceed this.
 MIN_LICENCE_CHARS = 600
-# These crates are published without the licence file of their repository. The value is another
-# crate from the same repository that has the file.
-SAME_REPOSITORY = {"mlua-sys": "mlua"}
 WIDTH = 80
 
 INTRODUCTION = """\
@@ -71,6 +69,19 @@ def licence_files(folder: Path) -> list[str]:
     return [read(path) for path in paths if path.is_file()]
 
 
+def toolchain_docs() -> Path:
+    return Path(run("rustc", "--print=sysroot")) / "share/doc/rust"
+
+
+def standard_texts(expression: str, holders: str) -> list[str]:
+    """Return the text of each licence in an SPDX expression, or none if one of them is unknown."""
+    names = sorted(set(re.findall(r"[\w.+-]+", expression)) - {"AND", "OR", "WITH"})
+    paths = [toolchain_docs() / f"licenses/{name}.txt" for name in names]
+    if not all(path.is_file() for path in paths):
+        return []
+    return [read(path).replace("<year> <copyright holders>", holders) for path in paths]
+
+
 def ring_copyrights(folder: Path) -> str:
     """Collect the copyright lines of ring, most of which are only in its source files."""
     sources = (path for path in folder.rglob("*") if path.suffix in {".rs", ".c", ".h", ".pl"})
@@ -109,8 +120,9 @@ def crates(target: str) -> Iterator[Component]:
         texts = licence_files(folder)
         if package["license_file"]:
             texts.append(read(folder / package["license_file"]))
-        if not texts and name in SAME_REPOSITORY:
-            texts = licence_files(folders[SAME_REPOSITORY[name]])
+        if not texts:
+            holders = ", ".join(package["authors"]) or f"the authors of {name}"
+            texts = standard_texts(package["license"] or "", holders)
         if texts and name == "ring":
             texts.append(ring_copyrights(folder))
         yield Component(name, version, package["license"] or "see its text", texts)
@@ -143,7 +155,7 @@ def standard_library_crates() -> set[tuple[str, str]]:
 
 def standard_library() -> Iterator[Component]:
     """Yield the Rust standard library and the crates that it depends on."""
-    docs = Path(run("rustc", "--print=sysroot")) / "share/doc/rust"
+    docs = toolchain_docs()
     if not (docs / "COPYRIGHT-library.html").is_file():
         raise MissingLicence(f"{docs} has no COPYRIGHT-library.html; use an official toolchain")
     page = read(docs / "COPYRIGHT-library.html")
@@ -213,10 +225,7 @@ def main() -> None:
         for component in components
         if all(len(text) < MIN_LICENCE_CHARS for text in component.texts)
     ]:
-        sys.exit(
-            f"no licence text for {'; '.join(missing)}. If another crate from the same repository"
-            " has the text, add both to SAME_REPOSITORY in deploy/licenses.py."
-        )
+        sys.exit(f"no licence text for {'; '.join(missing)}, in the crate or in the Rust toolchain")
     sys.stdout.buffer.write(render(target, components).encode())
 
 
