@@ -652,6 +652,11 @@ impl Node {
         self.backend.replica.last_applied()
     }
 
+    /// Whether this node has not yet caught up with the leader since it started or was away.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.backend.replay.is_behind()
+    }
+
     /// A summary of this node's state.
     pub fn status(&self) -> Status {
         self.backend.status()

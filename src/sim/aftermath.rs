@@ -6,6 +6,7 @@ use super::run::{converge, new_client};
 use super::world::World;
 use super::world::proxy::ANY_NODE;
 use crate::limits;
+use crate::node::Node;
 use crate::proto::reply_decoder::Value;
 use crate::types::ServerId;
 
@@ -15,7 +16,7 @@ pub(super) fn check(world: &mut World, timeout: Duration) {
     if limits::is_scaled() {
         // An earlier check may have restarted a node.
         converge(world, timeout);
-        await_snapshot_loads(world, timeout);
+        await_catch_up(world, timeout);
         let proxy = world.proxy.is_some().then_some(ANY_NODE);
         for route in world.healthy().into_iter().chain(proxy) {
             check_full_service(world, route, timeout);
@@ -25,13 +26,14 @@ pub(super) fn check(world: &mut World, timeout: Duration) {
     world.checkers.check_restores(world.script.seed);
 }
 
-/// A node that loads a snapshot already reports its index as applied, but answers `LOADING`.
-fn await_snapshot_loads(world: &mut World, timeout: Duration) {
+/// A restarted node can have the whole log before the leader has reached it. It would then miss the
+/// writes through the other nodes, and rightly answer `LOADING` while it loads a snapshot.
+fn await_catch_up(world: &mut World, timeout: Duration) {
     let deadline = world.now.after(timeout);
     for id in world.healthy() {
-        while world.node(id).is_some_and(|node| node.status().loading_percent.is_some()) {
-            assert!(world.now < deadline, "full-service: n{id} does not finish loading");
-            world.run_for(Duration::from_millis(1));
+        while world.node(id).is_some_and(Node::is_behind) {
+            assert!(world.now < deadline, "full-service: n{id} does not catch up");
+            world.run_for(Duration::from_millis(5));
         }
     }
 }
