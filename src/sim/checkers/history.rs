@@ -240,10 +240,12 @@ impl Recorder {
             kept.push((operation.connection, value.clone()));
         }
         // If MULTI failed, the following commands would execute outside a transaction. A proxy that
-        // times out must fail them too, which `note_transaction` checks.
+        // times out, or a stopping node that refuses the rest of a pipeline, must fail them too, which
+        // `note_transaction` checks.
         let is_begun = operation.args[0] != b"MULTI"
             || *value == Value::Simple("OK".to_owned())
-            || is_timeout(value);
+            || is_timeout(value)
+            || matches!(value, Value::Error(text) if text.contains("is stopping; this attempt"));
         assert!(is_begun, "linearizable: MULTI failed: {value:?}");
         self.note_transaction(&operation, now, value);
         let outcome = match value {
