@@ -242,6 +242,7 @@ def test_lock_is_held_until_the_whole_group_has_ended(server, lock):
     assert_released(server)
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize("ending", ["signal", "loss", "exit"])
 def test_descendant_with_its_own_group_belongs_to_the_command(server, lock, ending):
     worker = f"exec 8<&0; timeout 600 {shlex.join(shell(WORK))} <&8 &"
@@ -258,6 +259,7 @@ def test_descendant_with_its_own_group_belongs_to_the_command(server, lock, endi
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_script_starts_no_further_step_after_the_loss(server, lock):
     steps = "for part in $(seq 30); do (timeout 600 cat <&8; timeout 600 cat <&8) & done"
     command = shell(EXCLUSIVE, "exec 8<&0", steps, WORK)
@@ -350,7 +352,11 @@ def test_lost_reply_does_not_make_a_job_wait_for_itself(server, lock, cleanup, f
 
 
 # `timeout` ignores SIGTTIN, so only its child stops for lack of the terminal.
-@pytest.mark.parametrize("wrapper", [[], ["timeout", "--foreground", "600"]], ids=["sh", "timeout"])
+@pytest.mark.parametrize(
+    "wrapper",
+    [[], pytest.param(["timeout", "--foreground", "600"], marks=pytest.mark.linux)],
+    ids=["sh", "timeout"],
+)
 def test_command_borrows_the_terminal_and_is_not_suspended(server, cleanup, wrapper):
     terminal = Terminal(cleanup)
     command = shell('read -r month; echo "month=$month"; read -r year; echo "year=$year"')
@@ -416,6 +422,7 @@ def test_holder_that_is_cut_off_is_dead_before_the_next_starts(new_cluster, lock
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_lock_of_a_paused_or_killed_holder_passes_on_after_the_ttl(server, lock):
     # Two databases let both cases share the wait.
     def start(database, *options):

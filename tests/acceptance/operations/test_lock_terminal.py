@@ -104,7 +104,9 @@ def either(request, cleanup, tmp_path):
     return request.getfixturevalue("shell")
 
 
-@pytest.mark.parametrize("program", ["ask", "ask-secretly", "ask-in-foreground"])
+@pytest.mark.parametrize(
+    "program", ["ask", "ask-secretly", pytest.param("ask-in-foreground", marks=pytest.mark.linux)]
+)
 @pytest.mark.parametrize(
     "line",
     ["$WRAPPER {}", 'echo "$($WRAPPER {})"', "$WRAPPER {} | cat", "$WRAPPER {} > >(cat)"],
@@ -117,7 +119,9 @@ def test_prompt_gets_its_answer(either, line, program):
     assert "answer=May" in either.screen
 
 
-@pytest.mark.parametrize("program", ["ask", "ask-and-abort", "work"])
+@pytest.mark.parametrize(
+    "program", ["ask", pytest.param("ask-and-abort", marks=pytest.mark.linux), "work"]
+)
 @pytest.mark.parametrize("interpreter", ["sh", "bash"])
 def test_ctrl_c_ends_the_calling_loop(either, interpreter, program):
     either.start(f"{interpreter} deploy ./{program}", "working" if program == "work" else "asking")
@@ -130,6 +134,7 @@ def test_ctrl_c_arrives_once(either):
     either.enter("\x03", "interrupts=1")
 
 
+@pytest.mark.linux
 def test_pager_keeps_the_terminal_after_the_command_has_asked(either):
     pager = 'read -r line; ./ask </dev/tty | sed s/answer/pager/; touch paged; cat'
     command = "sh -c './ask; until test -e paged; do sleep 0.05; done'"
@@ -166,6 +171,7 @@ def test_ctrl_z_does_not_leave_the_job_suspended(shell, pipeline):
     shell.expect("ready 0")
 
 
+@pytest.mark.linux
 def test_command_with_its_own_group_gets_the_terminal_and_passes_ctrl_c_on(shell):
     shell.start("bash deploy timeout 600 sh -c './ask; ./ask'")
     shell.enter("May\n", "answer=May")
@@ -174,6 +180,7 @@ def test_command_with_its_own_group_gets_the_terminal_and_passes_ctrl_c_on(shell
     assert "host=b" not in shell.screen
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize(("ending", "code"), [("loss", 123), ("signal", 128 + signal.SIGTERM)])
 def test_command_and_its_descendants_end_but_not_their_neighbours(
     shell, shared_node, name, tmp_path, ending, code
@@ -203,6 +210,7 @@ def test_loss_is_reported_after_a_ctrl_c_that_the_command_has_survived(shell, sh
     shell.expect("ready 123")
 
 
+@pytest.mark.linux
 def test_script_gets_the_terminal_back_from_the_job_of_a_killed_shell(shell, shared_node, name):
     shell.enter("""sh -c 'env PS1=inner\\$? $WRAPPER bash --norc -i; ./ask'\n""", "inner0")
     shell.start("./work", "working")

@@ -178,7 +178,7 @@ def test_first_start_names_the_missing_member(new_cluster):
     assert cause in run("raftkvd", "health", "-c", first.write_config(), code=1).stderr
 
 
-@pytest.mark.parametrize("is_abstract", [False, True])
+@pytest.mark.parametrize("is_abstract", [False, pytest.param(True, marks=pytest.mark.linux)])
 def test_systemd_is_notified_without_a_quorum(new_cluster, is_abstract):
     node = new_cluster(3).nodes[0]
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:

@@ -38,9 +38,10 @@ fn read(name: &str) -> Option<Stat> {
     Some(Stat { id, is_stopped, parent, group, session, start_ticks: number(15)? })
 }
 
-/// The IDs in another namespace's `/proc` would name the wrong processes.
+/// The IDs in another namespace's `/proc` would name the wrong processes. A portable build adopts
+/// no orphans, so it would miss those even where `/proc` exists.
 fn read_own() -> Option<Stat> {
-    read("self").filter(|own| own.id == i64::from(getpid().as_raw_pid()))
+    read("self").filter(|own| !cfg!(portable) && own.id == i64::from(getpid().as_raw_pid()))
 }
 
 /// Whether [`list`] finds every descendant. With `hidepid`, `/proc` lacks those of other users.
