@@ -597,9 +597,11 @@ fn ask(
     let mut replies = Vec::new();
     // Transient failures remain possible: an earlier stop request may take effect now, free space
     // is checked only once a second, and detecting a dead link may take longer than the request
-    // timeout.
-    while replies.len() < commands.len() || replies.iter().any(is_retryable) {
-        replies = ask_once(world, number, id, commands, deadline, meanwhile);
+    // timeout. A slow node may never finish a whole pipeline within that timeout, so the commands
+    // before the first failure are not sent again.
+    while replies.len() < commands.len() {
+        let more = ask_once(world, number, id, &commands[replies.len()..], deadline, meanwhile);
+        replies.extend(more.into_iter().take_while(|reply| !is_retryable(reply)));
         world.run_for(Duration::from_millis(1));
     }
     replies

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use raftkv::limits;
 use raftkv::sim::script::{Fault, Kind, Script, Settings};
 use raftkv::sim::{self, World, swarm};
 
@@ -36,6 +37,12 @@ fn postpone(settings: &mut Settings, faults: &mut [Fault], ms: u64) {
 fn slow_down_replay(Script { seed, settings, faults }: &mut Script) {
     (settings.turn_work, settings.turn_us) = (1, 100 * settings.election_min_ms);
     (settings.pipeline, settings.readers) = (24, 0);
+    // The final check requires nine pipelined writes to succeed, and each takes a turn.
+    settings.request_timeout_ms = settings.request_timeout_ms.max(3 * settings.election_min_ms);
+    if settings.value_bytes > limits::VALUE_BYTES as u64 {
+        // Under small size limits, a value can take a hundred turns, and a retry must outwait them.
+        settings.client_timeout_ms = settings.client_timeout_ms.max(30 * settings.election_min_ms);
+    }
     if *seed % 5 != 3 {
         // A snapshot would leave little to replay.
         settings.snapshot_kib = 0;
