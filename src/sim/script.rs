@@ -99,7 +99,8 @@ settings! {
     skew_ppm = 0,
     /// KiB that the kernels buffer for one peer connection (0: unlimited).
     kernel_kib = 0,
-    /// KiB that a node queues for one peer connection (0: the default).
+    /// KiB that a node queues for one peer connection (0: the default). With unusual clients, it is
+    /// also the budget of all client buffers.
     peer_output_kib = 0,
     /// The percentage of pipelines with an invalid request, which is rejected or closes the
     /// connection.

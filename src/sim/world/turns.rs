@@ -183,6 +183,11 @@ impl World {
             kib => kib as usize * 1024,
         };
         process.peer_output_bytes = bounds(settings.peer_output_kib, limits::PEER_OUTPUT_BYTES);
+        if settings.odd_pc > 0 {
+            // Within the usual budget, a client that does not read is only paused, never evicted.
+            let usual = limits::scaled(limits::CLIENT_BUFFERS_BYTES);
+            process.ledger.budget_bytes = bounds(settings.peer_output_kib, usual);
+        }
         let kernel_bytes = bounds(settings.kernel_kib, usize::MAX);
         process.set_send_space(|stream| {
             if kernel_bytes == usize::MAX {

@@ -72,6 +72,14 @@ fn seeds_leave_the_same_traces_on_any_machine() {
     }
 }
 
+/// A sweep requires an eviction, which only a small budget makes possible.
+#[test]
+fn client_that_does_not_read_is_evicted_under_a_small_budget() {
+    let script = Script::parse("seed 1\nclients 12\nodd_pc 100\npeer_output_kib 100\n").unwrap();
+    let outcome = sim::run(&script).unwrap_or_else(|failure| panic!("{}", failure.what));
+    assert!(outcome.strikes.contains_key("client-cut-off"), "{:?}", outcome.strikes);
+}
+
 /// The scripts in `tests/library/sim/`, sorted by path.
 fn scripts() -> Vec<(PathBuf, Script)> {
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/library/sim");

@@ -105,7 +105,7 @@ pub(crate) struct Process {
     peers: BTreeMap<StreamId, PeerLink>,
     clients: BTreeMap<StreamId, Conversation>,
     by_client: BTreeMap<ClientId, StreamId>,
-    ledger: Ledger,
+    pub ledger: Ledger,
     places: Places<StreamId>,
     slots: Vec<bool>,
     generation: u32,
