@@ -366,21 +366,22 @@ impl Clients {
         ids.into_iter().for_each(|id| self.close(id, now));
     }
 
-    /// Holds back the last outstanding reply of the selected connections, and closes those that
-    /// then stay silent. The reply and the FIN travel in one segment, so a pool sees the end before
-    /// it reuses the connection.
+    /// Holds back the last outstanding reply of each connection for which `silence` gives a time,
+    /// and closes those that then stay silent for that long. The reply and the FIN travel in one
+    /// segment, so a pool sees the end before it reuses the connection.
     pub(super) fn close_answered(
         &mut self,
         now: Instant,
-        silence: Duration,
-        is_selected: impl Fn(ClientId) -> bool,
+        silence: impl Fn(ClientId) -> Option<Duration>,
     ) {
         for id in &self.dirty {
             let Some(client) = lookup(&mut self.slots, *id) else { continue };
             if self.corked.remove(id).is_some() {
                 client.set_cork(false);
             }
-            if is_selected(*id) && client.is_answered() {
+            if let Some(silence) = silence(*id)
+                && client.is_answered()
+            {
                 client.set_cork(true);
                 self.corked.insert(*id, now.after(silence));
             }

@@ -4,8 +4,12 @@
 //! choosing it. Then it closes each connection together with a reply. That is the one moment at
 //! which a client that waits for its replies cannot have a command in flight. A client that
 //! sends a long pipeline in chunks is not waiting yet, so the reply is held back until the client
-//! has been silent for a moment. A stopping node finds the end of an interrupted pipeline in the
-//! same way.
+//! has been silent for a moment.
+//!
+//! A stopping node also closes each connection with its last reply, such as the nil that ends a
+//! wait. It reads no further commands, so it waits for silence only after an interrupted pipeline.
+
+use std::time::Duration;
 
 use super::Server;
 use crate::limits;
@@ -50,7 +54,6 @@ impl Server {
             Some(Drain::Serving { .. }) => {
                 self.drain = Some(Drain::Closing { until: self.now.after(limits::DRAIN_CLOSING) });
                 self.clients.policy.is_closing = true;
-                self.node.end_waits(&mut self.effects);
             }
             Some(Drain::Closing { .. }) => self.begin_shutdown(),
             None => {}
@@ -62,11 +65,17 @@ impl Server {
     pub(super) fn close_drained(&mut self) {
         if let Some(Drain::Closing { until }) = self.drain {
             let is_urgent = self.now.after(limits::DRAIN_CLOSING / 2) >= until;
-            let can_reconnect = |id| self.node.can_reconnect(id, is_urgent);
-            self.clients.close_answered(self.now, limits::DRAIN_SILENCE, can_reconnect);
+            self.clients.close_answered(self.now, |id| {
+                self.node.can_reconnect(id, is_urgent).then_some(limits::DRAIN_SILENCE)
+            });
         } else if self.stop_deadline.is_some() {
-            let is_finishing = |id| self.node.finishes_pipeline(id);
-            self.clients.close_answered(self.now, limits::SHUTDOWN_LINGER, is_finishing);
+            self.clients.close_answered(self.now, |id| {
+                if self.node.finishes_pipeline(id) {
+                    Some(limits::SHUTDOWN_LINGER)
+                } else {
+                    self.node.can_reconnect(id, true).then_some(Duration::ZERO)
+                }
+            });
             self.node.retain_pipelines(|id| self.clients.may_continue(id));
         }
     }

@@ -6,7 +6,7 @@ use super::Node;
 use super::backend::{Backend, notes};
 use super::effect::Effect;
 use super::frontend::blockers::observe_script;
-use super::frontend::{Cause, access, finish_reload, share_report};
+use super::frontend::{access, finish_reload, share_report};
 use super::membership::Verdict;
 use super::panics::Panics;
 use super::queues::Queue;
@@ -318,11 +318,6 @@ impl Node {
     #[doc(hidden)]
     pub fn begin_draining(&mut self) {
         self.backend.health.is_draining = true;
-    }
-
-    /// Ends the waits of a node that is about to stop, so that those clients can move too.
-    pub(crate) fn end_waits(&mut self, effects: &mut Vec<Effect>) {
-        self.frontend.waits.cancel_all(&mut self.backend, Cause::Draining, effects);
     }
 
     /// Whether the client could send its next command on another connection. A library does not

@@ -35,8 +35,7 @@ use local::ProcessControl;
 pub(super) use local::config::finish_reload;
 pub(super) use local::raft::share_report;
 pub(super) use monitor::report_scripts;
-pub(super) use waiting::Cause;
-use waiting::{Timer, Waits, barrier};
+use waiting::{Cause, Timer, Waits, barrier};
 
 use super::backend::Backend;
 use super::effect::Effect;

@@ -16,6 +16,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from subprocess import DEVNULL, PIPE, Popen
 from typing import NamedTuple
+from unittest.mock import ANY
 
 import pytest
 import requests
@@ -435,6 +436,51 @@ def test_long_reads_get_a_reply_at_shutdown(new_node, keys):
     for connection in connections:
         reply = connection.read()
         assert reply == [] or reply.code == DOWN
+
+
+# Each command, and its reply when the stop ends its wait.
+INTERRUPTED = {
+    "BLPOP list 100": None,
+    "BLMOVE list taken LEFT LEFT 100": None,
+    "BLMPOP 100 1 list LEFT": None,
+    "BZPOPMIN set 100": None,
+    "XREAD BLOCK 100000 STREAMS stream $": None,
+    "XREADGROUP GROUP group worker BLOCK 100000 STREAMS stream >": None,
+    "ACQUIRE lock waiter 100 PX 1000": None,
+    "WAIT 5 100000": ANY,
+}
+
+
+def has_ended(connection):
+    """A pool makes this check, and then sends the next command at once."""
+    return select.select([connection], [], [], 0)[0] and connection.recv(1) == b""
+
+
+@pytest.mark.parametrize("drain_ms", [0, 100])
+@pytest.mark.parametrize("role", [LEADER, FOLLOWER], ids=["leader", "follower"])
+def test_stopping_node_closes_a_connection_with_its_last_reply(new_cluster, role, drain_ms):
+    settings = LONG_REQUESTS | LATE_ELECTIONS | {"client.drain_ms": drain_ms}
+    others = new_cluster(3, settings).start().leader_first()
+    node = others.pop(role)
+    node.call("SET", "lock", "holder")
+    node.call("XGROUP", "CREATE", "stream", "group", "$", "MKSTREAM")
+    connections = {command: node.connect() for command in INTERRUPTED}
+    for command, connection in connections.items():
+        connection.sendall(encode(command.split()))
+    wait_for("the waits", lambda: int(node.info()["blocked_clients"]) == len(connections))
+    # This ends after the first attempts of those commands.
+    node.call("SET", "a", 1)
+    with paused(others), node.connect() as undecided:
+        # The write keeps the node running after the other replies.
+        undecided.sendall(encode(["PING"], ["SET", "a", 2]))
+        assert undecided.read() == "PONG"
+        node.process.terminate()
+        for command, connection in connections.items():
+            assert connection.read() == INTERRUPTED[command], command
+            assert has_ended(connection), command
+        assert undecided.read().code in (INDOUBT, DOWN)
+        assert has_ended(undecided)
+    assert node.process.wait(TIMEOUT_S) == 0
 
 
 # A draining node takes a pause of this length for the end of a pipeline.

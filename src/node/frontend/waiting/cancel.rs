@@ -21,8 +21,6 @@ pub enum Cause {
     HalfClosed,
     /// `CLIENT UNBLOCK`, with or without `ERROR`.
     Unblocked { is_error: bool },
-    /// This node moves its clients to other nodes before it stops.
-    Draining,
     /// This node is stopping.
     Stopping,
     /// This node has not been able to serve for a while, and would not see a new element.
@@ -58,12 +56,10 @@ impl Waits {
                 !blocking.is_handed_off(id)
                     && blocking.expire(timers, id, if is_error { error() } else { Reply::NilArray })
             }
-            (Event::Data, Cause::Draining | Cause::Stopping)
-                if !blocking.is_endless(id) && !is_proxied =>
-            {
+            (Event::Data, Cause::Stopping) if !blocking.is_endless(id) && !is_proxied => {
                 !blocking.is_cancelled(id) && blocking.expire(timers, id, Reply::NilArray)
             }
-            (Event::Data, Cause::Draining | Cause::Stopping | Cause::Unavailable) => {
+            (Event::Data, Cause::Stopping | Cause::Unavailable) => {
                 blocking.disconnect(timers, &mut backend.clients, id, effects)
             }
             (_, Cause::Disconnected) => progress.remove(timers, id).is_some(),
@@ -75,10 +71,7 @@ impl Waits {
                 progress.end(timers, backend, id, None, effects);
                 true
             }
-            (
-                _,
-                Cause::HalfClosed | Cause::Unblocked { .. } | Cause::Draining | Cause::Unavailable,
-            ) => false,
+            (_, Cause::HalfClosed | Cause::Unblocked { .. } | Cause::Unavailable) => false,
         }
     }
 
