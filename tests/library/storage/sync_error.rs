@@ -30,6 +30,11 @@ fn writer_process() {
     }
 }
 
+/// The path in a line such as `fdatasync(9</data/file>) = 0`.
+fn synced_file(line: &str) -> Option<&str> {
+    Some(line.split_once("sync(")?.1.split_once('<')?.1.split_once('>')?.0)
+}
+
 #[test]
 #[ignore = "needs strace"]
 fn sync_error_is_final_and_named() {
@@ -39,7 +44,7 @@ fn sync_error_is_final_and_named() {
     for when in [5, 2, 12, 17, 1, 30] {
         let inject = format!("inject=fdatasync,fsync:error=EIO:when={when}");
         let output = Command::new("strace")
-            .args(["-f", "-qq", "-e", "trace=fdatasync,fsync", "-e", &inject])
+            .args(["-f", "-qq", "-y", "-e", "trace=fdatasync,fsync", "-e", &inject])
             .arg(std::env::current_exe().unwrap())
             .args(["--exact", "storage::sync_error::writer_process", "--ignored", "--nocapture"])
             .env(DIRECTORY, dir.path())
@@ -53,9 +58,15 @@ fn sync_error_is_final_and_named() {
         let error = error.unwrap_or_else(|| panic!("{stdout}"));
         assert!(error.contains("sync failed on ") && error.contains("os error 5"), "{error}");
         errors += 1;
-        // 2. It never tried again: the injected call was the last sync.
-        let last = traced.lines().rfind(|line| line.contains("sync("));
-        assert!(last.is_some_and(|line| line.contains("INJECTED")), "{traced}");
+        // 2. It never tried again. A log write and a step that prepares the next segment can be
+        // queued together, so one sync of another file may follow the injected call.
+        let calls = traced.lines().skip_while(|line| !line.contains("INJECTED"));
+        let files: Vec<_> = calls.filter_map(synced_file).collect();
+        match files[..] {
+            [_] => {}
+            [failed, queued] => assert_ne!(failed, queued, "{traced}"),
+            _ => panic!("{traced}"),
+        }
         // 3. At least one sync was counted for each acknowledgement.
         let new = stdout.lines().filter(|line| line.starts_with("acknowledged ")).count();
         let syncs = traced.lines().filter(|line| line.contains("fdatasync(")).count();
