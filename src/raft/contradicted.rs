@@ -4,6 +4,7 @@
 //! Its log is intact, so such a node votes and campaigns as usual, and leads while no other can. No
 //! leader transfers leadership to it.
 
+use super::progress::Progress;
 use super::server::Raft;
 use super::successor::Urgency;
 use crate::types::{DiskSpace, Instant, ServerId};
@@ -24,19 +25,30 @@ impl Raft {
         !self.halted.contains(&id) && !self.contradicted.contains(&id)
     }
 
-    /// Starts a transfer if this node is a contradicted leader and another voter can take over. A
-    /// voter that lags cannot: writes would pause until it has caught up.
+    /// Starts a transfer if this node is a contradicted leader and another voter can take over.
     #[inline]
     pub(crate) fn hand_over_contradicted(&mut self, now: Instant) {
         if self.is_contradicted() {
-            let (timeout, committed) = (self.config.election_timeout.1, self.commit_index);
-            self.hand_over_where(now, Urgency::MayStay, |it| {
-                it.has_answered
-                    && now.since(it.last_heard) < timeout
-                    && it.match_index >= committed
-                    && it.room != DiskSpace::Exhausted
-            });
+            self.hand_over_where(now, Urgency::MayStay, self.can_take_over(now));
             self.explain_transfer("its contents differ from those of the majority");
+        }
+    }
+
+    /// Whether this node leads, and would keep leading even if it were contradicted.
+    pub(crate) fn has_to_lead(&self, now: Instant) -> bool {
+        self.is_leader()
+            && !self.is_handing_over()
+            && self.successor_where(now, Urgency::MayStay, self.can_take_over(now)).is_none()
+    }
+
+    /// A voter that lags cannot take over: writes would pause until it has caught up.
+    fn can_take_over(&self, now: Instant) -> impl Fn(&Progress) -> bool + use<> {
+        let (timeout, committed) = (self.config.election_timeout.1, self.commit_index);
+        move |it| {
+            it.has_answered
+                && now.since(it.last_heard) < timeout
+                && it.match_index >= committed
+                && it.room != DiskSpace::Exhausted
         }
     }
 }

@@ -121,10 +121,10 @@ impl Backend {
     }
 
     /// Whether a majority contradicts this node's contents, and another voter can serve its clients.
-    pub fn should_be_avoided(&self) -> bool {
+    pub fn should_be_avoided(&self, now: Instant) -> bool {
         let raft = self.replica.raft();
         raft.is_contradicted()
-            && !raft.is_leader()
+            && !raft.has_to_lead(now)
             && raft.membership().voters().any(|id| raft.can_serve(id) && self.is_reachable(id))
     }
 

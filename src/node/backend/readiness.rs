@@ -75,7 +75,7 @@ impl Backend {
             return Err(problem.map_or(NotReady::Impaired(cause), NotReady::NotStarted));
         }
         let raft = self.replica.raft();
-        if self.should_be_avoided() {
+        if self.should_be_avoided(now) {
             Err(NotReady::Contradicted)
         } else if raft.is_leader() && !raft.is_ready() {
             Err(NotReady::NewLeader)

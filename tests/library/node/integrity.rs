@@ -120,6 +120,36 @@ fn a_named_node_runs_no_script_even_after_a_restart_or_an_election() {
     }
 }
 
+/// A proxy that sees one passing check sends reads to the node until its next check.
+#[test]
+fn a_named_node_passes_no_health_check_while_it_wins_an_election_and_hands_over() {
+    for lost in [1, 2] {
+        let mut wins = 0;
+        for seed in 0..8 {
+            let (mut cluster, leader) = filled(3, seed, 20);
+            let [wrong, other] = followers(&cluster, leader);
+            cluster.flip_bit(wrong, REGION);
+            compare(&mut cluster, leader);
+            let (probe, mut has_led) = (cluster.connect(wrong), false);
+            [leader, other][..lost].iter().for_each(|id| cluster.kill(*id));
+            let (restart_at, deadline) =
+                (cluster.now().after(Duration::from_millis(50)), cluster.now().after(WAIT));
+            while cluster.leader().is_none_or(|id| id == wrong) {
+                assert!(cluster.now() < deadline, "seed {seed}: no intact node leads");
+                if cluster.now() >= restart_at && cluster.node(other).is_none() {
+                    cluster.start(other);
+                }
+                cluster.send(probe, &["RAFT HEALTH"]);
+                cluster.run_for(Duration::from_micros(100));
+                has_led |= cluster.leader() == Some(wrong);
+                assert!(!cluster.replies(probe).contains(&ok()), "seed {seed}, {lost} lost");
+            }
+            wins += u32::from(has_led);
+        }
+        assert!(wins > 0, "the named node never won with {lost} lost");
+    }
+}
+
 #[test]
 fn a_named_node_serves_if_no_other_can() {
     let (mut cluster, wrong) = filled(3, 1, 20);
