@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import pytest
 from backups import counting, metric
-from harness import HOST, wait_for
+from harness import HOST, TIMEOUT_S, wait_for
 from object_store import BUCKET, Proxy, error
 from security import issue, key_of
 from test_object_storage import FAST, fill_randomly, node, remote, store  # noqa: F401
@@ -92,6 +92,36 @@ def test_key_that_may_only_write_keeps_working_and_gets_a_note(remote, node):
     wait_for("the note to clear", slowly(lambda: notes() == []))
     remote.stop(node)
     assert remote.tool.output.count("cannot read anything back") == 1
+    assert_equal(node, remote.restore())
+
+
+def test_snapshot_that_is_listed_before_its_upload_is_confirmed_is_no_gap(remote, node):
+    """On an idle cluster, each snapshot replaces the last one under the same name."""
+    is_confirmed = threading.Event()
+
+    def listings():
+        return sum("list-type" in path for _, path, *_ in remote.proxy.requests)
+
+    def confirm_late(request):
+        if PERMISSIONS["GetObject"](request):
+            return error(403, "AccessDenied")
+        if request.command != "PUT" or ".rkv" not in request.path or is_confirmed.is_set():
+            return remote.proxy.forward(request)
+        # A listing may give the time of a file in whole seconds.
+        time.sleep(1.1)
+        reply, before = remote.proxy.forward(request), listings()
+        wait_for("a whole audit", lambda: listings() >= before + 2)
+        is_confirmed.set()
+        return reply
+
+    remote.start(node, *FAST, "--snapshot-every", "500ms")
+    more_snapshots(remote, 2)
+    remote.proxy.filter = confirm_late
+    assert is_confirmed.wait(TIMEOUT_S)
+    more_snapshots(remote, 1)
+    remote.proxy.filter = remote.proxy.forward
+    remote.stop(node)
+    assert "GAP" not in remote.tool.output
     assert_equal(node, remote.restore())
 
 

@@ -238,8 +238,12 @@ impl Audit {
         let mut archive = Archive::list(self.directory())?;
         let pause = (started.elapsed() * PAUSE_FACTOR).clamp(LOCAL_PAUSES.0, LOCAL_PAUSES.1);
         // The listing can include files that were stored while it ran. They need not be read back.
-        self.stored.extend(self.backup.shared.lock().stored.clone());
-        self.verdicts.update(&archive, &std::mem::take(&mut self.stored));
+        let uploading = {
+            let status = self.backup.shared.lock();
+            self.stored.extend(status.stored.clone());
+            status.uploading.clone()
+        };
+        self.verdicts.update(&archive, &std::mem::take(&mut self.stored), uploading.as_deref());
         let everything = archive.clone();
         for log in
             archive.logs.iter_mut().filter(|it| it.is_open() && it.first == position.sealed.next())

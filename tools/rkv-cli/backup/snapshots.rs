@@ -91,6 +91,7 @@ impl Snapshots {
         self.job = Some(std::thread::spawn(move || {
             let path = backup.local.join(directory_name(lineage)).join(DOWNLOAD);
             let result = take(&backup, endpoint, lineage, &path, &log_end);
+            backup.shared.lock().uploading = None;
             // On a full disk, the log needs the space.
             let _ = fs::remove_file(&path);
             result
@@ -138,6 +139,7 @@ fn take(
     let mut bytes = downloaded.bytes;
     match &target {
         Location::Remote(bucket, key) => {
+            backup.shared.lock().uploading = Some(target.to_string());
             bucket.upload(key, &file, &backup.arguments.encryption, true)?;
         }
         Location::Local(name) => match check_snapshot(&target, index, stamp) {

@@ -58,6 +58,8 @@ pub struct Status {
     /// The files that have been stored since the last audit, by their location. The audit need not
     /// read them back.
     pub stored: BTreeMap<String, Stored>,
+    /// The location of the snapshot that is being uploaded. A listing can show it before `stored` does.
+    pub uploading: Option<String>,
     /// The lineage whose log cannot be written at present, as on a full disk.
     pub unwritable: Option<u64>,
     /// Whether this process has ever stored a file in the destination.
