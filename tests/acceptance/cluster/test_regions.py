@@ -76,7 +76,7 @@ def test_takeover_fence_and_the_way_back(regions):
         join(node, learner)
     away = [learner, *spares]
     assert wait_for("the proxy to follow", lambda: proxy.call("GET", "lock:billing")) == b"worker-a"
-    assert f"lineage {new} instead of {old}" in proxy.log.read_text()
+    wait_for_log(proxy.log, f"lineage {new} instead of {old}")
     assert proxy.call("ACQUIRE", "lock:export", "worker-b", 1, "PX", 600_000) > token
 
     # One old voter alone does not serve, so it is no rival. It must not be recovered either.

@@ -21,6 +21,7 @@ from harness import (
     Cluster,
     ReplyError,
     wait_for,
+    wait_for_log,
 )
 from keyspace import HOUR_MS, TYPES, dump, fill, run, select
 from memory_use import flat
@@ -340,7 +341,7 @@ def test_prefix_with_a_comma_is_kept_with_a_warning(new_node):
     assert "is one prefix" not in subprocess.check_output(check, text=True)
     reload(node, {SETTING: ["db1/a,b"]})
     for prefix in ("cache:, page:", "a,b"):
-        assert f'"{prefix}" is one prefix' in node.log.read_text()
+        wait_for_log(node.log, f'"{prefix}" is one prefix')
 
 
 def test_policy_stays_noeviction(trio):
