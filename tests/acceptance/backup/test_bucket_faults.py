@@ -39,6 +39,18 @@ def more_snapshots(remote, count):
         remote.tool.expect("saved", count=remote.tool.output.count("saved") + 1)
 
 
+def is_snapshot_upload(request):
+    return request.command == "PUT" and urlsplit(request.path).path.endswith(".rkv")
+
+
+def wait_for_audit(remote):
+    def listings():
+        return sum("list-type" in path for _, path, *_ in remote.proxy.requests)
+
+    before = listings()
+    wait_for("a whole audit", lambda: listings() >= before + 2)
+
+
 @pytest.mark.parametrize("permission", PERMISSIONS)
 def test_log_and_snapshots_continue_without_a_permission(remote, node, permission):
     remote.start(node, *ROTATING)
@@ -99,18 +111,15 @@ def test_snapshot_that_is_listed_before_its_upload_is_confirmed_is_no_gap(remote
     """On an idle cluster, each snapshot replaces the last one under the same name."""
     is_confirmed = threading.Event()
 
-    def listings():
-        return sum("list-type" in path for _, path, *_ in remote.proxy.requests)
-
     def confirm_late(request):
         if PERMISSIONS["GetObject"](request):
             return error(403, "AccessDenied")
-        if request.command != "PUT" or ".rkv" not in request.path or is_confirmed.is_set():
+        if not is_snapshot_upload(request) or is_confirmed.is_set():
             return remote.proxy.forward(request)
         # A listing may give the time of a file in whole seconds.
         time.sleep(1.1)
-        reply, before = remote.proxy.forward(request), listings()
-        wait_for("a whole audit", lambda: listings() >= before + 2)
+        reply = remote.proxy.forward(request)
+        wait_for_audit(remote)
         is_confirmed.set()
         return reply
 
@@ -122,6 +131,38 @@ def test_snapshot_that_is_listed_before_its_upload_is_confirmed_is_no_gap(remote
     remote.proxy.filter = remote.proxy.forward
     remote.stop(node)
     assert "GAP" not in remote.tool.output
+    assert_equal(node, remote.restore())
+
+
+@pytest.mark.parametrize("store", ["rclone"], indirect=True)
+@pytest.mark.parametrize("may_read", [True, False])
+def test_snapshot_that_is_overwritten_during_a_failed_upload_is_not_trusted(remote, node, may_read):
+    uploaded, is_held, is_released = set(), threading.Event(), threading.Event()
+
+    def refuse_replacements(request):
+        if is_snapshot_upload(request):
+            name = urlsplit(request.path).path.split("/")[-1]
+            if name in uploaded or is_held.is_set():
+                is_held.set()
+                is_released.wait(TIMEOUT_S)
+                return error(403, "AccessDenied")
+            uploaded.add(name)
+        elif not may_read and PERMISSIONS["GetObject"](request):
+            return error(403, "AccessDenied")
+        return remote.proxy.forward(request)
+
+    remote.proxy.filter = refuse_replacements
+    remote.start(node, *FAST, "--snapshot-every", "500ms")
+    assert is_held.wait(TIMEOUT_S)
+    wait_for_audit(remote)
+    remote.add_files(uploaded)
+    wait_for_audit(remote)
+    is_released.set()
+    remote.tool.expect("DAMAGED" if may_read else "cannot be verified")
+    remote.tool.expect("GAP")
+    remote.proxy.filter = remote.proxy.forward
+    more_snapshots(remote, 1)
+    remote.stop(node)
     assert_equal(node, remote.restore())
 
 

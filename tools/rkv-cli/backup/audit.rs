@@ -23,7 +23,7 @@ use raftkv::types::LogIndex;
 
 use super::snapshots::Snapshots;
 use super::status::{Position, Problems, Stored, log};
-use super::verdicts::Verdicts;
+use super::verdicts::{Verdict, Verdicts};
 use super::{Backup, retention};
 use crate::journal::Priority;
 
@@ -243,7 +243,17 @@ impl Audit {
             self.stored.extend(status.stored.clone());
             status.uploading.clone()
         };
-        self.verdicts.update(&archive, &std::mem::take(&mut self.stored), uploading.as_deref());
+        self.verdicts.update(&archive, &std::mem::take(&mut self.stored));
+        // A listing can show an upload before its reply has arrived. If this process may not read
+        // the object, only that reply tells whose it is, so the audit waits for it.
+        let mut snapshots = archive.snapshots.iter();
+        if let Some(snapshot) =
+            snapshots.find(|it| Some(archive.locate(&it.file).to_string()) == uploading)
+            && self.verdicts.of_snapshot(&archive, snapshot)? == Verdict::Unreadable
+        {
+            self.next_at = Instant::now() + page_pause(&self.backup).min(REPAIR_PAUSE);
+            return Ok(());
+        }
         let everything = archive.clone();
         for log in
             archive.logs.iter_mut().filter(|it| it.is_open() && it.first == position.sealed.next())

@@ -30,23 +30,9 @@ pub struct Verdicts {
 }
 
 impl Verdicts {
-    /// Forgets the files that are gone, and trusts those that this process has `stored`. An
-    /// intact snapshot stays intact while this process is `uploading` it again, because a bucket
-    /// lists either the old object or the whole new one.
-    pub fn update(
-        &mut self,
-        archive: &Archive,
-        stored: &BTreeMap<String, Stored>,
-        uploading: Option<&str>,
-    ) {
+    /// Forgets the files that are gone, and trusts those that this process has `stored`.
+    pub fn update(&mut self, archive: &Archive, stored: &BTreeMap<String, Stored>) {
         let snapshots = archive.snapshots.iter().map(|snapshot| &snapshot.file);
-        if let Some(location) = uploading
-            && let Some(file) =
-                snapshots.clone().find(|it| archive.locate(it).to_string() == location)
-            && self.verdicts.iter().any(|(old, it)| old.name == file.name && *it == Verdict::Intact)
-        {
-            self.verdicts.insert(file.clone(), Verdict::Intact);
-        }
         let files: BTreeSet<_> =
             snapshots.chain(archive.logs.iter().map(|log| &log.file)).collect();
         self.verdicts.retain(|file, _| files.contains(file));
