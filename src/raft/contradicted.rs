@@ -34,11 +34,12 @@ impl Raft {
         }
     }
 
-    /// Whether this node leads, and would keep leading even if it were contradicted.
+    /// Whether this node leads, and no other voter could take over. One that has just failed to do
+    /// so still counts: it can serve clients while this node waits to try again.
     pub(crate) fn has_to_lead(&self, now: Instant) -> bool {
         self.is_leader()
             && !self.is_handing_over()
-            && self.successor_where(now, Urgency::MayStay, self.can_take_over(now)).is_none()
+            && self.successor_where(now, Urgency::MustGo, self.can_take_over(now)).is_none()
     }
 
     /// A voter that lags cannot take over: writes would pause until it has caught up.

@@ -151,6 +151,28 @@ fn a_named_node_passes_no_health_check_while_it_wins_an_election_and_hands_over(
 }
 
 #[test]
+fn a_named_leader_passes_no_health_check_while_it_waits_to_repeat_a_failed_handover() {
+    let (mut cluster, wrong) = filled(3, 1, 20);
+    let others: [_; 2] = followers(&cluster, wrong);
+    // Each failure lengthens the wait.
+    for id in others.repeat(3) {
+        cluster.cut(wrong, id);
+        assert_ne!(cluster.call(wrong, &format!("RAFT TRANSFER {id}")), ok());
+        cluster.heal();
+        cluster.converge(WAIT);
+    }
+    cluster.flip_bit(wrong, REGION);
+    compare(&mut cluster, wrong);
+    assert_eq!(cluster.leader(), Some(wrong));
+    assert_ne!(cluster.call(wrong, "RAFT HEALTH"), ok());
+    for id in others {
+        assert_eq!(cluster.call(id, "RAFT HEALTH"), ok());
+        assert_eq!(cluster.call(id, "GET config:region"), bulk("eu-west-1"));
+    }
+    cluster.run_until(WAIT, "the handover", |it| it.leader().is_some_and(|id| id != wrong));
+}
+
+#[test]
 fn a_named_node_serves_if_no_other_can() {
     let (mut cluster, wrong) = filled(3, 1, 20);
     for id in followers(&cluster, wrong) {
