@@ -138,11 +138,13 @@ impl Client {
             self.input.drain(..self.consumed);
             self.consumed = 0;
             let mut chunk = [0; 64 * 1024];
-            let count = self.stream.read(&mut chunk)?;
-            if count == 0 {
-                return Err(ErrorKind::UnexpectedEof.into());
+            match self.stream.read(&mut chunk) {
+                Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
+                Ok(count) => self.input.extend_from_slice(&chunk[..count]),
+                // The kernel does not restart a read that has a timeout.
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
             }
-            self.input.extend_from_slice(&chunk[..count]);
         }
     }
 }
