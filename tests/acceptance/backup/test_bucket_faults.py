@@ -1,6 +1,7 @@
 """One failure of a bucket stops only what depends on it, and stores are reached as by the AWS CLI."""
 
 import os
+import queue
 import socket
 import ssl
 import threading
@@ -37,10 +38,6 @@ def refuse(remote, matches, code="AccessDenied"):
 def more_snapshots(remote, count):
     for _ in range(count):
         remote.tool.expect("saved", count=remote.tool.output.count("saved") + 1)
-
-
-def is_snapshot_upload(request):
-    return request.command == "PUT" and urlsplit(request.path).path.endswith(".rkv")
 
 
 def wait_for_audit(remote):
@@ -107,57 +104,80 @@ def test_key_that_may_only_write_keeps_working_and_gets_a_note(remote, node):
     assert_equal(node, remote.restore())
 
 
-def test_snapshot_that_is_listed_before_its_upload_is_confirmed_is_no_gap(remote, node):
-    """On an idle cluster, each snapshot replaces the last one under the same name."""
-    is_confirmed = threading.Event()
+class HeldUpload:
+    """Starts a backup of an idle cluster, and holds the first snapshot that replaces another."""
 
-    def confirm_late(request):
-        if PERMISSIONS["GetObject"](request):
+    def __init__(self, remote, node, may_read):
+        self.remote, self.may_read, self.names = remote, may_read, []
+        self.request, self.replies, self.is_refusing = None, queue.Queue(), False
+        remote.proxy.filter = self.filter
+        remote.start(node, *FAST, "--snapshot-every", "500ms")
+        wait_for("a snapshot under the same name", lambda: self.request)
+        wait_for_audit(remote)
+
+    def filter(self, request):
+        name = urlsplit(request.path).path.split("/")[-1]
+        if request.command == "PUT" and name.endswith(".rkv"):
+            if self.is_refusing:
+                return error(403, "AccessDenied")
+            if name in self.names and not self.request:
+                self.request = request
+                return self.replies.get(timeout=TIMEOUT_S)
+            self.names.append(name)
+        elif PERMISSIONS["GetObject"](request) and not self.may_read:
             return error(403, "AccessDenied")
-        if not is_snapshot_upload(request) or is_confirmed.is_set():
-            return remote.proxy.forward(request)
+        return self.remote.proxy.forward(request)
+
+    def confirm(self):
+        saved = self.remote.tool.output.count("saved")
+        self.replies.put(self.remote.proxy.forward(self.request))
+        self.remote.tool.expect("saved", count=saved + 1)
+
+
+@pytest.mark.parametrize("store", ["rclone"], indirect=True)
+@pytest.mark.parametrize("may_read", [True, False])
+@pytest.mark.parametrize("listed", ["whole", "part", "part in a late listing"])
+def test_snapshot_that_is_listed_during_its_upload_is_no_gap(remote, node, may_read, listed):
+    """Some stores, such as rclone's, list an object while they are still writing it."""
+    upload, listings = HeldUpload(remote, node, may_read), queue.Queue()
+    if listed == "whole":
         # A listing may give the time of a file in whole seconds.
         time.sleep(1.1)
-        reply = remote.proxy.forward(request)
-        wait_for_audit(remote)
-        is_confirmed.set()
+        remote.proxy.forward(upload.request)
+    else:
+        remote.add_files(upload.names[-1:])
+    wait_for_audit(remote)
+    is_confirmed = threading.Event()
+
+    def delay_listing(request):
+        reply = upload.filter(request)
+        if PERMISSIONS["ListBucket"](request):
+            listings.put(reply)
+            is_confirmed.wait(TIMEOUT_S)
         return reply
 
-    remote.start(node, *FAST, "--snapshot-every", "500ms")
-    more_snapshots(remote, 2)
-    remote.proxy.filter = confirm_late
-    assert is_confirmed.wait(TIMEOUT_S)
-    more_snapshots(remote, 1)
+    if listed == "part in a late listing":
+        remote.proxy.filter = delay_listing
+        listings.get(timeout=TIMEOUT_S)
+    upload.confirm()
+    is_confirmed.set()
+    wait_for_audit(remote)
     remote.proxy.filter = remote.proxy.forward
     remote.stop(node)
-    assert "GAP" not in remote.tool.output
+    for text in ("GAP", "DAMAGED", "cannot be verified"):
+        assert text not in remote.tool.output
     assert_equal(node, remote.restore())
 
 
 @pytest.mark.parametrize("store", ["rclone"], indirect=True)
 @pytest.mark.parametrize("may_read", [True, False])
-def test_snapshot_that_is_overwritten_during_a_failed_upload_is_not_trusted(remote, node, may_read):
-    uploaded, is_held, is_released = set(), threading.Event(), threading.Event()
-
-    def refuse_replacements(request):
-        if is_snapshot_upload(request):
-            name = urlsplit(request.path).path.split("/")[-1]
-            if name in uploaded or is_held.is_set():
-                is_held.set()
-                is_released.wait(TIMEOUT_S)
-                return error(403, "AccessDenied")
-            uploaded.add(name)
-        elif not may_read and PERMISSIONS["GetObject"](request):
-            return error(403, "AccessDenied")
-        return remote.proxy.forward(request)
-
-    remote.proxy.filter = refuse_replacements
-    remote.start(node, *FAST, "--snapshot-every", "500ms")
-    assert is_held.wait(TIMEOUT_S)
+def test_snapshot_that_is_overwritten_during_a_failed_upload_is_a_gap(remote, node, may_read):
+    upload = HeldUpload(remote, node, may_read)
+    assert "GAP" not in remote.tool.output
+    remote.add_files(upload.names)
     wait_for_audit(remote)
-    remote.add_files(uploaded)
-    wait_for_audit(remote)
-    is_released.set()
+    upload.is_refusing = True
+    upload.replies.put(error(403, "AccessDenied"))
     remote.tool.expect("DAMAGED" if may_read else "cannot be verified")
     remote.tool.expect("GAP")
     remote.proxy.filter = remote.proxy.forward

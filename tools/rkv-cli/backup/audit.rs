@@ -23,7 +23,7 @@ use raftkv::types::LogIndex;
 
 use super::snapshots::Snapshots;
 use super::status::{Position, Problems, Stored, log};
-use super::verdicts::{Verdict, Verdicts};
+use super::verdicts::Verdicts;
 use super::{Backup, retention};
 use crate::journal::Priority;
 
@@ -238,19 +238,16 @@ impl Audit {
         let mut archive = Archive::list(self.directory())?;
         let pause = (started.elapsed() * PAUSE_FACTOR).clamp(LOCAL_PAUSES.0, LOCAL_PAUSES.1);
         // The listing can include files that were stored while it ran. They need not be read back.
-        let uploading = {
+        let uploads: Vec<_> = {
             let status = self.backup.shared.lock();
             self.stored.extend(status.stored.clone());
-            status.uploading.clone()
+            status.stored.keys().chain(&status.uploading).cloned().collect()
         };
         self.verdicts.update(&archive, &std::mem::take(&mut self.stored));
-        // A listing can show an upload before its reply has arrived. If this process may not read
-        // the object, only that reply tells whose it is, so the audit waits for it.
-        let mut snapshots = archive.snapshots.iter();
-        if let Some(snapshot) =
-            snapshots.find(|it| Some(archive.locate(&it.file).to_string()) == uploading)
-            && self.verdicts.of_snapshot(&archive, snapshot)? == Verdict::Unreadable
-        {
+        // A listing that overlaps an upload can show the object before the upload's reply, and on
+        // some stores half written. That object may replace the base, so the audit lists again.
+        let mut new = archive.snapshots.iter().filter(|it| !self.verdicts.knows(&it.file));
+        if new.any(|it| uploads.contains(&archive.locate(&it.file).to_string())) {
             self.next_at = Instant::now() + page_pause(&self.backup).min(REPAIR_PAUSE);
             return Ok(());
         }

@@ -45,6 +45,11 @@ impl Verdicts {
         }
     }
 
+    /// Whether the file has a verdict at its listed size and time.
+    pub fn knows(&self, file: &Listed) -> bool {
+        self.verdicts.contains_key(file)
+    }
+
     fn of(
         &mut self,
         archive: &Archive,
