@@ -376,13 +376,15 @@ impl Server {
     fn observe(&mut self) {
         self.observe_at = self.now.after(limits::OBSERVE_INTERVAL);
         self.observe_wall();
+        let data_bytes = self.node.machine().store().used_bytes() as u64;
         if self.lost_files.is_none() {
             self.storage.maintain();
+            // Space that the node can free by itself must not be reported as missing.
+            self.storage.make_space(data_bytes);
         }
         self.log_bootstrap();
         self.watch_certificates();
         self.node.note_dropped_log_lines((self.dropped_log_lines)());
-        let data_bytes = self.node.machine().store().used_bytes() as u64;
         self.node.telemetry().host = HostMetrics {
             certificate_expiry: self.clients.tls.as_ref().map(|tls| tls.expiry),
             is_ca_expiry: self.clients.tls.as_ref().is_some_and(|tls| tls.is_ca_expiry),

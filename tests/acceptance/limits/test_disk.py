@@ -6,6 +6,7 @@ import shutil
 import subprocess
 
 import pytest
+import requests
 from faults import stalled_disk
 from harness import (
     BIN,
@@ -61,6 +62,34 @@ def test_disk_of_the_recommended_size_is_healthy_throughout_snapshot_cycles(node
     for _ in range(40):
         node.fill(4 * 256, VALUE)
         assert outline(status([node], "--timeout", 25)) == ["healthy"]
+
+
+@pytest.mark.parametrize("previous", ["as large", "empty", "replaced after the disk has filled"])
+def test_space_of_the_previous_snapshot_is_never_reported_as_missing(node_on_disk, previous):
+    """The next snapshot fits only once the node has deleted the previous one and its log."""
+    node = node_on_disk(200 * MIB, SEGMENTS_OF_1_MIB | {"storage.snapshot_log_bytes": 1024 * MIB})
+
+    def wait_until_free(lowest_mib, highest_mib):
+        def is_reported():
+            text = requests.get(f"{node.url}/metrics", timeout=TIMEOUT_S).text
+            sizes = dict(re.findall(r"^raftkv_disk_(free|needed)_bytes (\d+)$", text, re.M))
+            assert int(sizes["free"]) >= int(sizes["needed"])
+            return lowest_mib * MIB <= int(sizes["free"]) <= highest_mib * MIB
+
+        wait_for(f"a report of {lowest_mib} to {highest_mib} MiB", is_reported)
+
+    node.fill(1 if previous == "empty" else 16 * 256, VALUE)
+    node.save()
+    for _ in range(2):
+        node.fill(16 * 256, VALUE)
+    if previous == "replaced after the disk has filled":
+        leave_free(node, 30 * MIB)
+        wait_until_free(0, 31)
+        node.save()
+    else:
+        node.save()
+        leave_free(node, 8 * MIB)
+    wait_until_free(32, 80)
 
 
 def test_data_that_outgrows_the_disk_is_reported_while_writes_still_succeed(node_on_disk):
