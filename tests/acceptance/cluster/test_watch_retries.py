@@ -4,14 +4,12 @@ Each case has its own connection and keys, and all cases of a test share one fau
 """
 
 import itertools
-import os
-import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
 from client_proxy import SHORT_TIMEOUT, Links, Proxy
-from faults import Network, lost_quorum
+from faults import Network, leave_free, lost_quorum
 from harness import KIB, MIB, SMALL_LOG, ReplyError, encode, wait_for
 
 # As in Redis, this precedes OOM and MISCONF in the reply to EXEC.
@@ -197,9 +195,7 @@ def live_import(node):
 
 @contextmanager
 def full_disk(node):
-    filler = node.data.with_name("core-dump")
-    with filler.open("wb") as file:
-        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(node.data).free)
+    filler = leave_free(node, 0)
     wait_for("MISCONF", lambda: node.pipeline(["SET", "report", b"x" * 64 * KIB]) != ["OK"])
     yield
     filler.unlink()

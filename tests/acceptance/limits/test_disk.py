@@ -2,12 +2,11 @@
 
 import os
 import re
-import shutil
 import subprocess
 
 import pytest
 import requests
-from faults import stalled_disk
+from faults import leave_free, stalled_disk
 from harness import (
     BIN,
     KIB,
@@ -48,14 +47,6 @@ def test_four_times_the_data_plus_256_mib_is_enough(node_on_disk, keys, size, pa
     assert node.call("DBSIZE") == keys
 
 
-def leave_free(node, size):
-    """Fill the node's disk with an unrelated file, and return its path."""
-    path = node.data.with_name("other")
-    with path.open("wb") as file:
-        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(node.data).free - size)
-    return path
-
-
 def test_disk_of_the_recommended_size_is_healthy_throughout_snapshot_cycles(node_on_disk):
     node = node_on_disk((4 * 16 + 4) * MIB, SEGMENTS_OF_1_MIB)
     node.fill(16 * 256, VALUE)
@@ -72,7 +63,7 @@ def test_space_of_the_previous_snapshot_is_never_reported_as_missing(node_on_dis
     def wait_until_free(lowest_mib, highest_mib):
         def is_reported():
             text = requests.get(f"{node.url}/metrics", timeout=TIMEOUT_S).text
-            sizes = dict(re.findall(r"^raftkv_disk_(free|needed)_bytes (\d+)$", text, re.M))
+            sizes = dict(re.findall(r"\nraftkv_disk_(free|needed)_bytes (\d+)", text))
             assert int(sizes["free"]) >= int(sizes["needed"])
             return lowest_mib * MIB <= int(sizes["free"]) <= highest_mib * MIB
 

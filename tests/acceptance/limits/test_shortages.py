@@ -1,14 +1,13 @@
 """A shared limit that runs out appears in the log, a metric and `status`, with its consumer."""
 
-import os
 import re
 import shlex
-import shutil
 from contextlib import suppress
 
 import pytest
 import requests
 from client_proxy import Proxy
+from faults import leave_free
 from harness import (
     HOST,
     KIB,
@@ -361,9 +360,7 @@ def test_full_cache_is_not_blamed(new_node):
 def test_list_that_fills_the_disk_is_found(node_on_disk):
     node = node_on_disk(64 * MIB, LONG_REQUESTS | {"storage.segment_bytes": MIB})
     node.pipeline(("SELECT", 3), *[("RPUSH", QUEUE, bytes(KIB))] * 2048)
-    other = node.data.with_name("other")
-    with other.open("wb") as file:
-        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(node.data).free - 2 * MIB)
+    other = leave_free(node, 2 * MIB)
     client = fill_queue(node)
     assert reached(node)["disk"] == 1
     assert "unrelated files" in assert_blames_the_queue(node, "writes_refused")["action"]

@@ -1,6 +1,7 @@
-"""Faults for running nodes: peer links that fail in one direction, and a disk that hangs."""
+"""Faults for running nodes: peer links that fail in one direction, and a disk that hangs or fills."""
 
 import ctypes
+import os
 import shutil
 import socket
 import subprocess
@@ -134,3 +135,16 @@ def own_network():
             yield
         finally:
             assert libc.setns(original.fileno(), CLONE_NEWNET) == 0
+
+
+def leave_free(node, size):
+    """Fill the node's disk with an unrelated file, and return its path."""
+    path = node.data.with_name("other")
+
+    def fill():
+        with path.open("wb") as file:
+            os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(node.data).free - size)
+        return path
+
+    # The allocation fails if the node prepares a log segment after the measurement.
+    return wait_for("the disk to fill", fill)
