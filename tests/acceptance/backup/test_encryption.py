@@ -13,6 +13,7 @@ import pytest
 from backups import Backup, Key, counting, metric, now, stock
 from harness import BIN, KIB, MIB, paused, wait_for
 from keyspace import populate
+from recordings import FIXTURES, assert_replies
 from transfer import assert_equal, cli, execute, slowly, text_of
 
 SECRET = b"a session token that must stay private"
@@ -340,3 +341,10 @@ def test_damage_is_not_reported_as_a_wrong_key(packed, node, key):
     snapshot.write_bytes(data[:40] + (b"B" if data[40:41] == b"A" else b"A") + data[41:])
     output = packed.inspect(*key.private, code=1)
     assert "DAMAGED" in output and WRONG not in output
+
+
+@pytest.mark.parametrize("name", ["backup.rkv.age", "backup.rkv.zst", "continuous"])
+def test_backups_of_a_release_are_restored(backup, name):
+    recorded = FIXTURES / "v8/encrypted"
+    restored = backup.restore("--identity", recorded / "key.txt", source=recorded / name)
+    assert_replies(restored, recorded / "data.expected")

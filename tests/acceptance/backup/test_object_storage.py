@@ -107,7 +107,7 @@ def remote(new_cluster, store, monkeypatch):
     return backup
 
 
-@pytest.mark.parametrize("version", ["v5", "v6", "v7"])
+@pytest.mark.parametrize("version", ["v5", "v6", "v7", "v8"])
 def test_objects_of_a_release_are_restored(remote, version):
     remote.store.client("copy", remote.prefix, source=FIXTURES / version / "s3")
     assert len(remote.describe()["restorable"]) == 1

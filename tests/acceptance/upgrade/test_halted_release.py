@@ -1,4 +1,4 @@
-"""The files that nodes of releases 0.5.0 and 0.6.0 left after panics. See tests/fixtures/v6."""
+"""The files that nodes of release 0.5.0 and later left after panics. See tests/fixtures/v6."""
 
 import json
 import shutil
@@ -9,7 +9,7 @@ from panicking import arm, supervised, wait_halted
 from recordings import FIXTURES
 from transfer import execute
 
-pytestmark = pytest.mark.parametrize("version", ["v6", "v7"])
+pytestmark = pytest.mark.parametrize("version", ["v6", "v7", "v8"])
 
 
 @pytest.fixture

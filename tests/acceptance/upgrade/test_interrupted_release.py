@@ -1,4 +1,4 @@
-"""The files that a killed `recover-quorum` of release 0.6.0 left. See tests/fixtures/v7."""
+"""The files that a killed `recover-quorum` of release 0.6.0 or later left. See tests/fixtures/v7."""
 
 import shutil
 
@@ -7,11 +7,12 @@ from harness import DEFAULT_ELECTIONS, LONG_REQUESTS, wait_for_log
 from recordings import FIXTURES
 
 
+@pytest.mark.parametrize("version", ["v7", "v8"])
 @pytest.mark.parametrize("marker", ["moving", "moved"])
-def test_upgraded_node_puts_the_old_files_back(new_cluster, marker):
+def test_upgraded_node_puts_the_old_files_back(new_cluster, version, marker):
     (node,) = new_cluster(1, DEFAULT_ELECTIONS | LONG_REQUESTS).nodes
     node.id = 2
-    shutil.copytree(FIXTURES / f"v7/recovery-{marker}", node.data)
+    shutil.copytree(FIXTURES / version / f"recovery-{marker}", node.data)
     node.start()
     node.wait_healthy()
     wait_for_log(node.log, "its old files are back in place")

@@ -1,11 +1,10 @@
-"""A node answers the recorded frames of a released proxy as a node of that release did."""
+"""A node answers the recorded frames of the previous release's proxy as a node of that release did."""
 
 import re
 import socket
 import zlib
 from collections import defaultdict
 
-import pytest
 from frames import HELLO, PREFACE, Frame
 from harness import LONG_REQUESTS, MIB, wait_for
 from recordings import FIXTURES
@@ -55,11 +54,10 @@ def masked(frame):
     return frame._replace(payload=VARYING.sub(b"?", CURSOR.sub(rb"\1", frame.payload)))
 
 
-@pytest.mark.parametrize("version", ["v5", "v6", "v7"])
-def test_node_answers_a_released_proxy(new_node, version):
+def test_node_answers_the_released_proxy(new_node):
     node = new_node(LONG_REQUESTS | {"limits.large_command_memory": 128 * MIB})
     links, cursors = defaultdict(lambda: Link(node)), {}
-    lines = (FIXTURES / version / "proxy.transcript").read_text().splitlines()
+    lines = (FIXTURES / "v8/proxy.transcript").read_text().splitlines()
     for number, line in enumerate(lines, 1):
         name, direction, text = line.split(" ", 2)
         link = links[name]
