@@ -309,6 +309,11 @@ impl Node {
         self.frontend.data.runs_script(&self.backend)
     }
 
+    /// Whether an upload or a batch that needs a trial has not reached the log yet.
+    pub(crate) fn has_unrun_scripts(&self) -> bool {
+        !self.frontend.data.uploader.is_empty() || self.backend.replica.holds_batches()
+    }
+
     /// The client has closed its side, so nothing may be popped for it any more.
     pub(crate) fn client_half_closed(&mut self, id: ClientId, effects: &mut Vec<Effect>) {
         self.frontend.client_half_closed(&mut self.backend, id, effects);

@@ -376,6 +376,7 @@ fn run_phases(world: &mut World) {
         // A node checks for free space once a second, and reports it a second later.
         world.run_for(2 * limits::OBSERVE_INTERVAL);
     }
+    await_abandoned_writes(world, Duration::from_millis(timeout_ms));
     // The faults have no more effects by now. The membership may have changed, because a node that
     // was not awaited can still replace a member.
     for id in world.healthy() {
@@ -474,6 +475,17 @@ pub(super) fn converge(world: &mut World, timeout: Duration) {
         world.run_for(Duration::from_millis(5));
     }
     world.convergence = world.convergence.max((world.now.since(began), timeout));
+}
+
+/// Waits for the writes of clients that have left. They still run, and a long script among them can
+/// hold up other writes for more than the request timeout.
+fn await_abandoned_writes(world: &mut World, timeout: Duration) {
+    let deadline = world.now.after(timeout);
+    let is_busy = |world: &World, id| world.node(id).is_some_and(|node| node.has_unrun_scripts());
+    while let Some(id) = world.healthy().into_iter().find(|id| is_busy(world, *id)) {
+        assert!(world.now < deadline, "convergence: n{id} does not finish its writes");
+        world.run_for(Duration::from_millis(5));
+    }
 }
 
 /// *bounded*: the parts of every command are freed, whatever has happened to its gateway.

@@ -144,6 +144,11 @@ impl Connection {
         if self.claim.is_none() {
             self.claim = shared.pool.claim(self.setup.user()).map(Box::new);
         }
+        // The write would have to wait for another connection, or be queued again on a new link. A
+        // client that has closed its side has probably timed out, and will resend it by itself.
+        if self.input.is_ended && (self.claim.is_none() || link.exec_class.is_some()) {
+            return self.fail_queue(shared);
+        }
         let Some(claim) = &self.claim else { return };
         if link.exec_class.is_some() {
             // The commands would be queued. A new link sends them before it repeats the MULTI.

@@ -161,17 +161,12 @@ pub(crate) fn check_one_way_partitions(world: &mut World, timeout: Duration) {
     }
     // Wait out duplicated votes from before the healing, which would still count.
     world.run_for(Duration::from_millis(world.script.settings.copy_delay_ms));
-    let (leader, others) = connect(world, timeout);
     let election = Duration::from_millis(world.script.settings.election_max_ms);
     // 1. A follower receives nothing from the leader.
-    let deaf = others[world.random.random_range(0..others.len())];
-    let before = highest_term(world, &others);
-    world.trace(|| format!("-- n{deaf} does not hear n{leader}, which leads"));
-    world.network.cut.insert((leader, deaf));
-    world.run_for(DEAF * election);
-    let after = highest_term(world, &others);
-    assert!(before == after, "convergence: cutting n{leader} to n{deaf} caused term {after}");
-    world.heal_network();
+    let deadline = world.now.after(timeout);
+    while !keeps_leader_with_deaf_follower(world, timeout) {
+        assert!(world.now < deadline, "convergence: every cut link causes an election");
+    }
     // 2. The leader receives nothing.
     let (leader, others) = connect(world, timeout);
     world.count_fault("leader-deaf");
@@ -184,6 +179,31 @@ pub(crate) fn check_one_way_partitions(world: &mut World, timeout: Duration) {
     }
     write_through(world, others[0], timeout, &mut |_| {});
     world.heal_network();
+}
+
+/// Cuts the link from the leader to one follower for a while. Returns `false` if there was an
+/// election that a disk explains: a node that is blocked in file operations is a second failure.
+fn keeps_leader_with_deaf_follower(world: &mut World, timeout: Duration) -> bool {
+    let (leader, others) = connect(world, timeout);
+    let deaf = others[world.random.random_range(0..others.len())];
+    let blocked = |world: &World| -> Vec<Duration> {
+        let needed = others.iter().chain([&leader]).filter(|id| **id != deaf);
+        needed.map(|id| world.servers[id].disk.with(|state| state.total_blocked)).collect()
+    };
+    let (before, blocked_before) = (highest_term(world, &others), blocked(world));
+    world.trace(|| format!("-- n{deaf} does not hear n{leader}, which leads"));
+    world.network.cut.insert((leader, deaf));
+    let Settings { election_min_ms, election_max_ms, heartbeat_ms, .. } = world.script.settings;
+    world.run_for(DEAF * Duration::from_millis(election_max_ms));
+    let after = highest_term(world, &others);
+    let tolerated = Duration::from_millis(election_min_ms - heartbeat_ms);
+    let was_blocked = blocked(world).iter().zip(blocked_before).any(|(a, b)| *a - b >= tolerated);
+    assert!(
+        before == after || was_blocked,
+        "convergence: cutting n{leader} to n{deaf} caused term {after}"
+    );
+    world.heal_network();
+    before == after
 }
 
 /// A leader, its term, and its connections to all other healthy nodes.

@@ -54,6 +54,7 @@ impl SimDisk {
             cannot_reserve: false,
             has_no_holes: false,
             blocked: Duration::ZERO,
+            total_blocked: Duration::ZERO,
             extra_random,
             random,
         })))

@@ -89,6 +89,8 @@ pub(crate) struct State {
     pub has_no_holes: bool,
     /// How long the process has been blocked since the world last checked.
     pub blocked: Duration,
+    /// How long all processes on this disk have been blocked.
+    pub total_blocked: Duration,
     /// A separate RNG for short reads and `is_rough` faults, so that they change no other draws.
     pub extra_random: Xoshiro256PlusPlus,
     pub random: Xoshiro256PlusPlus,
@@ -252,8 +254,9 @@ impl State {
             let (least, most) = self.latency;
             let nanos = least.as_nanos() as u64..=most.as_nanos() as u64;
             self.injected_blocking += 1;
-            self.blocked +=
-                self.stall + Duration::from_nanos(self.extra_random.random_range(nanos));
+            let time = self.stall + Duration::from_nanos(self.extra_random.random_range(nanos));
+            self.blocked += time;
+            self.total_blocked += time;
         }
     }
 
