@@ -38,8 +38,6 @@ since! {
     credits_exact_outages,
     /// The leader logs the offset between the cluster clock and the wall clock.
     logs_wall_clock_offset,
-    /// In the released API of `kv`, a command of this set returns its argument errors as replies.
-    returns_errors_as_replies,
 }
 
 since! {

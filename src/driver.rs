@@ -14,7 +14,7 @@ pub(crate) mod reserve;
 pub mod turn;
 
 use crate::node::{Effect, Input, Node, Verdict};
-use crate::proto::hello::HelloRefused;
+use crate::proto::hello::{HelloRefused, Refusal};
 use crate::storage::{ChunkRead, SnapshotEvent, Storage, StorageError};
 use crate::types::Instant;
 
@@ -35,11 +35,7 @@ pub fn execute_effect(effect: Effect, storage: &mut Storage) -> Result<(), Stora
         Effect::ReadSnapshot { id, offset, length, reader } => {
             storage.read_snapshot(ChunkRead { id, offset, length, reader })
         }
-        Effect::Persist { .. }
-        | Effect::Send { .. }
-        | Effect::Reply { .. }
-        | Effect::Push { .. }
-        | Effect::Close { .. } => unreachable!("each driver executes these effects itself"),
+        _ => unreachable!("each driver executes the other effects itself"),
     }
 }
 
@@ -52,15 +48,17 @@ pub fn persist_handshake(
     verdict: &Verdict,
     node: &mut Node,
     storage: &mut Storage,
+    now: Instant,
 ) -> Result<Option<HelloRefused>, StorageError> {
     if let Some(lineage) = verdict.adopt {
         storage.adopt_lineage(lineage)?;
     }
-    let is_recorded = match verdict.record {
-        Some(identity) => storage.record_peer(identity)?,
-        None => true,
-    };
-    Ok((!is_recorded).then(|| node.take_back(verdict)))
+    if verdict.record.map_or(Ok(true), |identity| storage.record_peer(identity))? {
+        return Ok(None);
+    }
+    node.handle(now, Input::HelloUnrecorded { verdict: Box::new(*verdict) }, &mut Vec::new());
+    let text = "the disk is full: cannot record a peer's restart".to_owned();
+    Ok(Some(HelloRefused { code: Refusal::DiskFull, text }))
 }
 
 /// Converts a snapshot event from storage to the node's input.
@@ -71,7 +69,7 @@ pub fn input(event: SnapshotEvent) -> Input {
         }
         SnapshotEvent::Durable { kind, id } => Input::SnapshotDurable { kind, id },
         SnapshotEvent::Full { kind, id } => Input::SnapshotFull { kind, id },
-        SnapshotEvent::Read { piece: ChunkRead { id, offset, reader, .. }, bytes } => {
+        SnapshotEvent::Read { chunk: ChunkRead { id, offset, reader, .. }, bytes } => {
             Input::SnapshotRead { id, offset, bytes, reader }
         }
     }
@@ -81,19 +79,21 @@ pub fn input(event: SnapshotEvent) -> Input {
 /// snapshot events; a disk error surfaces in [`Storage::check`].
 pub(crate) fn align(node: &mut Node, storage: &mut Storage, now: Instant) {
     storage.store_identity(node.lineage());
-    let spare_bytes = storage.make_space(node.machine().store().used_bytes() as u64);
-    node.set_spare_disk(spare_bytes);
-    node.offer_log(now, |log| storage.remove_log_early(log));
-    while let Some(from) = node.exchange_log_read(storage.take_log_read()) {
-        storage.read_log(from);
-    }
-    if let Some(order) = node.next_scrub_order(now) {
-        node.observe_scrub(now, storage.scrub_step(order));
+    let bytes = storage.make_space(node.machine().store().used_bytes() as u64);
+    let mut effects = Vec::new();
+    node.handle(now, Input::SpareDisk { bytes }, &mut effects);
+    node.handle(now, Input::LogRead { entries: storage.take_log_read() }, &mut effects);
+    while !effects.is_empty() {
+        let result = match effects.remove(0) {
+            Effect::RemoveLog { log } if storage.remove_log_early(log) => Input::LogRemoved,
+            Effect::RemoveLog { .. } => continue,
+            Effect::Scrub { order } => Input::Scrubbed { status: storage.scrub_step(order).into() },
+            Effect::ReadLog { from } => {
+                storage.read_log(from);
+                Input::LogRead { entries: storage.take_log_read() }
+            }
+            other => unreachable!("these inputs do not cause {other:?}"),
+        };
+        node.handle(now, result, &mut effects);
     }
 }
-
-// Names from release 0.1.0.
-#[doc(hidden)]
-pub use self::execute_effect as carry_out;
-#[doc(hidden)]
-pub use self::persist_handshake as remember;

@@ -51,5 +51,6 @@ pub mod client;
 #[doc(hidden)]
 #[path = "loop/mod.rs"]
 pub mod event_loop;
+#[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod sim;

@@ -7,7 +7,6 @@
 
 use std::time::Duration;
 
-mod compat;
 mod integrity;
 mod listeners;
 mod memory;
@@ -18,7 +17,6 @@ mod sessions;
 mod sizes;
 mod snapshots;
 
-pub use compat::*;
 pub(crate) use integrity::*;
 pub use listeners::*;
 pub(crate) use memory::*;

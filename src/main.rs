@@ -18,7 +18,7 @@ use clap::Parser as _;
 use daemon::arguments::{Arguments, SnapshotSubcommands, Subcommands};
 use daemon::{recover_quorum, snapshot};
 use raftkv::limits;
-use raftkv::storage::pages::StorePages;
+use raftkv::sys::pages::StorePages;
 
 #[global_allocator]
 static ALLOCATOR: StorePages = StorePages;

@@ -376,16 +376,10 @@ impl Lineage {
     }
 }
 
-// Names from release 0.1.0.
-#[doc(hidden)]
-pub use self::DiskSpace as Room;
-#[doc(hidden)]
-pub use self::LogSpace as LogRoom;
-
 /// The part of a follower's log that a snapshot would replace if the disk had space for it, and
 /// that a quorum of other nodes holds too.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct DispensableLog {
+pub struct DispensableLog {
     /// The snapshot's last entry.
     pub through: LogIndex,
     /// The last entry that the state machine has applied.

@@ -1,9 +1,11 @@
 //! `RESTORE` with an arbitrary payload: it never panics, a refusal leaves nothing behind, and an
 //! accepted value can be dumped again and used by the commands of its type.
 
-use raftkv::kv::command::{self, Handler, ReadContext};
+use raftkv::kv::dispatch::{Executor, ReadContext};
+use raftkv::kv::engine::work::Until;
 use raftkv::kv::machine::StateMachine;
 use raftkv::kv::rng::Rng;
+use raftkv::kv::table::TABLE;
 use raftkv::proto::args::{Args, push_arg};
 use raftkv::proto::batch::BatchCommand;
 use raftkv::proto::entry::{Entry, EntryKind};
@@ -21,15 +23,13 @@ fn run(machine: &mut StateMachine, words: &[&[u8]]) -> Reply {
     let mut encoded = Vec::new();
     words.iter().for_each(|word| push_arg(&mut encoded, word));
     let args = Args::new(words.len() as u32, &encoded);
-    let (command, store) = (command::resolve(args).expect("it is valid"), machine.store());
-    match command.handler {
-        Handler::Read { run, .. } => {
-            let luck = &Rng::new(1);
-            run(&ReadContext { store, now: store.clock(), luck, is_logged: false }, args)
-                .unwrap_or_else(|error| error.reply())
-        }
-        _ => machine.execute(BatchCommand { code: command.code, args }),
+    let (command, store) = (TABLE.resolve(args).expect("it is valid"), machine.store());
+    if command.is_write() {
+        return machine.execute(BatchCommand { code: command.code, args });
     }
+    let context = ReadContext { store, now: store.clock(), rng: &Rng::new(1), is_logged: false };
+    let executor = Executor::for_read(&TABLE, &context, Until::UNLIMITED);
+    executor.run(command, args, &mut None).expect("the budget is unlimited")
 }
 
 /// The first two bytes are the format's version, and the rest is a payload without its footer.

@@ -92,9 +92,7 @@ pub fn check(data: &[u8]) -> Option<Vec<u8>> {
 
 fn start(memory: u8) -> Server {
     let bytes = (1 << 20) + 20_011 * u32::from(memory);
-    let mut server = Server::new(&format!(
-        "[scripts]\ntime_limit_ms = 8000\nmax_memory = {bytes}\nmax_effects = {bytes}"
-    ));
-    server.node.set_script_clock(|| CLOCK.replace(CLOCK.get() + READING));
-    server
+    let toml =
+        format!("[scripts]\ntime_limit_ms = 8000\nmax_memory = {bytes}\nmax_effects = {bytes}");
+    Server::new(&toml, || CLOCK.replace(CLOCK.get() + READING))
 }

@@ -10,10 +10,7 @@ use toml::Spanned;
 
 use super::file::{self, File, NodeTable, Number};
 use super::settings::{self, Settings};
-use super::{
-    ClientConfig, ClusterConfig, Config, ConfigError, LimitsConfig, ListenConfig, LogConfig,
-    NodeConfig, Overrides, RaftConfig, Readmit, StorageConfig, address,
-};
+use super::{ConfigError, ListenConfig, NodeConfig, Overrides, address};
 use crate::limits;
 use crate::types::ServerId;
 
@@ -39,7 +36,7 @@ pub(super) fn settings(
     let known: Vec<_> = settings::keys().map(|key| key.name).collect();
     let mut values = file::values(text, &known)?;
     let timing_span = values.get(HEARTBEAT).or(values.get(ELECTION)).map(file::Value::span);
-    let mut settings = Settings::from(topology("", &File::default(), &Overrides::default())?);
+    let mut settings = Settings::default();
     if let Some(memory_bytes) = sources.memory_bytes {
         settings.fit_defaults(memory_bytes);
     }
@@ -55,9 +52,12 @@ pub(super) fn settings(
     }
     let mut overrides = overrides.clone();
     sources.apply_topology(&mut file, &mut overrides, &settings)?;
-    let Config { id, data_dir, join, cluster, listen, .. } = topology(text, &file, &overrides)?;
-    (settings.id, settings.data_dir, settings.join) = (id, data_dir, join);
-    (settings.cluster.nodes, settings.listen) = (cluster.nodes, listen);
+    let checker = Checker { text };
+    let (id, nodes) = checker.id(&file, checker.nodes(&file.cluster.node)?, &overrides)?;
+    settings.listen = checker.listen(&file, &nodes, id)?;
+    settings.data_dir = checker.data_dir(file.data_dir.as_ref(), &overrides)?;
+    settings.join = checker.join(&file, &nodes, id, &overrides)?;
+    (settings.id, settings.cluster.nodes) = (id, nodes);
     settings.is_standalone = file.cluster.node.is_empty();
     if let Some(key) = settings.tls.missing_key() {
         return Err(missing(key, "is missing, and the other [tls] keys need it"));
@@ -77,26 +77,6 @@ pub(super) fn settings(
         return Err(ConfigError::at(text, timing_span, HEARTBEAT, &problem));
     }
     Ok(settings)
-}
-
-/// The ids, addresses and data directory of `file`, with defaults for everything else.
-fn topology(text: &str, file: &File, overrides: &Overrides) -> Result<Config, ConfigError> {
-    let checker = Checker { text };
-    let listed = checker.nodes(&file.cluster.node)?;
-    let (id, nodes) = checker.id(file, listed, overrides)?;
-    let listen = checker.listen(file, &nodes, id)?;
-    Ok(Config {
-        id,
-        data_dir: checker.data_dir(file.data_dir.as_ref(), overrides)?,
-        join: checker.join(file, &nodes, id, overrides)?,
-        cluster: ClusterConfig { name: "main".to_owned(), nodes, readmit: Readmit::default() },
-        listen,
-        raft: RaftConfig::default(),
-        client: ClientConfig::default(),
-        storage: StorageConfig::default(),
-        limits: LimitsConfig::default(),
-        log: LogConfig::default(),
-    })
 }
 
 /// An error without a line number: a missing key or a command-line option.

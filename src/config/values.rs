@@ -1,4 +1,4 @@
-//! [`Config`], its sections and their defaults. Validation is in `check`.
+//! The sections of node.toml and their defaults. Validation is in `check`.
 //!
 //! node.toml is identical on all nodes except for `id` and `data_dir`.
 
@@ -8,32 +8,6 @@ use std::time::Duration;
 use super::notify::NotifyFlags;
 use crate::limits;
 use crate::types::ServerId;
-
-/// One node's whole configuration.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Config {
-    /// This node's ID.
-    pub id: ServerId,
-    /// The data directory.
-    pub data_dir: PathBuf,
-    /// The members that a new cluster starts with.
-    pub cluster: ClusterConfig,
-    /// Peer addresses of an existing cluster to join, from the command line. If there are any, the
-    /// node does not bootstrap and uses only its own entry in `cluster`.
-    pub join: Vec<String>,
-    /// Bind addresses, where they differ from the advertised ones.
-    pub listen: ListenConfig,
-    /// Raft timing.
-    pub raft: RaftConfig,
-    /// The client port.
-    pub client: ClientConfig,
-    /// Log and snapshot storage.
-    pub storage: StorageConfig,
-    /// Quotas.
-    pub limits: LimitsConfig,
-    /// Diagnostics.
-    pub log: LogConfig,
-}
 
 /// `[cluster]`
 #[derive(Clone, PartialEq, Eq, Debug)]

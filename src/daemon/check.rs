@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use raftkv::config::{Config, Settings, SyncMode};
+use raftkv::config::{Settings, SyncMode};
 
 use super::arguments::NodeArguments;
 use super::{USAGE, fail_with, journal};
@@ -87,7 +87,7 @@ fn describe(config: &Settings) -> String {
     format!("node {} of {} in cluster \"{name}\"\n{text}", config.id, nodes.len())
 }
 
-fn sync(config: &Config) -> &'static str {
+fn sync(config: &Settings) -> &'static str {
     match config.storage.sync {
         SyncMode::Auto => "auto",
         SyncMode::Uring => "uring",

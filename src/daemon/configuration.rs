@@ -13,7 +13,7 @@ impl NodeArguments {
     /// The settings, without reading the files that they name.
     pub fn parse(&self) -> Result<Settings> {
         let mut sources = Sources::default();
-        sources.set_memory_bytes(raftkv::event_loop::memory_limit_bytes());
+        sources.set_memory_bytes(raftkv::sys::process::memory_limit_bytes());
         sources.hostname = std::env::var("RAFTKV_HOSTNAME")
             .ok()
             .filter(|name| !name.is_empty())

@@ -15,7 +15,7 @@ pub struct InitArguments {
     hosts: Vec<String>,
 
     /// Where to write node1.toml, node2.toml and so on
-    #[arg(long, alias = "out", default_value = ".")]
+    #[arg(long, default_value = ".")]
     dir: PathBuf,
 
     /// The directory under which each node keeps its data

@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, anyhow};
 use log::LevelFilter;
-use raftkv::config::{Config, Settings};
+use raftkv::config::Settings;
 use raftkv::sys::owner;
 use raftkv::sys::service::is_journal;
 use signal_hook::consts::SIGHUP;
@@ -113,7 +113,7 @@ pub fn error_text(error: &str) -> String {
 ///
 /// # Errors
 /// As [`start`].
-pub fn check(config: &Config) -> Result<()> {
+pub fn check(config: &Settings) -> Result<()> {
     let Some(path) = &config.log.file else {
         return Ok(());
     };

@@ -27,7 +27,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
-use raftkv::config::Config;
+use raftkv::config::Settings;
 use raftkv::storage::{self, DiskError, StorageError};
 
 /// Exit code for a runtime failure: a held lock, corruption, a disk error or a failed assertion.
@@ -73,7 +73,7 @@ fn create_file(path: &Path, contents: &str, mode: u32) -> Result<()> {
 
 /// The storage options for `config`. The data directory may be a symlink, as systemd creates for a
 /// service's state, but the files in it may not.
-pub fn storage_options(config: &Config) -> storage::Options {
+pub fn storage_options(config: &Settings) -> storage::Options {
     storage::Options {
         dir: config.data_dir.canonicalize().unwrap_or_else(|_| config.data_dir.clone()),
         cluster: config.cluster.name.clone(),

@@ -9,11 +9,11 @@ use anyhow::{Error, Result, anyhow, bail, ensure};
 use clap::Args;
 use log::{LevelFilter, info, warn};
 use raftkv::event_loop::proxy::{Address, Options, ProxyServer, Secrets};
-use raftkv::event_loop::{notify_ready, take_inherited};
 use raftkv::failover::is_endpoint;
 use raftkv::limits;
 use raftkv::proxy::Settings;
 use raftkv::sys::process::{exit_with_parent, raise_open_files};
+use raftkv::sys::service::{notify_ready, take_inherited};
 use rand::TryRng as _;
 use rand::rngs::SysRng;
 

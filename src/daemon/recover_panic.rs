@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use raftkv::config::{Config, NodeConfig};
+use raftkv::config::{NodeConfig, Settings};
 use raftkv::raft::membership::{Member, Membership};
 use raftkv::storage::inspection::{StoredState, stored_state};
 use raftkv::storage::restore::undo_unfinished;
@@ -63,7 +63,7 @@ pub fn run(arguments: &RecoverPanicArguments) -> ExitCode {
     }
 }
 
-fn recover(arguments: &RecoverPanicArguments, config: &Config) -> Result<String> {
+fn recover(arguments: &RecoverPanicArguments, config: &Settings) -> Result<String> {
     let options = storage_options(config);
     undo_unfinished(&options.dir)?;
     let stored = stored_state(&options.dir)?;

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, anyhow};
 use raftkv::backup::panics::Caught;
-use raftkv::config::Config;
+use raftkv::config::Settings;
 use raftkv::kv::machine::StateMachine;
 use raftkv::kv::salvage::Salvage;
 use raftkv::limits;
@@ -18,7 +18,8 @@ use raftkv::proto::entry::Recovered;
 use raftkv::proto::snapshot::SnapshotHeader;
 use raftkv::raft::membership::{Member, Membership};
 use raftkv::storage::inspection::{self, Start};
-use raftkv::storage::{Storage, StorageError, aside, shelf};
+use raftkv::storage::snapshot::catalog;
+use raftkv::storage::{Storage, StorageError, quarantine};
 
 use super::arguments::RecoverArguments;
 use super::dropping::is_confirmed;
@@ -61,7 +62,7 @@ pub fn recover_quorum(arguments: &RecoverArguments) -> ExitCode {
     }
 }
 
-fn recover(arguments: &RecoverArguments, config: &Config) -> Result<String, RecoverError> {
+fn recover(arguments: &RecoverArguments, config: &Settings) -> Result<String, RecoverError> {
     if !config.data_dir.join("meta").exists() {
         return Err(
             anyhow!("{} is not a data directory: not found", config.data_dir.display()).into()
@@ -104,7 +105,7 @@ fn recover(arguments: &RecoverArguments, config: &Config) -> Result<String, Reco
     ))
 }
 
-fn warning(config: &Config, recovered: &Recovered, membership: &Membership) -> String {
+fn warning(config: &Settings, recovered: &Recovered, membership: &Membership) -> String {
     let snapshot = recovered.snapshot.as_ref().map(|(header, _)| header.id);
     let last = recovered.entries.last().map(|entry| (entry.index, entry.term));
     let last = last.or(snapshot.map(|id| (id.index, id.term))).unwrap_or_default();
@@ -140,10 +141,10 @@ fn warning(config: &Config, recovered: &Recovered, membership: &Membership) -> S
 }
 
 /// Describes the quarantined directories and how to recover from one. Empty if there are none.
-fn describe_quarantined(config: &Config) -> String {
+fn describe_quarantined(config: &Settings) -> String {
     let mut text = String::new();
     for number in 1..=limits::DAMAGED_KEPT as u32 {
-        let path = aside::path(&config.data_dir, number);
+        let path = quarantine::path(&config.data_dir, number);
         if path.is_dir() {
             text += &format!("  {}: {}\n", path.display(), contents(&path));
         }
@@ -187,9 +188,9 @@ fn contents(path: &Path) -> String {
 }
 
 /// Loads the snapshot and applies every entry after it.
-fn load(config: &Config, recovered: &Recovered) -> Result<(SnapshotHeader, StateMachine)> {
+fn load(config: &Settings, recovered: &Recovered) -> Result<(SnapshotHeader, StateMachine)> {
     let snapshot = recovered.snapshot.as_ref();
-    let path = snapshot.map(|(header, _)| shelf::path(&config.data_dir.join("snap"), header.id));
+    let path = snapshot.map(|(header, _)| catalog::path(&config.data_dir.join("snap"), header.id));
     let mut machine = replay(path.as_deref(), &recovered.entries, &mut Salvage::none())
         .and_then(|mut machine| state::try_snapshot(&mut machine).map(|()| machine))
         .map_err(|error| match error.is::<Caught>() {

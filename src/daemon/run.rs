@@ -14,13 +14,14 @@ use std::thread;
 use anyhow::{Context as _, Result, anyhow, bail};
 use log::{info, warn};
 use raftkv::config::Settings;
-use raftkv::event_loop::notify_ready;
 use raftkv::event_loop::{Ended, LoopError, PanicFile, Server};
 use raftkv::kv::panic_site::Site;
 use raftkv::limits;
-use raftkv::storage::pages::StorePages;
-use raftkv::storage::{Storage, StorageError, allocator};
+use raftkv::storage::{Storage, StorageError};
+use raftkv::sys::allocator;
+use raftkv::sys::pages::StorePages;
 use raftkv::sys::process::{exit_with_parent, raise_open_files};
+use raftkv::sys::service::notify_ready;
 use rand::TryRng as _;
 use rand::rngs::SysRng;
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -107,7 +108,10 @@ fn serve(
 
     let seed = SysRng.try_next_u64().context("system randomness is unavailable")?;
     wait_for_own_names(config);
-    let server = Server::open(config, &storage_options(config), seed);
+    let arguments = arguments.clone();
+    let loader = Box::new(move || arguments.load().map_err(|error| with_causes(&error)));
+    let server =
+        Server::open(config, &storage_options(config), seed, loader, log_queue::dropped_lines);
     // Ready means listening. Waiting for a quorum would block the first node of a cluster.
     if server.is_ok()
         && let Err(error) = notify_ready()
@@ -116,11 +120,9 @@ fn serve(
     }
     // From here on, the event loop handles stop signals.
     exit_on_signal.store(false, Ordering::Relaxed);
-    let arguments = arguments.clone();
-    let loader = Box::new(move || arguments.load().map_err(|error| with_causes(&error)));
     let ended = server.and_then(|server| {
         PANIC_FILE.set(server.panic_file());
-        server.with_loader(loader).with_dropped_log_lines(log_queue::dropped_lines).run()
+        server.run()
     });
     let (ended, storage) = ended.map_err(|error| anyhow!(describe_loop_error(config, &error)))?;
     exit_on_signal.store(true, Ordering::Relaxed);

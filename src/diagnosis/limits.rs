@@ -16,7 +16,7 @@ use crate::proto::reply::{OVER_LARGE_MEMORY, escape_echo};
 
 /// What makes a client the largest consumer of a limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Usage {
+pub enum Usage {
     Connections,
     /// The bytes of its commands, transaction and replies.
     Buffers,
@@ -34,7 +34,7 @@ pub(crate) enum Usage {
 }
 
 #[derive(Debug)]
-pub(crate) struct Limit {
+pub struct Limit {
     /// Its label in the metric, and its name in reports.
     pub name: &'static str,
     pub subject: &'static str,
@@ -102,7 +102,7 @@ limits! {
 
 /// A limit that a node has reached in the last minutes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Shortage {
+pub struct Shortage {
     pub limit: String,
     /// How often it has refused a command or closed a client since it was first reached.
     pub times: u64,

@@ -70,10 +70,10 @@ impl Ledger {
     /// Gives the connections what the node leaves of `limits.large_command_memory`. A driver calls
     /// it before it reads from clients, and again before it executes the node's effects.
     pub fn follow(&mut self, node: &Node) {
-        self.large.sizes = node.sizes();
-        self.large.set_spare(node.spare_reply_bytes(), node.reserved_pops());
-        self.large.budget_bytes =
-            node.large_command_memory().saturating_sub(node.large_command_bytes());
+        let memory = node.large_memory();
+        self.large.sizes = node.settings().sizes();
+        self.large.set_spare(memory.spare_reply_bytes, node.reserved_pops());
+        self.large.budget_bytes = memory.free_bytes;
     }
 
     /// The bytes that count towards the budget.

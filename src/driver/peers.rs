@@ -150,14 +150,6 @@ pub fn gives_way(
     !is_new_process && older_dialled.is_some_and(by_smaller) && !by_smaller(dialled)
 }
 
-// Names from release 0.1.0.
-#[doc(hidden)]
-pub use self::PeerDecoder as Hearing;
-#[doc(hidden)]
-pub use self::PeerEvent as News;
-#[doc(hidden)]
-pub use self::PeerProtocolError as Nonsense;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -109,16 +109,6 @@ pub fn flush_outputs<S: Steps>(steps: &mut S, peers_can_wait: bool) -> Result<()
     Ok(())
 }
 
-// Names from release 0.1.0.
-#[doc(hidden)]
-pub use self::after_peer_read as has_read;
-#[doc(hidden)]
-pub use self::flush_outputs as send_out;
-#[doc(hidden)]
-pub use self::poll_inputs as hear;
-#[doc(hidden)]
-pub use self::process_inputs as decide;
-
 #[cfg(test)]
 mod tests {
     use super::*;

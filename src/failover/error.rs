@@ -68,12 +68,6 @@ impl ErrorReply {
             || self.text == crate::proto::reply::OVER_LARGE_MEMORY
     }
 
-    /// The released name of [`is_retryable`](ErrorReply::is_retryable).
-    #[doc(hidden)]
-    pub fn is_passing(&self) -> bool {
-        self.is_retryable()
-    }
-
     /// The redirection target of `MOVED slot host:port` or `REDIRECT host:port`.
     pub fn leader(&self) -> Option<&str> {
         let mut fields = self.text.split(' ');

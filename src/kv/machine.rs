@@ -66,7 +66,6 @@ pub struct SnapshotContext {
 }
 
 /// What a flush has emptied.
-#[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Flushed {
     All,
@@ -91,13 +90,11 @@ impl StateMachine {
     }
 
     /// The Unix time in milliseconds at which the cluster clock shows `time`.
-    #[doc(hidden)]
     pub fn unix_ms(&self, time: ClusterTime) -> u64 {
         self.store.unix_time(time)
     }
 
     /// What the last flush emptied, if it has a later revision than `revision`.
-    #[doc(hidden)]
     pub(crate) fn flush_after(&self, revision: Revision) -> Option<Flushed> {
         let (_, database) = self.store.last_flush.filter(|(at, _)| *at > revision)?;
         Some(database.map_or(Flushed::All, Flushed::Database))
@@ -396,14 +393,12 @@ impl StateMachine {
     }
 
     /// Starts hashing the present contents; see `state/contents.rs`. Must be called between entries.
-    #[doc(hidden)]
     pub fn begin_hash(&mut self) {
         during(Task::Maintain(Maintenance::Comparison), || self.store.begin_hash());
     }
 
     /// Continues the hash for about `work`, and returns it once it is complete. Must be called in
     /// every turn while the store is hashing, if only with no work.
-    #[doc(hidden)]
     pub fn hash_slice(&mut self, work: usize) -> Option<u64> {
         during(Task::Maintain(Maintenance::Comparison), || self.store.hash_slice(work))
     }

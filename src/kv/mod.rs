@@ -6,10 +6,9 @@
 //! entries.
 
 pub(crate) mod acl;
-pub(crate) mod commands;
-mod compat;
-pub(crate) mod dispatch;
-pub(crate) mod engine;
+pub mod commands;
+pub mod dispatch;
+pub mod engine;
 pub mod error;
 pub mod glob;
 pub mod key_export;
@@ -18,17 +17,14 @@ pub mod loader;
 pub mod machine;
 pub mod manual;
 pub mod panic_site;
-#[doc(hidden)]
 pub mod rdb_export;
 pub(crate) mod resend;
 pub(crate) mod reserve;
 pub mod rng;
 pub mod salvage;
-pub(crate) mod script;
-pub(crate) mod state;
-pub(crate) mod table;
+pub mod script;
+pub mod state;
+pub mod table;
 pub(crate) mod trial;
 mod unsupported;
-pub(crate) mod versions;
-
-pub use compat::*;
+pub mod versions;

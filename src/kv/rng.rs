@@ -25,6 +25,3 @@ impl Rng {
         mix(self.0.get())
     }
 }
-
-#[doc(hidden)]
-pub use Rng as Luck;

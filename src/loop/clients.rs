@@ -18,7 +18,7 @@ use slab::Slab;
 use super::client::{Allowance, Client, Phase, Shared};
 use super::handshakes::Handshakes;
 use super::listener::Port;
-use crate::config::Config;
+use crate::config::Settings;
 use crate::diagnosis::limits::{CLIENT_BUFFERS, CLIENTS, Limit};
 use crate::driver::conversation::{Conversation, Inbox};
 use crate::driver::http::Policy;
@@ -90,7 +90,7 @@ pub(super) struct ClientStats {
 }
 
 impl Clients {
-    pub(super) fn new(config: &Config, host: Hello, first_token: usize) -> Clients {
+    pub(super) fn new(config: &Settings, host: Hello, first_token: usize) -> Clients {
         Clients {
             slots: Slab::new(),
             first_token,

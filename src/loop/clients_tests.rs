@@ -8,10 +8,8 @@ use std::time::Duration;
 use mio::{Events, Poll};
 
 use super::*;
-use crate::config;
 use crate::node::Request;
 use crate::proto::reply::OVER_LARGE_MEMORY;
-use crate::types::ServerId;
 
 #[path = "handshakes_tests.rs"]
 mod handshakes;
@@ -30,22 +28,8 @@ struct Bench {
 
 impl Bench {
     fn new(max_clients: usize, idle_timeout: Duration) -> Bench {
-        let config = Config {
-            id: ServerId(1),
-            data_dir: "unused".into(),
-            cluster: config::ClusterConfig {
-                name: "main".to_owned(),
-                nodes: Vec::new(),
-                readmit: config::Readmit::Manual,
-            },
-            join: Vec::new(),
-            listen: config::ListenConfig::default(),
-            raft: config::RaftConfig::default(),
-            client: config::ClientConfig { idle_timeout, ..Default::default() },
-            storage: config::StorageConfig::default(),
-            limits: config::LimitsConfig { max_clients, ..Default::default() },
-            log: config::LogConfig::default(),
-        };
+        let mut config = Settings::default();
+        (config.client.idle_timeout, config.limits.max_clients) = (idle_timeout, max_clients);
         Bench {
             poll: Poll::new().unwrap(),
             events: Events::with_capacity(64),

@@ -13,37 +13,31 @@ use crate::types::LogIndex;
 #[derive(Debug)]
 pub(super) struct CopyFile {
     path: PathBuf,
-    /// The index in the file, or 0 if there is no file.
-    pub index: LogIndex,
 }
 
 impl CopyFile {
-    /// `newest` is the index of the node's newest snapshot, or 0. It replaces an index that is
+    /// Returns the file and the index in it, or 0 if it does not exist. `newest` is the index of the node's newest snapshot, or 0. It replaces an index that is
     /// unreadable, or whose snapshot never became durable.
-    pub fn open(directory: &Path, newest: LogIndex) -> CopyFile {
+    pub fn open(directory: &Path, newest: LogIndex) -> (CopyFile, LogIndex) {
         let path = directory.join("unconfirmed-copy");
         let index = match fs::read_to_string(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => LogIndex::ZERO,
             text => text.unwrap_or_default().trim().parse().map_or(newest, LogIndex).min(newest),
         };
-        CopyFile { path, index }
+        (CopyFile { path }, index)
     }
 
-    /// Stores the index if it has changed.
-    #[inline]
-    pub fn update(&mut self, index: LogIndex) {
-        if std::mem::replace(&mut self.index, index) != index
-            && let Err(error) = self.write()
-        {
+    pub fn update(&self, index: LogIndex) {
+        if let Err(error) = self.write(index) {
             log::warn!("cannot update {}: {error}", self.path.display());
         }
     }
 
-    fn write(&self) -> io::Result<()> {
-        if self.index == LogIndex::ZERO {
+    fn write(&self, index: LogIndex) -> io::Result<()> {
+        if index == LogIndex::ZERO {
             return fs::remove_file(&self.path);
         }
-        fs::write(&self.path, format!("{}\n", self.index))?;
+        fs::write(&self.path, format!("{index}\n"))?;
         owner::inherit(&fs::File::open(&self.path)?, &self.path);
         Ok(())
     }

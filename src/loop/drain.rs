@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use super::Server;
 use crate::limits;
+use crate::node::Input;
 use crate::types::Instant;
 
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +30,7 @@ impl Server {
             return false;
         }
         log::info!("draining: health checks fail from now on drain_ms={}", time.as_millis());
-        self.node.begin_draining();
+        self.handle(Input::Drain);
         self.drain = Some(Drain::Serving { until: self.now.after(time) });
         true
     }
@@ -70,13 +71,17 @@ impl Server {
             });
         } else if self.stop_deadline.is_some() {
             self.clients.close_answered(self.now, |id| {
-                if self.node.finishes_pipeline(id) {
+                if self.node.pipelines().contains(&id) {
                     Some(limits::SHUTDOWN_LINGER)
                 } else {
                     self.node.can_reconnect(id, true).then_some(Duration::ZERO)
                 }
             });
-            self.node.retain_pipelines(|id| self.clients.may_continue(id));
+            for client in self.node.pipelines().clone() {
+                if !self.clients.may_continue(client) {
+                    self.handle(Input::PipelineEnded { client });
+                }
+            }
         }
     }
 }

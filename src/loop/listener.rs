@@ -15,7 +15,7 @@ use rustix::io::Errno;
 
 use super::LoopError;
 use super::unix_socket::UnixSocket;
-use crate::config::{Config, Settings};
+use crate::config::Settings;
 use crate::limits;
 use crate::node::ClientInfo;
 use crate::sys::service;
@@ -73,7 +73,7 @@ pub(super) struct Listener {
 
 impl Listeners {
     /// Binds the client and the peer port. Names are looked up here, which may block.
-    pub fn bind(config: &Config) -> Result<Listeners, LoopError> {
+    pub fn bind(config: &Settings) -> Result<Listeners, LoopError> {
         let own = config.cluster.nodes.iter().find(|node| node.id == config.id);
         let own = own.expect("the configuration checked that the list holds this node");
         let client = config.listen.client.as_ref().unwrap_or(&own.client);

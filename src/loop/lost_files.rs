@@ -114,7 +114,7 @@ impl Server {
             lost.path.display()
         );
         (self.lost_files, self.panic_file, self.copy_file) = (Some(lost), None, None);
-        self.node.lose_files(self.now, &mut self.effects);
+        self.handle(Input::FilesLost);
         self.listeners.peer.close();
         self.peers.close_all(self.now);
         Ok(())

@@ -26,33 +26,32 @@ mod unix_socket;
 
 use std::io;
 use std::os::fd::AsRawFd;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use mio::event::Source;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
+use rand::TryRng as _;
+use rand::rngs::SysRng;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook_mio::v1_0::Signals;
 
 use self::clients::Clients;
 use self::copy_file::CopyFile;
-pub use self::listener::Listeners;
-#[doc(hidden)]
+use self::listener::Listeners;
 pub use self::panic_file::PanicFile;
 use self::peers::Peers;
 use self::snapshots::SnapshotLines;
-use crate::config::{Config, Settings};
+use crate::config::Settings;
 use crate::driver::peers::PeerEvent;
+use crate::kv::script::Timer;
 use crate::limits;
-use crate::node::{Effect, Node, PeersStamp, Requests, Role};
+use crate::node::{Effect, Environment, Node, PeersStamp, Requests, Role, Trace};
 use crate::proto::hello;
 use crate::storage::{self, Storage, StorageError};
-pub use crate::sys::clock::Clock;
-pub use crate::sys::process::ignores_hangup;
-#[doc(hidden)]
-pub use crate::sys::process::memory_limit_bytes;
-#[doc(hidden)]
-pub use crate::sys::service::{notify_ready, take_inherited};
+use crate::sys::clock::Clock;
+use crate::sys::process::ignores_hangup;
 use crate::types::{DiskSpace, Instant, LogSpace, ServerId, Term};
 
 const STORAGE: Token = Token(4);
@@ -131,8 +130,8 @@ pub struct Server {
     /// The log's disk space, as last reported to the node.
     log_space: LogSpace,
     observe_at: Instant,
-    /// When the search for the largest keys continues.
-    size_keys_at: Instant,
+    /// The process's CPU time at the last `observe`.
+    observed_cpu_us: u64,
     check_files_at: Instant,
     longest_turn: Duration,
     /// The longest turn since the last report to the node.
@@ -162,7 +161,11 @@ pub struct Server {
     /// Whether a disk stall was logged and has not cleared.
     disk_is_stalled: bool,
     stops_on_hangup: bool,
-    loader: Option<reload::Loader>,
+    loader: reload::Loader,
+    /// This turn's traces, and when their requests were decided.
+    traces: Option<(Vec<Trace>, Instant)>,
+    /// Whether a client has sent `SHUTDOWN`.
+    is_asked_to_stop: bool,
     exporter: Option<otlp::Exporter>,
     certificates_stamp: security::Stamp,
     bootstrap_problem: Option<String>,
@@ -194,14 +197,39 @@ impl Leadership {
 }
 
 impl Server {
-    /// Creates the loop for a recovered node and its storage. `clock` must be the node's clock.
-    pub fn new(
-        config: &Config,
-        clock: Clock,
-        node: Node,
-        storage: Storage,
-        mut listeners: Listeners,
+    /// Recovers the data directory and prepares the loop. Only the end of the log stays in memory.
+    /// `dropped_log_lines` is the source of `log_lines_dropped` in INFO.
+    pub fn open(
+        config: &Settings,
+        options: &storage::Options,
+        seed: u64,
+        loader: reload::Loader,
+        dropped_log_lines: fn() -> u64,
     ) -> Result<Server, LoopError> {
+        static START: LazyLock<std::time::Instant> = LazyLock::new(std::time::Instant::now);
+        // Bind first: a port in use must not cost a recovery or create a data directory.
+        let listeners = Listeners::bind(config)?.with_http(config)?;
+        let (mut storage, recovered) = Storage::open_streaming(None, options)?;
+        // The socket may be in the data directory, which exists only now.
+        let mut listeners = listeners.with_unix_socket(config)?;
+        lease_file::keep_promise(&options.dir, config);
+        let clock = Clock::start();
+        let panic_file = PanicFile::new(&options.dir, recovered.identity.incarnation);
+        let newest = recovered.snapshot.as_ref().map(|(header, _)| header.id.index);
+        let (copy_file, copied_at) = CopyFile::open(&options.dir, newest.unwrap_or_default());
+        let environment = Environment {
+            seed,
+            prefix: Some(storage.take_prefix()),
+            panics: panic_file.load(),
+            copied_at,
+            script_timer: Timer::Clock(|| START.elapsed()),
+            machine: crate::sys::process::shared_memory_id().unwrap_or(0),
+            entropy: Some(|bytes| SysRng.try_fill_bytes(bytes).is_ok()),
+            can_reload: true,
+            ..Environment::default()
+        };
+        let node = Node::new(config, recovered, environment, clock.now());
+
         let poll = Poll::new().map_err(LoopError::Poll)?;
         // SIGHUP stops a node that logs to a terminal which has closed. Otherwise it reloads.
         let stops_on_hangup = config.log.file.is_none() && !ignores_hangup();
@@ -221,7 +249,7 @@ impl Server {
         let now = clock.now();
         let mut server = Server {
             clients: Clients::new(config, host, FIRST_CLIENT)
-                .with_budget(node.client_buffer_budget()),
+                .with_budget(config.max_client_buffers),
             peers: Peers::new(config.id, FIRST_PEER),
             leadership: Leadership::of(&node),
             disk_is_stalled: false,
@@ -245,14 +273,14 @@ impl Server {
             signals_ready: true,
             log_space: DiskSpace::Ample.into(),
             observe_at: now,
-            size_keys_at: now,
+            observed_cpu_us: 0,
             check_files_at: now,
             longest_turn: Duration::ZERO,
             longest_recent_turn: Duration::ZERO,
             has_appended: false,
             has_freed: true,
             has_page_work: false,
-            dropped_log_lines: || 0,
+            dropped_log_lines,
             peers_stamp: PeersStamp::default(),
             drain: None,
             stop_deadline: None,
@@ -260,72 +288,26 @@ impl Server {
             is_signalled: false,
             is_old_copy: false,
             stops_on_hangup,
-            loader: None,
+            loader,
+            traces: None,
+            is_asked_to_stop: false,
             bootstrap_problem: None,
-            panic_file: None,
-            copy_file: None,
+            panic_file: Some(panic_file),
+            copy_file: Some(copy_file),
             certificates_stamp: Default::default(),
             exporter: None,
         };
         // A vote can be requested before the first tick, and must carry the wall clock.
         server.observe_wall();
-        static START: std::sync::LazyLock<std::time::Instant> =
-            std::sync::LazyLock::new(std::time::Instant::now);
-        server.node.set_script_timer(crate::kv::script::Timer::Clock(|| START.elapsed()));
-        server.node.set_machine(crate::sys::process::shared_memory_id().unwrap_or(0));
         server.log_start();
         server.apply_settings();
         server.secure().map_err(|problem| LoopError::Poll(io::Error::other(problem)))?;
         Ok(server)
     }
 
-    /// Recovers the data directory and prepares the loop. Only the end of the log stays in memory.
-    #[doc(hidden)]
-    pub fn open(
-        settings: &Settings,
-        options: &storage::Options,
-        seed: u64,
-    ) -> Result<Server, LoopError> {
-        // Bind first: a port in use must not cost a recovery or create a data directory.
-        let listeners = Listeners::bind(settings)?.with_http(settings)?;
-        let (mut storage, recovered) = Storage::open_streaming(None, options)?;
-        // The socket may be in the data directory, which exists only now.
-        let listeners = listeners.with_unix_socket(settings)?;
-        lease_file::keep_promise(&options.dir, settings);
-        let clock = Clock::start();
-        let panic_file = PanicFile::new(&options.dir, recovered.identity.incarnation);
-        let newest = recovered.snapshot.as_ref().map(|(header, _)| header.id.index);
-        let copy_file = CopyFile::open(&options.dir, newest.unwrap_or_default());
-        let mut node =
-            Node::with_prefix(settings, recovered, Some(storage.take_prefix()), seed, clock.now());
-        node.recall_panics(panic_file.load());
-        node.recall_copy(copy_file.index);
-        let server = Server::new(settings, clock, node, storage, listeners)?;
-        Ok(Server { panic_file: Some(panic_file), copy_file: Some(copy_file), ..server })
-    }
-
     /// The file in which the process's panic hook must record a panic.
-    #[doc(hidden)]
     pub fn panic_file(&self) -> Option<PanicFile> {
         self.panic_file.clone()
-    }
-
-    /// Saves what the next process must know besides the log and the snapshots.
-    fn save_for_restart(&mut self) {
-        if let Some(file) = &mut self.copy_file {
-            file.update(self.node.copied_at());
-        }
-        if let Some((panics, file)) = self.node.take_unsaved_panics().zip(self.panic_file.as_ref())
-            && let Err(error) = file.save(panics.clone())
-        {
-            log::warn!("cannot update panics.json in the data directory: {error}");
-        }
-    }
-
-    /// Sets the source of `log_lines_dropped` in INFO.
-    #[must_use]
-    pub fn with_dropped_log_lines(self, count: fn() -> u64) -> Server {
-        Server { dropped_log_lines: count, ..self }
     }
 
     /// Runs the loop until the node has shut down. Returns the storage, for the caller to close.
@@ -407,7 +389,7 @@ impl Server {
 
     /// Logs the start and the end of a disk stall.
     fn log_disk(&mut self) {
-        let is_stalled = self.node.is_disk_stalled(self.now);
+        let is_stalled = self.node.raft().is_disk_stalled(self.now);
         if is_stalled == self.disk_is_stalled || self.lost_files.is_some() {
             return;
         }

@@ -3,44 +3,26 @@
 use super::Server;
 use super::otlp::Exporter;
 use crate::config::Settings;
+use crate::node::Input;
 
 /// Reads the configuration from the same sources as at start-up.
-pub(super) type Loader = Box<dyn Fn() -> Result<Settings, String> + Send>;
+pub type Loader = Box<dyn Fn() -> Result<Settings, String> + Send>;
 
 impl Server {
-    /// Enables `CONFIG RELOAD` and the reload signals.
-    #[doc(hidden)]
-    pub fn with_loader(mut self, loader: Loader) -> Server {
-        self.loader = Some(loader);
-        self.node.enable_reload();
-        self
-    }
-
     pub(super) fn reload(&mut self) {
         // Renewed files change no setting, so they get their own log line.
         self.watch_certificates();
-        let Some(loader) = &self.loader else { return };
-        let loaded = loader().and_then(|loaded| {
-            self.node.check_reload(&loaded)?;
-            self.load_certificates(&loaded.tls).map(|()| loaded)
+        let settings = (self.loader)().and_then(|loaded| {
+            let members = self.node.raft().membership().members();
+            let peers: Vec<_> = members.iter().map(|member| &*member.peer).collect();
+            self.node.settings().check_reload(&loaded, &peers)?;
+            self.load_certificates(&loaded.tls).map(|()| Box::new(loaded))
         });
-        match self.node.reload(loaded, &mut self.effects) {
-            Ok(changes) => {
-                log::set_max_level(self.node.settings().log.level);
-                self.apply_settings();
-                let level = if changes.restart_required.is_empty() {
-                    log::Level::Info
-                } else {
-                    log::Level::Warn
-                };
-                log::log!(
-                    level,
-                    "configuration reloaded applied={:?} restart_required={:?}",
-                    changes.applied,
-                    changes.restart_required
-                );
-            }
-            Err(problem) => log::error!("configuration not reloaded: {problem}"),
+        let is_valid = settings.is_ok();
+        self.handle(Input::Reloaded { settings });
+        if is_valid {
+            log::set_max_level(self.node.settings().log.level);
+            self.apply_settings();
         }
     }
 

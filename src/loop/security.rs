@@ -4,12 +4,10 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
-use rand::TryRng as _;
-use rand::rngs::SysRng;
-
 use super::Server;
 use crate::config::{ClientCertificates, TlsMode, TlsSettings};
 use crate::limits;
+use crate::node::Input;
 use crate::tls::{self, NodeTls};
 use crate::types::{Instant, ServerId};
 
@@ -48,7 +46,6 @@ impl Refusals {
 impl Server {
     /// Sets up TLS at start-up, and warns about ports that other hosts can use freely.
     pub(super) fn secure(&mut self) -> Result<(), String> {
-        self.node.set_entropy(|bytes| SysRng.try_fill_bytes(bytes).is_ok());
         let settings = self.node.settings().tls.clone();
         self.load_certificates(&settings)?;
         let ports = [("peer", settings.peer), ("client", settings.client), ("HTTP", settings.http)];
@@ -83,7 +80,8 @@ impl Server {
         }
         let trust = self.clients.tls.as_ref().and_then(|tls| tls.trust.clone());
         trust.as_ref().and_then(tls::warning).inspect(|warning| log::error!("{warning}"));
-        self.node.telemetry().trust = trust.filter(|it| it.trusted.len() <= limits::REPORTED_CAS);
+        let trust = trust.filter(|it| it.trusted.len() <= limits::REPORTED_CAS).map(Box::new);
+        self.handle(Input::Trusted { trust });
         Ok(())
     }
 

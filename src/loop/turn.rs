@@ -26,7 +26,7 @@ use super::peer::Fault;
 use super::{EVENTS, Ended, FIRST_CLIENT, FIRST_PEER, LoopError, SIGNALS, STORAGE, Server};
 use crate::driver::peers::PeerEvent;
 use crate::driver::turn::{self, Steps};
-use crate::node::{CLUSTER_MISMATCH, Effect, Facts, HostMetrics, Input, Pause, loopback_warnings};
+use crate::node::{Effect, Facts, HostMetrics, Input, Pause};
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
 use crate::storage::{SnapshotEvent, Storage};
 use crate::sys::{allocator, pages, process};
@@ -38,50 +38,25 @@ impl Server {
     pub(super) fn turn(&mut self) -> Result<Option<Ended>, LoopError> {
         self.wait()?;
         let began = self.now;
-        self.node.telemetry().tracer.turn_start = began;
+        self.handle(Input::TurnBegan);
         self.handle_signals()?;
         self.advance_drain();
         self.accept();
         turn::poll_inputs(self)?;
         turn::process_inputs(self);
-        self.save_for_restart();
-        if self.node.wants_reload() {
-            self.reload();
-        }
-        let traces = self.node.telemetry().tracer.take_finished();
-        let decided = if traces.is_empty() { self.now } else { self.clock.now() };
         let has_appended = self.execute_effects()?;
         self.has_appended |= has_appended;
         self.close_drained();
         turn::flush_outputs(self, !has_appended && self.node.raft().is_leader())?;
-        if let Some(exporter) = &self.exporter {
+        if let Some(((traces, decided), exporter)) = self.traces.take().zip(self.exporter.as_ref())
+        {
             exporter.export(traces, decided, &self.clock);
-        }
-        if let Some(line) = self.node.telemetry().events.take_log_line() {
-            log::info!("{line}");
-            for warning in loopback_warnings(self.node.raft().membership()) {
-                log::warn!("{warning}");
-            }
-        }
-        for (level, line) in self.node.telemetry().events.take_lines() {
-            log::log!(level, "{line}");
-        }
-        for line in self.node.take_audit_lines() {
-            log::info!("{line}");
-        }
-        for notice in self.node.take_notices() {
-            let level = if notice.starts_with(CLUSTER_MISMATCH) {
-                log::Level::Error
-            } else {
-                log::Level::Warn
-            };
-            log::log!(level, "{notice}");
         }
         self.log_leadership();
         self.log_disk();
         self.snapshot_lines.log(&self.node.status());
-        let is_preparing = pages::prepare_slice(self.node.largest_copy_bytes());
-        self.node.set_copy_memory(!is_preparing);
+        let is_preparing = pages::prepare_slice(self.node.large_memory().copy_bytes);
+        self.handle(Input::CopyMemory { is_ready: !is_preparing });
         self.has_page_work = pages::release_slice() || is_preparing;
         self.record_turn_time(began);
         Ok(self.check_exit())
@@ -166,7 +141,7 @@ impl Server {
             || self.clients.has_unflushed()
             || self.clients.has_gone()
             || self.clients.has_drained()
-            || (self.node.is_asked_to_stop() && self.stop_deadline.is_none())
+            || (self.is_asked_to_stop && self.stop_deadline.is_none())
             || self.has_page_work
             || clients_wait;
         if unfinished {
@@ -178,7 +153,6 @@ impl Server {
             self.clients.deadline(),
             self.listeners.deadline(),
             self.observe_at,
-            self.size_keys_at,
             self.stop_deadline.unwrap_or(Instant::NEVER),
             self.drain_deadline(),
             self.linger_until.unwrap_or(Instant::NEVER),
@@ -200,7 +174,7 @@ impl Server {
     /// clients to other nodes. SIGHUP never counts as the second signal: a closing terminal sends
     /// it repeatedly, and a session manager sends it right after SIGTERM.
     fn handle_signals(&mut self) -> Result<(), LoopError> {
-        if self.node.is_asked_to_stop() && self.stop_deadline.is_none() {
+        if self.is_asked_to_stop && self.stop_deadline.is_none() {
             log::info!("shutdown requested by a client's SHUTDOWN");
             self.begin_shutdown();
         }
@@ -246,13 +220,14 @@ impl Server {
         }
         self.handle(Input::Stop);
         let until = self.now.after(limits::SHUTDOWN_LINGER);
-        self.clients.await_input(until, |id| self.node.finishes_pipeline(id));
+        self.clients.await_input(until, |id| self.node.pipelines().contains(&id));
     }
 
     fn accept(&mut self) {
         let Server { listeners, clients, peers, node, effects, poll, now, .. } = self;
         let registry = poll.registry();
-        clients.set_bounds(node.client_bounds(), *now);
+        let settings = node.settings();
+        clients.set_bounds((settings.limits.max_clients, settings.client.idle_timeout), *now);
         for (port, listener) in listeners.iter_mut().filter(|(_, it)| it.deadline() <= *now) {
             let most = if port == Port::Peer { usize::MAX } else { clients.admissions(port, *now) };
             listener.accept_at_most(most, *now, |stream, address| {
@@ -287,7 +262,7 @@ impl Server {
                             // The data directory is older than the cluster remembers it.
                             self.is_old_copy = true;
                         }
-                        self.node.hello_refused(self.now, peer, &refused);
+                        self.handle(Input::HelloRefused { peer, refused: refused.clone() });
                     }
                     let fault = match is_known && refused.code.is_non_member() {
                         true => Fault::NonMember,
@@ -340,7 +315,7 @@ impl Server {
             }
         };
         if let Some(refused) =
-            driver::persist_handshake(&verdict, &mut self.node, &mut self.storage)?
+            driver::persist_handshake(&verdict, &mut self.node, &mut self.storage, self.now)?
         {
             self.refuse_peer(slot, &refused);
             return Ok(());
@@ -384,8 +359,8 @@ impl Server {
         }
         self.log_bootstrap();
         self.watch_certificates();
-        self.node.note_dropped_log_lines((self.dropped_log_lines)());
-        self.node.telemetry().host = HostMetrics {
+        let host = HostMetrics {
+            dropped_log_lines: (self.dropped_log_lines)(),
             certificate_expiry: self.clients.tls.as_ref().map(|tls| tls.expiry),
             is_ca_expiry: self.clients.tls.as_ref().is_some_and(|tls| tls.is_ca_expiry),
             disk_needed_bytes: self.storage.needed_bytes(data_bytes),
@@ -396,10 +371,7 @@ impl Server {
             peers: self.peers.traffic(),
             dropped_spans: self.exporter.as_ref().map_or(0, |exporter| exporter.dropped()),
         };
-        self.size_keys_at = self.now;
-        self.node.share_progress(&mut self.effects);
-        self.node.sample(self.now, &mut self.effects);
-        self.node.share_report(self.now, &mut self.effects);
+        self.handle(Input::Measured { host: host.into() });
         pages::end_interval();
         self.trim_memory_when_idle();
         self.update_peers();
@@ -409,6 +381,7 @@ impl Server {
             self.storage_ready = true;
         }
         let (cpu_user_us, cpu_system_us) = process::processor_times_us();
+        self.observed_cpu_us = cpu_user_us + cpu_system_us;
         let stats = self.clients.stats();
         let facts = Facts {
             storage_engine: self.storage.engine().0,
@@ -430,7 +403,7 @@ impl Server {
     pub(super) fn observe_wall(&mut self) {
         let wall = self.clock.wall();
         self.read_clock();
-        self.node.observe_wall(self.now, wall, &mut self.effects);
+        self.handle(Input::WallClock { wall });
     }
 
     /// Returns freed memory to the operating system once the log has been idle for an interval.
@@ -472,7 +445,7 @@ impl Server {
                 log::warn!("WAL space: the disk is full and the reserve is exhausted")
             }
         }
-        self.handle(Input::LogRoom { room: space });
+        self.handle(Input::LogSpace { space });
     }
 
     /// Step 4, second half: executes all of the node's effects in order. Returns whether any of
@@ -480,6 +453,7 @@ impl Server {
     fn execute_effects(&mut self) -> Result<bool, LoopError> {
         self.clients.ledger().follow(&self.node);
         let mut has_appended = false;
+        let mut must_reload = false;
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
             match effect {
@@ -494,6 +468,18 @@ impl Server {
                 }
                 Effect::Push { client, bytes } => self.clients.push(client, &bytes, self.now),
                 Effect::Close { client } => self.clients.close(client, self.now),
+                Effect::Log { level, line } => log::log!(level, "{line}"),
+                Effect::Export { traces } => self.traces = Some((traces, self.clock.now())),
+                Effect::SaveCopiedAt { index } => {
+                    self.copy_file.iter().for_each(|file| file.update(index))
+                }
+                Effect::SavePanics { panics } => {
+                    if let Some(Err(error)) = self.panic_file.as_ref().map(|it| it.save(*panics)) {
+                        log::warn!("cannot update panics.json in the data directory: {error}");
+                    }
+                }
+                Effect::Reload => must_reload = true,
+                Effect::Stop => self.is_asked_to_stop = true,
                 effect => match &mut self.lost_files {
                     Some(lost) => lost.execute(effect),
                     None => self.on_storage(|storage| driver::execute_effect(effect, storage))?,
@@ -503,6 +489,10 @@ impl Server {
         // The vector is reused, and the loss of the files may have caused effects.
         effects.append(&mut self.effects);
         self.effects = effects;
+        if must_reload {
+            self.reload();
+            has_appended |= self.execute_effects()?;
+        }
         Ok(has_appended)
     }
 
@@ -537,13 +527,11 @@ impl Server {
         let took = self.now.since(began);
         if took > limits::LONG_TURN {
             // This is all CPU time since the last observation, so it bounds that of the turn.
-            let ((user_us, system_us), facts) =
-                (process::processor_times_us(), self.node.telemetry().facts());
-            let used_us =
-                (user_us + system_us).saturating_sub(facts.cpu_user_us + facts.cpu_system_us);
+            let (user_us, system_us) = process::processor_times_us();
+            let used_us = (user_us + system_us).saturating_sub(self.observed_cpu_us);
             self.note_pause(took, Duration::from_micros(used_us) > took / 2);
         }
-        self.node.telemetry().timings.turn.record(took);
+        self.handle(Input::TurnTook { time: took });
         self.longest_recent_turn = self.longest_recent_turn.max(took);
         if took <= self.longest_turn {
             return;
@@ -558,11 +546,11 @@ impl Server {
     fn note_pause(&mut self, length: Duration, was_working: bool) {
         if length >= self.node.settings().raft.election_timeout.0 + self.node.raft().patience() {
             let pause = Pause { end: self.now, length, was_working };
-            self.node.telemetry().events.observe_pause(self.clock.wall().0, pause);
+            self.handle(Input::Paused { pause, wall: self.clock.wall() });
         }
     }
 
-    fn handle(&mut self, input: Input) {
+    pub(super) fn handle(&mut self, input: Input) {
         self.node.handle(self.now, input, &mut self.effects);
     }
 }
@@ -619,10 +607,10 @@ impl Steps for Server {
                 |id| self.node.is_authenticated(id),
                 |id, partial, taken| self.node.read_allowance(id, partial, taken),
             );
-            throttled.into_iter().for_each(|id| self.node.client_throttled(self.now, id));
+            throttled.into_iter().for_each(|client| self.handle(Input::Throttled { client }));
         }
         let bytes = self.clients.ledger().large.largest_command_bytes();
-        self.node.expect_large_command(bytes);
+        self.handle(Input::LargeCommand { bytes });
     }
 
     /// Step 2: reports durable WAL writes and snapshot I/O to the node.
@@ -664,9 +652,6 @@ impl Steps for Server {
             self.update_peers();
         }
         self.peers.maintain(self.poll.registry(), self.now);
-        if self.size_keys_at <= self.now {
-            self.size_keys_at = self.node.search_largest_keys(self.now);
-        }
         self.clients.sweep(
             self.now,
             |client| self.node.listens(client),
@@ -692,25 +677,20 @@ impl Steps for Server {
     /// are reported afterwards, so that the node never sees a command from a client it has removed.
     /// `EndOfTurn` then makes the node emit its remaining effects.
     fn hand_over_requests(&mut self) {
-        let Server { clients, node, effects, now, .. } = self;
+        let Server { clients, node, requests, effects, now, .. } = self;
+        let mut handle = |input| node.handle(*now, input, effects);
         clients
             .take_half_closed()
             .into_iter()
-            .for_each(|client| node.client_half_closed(client, effects));
-        clients.report_traffic(|client, traffic| node.set_traffic(client, traffic));
-        clients.report_shortages(|limit, client| node.note_shortage(*now, limit, client));
-        clients.report_behind(|client, is_behind| {
-            node.handle(*now, Input::Behind { client, is_behind }, effects);
-        });
-        if !self.requests.is_empty() {
-            let batch = std::mem::take(&mut self.requests);
-            self.handle(Input::Requests { batch });
+            .for_each(|client| handle(Input::HalfClosed { client }));
+        clients.report_traffic(|client, traffic| handle(Input::Traffic { client, traffic }));
+        clients.report_shortages(|limit, client| handle(Input::Shortage { client, limit }));
+        clients.report_behind(|client, is_behind| handle(Input::Behind { client, is_behind }));
+        if !requests.is_empty() {
+            handle(Input::Requests { batch: std::mem::take(requests) });
         }
-        let Server { clients, node, effects, now, .. } = self;
-        clients.report_drained(|client, bytes| {
-            node.handle(*now, Input::Drained { client, bytes }, effects);
-        });
-        clients.remove_gone(|client| node.handle(*now, Input::ClientGone { client }, effects));
+        clients.report_drained(|client, bytes| handle(Input::Drained { client, bytes }));
+        clients.remove_gone(|client| handle(Input::ClientGone { client }));
         self.handle(Input::EndOfTurn);
     }
 

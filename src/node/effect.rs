@@ -5,11 +5,15 @@
 
 use bytes::Bytes;
 
+use super::panics::Panics;
+use super::trace::Trace;
 use crate::proto::entry::LogWrite;
 use crate::proto::message::Packet;
 use crate::proto::reply::{Protocol, Reply};
+use crate::proto::scrub::ScrubOrder;
 use crate::types::{
-    ClientId, CommandSet, Divergence, LogIndex, SnapshotId, SnapshotKind, SnapshotReader, WalSeq,
+    ClientId, CommandSet, DispensableLog, Divergence, LogIndex, SnapshotId, SnapshotKind,
+    SnapshotReader, WalSeq,
 };
 
 /// An action for the driver to perform.
@@ -98,6 +102,25 @@ pub enum Effect {
         /// The newest version that this build supports.
         known: CommandSet,
     },
+    /// Read entries from the log on disk; report `LogRead`.
+    ReadLog { from: LogIndex },
+    /// Remove this part of the log to make space for a snapshot; report `LogRemoved` if that was done.
+    RemoveLog { log: DispensableLog },
+    /// Take a step of a scrub; report `Scrubbed`.
+    Scrub { order: ScrubOrder },
+    /// Store the records of panics for the next process.
+    SavePanics { panics: Box<Panics> },
+    /// Store the index of the received snapshot of which this node's state is an unconfirmed copy, or
+    /// 0, for the next process.
+    SaveCopiedAt { index: LogIndex },
+    /// Write a line to the process's log.
+    Log { level: log::Level, line: String },
+    /// Export the traces of requests that this turn answers.
+    Export { traces: Vec<Trace> },
+    /// Read the configuration again; report `Reloaded`.
+    Reload,
+    /// A client has sent `SHUTDOWN`. Pass `Input::Stop`, as for a signal.
+    Stop,
     /// Discard a prefix of the log that a durable snapshot covers.
     CompactLog {
         /// The last entry that may be discarded.

@@ -3,13 +3,23 @@
 //! There is no input for a disk error, which ends the process, or for malformed bytes, which the
 //! decoders reject.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::clients::Traffic;
+use super::facts::{ClientInfo, Facts};
+use super::membership::Verdict;
 use super::requests::Requests;
+use super::telemetry::events::Pause;
+use super::telemetry::metrics::HostMetrics;
+use crate::config::Settings;
+use crate::diagnosis::limits::Limit;
+use crate::proto::entry::Entry;
+use crate::proto::hello::HelloRefused;
 use crate::proto::message::Packet;
+use crate::proto::scrub::ScrubStatus;
+use crate::proto::trust::Trust;
 use crate::types::{
     ClientId, Incarnation, LogSpace, ServerId, SnapshotId, SnapshotKind, SnapshotReader, WalSeq,
     WallClock,
@@ -25,6 +35,13 @@ pub enum Input {
         /// This machine's wall clock.
         wall: WallClock,
     },
+    /// A reading of the wall clock: before the first turn, and then about once a second.
+    WallClock { wall: WallClock },
+    /// A peer has refused this node's handshake. `peer` is `None` if the address was dialled without
+    /// knowing the node's ID.
+    HelloRefused { peer: Option<ServerId>, refused: HelloRefused },
+    /// An accepted handshake could not be recorded, because the disk is full. The peer will retry.
+    HelloUnrecorded { verdict: Box<Verdict> },
     /// A peer is connected, and both sides have accepted the handshake.
     PeerUp {
         /// The peer.
@@ -73,6 +90,20 @@ pub enum Input {
         /// Whether it is now above the threshold, so that its reads must wait.
         is_behind: bool,
     },
+    /// The driver has left a client's input unread, because its allowance was zero.
+    Throttled { client: ClientId },
+    /// A client has reached a limit that the driver enforces.
+    Shortage { client: ClientId, limit: &'static Limit },
+    /// A connection's buffers and totals, for `CLIENT LIST`.
+    Traffic { client: ClientId, traffic: Traffic },
+    /// The size of the largest command that is arriving.
+    LargeCommand { bytes: usize },
+    /// Whether the memory for the largest copy is ready for the next turn.
+    CopyMemory { is_ready: bool },
+    /// A stopping node need not read the rest of this client's pipeline any more.
+    PipelineEnded { client: ClientId },
+    /// A client has closed its side, so nothing may be popped for it any more.
+    HalfClosed { client: ClientId },
     /// A client's connection is gone; nothing more is sent to it.
     ClientGone {
         /// The client.
@@ -118,10 +149,34 @@ pub enum Input {
         reader: SnapshotReader,
     },
     /// The disk space available to the log has changed.
-    LogRoom {
+    LogSpace {
         /// The new state.
-        room: LogSpace,
+        space: LogSpace,
     },
+    /// The disk space beyond what the next snapshot needs. Only this input and the next cause the
+    /// effects `RemoveLog`, `Scrub` and `ReadLog`, so a driver without files never sees them.
+    SpareDisk { bytes: u64 },
+    /// The result of the last `ReadLog`, if one has completed.
+    LogRead { entries: Option<Vec<Entry>> },
+    /// Storage has executed `RemoveLog`.
+    LogRemoved,
+    /// The result of `Scrub`.
+    Scrubbed { status: Box<ScrubStatus> },
+    /// The node's files have been deleted. The driver must then close the peer connections, and keep
+    /// new snapshots outside the data directory.
+    FilesLost,
+    /// The configuration has been read again, or could not be.
+    Reloaded { settings: Result<Box<Settings>, String> },
+    /// The CAs for connections between nodes have been loaded.
+    Trusted { trust: Option<Box<Trust>> },
+    /// Measurements of the machine, about once a second.
+    Measured { host: Box<HostMetrics> },
+    /// A turn begins. Traces count from here.
+    TurnBegan,
+    /// The previous turn has taken this long.
+    TurnTook { time: Duration },
+    /// The process has handled no input for a while, which has just ended.
+    Paused { pause: Pause, wall: WallClock },
     /// Process statistics for `INFO`, about once a second.
     Observed {
         /// The statistics.
@@ -129,51 +184,8 @@ pub enum Input {
     },
     /// The turn has no more inputs: apply entries, reply, persist and send.
     EndOfTurn,
+    /// Fail the health check from now on, so that load balancers send new clients elsewhere.
+    Drain,
     /// Start a clean shutdown: transfer leadership, accept no new commands and finish pending ones.
     Stop,
-}
-
-/// A client's connection, for `CLIENT LIST`.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ClientInfo {
-    /// The connection's number, from 1 in each process. `CLIENT ID` combines it with the node's ID.
-    pub id: u64,
-    /// The client's address.
-    pub address: SocketAddr,
-    /// The address it connected to.
-    pub local_address: SocketAddr,
-}
-
-impl ClientInfo {
-    /// Both addresses of a connection to the Unix socket. No TCP connection has port 0.
-    pub(crate) const UNIX: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
-}
-
-/// Process statistics that the driver measures, for `INFO`.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Facts {
-    /// `uring` or `thread`.
-    pub storage_engine: &'static str,
-    /// Resident memory in bytes.
-    pub resident_bytes: u64,
-    /// The process id.
-    pub process_id: u32,
-    /// The port that clients connect to.
-    pub client_port: u16,
-    /// User time that the process has used, in microseconds.
-    pub cpu_user_us: u64,
-    /// System time that the process has used, in microseconds.
-    pub cpu_system_us: u64,
-    /// Connections accepted since the start.
-    pub connections_accepted: u64,
-    /// Connections refused because of the limit on clients.
-    pub connections_refused: u64,
-    /// Bytes read from clients.
-    pub client_input_bytes: u64,
-    /// Bytes written to clients.
-    pub client_output_bytes: u64,
-    /// Frames, hellos and messages from peers that were refused.
-    pub peer_rejects: u64,
-    /// The longest turn of the event loop since the last report.
-    pub longest_turn: Duration,
 }

@@ -10,9 +10,8 @@ use super::input::Input;
 use crate::types::Instant;
 
 impl Node {
-    /// Tells the node that its files are gone. The driver must then close the peer connections, and
-    /// keep new snapshots outside the data directory.
-    pub(crate) fn lose_files(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+    /// Handles [`Input::FilesLost`].
+    pub(super) fn lose_files(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         for peer in self.peers() {
             if self.backend.replica.raft().has_link(peer.id) {
                 self.handle(now, Input::PeerDown { peer: peer.id }, effects);
@@ -26,7 +25,7 @@ impl Node {
         withhold(effects);
     }
 
-    /// Whether [`Node::lose_files`] has been called.
+    /// Whether the node has received [`Input::FilesLost`].
     #[inline]
     pub(crate) fn has_lost_files(&self) -> bool {
         self.backend.health.has_lost_files

@@ -26,5 +26,5 @@ impl Notices {
     }
 }
 
-/// Starts a notice that drivers log as an error.
+/// Starts a notice that is logged as an error.
 pub const CLUSTER_MISMATCH: &str = "cluster mismatch";

@@ -208,12 +208,6 @@ impl Requests {
         rest
     }
 
-    /// The released name of [`split_off_excess`](Requests::split_off_excess).
-    #[doc(hidden)]
-    pub fn split_behind(&mut self, most: usize) -> Requests {
-        self.split_off_excess(most)
-    }
-
     /// The clients, each with the positions of its consecutive requests.
     pub(super) fn runs(&self) -> impl Iterator<Item = (ClientId, Range<usize>)> {
         self.heads.chunk_by(|one, next| one.client == next.client).scan(0, |end, run| {

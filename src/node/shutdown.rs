@@ -75,8 +75,12 @@ impl Stopping {
         self.pipelines.contains(&client)
     }
 
-    pub fn retain_pipelines(&mut self, continues: impl Fn(ClientId) -> bool) {
-        self.pipelines.retain(|client| continues(*client));
+    pub fn pipelines(&self) -> &BTreeSet<ClientId> {
+        &self.pipelines
+    }
+
+    pub fn end_pipeline(&mut self, client: ClientId) {
+        self.pipelines.remove(&client);
     }
 
     /// Replaces the commands of the interrupted pipelines with refusals.

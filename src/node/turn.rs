@@ -37,6 +37,7 @@ impl Node {
             backend.snapshots.deadline(&backend.replica),
             self.stopping.deadline(),
             self.compactor.deadline(),
+            self.size_keys_at,
             backend.comparison.deadline(),
             if self.has_lost_files() { Instant::NEVER } else { backend.scrubber.deadline() },
         ];

@@ -130,7 +130,3 @@ pub fn decode_args(packed: &[u8]) -> Option<Args<'_>> {
     let (count, encoded_args) = packed.split_first_chunk::<4>()?;
     Args::checked(u32::from_le_bytes(*count), encoded_args)
 }
-
-// Released names, kept for compatibility.
-#[doc(hidden)]
-pub use self::{decode_args as unpack_words, encode_args as pack_words};

@@ -71,13 +71,6 @@ impl<'a> Args<'a> {
         Args { count: self.count - passed, bytes: iter.bytes }
     }
 
-    /// The released name of [`Args::skip`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn behind(&self, skipped: usize) -> Args<'a> {
-        self.skip(skipped)
-    }
-
     /// The first `count`, or `None` if there are fewer.
     pub fn first(&self, count: usize) -> Option<Args<'a>> {
         let rest = self.skip(count);

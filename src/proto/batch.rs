@@ -232,10 +232,6 @@ pub(crate) fn key_of(payload: &[u8]) -> BatchKey {
     *payload.first_chunk().expect("the payload is a valid batch")
 }
 
-// The name in release 0.1.0.
-#[doc(hidden)]
-pub use self::BatchStatus as Standing;
-
 #[cfg(test)]
 mod tests {
     use super::*;

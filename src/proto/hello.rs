@@ -235,12 +235,6 @@ impl Refusal {
     pub fn is_non_member(self) -> bool {
         matches!(self, Refusal::Sender | Refusal::LostDisk)
     }
-
-    /// The released name of [`Refusal::is_non_member`].
-    #[doc(hidden)]
-    pub fn is_stranger(self) -> bool {
-        self.is_non_member()
-    }
 }
 
 /// The answer to a refused hello. The connection is then closed.

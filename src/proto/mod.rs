@@ -20,20 +20,16 @@ pub(crate) mod empty_payload;
 pub mod entry;
 pub mod frame;
 pub mod hello;
-#[doc(hidden)]
 pub mod http;
 pub mod inline;
 pub mod integer;
 pub mod kept_reply;
-#[doc(hidden)]
 pub mod log_archive;
 pub mod message;
 pub(crate) mod otlp;
 pub mod peer_message;
-#[doc(hidden)]
 pub mod peer_note;
 pub(crate) mod proxy;
-#[doc(hidden)]
 pub mod rdb;
 pub mod record;
 pub mod reply;

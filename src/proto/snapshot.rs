@@ -382,7 +382,6 @@ impl SnapshotHeader {
     }
 
     /// Whether this is a copy of a halted node's state, which lacks committed entries.
-    #[doc(hidden)]
     pub fn is_incomplete(&self) -> bool {
         self.gateways.last() == Some(&INCOMPLETE_ROW)
     }

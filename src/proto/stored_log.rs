@@ -17,7 +17,7 @@ struct Run {
 
 /// The terms and sizes of the entries: all that consensus needs until one is sent or applied.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct StoredLog {
+pub struct StoredLog {
     runs: VecDeque<Run>,
     bytes: usize,
     /// No entry has a later time.
@@ -26,7 +26,7 @@ pub(crate) struct StoredLog {
 
 /// The part of a recovered log before the entries that recovery kept in memory.
 #[derive(Debug, Default)]
-pub(crate) struct RecoveredPrefix {
+pub struct RecoveredPrefix {
     /// The entries that the snapshot includes. The first one may not be readable.
     pub covered: StoredLog,
     /// The part after the snapshot.

@@ -22,7 +22,6 @@ mod append;
 mod catch_up;
 pub mod change;
 pub mod clock;
-mod compat;
 mod contradicted;
 mod disk_space;
 pub mod durability;
@@ -47,9 +46,3 @@ mod transfer;
 
 pub use server::{Action, InitialMember, Raft, RoleName, Setup};
 pub use snapshot::{Snapshot, SnapshotChunk};
-
-// Names from release 0.1.0.
-#[doc(hidden)]
-pub use self::InitialMember as Founder;
-#[doc(hidden)]
-pub use self::SnapshotChunk as Piece;

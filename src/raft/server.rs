@@ -102,6 +102,8 @@ pub struct Setup {
     pub log_tail_bytes: usize,
     /// The persisted entries after the snapshot.
     pub entries: Vec<Entry>,
+    /// With a prefix, entries are evicted from memory and the driver must serve [`Raft::next_fetch`].
+    pub prefix: Option<RecoveredPrefix>,
     /// The RNG seed.
     pub seed: u64,
 }
@@ -214,14 +216,8 @@ pub struct Raft {
 impl Raft {
     /// Starts or restarts a node as a follower.
     pub fn new(setup: Setup, now: Instant) -> Raft {
-        Raft::with_prefix(setup, None, now)
-    }
-
-    /// With a `prefix`, entries are evicted from memory and the driver must serve
-    /// [`Raft::next_fetch`].
-    pub(crate) fn with_prefix(setup: Setup, prefix: Option<RecoveredPrefix>, now: Instant) -> Raft {
-        let fetches = prefix.is_some().then(Fetches::default);
-        let RecoveredPrefix { covered, stored, markers } = prefix.unwrap_or_default();
+        let fetches = setup.prefix.is_some().then(Fetches::default);
+        let RecoveredPrefix { covered, stored, markers } = setup.prefix.unwrap_or_default();
         let memberships: Vec<Entry> = markers
             .iter()
             .chain(&setup.entries)

@@ -2,7 +2,6 @@
 //!
 //! It wraps the same [`World`] and checkers as a seeded run, without scripted faults or a workload.
 
-#[cfg(feature = "testing")]
 pub(super) mod controls;
 
 use std::time::Duration;
@@ -130,12 +129,15 @@ impl Cluster {
     pub fn lose_files(&mut self, id: ServerId) {
         let server = self.world.servers.get_mut(&id).expect("the node exists");
         let process = server.process.as_mut().expect("the node is running");
-        process.node.lose_files(server.clock.local(self.world.now), &mut process.effects);
+        process.node.handle(
+            server.clock.local(self.world.now),
+            Input::FilesLost,
+            &mut process.effects,
+        );
         self.world.wake(id, self.world.now);
     }
 
     /// Lets a running node log script outcomes in entries as large as a real node's.
-    #[doc(hidden)]
     pub fn use_real_part_size(&mut self, id: ServerId) {
         let server = self.world.servers.get_mut(&id).expect("the node exists");
         server.process.as_mut().expect("the node is running").node.set_part_bytes(None);

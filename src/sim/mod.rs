@@ -9,7 +9,6 @@ mod checkers;
 mod cluster;
 mod faults;
 pub mod linearizability;
-#[cfg(feature = "testing")]
 pub mod mutants;
 mod run;
 pub mod script;
@@ -19,7 +18,6 @@ pub mod swarm;
 mod workload;
 mod world;
 
-#[cfg(feature = "testing")]
 pub use cluster::controls::RemovedDisk;
 pub use cluster::{Cluster, Connection};
 pub use run::{Failure, INVARIANTS, Outcome, STRIKES, run, run_seed, tell};

@@ -6,7 +6,6 @@
 pub use super::run::INVARIANTS;
 use super::run::{Failure, run_seed};
 use crate::testing::bugs::{self, Mutation};
-use crate::testing::compat;
 
 impl Mutation {
     /// Runs `seeds` with this mutation enabled until one fails; `None` if it survives them all.
@@ -27,12 +26,6 @@ pub struct Caught {
     pub runs: u64,
     /// The failure of that run.
     pub failure: Failure,
-}
-
-/// The released form of [`Mutation::hunt`].
-#[doc(hidden)]
-pub fn hunt(mutation: compat::Mutation, seeds: impl IntoIterator<Item = u64>) -> Option<Caught> {
-    mutation.to_internal().hunt(seeds)
 }
 
 /// The text that marks a search without a verdict.

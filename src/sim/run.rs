@@ -408,7 +408,7 @@ fn check_cluster_view(world: &mut World, timeout: Duration) {
     if !node.machine().command_set().answers_client_questions() || node.requires_auth() {
         return;
     }
-    node.enable_cluster_view();
+    node.reconfigure(|it| it.cluster_view = true);
     let deadline = world.now.after(timeout + 3 * limits::OBSERVE_INTERVAL);
     for channel in [pushes::CHANNEL, "notifications:user:48213"] {
         let commands = [vec!["PUBLISH", channel, "last"], vec!["CLIENT", "LIST"]]

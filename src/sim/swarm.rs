@@ -103,7 +103,7 @@ pub fn script(seed: u64) -> Script {
     proxy::configure(&mut script);
     script.settings.value_bytes |= u64::from(seed % UPLOADS_IN >= UPLOADS_FROM);
     // An older build takes no large values.
-    let may_scale = cfg!(feature = "testing") && script.settings.upgrades == 0;
+    let may_scale = script.settings.upgrades == 0;
     if may_scale && SMALL_SIZES_AT.contains(&(seed % SMALL_SIZES_IN)) {
         script.settings.value_bytes = 2 * crate::limits::VALUE_BYTES as u64;
     }

@@ -197,7 +197,6 @@ pub fn records(dir: &Path, mut each: impl FnMut(u64, u64, &Record)) -> Result<()
 }
 
 /// What a node would rebuild its state from.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct StoredState {
     pub meta: Meta,
@@ -213,7 +212,6 @@ pub struct StoredState {
 ///
 /// # Errors
 /// As for [`inspect`], or the directory is corrupt.
-#[doc(hidden)]
 pub fn stored_state(dir: &Path) -> Result<StoredState, StorageError> {
     let _lock = lock::look(dir)?;
     let disk = &mut ReadOnly::new(RealDisk::blocking(dir)?);

@@ -443,7 +443,3 @@ fn parse_lines<'a>(lines: &mut impl Iterator<Item = &'a str>) -> Option<Meta> {
     }
     Some(meta)
 }
-
-// Released names, kept for compatibility.
-#[doc(hidden)]
-pub use self::{DirectoryState as Standing, Quarantine as Aside};

@@ -8,32 +8,26 @@
 //! A failed write or sync is fatal: the process reports it and exits. It is never retried, and
 //! corruption is never repaired silently.
 
-#[doc(hidden)]
-mod compat;
 pub mod error;
 pub mod inspection;
-pub(crate) mod io;
+pub mod io;
 pub mod lock;
 pub mod meta;
 mod presence;
-#[doc(hidden)]
 pub mod quarantine;
 pub mod recovery;
-#[doc(hidden)]
 pub mod restore;
 mod scrub;
-pub(crate) mod snapshot;
+pub mod snapshot;
 #[cfg(test)]
 pub(crate) mod tests;
 mod upkeep;
-pub(crate) mod wal;
+pub mod wal;
 
 use std::os::fd::BorrowedFd;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-#[doc(hidden)]
-pub use compat::*;
 pub use error::{DiskError, StorageError};
 use io::disk::{Disk, Done, Open, Token};
 use io::real::RealDisk;

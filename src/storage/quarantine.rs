@@ -391,7 +391,3 @@ fn readable<T>(read: Result<T, StorageError>) -> Result<Option<T>, StorageError>
         Err(_) => Ok(None),
     }
 }
-
-// Released names, kept for compatibility.
-#[doc(hidden)]
-pub use self::{RecoveryAction as Fate, recovery_action as fate};

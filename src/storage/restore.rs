@@ -25,7 +25,6 @@ use crate::limits;
 use crate::types::{ClusterId, Identity, Incarnation, Lineage, SnapshotId, SnapshotKind};
 
 /// The empty file that marks a directory whose data will come from a restored node.
-#[doc(hidden)]
 pub const AWAITS_RESTORE: &str = "awaits-restore";
 
 /// The name of the empty file in `before-*` while `log` and `snap` have only old files.
@@ -209,7 +208,6 @@ fn moved_mark(disk: &mut dyn Disk, backup: &Path) -> Result<PathBuf, DiskError> 
 ///
 /// # Errors
 /// A lock error or a disk error.
-#[doc(hidden)]
 pub fn undo_unfinished(directory: &Path) -> Result<bool, StorageError> {
     let mut disk = RealDisk::blocking(directory)?;
     if unfinished_backup(&mut disk, directory).is_none() {
@@ -275,7 +273,3 @@ fn expect_empty(directory: &Path) -> Result<(), StorageError> {
     }
     Ok(())
 }
-
-// Released names, kept for compatibility.
-#[doc(hidden)]
-pub use self::DirectoryBuilder as Founding;

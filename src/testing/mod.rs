@@ -6,16 +6,10 @@
 //! Their state is per thread, like a simulated run.
 
 pub mod bugs;
-#[doc(hidden)]
-pub mod compat;
 pub mod mark;
 #[cfg(feature = "testing")]
 pub mod panics;
 pub(crate) mod recount;
-#[doc(hidden)]
 pub mod steps;
 
-// Released paths. New code imports from `bugs` instead.
-#[doc(hidden)]
-pub use compat::{self as mutation, Mutation, is_on};
 pub use mark::{Mark, reached};

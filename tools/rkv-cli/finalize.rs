@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use raftkv::client::{Client, Options};
-use raftkv::kv::command_set::THIS;
+use raftkv::kv::versions::THIS;
 use raftkv::proto::reply_decoder::Value;
 
 use crate::connect::connector;

@@ -8,8 +8,9 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use raftkv::client::Client;
-use raftkv::kv::command::{self, Command};
+use raftkv::kv::dispatch::Spec;
 use raftkv::kv::manual;
+use raftkv::kv::table::TABLE;
 use raftkv::proto::reply_decoder::Value;
 use rustyline::completion::{Completer, Pair};
 use rustyline::error::ReadlineError;
@@ -114,12 +115,11 @@ fn candidates(names: &[String], typed: &str) -> Vec<Pair> {
 }
 
 /// The command or subcommand that `words` starts with, and the number of words in its name.
-fn spec(words: &[&str]) -> Option<(&'static Command, usize)> {
-    let spec = command::lookup(words.first()?.as_bytes())?;
-    let own = |spec: &'static Command| spec.name.split_once('|').map_or("", |(_, name)| name);
-    let subcommand = words
-        .get(1)
-        .and_then(|word| spec.subcommands.iter().find(|spec| own(spec).eq_ignore_ascii_case(word)));
+fn spec(words: &[&str]) -> Option<(&'static Spec, usize)> {
+    let spec = TABLE.lookup(words.first()?.as_bytes())?;
+    let subcommand = words.get(1).and_then(|word| {
+        spec.subcommands.iter().find(|spec| spec.short_name().eq_ignore_ascii_case(word))
+    });
     Some(subcommand.map_or((spec, 1), |spec| (spec, 2)))
 }
 
@@ -219,7 +219,7 @@ fn names_of(reply: Value) -> Vec<String> {
             Some(Value::Simple(text)) => text.to_ascii_uppercase(),
             _ => continue,
         };
-        let spec = command::lookup(name.as_bytes());
+        let spec = TABLE.lookup(name.as_bytes());
         for spec in spec.into_iter().flat_map(|spec| spec.subcommands) {
             names.push(spec.name.replace('|', " ").to_ascii_uppercase());
         }

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use clap::Command;
-use raftkv::kv::command;
+use raftkv::kv::table::TABLE;
 
 /// `delete key` and `set key=value`.
 pub fn expand(args: &[Vec<u8>]) -> Cow<'_, [Vec<u8>]> {
@@ -23,7 +23,7 @@ pub fn expand(args: &[Vec<u8>]) -> Cow<'_, [Vec<u8>]> {
 pub fn help(args: &[Vec<u8>], program: fn() -> Command) -> Option<String> {
     args.first().filter(|name| name.eq_ignore_ascii_case(b"help"))?;
     let Some(topic) = args.get(1) else { return Some(program().render_long_help().to_string()) };
-    let Some(command) = command::lookup(topic) else {
+    let Some(command) = TABLE.lookup(topic) else {
         return Some(format!("no such command: {}", topic.escape_ascii()));
     };
     let entries = [command].into_iter().chain(command.subcommands).map(|command| {

@@ -7,7 +7,7 @@
 use std::hint::black_box;
 use std::time::Duration;
 
-use raftkv::config::{Config, Overrides};
+use raftkv::config::{Overrides, Settings};
 use raftkv::limits;
 use raftkv::node::Role;
 use raftkv::storage::StorageError;
@@ -46,7 +46,8 @@ impl Cluster {
         let mut servers = Vec::new();
         for id in 1..=nodes as u64 {
             let own = Overrides { id: Some(ServerId(id)), ..Overrides::default() };
-            let config = Config::parse(&text, &own).expect("the generated configuration is valid");
+            let config =
+                Settings::parse(&text, &own).expect("the generated configuration is valid");
             servers.push(Server::start(&config, now)?);
         }
         for first in 0..nodes {

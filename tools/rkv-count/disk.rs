@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use raftkv::storage::DiskError;
-use raftkv::storage::disk::{Disk, Done, FileId, FileKind, Open, Operation, Outcome, Token};
+use raftkv::storage::io::disk::{Disk, Done, FileId, FileKind, Open, Operation, Outcome, Token};
 
 /// A file's retained contents.
 #[derive(Default)]

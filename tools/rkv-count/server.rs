@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use raftkv::config::{Config, SyncMode};
+use raftkv::config::{Settings, SyncMode};
 use raftkv::driver;
 use raftkv::node::{ClientInfo, Effect, Input, Node, Requests};
 use raftkv::proto::frame::{FrameDecoder, FrameKind, PREFACE, encode_frame};
@@ -66,7 +66,7 @@ impl Server {
     ///
     /// # Errors
     /// A storage error.
-    pub fn start(config: &Config, now: Instant) -> Result<Server, StorageError> {
+    pub fn start(config: &Settings, now: Instant) -> Result<Server, StorageError> {
         let options = Options {
             dir: PathBuf::from("/data"),
             cluster: config.cluster.name.clone(),
@@ -78,7 +78,12 @@ impl Server {
         let (disk, disk_ready) = ForgetfulDisk::new(config.id.0);
         let (storage, recovered) = Storage::open_on(Box::new(disk), &options)?;
         Ok(Server {
-            node: Node::recover(config, recovered, SEED + config.id.0, now),
+            node: Node::new(
+                config,
+                recovered,
+                raftkv::node::Environment { seed: SEED + config.id.0, ..Default::default() },
+                now,
+            ),
             storage,
             links: BTreeMap::new(),
             clients: Vec::new(),
@@ -246,6 +251,7 @@ impl Server {
                 }
                 Effect::Push { .. } => unreachable!("the workload does not subscribe"),
                 Effect::Close { .. } => unreachable!("no client of the workload is closed"),
+                Effect::Log { .. } | Effect::SaveCopiedAt { .. } => {}
                 effect => driver::execute_effect(effect, &mut self.storage)?,
             }
         }

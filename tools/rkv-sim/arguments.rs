@@ -17,7 +17,7 @@ pub struct Arguments {
     #[arg(long, value_name = "A..B", value_parser = range)]
     pub seeds: Option<Range<u64>>,
     /// Enables each mutation in turn. One of the seeds (--seeds, default 0..2000) must catch it,
-    /// and no seed may fail without a mutation. Needs a build with --features testing.
+    /// and no seed may fail without a mutation.
     #[arg(long)]
     pub mutants: bool,
     /// Enables this mutation while --seed or --script runs.

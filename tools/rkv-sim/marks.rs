@@ -38,23 +38,11 @@ impl Marks {
     }
 }
 
-#[cfg(feature = "testing")]
 fn taken() -> Vec<(&'static str, u64)> {
     let counts = raftkv::testing::mark::take().into_iter();
     counts.filter(|(_, times)| *times > 0).map(|(mark, times)| (mark.name(), times)).collect()
 }
 
-#[cfg(feature = "testing")]
 fn names() -> Vec<&'static str> {
     raftkv::testing::Mark::ALL.iter().map(|mark| mark.name()).collect()
-}
-
-#[cfg(not(feature = "testing"))]
-fn taken() -> Vec<(&'static str, u64)> {
-    Vec::new()
-}
-
-#[cfg(not(feature = "testing"))]
-fn names() -> Vec<&'static str> {
-    Vec::new()
 }

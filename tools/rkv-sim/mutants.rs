@@ -6,24 +6,8 @@ use std::ops::Range;
 use std::path::Path;
 use std::process::ExitCode;
 
-#[cfg(not(feature = "testing"))]
-pub fn with(_: &str, _: impl FnOnce() -> ExitCode) -> ExitCode {
-    check(&(0..0), 0, None, None)
-}
-
-#[cfg(not(feature = "testing"))]
-pub fn check(_: &Range<u64>, _: usize, _: Option<&str>, _: Option<&Path>) -> ExitCode {
-    eprintln!(
-        "rkv-sim: this build has no mutations; build with\n  \
-         cargo build --release --features testing --bin rkv-sim"
-    );
-    ExitCode::from(2)
-}
-
-#[cfg(feature = "testing")]
 pub use with_mutations::{check, with};
 
-#[cfg(feature = "testing")]
 mod with_mutations {
     use std::collections::BTreeMap;
     use std::fmt::Write;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv::config::{Overrides, Settings};
-use raftkv::kv::command_set::{Build, THIS};
 use raftkv::kv::machine::StateMachine;
-use raftkv::node::{Effect, Input, Node, Requests};
+use raftkv::kv::versions::{Build, THIS};
+use raftkv::node::{Effect, Environment, Input, Node, Requests};
 use raftkv::proto::entry::{Entry, HardState, Recovered};
 use raftkv::proto::snapshot::SnapshotHeader;
 use raftkv::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
@@ -63,10 +63,14 @@ impl Server {
             recovering: None,
         };
         let known = CommandSet((1..=THIS.known.0).nth_back(sets_behind).unwrap_or(1));
-        let mut node = Node::with_settings(&settings, recovered, self.boot.0, self.now());
-        // About half of all writes are then uploaded in parts.
-        node.set_unsplit_bytes(48);
-        self.node = Some(node.of_build(Build { known, ..THIS }));
+        let environment = Environment {
+            seed: self.boot.0,
+            known_command_set: Build { known, ..THIS },
+            // About half of all writes are then uploaded in parts.
+            unsplit_bytes: Some(48),
+            ..Environment::default()
+        };
+        self.node = Some(Node::new(&settings, recovered, environment, self.now()));
         (self.inputs, self.requests) = Default::default();
     }
 
@@ -112,6 +116,7 @@ impl Server {
 
     fn execute(&mut self, effect: Effect) -> Option<Effect> {
         match effect {
+            Effect::Log { .. } | Effect::Stop => {}
             Effect::Persist { seq, write } => {
                 assert!(write.truncate_from.is_none(), "the only voter never truncates its log");
                 self.log.extend(write.entries);

@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 
-use raftkv::kv::command;
-use raftkv::kv::command_set;
+use raftkv::kv::table::TABLE;
+use raftkv::kv::versions;
 use raftkv::node::Node;
 use raftkv::proto::args::{Args, push_arg};
 use raftkv::proto::batch::{Batch, BatchBuilder, BatchStatus};
@@ -244,7 +244,7 @@ fn forge_entry(
         EntryKind::Batch => batch(reader, server, None),
         // An unknown command set would correctly make the node exit, so none is forged.
         EntryKind::CommandSet if reader.one_in(4) => Bytes::copy_from_slice(reader.bytes(3)),
-        EntryKind::CommandSet => Bytes::copy_from_slice(&command_set::encode(CommandSet::FIRST)),
+        EntryKind::CommandSet => Bytes::copy_from_slice(&versions::encode(CommandSet::FIRST)),
         EntryKind::Membership if reader.one_in(16) => Bytes::copy_from_slice(reader.bytes(8)),
         EntryKind::Membership => change(reader, membership, index).encode(),
     };
@@ -317,7 +317,7 @@ fn batch(reader: &mut Reader<'_>, server: &Server, from: Option<ServerId>) -> By
         let args = COMMANDS[reader.below(COMMANDS.len())];
         let mut encoded = Vec::new();
         args.iter().for_each(|arg| push_arg(&mut encoded, arg.as_bytes()));
-        let code = command::lookup(args[0].as_bytes()).map_or(0, |command| command.code);
+        let code = TABLE.lookup(args[0].as_bytes()).map_or(0, |command| command.code);
         let code = if reader.one_in(16) { u16::from(reader.byte()) } else { code };
         builder.push(code, &Args::new(args.len() as u32, &encoded));
     }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use raftkv::config::Config;
+use raftkv::config::Settings;
 use raftkv::limits;
 use raftkv::node::{ClientInfo, Effect, Input, Node, Requests, Role, Status};
 use raftkv::proto::batch::Batch;
@@ -53,7 +53,7 @@ pub struct Server {
     /// Batches that this node created or received, which an honest leader may append.
     pub batches: Vec<Bytes>,
     pub is_stopping: bool,
-    config: Config,
+    config: Settings,
     clients: Vec<Option<Client>>,
     generation: u32,
     last_seq: WalSeq,
@@ -84,7 +84,7 @@ pub fn incarnation(id: ServerId) -> Incarnation {
 }
 
 impl Server {
-    pub fn new(id: ServerId, config: &Config, now: Instant) -> Server {
+    pub fn new(id: ServerId, config: &Settings, now: Instant) -> Server {
         let mut config = config.clone();
         config.id = id;
         let mut disk = Disk::default();
@@ -326,6 +326,7 @@ impl Server {
                     assert!(!client.is_closing, "a client is closed once");
                     client.is_closing = true;
                 }
+                Effect::Log { .. } | Effect::SaveCopiedAt { .. } | Effect::Stop => {}
                 Effect::Diverged(divergence) => panic!("state-machine-safety: {divergence:?}"),
                 effect => self.execute_snapshot_effect(effect),
             }
@@ -509,7 +510,7 @@ fn error_text(reply: &Reply) -> String {
     text.to_string()
 }
 
-fn start(id: ServerId, config: &Config, disk: &mut Disk, now: Instant) -> Node {
+fn start(id: ServerId, config: &Settings, disk: &mut Disk, now: Instant) -> Node {
     disk.boot = Boot(disk.boot.0 + 1);
     let snapshot = disk.recover();
     let identity = Identity {
@@ -528,5 +529,10 @@ fn start(id: ServerId, config: &Config, disk: &mut Disk, now: Instant) -> Node {
         known_peers: disk.known_peers.values().copied().collect(),
         recovering: None,
     };
-    Node::recover(config, recovered, disk.boot.0 ^ id.0 << 32, now)
+    Node::new(
+        config,
+        recovered,
+        raftkv::node::Environment { seed: disk.boot.0 ^ id.0 << 32, ..Default::default() },
+        now,
+    )
 }

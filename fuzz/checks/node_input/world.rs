@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use raftkv::config::{Config, NodeConfig, Overrides};
+use raftkv::config::{NodeConfig, Overrides, Settings};
 use raftkv::limits;
 use raftkv::node::{Input, Role};
 use raftkv::proto::entry::EntryKind;
@@ -187,7 +187,7 @@ impl World {
                 let space =
                     [DiskSpace::Ample, DiskSpace::Scarce, DiskSpace::Exhausted][reader.below(3)];
                 self.servers[at].has_disk_space = space != DiskSpace::Exhausted;
-                self.servers[at].handle(now, Input::LogRoom { room: space.into() });
+                self.servers[at].handle(now, Input::LogSpace { space: space.into() });
             }
             Step::Stop => {
                 self.servers[at].is_stopping = true;
@@ -220,7 +220,7 @@ impl World {
                 self.restart(at, usize::MAX);
             }
             self.servers[at].has_disk_space = true;
-            self.servers[at].handle(now, Input::LogRoom { room: DiskSpace::Ample.into() });
+            self.servers[at].handle(now, Input::LogSpace { space: DiskSpace::Ample.into() });
             self.servers[at].end_turn(now);
         }
         self.collect();
@@ -432,7 +432,8 @@ impl World {
             7 if reader.one_in(4) => {
                 let text = "an old copy".to_owned();
                 let refused = HelloRefused { code: Refusal::OldCopy, text };
-                self.servers[0].node.hello_refused(now, Some(from), &refused);
+                let input = Input::HelloRefused { peer: Some(from), refused };
+                self.servers[0].node.handle(now, input, &mut Vec::new());
                 return;
             }
             _ => {}
@@ -565,16 +566,18 @@ fn hello(from: ServerId, to: ServerId, boot: Boot) -> Hello {
     }
 }
 
-fn config(members: u64, lease: bool, has_quota: bool) -> Config {
-    static DEFAULTS: OnceLock<Config> = OnceLock::new();
+fn config(members: u64, lease: bool, has_quota: bool) -> Settings {
+    static DEFAULTS: OnceLock<Settings> = OnceLock::new();
     let defaults = DEFAULTS.get_or_init(|| {
-        let mut config = Config::single(&Overrides::default()).expect("the defaults are valid");
+        let mut config =
+            Settings::parse("", &Overrides::default()).expect("the defaults are valid");
         config.cluster.name = NAME.to_owned();
         config
     });
     let mut config = defaults.clone();
     config.raft.lease = lease;
     config.limits.max_memory = if has_quota { 1000 } else { 0 };
+    config.has_explicit_max_memory = has_quota;
     config.cluster.nodes = (1..=members)
         .map(|id| NodeConfig {
             id: ServerId(id),

@@ -25,7 +25,7 @@ pub struct Server {
 }
 
 impl Server {
-    pub fn new(node_toml: &str) -> Server {
+    pub fn new(node_toml: &str, script_clock: fn() -> Duration) -> Server {
         let settings = Settings::parse(node_toml, &Overrides::default()).unwrap();
         let identity = Identity {
             cluster: ClusterId::from_name(&settings.cluster.name),
@@ -38,7 +38,9 @@ impl Server {
         let (lineage, now) = (Lineage::ZERO, Instant::ZERO);
         let recovered =
             Recovered { identity, lineage, hard_state, snapshot, entries, known_peers, recovering };
-        let node = Node::with_settings(&settings, recovered, 1, now);
+        let script_timer = raftkv::kv::script::Timer::Clock(script_clock);
+        let environment = raftkv::node::Environment { script_timer, ..Default::default() };
+        let node = Node::new(&settings, recovered, environment, now);
         let mut server = Server { node, replayed: StateMachine::default(), replies: vec![], now };
         while server.node.machine().command_set() < server.node.hello_to(settings.id).command_set {
             server.now = server.now.after(Duration::from_millis(100));

@@ -10,25 +10,46 @@ mod table;
 mod tests;
 
 use super::file::Value;
-use super::{ClientConfig, Config, ConfigError, Overrides, check};
+use super::{
+    ClientConfig, ClusterConfig, ConfigError, LimitsConfig, ListenConfig, LogConfig, NodeConfig,
+    Overrides, RaftConfig, Readmit, StorageConfig, check,
+};
 use crate::limits::{self, scaled};
+use crate::types::ServerId;
 pub(crate) use parameter::Parameter;
 pub(super) use parameter::memory_bytes;
 pub(crate) use reload::Changes;
-use std::ops::{Deref, DerefMut};
+use std::path::PathBuf;
 use std::time::Duration;
 use table::TABLE;
 
 /// An unanswered batch or read request is resent after this many election timeouts.
 const RESEND_ELECTION_TIMEOUTS: u32 = 2;
 
-/// A [`Config`] together with the settings that it has no field for.
-///
-/// Programs can build a `Config` from its public fields, so adding one would break them. New
-/// settings belong here.
+/// One node's whole configuration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Settings {
-    config: Config,
+    /// This node's ID.
+    pub id: ServerId,
+    /// The data directory.
+    pub data_dir: PathBuf,
+    /// The members that a new cluster starts with.
+    pub cluster: ClusterConfig,
+    /// Peer addresses of an existing cluster to join, from the command line. If there are any, the
+    /// node does not bootstrap and uses only its own entry in `cluster`.
+    pub join: Vec<String>,
+    /// Bind addresses, where they differ from the advertised ones.
+    pub listen: ListenConfig,
+    /// Raft timing.
+    pub raft: RaftConfig,
+    /// The client port.
+    pub client: ClientConfig,
+    /// Log and snapshot storage.
+    pub storage: StorageConfig,
+    /// Quotas.
+    pub limits: LimitsConfig,
+    /// Diagnostics.
+    pub log: LogConfig,
     pub(crate) slowlog_threshold_us: i64,
     pub(crate) slowlog_max_len: usize,
     pub(crate) latency_threshold_ms: u64,
@@ -57,9 +78,9 @@ pub struct Settings {
     pub(crate) script_memory_bytes: u64,
     pub(crate) script_effects_bytes: u64,
     /// `client.request_timeout_ms` is configured, so it also applies while a node is only busy.
-    pub(crate) has_explicit_timeout: bool,
+    pub has_explicit_timeout: bool,
     /// `limits.max_memory` is configured, and not derived from the node's RAM.
-    pub(crate) has_explicit_max_memory: bool,
+    pub has_explicit_max_memory: bool,
     /// How long a node keeps serving after a signal to stop.
     pub(crate) drain: Duration,
     /// Leadership moves to the voter on which this is highest.
@@ -73,16 +94,13 @@ pub struct Settings {
     pub(crate) reports_loading: bool,
     /// The data directory was prepared for a restore, so this node must not help bootstrap a
     /// cluster.
-    #[doc(hidden)]
     pub awaits_restore: bool,
     /// The configuration file is missing or sets nothing.
-    #[doc(hidden)]
     pub has_empty_file: bool,
     /// [`Settings::would_bootstrap_alone`] of the configuration that was last reloaded.
     reloaded_bootstraps_alone: Option<bool>,
     /// This node keeps the cluster at its command set. It has no key in node.toml, because the
     /// previous release would refuse such a file, and going back to that release is its purpose.
-    #[doc(hidden)]
     pub holds_upgrade: bool,
 }
 
@@ -96,13 +114,37 @@ impl Settings {
     }
 
     /// Like [`Settings::parse`], with values from flags and the environment.
-    #[doc(hidden)]
     pub fn from_sources(
         text: &str,
         overrides: &Overrides,
         sources: &super::Sources,
     ) -> Result<Settings, ConfigError> {
         check::settings(text, overrides, sources)
+    }
+
+    /// This node's entry in the member list.
+    pub fn own(&self) -> &NodeConfig {
+        self.cluster
+            .nodes
+            .iter()
+            .find(|node| node.id == self.id)
+            .expect("validation ensures that the id is in the member list")
+    }
+
+    /// The bind address of the client port, and the key that sets it.
+    pub fn client_listen(&self) -> (&str, &'static str) {
+        match &self.listen.client {
+            Some(address) => (address, "listen.client"),
+            None => (&self.own().client, "cluster.node.client"),
+        }
+    }
+
+    /// The bind address of the peer port, and the key that sets it.
+    pub fn peer_listen(&self) -> (&str, &'static str) {
+        match &self.listen.peer {
+            Some(address) => (address, "listen.peer"),
+            None => (&self.own().peer, "cluster.node.peer"),
+        }
     }
 
     /// Each key of node.toml, except the topology, with its effective value in TOML syntax.
@@ -135,7 +177,6 @@ impl Settings {
     }
 
     /// The CA, certificate, key and password files that a local tool needs for the client port.
-    #[doc(hidden)]
     pub fn client_files(&self) -> [Option<&str>; 4] {
         let [ca, cert, key] = [&self.tls.ca_file, &self.tls.cert_file, &self.tls.key_file]
             .map(|file| file.as_deref().filter(|_| self.tls.client == super::TlsMode::Require));
@@ -143,7 +184,6 @@ impl Settings {
     }
 
     /// `tls.ca_file` and `tls.cert_file`, whichever ports use them.
-    #[doc(hidden)]
     pub fn certificate_files(&self) -> [Option<&str>; 2] {
         [self.tls.ca_file.as_deref(), self.tls.cert_file.as_deref()]
     }
@@ -177,12 +217,23 @@ impl Settings {
     }
 }
 
-impl From<Config> for Settings {
-    fn from(config: Config) -> Settings {
+/// The defaults. They have no member yet, which [`Settings::parse`] adds.
+impl Default for Settings {
+    fn default() -> Settings {
+        let (name, readmit) = ("main".to_owned(), Readmit::default());
         Settings {
-            has_explicit_timeout: config.client.request_timeout
-                != ClientConfig::default().request_timeout,
-            has_explicit_max_memory: config.limits.max_memory > 0,
+            id: ServerId(1),
+            data_dir: PathBuf::new(),
+            cluster: ClusterConfig { name, nodes: Vec::new(), readmit },
+            join: Vec::new(),
+            listen: ListenConfig::default(),
+            raft: RaftConfig::default(),
+            client: ClientConfig::default(),
+            storage: StorageConfig::default(),
+            limits: LimitsConfig::default(),
+            log: LogConfig::default(),
+            has_explicit_timeout: false,
+            has_explicit_max_memory: false,
             drain: Duration::ZERO,
             leader_priority: 0,
             reads_by_lease: false,
@@ -193,7 +244,6 @@ impl From<Config> for Settings {
             has_empty_file: false,
             reloaded_bootstraps_alone: None,
             holds_upgrade: false,
-            config,
             slowlog_threshold_us: 10_000,
             slowlog_max_len: limits::SLOWLOG_DEFAULT,
             latency_threshold_ms: 0,
@@ -217,20 +267,6 @@ impl From<Config> for Settings {
             max_client_buffers: scaled(limits::CLIENT_BUFFERS_BYTES),
             large_command_memory: scaled(limits::LARGE_MEMORY_BYTES),
         }
-    }
-}
-
-impl Deref for Settings {
-    type Target = Config;
-
-    fn deref(&self) -> &Config {
-        &self.config
-    }
-}
-
-impl DerefMut for Settings {
-    fn deref_mut(&mut self) -> &mut Config {
-        &mut self.config
     }
 }
 

@@ -28,7 +28,7 @@ pub struct CertArguments {
     node: NodeArguments,
 
     /// Where to write ca.pem, nodeN.pem, client.pem and their keys
-    #[arg(long, alias = "out", default_value = "certs")]
+    #[arg(long, default_value = "certs")]
     dir: PathBuf,
 
     /// The name of a client certificate; can be repeated

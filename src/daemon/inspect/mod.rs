@@ -28,7 +28,7 @@ pub fn verify(arguments: &VerifyArguments) -> ExitCode {
     let VerifyArguments { dir, config, id, .. } = arguments;
     let overrides =
         Overrides { id: id.map(ServerId), data_dir: dir.clone(), ..Overrides::default() };
-    let options = config.as_deref().map(|file| {
+    let options = config.as_ref().map(|file| {
         super::arguments::NodeArguments {
             config: Some(file.into()),
             id: overrides.id.map(|id| id.0),
@@ -38,7 +38,7 @@ pub fn verify(arguments: &VerifyArguments) -> ExitCode {
         .parse()
     });
     let options = match options.transpose() {
-        Ok(config) => config.as_deref().map(storage_options),
+        Ok(config) => config.as_ref().map(storage_options),
         Err(problem) => return fail_with(USAGE, &problem),
     };
     let configured = options.as_ref().map(|options| &options.dir);

@@ -21,7 +21,7 @@ use raftkv::backup::snapshot::{
 };
 use raftkv::backup::time::show_time;
 use raftkv::backup::{Error, ErrorKind};
-use raftkv::config::{Config, NodeConfig};
+use raftkv::config::{NodeConfig, Settings};
 use raftkv::kv::machine::StateMachine;
 use raftkv::node::restore::{NewCluster, SnapshotRewriter, restored_header, unix_ms_of};
 use raftkv::proto::snapshot::SnapshotHeader;
@@ -87,7 +87,7 @@ fn open_directory(
     keys: &Keys,
     point: Point,
     arguments: &RestoreArguments,
-    config: &Config,
+    config: &Settings,
 ) -> Result<(Source, SnapshotHeader)> {
     let (Restored { machine, header }, plan) = Plan::find(|salvage| {
         let replayed = with_histories(location, keys, |histories| {
@@ -112,7 +112,7 @@ fn prepare_state(
     (mut machine, header): (StateMachine, &SnapshotHeader),
     mut plan: Plan,
     arguments: &RestoreArguments,
-    config: &Config,
+    config: &Settings,
 ) -> Result<(Source, SnapshotHeader)> {
     match arguments.drop_panicking {
         true => plan.look_ahead(&mut machine)?,
@@ -131,7 +131,7 @@ fn open_file(
     location: &Location,
     keys: &Keys,
     arguments: &RestoreArguments,
-    config: &Config,
+    config: &Settings,
 ) -> Result<(Source, SnapshotHeader)> {
     let is_stdin = matches!(location, Location::Local(path) if path == Path::new("-"));
     let name = if is_stdin { "standard input".to_owned() } else { location.to_string() };
@@ -190,7 +190,7 @@ fn rewrite(
 fn restore_into(
     (source, header): (Source, SnapshotHeader),
     is_cluster: bool,
-    config: &Config,
+    config: &Settings,
 ) -> Result<String> {
     let nodes = if is_cluster { &config.cluster.nodes[..] } else { &[] };
     if let Some(first) = nodes.first().filter(|first| first.id != config.id) {
@@ -260,7 +260,7 @@ pub fn new_lineage() -> Result<Lineage> {
 }
 
 /// Describes a new cluster whose only member is this node.
-pub fn new_cluster(config: &Config, founding: &DirectoryBuilder) -> NewCluster {
+pub fn new_cluster(config: &Settings, founding: &DirectoryBuilder) -> NewCluster {
     let own = config.own();
     NewCluster {
         cluster: founding.cluster(),

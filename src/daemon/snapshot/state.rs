@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use anyhow::{Result, anyhow};
 use raftkv::backup::panics::catch;
 use raftkv::backup::progress::Progress;
-use raftkv::config::{Config, NodeConfig};
-use raftkv::kv::command_set::THIS;
+use raftkv::config::{NodeConfig, Settings};
 use raftkv::kv::loader::Loader;
 use raftkv::kv::machine::StateMachine;
 use raftkv::kv::salvage::resolve_page;
+use raftkv::kv::versions::THIS;
 use raftkv::limits;
 use raftkv::node::restore::{
     NewCluster, RestoreError, SnapshotRewriter, begin_snapshot_of, restored_header,
@@ -81,7 +81,7 @@ fn try_reading(machine: &mut StateMachine, read: impl FnOnce(&mut StateMachine))
 /// Returns its lineage, its initial revision and the folder with the old files.
 pub fn replace(
     old: Storage,
-    (config, nodes): (&Config, &[NodeConfig]),
+    (config, nodes): (&Settings, &[NodeConfig]),
     header: &SnapshotHeader,
     machine: &mut StateMachine,
 ) -> Result<(Lineage, Revision, PathBuf)> {

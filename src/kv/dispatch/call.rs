@@ -48,7 +48,7 @@ const MAP_ENTRY_BYTES: usize = 96;
 /// Why a handler returns without a reply. Errors convert into it with `?`.
 #[derive(Debug)]
 pub enum Stop {
-    /// An error that the released [`CommandError`] has a variant for.
+    /// An error that [`CommandError`] has a variant for.
     Invalid(CommandError),
     /// Any other error line, starting with its code.
     Error(Cow<'static, str>),

@@ -32,7 +32,7 @@ pub struct ReadContext<'a> {
     /// This node's estimate of the cluster clock, not below the store's. TTLs count from it.
     pub now: ClusterTime,
     /// Random numbers, for commands with several valid replies.
-    pub luck: &'a Rng,
+    pub rng: &'a Rng,
     /// Whether the read is part of a logged transaction. Its result must then be the same on every
     /// node.
     pub is_logged: bool,
@@ -183,7 +183,7 @@ impl<'a> Executor<'a> {
 
     /// The node's own generator, unless the command comes from the log.
     pub fn local_rng(&self) -> Option<&Rng> {
-        if let Mode::Read(context) = self.mode { Some(context.luck) } else { None }
+        if let Mode::Read(context) = self.mode { Some(context.rng) } else { None }
     }
 
     /// A random seed. For a logged command it is derived from the store, and so is the same on
@@ -263,7 +263,7 @@ impl<'a> Executor<'a> {
 impl Call<'_> {
     /// Checks the types of a string command's keys, and calls the command's handler.
     #[inline]
-    pub(in crate::kv) fn run_handler(&mut self, args: Args<'_>) -> Outcome {
+    pub fn run_handler(&mut self, args: Args<'_>) -> Outcome {
         if self.store().has_collections() && self.misuses_collection(args) {
             return Err(WRONG_TYPE.into());
         }

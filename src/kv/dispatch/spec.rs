@@ -79,7 +79,7 @@ pub enum Trait {
     WatchesKeys,
     /// It accepts sets and sorted sets too, and is in their categories.
     Sorts,
-    /// It is in `@hyperloglog`, for which the released [`Group`] has no variant.
+    /// It is in `@hyperloglog` and not in `@string`.
     HyperLogLog,
     /// It is in `@geo` and not in `@sortedset`.
     Geo,

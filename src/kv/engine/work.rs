@@ -65,7 +65,7 @@ pub struct Until(u64);
 
 impl Until {
     /// No limit.
-    pub(crate) const UNLIMITED: Until = Until(u64::MAX);
+    pub const UNLIMITED: Until = Until(u64::MAX);
 }
 
 #[cfg(test)]

@@ -13,6 +13,12 @@ use crate::raft::SnapshotChunk;
 use crate::types::{Instant, LogIndex, ServerId};
 
 impl Backend {
+    /// The index of the received snapshot of which this node's state is an unconfirmed copy, or 0.
+    #[inline]
+    pub fn copied_at(&self) -> LogIndex {
+        self.comparison.hashes.copied_at(self.replica.id())
+    }
+
     /// Takes the result of a step of the scrub.
     pub fn observe_scrub(&mut self, now: Instant, status: ScrubStatus) {
         self.scrubber.observe(now, status);

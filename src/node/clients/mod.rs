@@ -37,7 +37,7 @@ use state::{Parked, ParkedBytes};
 use transaction::Block;
 
 use super::effect::Effect;
-use super::input::ClientInfo;
+use super::facts::ClientInfo;
 use super::notices::Notices;
 use super::replies::SILENCE;
 use crate::config::{NotifyFlags, Settings};

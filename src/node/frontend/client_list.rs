@@ -4,7 +4,7 @@ use crate::kv::commands::server::clients::ClientKind;
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::{Client, Profile, Traffic};
-use crate::node::input::ClientInfo;
+use crate::node::facts::ClientInfo;
 use crate::proto::reply::Protocol;
 use crate::types::{ClientId, Instant};
 

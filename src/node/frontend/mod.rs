@@ -65,7 +65,7 @@ impl Frontend {
         Frontend {
             data: DataPath::new(config, boot, seed),
             waits: Waits::new(seed),
-            process: ProcessControl { most_clients, is_asked_to_stop: false, reloads: None },
+            process: ProcessControl { most_clients, reloads: None },
             hidden_store_until: Until::default(),
             was_admitted: false,
         }

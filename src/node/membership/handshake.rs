@@ -141,14 +141,12 @@ impl Members {
         }
     }
 
-    /// See [`Node::take_back`](crate::node::Node::take_back).
-    pub fn take_back(&mut self, verdict: &Verdict) -> HelloRefused {
+    /// Revokes an accepted handshake that could not be recorded.
+    pub fn take_back(&mut self, verdict: &Verdict) {
         match verdict.known {
             Some(known) => self.known_peers.insert(verdict.peer, known),
             None => self.known_peers.remove(&verdict.peer),
         };
-        let text = "the disk is full: cannot record a peer's restart".to_owned();
-        HelloRefused { code: Refusal::DiskFull, text }
     }
 
     /// Checks that the handshake is addressed to this node and comes from a known peer.
@@ -326,7 +324,7 @@ impl Members {
             && (self.is_guest(replica, peer) || has_no_membership(replica) || is_in)
     }
 
-    /// See [`Node::hello_refused`](crate::node::Node::hello_refused).
+    /// Handles a refusal of this node's handshake.
     pub fn hello_refused(
         &mut self,
         config: &Settings,

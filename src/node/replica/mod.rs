@@ -65,7 +65,7 @@ use crate::kv::script::{Limits, Timer};
 use crate::kv::state::scripts::ScriptSettings;
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
-use crate::kv::versions::{Build, THIS};
+use crate::kv::versions::Build;
 use crate::limits::{self, scaled};
 use crate::proto::batch::{Batch, BatchStatus};
 use crate::proto::entry::EntryKind;
@@ -129,7 +129,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    pub fn new(raft: Raft) -> Replica {
+    pub fn new(raft: Raft, build: Build) -> Replica {
         Replica {
             id: raft.id(),
             unapplied_set: Default::default(),
@@ -141,7 +141,7 @@ impl Replica {
             revision_before: Revision::ZERO,
             checkpoints: Checkpoints::default(),
             skew: SkewReports::default(),
-            build: THIS,
+            build,
             scripts: Default::default(),
             omissions: Omissions::default(),
             script_settings: ScriptSettings::default(),
@@ -150,7 +150,7 @@ impl Replica {
             eviction: Default::default(),
             leading: Default::default(),
             panics: Panics::default(),
-            newest_needed: THIS.newest(),
+            newest_needed: build.newest(),
             beyond: None,
             log_space: DiskSpace::Ample.into(),
             malformed_batches: 0,
@@ -190,11 +190,6 @@ impl Replica {
         self.log_space = log_space;
     }
 
-    pub fn set_build(&mut self, build: Build) {
-        self.build = build;
-        self.newest_needed = build.newest();
-    }
-
     pub fn configure_scripts(&mut self, config: &Settings) {
         self.script_settings.limits = Limits {
             time: config.script_time,
@@ -232,8 +227,8 @@ impl Replica {
     }
 
     /// The context in which this node evaluates reads at `now`.
-    pub fn read_context<'a>(&'a self, now: Instant, luck: &'a Rng) -> ReadContext<'a> {
-        ReadContext { store: self.store(), now: self.estimate(now), luck, is_logged: false }
+    pub fn read_context<'a>(&'a self, now: Instant, rng: &'a Rng) -> ReadContext<'a> {
+        ReadContext { store: self.store(), now: self.estimate(now), rng, is_logged: false }
     }
 
     pub fn queues(&self) -> [Queue; 14] {

@@ -23,7 +23,7 @@ use super::membership::Members;
 use super::queues::{Queue, queue};
 use super::replica::Replica;
 use super::telemetry::metrics::SnapshotMetrics;
-use crate::config::{Config, Settings};
+use crate::config::Settings;
 use crate::kv::loader::Loader;
 use crate::kv::machine::SnapshotContext;
 use crate::kv::state::capture::SnapshotProgress;
@@ -223,12 +223,13 @@ impl Snapshots {
         self.spare_disk_bytes = Some(bytes);
     }
 
-    /// Calls `remove` if the log may go to make space for a snapshot. If it has started to remove
-    /// the log, the snapshot is taken again soon, because the node cannot restart without it.
-    pub fn offer_log(&mut self, now: Instant, remove: impl FnOnce(DispensableLog) -> bool) {
-        if self.dispensable.take().is_some_and(remove) {
-            self.retry_at = now.after(limits::SNAPSHOT_RETRY / 20);
-        }
+    /// The part of the log that may go to make space for a snapshot.
+    pub fn take_dispensable_log(&mut self) -> Option<DispensableLog> {
+        self.dispensable.take()
+    }
+
+    pub fn log_removed(&mut self, now: Instant) {
+        self.retry_at = now.after(limits::SNAPSHOT_RETRY / 20);
     }
 
     /// Whether free space is low. Snapshots then start early, and writes may not outrun them.
@@ -520,7 +521,7 @@ fn percent_taken(progress: SnapshotProgress, used_bytes: u64) -> u64 {
 }
 
 /// The minimum bytes of applied log that stay in memory.
-pub fn log_tail_bytes(config: &Config) -> usize {
+pub fn log_tail_bytes(config: &Settings) -> usize {
     let share = config.storage.snapshot_log_bytes / limits::LOG_TAIL_SHARE;
     share.min(scaled(limits::LOG_TAIL_BYTES)) as usize
 }

@@ -26,12 +26,6 @@ use crate::types::{
     ServerId, SnapshotId, WallClock,
 };
 
-// Released names, kept so that existing programs still compile.
-#[doc(hidden)]
-pub use self::{
-    RestoreError as RefoundError, SnapshotRewriter as Refounding, restored_header as refounded,
-};
-
 /// The new cluster and its only voter.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NewCluster {
@@ -210,7 +204,6 @@ pub fn replay(machine: &mut StateMachine, entry: &Entry) {
 }
 
 /// The Unix time in milliseconds at which the clock of a snapshot's cluster shows `time`.
-#[doc(hidden)]
 pub fn unix_ms_of(header: &SnapshotHeader, time: ClusterTime) -> u64 {
     time.0.saturating_add_signed(header.cluster_record().wall_offset.ms.saturating_neg())
 }
@@ -218,7 +211,6 @@ pub fn unix_ms_of(header: &SnapshotHeader, time: ClusterTime) -> u64 {
 /// Like [`replay`], but calls `observe` with the number of commands that have run: first with 0,
 /// and then after each. A transaction or a script is one command. A break skips the rest of the
 /// entry.
-#[doc(hidden)]
 pub(crate) fn replay_commands(
     machine: &mut StateMachine,
     entry: &Entry,
@@ -228,7 +220,6 @@ pub(crate) fn replay_commands(
 }
 
 /// Like [`replay_commands`], but without the commands that `salvage` drops.
-#[doc(hidden)]
 pub fn replay_salvaging(
     machine: &mut StateMachine,
     entry: &Entry,

@@ -168,7 +168,7 @@ fn scalars(metrics: &Metrics<'_>) -> Vec<Family> {
         ("received_bytes_total", "Bytes read from clients.", facts.client_input_bytes),
         ("sent_bytes_total", "Bytes written to clients.", facts.client_output_bytes),
         ("protocol_violations_total", "Connections closed as invalid.", facts.peer_rejects),
-        ("log_lines_dropped_total", "Log lines that were dropped.", process.dropped_log_lines),
+        ("log_lines_dropped_total", "Log lines that were dropped.", process.host.dropped_log_lines),
         ("spans_dropped_total", "Spans that were not exported.", process.host.dropped_spans),
         ("uptime_seconds", "The time since the process started.", process.uptime.as_secs()),
     ]

@@ -168,7 +168,7 @@ fn stats_section(metrics: &Metrics<'_>) -> String {
         ("total_net_output_bytes", facts.client_output_bytes.to_string()),
         ("instantaneous_input_kbps", format!("{:.2}", input / 1024.0)),
         ("instantaneous_output_kbps", format!("{:.2}", output / 1024.0)),
-        ("log_lines_dropped", metrics.process.dropped_log_lines.to_string()),
+        ("log_lines_dropped", metrics.process.host.dropped_log_lines.to_string()),
         ("rejected_connections", facts.connections_refused.to_string()),
         ("expired_keys", metrics.store.expired.to_string()),
         ("keyspace_hits", metrics.commands.hits.to_string()),

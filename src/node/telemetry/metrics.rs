@@ -12,7 +12,7 @@ use crate::config::Settings;
 use crate::kv::panic_site::Site;
 use crate::kv::state::script_times::ScriptTimes;
 use crate::node::clients::stats::CommandStats;
-use crate::node::input::Facts;
+use crate::node::facts::Facts;
 use crate::node::status::{Role, Status};
 use crate::proto::scrub::ScrubStatus;
 use crate::raft::membership::Member;
@@ -49,7 +49,6 @@ pub struct ProcessMetrics<'a> {
     pub rates: [f64; 3],
     pub misdirected: u64,
     pub script_seconds: u64,
-    pub dropped_log_lines: u64,
     pub latencies: &'a Latencies,
     pub events: &'a Events,
     pub history: &'a History,
@@ -69,6 +68,7 @@ pub struct HostMetrics {
     pub unused_heap_bytes: u64,
     pub peers: BTreeMap<ServerId, PeerTraffic>,
     pub dropped_spans: u64,
+    pub dropped_log_lines: u64,
     /// The earliest expiry of the certificate chain, in Unix seconds.
     pub certificate_expiry: Option<u64>,
     pub is_ca_expiry: bool,

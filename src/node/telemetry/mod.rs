@@ -18,7 +18,7 @@ use std::time::Duration;
 use metrics::ProcessMetrics;
 use slowlog::Slowlog;
 
-use super::input::Facts;
+use super::facts::Facts;
 use crate::config::Settings;
 use crate::types::{Instant, ServerId};
 
@@ -34,7 +34,6 @@ pub struct Telemetry {
     observed: (Instant, u64),
     rates: [f64; 3],
     misdirected: u64,
-    dropped_log_lines: u64,
     /// How long the running script had run at the last sample, or 0.
     pub script_seconds: u64,
     slowlog: Slowlog,
@@ -69,7 +68,6 @@ impl Telemetry {
             trust: None,
             misdirected: 0,
             script_seconds: 0,
-            dropped_log_lines: 0,
             slowlog: Slowlog::default(),
         };
         telemetry.configure(settings);
@@ -112,10 +110,6 @@ impl Telemetry {
         self.misdirected += 1;
     }
 
-    pub fn set_dropped_log_lines(&mut self, count: u64) {
-        self.dropped_log_lines = count;
-    }
-
     pub fn slowlog(&mut self) -> &mut Slowlog {
         &mut self.slowlog
     }
@@ -146,7 +140,6 @@ impl Telemetry {
             rates: self.rates,
             misdirected: self.misdirected,
             script_seconds: self.script_seconds,
-            dropped_log_lines: self.dropped_log_lines,
             latencies: &self.slowlog.latencies,
             events: &self.events,
             history: &self.history,

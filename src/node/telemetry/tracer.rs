@@ -1,7 +1,6 @@
 //! Sampled traces of data commands, timed on the node that received them.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use rand::{RngExt as _, SeedableRng as _};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -9,38 +8,11 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use crate::kv::dispatch::Spec;
 use crate::node::clients::{Clients, Origin};
 use crate::node::effect::Effect;
+use crate::node::trace::Trace;
 use crate::proto::otlp::Span;
 use crate::proto::otlp::TraceParent;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant};
-
-#[derive(Debug)]
-pub struct Trace {
-    origin: Origin,
-    root: Span,
-    /// Each stage with its start. It ends where the next one starts.
-    stages: Vec<(&'static str, Instant)>,
-}
-
-impl Trace {
-    /// `unix` is the wall clock at `replied`.
-    pub fn into_spans(mut self, decided: Instant, replied: Instant, unix: Duration) -> Vec<Span> {
-        let nanos = |at: Instant| unix.saturating_sub(replied.since(at)).as_nanos() as u64;
-        self.stages.extend([("reply", decided), ("", replied)]);
-        let Span { trace_id, id, .. } = self.root;
-        self.root.times = [self.stages[0].1, replied].map(nanos);
-        let stages = self.stages.windows(2).zip(1..).map(|(pair, number)| Span {
-            trace_id,
-            id: id.wrapping_add(number),
-            parent_id: Some(id),
-            name: pair[0].0,
-            is_server: false,
-            times: [pair[0].1, pair[1].1].map(nanos),
-            error: None,
-        });
-        stages.chain([self.root]).collect()
-    }
-}
 
 #[derive(Debug)]
 pub struct Tracer {
@@ -51,7 +23,7 @@ pub struct Tracer {
     rng: Xoshiro256PlusPlus,
     parents: BTreeMap<ClientId, TraceParent>,
     /// At most one per client.
-    active: BTreeMap<ClientId, Trace>,
+    active: BTreeMap<ClientId, (Origin, Trace)>,
     finished: Vec<Trace>,
 }
 
@@ -98,7 +70,7 @@ impl Tracer {
             ("receive", self.turn_start.min(now)),
             (if command.is_write() { "forward" } else { "read" }, now),
         ];
-        self.active.entry(origin.client).or_insert(Trace { origin, root, stages });
+        self.active.entry(origin.client).or_insert((origin, Trace { root, stages }));
     }
 
     /// These writes have reached `stage`.
@@ -107,8 +79,8 @@ impl Tracer {
             return;
         }
         for origin in origins {
-            if let Some(trace) =
-                self.active.get_mut(&origin.client).filter(|trace| trace.origin == *origin)
+            if let Some((_, trace)) =
+                self.active.get_mut(&origin.client).filter(|(traced, _)| traced == origin)
             {
                 trace.stages.push((stage, now));
             }
@@ -129,8 +101,8 @@ impl Tracer {
             let Effect::Reply { client, reply, .. } = effect else { continue };
             let Some(slot) = slots.get_mut(client) else { continue };
             *slot = slot.saturating_sub(1);
-            if self.active.get(client).is_some_and(|trace| trace.origin.number() == *slot)
-                && let Some(mut trace) = self.active.remove(client)
+            if self.active.get(client).is_some_and(|(origin, _)| origin.number() == *slot)
+                && let Some((_, mut trace)) = self.active.remove(client)
             {
                 if let Reply::Error(error) = reply {
                     trace.root.error = error.split(' ').next().map(str::to_owned);
@@ -138,8 +110,8 @@ impl Tracer {
                 self.finished.push(trace);
             }
         }
-        self.active.retain(|id, trace| {
-            clients.get(*id).is_some_and(|client| client.oldest() <= trace.origin.number())
+        self.active.retain(|id, (origin, _)| {
+            clients.get(*id).is_some_and(|client| client.oldest() <= origin.number())
         });
     }
 

@@ -16,7 +16,7 @@ impl Checkers {
             let expected = self.once.hashes.get(&index);
             assert_eq!(Some(&hash), expected, "contents-equal: the hash of n{id} at {index}");
         }
-        let damaged = &node.scrub_status().damaged;
+        let damaged = &node.integrity().scrub.damaged;
         assert!(
             damaged.is_empty() || self.may_find_damage.contains(&id),
             "scrub-repairs: n{id} reports damage that was not injected: {damaged:?}"

@@ -64,7 +64,7 @@ impl Sent {
 
     fn evaluate(&self, spec: &'static Spec, store: &Store) -> Option<Value> {
         let context =
-            ReadContext { store, now: store.clock(), luck: &Rng::new(0), is_logged: false };
+            ReadContext { store, now: store.clock(), rng: &Rng::new(0), is_logged: false };
         let executor = Executor::for_read(&TABLE, &context, Until::UNLIMITED);
         store.scripts.begin_command(&scripts::SETTINGS);
         let reply =
@@ -100,8 +100,8 @@ impl Sent {
 
 /// The reply to a read in `database`, for a workload that compares a store with what it was told.
 pub(crate) fn read(store: &Store, database: u8, line: &str) -> Value {
-    let (sent, luck) = (Sent::new(line), &Rng::new(0));
-    let context = ReadContext { store, now: store.clock(), luck, is_logged: false };
+    let (sent, rng) = (Sent::new(line), &Rng::new(0));
+    let context = ReadContext { store, now: store.clock(), rng, is_logged: false };
     let executor = Executor::for_read(&TABLE, &context, Until::UNLIMITED);
     let spec = sent.spec().expect("it is a valid data command");
     let reply = store.within(Scope { database, ..Scope::default() }, || {

@@ -111,7 +111,7 @@ impl Cluster {
         let now = server.clock.local(self.world.now);
         let Process { node, storage, .. } = server.process.as_mut().expect("a running server");
         let verdict = node.judge_hello(now, hello)?;
-        driver::persist_handshake(&verdict, node, storage)
+        driver::persist_handshake(&verdict, node, storage, now)
             .expect("the disk works")
             .map_or(Ok(()), Err)?;
         let Verdict { peer, incarnation, .. } = verdict;
@@ -178,17 +178,23 @@ impl Cluster {
 
     /// Sets a running node's `cluster.leader_priority` until it restarts.
     pub fn set_leader_priority(&mut self, id: ServerId, priority: u64) {
-        self.world.node_mut(id).expect("a running server").set_leader_priority(priority);
+        self.world
+            .node_mut(id)
+            .expect("a running server")
+            .reconfigure(|it| it.leader_priority = priority);
     }
 
     /// Sets a running node's `limits.large_command_memory` until it restarts.
     pub fn set_large_command_memory(&mut self, id: ServerId, bytes: u64) {
-        self.world.node_mut(id).expect("a running server").set_large_command_memory(bytes);
+        self.world
+            .node_mut(id)
+            .expect("a running server")
+            .reconfigure(|it| it.large_command_memory = bytes);
     }
 
     /// Tells a running node whether the memory for a large copy is ready.
     pub fn set_copy_memory(&mut self, id: ServerId, is_ready: bool) {
-        self.world.node_mut(id).expect("a running server").set_copy_memory(is_ready);
+        self.process(id).handle(Input::CopyMemory { is_ready });
     }
 
     /// Sets a running node's `limits.max_memory` and `limits.cache_keys` until it restarts.
@@ -199,11 +205,24 @@ impl Cluster {
 
     /// Turns on a running node's daily comparison until it restarts.
     pub fn enable_comparisons(&mut self, id: ServerId) {
-        self.world.node_mut(id).expect("a running server").enable_comparisons();
+        self.world
+            .node_mut(id)
+            .expect("a running server")
+            .reconfigure(|it| it.compare_interval = crate::limits::INTEGRITY_INTERVAL);
     }
 
     /// Makes a running node fail its health check, as at the start of `client.drain_ms`.
     pub fn drain(&mut self, id: ServerId) {
-        self.world.node_mut(id).expect("a running server").begin_draining();
+        self.process(id).handle(Input::Drain);
+    }
+
+    /// Whether a running node has asked its driver to stop.
+    pub fn is_asked_to_stop(&mut self, id: ServerId) -> bool {
+        self.process(id).is_asked_to_stop
+    }
+
+    fn process(&mut self, id: ServerId) -> &mut Process {
+        let server = self.world.servers.get_mut(&id).expect("a known server");
+        server.process.as_mut().expect("a running server")
     }
 }

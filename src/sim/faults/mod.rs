@@ -585,7 +585,7 @@ impl World {
         for id in self.ids() {
             if let Some(node) = self.node_mut(id) {
                 node.set_max_memory(0);
-                node.set_upgrade_hold(false);
+                node.reconfigure(|it| it.holds_upgrade = false);
             }
             let server = self.servers.get_mut(&id).expect("the node exists");
             server.paused_until = Instant::ZERO;

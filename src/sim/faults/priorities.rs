@@ -27,7 +27,10 @@ pub(crate) fn check(world: &mut World, timeout: Duration) {
     let shift = world.random.random_range(0..voters.len());
     voters.rotate_left(shift);
     for (id, priority) in voters.iter().zip(0..) {
-        world.node_mut(*id).expect("a healthy node runs").set_leader_priority(priority);
+        world
+            .node_mut(*id)
+            .expect("a healthy node runs")
+            .reconfigure(|it| it.leader_priority = priority);
     }
     let best = voters.last().copied();
     let deadline = world.now.after(2 * timeout + 8 * limits::PRIORITY_STABLE);

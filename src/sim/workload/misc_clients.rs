@@ -402,7 +402,7 @@ impl World {
     pub(crate) fn set_cache_keys(&mut self, id: ServerId, list: &[&str]) {
         self.checkers.allow_eviction(id, list);
         if let Some(node) = self.node_mut(id) {
-            node.set_cache_keys(CacheKeys::parse(list).expect("a valid list"));
+            node.reconfigure(|it| it.cache_keys = CacheKeys::parse(list).expect("a valid list"));
         }
     }
 

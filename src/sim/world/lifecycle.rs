@@ -10,9 +10,8 @@ use super::network::Host;
 use super::process::Process;
 use super::server::client_address;
 use super::{DIR, Event, World};
-use crate::config::Settings;
 use crate::config::{NodeConfig, SyncMode};
-use crate::node::Node;
+use crate::node::{Environment, Node};
 use crate::sim::checkers::scripts;
 use crate::sim::faults::scrubbing;
 use crate::sim::script::Kind;
@@ -132,7 +131,7 @@ impl World {
         server.boot = recovered.identity.boot;
         server.failed_starts = 0;
         let now = server.clock.local(self.now);
-        let mut settings = Settings::from(config);
+        let mut settings = config;
         settings.limits.max_memory = server.default_memory_limit;
         settings.script_time = scripts::SETTINGS.limits.time;
         settings.script_memory_bytes = scripts::SETTINGS.limits.memory_bytes as u64;
@@ -142,20 +141,23 @@ impl World {
         // Half of the runs with scripts let commands wait for as long as those run.
         settings.has_explicit_timeout &=
             self.script.settings.visitors == 0 || self.script.seed % 2 == 1;
-        let mut node =
-            Node::with_prefix(&settings, recovered, Some(storage.take_prefix()), seed, now)
-                .of_build(server.build);
-        node.set_script_timer(scripts::SETTINGS.timer);
+        settings.holds_upgrade = holds_upgrade;
+        let newest = recovered.snapshot.as_ref().map(|(header, _)| header.id.index);
+        server.copied_at = server.copied_at.min(newest.unwrap_or_default());
+        let environment = Environment {
+            seed,
+            prefix: Some(storage.take_prefix()),
+            panics: server.panics.saved(),
+            copied_at: server.copied_at,
+            script_timer: scripts::SETTINGS.timer,
+            machine: server.machine,
+            known_command_set: server.build,
+            unsplit_bytes: (self.script.settings.value_bytes % 2 == 1).then_some(UNSPLIT_BYTES),
+            records_omissions: true,
+            ..Environment::default()
+        };
+        let mut node = Node::new(&settings, recovered, environment, now);
         node.set_part_bytes(Some(PART_BYTES));
-        node.record_omissions();
-        node.set_machine(server.machine);
-        if self.script.settings.value_bytes % 2 == 1 {
-            node.set_unsplit_bytes(UNSPLIT_BYTES);
-        }
-        node.recall_panics(server.panics.saved());
-        let newest = node.raft().snapshot().map(|(id, _)| id.index);
-        node.recall_copy(server.copied_at.min(newest.unwrap_or_default()));
-        node.set_upgrade_hold(holds_upgrade);
         let limit = coordinators::memory_limit(self.script.seed, &self.script.settings);
         limit.filter(|_| !self.is_healing).inspect(|limit| node.set_max_memory(*limit));
         self.checkers.set_build(id, server.build);

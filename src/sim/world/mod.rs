@@ -46,7 +46,7 @@ use super::workload::clients::Client;
 use super::workload::misc_clients::Visitor;
 use super::workload::operators::Request;
 use super::workload::watchers::Watcher;
-use crate::config::{Config, NodeConfig, Overrides, Readmit};
+use crate::config::{ClientConfig, NodeConfig, Overrides, Readmit, Settings};
 use crate::limits::{self, SmallSizes};
 use crate::node::{Node, Role};
 use crate::types::{Instant, ServerId};
@@ -198,7 +198,7 @@ pub struct World {
     has_clients: bool,
     pub(super) fault_counts: BTreeMap<&'static str, u64>,
     event_queue: EventQueue,
-    pub(super) config: Config,
+    pub(super) config: Settings,
     trace_hash: u64,
     /// The time spent with all nodes suspended, which is free to simulate and tests little.
     pub(super) slept: Duration,
@@ -632,10 +632,10 @@ impl World {
     }
 }
 
-fn config_of(script: &Script) -> Config {
+fn config_of(script: &Script) -> Settings {
     let settings = &script.settings;
     let millis = Duration::from_millis;
-    let mut config = Config::single(&Overrides::default()).expect("the defaults are valid");
+    let mut config = Settings::parse("", &Overrides::default()).expect("the defaults are valid");
     config.cluster.nodes = (1..=settings.nodes)
         .map(|id| NodeConfig {
             id: ServerId(id),
@@ -651,6 +651,8 @@ fn config_of(script: &Script) -> Config {
         (millis(settings.election_min_ms), millis(settings.election_max_ms));
     config.raft.heartbeat = millis(settings.heartbeat_ms);
     config.client.request_timeout = millis(settings.request_timeout_ms);
+    config.has_explicit_timeout =
+        config.client.request_timeout != ClientConfig::default().request_timeout;
     config.raft.lease = settings.lease > 0;
     config.storage.segment_bytes = settings.segment_kib * 1024;
     if settings.turn_work > 0 {

@@ -119,7 +119,6 @@ pub(crate) struct Server {
     /// The peer addresses that a test gave it in place of its own.
     pub relocated: Option<Vec<String>>,
     /// Whether its binary has the bug that `testing/panics.rs` injects.
-    #[cfg(feature = "testing")]
     pub has_panicking_commands: bool,
     /// What its processes have recorded of their panics.
     pub panics: Panics,
@@ -171,7 +170,6 @@ impl Server {
             build,
             moves: 0,
             relocated: None,
-            #[cfg(feature = "testing")]
             has_panicking_commands: false,
             panics: Panics::default(),
             copied_at: LogIndex::ZERO,

@@ -111,7 +111,6 @@ impl World {
     ) -> Option<T> {
         let server = self.servers.get_mut(&id).expect("the node exists");
         let process = server.process.as_mut().expect("the node is running during its turn");
-        #[cfg(feature = "testing")]
         if server.has_panicking_commands {
             crate::testing::panics::arm(true);
             let result = crate::backup::panics::catch(|| step(process, &mut server.pending));
@@ -133,10 +132,17 @@ impl World {
         let now = self.now;
         let server = self.servers.get_mut(&id).expect("the node exists");
         let process = server.process.as_mut().expect("the node is running during its turn");
-        if let Some(panics) = process.node.take_unsaved_panics() {
-            server.panics = panics.saved();
-        }
-        server.copied_at = process.node.copied_at();
+        // These effects are not steps at which a process is killed.
+        process.effects.retain(|effect| {
+            match effect {
+                Effect::SavePanics { panics } => server.panics = panics.saved(),
+                Effect::SaveCopiedAt { index } => server.copied_at = *index,
+                Effect::Stop => process.is_asked_to_stop = true,
+                Effect::Log { .. } => {}
+                _ => return true,
+            }
+            false
+        });
         server.met.extend(process.met.drain(..));
         self.checkers.omissions.extend(process.node.take_omissions());
         if let Some(role) = self.checkers.after_turn(now, id, &process.node) {

@@ -569,10 +569,6 @@ impl Disk for RealDisk {
     }
 }
 
-// Released names, kept for compatibility.
-#[doc(hidden)]
-pub use self::EngineOutput as Brought;
-
 #[cfg(test)]
 #[path = "real_tests.rs"]
 mod tests;

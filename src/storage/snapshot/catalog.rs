@@ -301,7 +301,3 @@ fn decode(
     }
     Ok(Some(decoder.finish().map_err(wrong)?.bytes))
 }
-
-// Released names, kept for compatibility.
-#[doc(hidden)]
-pub use self::SnapshotCatalog as Shelf;

@@ -164,7 +164,3 @@ pub fn opened(outcome: Outcome) -> FileId {
         Outcome::Done | Outcome::Bytes(_) => unreachable!("an open returns a file"),
     }
 }
-
-// Released names, kept for compatibility.
-#[doc(hidden)]
-pub use self::ChunkRead as PieceRead;

@@ -43,7 +43,7 @@ fn reads(storage: &mut Storage) -> Vec<(ChunkRead, Option<Bytes>)> {
     }
     let events = std::iter::from_fn(|| storage.next_snapshot_event());
     let read = events.map(|event| match event {
-        SnapshotEvent::Read { piece: chunk, bytes } => (chunk, bytes),
+        SnapshotEvent::Read { chunk, bytes } => (chunk, bytes),
         other => panic!("expected only reads: {other:?}"),
     });
     read.collect()

@@ -180,7 +180,3 @@ impl Compaction {
         Ok(())
     }
 }
-
-// Released names, kept for compatibility.
-#[doc(hidden)]
-pub use self::SegmentSummary as Held;

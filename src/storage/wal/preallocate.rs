@@ -413,7 +413,3 @@ fn fill_slice(
     *filling = Some(Filling { segment: segment.key.number, end: segment.filled + length });
     Ok(true)
 }
-
-// Released names, kept for compatibility.
-#[doc(hidden)]
-pub use self::Preallocator as Ahead;

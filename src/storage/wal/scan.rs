@@ -161,7 +161,3 @@ fn scan_window(
 const _: () = assert!(WINDOW_BYTES + BLOCK_BYTES <= limits::FILL_SLICE_BYTES);
 const _: () = assert!(HEADER_BYTES <= BLOCK_BYTES);
 const _: () = assert!(WINDOW_BYTES.is_multiple_of(BLOCK_BYTES));
-
-// Released names, kept for compatibility.
-#[doc(hidden)]
-pub use self::{TailScan as Behind, scan_tail as behind};

@@ -46,7 +46,6 @@ struct Returned {
 impl StorePages {
     /// Gives the heap to the calling thread, which must go on to run the event loop. Only the first
     /// call has an effect. If no address space can be reserved, the C allocator stays in use.
-    #[doc(hidden)]
     pub fn serve_this_thread() {
         static ONCE: Once = Once::new();
         ONCE.call_once(|| {

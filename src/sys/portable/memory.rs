@@ -31,7 +31,6 @@ pub mod pages {
 
     impl StorePages {
         /// Does nothing: no thread has a heap of its own.
-        #[doc(hidden)]
         pub fn serve_this_thread() {}
     }
 

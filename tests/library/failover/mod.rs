@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftkv::failover::{
     Action, Backoff, ClientError, Command, Doubt, Endpoints, Failover, LinkError, Outcome, Policy,
 };
-use raftkv::kv::in_session::SESSION_OVER;
+use raftkv::kv::commands::data::session::SESSION_OVER;
 use raftkv::proto::reply_decoder::{ReplyDecoder, Value};
 use raftkv::types::{Instant, Lineage};
 

@@ -29,13 +29,14 @@ const ORDERS: [(&str, &str); 3] = [
         "kv",
         "unsupported error glob engine rng state dispatch acl script commands table manual \
          versions resend reserve panic_site machine loader salvage rdb_export key_export largest_keys \
-         trial compat",
+         trial",
     ),
     (
         "node",
-        "effect notices queues replies requests status input shutdown compaction contacts priority \
-         bulk_limit write_window panics clients telemetry replica auth membership snapshots integrity \
-         subscriptions backend frontend Node api apply turn lost_files recount",
+        "notices trace panics effect queues replies requests status facts shutdown compaction contacts \
+         priority bulk_limit write_window clients telemetry replica auth membership snapshots \
+         integrity subscriptions backend frontend environment input Node queries inspection apply \
+         turn housekeeping lost_files recount routing",
     ),
     (
         "node::frontend",
@@ -355,7 +356,10 @@ fn behaviours_of_command_sets_are_named_in_one_file() {
 fn check_layers_refuses_upward_and_sideways_imports() {
     let refused = |path: &str, text: &str| check_layers(&Source::new(path, text));
     assert_eq!(
-        refused("src/raft/log.rs", "//! Log.\nuse crate::types::Term;\nuse crate::kv::store;\n"),
+        refused(
+            "src/raft/log.rs",
+            "//! Log.\nuse crate::types::Term;\nuse crate::kv::state::store;\n"
+        ),
         ["src/raft/log.rs:3: raft names kv, and neither may know the other"]
     );
     let upwards = [
@@ -389,7 +393,7 @@ fn check_layers_accepts_downward_imports() {
     let downwards = [
         ("src/node/node.rs", "use crate::{raft::Raft, kv::machine, proto, types::Term};"),
         ("src/node/node.rs", "use super::{Effect, gateway::Gateway};"),
-        ("src/proto/entry.rs", "use crate::config::Config;"),
+        ("src/proto/entry.rs", "use crate::config::Settings;"),
         ("src/types.rs", "mod tests { use super::*; }"),
         ("src/raft/mod.rs", "pub(super) fn f() {} pub(crate) fn g() {}"),
         ("src/types.rs", "/// See [`crate::node::Node`].\n// use crate::node;\nstruct A;"),

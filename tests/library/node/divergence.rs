@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use raftkv::proto::reply_decoder::Value;
 use raftkv::sim::Cluster;
-use raftkv::sim::mutants::{hunt, invariant};
+use raftkv::sim::mutants::invariant;
 use raftkv::sim::script::Settings;
-use raftkv::testing::mutation::{Mutation, with};
+use raftkv::testing::bugs::{Mutation, with};
 use raftkv::types::ServerId;
 
 use super::values::copy_leader;
@@ -161,7 +161,7 @@ fn copy_of_a_wrong_value_does_not_make_the_correct_node_exit() {
 
 #[test]
 fn simulator_checkers_also_detect_divergence() {
-    let caught = hunt(Mutation::LosesForeignWrite, 0..10).expect("a seed with two servers");
+    let caught = Mutation::LosesForeignWrite.hunt(0..10).expect("a seed with two servers");
     let invariants = ["state-machine-safety", "exactly-once"];
     assert!(invariants.contains(&invariant(&caught.failure).as_str()), "{:?}", caught.failure);
 }

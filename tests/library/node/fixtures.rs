@@ -1,9 +1,12 @@
 //! The members, configuration and recovered state from which the tests start a node.
 
+use raftkv::node::{Effect, Input, Node};
 use raftkv::proto::entry::{Entry, EntryKind, HardState, Recovered};
+use raftkv::proto::hello::HelloRefused;
 use raftkv::raft::membership::{Member, Membership};
 use raftkv::types::{
-    Boot, ClusterId, ClusterTime, Identity, Incarnation, Lineage, LogIndex, Nonce, ServerId, Term,
+    Boot, ClusterId, ClusterTime, Identity, Incarnation, Instant, Lineage, LogIndex, Nonce,
+    ServerId, Term,
 };
 
 pub fn incarnation(id: u64) -> Incarnation {
@@ -55,4 +58,21 @@ pub fn recovered(cluster: ClusterId, id: u64, entries: Vec<Entry>) -> Recovered 
         known_peers: Vec::new(),
         recovering: None,
     }
+}
+
+/// Ends a turn, and returns the warnings and errors that the node logs.
+pub fn warnings(node: &mut Node, now: Instant) -> Vec<String> {
+    let mut effects = Vec::new();
+    node.handle(now, Input::EndOfTurn, &mut effects);
+    let warning = |effect| match effect {
+        Effect::Log { level, line } if level <= log::Level::Warn => Some(line),
+        _ => None,
+    };
+    effects.into_iter().filter_map(warning).collect()
+}
+
+/// Tells the node that `peer` has refused its handshake.
+pub fn refuse(node: &mut Node, now: Instant, peer: ServerId, refused: &HelloRefused) {
+    let input = Input::HelloRefused { peer: Some(peer), refused: refused.clone() };
+    node.handle(now, input, &mut Vec::new());
 }

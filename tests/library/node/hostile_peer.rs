@@ -299,11 +299,11 @@ fn expired_keys_wait_without_spinning_while_nothing_can_be_appended() {
     let (mut cluster, leader) = bootstrapped(5);
     assert_eq!(cluster.call(leader, "SET k 1 PX 500"), ok());
     for id in cluster.ids() {
-        cluster.give(id, Input::LogRoom { room: DiskSpace::Exhausted.into() });
+        cluster.give(id, Input::LogSpace { space: DiskSpace::Exhausted.into() });
     }
     cluster.run_for(2 * SECOND);
     for id in cluster.ids() {
-        cluster.give(id, Input::LogRoom { room: DiskSpace::Ample.into() });
+        cluster.give(id, Input::LogSpace { space: DiskSpace::Ample.into() });
     }
     cluster.run_for(SECOND);
     assert_eq!(cluster.node(leader).expect("alive").machine().store().len(), 0);

@@ -495,15 +495,15 @@ fn a_read_error_is_damage_and_does_not_stop_the_node() {
 /// A scrub reads the kept segments, and a start reads all that exist.
 #[test]
 fn a_segment_counts_as_kept_unless_it_will_be_removed() {
-    use raftkv::storage::compaction::{Compaction, Held};
-    use raftkv::storage::disk::FileId;
+    use raftkv::storage::io::disk::FileId;
+    use raftkv::storage::wal::compaction::{Compaction, SegmentSummary};
     use raftkv::types::LogIndex;
 
     // The highest entries of three closed segments, the snapshot's index, and the first kept one.
     // The active segment has no write yet, so it needs the third.
     let cases = [([0, 0, 9], 0, 1), ([0, 5, 9], 4, 2), ([3, 5, 9], 2, 1), ([3, 5, 9], 9, 3)];
     for (highest, covered, first_kept) in cases {
-        let held = |(number, highest)| Held { number, highest, stands_alone: true };
+        let held = |(number, highest)| SegmentSummary { number, highest, stands_alone: true };
         let closed = (1..).zip(highest.map(LogIndex)).map(held).collect();
         let mut compaction = Compaction::new("log".into(), FileId(0), closed);
         compaction.cover(LogIndex(covered));

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use raftkv::config::{Config, Overrides, SyncMode};
+use raftkv::config::{Overrides, Settings, SyncMode};
 use raftkv::node::{Input, Node};
 use raftkv::proto::entry::Recovered;
 use raftkv::proto::hello::Refusal;
@@ -12,6 +12,8 @@ use raftkv::proto::message::{Envelope, Message, Packet, RequestVote};
 use raftkv::raft::membership::Member;
 use raftkv::storage::{Options, Storage, StorageError};
 use raftkv::types::{ClusterId, Identity, Incarnation, Instant, Lineage, LogIndex, ServerId, Term};
+
+use crate::node::fixtures::{refuse, warnings};
 
 use super::fixtures::{self, config_text, incarnation, membership_entry, recovered};
 
@@ -32,7 +34,7 @@ fn member(id: u64, is_met: bool) -> Member {
 fn node(id: u64, lineage: Lineage, members: Vec<Member>) -> Node {
     let join = vec!["10.0.0.9:7201".to_owned()];
     let overrides = Overrides { join, ..Overrides::default() };
-    let config = Config::parse(&config_text(id), &overrides).unwrap();
+    let config = Settings::parse(&config_text(id), &overrides).unwrap();
     let cluster = ClusterId::from_name(&config.cluster.name).of_lineage(lineage);
     let mut recovered = Recovered { lineage, ..recovered(cluster, id, Vec::new()) };
     if members.is_empty() {
@@ -40,7 +42,7 @@ fn node(id: u64, lineage: Lineage, members: Vec<Member>) -> Node {
     } else {
         recovered.entries.push(membership_entry(members, 1));
     }
-    Node::recover(&config, recovered, 1, NOW)
+    Node::new(&config, recovered, Default::default(), NOW)
 }
 
 #[test]
@@ -56,7 +58,7 @@ fn empty_node_adopts_the_lineage_of_the_cluster_that_admits_it() {
     let recorded = verdict.record.unwrap();
     assert_eq!(recorded.cluster, ClusterId::from_name("main").of_lineage(NEW));
     assert_eq!(blank.hello_to(ServerId(1)).lineage, NEW);
-    assert_eq!(blank.take_notices().len(), 1, "the adoption is logged");
+    assert_eq!(warnings(&mut blank, NOW).len(), 1, "the adoption is logged");
     // 3. It adopts the lineage only once.
     let verdict = blank.judge_hello(NOW, &member_one.hello_to(ServerId(2))).unwrap();
     assert_eq!(verdict.adopt, None);
@@ -78,9 +80,9 @@ fn refusal_between_empty_nodes_is_not_a_cluster_mismatch() {
     let mut waiting = node(3, OLD, Vec::new());
     let refused = waiting.judge_hello(NOW, &adopted.hello_to(ServerId(3))).unwrap_err();
     assert_eq!(refused.code, Refusal::Lineage);
-    adopted.hello_refused(NOW, Some(ServerId(3)), &refused);
-    assert!(adopted.take_notices().is_empty());
-    assert!(waiting.take_notices().is_empty());
+    refuse(&mut adopted, NOW, ServerId(3), &refused);
+    assert!(warnings(&mut adopted, NOW).is_empty());
+    assert!(warnings(&mut waiting, NOW).is_empty());
 }
 
 #[test]
@@ -98,10 +100,10 @@ fn nodes_with_data_of_different_lineages_refuse_each_other() {
     }
     // 2. Each logs it once, however often they retry.
     new.judge_hello(NOW, &old.hello_to(ServerId(1))).unwrap_err();
-    new.hello_refused(NOW, Some(ServerId(2)), &refused_by_old);
-    assert_eq!(new.take_notices().len(), 1);
-    old.hello_refused(NOW, Some(ServerId(1)), &refused_by_new);
-    assert_eq!(old.take_notices().len(), 1);
+    refuse(&mut new, NOW, ServerId(2), &refused_by_old);
+    assert_eq!(warnings(&mut new, NOW).len(), 1);
+    refuse(&mut old, NOW, ServerId(1), &refused_by_new);
+    assert_eq!(warnings(&mut old, NOW).len(), 1);
     // 3. A message from the old lineage is ignored even if it gets through.
     let envelope = Envelope {
         cluster: ClusterId::from_name("main"),

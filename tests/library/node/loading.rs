@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftkv::config::{Config, Overrides};
+use raftkv::config::{Overrides, Settings};
 use raftkv::limits;
 use raftkv::node::{Effect, Input, Node};
 use raftkv::proto::entry::{Entry, EntryKind};
@@ -80,10 +80,10 @@ fn start(members: u64, used_bytes: u64, max_memory: u64) -> Loading {
     let mut recovered = recovered(CLUSTER, 1, Vec::new());
     recovered.identity.boot = Boot(2);
     recovered.snapshot = Some((header, file.len() as u64));
-    let mut config = Config::single(&Overrides::default()).expect("the defaults are sound");
-    config.limits.max_memory = max_memory;
+    let mut config = Settings::parse("", &Overrides::default()).expect("the defaults are sound");
+    (config.limits.max_memory, config.has_explicit_max_memory) = (max_memory, max_memory > 0);
     let now = Instant(1_000_000_000);
-    let node = Node::recover(&config, recovered, 1, now);
+    let node = Node::new(&config, recovered, Default::default(), now);
     Loading {
         node,
         now,
@@ -107,6 +107,7 @@ impl Loading {
                 }
                 Effect::Send { packet } => self.sent.push(packet.message),
                 Effect::ReadSnapshot { offset, length, .. } => self.read = Some((offset, length)),
+                Effect::Log { .. } | Effect::SaveCopiedAt { .. } => {}
                 Effect::AbandonSnapshot { .. } => self.abandoned += 1,
                 Effect::WriteSnapshot { .. }
                 | Effect::FinishSnapshot { .. }
@@ -146,7 +147,7 @@ impl Loading {
         while let Some((offset, length)) = self.read.take() {
             let bytes = &self.file[offset as usize..offset as usize + length];
             let bytes = Some(Bytes::copy_from_slice(bytes));
-            let reader = raftkv::node::SnapshotReader::Load;
+            let reader = raftkv::types::SnapshotReader::Load;
             self.handle(Input::SnapshotRead { id: LAST, offset, bytes, reader });
             self.turn();
         }
@@ -280,7 +281,7 @@ fn loading_switches_to_a_newer_snapshot_that_the_log_includes() {
         loading.handle(Input::SnapshotDurable { kind: raftkv::types::SnapshotKind::Received, id });
         loading.file = file;
     }
-    let reader = raftkv::node::SnapshotReader::Load;
+    let reader = raftkv::types::SnapshotReader::Load;
     loading.handle(Input::SnapshotRead { id: LAST, offset: 0, bytes: None, reader });
     (0..10).for_each(|_| loading.turn());
     let id = SnapshotId { index: LogIndex(12), term: Term(2) };

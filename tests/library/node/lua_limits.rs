@@ -13,8 +13,8 @@ use std::time::Duration;
 use raftkv::node::{Input, Requests};
 use raftkv::proto::args::push_arg;
 use raftkv::proto::message::{Message, Vote};
-use raftkv::storage::allocator;
-use raftkv::storage::pages::StorePages;
+use raftkv::sys::allocator;
+use raftkv::sys::pages::StorePages;
 use raftkv::types::ClientId;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -52,7 +52,13 @@ fn now() -> Duration {
 }
 
 pub(super) fn leader() -> World {
-    let mut world = World::leading_with_all_commands();
+    let script_timer = raftkv::kv::script::Timer::Clock(|| {
+        PAUSES.set(PAUSES.get() + 1);
+        SKIPPED.set(SKIPPED.get() + SKIPPED.get().min(1));
+        now() + Duration::from_secs(60) * SKIPPED.get()
+    });
+    let mut world =
+        World::leading_in(raftkv::node::Environment { script_timer, ..Default::default() });
     SKIPPED.set(0);
     LONGEST.set(Duration::ZERO);
     world.observer = |handle| {
@@ -60,11 +66,6 @@ pub(super) fn leader() -> World {
         handle();
         LONGEST.set(LONGEST.get().max(now() - start));
     };
-    world.node.set_script_clock(|| {
-        PAUSES.set(PAUSES.get() + 1);
-        SKIPPED.set(SKIPPED.get() + SKIPPED.get().min(1));
-        now() + Duration::from_secs(60) * SKIPPED.get()
-    });
     world
 }
 

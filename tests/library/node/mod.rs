@@ -11,7 +11,7 @@ mod detection;
 mod divergence;
 mod eviction;
 mod exactly_once;
-mod fixtures;
+pub mod fixtures;
 mod hostile_peer;
 mod incidents;
 mod integrity;

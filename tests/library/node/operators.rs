@@ -439,9 +439,9 @@ fn shutdown_command_asks_the_driver_to_stop_and_sends_no_reply() {
     let client = cluster.connect(leader);
     let refused = exchange(&mut cluster, client, &["SHUTDOWN ABORT", "SHUTDOWN WHAT"]);
     assert_eq!(refused, [error("ERR No shutdown in progress."), error("ERR syntax error")]);
-    assert!(!cluster.node(leader).expect("the node is running").is_asked_to_stop());
+    assert!(!cluster.is_asked_to_stop(leader));
     assert_eq!(after(&mut cluster, client, 100, &["SHUTDOWN NOSAVE"]), []);
-    assert!(cluster.node(leader).expect("the driver decides").is_asked_to_stop());
+    assert!(cluster.is_asked_to_stop(leader));
 }
 
 #[test]

@@ -9,10 +9,10 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use raftkv::config::{Config, Overrides};
-use raftkv::kv::command;
-use raftkv::kv::command_set::{Build, THIS};
-use raftkv::node::{ClientInfo, Effect, Input, Node, Requests};
+use raftkv::config::{Overrides, Settings};
+use raftkv::kv::table::TABLE;
+use raftkv::kv::versions::{Build, THIS};
+use raftkv::node::{ClientInfo, Effect, Environment, Input, Node, Requests};
 use raftkv::proto::args::Args;
 use raftkv::proto::resp::{Decoded, RequestDecoder};
 use raftkv::types::{ClientId, ClusterId, CommandSet, Instant, WallClock};
@@ -36,12 +36,13 @@ struct Recorder {
 impl Recorder {
     fn start(set: CommandSet, turn_work: u64) -> Recorder {
         let text = config_text(1) + "[client]\nnotify_keyspace_events = \"KEA\"\n";
-        let mut config = Config::parse(&text, &Overrides::default()).unwrap();
+        let mut config = Settings::parse(&text, &Overrides::default()).unwrap();
         config.limits.turn_work = turn_work;
         let cluster = ClusterId::from_name(&config.cluster.name);
         let recovered = recovered(cluster, 1, vec![membership_entry([member(1)], START_MS)]);
-        let node = Node::recover(&config, recovered, 1, Instant::ZERO);
-        let node = node.of_build(Build { known: set, ..THIS });
+        let known_command_set = Build { known: set, ..THIS };
+        let environment = Environment { known_command_set, ..Environment::default() };
+        let node = Node::new(&config, recovered, environment, Instant::ZERO);
         let mut recorder =
             Recorder { node, now: Instant::ZERO, unanswered: 0, transcript: String::new() };
         (0..30).for_each(|_| recorder.tick(Duration::from_millis(100)));
@@ -73,6 +74,7 @@ impl Recorder {
                     self.unanswered -= 1;
                 }
                 Effect::Push { bytes, .. } => self.note("push", &bytes),
+                Effect::Log { .. } => {}
                 other => panic!("unexpected {other:?}"),
             }
         }
@@ -157,14 +159,13 @@ fn every_command_does_what_was_recorded() {
 
 #[test]
 fn the_recording_covers_every_data_command() {
-    let rows = command::all().flat_map(|row| row.subcommands.iter().chain([row]));
-    let mut missing: BTreeSet<_> =
-        rows.filter(|row| row.code != command::NEVER_LOGGED).map(|row| row.name).collect();
+    let rows = TABLE.all().flat_map(|row| row.subcommands.iter().chain([row]));
+    let mut missing: BTreeSet<_> = rows.filter(|row| row.is_data()).map(|row| row.name).collect();
     for command in corpus().lines().skip_while(|line| line.starts_with('#')) {
         for command in command.split(" ; ") {
             let mut encoded = Vec::new();
             let count = decode(command, &mut encoded);
-            let row = command::resolve(Args::new(count, &encoded));
+            let row = TABLE.resolve(Args::new(count, &encoded));
             missing.remove(row.map_or("", |row| row.name));
         }
     }

@@ -8,11 +8,10 @@ use std::fmt::Write as _;
 use std::io::{BufRead, BufReader, Read, Write as _};
 use std::net::TcpStream;
 
-use raftkv::kv::command::{self, ConnectionCommand, Handler, ReadContext, WriteContext};
+use raftkv::kv::commands::server::introspection;
 use raftkv::kv::error::CommandError;
-use raftkv::kv::introspection;
-use raftkv::kv::rng::Rng;
-use raftkv::kv::store::Store;
+use raftkv::kv::state::store::Store;
+use raftkv::kv::table::TABLE;
 use raftkv::proto::args::Args;
 use raftkv::proto::reply::{Protocol, Reply};
 use raftkv::proto::resp::{Decoded, RequestDecoder};
@@ -68,19 +67,11 @@ fn answer(store: &mut Store, line: &str) -> Reply {
 }
 
 fn execute(store: &mut Store, args: Args<'_>) -> Result<Reply, CommandError> {
-    let command = command::resolve(args)?;
-    match command.handler {
-        Handler::Write { apply, .. } => apply(&mut WriteContext { store }, args),
-        Handler::Read { run, .. } => {
-            run(&ReadContext { store, now: NOW, luck: &Rng::new(1), is_logged: false }, args)
-        }
-        Handler::Connection { command: ConnectionCommand::CommandInfo, .. } => {
-            Ok(introspection::info(args))
-        }
-        Handler::Connection { command: ConnectionCommand::CommandGetKeys, .. } => {
-            introspection::get_keys(args)
-        }
-        handler => panic!("{handler:?} is for the node to answer"),
+    let command = TABLE.resolve(args)?;
+    match command.name {
+        "command|info" => Ok(introspection::info(&TABLE, args)),
+        "command|getkeys" => introspection::get_keys(&TABLE, args),
+        _ => crate::store::execute(store, command, args),
     }
 }
 

@@ -45,14 +45,14 @@ fn assert_error(reply: &Value, part: &str) {
 /// Reports to every node that its disk is full, with a reserve that never shrinks. The leader comes
 /// last, so that it does not hand over.
 fn fill_disks(cluster: &mut Cluster, leader: ServerId, entry_bytes: u64) {
-    let room = LogSpace { state: DiskSpace::Scarce, entry_bytes };
+    let space = LogSpace { state: DiskSpace::Scarce, entry_bytes };
     for id in followers(cluster, leader) {
-        cluster.give(id, Input::LogRoom { room });
+        cluster.give(id, Input::LogSpace { space });
     }
     cluster.run_until(SECOND, "a refusal", |it| {
         it.node(leader).unwrap().raft().growth_refusal().is_some()
     });
-    cluster.give(leader, Input::LogRoom { room });
+    cluster.give(leader, Input::LogSpace { space });
     cluster.run_for(SECOND / 5);
 }
 

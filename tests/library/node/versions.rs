@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftkv::config::{Config, Overrides};
-use raftkv::kv::command_set::{self, Build, THIS};
+use raftkv::config::{Overrides, Settings};
+use raftkv::kv::versions::{self, Build, THIS};
 use raftkv::node::{Effect, Input, Node};
 use raftkv::proto::admin::{AdminId, encode_args};
 use raftkv::proto::args::{Args, push_arg};
@@ -35,17 +35,22 @@ fn member(id: u64) -> Member {
 /// A node of `build` whose log holds a membership of `members` nodes and optionally a command set
 /// version.
 fn node(id: u64, build: Build, members: u64, in_force: Option<CommandSet>) -> Node {
-    let config = Config::parse(&config_text(id), &Overrides::default()).unwrap();
+    let config = Settings::parse(&config_text(id), &Overrides::default()).unwrap();
     let mut entries = vec![membership_entry((1..=members).map(member), 1)];
     entries.extend(in_force.map(|set| Entry {
         index: LogIndex(2),
         term: Term(1),
         time: ClusterTime(1),
         kind: EntryKind::CommandSet,
-        payload: Bytes::copy_from_slice(&command_set::encode(set)),
+        payload: Bytes::copy_from_slice(&versions::encode(set)),
     }));
     let recovered = recovered(ClusterId::from_name(&config.cluster.name), id, entries);
-    Node::recover(&config, recovered, 1, Instant(1_000_000_000)).of_build(build)
+    Node::new(
+        &config,
+        recovered,
+        raftkv::node::Environment { known_command_set: build, ..Default::default() },
+        Instant(1_000_000_000),
+    )
 }
 
 /// Runs the node for 1.2 s from `from_s` with an instant disk and no peers. Returns all effects
@@ -65,6 +70,7 @@ fn run(node: &mut Node, from_s: u64) -> Vec<Effect> {
                         node.handle(now, Input::Persisted { through: seq }, &mut effects);
                         node.handle(now, Input::EndOfTurn, &mut effects);
                     }
+                    Effect::Log { .. } => {}
                     effect => unhandled.push(effect),
                 }
             }
@@ -158,7 +164,7 @@ fn leader_upgrades_only_after_a_member_has_reported_that_it_holds_nothing() {
 
 #[test]
 fn outdated_build_stops_before_it_loads_a_snapshot_of_a_newer_command_set() {
-    let config = Config::parse(&config_text(1), &Overrides::default()).unwrap();
+    let config = Settings::parse(&config_text(1), &Overrides::default()).unwrap();
     let (cluster, newer) =
         (ClusterId::from_name(&config.cluster.name), CommandSet(THIS.known.0 + 1));
     let header = SnapshotHeader {
@@ -176,7 +182,8 @@ fn outdated_build_stops_before_it_loads_a_snapshot_of_a_newer_command_set() {
     let mut recovered = recovered(cluster, 1, Vec::new());
     (recovered.snapshot, recovered.hard_state.current_term) = (Some((header, 1000)), Term(1));
     // Its sections may be unknown, so it must stop although no chunk has been read.
-    let effects = run(&mut Node::recover(&config, recovered, 1, Instant(1_000_000_000)), 1);
+    let effects =
+        run(&mut Node::new(&config, recovered, Default::default(), Instant(1_000_000_000)), 1);
     let is_end =
         |it: &Effect| matches!(it, Effect::Outdated { in_force, .. } if *in_force == newer);
     assert!(effects.iter().any(is_end), "{effects:?}");

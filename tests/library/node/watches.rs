@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raftkv::kv::history::ChangeKind;
+use raftkv::kv::state::history::ChangeKind;
 use raftkv::limits;
 use raftkv::proto::reply_decoder::Value;
 use raftkv::sim::script::Settings;

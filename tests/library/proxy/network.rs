@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use raftkv::kv::command_set::THIS;
+use raftkv::kv::versions::THIS;
 use raftkv::node::Input;
 use raftkv::proto::args::Args;
 use raftkv::proto::frame::{

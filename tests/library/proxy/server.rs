@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftkv::config::{Overrides, Settings};
-use raftkv::kv::command_set::THIS;
+use raftkv::kv::versions::THIS;
 use raftkv::node::{ClientInfo, Effect, Input, Node, Requests};
 use raftkv::proto::args::push_arg;
 use raftkv::proto::entry::Recovered;
@@ -48,7 +48,7 @@ impl Server {
         let lineage = Lineage::ZERO;
         let empty =
             Recovered { identity, lineage, hard_state, snapshot, entries, known_peers, recovering };
-        let node = Node::with_settings(&settings, empty, 1, Instant::ZERO);
+        let node = Node::new(&settings, empty, Default::default(), Instant::ZERO);
         let mut server = Server { node, now: Instant::ZERO, outputs: Vec::new() };
         while server.node.machine().command_set() < THIS.known {
             server.tick();
@@ -122,11 +122,11 @@ impl Server {
     }
 
     pub fn drain(&mut self) {
-        self.node.begin_draining();
+        self.node.handle(Instant::ZERO, Input::Drain, &mut Vec::new());
     }
 
     pub fn set_disk_space(&mut self, space: DiskSpace) {
-        self.turn(Input::LogRoom { room: space.into() });
+        self.turn(Input::LogSpace { space: space.into() });
         self.tick();
     }
 

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use raftkv::config::{Config, Overrides};
+use raftkv::config::{Overrides, Settings};
 use raftkv::limits;
 use raftkv::node::{Effect, Input, Node, Role};
 use raftkv::proto::entry::{HardState, Recovered};
@@ -17,6 +17,8 @@ use raftkv::types::{
     Boot, ClusterId, ClusterTime, Identity, Incarnation, Instant, LogIndex, Nonce, ReadRound,
     ServerId, Term, WallClock,
 };
+
+use crate::node::fixtures::{refuse, warnings};
 
 use super::support::{SECOND, bootstrapped, server};
 
@@ -31,8 +33,8 @@ fn identity(id: u64) -> Identity {
 }
 
 /// A node with an empty data directory.
-fn blank(id: u64, edit: impl FnOnce(&mut Config)) -> Node {
-    let mut config = Config::single(&Overrides::default()).unwrap();
+fn blank(id: u64, edit: impl FnOnce(&mut Settings)) -> Node {
+    let mut config = Settings::parse("", &Overrides::default()).unwrap();
     config.id = server(id);
     config.cluster.nodes = super::support::listed(1);
     edit(&mut config);
@@ -45,7 +47,7 @@ fn blank(id: u64, edit: impl FnOnce(&mut Config)) -> Node {
         known_peers: Vec::new(),
         recovering: None,
     };
-    Node::recover(&config, recovered, 1, Instant(1_000_000_000))
+    Node::new(&config, recovered, Default::default(), Instant(1_000_000_000))
 }
 
 /// The hello that node `from` would send to `node`.
@@ -147,14 +149,14 @@ fn sole_initial_member_that_bootstrapped_again_reports_the_conflict() {
     let refused = alone.judge_hello(now, &greeting).unwrap_err();
     assert_eq!(refused.code, Refusal::ReceiverIncarnation, "the peer must learn of the conflict");
     assert_eq!(alone.status().role, Role::Leader, "writes accepted since then are kept");
-    let notices = alone.take_notices();
+    let notices = warnings(&mut alone, now);
     assert!(
         notices.iter().any(|line| line.contains("bootstrapped a separate cluster")),
         "{notices:?}"
     );
     // 3. The conflict is logged once.
     alone.judge_hello(now, &greeting).unwrap_err();
-    assert!(alone.take_notices().is_empty());
+    assert!(warnings(&mut alone, now).is_empty());
 }
 
 #[test]
@@ -246,7 +248,7 @@ fn catching_up_learner_ignores_refusal_from_an_outdated_member() {
     let refused = node.judge_hello(now, &greeting).unwrap_err();
     assert_eq!(refused.code, Refusal::ReceiverIncarnation);
     let refused = HelloRefused { code: Refusal::LostDisk, text: "another".to_owned() };
-    node.hello_refused(now, Some(server(2)), &refused);
+    refuse(&mut node, now, server(2), &refused);
     assert_eq!(node.status().role, Role::Follower, "it has been readmitted");
     // 3. A peer with a newer membership is believed.
     let greeting = expects(&node, 10);
@@ -304,7 +306,7 @@ fn recovering_node_does_not_treat_peer_silence_as_exit() {
     node.judge_hello(now, &original).unwrap();
     node.handle(now, Input::PeerUp { peer, incarnation }, &mut Vec::new());
     let refused = HelloRefused { code: Refusal::LostDisk, text: "another".to_owned() };
-    node.hello_refused(now, Some(server(3)), &refused);
+    refuse(&mut node, now, server(3), &refused);
     assert_eq!(node.status().role, Role::Recovering);
     // 2. A copy of the peer connects. The original is silent only because it is sent no requests.
     let copy = Hello { boot: original.boot.next(), nonce: Nonce(77), ..original.clone() };

@@ -130,6 +130,7 @@ impl Start {
             }
         });
         let setup = Setup {
+            prefix: None,
             id: ServerId(self.id),
             incarnation: incarnation(self.id),
             config: RaftConfig {

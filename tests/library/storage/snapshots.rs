@@ -17,7 +17,7 @@ fn read(storage: &mut Storage, id: SnapshotId, offset: u64, length: usize) -> Op
     storage.read_snapshot(piece).unwrap();
     loop {
         if let Some(event) = storage.next_snapshot_event() {
-            let SnapshotEvent::Read { piece: of, bytes } = event else {
+            let SnapshotEvent::Read { chunk: of, bytes } = event else {
                 panic!("nothing is written: {event:?}");
             };
             assert_eq!(of, piece);

@@ -2,9 +2,8 @@
 //! command with arbitrary arguments, of valid or invalid number, on two stores.
 
 use proptest::prelude::*;
-use raftkv::kv::command::{self, Handler, ReadContext, WriteContext};
-use raftkv::kv::rng::Rng;
-use raftkv::kv::store::Store;
+use raftkv::kv::state::store::Store;
+use raftkv::kv::table::TABLE;
 use raftkv::proto::args::{Args, push_arg};
 use raftkv::proto::reply::Reply;
 use raftkv::types::ClusterTime;
@@ -44,20 +43,13 @@ fn entry() -> impl Strategy<Value = (u16, Vec<Vec<u8>>, u64)> {
 }
 
 fn apply(store: &mut Store, code: u16, argv: &[Vec<u8>]) -> Option<Reply> {
-    let command = command::by_code(code)?;
+    let command = TABLE.by_code(code)?;
     let mut encoded = Vec::new();
     push_arg(&mut encoded, command.name.as_bytes());
     argv.iter().for_each(|arg| push_arg(&mut encoded, arg));
     let args = Args::checked(argv.len() as u32 + 1, &encoded).unwrap();
     let before = store.revision();
-    let result = match command.handler {
-        Handler::Write { apply, .. } => apply(&mut WriteContext { store }, args),
-        Handler::Read { run, .. } => run(
-            &ReadContext { store, now: store.clock(), luck: &Rng::new(1), is_logged: false },
-            args,
-        ),
-        Handler::Connection { .. } | Handler::Container => unreachable!("these have no code"),
-    };
+    let result = super::execute(store, command, args);
     if result.is_err() {
         assert_eq!(store.revision(), before, "an error changes nothing");
     }
@@ -98,7 +90,7 @@ proptest! {
         let mut clock = 0_u64;
         for (code, argv, elapsed_ms) in entries {
             clock = clock.saturating_add(elapsed_ms);
-            let name = command::by_code(code).map_or("", |command| command.name);
+            let name = TABLE.by_code(code).map_or("", |command| command.name);
             // A generated ID is a revision, so it may differ.
             if name == "session|open" || name == "lease|grant" && argv.len() == 2 {
                 continue;

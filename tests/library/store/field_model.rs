@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use raftkv::kv::command::{self, Handler, ReadContext};
+use raftkv::kv::dispatch::{Executor, ReadContext};
+use raftkv::kv::engine::work::Until;
 use raftkv::kv::machine::StateMachine;
 use raftkv::kv::rng::Rng;
+use raftkv::kv::table::TABLE;
 use raftkv::proto::args::{Args, push_arg};
 use raftkv::proto::batch::BatchCommand;
 use raftkv::proto::entry::{Entry, EntryKind};
@@ -37,11 +39,14 @@ impl Subject {
         let mut encoded = Vec::new();
         let count = line.split(' ').map(|word| push_arg(&mut encoded, word.as_bytes())).count();
         let args = Args::new(count as u32, &encoded);
-        let (command, store) = (command::resolve(args).unwrap(), self.machine.store());
-        let context = ReadContext { store, now: store.clock(), luck: &self.rng, is_logged: false };
-        let reply = match command.handler {
-            Handler::Read { run, .. } => run(&context, args).unwrap(),
-            _ => self.machine.execute(BatchCommand { code: command.code, args }),
+        let (command, store) = (TABLE.resolve(args).unwrap(), self.machine.store());
+        let context = ReadContext { store, now: store.clock(), rng: &self.rng, is_logged: false };
+        let reply = if command.is_write() {
+            self.machine.execute(BatchCommand { code: command.code, args })
+        } else {
+            Executor::for_read(&TABLE, &context, Until::UNLIMITED)
+                .run(command, args, &mut None)
+                .unwrap()
         };
         let mut bytes = Vec::new();
         reply.encode(Protocol::Resp2, &mut bytes);

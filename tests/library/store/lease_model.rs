@@ -4,10 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use raftkv::kv::command::{self, Handler, ReadContext, WriteContext};
-use raftkv::kv::history::ChangeKind;
-use raftkv::kv::rng::Rng;
-use raftkv::kv::store::Store;
+use raftkv::kv::state::history::ChangeKind;
+use raftkv::kv::state::store::Store;
+use raftkv::kv::table::TABLE;
 use raftkv::proto::args::{Args, push_arg};
 use raftkv::proto::reply::Reply;
 use raftkv::types::{ClusterTime, Revision};
@@ -160,15 +159,8 @@ fn run(store: &mut Store, line: &str) -> Reply {
     let mut bytes = Vec::new();
     line.split(' ').for_each(|arg| push_arg(&mut bytes, arg.as_bytes()));
     let args = Args::new(line.split(' ').count() as u32, &bytes);
-    let spec = command::resolve(args).expect("a valid command");
-    let result = match spec.handler {
-        Handler::Write { apply, .. } => apply(&mut WriteContext { store }, args),
-        Handler::Read { run, .. } => run(
-            &ReadContext { store, now: store.clock(), luck: &Rng::new(1), is_logged: false },
-            args,
-        ),
-        _ => panic!("{line} is not a store command"),
-    };
+    let spec = TABLE.resolve(args).expect("a valid command");
+    let result = super::execute(store, spec, args);
     result.unwrap_or_else(|error| error.reply())
 }
 

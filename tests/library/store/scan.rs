@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use raftkv::kv::command::{self, Handler, ReadContext, WriteContext};
+use raftkv::kv::commands::data::scan::list_slice;
 use raftkv::kv::error::CommandError;
 use raftkv::kv::rng::Rng;
-use raftkv::kv::scan::list_slice;
-use raftkv::kv::store::Store;
+use raftkv::kv::state::store::Store;
+use raftkv::kv::table::TABLE;
 use raftkv::limits;
 use raftkv::proto::args::{Args, push_arg};
 use raftkv::proto::reply::Reply;
@@ -23,15 +23,8 @@ fn try_run(store: &mut Store, argv: &[&str]) -> Result<Reply, CommandError> {
     let mut encoded = Vec::new();
     argv.iter().for_each(|arg| push_arg(&mut encoded, arg.as_bytes()));
     let args = Args::checked(argv.len() as u32, &encoded).unwrap();
-    let command = command::resolve(args).unwrap();
-    match command.handler {
-        Handler::Write { apply, .. } => apply(&mut WriteContext { store }, args),
-        Handler::Read { run, .. } => {
-            let rng = Rng::new(store.revision().0);
-            run(&ReadContext { store, now: store.clock(), luck: &rng, is_logged: false }, args)
-        }
-        _ => unreachable!("not a store command"),
-    }
+    let command = TABLE.resolve(args).unwrap();
+    super::execute(store, command, args)
 }
 
 fn text(reply: &Reply) -> String {
@@ -340,7 +333,7 @@ fn keys_and_scan_look_at_fewer_keys_where_matching_takes_long() {
         let mut encoded = Vec::new();
         argv.iter().for_each(|arg| push_arg(&mut encoded, arg.as_bytes()));
         let args = Args::checked(argv.len() as u32, &encoded).unwrap();
-        assert_eq!(command::resolve(args).err(), Some(CommandError::PatternTooLong), "{argv:?}");
+        assert_eq!(TABLE.resolve(args).err(), Some(CommandError::PatternTooLong), "{argv:?}");
     }
 }
 

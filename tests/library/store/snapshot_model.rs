@@ -4,11 +4,12 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use raftkv::kv::command;
-use raftkv::kv::gateways::Verdict;
-use raftkv::kv::in_session::{self, InSession};
+use raftkv::kv::commands::data::session;
+use raftkv::kv::dispatch::logged::Logged;
 use raftkv::kv::loader::Loader;
 use raftkv::kv::machine::{SnapshotContext, StateMachine};
+use raftkv::kv::state::dedup::Verdict;
+use raftkv::kv::table::TABLE;
 use raftkv::limits;
 use raftkv::proto::args::{Args, push_arg};
 use raftkv::proto::batch::BatchCommand;
@@ -154,13 +155,14 @@ fn apply(machine: &mut StateMachine, applied: &Applied) {
         let mut encoded = Vec::new();
         argv.iter().for_each(|arg| push_arg(&mut encoded, arg));
         let args = Args::checked(argv.len() as u32, &encoded).expect("just encoded");
-        if let Some((mark, args)) = in_session::parse_do(args) {
-            let spec = command::resolve(args).expect("the command exists");
-            let marked = InSession::new(mark, spec, args);
-            machine.execute(BatchCommand { code: marked.row().code, args: marked.args() });
+        if let Some((mark, args)) = session::parse_do(args) {
+            let spec = TABLE.resolve(args).expect("the command exists");
+            let marked = Logged::InSession { mark, inner: BatchCommand { code: spec.code, args } }
+                .encode(&TABLE);
+            machine.execute(marked.logged());
             continue;
         }
-        let spec = command::resolve(args).expect("the command exists");
+        let spec = TABLE.resolve(args).expect("the command exists");
         machine.execute(BatchCommand { code: spec.code, args });
     }
 }

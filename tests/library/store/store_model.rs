@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use raftkv::kv::history::ChangeKind;
-use raftkv::kv::store::Store;
+use raftkv::kv::state::history::ChangeKind;
+use raftkv::kv::state::store::Store;
 use raftkv::types::{ClusterTime, Revision};
 
 #[derive(Clone, Debug)]

@@ -1,35 +1,40 @@
 //! Checks that every command spec can be looked up, is consistent and keeps its log code.
 
-use raftkv::kv::command::{Flags, Handler, NEVER_LOGGED, all, by_code, lookup, resolve};
+use raftkv::kv::dispatch::{Flags, Handler, NEVER_LOGGED};
 use raftkv::kv::error::CommandError;
+use raftkv::kv::table::TABLE;
 use raftkv::limits;
 use raftkv::proto::args::{Args, push_arg};
 
 #[test]
 fn lookup_finds_every_command_in_any_case() {
-    for row in all() {
-        let found = lookup(row.name.to_ascii_uppercase().as_bytes()).expect(row.name);
+    for row in TABLE.all() {
+        let found = TABLE.lookup(row.name.to_ascii_uppercase().as_bytes()).expect(row.name);
         // No other bytes stand for the name, wherever they differ.
         for at in 0..row.name.len() {
             let (mut changed, mut longer) = (Vec::from(row.name), Vec::from(row.name));
             changed[at] ^= 0x40;
             longer.insert(at, 0);
-            assert!(lookup(&changed).is_none() && lookup(&longer).is_none(), "{}", row.name);
+            assert!(
+                TABLE.lookup(&changed).is_none() && TABLE.lookup(&longer).is_none(),
+                "{}",
+                row.name
+            );
         }
         assert!(std::ptr::eq(found, row));
     }
-    assert!(lookup(b"").is_none());
-    assert!(lookup(b"gett").is_none());
-    assert!(lookup(&[b'x'; 1000]).is_none());
+    assert!(TABLE.lookup(b"").is_none());
+    assert!(TABLE.lookup(b"gett").is_none());
+    assert!(TABLE.lookup(&[b'x'; 1000]).is_none());
 }
 
 #[test]
 fn by_code_finds_only_logged_commands() {
-    for row in all().filter(|row| row.code != NEVER_LOGGED) {
-        assert!(std::ptr::eq(by_code(row.code).expect(row.name), row));
+    for row in TABLE.all().filter(|row| row.code != NEVER_LOGGED) {
+        assert!(std::ptr::eq(TABLE.by_code(row.code).expect(row.name), row));
     }
     for code in [NEVER_LOGGED, 17, 999, 1024, u16::MAX] {
-        assert!(by_code(code).is_none(), "{code}");
+        assert!(TABLE.by_code(code).is_none(), "{code}");
     }
 }
 
@@ -37,7 +42,7 @@ fn by_code_finds_only_logged_commands() {
 #[test]
 fn log_codes_are_stable() {
     let codes: Vec<_> = (0..1000)
-        .filter_map(|code| by_code(code).map(|row| format!("{code} {}", row.name)))
+        .filter_map(|code| TABLE.by_code(code).map(|row| format!("{code} {}", row.name)))
         .collect();
     let expected = "1 set, 2 get, 3 del, 4 exists, 5 mget, 6 mset, 7 setnx, 8 append, 9 incr, \
                     10 decr, 11 incrby, 12 decrby, 13 cas, 14 cad, 15 getrev, 16 strlen, \
@@ -76,12 +81,12 @@ fn log_codes_are_stable() {
 
 #[test]
 fn specs_agree_with_their_handlers() {
-    let rows = all().flat_map(|row| std::iter::once(row).chain(row.subcommands));
+    let rows = TABLE.all().flat_map(|row| std::iter::once(row).chain(row.subcommands));
     for row in rows {
         let (writes, reads) = match row.handler {
             Handler::Write { .. } => (true, false),
             Handler::Read { .. } => (false, true),
-            Handler::Connection { .. } | Handler::Container => (false, false),
+            Handler::Local(_) | Handler::Node | Handler::Container => (false, false),
         };
         assert_eq!(row.flags.contains(Flags::WRITE), writes, "{}", row.name);
         assert_eq!(row.flags.contains(Flags::READONLY), reads, "{}", row.name);
@@ -103,7 +108,7 @@ fn resolve_rejects_oversized_key_in_any_position() {
         for word in words {
             push_arg(&mut bytes, word);
         }
-        resolve(Args::new(words.len() as u32, &bytes)).map(|row| row.name)
+        TABLE.resolve(Args::new(words.len() as u32, &bytes)).map(|row| row.name)
     };
     assert_eq!(resolved(&[b"GET", &long]), Err(CommandError::KeyTooLong));
     assert_eq!(resolved(&[b"DEL", b"a", &long]), Err(CommandError::KeyTooLong));

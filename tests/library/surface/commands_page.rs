@@ -4,8 +4,9 @@
 
 use std::fmt::Write as _;
 
-use raftkv::kv::command::{self, Command, Flags, Handler};
+use raftkv::kv::dispatch::{Flags, Handler, Spec};
 use raftkv::kv::manual::{self, Entry};
+use raftkv::kv::table::TABLE;
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/COMMANDS.md");
 
@@ -66,23 +67,24 @@ const GROUPS: [(&str, &str); 18] = [
     ("sentinel", "Sentinel"),
 ];
 
-fn runnable() -> Vec<&'static Command> {
-    command::all()
+fn runnable() -> Vec<&'static Spec> {
+    TABLE
+        .all()
         .flat_map(|row| std::iter::once(row).chain(row.subcommands))
         .filter(|row| !matches!(row.handler, Handler::Container))
         .collect()
 }
 
-fn marks(row: &Command) -> &'static str {
+fn marks(row: &Spec) -> &'static str {
     match row.handler {
         Handler::Write { .. } if row.flags.contains(Flags::DENYOOM) => "*write, grows*",
         Handler::Write { .. } => "*write*",
         Handler::Read { .. } => "*read*",
-        Handler::Connection { .. } | Handler::Container => "*node*",
+        Handler::Local(_) | Handler::Node | Handler::Container => "*node*",
     }
 }
 
-fn describe(page: &mut String, row: &Command, entry: &Entry) {
+fn describe(page: &mut String, row: &Spec, entry: &Entry) {
     let name = title(row);
     let syntax = format!("{name} {}", row.usage);
     let _ = writeln!(page, "\n### {name}\n\n```\n{}\n```\n", syntax.trim_end());
@@ -97,7 +99,7 @@ fn describe(page: &mut String, row: &Command, entry: &Entry) {
     }
 }
 
-fn title(row: &Command) -> String {
+fn title(row: &Spec) -> String {
     row.name.replace('|', " ").to_ascii_uppercase()
 }
 

@@ -6,7 +6,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use raftkv::config::{ClientConfig, Config, Overrides, SyncMode};
+use raftkv::config::{ClientConfig, Overrides, Settings, SyncMode};
 use raftkv::types::ServerId;
 
 const THREE: &str = r#"id = 1
@@ -29,8 +29,8 @@ peer = "10.0.0.3:7201"
 client = "10.0.0.3:7101"
 "#;
 
-fn parse(text: &str) -> Result<Config, String> {
-    Config::parse(text, &Overrides::default()).map_err(|mistake| mistake.to_string())
+fn parse(text: &str) -> Result<Settings, String> {
+    Settings::parse(text, &Overrides::default()).map_err(|mistake| mistake.to_string())
 }
 
 #[test]
@@ -114,13 +114,13 @@ fn command_line_overrides_the_file() {
         data_dir: Some("/elsewhere".into()),
         ..Overrides::default()
     };
-    let config = Config::parse(THREE, &overrides).unwrap();
+    let config = Settings::parse(THREE, &overrides).unwrap();
     assert_eq!(config.id, ServerId(3));
     assert_eq!(config.own().client, "10.0.0.3:7101");
     assert_eq!(config.data_dir.to_str(), Some("/elsewhere"));
 
     let overrides = Overrides { id: Some(ServerId(9)), data_dir: None, ..Overrides::default() };
-    let mistake = Config::parse(THREE, &overrides).unwrap_err();
+    let mistake = Settings::parse(THREE, &overrides).unwrap_err();
     assert_eq!(
         mistake.to_string(),
         "--id: is 9, which matches no [[cluster.node]], expected one of 1, 2, 3"

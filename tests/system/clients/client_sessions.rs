@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raftkv::client::{Client, ClientError, Doubt, Options};
-use raftkv::kv::in_session::SESSION_OVER;
+use raftkv::kv::commands::data::session::SESSION_OVER;
 use raftkv::proto::reply_decoder::Value;
 
 use crate::clients::scripted::{Action, Server};

@@ -2,8 +2,11 @@
 
 use crate::common::{Cluster, Options};
 use raftkv::config::SyncMode;
+use raftkv::kv::commands::data::session;
+use raftkv::kv::dispatch::logged::Logged;
+use raftkv::kv::loader::Loader;
 use raftkv::kv::machine::StateMachine;
-use raftkv::kv::{command, in_session, loader::Loader};
+use raftkv::kv::table::TABLE;
 use raftkv::node::restore::replay;
 use raftkv::proto::args::{Args, push_arg};
 use raftkv::proto::batch::BatchCommand;
@@ -131,7 +134,8 @@ fn sessions_keep_their_cached_replies() {
             segment_bytes: 65536,
         };
         let (_storage, recovered) = Storage::open(&options).unwrap();
-        let snapshot = storage::shelf::path(&dir.join("snap"), recovered.snapshot.unwrap().0.id);
+        let snapshot =
+            storage::snapshot::catalog::path(&dir.join("snap"), recovered.snapshot.unwrap().0.id);
         let mut machine = load(&snapshot);
         recovered.entries.iter().for_each(|entry| replay(&mut machine, entry));
         check_sessions(machine, version);
@@ -155,12 +159,14 @@ fn check_sessions(mut machine: StateMachine, version: &str) {
         let mut bytes = Vec::new();
         line.split(' ').for_each(|word| push_arg(&mut bytes, word.as_bytes()));
         let (mark, args) =
-            in_session::parse_do(Args::new(line.split(' ').count() as u32, &bytes)).unwrap();
-        let wrapped = in_session::InSession::new(mark, command::resolve(args).unwrap(), args);
+            session::parse_do(Args::new(line.split(' ').count() as u32, &bytes)).unwrap();
+        let wrapped = Logged::InSession {
+            mark,
+            inner: BatchCommand { code: TABLE.resolve(args).unwrap().code, args },
+        }
+        .encode(&TABLE);
         let mut reply = Vec::new();
-        machine
-            .execute(BatchCommand { code: wrapped.row().code, args: wrapped.args() })
-            .encode(Protocol::Resp2, &mut reply);
+        machine.execute(wrapped.logged()).encode(Protocol::Resp2, &mut reply);
         // The recorder abridges a reply above 1 MiB in the same way.
         let text = if reply.len() > 1024 * 1024 {
             format!("{} bytes with CRC-32 {:08x}", reply.len(), crc32fast::hash(&reply))

@@ -7,8 +7,9 @@
 //! Each command is first checked against raftkv's command table, because one invalid command would
 //! make the cluster refuse its whole group. Such a command is skipped and reported as a problem.
 
-use raftkv::kv::command::{self, NEVER_LOGGED};
-use raftkv::kv::command_set::THIS;
+use raftkv::kv::dispatch::NEVER_LOGGED;
+use raftkv::kv::table::TABLE;
+use raftkv::kv::versions::THIS;
 use raftkv::limits;
 use raftkv::proto::args::{Args, push_arg};
 use raftkv::proto::batch::BatchCommand;
@@ -102,7 +103,7 @@ fn obstacle(command: &[Vec<u8>], sizes: Sizes, writer: &mut Writer<'_>) -> Optio
     let mut encoded = Vec::new();
     command.iter().for_each(|arg| push_arg(&mut encoded, arg));
     let args = Args::new(command.len() as u32, &encoded);
-    let code = match command::resolve(args) {
+    let code = match TABLE.resolve(args) {
         Ok(found) if found.code == NEVER_LOGGED => return Some("it is not a data command".into()),
         Ok(found) => found.code,
         Err(error) => return Some(error.message().into_owned()),

@@ -108,7 +108,7 @@ impl<'a> Writer<'a> {
 
     /// Whether the cluster has at least this command set. If the user may not read that, it has.
     pub fn has_command_set(&mut self, needed: u32) -> bool {
-        let newest = raftkv::kv::command_set::THIS.known.0;
+        let newest = raftkv::kv::versions::THIS.known.0;
         if self.command_set < needed {
             let info = self.cluster.info().unwrap_or_default();
             let active = super::server::info_field(&info, "raft_command_set");

@@ -380,7 +380,6 @@ fn integer(value: usize) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::introspection::{commands, count, docs, help, info, list};
     use crate::kv::table::TABLE;
     use crate::proto::args::push_arg;
     use crate::proto::reply::Protocol;
@@ -410,16 +409,18 @@ mod tests {
 
     #[test]
     fn count_and_command_cover_the_table() {
-        let Reply::Array(rows) = commands() else { panic!("COMMAND is an array") };
-        assert_eq!(count(), integer(rows.len()));
+        let Reply::Array(rows) = commands(&TABLE) else { panic!("COMMAND is an array") };
+        assert_eq!(count(&TABLE), integer(rows.len()));
         let bytes = encoded(&["COMMAND", "INFO"]);
-        assert_eq!(info(Args::new(2, &bytes)), commands());
+        assert_eq!(info(&TABLE, Args::new(2, &bytes)), commands(&TABLE));
     }
 
     #[test]
     fn help_has_two_lines_for_each_subcommand() {
         let bytes = encoded(&["memory", "help"]);
-        let Reply::Array(lines) = help(Args::new(2, &bytes)) else { panic!("HELP is an array") };
+        let Reply::Array(lines) = TABLE.help(Args::new(2, &bytes)) else {
+            panic!("HELP is an array")
+        };
         let lines: Vec<String> = lines.iter().map(shown).collect();
         assert_eq!(lines.len(), 9);
         assert!(
@@ -440,11 +441,11 @@ mod tests {
              $10\r\ncomplexity\r\n$4\r\nO(1)\r\n$9\r\narguments\r\n*1\r\n*6\r\n\
              $4\r\nname\r\n$7\r\nmessage\r\n$4\r\ntype\r\n$6\r\nstring\r\n\
              $5\r\nflags\r\n*1\r\n+optional\r\n$10\r\nconfig|get\r\n*10\r\n";
-        let found = shown(&docs(Args::new(5, &bytes)));
+        let found = shown(&docs(&TABLE, Args::new(5, &bytes)));
         assert!(found.starts_with(expected), "{found}");
         let bytes = encoded(&["COMMAND", "DOCS"]);
-        let Reply::Map(all) = docs(Args::new(2, &bytes)) else { panic!("DOCS is a map") };
-        assert_eq!(integer(all.len()), count());
+        let Reply::Map(all) = docs(&TABLE, Args::new(2, &bytes)) else { panic!("DOCS is a map") };
+        assert_eq!(integer(all.len()), count(&TABLE));
     }
 
     #[test]
@@ -467,14 +468,14 @@ mod tests {
     #[test]
     fn list_filters_by_category_and_pattern() {
         let bytes = encoded(&["COMMAND", "LIST", "FILTERBY", "ACLCAT", "Write"]);
-        let writes = words_of(&list(Args::new(5, &bytes), &mut 0));
+        let writes = words_of(&list(&TABLE, Args::new(5, &bytes), &mut 0));
         assert!(writes.contains(&"set") && !writes.contains(&"get"));
         let bytes = encoded(&["COMMAND", "LIST", "FILTERBY", "PATTERN", "raft*"]);
-        let named = words_of(&list(Args::new(5, &bytes), &mut 0));
+        let named = words_of(&list(&TABLE, Args::new(5, &bytes), &mut 0));
         assert_eq!(named[..4], ["raft", "raft|info", "raft|nodes", "raft|health"]);
         assert!(named.contains(&"raft|transfer") && named.contains(&"raft|snapshot"));
         let bytes = encoded(&["COMMAND", "LIST", "FILTERBY", "MODULE", "any"]);
-        assert!(words_of(&list(Args::new(5, &bytes), &mut 0)).is_empty());
+        assert!(words_of(&list(&TABLE, Args::new(5, &bytes), &mut 0)).is_empty());
     }
 
     #[test]

@@ -99,7 +99,6 @@ impl Store {
     }
 
     /// The memory that compaction would free between the records, at most.
-    #[doc(hidden)]
     pub fn reclaimable_bytes(&self) -> usize {
         self.records.surplus_bytes() + self.records.hole_bytes()
     }

@@ -21,7 +21,6 @@ impl Store {
 
     /// Whether a hash is in progress. `FLUSHALL` and loading a snapshot abandon it.
     #[inline]
-    #[doc(hidden)]
     pub fn is_hashing(&self) -> bool {
         self.hash.is_some()
     }

@@ -119,7 +119,7 @@ impl Listings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::input::ClientInfo;
+    use crate::node::facts::ClientInfo;
     use crate::proto::args::push_arg;
     use crate::proto::reply::Protocol;
     use crate::types::{ClientId, Instant};

@@ -119,7 +119,9 @@ fn reset_statistics(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
 /// The driver reads the files after this turn, and calls [`finish_reload`].
 fn begin_reload(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     let origin = call.slot()?;
-    call.process.reloads.as_mut().ok_or(CommandError::NotInMulti)?.push(origin);
+    let waiting = call.process.reloads.as_mut().ok_or(CommandError::NotInMulti)?;
+    call.effects.extend(waiting.is_empty().then_some(Effect::Reload));
+    waiting.push(origin);
     LATER
 }
 

@@ -92,8 +92,6 @@ fn reply_of(outcome: Outcome) -> Option<Reply> {
 pub struct ProcessControl {
     /// The ceiling for `CONFIG SET maxclients`: descriptors were reserved for this many.
     pub most_clients: usize,
-    /// Whether a client has sent `SHUTDOWN`.
-    pub is_asked_to_stop: bool,
     /// The `CONFIG RELOAD` commands that wait for the driver; `None` if it cannot reload.
     pub reloads: Option<Vec<Origin>>,
 }

@@ -13,6 +13,7 @@ use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::backend::Backend;
+use crate::node::effect::Effect;
 use crate::node::frontend::waiting::Waits;
 use crate::node::frontend::waiting::progress::replicas_now;
 use crate::node::replies::SILENCE;
@@ -81,7 +82,7 @@ fn save_in_background(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
 }
 
 fn shut_down(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
-    call.process.is_asked_to_stop = true;
+    call.effects.push(Effect::Stop);
     Ok(SILENCE)
 }
 

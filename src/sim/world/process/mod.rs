@@ -155,6 +155,8 @@ pub(crate) struct Process {
     stop: Option<Instant>,
     /// A peer has seen a later boot of this directory.
     pub is_old_copy: bool,
+    /// A client has sent `SHUTDOWN`. Only a fault stops a simulated process.
+    pub is_asked_to_stop: bool,
     /// The client that is read first in the next turn.
     next_client: StreamId,
     /// Protocol errors are expected, because the script lets the network lose hellos.
@@ -214,6 +216,7 @@ impl Process {
             observe_at: now,
             stop: None,
             is_old_copy: false,
+            is_asked_to_stop: false,
             next_client: StreamId(0),
             loses_hellos,
             has_met_foreign_cluster: false,
@@ -368,13 +371,13 @@ impl Process {
         self.by_client.insert(client, stream);
         self.handle(Input::ClientArrived { client, info });
         if let Place::Reserved { displaced } = place {
-            self.node.note_shortage(self.now, &CLIENTS, client);
+            self.handle(Input::Shortage { client, limit: &CLIENTS });
             displaced.into_iter().for_each(|other| self.cut_off(other));
         }
     }
 
     fn fill_places(&mut self) {
-        self.places.limit = self.node.client_bounds().0;
+        self.places.limit = self.node.settings().limits.max_clients;
         while let Some(stream) = self.places.promote(|it| self.clients[&it].occupant()) {
             self.clients.get_mut(&stream).expect("it has a place").set_in_reserve(false);
         }
@@ -402,7 +405,7 @@ impl Process {
     }
 
     fn evict(&mut self, id: ClientId) {
-        self.node.note_shortage(self.now, &CLIENT_BUFFERS, id);
+        self.handle(Input::Shortage { client: id, limit: &CLIENT_BUFFERS });
         self.cut_off(self.by_client[&id]);
     }
 
@@ -595,7 +598,7 @@ impl Process {
         dials.chain(probes).chain(links).chain(own).min().unwrap_or(Instant::NEVER)
     }
 
-    fn handle(&mut self, input: Input) {
+    pub fn handle(&mut self, input: Input) {
         self.node.handle(self.now, input, &mut self.effects);
     }
 }

@@ -177,7 +177,7 @@ impl Process {
                             self.is_old_copy = true;
                         }
                         let peer = self.peers.get(&stream).and_then(|link| link.peer);
-                        self.node.hello_refused(self.now, peer, &refused);
+                        self.handle(Input::HelloRefused { peer, refused: refused.clone() });
                         let is_non_member = refused.code.is_non_member();
                         self.end_link(self.now, stream, is_non_member);
                     }
@@ -213,8 +213,10 @@ impl Process {
             }
         };
         let remembered = match verdict {
-            Ok(verdict) => driver::persist_handshake(&verdict, &mut self.node, &mut self.storage)?
-                .map_or(Ok(verdict), Err),
+            Ok(verdict) => {
+                driver::persist_handshake(&verdict, &mut self.node, &mut self.storage, self.now)?
+                    .map_or(Ok(verdict), Err)
+            }
             Err(refused) => Err(refused),
         };
         let verdict = match remembered {

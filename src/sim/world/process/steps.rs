@@ -32,8 +32,11 @@ impl Steps for Process {
 
     /// Reads clients round-robin within the turn's budget. The next turn resumes where this stops.
     fn read_clients(&mut self) {
-        let clients = &self.clients;
-        self.node.retain_pipelines(|id| clients.values().any(|it| it.id == id && it.is_busy()));
+        for client in self.node.pipelines().clone() {
+            if !self.clients.values().any(|it| it.id == client && it.is_busy()) {
+                self.handle(Input::PipelineEnded { client });
+            }
+        }
         if !self.node.accepts_requests() {
             return;
         }
@@ -54,7 +57,8 @@ impl Steps for Process {
             let allowance = client.allowance(&self.node, self.requests.bytes());
             if allowance == 0 {
                 first_throttled.get_or_insert(id);
-                self.node.client_throttled(self.now, client.id);
+                let client = client.id;
+                self.handle(Input::Throttled { client });
             } else if client.wants_read() {
                 let flow = client.read(&mut self.ledger, &mut self.requests, &self.host, allowance);
                 self.fault_counts
@@ -64,7 +68,7 @@ impl Steps for Process {
             }
         }
         self.next_client = first_throttled.unwrap_or(StreamId(0));
-        self.node.expect_large_command(self.ledger.large.largest_command_bytes());
+        self.handle(Input::LargeCommand { bytes: self.ledger.large.largest_command_bytes() });
     }
 
     fn complete_writes(&mut self) -> Result<(), StorageError> {
@@ -83,7 +87,7 @@ impl Steps for Process {
     fn tick(&mut self) {
         let now = self.now;
         if self.observe_at <= now {
-            self.node.observe_wall(now, self.wall, &mut self.effects);
+            self.handle(Input::WallClock { wall: self.wall });
             self.storage.maintain();
             self.meet_foreign_cluster();
             self.observe(now);
@@ -94,7 +98,7 @@ impl Steps for Process {
         let space = self.storage.log_space();
         if space != self.log_space {
             self.log_space = space;
-            self.handle(Input::LogRoom { room: space });
+            self.handle(Input::LogSpace { space });
         }
         if turn::is_due(self.looked_at, |then| self.node.deadline(then)) {
             let wall = self.wall;
@@ -109,7 +113,7 @@ impl Steps for Process {
 
     fn hand_over_requests(&mut self) {
         for client in self.clients.values_mut().filter_map(Conversation::take_end) {
-            self.node.client_half_closed(client, &mut self.effects);
+            self.node.handle(self.now, Input::HalfClosed { client }, &mut self.effects);
         }
         let mut behind = Vec::new();
         for client in self.clients.values_mut() {

@@ -176,7 +176,7 @@ fn expired_key_on_a_full_log_does_not_busy_loop() {
     let mut leader = World::leading();
     leader.request(1, "SET a 1 PX 100");
     leader.confirm();
-    leader.input(Input::LogRoom { room: DiskSpace::Exhausted.into() });
+    leader.input(Input::LogSpace { space: DiskSpace::Exhausted.into() });
     leader.turn();
 
     // 2. The key is due but nothing can be appended. The driver must not be woken needlessly.
@@ -188,7 +188,7 @@ fn expired_key_on_a_full_log_does_not_busy_loop() {
     }
 
     // 3. With free space again, the key expires.
-    leader.input(Input::LogRoom { room: DiskSpace::Ample.into() });
+    leader.input(Input::LogSpace { space: DiskSpace::Ample.into() });
     leader.turn();
     leader.wait(Duration::from_millis(50));
     leader.confirm();

@@ -190,13 +190,13 @@ fn blocked_client_closed_for_excess_input_is_logged_with_the_blocking_command() 
         ("CLIENT PAUSE", "CLIENT PAUSE 5000"),
     ] {
         let mut world = World::leading_with(&config);
-        world.node.take_notices();
+        world.logged.clear();
         world.request(1, command);
         for _ in 0..=limits::HELD_CLIENT_BYTES / 1_000_000 {
             world.request(1, &line);
         }
         assert_eq!(world.closed(), [1], "{held_by}");
-        let notices = world.node.take_notices();
+        let notices = world.logged;
         let expected = format!("bytes while blocked in {held_by} (");
         assert!(notices.iter().any(|notice| notice.contains(&expected)), "{notices:?}");
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftkv::kv::in_session::SESSION_OVER;
+use raftkv::kv::commands::data::session::SESSION_OVER;
 use raftkv::types::DiskSpace;
 
 use super::support::*;

@@ -4,11 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftkv::config::{
-    ClientConfig, ClusterConfig, Config, LimitsConfig, ListenConfig, LogConfig, NodeConfig,
-    RaftConfig, Readmit, StorageConfig,
-};
-use raftkv::node::{ClientInfo, Effect, Input, Node, Requests};
+use raftkv::config::{NodeConfig, Settings};
+use raftkv::node::{ClientInfo, Effect, Environment, Input, Node, Requests};
 use raftkv::proto::admin::{AdminId, encode_args};
 use raftkv::proto::args::{Args, push_arg};
 use raftkv::proto::entry::{Entry, EntryKind, Recovered};
@@ -45,6 +42,8 @@ pub struct World {
     pub observer: fn(&mut dyn FnMut()),
     /// What has been pushed to each client's slot, if the test has clients that listen.
     pub pushes: Option<Vec<(u32, Bytes)>>,
+    /// The lines that the node has logged.
+    pub logged: Vec<String>,
     written: WalSeq,
     sent: Vec<(u64, Message)>,
     replies: Vec<(u32, String)>,
@@ -65,29 +64,18 @@ fn identity(server: u64, boot: u64) -> Identity {
     }
 }
 
-pub fn config() -> Config {
+pub fn config() -> Settings {
     let node = |id: u64| NodeConfig {
         id: ServerId(id),
         peer: format!("10.0.0.{id}:7201"),
         client: format!("10.0.0.{id}:7101"),
         http: None,
     };
-    Config {
-        id: ServerId(1),
-        data_dir: "unused".into(),
-        cluster: ClusterConfig {
-            name: CLUSTER.to_owned(),
-            nodes: (1..=3).map(node).collect(),
-            readmit: Readmit::Manual,
-        },
-        join: Vec::new(),
-        listen: ListenConfig::default(),
-        raft: RaftConfig::default(),
-        client: ClientConfig { request_timeout: REQUEST_TIMEOUT, ..ClientConfig::default() },
-        storage: StorageConfig::default(),
-        limits: LimitsConfig::default(),
-        log: LogConfig::default(),
-    }
+    let mut settings = Settings::default();
+    (settings.cluster.name, settings.cluster.nodes) =
+        (CLUSTER.to_owned(), (1..=3).map(node).collect());
+    (settings.client.request_timeout, settings.has_explicit_timeout) = (REQUEST_TIMEOUT, true);
+    settings
 }
 
 fn bootstrap_entry() -> Entry {
@@ -97,19 +85,20 @@ fn bootstrap_entry() -> Entry {
 impl World {
     /// A node of a bootstrapped cluster, in boot `boot`, with no known leader.
     pub fn start(boot: u64) -> World {
-        World::start_with(&config(), boot)
+        World::start_with(&config(), boot, Environment::default())
     }
 
-    fn start_with(config: &Config, boot: u64) -> World {
+    fn start_with(config: &Settings, boot: u64, environment: Environment) -> World {
         let now = Instant::ZERO.after(Duration::from_secs(1));
         let identity = identity(1, boot);
         let entries = vec![bootstrap_entry()];
         let recovered = Recovered { identity, ..recovered(identity.cluster, 1, entries) };
         let mut world = World {
-            node: Node::recover(config, recovered, 1, now),
+            node: Node::new(config, recovered, environment, now),
             now,
             observer: |handle| handle(),
             pushes: None,
+            logged: Vec::new(),
             disk_works: true,
             log: vec![bootstrap_entry()],
             refuses_growth: None,
@@ -159,13 +148,17 @@ impl World {
         world
     }
 
-    pub fn leading_with(config: &Config) -> World {
-        World::start_with(config, 1).elected()
+    pub fn leading_with(config: &Settings) -> World {
+        World::start_with(config, 1, Environment::default()).elected()
     }
 
     /// Like `leading`, after node 2 has activated the newest command set.
     pub fn leading_with_all_commands() -> World {
-        let mut world = World::start(1);
+        World::leading_in(Environment::default())
+    }
+
+    pub fn leading_in(environment: Environment) -> World {
+        let mut world = World::start_with(&config(), 1, environment);
         let newest = world.node.hello_to(ServerId(2)).command_set;
         world.append(2, &Bytes::copy_from_slice(&newest.0.to_le_bytes()));
         world.log[1].kind = EntryKind::CommandSet;
@@ -215,7 +208,7 @@ impl World {
         self.others_space = space;
         self.confirm_as(2);
         self.confirm_as(3);
-        self.input(Input::LogRoom { room: space.into() });
+        self.input(Input::LogSpace { space: space.into() });
         self.turn();
     }
 
@@ -300,6 +293,9 @@ impl World {
                 Effect::AbandonSnapshot { .. } | Effect::CompactLog { .. } => {}
                 Effect::Outdated { .. } => panic!("known-commands: there is one version"),
                 Effect::Diverged(divergence) => panic!("state-machine-safety: {divergence:?}"),
+                Effect::Log { line, .. } => self.logged.push(line),
+                Effect::SaveCopiedAt { .. } | Effect::Stop => {}
+                other => panic!("unexpected {other:?}"),
             }
         }
     }

@@ -6,8 +6,8 @@
 
 use anyhow::anyhow;
 use raftkv::client::ClientError;
-use raftkv::kv::command_set::THIS;
 use raftkv::kv::key_export::Key;
+use raftkv::kv::versions::THIS;
 use raftkv::proto::rdb::{Decoder, Element};
 use raftkv::proto::reply_decoder::Value;
 

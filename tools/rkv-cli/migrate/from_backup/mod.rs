@@ -64,7 +64,7 @@ pub struct BackupArguments {
     pattern: Option<std::ffi::OsString>,
 
     /// Only this database
-    #[arg(short = 'n', long, alias = "database", value_name = "NUMBER")]
+    #[arg(short = 'n', long, value_name = "NUMBER")]
     #[arg(value_parser = clap::value_parser!(u8).range(..i64::from(limits::DATABASES)))]
     db: Option<u8>,
 
