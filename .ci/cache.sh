@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Builds that all clones share through the user's cache. common.sh sources this file.
 #
-# The cache holds only earlier releases and the artifacts of dependencies, never those of this
+# The cache holds only the previous release and the artifacts of dependencies, never those of this
 # checkout. Each entry is an archive with a checksum, so a damaged one is built again.
 
 cache=${XDG_CACHE_HOME:-~/.cache}/raftkv
@@ -50,11 +50,11 @@ save_dependencies() {
     --exclude={,lib}{raftkv,rkv[-_],library-,system-}'*' debug lint
 }
 
-# Usage: build_released COMMIT [OPT_LEVEL]. Puts raftkvd and rkv-cli of a released commit into
+# Usage: build_released COMMIT. Puts raftkvd and rkv-cli of a released commit into
 # target/released/COMMIT.
 build_released() {
-  local released=$PWD/target/released/$1 level=${2:-1} setting options=()
-  local entry=release-$1-opt-level-$level source=$released/source
+  local released=$PWD/target/released/$1 setting options=()
+  local entry=release-$1 source=$released/source
   rm -rf "$released"
   if restore_cached "$entry" "$released"; then return; fi
   mkdir -p "$source/target"
@@ -69,7 +69,7 @@ build_released() {
     awk '/^\[/ { is_profile = /^\[profile[].]/ } is_profile' Cargo.toml
   } >"$source/Cargo.toml"
   # It must behave like the shipped build.
-  for setting in "opt-level=$level" debug-assertions=false overflow-checks=false; do
+  for setting in opt-level=1 debug-assertions=false overflow-checks=false; do
     options+=(--config "profile.dev.package.raftkv.$setting")
   done
   cargo build --quiet --locked --manifest-path "$source/Cargo.toml" --target-dir "$source/target" \

@@ -11,9 +11,9 @@ touch "$logs/skipped"
 trap 'jobs -p | xargs -r kill 2>/dev/null || true; rm -rf "$logs"' EXIT
 source .ci/cache.sh
 
-# Releases 0.1.0, 0.2.0, 0.3.0, 0.4.0, 0.5.0 and 0.6.0.
+# The previous release, 0.7.0. It is the only one whose nodes and proxies work with this one.
 # shellcheck disable=SC2034
-released_commits=(972fdd5 50ea855 978354d a02ee56 150c3b6 1613c90)
+released_commit=8835cb23
 
 step() { printf '\n== %s (after %d:%02d)\n' "$*" $((SECONDS / 60)) $((SECONDS % 60)); }
 

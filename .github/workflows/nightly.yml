@@ -25,7 +25,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
         with:
-          # Several parts use earlier releases from the history.
+          # Several parts use the previous release or earlier charts from the history.
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/setup

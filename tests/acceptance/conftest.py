@@ -1,7 +1,7 @@
 """Black-box tests. Run them with `pytest tests/acceptance[/SUBJECT]`; see docs/TESTING.md.
 
 RAFTKV_BIN is the directory of the binaries under test (default: target/release).
-RAFTKV_OLD_BIN is the directory of an earlier release's binaries, for the upgrade tests.
+RAFTKV_OLD_BIN is the directory of the previous release's binaries, for the upgrade tests.
 RAFTKV_FROM_SNAPSHOT=1 makes new nodes save a snapshot and restart before a test uses them.
 RAFTKV_PRODUCT_DEFAULTS=1 gives nodes the product's election timeout and memory limit.
 RAFTKV_STOPWATCH=1 does so too, and enables the assertions that something was fast.

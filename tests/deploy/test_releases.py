@@ -15,6 +15,7 @@ from namespaces import IPV4, Network
 OLD_RELEASE = "a02ee56"
 RELEASE_050 = "150c3b6"
 RELEASE_060 = "1613c90"
+RELEASE_070 = "8835cb23"
 PODS = [f"raftkv-{ordinal}" for ordinal in range(3)]
 DOMAIN = "raftkv-headless.default.svc.cluster.local"
 ZONE = "topology.kubernetes.io/zone"

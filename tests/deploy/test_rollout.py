@@ -17,8 +17,8 @@ from commands import background, manual_section, run, shell_blocks
 from harness import wait_for
 from test_releases import (
     PODS,
-    RELEASE_050,
     RELEASE_060,
+    RELEASE_070,
     get,
     released_chart,
     set_status,
@@ -128,15 +128,10 @@ def test_upgrade_replaces_only_the_old_default_drain(kubernetes_version, tmp_pat
         assert ("WARNING" in notes) == bool(drain_ms and is_old)
 
 
-def test_first_rollout_after_an_upgrade_is_paced(kubernetes_version, tmp_path):
-    """The pods of 0.5.0 have a drain and a minReadySeconds of 5 s."""
-    page, title = {
-        "1.33": ("UPGRADE.md", "Pace the first Helm rollout"),
-        "1.34": ("KUBERNETES.md", "Upgrade"),
-    }[kubernetes_version]
-    run("helm", "install", "raftkv", released_chart(RELEASE_050, tmp_path))
+def test_documented_upgrade_from_the_previous_release_is_paced(tmp_path):
+    run("helm", "install", "raftkv", released_chart(RELEASE_070, tmp_path))
     start_all()
-    with background(*shell(shell_blocks(manual_section(page, title))[0])) as upgrade:
+    with background(*shell(shell_blocks(manual_section("KUBERNETES.md", "Upgrade"))[0])) as upgrade:
         assert shortest_pause_s() >= PAUSE_S
         assert upgrade.wait(300) == 0
     assert {pod["spec"]["containers"][0]["image"] for pod in get("pods")["items"]} == {"raftkv:TAG"}

@@ -5,7 +5,6 @@ from client_proxy import Proxy
 from faults import Network
 from harness import BIN, LONG_REQUESTS, ReplyError, paused, wait_for, wait_for_log
 from keyspace import run
-from recordings import start_at_command_set_5
 
 NAME = "notify-keyspace-events"
 VIEW = {"client.cluster_view": True}
@@ -113,16 +112,7 @@ def test_without_a_quorum_it_applies_to_one_node(new_cluster, role):
     wait_for("both warnings", lambda: node.log.read_text().count(WARNING) == 2)
 
 
-def test_before_command_set_6_it_applies_to_one_node(new_cluster):
-    cluster = start_at_command_set_5(new_cluster(3, VIEW))
-    first = cluster.nodes[0]
-    first.call("CONFIG", "SET", NAME, "Egx")
-    assert settings(cluster) == ["gxE", "", ""]
-    wait_for_log(first.log, "command set 6 is not active")
-
-
-@pytest.mark.release_0_4_0
-def test_setting_reaches_an_earlier_release_only_under_command_set_6(new_cluster, old_bin):
+def test_setting_reaches_the_previous_release(new_cluster, old_bin):
     cluster = new_cluster(3, None, old_bin).start()
     first = cluster.nodes[0]
     first.settings |= VIEW
@@ -131,11 +121,7 @@ def test_setting_reaches_an_earlier_release_only_under_command_set_6(new_cluster
     first.start()
     first.wait_healthy()
     first.call("CONFIG", "SET", NAME, "Egx")
-    if first.info()["raft_command_set"] >= 6:
-        assert settings(cluster) == ["gxE"] * 3
-    else:
-        assert settings(cluster) == ["gxE", "", ""]
-        wait_for_log(first.log, "command set 6 is not active")
+    assert settings(cluster) == ["gxE"] * 3
 
 
 def isolate(network, node, cluster):

@@ -379,23 +379,15 @@ def test_many_subscriptions_and_clients(new_cluster, connect):
 
 
 @pytest.mark.slow
-def test_client_list_covers_one_node_until_every_node_is_upgraded(new_cluster, old_bin, connect):
+def test_client_list_covers_the_nodes_of_both_releases(new_cluster, old_bin, connect):
     cluster = new_cluster(3, VIEW)
-    first, second, old = cluster.nodes
-    old.bin, old.settings = old_bin, {}
+    new, _, old = cluster.nodes
+    old.bin = old_bin
     cluster.start()
-    if old.info()["raft_command_set_known"] >= 5:
-        pytest.skip("needs a release before command set 5")
-    clients = [connect(node, ("SUBSCRIBE", "news")) for node in (first, second)]
-    assert listed(first, clients) == clients[:1]
-    # Upgraded nodes already count the subscribers of each other.
-    await_count(first, "news", 2)
-    old.stop()
-    old.bin = BIN
-    old.start()
-    cluster.wait_ready()
-    assert listed(first, clients) == clients
-    await_count(first, "news", 2)
+    clients = [connect(node, ("SUBSCRIBE", "news")) for node in (new, old)]
+    for node in (new, old):
+        assert listed(node, clients) == clients
+        await_count(node, "news", 2)
 
 
 @pytest.mark.slow

@@ -317,11 +317,9 @@ def test_order_survives_replay_snapshots_and_a_snapshot_transfer(new_cluster, re
 
 
 @pytest.mark.slow
-def test_data_of_an_earlier_release_keeps_its_order(new_cluster, old_bin, redis):
+def test_data_of_the_previous_release_keeps_its_order(new_cluster, old_bin, redis):
     cluster = new_cluster(1, binaries=old_bin)
     (node,) = cluster.start().nodes
-    if node.info()["raft_command_set"] != 4:
-        pytest.skip("needs release 0.3.0")
     node.pipeline(*build_all_small())
     node.save()
     node.pipeline(hset("in-log", WORDS))

@@ -181,8 +181,6 @@ def test_db_selects_a_database_for_one_request(follower):
 
 
 def test_collection_is_listed_but_has_no_value(follower):
-    if follower.call("COMMAND", "INFO", "RPUSH") == [None]:
-        pytest.skip("the server has no lists")
     follower.call("RPUSH", "k", b"\xff", *range(150))
     assert error(send(follower, "GET /kv/k")) == (409, "wrong_type")
     (item,) = ok(follower, "GET /kv")["items"]

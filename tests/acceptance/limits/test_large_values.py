@@ -37,11 +37,11 @@ from large_values import (
     brief,
     document,
 )
-from recordings import FIXTURES, HOLD
+from recordings import FIXTURES, start_held
 from security import PASSWORD, password_file
 from slow_network import SlowNetwork
 from slowness import MB, Probe
-from transfer import cli, execute, release_of
+from transfer import cli, execute
 
 pytest_plugins = ["migration"]
 pytestmark = pytest.mark.slow
@@ -480,46 +480,17 @@ def test_client_gets_large_buffers_only_after_it_logs_in(node):
 # Earlier releases
 
 
-def test_held_upgrade_keeps_the_old_limits_and_its_refusals_are_replayed(new_cluster):
-    (node,), value = new_cluster(1, SETTINGS).nodes, document(8 * MIB)
-    node.restore(FIXTURES / "v6/backup.snap", "--cluster")
-    node.env = HOLD
-    node.start()
-    node.wait_healthy()
-    assert node.info()["raft_command_set"] == 6
-    node.call("FLUSHALL")
+def test_old_data_gets_the_current_limits_although_the_upgrade_is_held(new_cluster):
+    (node,) = start_held(new_cluster(1, SETTINGS), FIXTURES / "v6/backup.snap").nodes
+    value = document(9 * MIB)
     node.call("SET", "report", value)
-    refusals = [
-        (["SET", "a", value + b"x"], "8388608 bytes; more needs command set 7"),
-        (["MSET", "a", value, "b", value], "12582912 bytes; more needs command set 7"),
-        (["MGET", "report", "report", "report"], "16 MiB"),
-        (["APPEND", "report", "x"], "exceeds maximum"),
-        (["SETBIT", "bloom", 8 * len(value), 1], "8 MiB"),
-    ]
-    for command, expected in refusals:
-        error = refusal(node, *command)
-        assert expected in error
-    cli(node, "raft", "finalize")
     restart(node)
-    assert node.pipeline(["DBSIZE"], ["STRLEN", "report"]) == [1, len(value)]
-    for command, _ in refusals:
-        node.call(*command)
+    assert_same(node.call("GET", "report"), value)
 
 
-@pytest.mark.release_0_4_0
-def test_released_proxy_works_at_the_old_sizes_and_corrupts_nothing(new_cluster, node, old_bin):
-    release = tuple(map(int, release_of(old_bin).split(".")))
-    if release < (0, 4, 0):
-        pytest.skip("this release has no proxy")
-    if release >= (0, 6, 0):
-        pytest.skip("needs a release before command set 7")
+def test_proxy_of_the_previous_release_carries_large_values(new_cluster, node, old_bin):
     proxy = Proxy(new_cluster(0), *PATIENT, seeds=[node], binaries=old_bin).start()
-    value, large = document(8 * MIB), document(20 * MIB)
-    commands = ["SET", "report", value], ["SET", "report", large], ["GET", "report"]
-    error = "ERR argument is larger than 8388608 bytes"
-    assert_same(proxy.pipeline(*commands), ["OK", error, value])
-    node.call("RPUSH", "queue", large, "next")
-    # The proxy may fail the command, but it must neither truncate the element nor pop twice.
-    with suppress(ReplyError, ConnectionError):
-        assert_same(proxy.call("LPOP", "queue"), large)
-    assert proxy.call("LINDEX", "queue", -1) == b"next"
+    large = document(20 * MIB)
+    proxy.call("RPUSH", "queue", large, "next")
+    assert_same(proxy.call("LPOP", "queue"), large)
+    assert proxy.call("LRANGE", "queue", 0, -1) == [b"next"]

@@ -13,17 +13,14 @@ from harness import (
     LONG_REQUESTS,
     MIB,
     STOPWATCH,
-    TIMEOUT_S,
     ReplyError,
     encode,
     wait_for,
-    wait_for_log,
 )
 from keyspace import pairs
 from large_values import BASIC_SIZES
 from memory_use import peak_mib
 from payloads import LONGEST_COPY, compressed, length, seal, string
-from transfer import release_of
 
 # Only SAVE takes a snapshot, and no limit depends on the machine's memory.
 SETTINGS = LONG_REQUESTS | {
@@ -198,20 +195,10 @@ def test_snapshot_holds_a_session_with_many_short_errors(node):
     assert node.call("SESSION", "DO", session, 3, 1, "INCR", "n") == 3
 
 
-@pytest.mark.release_0_4_0
-def test_upgrade_saves_the_largest_stream_entry_of_an_earlier_release(new_cluster, old_bin):
-    release = release_of(old_bin)
-    if tuple(map(int, release.split("."))) < (0, 4, 0):
-        pytest.skip("needs release 0.4.0 or later")
+def test_upgrade_saves_the_largest_stream_entry_of_the_previous_release(new_cluster, old_bin):
     (node,) = new_cluster(1, SETTINGS, old_bin).start().nodes
-    # Release 0.4.0 accepts an entry that it cannot save.
-    last = 8 * MIB if release == "0.4.0" else 7 * MIB - 64
+    last = 7 * MIB - 64
     node.call(*script(f"redis.call('XADD', 'k', '1-1', v, v, v, v:sub(1, {last}))"))
-    if release == "0.4.0":
-        with pytest.raises(ConnectionError):
-            node.call("SAVE")
-        assert node.process.wait(TIMEOUT_S) != 0
-        wait_for_log(node.log, "the frame limit bounds keys and values")
     node.bin = BIN
     restart(node)
     reload_from_snapshot(node)

@@ -319,29 +319,20 @@ def test_flags_that_would_be_ignored_are_refused(node):
 
 
 @slow
-@pytest.mark.parametrize("servers", ["old", "mixed"])
-def test_before_command_set_5(new_cluster, new_migration, old_bin, servers):
-    cluster = new_cluster(1 if servers == "old" else 3)
-    cluster.nodes[-1].bin = old_bin
-    node = cluster.start().nodes[0]
-    if node.info()["raft_command_set"] != 4:
-        pytest.skip("needs release 0.3.0")
-    migration = new_migration(node, REDIS_7, "--repl-ping-replica-period", "3600")
+def test_cutover_in_a_cluster_of_both_releases(new_cluster, new_migration, old_bin):
+    cluster = new_cluster(3)
+    old = cluster.nodes[-1]
+    old.bin = old_bin
+    cluster.start()
+    migration = new_migration(old, REDIS_7)
+    migration.source.fill(100)
     migration.follow()
-    assert "command set 5" in migration.command("--finish", "--protect", code=1)
-    migration.catch_up()
-    migration.finish_without_result()
-    assert_equal(migration.source, node)
-    migration.follow("--replace")
-    with paused([migration.tool]):
-        migration.command("--abort")
-    migration.tool.wait(code=1)
+    migration.finish("--protect")
+    assert_equal(migration.source, cluster.nodes[0])
 
 
 @slow
-def test_resumes_the_import_of_an_earlier_release(migration, node, old_bin):
-    if b"--follow" not in subprocess.check_output([old_bin / "rkv-cli", "--help"]):
-        pytest.skip("needs release 0.3.0")
+def test_resumes_the_import_of_the_previous_release(migration, node, old_bin):
     migration.source.fill(100)
     command = [old_bin / "rkv-cli", "-c", node.address, "import", migration.url, "--follow"]
     old = subprocess.Popen(command)

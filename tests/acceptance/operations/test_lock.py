@@ -561,12 +561,10 @@ def test_lock_polls_for_a_user_who_may_not_block(new_cluster, lock, waiter):
 
 
 @pytest.mark.parametrize("is_held", [False, True], ids=["old node", "held upgrade"])
-def test_lock_polls_before_the_upgrade(new_cluster, old_bin, lock, waiter, is_held):
+def test_lock_is_handed_over_before_the_upgrade_is_final(new_cluster, old_bin, lock, waiter, is_held):
     cluster = new_cluster(1, binaries=old_bin).start()
     (node,) = cluster.nodes
     if is_held:
-        # A 0.1.0 cluster without any write counts as new, and ignores the hold.
-        node.call("SET", "key", "old")
         node.stop()
         node.bin, node.env = BIN, {"RAFTKV_UPGRADE_HOLD": "true"}
         node.start()
@@ -577,8 +575,7 @@ def test_lock_polls_before_the_upgrade(new_cluster, old_bin, lock, waiter, is_he
 def check_hand_over(cluster, lock, waiter):
     (node,) = cluster.nodes
     holder = lock(node.address).started()
-    has_proxy = node.info()["raft_command_set"] >= 5
-    successor = waiter((Proxy(cluster).start() if has_proxy else node).address, flags=["--text"])
+    successor = waiter(Proxy(cluster).start().address, flags=["--text"])
     assert lock(node.address, "--wait", "200ms").wait() == HELD
     assert holder.finish() == 0
     assert successor.started().token > holder.token

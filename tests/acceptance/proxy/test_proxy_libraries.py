@@ -24,7 +24,17 @@ import pytest
 from client_proxy import REPLIES, Links, Proxy
 from demos import Demo
 from faults import Network
-from harness import HOST, NODE_ENV, STOPWATCH, TIMEOUT_S, Connection, paused, wait_for
+from harness import (
+    BIN,
+    HOST,
+    LONG_REQUESTS,
+    NODE_ENV,
+    STOPWATCH,
+    TIMEOUT_S,
+    Connection,
+    paused,
+    wait_for,
+)
 from security import free_demo_base_port
 
 HERE = Path(__file__).parent
@@ -128,6 +138,12 @@ def measure(cluster, library, schedule):
     return application.finish(), proxy.metrics()
 
 
+def assert_nothing_is_hidden(metrics):
+    """A library could hide these failures by retrying."""
+    hidden = {name: metrics[f"{name}_total"] for name in ("closed", "in_doubt", "timeouts")}
+    assert hidden == dict.fromkeys(hidden, 0)
+
+
 def check(cluster, library, schedule):
     report, metrics = measure(cluster, library, schedule)
     sent, seen = report["sent"], report["seen"]
@@ -146,9 +162,7 @@ def check(cluster, library, schedule):
     # Celery's worker processes run their tasks concurrently.
     if library != "celery":
         assert [name for name in sent if seen[name] != list(range(sent[name]))] == []
-    # A library could hide these by retrying.
-    hidden = {name: metrics[f"{name}_total"] for name in ("closed", "in_doubt", "timeouts")}
-    assert hidden == dict.fromkeys(hidden, 0)
+    assert_nothing_is_hidden(metrics)
     assert metrics["resent_total"] > 0
 
 
@@ -164,6 +178,13 @@ def test_library_sees_no_fault(new_cluster, library):
     check(new_cluster(3), library, 2 * list(itertools.product(FAULTS, ROLES)))
 
 
+def assert_each_job_ran_once(report, server):
+    assert report["errors"] == []
+    for queue, count in report["sent"].items():
+        assert report["seen"][queue] == list(range(count))
+        assert server.call("ZCARD", f"bull:{queue}:completed") == count
+
+
 @pytest.mark.slow
 def test_demo_completes_each_bullmq_job_once_while_every_node_is_killed_twice(tmp_path, cleanup):
     port = wait_for("free ports", free_demo_base_port)
@@ -177,9 +198,27 @@ def test_demo_completes_each_bullmq_job_once_while_every_node_is_killed_twice(tm
         application.advance(f"without node {node}", step=2)
         demo.restart(node)
         demo.wait_healthy()
-    report = application.finish()
-    assert report["errors"] == []
-    for queue, count in report["sent"].items():
-        assert report["seen"][queue] == list(range(count))
-        assert client.call("ZCARD", f"bull:{queue}:completed") == count
+    assert_each_job_ran_once(application.finish(), client)
     demo.interrupt()
+
+
+@pytest.mark.parametrize("build", ["old", "new"])
+def test_bullmq_completes_each_job_once_during_a_rolling_upgrade(
+    new_cluster, old_bin, new_command_set, build
+):
+    cluster = new_cluster(3, LONG_REQUESTS, old_bin).start()
+    proxy = Proxy(cluster, binaries=old_bin if build == "old" else BIN).start()
+    application = Application(cluster, "bullmq", proxy.port)
+    application.advance("at the start")
+    for node in cluster.nodes:
+        node.lead()
+        node.stop()
+        application.advance(f"without {node}")
+        node.bin = BIN
+        node.start()
+        cluster.wait_ready()
+        application.advance(f"after the upgrade of {node}")
+    assert {node.info()["raft_command_set"] for node in cluster.nodes} == {new_command_set}
+    assert_each_job_ran_once(application.finish(), proxy)
+    assert proxy.failovers() > 0
+    assert_nothing_is_hidden(proxy.metrics())

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from recordings import escape
 
 PREFACE = b"\0RKV\1"
-HELLO, REPLY = 1, 5
+HELLO, HELLO_REFUSED, REPLY = 1, 2, 5
 
 
 class Frame(NamedTuple):

@@ -43,17 +43,16 @@ def assert_replies(node: Node, expected: Path) -> None:
     assert transcript(node, [line[2:] for line in lines[::2]]).splitlines() == lines
 
 
-def start_at_command_set_5(cluster: Cluster) -> Cluster:
-    """Start new nodes from a backup of release 0.4.0, and hold its command set."""
+def start_held(cluster: Cluster, backup: Path) -> Cluster:
+    """Start new nodes from a backup, all of which hold the upgrade."""
     for node in cluster.nodes:
-        node.restore(FIXTURES / "v5/backup.snap", "--cluster")
+        node.restore(backup, "--cluster")
         node.env = dict(HOLD)
     for node in cluster.nodes:
         node.start()
     wait_for("all voters", lambda: len(cluster.nodes[0].voters()) == len(cluster.nodes))
     for node in cluster.nodes:
         node.wait_healthy()
-        assert node.info()["raft_command_set"] == 5
     return cluster
 
 

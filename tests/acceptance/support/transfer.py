@@ -231,7 +231,3 @@ def assert_equal(source, target):
                 for key in keys:
                     assert copy[key] == original[key], (database, key, copy[key], original[key])
             assert ours.call("DBSIZE") == theirs.call("DBSIZE"), f"database {database}"
-
-
-def release_of(binaries):
-    return subprocess.check_output([binaries / "raftkvd", "--version"], text=True).split()[1]

@@ -8,7 +8,7 @@ import subprocess
 import time
 
 import pytest
-from backups import Backup
+from backups import Backup, Key
 from client_proxy import Proxy
 from consumers import consuming
 from harness import (
@@ -27,8 +27,15 @@ from harness import (
 from keyspace import HOUR_MS, block, populate, run, select
 from recordings import HOLD
 from security import reload
-from test_upgrade import Load, compare_contents, restart, send_snapshot, upgrade
-from transfer import libraries, read_page, release_of
+from test_upgrade import (
+    Load,
+    command_sets,
+    compare_contents,
+    restart,
+    send_snapshot,
+    upgrade,
+)
+from transfer import cli, libraries, read_page
 from verdicts import dashboard, eventually, stable_notes, status
 
 pytestmark = pytest.mark.slow
@@ -98,8 +105,6 @@ def use_watches(gateway, other, name):
         with gateway.connect() as connection:
             connection.call("WATCH", key)
             run(other, *(command.format(key).split() for command in between))
-            # Under command set 4, the gateway must have applied the change in order to see it.
-            connection.call("EXISTS", key)
             assert run(connection, ["MULTI"], ["SET", key, "ran"], ["EXEC"])[-1] is None
 
 
@@ -153,8 +158,7 @@ def use_messages(gateway, other, name):
 
 
 def use_groups(gateway, other, name):
-    """The group has the longest name with which release 0.4.0 survives XGROUP DESTROY."""
-    key, group = f"{name}:jobs", "invoices"
+    key, group = f"{name}:jobs", "invoice-senders"
     run(gateway, ["XADD", key, 1, "job", 1], ["XGROUP", "CREATE", key, group, "$"])
     read = f"XREADGROUP GROUP {group} worker-eu-west-1 BLOCK 0 STREAMS {key} >"
     with block(other, read) as waiter:
@@ -186,7 +190,7 @@ def use_tracked_scripts(gateway, other, name):
 
 
 def use_uploads(gateway, other, name):
-    """From command set 7, this write is logged in parts. A session caches the long reply."""
+    """This write is logged in parts. A session caches the long reply."""
     key, value = f"{name}:uploaded", name.encode() + b"x" * UPLOADED_BYTES
     gateway.call("SET", key, value)
     take = ["SESSION", "DO", gateway.call("SESSION", "OPEN"), 1, 1, "GETDEL", key]
@@ -194,14 +198,26 @@ def use_uploads(gateway, other, name):
     other.call("SESSION", "CLOSE", take[2])
 
 
+def use_locks(gateway, other, name):
+    key = f"{name}:lock"
+    token = gateway.call("ACQUIRE", key, "holder", 0, "PX", HOUR_MS)
+    with block(other, f"ACQUIRE {key} waiter 0 PX {HOUR_MS}") as waiter:
+        gateway.call("DEL", key)
+        assert waiter.read() == gateway.call("GETREV", key)[1] > token
+
+
+def use_database_rules(gateway, other, name):
+    user = f"{name}:confined"
+    gateway.call("ACL", "SETUSER", user, "on", ">password", "~*", "+@all", "db=15")
+    with wait_for("the user", lambda: other.connect(user, "password")) as connection:
+        denied, *allowed = connection.pipeline(["SET", user, 1], ["SELECT", 15], ["SET", user, 1])
+    assert (denied.code, allowed) == ("NOPERM", ["OK", "OK"])
+
+
 def use_features(cluster, name):
     """Use each feature through every node, and observe it through the next."""
     uses = [use_watches, use_scripts, use_deadlines, use_users, use_messages, use_groups]
-    command_set = cluster.nodes[0].info()["raft_command_set"]
-    if command_set >= 6:
-        uses += [use_claims, use_tracked_scripts]
-    if command_set >= 7:
-        uses += [use_uploads]
+    uses += [use_claims, use_tracked_scripts, use_uploads, use_locks, use_database_rules]
     for gateway, other in itertools.pairwise([*cluster.nodes, cluster.nodes[0]]):
         for use in uses:
             use(gateway, other, f"{name}:{gateway.id}")
@@ -312,8 +328,6 @@ def test_old_release_reads_all_that_is_sent_and_stored_under_its_command_set(
 ):
     cluster = new_cluster(3, ALL_FORMATS, old_bin).start()
     *upgraded, old = cluster.nodes
-    if old.info()["raft_command_set_known"] < 4:
-        pytest.skip("needs release 0.3.0 or later")
     for node in upgraded:
         upgrade(cluster, node)
     populate(upgraded[0])
@@ -392,8 +406,52 @@ def test_old_release_reads_all_that_is_sent_and_stored_under_its_command_set(
     assert known == [new_command_set] * 2
 
 
+def test_old_release_reads_all_that_a_held_cluster_has_stored(new_cluster, old_bin, tmp_path):
+    """No old node is left in the cluster, so only the hold keeps the formats readable."""
+    cluster = new_cluster(3, ALL_FORMATS, old_bin).start()
+    first, second, third = cluster.nodes
+    old_sets = command_sets(cluster)
+    for node in cluster.nodes:
+        node.env = HOLD
+        restart(cluster, node, BIN)
+    populate(first)
+    use_features(cluster, "snapshot")
+    send_snapshot(first, third)
+    for node in cluster.nodes:
+        node.save()
+    backup = Backup(new_cluster)
+    backup.start(first)
+    use_features(cluster, "tail")
+    backup.stop(first)
+    key, files = Key(tmp_path / "key.txt"), [tmp_path / "backup.rkv", tmp_path / "backup.rkv.age"]
+    # Only this node's log is covered by the snapshot of a backup.
+    second.lead()
+    for file, flags in zip(files, ([], ["--compress", *key.public]), strict=True):
+        cli(second, "snapshot", "save", file, *flags)
+    expected = state_of(first)
+    assert command_sets(cluster) == old_sets
+
+    cluster.kill()
+    for node in cluster.nodes:
+        node.bin = old_bin
+        assert node.run("raftkvd", "verify", node.data, "-c", node.write_config()) == 0
+    for node in cluster.start().nodes:
+        assert_state(node, expected)
+    use_features(cluster, "returned")
+    assert_no_faults(cluster.nodes)
+    cluster.kill()
+
+    for source in (*files, backup.path, copy_without_later_snapshots(backup, old_bin)):
+        (restored,) = new_cluster(1, ALONE, old_bin).nodes
+        restored.restore(source, *key.private)
+        restored.start()
+        restored.wait_healthy()
+        assert_state(restored, expected)
+        restored.stop()
+
+
 def limit_commands(cluster, size):
-    """Set the size of the largest command. At 12 MiB, the limits are those of command set 6."""
+    """Set the size of the largest command."""
     for node in cluster.nodes:
         reload(node, {"limits.large_command_memory": 2 * size})
     wait_for(
@@ -413,8 +471,6 @@ def test_both_builds_evict_and_hold_large_values_alike(new_cluster, old_bin):
     new, old, _ = cluster.nodes
     new.bin = BIN
     cluster.start()
-    if old.info()["raft_command_set"] < 7:
-        pytest.skip("needs release 0.6.0 or later")
     limit_commands(cluster, 16 * MIB)
     for leader, follower in ((new, old), (old, new)):
         leader.lead()
@@ -437,47 +493,6 @@ def test_both_builds_evict_and_hold_large_values_alike(new_cluster, old_bin):
     assert_no_faults(cluster.nodes)
 
 
-@pytest.mark.release_0_4_0
-def test_command_set_7_is_not_used_until_all_nodes_are_upgraded(new_cluster, old_bin):
-    cluster = new_cluster(3, ALL_FORMATS, old_bin)
-    *upgraded, old = cluster.nodes
-    for node in upgraded:
-        node.bin = BIN
-        node.settings["limits.large_command_memory"] = 32 * MIB
-    cluster.start()
-    if old.info()["raft_command_set"] >= 7:
-        pytest.skip("needs a release before command set 7")
-    if old.info()["raft_command_set"] < 5:
-        pytest.skip("needs release 0.4.0 or later")
-    new, large = upgraded[0], b"x" * (8 * MIB + 1)
-    echo = "redis.call('SET', KEYS[1], ARGV[1]) return ARGV[1]"
-    for leader, gateway in ((old, new), (new, old), (new, new)):
-        leader.lead()
-        # The old release can read neither an upload nor a script whose reply is omitted.
-        gateway.call("APPEND", "report", b"x" * UPLOADED_BYTES)
-        assert gateway.call("EVAL", echo, 1, "script", "argument") == b"argument"
-        with pytest.raises(ReplyError, match="exceeds maximum"):
-            gateway.call("SETRANGE", "report", len(large), "x")
-    with pytest.raises(ReplyError, match="more needs command set 7"):
-        new.call("SET", "large", large)
-    assert old.call("STRLEN", "report") == 3 * UPLOADED_BYTES
-    assert_state(new, state_of(old))
-
-    old.call("DEL", "report")
-    for node in upgraded:
-        reload(node, SMALL_CACHE)
-    assert overflow_cache(new, "mixed") == {"OOM"}
-    assert_state(new, state_of(old))
-    assert_no_faults(cluster.nodes)
-
-    old.settings = dict(new.settings)
-    upgrade(cluster, old)
-    wait_for("an eviction", lambda: overflow_cache(new, "new") == set())
-    for node in cluster.nodes:
-        reload(node, {"limits.max_memory": 64 * MIB})
-    wait_for("a large value", lambda: new.call("SET", "large", large))
-
-
 # Each call is longer than a client's command may be. The last MSET fails at its third value.
 HUGE_CALLS = """
     local report, name = string.rep('report..', 5 * 2^17), ARGV[1] .. ':'
@@ -494,16 +509,12 @@ HUGE_CALLS = """
     }"""
 
 
-@pytest.mark.release_0_4_0
 def test_both_builds_apply_huge_calls_of_a_script_alike(new_cluster, old_bin):
     cluster = new_cluster(3, SETTINGS, old_bin).start()
     *upgraded, old = cluster.nodes
-    if old.info()["raft_command_set_known"] < 4:
-        pytest.skip("needs release 0.3.0 or later")
     for node in upgraded:
         upgrade(cluster, node)
-    if old.info()["raft_command_set"] >= 7:
-        limit_commands(cluster, 12 * MIB)
+    limit_commands(cluster, 12 * MIB)
     for leader, gateway in ((upgraded[0], old), (old, upgraded[0]), upgraded):
         leader.lead()
         *replies, report = gateway.call("EVAL", HUGE_CALLS, 0, f"reports:{leader.id}:{gateway.id}")
@@ -545,8 +556,6 @@ def test_bootstrap_activates_the_newest_common_command_set(
 @pytest.mark.parametrize("build", ["old", "new"])
 def test_proxy_hides_an_upgrade_and_the_way_back(new_cluster, old_bin, build):
     cluster = new_cluster(3, SETTINGS, old_bin).start()
-    if cluster.nodes[0].info()["raft_command_set"] < 5:
-        pytest.skip("this release has no proxy")
     proxy = Proxy(cluster, binaries=old_bin if build == "old" else BIN).start()
     with consuming(proxy.connect) as advance:
         # The last upgrade activates any new command set.
@@ -566,17 +575,9 @@ def test_proxy_hides_an_upgrade_and_the_way_back(new_cluster, old_bin, build):
     assert_no_faults(cluster.nodes)
 
 
-@pytest.fixture
-def cluster_since_0_5_0(new_cluster, old_bin):
-    cluster = new_cluster(3, SETTINGS, old_bin).start()
-    if cluster.nodes[0].info()["raft_command_set"] < 6:
-        pytest.skip("needs release 0.5.0 or later")
-    return cluster
-
-
 @pytest.mark.parametrize("build", ["old", "new"])
-def test_proxy_carries_a_watch_between_releases(cluster_since_0_5_0, old_bin, build):
-    cluster = cluster_since_0_5_0
+def test_proxy_carries_a_watch_between_releases(new_cluster, old_bin, build):
+    cluster = new_cluster(3, SETTINGS, old_bin).start()
     proxy = Proxy(cluster, binaries=old_bin if build == "old" else BIN).start()
     watchers = {"unchanged": proxy.connect(), "changed": proxy.connect()}
     for binaries in (BIN, old_bin):
@@ -591,9 +592,9 @@ def test_proxy_carries_a_watch_between_releases(cluster_since_0_5_0, old_bin, bu
 
 
 @pytest.mark.parametrize("build", ["old", "new"])
-def test_priority_and_leases_work_between_releases(cluster_since_0_5_0, old_bin, build):
+def test_priority_and_leases_work_between_releases(new_cluster, old_bin, build):
     """The preferred node has `build`, and both other nodes have the other release."""
-    cluster = cluster_since_0_5_0
+    cluster = new_cluster(3, SETTINGS, old_bin).start()
     preferred, *others = cluster.nodes
     cluster.kill()
     for node in cluster.nodes:
@@ -620,66 +621,13 @@ def test_priority_and_leases_work_between_releases(cluster_since_0_5_0, old_bin,
     assert_no_faults(cluster.nodes)
 
 
-@pytest.mark.release_0_4_0
-def test_group_with_a_long_name_is_destroyed_in_a_mixed_cluster(new_cluster, old_bin):
-    """A node of release 0.4.0 crashes, and an upgrade recovers it."""
-    cluster = new_cluster(3, LONG_REQUESTS)
-    new, _, old = cluster.nodes
-    old.bin = old_bin
-    cluster.start()
-    if old.info()["raft_command_set"] < 5:
-        pytest.skip("needs release 0.4.0 or later")
-    new.call("XGROUP", "CREATE", "jobs", "consumers", "$", "MKSTREAM")
-    assert new.call("XGROUP", "DESTROY", "jobs", "consumers") == 1
-    if release_of(old_bin) == "0.4.0":
-        assert old.process.wait(TIMEOUT_S) != 0
-    else:
-        assert old.call("XINFO", "GROUPS", "jobs") == []
-        old.kill()
-    # The old release never applies an entry that a snapshot covers.
-    for binaries in (BIN, old_bin):
-        old.bin, old.env = binaries, HOLD
-        old.start()
-        old.wait_healthy()
-        assert old.call("XINFO", "GROUPS", "jobs") == []
-        old.save()
-        old.stop()
-
-
-@pytest.mark.release_0_4_0
-def test_status_of_a_mixed_cluster(new_cluster, old_bin, new_command_set):
+def test_status_of_a_mixed_cluster(new_cluster, old_bin):
     cluster = new_cluster(3, binaries=old_bin)
     new, old, _ = cluster.nodes
     new.bin = BIN
     cluster.start()
-    active = old.info()["raft_command_set"]
-    if active < 5:
-        pytest.skip("needs release 0.4.0 or later")
-    notes = ["versions_differ"] + ["upgrade_in_progress"] * (active < new_command_set)
+    notes = ["versions_differ", "upgrade_in_progress"]
     for leader in (new, old):
         leader.lead()
         for probe in (lambda: status([old]), lambda: dashboard(new), lambda: dashboard(old)):
             assert [it["code"] for it in stable_notes(eventually(probe, "healthy"))] == notes
-
-
-def test_status_of_members_that_cannot_report_their_settings(new_cluster, old_bin):
-    cluster = new_cluster(3, binaries=old_bin)
-    new, old, other = cluster.nodes
-    new.bin = BIN
-    cluster.start()
-    if old.info()["raft_command_set_known"] != 4:
-        pytest.skip("needs release 0.3.0")
-    for leader in (new, old):
-        leader.lead()
-        found = eventually(lambda: status([old]), "unknown", "settings")
-        assert [member["state"] for member in found["members"]] == ["ok"] * 3
-        codes = [it["code"] for it in stable_notes(found)]
-        assert codes == ["versions_differ", "upgrade_in_progress"]
-        # Only a leader's report has the lag of the dashboard's own node.
-        lag = ["lag"] if leader is old else []
-        eventually(lambda: dashboard(new), "unknown", *lag, "no_report", "no_report")
-    # By now, the old node has received a note that it does not know.
-    wait_for("two reports", lambda: new.info()["uptime_in_seconds"] >= 3)
-    assert old.info()["raft_peer_rejects"] == old.info()["raft_malformed_batches"] == 0
-    other.kill()
-    eventually(lambda: status([old]), "degraded", "member_down", "settings")

@@ -1,4 +1,4 @@
-"""The steps for going back to a release name every setting that it refuses."""
+"""The steps for going back to the previous release name every setting that it refuses."""
 
 import re
 import subprocess
@@ -6,8 +6,6 @@ import subprocess
 import pytest
 from harness import ROOT
 
-# The releases that have such steps, oldest first. The checkout succeeds the last one.
-RELEASES = {"0.3.0": "978354d", "0.4.0": "a02ee56", "0.5.0": "150c3b6", "0.6.0": "1613c90"}
 PAGE = "docs/CONFIGURATION.md"
 
 
@@ -22,10 +20,7 @@ def settings(commit):
 
 # A clone without the history has no old binaries either.
 @pytest.mark.usefixtures("old_bin")
-def test_each_rollback_names_the_settings_of_the_next_release():
-    manual = (ROOT / "docs/UPGRADE.md").read_text()
-    commits = [*RELEASES.values(), None]
-    for (release, commit), successor in zip(RELEASES.items(), commits[1:], strict=True):
-        steps = manual.split(f"### Roll back to {release}\n")[1].split("\n#")[0]
-        added = settings(successor) - settings(commit)
-        assert {key for key in added if f"`{key}`" not in steps} == set(), release
+def test_rollback_names_the_new_settings():
+    commit = re.search(r"\nreleased_commit=(\w+)", (ROOT / ".ci/common.sh").read_text())[1]
+    steps = (ROOT / "docs/UPGRADE.md").read_text().split("\n## Roll back\n")[1].split("\n## ")[0]
+    assert {key for key in settings(None) - settings(commit) if f"`{key}`" not in steps} == set()

@@ -9,7 +9,6 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from client_proxy import Proxy
 from harness import (
     BIN,
     DEFAULT_ELECTIONS,
@@ -21,11 +20,9 @@ from harness import (
     ReplyError,
     wait_for,
 )
-from keyspace import HOUR_MS, TYPES, add, dump, run, select, transfer_snapshot
-from payloads import seal, string
+from keyspace import HOUR_MS, dump, run, transfer_snapshot
 from random_commands import Generator
-from recordings import HOLD, start_at_command_set_5
-from transfer import release_of
+from recordings import HOLD
 
 SETTINGS = SMALL_LOG | LONG_REQUESTS
 # Each writer of a load sends at most this many.
@@ -45,13 +42,11 @@ class Load:
         self.cluster = cluster
         self.session = cluster.nodes[0].call("SESSION", "OPEN")
         self.lease = cluster.nodes[0].call("LEASE", "GRANT", HOUR_MS)
+        # Loaded only once, by the old release. NOSCRIPT fails the test.
+        self.digest = cluster.nodes[0].call("SCRIPT", "LOAD", COUNT)
+        self.script_session = cluster.nodes[0].call("SESSION", "OPEN")
         writers = (self.counter, self.multi, self.txn, self.leased, self.ttl, self.in_session)
-        self.has_scripts = cluster.nodes[0].info()["raft_command_set"] >= 3
-        if self.has_scripts:
-            # Loaded only once, by the old release. NOSCRIPT fails the test.
-            self.digest = cluster.nodes[0].call("SCRIPT", "LOAD", COUNT)
-            self.script_session = cluster.nodes[0].call("SESSION", "OPEN")
-            writers += (self.eval, self.evalsha, self.script_multi, self.script_in_session)
+        writers += (self.eval, self.evalsha, self.script_multi, self.script_in_session)
         writers += more_writers
         self.acknowledged = {writer.__name__: [] for writer in writers}
         self.attempts = Counter()
@@ -146,7 +141,7 @@ class Load:
             future.result()
 
     def check(self, node):
-        scripts = ("eval", "evalsha", "script_multi") if self.has_scripts else ()
+        scripts = ("eval", "evalsha", "script_multi")
         for name in ("counter", "multi", "txn", "leased", "ttl", *scripts):
             keys = [key.decode() for key in node.call("KEYS", f"{name}:*")]
             assert not set(self.acknowledged[name]) - set(keys), "lost writes"
@@ -155,25 +150,16 @@ class Load:
                 assert int(node.call("GET", f"total:{name}")) == len(keys)
         done = len(self.acknowledged["in_session"])
         assert int(node.call("GET", "total:session")) in (done, done + 1)
-        if self.has_scripts:
-            done = len(self.acknowledged["script_in_session"])
-            assert int(node.call("GET", "total:script_in_session")) in (done, done + 1)
-            totals = node.call("MGET", "total:script_multi", "multi-plain", "multi-eval")
-            assert len(set(totals)) == 1, "a partial transaction"
+        done = len(self.acknowledged["script_in_session"])
+        assert int(node.call("GET", "total:script_in_session")) in (done, done + 1)
+        totals = node.call("MGET", "total:script_multi", "multi-plain", "multi-eval")
+        assert len(set(totals)) == 1, "a partial transaction"
         assert node.call("LEASE", "TTL", self.lease, "KEYS")[2] == sorted(
             node.call("KEYS", "leased:*")
         )
         ttls = node.pipeline(*(("PTTL", key) for key in self.acknowledged["ttl"]))
         assert HOUR_MS / 2 < min(ttls) <= max(ttls) <= HOUR_MS
         wait_for("short TTLs and leases to expire", lambda: not node.call("KEYS", "short:*"))
-
-
-def crashes_release_0_4_0(command):
-    """See "Upgrade from 0.4.0" in docs/UPGRADE.md."""
-    match command:
-        case ["XGROUP", "DESTROY" | "SETID" as action, _, group, *_]:
-            return len(str(group).encode()) >= {"DESTROY": 9, "SETID": 10}[action]
-    return False
 
 
 def upgrade(cluster, node):
@@ -190,9 +176,7 @@ def send_snapshot(leader, follower):
 
 
 def compare_contents(cluster):
-    """From command set 6, nodes of both releases must compute the same hash of their contents."""
-    if cluster.nodes[0].info()["raft_command_set"] < 6:
-        return
+    """Nodes of both releases must compute the same hash of their contents."""
     leader, follower, _ = cluster.leader_first()
     start = leader.info()["raft_compare_index"]
     assert follower.call("RAFT", "COMPARE") == "OK"
@@ -205,7 +189,7 @@ def compare_contents(cluster):
 
 
 def check_oversized_transaction(cluster, gateway):
-    """Its outcome depends on the command set, and must not depend on the build."""
+    """Its outcome must not depend on the build."""
     gateway.call("SET", "large", b"x" * 100 * KIB)
     reads = [["GET", "large"]] * 200
     gateway.pipeline(["MULTI"], ["INCR", "first"], *reads, ["INCR", "last"], ["EXEC"])
@@ -216,19 +200,14 @@ def check_oversized_transaction(cluster, gateway):
 def test_both_builds_apply_collections_and_permissions_alike(new_cluster, old_bin):
     cluster = new_cluster(3, SETTINGS, old_bin).start()
     new, old, _ = cluster.nodes
-    if old.info()["raft_command_set"] < 3:
-        pytest.skip("this release has no collections or users")
     upgrade(cluster, new)
     generator = Generator("k", 300)
     commands = [command for topic in ("set", "zset", "list") for command in generator.fill(topic)]
     for topic in ["set", "zset", "sort", "stream"] * 500:
         commands.append(generator.command(topic)[0])
-    if old.info()["raft_command_set"] >= 5:
-        for topic in ["newer-hash", "newer-string", "newer-zset", "newer-stream"] * 200:
-            commands.append(generator.command(topic)[0])
+    for topic in ["newer-hash", "newer-string", "newer-zset", "newer-stream"] * 200:
+        commands.append(generator.command(topic)[0])
     commands = [command for command in commands if not command[0].startswith("BZ")]
-    if release_of(old_bin) == "0.4.0":
-        commands = [command for command in commands if not crashes_release_0_4_0(command)]
     many = [f"k{kind}{number}" for kind in "sz" for number in (1, 2, 1)]
     commands += [["SUNIONSTORE", "u", *many[:3] * 2], ["ZUNIONSTORE", "zu", len(many), *many]]
     commands += [["TXN", "THEN", 3, "SET", "k", 1], ["PUBLISH", "+switch-master", "forged"]]
@@ -255,6 +234,7 @@ def test_rolling_upgrade_under_load(new_cluster, old_bin, new_command_set, clean
     cluster = new_cluster(3, SETTINGS, old_bin).start()
     first, second, third = cluster.nodes
     old_command_set = first.info()["raft_command_set"]
+    assert (old_command_set, new_command_set) == (8, 9)
     load = Load(cluster)
     cleanup.callback(load.stop)
     load.advance()
@@ -321,7 +301,7 @@ def command_sets(cluster):
 
 
 @pytest.mark.slow
-def test_upgrade_is_taken_back_under_load(new_cluster, old_bin, new_command_set, cleanup):
+def test_upgrade_is_taken_back_under_load(new_cluster, old_bin, cleanup):
     cluster = new_cluster(3, SETTINGS, old_bin).start()
     first, second, third = cluster.nodes
     old_sets = command_sets(cluster)
@@ -329,14 +309,11 @@ def test_upgrade_is_taken_back_under_load(new_cluster, old_bin, new_command_set,
     cleanup.callback(load.stop)
     load.advance()
 
-    # Between releases with the same command set, the way back is open without a hold.
-    needs_hold = old_sets != {new_command_set}
     for node in cluster.nodes:
-        node.env = HOLD if needs_hold else {}
+        node.env = HOLD
         restart(cluster, node, BIN)
     # A node is healthy once it has reached the leader, and may reach the other follower later.
-    holders = "1,2,3" if needs_hold else "-"
-    wait_for("the holds", lambda: first.info()["raft_upgrade_held_by"] == holders)
+    wait_for("the holds", lambda: first.info()["raft_upgrade_held_by"] == "1,2,3")
     # Every node gets a log and a snapshot that the new release has written.
     for leader, follower in ((first, second), (third, first)):
         leader.lead()
@@ -366,33 +343,25 @@ def test_upgrade_is_taken_back_under_load(new_cluster, old_bin, new_command_set,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_holder_last", [False, True])
-@pytest.mark.release_0_4_0
 def test_one_member_holds_an_upgrade_until_it_is_finalized(
     new_cluster, old_bin, new_command_set, is_holder_last
 ):
     cluster = new_cluster(3, SETTINGS, old_bin).start()
-    adds_command_set = command_sets(cluster) != {new_command_set}
-    if not adds_command_set:
-        # The only upgrade to finalize is one that the old release was already holding.
-        cluster.kill()
-        cluster = start_at_command_set_5(new_cluster(3, SETTINGS, old_bin))
     first, second, third = cluster.nodes
     first.call("SET", "key", "value")
     old_sets = command_sets(cluster)
-    if adds_command_set:
-        code, output = finalize(first)
-        assert (code, "node 1 does not support command set" in output) == (1, True), output
+    code, output = finalize(first)
+    assert (code, "node 1 does not support command set" in output) == (1, True), output
     holder = third if is_holder_last else second
     for node in cluster.nodes:
         node.env = HOLD if node is holder else {}
     restart(cluster, first, BIN)
     restart(cluster, second, BIN)
     first.lead()
-    if adds_command_set:
-        code, output = finalize(first)
-        assert code == 1
-        assert "node 3 does not support command set" in output
-        assert "nothing was changed" in output
+    code, output = finalize(first)
+    assert code == 1
+    assert "node 3 does not support command set" in output
+    assert "nothing was changed" in output
 
     restart(cluster, third, BIN)
     wait_for("the hold", lambda: first.info()["raft_upgrade_held_by"] == holder.id)
@@ -419,7 +388,6 @@ def test_one_member_holds_an_upgrade_until_it_is_finalized(
 
 
 @pytest.mark.slow
-@pytest.mark.release_0_4_0
 def test_single_node_holds_its_upgrade(new_cluster, old_bin):
     cluster = new_cluster(1, SETTINGS | DEFAULT_ELECTIONS, old_bin).start()
     (node,) = cluster.nodes
@@ -431,24 +399,6 @@ def test_single_node_holds_its_upgrade(new_cluster, old_bin):
     node.save()
     restart(cluster, node, old_bin)
     assert (node.call("GET", "key"), command_sets(cluster)) == (b"new", old_sets)
-
-
-def test_database_rules_are_refused_until_command_set_8(new_cluster, old_bin):
-    cluster = new_cluster(1, SETTINGS | DEFAULT_ELECTIONS, old_bin).start()
-    (node,) = cluster.nodes
-    is_held = max(command_sets(cluster)) < 8
-    # A 0.1.0 cluster without any write counts as new, and ignores the hold.
-    node.call("SET", "key", "old")
-    node.env = HOLD
-    restart(cluster, node, BIN)
-    rules = (["DB=1"], ["resetdbs"], ["alldbs"], ["(+get db=1)"], ["(db=1", "+get)"])
-    changes = [["ACL", "SETUSER", "app", *rule] for rule in rules]
-    if is_held:
-        for reply in node.pipeline(*changes):
-            assert "command set 8" in str(reply)
-        assert node.call("ACL", "USERS") == [b"default"]
-        assert finalize(node)[0] == 0
-    assert node.pipeline(*changes) == ["OK"] * len(changes)
 
 
 def test_new_cluster_ignores_the_hold_and_an_invalid_value_is_refused(new_cluster, new_command_set):
@@ -469,8 +419,6 @@ def test_script_cache_is_equal_on_old_and_new_nodes(new_cluster, old_bin):
     """Eviction is replicated, so its rules may change only with the command set."""
     cluster = new_cluster(3, SETTINGS, old_bin).start()
     first, second, third = cluster.nodes
-    if first.info()["raft_command_set"] < 3:
-        pytest.skip("the old release has no scripts")
     digests = []
 
     def overflow_cache(gateway):
@@ -495,64 +443,9 @@ def test_script_cache_is_equal_on_old_and_new_nodes(new_cluster, old_bin):
 
 
 @pytest.mark.slow
-def test_command_set_4_is_refused_until_all_nodes_are_upgraded(new_cluster, old_bin):
-    cluster = new_cluster(3, SETTINGS, old_bin).start()
-    first, second, third = cluster.nodes
-    if first.info()["raft_command_set"] != 3:
-        pytest.skip("needs a release with command set 3")
-    code = "#!lua name=library\nredis.register_function('f', function() return 1 end)"
-    commands = [
-        ["FUNCTION", "LOAD", code],
-        ["FCALL", "f", 0],
-        ["HEXPIRE", "hash", 3600, "FIELDS", 1, "field"],
-        ["GEOADD", "places", 1, 1, "here"],
-        ["RESTORE", "restored", 0, seal(b"\0" + string(b"value"))],
-        ["ACL", "SETUSER", "user", "(+get ~*)"],
-    ]
-    first.call("HSET", "hash", "field", 1)
-    for upgraded in (first, second):
-        upgrade(cluster, upgraded)
-        for leader in (third, upgraded):
-            leader.lead()
-            for node in (upgraded, third):
-                assert run(node, ["FUNCTION", "FLUSH"], ["FUNCTION", "LIST"]) == ["OK", []]
-            for command in commands:
-                with pytest.raises(ReplyError, match="command set"):
-                    upgraded.call(*command)
-            # ACL SETUSER is never allowed in a transaction.
-            for command in commands[:-1]:
-                assert "command set" in str(upgraded.pipeline(["MULTI"], command, ["EXEC"]))
-            # The leader runs the script, and an old one does not know the command.
-            with pytest.raises(ReplyError, match="Unknown" if leader is third else "command set"):
-                upgraded.call("EVAL", "return redis.call(unpack(ARGV))", 0, *commands[2])
-            for node in cluster.nodes:
-                assert run(node, ["KEYS", "*"], ["ACL", "USERS"]) == [[b"hash"], [b"default"]]
-    upgrade(cluster, third)
-    assert run(third, *commands) == [b"library", 1, [1], 1, "OK", "OK"]
-    assert dump(first) == dump(second) == dump(third)
-    assert [node.info()["raft_diverging_peers"] for node in cluster.nodes] == [0, 0, 0]
-
-
-@pytest.mark.slow
-def test_proxy_refuses_to_start_until_the_cluster_is_upgraded(new_cluster, old_bin):
-    cluster = new_cluster(3, LONG_REQUESTS, old_bin).start()
-    if cluster.nodes[0].info()["raft_command_set"] >= 5:
-        pytest.skip("the previous release already supports the proxy")
-    cluster.bin = BIN
-    for node in cluster.nodes:
-        proxy = Proxy(cluster).start(wait=False)
-        assert proxy.process.wait(TIMEOUT_S) == 1
-        assert "needs raftkv 0.4.0 or later" in proxy.log.read_text().splitlines()[-1]
-        restart(cluster, node, BIN)
-    assert Proxy(cluster).start().call("INCR", "n") == 1
-
-
-@pytest.mark.slow
 def test_log_with_long_group_names_is_replayed_after_an_upgrade(new_cluster, old_bin):
     cluster = new_cluster(1, LONG_REQUESTS | DEFAULT_ELECTIONS, old_bin).start()
     (node,) = cluster.nodes
-    if node.info()["raft_command_set"] < 3 or release_of(old_bin) == "0.4.0":
-        pytest.skip("this release has no streams, or crashes on these commands")
     for group in ("consumers", "email-senders"):
         node.call("XGROUP", "CREATE", "jobs", group, "$", "MKSTREAM")
     node.call("XGROUP", "DESTROY", "jobs", "consumers")
@@ -562,53 +455,10 @@ def test_log_with_long_group_names_is_replayed_after_an_upgrade(new_cluster, old
     assert dump(node) == expected
 
 
-@pytest.fixture
-def string_only_cluster(new_cluster, old_bin):
-    cluster = new_cluster(3, SETTINGS, old_bin).start()
-    if cluster.nodes[0].info()["raft_command_set_known"] >= 3:
-        pytest.skip("the previous release already has collections and databases")
-    return cluster
-
-
-@pytest.mark.slow
-def test_new_commands_are_refused_until_all_nodes_are_upgraded(string_only_cluster):
-    cluster = string_only_cluster
-    first, second, third = cluster.nodes
-    commands = [
-        *(add(kind, kind) for kind in TYPES),
-        ["EVAL", "return redis.call('INCR', 'script')", 0],
-        ["SCRIPT", "LOAD", "return 1"],
-        ["SET", "conditional", 1, "IFNE", 2],
-        ["MSETEX", 1, "expiring", 1, "PX", HOUR_MS],
-        ["COPY", "old", "copy", "DB", 1],
-        ["MOVE", "old", 1],
-        ["DELEX", "old"],
-        ["SPUBLISH", "channel", "message"],
-        ["SWAPDB", 0, 1],
-    ]
-    first.call("SET", "old", 1)
-    for upgraded in (first, second):
-        upgrade(cluster, upgraded)
-        for leader in (third, upgraded):
-            leader.lead()
-            for command in commands:
-                assert isinstance(upgraded.pipeline(command)[0], ReplyError), command
-                reply = upgraded.pipeline(["MULTI"], command, ["EXEC"])[-1]
-                assert isinstance(reply[0] if isinstance(reply, list) else reply, ReplyError)
-            swap = ["SWAPDB", 0, 0]
-            assert run(upgraded, swap, ["MULTI"], swap, ["EXEC"]) == ["OK", "OK", "QUEUED", ["OK"]]
-            with pytest.raises(ReplyError, match="command set"):
-                select(upgraded, 1).call("SET", "selected", 1)
-            assert [node.call("KEYS", "*") for node in cluster.nodes] == [[b"old"]] * 3
-    upgrade(cluster, third)
-    run(third, *commands)
-    assert dump(first) == dump(second) == dump(third)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["log", "snapshot"])
-def test_old_keys_that_look_like_an_internal_prefix_survive(string_only_cluster, source):
-    cluster = string_only_cluster
+def test_old_keys_that_look_like_an_internal_prefix_survive(new_cluster, old_bin, source):
+    cluster = new_cluster(3, SETTINGS, old_bin).start()
     first, mark = cluster.nodes[0], b"\xff" * 8
     lease = first.call("LEASE", "GRANT", HOUR_MS)
     # The last one is what the first becomes when it is escaped.
