@@ -1,14 +1,34 @@
-//! Names every behaviour that depends on the command set.
+//! The rules of earlier command sets, which stored logs need.
 //!
 //! All nodes must compute the same state from a log entry, whatever their release, so a change to a
 //! logged command takes effect only when a new [`CommandSet`] becomes active. That covers more than
 //! replies: revisions, the layout of pages and the accounted memory are replicated state too.
 //!
-//! Other code asks for a behaviour by its name, and never compares with a fixed command set. Logs
-//! of every earlier set are still replayed, so a released row never changes. The set that
-//! introduced a command or an option is in its declaration instead; see `kv/versions.rs`.
+//! A node serves only while [`CommandSet::is_served`] holds, and then every rule below is in force.
+//! The earlier behaviours are reached only when entries are applied: in a replay, while a node catches
+//! up, or in a restore. A test therefore keeps these names out of the code that serves. They are
+//! frozen, like the old permissions and error texts in `kv/legacy.rs`.
+//!
+//! Other code asks for a behaviour by its name, and never compares with a fixed command set. The set
+//! that introduced a command is in its declaration instead; see `kv/versions.rs`.
 
 use crate::types::CommandSet;
+
+/// The release that has [`CommandSet::PREVIOUS`], for messages.
+pub(crate) const PREVIOUS_RELEASE: &str = "0.7.0";
+
+impl CommandSet {
+    /// Whether this build serves under the version, and talks to a node that supports no newer one.
+    #[inline(always)]
+    pub const fn is_served(self) -> bool {
+        self.0 >= CommandSet::PREVIOUS.0
+    }
+
+    /// Whether it belongs to a later release, whose commands this build cannot apply.
+    pub const fn is_unknown(self) -> bool {
+        self.0 > CommandSet::NEWEST.0
+    }
+}
 
 /// Defines a method for each behaviour, which is true from the given command set on.
 macro_rules! since {
@@ -36,8 +56,6 @@ since! {
     /// The leader logs the time while leases exist, and a lease is extended by the length of an
     /// outage.
     credits_exact_outages,
-    /// The leader logs the offset between the cluster clock and the wall clock.
-    logs_wall_clock_offset,
 }
 
 since! {
@@ -49,12 +67,6 @@ since! {
     has_users,
     /// `COPY` takes collections and other databases.
     copies_any_key,
-    /// A logged command can name the RESP version of its reply.
-    logs_protocol_version,
-    /// A command of this set has its arguments checked before it is logged.
-    prechecks_arguments,
-    /// Every node answers another node's `PUBSUB` questions.
-    answers_channel_questions,
 }
 
 since! {
@@ -63,9 +75,7 @@ since! {
     has_script_parts,
     /// `EVAL` has a cache of its own, so it never evicts a script from `SCRIPT LOAD`.
     keeps_loaded_scripts,
-    /// The leader answers a `SCRIPT KILL` from another node.
-    forwards_script_kill,
-    /// Categories and key permissions follow Redis instead of `kv/acl/legacy.rs`.
+    /// Categories and key permissions follow Redis instead of `kv/legacy.rs`.
     has_redis_permissions,
     /// A union of large sets can be computed by a merge.
     merges_unions,
@@ -73,8 +83,6 @@ since! {
     counts_transaction_memory,
     /// Clients cannot publish to the channels of Sentinel events.
     reserves_sentinel_channels,
-    /// The leader logs the memory limit.
-    logs_memory_limit,
     /// The store can hold the position of a live migration.
     has_live_migration,
 }
@@ -90,8 +98,6 @@ since! {
     counts_changes_like_redis,
     /// A script's outcome names the digest of the state in which it ran.
     ties_outcomes_to_digest,
-    /// The leader logs how far the cluster clock lags.
-    logs_clock_lag,
     /// A small collection lists its members in Redis's order, and `OBJECT ENCODING` shows whether
     /// it does.
     keeps_compact_order,
@@ -117,20 +123,10 @@ since! {
     restores_old_encodings,
     /// The store keeps the result of a live migration, and can refuse another.
     records_migration_result,
-    /// A saved snapshot holds the cluster's name.
-    names_cluster_in_backups,
-    /// The log can hold the proxy's pooled sessions.
-    has_pooled_sessions,
-    /// Every node answers another node's `CLIENT` questions.
-    answers_client_questions,
 }
 
 since! {
     SIXTH:
-    /// The outcome of a tracking client's script lists the keys that it has read.
-    logs_script_reads,
-    /// The store can hold `notify-keyspace-events`.
-    stores_keyspace_events,
     /// A consumer group that uses `XREADGROUP ... CLAIM` has an index of its deliveries by time.
     indexes_delivery_times,
     /// A consumer group cannot have read more entries than its stream has had.
@@ -140,8 +136,6 @@ since! {
     /// `LCS` has Redis's error for a collection, and the error for a large bit offset names the
     /// limit.
     explains_string_errors,
-    /// The leader logs the points at which nodes hash their contents.
-    compares_contents,
 }
 
 since! {
@@ -149,15 +143,10 @@ since! {
     /// A command can be logged in parts, and values, commands and replies have the limits of
     /// `limits/sizes.rs`.
     has_large_values,
-    /// A script is logged without the arguments after its keys, and without a reply that only the
-    /// leader needs.
-    abridges_scripts,
     /// The leader logs `limits.cache_keys`, and the eviction of such keys.
     evicts_cache_keys,
     /// `RAFT BACKEDUP` has the option `UNREAD`.
     records_unread_backup,
-    /// The leader logs the lowest default memory limit of any voter.
-    logs_default_limit,
 }
 
 since! {

@@ -32,6 +32,7 @@ pub fn execute_effect(effect: Effect, storage: &mut Storage) -> Result<(), Stora
         Effect::CompactLog { through } => storage.compact(through),
         Effect::Diverged(divergence) => storage.note_divergence(divergence),
         Effect::Outdated { in_force, known } => Err(StorageError::Outdated { in_force, known }),
+        Effect::AmongOlder { peer } => Err(StorageError::AmongOlder { peer }),
         Effect::ReadSnapshot { id, offset, length, reader } => {
             storage.read_snapshot(ChunkRead { id, offset, length, reader })
         }

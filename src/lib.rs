@@ -5,6 +5,8 @@
 //! its simulator; ARCHITECTURE.md maps them.
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
+// The client needs the command table and the codecs, but calls only a part of them.
+#![cfg_attr(not(feature = "server"), allow(dead_code, unused_imports))]
 
 mod command_sets;
 mod cpu;
@@ -24,30 +26,38 @@ pub mod config;
 #[doc(hidden)]
 pub mod proto;
 
+#[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod diagnosis;
 #[doc(hidden)]
 pub mod kv;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod raft;
 #[doc(hidden)]
 pub mod tls;
 
+#[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod node;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod storage;
 
+#[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod backup;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod driver;
 #[doc(hidden)]
 pub mod failover;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod proxy;
 
 pub mod client;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 #[path = "loop/mod.rs"]
 pub mod event_loop;

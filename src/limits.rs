@@ -118,8 +118,8 @@ pub const INLINE_BYTES: usize = 64 * 1024;
 /// Arguments of one command or transaction. A command with more is refused.
 pub const ARGS: usize = 1024 * 1024;
 
-/// Arguments of one command or transaction under command set 1. Later versions allow [`ARGS`].
-pub const COMMAND_ARGS: usize = 16 * 1024;
+/// The part of [`ARGS`] that an import leaves free for the arguments that it adds to a command.
+pub const SPARE_ARGS: usize = 16 * 1024;
 
 /// Arguments of a command that a node answers itself, and keys under WATCH. Such commands are not
 /// sliced, so more would delay heartbeats.

@@ -12,7 +12,7 @@ use raftkv::proto::frame::{
 use raftkv::proto::hello::Hello;
 use raftkv::proto::resp::{Decoded, RequestDecoder};
 use raftkv::proxy::{Effect, Proxy, Settings, SocketId};
-use raftkv::types::{Instant, RequestSeq, ServerId, SessionId};
+use raftkv::types::{CommandSet, Instant, RequestSeq, ServerId, SessionId};
 
 /// The reply to `PROXY STATUS`: the node is ready, leads lineage 7 and is its only member.
 pub const STATUS: &[u8] = b"*4\r\n$5\r\nready\r\n:1\r\n:7\r\n*1\r\n*2\r\n:1\r\n$6\r\nnode:1\r\n";
@@ -107,8 +107,10 @@ impl Driver {
     pub fn greet(&mut self, socket: SocketId) {
         if let Some(link) = self.links.get_mut(&socket).filter(|link| !link.is_greeted) {
             link.is_greeted = true;
-            let (hello, mut bytes) =
-                (Hello { sender: ServerId(1), ..Hello::client() }, PREFACE.to_vec());
+            let (hello, mut bytes) = (
+                Hello { sender: ServerId(1), command_set: CommandSet::NEWEST, ..Hello::client() },
+                PREFACE.to_vec(),
+            );
             encode_frame(FrameKind::Hello, 0, &mut bytes, |out| hello.encode(out));
             self.deliver(socket, &bytes);
         }

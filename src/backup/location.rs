@@ -234,12 +234,6 @@ impl Read for Reader<'_> {
     }
 }
 
-impl Drop for Reader<'_> {
-    fn drop(&mut self) {
-        self.progress.take().into_iter().for_each(Progress::end);
-    }
-}
-
 /// The error of a reader from [`Location::open`], or of a decoder on top of that reader.
 pub fn read_error(place: &Location, error: io::Error) -> Error {
     error.downcast().unwrap_or_else(|_| {

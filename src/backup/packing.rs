@@ -137,7 +137,8 @@ impl KeyFiles {
                 Error::new(ErrorKind::Refused, format!("--identity {}", path.display()), problem)
             };
             let file = File::open(path).map_err(|error| refused(&error))?;
-            let parsed = IdentityFile::from_buffer(BufReader::new(file)).ok();
+            let parsed =
+                IdentityFile::from_buffer(BufReader::new(crate::sys::text::reader(file))).ok();
             let found = parsed.and_then(|it| it.into_identities().ok()).filter(|it| !it.is_empty());
             keys.extend(found.ok_or_else(|| {
                 refused(&"expected private keys such as AGE-SECRET-KEY-1..., one on each line")

@@ -9,7 +9,6 @@ use super::{Error, ErrorKind, Result};
 use crate::kv::machine::StateMachine;
 use crate::kv::salvage::Salvage;
 use crate::kv::state::scope::{self, MIRROR};
-use crate::kv::versions::THIS;
 use crate::node::restore::RestoreError;
 use crate::proto::snapshot::{BLOCK_HEADER_BYTES, MAGIC};
 use crate::proto::snapshot::{SnapshotEnd, SnapshotError, SnapshotHeader, SnapshotRecord};
@@ -127,7 +126,7 @@ pub fn verify(
 
 /// Fails if this release cannot apply the commands of a backup.
 pub(super) fn require_known(location: &Location, command_set: CommandSet) -> Result<()> {
-    match command_set > THIS.known {
+    match command_set.is_unknown() {
         true => {
             Err(Error::new(ErrorKind::Refused, location, RestoreError::CommandSet(command_set)))
         }
@@ -177,8 +176,7 @@ pub fn is_of(header: &SnapshotHeader, name: &str, lineage: u64) -> bool {
 }
 
 /// Turns a node's snapshot into a backup while it is downloaded: verifies it, and adds the
-/// cluster's name. Under a command set before 5 it changes nothing, so that release 0.3.0 reads the
-/// result.
+/// cluster's name.
 #[derive(Debug)]
 pub struct Copier {
     expected: SnapshotId,
@@ -209,9 +207,7 @@ impl Copier {
                     ));
                 }
                 (SnapshotItem::Header(mut header), copying) => {
-                    if header.command_set.names_cluster_in_backups() {
-                        header.set_cluster_name(&self.name);
-                    }
+                    header.set_cluster_name(&self.name);
                     if self.is_incomplete {
                         header.mark_incomplete();
                     }

@@ -3,11 +3,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use percent_encoding::percent_decode_str;
-
 use super::connector::{Connector, Login};
 use super::secret::Secret;
-use super::{Client, Options, is_endpoint};
+use super::{Client, Options, Url};
 use crate::tls;
 
 /// Builds a [`Client`].
@@ -42,7 +40,7 @@ pub struct Builder {
 /// An endpoint, a password file or a certificate file is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct BuildError(String);
+pub struct BuildError(pub(super) String);
 
 impl Client {
     /// Starts configuring a client.
@@ -110,9 +108,14 @@ impl Builder {
 
     /// Returns the parts of [`Connector::client`], for changing timeouts or making several clients.
     pub fn into_parts(mut self) -> Result<(Connector, Options), BuildError> {
-        let given = std::mem::take(&mut self.endpoints);
-        let endpoints =
-            given.iter().map(|endpoint| self.parse(endpoint.trim())).collect::<Result<_, _>>()?;
+        let mut endpoints = Vec::new();
+        for endpoint in &self.endpoints {
+            let url: Url = endpoint.parse()?;
+            endpoints.push(url.endpoint(7101));
+            self.has_tls |= url.has_tls;
+            self.database = self.database.or(url.database);
+            (self.user, self.password) = (url.user.or(self.user), url.password.or(self.password));
+        }
         let tls = self.has_tls.then(|| self.load_tls()).transpose().map_err(BuildError)?;
         let password = match (self.password, self.password_file) {
             (None, Some(path)) => Some(
@@ -139,56 +142,6 @@ impl Builder {
             let own = paths.last_chunk().map(|files| files.each_ref().map(PathBuf::as_path));
             tls::connector(ca, own)
         })
-    }
-
-    /// Parses `unix:///path`, with an optional `?db=N` as in redis-py.
-    fn parse_socket(&mut self, endpoint: &str) -> Result<String, BuildError> {
-        let invalid = || {
-            BuildError(format!("invalid endpoint {endpoint:?}: expected unix:///path[?db=number]"))
-        };
-        match endpoint.split_once('?') {
-            _ if endpoint.starts_with('/') => Err(invalid()),
-            None => Ok(endpoint.to_owned()),
-            Some((socket, query)) => {
-                let database = query.strip_prefix("db=").and_then(|number| number.parse().ok());
-                self.database.get_or_insert(database.ok_or_else(invalid)?);
-                Ok(socket.to_owned())
-            }
-        }
-    }
-
-    fn parse(&mut self, endpoint: &str) -> Result<String, BuildError> {
-        if super::connection::socket_path(endpoint).is_some() || endpoint.starts_with('/') {
-            return self.parse_socket(endpoint);
-        }
-        let (scheme, rest) = endpoint.split_once("://").unwrap_or(("redis", endpoint));
-        let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
-        let invalid =
-            |expected| BuildError(format!("invalid endpoint {rest:?}: expected {expected}"));
-        match scheme {
-            "redis" | "valkey" => {}
-            "rediss" | "valkeys" => self.has_tls = true,
-            _ => return Err(invalid("a redis://, rediss:// or unix:// URL")),
-        }
-        let (user, password) = login.split_once(':').unwrap_or(("", login));
-        for (field, text) in [(&mut self.user, user), (&mut self.password, password)] {
-            if !text.is_empty() {
-                *field = Some(percent_decode_str(text).collect());
-            }
-        }
-        let (address, database) = rest.split_once('/').unwrap_or((rest, ""));
-        if !database.is_empty() {
-            self.database.get_or_insert(
-                database.parse().map_err(|_| invalid("a database number after the /"))?,
-            );
-        }
-        let has_port = address.contains(':') && !address.ends_with(']');
-        let address = if has_port { address.to_owned() } else { format!("{address}:7101") };
-        if is_endpoint(&address) {
-            Ok(address)
-        } else {
-            Err(invalid("host:port, such as 127.0.0.1:7101"))
-        }
     }
 }
 

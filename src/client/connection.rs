@@ -54,8 +54,6 @@ pub struct Connection {
     pub(super) progress_at: Option<Instant>,
     /// Unsent bytes.
     output: Vec<u8>,
-    /// Whether the node predates commands of several frames.
-    is_older: bool,
     last_sent: RequestSeq,
     /// The tags of the outstanding replies, oldest first. Frames only.
     expected: VecDeque<ClientTag>,
@@ -130,7 +128,6 @@ impl Connection {
             reply_bytes: 0,
             progress_at: None,
             output: Vec::new(),
-            is_older: false,
             last_sent: RequestSeq::ZERO,
             expected: VecDeque::new(),
             lineage: Lineage::ZERO,
@@ -186,7 +183,7 @@ impl Connection {
         args: &[A],
     ) {
         self.expected.push_back(tag);
-        encode_request(tag, mark, args.iter().map(A::as_ref), self.is_older, &mut self.output);
+        encode_request(tag, mark, args.iter().map(A::as_ref), &mut self.output);
     }
 
     /// The number of buffered, unsent bytes.
@@ -304,7 +301,6 @@ impl Connection {
                     FrameKind::Hello => {
                         let hello = Hello::decode(frame.payload)?;
                         self.lineage = hello.lineage;
-                        self.is_older = !hello.command_set.has_large_values();
                         Ok(())
                     }
                     FrameKind::HelloRefused => {

@@ -5,10 +5,9 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use super::secret::Secret;
-use super::{Client, Connection, LinkError, Options, Wire, encode_command};
-use crate::config::text;
+use super::{Client, Connection, LinkError, Options, Wire};
 use crate::proto::reply_decoder::Value;
-use crate::tls::Transport;
+use crate::sys::text;
 
 /// Opens connections with a [`Builder`](super::Builder)'s TLS settings, credentials and database.
 #[derive(Clone, Default)]
@@ -106,15 +105,17 @@ impl Connector {
     }
 
     /// For event loops: wraps a socket, appends the first commands to `output` and counts them.
+    #[cfg(feature = "server")]
     #[doc(hidden)]
     pub fn wrap(
         &self,
         socket: mio::net::TcpStream,
         endpoint: &str,
         output: &mut Vec<u8>,
-    ) -> io::Result<(Transport, usize)> {
-        let count = self.preamble().inspect(|command| encode_command(command, output)).count();
-        Ok((Transport::dialled(socket, self.tls().as_ref(), endpoint)?, count))
+    ) -> io::Result<(crate::tls::Transport, usize)> {
+        let count =
+            self.preamble().inspect(|command| super::encode_command(command, output)).count();
+        Ok((crate::tls::Transport::dialled(socket, self.tls().as_ref(), endpoint)?, count))
     }
 
     /// Why the password file or a certificate cannot be read again, if that is so.

@@ -2,8 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use rand::TryRng;
-use rand::rngs::SysRng;
+use ring::rand::{SystemRandom, generate};
 
 use super::connection::{Connection, Wire, after};
 use super::deadline::Deadline;
@@ -398,5 +397,6 @@ impl Drop for Client {
 /// clients need one in the same nanosecond.
 pub(super) fn unique_number() -> u64 {
     let time = || std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_nanos() as u64);
-    SysRng.try_next_u64().unwrap_or_else(|_| time())
+    generate(&SystemRandom::new())
+        .map_or_else(|_| time(), |bytes| u64::from_le_bytes(bytes.expose()))
 }

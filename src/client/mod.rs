@@ -25,6 +25,7 @@ mod request;
 mod secret;
 mod setup;
 mod typed;
+mod url;
 mod watch;
 
 pub use builder::{BuildError, Builder};
@@ -37,6 +38,8 @@ pub use lock::LockGuard;
 pub use options::Options;
 pub use prefix::{KeyValue, Listing};
 pub use typed::Ttl;
+#[doc(hidden)]
+pub use url::Url;
 pub use watch::{Change, Watch};
 
 #[doc(inline)]

@@ -12,7 +12,6 @@ mod notify;
 mod security;
 pub(crate) mod settings;
 mod sources;
-pub mod text;
 mod values;
 
 use std::path::PathBuf;

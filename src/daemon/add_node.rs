@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use raftkv::config::{NodeConfig, Overrides, Settings, Sources};
 use raftkv::diagnosis::{JOIN_MISSING, join_remedy, quoted};
+use raftkv::sys::text::read_to_string;
 use raftkv::types::ServerId;
 use toml::{Table, Value};
 
 use super::arguments::unless_empty;
-use super::configuration::read_text;
 use super::{cert, create_file};
 
 #[derive(clap::Args, Debug)]
@@ -140,7 +140,7 @@ fn parse(file: &Table, id: u64, sources: &Sources) -> Result<Settings> {
 
 /// A configuration file and its settings. Without an `id`, they are those of the first listed node.
 fn read_member(path: &Path) -> Result<(Table, Settings)> {
-    let file: Table = read_text(path)?.trim_start_matches('\u{feff}').parse()?;
+    let file: Table = read_to_string(path)?.parse()?;
     ensure!(
         file.get("discovery").is_none_or(|it| it.get("dns").is_none()),
         "its members are discovered by DNS; start the next host with the same file instead"

@@ -1,9 +1,10 @@
 //! Assembles a node's settings: flags override the environment, which overrides the file.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use raftkv::config::{ConfigError, Settings, Sources, text};
+use raftkv::config::{ConfigError, Settings, Sources};
+use raftkv::sys::text;
 
 use super::arguments::NodeArguments;
 
@@ -40,7 +41,7 @@ impl NodeArguments {
         let file =
             self.config.as_ref().map(|file| format!("{}: ", file.display())).unwrap_or_default();
         let text = match &self.config {
-            Some(path) => read_text(path).with_context(|| path.display().to_string())?,
+            Some(path) => text::read_to_string(path).with_context(|| path.display().to_string())?,
             None => String::new(),
         };
         // `-c /dev/null` and an empty pipe are deliberate.
@@ -58,8 +59,11 @@ impl NodeArguments {
             .map_err(|error| anyhow!("{file}{error}{}", hint(&text, &error)))?;
         settings.has_empty_file = is_blank(&text);
         settings.holds_upgrade = holds_upgrade()?;
-        expand_home(&mut settings.data_dir)?;
-        settings.log.file.as_mut().map_or(Ok(()), expand_home)?;
+        for path in [&mut settings.data_dir].into_iter().chain(&mut settings.log.file) {
+            *path = text::expand_home(path);
+            let is_usable = !path.starts_with("~") || path.exists();
+            ensure!(is_usable, "{}: there is no home directory", path.display());
+        }
         Ok(settings)
     }
 
@@ -95,21 +99,9 @@ fn holds_upgrade() -> Result<bool> {
     }
 }
 
-/// Reads a file in UTF-8. The error names another encoding, or the line of an invalid byte.
-pub fn read_text(path: &Path) -> Result<String> {
-    let bytes = std::fs::read(path)?;
-    ensure!(!text::is_utf16(&bytes), text::UTF16);
-    String::from_utf8(bytes).map_err(|error| {
-        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        let line = valid.split(|byte| *byte == b'\n').count();
-        anyhow!("line {line}: the text is not UTF-8; save it as UTF-8")
-    })
-}
-
 /// A suffix for `error` that names a cause on its line that an editor does not show.
 fn hint(toml: &str, error: &ConfigError) -> String {
-    let mut lines = toml.trim_start_matches('\u{feff}').lines();
-    let line = error.line.and_then(|number| lines.nth(number - 1)).unwrap_or_default();
+    let line = error.line.and_then(|number| toml.lines().nth(number - 1)).unwrap_or_default();
     if line.contains('\r') {
         return "; the file has CR line ends, so save it with LF or CRLF".to_owned();
     }
@@ -117,17 +109,5 @@ fn hint(toml: &str, error: &ConfigError) -> String {
 }
 
 fn is_blank(toml: &str) -> bool {
-    toml.trim_start_matches('\u{feff}').parse::<toml::Table>().is_ok_and(|table| table.is_empty())
-}
-
-/// Release 0.1.0 took `~` literally, so a path that exists under that name stays in use.
-fn expand_home(path: &mut PathBuf) -> Result<()> {
-    if let Ok(rest) = path.strip_prefix("~")
-        && !path.exists()
-    {
-        *path = std::env::home_dir()
-            .with_context(|| format!("{}: there is no home directory", path.display()))?
-            .join(rest);
-    }
-    Ok(())
+    toml.parse::<toml::Table>().is_ok_and(|table| table.is_empty())
 }

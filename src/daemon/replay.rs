@@ -12,7 +12,6 @@ use raftkv::backup::snapshot;
 use raftkv::event_loop::PanicFile;
 use raftkv::kv::machine::StateMachine;
 use raftkv::kv::salvage::Salvage;
-use raftkv::kv::versions::THIS;
 use raftkv::node::restore::{RestoreError, replay_salvaging};
 use raftkv::proto::entry::{Entry, EntryKind};
 use raftkv::proto::snapshot::SnapshotHeader;
@@ -37,7 +36,7 @@ pub fn replay(
     };
     for entry in entries {
         let _ = catch(|| replay_salvaging(&mut machine, entry, salvage, |_, _| Continue(())))?;
-        if machine.command_set() > THIS.known {
+        if machine.command_set().is_unknown() {
             return Err(RestoreError::CommandSet(machine.command_set()).into());
         }
         while machine.has_pending_frees() {

@@ -10,8 +10,6 @@ use super::report::Report;
 use super::{AWAIT_PAGES, Findings, JOIN_MISSING, duration, join_remedy, nodes, quoted, size};
 use crate::proto::trust::Trust;
 
-/// A node that is too old to report its need must have this much free beyond twice its data.
-const DISK_MARGIN_BYTES: u64 = 256 << 20;
 const CLOCK_OFFSET_MS: u64 = 1000;
 const CERTIFICATE_SECONDS: u64 = 14 * 86_400;
 const BACKUP_AGE_SECONDS: u64 = 300;
@@ -84,8 +82,7 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
     let mut problem = |code, message: String, action: &str| {
         found.problem(code, Some(id), message, action.to_owned());
     };
-    let estimate = report.memory_used_bytes.saturating_mul(2).saturating_add(DISK_MARGIN_BYTES);
-    let needed = report.disk_needed_bytes.unwrap_or(estimate);
+    let needed = report.disk_needed_bytes;
     let free = size(report.disk_free_bytes);
     let add_disk = format!(
         "enlarge the disk or delete unrelated files, then confirm with `rkv-cli -c {address} SAVE`"
@@ -240,14 +237,7 @@ fn difference<'a>(values: impl Iterator<Item = (u64, &'a String)>) -> Option<Str
 }
 
 fn settings(cluster: &Cluster<'_>, found: &mut Findings) {
-    let old: Vec<_> =
-        cluster.reports().filter(|it| it.settings.is_none()).map(|it| it.id).collect();
-    if !old.is_empty() && cluster.evidence.len() > 1 {
-        let message =
-            format!("the settings of {}: releases before 0.4.0 do not report them", nodes(&old));
-        found.skip("settings", None, message, "compare the configuration files");
-    }
-    let all = || cluster.reports().filter_map(|it| Some((it.id, it.settings.as_ref()?)));
+    let all = || cluster.reports().map(|it| (it.id, &it.settings));
     for key in all().flat_map(|(_, settings)| settings.keys()).collect::<BTreeSet<_>>() {
         let values = all().filter_map(|(id, settings)| Some((id, settings.get(key)?)));
         let Some(values) = difference(values) else { continue };
@@ -308,7 +298,7 @@ fn upgrade(cluster: &Cluster<'_>, found: &mut Findings) {
         };
         found.note("versions_differ", format!("the version is {versions}"), Some(action));
     }
-    // An old leader does not know of a hold.
+    // A new leader may not know of a hold yet.
     let holders: BTreeSet<_> = cluster.reports().flat_map(|it| &it.upgrade_held_by).collect();
     let holders: Vec<_> = holders.into_iter().copied().collect();
     let active = cluster.view.command_set;

@@ -30,8 +30,8 @@ fn files(cluster: &Cluster<'_>, found: &mut Findings) {
             let action = if what.contains("Permission denied") {
                 "do not restart it; restore the owner and mode of its data directory and its files"
             } else {
-                "do not restart it: it is repairing the file, which needs a leader, free disk \
-                 space and, under a leader before 0.5.0, a write; check its disk with `dmesg`"
+                "do not restart it: it is repairing the file, which needs a leader and free disk \
+                 space; check its disk with `dmesg`"
             };
             found.problem("file_damaged", Some(id), message, action.to_owned());
         } else if let Some(what) = &report.integrity.repaired {

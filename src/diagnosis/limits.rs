@@ -102,7 +102,7 @@ limits! {
 
 /// A limit that a node has reached in the last minutes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Shortage {
+pub(crate) struct Shortage {
     pub limit: String,
     /// How often it has refused a command or closed a client since it was first reached.
     pub times: u64,
@@ -156,7 +156,7 @@ pub fn hide_key_prefixes(json: &mut Json) {
 
 impl Limit {
     /// Says who has used it, or whom it has affected.
-    pub fn describe_consumer(&self, Shortage { client, amount, .. }: &Shortage) -> String {
+    pub(crate) fn describe_consumer(&self, Shortage { client, amount, .. }: &Shortage) -> String {
         let Some(client) = client else { return String::new() };
         let used = match (self.usage, *amount) {
             (Usage::Offender, _) => return format!("; it has stopped {client}"),

@@ -539,9 +539,9 @@ impl<'a> Evidence<'a> {
                 Some(Ok(_)) => {
                     Missing::Silent("a node of another cluster has its address".to_owned())
                 }
-                None if listed.is_reachable => Missing::Refused(
-                    "it has just started, is older than 0.4.0, or has a broken link".to_owned(),
-                ),
+                None if listed.is_reachable => {
+                    Missing::Refused("it has just started, or has a broken link".to_owned())
+                }
                 None => Missing::Silent(format!("node {} cannot reach it", view.id)),
             });
         let replication_lag = match view.leader {

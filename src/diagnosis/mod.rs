@@ -14,7 +14,7 @@ mod delays;
 mod integrity;
 pub(crate) mod limits;
 mod members;
-mod report;
+pub(crate) mod report;
 mod takeover;
 #[cfg(test)]
 mod tests;
@@ -191,8 +191,7 @@ const AWAIT_PAGES: &str = "wait until lazyfree_pending_objects in INFO is 0";
 fn access_advice(why: &str) -> &'static str {
     let mentions = |words: &[&str]| words.iter().any(|word| why.contains(word));
     if mentions(&["NOPERM", "AUTH", "WRONGPASS", "password"]) {
-        "check the login; the user needs +raft|report, and for nodes before 0.4.0 also +raft|info \
-         and +raft|nodes"
+        "check the login; the user needs +raft|report"
     } else if mentions(&["TLS", "ertificate"]) {
         "check the TLS flags"
     } else {

@@ -1,5 +1,3 @@
-use serde_json::json;
-
 use super::report::Listed;
 use super::*;
 
@@ -43,7 +41,6 @@ impl Survey {
                 command_set: 5,
                 known_command_set: 5,
                 members: members.clone(),
-                settings: Some([].into()),
                 ..Report::default()
             }),
         };
@@ -303,7 +300,7 @@ fn each_problem_of_a_node_degrades_the_cluster() {
         ("writes_refused", |it| it.health_error = Some("OOM".to_owned())),
         ("writes_refused", |it| it.health_error = Some("MISCONF".to_owned())),
         ("memory_low", |it| it.memory_used_bytes = 9 * GIB + 1),
-        ("disk_low", |it| (it.memory_used_bytes, it.disk_free_bytes) = (GIB, 2 * GIB)),
+        ("disk_low", |it| (it.disk_needed_bytes, it.disk_free_bytes) = (3 * GIB, 2 * GIB)),
         ("snapshot_failing", |it| it.is_snapshot_failing = true),
         ("disk_stalled", |it| it.is_disk_stalled = true),
         ("diverged", |it| it.diverging_peers = 1),
@@ -336,7 +333,7 @@ fn free_disk_space_is_judged_by_the_need_that_the_node_reports() {
     let needing = |bytes| {
         Survey::voters(3).with_all(|report| {
             (report.memory_used_bytes, report.disk_free_bytes) = (GIB, GIB);
-            report.disk_needed_bytes = Some(if report.id == 2 { bytes } else { 0 });
+            report.disk_needed_bytes = if report.id == 2 { bytes } else { 0 };
         })
     };
     needing(GIB).is(Verdict::Healthy, &[]);
@@ -356,7 +353,7 @@ fn backup_is_judged_by_the_best_informed_node() {
 fn only_some_differing_settings_are_problems() {
     let differing = |key: &str| {
         Survey::voters(3).with_all(|report| {
-            report.settings = Some([(key.to_owned(), (report.id / 3).to_string())].into());
+            report.settings = [(key.to_owned(), (report.id / 3).to_string())].into();
         })
     };
     let found = differing("raft.heartbeat_ms").is(Verdict::Degraded, &["setting_differs"]);
@@ -372,9 +369,9 @@ fn only_some_differing_settings_are_problems() {
 fn upgrades_and_migrations_are_notes() {
     let upgrading = || Survey::voters(3).with_all(|report| report.command_set = 4);
     let mixed = upgrading().with(1, |report| {
-        (report.version, report.known_command_set, report.settings) = ("0.3.0".to_owned(), 4, None);
+        (report.version, report.known_command_set) = ("0.3.0".to_owned(), 4);
     });
-    mixed.is(Verdict::Unknown, &["settings", "versions_differ", "upgrade_in_progress"]);
+    mixed.is(Verdict::Healthy, &["versions_differ", "upgrade_in_progress"]);
     let held = upgrading().with(2, |report| report.upgrade_held_by = vec![2, 3]);
     let note = &held.is(Verdict::Healthy, &["upgrade_held"]).notes[0];
     assert_eq!(note.message, "the upgrade is held at command set 4 by nodes 2, 3");
@@ -382,34 +379,6 @@ fn upgrades_and_migrations_are_notes() {
     let mirror = Survey::voters(3).with_all(|report| report.is_mirror = true);
     let found = mirror.is(Verdict::Healthy, &["migration_in_progress"]);
     assert!(found.summary.ends_with("a migration blocks writes"));
-}
-
-#[test]
-fn report_needs_every_field_except_the_optional_ones() {
-    let stats = json!({
-        "available": 1, "build_info": {"0.3.0": 1}, "snapshot_failing": 0, "disk_stalled": 0,
-        "mirror": 0, "diverging_peers": 0, "memory_used_bytes": 1, "memory_limit_bytes": 2,
-        "disk_free_bytes": 3, "clients": 1, "clients_limit": 9, "peer_lag_entries": {"2": 7},
-    });
-    let info = "raft_role:leader\r\nraft_node_id:1\r\nraft_cluster:c\r\nraft_term:2\r\n\
-                raft_leader_id:1\r\nraft_commit_index:9\r\nraft_applied_index:9\r\n\
-                raft_command_set:4\r\nraft_command_set_known:4\r\nraft_lineage:0000\r\n\
-                raft_clock_skew_ms:-3\r\nraft_snapshot_state:idle\r\nraft_staleness_ms:0\r\n";
-    let nodes =
-        "id=2 role=follower client=[::1]:2 link=down vote=yes promote=no caught_up=100%\r\n";
-    let parse = |info: &str| Report::from_replies(&stats, info, nodes, None);
-    let report = parse(info).unwrap();
-    assert_eq!((report.lineage, report.clock_offset_ms), (None, -3));
-    assert_eq!((report.members[0].is_reachable, report.members[0].lag), (false, Some(7)));
-    for (value, ids) in [("", &[][..]), ("1,3", &[1, 3])] {
-        let report = parse(&format!("{info}raft_upgrade_held_by:{value}\r\n")).unwrap();
-        assert_eq!(report.upgrade_held_by, ids);
-    }
-    for line in info.lines() {
-        assert!(parse(&info.replace(line, "")).is_err(), "{line}");
-    }
-    assert!(Report::from_replies(&json!({}), info, nodes, None).is_err());
-    assert!(Report::from_replies(&stats, info, "id=1", None).is_err());
 }
 
 fn action_of(survey: &Survey, code: &str) -> String {

@@ -10,15 +10,10 @@ use crate::proto::reply::{push_bulk, push_count};
 const FRAME_RESP_BYTES: usize = limits::FRAME_BYTES - SessionMark::BYTES;
 
 /// Appends the frames of a command. `tag` is used if it has no `mark`.
-///
-/// A node from before command set 7 would close the connection at a command of several frames. It
-/// gets a stand-in that fits into one and is too large as well. It then answers with its own limit,
-/// in the right order, and aborts an open transaction.
 pub(crate) fn encode_request<'a>(
     tag: ClientTag,
     mark: Option<SessionMark>,
     args: impl Iterator<Item = &'a [u8]> + Clone,
-    is_node_older: bool,
     out: &mut Vec<u8>,
 ) {
     // The framing of the array, and that of each argument, take at most 16 bytes.
@@ -40,33 +35,5 @@ pub(crate) fn encode_request<'a>(
     }
     let mut resp = Vec::with_capacity(most_bytes);
     push_command(&mut resp);
-    if is_node_older && resp.len() > FRAME_RESP_BYTES {
-        resp.clear();
-        push_count(&mut resp, b'*', 2);
-        (0..2).for_each(|_| push_bulk(&mut resp, &vec![0; limits::COMMAND_BYTES / 2]));
-    }
     encode_client_request(mark.map_or(tag, |mark| mark.tag()), mark, &resp, out);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::proto::frame::HEADER_BYTES;
-    use crate::proto::resp::{Decoded, RequestDecoder};
-    use crate::types::{RequestSeq, SessionId};
-
-    #[test]
-    fn older_node_gets_one_frame_that_it_refuses() {
-        let tag = ClientTag { session: SessionId::ZERO, sequence: RequestSeq(1) };
-        let value = vec![0; limits::FRAME_BYTES];
-        let [older, newer] = [true, false].map(|is_older| {
-            let mut out = Vec::new();
-            encode_request(tag, None, [&b"ECHO"[..], &value[..]].into_iter(), is_older, &mut out);
-            out
-        });
-        assert!(newer.len() > value.len());
-        let resp = &older[HEADER_BYTES + ClientTag::BYTES..];
-        let (_, decoded) = RequestDecoder::new().decode(resp, &mut Vec::new());
-        assert!(older.len() < limits::FRAME_BYTES && matches!(decoded, Decoded::Refused(_)));
-    }
 }

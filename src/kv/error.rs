@@ -12,7 +12,7 @@ use crate::types::CommandSet;
 
 pub(crate) const OUT_OF_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 
-const LCS_MEMORY: &str = "ERR Insufficient memory, transient memory for LCS exceeds";
+pub(super) const LCS_MEMORY: &str = "ERR Insufficient memory, transient memory for LCS exceeds";
 
 /// The reason a command was rejected. A rejected command changes nothing.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -277,9 +277,8 @@ impl CommandError {
                 format!("ERR wrong number of arguments for '{name}' command").into()
             }
             CommandError::TooManyArguments(count) => {
-                let limits = [limits::ARGS, limits::LOCAL_COMMAND_ARGS];
-                let exceeded = limits.into_iter().find(|most| count > most);
-                let most = exceeded.unwrap_or(limits::COMMAND_ARGS);
+                let is_too_many_for_any = *count > limits::ARGS;
+                let most = if is_too_many_for_any { limits::ARGS } else { limits::LOCAL_COMMAND_ARGS };
                 format!("ERR the command has {count} arguments; the limit is {most}").into()
             }
             CommandError::Syntax => "ERR syntax error".into(),
@@ -589,28 +588,6 @@ impl CommandError {
     /// The error as a reply.
     pub fn reply(&self) -> Reply {
         Reply::Error(self.message())
-    }
-
-    /// The reply to a command applied under `set`. Command set 1 counts the length of a cached
-    /// error towards the session limits, so a reworded apply-time error keeps its original text
-    /// here.
-    pub(super) fn reply_under(&self, set: CommandSet) -> Reply {
-        match (set.has_stable_reply_sizes(), self) {
-            (false, CommandError::TooManyLeases) => Reply::Error("ERR too many leases".into()),
-            (false, CommandError::TooManyLeasedKeys) => {
-                Reply::Error("ERR too many keys are attached to leases".into())
-            }
-            (false, CommandError::LcsTooLarge) => {
-                Reply::Error(format!("{LCS_MEMORY} proto-max-bulk-len").into())
-            }
-            (false, CommandError::Matching) => {
-                Reply::Error("ERR matching these keys takes too long: use SCAN".into())
-            }
-            (false, CommandError::ScanPage) => {
-                Reply::Error("ERR unable to page through these keys: use KRANGE".into())
-            }
-            _ => self.reply(),
-        }
     }
 
     /// Builds the error for an unknown command. Like Redis, it echoes a bounded part of the

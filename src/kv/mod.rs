@@ -13,6 +13,7 @@ pub mod error;
 pub mod glob;
 pub mod key_export;
 pub(crate) mod largest_keys;
+mod legacy;
 pub mod loader;
 pub mod machine;
 pub mod manual;

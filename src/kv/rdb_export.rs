@@ -78,7 +78,7 @@ impl Survey {
         each_item(snapshot, progress, |item| {
             match item {
                 SnapshotItem::Header(header) => {
-                    if header.command_set > super::versions::THIS.known {
+                    if header.command_set > crate::types::CommandSet::NEWEST {
                         return Err(io::Error::other("the snapshot is from a newer release"));
                     }
                     (survey.store, survey.header) = (Store::of_snapshot(&header), Some(header));

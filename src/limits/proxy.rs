@@ -120,8 +120,7 @@ pub(crate) const PROXY_STABLE: Duration = Duration::from_secs(1);
 /// How long the proxy tries to cancel the blocking pop of a client that has left.
 pub(crate) const PROXY_SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A proxy that has only found nodes of an older release for this long exits. A new cluster needs a
-/// moment to activate its command set.
+/// A proxy that has only found nodes of an older release for this long exits.
 pub(crate) const PROXY_OUTDATED_GRACE: Duration = Duration::from_secs(3);
 
 /// The reads from one socket in a turn, before the others get theirs.

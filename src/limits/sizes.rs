@@ -124,5 +124,4 @@ impl Default for Sizes {
     }
 }
 
-const REMEDY: &str =
-    "; more needs command set 7 and enough limits.large_command_memory on every node";
+const REMEDY: &str = "; more needs enough limits.large_command_memory on every node";

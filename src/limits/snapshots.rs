@@ -44,7 +44,7 @@ pub const SNAPSHOT_RETRY: Duration = Duration::from_secs(5);
 pub const SNAPSHOT_CHUNK_BYTES: usize = 64 * 1024;
 
 /// The snapshot bytes in flight to one follower. At the limit, the leader waits for the follower to
-/// write them. A follower of 0.5.0 or earlier drops what waits for its disk beyond this.
+/// write them.
 pub const SNAPSHOT_WINDOW_BYTES: u64 = 1024 * 1024;
 /// The same for a link with a long round trip, which holds most of those bytes itself. A follower
 /// drops any excess.

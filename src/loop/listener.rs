@@ -104,7 +104,7 @@ impl Listeners {
         let Some(address) = settings.http_listen() else { return Ok(self) };
         match Listener::bind(address) {
             Ok(listener) => self.http = Some(listener),
-            // An advertised address may belong to a NAT or a proxy; release 0.1.0 started with it.
+            // An advertised address may belong to a NAT or a proxy.
             Err(LoopError::Bind { error, .. })
                 if settings.listen.http.is_none()
                     && (settings.own().http.is_none() || error.kind() != ErrorKind::AddrInUse) =>

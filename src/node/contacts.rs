@@ -16,7 +16,7 @@ use crate::types::{Boot, Instant, ServerId};
 struct Contact {
     heard: Instant,
     is_silent: bool,
-    /// The peer's last note on this connection. Older releases send none.
+    /// The peer's last note on this connection. An inactive node sends none.
     note: Option<Alive>,
     /// Whether the last note to the peer reported that its messages arrive.
     reported_heard: bool,
@@ -137,7 +137,7 @@ impl Contacts {
         memories.retain(|id, _| is_member(*id) || connected.contains_key(id));
         let mut due = Vec::new();
         for (id, contact) in connected.iter_mut().filter(|(id, _)| is_member(**id)) {
-            // A follower of an older release sends nothing to the other followers.
+            // An inactive node sends nothing to the followers.
             let expects_traffic =
                 contact.note.is_some() || raft.is_leader() || raft.leader() == Some(*id);
             if !expects_traffic && !contact.is_silent {
@@ -159,7 +159,7 @@ impl Contacts {
                     Alive {
                         hears_receiver,
                         memory,
-                        hold: Some((config.holds_upgrade, boot)),
+                        hold: (config.holds_upgrade, boot),
                         is_halted: raft.is_halted(),
                         backlog,
                         large,

@@ -12,7 +12,7 @@ use crate::proto::message::Packet;
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::scrub::ScrubOrder;
 use crate::types::{
-    ClientId, CommandSet, DispensableLog, Divergence, LogIndex, SnapshotId, SnapshotKind,
+    ClientId, CommandSet, DispensableLog, Divergence, LogIndex, ServerId, SnapshotId, SnapshotKind,
     SnapshotReader, WalSeq,
 };
 
@@ -102,6 +102,9 @@ pub enum Effect {
         /// The newest version that this build supports.
         known: CommandSet,
     },
+    /// The command set is too old for this build, and stays so because `peer` runs an older release.
+    /// Exit without sending this turn's output.
+    AmongOlder { peer: ServerId },
     /// Read entries from the log on disk; report `LogRead`.
     ReadLog { from: LogIndex },
     /// Remove this part of the log to make space for a snapshot; report `LogRemoved` if that was done.

@@ -2,9 +2,8 @@
 
 use super::panics::Panics;
 use crate::kv::script::Timer;
-use crate::kv::versions::THIS;
 use crate::proto::stored_log::RecoveredPrefix;
-use crate::types::LogIndex;
+use crate::types::{CommandSet, LogIndex};
 
 /// A node's surroundings. The default suits a test that keeps the whole log in memory.
 #[derive(Debug)]
@@ -27,7 +26,7 @@ pub struct Environment {
     /// Whether the driver executes `Effect::Reload`.
     pub can_reload: bool,
     /// The newest command set that the node supports. Tests lower it to imitate another release.
-    pub known_command_set: crate::kv::versions::Build,
+    pub known_command_set: CommandSet,
     /// Makes writes of more than this size go into the log in parts, in place of the usual limit.
     pub unsplit_bytes: Option<usize>,
     /// Makes the node record what it leaves out of its entries, for the simulator's checks.
@@ -45,7 +44,7 @@ impl Default for Environment {
             machine: 0,
             entropy: None,
             can_reload: false,
-            known_command_set: THIS,
+            known_command_set: CommandSet::NEWEST,
             unsplit_bytes: None,
             records_omissions: false,
         }

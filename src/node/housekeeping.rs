@@ -29,6 +29,7 @@ impl Node {
         let Backend { members, config, replica, notices, .. } = &mut self.backend;
         members.check_own_addresses(config, replica, notices, now);
         members.log_missing_join(config, replica, notices);
+        members.resolve_older_obstacle(replica, now, effects);
     }
 
     /// Updates the recent figures, and sends this node's report to its peers.

@@ -97,7 +97,7 @@ impl Node {
 
     /// Whether this leader has appended a command set upgrade that is not applied yet.
     pub(crate) fn is_raising_command_set(&self) -> bool {
-        self.backend.members.is_raising_command_set(&self.backend.replica)
+        self.backend.replica.is_raising_command_set()
     }
 
     /// Whether this leader has space for an entry and could append it now, and none is on its way.

@@ -17,7 +17,7 @@ pub enum EntryKind {
     Empty = 0,
     /// A gateway's batch of commands: see [`super::batch`].
     Batch = 1,
-    /// A new membership: see [`super::membership`](crate::raft::membership).
+    /// A new membership: see `raft::membership`.
     Membership = 2,
     /// A new command set version, as four bytes: see `kv/commands/versions.rs`.
     CommandSet = 3,

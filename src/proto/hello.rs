@@ -56,7 +56,7 @@ pub struct Hello {
     pub lineage: Lineage,
     /// Whether the sender has no data, and so adopts the lineage of the cluster that admits it.
     pub is_blank: bool,
-    /// The newest command set version that the sender supports. It is ignored for a client.
+    /// The newest command set version that the sender supports. A node ignores that of a client.
     pub command_set: CommandSet,
 }
 

@@ -20,6 +20,7 @@ pub(crate) mod empty_payload;
 pub mod entry;
 pub mod frame;
 pub mod hello;
+#[cfg(feature = "server")]
 pub mod http;
 pub mod inline;
 pub mod integer;

@@ -91,9 +91,8 @@ pub enum PeerNote<'a> {
 pub struct Alive {
     pub hears_receiver: bool,
     pub memory: Memory,
-    /// Whether the sender holds an upgrade, and which of its processes says so. Release 0.3.0 omits
-    /// it.
-    pub hold: Option<(bool, Boot)>,
+    /// Whether the sender holds an upgrade, and which of its processes says so.
+    pub hold: (bool, Boot),
     /// Whether the sender is halted. The field is omitted unless it is, or another follows.
     pub is_halted: bool,
     /// The entries that the sender must replay before it can serve, or `u64::MAX` if it is about to
@@ -144,12 +143,11 @@ pub struct Priority {
 pub struct Contents {
     pub incarnation: Incarnation,
     pub hashes: Vec<(LogIndex, u64)>,
-    /// The index of the snapshot of which it is an unconfirmed copy, or 0. Release 0.5.0 ignores it.
+    /// The index of the snapshot of which it is an unconfirmed copy, or 0.
     pub copied_at: LogIndex,
 }
 
-/// When a client has blocked, in microseconds of the cluster clock. Releases up to 0.6.0 send the
-/// index of their last applied entry instead, so their clients count as older.
+/// When a client has blocked, in microseconds of the cluster clock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Arrival(pub u64);
 
@@ -263,20 +261,19 @@ impl Alive {
         let mut fields = vec![u8::from(self.hears_receiver)];
         fields.put_u64_le(self.memory.default_limit);
         fields.put_u64_le(self.memory.machine);
-        if let Some((holds, boot)) = self.hold {
-            fields.put_u8(holds.into());
-            fields.put_u64_le(boot.0);
-            let has_large = self.large != LargeNote::default();
-            if self.is_halted || self.backlog > 0 || has_large {
-                fields.put_u8(self.is_halted.into());
-            }
-            if self.backlog > 0 || has_large {
-                fields.put_u64_le(self.backlog);
-            }
-            if has_large {
-                fields.put_u64_le(self.large.command_bytes as u64);
-                fields.put_u64_le(self.large.delay.as_millis() as u64);
-            }
+        let (holds, boot) = self.hold;
+        fields.put_u8(holds.into());
+        fields.put_u64_le(boot.0);
+        let has_large = self.large != LargeNote::default();
+        if self.is_halted || self.backlog > 0 || has_large {
+            fields.put_u8(self.is_halted.into());
+        }
+        if self.backlog > 0 || has_large {
+            fields.put_u64_le(self.backlog);
+        }
+        if has_large {
+            fields.put_u64_le(self.large.command_bytes as u64);
+            fields.put_u64_le(self.large.delay.as_millis() as u64);
         }
         fields
     }
@@ -286,8 +283,8 @@ impl Alive {
         let fields = &mut fields;
         let hears_receiver = take_flag(fields)?;
         let memory = Memory { default_limit: take(fields)?, machine: take(fields)? };
-        let hold = take_flag(fields).zip(take(fields).map(Boot));
-        let is_halted = hold.is_some() && take_flag(fields) == Some(true);
+        let hold = (take_flag(fields)?, Boot(take(fields)?));
+        let is_halted = take_flag(fields) == Some(true);
         let backlog = take(fields).unwrap_or(0);
         let large = take(fields).zip(take(fields)).map(|(bytes, ms)| LargeNote {
             command_bytes: bytes as usize,

@@ -14,7 +14,7 @@ pub struct Count(pub Vec<u8>);
 pub enum Subject<'a> {
     Channel {
         hash: [u8; 8],
-        /// Whether it is a shard channel, and its name. Release 0.4.0 omits and ignores both.
+        /// Whether it is a shard channel, and its name. Both may be omitted.
         name: Option<(bool, &'a [u8])>,
     },
     Pattern(&'a [u8]),

@@ -16,10 +16,11 @@ use super::Settings;
 use super::io::{Effect, Io, SocketId};
 use super::node::{Condition, Needs, Node, NodeReport, Status};
 use super::wire::Wire;
+use crate::command_sets::PREVIOUS_RELEASE;
 use crate::diagnosis::DRAINING;
 use crate::failover::is_endpoint;
 use crate::limits;
-use crate::types::{CommandSet, Instant, Lineage};
+use crate::types::{Instant, Lineage};
 
 /// What connections must react to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
@@ -59,7 +60,7 @@ pub(super) struct Cluster {
     has_explained_discovery: bool,
     /// Whether a client has subscriptions or watches.
     pub needs_history: bool,
-    /// Whether clients must log in, if the last usable node has reported that.
+    /// Whether clients must log in, as the last usable node has reported.
     pub needs_login: Option<bool>,
 }
 
@@ -201,7 +202,7 @@ impl Cluster {
         self.choose_lineage(settings, io, now);
         match &status {
             Some(status) if self.is_usable(&self.nodes[place]) => {
-                (self.usable_at, self.needs_login) = (now, self.nodes[place].needs_login);
+                (self.usable_at, self.needs_login) = (now, Some(self.nodes[place].needs_login));
                 self.discover(settings, io, place, status);
             }
             Some(status) => {
@@ -428,8 +429,7 @@ impl Cluster {
 
 fn outdated() -> String {
     format!(
-        "the proxy needs raftkv 0.4.0 or later on every member, with command set {} active; upgrade \
-         the cluster, and run `rkv-cli raft finalize` if the upgrade is held",
-        CommandSet::FIFTH.0
+        "this proxy needs raftkv {PREVIOUS_RELEASE} or later on every node; upgrade the cluster, \
+         and run `rkv-cli raft finalize` if the upgrade is held"
     )
 }

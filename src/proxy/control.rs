@@ -1,7 +1,6 @@
 //! A control connection to a node, which carries one probe at a time.
 //!
-//! A probe ends with `PROXY STATUS`. A login and a `PROXY CHECK` of some links may precede it. The
-//! first probe always has that check, because its reply shows whether the node knows the command.
+//! A probe ends with `PROXY STATUS`. A login and a `PROXY CHECK` of some links may precede it.
 
 use std::collections::VecDeque;
 
@@ -37,15 +36,13 @@ pub(super) struct Control {
     links: Vec<(SocketId, LinkState)>,
     /// The result of the proxy's own login, once it has been tried.
     pub login: Option<Result<(), String>>,
-    /// Whether the node knows `PROXY CHECK`, once it has answered one. Release 0.4.0 does not.
-    pub can_check: Option<bool>,
 }
 
 impl Control {
     pub fn open(io: &mut Io, socket: SocketId, address: &str, now: Instant) -> Control {
-        let (asked_at, expected, links, login, can_check) = Default::default();
+        let (asked_at, expected, links, login) = Default::default();
         let wire = Wire::open(io, socket, address);
-        Control { wire, opened_at: now, asked_at, expected, links, login, can_check }
+        Control { wire, opened_at: now, asked_at, expected, links, login }
     }
 
     pub fn probe(
@@ -60,7 +57,7 @@ impl Control {
             self.wire.send_own(&[b"AUTH", user, password]);
             self.expected.push_back(Expected::Login);
         }
-        if self.can_check.is_none_or(|can_check| can_check && !links.is_empty()) {
+        if !links.is_empty() {
             let names: Vec<LinkName> = links.iter().map(|link| io.name_of(*link)).collect();
             self.wire.send_own(&[b"PROXY", b"CHECK", names.as_flattened()]);
             self.expected.push_back(Expected::Check(links));
@@ -82,9 +79,8 @@ impl Control {
                 (Some(Expected::Check(links)), Some(Value::Bulk(states))) => {
                     let states = states.as_chunks().0.iter().map(LinkState::decode);
                     self.links = links.into_iter().zip(states).collect();
-                    self.can_check = Some(true);
                 }
-                (Some(Expected::Check(_)), _) => _ = self.can_check.get_or_insert(false),
+                (Some(Expected::Check(_)), _) => {}
                 (Some(Expected::Status), status) => {
                     let asked_at = self.asked_at.take().expect("a probe is unanswered");
                     let links = std::mem::take(&mut self.links);

@@ -32,7 +32,7 @@ pub(super) enum Condition {
     Down(String),
     /// It answers, but cannot serve, for this reason.
     Unavailable(Unready, String),
-    /// It, or its cluster's command set, predates the proxy.
+    /// It is older than the previous release, or its cluster's command set predates the proxy.
     Outdated,
     Ready,
 }
@@ -87,8 +87,8 @@ pub(super) struct Node {
     pub is_leader: bool,
     /// Whether lease reads are its default.
     pub reads_by_lease: bool,
-    /// Whether its clients must log in. A node from before command set 7 does not report that.
-    pub needs_login: Option<bool>,
+    /// Whether its clients must log in.
+    pub needs_login: bool,
     pub round_trip: Option<Duration>,
     /// How much longer it may be silent because it copies large data, and until when.
     copying: (Duration, Instant),
@@ -100,8 +100,6 @@ pub(super) struct Node {
     pub reconnected_at: Instant,
     /// When the link that it has last accepted was opened, and when it was accepted.
     pub last_attach: (Instant, Instant),
-    /// Whether it has the commands that release 0.5.0 added for the proxy.
-    pub can_check: bool,
     /// The ID of the last control connection.
     socket: SocketId,
     main: Option<Control>,
@@ -130,14 +128,13 @@ impl Node {
             lineage: Lineage::ZERO,
             is_leader: false,
             reads_by_lease: false,
-            needs_login: None,
+            needs_login: false,
             round_trip: None,
             copying: Default::default(),
             is_left_behind: false,
             refusal: None,
             reconnected_at: Instant::ZERO,
             last_attach: Default::default(),
-            can_check: false,
             socket: io.new_owner(),
             main: None,
             spare: None,
@@ -337,7 +334,7 @@ impl Node {
                 return None;
             }
         };
-        (self.server, self.can_check) = (control.wire.server, control.can_check == Some(true));
+        self.server = control.wire.server;
         if control.wire.nonce != self.process.map(|(nonce, _)| nonce) {
             self.process = control.wire.nonce.map(|nonce| (nonce, now));
         }
@@ -378,6 +375,7 @@ impl Node {
         // the node's load.
         let sample = now.since(asked_at);
         self.round_trip = Some(self.round_trip.map_or(sample, |it| sample.min(it + it / 8)));
+        let reply = reply.filter(|_| self.main.as_ref().is_none_or(|main| !main.wire.is_older));
         let parts = if let Some(Value::Array(parts)) = reply { parts } else { Vec::new() };
         let [
             Value::Bulk(state),
@@ -392,8 +390,7 @@ impl Node {
         };
         (self.is_leader, self.lineage) = (*leads == 1, Lineage(lineage.cast_unsigned()));
         self.reads_by_lease = parts.get(4) == Some(&Value::Integer(1));
-        let reports_login = self.main.as_ref().is_some_and(|main| !main.wire.is_older);
-        self.needs_login = reports_login.then_some(parts.get(5) == Some(&Value::Integer(1)));
+        self.needs_login = parts.get(5) == Some(&Value::Integer(1));
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let condition = match &state[..] {
             b"ready" => Condition::Ready,

@@ -34,7 +34,7 @@ impl Watched {
     }
 
     /// Records an answered `WATCH`. One that has failed has no revisions, although it may have
-    /// watched its first keys. A node of release 0.4.0 sends none either.
+    /// watched its first keys.
     pub fn record(&mut self, database: u8, command: &Command) {
         match self.revisions.take() {
             Some(revisions) if !self.is_lost && self.bytes < scaled(limits::COMMAND_BYTES) => {

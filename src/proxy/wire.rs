@@ -4,12 +4,12 @@ use std::borrow::Cow;
 
 use super::io::{Effect, Io, SocketId, prepared};
 use crate::failover::encode_request;
-use crate::kv::versions::THIS;
 use crate::proto::frame::{
     ClientTag, FLAG_MORE, FrameDecoder, FrameKind, PREFACE, SessionMark, encode_frame,
 };
 use crate::proto::hello::{Hello, HelloRefused};
 use crate::proto::reply::escape_echo;
+use crate::types::CommandSet;
 use crate::types::{Nonce, RequestSeq, ServerId, SessionId};
 
 /// A complete message from the node, in RESP.
@@ -27,8 +27,7 @@ pub(super) struct Wire {
     pub nonce: Option<Nonce>,
     /// Whether the node may know writes that this build does not.
     pub is_newer: bool,
-    /// Whether its handshake shows that the node predates command set 7. A large command is sent
-    /// before the handshake only if another node has queued it, and then every member has that set.
+    /// Whether the node is older than the previous release, so that the proxy must not use it.
     pub is_older: bool,
     /// The replies and pushes so far. The count wraps around.
     pub messages: u32,
@@ -43,7 +42,9 @@ impl Wire {
     pub fn open(io: &mut Io, socket: SocketId, address: &str) -> Wire {
         io.effects.push(Effect::Connect(socket, address.to_owned()));
         let mut output = PREFACE.to_vec();
-        encode_frame(FrameKind::Hello, 0, &mut output, |out| Hello::client().encode(out));
+        // The command set lets a later node tell the release of this proxy.
+        let hello = Hello { command_set: CommandSet::NEWEST, ..Hello::client() };
+        encode_frame(FrameKind::Hello, 0, &mut output, |out| hello.encode(out));
         let (server, nonce, is_newer, is_older, messages, frames, partial) = Default::default();
         Wire { socket, server, nonce, is_newer, is_older, messages, frames, partial, output }
     }
@@ -55,7 +56,7 @@ impl Wire {
     ) {
         // Replies come in order, so the tag only has to differ from that of a push.
         let tag = ClientTag { session: SessionId::ZERO, sequence: RequestSeq(1) };
-        encode_request(tag, mark, args, self.is_older, prepared(&mut self.output));
+        encode_request(tag, mark, args, prepared(&mut self.output));
     }
 
     /// Sends a command of the proxy's own, outside any session.
@@ -94,8 +95,8 @@ impl Wire {
                 (FrameKind::Hello, None) => {
                     let hello = Hello::decode(frame.payload).map_err(|error| error.to_string())?;
                     (self.server, self.nonce) = (Some(hello.sender), Some(hello.nonce));
-                    self.is_newer = hello.command_set > THIS.known;
-                    self.is_older = !hello.command_set.has_large_values();
+                    self.is_newer = hello.command_set.is_unknown();
+                    self.is_older = !hello.command_set.is_served();
                 }
                 (FrameKind::HelloRefused, None) => {
                     let refused = HelloRefused::decode(frame.payload);

@@ -405,7 +405,7 @@ fn check_cluster_view(world: &mut World, timeout: Duration) {
     let asked = healthy[world.script.seed as usize % healthy.len()];
     let Some(node) = world.node_mut(asked) else { return };
     // In a run with users, the client would have to log in.
-    if !node.machine().command_set().answers_client_questions() || node.requires_auth() {
+    if node.requires_auth() {
         return;
     }
     node.reconfigure(|it| it.cluster_view = true);

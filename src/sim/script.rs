@@ -130,7 +130,7 @@ settings! {
     /// How many of the last clients send their writes in a session. From 100 on, all clients
     /// connect to a proxy instead, which provides the sessions.
     sessions = 0,
-    /// Whether nodes start with an older build that lacks some commands.
+    /// Whether nodes start with the previous release's command set.
     upgrades = 0,
     /// The percentage of commands that are transactions or access their keys.
     transactions = 0,

@@ -102,9 +102,7 @@ pub fn script(seed: u64) -> Script {
     let mut script = Script { seed, settings, faults };
     proxy::configure(&mut script);
     script.settings.value_bytes |= u64::from(seed % UPLOADS_IN >= UPLOADS_FROM);
-    // An older build takes no large values.
-    let may_scale = script.settings.upgrades == 0;
-    if may_scale && SMALL_SIZES_AT.contains(&(seed % SMALL_SIZES_IN)) {
+    if SMALL_SIZES_AT.contains(&(seed % SMALL_SIZES_IN)) {
         script.settings.value_bytes = 2 * crate::limits::VALUE_BYTES as u64;
     }
     script

@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
+use crate::command_sets::PREVIOUS_RELEASE;
 use crate::types::{CommandSet, Divergence};
 
 /// A file operation that failed.
@@ -88,6 +89,16 @@ pub enum StorageError {
         /// The newest version that this build supports.
         known: CommandSet,
     },
+    /// The node was started for a rolling upgrade under a command set that it does not serve.
+    #[error(
+        "a rolling upgrade to {this} needs command set {set}, but node {peer} runs an older release \
+         under an earlier set. Nothing is lost: start this node with its old binary again. Then \
+         upgrade all nodes to {PREVIOUS_RELEASE} and run `rkv-cli raft finalize`, or stop all nodes \
+         and start them all with {this}",
+        this = env!("CARGO_PKG_VERSION"),
+        set = CommandSet::PREVIOUS
+    )]
+    AmongOlder { peer: crate::types::ServerId },
     /// A restore or quorum recovery was interrupted.
     #[error(
         "{file} shows that a restore or recover-quorum was interrupted. If the directory has no \

@@ -9,13 +9,16 @@ pub mod owner;
 pub mod process;
 pub mod service;
 pub(crate) mod sockets;
+pub mod text;
 
 #[cfg_attr(not(portable), path = "linux/mod.rs")]
 #[cfg_attr(portable, path = "portable/mod.rs")]
 mod platform;
 
 pub(crate) use platform::huge_pages;
-pub use platform::{allocator, files, pages, wakeup};
+pub use platform::{allocator, pages};
+#[cfg(feature = "server")]
+pub use platform::{files, wakeup};
 
 #[cfg(test)]
 mod tests {

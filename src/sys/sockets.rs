@@ -6,7 +6,6 @@
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use mio::net::TcpStream;
 use rustix::net::sockopt;
 
 pub(crate) use super::platform::sockets::set_cork;
@@ -21,8 +20,8 @@ const CLOSED_KEEPALIVE: Duration = Duration::from_secs(5);
 const LINK_KEEPALIVE: Duration = Duration::from_secs(15);
 
 /// Disables Nagle's algorithm and enables keepalive.
-pub(crate) fn tune_client(stream: &TcpStream) {
-    let _ = stream.set_nodelay(true);
+pub(crate) fn tune_client(stream: &impl AsFd) {
+    let _ = sockopt::set_tcp_nodelay(stream, true);
     let _ = sockopt::set_socket_keepalive(stream, true);
     let _ = sockopt::set_tcp_keepidle(stream, CLIENT_KEEPALIVE);
     let _ = sockopt::set_tcp_keepintvl(stream, CLIENT_KEEPALIVE / 3);
@@ -30,15 +29,15 @@ pub(crate) fn tune_client(stream: &TcpStream) {
 
 /// Probes a half-closed client more often. If it has closed its socket entirely, its kernel answers
 /// a probe with a reset about sixty seconds later.
-pub(crate) fn shorten_keepalive(stream: &TcpStream) {
+pub(crate) fn shorten_keepalive(stream: &impl AsFd) {
     let _ = sockopt::set_tcp_keepidle(stream, CLOSED_KEEPALIVE);
     let _ = sockopt::set_tcp_keepintvl(stream, CLOSED_KEEPALIVE);
 }
 
 /// Disables Nagle's algorithm, and closes the connection within seconds if the peer's host is
 /// silent.
-pub(crate) fn tune_peer(stream: &TcpStream) {
-    let _ = stream.set_nodelay(true);
+pub(crate) fn tune_peer(stream: &impl AsFd) {
+    let _ = sockopt::set_tcp_nodelay(stream, true);
     set_user_timeout(stream, limits::PEER_SILENCE);
     let _ = sockopt::set_socket_keepalive(stream, true);
     let _ = sockopt::set_tcp_keepidle(stream, limits::PEER_SILENCE);
@@ -46,7 +45,7 @@ pub(crate) fn tune_peer(stream: &TcpStream) {
 }
 
 /// Makes closing the socket discard its unsent data, and reset the connection.
-pub(crate) fn discard_on_close(stream: &TcpStream) {
+pub(crate) fn discard_on_close(stream: &impl AsFd) {
     let _ = sockopt::set_socket_linger(stream, Some(Duration::ZERO));
 }
 

@@ -183,8 +183,6 @@ mutations! {
         "Segments are removed whose entries no snapshot includes.",
     RaisesCommandSetAlone = "raises-command-set-alone":
         "A leader activates a command set without checking that all nodes support it.",
-    TakesCommandsEarly = "takes-commands-early":
-        "A node sends commands to the log before every node supports them.",
     EarlyTimestamp = "early-timestamp":
         "A write that waited for a script gets the time at which that script started.",
     TrialIsVisible = "trial-is-visible":

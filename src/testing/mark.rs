@@ -153,8 +153,6 @@ marks! {
         "A leader appends an empty batch in place of one that would grow the store.",
     CommandSetRaised = "command-set-raised":
         "A new version of the command set is in force.",
-    CommandNotYet = "command-not-yet":
-        "A command is refused because not every node knows it.",
     ExpiryEntry = "expiry-entry":
         "A leader appends an empty entry to expire a key.",
     ReadAwaitsExpiry = "read-awaits-expiry":

@@ -1,12 +1,23 @@
 //! TLS with `rustls`: certificate and password files, and a non-blocking transport.
 
 mod files;
+#[cfg(feature = "server")]
+mod node;
+#[cfg(feature = "server")]
 mod transport;
+#[cfg(feature = "server")]
 mod trust;
 
-pub(crate) use files::provider;
-pub(crate) use files::{NodeTls, is_server_certificate, is_valid_for, server_name};
-pub use files::{connector, load_secrets, locate, login_flags, read_password};
-pub use transport::Transport;
-pub use trust::ca_warning;
-pub(crate) use trust::warning;
+pub use files::{connector, read_password};
+pub(crate) use files::{provider, server_name};
+#[cfg(feature = "server")]
+pub(crate) use {
+    node::{NodeTls, is_server_certificate, is_valid_for},
+    trust::warning,
+};
+#[cfg(feature = "server")]
+pub use {
+    node::{load_secrets, locate, login_flags},
+    transport::Transport,
+    trust::ca_warning,
+};

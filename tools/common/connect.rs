@@ -8,8 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::error::ErrorKind;
 use clap::{ArgAction, Args, Command};
-use percent_encoding::percent_decode_str;
-use raftkv::client::{Client, Connector, LinkError, Wire};
+use raftkv::client::{Client, Connector, LinkError, Url, Wire};
 
 const DEFAULT_NODE: &str = "127.0.0.1:7101";
 
@@ -149,10 +148,8 @@ impl ConnectArguments {
     /// is not in a file is left to `--askpass`.
     #[allow(dead_code, reason = "only rkv-cli uses it")]
     pub fn flags(&self) -> Vec<String> {
-        let urls = || self.url.iter().chain(&self.connect).filter_map(|it| it.split_once("://"));
-        let login = urls().find_map(|(_, rest)| Some(rest.rsplit_once('@')?.0));
-        let of_url = login.and_then(|login| Some(login.split_once(':')?.0));
-        let of_url = of_url.map(|user| percent_decode_str(user).decode_utf8_lossy().into_owned());
+        let urls = || self.url.iter().chain(&self.connect).filter_map(|it| it.parse::<Url>().ok());
+        let of_url = urls().find_map(|url| String::from_utf8(url.user?).ok());
         let user = self.user.clone().or(of_url).filter(|user| !user.is_empty());
         let password_file = self.password_file();
         let is_piped = password_file.is_some_and(|file| !file.is_file());
@@ -165,8 +162,9 @@ impl ConnectArguments {
         let files = files.map(|(flag, file)| (flag, file.map(|it| it.display().to_string())));
         let valued = [("--user", user)].into_iter().chain(files);
         let valued = valued.filter_map(|(flag, value)| Some([flag.to_owned(), value?]));
-        let uses_tls = self.tls || urls().any(|(scheme, _)| matches!(scheme, "rediss" | "valkeys"));
-        let is_typed = self.password.is_some() || login.is_some() && password_file.is_none();
+        let uses_tls = self.tls || urls().any(|url| url.has_tls);
+        let is_typed = self.password.is_some()
+            || urls().any(|url| url.password.is_some()) && password_file.is_none();
         let switches = [("--tls", uses_tls), ("--askpass", is_typed || is_piped || self.askpass)];
         let switches = switches.into_iter().filter(|(_, is_on)| *is_on);
         valued.flatten().chain(switches.map(|(flag, _)| flag.to_owned())).collect()

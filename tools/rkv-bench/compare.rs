@@ -1,6 +1,5 @@
 //! `rkv-bench --compare A.json B.json`: compares two `--json` results and prints the ratio B/A.
 
-use std::fs;
 use std::io;
 use std::path::Path;
 
@@ -29,7 +28,8 @@ pub fn run(first: &Path, second: &Path) -> io::Result<bool> {
 
 fn read(path: &Path) -> io::Result<Value> {
     let invalid = |what: String| io::Error::other(format!("{}: {what}", path.display()));
-    let text = fs::read_to_string(path).map_err(|error| invalid(error.to_string()))?;
+    let text =
+        raftkv::sys::text::read_to_string(path).map_err(|error| invalid(error.to_string()))?;
     let result: Value = serde_json::from_str(&text).map_err(|error| invalid(error.to_string()))?;
     match METRICS.iter().find(|(_, pointer, _)| number(&result, pointer).is_none()) {
         None => Ok(result),

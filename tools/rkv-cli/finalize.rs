@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use raftkv::client::{Client, Options};
-use raftkv::kv::versions::THIS;
 use raftkv::proto::reply_decoder::Value;
+use raftkv::types::CommandSet;
 
 use crate::connect::connector;
 
@@ -61,13 +61,19 @@ fn members(client: &mut Client, options: &Options) -> Result<Vec<(String, Client
     Ok(members)
 }
 
+/// The command set that the upgrade must reach at least. Without it, a cluster of old nodes would
+/// look finalized. An upgrade to the previous release has to end before the next one can begin.
+fn least_goal(members: &mut [(String, Client)]) -> Result<u64> {
+    let (id, client) = &mut members[0];
+    let (active, previous) = (versions(id, client)?.active, CommandSet::PREVIOUS.0.into());
+    Ok(if active < previous { previous } else { CommandSet::NEWEST.0.into() })
+}
+
 /// The newest command set, which every member must support, and whether all have activated it.
-fn survey(members: &mut [(String, Client)]) -> Result<(u64, bool)> {
+fn survey(members: &mut [(String, Client)], least: u64) -> Result<(u64, bool)> {
     let all = members.iter_mut().map(|(id, client)| Ok((versions(id, client)?, &*id)));
     let all: Vec<_> = all.collect::<Result<_>>()?;
-    // Without this tool's own version, a cluster of old nodes would look finalized.
-    let newest =
-        all.iter().map(|(versions, _)| versions.newest).fold(THIS.known.0.into(), u64::max);
+    let newest = all.iter().map(|(versions, _)| versions.newest).fold(least, u64::max);
     if let Some((_, id)) = all.iter().find(|(versions, _)| versions.newest < newest) {
         bail!("node {id} does not support command set {newest}; upgrade or remove it first");
     }
@@ -83,7 +89,8 @@ fn survey(members: &mut [(String, Client)]) -> Result<(u64, bool)> {
 pub fn run(client: &mut Client, options: &Options) -> Result<String> {
     let unchanged = |error| anyhow!("{error}; nothing was changed");
     let mut members = members(client, options).map_err(unchanged)?;
-    let (newest, is_active) = survey(&mut members).map_err(unchanged)?;
+    let least = least_goal(&mut members).map_err(unchanged)?;
+    let (newest, is_active) = survey(&mut members, least).map_err(unchanged)?;
     if is_active {
         return Ok(format!("command set {newest} is already active on every node"));
     }
@@ -94,7 +101,7 @@ pub fn run(client: &mut Client, options: &Options) -> Result<String> {
         ended.map_err(|error| unfinished(anyhow!("node {id}: {error}")))?;
     }
     let deadline = Instant::now() + options.retry_timeout;
-    while !survey(&mut members).map_err(unfinished)?.1 {
+    while !survey(&mut members, least).map_err(unfinished)?.1 {
         if Instant::now() >= deadline {
             return Err(unfinished(anyhow!(
                 "command set {newest} is not active on every node yet"

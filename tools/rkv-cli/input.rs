@@ -6,22 +6,18 @@
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
-use raftkv::config::text;
 use raftkv::limits;
 use raftkv::proto::inline::split_line;
+use raftkv::sys::text;
 
 use super::Outcome;
 
-/// Calls `run` with stdin, whose lines then end in LF. Refuses UTF-16.
+/// Calls `run` with stdin, whose lines then end in LF.
 pub fn with_stdin(
     run: impl FnOnce(&mut dyn BufRead) -> io::Result<Outcome>,
 ) -> io::Result<Outcome> {
-    let (mut stdin, mut first) = (io::stdin().lock(), Vec::new());
+    let (mut stdin, mut first) = (BufReader::new(text::reader(io::stdin().lock())), Vec::new());
     stdin.by_ref().take(limits::INLINE_BYTES as u64).read_until(b'\n', &mut first)?;
-    if text::is_utf16(&first) {
-        eprintln!("rkv-cli: stdin: {}", text::UTF16);
-        return Ok(Outcome::BadUsage);
-    }
     let is_converting = has_cr_line_ends(&first);
     // A terminal would wait for more input after the end of file that was just read.
     let has_ended = !first.ends_with(b"\n") && first.len() < limits::INLINE_BYTES;
@@ -32,7 +28,6 @@ pub fn with_stdin(
 /// Whether a CR outside quotes is directly followed by more text. A CR before a space is not a line
 /// end: it comes from a shell variable that was read from a file with CRLF.
 fn has_cr_line_ends(line: &[u8]) -> bool {
-    let line = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line);
     let mut parts = line.split(|byte| *byte == b'\r').peekable();
     while let Some(part) = parts.next() {
         let is_comment = part.trim_ascii_start().starts_with(b"#");
@@ -70,8 +65,7 @@ impl<R: Read> Read for CrToLf<R> {
 /// A character in the arguments that may explain this error reply, such as a non-breaking space.
 pub fn hidden_cause(reply: &str, args: &[Vec<u8>]) -> Option<String> {
     // Other errors, such as WRONGTYPE and OOM, concern a command that was understood.
-    let args = args.iter().filter(|_| reply.starts_with("ERR "));
-    args.filter(|arg| !text::is_utf16(arg)).find_map(|arg| text::hidden_cause(arg))
+    args.iter().filter(|_| reply.starts_with("ERR ")).find_map(|arg| text::hidden_cause(arg))
 }
 
 /// An error reply, followed by its [`hidden_cause`] if it has one.

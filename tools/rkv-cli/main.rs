@@ -347,7 +347,6 @@ impl Session {
 
     /// Runs one line of input.
     fn run_line(&mut self, line: &[u8]) -> io::Result<Outcome> {
-        let line = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line);
         if line.trim_ascii_start().starts_with(b"#") {
             return Ok(Outcome::Done);
         }

@@ -211,9 +211,8 @@ impl Load<'_> {
         }
     }
 
-    /// Skips blank space, `#` lines and a byte order mark between commands.
-    fn skip_comments<'a>(&mut self, input: &'a [u8]) -> &'a [u8] {
-        let mut input = input.strip_prefix("\u{feff}".as_bytes()).unwrap_or(input);
+    /// Skips blank space and `#` lines between commands.
+    fn skip_comments<'a>(&mut self, mut input: &'a [u8]) -> &'a [u8] {
         while let [byte, rest @ ..] = input {
             self.is_in_comment =
                 !matches!(byte, b'\n' | b'\r') && (self.is_in_comment || *byte == b'#');

@@ -5,7 +5,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftkv::config::{Overrides, Settings};
 use raftkv::kv::machine::StateMachine;
-use raftkv::kv::versions::{Build, THIS};
 use raftkv::node::{Effect, Environment, Input, Node, Requests};
 use raftkv::proto::entry::{Entry, HardState, Recovered};
 use raftkv::proto::snapshot::SnapshotHeader;
@@ -39,7 +38,7 @@ pub struct Server {
 
 impl Server {
     /// Kills the node, if it runs, and starts it from the last snapshot and the log. It behaves
-    /// like a build that is `sets_behind` command sets old.
+    /// like the previous release if `sets_behind` is not 0.
     pub fn start(&mut self, turn_work: u64, sets_behind: usize, toml: &str) {
         let toml = format!("{SETTINGS}\n{toml}");
         let mut settings = Settings::parse(&toml, &Overrides::default()).expect("valid settings");
@@ -62,10 +61,13 @@ impl Server {
             known_peers: Vec::new(),
             recovering: None,
         };
-        let known = CommandSet((1..=THIS.known.0).nth_back(sets_behind).unwrap_or(1));
         let environment = Environment {
             seed: self.boot.0,
-            known_command_set: Build { known, ..THIS },
+            known_command_set: if sets_behind > 0 {
+                CommandSet::PREVIOUS
+            } else {
+                CommandSet::NEWEST
+            },
             // About half of all writes are then uploaded in parts.
             unsplit_bytes: Some(48),
             ..Environment::default()

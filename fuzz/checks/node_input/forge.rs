@@ -244,7 +244,7 @@ fn forge_entry(
         EntryKind::Batch => batch(reader, server, None),
         // An unknown command set would correctly make the node exit, so none is forged.
         EntryKind::CommandSet if reader.one_in(4) => Bytes::copy_from_slice(reader.bytes(3)),
-        EntryKind::CommandSet => Bytes::copy_from_slice(&versions::encode(CommandSet::FIRST)),
+        EntryKind::CommandSet => Bytes::copy_from_slice(&versions::encode(CommandSet::PREVIOUS)),
         EntryKind::Membership if reader.one_in(16) => Bytes::copy_from_slice(reader.bytes(8)),
         EntryKind::Membership => change(reader, membership, index).encode(),
     };

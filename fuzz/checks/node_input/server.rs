@@ -257,9 +257,12 @@ impl Server {
         let head = format!("*3\r\n$3\r\nSET\r\n$1\r\nn\r\n${}\r\n", value.len());
         let large = [head.as_bytes(), &value, b"\r\n"].concat();
         // If growth is refused or the node cannot keep up with its leader, every write is rejected
-        // immediately and nothing queues.
-        let refuses =
-            |node: &Node| node.raft().growth_refusal().is_some() || node.raft().is_left_behind();
+        // immediately and nothing queues. Under an old command set, no write reaches a batch.
+        let refuses = |node: &Node| {
+            node.raft().growth_refusal().is_some()
+                || node.raft().is_left_behind()
+                || !node.machine().command_set().is_served()
+        };
         while self.node.accepts_requests() && !refuses(&self.node) {
             turns += 1;
             assert!(turns <= 2 * limits::GATEWAY_WINDOW_BATCHES + 1, "bounded: waiting batches");

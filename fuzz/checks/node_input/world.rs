@@ -562,7 +562,7 @@ fn hello(from: ServerId, to: ServerId, boot: Boot) -> Hello {
         membership_index: LogIndex(1),
         lineage: Lineage::ZERO,
         is_blank: false,
-        command_set: CommandSet::FIRST,
+        command_set: CommandSet::NEWEST,
     }
 }
 

@@ -114,7 +114,7 @@ fn check_files(context: &Context, profile: &str) -> Result<(), String> {
     for ((name, default), prefix) in FILES.into_iter().zip(["[profile ", "["]) {
         let named = variable(name);
         let path = context.expand_home_dir(named.as_deref().unwrap_or(default)).unwrap_or_default();
-        match std::fs::read_to_string(&path) {
+        match crate::sys::text::read_to_string(path.as_ref()) {
             Ok(text) => {
                 let header = format!("{prefix}{profile}]");
                 exists |= text.lines().any(|line| line.trim().starts_with(&header));

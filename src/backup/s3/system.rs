@@ -64,7 +64,7 @@ impl Env for System {
 
 impl FileRead for System {
     async fn file_read(&self, path: &str) -> Result<Vec<u8>> {
-        Ok(std::fs::read(path)?)
+        Ok(crate::sys::text::read(path.as_ref())?)
     }
 }
 

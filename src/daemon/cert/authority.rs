@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
+use raftkv::sys::text::read_to_string;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -15,7 +16,6 @@ use rcgen::{
 
 use super::certificate::Certificate;
 use super::names::Names;
-use crate::daemon::configuration::read_text;
 use crate::daemon::create_file;
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -41,7 +41,8 @@ impl Authority {
     /// Loads the CA. During a rotation the file has two certificates, and the key selects one.
     pub fn open(path: &Path, days: u16) -> Result<Authority> {
         let key_path = path.with_extension("key");
-        let key = read_text(&key_path).and_then(|text| Ok(KeyPair::from_pem(&text)?));
+        let key = read_to_string(&key_path).map_err(anyhow::Error::from);
+        let key = key.and_then(|text| Ok(KeyPair::from_pem(&text)?));
         let key = key.with_context(|| key_path.display().to_string())?;
         let has_key = |it: &Certificate| {
             *it.fields().public_key().subject_public_key.data == *key.der_bytes()
@@ -133,7 +134,7 @@ fn create_pair(path: &Path, sign: impl FnOnce(&KeyPair) -> Result<String>) -> Re
 
 /// Keeps the file's other contents, its owner and mode, and any symlink to it.
 fn replace_first_certificate(path: &Path, pem: &str) -> Result<()> {
-    let (path, text) = (path.canonicalize()?, read_text(path)?);
+    let (path, text) = (path.canonicalize()?, read_to_string(path)?);
     let (before, rest) = text.split_once("-----BEGIN CERTIFICATE-----").context("not PEM")?;
     let (_, after) = rest.split_once("-----END CERTIFICATE-----").context("not PEM")?;
     let mut file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(&path))?;

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use raftkv::sys::text::read_to_string;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
 use super::names::{Names, canonical};
-use crate::daemon::configuration::read_text;
 
 /// A certificate that is known to parse.
 #[derive(PartialEq)]
@@ -21,9 +21,8 @@ impl Certificate {
     /// All certificates in a PEM file.
     pub fn read_all(path: &Path) -> Result<Vec<Certificate>> {
         let read = || -> Result<Vec<Certificate>> {
-            let text = read_text(path)?;
-            let blocks =
-                CertificateDer::pem_slice_iter(text.trim_start_matches('\u{feff}').as_bytes());
+            let text = read_to_string(path)?;
+            let blocks = CertificateDer::pem_slice_iter(text.as_bytes());
             blocks
                 .map(|der| {
                     let der = der?;

@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use raftkv::config::NodeConfig;
+use raftkv::sys::text::read_to_string;
 use rustls::pki_types::ServerName;
 
 use super::certificate::{Certificate, node_files};
-use crate::daemon::configuration::read_text;
 
 const LIST: &str = "san.txt";
 
@@ -72,8 +72,8 @@ pub fn added_earlier(dir: &Path, installed: Option<&Path>, nodes: &[NodeConfig])
 }
 
 fn read_list(path: &Path) -> Result<Names> {
-    let (text, mut names) = (read_text(path)?, Names::new());
-    for (line, number) in text.trim_start_matches('\u{feff}').lines().zip(1..) {
+    let (text, mut names) = (read_to_string(path)?, Names::new());
+    for (line, number) in text.lines().zip(1..) {
         let entries = line.split('\r').filter(|entry| !entry.starts_with('#'));
         names.extend(parse(entries).with_context(|| format!("line {number}"))?);
     }
@@ -96,7 +96,7 @@ pub fn record(dir: &Path, names: &Names) -> Result<()> {
     let append = || -> Result<()> {
         let header = "# raftkvd cert adds these names to every node certificate that it creates.";
         let (text, listed) = match path.exists() {
-            true => (read_text(&path)?, read_list(&path)?),
+            true => (read_to_string(&path)?, read_list(&path)?),
             false => (header.to_owned(), Names::new()),
         };
         let new: String = names.difference(&listed).map(|name| format!("{name}\n")).collect();

@@ -9,7 +9,6 @@ use raftkv::config::{NodeConfig, Settings};
 use raftkv::kv::loader::Loader;
 use raftkv::kv::machine::StateMachine;
 use raftkv::kv::salvage::resolve_page;
-use raftkv::kv::versions::THIS;
 use raftkv::limits;
 use raftkv::node::restore::{
     NewCluster, RestoreError, SnapshotRewriter, begin_snapshot_of, restored_header,
@@ -18,6 +17,7 @@ use raftkv::proto::snapshot::SnapshotHeader;
 use raftkv::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
 use raftkv::storage::Storage;
 use raftkv::storage::restore::{DirectoryBuilder, undo_unfinished};
+use raftkv::types::CommandSet;
 use raftkv::types::{ClusterId, Lineage, Revision};
 
 use super::restore::{new_cluster, new_lineage};
@@ -29,7 +29,7 @@ pub fn header_of(machine: &mut StateMachine, cluster: ClusterId) -> Result<Snaps
     begin_snapshot_of(machine, cluster, &mut bytes);
     machine.abandon_snapshot();
     match SnapshotDecoder::new().decode(&mut &bytes[..]) {
-        Ok(Some(SnapshotItem::Header(header))) if header.command_set > THIS.known => {
+        Ok(Some(SnapshotItem::Header(header))) if header.command_set > CommandSet::NEWEST => {
             Err(RestoreError::CommandSet(header.command_set).into())
         }
         Ok(Some(SnapshotItem::Header(header))) => Ok(header),
@@ -115,7 +115,7 @@ pub fn write(
     let mut rewriter = SnapshotRewriter::new(new).with_members(nodes);
     let (mut bytes, mut output) = (Vec::new(), Vec::new());
     begin_snapshot_of(machine, header.cluster, &mut bytes);
-    let mut progress = Progress::new("writing", machine.store().used_bytes() as u64);
+    let progress = Progress::new("writing", machine.store().used_bytes() as u64);
     let mut done = 0;
     loop {
         let end = machine.snapshot_slice(limits::SNAPSHOT_SLICE_BYTES, &mut bytes);
@@ -128,7 +128,6 @@ pub fn write(
             break;
         }
     }
-    progress.end();
     rewriter.finish(&mut output)?;
     directory.write(id, output)?;
     Ok(revision)

@@ -91,11 +91,11 @@ fn as_text(bytes: &[u8]) -> Option<&str> {
 
 /// Parses a body. `expected` completes the error message.
 pub(super) fn parse<T: DeserializeOwned>(body: &[u8], expected: &str) -> Result<T, Response> {
-    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
-    let parsed = serde_json::from_slice(body)
-        .map(|Object(parsed)| parsed)
-        .map_err(|error| error.to_string());
-    parsed.map_err(|error| {
+    let parsed = match encoding_rs::UTF_8.decode(body) {
+        (text, _, false) => serde_json::from_str(&text).map_err(|error| error.to_string()),
+        (_, encoding, true) => Err(format!("it is not valid {}", encoding.name())),
+    };
+    parsed.map(|Object(parsed)| parsed).map_err(|error| {
         Response::invalid(format!("invalid body: {error:.300}; expected {expected}"))
     })
 }

@@ -1,6 +1,5 @@
 //! Redis ACLs: what each user may do.
 
-mod legacy;
 mod login;
 mod permissions;
 

@@ -3,11 +3,12 @@
 
 use std::sync::Arc;
 
-use super::{DEFAULT, User, legacy};
+use super::{DEFAULT, User};
 use crate::kv::dispatch::clauses::{self, Test};
 use crate::kv::dispatch::logged::{self, Logged};
 use crate::kv::dispatch::{Access, Channels, Flags, Group, HELP, Spec, Stop, Table, Target, Trait};
 use crate::kv::glob;
+use crate::kv::legacy;
 use crate::kv::state::scope::{SESSION_OWNERS, Scope};
 use crate::kv::state::store::Store;
 use crate::limits;

@@ -189,7 +189,6 @@ type Permissions = fn(&Store, Args<'_>, &mut dyn FnMut(Target<'_>, Access));
 type Databases = fn(&Store, Args<'_>) -> Vec<u8>;
 type Implied = fn(Args<'_>) -> Option<&'static str>;
 type Predicate = fn(Args<'_>) -> bool;
-type Fallback = fn(Args<'_>) -> Option<&'static Spec>;
 
 /// How a command uses the channels that it names.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -286,8 +285,6 @@ pub struct Spec {
     pub implied: Option<Implied>,
     pub channels: Option<Channels>,
     pub(super) accepts_any_type: Option<Predicate>,
-    newer_form: Option<(CommandSet, Predicate)>,
-    pub fallback: Option<Fallback>,
     changes_users: Option<Predicate>,
     pub credentials: Option<fn(Args<'_>) -> Credentials<'_>>,
     pub expansion: Option<fn(Args<'_>) -> Expansion>,
@@ -343,8 +340,6 @@ impl Spec {
             implied: None,
             channels: None,
             accepts_any_type: None,
-            newer_form: None,
-            fallback: None,
             changes_users: None,
             credentials: None,
             expansion: None,
@@ -387,10 +382,6 @@ impl Spec {
         channels: Channels => Some;
         /// Exempts a string command from the type check, for the arguments that pass the test.
         accepts_any_type: Predicate => Some;
-        /// For a command that an earlier release answered locally: sets a function that returns the
-        /// old local command, if that accepts these arguments. It answers until this command's
-        /// command set is active.
-        fallback: Fallback => Some;
         /// For a local command: the arguments that pass the test change users, so the node logs it.
         changes_users: Predicate => Some;
         /// For a command that logs in: finds the user name and the password.
@@ -431,12 +422,6 @@ impl Spec {
     /// name, and returns `None` if they are invalid or do not ask to wait.
     pub const fn blocks(self, wait: fn(ArgSlice<'_>) -> Option<Wait<'_>>) -> Spec {
         Spec { wait: Some(wait), ..self.with(&[Flags::BLOCKING]) }
-    }
-
-    /// Declares that the command needs the later command set `version` if `is_used` returns true
-    /// for its arguments, for example because they include an option that was added later.
-    pub const fn newer_form(self, version: CommandSet, is_used: Predicate) -> Spec {
-        Spec { newer_form: Some((version, is_used)), ..self }
     }
 
     /// Sets the help text: the arguments as in `key value [EX seconds]`, a one-line summary, and a
@@ -492,6 +477,12 @@ impl Spec {
         self.code != NEVER_LOGGED
     }
 
+    /// Whether its handler is asked for invalid arguments before it is logged. The commands of the
+    /// first set have a `check` instead.
+    pub fn is_prechecked(&self) -> bool {
+        self.version != CommandSet::default()
+    }
+
     /// Whether it is a local command that changes users, with these arguments.
     pub fn is_user_change(&self, args: Args<'_>) -> bool {
         self.changes_users.is_some_and(|changes| changes(args))
@@ -501,11 +492,6 @@ impl Spec {
     pub fn takes(&self, count: usize) -> bool {
         let wanted = self.arity.unsigned_abs() as usize;
         if self.arity < 0 { count >= wanted } else { count == wanted }
-    }
-
-    /// The later command set that these arguments need; see [`Spec::newer_form`].
-    pub fn newer_version(&self, args: Args<'_>) -> Option<CommandSet> {
-        self.newer_form.filter(|(_, is_used)| is_used(args)).map(|(version, _)| version)
     }
 
     /// The name without its container.

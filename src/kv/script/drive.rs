@@ -121,7 +121,7 @@ fn report_reads(executor: &mut Executor<'_>, reads: &Reads, writes: &mut Vec<u8>
     let command = Owned::new(executor.table.known(READS), reads.encode());
     if executor.logged_store().is_none() {
         add_reads(executor.store(), command.args());
-    } else if executor.store().command_set().logs_script_reads() {
+    } else {
         outcome::push_write(writes, Scope::default(), READS, command.args());
     }
 }

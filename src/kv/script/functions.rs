@@ -86,13 +86,11 @@ pub const FLUSH: Spec = declare("function|flush", -2, Write(266, SET_4, flush))
     .marked(Trait::Audited)
     .check(check_flush)
     .with(&[Flags::CATEGORY_WRITE])
-    .fallback(|_| Some(&NO_FLUSH))
     .doc("[ASYNC | SYNC]", "Delete all libraries", help::OK)
     .complexity("O(N) where N is the number of functions.")
     .errors("`ERR FUNCTION FLUSH only supports SYNC|ASYNC option`")
     .tips(ALL_SHARDS);
 pub const LIST: Spec = declare("function|list", -2, Read(267, SET_4, list))
-    .fallback(|_| Some(&NO_LIST))
     .doc(
         "[LIBRARYNAME library-name-pattern] [WITHCODE]",
         "List the libraries and their functions",
@@ -105,10 +103,6 @@ pub const DUMP: Spec = declare("function|dump", 2, Read(268, SET_4, dump))
     .complexity("O(N) where N is the size of the libraries.");
 
 pub const INTERNAL: &[Spec] = &[Spec::new("function|store", -2, Write(STORE, SET_4, store))];
-
-/// Earlier releases have no functions, but answer these two commands.
-static NO_FLUSH: Spec = Spec::new("function|flush", -2, Local(do_nothing)).marked(Trait::Audited);
-static NO_LIST: Spec = Spec::new("function|list", -2, Local(|_, _| Ok(Reply::Array(Vec::new()))));
 
 fn shown(name: &[u8]) -> String {
     escape_echo(name, limits::ECHO_BYTES)

@@ -29,8 +29,8 @@ const FULL_DISK_GROWTH_BYTES: usize = 16 * 1024;
 /// A line of `MONITOR` is at least this much longer than the encoded arguments of a short command.
 const MONITOR_LINE_BYTES: usize = 24;
 
-/// The largest `XADD`, unless a client's command may be larger. A stream entry is one record, and
-/// releases up to 0.4.0 cannot read a larger one from a snapshot.
+/// The largest `XADD`, unless a client's command may be larger. A stream entry is one record of a
+/// snapshot.
 const STREAM_ENTRY_BYTES: usize = limits::SNAPSHOT_RECORD_BYTES - 1024 * 1024;
 
 /// The script time that one [`Question`] counts as.
@@ -317,9 +317,7 @@ impl Host {
                 .map_err(|text| Reply::Error(text.into()))?;
         }
         executor.table.resolve(args).map_err(|invalid| invalid.reply())?;
-        let needed = command.newer_version(args).unwrap_or(command.version);
-        let in_force = executor.store().command_set();
-        executor.table.check_under(in_force, command, args).map_err(|invalid| invalid.reply())?;
+        let (needed, in_force) = (command.version, executor.store().command_set());
         if needed > in_force {
             return Err(CommandError::NotYet { name: command.name, needed, in_force }.reply());
         }

@@ -64,7 +64,7 @@ use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::reply::Reply;
 use crate::proto::upload::UploadStep;
 use crate::testing::bugs::{Mutation, is_on};
-use crate::types::{ClusterTime, CommandSet, LogIndex, Term};
+use crate::types::{ClusterTime, LogIndex, Term};
 
 /// The limit on a batch together with the outcomes inside it. The remaining megabyte of a frame is
 /// left for headers and wrappers.
@@ -264,16 +264,13 @@ impl Trial {
             &Entry { index: LogIndex::ZERO, term, time, kind, payload: Bytes::new() },
         );
         let mut budget_bytes = attempt.settings.limits.effects_bytes;
-        if !store.command_set().has_script_parts() {
-            budget_bytes = budget_bytes.min(ENTRY_BYTES.saturating_sub(payload.len()));
-        }
         if attempt.is_disk_full() {
             budget_bytes = budget_bytes.min(FULL_DISK_BYTES);
         }
         let is_full = || Refusal { is_disk_full: false, reply: Reply::Error(OUT_OF_MEMORY.into()) };
         let refusal = attempt.refusal.clone().or_else(|| store.refuses_growth().then(is_full));
         let batch = Batch::decode_again(payload).expect("it was checked when it arrived");
-        let omits_reply = store.command_set().abridges_scripts() && abridge::may_omit_reply(batch);
+        let omits_reply = abridge::may_omit_reply(batch);
         store.scripts.recording = Some(Recording {
             outcomes: Outcomes::default(),
             budget_bytes,
@@ -399,7 +396,7 @@ impl Running {
         }
         let outcomes = std::mem::take(&mut recording(machine).outcomes);
         let reply = recording(machine).unlogged_reply.take();
-        self.resolve(outcomes, reply, machine.command_set())
+        self.resolve(outcomes, reply)
     }
 
     /// Resets the limits for the command at `position`. If the command is void, arranges for it to
@@ -441,22 +438,16 @@ impl Running {
 
     /// Builds the payload to append: the batch with its substitutes and, unless they go into parts,
     /// with its outcomes.
-    fn resolve(
-        &self,
-        mut outcomes: Outcomes,
-        reply: Option<Bytes>,
-        command_set: CommandSet,
-    ) -> Step {
+    fn resolve(&self, mut outcomes: Outcomes, reply: Option<Bytes>) -> Step {
         let batch =
             Batch::decode_again(&self.attempt.payload).expect("it was checked when it arrived");
-        let is_inline = !command_set.has_script_parts()
-            || self.attempt.is_disk_full()
+        let is_inline = self.attempt.is_disk_full()
             || outcomes.len() <= self.attempt.inline_bytes && batch.len() == 1;
         let mut builder = BatchBuilder::default();
         for (position, command) in batch.commands().enumerate() {
             let command = self.substitutes.get(&position).map_or(command, Owned::logged);
             let (has_outcomes, mut buffer) = (self.outcome_bytes[position] > 0, None);
-            let command = match has_outcomes && command_set.abridges_scripts() {
+            let command = match has_outcomes {
                 true => abridge::without_arguments(command, &mut buffer),
                 false => command,
             };
@@ -500,7 +491,7 @@ fn empty_script() -> Owned {
 /// Wraps a substitute so that it runs as the recovery user. Otherwise it would be checked as an
 /// anonymous write when it is applied, and could be denied.
 fn permitted(store: &Store, substitute: Owned) -> Owned {
-    if store.users().is_empty() || !store.command_set().checks_logins_in_log() {
+    if store.users().is_empty() {
         return substitute;
     }
     let (scope, user) = (Scope::default(), RECOVERY.as_bytes());

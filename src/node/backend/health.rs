@@ -260,9 +260,8 @@ impl Backend {
             self.replica.raft_mut().set_halted(from, note.is_halted);
             self.replica.raft_mut().set_backlog(from, note.backlog);
         }
-        if let Some((holds, boot)) = note.hold {
-            self.members.note_hold(from, boot, holds);
-        }
+        let (holds, boot) = note.hold;
+        self.members.note_hold(from, boot, holds);
         if self.contacts.is_deaf(from) != was_deaf {
             self.health.check_soon();
         }

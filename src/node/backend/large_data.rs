@@ -104,7 +104,7 @@ impl Backend {
     /// A member that this leader has not heard from may be the smallest, so the limit cannot rise.
     fn unlogged_limit(&self) -> Option<(usize, ServerId)> {
         let (raft, logged) = (self.replica.raft(), self.replica.store().sizes().command_bytes);
-        if !raft.is_leader() || !self.replica.machine().command_set().has_large_values() {
+        if !raft.is_leader() || !self.replica.machine().command_set().is_served() {
             return None;
         }
         let peers = raft.membership().members().iter().filter(|it| it.id != raft.id());

@@ -13,7 +13,7 @@ use crate::node::replies::{left_behind, loading, refusal};
 use crate::node::status::Role;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
-use crate::types::{Instant, Lineage};
+use crate::types::{CommandSet, Instant, Lineage};
 
 /// Why a node fails its health check. Other programs read the error's text, and
 /// [`Unready`](crate::diagnosis::Unready) interprets it for them.
@@ -34,6 +34,8 @@ pub enum NotReady<'a> {
     Contradicted,
     /// It leads, but has not committed an entry of its term.
     NewLeader,
+    /// This command set is active, and the leader has not raised it to one that is served yet.
+    OldCommandSet(CommandSet),
     /// Its gateway is not registered yet, so it cannot send writes.
     NotAdmitted,
     /// Only commands that add data are refused.
@@ -56,6 +58,10 @@ impl NotReady<'_> {
             Self::Impaired(cause) => cause.to_string(),
             Self::Contradicted => CONTRADICTED.to_owned(),
             Self::NewLeader => "this leader has not committed an entry of its term yet".to_owned(),
+            Self::OldCommandSet(set) => format!(
+                "command set {set} is active, and this node serves from {} on",
+                CommandSet::PREVIOUS
+            ),
             Self::NotAdmitted => "this node has not applied its admission yet".to_owned(),
         };
         Reply::Error(format!("CLUSTERDOWN {cause}").into())
@@ -83,6 +89,8 @@ impl Backend {
             Err(NotReady::NotAdmitted)
         } else if self.replay.is_behind() {
             Err(NotReady::Loading(self.replay_percent().unwrap_or(0)))
+        } else if !self.replica.machine().command_set().is_served() {
+            Err(NotReady::OldCommandSet(self.replica.machine().command_set()))
         } else {
             self.growth_refusal().map_or(Ok(()), |why| Err(NotReady::Full(why)))
         }
@@ -149,6 +157,7 @@ mod tests {
             (NotReady::NotStarted("waiting for node 2".to_owned()), Unready::Other),
             (NotReady::Contradicted, Unready::Contradicted),
             (NotReady::NewLeader, Unready::Other),
+            (NotReady::OldCommandSet(CommandSet::FIRST), Unready::Other),
             (NotReady::NotAdmitted, Unready::Other),
             (NotReady::Full(GrowthRefusal::Memory), Unready::MemoryFull),
             (NotReady::Full(GrowthRefusal::Disk), Unready::DisksFull),

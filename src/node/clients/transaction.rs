@@ -74,11 +74,6 @@ impl Block {
         self.transaction.as_ref().map(|transaction| transaction.queued.len())
     }
 
-    /// Whether a transaction is open and has a write.
-    pub fn writes(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|transaction| transaction.effect > Effect::Reads)
-    }
-
     /// Whether a transaction is open and can make the store grow.
     pub fn grows(&self) -> bool {
         self.transaction.as_ref().is_some_and(|transaction| transaction.effect == Effect::Grows)

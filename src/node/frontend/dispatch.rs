@@ -30,7 +30,7 @@ use crate::node::replies::{left_behind, refusal};
 use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
 use crate::testing::{Mark, reached};
-use crate::types::{ClientId, CommandSet, Instant};
+use crate::types::{ClientId, Instant};
 
 const PANICKED_IN_DOUBT: &str = "INDOUBT this command has crashed a node, so it is refused; an \
     earlier copy may have been executed";
@@ -220,19 +220,14 @@ impl Frontend {
             return backend.clients.answer(origin, denied, effects);
         }
         if is_ordinary && args.encoded().len() <= scaled(limits::VALUE_BYTES) {
-            debug_assert!(self.refuse_early(backend, now, id, (command, args), effects).is_none());
-        } else if let Some(reply) = self.refuse_early(backend, now, id, (command, args), effects) {
+            debug_assert!(refuse_early(backend, id, (command, args)).is_none());
+        } else if let Some(reply) = refuse_early(backend, id, (command, args)) {
             return backend.clients.answer(origin, reply, effects);
         }
         if let Some(Expansion::Padding(bytes)) = command.expansion.map(|expansion| expansion(args))
             && bytes <= scaled(limits::LARGE_VALUE_BYTES) as u64
         {
             backend.expect_copy(bytes as usize);
-        }
-        if origin.scope.database > 0
-            && let Some(early) = backend.replica.requires(CommandSet::THIRD, "select")
-        {
-            return backend.clients.answer(origin, early.reply(), effects);
         }
         if command.has(Trait::Allocates) {
             backend.note_allocation(id, command);
@@ -274,7 +269,7 @@ impl Frontend {
         }
         // Invalid arguments are refused here instead of in the log. A command in a session must be
         // logged anyway, so that it uses up its sequence number.
-        if command.version.prechecks_arguments() && !is_in_session {
+        if command.is_prechecked() && !is_in_session {
             let context = backend.replica.read_context(now, &self.data.rng);
             let executor = Executor::for_read(&TABLE, &context, Until::UNLIMITED);
             if let Some(error) = executor.precheck(command, args) {
@@ -301,54 +296,6 @@ impl Frontend {
         }
         // This comes last, so that a client does not see the command that ended its own MONITOR.
         show_monitors(backend, now, id, command, args, effects);
-    }
-
-    /// The reply to a command that must not be queued or run. [`is_ordinary`] excludes every case
-    /// but that of a large command.
-    #[inline(never)]
-    fn refuse_early(
-        &mut self,
-        backend: &mut Backend,
-        now: Instant,
-        id: ClientId,
-        (command, args): CommandArgs<'_>,
-        effects: &mut Vec<Effect>,
-    ) -> Option<Reply> {
-        let error = if !command.has(Trait::WhileSubscribed)
-            && backend.subscriptions.listens_in_resp2(&mut backend.clients, id)
-        {
-            Some(CommandError::WhileSubscribed(command.name))
-        } else if command.is_data() && backend.subscriptions.monitors().has(id) {
-            Some(CommandError::WhileMonitoring)
-        } else {
-            redirection(backend, id, command, args)
-        };
-        if let Some(error) = error {
-            return Some(queue_invalid(&mut backend.clients, id, error, args));
-        }
-        // The command set may be too old for this command. An HTTP read is exempt, because no
-        // transaction can take it into the log.
-        if let Some(early) = backend.replica.not_yet(command, args)
-            && (command.is_write() || backend.clients.get(id).is_some_and(|it| !it.is_http))
-        {
-            return Some(match command.fallback.and_then(|fallback| fallback(args)) {
-                Some(spec) => queue_command(backend, id, spec, args)
-                    .or_else(|| self.node_call(backend, now, id, effects).run(spec, args))
-                    .expect("a fallback replies at once"),
-                None => queue_invalid(&mut backend.clients, id, early, args),
-            });
-        }
-        let refusal = if args.encoded().len() > scaled(limits::VALUE_BYTES)
-            && let Some(error) = size_error(backend, (command, args))
-        {
-            Reply::Error(error.into())
-        } else if backend.replica.store().is_mirror() && mirror::is_refused(command, args) {
-            Reply::Error(mirror::REFUSAL.into())
-        } else {
-            backend.claim().filter(|_| command.is_data())?.reply()
-        };
-        abort_transaction(&mut backend.clients, id);
-        Some(refusal)
     }
 
     fn route_blocking(
@@ -386,6 +333,39 @@ impl Frontend {
         let Frontend { data, waits, process, .. } = self;
         NodeCall { data, waits, process, backend, now, id, origin: None, in_batch: false, effects }
     }
+}
+
+/// The reply to a command that must not be queued or run. [`is_ordinary`] excludes every case
+/// but that of a large command.
+#[inline(never)]
+fn refuse_early(
+    backend: &mut Backend,
+    id: ClientId,
+    (command, args): CommandArgs<'_>,
+) -> Option<Reply> {
+    let error = if !command.has(Trait::WhileSubscribed)
+        && backend.subscriptions.listens_in_resp2(&mut backend.clients, id)
+    {
+        Some(CommandError::WhileSubscribed(command.name))
+    } else if command.is_data() && backend.subscriptions.monitors().has(id) {
+        Some(CommandError::WhileMonitoring)
+    } else {
+        redirection(backend, id, command, args).or_else(|| backend.replica.not_yet(command, args))
+    };
+    if let Some(error) = error {
+        return Some(queue_invalid(&mut backend.clients, id, error, args));
+    }
+    let refusal = if args.encoded().len() > scaled(limits::VALUE_BYTES)
+        && let Some(error) = size_error(backend, (command, args))
+    {
+        Reply::Error(error.into())
+    } else if backend.replica.store().is_mirror() && mirror::is_refused(command, args) {
+        Reply::Error(mirror::REFUSAL.into())
+    } else {
+        backend.claim().filter(|_| command.is_data())?.reply()
+    };
+    abort_transaction(&mut backend.clients, id);
+    Some(refusal)
 }
 
 /// Counts a request that is about to be routed. If a read barrier has covered it, that barrier now

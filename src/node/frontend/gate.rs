@@ -12,7 +12,7 @@ use super::waiting::barrier::Reason;
 use crate::kv::commands::server::config::sets_keyspace_events;
 use crate::kv::dispatch::{Channels, CommandArgs, Flags, ReadMode, Spec, Trait};
 use crate::kv::table::TABLE;
-use crate::limits::{self, Sizes, scaled};
+use crate::limits::Sizes;
 use crate::node::backend::Backend;
 use crate::node::clients::{Barrier, Client, Login};
 use crate::node::replica::Replica;
@@ -49,7 +49,7 @@ pub fn gate(data: &DataPath, backend: &Backend, id: ClientId, call: CommandArgs<
         || access::check(backend, client, call).is_ok();
     let is_usual = is_permitted
         && call.0.is_data()
-        && backend.replica.has_newest_command_set()
+        && backend.replica.accepts_every_command()
         && backend.growth_refusal().is_none();
     match is_usual {
         true => Gate::Open { is_permitted },
@@ -68,11 +68,6 @@ fn gate_unusual(
     let barrier = client.barrier.map(|(barrier, _)| barrier);
     let has_passed = matches!(barrier, Some(Barrier::Passed(_)));
     let is_exec = command.has(Trait::RunsTransaction);
-    let writes = command.is_write() || is_exec && client.block.writes();
-    // Earlier command sets cannot check an unconfirmed login in the log.
-    let needs_confirmation = writes
-        && client.is_unconfirmed()
-        && !backend.replica.machine().command_set().checks_logins_in_log();
     let changes_cluster =
         command.has(Trait::ChangesMembership) && !leads_with_current_users(&backend.replica);
     let has_cluster_view = backend.has_cluster_view(id);
@@ -86,7 +81,7 @@ fn gate_unusual(
         // has not checked it again, so it needs its own.
         (!has_passed || client.login == Login::Rejected && client.is_unconfirmed())
             .then_some(Reason::Refusal)
-    } else if needs_confirmation || client.is_unconfirmed() && command.is_user_change(args) {
+    } else if client.is_unconfirmed() && command.is_user_change(args) {
         Some(Reason::Safety)
     } else if !has_passed && has_cluster_view && sets_keyspace_events(command, args) {
         Some(Reason::Freshness)
@@ -103,7 +98,7 @@ fn gate_unusual(
     } else if has_passed {
         // The connection's own earlier writes may free memory.
         (client.writing > 0 && lacks_memory()).then_some(Reason::Refusal)
-    } else if command.is_user_change(args) || depends_on_command_set(backend, client, call) {
+    } else if command.is_user_change(args) || backend.replica.not_yet(command, args).is_some() {
         Some(Reason::Safety)
     } else if lacks_memory() {
         Some(Reason::Refusal)
@@ -183,28 +178,6 @@ pub fn is_watch(command: &Spec) -> bool {
 fn subscribes(command: &Spec) -> bool {
     use Channels::{Subscribe, SubscribePattern, SubscribeShard};
     matches!(command.channels, Some(Subscribe | SubscribePattern | SubscribeShard))
-}
-
-/// Whether a newer command set, which this node may not have applied yet, would change what happens
-/// to the command. A restarted node begins with the set of its snapshot, or with the first.
-fn depends_on_command_set(
-    backend: &Backend,
-    client: &Client,
-    (command, args): CommandArgs<'_>,
-) -> bool {
-    let (replica, in_force) = (&backend.replica, backend.replica.machine().command_set());
-    let is_exempt_read = client.is_http && !command.is_write();
-    let is_exec = command.has(Trait::RunsTransaction);
-    let is_in_transaction = client.block.queued().is_some() && (is_exec || command.is_data());
-    !replica.has_newest_command_set()
-        && (replica.not_yet(command, args).is_some() && !is_exempt_read
-            || args.encoded().len() > scaled(limits::UNSPLIT_COMMAND_BYTES)
-                && in_force < replica.logged_command_set()
-            || args.encoded().len() > scaled(limits::VALUE_BYTES)
-                && size_error(backend, (command, args)).is_some()
-            || client.settings.database > 0 && !in_force.has_spaces()
-            || is_exec && client.block.absent_keys().next().is_some()
-            || is_in_transaction && in_force < replica.logged_command_set())
 }
 
 /// The error for a command that this node has decoded, but that exceeds the cluster's limits. A

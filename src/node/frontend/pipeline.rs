@@ -168,7 +168,7 @@ impl Frontend {
         let is_disk_full = growth_refusal == Some(GrowthRefusal::Disk);
         let is_node_usual = growth_refusal.is_none()
             && !backend.is_halted()
-            && backend.replica.has_newest_command_set()
+            && backend.replica.accepts_every_command()
             && access::is_unprotected(backend)
             && !backend.subscriptions.has_unfinished_changes();
         let taken = resolved.iter().filter(|request| !(is_disk_full && request.grows()));

@@ -49,8 +49,6 @@ fn queue_in_transaction(
     }
     let sizes = backend.replica.store().sizes();
     backend.expect_copy(queued_bytes + args.encoded().len());
-    let is_wide = queued_args + args.len() > limits::COMMAND_ARGS;
-    let too_early = backend.replica.refuses_many_args("multi").filter(|_| is_wide);
     let problem = match (loading, refused) {
         (Some(loading), _) if command.is_data() => Some(loading),
         (_, Some(refused)) => Some(refusal(refused)),
@@ -61,7 +59,6 @@ fn queue_in_transaction(
         _ if queued_args + args.len() > limits::ARGS => {
             Some(CommandError::TransactionTooWide.reply())
         }
-        _ if too_early.is_some() => too_early.map(|error| error.reply()),
         _ => reserve(&mut backend.clients, args.encoded().len()).err(),
     };
     let transaction = backend.clients.find(id)?.block.transaction.as_mut()?;

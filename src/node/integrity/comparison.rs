@@ -166,7 +166,6 @@ impl Comparison {
         if is_current
             && self.appended <= (term, applied)
             && self.hashing.is_none()
-            && replica.machine().command_set().compares_contents()
             && let Some(index) = replica.append_empty(now, payload.encode())
         {
             self.appended = (term, index);

@@ -17,7 +17,7 @@ use crate::node::effect::Effect;
 use crate::node::replica::Replica;
 use crate::node::replies::{not_done, within};
 use crate::proto::admin::{Admin, AdminId, AdminRequest, Answer, decode_args, encode_args};
-use crate::proto::args::Args;
+use crate::proto::args::{Args, push_arg};
 use crate::proto::hello::Refusal;
 use crate::proto::message::Message;
 use crate::proto::reply::Reply;
@@ -155,6 +155,11 @@ impl Requested {
         }
     }
 
+    fn next_id(&mut self) -> AdminId {
+        self.next_number += 1;
+        AdminId { boot: self.boot, number: self.next_number - 1 }
+    }
+
     fn answer_own(
         &mut self,
         id: AdminId,
@@ -198,8 +203,7 @@ impl Members {
             );
             return clients.answer(origin, Reply::Error(text.into()), effects);
         }
-        let id = AdminId { boot: requested.boot, number: requested.next_number };
-        requested.next_number += 1;
+        let id = requested.next_id();
         let transfer = match admin.request {
             AdminRequest::Transfer { to } if !admin.dry_run => Some(to),
             _ => None,
@@ -337,6 +341,20 @@ impl Members {
                 self.send(replica, leader, Message::Admin { id, term, words }, effects);
             }
         }
+    }
+
+    /// Sends `leader` one `RAFT TRANSFER` to this node, whose answer is ignored.
+    pub(super) fn ask_for_leadership(
+        &mut self,
+        replica: &Replica,
+        leader: ServerId,
+        effects: &mut Vec<Effect>,
+    ) {
+        let id = self.requested.next_id();
+        let (own, mut args) = (self.identity.server.to_string(), Vec::new());
+        ["RAFT", "TRANSFER", &own].iter().for_each(|arg| push_arg(&mut args, arg.as_bytes()));
+        let (term, words) = (replica.raft().current_term(), encode_args(Args::new(3, &args)));
+        self.send(replica, leader, Message::Admin { id, term, words }, effects);
     }
 
     /// Queues a request on the leader, unless it is already queued or answered.

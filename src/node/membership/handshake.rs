@@ -4,7 +4,6 @@
 //! node that lost its disk or runs on an old copy of it.
 
 use super::Members;
-use super::versions::check_version;
 use crate::config::Settings;
 use crate::limits;
 use crate::node::notices::Notices;
@@ -110,7 +109,7 @@ impl Members {
             return Err(HelloRefused { code: Refusal::OldCopy, text });
         }
         self.check_not_in_use(replica, now, hello, known)?;
-        check_version(replica, hello)?;
+        self.check_version(replica, notices, now, hello)?;
         self.check_peer_limits(config, replica, peer)?;
         self.update_guest(replica, hello);
         if hello.membership_index > LogIndex::ZERO {

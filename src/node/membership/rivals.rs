@@ -1,8 +1,8 @@
 //! Notices another cluster that serves beside this one, after a restore or a quorum recovery.
 //!
 //! The old cluster still lists the recovered node as its member, and dials it. Each side learns from
-//! those refused handshakes whether the other serves. A hello cannot grow, because earlier releases
-//! refuse trailing bytes, so this uses what the protocol already has:
+//! those refused handshakes whether the other serves. A hello cannot grow, because a node
+//! refuses trailing bytes, so this uses what the protocol already has:
 //!
 //! - The refusal's text ends with the refusing cluster's lineage and [`Standing`].
 //! - A node that has been refused by a restored cluster names the receiver in its next hellos only
@@ -43,7 +43,7 @@ impl Standing {
         format!("; {} {}", lineage.hex(), self.text())
     }
 
-    /// The inverse of [`Standing::suffix`]. The refusals of earlier releases have none.
+    /// The inverse of [`Standing::suffix`]. Other refusals have none.
     fn parse(refusal: &str) -> Option<(Lineage, Standing)> {
         let (lineage, text) = refusal.rsplit_once("; ")?.1.split_once(' ')?;
         let all = [Standing::Unavailable, Standing::Serving, Standing::Fenced];

@@ -7,27 +7,42 @@
 //! this, so a member reports its hold in its `alive` notes. After each handshake the leader
 //! therefore waits for such a note. A hold is remembered while its member is down. A new cluster
 //! ignores holds, because it has no earlier release to return to.
+//!
+//! No node of this release serves under a set before the previous release's, so that step waits for
+//! no member and no hold: a leader takes it once a majority runs this release, and an older leader
+//! is asked to hand over. In a minority, a node would stay unable to serve, so it stops, before it
+//! has written anything that the older ones cannot read.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::Members;
+use crate::command_sets::PREVIOUS_RELEASE;
 use crate::config::Settings;
 use crate::kv::versions;
+use crate::node::effect::Effect;
+use crate::node::notices::Notices;
 use crate::node::replica::Replica;
 use crate::proto::entry::EntryKind;
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
 use crate::raft::membership::Member;
 use crate::testing::bugs::{Mutation, is_on};
-use crate::types::{Boot, CommandSet, Incarnation, Instant, LogIndex, ServerId, Term};
+use crate::types::{Boot, CommandSet, Incarnation, Instant, LogIndex, ServerId, SnapshotId};
+
+/// How long a node waits among older ones before it stops. Their leader may be about to raise the
+/// version, or more nodes of this release may be starting.
+const PATIENCE: Duration = Duration::from_secs(3);
 
 /// The state of the version negotiation.
 #[derive(Default, Debug)]
 pub struct Versions {
     announced: BTreeMap<ServerId, Announced>,
-    /// The term and index of the entry with which this node, as leader, raised the version.
-    raised: Option<(Term, LogIndex)>,
+    /// The last member that was refused for its release, and when.
+    refused: Option<(ServerId, Instant)>,
+    /// Since when [`Members::older_obstacle`] has had a result.
+    obstructed_since: Option<Instant>,
 }
 
 /// What a peer has reported in its last handshake, and since then.
@@ -62,19 +77,16 @@ impl Members {
     /// The members that are known to keep the cluster from this node's newest version on purpose.
     pub fn holding_upgrade(&self, config: &Settings, replica: &Replica) -> Vec<ServerId> {
         let members = replica.raft().membership().members().iter().map(|member| member.id);
-        let holds = |id: &ServerId| self.holds_upgrade(config, replica, *id) == Some(true);
+        let holds = |id: &ServerId| self.holds_upgrade(config, *id) == Some(true);
         members.filter(|id| !replica.has_newest_command_set() && holds(id)).collect()
     }
 
     /// Whether a member holds the upgrade, or `None` if it has not reported that yet.
-    fn holds_upgrade(&self, config: &Settings, replica: &Replica, id: ServerId) -> Option<bool> {
+    fn holds_upgrade(&self, config: &Settings, id: ServerId) -> Option<bool> {
         if id == self.identity.server {
             return Some(config.holds_upgrade);
         }
-        let announced = self.versions.announced.get(&id)?;
-        // Releases before command set 5 have no hold, and the oldest ones send no notes.
-        let is_older = announced.newest < replica.known_command_set().min(CommandSet::FIFTH);
-        announced.holds_upgrade.or(is_older.then_some(false))
+        self.versions.announced.get(&id)?.holds_upgrade
     }
 
     /// The members that have not announced support for this node's newest version.
@@ -100,9 +112,25 @@ impl Members {
     /// member that is added meanwhile without that support is refused like any outdated node.
     pub fn raise_command_set(&mut self, config: &Settings, replica: &mut Replica, now: Instant) {
         let known = replica.known_command_set();
-        if replica.machine().command_set() >= known {
+        if replica.machine().command_set() >= known || !replica.raft().is_leader() {
             return;
         }
+        let agreed = self.agreed_command_set(config, replica).filter(|set| set.is_served());
+        let needed = (!replica.is_log_served() && self.has_upgraded_majority(replica))
+            .then_some(CommandSet::PREVIOUS);
+        let Some(set) = agreed.or(needed).filter(|set| *set > replica.logged_command_set()) else {
+            return;
+        };
+        let payload = Bytes::copy_from_slice(&versions::encode(set));
+        if let Some(index) = replica.raft_mut().propose(now, EntryKind::CommandSet, payload) {
+            let term = replica.raft().current_term();
+            replica.expect_command_set((SnapshotId { index, term }, set));
+        }
+    }
+
+    /// The newest version that every member supports, unless it is too early to activate that.
+    fn agreed_command_set(&self, config: &Settings, replica: &Replica) -> Option<CommandSet> {
+        let known = replica.known_command_set();
         // A new cluster raises it before its first command, also after an early leader change.
         // Otherwise the leader first applies the log, which may already raise it.
         let raft = replica.raft();
@@ -111,52 +139,111 @@ impl Members {
             entry
                 .is_some_and(|entry| matches!(entry.kind, EntryKind::Membership | EntryKind::Empty))
         };
-        let is_new = || raft.is_leader() && (1..=raft.log().last_index().0).all(is_setup);
+        let is_new = || (1..=raft.log().last_index().0).all(is_setup);
         let is_current = raft.is_ready()
             && raft.log().term_at(replica.last_applied()) == Some(raft.current_term());
         if !(is_current || is_new()) {
-            return;
+            return None;
         }
         let members = raft.membership().members().iter();
-        let agrees = |member: &Member| match self.holds_upgrade(config, replica, member.id) {
+        let agrees = |member: &Member| match self.holds_upgrade(config, member.id) {
             Some(holds) => !holds,
             None => is_on(Mutation::RaisesBeforeHoldIsKnown),
         };
         let is_agreed = members.clone().all(agrees) || is_on(Mutation::RaisesCommandSetAlone);
-        if !is_agreed && !is_new() {
-            return;
-        }
         let common = match is_on(Mutation::RaisesCommandSetAlone) {
             true => known,
             false => members.map(|it| self.supported_by(replica, it)).fold(known, CommandSet::min),
         };
-        if self.is_raising_command_set(replica) || common <= replica.machine().command_set() {
-            return;
+        (is_agreed || is_new()).then_some(common)
+    }
+
+    /// Whether a majority of the voters is known to run this node's release.
+    fn has_upgraded_majority(&self, replica: &Replica) -> bool {
+        let is_upgraded =
+            |it: &Member| self.supported_by(replica, it) >= replica.known_command_set();
+        replica.raft().membership().is_quorum(|id| replica.member(id).is_some_and(is_upgraded))
+    }
+
+    /// A member of an older release because of which the command set stays one that is not served.
+    /// A node that is catching up cannot tell, and the leader decides for the nodes of its release.
+    fn older_obstacle(&self, replica: &Replica, now: Instant) -> Option<ServerId> {
+        let raft = replica.raft();
+        if replica.is_log_served() || raft.is_leader() && self.has_upgraded_majority(replica) {
+            return None;
         }
-        let payload = Bytes::copy_from_slice(&versions::encode(common));
-        if let Some(index) = replica.raft_mut().propose(now, EntryKind::CommandSet, payload) {
-            self.versions.raised = Some((replica.raft().current_term(), index));
+        let is_older = |id: &ServerId| {
+            let announced = self.versions.announced.get(id).filter(|_| raft.has_link(*id));
+            announced.is_some_and(|it| it.newest < replica.known_command_set())
+        };
+        let applied = replica.last_applied();
+        let is_current = raft.log().term_at(applied) == Some(raft.current_term())
+            && (raft.is_leader() || applied >= raft.leader_commit());
+        match raft.leader() {
+            Some(_) if !is_current => None,
+            Some(_) if raft.is_leader() => raft.membership().voters().find(is_older),
+            Some(leader) => Some(leader).filter(is_older),
+            None if self.has_upgraded_majority(replica) => None,
+            None => {
+                self.versions.refused.filter(|(_, at)| now.since(*at) < PATIENCE).map(|it| it.0)
+            }
         }
     }
 
-    /// See [`Node::is_raising_command_set`](crate::node::Node::is_raising_command_set).
-    pub fn is_raising_command_set(&self, replica: &Replica) -> bool {
-        self.versions.raised.is_some_and(|(term, index)| {
-            term == replica.raft().current_term() && replica.machine().last_applied() < index
-        })
+    /// Ends a wait among older nodes. A majority of this release takes the leadership from them.
+    /// Any other node was started for a rolling upgrade that is not possible, and exits.
+    pub fn resolve_older_obstacle(
+        &mut self,
+        replica: &Replica,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) {
+        let obstacle = self.older_obstacle(replica, now);
+        let since = self.versions.obstructed_since.unwrap_or(now);
+        self.versions.obstructed_since = obstacle.map(|_| since);
+        let Some(peer) = obstacle.filter(|_| now.since(since) >= PATIENCE) else { return };
+        if self.has_upgraded_majority(replica) {
+            self.versions.obstructed_since = None;
+            self.ask_for_leadership(replica, peer, effects);
+        } else {
+            effects.push(Effect::AmongOlder { peer });
+        }
     }
-}
 
-/// Refuses a peer that does not support the version in force.
-pub(super) fn check_version(replica: &Replica, hello: &Hello) -> Result<(), HelloRefused> {
-    let in_force = replica.machine().command_set();
-    if hello.command_set >= in_force {
-        return Ok(());
+    /// Refuses a peer that is older than the previous release, or than the version in force.
+    pub(super) fn check_version(
+        &mut self,
+        replica: &Replica,
+        notices: &mut Notices,
+        now: Instant,
+        Hello { sender, command_set: newest, .. }: &Hello,
+    ) -> Result<(), HelloRefused> {
+        let in_force = replica.machine().command_set();
+        let this = env!("CARGO_PKG_VERSION");
+        let text = if !newest.is_served() {
+            let path = match replica.is_log_served() {
+                true => format!("start {this} there"),
+                false => format!(
+                    "upgrade the cluster to {PREVIOUS_RELEASE} first, or stop all nodes and start \
+                     them all with {this}"
+                ),
+            };
+            let text = format!(
+                "server {sender} runs a release before {PREVIOUS_RELEASE}, with command set \
+                 {newest}: {path}"
+            );
+            if self.versions.refused.replace((*sender, now)).is_none() {
+                notices.push(format!("refused a peer: {text}"));
+            }
+            text
+        } else if *newest < in_force {
+            format!(
+                "server {sender} supports the command set up to version {newest}, and {in_force} is \
+                 active: start a newer build of raftkvd there"
+            )
+        } else {
+            return Ok(());
+        };
+        Err(HelloRefused { code: Refusal::CommandSet, text })
     }
-    let text = format!(
-        "server {} supports the command set up to version {}, and {in_force} is active: start a \
-         newer build of raftkvd there",
-        hello.sender, hello.command_set
-    );
-    Err(HelloRefused { code: Refusal::CommandSet, text })
 }

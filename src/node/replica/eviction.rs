@@ -323,10 +323,9 @@ impl Replica {
     /// Whether this leader knows the current list, and can append an entry without delaying a script.
     fn may_log_eviction(&self) -> bool {
         let applied = self.last_applied();
-        self.raft.accepts_proposals()
+        self.may_append()
             && self.machine.last_term() == self.raft.current_term()
             && applied >= self.evicting().awaited
-            && self.machine.command_set().evicts_cache_keys()
             && !self.machine.is_mid_command()
             && !self.is_log_reserved()
     }

@@ -37,8 +37,7 @@ impl Replica {
     /// outage, and the leases are extended by it.
     fn next_lease_tick(&self) -> Option<ClusterTime> {
         let tick_ms = self.store().lease_tick_ms()?;
-        (self.machine.command_set().credits_exact_outages())
-            .then(|| self.store().clock().plus_ms(tick_ms))
+        self.is_log_served().then(|| self.store().clock().plus_ms(tick_ms))
     }
 
     /// While disks are full, the remaining space is kept for the writes that free some.

@@ -75,13 +75,10 @@ impl Replica {
         // A lower default may have been applied since the limit was set.
         self.memory_limit = self.memory_limit_for(self.memory_limit);
         let bytes = self.limit_to_log();
-        let default = Some(self.lowest_default()).filter(|default| {
-            *default != self.logged_default() && self.logged_command_set().logs_default_limit()
-        });
+        let default = Some(self.lowest_default()).filter(|it| *it != self.logged_default());
         let note = EmptyPayload::MemoryLimit { bytes, default };
         if (self.logged_memory_limit() != bytes || default.is_some())
-            && self.logged_command_set().logs_memory_limit()
-            && self.raft.accepts_proposals()
+            && self.may_append()
             && !self.is_log_reserved()
             && !self.has_outdated_default()
             && self.raft.propose(now, EntryKind::Empty, note.encode()).is_some()
@@ -95,8 +92,6 @@ impl Replica {
     /// Whether entries of earlier terms may still change the default that this leader relies on.
     /// The limit in those entries then stays in force.
     fn has_outdated_default(&self) -> bool {
-        !self.knows_all_members()
-            && self.logged_command_set().logs_default_limit()
-            && self.machine.last_term() != self.raft.current_term()
+        !self.knows_all_members() && self.machine.last_term() != self.raft.current_term()
     }
 }

@@ -65,7 +65,6 @@ use crate::kv::script::{Limits, Timer};
 use crate::kv::state::scripts::ScriptSettings;
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
-use crate::kv::versions::Build;
 use crate::limits::{self, scaled};
 use crate::proto::batch::{Batch, BatchStatus};
 use crate::proto::entry::EntryKind;
@@ -106,17 +105,14 @@ pub struct Replica {
     revision_before: Revision,
     checkpoints: Checkpoints,
     skew: SkewReports,
-    /// The command set versions that this build supports.
-    build: Build,
+    /// The newest command set that this build supports.
+    known_command_set: CommandSet,
     /// The active command set, if it is newer than this build supports.
     beyond: Option<CommandSet>,
     /// How far the log can still grow on disk.
     log_space: LogSpace,
     malformed_batches: u64,
     monotone: Monotone,
-    /// A cached `build.newest()`. Once this command set is active, no command needs a version
-    /// check.
-    newest_needed: CommandSet,
     scripts: scripts::Sequencer,
     omissions: Omissions,
     script_settings: ScriptSettings,
@@ -129,7 +125,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    pub fn new(raft: Raft, build: Build) -> Replica {
+    pub fn new(raft: Raft, known_command_set: CommandSet) -> Replica {
         Replica {
             id: raft.id(),
             unapplied_set: Default::default(),
@@ -141,7 +137,7 @@ impl Replica {
             revision_before: Revision::ZERO,
             checkpoints: Checkpoints::default(),
             skew: SkewReports::default(),
-            build,
+            known_command_set,
             scripts: Default::default(),
             omissions: Omissions::default(),
             script_settings: ScriptSettings::default(),
@@ -150,7 +146,6 @@ impl Replica {
             eviction: Default::default(),
             leading: Default::default(),
             panics: Panics::default(),
-            newest_needed: build.newest(),
             beyond: None,
             log_space: DiskSpace::Ample.into(),
             malformed_batches: 0,
@@ -317,6 +312,13 @@ impl Replica {
         ClusterTime(self.store().unix_time(self.estimate(now)))
     }
 
+    /// Whether this node leads and may append an entry. Under a command set that it does not serve,
+    /// it appends nothing that the rules of that set might apply differently.
+    #[inline]
+    pub fn may_append(&self) -> bool {
+        self.raft.accepts_proposals() && self.is_log_served()
+    }
+
     /// Appends a batch that the gateway of node `from` has forwarded. If this node is not the
     /// leader, the batch is dropped, and that gateway resends it.
     pub fn receive_forward(&mut self, now: Instant, from: ServerId, payload: Bytes) {
@@ -338,7 +340,7 @@ impl Replica {
     /// commands. The empty batch uses up its sequence number and tells its gateway why it was
     /// refused.
     pub fn append_batch(&mut self, now: Instant, payload: Bytes) {
-        if !self.raft.accepts_proposals() {
+        if !self.may_append() {
             return;
         }
         self.log_memory_limit(now);
@@ -372,8 +374,7 @@ impl Replica {
     /// delay a script or use the last free space.
     pub fn append_empty(&mut self, now: Instant, payload: Bytes) -> Option<LogIndex> {
         let is_free = !self.is_log_reserved() && !self.saves_log_space();
-        (is_free && self.raft.accepts_proposals())
-            .then(|| self.raft.propose(now, EntryKind::Empty, payload))?
+        (is_free && self.may_append()).then(|| self.raft.propose(now, EntryKind::Empty, payload))?
     }
 
     /// The leader, if a batch can be passed to it now: either this node leads and accepts
@@ -386,7 +387,7 @@ impl Replica {
         } else {
             self.raft.has_link(leader)
         };
-        is_in_reach.then_some(leader)
+        (is_in_reach && self.is_log_served()).then_some(leader)
     }
 
     /// Asserts the `hard-state` and `monotone` invariants, also in release builds.

@@ -5,33 +5,33 @@
 //! Until then, an upgraded node refuses the new commands, because an older node could not apply
 //! them.
 //!
+//! A node serves no data command under a set that is older than the previous release's. It meets
+//! such a set while it replays its log, and after a full stop until the leader has raised it.
+//!
 //! A node that finds an unsupported command set in its log or in a snapshot, as after a downgrade,
 //! stops applying and exits instead of diverging.
 
 use super::Replica;
 use crate::kv::dispatch::Spec;
 use crate::kv::error::CommandError;
-use crate::kv::table::TABLE;
 use crate::kv::versions;
-use crate::limits;
 use crate::node::effect::Effect;
 use crate::node::notices::Notices;
 use crate::proto::args::Args;
 use crate::proto::entry::{Entry, EntryKind, Recovered};
-use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::{Mark, reached};
 use crate::types::{CommandSet, SnapshotId};
 
 impl Replica {
     /// The newest version that this build supports.
     pub fn known_command_set(&self) -> CommandSet {
-        self.build.known
+        self.known_command_set
     }
 
     /// Whether the active command set is the newest that this build supports.
     #[inline]
     pub fn has_newest_command_set(&self) -> bool {
-        self.machine.command_set() >= self.build.known
+        self.machine.command_set() >= self.known_command_set
     }
 
     /// The version at the end of the log, as far as this node knows. After a restart it is ahead of
@@ -42,6 +42,13 @@ impl Replica {
         let is_in_log = self.last_applied() < index
             && (index <= log.base().last.index || log.term_at(index) == Some(term));
         self.machine.command_set().max(if is_in_log { set } else { CommandSet::FIRST })
+    }
+
+    /// Whether this leader has appended a command set that is not applied yet.
+    #[cfg(feature = "testing")]
+    pub fn is_raising_command_set(&self) -> bool {
+        let ((index, term), _) = self.unapplied_set;
+        self.raft.is_leader() && term == self.raft.current_term() && self.last_applied() < index
     }
 
     /// Records that the entry or snapshot `last`, which is not applied yet, activates `set`.
@@ -58,13 +65,11 @@ impl Replica {
         let is_upgrade = set > self.machine.command_set();
         self.machine.raise(set);
         self.note_in_force(set);
-        if is_upgrade && set <= self.build.known {
+        if is_upgrade && set <= self.known_command_set {
             reached(Mark::CommandSetRaised);
             // A new cluster sets it in its second entry, which is no upgrade to report.
             if entry.index.0 > 2 {
-                notices.push(format!(
-                    "version {set} of the command set is active: all nodes support it"
-                ));
+                notices.push(format!("version {set} of the command set is active"));
             }
         }
     }
@@ -72,7 +77,7 @@ impl Replica {
     /// Checks a command set that the log or a snapshot has activated. If this build does not
     /// support it, applying stops.
     pub fn note_in_force(&mut self, set: CommandSet) {
-        if set > self.build.known {
+        if set > self.known_command_set {
             self.beyond = Some(set);
         }
     }
@@ -86,56 +91,44 @@ impl Replica {
     /// Makes the process exit if this build is too old for the log.
     pub fn stop_if_outdated(&self, effects: &mut Vec<Effect>) {
         if let Some(in_force) = self.beyond {
-            effects.push(Effect::Outdated { in_force, known: self.build.known });
+            effects.push(Effect::Outdated { in_force, known: self.known_command_set });
         }
     }
 
+    /// Whether the version at the end of the log is one that this build serves.
+    #[inline]
+    pub fn is_log_served(&self) -> bool {
+        self.machine.command_set().is_served() || self.logged_command_set().is_served()
+    }
+
     /// Whether [`Replica::not_yet`] refuses nothing.
+    #[inline]
     pub fn accepts_every_command(&self) -> bool {
-        self.machine.command_set() >= self.newest_needed.max(CommandSet::SECOND)
+        self.machine.command_set() >= versions::NEEDED_BY_ALL
     }
 
     /// Returns an error if the command, with these arguments, needs a command set that is not
     /// active yet.
     #[inline]
     pub fn not_yet(&self, command: &Spec, args: Args<'_>) -> Option<CommandError> {
-        if args.len() > limits::COMMAND_ARGS
-            && let Some(refused) = self.refuses_many_args(command.name)
-        {
-            return Some(refused);
-        }
-        let in_force = self.machine.command_set();
-        if in_force >= self.newest_needed || is_on(Mutation::TakesCommandsEarly) {
+        if self.accepts_every_command() || !command.is_data() {
             return None;
         }
-        let needed = self.build.needed_by(command, args);
-        if needed <= in_force {
-            return TABLE.check_under(in_force, command, args).err();
-        }
-        reached(Mark::CommandNotYet);
-        Some(CommandError::NotYet { name: command.name, needed, in_force })
-    }
-
-    /// The error for a command with more than [`limits::COMMAND_ARGS`] arguments, unless command
-    /// set 2, which allows that many, is active.
-    pub fn refuses_many_args(&self, name: &'static str) -> Option<CommandError> {
-        self.requires(CommandSet::SECOND, name)
-    }
-
-    pub fn requires(&self, needed: CommandSet, name: &'static str) -> Option<CommandError> {
-        let in_force = self.machine.command_set();
-        (in_force < needed).then_some(CommandError::NotYet { name, needed, in_force })
+        let (needed, in_force) =
+            (versions::needed_by(command.logged(args)), self.machine.command_set());
+        (in_force < needed).then_some(CommandError::NotYet { name: command.name, needed, in_force })
     }
 }
 
-/// Finds the last command set that the log or the snapshot on disk activates. Returns the ID of
+/// Finds the newest command set that the log or the snapshot on disk activates. Returns the ID of
 /// that entry or snapshot, and the set.
 pub fn recovered_command_set(recovered: &Recovered, markers: &[Entry]) -> (SnapshotId, CommandSet) {
-    let logged = markers.iter().chain(&recovered.entries).rev().find_map(|entry| {
+    let logged = markers.iter().chain(&recovered.entries).filter_map(|entry| {
         let set =
             versions::decode(&entry.payload).filter(|_| entry.kind == EntryKind::CommandSet)?;
         Some((SnapshotId { index: entry.index, term: entry.term }, set))
     });
     let saved = recovered.snapshot.as_ref().map(|(header, _)| (header.id, header.command_set));
-    logged.or(saved).unwrap_or_default()
+    // A leader can repeat the step to the oldest served set after a later one.
+    logged.chain(saved).max_by_key(|(_, set)| *set).unwrap_or_default()
 }

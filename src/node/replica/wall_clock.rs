@@ -84,7 +84,7 @@ impl Replica {
                 false => format!("clock skew cleared skew_ms={skew_ms}"),
             });
         }
-        if !is_skewed || !self.machine.command_set().logs_wall_clock_offset() {
+        if !is_skewed {
             self.skew.offsets.remove(&self.id);
             return None;
         }
@@ -105,9 +105,8 @@ impl Replica {
         let is_different = offset_ms.abs_diff(self.raft.clock.offset_ms()) > TOLERANCE_MS;
         if !is_different
             || self.has_late_messages(now, from)
-            || !self.raft.accepts_proposals()
+            || !self.may_append()
             || self.is_log_reserved()
-            || !self.machine.command_set().logs_wall_clock_offset()
         {
             return;
         }
@@ -150,9 +149,7 @@ impl Replica {
     }
 
     fn may_log_lag(&self) -> bool {
-        self.logged_command_set().logs_clock_lag()
-            && self.raft.accepts_proposals()
-            && !self.is_log_reserved()
+        self.may_append() && !self.is_log_reserved()
     }
 
     /// Logs a lag that has grown. Must precede each batch, which may start a TTL.

@@ -11,7 +11,6 @@ use crate::kv::machine::{SnapshotContext, StateMachine};
 use crate::kv::salvage::Salvage;
 use crate::kv::state::dedup::Verdict;
 use crate::kv::versions;
-use crate::kv::versions::THIS;
 use crate::limits;
 use crate::node::replica::gateways;
 use crate::proto::batch::Batch;
@@ -52,7 +51,7 @@ pub enum RestoreError {
     #[error(transparent)]
     Damaged(SnapshotError),
     /// It needs a command set that this version does not know.
-    #[error("it needs command set {0}, this version supports {known}", known = THIS.known)]
+    #[error("it needs command set {0}, this version supports {known}", known = CommandSet::NEWEST)]
     CommandSet(CommandSet),
     /// Its index, term or revision cannot be raised any more.
     #[error("its counters are too close to overflow")]
@@ -68,7 +67,7 @@ pub fn restored_header(
     old: &SnapshotHeader,
     new: &NewCluster,
 ) -> Result<SnapshotHeader, RestoreError> {
-    if old.command_set > THIS.known {
+    if old.command_set > CommandSet::NEWEST {
         return Err(RestoreError::CommandSet(old.command_set));
     }
     let id = SnapshotId { index: old.id.index.next(), term: old.id.term.next() };
@@ -300,7 +299,7 @@ mod tests {
             revision: Revision(17),
             digest: 99,
             used_bytes: 4,
-            command_set: THIS.known,
+            command_set: CommandSet::NEWEST,
             gateways: Vec::new(),
         };
         let mut file = Vec::new();
@@ -387,8 +386,8 @@ mod tests {
         assert!(matches!(rewriter.finish(&mut Vec::new()), Err(RestoreError::Damaged(_))));
         let exhausted = SnapshotHeader { revision: Revision(u64::MAX - 5), ..header.clone() };
         assert_eq!(restored_header(&exhausted, &new_cluster()), Err(RestoreError::Exhausted));
-        let newer = SnapshotHeader { command_set: CommandSet(THIS.known.0 + 1), ..header };
-        let refused = RestoreError::CommandSet(CommandSet(THIS.known.0 + 1));
+        let newer = SnapshotHeader { command_set: CommandSet(CommandSet::NEWEST.0 + 1), ..header };
+        let refused = RestoreError::CommandSet(CommandSet(CommandSet::NEWEST.0 + 1));
         assert_eq!(restored_header(&newer, &new_cluster()), Err(refused));
     }
 

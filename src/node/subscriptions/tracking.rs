@@ -205,18 +205,16 @@ impl Trackers {
     }
 
     /// Records the keys that a tracked command names and reads. It may be an EXEC or TXN, which has
-    /// taken the store from the revision `before` to `after`. `guesses` adds the keys that its
-    /// scripts declare, for lack of those that they have read.
+    /// taken the store from the revision `before` to `after`.
     pub fn note_read(
         &mut self,
         client: ClientId,
         command: CommandArgs<'_>,
         [before, after]: [Revision; 2],
-        guesses: bool,
     ) {
         // A client that is not told of its own write may have read the key again after it.
         let revisions = [before, if self.is_noloop(client) { after } else { before }];
-        TABLE.visit_read_keys(command, guesses, &mut |key| self.note_key(client, key, revisions));
+        TABLE.visit_read_keys(command, false, &mut |key| self.note_key(client, key, revisions));
     }
 
     /// Records the keys that the scripts of a command have read.

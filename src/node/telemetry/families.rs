@@ -42,11 +42,11 @@ pub fn all(metrics: &Metrics<'_>) -> impl Iterator<Item = Family> {
             Sample::Integer(at),
         )
     });
-    let backup_age = metrics.store.backup_time_ms.map(|ms| {
+    let backup_age = metrics.backup_age_seconds().map(|seconds| {
         single(
             "backup_age_seconds",
             "How far the continuous backup was behind at its last report, plus the time since.",
-            Sample::Integer(metrics.raft.cluster_time.0.saturating_sub(ms) / 1000),
+            Sample::Integer(seconds),
         )
     });
     let backup_gap = metrics.store.backup_gap_ms.map(|ms| {

@@ -272,8 +272,7 @@ fn keyspace_section(metrics: &Metrics<'_>) -> String {
 pub fn raft_section(metrics: &Metrics<'_>) -> String {
     let Metrics { status, integrity, .. } = metrics;
     let speed = metrics.process.history.speed();
-    let one_line =
-        |text: Option<&String>| text.map_or("-".into(), |it| it.replace(['\r', '\n'], " "));
+    let one_line = |text: Option<&String>| text.map_or("-".into(), |it| one_line(it));
     let voters = metrics.members.iter().filter(|peer| peer.member.voter);
     let learners = metrics.members.iter().filter(|peer| peer.member.is_learner());
     let list = |ids: &[ServerId]| match ids {
@@ -310,7 +309,10 @@ pub fn raft_section(metrics: &Metrics<'_>) -> String {
         ("raft_halted_after", metrics.raft.halted_after.map_or("-".into(), |it| it.to_string())),
         ("raft_refusing_after", describe_panic(metrics.raft.refused_after.last().copied())),
         ("raft_refusing", metrics.raft.refused.unwrap_or("-").to_owned()),
-        ("raft_postponing_after", describe_panics(&metrics.raft.postponed_after)),
+        (
+            "raft_postponing_after",
+            describe_panics(&metrics.raft.postponed_after).unwrap_or("-".into()),
+        ),
         ("raft_incarnation", status.incarnation.to_string()),
         ("raft_boot", metrics.identity.boot.to_string()),
         ("raft_revision", metrics.store.revision.to_string()),
@@ -366,7 +368,7 @@ fn compare_state(Metrics { integrity, config, .. }: &Metrics<'_>) -> &'static st
 }
 
 /// The current snapshot activity.
-fn snapshot_state(metrics: &Metrics<'_>) -> String {
+pub(super) fn snapshot_state(metrics: &Metrics<'_>) -> String {
     if let Some(percent) = metrics.status.loading_percent {
         return format!("loading,{percent}%");
     }
@@ -382,23 +384,12 @@ fn snapshot_state(metrics: &Metrics<'_>) -> String {
 
 /// `RAFT NODES`: a line for each member.
 pub fn nodes(metrics: &Metrics<'_>) -> Reply {
-    Reply::Text(Bytes::from(node_lines(metrics)))
-}
-
-pub fn node_lines(metrics: &Metrics<'_>) -> String {
     let last_index = metrics.status.last_log_index;
-    let is_joint = metrics.raft.is_joint;
     let line = |peer: &MemberMetrics<'_>| {
         let MemberMetrics { member, match_index, last_contact: contact, .. } = *peer;
         let id = member.id;
         let role = metrics.role_of(peer);
-        let vote = match (member.voter, member.outgoing_voter) {
-            (true, false) if is_joint => "joining",
-            (false, true) => "leaving",
-            (true, _) => "yes",
-            (false, false) => "no",
-        };
-
+        let vote = metrics.vote_of(peer);
         let percent = match_index.map(|index| index.0 * 100 / last_index.0.max(1));
         let percent = percent.map_or("-".to_owned(), |percent| format!("{percent}%"));
         let match_index = match_index.as_ref().map_or("-".to_owned(), LogIndex::to_string);
@@ -417,7 +408,7 @@ pub fn node_lines(metrics: &Metrics<'_>) -> String {
         )
     };
     let lines: Vec<String> = metrics.members.iter().map(line).collect();
-    lines.join("\r\n") + "\r\n"
+    Reply::Text((lines.join("\r\n") + "\r\n").into())
 }
 
 /// `ROLE`, as Redis has it.
@@ -456,14 +447,22 @@ fn run_id(metrics: &Metrics<'_>) -> String {
     format!("{incarnation:016x}{:08x}{nonce:016x}", boot & 0xffff_ffff)
 }
 
-fn describe_panics(sites: &[&Site]) -> String {
+pub(super) fn one_line(text: &str) -> String {
+    text.replace(['\r', '\n'], " ")
+}
+
+pub(super) fn describe_panics(sites: &[&Site]) -> Option<String> {
     let texts: Vec<_> = sites.iter().map(ToString::to_string).collect();
-    if texts.is_empty() { "-".to_owned() } else { texts.join(" and while ") }
+    (!texts.is_empty()).then(|| texts.join(" and while "))
+}
+
+pub(super) fn describe_site(site: &Site) -> String {
+    // Client libraries split a value at its commas.
+    site.to_string().replace(',', "")
 }
 
 fn describe_panic(site: Option<&Site>) -> String {
-    // Client libraries split a value at its commas.
-    site.map_or("-".to_owned(), |site| site.to_string().replace(',', ""))
+    site.map_or("-".to_owned(), describe_site)
 }
 
 fn snapshot_index(snapshot: Option<(SnapshotId, u64)>) -> String {

@@ -229,6 +229,19 @@ pub struct ContentsVerdict {
 }
 
 impl Metrics<'_> {
+    pub fn vote_of(&self, MemberMetrics { member, .. }: &MemberMetrics<'_>) -> &'static str {
+        match (member.voter, member.outgoing_voter) {
+            (true, false) if self.raft.is_joint => "joining",
+            (false, true) => "leaving",
+            (true, _) => "yes",
+            (false, false) => "no",
+        }
+    }
+
+    pub fn backup_age_seconds(&self) -> Option<u64> {
+        Some(self.raft.cluster_time.0.saturating_sub(self.store.backup_time_ms?) / 1000)
+    }
+
     pub fn is_leader(&self) -> bool {
         self.status.role == Role::Leader
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::metrics::Metrics;
-use crate::diagnosis::{self, Answer, Diagnosis, Missing, Report};
+use crate::diagnosis::{self, Answer, Diagnosis, Report};
 use crate::limits;
 use crate::types::{Instant, ServerId};
 
@@ -40,13 +40,13 @@ impl PeerReports {
 /// Judges the cluster by this node's report and those of the members that it can reach.
 pub fn diagnose<'a>(
     metrics: &Metrics<'_>,
-    own: Result<Report, String>,
+    own: Report,
     peers: impl Iterator<Item = (&'a str, Report)>,
 ) -> Diagnosis {
     let answer =
         |address: &str, report, is_given| Answer { address: address.to_owned(), is_given, report };
     let peers = peers.map(|(address, it)| answer(address, Ok(it), false));
-    let own = answer(&metrics.config.own().client, own.map_err(Missing::Refused), true);
+    let own = answer(&metrics.config.own().client, Ok(own), true);
     let answers: Vec<_> = [own].into_iter().chain(peers).collect();
     diagnosis::diagnose(&answers, metrics.raft.cluster_time.0 / 1000)
 }

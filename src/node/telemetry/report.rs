@@ -8,21 +8,22 @@ use super::info;
 use super::latencies::Histogram;
 use super::metrics::Metrics;
 use super::peer_reports::{self, PeerReports};
+use crate::diagnosis::report::{Integrity, Listed};
 use crate::diagnosis::{self, Diagnosis, Report};
 use crate::kv::commands::server::latency::bucket_end_us;
 use crate::kv::error::CommandError;
 use crate::proto::reply::Reply;
-use crate::types::Instant;
+use crate::types::{Instant, Lineage, ServerId};
 
 /// `own` builds this node's report. `permitted` removes from a report what the asker may not see.
 pub fn render(
     metrics: &Metrics<'_>,
     name: &[u8],
-    own: impl FnOnce() -> Result<Report, String>,
+    own: impl FnOnce() -> Report,
     (peers, now): (&PeerReports, Instant),
     permitted: impl Fn(Report) -> Report + Copy,
 ) -> Reply {
-    let own = || own().map(permitted);
+    let own = || permitted(own());
     let peers = peers.recent(now, metrics).map(|(address, report)| (address, permitted(report)));
     let document = match &name.to_ascii_lowercase()[..] {
         b"metrics" => {
@@ -41,12 +42,7 @@ pub fn render(
         b"status" => status(metrics),
         b"cluster" => cluster(metrics, &peer_reports::diagnose(metrics, own(), peers)),
         b"history" => return Reply::Text(metrics.process.history.to_json(now).into()),
-        b"node" => match own() {
-            Ok(report) => {
-                json!(report.with_relayed(peers.map(|(_, it)| it).collect()))
-            }
-            Err(problem) => return Reply::Error(format!("ERR no report: {problem}").into()),
-        },
+        b"node" => json!(own().with_relayed(peers.map(|(_, it)| it).collect())),
         _ => return CommandError::Syntax.reply(),
     };
     Reply::Text(format!("{document}\n").into())
@@ -64,33 +60,83 @@ fn status(Metrics { status, .. }: &Metrics<'_>) -> Value {
     })
 }
 
-/// This node's input to a diagnosis. It is built from the replies that `rkv-cli` requests from an
-/// older node, so that both kinds of node are judged alike.
-pub fn node(metrics: &Metrics<'_>, health: &Reply) -> Result<Report, String> {
-    let gauges = families::all(metrics).filter(|family| {
-        !family.name.ends_with("_total") && !family.name.ends_with("_duration_seconds")
-    });
-    let stats = Value::Object(gauges.map(json_family).collect());
-    let error = match health {
-        Reply::Error(text) => Some(text.to_string()),
-        _ => None,
-    };
-    let config = metrics.config;
+/// This node's input to a diagnosis. `health` is its reply to `RAFT HEALTH`.
+pub fn node(metrics: &Metrics<'_>, health: &Reply) -> Report {
+    let Metrics { config, status, raft, store, integrity, process, .. } = metrics;
     let settings = config.effective_values().filter(|(key, _)| diagnosis::is_compared(key));
     let settings = settings.map(|(key, value)| {
         let is_derived = key == "limits.max_memory" && !config.has_explicit_max_memory;
         (key.to_owned(), if is_derived { "unset".to_owned() } else { value })
     });
-    let mut report = Report::from_replies(
-        &stats,
-        &info::raft_section(metrics),
-        &info::node_lines(metrics),
-        error,
-    )?;
-    report.speed = metrics.process.history.speed();
-    report.is_ca_expiry = metrics.process.host.is_ca_expiry;
-    report.is_backup_unread = metrics.store.is_backup_unread;
-    Ok(report.with_settings(settings.collect()).with_missing_join(&metrics.raft.missing_join))
+    let members = metrics.members.iter().map(|peer| Listed {
+        id: peer.member.id.0,
+        role: metrics.role_of(peer).to_owned(),
+        client: peer.member.client.clone(),
+        vote: metrics.vote_of(peer).to_owned(),
+        promote: peer.member.promote,
+        is_reachable: peer.is_reachable,
+        lag: peer.lag,
+        found: peer.wrong_node.map(str::to_owned),
+    });
+    let ids = |ids: &[ServerId]| ids.iter().map(|id| id.0).collect();
+    Report {
+        id: status.server.0,
+        cluster: config.cluster.name.clone(),
+        lineage: (raft.lineage != Lineage::ZERO).then(|| raft.lineage.hex()),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        role: status.role.name().to_owned(),
+        term: status.current_term.0,
+        leader: status.leader.map(|id| id.0),
+        commit_index: status.commit_index.0,
+        applied_index: status.last_applied.0,
+        staleness_ms: raft.staleness.as_millis() as u64,
+        is_available: raft.is_available,
+        health_error: if let Reply::Error(text) = health { Some(text.to_string()) } else { None },
+        snapshot_state: info::snapshot_state(metrics),
+        is_snapshot_failing: metrics.snapshots.lacks_space,
+        is_disk_stalled: raft.is_disk_stalled,
+        is_mirror: store.is_mirror,
+        diverging_peers: raft.diverging_peers as u64,
+        memory_used_bytes: store.used_bytes,
+        memory_evictable_bytes: store.evictable_bytes,
+        memory_limit_bytes: store.limit_bytes,
+        disk_free_bytes: process.host.disk_free_bytes,
+        disk_needed_bytes: process.host.disk_needed_bytes,
+        clients: metrics.clients.connected as u64,
+        clients_limit: config.limits.max_clients as u64,
+        clock_offset_ms: raft.clock_skew_ms,
+        certificate_expiry: process.host.certificate_expiry,
+        is_ca_expiry: process.host.is_ca_expiry,
+        backup_gap: store.backup_gap_ms.map(|ms| ms / 1000),
+        backup_age_seconds: metrics.backup_age_seconds(),
+        is_backup_unread: store.is_backup_unread,
+        command_set: raft.command_set.0.into(),
+        known_command_set: raft.known_command_set.0.into(),
+        upgrade_held_by: ids(&raft.holding_upgrade),
+        claimed_by: raft.claimed_by.map(|id| id.0),
+        rival: raft.rival.map(|it| it.hex()),
+        fenced_for: raft.fenced_for.map(|it| it.hex()),
+        missing_join: raft.missing_join.iter().map(|peer| (*peer).to_owned()).collect(),
+        leader_priority: config.leader_priority,
+        is_pinned: raft.is_pinned,
+        halted_by: raft.halted_by.map(info::describe_site),
+        refusing_after: raft.refused_after.last().copied().map(info::describe_site),
+        refusing: raft.refused.map(str::to_owned),
+        postponing_after: info::describe_panics(&raft.postponed_after),
+        log_bytes: raft.log_bytes as u64,
+        members: members.collect(),
+        settings: settings.collect(),
+        integrity: Integrity {
+            is_scrubbing: integrity.is_scrubbing && integrity.scrub.damaged.is_empty(),
+            damage: integrity.scrub.damaged.first().map(|it| info::one_line(it)),
+            repaired: integrity.scrub.last_repaired.as_deref().map(info::one_line),
+            is_comparing: integrity.is_comparing,
+            differing: ids(&integrity.contents.differing),
+            undecided: ids(&integrity.contents.undecided),
+        },
+        speed: process.history.speed(),
+        ..Report::default()
+    }
 }
 
 fn cluster(metrics: &Metrics<'_>, diagnosis: &Diagnosis) -> Value {

@@ -56,11 +56,11 @@ impl Connection {
         next_attempt.min(self.final_deadline())
     }
 
-    /// A set-up may wait for an election, but the node must at least have accepted the link. A node
-    /// of release 0.4.0 answers `PROXY ATTACH` only after a `CLIENT PAUSE`, so its handshake counts.
+    /// A set-up may wait for an election, but the node must at least have accepted the link.
     fn handshake_deadline(&self, shared: &Shared) -> Instant {
-        let is_pending = |it: &&Link| !it.is_attached && (it.has_name || it.wire.server.is_none());
-        let Some(link) = self.link.as_ref().filter(is_pending) else { return Instant::NEVER };
+        let Some(link) = self.link.as_ref().filter(|it| !it.is_attached) else {
+            return Instant::NEVER;
+        };
         let Some(node) = shared.cluster.node(link.node) else { return link.since };
         let allowed = node.patience(&shared.settings) * (2 << self.retries.slow_links.min(8));
         // A node that is still accepting older links has not reached this one.
@@ -171,10 +171,6 @@ impl Connection {
             }
             return;
         };
-        let has_name = shared.cluster.node(node).is_some_and(|node| node.can_check);
-        if !has_name && !self.setup.watched.is_empty() {
-            self.setup.watched.lose();
-        }
         let has_lost_watch = self.setup.watched.is_lost && !is_on(Mutation::ProxyForgetsWatch);
         let resume = (self.was_ready && !is_on(Mutation::ProxyResubscribesAtEnd))
             .then(|| self.setup.listening.resume(has_lost_watch));
@@ -191,8 +187,7 @@ impl Connection {
             expected.push_back(kind);
         };
         let name = shared.io.name_of(self.last_socket);
-        let attach = [&b"PROXY"[..], b"ATTACH"].into_iter().chain(has_name.then_some(&name[..]));
-        send(&Command::new(attach), Expected::Attach);
+        send(&Command::new([&b"PROXY"[..], b"ATTACH", &name]), Expected::Attach);
         let login = self.setup.login();
         login.iter().for_each(|command| send(command, Expected::Setup));
         let closes = self.claim.as_ref().map_or(Vec::new(), |claim| close_commands(claim));
@@ -214,7 +209,6 @@ impl Connection {
             since: shared.now,
             expected,
             is_attached: false,
-            has_name,
             has_repeated_login: login.is_some(),
             silence: Silence::new(shared.now),
             is_ready: false,
@@ -227,7 +221,6 @@ impl Connection {
             has_shortened_wait: false,
             is_half_closed: false,
             is_unsubscribing: false,
-            is_tainted: false,
             backlog: 0,
         });
     }

@@ -115,8 +115,6 @@ struct Link {
     expected: VecDeque<Expected>,
     /// Whether the node has answered `PROXY ATTACH`.
     is_attached: bool,
-    /// Whether the node can be asked about it.
-    has_name: bool,
     /// Whether its set-up has repeated the client's login.
     has_repeated_login: bool,
     silence: Silence,
@@ -140,8 +138,6 @@ struct Link {
     is_half_closed: bool,
     /// The client has sent `QUIT`, and the node has been asked to end its subscriptions.
     is_unsubscribing: bool,
-    /// The node may still be in a transaction that has ended for the client.
-    is_tainted: bool,
     /// Bytes of its output that the kernel has not accepted.
     backlog: usize,
 }

@@ -22,7 +22,7 @@ use crate::failover::is_size_refusal;
 use crate::kv::dispatch::Trait;
 use crate::kv::error::CommandError;
 use crate::kv::resend::CONFLICT;
-use crate::limits::{self, scaled};
+use crate::limits;
 use crate::proto::proxy::{CANCELLED, Cursor, Note};
 use crate::proto::reply::TOO_MANY_FRAMED_CLIENTS;
 use crate::proxy::answer::{Answer, error, integer, is_nil};
@@ -39,9 +39,8 @@ const UNSETTLED: &[u8] = b"-INDOUBT the node failed, and the cluster cannot tell
 /// Whether an earlier node may have accepted a command that is now refused with this error.
 ///
 /// Any other `ERR` at queueing time follows from the command table and from fixed limits. A node
-/// that lags in its command set answers `CLUSTERDOWN`. The tables since 0.4.0 differ only in
-/// administrative commands, whose transactions are never resent. If a release lets another command
-/// be queued without a new command set, the older nodes' refusal of it belongs here.
+/// that lags in its command set answers `CLUSTERDOWN`. If a release lets another command be
+/// queued without a new command set, the previous release's refusal of it belongs here.
 fn depends_on_node(error: &[u8]) -> bool {
     !error.starts_with(b"ERR ") || is_size_refusal(error)
 }
@@ -94,12 +93,6 @@ impl Connection {
             }
             Some(Note::Watched(revision)) if is_ready => {
                 self.setup.listening.changes_delivered(revision)
-            }
-            Some(Note::Rewritten(args)) if args.encoded().len() > scaled(limits::COMMAND_BYTES) => {
-                return self.give_up(
-                    shared,
-                    "its XREAD is too large to resend with stream IDs (over 12 MiB)",
-                );
             }
             Some(Note::Rewritten(args)) if is_blocked && !is_on(Mutation::ProxyForgetsStreamId) => {
                 let old = std::mem::replace(&mut self.queue[0].command, Command::new(args.iter()));
@@ -240,10 +233,6 @@ impl Connection {
         link.silence.answered();
         link.sent_writes -= usize::from(request.is_write());
         link.observers -= usize::from(holds_back_numbers(request));
-        if let Answer::Refused(text) = answer {
-            // On 0.4.0, the transaction stays open if the client may not run EXEC.
-            link.is_tainted |= request.name() == "exec" && text.starts_with(b"NO");
-        }
         match answer {
             Answer::Unavailable { is_in_doubt } if class != Class::Once => {
                 request.is_in_doubt |= is_in_doubt;
@@ -354,11 +343,6 @@ impl Connection {
                 self.session.iter_mut().for_each(|session| session.is_retired = true);
                 self.rewind(shared, 1, true);
             }
-        }
-        if self.link.as_ref().is_some_and(|link| link.is_tainted)
-            && self.setup.exec_class().is_none()
-        {
-            self.replace_link(shared);
         }
     }
 

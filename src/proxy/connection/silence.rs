@@ -112,7 +112,7 @@ impl Connection {
                 let interval = shared.settings.node_timeout.min(shared.settings.timeout / 4);
                 Some(if self.is_suspect() { interval / 4 } else { interval })
             }
-            _ if link.has_name && (link.sent > 0 || self.setup.expects_pushes()) => {
+            _ if link.sent > 0 || self.setup.expects_pushes() => {
                 Some(limits::PROXY_IDLE_CHECK_INTERVAL)
             }
             _ => None,
@@ -146,13 +146,8 @@ impl Connection {
         let is_urgent = self.link.iter().any(|link| self.awaits_reply(link));
         let Some(link) = &mut self.link else { return };
         link.silence.checked_at = shared.now;
-        if link.has_name {
-            let node = shared.cluster.node_mut(link.node);
-            node.into_iter().for_each(|node| node.check(link.wire.socket, is_urgent));
-        } else if shared.cluster.usability(link.node) == Usability::Usable {
-            // A node of release 0.4.0 cannot be asked, and a long command must not fail there.
-            link.silence.note_work(shared);
-        }
+        let node = shared.cluster.node_mut(link.node);
+        node.into_iter().for_each(|node| node.check(link.wire.socket, is_urgent));
     }
 
     /// The node has described a link, in answer to a probe that was sent at `asked_at`.

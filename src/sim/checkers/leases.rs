@@ -16,8 +16,7 @@ fn left_ms(store: &Store, id: LeaseId) -> u64 {
 /// Begins an entry, and checks what the time since the previous one has cost each lease.
 pub(super) fn begin_entry(machine: &mut StateMachine, entry: &Entry) {
     let store = machine.store();
-    let ids =
-        store.leases().ids(store.clock()).filter(|_| machine.command_set().credits_exact_outages());
+    let ids = store.leases().ids(store.clock());
     let leases: Vec<(LeaseId, u64)> = ids.map(|id| (id, left_ms(store, id))).collect();
     machine.begin(entry);
     for (id, before_ms) in leases {

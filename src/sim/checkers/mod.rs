@@ -44,10 +44,10 @@ use stable::StableLog;
 use super::script::Settings;
 use super::world::media::Media;
 use crate::kv::state::store::Store;
-use crate::kv::versions::Build;
 use crate::node::{Node, Omitted, Role};
 use crate::proto::entry::Entry;
 use crate::raft::membership::Membership;
+use crate::types::CommandSet;
 use crate::types::{Incarnation, Instant, LogIndex, ServerId, Term};
 
 /// An entry's identity: its term and a digest of its contents.
@@ -206,7 +206,7 @@ impl Checkers {
     }
 
     /// Records the build of the node's next process.
-    pub fn set_build(&mut self, id: ServerId, build: Build) {
+    pub fn set_build(&mut self, id: ServerId, build: CommandSet) {
         self.once.builds.insert(id, build);
     }
 

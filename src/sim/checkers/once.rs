@@ -10,7 +10,6 @@ use crate::kv::machine::StateMachine;
 use crate::kv::state::history::ChangeKind;
 use crate::kv::state::store::Store;
 use crate::kv::versions;
-use crate::kv::versions::{Build, THIS};
 use crate::limits;
 use crate::node::Omitted;
 use crate::proto::batch::{Batch, BatchCommand};
@@ -18,6 +17,7 @@ use crate::proto::empty_payload::EmptyPayload;
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{BatchId, GatewayId};
 use crate::raft::membership::Membership;
+use crate::types::CommandSet;
 use crate::types::{BatchSeq, Boot, LogIndex, ServerId};
 
 /// The state produced by applying each committed batch once.
@@ -25,7 +25,7 @@ pub(super) struct ReferenceStore {
     machine: StateMachine,
     members: BTreeSet<GatewayId>,
     /// The build of each node's latest process.
-    pub(super) builds: BTreeMap<ServerId, Build>,
+    pub(super) builds: BTreeMap<ServerId, CommandSet>,
     /// The number of applied batches in each epoch. Their sequence numbers start at 1.
     taken: BTreeMap<(GatewayId, Boot), u64>,
     /// The cached digest of the store after the last entry.
@@ -88,7 +88,7 @@ impl ReferenceStore {
                 let set = versions::decode(&entry.payload);
                 let set = set.expect("known-commands: a committed command set decodes");
                 for GatewayId { server, .. } in &self.members {
-                    let known = self.builds[server].known;
+                    let known = self.builds[server];
                     assert!(
                         known >= set,
                         "known-commands: {set} in force, n{server} knows {known}"
@@ -113,10 +113,8 @@ impl ReferenceStore {
                 takes_effect = self.takes_effect(batch.id);
                 if takes_effect {
                     for (position, command) in batch.commands().enumerate() {
-                        let needed = self.builds.values().next();
-                        let needed = needed.map_or(THIS, |build| *build).needed_in_log(command);
                         assert!(
-                            needed.is_some_and(|needed| needed <= self.machine.command_set()),
+                            versions::needed_by(command) <= self.machine.command_set(),
                             "known-commands: entry {} has a command outside the active set",
                             entry.index
                         );

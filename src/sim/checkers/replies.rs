@@ -21,14 +21,13 @@ use crate::kv::state::history::{ChangeKind, History};
 use crate::kv::state::scope::Scope;
 use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
-use crate::kv::versions::THIS;
 use crate::proto::args::{Args, push_arg};
 use crate::proto::batch::BatchCommand;
 use crate::proto::proxy::EXECUTED;
 use crate::proto::reply::{Protocol, Reply};
 use crate::proto::reply_decoder::{ReplyDecoder, Value};
 use crate::sim::world::proxy::ANY_NODE;
-use crate::types::{CommandSet, LogIndex, Revision, ServerId};
+use crate::types::{LogIndex, Revision, ServerId};
 
 /// Errors that say that a command was not run, or that its outcome is unknown.
 const UNDECIDED: [&str; 6] = ["CLUSTERDOWN", "LOADING", "INDOUBT", "WRONGPASS", "NOPERM", "NOAUTH"];
@@ -186,10 +185,6 @@ impl ReplyCheck {
         self.replay.store()
     }
 
-    pub fn command_set(&self) -> CommandSet {
-        self.replay.machine().command_set()
-    }
-
     /// Checks a reply. Returns the earliest entry that can hold the command, if it is a write that
     /// has run.
     pub fn answered(&mut self, checkers: &Checkers, line: &str, got: &Value) -> Option<LogIndex> {
@@ -235,10 +230,7 @@ impl ReplyCheck {
             if UNDECIDED.iter().any(|code| text.starts_with(code)) || is_interruption(text) {
                 return None;
             }
-            // A refusal is right if the command was not yet allowed when it was sent.
-            if THIS.needed_by(spec, sent.args()) > self.command_set()
-                || spec.is_write() && sent.evaluate(spec, self.store()).as_ref() == Some(got)
-            {
+            if spec.is_write() && sent.evaluate(spec, self.store()).as_ref() == Some(got) {
                 return None;
             }
         }
@@ -268,7 +260,6 @@ impl ReplyCheck {
         let queued = self.connection.queued.take().expect("the caller has checked");
         let watched = std::mem::take(&mut self.connection.watched);
         // Earlier command sets miss a key that is created and deleted again.
-        let watched = if self.command_set().tracks_creations() { watched } else { Vec::new() };
         // An aborted transaction has no replies to check.
         let Value::Array(parts) = got else { return None };
         assert_eq!(parts.len(), queued.len(), "reply-matches: EXEC of {queued:?} got {got:?}");

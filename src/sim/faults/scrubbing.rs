@@ -65,9 +65,6 @@ pub(crate) fn check_comparison(world: &mut World, timeout: Duration) {
     let healthy = world.healthy();
     let asked = healthy[world.script.seed as usize % healthy.len()];
     let Some(node) = world.node(asked) else { return };
-    if !node.machine().command_set().compares_contents() {
-        return;
-    }
     let before = node.last_applied();
     world.request_check(asked, Node::request_comparison);
     let failure = format!("contents-equal: n{asked} has no result for all of {healthy:?}");

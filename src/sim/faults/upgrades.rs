@@ -1,9 +1,8 @@
 //! Rolling upgrades: each server restarts from an older build into a newer one at its own time.
 //!
-//! Only one command set version exists so far, so two ordinary commands are treated as new. The
-//! *known-commands* invariant requires that a version activates only once every member supports it,
-//! and that its commands are not logged before then. In some runs one member holds the upgrade
-//! until the faults end, and no version may be activated while it does.
+//! The older build supports only the previous release's command set. The *known-commands* invariant
+//! requires that the newest one activates only once every member supports it. In some runs one member
+//! holds the upgrade until the faults end, and no version may be activated while it does.
 //!
 //! A separate RNG derived from the seed keeps runs without these faults unchanged.
 
@@ -12,7 +11,6 @@ use std::time::Duration;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-use crate::kv::versions::{Build, THIS};
 use crate::proto::entry::EntryKind;
 use crate::sim::script::{Fault, Kind, Script, Settings};
 use crate::sim::world::{Event, World};
@@ -28,15 +26,14 @@ const UPGRADES_AT: u64 = 3;
 const HOLDS_IN: u64 = 3;
 const HOLDS_AT: u64 = 2;
 
-/// The workload's commands that require the newer build.
-const NEWER: &[(&str, CommandSet)] = &[("append", CommandSet(2)), ("cas", CommandSet(2))];
-/// The build that all nodes start with, and the one that they are upgraded to.
-const OLD: Build = Build { known: CommandSet::FIRST, newer: NEWER };
-const NEW: Build = Build { known: CommandSet(2), newer: NEWER };
+/// The newest command set of the build that all nodes start with, and of the one that they are
+/// upgraded to.
+const OLD: CommandSet = CommandSet::PREVIOUS;
+const NEW: CommandSet = CommandSet::NEWEST;
 
 /// The build that nodes start with.
-pub(crate) fn first_build(settings: &Settings) -> Build {
-    if settings.upgrades > 0 { OLD } else { THIS }
+pub(crate) fn first_build(settings: &Settings) -> CommandSet {
+    if settings.upgrades > 0 { OLD } else { NEW }
 }
 
 /// Whether this module plans faults of this kind.
@@ -44,11 +41,9 @@ pub(crate) fn plans(kind: Kind) -> bool {
     kind == Kind::Upgrade
 }
 
-/// Chooses whether nodes start with an older build. Runs with sessions are excluded: a session
-/// retries until it gets a result, which never comes while a member with a lost disk blocks the
-/// upgrade.
+/// Chooses whether nodes start with an older build.
 pub(crate) fn configure(seed: u64, settings: &mut Settings) {
-    settings.upgrades = u64::from(seed % UPGRADES_IN == UPGRADES_AT && settings.sessions == 0);
+    settings.upgrades = u64::from(seed % UPGRADES_IN == UPGRADES_AT);
 }
 
 /// Upgrades each machine once, usually in quick succession. Some seeds skip the spares; a spare
@@ -93,7 +88,7 @@ impl World {
             faults.iter().filter(|it| it.kind == Kind::Upgrade && it.a <= settings.nodes);
         let holder = upgrades.max_by_key(|fault| fault.at_ms).map(|fault| ServerId(fault.a));
         let has_hold = seed / UPGRADES_IN % HOLDS_IN == HOLDS_AT && !self.is_healing;
-        has_hold && holder == Some(id) && self.servers[&id].build.known == NEW.known
+        has_hold && holder == Some(id) && self.servers[&id].build == NEW
     }
 
     /// Checks a leader that has appended the entry for the newer version.
@@ -104,6 +99,11 @@ impl World {
         let Some(raised) = indexes.rev().find(|it| kind(*it) == Some(EntryKind::CommandSet)) else {
             return;
         };
+        let entry = raft.log().entry(LogIndex(raised)).expect("it has a kind");
+        // No hold applies to the set without which nothing is served.
+        if crate::kv::versions::decode(&entry.payload) == Some(OLD) {
+            return;
+        }
         // A cluster that has not taken a command yet ignores holds.
         let is_new = (1..raised).all(|it| kind(it).is_some_and(|kind| kind != EntryKind::Batch));
         let members =
@@ -141,7 +141,7 @@ impl World {
     /// Restarts the node with the newer build.
     pub(crate) fn upgrade(&mut self, id: ServerId) -> bool {
         let server = self.servers.get_mut(&id).expect("the node exists");
-        if self.script.settings.upgrades == 0 || server.build.known == NEW.known {
+        if self.script.settings.upgrades == 0 || server.build == NEW {
             return false;
         }
         server.build = NEW;
@@ -155,7 +155,7 @@ impl World {
     /// Handles a process that exited because its build is too old for the log. It was not a member
     /// when the version was raised, so its build was not checked.
     pub(crate) fn outdated(&mut self, id: ServerId, in_force: CommandSet) {
-        let known = self.servers[&id].build.known;
+        let known = self.servers[&id].build;
         assert!(known < in_force, "known-commands: n{id} exits although it supports {known}");
         self.servers.get_mut(&id).expect("the node exists").build = NEW;
         self.count_fault("outdated-stop");

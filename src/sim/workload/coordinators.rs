@@ -55,9 +55,9 @@ const SCRIPTS: &[&[&str]] = &[
 /// A write that the default user is allowed and forbidden in turn. No other client sends it.
 const RESTRICTED: &str = "PSETEX c:restricted 1000";
 
-/// Adds coordinators to the runs with two visitors. They need the newest command set.
+/// Adds coordinators to the runs with two visitors.
 pub(crate) fn configure(seed: u64, settings: &mut Settings) {
-    if settings.visitors == FIRST && settings.upgrades == 0 {
+    if settings.visitors == FIRST {
         settings.visitors += COUNT;
         if matches!(topic_of(seed), [Activity::Script]) && settings.turn_work == 0 {
             settings.turn_work = PART_TURN_WORK;

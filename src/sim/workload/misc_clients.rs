@@ -157,8 +157,6 @@ pub(crate) struct Visitor {
     replies: ReplyCheck,
     coordinator: Option<Coordinator>,
     is_for_large: bool,
-    /// Not in runs that start under command set 1, which splits oversized transactions.
-    sends_oversized: bool,
     uses_streams: bool,
     random: Xoshiro256PlusPlus,
 }
@@ -178,8 +176,7 @@ impl Visitor {
             replies: ReplyCheck::default(),
             coordinator: (number >= coordinators::FIRST)
                 .then(|| Coordinator::new(number, seed, settings)),
-            sends_oversized: settings.upgrades == 0,
-            uses_streams: streams::are_used(seed, settings),
+            uses_streams: streams::are_used(seed),
             is_for_large: random.random_range(0..LARGE_IN) == 0
                 || settings.has_small_sizes() && number == 0,
             random: Xoshiro256PlusPlus::seed_from_u64(random.random_range(0..=u64::MAX)),
@@ -210,20 +207,19 @@ impl Visitor {
             self.lines.push(SUBSCRIBE.to_owned());
         }
         // First, so that only another client's script can delay it.
-        if self.sends_oversized && self.random.random_bool(0.5) {
+        if self.random.random_bool(0.5) {
             self.lines.push(queues::PLAIN_STAMP.to_owned());
         }
-        let commands =
-            match self.sends_oversized && cfg!(feature = "lua") && self.random.random_bool(0.4) {
-                true => {
-                    self.lines.extend(self.random.random_bool(0.8).then(|| "DISCARD".to_owned()));
-                    if self.random.random_range(0..LONG_SCRIPT_IN) == 0 {
-                        self.push_one_of(queues::LONG_SCRIPTS);
-                    }
-                    queues::COMMANDS
+        let commands = match cfg!(feature = "lua") && self.random.random_bool(0.4) {
+            true => {
+                self.lines.extend(self.random.random_bool(0.8).then(|| "DISCARD".to_owned()));
+                if self.random.random_range(0..LONG_SCRIPT_IN) == 0 {
+                    self.push_one_of(queues::LONG_SCRIPTS);
                 }
-                false => &COMMANDS[..],
-            };
+                queues::COMMANDS
+            }
+            false => &COMMANDS[..],
+        };
         for _ in 0..self.random.random_range(1..=PIPELINE) {
             let is_for_stream = self.uses_streams && self.random.random_bool(0.5);
             self.push_one_of(if is_for_stream { streams::COMMANDS } else { commands });
@@ -233,7 +229,7 @@ impl Visitor {
             let too_long = [TOO_LONG_A_VALUE, TOO_LONG_IN_ALL][self.random.random_range(0..2)];
             self.lines.push(too_long.to_owned());
         }
-        if self.random.random_range(0..OVERSIZED_IN) == 0 && self.sends_oversized {
+        if self.random.random_range(0..OVERSIZED_IN) == 0 {
             self.lines.push(OVERSIZED_TRANSACTION.to_owned());
         }
     }
@@ -523,8 +519,7 @@ impl World {
             _ => visitor.replies.answered(&self.checkers, line, value),
         };
         // Earlier command sets don't log the clock's lag.
-        let is_timed =
-            queues::identifies_time(line) && visitor.replies.command_set().logs_clock_lag();
+        let is_timed = queues::identifies_time(line);
         if let Some(index) = index.filter(|_| is_timed) {
             self.checkers.note_write(index, sent);
         }

@@ -4,8 +4,6 @@
 //! There are few of them, so that commands meet existing groups. No read here reports an idle time,
 //! which depends on the node's clock and so cannot be checked against the log.
 
-use crate::sim::script::Settings;
-
 /// One seed in this many has consumer groups, if it has visitors.
 const SEEDS: u64 = 13;
 const SEEDS_AT: u64 = 2;
@@ -36,6 +34,6 @@ pub const COMMANDS: &[&str] = &[
 
 /// Whether a run has consumer groups. One with an upgrade starts with a command set that lacks
 /// them.
-pub fn are_used(seed: u64, settings: &Settings) -> bool {
-    seed % SEEDS == SEEDS_AT && settings.upgrades == 0
+pub fn are_used(seed: u64) -> bool {
+    seed % SEEDS == SEEDS_AT
 }

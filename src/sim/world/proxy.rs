@@ -62,7 +62,7 @@ pub(crate) fn node_at(address: &str) -> ServerId {
 /// Gives some seeds a proxy. It runs last, because it removes what a proxy is not checked with.
 pub(crate) fn configure(script: &mut Script) {
     let Script { seed, settings, faults } = script;
-    if *seed % SEEDS != SEEDS_AT || settings.chaos_ms > 10_000 || settings.upgrades > 0 {
+    if *seed % SEEDS != SEEDS_AT || settings.chaos_ms > 10_000 {
         return;
     }
     if (*seed / SEEDS).is_multiple_of(CALM_IN) {

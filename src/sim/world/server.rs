@@ -6,9 +6,9 @@ use std::time::Duration;
 use super::disk::SimDisk;
 use super::media::Media;
 use super::process::{PendingInput, Process, Stage};
-use crate::kv::versions::Build;
 use crate::node::Panics;
 use crate::sim::script::Fault;
+use crate::types::CommandSet;
 use crate::types::{Boot, Incarnation, Instant, LogIndex, ServerId, WallClock};
 
 /// The wall clock time at the start of a run, in milliseconds.
@@ -113,7 +113,7 @@ pub(crate) struct Server {
     /// Servers with the same number share their RAM, unless it is 0.
     pub machine: u64,
     /// The build that it runs.
-    pub build: Build,
+    pub build: CommandSet,
     /// How often its machine has moved to another address.
     pub moves: u64,
     /// The peer addresses that a test gave it in place of its own.
@@ -139,7 +139,7 @@ pub(crate) fn client_address(id: ServerId, moves: u64) -> String {
 impl Server {
     /// A machine without a process, whose clock drifts by `ppm` parts per million. A spare is not
     /// an initial member.
-    pub fn new(disk: SimDisk, ppm: i64, build: Build, is_spare: bool) -> Server {
+    pub fn new(disk: SimDisk, ppm: i64, build: CommandSet, is_spare: bool) -> Server {
         Server {
             disk,
             process: None,

@@ -6,12 +6,11 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::SocketAddr;
 use std::time::Duration;
 
-use mio::net::TcpStream;
 use rustix::net::sockopt;
 
 /// Holds back the last partial segment until the socket is uncorked or shut down, or for
 /// 200 ms.
-pub fn set_cork(stream: &TcpStream, is_corked: bool) {
+pub fn set_cork(stream: &impl AsFd, is_corked: bool) {
     let _ = sockopt::set_tcp_cork(stream, is_corked);
 }
 

@@ -4,10 +4,12 @@
 //! `sync_all`, which use `F_FULLFSYNC` on macOS, where `fsync` does not flush the device's cache.
 //! What is missing costs speed, memory or early warnings; each item says what.
 
+#[cfg(feature = "server")]
 pub mod files;
 mod memory;
 pub(super) mod process;
 pub(super) mod sockets;
+#[cfg(feature = "server")]
 pub mod wakeup;
 
 pub(crate) use memory::huge_pages;

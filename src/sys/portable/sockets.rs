@@ -7,8 +7,6 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::net::SocketAddr;
 use std::time::Duration;
 
-use mio::net::TcpStream;
-
 #[cfg(target_os = "linux")]
 const CORK: libc::c_int = libc::TCP_CORK;
 #[cfg(not(target_os = "linux"))]
@@ -16,11 +14,13 @@ const CORK: libc::c_int = libc::TCP_NOPUSH;
 
 /// Holds back the last partial segment. macOS sends it only with the first write after uncorking,
 /// or at the shutdown. One of those always follows.
-pub fn set_cork(stream: &TcpStream, is_corked: bool) {
+pub fn set_cork(stream: &impl AsFd, is_corked: bool) {
     let value = libc::c_int::from(is_corked);
     let (pointer, length) = ((&raw const value).cast(), size_of_val(&value) as libc::socklen_t);
     // SAFETY: the descriptor is open, and the pointer is valid for reading that length.
-    unsafe { libc::setsockopt(stream.as_raw_fd(), libc::IPPROTO_TCP, CORK, pointer, length) };
+    unsafe {
+        libc::setsockopt(stream.as_fd().as_raw_fd(), libc::IPPROTO_TCP, CORK, pointer, length)
+    };
 }
 
 /// Does nothing, so a connection with unacknowledged data lasts until TCP gives up.

@@ -26,7 +26,7 @@ pub fn samples() -> Vec<(&'static str, PeerNote<'static>, Vec<u8>)> {
     let usual = Alive {
         hears_receiver: true,
         memory,
-        hold: None,
+        hold: (false, Boot(4)),
         is_halted: false,
         backlog: 0,
         large: LargeNote::default(),
@@ -52,23 +52,18 @@ pub fn samples() -> Vec<(&'static str, PeerNote<'static>, Vec<u8>)> {
     let question = &b"\x01\0\0\0\0\0\0\0\x02\0\0\0\x06\0\0\0client\x04\0\0\0list"[..];
     let counts = b"\x0b\x02\0\0\0\x01jobs:*";
     vec![
-        ("note-alive-of-0.3.0", alive(None, false), alive_bytes(b"")),
         (
             "note-alive-replaying",
-            PeerNote::Alive(Alive { hold: Some((false, Boot(4))), backlog: 9000, ..usual }),
+            PeerNote::Alive(Alive { backlog: 9000, ..usual }),
             alive_bytes(&[&[0], &*u64s(&[4]), &[0], &*u64s(&[9000])].concat()),
         ),
         (
             "note-alive-large",
-            PeerNote::Alive(Alive { hold: Some((false, Boot(4))), large, ..usual }),
+            PeerNote::Alive(Alive { large, ..usual }),
             alive_bytes(&[&[0], &*u64s(&[4]), &[0], &*u64s(&[0, 16 << 20, 48])].concat()),
         ),
-        ("note-alive", alive(Some((true, Boot(2))), false), alive_bytes(b"\x01\x02\0\0\0\0\0\0\0")),
-        (
-            "note-halted",
-            alive(Some((false, Boot(2))), true),
-            alive_bytes(b"\0\x02\0\0\0\0\0\0\0\x01"),
-        ),
+        ("note-alive", alive((true, Boot(2)), false), alive_bytes(b"\x01\x02\0\0\0\0\0\0\0")),
+        ("note-halted", alive((false, Boot(2)), true), alive_bytes(b"\0\x02\0\0\0\0\0\0\0\x01")),
         (
             "note-synced",
             PeerNote::Synced { term: Term(1), index: LogIndex(3) },

@@ -13,8 +13,8 @@ use scan::{Found, paths, words};
 const LAYERS: [(&[&str], bool); 8] = [
     (&["types", "command_sets", "limits", "testing", "fiber", "cpu"], true),
     (&["proto", "config"], true),
-    (&["raft", "kv", "diagnosis", "sys", "tls"], false),
-    (&["node", "storage"], false),
+    (&["raft", "kv", "diagnosis", "sys"], false),
+    (&["node", "storage", "tls"], false),
     (&["driver", "backup", "failover"], false),
     (&["proxy"], false),
     (&["event_loop", "sim", "client"], false),
@@ -27,7 +27,7 @@ const LAYERS: [(&[&str], bool); 8] = [
 const ORDERS: [(&str, &str); 3] = [
     (
         "kv",
-        "unsupported error glob engine rng state dispatch acl script commands table manual \
+        "unsupported error glob engine rng state dispatch legacy acl script commands table manual \
          versions resend reserve panic_site machine loader salvage rdb_export key_export largest_keys \
          trial",
     ),
@@ -240,6 +240,24 @@ fn check_command_sets(source: &Source) -> Vec<String> {
     found.map(|pair| source.violation(pair[0].1, "name this in src/command_sets.rs")).collect()
 }
 
+/// Uses of an old command set's rule outside the code that applies log entries, which replays,
+/// catch-ups and restores share. Whatever else runs only under a set that has all of these rules.
+fn check_old_rules(source: &Source) -> Vec<String> {
+    let is_in = |folders: &[&str]| folders.iter().any(|folder| source.path.starts_with(folder));
+    let applies = is_in(&["src/kv/", "src/proto/rdb/", "src/backup/snapshot.rs"])
+        && !is_in(&["src/kv/trial/", "src/kv/script/host.rs", "src/kv/script/lua/"]);
+    if applies || source.path == "src/command_sets.rs" {
+        return Vec::new();
+    }
+    let lines = include_str!("../../../src/command_sets.rs").lines();
+    let rules: Vec<_> = lines.filter_map(|it| it.strip_prefix("    ")?.strip_suffix(',')).collect();
+    let found = words(&source.text).into_iter().filter(|(_, word)| rules.contains(&word.as_str()));
+    // A snapshot's header has a field of this name.
+    let found =
+        found.filter(|(_, word)| word != "has_users" || source.text.contains(".has_users()"));
+    found.map(|(line, word)| source.violation(line, &format!("{word} is only replayed"))).collect()
+}
+
 /// Every Rust file of `src/` and `tools/`.
 fn sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -337,6 +355,15 @@ fn pure_modules_touch_nothing_outside() {
 #[test]
 fn unsafe_stays_in_system_interfaces() {
     assert_none(&violations(check_unsafe));
+}
+
+#[test]
+fn rules_of_old_command_sets_are_only_replayed() {
+    assert_none(&violations(check_old_rules));
+    for (path, count) in [("src/node/a.rs", 1), ("src/kv/trial/a.rs", 1), ("src/kv/state/a.rs", 0)]
+    {
+        assert_eq!(check_old_rules(&Source::new(path, "set.has_spaces()")).len(), count, "{path}");
+    }
 }
 
 #[test]

@@ -61,7 +61,7 @@ fn snapshot(
         revision: Revision(1),
         digest: 0,
         used_bytes,
-        command_set: CommandSet::FIRST,
+        command_set: CommandSet::PREVIOUS,
         gateways: Vec::new(),
     };
     let mut file = Vec::new();

@@ -25,6 +25,7 @@ mod lua_growth;
 mod lua_limits;
 mod many_listeners;
 mod monitor;
+mod old_logs;
 mod operators;
 mod panics;
 mod pending_entries;

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use raftkv::config::{Overrides, Settings};
 use raftkv::kv::table::TABLE;
-use raftkv::kv::versions::{Build, THIS};
 use raftkv::node::{ClientInfo, Effect, Environment, Input, Node, Requests};
 use raftkv::proto::args::Args;
 use raftkv::proto::resp::{Decoded, RequestDecoder};
@@ -40,8 +39,7 @@ impl Recorder {
         config.limits.turn_work = turn_work;
         let cluster = ClusterId::from_name(&config.cluster.name);
         let recovered = recovered(cluster, 1, vec![membership_entry([member(1)], START_MS)]);
-        let known_command_set = Build { known: set, ..THIS };
-        let environment = Environment { known_command_set, ..Environment::default() };
+        let environment = Environment { known_command_set: set, ..Environment::default() };
         let node = Node::new(&config, recovered, environment, Instant::ZERO);
         let mut recorder =
             Recorder { node, now: Instant::ZERO, unanswered: 0, transcript: String::new() };
@@ -130,7 +128,7 @@ fn every_command_does_what_was_recorded() {
     let (corpus, mut hashes, mut transcripts) = (corpus(), String::new(), String::new());
     for section in corpus.split("\n== ").skip(1) {
         let (title, lines) = section.split_once('\n').unwrap();
-        for set in (1..=THIS.known.0).map(CommandSet) {
+        for set in (CommandSet::PREVIOUS.0..=CommandSet::NEWEST.0).map(CommandSet) {
             write!(hashes, "{title}, set {set}:").unwrap();
             for (protocol, turn_work) in [(2, 1), (2, 1 << 40), (3, 1), (3, 1 << 40)] {
                 let mut recorder = Recorder::start(set, turn_work);
@@ -173,7 +171,7 @@ fn the_recording_covers_every_data_command() {
 }
 
 #[test]
-fn a_job_is_logged_once_from_command_set_7_and_clients_see_no_difference() {
+fn a_job_is_logged_once() {
     let job = format!("<{}>", "x".repeat(10_000));
     let body = "redis.call('SET', KEYS[1], ARGV[1]) return ARGV[1]";
     let eval = format!("EVAL \"{body}\" 1 job:1 {job}");
@@ -191,17 +189,14 @@ fn a_job_is_logged_once_from_command_set_7_and_clients_see_no_difference() {
         (format!("TXN THEN 5 {eval}"), 3),
     ];
     for (line, copies) in cases {
-        let [old, new] = [(6, 3), (7, copies)].map(|(set, copies)| {
-            let mut recorder = Recorder::start(CommandSet(set), 1 << 40);
-            recorder.transcript.clear();
-            recorder.send(CALLER, &line);
-            let (entries, others): (Vec<&str>, Vec<&str>) =
-                recorder.transcript.lines().partition(|it| it.starts_with("log "));
-            assert_eq!(entries.concat().matches(&job).count(), copies, "set {set}: {line:.200}");
-            let is_output = |it: &&str| it.starts_with("reply ") || it.starts_with("push ");
-            others.into_iter().filter(is_output).collect::<String>()
-        });
-        assert!(old == new && !new.contains("reply -"), "{line:.200}");
+        let mut recorder = Recorder::start(CommandSet::NEWEST, 1 << 40);
+        recorder.transcript.clear();
+        recorder.send(CALLER, &line);
+        let (entries, others): (Vec<&str>, Vec<&str>) =
+            recorder.transcript.lines().partition(|it| it.starts_with("log "));
+        assert_eq!(entries.concat().matches(&job).count(), copies, "{line:.200}");
+        let replies: String = others.into_iter().filter(|it| it.starts_with("reply ")).collect();
+        assert!(replies.contains(&job) && !replies.contains("reply -"), "{line:.200}");
     }
 }
 
@@ -214,7 +209,7 @@ fn errors_that_do_not_depend_on_the_store_are_not_logged() {
         MSETEX 1 a 1 EX 0 ; LEASE ATTACH x a ; EVAL x 1 ; EVALSHA x x ; SCRIPT FLUSH x ; \
         BITOP NOT d a b ; BITFIELD f SET u64 0 1";
     for command in invalid.split(" ; ") {
-        let mut recorder = Recorder::start(THIS.known, 1 << 40);
+        let mut recorder = Recorder::start(CommandSet::NEWEST, 1 << 40);
         recorder.send(CALLER, "SESSION OPEN");
         let mut run = |line: String| {
             recorder.transcript.clear();

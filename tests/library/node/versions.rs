@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv::config::{Overrides, Settings};
-use raftkv::kv::versions::{self, Build, THIS};
+use raftkv::kv::versions;
 use raftkv::node::{Effect, Input, Node};
 use raftkv::proto::admin::{AdminId, encode_args};
 use raftkv::proto::args::{Args, push_arg};
@@ -23,9 +23,10 @@ use raftkv::types::{
 
 use super::fixtures::{self, config_text, membership_entry, recovered};
 
-const NEWER: &[(&str, CommandSet)] = &[("append", CommandSet(2))];
-const OLD: Build = Build { known: CommandSet::FIRST, newer: NEWER };
-const NEW: Build = Build { known: CommandSet(2), newer: NEWER };
+/// The newest command sets of release 0.6.0, of the previous release and of this one.
+const OLDER: CommandSet = CommandSet(7);
+const OLD: CommandSet = CommandSet::PREVIOUS;
+const NEW: CommandSet = CommandSet::NEWEST;
 
 /// The first node votes; another one is a learner.
 fn member(id: u64) -> Member {
@@ -34,7 +35,7 @@ fn member(id: u64) -> Member {
 
 /// A node of `build` whose log holds a membership of `members` nodes and optionally a command set
 /// version.
-fn node(id: u64, build: Build, members: u64, in_force: Option<CommandSet>) -> Node {
+fn node(id: u64, build: CommandSet, members: u64, in_force: Option<CommandSet>) -> Node {
     let config = Settings::parse(&config_text(id), &Overrides::default()).unwrap();
     let mut entries = vec![membership_entry((1..=members).map(member), 1)];
     entries.extend(in_force.map(|set| Entry {
@@ -81,41 +82,43 @@ fn run(node: &mut Node, from_s: u64) -> Vec<Effect> {
 
 #[test]
 fn sole_leader_activates_its_newest_command_set() {
-    for (build, in_force) in [(THIS, CommandSet(8)), (OLD, CommandSet::FIRST), (NEW, NEW.known)] {
-        let mut node = node(1, build, 1, None);
+    for (build, before) in [(OLD, None), (NEW, None), (NEW, Some(CommandSet(3)))] {
+        let mut node = node(1, build, 1, before);
         assert!(run(&mut node, 1).is_empty());
         assert!(node.raft().is_leader());
-        assert_eq!(node.machine().command_set(), in_force);
+        assert_eq!(node.machine().command_set(), build);
     }
 }
 
 #[test]
 fn leader_activates_a_command_set_only_when_every_member_supports_it() {
-    let mut leader = node(1, NEW, 2, None);
+    let mut leader = node(1, NEW, 2, Some(OLD));
     run(&mut leader, 1);
     assert!(leader.raft().is_leader(), "the other one is a learner");
-    assert_eq!(leader.machine().command_set(), CommandSet::FIRST, "node 2's version is unknown");
-    for (second, build, in_force) in [(3, OLD, CommandSet::FIRST), (5, NEW, CommandSet(2))] {
+    assert_eq!(leader.machine().command_set(), OLD, "node 2's version is unknown");
+    for (second, build) in [(3, OLD), (5, NEW)] {
         let hello = node(2, build, 2, None).hello_to(ServerId(1));
-        assert_eq!(hello.command_set, build.known);
+        assert_eq!(hello.command_set, build);
         leader.judge_hello(Instant(second * 1_000_000_000), &hello).unwrap();
+        receive_alive(&mut leader, &hello, second, false);
         run(&mut leader, second);
-        assert_eq!(leader.machine().command_set(), in_force);
+        assert_eq!(leader.machine().command_set(), build);
     }
 }
 
 #[test]
-fn leader_activates_the_newest_command_set_that_an_older_member_supports() {
-    let mut leader = node(1, THIS, 2, None);
-    run(&mut leader, 1);
-    for (second, known) in [(3, CommandSet(3)), (5, CommandSet(4)), (7, THIS.known)] {
-        let hello = node(2, Build { known, newer: NEWER }, 2, None).hello_to(ServerId(1));
-        leader.judge_hello(Instant(second * 1_000_000_000), &hello).unwrap();
-        if known == THIS.known {
-            receive_alive(&mut leader, &hello, second, false);
+fn majority_raises_an_older_set_although_a_member_is_absent_or_holds_the_upgrade() {
+    for before in (1..OLD.0).map(CommandSet) {
+        for is_present in [false, true] {
+            let mut leader = node(1, NEW, 2, Some(before));
+            if is_present {
+                let hello = node(2, NEW, 2, Some(before)).hello_to(ServerId(1));
+                leader.judge_hello(Instant(1_000_000_000), &hello).unwrap();
+                receive_alive(&mut leader, &hello, 1, true);
+            }
+            run(&mut leader, 1);
+            assert_eq!(leader.machine().command_set(), OLD, "from {before}");
         }
-        run(&mut leader, second);
-        assert_eq!(leader.machine().command_set(), known);
     }
 }
 
@@ -139,16 +142,16 @@ fn receive_alive(leader: &mut Node, hello: &Hello, second: u64, holds_upgrade: b
 
 #[test]
 fn leader_upgrades_only_after_a_member_has_reported_that_it_holds_nothing() {
-    let mut leader = node(1, THIS, 2, Some(CommandSet(4)));
+    let mut leader = node(1, NEW, 2, Some(OLD));
     run(&mut leader, 1);
-    let hello = node(2, THIS, 2, Some(CommandSet(4))).hello_to(ServerId(1));
-    let held = CommandSet(4);
+    let hello = node(2, NEW, 2, Some(OLD)).hello_to(ServerId(1));
+    let held = OLD;
     // Whether the member connects again, what it then reports, and the resulting version.
     let steps = [
         (true, None, held),
         (false, Some(true), held),
         (true, None, held),
-        (false, Some(false), THIS.known),
+        (false, Some(false), CommandSet::NEWEST),
     ];
     for (second, (connects, holds, in_force)) in (3..).step_by(2).zip(steps) {
         if connects {
@@ -166,7 +169,7 @@ fn leader_upgrades_only_after_a_member_has_reported_that_it_holds_nothing() {
 fn outdated_build_stops_before_it_loads_a_snapshot_of_a_newer_command_set() {
     let config = Settings::parse(&config_text(1), &Overrides::default()).unwrap();
     let (cluster, newer) =
-        (ClusterId::from_name(&config.cluster.name), CommandSet(THIS.known.0 + 1));
+        (ClusterId::from_name(&config.cluster.name), CommandSet(CommandSet::NEWEST.0 + 1));
     let header = SnapshotHeader {
         cluster,
         id: SnapshotId { index: LogIndex(9), term: Term(1) },
@@ -191,15 +194,13 @@ fn outdated_build_stops_before_it_loads_a_snapshot_of_a_newer_command_set() {
 
 #[test]
 fn outdated_build_stops_before_applying_entries_of_a_newer_command_set() {
-    let mut old = node(1, OLD, 1, Some(CommandSet(2)));
+    let mut old = node(1, OLD, 1, Some(NEW));
     let unhandled = run(&mut old, 1);
-    let is_end = |effect: &Effect| {
-        matches!(effect, Effect::Outdated { in_force: CommandSet(2), known: CommandSet::FIRST })
-    };
+    let is_end = |effect: &Effect| matches!(effect, Effect::Outdated { in_force: NEW, known: OLD });
     assert!(unhandled.iter().any(is_end), "{unhandled:?}");
     assert_eq!(old.machine().last_applied(), LogIndex(2));
     // A newer build applies the same log.
-    let mut new = node(1, NEW, 1, Some(CommandSet(2)));
+    let mut new = node(1, NEW, 1, Some(NEW));
     assert!(run(&mut new, 1).is_empty());
     assert!(new.machine().last_applied() > LogIndex(2));
 }
@@ -207,7 +208,7 @@ fn outdated_build_stops_before_applying_entries_of_a_newer_command_set() {
 #[test]
 fn outdated_peer_is_refused_with_the_reason() {
     let now = Instant(3_000_000_000);
-    let mut leader = node(1, NEW, 2, Some(CommandSet(2)));
+    let mut leader = node(1, NEW, 2, Some(NEW));
     let hello = |build| node(2, build, 2, None).hello_to(ServerId(1));
     assert!(leader.judge_hello(now, &hello(OLD)).is_ok(), "it is not applied yet");
     run(&mut leader, 4);
@@ -216,8 +217,40 @@ fn outdated_peer_is_refused_with_the_reason() {
     assert_eq!(refused.code, Refusal::CommandSet);
     assert_eq!(
         refused.text,
-        "server 2 supports the command set up to version 1, and 2 is active: start a newer build \
+        "server 2 supports the command set up to version 8, and 9 is active: start a newer build \
          of raftkvd there"
     );
     assert!(leader.judge_hello(now, &hello(NEW)).is_ok());
+}
+
+#[test]
+fn peer_before_the_previous_release_is_refused_with_the_upgrade_path() {
+    let paths = "upgrade the cluster to 0.7.0 first, or stop all nodes";
+    for (in_force, path) in [(None, paths), (Some(OLDER), paths), (Some(OLD), "start 0.8.0 there")]
+    {
+        let hello = Hello { command_set: OLDER, ..node(2, NEW, 2, None).hello_to(ServerId(1)) };
+        let refused = node(1, NEW, 2, in_force).judge_hello(Instant(1 << 31), &hello).unwrap_err();
+        assert_eq!(refused.code, Refusal::CommandSet);
+        assert!(refused.text.contains(path), "{}", refused.text);
+    }
+}
+
+/// Node 2 is a learner, so it cannot become the leader that would raise the set.
+#[test]
+fn node_stops_if_it_meets_only_older_nodes_under_a_set_that_it_does_not_serve() {
+    for (in_force, meets_older, stops) in
+        [(OLDER, true, true), (OLDER, false, false), (OLD, true, false)]
+    {
+        let mut learner = node(2, NEW, 2, Some(in_force));
+        let hello = Hello { command_set: OLDER, ..node(1, NEW, 2, None).hello_to(ServerId(2)) };
+        let mut effects = Vec::new();
+        for now in (1..=5).map(|second| Instant(second * 1_000_000_000)) {
+            if meets_older {
+                learner.judge_hello(now, &hello).unwrap_err();
+            }
+            learner.handle(now, Input::Observed { facts: Default::default() }, &mut effects);
+        }
+        let is_end = |it: &Effect| matches!(it, Effect::AmongOlder { peer: ServerId(1) });
+        assert_eq!(effects.iter().any(is_end), stops, "{in_force}: {effects:?}");
+    }
 }

@@ -1,10 +1,10 @@
 //! Links that are slow, that are replaced between commands, or that reach a node of another release,
 //! and the connections that the proxy closes by itself.
 
-use raftkv::limits;
-use raftkv::proto::args::push_arg;
+use std::time::Duration;
+
 use raftkv::proto::frame::{FrameKind, encode_frame};
-use raftkv::types::Instant;
+use raftkv::types::{CommandSet, Instant};
 
 use super::network::Ending::Failure;
 use super::network::Fate::{self, *};
@@ -24,11 +24,6 @@ fn call(network: &mut Network, commands: &[&str]) -> Vec<String> {
 fn send_unanswered(network: &mut Network, command: &str, fate: Fate) {
     network.plan = vec![plan(command, &[Failure(Silence, fate)])];
     network.send(&[command]);
-}
-
-/// Makes new control connections see a node of release 0.4.0.
-fn imitate_old_node(network: &mut Network) {
-    network.stub = Some(("CHECK", b"-ERR unknown subcommand 'CHECK'\r\n".into()));
 }
 
 #[test]
@@ -81,45 +76,23 @@ fn a_node_that_works_through_a_burst_of_links_is_not_dialled_again() {
 }
 
 #[test]
-fn a_long_command_does_not_time_out_on_a_healthy_old_node() {
+fn a_watched_transaction_commits_on_a_new_link() {
     let mut network = Network::new();
-    imitate_old_node(&mut network);
-    send_unanswered(&mut network, "KEYS missing*", Never);
-    (0..TICKS).for_each(|_| network.tick());
-    network.inject(&reply_frame(1, b"*0\r\n"));
-    assert_eq!(network.receive(1), ["*0\r\n"]);
-    assert_eq!(network.attempts, 1);
+    call(&mut network, &["WATCH log"]);
+    network.reset_links();
+    assert_eq!(call(&mut network, &["MULTI", "RPUSH log a", "EXEC"])[2], "*1\r\n:1\r\n");
 }
 
 #[test]
-fn a_watched_transaction_aborts_if_it_moves_to_an_old_node() {
-    for (is_old, expected) in [(false, "*1\r\n:1\r\n"), (true, "*-1\r\n")] {
+fn a_node_older_than_the_previous_release_gets_no_command() {
+    for (set, is_used) in [(CommandSet::PREVIOUS, true), (CommandSet(7), false)] {
         let mut network = Network::new();
-        call(&mut network, &["WATCH log"]);
-        if is_old {
-            imitate_old_node(&mut network);
-        }
-        network.reset_links();
-        assert_eq!(call(&mut network, &["MULTI", "RPUSH log a", "EXEC"])[2], expected);
-    }
-}
-
-/// A node of release 0.4.0 does not refuse such a command itself.
-#[test]
-fn a_client_is_closed_if_stream_ids_make_its_xread_too_large_to_resend() {
-    for (key_bytes, stays_open) in [(1, true), (limits::KEY_BYTES, false)] {
-        let mut network = Network::new();
-        send_unanswered(&mut network, "XREAD BLOCK 0 STREAMS k $", Never);
-        let (key, count) = ("k".repeat(key_bytes), limits::COMMAND_BYTES / limits::KEY_BYTES);
-        let args = [vec!["XREAD", "BLOCK", "0", "STREAMS"], vec![&key; count], vec!["0-0"; count]];
-        let args = args.concat();
-        let mut encoded = (args.len() as u32).to_le_bytes().to_vec();
-        args.iter().for_each(|arg| push_arg(&mut encoded, arg.as_bytes()));
-        // This is a `Note::Rewritten`.
-        let note = [&b"@\x04"[..], &(encoded.len() as u32).to_le_bytes(), &encoded].concat();
-        network.inject(&reply_frame(0, &note));
-        assert_eq!(network.client.is_some(), stays_open);
-        assert_eq!(network.attempts, 1);
+        call(&mut network, &["PING"]);
+        network.command_set = set;
+        network.refuse_connections(Duration::from_secs(1));
+        let reply = &call(&mut network, &["RPUSH log a"])[0];
+        assert_eq!(reply == ":1\r\n", is_used, "{reply}");
+        assert_eq!(network.server.operate("EXISTS log"), format!(":{}\r\n", u8::from(is_used)));
     }
 }
 

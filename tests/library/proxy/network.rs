@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use raftkv::kv::versions::THIS;
 use raftkv::node::Input;
 use raftkv::proto::args::Args;
 use raftkv::proto::frame::{
@@ -14,6 +13,7 @@ use raftkv::proto::hello::Hello;
 use raftkv::proto::reply_decoder::ReplyDecoder;
 use raftkv::proto::resp::{Decoded, RequestDecoder};
 use raftkv::proxy::{Effect, Proxy, Settings, SocketId};
+use raftkv::types::CommandSet;
 use raftkv::types::{DiskSpace, Instant, RequestSeq, ServerId, SessionId};
 
 use super::server::{Output, Server, client};
@@ -86,8 +86,8 @@ impl Link {
     }
 }
 
-fn greeting() -> Vec<u8> {
-    let hello = Hello { sender: ServerId(1), command_set: THIS.known, ..Hello::client() };
+fn greeting(command_set: CommandSet) -> Vec<u8> {
+    let hello = Hello { sender: ServerId(1), command_set, ..Hello::client() };
     let mut bytes = PREFACE.to_vec();
     encode_frame(FrameKind::Hello, 0, &mut bytes, |out| hello.encode(out));
     bytes
@@ -120,6 +120,8 @@ pub struct Network {
     pub stub: Option<(&'static str, Vec<u8>)>,
     /// The new links that wait for a node which accepts one per tick, if it is that slow.
     pub unaccepted: Option<VecDeque<SocketId>>,
+    /// The newest command set that the node states in its handshake.
+    pub command_set: CommandSet,
 }
 
 impl Network {
@@ -151,6 +153,7 @@ impl Network {
             failed_link: None,
             stub: None,
             unaccepted: None,
+            command_set: CommandSet::NEWEST,
         }
     }
 
@@ -257,7 +260,7 @@ impl Network {
             });
             let Some((&socket, &mut (connection, ref mut link))) = busy else { return };
             if !std::mem::replace(&mut link.is_greeted, true) {
-                self.proxy.receive(self.server.now, socket, &greeting());
+                self.proxy.receive(self.server.now, socket, &greeting(self.command_set));
             }
             while let Some((_, link)) = self.links.get_mut(&socket)
                 && let Some((mark, command)) = link.requests.pop_front()

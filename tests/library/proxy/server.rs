@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftkv::config::{Overrides, Settings};
-use raftkv::kv::versions::THIS;
 use raftkv::node::{ClientInfo, Effect, Input, Node, Requests};
 use raftkv::proto::args::push_arg;
 use raftkv::proto::entry::Recovered;
 use raftkv::proto::frame::SessionMark;
+use raftkv::types::CommandSet;
 use raftkv::types::{
     Boot, ClientId, ClusterId, DiskSpace, Identity, Incarnation, Instant, Lineage, Nonce, WallClock,
 };
@@ -50,7 +50,7 @@ impl Server {
             Recovered { identity, lineage, hard_state, snapshot, entries, known_peers, recovering };
         let node = Node::new(&settings, empty, Default::default(), Instant::ZERO);
         let mut server = Server { node, now: Instant::ZERO, outputs: Vec::new() };
-        while server.node.machine().command_set() < THIS.known {
+        while server.node.machine().command_set() < CommandSet::NEWEST {
             server.tick();
         }
         assert_eq!([server.connect(), server.connect()], [OPERATOR, SUBSCRIBER]);

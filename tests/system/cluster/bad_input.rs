@@ -200,7 +200,7 @@ fn invalid_peer_connections_are_closed_counted_and_harmless() {
         membership_index: LogIndex(0),
         lineage: Lineage::ZERO,
         is_blank: false,
-        command_set: CommandSet::FIRST,
+        command_set: CommandSet::PREVIOUS,
     };
     let framed = |kind: FrameKind, payload: &dyn Fn(&mut Vec<u8>)| {
         let mut bytes = PREFACE.to_vec();

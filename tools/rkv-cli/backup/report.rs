@@ -85,16 +85,8 @@ fn report(
     is_unread: bool,
 ) -> Result<(), Failure> {
     let (complete, gap) = (complete_ms.to_string(), gap_ms.map(|ms| ms.to_string()));
-    let mut parts = vec![vec!["RAFT", "BACKEDUP", &complete]];
-    parts.extend(gap.as_deref().map(|gap| vec!["GAP", gap]));
-    parts.extend(is_unread.then(|| vec!["UNREAD"]));
-    loop {
-        match node.call(&parts.concat()) {
-            // GAP needs command set 5, and UNREAD needs set 7.
-            Err(Failure::Other(problem)) if problem.starts_with("ERR") && parts.len() > 1 => {
-                _ = parts.pop()
-            }
-            result => return result.map(drop),
-        }
-    }
+    let mut args = vec!["RAFT", "BACKEDUP", &complete];
+    args.extend(gap.iter().flat_map(|gap| ["GAP", gap]));
+    args.extend(is_unread.then_some("UNREAD"));
+    node.call(&args).map(drop)
 }

@@ -124,8 +124,8 @@ pub fn finish(
     Position::read(&mut cluster)?.context(NO_IMPORT)?;
     if protects && LastImport::read(&mut cluster)?.is_none() {
         bail!(
-            "--protect needs command set 5 (raftkv 0.4.0 on every node) and the permission \
-                    +mirror. The import continues; finish it without --protect, or upgrade first"
+            "--protect needs the permission +mirror. The import continues; finish it without --protect, \
+             or as a user with that permission"
         );
     }
     let (started, mut target) = (Instant::now(), Status::read_current(&mut source)?);

@@ -67,7 +67,7 @@ pub fn obstacle(element: &Element, sizes: Sizes) -> Option<String> {
     match element {
         Element::Bytes(bytes) | Element::Scored(bytes, _) => sizes.obstacle(&[bytes], other_bytes),
         Element::Field(name, value, _) => sizes.obstacle(&[name, value], other_bytes),
-        Element::Entry(_, items) if items.len() > limits::ARGS - limits::COMMAND_ARGS => {
+        Element::Entry(_, items) if items.len() > limits::ARGS - limits::SPARE_ARGS => {
             Some("a stream entry has too many fields".into())
         }
         Element::Entry(_, items) => sizes.obstacle(items, other_bytes),

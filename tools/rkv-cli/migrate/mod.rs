@@ -173,14 +173,10 @@ impl Remote {
             builder = builder.client_certificate(certificate, key);
         }
         let (connector, mut options) = builder.into_parts()?;
-        let location = arguments.url.rsplit("://").next().and_then(|rest| rest.rsplit('@').next());
-        let location = location.unwrap_or_default();
-        let (address, database) = location.split_once('/').unwrap_or((location, ""));
-        if options.endpoints != [address] {
-            options.endpoints = vec![format!("{address}:6379")];
-        }
+        let url: raftkv::client::Url = arguments.url.parse()?;
+        options.endpoints = vec![url.endpoint(6379)];
         options.wire = Wire::Text;
-        Ok(Remote { connector, options, database: database.parse().ok() })
+        Ok(Remote { connector, options, database: url.database.map(u64::from) })
     }
 
     fn server(&self) -> Server {

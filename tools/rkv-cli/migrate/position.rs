@@ -8,10 +8,7 @@
 use anyhow::Context as _;
 use raftkv::client::ClientError;
 
-use super::server::{ByteStrings, Result, Server, byte_strings, flatten, info_field};
-
-/// The command set that added `MIRROR RESULT` and `MIRROR PROTECT`.
-const RESULT_COMMAND_SET: u32 = 5;
+use super::server::{ByteStrings, Result, Server, byte_strings, flatten};
 
 /// How far a live import has come. It is stored in the cluster, with each group of writes.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -78,25 +75,14 @@ pub struct LastImport {
 }
 
 impl LastImport {
-    /// Returns `None` if the cluster is too old to keep this state, or the user may not read it.
+    /// Returns `None` if the user may not read it.
     pub fn read(cluster: &mut Server) -> Result<Option<LastImport>> {
-        // Check the command set first. A node refuses a command of an inactive set with a retryable
-        // error, so the client would keep retrying `MIRROR RESULT`.
-        let info = cluster.info().unwrap_or_default();
-        let active = info_field(&info, "raft_command_set").and_then(|it| it.parse::<u32>().ok());
-        if active.is_some_and(|active| active < RESULT_COMMAND_SET) {
-            return Ok(None);
-        }
         match cluster.0.command(&["MIRROR", "RESULT"]).map(flatten) {
             Ok(mut parts) => Ok(Some(LastImport {
                 is_protected: parts.pop().is_some_and(|flag| flag == b"1"),
                 position: parts.pop().and_then(|text| Position::decode(&text)),
             })),
-            Err(ClientError::Reply(reply))
-                if !reply.is_retryable() || reply.text.contains("needs command set") =>
-            {
-                Ok(None)
-            }
+            Err(ClientError::Reply(reply)) if !reply.is_retryable() => Ok(None),
             Err(error) => Err(error.into()),
         }
     }

@@ -1,4 +1,4 @@
-//! The size limits of a destination, which depend on its command set and its members' memory.
+//! The size limits of a destination, which depend on its members' memory.
 //!
 //! A key is checked before its first write, so that an oversized one is skipped whole and replaces
 //! nothing. If the limits fall after that, the destination refuses a write and the run fails.
@@ -7,9 +7,6 @@ use raftkv::client::ClientError;
 use raftkv::limits;
 
 use super::server::{Server, flatten, info_field};
-
-/// The first command set with more than [`Sizes::BASIC`].
-const LARGE_COMMAND_SET: usize = 7;
 
 /// The limits on an argument and on a whole command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -44,9 +41,6 @@ impl Sizes {
         let number = |name: &str| info_field(info, name)?.parse::<usize>().ok();
         match number("raft_max_value_bytes").zip(number("raft_max_command_bytes")) {
             Some((value_bytes, command_bytes)) => Sizes { value_bytes, command_bytes },
-            None if number("raft_command_set").is_some_and(|set| set < LARGE_COMMAND_SET) => {
-                Sizes::BASIC
-            }
             None => Sizes::LARGEST,
         }
     }
@@ -67,8 +61,8 @@ impl Sizes {
     }
 }
 
-const REMEDY: &str = "; more needs command set 7, enough limits.large_command_memory on every \
-    node, and the permission for INFO";
+const REMEDY: &str = "; more needs enough limits.large_command_memory on every node, and \
+    the permission for INFO";
 
 #[cfg(test)]
 mod tests {
@@ -79,8 +73,7 @@ mod tests {
     #[test]
     fn of_info_finds_the_limits_of_each_kind_of_server() {
         assert_eq!(Sizes::of_info("redis_version:7.4.0\r\n"), Sizes::LARGEST);
-        assert_eq!(Sizes::of_info("raft_command_set:6\r\n"), Sizes::BASIC);
-        let info = "raft_command_set:7\r\nraft_max_value_bytes:3\r\nraft_max_command_bytes:14\r\n";
+        let info = "raft_max_value_bytes:3\r\nraft_max_command_bytes:14\r\n";
         assert_eq!(Sizes::of_info(info), TINY);
     }
 

@@ -79,7 +79,7 @@ fn list(server: &mut Server) -> Result<Users> {
 
 fn read_file(path: &Path) -> Result<Users> {
     let path = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
-    let text = String::from_utf8(std::fs::read(path)?)
+    let text = String::from_utf8(raftkv::sys::text::read(path)?)
         .map_err(|_| anyhow!("not an ACL file: it is not UTF-8 text (an RDB file has no users)"))?;
     parse(&text.replace("\r\n", "\n").replace('\r', "\n"))
 }

@@ -73,8 +73,6 @@ pub struct Writer<'a> {
     is_held: bool,
     /// The size of the open group.
     bytes: usize,
-    /// The cluster's command set, when it was last read.
-    command_set: u32,
 }
 
 fn size(args: &[Vec<u8>]) -> usize {
@@ -102,19 +100,7 @@ impl<'a> Writer<'a> {
             is_ordered: false,
             is_held: false,
             bytes: 0,
-            command_set: 0,
         }
-    }
-
-    /// Whether the cluster has at least this command set. If the user may not read that, it has.
-    pub fn has_command_set(&mut self, needed: u32) -> bool {
-        let newest = raftkv::kv::versions::THIS.known.0;
-        if self.command_set < needed {
-            let info = self.cluster.info().unwrap_or_default();
-            let active = super::server::info_field(&info, "raft_command_set");
-            self.command_set = active.and_then(|it| it.parse().ok()).unwrap_or(newest);
-        }
-        self.command_set >= needed
     }
 
     /// The cluster's current size limits. A live import waits for them during an outage.
@@ -186,7 +172,7 @@ impl<'a> Writer<'a> {
         // `THEN` and a count precede each command.
         let args: usize = self.commands.iter().map(|command| 2 + command.len()).sum();
         let fits = self.bytes + limits::KEY_BYTES <= sizes.command_bytes
-            && args <= limits::ARGS - limits::COMMAND_ARGS;
+            && args <= limits::ARGS - limits::SPARE_ARGS;
         let problem = match added {
             Ok(()) if fits => return Ok(None),
             Ok(()) => "it exceeds the size limits".to_owned(),

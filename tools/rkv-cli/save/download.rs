@@ -6,14 +6,14 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, IsTerminal, Seek as _, Write};
+use std::io::{self, Seek as _, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, bail};
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use raftkv::backup::archive::Stamp;
 use raftkv::backup::packing::Packing;
+use raftkv::backup::progress::Progress;
 use raftkv::backup::snapshot::Copier;
 use raftkv::client::{Connection, Options};
 use raftkv::diagnosis::Unready;
@@ -119,7 +119,7 @@ fn fetch(
     let mut packer = packing.begin(&mut out).map_err(unwritable)?;
     let (mut copier, mut output) = (Copier::new(source.id, &source.cluster_name), Vec::new());
     copier.is_incomplete = source.is_halted;
-    let progress = (!node.is_quiet).then(|| Progress::new(source.bytes));
+    let progress = (!node.is_quiet).then(|| Progress::new("saving", source.bytes));
     let mut requested = 0;
     let mut in_flight = VecDeque::new();
     let mut done = 0;
@@ -147,7 +147,7 @@ fn fetch(
     let is_migrating = copier.is_migrating;
     let end = copier.finish(&mut output).map_err(|error| anyhow!("{}: {error}", node.endpoint))?;
     packer.write_all(&output).and_then(|()| packer.end()).map_err(unwritable)?;
-    progress.iter().for_each(Progress::end);
+    drop(progress);
     Ok(Some(Downloaded {
         index: source.id.index,
         records: end.records,
@@ -355,40 +355,4 @@ fn value<'a>(info: &'a str, name: &str) -> Result<&'a str> {
 fn number(info: &str, name: &str) -> Result<u64> {
     let text = value(info, name)?;
     text.trim().parse().map_err(|_| anyhow!("the node reports {name}:{text}"))
-}
-
-/// A progress bar on a terminal, or else a line per 10%.
-struct Progress {
-    total: u64,
-    bar: Option<ProgressBar>,
-    tenths: std::cell::Cell<u64>,
-}
-
-impl Progress {
-    fn new(total: u64) -> Progress {
-        let bar = io::stderr().is_terminal().then(|| {
-            let template = "[{bar:30}] {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left";
-            let style = ProgressStyle::with_template(template);
-            let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr());
-            bar.with_style(style.expect("the progress template is valid"))
-        });
-        Progress { total, bar, tenths: std::cell::Cell::new(u64::MAX) }
-    }
-
-    fn at(&self, done: u64) {
-        if let Some(bar) = &self.bar {
-            return bar.set_position(done);
-        }
-        let tenths = done * 10 / self.total.max(1);
-        if self.tenths.replace(tenths) != tenths {
-            // The backup continues even if stderr is closed.
-            let _ = writeln!(io::stderr(), "saving: {:3}% of {} bytes", tenths * 10, self.total);
-        }
-    }
-
-    fn end(&self) {
-        if let Some(bar) = &self.bar {
-            bar.finish();
-        }
-    }
 }

@@ -103,30 +103,11 @@ fn has_stopped(address: &str, timeout: Duration) -> bool {
 fn ask(address: &str, timeout: Duration) -> Result<Report, Missing> {
     let failed = |error| link_failure(error, timeout);
     let mut connection = connector().open(address, Wire::Text, timeout).map_err(failed)?;
-    // The inner error is the node's error reply.
-    let mut raft = |args: &[&str]| {
-        Ok(match connection.call(&[&["RAFT"], args].concat(), timeout).map_err(failed)? {
-            Value::Bulk(text) | Value::Text(text) => {
-                Ok(String::from_utf8_lossy(&text).into_owned())
-            }
-            Value::Simple(text) => Ok(text),
-            Value::Error(text) => Err(text),
-            _ => Err("its reply is not text".to_owned()),
-        })
-    };
-    let invalid = |error| Missing::Refused(format!("its report is invalid: {error}"));
-    match raft(&["REPORT", "NODE"])? {
-        Ok(json) => serde_json::from_str(&json).map_err(invalid),
-        // Releases before 0.4.0 lack that report.
-        Err(error) if error == "ERR syntax error" => {
-            let stats = raft(&["REPORT", "STATS"])?.map_err(error_reply)?;
-            let stats = serde_json::from_str(&stats).map_err(invalid)?;
-            let info = raft(&["INFO"])?.map_err(error_reply)?;
-            let nodes = raft(&["NODES"])?.map_err(error_reply)?;
-            let health_error = raft(&["HEALTH"])?.err();
-            Report::from_replies(&stats, &info, &nodes, health_error).map_err(Missing::Refused)
-        }
-        Err(error) => Err(error_reply(error)),
+    match connection.call(&["RAFT", "REPORT", "NODE"], timeout).map_err(failed)? {
+        Value::Bulk(json) | Value::Text(json) => serde_json::from_slice(&json)
+            .map_err(|error| Missing::Refused(format!("its report is invalid: {error}"))),
+        Value::Error(text) => Err(error_reply(text)),
+        _ => Err(Missing::Refused("its reply is not text".to_owned())),
     }
 }
 

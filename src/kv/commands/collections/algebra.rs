@@ -85,7 +85,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .of(SortedSet)
         .targets(counted_keys::<1, false>)
         .marked(Trait::MovableKeys)
-        .newer_form(SET_5, aggregates_counts)
         .doc(
             "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX|COUNT] \
              [WITHSCORES]",
@@ -104,7 +103,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .targets(stored_sorted_sets)
     .expansion(|_| Expansion::Copy)
     .marked(Trait::MovableKeys)
-    .newer_form(SET_5, aggregates_counts)
     .doc(
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE \
              SUM|MIN|MAX|COUNT]",
@@ -120,7 +118,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .of(SortedSet)
     .targets(counted_keys::<1, false>)
     .marked(Trait::MovableKeys)
-    .newer_form(SET_5, aggregates_counts)
     .doc(
         "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX|COUNT] \
              [WITHSCORES]",
@@ -139,7 +136,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     .targets(stored_sorted_sets)
     .expansion(|_| Expansion::Copy)
     .marked(Trait::MovableKeys)
-    .newer_form(SET_5, aggregates_counts)
     .doc(
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE \
              SUM|MIN|MAX|COUNT]",
@@ -189,17 +185,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     )
     .since("7.0.0"),
 ];
-
-/// Whether the options include `AGGREGATE COUNT`. Keys with those names do not count.
-fn aggregates_counts(args: Args<'_>) -> bool {
-    let stores = args.get(0).is_some_and(|name| name.len() > "zunion".len());
-    let at = 1 + usize::from(stores);
-    let keys = args.get(at).and_then(parse_integer).unwrap_or(0).max(0) as usize;
-    let options = || args.iter().skip(at + 1).skip(keys);
-    options()
-        .zip(options().skip(1))
-        .any(|(name, value)| is(name, "aggregate") && is(value, "count"))
-}
 
 fn stored_sets<'a>(args: Args<'a>, visit: &mut Visitor<'a, '_>) {
     for (at, key) in args.iter().enumerate().skip(1) {

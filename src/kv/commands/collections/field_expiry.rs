@@ -19,9 +19,7 @@ const fn declare(name: &'static str, arity: i32, handler: Handler, keys: Keys) -
 }
 
 const fn setter(name: &'static str, handler: Handler) -> Spec {
-    declare(name, -6, handler, Keys::CHANGES)
-        .with(&[Flags::DENYOOM])
-        .newer_form(SET_5, ends_with_condition)
+    declare(name, -6, handler, Keys::CHANGES).with(&[Flags::DENYOOM])
 }
 
 pub(in crate::kv) const COMMANDS: &[Spec] = &[

@@ -138,11 +138,6 @@ pub fn list(
     })
 }
 
-/// Whether a scan has the option `NOSCORES`. Every other option has one operand.
-pub fn omits_scores(args: Args<'_>) -> bool {
-    args.iter().skip(3).step_by(2).any(|option| is(option, "noscores"))
-}
-
 /// `HSCAN`, `SSCAN` and `ZSCAN`. A page never ends between two members with the same hash.
 pub fn scan(call: &mut Call<'_>, args: Args<'_>, kind: Kind) -> Outcome {
     let args = &call.operands(args)?[..];

@@ -149,7 +149,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("zscan", -3, Read(183, SET_3, |call, args| members::scan(call, args, SortedSet)))
         .of(SortedSet)
         .keys(Keys::READS)
-        .newer_form(SET_5, members::omits_scores)
         .doc(
             "key cursor [MATCH pattern] [COUNT count] [NOSCORES]",
             "Iterate over the members",

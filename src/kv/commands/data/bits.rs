@@ -85,7 +85,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .accepts_any_type(|_| true)
         .marked(Trait::ParsesFirst)
         .expansion(|_| Expansion::Copy)
-        .newer_form(SET_5, |args| args.get(1).is_some_and(compares_sources))
         .doc(
             "AND|OR|XOR|NOT|DIFF|DIFF1|ANDOR|ONE destination key [key ...]",
             "Store the bitwise combination of strings",

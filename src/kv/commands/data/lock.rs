@@ -23,7 +23,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("acquire", -4, Write(293
     .marked(Trait::AwaitsEarlier)
     .notifies_expire()
     .blocks(wait)
-    .fallback(|_| Some(&TOO_EARLY))
     .needs(|store, args| if is_held_by_another(store, args) { Need::Nothing } else { Need::Lock })
     .permissions(permissions)
     .databases(|store, args| {
@@ -51,13 +50,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("acquire", -4, Write(293
          owner and this lease, the reply is its revision, so each client needs a unique owner. \
          A user who may run `SET` and `GETREV` may run it too, unless a rule denies it.",
     )];
-
-/// Clients and proxies retry the usual `CLUSTERDOWN`, and would wait for as long as an upgrade is held.
-static TOO_EARLY: Spec = Spec::new(
-    "acquire",
-    -4,
-    Local(|_, _| Err("ERR ACQUIRE needs command set 8; finish the upgrade, or use SET NX".into())),
-);
 
 struct Acquire<'a> {
     key: &'a [u8],

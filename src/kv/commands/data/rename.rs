@@ -41,7 +41,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .keys(Keys::two(&["RO", "access"], &["OW", "update"]))
         .notifies("copy_to", NotifyFlags::GENERIC)
         .expansion(|_| Expansion::Copy)
-        .newer_form(SET_3, |args| named_databases(args).any(|number| number != b"0"))
         .databases(|_, args| named_databases(args).filter_map(parse_database).collect())
         .doc(
             "source destination [DB destination-db] [REPLACE]",

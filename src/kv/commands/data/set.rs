@@ -253,10 +253,6 @@ pub(super) fn need(store: &Store, args: Args<'_>) -> Need {
     if_new.min(Need::to_set(store, Some(set.key), Some(set.value)))
 }
 
-pub(in crate::kv) fn has_third_set_condition(args: Args<'_>) -> bool {
-    parse(args).is_ok_and(|set| matches!(set.condition, Condition::Matches(_)))
-}
-
 /// Whether the command looks at the old value, which must then be a string.
 pub(in crate::kv) fn reads_value(args: Args<'_>) -> bool {
     args.len() > 3

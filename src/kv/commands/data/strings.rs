@@ -24,7 +24,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .keys(Keys::one(&["RW", "access", "update", "variable_flags"]))
         .notifies_expire()
         .accepts_any_type(|args| !set::reads_value(args))
-        .newer_form(SET_3, set::has_third_set_condition)
         .permissions(set::permissions)
         .databases(set::databases)
         .doc(

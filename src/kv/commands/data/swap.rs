@@ -18,7 +18,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("swapdb", 3, Write(CODE,
     .check(|args| parse(args).map(drop))
     .group(Group::Server)
     .since("4.0.0")
-    .fallback(fallback)
     .databases(|_, args| parse(args).map_or(Vec::new(), Vec::from))
     .marked(Trait::MovesKeys)
     .with(&[Flags::FAST, Flags::CATEGORY_DANGEROUS, Flags::CATEGORY_KEYSPACE])
@@ -30,12 +29,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("swapdb", 3, Write(CODE,
         "The swap is atomic but moves every key, and other commands wait for it. Keys keep \
              their TTLs and leases and get new revisions.",
     )];
-
-/// Release 0.1.0 answers `SWAPDB 0 0`, so it must also work before command set 3 is in force.
-fn fallback(args: Args<'_>) -> Option<&'static Spec> {
-    static LOCAL: Spec = Spec::new("swapdb", 3, Local(do_nothing));
-    (parse(args) == Ok([0, 0])).then_some(&LOCAL)
-}
 
 fn parse(args: Args<'_>) -> Result<[u8; 2], CommandError> {
     let index = |at, which| {

@@ -14,7 +14,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[Spec::new("txn", -4, Write(logged:
     .with(&[Flags::DENYOOM, Flags::NOSCRIPT])
     .marked(Trait::UnrestrictedOverHttp)
     .marked(Trait::MovableKeys)
-    .newer_form(SET_4, mirror::is_guarded)
     .implied(|args| mirror::is_guarded(args).then_some("mirror|set"))
     .doc(
         "[IF VALUE key value | IF REV key revision | IF EXISTS key | IF MISSING key [IF ...]] \

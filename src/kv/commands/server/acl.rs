@@ -12,7 +12,6 @@ use crate::kv::unsupported;
 use crate::limits;
 use crate::proto::batch::ACL_CODE;
 use crate::proto::reply::escape_echo;
-use crate::types::CommandSet;
 
 const USERS: usize = 10_000;
 const USER_BYTES: usize = 64 * 1024;
@@ -111,7 +110,7 @@ const SUBCOMMANDS: &[Spec] = &[
 ];
 
 pub(in crate::kv) const INTERNAL: &[Spec] =
-    &[Spec::new("acl|apply", -3, Write(ACL_CODE, SET_3, apply)).newer_form(SET_4, has_selector)];
+    &[Spec::new("acl|apply", -3, Write(ACL_CODE, SET_3, apply))];
 
 fn strings(items: impl IntoIterator<Item = impl AsRef<str>>) -> Reply {
     Reply::Array(items.into_iter().map(|item| Reply::bulk(item.as_ref().as_bytes())).collect())
@@ -292,27 +291,6 @@ fn join_selector<'a>(
         return Err("ERR the change exceeds 64 KiB".to_owned());
     }
     Ok(selector)
-}
-
-/// The command set that a change needs.
-pub fn needed_set(change: Args<'_>) -> CommandSet {
-    let limits_databases = |rule: &str| match User::selector_rules(rule) {
-        Some(mut rules) => rules.any(User::is_database_rule),
-        None => User::is_database_rule(rule),
-    };
-    let mut rules = change.iter().skip(3).filter_map(|rule| str::from_utf8(rule).ok());
-    if change.get(0) == Some(b"acl|setuser") && rules.any(limits_databases) {
-        SET_8
-    } else if has_selector(change) {
-        SET_4
-    } else {
-        SET_3
-    }
-}
-
-fn has_selector(change: Args<'_>) -> bool {
-    change.get(0) == Some(b"acl|setuser")
-        && change.iter().skip(3).any(|rule| rule.starts_with(b"("))
 }
 
 /// Names are checked before logging, because applying must not depend on a build's command table.

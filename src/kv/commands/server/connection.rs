@@ -42,7 +42,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .group(Group::Connection)
         .with(&[Flags::LOADING, Flags::STALE, Flags::FAST])
         .marked(Trait::InScripts)
-        .newer_form(SET_3, |args| args.get(1) != Some(b"0"))
         .doc("index", "Change the selected database for the current connection", help::OK)
         .errors("`ERR DB index is out of range`")
         .differs("There are always 16 databases, numbered 0 to 15."),
@@ -278,7 +277,6 @@ const RAFT_SUBCOMMANDS: &[Spec] = &[
             "`OK` once the comparison is queued. `raft_compare_state` in `INFO raft` shows its \
              progress.",
         )
-        .errors("`ERR` before command set 6 is active")
         .own()
         .since("0.5.0"),
     export::EXPORT,

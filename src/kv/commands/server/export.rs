@@ -46,7 +46,6 @@ pub(in crate::kv) const BACKED_UP: Spec = Spec::new(
 .group(Group::Raft)
 .with(&[Flags::ADMIN, Flags::NOSCRIPT])
 .marked(Trait::ParsesFirst)
-.newer_form(SET_5, |args| args.get(3).is_some())
 .doc(
     "unix-time-milliseconds [GAP unix-time-milliseconds] [UNREAD]",
     "Record up to when the continuous backup is complete, when it last found a gap, and whether it \

@@ -19,7 +19,6 @@ const fn declare(name: &'static str, arity: i32) -> Spec {
         .marked(Trait::NotInTransactions)
         .group(Group::Raft)
         .with(&[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE])
-        .newer_form(SET_8, |_| true)
         .errors("`ERR` if the first lineage is not this cluster's")
         .own()
         .since("0.7.0")

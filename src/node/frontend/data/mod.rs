@@ -189,7 +189,6 @@ impl DataPath {
         (command, args): CommandArgs<'_>,
     ) -> bool {
         args.encoded().len() > self.uploader.unsplit_bytes
-            && backend.replica.machine().command_set().has_large_values()
             && !command.flags.contains(Flags::BLOCKING)
             && is_logged(backend, origin, command)
             && (args.encoded().len() > scaled(limits::COMMAND_BYTES)

@@ -238,7 +238,7 @@ impl Responder<'_> {
         let trackers = self.subscriptions.trackers_mut();
         if trackers.tracks(origin) {
             origin.scope.tracks_reads = true;
-            trackers.note_read(origin.client, (command, args), [store.revision(); 2], false);
+            trackers.note_read(origin.client, (command, args), [store.revision(); 2]);
         }
         let is_long = command.has(Trait::ListsKeys) && context.store.stored() > limits::KEYS_SLICE;
         let reply = match is_long {

@@ -139,10 +139,9 @@ impl BatchObserver for Answering<'_> {
             trackers.note_author(before, store.revision(), client);
             trackers.note_script_reads(client, store.scripts.reads.take());
             if let Some(spec) = TABLE.by_code(sent.code).filter(|_| trackers.tracks(origin)) {
-                let guesses = !replica.machine().command_set().logs_script_reads();
                 let revisions = [before, store.revision()];
                 during(Task::Serve(sent.args), || {
-                    trackers.note_read(client, (spec, sent.args), revisions, guesses)
+                    trackers.note_read(client, (spec, sent.args), revisions)
                 });
             }
         }
@@ -396,17 +395,13 @@ pub(super) fn needed_scope<'a>(
     sent: &Spec,
 ) -> Option<(Scope, Cow<'a, str>)> {
     let has_users = !backend.replica.store().users().is_empty();
-    let command_set = backend.replica.machine().command_set();
     let needs_protocol = origin.scope.is_resp3
-        && (sent.group != Group::String || sent.has(Trait::RepliesWithFloats))
-        && command_set.logs_protocol_version();
-    // From command set 5 on, a logged write without a user counts as anonymous. Users may be
-    // created before this write is applied, so it names a logged-in client's user even if none
-    // exist yet.
+        && (sent.group != Group::String || sent.has(Trait::RepliesWithFloats));
+    // A logged write without a user counts as anonymous. Users may be created before this write is
+    // applied, so it names a logged-in client's user even if none exist yet.
     let client = backend.clients.get(origin.client);
     let is_anonymous = client.is_none_or(|client| client.login == Login::Anonymous);
-    let checks_logins = command_set.checks_logins_in_log();
-    let needs_user = has_users || checks_logins && !is_anonymous;
+    let needs_user = has_users || !is_anonymous;
     let tracks_reads = backend.subscriptions.trackers().tracks(origin) && has_script(command);
     let is_plain = origin.scope.database == 0 && !needs_user && !needs_protocol && !tracks_reads;
     if is_plain {
@@ -414,7 +409,6 @@ pub(super) fn needed_scope<'a>(
     }
     let name = client.filter(|_| needs_user).map_or("", |client| client.user());
     let user: Cow<'_, str> = match client.and_then(Client::unconfirmed_proof) {
-        _ if !checks_logins => name.into(),
         _ if is_anonymous => ANONYMOUS.into(),
         Some(proof) => proof.after_name(name).into(),
         None => name.into(),

@@ -26,8 +26,6 @@ pub fn change_users(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let author = call.client().user().to_owned();
     let (replica, file) = (&call.backend.replica, call.backend.config.auth.password);
     let change = acl::prepare(&TABLE, command, args, &author, replica.store().users(), file)?;
-    let needed = acl::needed_set(change.args());
-    replica.requires(needed, command.name).map_or(Ok(()), Err)?;
     // The connection that sets the first password stays logged in.
     if change.args().get(2) == Some(author.as_bytes()) {
         call.client().login = Login::User(author.into());

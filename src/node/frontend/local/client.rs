@@ -56,7 +56,7 @@ fn info(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     Ok(Reply::Text(Bytes::from(line.unwrap_or_default())))
 }
 
-/// The value of a filter of `CLIENT KILL` that the released `Kill` has no field for.
+/// The value of a filter of `CLIENT KILL` that `Kill` has no field for.
 fn filter<'a>(args: Args<'a>, name: &str) -> Option<&'a [u8]> {
     let filters = args.iter().zip(args.iter().skip(1)).step_by(2);
     filters.filter(|(filter, _)| is(filter, name)).last().map(|(_, value)| value)

@@ -16,7 +16,7 @@ use crate::node::frontend::waiting::census::{self, Merge, Tally};
 use crate::node::frontend::waiting::{Cause, Waits};
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
-use crate::types::{ClientId, CommandSet, Instant};
+use crate::types::{ClientId, Instant};
 
 pub const HANDLERS: Handlers = &[
     ("client|list", |call, args| ask_about_clients(call, args, Merge::Lines)),
@@ -89,22 +89,18 @@ fn ask_peers(call: &mut NodeCall<'_>, args: Args<'_>, tally: Tally) -> Outcome {
 
 fn ask_about_channels(call: &mut NodeCall<'_>, args: Args<'_>, merge: Merge) -> Outcome {
     let mut tally = own_tally(call, args, merge)?;
-    if call.backend.replica.machine().command_set().answers_channel_questions() {
-        tally.awaited = census::reachable_peers(call.backend);
-    }
+    tally.awaited = census::reachable_peers(call.backend);
     ask_peers(call, args, tally)
 }
 
-/// A node of an earlier release would not answer, so other nodes are asked from command set 5.
 fn ask_about_clients(call: &mut NodeCall<'_>, args: Args<'_>, merge: Merge) -> Outcome {
     let backend = &*call.backend;
-    let too_early = backend.replica.requires(CommandSet::FIFTH, "the NODE filter");
     let nodes = match clients::split_nodes(args)?.1 {
-        None if backend.has_cluster_view(call.id) && too_early.is_none() => Nodes::All,
+        None if backend.has_cluster_view(call.id) => Nodes::All,
         None | Some(Nodes::Own) => Nodes::Own,
         Some(Nodes::One(id)) if id == backend.replica.id() => Nodes::Own,
         Some(_) if call.origin.is_none() => return Err(CommandError::NotInMulti.into()),
-        Some(nodes) => too_early.map_or(Ok(nodes), Err)?,
+        Some(nodes) => nodes,
     };
     let tally = match nodes {
         Nodes::Own => own_tally(call, args, merge)?,

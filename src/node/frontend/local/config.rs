@@ -57,9 +57,6 @@ fn store_events(call: &mut NodeCall<'_>, events: NotifyFlags, can_move: bool) ->
         None => "it was sent in a transaction",
         _ if !is_current && can_move => return Ok(not_executed("this node is unavailable")),
         _ if !is_current => "this node is unavailable",
-        _ if !backend.replica.machine().command_set().stores_keyspace_events() => {
-            "command set 6 is not active"
-        }
         Some(origin) => {
             let replaced = backend.replica.store().keyspace_events().0.to_string();
             let words = ["CONFIG", "SET", KEYSPACE_EVENTS, &events.to_string(), &replaced];

@@ -44,9 +44,6 @@ fn status(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     };
     let state = match verdict.map_err(NotReady::reply) {
         Err(Reply::Error(why)) => Reply::bulk(why.as_bytes()),
-        _ if !backend.replica.machine().command_set().has_pooled_sessions() => {
-            Reply::Word("outdated")
-        }
         _ if backend.health.is_draining => Reply::Word(DRAINING),
         _ => Reply::Word("ready"),
     };

@@ -71,11 +71,11 @@ fn own_report(
     backend: &Backend,
     now: Instant,
     metrics: &Metrics<'_>,
-) -> Result<Report, String> {
+) -> Report {
     // A node that is behind may not have the cluster's users yet.
     let is_current = backend.auth.knows_users() && metrics.raft.is_available;
     let is_open = backend.auth.is_open(&backend.config, backend.replica.store().users());
-    let mut report = report::node(metrics, &health(data, backend, now))?;
+    let mut report = report::node(metrics, &health(data, backend, now));
     report.blockers = blockers::find(data, waits, backend, now);
     report.shortages = backend.shortages.report(now);
     report.largest_keys = backend.shortages.largest_keys.clone();
@@ -87,7 +87,11 @@ fn own_report(
         let others = backend.config.cluster.nodes.iter().filter(|it| it.id != backend.replica.id());
         report.configured = others.map(|node| node.client.clone()).collect();
     }
-    Ok(report.with_security(is_current.then_some(is_open), backend.telemetry.trust.clone()))
+    Report {
+        is_open: is_current.then_some(is_open),
+        trust: backend.telemetry.trust.clone(),
+        ..report
+    }
 }
 
 /// Sends this node's report to the members that it can reach, for their dashboards.
@@ -105,7 +109,7 @@ pub fn share_report(
         return;
     }
     let metrics = backend.metrics_from_totals(now);
-    let Ok(mut report) = own_report(data, waits, backend, now, &metrics) else { return };
+    let mut report = own_report(data, waits, backend, now, &metrics);
     loop {
         let json = serde_json::to_vec(&report).expect("a report has only string keys");
         // A peer closes the connection if a note, with its name and lengths, is too long.
@@ -131,11 +135,6 @@ fn request_comparison(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     let backend = &mut *call.backend;
     if let Err(why) = backend.check_following() {
         return Ok(why.reply());
-    }
-    if !backend.replica.logged_command_set().compares_contents() {
-        let text =
-            "ERR a comparison needs command set 6; ask a member after all nodes are upgraded";
-        return Ok(Reply::Error(text.into()));
     }
     backend.comparison.request(&backend.replica);
     backend.repeat_compare_request(call.now, call.effects);

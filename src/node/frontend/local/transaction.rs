@@ -26,7 +26,6 @@ use crate::node::frontend::access;
 use crate::node::frontend::monitor::{show_invalid, show_monitors};
 use crate::node::frontend::transaction::{abort_because, too_long};
 use crate::node::frontend::waiting::Waits;
-use crate::node::replica::Replica;
 use crate::node::replies::{left_behind, loading, refusal};
 use crate::proto::args::Args;
 use crate::proto::message::GrowthRefusal;
@@ -208,7 +207,7 @@ fn build_composite(
         Some(guard) if guard.watched.is_empty() => {
             Composite::watching(std::iter::once((&b""[..], Watched::Changed)))
         }
-        Some(guard) => Composite::watching(requirements(&call.backend.replica, guard)),
+        Some(guard) => Composite::watching(requirements(guard)),
     };
     composite.reserve(transaction.queued.len(), transaction.arena.len());
     let database = call.client().settings.database;
@@ -261,19 +260,15 @@ fn build_composite(
 }
 
 /// What the transaction requires of each watched key.
-fn requirements<'a>(
-    replica: &Replica,
-    guard: &'a Guard,
-) -> impl ExactSizeIterator<Item = (&'a [u8], Watched)> + use<'a> {
-    let log_knows_creations =
-        replica.machine().command_set().tracks_creations() && !is_on(Mutation::WatchMissesCreation);
+fn requirements(guard: &Guard) -> impl ExactSizeIterator<Item = (&[u8], Watched)> {
     guard.watched.iter().map(move |(key, revision)| {
         let required = match *revision {
             // The abort must still be decided in the log, because a retried EXEC in a session may
             // already have been executed.
             _ if guard.has_changed => Watched::Changed,
-            Revision::ZERO if log_knows_creations => Watched::MissingSince(guard.checked),
-            Revision::ZERO if guard.is_kept => Watched::Changed,
+            Revision::ZERO if !is_on(Mutation::WatchMissesCreation) => {
+                Watched::MissingSince(guard.checked)
+            }
             revision => Watched::At(revision),
         };
         (&**key, required)

@@ -30,7 +30,7 @@ use crate::types::{Instant, ServerId};
 const CHUNK_BYTES: usize = limits::ADMIN_BYTES - 64;
 /// Raft shares the connection, so larger messages are refused. This is about 50,000 clients.
 const MESSAGE_BYTES: usize = 16 * 1024 * 1024;
-/// The most that release 0.3.0 accepts as a question.
+/// The most that a node accepts as a question.
 const QUESTION_BYTES: usize = 4 * 1024 * 1024;
 const TOO_LARGE: &str =
     "ERR the request (at most 4 MiB) or one node's reply (16 MiB) is too large; ask for less";

@@ -51,11 +51,8 @@ impl ScriptKills {
         effects: &mut Vec<Effect>,
     ) -> Option<Reply> {
         let has_killed = kill_own_script(data, backend);
-        // A leader of an earlier release would not answer. One that sends `busy` notes does.
-        let would_answer = data.busy.holds_writes()
-            || backend.replica.machine().command_set().forwards_script_kill();
         let leader = backend.replica.raft().leader().filter(|id| *id != backend.replica.id());
-        let Some(leader) = leader.filter(|_| !has_killed && would_answer) else {
+        let Some(leader) = leader.filter(|_| !has_killed) else {
             return Some(reply(has_killed));
         };
         // The number is unique across restarts too, so that a late answer matches no other command.

@@ -82,6 +82,25 @@ fn bootstrap_entry() -> Entry {
     membership_entry((1..=3).map(member), 1_000)
 }
 
+fn gateway(id: u64) -> GatewayId {
+    GatewayId { server: ServerId(id), incarnation: incarnation(id), admitted: LogIndex(1) }
+}
+
+fn snapshot_header(id: SnapshotId) -> SnapshotHeader {
+    SnapshotHeader {
+        cluster: ClusterId::from_name(CLUSTER),
+        id,
+        membership_index: LogIndex(1),
+        membership: bootstrap_entry().payload,
+        clock: ClusterTime(1_000),
+        revision: Revision(0),
+        digest: 0,
+        used_bytes: 0,
+        command_set: CommandSet::PREVIOUS,
+        gateways: (1..=3).map(|id| (gateway(id), Boot(0), BatchSeq(0))).collect(),
+    }
+}
+
 impl World {
     /// A node of a bootstrapped cluster, in boot `boot`, with no known leader.
     pub fn start(boot: u64) -> World {
@@ -91,8 +110,12 @@ impl World {
     fn start_with(config: &Settings, boot: u64, environment: Environment) -> World {
         let now = Instant::ZERO.after(Duration::from_secs(1));
         let identity = identity(1, boot);
-        let entries = vec![bootstrap_entry()];
-        let recovered = Recovered { identity, ..recovered(identity.cluster, 1, entries) };
+        // The first entry is in a snapshot, which also activates a command set that is served.
+        let header = snapshot_header(SnapshotId { index: LogIndex(1), term: Term(1) });
+        let mut file = Vec::new();
+        SnapshotEncoder::new(&header, &mut file).finish(&mut file);
+        let snapshot = Some((header, file.len() as u64));
+        let recovered = Recovered { identity, snapshot, ..recovered(identity.cluster, 1, vec![]) };
         let mut world = World {
             node: Node::new(config, recovered, environment, now),
             now,
@@ -108,9 +131,10 @@ impl World {
             sent: Vec::new(),
             replies: Vec::new(),
             closed: Vec::new(),
-            snapshot: Vec::new(),
+            snapshot: file,
             completions: Vec::new(),
         };
+        world.turn();
         for peer in [2, 3] {
             world.peer_up(peer);
         }
@@ -406,20 +430,11 @@ impl World {
     /// Node 2 sends a snapshot that ends at entry `index` of term 2 and holds one key, `a` = 7. It
     /// covers this node's batches up to sequence number `batches`.
     pub fn install(&mut self, index: u64, batches: u64) {
-        let gateway =
-            GatewayId { server: ServerId(1), incarnation: Incarnation(11), admitted: LogIndex(1) };
         let snapshot = SnapshotId { index: LogIndex(index), term: Term(2) };
         let header = SnapshotHeader {
-            cluster: ClusterId::from_name(CLUSTER),
-            id: snapshot,
-            membership_index: LogIndex(1),
-            membership: bootstrap_entry().payload,
-            clock: ClusterTime(1_000),
             revision: Revision(1),
-            digest: 0,
-            used_bytes: 0,
-            command_set: CommandSet::FIRST,
-            gateways: vec![(gateway, Boot(1), BatchSeq(batches))],
+            gateways: vec![(gateway(1), Boot(1), BatchSeq(batches))],
+            ..snapshot_header(snapshot)
         };
         let mut file = Vec::new();
         let mut encoder = SnapshotEncoder::new(&header, &mut file);

@@ -7,9 +7,9 @@
 use anyhow::anyhow;
 use raftkv::client::ClientError;
 use raftkv::kv::key_export::Key;
-use raftkv::kv::versions::THIS;
 use raftkv::proto::rdb::{Decoder, Element};
 use raftkv::proto::reply_decoder::Value;
+use raftkv::types::CommandSet;
 
 use crate::migrate::server::{Result, Server, byte_strings};
 
@@ -40,7 +40,7 @@ pub fn elements(payload: &[u8]) -> impl Iterator<Item = Result<Element>> {
     let (body, footer) = payload.split_at(payload.len().saturating_sub(FOOTER_BYTES));
     let version = footer.first_chunk().map_or(0, |version| u16::from_le_bytes(*version));
     let (tag, mut rest) = body.split_first().unwrap_or((&u8::MAX, &[]));
-    let mut decoder = Decoder::new(*tag, version, usize::MAX, THIS.known);
+    let mut decoder = Decoder::new(*tag, version, usize::MAX, CommandSet::NEWEST);
     let all = std::iter::from_fn(move || match &mut decoder {
         Ok(decoder) => decoder.next(&mut rest).map_err(Into::into).transpose(),
         Err(error) => Some(Err(anyhow!("{error}"))),

@@ -454,7 +454,7 @@ impl<'a> Import<'a> {
     }
 }
 
-/// The list that is in force in the cluster. Releases before 0.6.0 have none.
+/// The list that is in force in the cluster.
 fn cache_keys(cluster: &mut Server) -> Result<CacheKeys> {
     let info = cluster.info()?;
     let items: Vec<String> = serde_json::from_str(info_field(&info, "cache_keys").unwrap_or("[]"))?;

@@ -103,7 +103,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     declare("geosearch", -7, Read(259, SET_4, |call, args| search(call, args, Form::General)))
         .since("6.2.0")
         .differs(UNSORTED)
-        .newer_form(SET_5, search::has_polygon)
         .doc(
             "key [FROMMEMBER member | FROMLONLAT longitude latitude] [BYRADIUS radius unit | BYBOX \
              width height unit | BYPOLYGON count longitude latitude ...] [ASC|DESC] [COUNT count \
@@ -116,7 +115,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .keys(Keys::two(&["OW", "update"], &["RO", "access"]))
         .expansion(|_| Expansion::Copy)
         .since("6.2.0")
-        .newer_form(SET_5, search::has_polygon)
         .doc(
             "destination source [FROMMEMBER member | FROMLONLAT longitude latitude] [BYRADIUS \
              radius unit | BYBOX width height unit | BYPOLYGON count longitude latitude ...] \

@@ -202,13 +202,6 @@ impl<'a> Query<'a> {
     }
 }
 
-/// Whether `GEOSEARCH` or `GEOSEARCHSTORE` has the option `BYPOLYGON`, and no member of that name.
-pub fn has_polygon(args: Args<'_>) -> bool {
-    let is_stored = args.get(0).is_some_and(|name| is(name, "geosearchstore"));
-    let options = || args.iter().skip(2 + usize::from(is_stored));
-    options().any(|word| is(word, "bypolygon")) && !options().any(|word| is(word, "frommember"))
-}
-
 /// The keys of a form that has the option `STORE`.
 pub fn targets<'a>(args: Args<'a>, form: Form, visit: &mut Visitor<'a, '_>) {
     visit(Target::Key(args.get(1).unwrap_or_default()), Access::Read);

@@ -27,21 +27,6 @@ struct Options {
     token: Option<Token>,
 }
 
-/// Whether `XADD` or `XTRIM` has an option of command set 5.
-pub fn has_newer_option(args: Args<'_>) -> bool {
-    let mut words = args.iter().skip(2);
-    while let Some(option) = words.next() {
-        if ["maxlen", "minid", "limit"].iter().any(|name| is(option, name)) {
-            words.find(|word| !matches!(word, [b'~' | b'=']));
-        } else if !is(option, "nomkstream") {
-            return References::parse(option).is_some()
-                || is(option, "idmp")
-                || is(option, "idmpauto");
-        }
-    }
-    false
-}
-
 impl Options {
     /// Leaves `rest` at the first word that is no option.
     fn parse(call: &Call<'_>, rest: &mut ArgSlice<'_>) -> Outcome<Options> {

@@ -20,7 +20,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .marked(Trait::Pushes)
         .with(&[Flags::DENYOOM, Flags::FAST])
         .keys(Keys::CHANGES)
-        .newer_form(SET_5, entries::has_newer_option)
         .doc(
             "key [NOMKSTREAM] [KEEPREF|DELREF|ACKED] [IDMP producer idempotent-id | IDMPAUTO \
              producer] [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value [field value \
@@ -31,7 +30,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
     Spec::new("xtrim", -4, Write(213, SET_3, entries::trim))
         .of(Stream)
         .keys(Keys::REMOVES)
-        .newer_form(SET_5, entries::has_newer_option)
         .doc(
             "key MAXLEN|MINID [=|~] threshold [LIMIT count] [KEEPREF|DELREF|ACKED]",
             "Remove the oldest entries",
@@ -136,7 +134,6 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .expansion(expansion)
         .blocks(|args| reading::wait(args, true))
         .marked(Trait::MovableKeys)
-        .newer_form(SET_5, reading::claims)
         .doc(
             "GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle] [NOACK] \
              STREAMS key [key ...] id [id ...]",

@@ -310,13 +310,6 @@ fn show_claimed((key, value): Pair<'_>, idle_ms: i64, deliveries: i64) -> Reply 
     ])
 }
 
-/// Whether `XREADGROUP` has the option `CLAIM`.
-pub fn claims(args: Args<'_>) -> bool {
-    let words = || args.iter().skip(1).collect::<Vec<_>>();
-    args.iter().any(|word| is(word, "claim"))
-        && Request::parse(&words(), true).is_ok_and(|request| request.min_idle.is_some())
-}
-
 /// The streams that a request with `BLOCK` waits for.
 pub fn wait(args: ArgSlice<'_>, has_group: bool) -> Option<Wait<'_>> {
     let Request { keys, block_ms, .. } = Request::parse(args, has_group).ok()?;

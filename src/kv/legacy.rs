@@ -1,9 +1,13 @@
-//! How permissions differed before command set 4. Entries of those sets are still checked this way,
-//! so that every node applies them as the release that logged them did.
+//! The permissions before command set 4, and the error texts of set 1. Entries of those sets are still
+//! applied this way, so that every node applies them as the release that logged them did.
+//! `command_sets.rs` names the other old rules.
 
 use crate::kv::dispatch::args::{float, is};
 use crate::kv::dispatch::{Access, Spec};
+use crate::kv::error::{CommandError, LCS_MEMORY};
 use crate::proto::args::Args;
+use crate::proto::reply::Reply;
+use crate::types::CommandSet;
 
 /// Whether a logged command was in a category, where that has changed.
 pub(super) fn is_in_category(command: &str, category: &str) -> Option<bool> {
@@ -22,6 +26,30 @@ pub(super) fn access(command: &Spec, args: Args<'_>, access: Access) -> Access {
         ("zadd", _) if options.any(|word| is(word, "incr")) => Access::ReadWrite,
         (_, Access::Metadata) => Access::Read,
         _ => access,
+    }
+}
+
+impl CommandError {
+    /// The reply to a command applied under `set`. Command set 1 counts the length of a cached
+    /// error towards the session limits, so a reworded apply-time error keeps its original text
+    /// here.
+    pub(super) fn reply_under(&self, set: CommandSet) -> Reply {
+        match (set.has_stable_reply_sizes(), self) {
+            (false, CommandError::TooManyLeases) => Reply::Error("ERR too many leases".into()),
+            (false, CommandError::TooManyLeasedKeys) => {
+                Reply::Error("ERR too many keys are attached to leases".into())
+            }
+            (false, CommandError::LcsTooLarge) => {
+                Reply::Error(format!("{LCS_MEMORY} proto-max-bulk-len").into())
+            }
+            (false, CommandError::Matching) => {
+                Reply::Error("ERR matching these keys takes too long: use SCAN".into())
+            }
+            (false, CommandError::ScanPage) => {
+                Reply::Error("ERR unable to page through these keys: use KRANGE".into())
+            }
+            _ => self.reply(),
+        }
     }
 }
 
