@@ -4,7 +4,9 @@ import os
 import subprocess
 
 import pytest
-from harness import BIN, TIMEOUT_S, wait_for
+import requests
+from backups import Key
+from harness import BIN, TIMEOUT_S, encode, wait_for
 from security import CA, issue
 
 FORMS = {
@@ -20,11 +22,8 @@ FORMS = {
     "utf16-be": lambda text: ("\ufeff" + text).encode("utf-16-be"),
     "utf16-no-bom": lambda text: text.encode("utf-16-le"),
 }
-CAUSES = {
-    "nbsp": "non-breaking space",
-    "zero-width": "U+200B",
-    **dict.fromkeys(["utf16", "utf16-be", "utf16-no-bom"], "UTF-16"),
-}
+CAUSES = {"nbsp": "non-breaking space", "zero-width": "U+200B", "utf16-no-bom": "UTF-16"}
+ENCODINGS = ["plain", "bom", "utf16", "utf16-be", "utf16-no-bom"]
 PASSWORD = "open sesame"
 
 
@@ -142,6 +141,54 @@ def test_pem_file(tmp_path, form):
         assert code == 0, output
 
 
+@pytest.mark.parametrize("form", [*ENCODINGS, "crlf"])
+def test_identity_file(server, tmp_path, form):
+    key = Key(tmp_path / "key.txt")
+    assert run("rkv-cli", "-c", server.address, "snapshot", "save", "saved", *key.public)[0] == 0
+    inspect = ("raftkvd", "snapshot", "inspect", "saved", *key.private)
+    expected = run(*inspect)
+    key.path.write_bytes(FORMS[form](key.path.read_text()))
+    code, output = run(*inspect)
+    if cause := CAUSES.get(form):
+        assert (code, cause in output, "key.txt" in output) == (2, True, True), output
+    else:
+        assert (code, output) == (0, expected[1])
+
+
+@pytest.mark.parametrize("comment", ["", "# users\n"], ids=["bare", "comment"])
+@pytest.mark.parametrize("form", [*ENCODINGS, "crlf", "cr", "trailing-space"])
+def test_acl_file(server, tmp_path, comment, form):
+    server.call("ACL", "DELUSER", "imported")
+    users = server.call("ACL", "LIST")
+    (tmp_path / "users.acl").write_bytes(FORMS[form](f"{comment}user imported on >sésame +ping\n"))
+    code, output = run("rkv-cli", "-c", server.address, "import", "users.acl", "--users")
+    if cause := CAUSES.get(form):
+        assert (code, cause in output, server.call("ACL", "LIST")) == (1, True, users), output
+    else:
+        assert code == 0, output
+        assert server.connect("imported", "sésame").call("PING") == "PONG"
+
+
+@pytest.mark.parametrize("form", ENCODINGS)
+def test_json_body(server, form):
+    server.call("DEL", "k")
+    body = FORMS[form]('{"value": "café"}\n')
+    response = requests.put(f"{server.url}/kv/k", data=body, timeout=TIMEOUT_S)
+    code, value = response.status_code, server.call("GET", "k")
+    if cause := CAUSES.get(form):
+        assert (code, cause in response.text, value) == (400, True, None), response.text
+    else:
+        assert (code, value) == (200, "café".encode()), response.text
+
+
+def test_values_in_resp_input_may_look_like_a_byte_order_mark(server):
+    marks = [b"\xff\xfe", b"\xfe\xff", b"\xef\xbb\xbf"]
+    values = [*marks, *(mark + b"a\0\r\n" + mark + b"\x80" for mark in marks)]
+    stdin = encode(*(["SET", value, value] for value in values))
+    code, output = run("rkv-cli", "-c", server.address, "--pipe", stdin=stdin)
+    assert (code, server.call("MGET", *values)) == (0, values), output
+
+
 @pytest.mark.parametrize("flags", [["--pipe"], []], ids=["pipe", "lines"])
 @pytest.mark.parametrize("comment", ["", "# it's a comment\n"], ids=["bare", "comment"])
 @pytest.mark.parametrize("form", FORMS)
@@ -169,6 +216,15 @@ def test_unusual_characters_in_values_are_kept(server, flags, text, value):
     server.call("DEL", "k")
     code, output = run("rkv-cli", "-c", server.address, *flags, stdin=text.encode())
     assert (code, server.call("GET", "k"), "U+" in output) == (0, value.encode(), False)
+
+
+@pytest.mark.parametrize("flags", [["--pipe"], []], ids=["pipe", "lines"])
+def test_byte_order_mark_between_concatenated_files_is_named(server, flags):
+    stdin = FORMS["bom"]("SET a 1\n") + FORMS["bom"]("SET b 2\n")
+    server.call("DEL", "b")
+    code, output = run("rkv-cli", "-c", server.address, *flags, stdin=stdin)
+    is_named = code != 0 and "U+FEFF" in output
+    assert is_named or (code, server.call("GET", "b")) == (0, b"2"), output
 
 
 def test_long_input_with_cr_line_ends(server):

@@ -1,5 +1,6 @@
 """Nodes serve only under command sets 8 and 9. They raise an older one first, or refuse to run."""
 
+import re
 import shutil
 import socket
 import struct
@@ -9,13 +10,15 @@ from frames import HELLO, HELLO_REFUSED, PREFACE, Frame
 from harness import BIN, DEFAULT_ELECTIONS, HOST, LONG_REQUESTS, TIMEOUT_S, wait_for
 from keyspace import HOUR_MS, run
 from recordings import FIXTURES, HOLD, assert_replies, start_held
-from test_upgrade import command_sets, compare_contents, restart
+from test_upgrade import command_sets, compare_contents, finalize, restart
+from transfer import cli
 
 OLDEST_SERVED, NEWEST = 8, 9
 VERSIONS = sorted(data.parent.name for data in FIXTURES.glob("v*/data"))
 # The recorded replies do not depend on this database.
 UNRECORDED = ["SELECT", 15]
 PEER_ROLE, COMMAND_SET_REFUSAL = 1, 12
+RARE_ELECTIONS = {"raft.election_timeout_ms": [10_000, 12_000]}
 
 
 def count(node):
@@ -106,7 +109,7 @@ def test_upgraded_minority_does_not_raise_set_7_as_the_only_candidate(cluster_at
     first.lead()
     cluster.kill()
     for node in others:
-        node.settings["raft.election_timeout_ms"] = [10_000, 12_000]
+        node.settings |= RARE_ELECTIONS
         node.start()
     assert_upgrade_is_refused(first)
 
@@ -143,6 +146,88 @@ def test_majority_raises_set_7_after_a_full_stop(cluster_at_set_7, old_bin, buil
         node.bin = old_bin
     assert command_sets(cluster.start()) == {OLDEST_SERVED}
     assert_complete(cluster, 5)
+
+
+def assert_majority_takes_over(cluster, upgraded):
+    for node in upgraded:
+        node.wait_healthy()
+        assert_serves_under_set_8(node)
+    assert cluster.leader_first()[0] in upgraded
+    assert [count(node) for node in cluster.nodes] == [4, 5, 6]
+    assert command_sets(cluster) == {OLDEST_SERVED}
+    assert_complete(cluster, 6)
+
+
+def start_upgraded(nodes):
+    for node in nodes:
+        node.bin = BIN
+        # This leaves any election to the old node.
+        node.settings |= RARE_ELECTIONS
+        node.start()
+
+
+def wait_until_led_by(leader, follower):
+    """Returns the term."""
+
+    def term():
+        info = follower.info()
+        return info["raft_leader_id"] == leader.id and info["raft_term"]
+
+    return wait_for(f"{leader} to lead", term)
+
+
+def test_upgraded_majority_takes_over_from_a_running_old_leader(cluster_at_set_7):
+    cluster = cluster_at_set_7
+    old, *upgraded = cluster.nodes
+    # It must not step down while the others restart.
+    old.settings |= RARE_ELECTIONS
+    restart(cluster, old, old.bin)
+    old.lead()
+    term = old.info()["raft_term"]
+    for node in upgraded:
+        node.kill()
+    start_upgraded(upgraded)
+    assert wait_until_led_by(old, upgraded[0]) == term
+    assert_majority_takes_over(cluster, upgraded)
+
+
+def test_upgraded_majority_takes_over_from_an_old_node_that_wins_the_election(cluster_at_set_7):
+    cluster = cluster_at_set_7
+    old, *upgraded = cluster.nodes
+    # The leader's log is the longest, so it can win.
+    old.lead()
+    cluster.kill()
+    start_upgraded(upgraded)
+    old.start()
+    wait_until_led_by(old, upgraded[0])
+    assert_majority_takes_over(cluster, upgraded)
+
+
+def test_new_tool_finalizes_set_7_so_that_a_rolling_upgrade_works(cluster_at_set_7):
+    cluster = cluster_at_set_7
+    code, output = finalize(cluster.nodes[0])
+    assert (code, command_sets(cluster)) == (0, {OLDEST_SERVED}), output
+    code, output = finalize(cluster.nodes[0])
+    assert (code, f"does not support command set {NEWEST}" in output) == (1, True), output
+
+    for counter, node in enumerate(cluster.nodes, 4):
+        node.env = {}
+        restart(cluster, node, BIN)
+        assert count(node) == counter
+    cluster.wait_ready()
+    assert command_sets(cluster) == {NEWEST}
+    assert_complete(cluster, 6)
+
+
+def test_new_tool_polls_for_a_lock_under_set_7(cluster_at_set_7):
+    node = cluster_at_set_7.nodes[0]
+    command = ["--", "sh", "-c", "echo token $RAFTKV_LOCK_TOKEN; exit 7"]
+    node.call("SET", "job", "another holder")
+    assert "token" not in cli(node, "lock", "job", "--wait", 0, *command, code=124)
+    node.call("PEXPIRE", "job", 1000)
+    assert re.search(r"^token \d+$", cli(node, "lock", "job", *command, code=7), re.MULTILINE)
+    assert node.call("EXISTS", "job") == 0
+    assert command_sets(cluster_at_set_7) == {7}
 
 
 def test_new_cluster_starts_at_set_9_although_all_nodes_hold(new_cluster):
