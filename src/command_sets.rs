@@ -24,6 +24,12 @@ impl CommandSet {
         self.0 >= CommandSet::PREVIOUS.0
     }
 
+    /// Whether it is the version of release 0.1.0.
+    #[inline(always)]
+    pub(crate) const fn is_first(self) -> bool {
+        self.0 == CommandSet::FIRST.0
+    }
+
     /// Whether it belongs to a later release, whose commands this build cannot apply.
     pub const fn is_unknown(self) -> bool {
         self.0 > CommandSet::NEWEST.0

@@ -5,8 +5,9 @@
 //! its simulator; ARCHITECTURE.md maps them.
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
-// The client needs the command table and the codecs, but calls only a part of them.
-#![cfg_attr(not(feature = "server"), allow(dead_code, unused_imports))]
+// Only a build with the simulator has every caller, so only that build can tell what is unused.
+#![cfg_attr(not(feature = "testing"), allow(dead_code))]
+#![cfg_attr(not(feature = "server"), allow(unused_imports))]
 
 mod command_sets;
 mod cpu;

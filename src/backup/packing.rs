@@ -4,7 +4,6 @@
 //! reader recognises the layers by their first bytes. A writer needs only public keys, and forgets
 //! a message's own key when that message ends.
 
-use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -136,9 +135,8 @@ impl KeyFiles {
             let refused = |problem: &dyn std::fmt::Display| {
                 Error::new(ErrorKind::Refused, format!("--identity {}", path.display()), problem)
             };
-            let file = File::open(path).map_err(|error| refused(&error))?;
-            let parsed =
-                IdentityFile::from_buffer(BufReader::new(crate::sys::text::reader(file))).ok();
+            let text = crate::sys::text::read_to_string(path).map_err(|error| refused(&error))?;
+            let parsed = IdentityFile::from_buffer(text.as_bytes()).ok();
             let found = parsed.and_then(|it| it.into_identities().ok()).filter(|it| !it.is_empty());
             keys.extend(found.ok_or_else(|| {
                 refused(&"expected private keys such as AGE-SECRET-KEY-1..., one on each line")

@@ -10,7 +10,7 @@ pub struct Progress(ProgressBar);
 impl Progress {
     /// Starts an operation on `total` bytes.
     pub fn new(what: &'static str, total: u64) -> Progress {
-        let template = "{msg} [{bar:30}] {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left";
+        let template = "{msg} [{wide_bar}] {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left";
         let style = ProgressStyle::with_template(template).expect("the template is valid");
         let bar = ProgressBar::new(total).with_style(style).with_message(what);
         Progress(bar.with_finish(ProgressFinish::Abandon))

@@ -1,5 +1,6 @@
 //! Text and paths as people save and type them.
 
+use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
@@ -17,25 +18,30 @@ pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     reader(File::open(path)?).read_to_end(&mut bytes).map(|_| bytes)
 }
 
-/// Like [`read`]. The error for a byte that is not UTF-8 names its line.
+/// Like [`read`], for a file that must be text. The error names the first line that is not.
 pub fn read_to_string(path: &Path) -> io::Result<String> {
-    String::from_utf8(read(path)?).map_err(|error| {
-        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        let line = valid.split(|byte| *byte == b'\n').count();
-        io::Error::other(format!("line {line}: the text is not UTF-8; save it as UTF-8"))
-    })
+    let bytes = read(path)?;
+    let mut lines = (1..).zip(bytes.split(|byte| *byte == b'\n'));
+    match lines.find(|(_, line)| line.contains(&0) || str::from_utf8(line).is_err()) {
+        Some((number, line)) => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            explain(format!("line {number}: the text is not UTF-8; save it as UTF-8"), line),
+        )),
+        None => Ok(String::from_utf8_lossy(&bytes).into_owned()),
+    }
 }
 
 /// Replaces a leading `~` with the home directory, unless the path exists as it is written.
 #[cfg(feature = "server")]
 pub fn expand_home(path: &Path) -> std::path::PathBuf {
-    if path.exists() { path.to_owned() } else { shellexpand::path::tilde(path).into_owned() }
+    let home = || std::env::home_dir().filter(|_| !path.exists());
+    shellexpand::path::tilde_with_context(path, home).into_owned()
 }
 
 /// Describes the first character that an editor hides or shows like an ASCII one. Such text looks
 /// correct, so a parser's own error does not help. This never decides that a value is invalid.
 pub fn hidden_cause(bytes: &[u8]) -> Option<String> {
-    str::from_utf8(bytes).ok()?.chars().find_map(|character| {
+    String::from_utf8_lossy(bytes).chars().find_map(|character| {
         let name = match character {
             '\0' => "a null character, as UTF-16 without a byte order mark does",
             '\u{a0}' | '\u{2007}' | '\u{202f}' => "a non-breaking space",
@@ -48,6 +54,11 @@ pub fn hidden_cause(bytes: &[u8]) -> Option<String> {
         };
         Some(format!("the text contains {name} (U+{:04X})", u32::from(character)))
     })
+}
+
+/// An error about `bytes`, followed by their [`hidden_cause`] if they have one.
+pub fn explain(problem: impl Display, bytes: &[u8]) -> String {
+    hidden_cause(bytes).map_or(problem.to_string(), |cause| format!("{problem}; {cause}"))
 }
 
 /// Describes what a password from a file has that its author may not have intended.

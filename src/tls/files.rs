@@ -29,10 +29,9 @@ pub fn read_password(path: &Path) -> Result<Vec<u8>, String> {
 
 pub(super) fn read_pem<T: PemObject>(path: &Path, what: &str) -> Result<Vec<T>, String> {
     let bytes = text::read(path).map_err(|error| named(path, error))?;
-    let refuse = |problem: String| match text::hidden_cause(&bytes) {
-        Some(cause) => named(path, format!("{problem}; {cause}")),
-        None => named(path, problem),
-    };
+    // Appending one file to another can leave a byte order mark, which would hide the next item.
+    let bytes = String::from_utf8_lossy(&bytes).replace('\u{feff}', "").into_bytes();
+    let refuse = |problem: String| named(path, text::explain(problem, &bytes));
     let items: Vec<T> = T::pem_slice_iter(&bytes)
         .collect::<Result<_, _>>()
         .map_err(|error| refuse(error.to_string()))?;

@@ -65,7 +65,9 @@ impl<R: Read> Read for CrToLf<R> {
 /// A character in the arguments that may explain this error reply, such as a non-breaking space.
 pub fn hidden_cause(reply: &str, args: &[Vec<u8>]) -> Option<String> {
     // Other errors, such as WRONGTYPE and OOM, concern a command that was understood.
-    args.iter().filter(|_| reply.starts_with("ERR ")).find_map(|arg| text::hidden_cause(arg))
+    let mut texts =
+        args.iter().filter(|arg| reply.starts_with("ERR ") && str::from_utf8(arg).is_ok());
+    texts.find_map(|arg| text::hidden_cause(arg))
 }
 
 /// An error reply, followed by its [`hidden_cause`] if it has one.

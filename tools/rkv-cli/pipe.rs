@@ -35,8 +35,8 @@ type Command = Vec<Vec<u8>>;
 enum InputError {
     #[error("line {line}: the input ends within a command")]
     Truncated { line: usize },
-    #[error("line {line}: {}", problem(*error))]
-    Invalid { line: usize, error: ProtocolError },
+    #[error("line {line}: {problem}")]
+    Invalid { line: usize, problem: String },
 }
 
 /// Counts of the commands' outcomes.
@@ -183,7 +183,7 @@ impl Load<'_> {
                 input = self.skip_comments(input);
                 self.command_line = self.line;
             }
-            let (used, decoded) = decoder.decode(input, &mut encoded);
+            let (start, (used, decoded)) = (input, decoder.decode(input, &mut encoded));
             *at_boundary &= input[..used].trim_ascii().is_empty();
             self.line += input[..used].iter().filter(|byte| **byte == b'\n').count();
             input = &input[used..];
@@ -205,7 +205,9 @@ impl Load<'_> {
                     self.note_error(self.command_line, "a command is too large");
                 }
                 Decoded::Closed(error) => {
-                    return Ok(Err(InputError::Invalid { line: self.command_line, error }));
+                    let line = start.split(|byte| *byte == b'\n').next().unwrap_or_default();
+                    let problem = raftkv::sys::text::explain(problem(error), line);
+                    return Ok(Err(InputError::Invalid { line: self.command_line, problem }));
                 }
             }
         }

@@ -17,7 +17,6 @@ use raftkv::proto::snapshot::SnapshotHeader;
 use raftkv::proto::snapshot_decoder::{SnapshotDecoder, SnapshotItem};
 use raftkv::storage::Storage;
 use raftkv::storage::restore::{DirectoryBuilder, undo_unfinished};
-use raftkv::types::CommandSet;
 use raftkv::types::{ClusterId, Lineage, Revision};
 
 use super::restore::{new_cluster, new_lineage};
@@ -29,7 +28,7 @@ pub fn header_of(machine: &mut StateMachine, cluster: ClusterId) -> Result<Snaps
     begin_snapshot_of(machine, cluster, &mut bytes);
     machine.abandon_snapshot();
     match SnapshotDecoder::new().decode(&mut &bytes[..]) {
-        Ok(Some(SnapshotItem::Header(header))) if header.command_set > CommandSet::NEWEST => {
+        Ok(Some(SnapshotItem::Header(header))) if header.command_set.is_unknown() => {
             Err(RestoreError::CommandSet(header.command_set).into())
         }
         Ok(Some(SnapshotItem::Header(header))) => Ok(header),

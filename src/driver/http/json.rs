@@ -96,7 +96,10 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8], expected: &str) -> Result<
         (_, encoding, true) => Err(format!("it is not valid {}", encoding.name())),
     };
     parsed.map(|Object(parsed)| parsed).map_err(|error| {
-        Response::invalid(format!("invalid body: {error:.300}; expected {expected}"))
+        // Further on, an unusual character is more likely to be part of a value.
+        let error =
+            crate::sys::text::explain(format_args!("{error:.300}"), &body[..body.len().min(4)]);
+        Response::invalid(format!("invalid body: {error}; expected {expected}"))
     })
 }
 

@@ -480,7 +480,7 @@ impl Spec {
     /// Whether its handler is asked for invalid arguments before it is logged. The commands of the
     /// first set have a `check` instead.
     pub fn is_prechecked(&self) -> bool {
-        self.version != CommandSet::default()
+        !self.version.is_first()
     }
 
     /// Whether it is a local command that changes users, with these arguments.

@@ -67,7 +67,7 @@ pub fn restored_header(
     old: &SnapshotHeader,
     new: &NewCluster,
 ) -> Result<SnapshotHeader, RestoreError> {
-    if old.command_set > CommandSet::NEWEST {
+    if old.command_set.is_unknown() {
         return Err(RestoreError::CommandSet(old.command_set));
     }
     let id = SnapshotId { index: old.id.index.next(), term: old.id.term.next() };

@@ -265,7 +265,7 @@ impl Connection {
                     && request.name() == "select"
                     && depends_on_node(text) =>
             {
-                return self.give_up(shared, "SELECT was refused when it was sent again");
+                self.give_up(shared, "SELECT was refused when it was sent again");
             }
             Answer::Refused(_)
                 if request.name() == "multi" && self.setup.exec_class().is_none() =>

@@ -259,7 +259,6 @@ impl ReplyCheck {
     fn check_exec(&mut self, log: &Log, got: &Value) -> Option<LogIndex> {
         let queued = self.connection.queued.take().expect("the caller has checked");
         let watched = std::mem::take(&mut self.connection.watched);
-        // Earlier command sets miss a key that is created and deleted again.
         // An aborted transaction has no replies to check.
         let Value::Array(parts) = got else { return None };
         assert_eq!(parts.len(), queued.len(), "reply-matches: EXEC of {queued:?} got {got:?}");

@@ -518,7 +518,6 @@ impl World {
             }
             _ => visitor.replies.answered(&self.checkers, line, value),
         };
-        // Earlier command sets don't log the clock's lag.
         let is_timed = queues::identifies_time(line);
         if let Some(index) = index.filter(|_| is_timed) {
             self.checkers.note_write(index, sent);

@@ -346,7 +346,7 @@ impl Snapshots {
     ) -> Result<(), StorageError> {
         let Snapshots { reads, events, kept, directory, .. } = self;
         let mut answers = |(chunk, bytes): Read| {
-            events.push_back(SnapshotEvent::Read { chunk: chunk, bytes });
+            events.push_back(SnapshotEvent::Read { chunk, bytes });
         };
         reads.ended(disk, directory, kept, result, &mut answers)?;
         self.advance_reads(disk)
@@ -368,7 +368,7 @@ impl Snapshots {
     fn advance_reads(&mut self, disk: &mut dyn Disk) -> Result<(), StorageError> {
         let Snapshots { reads, events, kept, directory, .. } = self;
         let mut answers = |(chunk, bytes): Read| {
-            events.push_back(SnapshotEvent::Read { chunk: chunk, bytes });
+            events.push_back(SnapshotEvent::Read { chunk, bytes });
         };
         reads.go_on(disk, directory, kept, &mut answers)
     }

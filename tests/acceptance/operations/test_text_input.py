@@ -240,3 +240,17 @@ def test_first_command_runs_before_the_input_ends(server, cleanup, flags):
     process = cleanup.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0))
     process.stdin.write(b"INCR early\nINCR early\n")
     wait_for("both writes", lambda: server.call("GET", "early") == b"2")
+
+
+def test_second_ca_counts_after_a_byte_order_mark(tmp_path):
+    first, second = (issue(tmp_path / f"{name}.pem", None, CA) for name in ("first", "second"))
+    issue(tmp_path / "node.pem", second)
+    (tmp_path / "node.toml").write_text(
+        '[tls]\ncert_file = "node.pem"\nkey_file = "node.key"\nca_file = "ca.pem"\n'
+    )
+    results = []
+    for form in ("plain", "bom"):
+        joined = b"".join(FORMS[form](ca.read_text()) for ca in (first, second))
+        (tmp_path / "ca.pem").write_bytes(joined)
+        results.append(run("raftkvd", "check", "-c", "node.toml"))
+    assert results[0] == results[1]

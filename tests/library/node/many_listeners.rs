@@ -281,8 +281,10 @@ fn subscriber_returns_at_once_and_finds_space() {
 #[test]
 fn subscriber_of_a_proxy_resumes() {
     let mut scene = Scene::subscribed(1, PLAIN);
+    assert_eq!(scene.call(OTHER, "SET a 1"), ["+OK"]);
     assert_eq!(scene.receivers(PLAIN), [":1", ":1"]);
-    let start = "\0".repeat(16);
+    // The cursor is at revision 1, before its first message.
+    let start = "\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\0";
     assert_eq!(scene.call(FIRST, &format!("PROXY RESUME 0 {start} {start}")), ["+OK"]);
     assert_eq!(scene.times_pushed("paid"), 4, "both messages are sent again");
     scene.assert_turns_within(SLICE, "PROXY RESUME");

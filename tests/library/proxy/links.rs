@@ -1,8 +1,6 @@
 //! Links that are slow, that are replaced between commands, or that reach a node of another release,
 //! and the connections that the proxy closes by itself.
 
-use std::time::Duration;
-
 use raftkv::proto::frame::{FrameKind, encode_frame};
 use raftkv::types::{CommandSet, Instant};
 
@@ -84,15 +82,14 @@ fn a_watched_transaction_commits_on_a_new_link() {
 }
 
 #[test]
-fn a_node_older_than_the_previous_release_gets_no_command() {
+fn a_node_older_than_the_previous_release_is_not_used() {
     for (set, is_used) in [(CommandSet::PREVIOUS, true), (CommandSet(7), false)] {
         let mut network = Network::new();
         call(&mut network, &["PING"]);
         network.command_set = set;
-        network.refuse_connections(Duration::from_secs(1));
-        let reply = &call(&mut network, &["RPUSH log a"])[0];
-        assert_eq!(reply == ":1\r\n", is_used, "{reply}");
-        assert_eq!(network.server.operate("EXISTS log"), format!(":{}\r\n", u8::from(is_used)));
+        network.reset_links();
+        (0..TICKS / 4).for_each(|_| network.tick());
+        assert_eq!(network.proxy.is_ready(), is_used, "{set}");
     }
 }
 

@@ -51,4 +51,4 @@ t=30148.748ms n3 votes for n2, term 6 (waiting for disk)
 t=30148.831ms n1 votes for n2, term 6
 t=30148.909ms n2 is leader, term 6
 t=30148.925ms n3 votes for n2, term 6
-trace 7181b43c7b86d22b
+trace 94e2ae6b5318b49e

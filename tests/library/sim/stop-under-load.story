@@ -37,4 +37,4 @@ t=3000.000ms n2 starts (boot 2, term 1, 11 entries)
 t=4006.000ms n4: MetaCut at 55
 t=4126.000ms n4 starts (boot 2, term 2, 170 entries)
 t=4130.218ms n5 is pre_candidate, term 2
-trace d6a34a8f29dc9e84
+trace d356c576082e3914

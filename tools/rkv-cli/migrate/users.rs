@@ -9,6 +9,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail};
 use raftkv::client::ClientError;
+use raftkv::sys::text;
 
 use super::acl_rules::Rules;
 use super::server::{Result, Server, flatten};
@@ -79,8 +80,12 @@ fn list(server: &mut Server) -> Result<Users> {
 
 fn read_file(path: &Path) -> Result<Users> {
     let path = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
-    let text = String::from_utf8(raftkv::sys::text::read(path)?)
-        .map_err(|_| anyhow!("not an ACL file: it is not UTF-8 text (an RDB file has no users)"))?;
+    let text = text::read_to_string(path).map_err(|error| match error.kind() {
+        std::io::ErrorKind::InvalidData => {
+            anyhow!("not an ACL file: {error} (an RDB file has no users)")
+        }
+        _ => error.into(),
+    })?;
     parse(&text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
@@ -93,7 +98,10 @@ fn parse(text: &str) -> Result<Users> {
             [] => continue,
             [first, ..] if first.starts_with('#') => continue,
             ["user", name, ref rules @ ..] => (name, Rules::parse(rules)),
-            _ => bail!("line {number} does not start with `user NAME`"),
+            _ => {
+                let problem = format!("line {number} does not start with `user NAME`");
+                bail!(text::explain(problem, line.as_bytes()))
+            }
         };
         let rules = rules.with_context(|| format!("line {number} has an unmatched parenthesis"))?;
         if users.insert(name.to_owned(), rules).is_some() {

@@ -42,7 +42,8 @@ impl Reason {
     /// Whether a command that would wait for this reason is decided on the local state now.
     pub fn is_waived(self, data: &DataPath, backend: &Backend) -> bool {
         match self {
-            Reason::Safety => false,
+            // The gate then refuses the command with `LOADING`.
+            Reason::Safety => backend.replay.is_long(),
             Reason::Freshness | Reason::Watch => backend.health.is_out_of_service(),
             Reason::Delivery => refuses_at_once(data, backend),
             Reason::Refusal => refuses_at_once(data, backend) || is_on(Mutation::RefusesAtOnce),

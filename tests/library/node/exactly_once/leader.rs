@@ -242,7 +242,7 @@ fn uncommitted_log_is_bounded_and_writes_resume_when_followers_recover() {
     // 1. Node 3 forwards 240 MiB.
     let mut leader = World::leading();
     let batch = foreign_batch(&format!("SET k {}", "v".repeat(limits::VALUE_BYTES)));
-    for _ in 0..30 {
+    for _ in 0..(240 << 20) / batch.len() {
         leader.receive(3, Message::Forward { batch: batch.clone() });
     }
     let held = leader.node.raft().log().bytes();
@@ -252,8 +252,8 @@ fn uncommitted_log_is_bounded_and_writes_resume_when_followers_recover() {
     // 2. The leader's own clients wait, and their writes complete when the disks recover.
     leader.request(1, "SET a 1");
     assert!(leader.replies(1).is_empty());
-    for _ in 0..20 {
-        leader.wait(Duration::from_millis(10));
+    for _ in 0..200 {
+        leader.wait(Duration::from_millis(1));
         leader.confirm();
     }
     assert_eq!(leader.replies(1), ["+OK"]);

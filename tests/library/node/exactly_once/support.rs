@@ -546,7 +546,7 @@ impl World {
     pub fn whole_log(&self) -> Vec<Entry> {
         let log = self.node.raft().log();
         let entry = |index| log.entry(LogIndex(index)).cloned();
-        (1..=log.last_index().0).filter_map(entry).collect()
+        [bootstrap_entry()].into_iter().chain((2..=log.last_index().0).filter_map(entry)).collect()
     }
 
     /// A peer answers a heartbeat, with nothing new.
