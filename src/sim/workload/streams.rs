@@ -32,8 +32,7 @@ pub const COMMANDS: &[&str] = &[
     "XINFO GROUPS orders:events",
 ];
 
-/// Whether a run has consumer groups. One with an upgrade starts with a command set that lacks
-/// them.
+/// Whether a run has consumer groups.
 pub fn are_used(seed: u64) -> bool {
     seed % SEEDS == SEEDS_AT
 }
