@@ -169,7 +169,8 @@ async function bullmq() {
     };
     observed(new Worker(name, square, options), "failed", "stalled");
     const queue = observed(new Queue(name, options));
-    const events = observed(new QueueEvents(name, options));
+    // By default it misses the events before its first XREAD, which `waitUntilReady` does not await.
+    const events = observed(new QueueEvents(name, { ...options, lastEventId: "0" }));
     await events.waitUntilReady();
     async function send(first) {
       const finish = async (added) =>
