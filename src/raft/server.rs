@@ -102,7 +102,7 @@ pub struct Setup {
     pub log_tail_bytes: usize,
     /// The persisted entries after the snapshot.
     pub entries: Vec<Entry>,
-    /// With a prefix, entries are evicted from memory and the driver must serve [`Raft::next_fetch`].
+    /// With a prefix, entries are evicted from memory and the driver must serve `Raft::next_fetch`.
     pub prefix: Option<RecoveredPrefix>,
     /// The RNG seed.
     pub seed: u64,

@@ -1,4 +1,4 @@
-//! Checks values and replies against the limits of [`Store::sizes`].
+//! Checks values and replies against the limits of `Store::sizes`.
 //!
 //! Those limits are replicated, so every node decides alike. Before command set 7 they and the
 //! errors are those of earlier releases. They can fall below the size of a stored element when a

@@ -218,7 +218,7 @@ pub(crate) fn replay_commands(
     replay_salvaging(machine, entry, &mut Salvage::none(), observe)
 }
 
-/// Like [`replay_commands`], but without the commands that `salvage` drops.
+/// Like `replay_commands`, but without the commands that `salvage` drops.
 pub fn replay_salvaging(
     machine: &mut StateMachine,
     entry: &Entry,

@@ -2,7 +2,7 @@
 //!
 //! A full SCAN gives Redis's guarantees, even across nodes: it returns every key present
 //! throughout, may return keys added or removed meanwhile, and may return duplicates. Pages end at
-//! pivots ([`crate::kv::engine::pivots`]); a cursor whose pivot was deleted long ago restarts the
+//! pivots (`kv::engine::pivots`); a cursor whose pivot was deleted long ago restarts the
 //! scan.
 
 use crate::kv::commands::collections::type_name;
