@@ -13,6 +13,7 @@ COPY --from=build --chown=65532:65532 /image/data /data
 USER 65532:65532
 WORKDIR /data
 VOLUME /data
+# Until it has a password, the node serves only its own container, and fails its health check.
 ENV RAFTKV_LISTEN_CLIENT=:7101 RAFTKV_LISTEN_PEER=:7201 RAFTKV_LISTEN_HTTP=:7301
 EXPOSE 7101 7201 7301
 # A node is unready until it has replayed its log, and Swarm replaces an unhealthy container.

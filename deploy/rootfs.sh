@@ -33,6 +33,8 @@ ldd "$root"/usr/bin/* | sed -nE 's|^\s[^/]*(/\S+) \(0x.*|\1|p' | sort -u |
 install -Dm644 -t "$root/usr/share/doc/raftkv" "$repository/LICENSE"
 collect_licenses "$(uname -m)-unknown-linux-gnu" "$root/usr/share/doc/raftkv"
 mkdir -p "$root/etc/ssl/certs" "$2/data"
+# With a read-only configuration file, a node creates a store only in a directory that exists.
+install -dm700 "$2/data/raftkv-data"
 install -dm1777 "$root/tmp"
 ca_roots >"$root/etc/ssl/certs/ca-certificates.crt"
 echo 'hosts: files dns' >"$root/etc/nsswitch.conf"

@@ -29,9 +29,12 @@ spec:
                 raftkv-2.raftkv-headless.default.svc.cluster.local"
             # The kubelet probes the pod's address. Use "[::]:7300" on an IPv6 network.
             - {name: RAFTKV_PROXY_HTTP, value: "0.0.0.0:7300"}
-            # If the chart has tls.existingSecret or auth.existingSecret, mount ca.crt and the password:
+            # This login only discovers members. The application logs in by itself.
+            - {name: RAFTKV_PASSWORD_FILE, value: /etc/raftkv/auth/password}
+            # If the nodes' client port has TLS, also mount ca.crt:
             # - {name: RAFTKV_CACERT, value: /etc/raftkv/tls/ca.crt}
-            # - {name: RAFTKV_PASSWORD_FILE, value: /etc/raftkv/auth/password}
+          volumeMounts:
+            - {name: raftkv-password, mountPath: /etc/raftkv/auth, readOnly: true}
           ports:
             - {name: proxy-http, containerPort: 7300}
           # A readiness probe on /readyz would make every application pod unready during an outage.
@@ -57,4 +60,9 @@ spec:
         - name: app
           image: my-application
           env:
-            - {name: REDIS_URL, value: "redis://127.0.0.1:6379"}
+            - name: REDIS_PASSWORD
+              valueFrom: {secretKeyRef: {name: raftkv-password, key: password}}
+            - {name: REDIS_URL, value: "redis://default:$(REDIS_PASSWORD)@127.0.0.1:6379"}
+      volumes:
+        # The Secret that the chart generates, or the one in auth.existingSecret.
+        - {name: raftkv-password, secret: {secretName: raftkv-password}}

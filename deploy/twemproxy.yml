@@ -14,7 +14,8 @@ raftkv:
   timeout: 7000
   # With more connections, a client's pipelined commands could run out of order.
   server_connections: 1
-  # One password for the proxy's clients and for all clusters.
+  # One password for the proxy's clients and for all clusters. Clusters on other hosts need it.
+  # Set it before you listen on another address: a cluster on this machine sees only local clients.
   # redis_auth: PASSWORD
   # ADDRESS:PORT:WEIGHT NAME, one line per cluster. Use the address of the cluster's load balancer
   # (see haproxy.cfg), because twemproxy cannot fail over between nodes.

@@ -7,6 +7,7 @@ rule_files: [alerts.yml]
 scrape_configs:
   # The alerts depend on this job name, and the Grafana dashboard on the `cluster` label.
   - job_name: raftkv
+    # Nodes on other hosts, or in containers, need a login with the permission +raft|report.
     # basic_auth: {username: default, password_file: raftkv.password}
     static_configs:
       - targets: ["127.0.0.1:7301", "127.0.0.1:7302", "127.0.0.1:7303"]

@@ -4,6 +4,11 @@ import yaml
 from commands import DEPLOY, run
 
 CHART = DEPLOY / "helm/raftkv"
+# With these values, `helm template` renders the same pods as `helm install` does by default.
+SECRETS = "auth.existingSecret=raftkv-password,tls.existingSecret=raftkv-peer-tls"
+OPEN = "auth.existingSecret=,tls.existingSecret=,settings.auth.protected_mode=false"
+DOMAIN = "raftkv-headless.default.svc.cluster.local"
+SERVICE = "raftkv.default.svc.cluster.local"
 BACKUP = "backup.enabled=true,backup.existingClaim=backups,continuousBackup.enabled=true"
 TLS = f"{BACKUP},tls.existingSecret=tls,auth.existingSecret=auth"
 MUTUAL_TLS = f"{TLS},tls.requireClientCertificates=true"
@@ -11,7 +16,7 @@ MUTUAL_TLS = f"{TLS},tls.requireClientCertificates=true"
 
 def render(values):
     """The chart's objects by kind. Of the two services, only the last is kept."""
-    text = run("helm", "template", "raftkv", CHART, "-n", "default", "--set", values)
+    text = run("helm", "template", "raftkv", CHART, "-n", "default", "--set", f"{SECRETS},{values}")
     return {item["kind"]: item for item in yaml.safe_load_all(text)}
 
 

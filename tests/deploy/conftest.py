@@ -68,7 +68,7 @@ def clean_namespace(control_plane):
     yield
     run("helm", "uninstall", "raftkv", "--ignore-not-found")
     run("kubectl", "delete", "nodes,jobs,pods", "--all", "--force")
-    run("kubectl", "delete", "pvc", "--all")
+    run("kubectl", "delete", "pvc,secrets", "--all")
 
 
 @pytest.fixture(scope="session")

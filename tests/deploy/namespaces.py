@@ -5,13 +5,14 @@ import os
 import re
 import shutil
 import subprocess
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 from commands import DEPLOY, run
-from harness import BIN
+from harness import BIN, TIMEOUT_S, Connection
+from mounts import with_local_paths
 
 CLONE_NEWNET = 0x40000000
 IPV4 = "10.0.0.{}/24"
@@ -21,12 +22,13 @@ GATEWAY = 254
 ENTRYPOINT = """
 hostname "$1"
 mount --bind "$2" /etc/hosts
+shift 2
 echo
 read -r address
 ip link set lo up
 ip address add $address dev eth0
 ip link set eth0 up
-exec raftkvd >&2
+exec "$@" >&2
 """
 
 
@@ -52,9 +54,12 @@ def private_network_namespace() -> Iterator[None]:
 class Network(ExitStack):
     """The test reaches containers by IP address. Only containers resolve each other's names."""
 
-    def __init__(self, root: Path, subnet: str) -> None:
+    def __init__(self, root: Path, subnet: str, mounts: Mapping[str, Path] | None = None) -> None:
+        """`mounts` has the directories that stand in for the containers' secrets."""
         super().__init__()
-        self.root, self.subnet = root, subnet
+        self.root, self.subnet, self.mounts = root, subnet, mounts or {}
+        self.environments: dict[str, dict[str, str]] = {}
+        self.started = 0
         self.hosts = root / "hosts"
         self.addresses: dict[str, str] = {}
         self.processes: dict[str, subprocess.Popen[str]] = {}
@@ -66,18 +71,28 @@ class Network(ExitStack):
         # Duplicate address detection would delay the first connection.
         return self.subnet.format(number) + (" nodad" if self.subnet == IPV6 else "")
 
-    def start(self, name: str, environment: Mapping[str, str]) -> None:
-        """Start a server with the image's environment. Its hostname is the name's first label."""
-        number = len(self.addresses) + 1
+    def start(
+        self,
+        name: str,
+        environment: Mapping[str, str],
+        program: Sequence[str] = ("raftkvd",),
+        binaries: Path = BIN,
+    ) -> None:
+        """Start a container with a new address. Its hostname is the name's first label."""
+        self.started += 1
+        number = self.started
+        self.environments[name] = with_local_paths(environment, self.mounts)
         self.addresses[name] = self.subnet.format(number).partition("/")[0]
         self.hosts.write_text("".join(f"{ip} {host}\n" for host, ip in self.addresses.items()))
         directory = self.root / name
         directory.mkdir(exist_ok=True)
         command = ["unshare", "--net", "--uts", "--mount", "sh", "-ec", ENTRYPOINT, "entrypoint"]
         process = subprocess.Popen(
-            [*command, name.partition(".")[0], self.hosts],
+            [*command, name.partition(".")[0], self.hosts, *program],
             cwd=directory,
-            env={"PATH": f"{BIN}:{os.environ['PATH']}", **image_environment(), **environment},
+            env={"PATH": f"{binaries}:{os.environ['PATH']}"}
+            | image_environment()
+            | self.environments[name],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -90,7 +105,27 @@ class Network(ExitStack):
         run("ip", "link", "add", *link.split())
         print(self.address_arguments(number), file=process.stdin, flush=True)
 
-    def cli(self, name: str, *arguments: str) -> str:
-        """Run rkv-cli inside a container."""
-        target = f"--target={self.processes[name].pid}"
-        return run("nsenter", target, "--net", "--uts", "--mount", BIN / "rkv-cli", *arguments)
+    def stop(self, name: str) -> None:
+        self.processes[name].terminate()
+        self.processes[name].wait(TIMEOUT_S)
+
+    def execute(self, name: str, program: str, *arguments: str | Path) -> str:
+        """Run a program inside a container, with the container's variables."""
+        variables = image_environment() | self.environments[name]
+        # The chart's endpoint has a reference that only Kubernetes expands.
+        variables.pop("RAFTKV_ENDPOINTS", None)
+        enter = ("nsenter", f"--target={self.processes[name].pid}", "--net", "--uts", "--mount")
+        env = ("env", f"--chdir={self.root / name}", *map("=".join, variables.items()))
+        return run(*enter, *env, BIN / program, *arguments)
+
+    def cli(self, name: str, *arguments: str | Path) -> str:
+        return self.execute(name, "rkv-cli", *arguments)
+
+    @contextmanager
+    def connect(self, name: str, password: str = "", port: int = 7101) -> Iterator[Connection]:
+        """Connect to a container as a client on another host."""
+        with Connection() as connection:
+            connection.connect((self.addresses[name], port))
+            if password:
+                connection.call("AUTH", "default", password)
+            yield connection

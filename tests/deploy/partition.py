@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median, quantiles
+from tempfile import TemporaryDirectory
 from threading import Event
 
 from commands import DEPLOY, run, temporary_image
@@ -28,11 +29,17 @@ class Node:
     id: int
     container: str
     peer_network: str
+    password: str
 
     @contextmanager
     def connect(self) -> Iterator[Connection]:
         with Connection() as connection:
             connection.connect((HOST, int(f"{os.environ['PORT_PREFIX']}10{self.id}")))
+            try:
+                connection.call("AUTH", self.password)
+            except ReplyError as error:
+                # A node that has just started answers LOADING, and the callers connect again.
+                raise ConnectionError(error) from error
             yield connection
 
     def is_healthy(self) -> bool:
@@ -70,7 +77,7 @@ class Results:
 
 @contextmanager
 def compose_cluster(image: str) -> Iterator[list[Node]]:
-    os.environ["RAFTKV_IMAGE"] = image
+    os.environ.update(RAFTKV_IMAGE=image, USE_PASSWORD="yes", USE_PEER_TLS="yes")
     os.environ.setdefault("PORT_PREFIX", "27")
     compose: list[str | Path] = ["docker", "compose"]
     try:
@@ -80,8 +87,13 @@ def compose_cluster(image: str) -> Iterator[list[Node]]:
     compose += ["-p", image, "-f", DEPLOY / "compose.yaml"]
     compose += ["-f", Path(__file__).with_suffix(".yaml")]
     try:
+        run(*compose, "run", "--rm", "-T", "init")
         run(*compose, "up", "--detach", "--no-build")
-        yield [Node(n, run(*compose, "ps", "-q", f"node{n}"), f"{image}_peers") for n in (1, 2, 3)]
+        containers = {n: run(*compose, "ps", "-q", f"node{n}") for n in (1, 2, 3)}
+        with TemporaryDirectory() as directory:
+            run("docker", "cp", f"{containers[1]}:/secrets/password", directory)
+            password = Path(directory, "password").read_text().strip()
+        yield [Node(n, name, f"{image}_peers", password) for n, name in containers.items()]
     except Exception:
         print(run(*compose, "logs", "--tail=30"), file=sys.stderr)
         raise
@@ -126,7 +138,7 @@ def time_election(majority: list[Node], stop: Event) -> float:
                 if info["raft_role"] == "leader":
                     return (time.monotonic() - last_commit) * 1000
                 if info["raft_term"] == term and int(info["raft_commit_index"]) > committed:
-                    committed, last_commit = int(info["raft_commit_index"]), time.monotonic()
+                    committed, last_commit = (int(info["raft_commit_index"]), time.monotonic())
     raise AssertionError("the majority elected no leader")
 
 
@@ -194,7 +206,7 @@ def report(results: Results, lost: int) -> bool:
     succeeded, sent = sum(results.majority_outcomes), len(results.majority_outcomes)
     election = median(ms for times in results.election_ms.values() for ms in times)
     by_fault = ", ".join(f"{name} {median(ms):.0f}" for name, ms in results.election_ms.items())
-    p50, p99 = median(results.replication_ms), quantiles(results.replication_ms, n=100)[-1]
+    p50, p99 = (median(results.replication_ms), quantiles(results.replication_ms, n=100)[-1])
     share = succeeded / sent
     rows = [
         ("availability > 99.9%", share > 0.999, f"{share:.3%} ({succeeded} of {sent})"),

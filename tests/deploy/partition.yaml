@@ -1,5 +1,7 @@
 # Peers get a network of their own, so that clients still reach a node that is cut off from it.
 services:
+  init:
+    command: init peer1 peer2 peer3 --dir /data
   node1:
     environment: {RAFTKV_ID: "1", RAFTKV_MEMBERS: "peer1,peer2,peer3"}
     networks: {default: {}, peers: {aliases: [peer1]}}

@@ -1,18 +1,16 @@
 """The addresses that the chart and the Compose file listen on and advertise."""
 
-import json
-import re
 from pathlib import Path
 from typing import Any
 
+import compose
 import pytest
-import yaml
-from chart import pod_specs
-from commands import DEPLOY, manual_section, run, shell_blocks
-from harness import Connection, wait_for
+from chart import DOMAIN, pod_specs
+from commands import run
+from harness import wait_for
+from mounts import chart_secrets, compose_secrets
 from namespaces import IPV4, IPV6, Network
 
-DOMAIN = "raftkv-headless.default.svc.cluster.local"
 IPV4_LISTENERS = (
     "settings.listen.client=:7101,settings.listen.peer=:7201,settings.listen.http=:7301"
 )
@@ -34,7 +32,7 @@ def test_pods_serve_on_a_single_stack_network(tmp_path: Path, subnet: str, value
         url = f"http://{host}:{ports[probe['port']]}{probe['path']}"
         return run("curl", "-fsSi", "--noproxy", "*", "--max-time", "5", url)
 
-    with Network(tmp_path, subnet) as network:
+    with Network(tmp_path, subnet, chart_secrets(tmp_path)) as network:
         for pod in pods:
             environment = {item["name"]: item.get("value", pod) for item in container["env"]}
             network.start(f"{pod}.{DOMAIN}", environment)
@@ -43,27 +41,13 @@ def test_pods_serve_on_a_single_stack_network(tmp_path: Path, subnet: str, value
             assert network.cli(name, "-c", name, "INCR", "visits") == str(count)
 
 
-def compose_nodes(variables: dict[str, str]) -> dict[str, Any]:
-    """The nodes' services, given the variables of a .env file."""
-    # Like Compose, this substitutes after parsing, so the values stay strings.
-    text = json.dumps(yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"])
-    text = re.sub(r"\$\{(\w+):-(.*?)\}", lambda it: variables.get(it[1], it[2]), text)
-    return {name: item for name, item in json.loads(text).items() if name.startswith("node")}
-
-
-def compose_environment(service: dict[str, Any]) -> dict[str, str]:
-    """A service's variables, with each mounted file replaced by its source."""
-    mounts = (volume.split(":") for volume in service["volumes"])
-    sources = {target: str(DEPLOY / source) for source, target, *_ in mounts}
-    return {name: sources.get(value, value) for name, value in service["environment"].items()}
-
-
 def test_compose_sentinel_names_the_published_port_of_the_leader(tmp_path: Path) -> None:
-    services = compose_nodes({})
+    services = {name: compose.services(compose.SECURE)[name] for name in compose.NODES}
+    mounts = compose_secrets(tmp_path)
+    password = (tmp_path / "secrets/password").read_text().strip()
 
     def call(name: str, *command: str) -> Any:
-        with Connection() as connection:
-            connection.connect((network.addresses[name], 7101))
+        with network.connect(name, password) as connection:
             return connection.call(*command)
 
     def published(name: str, port: int) -> str:
@@ -82,9 +66,9 @@ def test_compose_sentinel_names_the_published_port_of_the_leader(tmp_path: Path)
         wait_for(f"{leader} to lead", leads)
         wait_for(f"the published port of {leader}", lambda: all(map(is_advertised, services)))
 
-    with Network(tmp_path, IPV4) as network:
+    with Network(tmp_path, IPV4, mounts) as network:
         for service in services.values():
-            network.start(service["hostname"], compose_environment(service))
+            network.start(service["hostname"], compose.node_environment(service))
         for leader in services:
             check_leader(leader)
             # The advertised addresses are not valid in a container; rkv-cli must not need them.
@@ -92,20 +76,5 @@ def test_compose_sentinel_names_the_published_port_of_the_leader(tmp_path: Path)
                 assert network.cli(name, "SET", "leader", leader) == "OK"
                 assert "role=leader" in network.cli(name, "RAFT", "NODES")
         url = f"http://{network.addresses['node1']}:7301/cluster/info"
-        members = run("curl", "-fsS", "--noproxy", "*", url)
+        members = run("curl", "-fsS", "--noproxy", "*", "-u", f"default:{password}", url)
         assert all(published(name, 7301) in members for name in services)
-
-
-@pytest.mark.parametrize("is_new", [True, False], ids=["new", "upgraded"])
-def test_only_a_new_compose_cluster_has_the_cluster_view(tmp_path: Path, is_new: bool) -> None:
-    install = shell_blocks(manual_section("DEPLOYMENT.md", "Run in Docker"))[0]
-    variables = dict(re.findall(r"echo (\w+)=(\w+) >>\.env", install)) if is_new else {}
-    services = compose_nodes(variables)
-    with Network(tmp_path, IPV4) as network, Connection() as other:
-        for service in services.values():
-            network.start(service["hostname"], compose_environment(service))
-        for name in services:
-            wait_for(name, lambda name=name: network.cli(name, "RAFT", "HEALTH"))
-        other.connect((network.addresses["node2"], 7101))
-        other.call("CLIENT", "SETNAME", "elsewhere")
-        assert ("name=elsewhere" in network.cli("node1", "CLIENT", "LIST")) == is_new

@@ -1,4 +1,4 @@
-"""The continuous backup commands of the unit, Compose and the chart, against a node on loopback."""
+"""The continuous backup commands of the unit and the chart, against a node on loopback."""
 
 import re
 import shlex
@@ -6,8 +6,7 @@ from pathlib import Path
 from string import Template
 
 import pytest
-import yaml
-from chart import BACKUP, MUTUAL_TLS, TLS, environment, pod_specs
+from chart import BACKUP, MUTUAL_TLS, OPEN, TLS, environment, pod_specs
 from commands import DEPLOY, background, run
 from harness import BIN, Cluster, wait_for
 from security import CA, PASSWORD, install, issue, key_of, password_file, trusting
@@ -67,18 +66,15 @@ def test_unit_backs_up_with_every_example_setting(node):
     check_backup(node, command, env, "/var/lib/" + re.search("StateDirectory=(.*)", UNIT)[1])
 
 
-def test_compose_service_backs_up(node):
-    service = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]["backup"]
-    command = shlex.split(re.sub(r"\$\{\w+:-(.*?)\}", r"\1", service["command"]))
-    volume = service["volumes"][0].split(":")[1]
-    check_backup(node, service["entrypoint"] + command, service["environment"], volume)
-
-
-@pytest.mark.parametrize("values", [BACKUP, TLS, MUTUAL_TLS], ids=["plain", "tls", "mutual-tls"])
+@pytest.mark.parametrize(
+    "values",
+    [f"{BACKUP},{OPEN}", BACKUP, TLS, MUTUAL_TLS],
+    ids=["open", "default", "tls", "mutual-tls"],
+)
 def test_chart_pod_backs_up(node, values):
     (container,) = pod_specs(values)[-1]["containers"]
     env = environment(container)
     volume, *secrets = (mount["mountPath"] for mount in container["volumeMounts"])
     assert env.pop("TMPDIR") == volume
-    assert {str(Path(text).parent) for text in env.values() if text[0] == "/"} == set(secrets)
+    assert {str(Path(text).parent) for text in env.values() if text[0] == "/"} <= set(secrets)
     check_backup(node, container["command"], env, volume)

@@ -1,25 +1,22 @@
 """The Helm chart against a real kube-apiserver, without controllers or a kubelet."""
 
-import base64
 import json
-import os
-import re
 
 import pytest
 import yaml
-from chart import BACKUP, CHART, MUTUAL_TLS, TLS, pod_specs, render
-from commands import DEPLOY, manual_section, run, shell_blocks
-from harness import BIN
+from chart import BACKUP, CHART, MUTUAL_TLS, OPEN, SECRETS, TLS, pod_specs, render
+from commands import DEPLOY, run
 
 
 @pytest.mark.parametrize(
     "values",
     [
-        "replicas=3",
+        SECRETS,
+        OPEN,
         f"{TLS},antiAffinity=preferred",
         f"{MUTUAL_TLS},serviceMonitor.enabled=true,maintenance.pods={{raftkv-1}}",
     ],
-    ids=["default", "tls", "everything"],
+    ids=["peer-tls", "open", "tls", "everything"],
 )
 def test_chart_installs_and_upgrades(api_server, values):
     dry_run = ("kubectl", "create", "--dry-run=server", "--validate=strict", "-f", "-")
@@ -33,7 +30,7 @@ def test_chart_installs_and_upgrades(api_server, values):
         run(*dry_run, stdin=json.dumps(pod))
     run("helm", "install", *release)
     try:
-        assert "RAFT ADD 5 " in run("helm", "upgrade", *release, "--set", "replicas=5,image.tag=2")
+        assert "RAFT ADD 5 " in run("helm", "upgrade", *release, "--set", "replicas=5,image.tag=v2")
         listed = run("kubectl", "get", "sts/raftkv", "svc/raftkv-headless", "-o", "json")
         stateful_set, headless = (item["spec"] for item in json.loads(listed)["items"])
         assert stateful_set["podManagementPolicy"] == "Parallel"
@@ -52,14 +49,14 @@ def test_chart_installs_and_upgrades(api_server, values):
 def test_continuous_backup_has_its_own_labels_and_claim():
     assert not {"Deployment", "PersistentVolumeClaim"} & set(render("replicas=3"))
     objects = render(BACKUP)
-    pod, claim = objects["Deployment"]["spec"]["template"], objects["PersistentVolumeClaim"]
+    pod, claim = (objects["Deployment"]["spec"]["template"], objects["PersistentVolumeClaim"])
     assert not objects["Service"]["spec"]["selector"].items() <= pod["metadata"]["labels"].items()
-    (volume,) = pod["spec"]["volumes"]
+    volume, *_ = pod["spec"]["volumes"]
     assert volume["persistentVolumeClaim"]["claimName"] == claim["metadata"]["name"]
     assert claim["metadata"]["annotations"] == {"helm.sh/resource-policy": "keep"}
 
     objects = render(f"{BACKUP},continuousBackup.existingClaim=mine")
-    (volume,) = objects["Deployment"]["spec"]["template"]["spec"]["volumes"]
+    volume, *_ = objects["Deployment"]["spec"]["template"]["spec"]["volumes"]
     assert volume["persistentVolumeClaim"]["claimName"] == "mine"
     assert "PersistentVolumeClaim" not in objects
 
@@ -95,14 +92,6 @@ def test_pod_monitor_selects_the_sidecar():
     assert cluster_label in endpoint["relabelings"]
 
 
-def test_documented_password_is_a_valid_bearer_token(api_server, monkeypatch):
-    (commands,) = shell_blocks(manual_section("KUBERNETES.md", "Secure the cluster"))
-    monkeypatch.setenv("PATH", str(BIN), prepend=os.pathsep)
-    run("bash", "-eo", "pipefail", "-c", commands)
-    encoded = run("kubectl", "get", "secret/raftkv-auth", "-o", "jsonpath={.data.password}")
-    assert re.fullmatch(rb"[!-~]+", base64.b64decode(encoded))
-
-
 @pytest.mark.parametrize(
     ("values", "drain_ms", "grace_s"),
     [
@@ -132,7 +121,9 @@ def test_grace_period_outlasts_the_drain(values, drain_ms, grace_s):
         ("backup.enabled=true", "needs backup.existingClaim"),
         ("continuousBackup.retention=1d", "not allowed"),
         ("continuousBackup.keep=7", "string"),
-        ("tls.requireClientCertificates=true", "needs tls.existingSecret"),
+        ("tls.existingSecret=,tls.requireClientCertificates=true", "needs tls.existingSecret"),
+        ("settings.tls.peer=accept", "prefer or require"),
+        ("settings.tls.peer=false", "settings.auth.protected_mode=false"),
     ],
 )
 def test_invalid_values_are_refused(values, cause):

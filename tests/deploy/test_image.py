@@ -3,12 +3,13 @@
 import shutil
 import ssl
 
+import compose
 import pytest
-import yaml
-from chart import environment, pod_specs, render
+from chart import OPEN, environment, pod_specs, render
 from chroot import build_image, container, volume
-from commands import DEPLOY, background, run
-from harness import Cluster, wait_for
+from commands import background, run
+from harness import Cluster, ReplyError, wait_for
+from namespaces import IPV4, Network
 from object_store import BUCKET, Proxy, Store, aws_variables
 from security import CA, issue, key_of
 
@@ -48,6 +49,24 @@ def site(tmp_path):
         yield Site(cluster)
 
 
+def test_single_container_serves_other_hosts_once_it_has_a_password(tmp_path):
+    with Network(tmp_path, IPV4) as network:
+        network.start("raftkv", {})
+        wait_for("the node", lambda: network.cli("raftkv", "SET", "greeting", "hello"))
+        with pytest.raises(ChildProcessError, match="requirepass"):
+            network.execute("raftkv", "raftkvd", "health")
+        with network.connect("raftkv") as client, pytest.raises(ReplyError, match=r"^DENIED"):
+            client.call("GET", "greeting")
+        network.cli("raftkv", "CONFIG", "SET", "requirepass", "secret")
+        network.execute("raftkv", "raftkvd", "health")
+        with network.connect("raftkv", "secret") as client:
+            assert client.call("GET", "greeting") == b"hello"
+
+
+def test_image_has_a_private_data_directory(image_files):
+    assert (image_files.parent / "data/raftkv-data").stat().st_mode & 0o777 == 0o700
+
+
 def test_image_trusts_the_public_roots_only(image_files, site):
     roots = ssl.create_default_context(cafile=image_files / "etc/ssl/certs/ca-certificates.crt")
     assert "ISRG Root X1" in str(roots.get_ca_certs())
@@ -67,10 +86,11 @@ def test_image_saves_and_restores_with_its_own_roots_and_tmp(tmp_path, site):
 @pytest.mark.parametrize("name", ["node1", "backup", "pod"])
 def test_read_only_containers_have_a_temporary_directory(image_files, site, name):
     if name == "pod":
-        (spec,) = pod_specs("replicas=3")
+        (spec,) = pod_specs(OPEN)
         env, mounts = environment(spec["containers"][0]), site.mounts(spec)
     else:
-        env = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"][name]["environment"]
+        env = compose.services(compose.OPEN)[name]["environment"]
+        env = {name: value for name, value in env.items() if value}
         mounts = {"/data": volume(site.root / "data")}
     shutil.copy(site.ca, mounts["/data"])
     env |= site.env | {"AWS_CA_BUNDLE": "/data/ca.pem"}
@@ -81,7 +101,7 @@ def bucket_values(site):
     values = ["enabled=true", f"url={URL}", "caSecret=bucket-ca"]
     for index, (name, value) in enumerate(site.aws.items()):
         values += [f"env[{index}].name={name}", f"env[{index}].value={value}"]
-    return ",".join(f"continuousBackup.{value}" for value in values)
+    return ",".join([OPEN, *(f"continuousBackup.{value}" for value in values)])
 
 
 def pod_container(image, site, spec):

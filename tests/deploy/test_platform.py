@@ -5,9 +5,9 @@ import re
 
 import pytest
 import yaml
-from chart import CHART, environment
+from chart import CHART, SECRETS, environment
 from commands import manual_section, run
-from test_releases import RELEASE_060, get, released_chart
+from test_releases import OPT_OUT, RELEASE_060, get, released_chart
 
 DIGEST = "sha256:" + "0123456789abcdef" * 4
 NAME, INSTANCE, COMPONENT = (f"app.kubernetes.io/{it}" for it in ("name", "instance", "component"))
@@ -57,8 +57,6 @@ class Everything:
         self.labels = {kind: pod["metadata"]["labels"] for kind, pod in self.pods.items()}
         self.specs = {kind: pod["spec"] for kind, pod in self.pods.items()}
         self.containers = {kind: spec["containers"][0] for kind, spec in self.specs.items()}
-        annotations = self.kinds["StatefulSet"]["metadata"].get("annotations", {})
-        self.warnings = annotations.get("raftkv/warnings", "")
 
 
 def selects(selector, labels):
@@ -78,7 +76,6 @@ def test_labels_reach_every_object_and_pod():
         assert not {"scrape", "removed"} & set(labels)
     for labels in chart.labels.values():
         assert (common | {"tier": "", "scrape": "true"}).items() <= labels.items()
-    assert chart.warnings == ""
 
 
 @pytest.mark.parametrize("value", ["commonLabels", "podLabels"])
@@ -89,16 +86,17 @@ def test_labels_change_no_selector_and_no_claim_template(value):
         specs = [item["spec"].get(key) for item in chart.objects for key in keys]
         return specs, pod["affinity"], pod["topologySpreadConstraints"]
 
-    plain = Everything(spreadOverZones=True)
-    labels = {"team": "storage", NAME: "mine", INSTANCE: "mine", COMPONENT: "database"}
-    chart = Everything(spreadOverZones=True, **{value: labels})
+    plain = Everything()
+    labels = {"team": "storage", COMPONENT: "database"}
+    chart = Everything(**{value: labels})
     assert fixed_parts(chart) == fixed_parts(plain)
     for before, after in zip(plain.objects, chart.objects, strict=True):
         assert before["metadata"]["labels"].items() <= after["metadata"]["labels"].items()
     for kind, before in plain.labels.items():
         assert before.items() <= chart.labels[kind].items()
-    ignored = re.findall(rf"WARNING: {value}\.(\S+) is ignored", chart.warnings)
-    assert ignored == [INSTANCE, NAME]
+    for label in (NAME, INSTANCE):
+        with pytest.raises(ChildProcessError, match=f"{value}.{label} is a label that the chart"):
+            Everything(**{value: {label: "mine"}})
 
 
 def test_each_controller_selects_only_its_own_pods():
@@ -117,7 +115,6 @@ def test_monitor_labels_win_over_common_labels():
 
 def test_every_pod_gets_the_values_and_is_admitted(api_server):
     chart = Everything(**PLATFORM | {"maintenance": {"pods": ["raftkv-0"]}})
-    assert chart.warnings == ""
     run("kubectl", "create", "serviceaccount", "account")
     run("kubectl", "create", "priorityclass", "high", "--value=1000")
     dry_run = ("kubectl", "apply", "--server-side", "--dry-run=server", "-f", "-")
@@ -205,14 +202,6 @@ def test_every_user_of_the_password_reads_its_key():
 def test_image_has_at_most_one_digest(image, expected):
     chart = Everything(image=image)
     assert {it["image"] for it in chart.containers.values()} == {expected}
-    assert chart.warnings == ""
-
-
-def test_malformed_digest_stays_ignored():
-    """Release 0.6.0 accepts any image.digest."""
-    chart = Everything(image={"tag": "1", "digest": DIGEST.removeprefix("sha256:")})
-    assert {it["image"] for it in chart.containers.values()} == {"raftkv:1"}
-    assert chart.warnings.startswith("WARNING: image.digest is ignored")
 
 
 def test_full_name_replaces_the_name_everywhere(api_server):
@@ -257,13 +246,13 @@ def test_network_policy_opens_each_port_only_to_its_users(is_listed):
 
 
 def test_network_policy_is_off_by_default():
-    assert "NetworkPolicy" not in helm("template")
+    assert "NetworkPolicy" not in helm("template", f"--set={SECRETS}")
 
 
 def test_documented_network_policy_is_valid(api_server):
     text = manual_section("KUBERNETES.md", "Restrict the network")
     values = yaml.safe_load(re.search(r"```yaml\n(.*?)```", text, re.DOTALL)[1])
-    objects = helm("template", "-s", "templates/networkpolicy.yaml", **values)
+    objects = helm("template", "-s", "templates/networkpolicy.yaml", f"--set={SECRETS}", **values)
     run("kubectl", "create", "--dry-run=server", "--validate=strict", "-f", "-", stdin=objects)
 
 
@@ -272,6 +261,7 @@ def test_documented_network_policy_is_valid(api_server):
     [
         ({"fullnameOverride": "n" * 46}, "fullnameOverride"),
         ({"fullnameOverride": "my.store"}, "fullnameOverride"),
+        ({"image": {"digest": DIGEST.removeprefix("sha256:")}}, "image.digest is not a digest"),
         ({"fullNameOverride": "store"}, "not allowed"),
         ({"podLabels": {"version": 1.10}}, "string"),
         ({"commonLabels": {"critical": True}}, "string"),
@@ -297,7 +287,7 @@ def test_invalid_values_are_refused(values, cause):
 @pytest.mark.parametrize("flag", ["--reuse-values", "--reset-then-reuse-values"])
 def test_upgrade_from_060_adds_and_removes_the_values(clean_namespace, tmp_path, flag):
     def immutable_parts():
-        nodes, backup = get("statefulset/raftkv"), get("deployment/raftkv-continuous-backup")
+        nodes, backup = (get("statefulset/raftkv"), get("deployment/raftkv-continuous-backup"))
         claims = nodes["spec"]["volumeClaimTemplates"]
         return claims, [(it["metadata"]["uid"], it["spec"]["selector"]) for it in (nodes, backup)]
 
@@ -307,7 +297,7 @@ def test_upgrade_from_060_adds_and_removes_the_values(clean_namespace, tmp_path,
     helm("install", chart=released_chart(RELEASE_060, tmp_path), **BACKUPS)
     installed, old_pod = immutable_parts(), pod()
     labels = old_pod["metadata"]["labels"] | PLATFORM["commonLabels"]
-    assert "WARNING" not in helm("upgrade", flag, fullnameOverride="raftkv", **PLATFORM)
+    helm("upgrade", flag, OPT_OUT, fullnameOverride="raftkv", **PLATFORM)
     assert pod()["metadata"]["labels"] == labels | PLATFORM["podLabels"]
     assert get("networkpolicy/raftkv")["metadata"]["labels"]["team"] == "storage"
     assert immutable_parts() == installed

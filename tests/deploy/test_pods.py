@@ -6,12 +6,10 @@ import subprocess
 from contextlib import ExitStack
 
 import pytest
-from chart import BACKUP, MUTUAL_TLS, TLS, pod_specs
+from chart import BACKUP, DOMAIN, MUTUAL_TLS, OPEN, SERVICE, TLS, pod_specs
 from commands import run, temporary_image, unique_name
 from harness import BIN, wait_for
-
-DOMAIN = "raftkv-headless.default.svc.cluster.local"
-SERVICE = "raftkv.default.svc.cluster.local"
+from mounts import chart_secrets
 
 
 class Pods(ExitStack):
@@ -93,14 +91,12 @@ def image():
         yield name
 
 
-@pytest.fixture(params=[BACKUP, TLS, MUTUAL_TLS], ids=["plain", "tls", "mutual-tls"])
+@pytest.fixture(
+    params=[f"{BACKUP},{OPEN}", BACKUP, TLS, MUTUAL_TLS],
+    ids=["open", "default", "tls", "mutual-tls"],
+)
 def pods(request, tmp_path, image):
-    tls = tmp_path / "tls"
-    run(BIN / "raftkvd", "cert", "--dir", tls, "--san", f"*.{DOMAIN}", "--san", SERVICE)
-    for file, key in {"node1.pem": "tls.crt", "node1.key": "tls.key", "ca.pem": "ca.crt"}.items():
-        (tls / file).rename(tls / key)
-    (tmp_path / "auth").mkdir()
-    (tmp_path / "auth/password").write_text("secret")
+    chart_secrets(tmp_path)
     with Pods(tmp_path, image, request.param) as pods:
         yield pods
 

@@ -6,16 +6,17 @@ import re
 import shlex
 import shutil
 import subprocess
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
+import compose
 import pytest
-from chart import environment, pod_specs
+from chart import DOMAIN, environment, pod_specs
 from chroot import USER, container, volume
 from commands import DEPLOY, background, manual_section, run
-from harness import TIMEOUT_S, Connection, encode, wait_for
+from harness import TIMEOUT_S, encode, wait_for
+from mounts import chart_secrets, compose_secrets
 from namespaces import IPV4, Network, private_network_namespace
 from panicking import VARIABLE, can_panic
-from test_addresses import DOMAIN, compose_environment, compose_nodes
 
 STEPS = manual_section("DEPLOYMENT.md", "Procedures in containers")
 MAINTENANCE = "maintenance.pods={raftkv-0,raftkv-1,raftkv-2}"
@@ -42,15 +43,17 @@ class Deployment:
 
     def __init__(self, root, image, tools):
         self.root, self.image, self.tools = root, image, tools
+        self.secrets = self.create_secrets(root)
+        run("chown", "-R", str(USER), *self.secrets.values())
 
     def data(self, node):
         return self.root / self.host(node)
 
     @contextmanager
     def running(self):
-        with Network(self.root, IPV4) as self.network:
+        with Network(self.root, IPV4, self.secrets) as self.network:
             for node in NODES:
-                self.network.start(self.host(node), self.server_env | BUG)
+                self.network.start(self.host(node), self.server_env(node) | BUG)
             yield
         run("chown", "-R", str(USER), *map(self.data, NODES))
 
@@ -81,11 +84,15 @@ class Deployment:
 
 class Helm(Deployment):
     name = "raftkv.default"
+    create_secrets = staticmethod(chart_secrets)
 
     def __init__(self, *arguments):
         super().__init__(*arguments)
-        self.server_env = environment(pod_specs("replicas=3")[0]["containers"][0])
+        self.variables = environment(pod_specs("replicas=3")[0]["containers"][0])
         (self.spec,) = pod_specs(MAINTENANCE)[0]["containers"]
+
+    def server_env(self, _node):
+        return self.variables
 
     def host(self, node):
         return f"raftkv-{node - 1}.{DOMAIN}"
@@ -96,7 +103,8 @@ class Helm(Deployment):
     def pod(self, node):
         names = dict.fromkeys(("POD_NAME", "RAFTKV_HOSTNAME"), f"raftkv-{node - 1}")
         volumes = {"data": self.data(node), "tools": self.tools}
-        mounts = {it["mountPath"]: volumes[it["name"]] for it in self.spec["volumeMounts"]}
+        paths = {it["name"]: it["mountPath"] for it in self.spec["volumeMounts"]}
+        mounts = {paths[name]: source for name, source in volumes.items()} | self.secrets
         return container(self.image, environment(self.spec) | names | BUG, mounts)
 
     def translate(self, row, node):
@@ -105,8 +113,11 @@ class Helm(Deployment):
 
 class Compose(Deployment):
     name = "main"
-    service = compose_nodes({})["node1"]
-    server_env = compose_environment(service)
+    create_secrets = staticmethod(compose_secrets)
+    services = compose.services(compose.SECURE)
+
+    def server_env(self, node):
+        return compose.node_environment(self.services[self.host(node)])
 
     def host(self, node):
         return f"node{node}"
@@ -121,7 +132,9 @@ class Compose(Deployment):
             return container(self.image, {}, mounts), command.removeprefix("files ")
         run("install", "-D", DEPLOY / "compose.toml", self.root / "config/node.toml")
         mounts["/etc/raftkv"] = self.root / "config"
-        env = self.service["environment"] | {"RAFTKV_HOSTNAME": self.host(node)} | BUG
+        mounts |= self.secrets
+        env = self.services[self.host(node)]["environment"] | BUG
+        env["RAFTKV_HOSTNAME"] = self.host(node)
         return container(self.image, env, mounts), "raftkvd " + command.partition(" node1 ")[2]
 
 
@@ -146,7 +159,7 @@ def test_loss_of_a_majority(nodes):
         write_greeting(nodes)
         nodes.cli(2, "SAVE")
     for lost in (1, 3):
-        for title in ("Move its data away", "Copy a directory out", "Delete a directory"):
+        for title in ("Move its data away", "Copy a directory out.*", "Delete a directory"):
             nodes.step(title, lost)
     assert "old/meta" in run("tar", "-tf", nodes.root / "old.tar")
     nodes.step("Check its files", 2)
@@ -168,9 +181,9 @@ def test_dropping_a_command(nodes):
     def replay(node):
         return json.loads((nodes.root / f"report{node}.json").read_text())["replay"]
 
-    with nodes.running(), Connection() as client:
+    with nodes.running(), ExitStack() as stack:
         write_greeting(nodes)
-        client.connect((nodes.network.addresses[nodes.host(1)], 7101))
+        client = stack.enter_context(nodes.network.connect(nodes.host(1), "secret"))
         client.sendall(encode(("APPEND", key, "entry")))
         processes = nodes.network.processes.values()
         wait_for("a panic", lambda: not can_panic() or any(it.poll() for it in processes))

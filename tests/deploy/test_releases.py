@@ -1,23 +1,20 @@
 """Installs, upgrades and restores with the real controllers and scheduler, but no kubelet."""
 
+import base64
 import json
 import subprocess
 
 import pytest
-import yaml
-from chart import CHART, environment
+from chart import CHART, DOMAIN, environment
 from chroot import container, volume
 from commands import DEPLOY, background, manual_section, run, shell_blocks
 from harness import BIN, Cluster, wait_for
 from namespaces import IPV4, Network
 
-# Release 0.4.0, whose chart has neither the cluster view nor zones.
-OLD_RELEASE = "a02ee56"
-RELEASE_050 = "150c3b6"
 RELEASE_060 = "1613c90"
 RELEASE_070 = "8835cb23"
 PODS = [f"raftkv-{ordinal}" for ordinal in range(3)]
-DOMAIN = "raftkv-headless.default.svc.cluster.local"
+OPT_OUT = "--set=settings.auth.protected_mode=false"
 ZONE = "topology.kubernetes.io/zone"
 
 pytestmark = pytest.mark.usefixtures("clean_namespace")
@@ -35,10 +32,18 @@ def min_ready_s():
     return get("statefulset/raftkv")["spec"].get("minReadySeconds", 0)
 
 
-def features(spec):
-    """Whether the pods have the cluster view, and whether they spread over zones."""
-    view = environment(spec["containers"][0]).get("RAFTKV_CLIENT_CLUSTER_VIEW")
-    return view == "true", "topologySpreadConstraints" in spec
+def mounted_secrets(spec, root):
+    """Write out a pod's Secrets, as the kubelet does. Returns their directories by mount path."""
+    paths = {it["name"]: it["mountPath"] for it in spec["containers"][0]["volumeMounts"]}
+    mounts = {}
+    for item in spec.get("volumes", []):
+        if "secret" in item:
+            name = item["secret"]["secretName"]
+            directory = mounts[paths[item["name"]]] = root / name
+            directory.mkdir(exist_ok=True)
+            for key, encoded in get(f"secret/{name}")["data"].items():
+                (directory / key).write_bytes(base64.b64decode(encoded))
+    return mounts
 
 
 def set_status(name, status):
@@ -63,15 +68,9 @@ def released_chart(commit, root):
     return root / "deploy/helm/raftkv"
 
 
-@pytest.fixture(scope="module")
-def old_chart(tmp_path_factory):
-    return released_chart(OLD_RELEASE, tmp_path_factory.mktemp("released"))
-
-
-def test_new_installation_gets_the_new_defaults_and_keeps_them():
+def test_upgrade_without_changes_keeps_the_pods():
     run("helm", "install", "raftkv", CHART)
     installed = pod_spec()
-    assert features(installed) == (True, True)
     for flags in ([], ["--reuse-values"], ["--reset-values"]):
         run("helm", "upgrade", "raftkv", CHART, *flags)
         assert pod_spec() == installed
@@ -79,60 +78,43 @@ def test_new_installation_gets_the_new_defaults_and_keeps_them():
     run("helm", "upgrade", "raftkv", CHART)
     assert pod_spec() == installed
     assert min_ready_s() == 35
-    run("helm", "upgrade", "raftkv", CHART, "--set=settings.client.cluster_view=false")
-    assert features(pod_spec()) == (False, True)
     run("helm", "upgrade", "raftkv", CHART, "--set=spreadOverZones=false,minReadySeconds=0")
     assert min_ready_s() == 0
-    assert features(pod_spec()) == (True, False)
+    assert "topologySpreadConstraints" not in pod_spec()
 
 
-def test_installation_into_a_new_namespace_gets_the_new_defaults():
-    run("helm", "upgrade", "--install", "raftkv", CHART, "-n", "new", "--create-namespace")
-    spec = get("statefulset/raftkv", "-n", "new")["spec"]["template"]["spec"]
-    run("helm", "uninstall", "raftkv", "-n", "new")
-    assert features(spec) == (True, True)
-
-
-@pytest.mark.parametrize("flag", ["--reuse-values", "--reset-then-reuse-values", "--install"])
-def test_upgrade_keeps_the_old_defaults(old_chart, flag):
-    run("helm", "install", "raftkv", old_chart, "--set=image.tag=1,continuousBackup.enabled=true")
-    installed = pod_spec()
-    for _ in range(2):
-        run("helm", "upgrade", "raftkv", CHART, flag)
-        upgraded = pod_spec()
-        upgraded["containers"][0]["env"].remove({"name": "TMPDIR", "value": "/data"})
-        assert upgraded == installed
-        assert min_ready_s() == 35
-    values = "--set=settings.client.cluster_view=true,spreadOverZones=true"
-    run("helm", "upgrade", "raftkv", CHART, flag, values)
-    assert features(pod_spec()) == (True, True)
-
-
-@pytest.mark.parametrize("flag", ["--reuse-values", "--reset-then-reuse-values", "--install"])
-def test_upgrade_from_050_warns_and_keeps_the_pods_and_claims(tmp_path, flag):
-    chart = released_chart(RELEASE_050, tmp_path)
-    # Helm stores these integers as JSON, and an upgrade reads them back as floats.
-    numbers = "--set=image.tag=20261231,persistence.size=10000000000"
-    run("helm", "install", "raftkv", chart, numbers, "--set=persistence.storageClassName=fast")
+@pytest.mark.parametrize("flag", ["--reuse-values", "--reset-then-reuse-values"])
+def test_upgrade_refuses_the_invalid_values_of_a_release_until_they_are_fixed(tmp_path, flag):
+    values = "--set=image.tag=20261231,persistence.storageClassName=fast"
+    run("helm", "install", "raftkv", released_chart(RELEASE_070, tmp_path), values)
     installed = get("statefulset/raftkv")["spec"]
-    notes = run("helm", "upgrade", "raftkv", CHART, flag)
-    assert get("statefulset/raftkv")["spec"]["template"] == installed["template"]
-    assert "WARNING: persistence.storageClassName " in notes
+    with pytest.raises(ChildProcessError, match=r"(?s)image.tag .*storageClassName .*KEY=null"):
+        run("helm", "upgrade", "raftkv", CHART, flag, OPT_OUT)
+    assert get("statefulset/raftkv")["spec"] == installed
 
-    remedy = "--set=persistence.storageClassName=null", "--set-string=image.tag=20261231"
-    notes = run("helm", "upgrade", "raftkv", CHART, "--reset-then-reuse-values", *remedy)
-    assert "WARNING" not in notes
-    assert min_ready_s() == 35
+    remedy = ("--set=persistence.storageClassName=null", "--set-string=image.tag=20261231")
+    run("helm", "upgrade", "raftkv", CHART, "--reset-then-reuse-values", OPT_OUT, *remedy)
+    assert pod_spec()["containers"][0]["image"] == "raftkv:20261231"
     assert "raftkv/warnings" not in get("statefulset/raftkv")["metadata"]["annotations"]
     run("helm", "rollback", "raftkv", "1")
     assert get("statefulset/raftkv")["spec"] == installed
 
 
-def test_rendering_without_a_cluster_keeps_the_old_defaults():
-    """Argo CD renders every upgrade as an installation, and passes the cluster's API versions."""
-    text = run("helm", "template", "raftkv", CHART, "--api-versions=apps/v1/StatefulSet")
-    (item,) = (item for item in yaml.safe_load_all(text) if item["kind"] == "StatefulSet")
-    assert features(item["spec"]["template"]["spec"]) == (False, False)
+def test_documented_correction_of_a_volume_size_keeps_the_pods(tmp_path):
+    run(
+        "helm",
+        "install",
+        "raftkv",
+        released_chart(RELEASE_070, tmp_path),
+        "--set=persistence.size=8",
+    )
+    for pod in PODS:
+        set_ready(pod, True)
+    first = get("pod/raftkv-0")["metadata"]["uid"]
+    run("kubectl", "delete", "statefulset/raftkv", "--cascade=orphan")
+    run("helm", "upgrade", "raftkv", CHART, "--reuse-values", OPT_OUT, "--set=persistence.size=8Gi")
+    wait_for("the adoption", lambda: get("pod/raftkv-0")["metadata"].get("ownerReferences"))
+    assert get("pod/raftkv-0")["metadata"]["uid"] == first
 
 
 @pytest.mark.parametrize("zones", ["aaabc", "aaa", "---"], ids=["three", "one", "unlabelled"])
@@ -141,7 +123,7 @@ def test_pods_spread_over_the_zones_that_exist(zones):
     template = get("statefulset/raftkv")["spec"]["template"]
     # Without a provisioner, the StatefulSet's own pods would wait for their volumes.
     run("kubectl", "delete", "statefulset/raftkv", "--cascade=foreground")
-    template["spec"]["volumes"] = [{"name": "data", "emptyDir": {}}]
+    template["spec"]["volumes"].append({"name": "data", "emptyDir": {}})
     for number, zone in enumerate(zones):
         name = f"machine{number}"
         labels = {"kubernetes.io/hostname": name} | ({} if zone == "-" else {ZONE: zone})
@@ -222,8 +204,8 @@ def test_documented_restore(tmp_path, image_files):
         assert template["metadata"]["labels"]["app.kubernetes.io/name"] != "raftkv"
         (spec,) = template["spec"]["containers"]
         volumes = {item["name"]: item for item in template["spec"]["volumes"]}
-        mounts = {}
-        for mount in spec["volumeMounts"]:
+        mounts = mounted_secrets(template["spec"], tmp_path)
+        for mount in (it for it in spec["volumeMounts"] if it["mountPath"] not in mounts):
             claim = volumes[mount["name"]].get("persistentVolumeClaim")
             source = claims[claim["claimName"]] if claim else volume(tmp_path / name)
             assert not claim or get(f"pvc/{claim['claimName']}")
@@ -255,7 +237,7 @@ def test_documented_restore(tmp_path, image_files):
     assert get("deployment/raftkv-continuous-backup")
     assert get("jobs")["items"] == []
 
-    with Network(tmp_path, IPV4) as network:
+    with Network(tmp_path, IPV4, mounted_secrets(installed, tmp_path)) as network:
         for pod in reversed(PODS):
             network.start(f"{pod}.{DOMAIN}", environment(installed["containers"][0]))
         first = f"raftkv-0.{DOMAIN}"

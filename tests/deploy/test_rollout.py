@@ -12,10 +12,11 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from chart import CHART, environment
+from chart import CHART, SECRETS, environment
 from commands import background, manual_section, run, shell_blocks
 from harness import wait_for
 from test_releases import (
+    OPT_OUT,
     PODS,
     RELEASE_060,
     RELEASE_070,
@@ -92,13 +93,13 @@ def restart():
 
 @pytest.mark.parametrize("flags", [[], ["--set=minReadySeconds=5"]], ids=["default", "short-wait"])
 def test_installation_is_paced(flags):
-    assert "WARNING" not in run("helm", "install", "raftkv", CHART, *flags)
+    assert "too short" not in run("helm", "install", "raftkv", CHART, *flags)
     assert restart() >= PAUSE_S
 
 
 def test_rendered_chart_is_paced():
     """`helm template` assumes a recent Kubernetes, whatever the cluster runs."""
-    objects = run("helm", "template", "raftkv", CHART, "--set=minReadySeconds=5")
+    objects = run("helm", "template", "raftkv", CHART, f"--set={SECRETS},minReadySeconds=5")
     run("kubectl", "create", "-f", "-", stdin=objects)
     try:
         assert restart() >= PAUSE_S
@@ -106,11 +107,11 @@ def test_rendered_chart_is_paced():
         run("kubectl", "delete", "-f", "-", stdin=objects)
 
 
-def test_short_drain_gets_a_warning_only_where_it_is_too_short(kubernetes_version):
+def test_short_drain_gets_a_note_only_where_it_is_too_short(kubernetes_version):
     notes = run("helm", "install", "raftkv", CHART, "--set=settings.client.drain_ms=5000")
     is_short = restart() < PAUSE_S
     assert is_short == (kubernetes_version == "1.33")
-    assert ("WARNING: settings.client.drain_ms " in notes) == is_short
+    assert ("settings.client.drain_ms is too short" in notes) == is_short
 
 
 @pytest.mark.parametrize("flag", ["--reuse-values", "--reset-then-reuse-values"])
@@ -122,14 +123,14 @@ def test_upgrade_replaces_only_the_old_default_drain(kubernetes_version, tmp_pat
     is_old = kubernetes_version == "1.33"
     expected = drain_ms or (35000 if is_old else 5000)
     for _ in range(2):
-        notes = run("helm", "upgrade", "raftkv", CHART, flag)
+        notes = run("helm", "upgrade", "raftkv", CHART, flag, OPT_OUT)
         (container,) = get("statefulset/raftkv")["spec"]["template"]["spec"]["containers"]
         assert environment(container)["RAFTKV_CLIENT_DRAIN_MS"] == str(expected)
-        assert ("WARNING" in notes) == bool(drain_ms and is_old)
+        assert ("too short" in notes) == bool(drain_ms and is_old)
 
 
 def test_documented_upgrade_from_the_previous_release_is_paced(tmp_path):
-    run("helm", "install", "raftkv", released_chart(RELEASE_070, tmp_path))
+    run("helm", "install", "raftkv", released_chart(RELEASE_070, tmp_path), f"--set={SECRETS}")
     start_all()
     with background(*shell(shell_blocks(manual_section("KUBERNETES.md", "Upgrade"))[0])) as upgrade:
         assert shortest_pause_s() >= PAUSE_S

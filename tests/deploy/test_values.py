@@ -1,10 +1,10 @@
-"""Every value of the chart takes effect, gets a warning or is refused."""
+"""Every value of the chart takes effect or is refused."""
 
 import re
 
 import pytest
 import yaml
-from chart import CHART, environment
+from chart import CHART, OPEN, environment
 from commands import manual_section, run
 from harness import BIN
 
@@ -23,11 +23,10 @@ def values_file(*assignments):
 
 class Rendered:
     def __init__(self, *assignments, chart=CHART, flags=()):
-        command = ("helm", "template", "raftkv", chart, "-f", "-", *flags)
+        command = ("helm", "template", "raftkv", chart, "-f", "-", f"--set={OPEN}", *flags)
         self.text = run(*command, stdin=values_file(*assignments))
         self.objects = {item["kind"]: item for item in yaml.safe_load_all(self.text)}
         stateful_set = self.objects["StatefulSet"]
-        self.warnings = stateful_set["metadata"].get("annotations", {}).get("raftkv/warnings", "")
         self.pod = stateful_set["spec"]["template"]["spec"]
         (self.container,) = self.pod["containers"]
 
@@ -47,62 +46,81 @@ class Rendered:
         ("settings.client.port: 6379", "unknown"),
         ("global: {storageClass: fast}", "parent chart"),
         ("enabled: false", "parent chart"),
-        ("image.tag: 1.10", '"1.1"'),
-        ("image.tag: 1.0", '"1"'),
-        ("image.tag: 0123456", '"42798"'),
+        ("image.tag: 1.10", "read as 1.1;"),
+        ("image.tag: 1.0", "read as 1;"),
+        ("image.tag: 0123456", "read as 42798;"),
         ("image.tag: 1234e56", "quote"),
         ("image.tag: 12345678901234567890", "quote"),
-        ("image.tag: 0", "unset"),
-        ("persistence.storageClass: no", "unset"),
+        ("image.tag: 0", "quote"),
+        ("persistence.storageClass: no", "quote"),
         ("persistence.storageClass: 20261231", "quote"),
-        ("settings.cluster.name: 1.10", '"1.1"'),
-        ("settings.client.unix_socket_permissions: 0660", '"432"'),
+        ("settings.cluster.name: 1.10", "read as 1.1;"),
+        ("settings.client.unix_socket_permissions: 0660", "read as 432;"),
         ("settings.client.drain_ms: soon", "60s"),
-        ("settings.client.drain_ms: 34s", "35000"),
-        ("settings.client.drain_ms: null", "auto"),
+        ("settings.client.drain_ms: 0.1h", "60s"),
+        ("image.tag: 20261231", "--set-string"),
+        ("image.digest: latest", "sha256:"),
+        ("resources.limit: {memory: 1Gi}", "limits"),
+        ("resources.limits.memory: 512m", "512Mi"),
+        ("resources.requests.memory: 512", "512Mi"),
+        ("resources.requests.ephemeral-storage: 1GB", "8Gi"),
+        ("continuousBackup.resources.limits.memory: 128m", "512Mi"),
+        ("persistence.size: 8GB", "8Gi"),
         ("persistence.size: 8", "8Gi"),
         ("persistence.size: 512m", "8Gi"),
         ("continuousBackup.size: '32'", "8Gi"),
-        ("backup.enabled: 'false'", "read as false"),
-        ("serviceMonitor.enabled: never", "read as true"),
+        ("backup.enabled: 'false'", "without quotes"),
+        ("serviceMonitor.enabled: never", "true or false"),
     ],
 )
-def test_doubtful_value_gets_a_warning(assignment, advice):
-    (warning,) = Rendered(assignment).warnings.splitlines()
-    assert warning.startswith(f"WARNING: {assignment.partition(':')[0]} ")
-    assert advice in warning
+def test_value_that_cannot_be_meant_is_refused(assignment, advice):
+    (problem,) = problems(assignment)
+    assert problem.startswith(f"{assignment.partition(':')[0]} ")
+    assert advice in problem
 
 
-def test_label_that_the_chart_sets_gets_a_warning():
-    rendered = Rendered("serviceMonitor.labels: {app.kubernetes.io/name: mine}")
-    assert "app.kubernetes.io/name is ignored" in rendered.warnings
+def problems(*assignments, **options):
+    with pytest.raises(ChildProcessError, match="invalid values") as error:
+        Rendered(*assignments, **options)
+    return re.findall(r"^  (\S.*)", str(error.value), re.MULTILINE)
 
 
-def test_warning_omits_the_value_of_an_unknown_key():
-    assert "hunter2" not in Rendered("image.password: hunter2").text
+def test_all_problems_are_reported_at_once():
+    labels = "serviceMonitor.labels: {app.kubernetes.io/name: mine}"
+    assert len(problems(labels, "image.tag: 1.10", "service.port: 6379")) == 3
 
 
-def test_valid_values_get_no_warning():
+def test_quoted_opt_out_is_refused():
+    (problem,) = problems(flags=["--set-string=settings.auth.protected_mode=false"])
+    assert problem.startswith("settings.auth.protected_mode is not a boolean")
+
+
+def test_error_omits_the_value_of_an_unknown_key():
+    assert "hunter2" not in str(problems("image.password: hunter2"))
+
+
+def test_valid_values_are_accepted():
     rendered = Rendered(
         "persistence.size: 10000000000",
+        "resources: {requests: {cpu: 100m, memory: 0}, limits: {memory: 1.5Gi, example.com/a: 1}}",
         "podSecurityContext.runAsUser: 1000680000",
         "settings: {limits: {max_memory: 1073741824}, upgrade: {hold: true}}",
         "service.annotations: {mine: 'true'}",
         "serviceMonitor: {enabled: true, labels: {release: prometheus}}",
         "backup.enable: null",
-        flags=["--set=image.tag=20261231"],
+        flags=["--set-string=image.tag=20261231"],
     )
-    assert rendered.warnings == ""
+    assert rendered.container["image"] == "raftkv:20261231"
     assert '"runAsUser":1000680000' in rendered.text
     assert environment(rendered.container)["RAFTKV_LIMITS_MAX_MEMORY"] == "1073741824"
 
 
-def test_values_of_a_parent_chart_get_no_warning(tmp_path):
+def test_values_of_a_parent_chart_are_accepted(tmp_path):
     (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: parent, version: 1.0.0}")
     run("helm", "package", CHART, "-d", tmp_path / "charts")
     values = "global.domain: mine", "raftkv: {enabled: true, backup: {enable: true}}"
-    (warning,) = Rendered(*values, chart=tmp_path).warnings.splitlines()
-    assert "backup.enable " in warning
+    (problem,) = problems(*values, chart=tmp_path)
+    assert problem.startswith("backup.enable ")
 
 
 def test_chart_knows_every_setting():
@@ -113,32 +131,11 @@ def test_chart_knows_every_setting():
     assert known == documented | {"listen.client", "listen.peer", "listen.http", "upgrade.hold"}
 
 
-def test_numeric_names_keep_their_digits():
-    backup = "backup: {enabled: true, file: 20261230, existingClaim: 20261229}"
-    rendered = Rendered("image.tag: 20261231", backup)
-    assert rendered.container["image"] == "raftkv:20261231"
-    job = rendered.objects["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
-    assert "/backup/20261230" in job["containers"][0]["command"]
-    assert job["volumes"][0]["persistentVolumeClaim"]["claimName"] == "20261229"
-
-
-@pytest.mark.parametrize(
-    ("value", "is_on"),
-    [(it, True) for it in ("true", "'true'", "'yes'", "1")]
-    + [(it, False) for it in ("'false'", "'False'", "'no'", "'off'", "'0'", "''", "0", "null")],
-)
-def test_quoted_booleans_take_effect(value, is_on):
-    backup = f"backup: {{enabled: {value}, existingClaim: mine}}"
-    objects = Rendered(backup, f"serviceMonitor.enabled: {value}").objects
-    assert ("CronJob" in objects, "ServiceMonitor" in objects) == (is_on, is_on)
-
-
 def test_join_keeps_the_first_pod_of_a_grown_cluster_from_bootstrapping():
     peers = [f"raftkv-{n}.raftkv-headless.default.svc.cluster.local:7201" for n in range(3)]
 
     def joined_by(ordinal, *assignments):
         rendered = Rendered("initialMembers: 1", *assignments, flags=["-n", "default"])
-        assert rendered.warnings == ""
         variables = environment(rendered.container) | {"RAFTKV_HOSTNAME": f"raftkv-{ordinal}"}
         shown = run("env", *map("=".join, variables.items()), BIN / "raftkvd", "check")
         return re.findall(r"^\s*join\W+(.*)", shown, re.MULTILINE)
@@ -165,20 +162,20 @@ def test_chart_and_server_read_the_same_drain(drain):
     shown = run("env", f"{name}={environment(rendered.container)[name]}", BIN / "raftkvd", "check")
     drain_ms = int(re.search(r"drain_ms\D+(\d+)", shown)[1])
     assert rendered.pod["terminationGracePeriodSeconds"] == drain_ms // 1000 + 25
-    if drain_ms < 35000:
-        (warning,) = rendered.warnings.splitlines()
-        assert "too short" in warning
-    else:
-        assert rendered.warnings == ""
 
 
-def test_single_node_needs_no_drain():
-    values = "replicas: 1", "initialMembers: 1", "settings.client.drain_ms: 0"
-    assert Rendered(*values).warnings == ""
-
-
-def test_unusual_duration_gets_the_longest_grace_period():
-    assert Rendered("settings.client.drain_ms: 0.1h").pod["terminationGracePeriodSeconds"] == 625
+@pytest.mark.parametrize(
+    ("values", "is_short"),
+    [
+        ("settings.client.drain_ms=34s", True),
+        ("settings.client.drain_ms=null", True),
+        ("settings.client.drain_ms=35s", False),
+        ("settings.client.drain_ms=0,replicas=1,initialMembers=1", False),
+    ],
+)
+def test_notes_mention_a_short_drain(values, is_short):
+    notes = run("helm", "install", "raftkv", CHART, "--dry-run=client", f"--set={OPEN},{values}")
+    assert ("drain_ms is too short" in notes) == is_short
 
 
 @pytest.mark.parametrize(
@@ -189,10 +186,7 @@ def test_unusual_duration_gets_the_longest_grace_period():
         ("podAnnotations.scrape: true", "string"),
         ("nodeSelector.ssd: true", "string"),
         ("image.pullSecrets: [mine]", "imagePullSecrets"),
-        ("resources.limit: {memory: 1Gi}", "resources.limit"),
-        ("resources.requests.memory: 512m", "fractional byte"),
         ("podSecurityContext.runAsUsr: 1", "runAsUsr"),
-        ("persistence.size: 8GB", "quantities"),
         ("persistence.storageClass: '-'", "storageClass"),
     ],
 )

@@ -1,5 +1,5 @@
-# The keys that templates/_values.tpl accepts without a warning. A key can name the check for its
-# value. "*" stands for all other keys, which values.schema.json or Kubernetes checks.
+# The keys that templates/_values.tpl accepts. A key can name the check for its value.
+# "*" stands for all other keys, which values.schema.json or Kubernetes checks.
 "*":
 global: parent
 enabled: parent
@@ -14,11 +14,15 @@ serviceMonitor:
   proxyNamespaces:
   labels: *labels
 backup: {enabled: switch, schedule, existingClaim: text, file: text, options}
-continuousBackup: {"*", size: size}
+resources: &resources
+  claims:
+  limits: &amounts {"*", memory: size, ephemeral-storage: size}
+  requests: *amounts
+continuousBackup: {"*", size: size, resources: *resources}
 # A test compares these with docs/CONFIGURATION.md.
 settings:
-  auth: {password_file, recovery_password_file}
-  client: {always_primary, cluster_view, debug_commands, drain_ms, idle_timeout_ms,
+  auth: {password_file, protected_mode: switch, recovery_password_file}
+  client: {always_primary, cluster_view, debug_commands, drain_ms: drain, idle_timeout_ms,
     notify_keyspace_events, read_mode, redirect, request_timeout_ms, unavailable_error,
     unix_socket, unix_socket_permissions: text}
   cluster: {leader_priority, name: text, readmit}
@@ -30,6 +34,6 @@ settings:
   raft: {election_timeout_ms, heartbeat_ms, lease}
   scripts: {max_effects, max_memory, time_limit_ms}
   storage: {compare_interval_ms, scrub_interval_ms, segment_bytes, snapshot_log_bytes, sync}
-  tls: {ca_file, cert_file, client, client_certificates, http, key_file, peer}
+  tls: {ca_file, cert_file, certificate_login, client, client_certificates, http, key_file, peer}
   tracing: {endpoint, sample_ratio}
   upgrade: {hold}

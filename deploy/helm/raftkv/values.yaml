@@ -24,27 +24,27 @@ rolloutPartition: 0
 
 # Sections and keys as in docs/CONFIGURATION.md.
 settings:
+  # This lets any pod connect without a password, and generates no Secrets.
+  # auth: {protected_mode: false}
   client:
-    always_primary: true
-    # Celery and RQ workers wait out LOADING, but exit on CLUSTERDOWN.
-    unavailable_error: loading
     # How long a terminating pod keeps serving, such as 60s. Its grace period is 25 s longer.
     # `auto` is at least 5 s, and long enough for a rollout to outlast a DNS cache of 30 s.
     drain_ms: auto
-    # Unless it is set, `helm install` turns this on, `helm upgrade` keeps the installation's
-    # default, and `helm template` leaves it off.
-    # cluster_view: true
   # These accept IPv4 and IPv6. On a kernel without IPv6, use ":7101" and so on. Keep the ports.
   listen:
     client: "[::]:7101"
     peer: "[::]:7201"
     http: "[::]:7301"
 
+# For a new cluster, Helm generates the Secrets that are not named here: NAME-password, and
+# NAME-peer-tls, whose certificate only the peers use. `helm template` and Argo CD need both names.
 auth:
   existingSecret: ""  # A Secret with the password.
   existingSecretPasswordKey: ""  # Its key. Defaults to `password`.
 tls:
-  existingSecret: ""  # A Secret with `tls.crt`, `tls.key` and `ca.crt`.
+  # A Secret with `tls.crt`, `tls.key` and `ca.crt`. Unless its name is NAME-peer-tls, clients need
+  # TLS too; settings.tls.client and settings.tls.http change that.
+  existingSecret: ""
   requireClientCertificates: false
 
 persistence:
@@ -57,8 +57,7 @@ resources:
 
 antiAffinity: required  # Or `preferred`, which lets pods share a machine.
 topologyKey: kubernetes.io/hostname
-# Prefer machines in different zones. Unless it is set, it has the same default as cluster_view.
-# spreadOverZones: true
+spreadOverZones: true  # Prefer machines in different zones.
 nodeSelector: {}
 tolerations: []
 podAnnotations: {}

@@ -48,28 +48,14 @@ Under `helm template`, which Argo CD uses, every lookup is empty.
 {{ if lookup "v1" "Service" .Release.Namespace "" }}true{{ end }}
 {{- end }}
 
-{{/*
-The version of the defaults that the release was first installed with, so that no upgrade changes
-behaviour. From 0.5.0 on, they have the cluster view and the spread over zones.
-It is empty for older releases. The headless service records it, because a restore deletes the
-StatefulSet. `.Release.IsInstall` alone is not enough: `helm template` sets it for upgrades too.
-*/}}
-{{- define "raftkv.defaultsVersion" -}}
-{{- with lookup "v1" "Service" .Release.Namespace (print (include "raftkv.name" .) "-headless") }}
-{{- dig "metadata" "annotations" "raftkv/defaults" "" . }}
-{{- else }}
-{{- if and .Release.IsInstall (include "raftkv.isConnected" .) }}0.6.0{{ end }}
-{{- end }}
-{{- end }}
-
 {{/* A node's configuration, for the server and the restore. */}}
 {{- define "raftkv.nodeEnv" -}}
 - {name: RAFTKV_DISCOVERY_DNS, value: {{ include "raftkv.domain" . }}}
 - {name: RAFTKV_DISCOVERY_SIZE, value: {{ quote .Values.initialMembers }}}
-{{- if .Values.auth.existingSecret }}
+{{- if include "raftkv.authSecret" . }}
 - {name: RAFTKV_AUTH_PASSWORD_FILE, value: /etc/raftkv/auth/{{ include "raftkv.passwordKey" . }}}
 {{- end }}
-{{- if .Values.tls.existingSecret }}
+{{- if include "raftkv.tlsSecret" . }}
 - {name: RAFTKV_TLS_CERT_FILE, value: /etc/raftkv/tls/tls.crt}
 - {name: RAFTKV_TLS_KEY_FILE, value: /etc/raftkv/tls/tls.key}
 - {name: RAFTKV_TLS_CA_FILE, value: /etc/raftkv/tls/ca.crt}
@@ -79,14 +65,19 @@ StatefulSet. `.Release.IsInstall` alone is not enough: `helm template` sets it f
 {{- end }}
 {{- $cluster := dict "name" (print (include "raftkv.name" .) "." .Release.Namespace | trunc 64) }}
 {{- $settings := merge (deepCopy .Values.settings) (dict "cluster" $cluster) }}
-{{- /* `merge` would overwrite an explicit false. */}}
-{{- $client := $settings.client | default dict }}
-{{- if and (kindIs "invalid" $client.cluster_view) (include "raftkv.defaultsVersion" .) }}
-{{- $_ := set $settings "client" (set $client "cluster_view" true) }}
+{{- $resolved := dict "client" dict "http" dict "tls" dict }}
+{{- if ($settings.client).drain_ms }}
+{{- $_ := set $resolved.client "drain_ms" (include "raftkv.drain" .) }}
 {{- end }}
-{{- if $client.drain_ms }}
-{{- $_ := set $client "drain_ms" (include "raftkv.drain" .) }}
+{{- if eq (include "raftkv.tlsSecret" .) (include "raftkv.generatedTlsSecret" .) }}
+{{- range list "client" "http" }}
+{{- $_ := set $resolved.tls . (include "raftkv.tlsMode" (list $ .)) }}
 {{- end }}
+{{- end }}
+{{- if not (or (include "raftkv.isProtected" .) (include "raftkv.authSecret" .)) }}
+{{- $_ := set $resolved.http "allowed_hosts" (include "raftkv.allowedHosts" .) }}
+{{- end }}
+{{- $settings = mergeOverwrite $settings $resolved }}
 {{- range $section, $keys := $settings }}
 {{- range $key, $value := $keys }}
 {{- if not (kindIs "invalid" $value) }}
@@ -175,11 +166,11 @@ serviceAccount: {{ quote . }}
 {{- end }}
 
 {{- define "raftkv.container" -}}
-{{- $version := .Values.image.tag | default .Chart.AppVersion | include "raftkv.text" | print ":" }}
-{{- if include "raftkv.isDigest" .Values.image.digest }}
-{{- $version = print "@" .Values.image.digest }}
+{{- $version := .Values.image.tag | default .Chart.AppVersion | print ":" }}
+{{- with .Values.image.digest }}
+{{- $version = print "@" . }}
 {{- end -}}
-image: "{{ include "raftkv.text" .Values.image.repository }}{{ $version }}"
+image: "{{ .Values.image.repository }}{{ $version }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{ include "raftkv.containerSecurity" . }}
 {{- end }}
@@ -193,21 +184,21 @@ securityContext:
 
 {{- define "raftkv.clientEnv" -}}
 - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-{{- if .Values.auth.existingSecret }}
+{{- if include "raftkv.authSecret" . }}
 - {name: RAFTKV_PASSWORD_FILE, value: /etc/raftkv/auth/{{ include "raftkv.passwordKey" . }}}
 {{- end }}
-{{- if .Values.tls.existingSecret }}
+{{- if and (include "raftkv.tlsSecret" .) (ne (include "raftkv.tlsMode" (list . "client")) "off") }}
 - {name: RAFTKV_CACERT, value: /etc/raftkv/tls/ca.crt}
-{{- end }}
 {{- if .Values.tls.requireClientCertificates }}
 - {name: RAFTKV_CERT, value: /etc/raftkv/tls/tls.crt}
 - {name: RAFTKV_KEY, value: /etc/raftkv/tls/tls.key}
 {{- end }}
 {{- end }}
+{{- end }}
 
 {{- define "raftkv.sharedMounts" -}}
-{{- range $name, $section := pick .Values "auth" "tls" }}
-{{- if $section.existingSecret }}
+{{- range $name := list "auth" "tls" }}
+{{- if include (printf "raftkv.%sSecret" $name) $ }}
 - {name: {{ $name }}, mountPath: /etc/raftkv/{{ $name }}, readOnly: true}
 {{- end }}
 {{- end }}
@@ -217,8 +208,8 @@ securityContext:
 {{- end }}
 
 {{- define "raftkv.sharedVolumes" -}}
-{{- range $name, $section := pick .Values "auth" "tls" }}
-{{- with $section.existingSecret }}
+{{- range $name := list "auth" "tls" }}
+{{- with include (printf "raftkv.%sSecret" $name) $ }}
 - {name: {{ $name }}, secret: {secretName: {{ quote . }}, defaultMode: 0440}}
 {{- end }}
 {{- end }}

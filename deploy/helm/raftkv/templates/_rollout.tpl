@@ -40,13 +40,3 @@ defaults of an older chart, which have no valuesVersion, and a drain of 5000 in 
 {{- $drain }}
 {{- end }}
 {{- end }}
-
-{{- define "raftkv.drainWarning" -}}
-{{- $drainMs := include "raftkv.drain" . | include "raftkv.millis" }}
-{{- $neededMs := include "raftkv.neededDrainMs" . }}
-{{- if not $drainMs }}
-WARNING: settings.client.drain_ms is not in ms, s or m, so the pods get the longest grace period; write a duration such as 60s.
-{{- else if and (lt (int $drainMs) (int $neededMs)) (gt (int .Values.replicas) 1) }}
-WARNING: settings.client.drain_ms is too short, so a rollout can lose the quorum; set it to auto, or to {{ $neededMs }} or more.
-{{- end }}
-{{- end }}

@@ -3,15 +3,6 @@
 {{ kindIs "float64" . | ternary (toJson .) . }}
 {{- end }}
 
-{{/* Not empty if a switch is on. A plain `if` would take the string "false" as true. */}}
-{{- define "raftkv.isOn" -}}
-{{ if and . (not (regexMatch "^(?i:false|no?|off|0)$" (toString .))) }}true{{ end }}
-{{- end }}
-
-{{- define "raftkv.isDigest" -}}
-{{ if regexMatch "^(sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128})$" (toString .) }}true{{ end }}
-{{- end }}
-
 {{/* The milliseconds in 5000, "60s" or "1m 30s". Empty for units other than ms, s and m. */}}
 {{- define "raftkv.millis" -}}
 {{- $text := include "raftkv.text" (default 0 .) | nospace | replace "_" "" }}
@@ -28,18 +19,24 @@
 {{- end }}
 
 {{/*
-One line for each value that is unknown or may be misread. The schema cannot refuse these values,
-because releases that already have them must still upgrade.
+Refuses every value that is unknown or would be misread. Unlike the schema, this lets an upgrade
+remove a value with null, and says what to write instead.
 */}}
-{{- define "raftkv.warnings" -}}
+{{- define "raftkv.checkValues" -}}
 {{- $known := .Files.Get "known-values.yaml" | fromYaml }}
 {{- if contains "/charts/" .Template.BasePath }}
 {{- $known = omit $known "global" "enabled" }}
 {{- end }}
-{{- $values := include "raftkv.checkSection" (dict "path" "" "values" .Values "known" $known) }}
-{{- print $values (include "raftkv.drainWarning" .) | trim }}
+{{- with include "raftkv.checkSection" (dict "path" "" "values" .Values "known" $known) }}
+{{- $advice := "" }}
+{{- if $.Release.IsUpgrade }}
+{{- $advice = "\nTo remove a value from the release, upgrade with --reset-then-reuse-values --set KEY=null." }}
+{{- end }}
+{{- fail (print "invalid values:" . $advice) }}
+{{- end }}
 {{- end }}
 
+{{/* One line for each invalid value. It never shows the value of an unknown key, which may be a password. */}}
 {{- define "raftkv.checkSection" -}}
 {{- range $key, $value := .values }}
 {{- $check := get $.known $key | toString }}
@@ -52,23 +49,23 @@ because releases that already have them must still upgrade.
 {{- else if and (kindIs "map" $value) (kindIs "map" (get $.known $key)) }}
   {{- include "raftkv.checkSection" (dict "path" (print $.path $key ".") "values" $value "known" (get $.known $key)) }}
 {{- else if and (eq $check "parent") (ne $text "true") }}
-  {{- $problem = "is ignored, because only a parent chart reads it; remove it" }}
+  {{- $problem = "has no effect without a parent chart; remove it" }}
 {{- else if eq $check "fixed" }}
-  {{- $problem = "is ignored, because the chart sets this label; use another label" }}
+  {{- $problem = "is a label that the chart sets; use another label" }}
 {{- else if and (eq $check "switch") (not (kindIs "bool" $value)) }}
-  {{- $problem = printf "is read as %s; write true or false, without quotes" (include "raftkv.isOn" $value | default "false") }}
-{{- else if and (eq $check "text") $text (not $value) }}
-  {{- $problem = "is not a string, and may count as unset; quote or remove it" }}
-{{- else if and (eq $check "text") (not (has (kindOf $value) (list "string" "int64"))) }}
-  {{- $problem = printf "is not a string, so YAML may have changed it; quote it as %q if that is right" $text }}
-{{- else if and (eq $check "size") (regexMatch "^([0-9]{1,6}([.][0-9]+)?|.*m)$" $text) }}
-  {{- $problem = printf "is %s, which Kubernetes reads as bytes or millibytes; write a size such as 8Gi" $text }}
-{{- else if and (eq $check "digest") $text (not (include "raftkv.isDigest" $value)) }}
-  {{- $problem = "is ignored, so the pods use image.tag; write sha256: and 64 hexadecimal digits" }}
+  {{- $problem = "is not a boolean; write true or false, without quotes" }}
+{{- else if and (eq $check "text") (not (kindIs "string" $value)) }}
+  {{- $problem = printf "is not a string, and was read as %s; quote it, or use --set-string" $text }}
+{{- else if and (eq $check "size") (not (regexMatch "^(0|[0-9]{7,}|[0-9.]+([KMGTPE]i|[kMGTPE]|[eE][0-9]+))$" $text)) }}
+  {{- $problem = printf "is %s; write a size such as 512Mi or 8Gi, because Kubernetes reads a plain number as bytes, and m as thousandths of a byte" $text }}
+{{- else if and (eq $check "digest") (not (regexMatch "^(sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128})?$" $text)) }}
+  {{- $problem = "is not a digest; write sha256: and 64 hexadecimal digits" }}
+{{- else if and (eq $check "drain") (ne $text "auto") (not (include "raftkv.millis" $value)) }}
+  {{- $problem = printf "is %s; write auto, or a duration in ms, s or m, such as 60s" $text }}
 {{- end }}
 {{- with $problem }}
-WARNING: {{ $.path }}{{ $key }} {{ . }}.
-{{- if eq $.path "persistence." }} An upgrade cannot change the volume size or class of an existing release.{{ end }}
+  {{ $.path }}{{ $key }} {{ . }}.
+{{- if eq $.path "persistence." }} An existing release keeps its volumes' size and class; see "Invalid values" in docs/KUBERNETES.md.{{ end }}
 {{- end }}
 {{- end }}
 {{- end }}

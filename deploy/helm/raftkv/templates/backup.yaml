@@ -2,7 +2,7 @@
 {{ include "raftkv.clientEnv" . }}
 - {name: RAFTKV_ENDPOINTS, value: {{ include "raftkv.serviceHost" . }}}
 {{- end }}
-{{- if include "raftkv.isOn" .Values.backup.enabled }}
+{{- if .Values.backup.enabled }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -26,7 +26,7 @@ spec:
           containers:
             - name: backup
               {{- include "raftkv.container" . | nindent 14 }}
-              command: [rkv-cli, snapshot, save, "/backup/{{ include "raftkv.text" .Values.backup.file }}", --force{{ range .Values.backup.options }}, {{ quote . }}{{ end }}]
+              command: [rkv-cli, snapshot, save, "/backup/{{ .Values.backup.file }}", --force{{ range .Values.backup.options }}, {{ quote . }}{{ end }}]
               env: {{- include "raftkv.env" (list (include "raftkv.snapshotEnv" .) .Values.extraEnv) | indent 16 }}
               volumeMounts:
                 - {name: backup, mountPath: /backup}
@@ -34,6 +34,6 @@ spec:
           volumes:
             - name: backup
               persistentVolumeClaim:
-                claimName: {{ required "backup.enabled needs backup.existingClaim" .Values.backup.existingClaim | include "raftkv.text" | quote }}
+                claimName: {{ required "backup.enabled needs backup.existingClaim" .Values.backup.existingClaim | quote }}
             {{- include "raftkv.sharedVolumes" . | indent 12 }}
 {{- end }}

@@ -1,4 +1,4 @@
-{{- if and (include "raftkv.isOn" .Values.serviceMonitor.enabled) .Values.serviceMonitor.proxyNamespaces }}
+{{- if and .Values.serviceMonitor.enabled .Values.serviceMonitor.proxyNamespaces }}
 {{- $cluster := print (include "raftkv.name" .) "." .Release.Namespace }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor

@@ -1,4 +1,4 @@
-{{- if include "raftkv.isOn" .Values.serviceMonitor.enabled }}
+{{- if .Values.serviceMonitor.enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
@@ -15,11 +15,11 @@ spec:
       interval: {{ .Values.serviceMonitor.interval }}
       relabelings:
         - {targetLabel: cluster, replacement: {{ include "raftkv.name" . }}.{{ .Release.Namespace }}}
-      {{- with .Values.auth.existingSecret }}
+      {{- with include "raftkv.authSecret" . }}
       authorization:
         credentials: {name: {{ quote . }}, key: {{ include "raftkv.passwordKey" $ | quote }}}
       {{- end }}
-      {{- with .Values.tls.existingSecret }}
+      {{- with and (ne (include "raftkv.tlsMode" (list . "http")) "off") (include "raftkv.tlsSecret" .) }}
       scheme: https
       tlsConfig:
         serverName: {{ include "raftkv.serviceHost" $ }}

@@ -3,9 +3,6 @@ kind: Service
 metadata:
   name: {{ include "raftkv.name" . }}-headless
   labels: {{ include "raftkv.labels" (list . "raftkv" (dict "app.kubernetes.io/component" "headless")) }}
-  {{- with include "raftkv.defaultsVersion" . }}
-  annotations: {raftkv/defaults: {{ quote . }}}
-  {{- end }}
 spec:
   clusterIP: None
   # Peers must resolve each other before any of them is ready.

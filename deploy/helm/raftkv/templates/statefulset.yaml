@@ -9,6 +9,7 @@
 - {name: TMPDIR, value: /data}
 {{- end }}
 {{- $name := include "raftkv.name" . }}
+{{- include "raftkv.checkValues" . }}
 {{- include "raftkv.checkName" . }}
 {{- include "raftkv.checkExtras" . }}
 {{- if lt (int .Values.replicas) (int .Values.initialMembers) }}
@@ -31,16 +32,12 @@
 {{- fail (printf "maintenance.pods lists %q, but the pods are %s-0 to %s-%d" . $name $name (sub $.Values.replicas 1)) }}
 {{- end }}
 {{- end }}
+{{- include "raftkv.checkSecrets" . }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {{ include "raftkv.labels" (list . "raftkv") }}
-  {{- /* `helm template` does not print the notes. This annotation restarts no pod. */}}
-  {{- with include "raftkv.warnings" . }}
-  annotations:
-    raftkv/warnings: | {{- nindent 6 . }}
-  {{- end }}
 spec:
   serviceName: {{ $name }}-headless
   replicas: {{ .Values.replicas }}
@@ -64,8 +61,7 @@ spec:
       {{- include "raftkv.pod" . | nindent 6 }}
       {{- (.Values.serviceAccount).name | include "raftkv.account" | indent 6 }}
       {{- /* After the drain, a node needs up to 3 s to stop. The rest is a margin. */}}
-      {{- $maxDrainMs := 600000 }}
-      {{- $drainMs := include "raftkv.drain" . | include "raftkv.millis" | default $maxDrainMs }}
+      {{- $drainMs := include "raftkv.drain" . | include "raftkv.millis" }}
       terminationGracePeriodSeconds: {{ add (div $drainMs 1000) 25 }}
       {{- $selector := dict "matchLabels" (include "raftkv.selector" . | fromYaml) }}
       {{- $term := dict "topologyKey" .Values.topologyKey "labelSelector" $selector | toJson }}
@@ -77,8 +73,7 @@ spec:
           preferredDuringSchedulingIgnoredDuringExecution:
             - {weight: 100, podAffinityTerm: {{ $term }}}
           {{- end }}
-      {{- $spread := .Values.spreadOverZones }}
-      {{- if kindIs "bool" $spread | ternary $spread (include "raftkv.defaultsVersion" .) }}
+      {{- if ne (toJson .Values.spreadOverZones) "false" }}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -120,7 +115,7 @@ spec:
             - {name: client, containerPort: 7101}
             - {name: peer, containerPort: 7201}
             - {name: http, containerPort: 7301}
-          {{- $scheme := empty .Values.tls.existingSecret | ternary "HTTP" "HTTPS" }}
+          {{- $scheme := eq (include "raftkv.tlsMode" (list . "http")) "off" | ternary "HTTP" "HTTPS" }}
           {{- $live := printf "httpGet: {path: /livez, port: http, scheme: %s}" $scheme }}
           {{- $ready := replace "/livez" "/readyz" $live }}
           {{- if .Values.tls.requireClientCertificates }}
