@@ -98,6 +98,7 @@ def loaded(setup: Setup) -> Iterator[tuple[Cluster, Node]]:
         subprocess.check_call(["ip", "address", "add", f"{FAR}/32", "dev", "lo"])
         for node in cluster.nodes:
             node.peer_host = FAR
+            node.env["RAFTKV_AUTH_PROTECTED_MODE"] = "false"
         fill(cluster.start().leader_first()[0], setup.data_mb)
         settle(setup, cluster)
         cluster.kill()

@@ -4,7 +4,7 @@
 //! logged command takes effect only when a new [`CommandSet`] becomes active. That covers more than
 //! replies: revisions, the layout of pages and the accounted memory are replicated state too.
 //!
-//! A node serves only while [`CommandSet::is_served`] holds, and then every rule below is in force.
+//! A node serves only while [`CommandSet::is_served`] holds, and then every rule up to set 8 is in force.
 //! The earlier behaviours are reached only when entries are applied: in a replay, while a node catches
 //! up, or in a restore. A test therefore keeps these names out of the code that serves. They are
 //! frozen, like the old permissions and error texts in `kv/legacy.rs`.
@@ -164,4 +164,12 @@ since! {
     bounds_pending_entries,
     /// At the memory limit, writes that grow nothing still run, and small locks have a reserve.
     has_lock_reserve,
+}
+
+since! {
+    NINTH:
+    /// The leader logs that the default user needs a password.
+    records_required_password,
+    /// Every member has protected mode, so no rollout is cutting off clients without a password.
+    has_protected_mode,
 }

@@ -365,11 +365,13 @@ impl CommandSet {
     pub(crate) const SEVENTH: CommandSet = CommandSet(7);
     /// The version of release 0.7.0.
     pub(crate) const EIGHTH: CommandSet = CommandSet(8);
+    /// The version of release 0.8.0.
+    pub(crate) const NINTH: CommandSet = CommandSet(9);
 
     /// The version of the previous release, which is the oldest under which this build serves.
     pub const PREVIOUS: CommandSet = CommandSet::EIGHTH;
     /// The newest version that this build supports.
-    pub const NEWEST: CommandSet = CommandSet(9);
+    pub const NEWEST: CommandSet = CommandSet::NINTH;
 }
 
 impl Default for CommandSet {

@@ -8,7 +8,8 @@ use super::packing::Keys;
 use super::{Error, ErrorKind, Result};
 use crate::kv::machine::StateMachine;
 use crate::kv::salvage::Salvage;
-use crate::kv::state::scope::{self, MIRROR};
+use crate::kv::state::scope::{self, MIRROR, USERS};
+use crate::kv::state::user::{User, Users};
 use crate::node::restore::RestoreError;
 use crate::proto::snapshot::{BLOCK_HEADER_BYTES, MAGIC};
 use crate::proto::snapshot::{SnapshotEnd, SnapshotError, SnapshotHeader, SnapshotRecord};
@@ -40,6 +41,8 @@ pub struct Contents {
     pub expiring: u64,
     /// Whether a live migration was in progress.
     pub is_migrating: bool,
+    /// The users that it defines.
+    pub users: Users,
 }
 
 fn is_migration_record(header: &SnapshotHeader, record: &SnapshotRecord<'_>) -> bool {
@@ -49,6 +52,11 @@ fn is_migration_record(header: &SnapshotHeader, record: &SnapshotRecord<'_>) -> 
 /// Whether a live migration is in progress in this state.
 pub fn is_migrating(machine: &StateMachine) -> bool {
     machine.store().is_mirror()
+}
+
+/// The users in this state.
+pub fn users_of(machine: &StateMachine) -> &Users {
+    machine.store().users()
 }
 
 fn damaged(location: &Location, has_header: bool) -> impl Fn(SnapshotError) -> Error {
@@ -102,6 +110,7 @@ pub fn verify(
 ) -> Result<Contents> {
     let (mut decoder, mut header) = (SnapshotDecoder::new(), None);
     let (mut key_bytes, mut value_bytes, mut expiring, mut is_migrating) = (0, 0, 0, false);
+    let mut users = Users::default();
     for_each_chunk(location, keys, activity, |mut bytes| {
         while let Some(item) =
             decoder.decode(&mut bytes).map_err(damaged(location, header.is_some()))?
@@ -113,6 +122,11 @@ pub fn verify(
                     value_bytes += record.value.len() as u64;
                     expiring += u64::from(record.deadline.is_some());
                     is_migrating |= is_migration_record(header, &record);
+                    if let (USERS, name) = scope::split(record.key)
+                        && header.cluster_record().has_users
+                    {
+                        users.set(&String::from_utf8_lossy(name), Some(User::decode(record.value)));
+                    }
                 }
                 _ => {}
             }
@@ -121,7 +135,7 @@ pub fn verify(
     })?;
     let end = decoder.finish().map_err(damaged(location, true))?;
     let header = header.expect("a complete snapshot has a header");
-    Ok(Contents { header, end, key_bytes, value_bytes, expiring, is_migrating })
+    Ok(Contents { header, end, key_bytes, value_bytes, expiring, is_migrating, users })
 }
 
 /// Fails if this release cannot apply the commands of a backup.

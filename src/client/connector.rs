@@ -95,6 +95,22 @@ impl Connector {
         Ok(connection)
     }
 
+    /// Whether the server at `endpoint` lets a client read any key without this connector's password
+    /// and certificate, or `None` if it does not answer.
+    #[doc(hidden)]
+    pub fn is_open_to_anyone(&self, endpoint: &str, timeout: Duration) -> Option<bool> {
+        let tls = self.tls().map(|config| crate::tls::without_certificate(&config));
+        let connection = Connection::open_with(endpoint, Wire::Text, timeout, tls.as_ref());
+        let refusals = ["NOAUTH", "NOPERM", "DENIED"];
+        match connection.and_then(|mut it| it.call(&["GET", "?raftkv-login-probe"], timeout)) {
+            Ok(Value::Error(text)) => Some(!refusals.iter().any(|code| text.starts_with(code))),
+            Ok(_) => Some(true),
+            // A server that requires a certificate ends the connection after the handshake.
+            Err(LinkError::Io(_) | LinkError::Closed) if tls.is_some() => Some(false),
+            Err(_) => None,
+        }
+    }
+
     fn check(&self, reply: Value) -> Result<(), LinkError> {
         let Value::Error(text) = reply else { return Ok(()) };
         let text = match self.file_problem() {

@@ -10,13 +10,11 @@ use toml::Spanned;
 
 use super::file::{self, File, NodeTable, Number};
 use super::settings::{self, Settings};
-use super::{ConfigError, ListenConfig, NodeConfig, Overrides, address};
+use super::{ConfigError, ListenConfig, NodeConfig, Overrides, Redirect, address};
 use crate::limits;
 use crate::types::ServerId;
 
 const DATA_DIR: &str = "./raftkv-data";
-const CLIENT: &str = "127.0.0.1:7101";
-const PEER: &str = "127.0.0.1:7201";
 
 /// Holds the source text, to give each error a line number.
 #[derive(Clone, Copy)]
@@ -32,10 +30,12 @@ pub(super) fn settings(
 ) -> Result<Settings, ConfigError> {
     const HEARTBEAT: &str = "raft.heartbeat_ms";
     const ELECTION: &str = "raft.election_timeout_ms";
+    const PRIMARY: &str = "client.always_primary";
     let mut file = file::parse(text)?;
     let known: Vec<_> = settings::keys().map(|key| key.name).collect();
     let mut values = file::values(text, &known)?;
     let timing_span = values.get(HEARTBEAT).or(values.get(ELECTION)).map(file::Value::span);
+    let sets_always_primary = values.contains_key(PRIMARY) || sources.get(PRIMARY).is_some();
     let mut settings = Settings::default();
     if let Some(memory_bytes) = sources.memory_bytes {
         settings.fit_defaults(memory_bytes);
@@ -59,6 +59,9 @@ pub(super) fn settings(
     settings.join = checker.join(&file, &nodes, id, &overrides)?;
     (settings.id, settings.cluster.nodes) = (id, nodes);
     settings.is_standalone = file.cluster.node.is_empty();
+    if !sets_always_primary {
+        settings.always_primary = settings.client.redirect == Redirect::None;
+    }
     if let Some(key) = settings.tls.missing_key() {
         return Err(missing(key, "is missing, and the other [tls] keys need it"));
     }
@@ -95,7 +98,7 @@ impl Checker<'_> {
     ) -> Result<Vec<String>, ConfigError> {
         let own = nodes.iter().find(|node| node.id == id).map(|node| &node.peer);
         let problem = |address: &String| {
-            address::problem(address).or_else(|| {
+            address::problem("join", address).or_else(|| {
                 let is_own = own.is_some_and(|own| own.eq_ignore_ascii_case(address));
                 is_own.then(|| {
                     format!("{address} is this node itself, expected members of a cluster")
@@ -135,7 +138,7 @@ impl Checker<'_> {
     }
 
     fn address(self, key: &str, value: &Spanned<String>) -> Result<String, ConfigError> {
-        match address::problem(value.get_ref()) {
+        match address::problem(key, value.get_ref()) {
             None => Ok(value.get_ref().clone()),
             Some(problem) => Err(self.error_at(value.span(), key, &problem)),
         }
@@ -143,7 +146,7 @@ impl Checker<'_> {
 
     /// Validates an address that is advertised to other nodes and clients.
     fn advertised_address(self, key: &str, value: &Spanned<String>) -> Result<String, ConfigError> {
-        match address::advertised_problem(value.get_ref()) {
+        match address::advertised_problem(key, value.get_ref()) {
             None => Ok(value.get_ref().clone()),
             Some(problem) => Err(self.error_at(value.span(), key, &problem)),
         }
@@ -212,7 +215,7 @@ impl Checker<'_> {
     }
 
     /// Returns this node's ID and a member list that includes it. An empty list means a single
-    /// node.
+    /// node, at the addresses on which it listens.
     fn id(
         self,
         file: &File,
@@ -225,11 +228,12 @@ impl Checker<'_> {
             return Err(missing("--id", "is 0, expected 1 or above"));
         }
         if nodes.is_empty() {
+            let [peer, client, _] = address::DEFAULT_PORTS.map(|port| format!("127.0.0.1:{port}"));
             nodes.push(NodeConfig {
                 id,
-                peer: PEER.to_owned(),
-                client: CLIENT.to_owned(),
-                http: None,
+                peer: file.listen.peer.as_ref().map_or(peer, reachable),
+                client: file.listen.client.as_ref().map_or(client, reachable),
+                http: file.listen.http.as_ref().map(reachable),
             });
             return Ok((id, nodes));
         }
@@ -312,6 +316,14 @@ impl Checker<'_> {
             peer: address("listen.peer", &file.listen.peer)?,
             http: address("listen.http", &file.listen.http)?,
         })
+    }
+}
+
+/// An address at which this machine reaches a listener.
+fn reachable(listener: &Spanned<String>) -> String {
+    match listener.get_ref().rsplit_once(':') {
+        Some(("0.0.0.0" | "[::]", port)) => format!("127.0.0.1:{port}"),
+        _ => listener.get_ref().clone(),
     }
 }
 

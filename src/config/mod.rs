@@ -16,13 +16,14 @@ mod values;
 
 use std::path::PathBuf;
 
-pub use address::advertised_problem as address_problem;
+pub use address::{advertised_problem as address_problem, is_local, is_loopback};
 pub use cache_keys::CacheKeys;
 pub use error::ConfigError;
 pub use notify::NotifyFlags;
+pub use security::OPT_OUT;
 pub(crate) use security::{AuthSettings, ClientCertificates, PasswordHash, TlsMode, TlsSettings};
 pub use settings::Settings;
-pub use sources::Sources;
+pub use sources::{HOLD, Sources, parse_switch};
 pub use values::{
     ClientConfig, ClusterConfig, LimitsConfig, ListenConfig, LogConfig, NodeConfig, RaftConfig,
     Readmit, Redirect, StorageConfig, SyncMode,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use toml::Spanned;
 
+use super::address::DEFAULT_PORTS;
 use super::file::{File, NodeTable, Number};
 use super::{ConfigError, Overrides, settings};
 use crate::config::Settings;
@@ -11,7 +12,18 @@ use crate::config::Settings;
 /// The keys that are not in the settings table.
 const TOPOLOGY: [&str; 7] =
     ["id", "data_dir", "members", "join", "listen.client", "listen.peer", "listen.http"];
-const DEFAULT_PORTS: [&str; 3] = ["7201", "7101", "7301"];
+
+/// The variable that holds an upgrade; see [`Settings::holds_upgrade`].
+pub const HOLD: &str = "RAFTKV_UPGRADE_HOLD";
+
+/// Parses the text of a flag or a variable that turns something on or off.
+pub fn parse_switch(text: &str) -> Option<bool> {
+    match text.trim().to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" | "1" => Some(true),
+        "false" | "no" | "off" | "0" => Some(false),
+        _ => None,
+    }
+}
 
 /// What overrides the configuration file.
 #[derive(Debug, Default, Clone)]
@@ -51,21 +63,37 @@ impl Sources {
         Ok(())
     }
 
-    /// Records an environment variable if it names a setting. Returns whether it looks misspelled.
-    pub fn offer(&mut self, name: &str, value: &str) -> bool {
+    /// Records an environment variable if it names a setting. Fails if it is meant to, but does not.
+    pub fn offer(&mut self, name: &str, value: &str) -> Result<(), String> {
         // Kubernetes sets variables like these for every service.
         let is_injected = name.contains("_PORT") || name.contains("_SERVICE_");
-        match all_keys().find(|key| variable(key) == name) {
-            Some(_) if value.is_empty() => false,
-            Some(key) => self.values.insert(key, (name.to_owned(), value.to_owned())).is_some(),
-            None => {
-                !is_injected
-                    && all_keys().filter_map(|key| key.split_once('.')).any(|(section, key)| {
-                        name.starts_with(&(variable(section) + "_"))
-                            || name == variable(key) && key != "password_file"
-                    })
-            }
+        if value.is_empty() || is_injected || !name.starts_with("RAFTKV_") {
+            return Ok(());
         }
+        if let Some(key) = all_keys().find(|key| variable(key) == name) {
+            self.values.insert(key, (name.to_owned(), value.to_owned()));
+            return Ok(());
+        }
+        // The section is wrong or missing, or else the key is. A one-word key proves nothing, and
+        // RAFTKV_PASSWORD_FILE is for clients.
+        let has_key = |(_, key): (&str, &str)| {
+            key.contains('_')
+                && name.ends_with(&format!("_{}", key.to_uppercase()))
+                && name != "RAFTKV_PASSWORD_FILE"
+        };
+        let has_section =
+            |(section, _): (&str, &str)| format!("{name}_").starts_with(&(variable(section) + "_"));
+        let matching = |matches: &dyn Fn((&str, &str)) -> bool| {
+            let keys = all_keys().filter(|key| key.split_once('.').is_some_and(matches));
+            Some(keys.map(variable).collect::<Vec<_>>().join(", ")).filter(|it| !it.is_empty())
+        };
+        let outline = |name: &str| name.replace('_', "").trim_end_matches('S').to_owned();
+        let similar = all_keys().map(variable).find(|known| outline(known) == outline(name));
+        // An upgrade that was meant to be held cannot be taken back.
+        let hold = (name.contains("UPGRADE") && name != HOLD).then(|| HOLD.to_owned());
+        let known =
+            similar.or(hold).or_else(|| matching(&has_key)).or_else(|| matching(&has_section));
+        known.map_or(Ok(()), |known| Err(format!("{name} is not a setting, expected {known}")))
     }
 
     pub(super) fn get(&self, key: &str) -> Option<(&str, &str)> {

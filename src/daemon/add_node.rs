@@ -12,8 +12,8 @@ use raftkv::sys::text::read_to_string;
 use raftkv::types::ServerId;
 use toml::{Table, Value};
 
-use super::arguments::unless_empty;
 use super::{cert, create_file};
+use raftkv::sys::text::unless_empty;
 
 #[derive(clap::Args, Debug)]
 pub struct AddNodeArguments {
@@ -79,6 +79,11 @@ pub fn run(arguments: &AddNodeArguments) -> Result<()> {
         });
     }
 
+    let protection = parse(&file, id, &Sources::default())?.check_peer_protection();
+    // A cluster that has opted out through the environment has no sign of that in its files.
+    if super::configuration::switch("RAFTKV_AUTH_PROTECTED_MODE")? != Some(false) {
+        protection.map_err(anyhow::Error::msg)?;
+    }
     // The passwords need not be on this machine.
     let mut checked = file.clone();
     checked.remove("auth");
@@ -88,8 +93,8 @@ pub fn run(arguments: &AddNodeArguments) -> Result<()> {
         (settings.certificate_files().map(|it| it.map(locate)), member.certificate_files())
     {
         let key = locate(file["tls"]["key_file"].as_str().unwrap_or_default());
-        let files =
-            cert::NodeFiles { ca: &ca, installed: &locate(installed), own: &own, key: &key };
+        let (installed, is_only_for_peers) = (&locate(installed), member.has_tls_only_for_peers());
+        let files = cert::NodeFiles { ca: &ca, installed, own: &own, key: &key, is_only_for_peers };
         let verb = cert::issue_for_new_node(&files, arguments.ca_dir.as_deref(), &members, &node)?;
         raftkv::tls::load_secrets(&mut settings, base).map_err(anyhow::Error::msg)?;
         println!("{verb} {}", own.display());

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 use raftkv::config::Overrides;
+use raftkv::sys::text::unless_empty;
 use raftkv::types::ServerId;
 
 /// A small, durable, strongly consistent key-value server that speaks Redis's protocol.
@@ -59,11 +60,6 @@ pub struct NodeArguments {
     /// Any setting, such as listen.client=:7101; overrides RAFTKV_LISTEN_CLIENT and the file
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub settings: Vec<String>,
-}
-
-/// The name of an environment variable, unless it is empty and so counts as unset.
-pub fn unless_empty(name: &'static str) -> Option<&'static str> {
-    std::env::var_os(name).is_none_or(|value| !value.is_empty()).then_some(name)
 }
 
 impl NodeArguments {

@@ -1,24 +1,93 @@
-//! `raftkvd check`: validates and prints a configuration without touching the data directory or
+//! `raftkvd check`: validates and prints a configuration without changing the data directory or
 //! binding a port.
 
 use std::fmt::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
+use anyhow::{Result, bail, ensure};
+use raftkv::client::{Builder, Client};
 use raftkv::config::{Settings, SyncMode};
+use raftkv::diagnosis::password_remedy;
+use raftkv::kv::acl::DEFAULT;
+use raftkv::proto::reply_decoder::Value;
+use raftkv::types::CommandSet;
 
 use super::arguments::NodeArguments;
-use super::{USAGE, fail_with, journal};
+use super::{USAGE, data_dir, fail_with, health, journal};
 
-/// Exits with 0 if the configuration is valid, or else with 2.
+/// Exits with 0 if a node with this configuration could serve, or else with 2.
 pub fn check(arguments: &NodeArguments) -> ExitCode {
-    let config = arguments.load();
-    match config.and_then(|config| journal::check(&config).map(|()| config)) {
+    let checked = arguments.load().and_then(|config| {
+        journal::check(&config)?;
+        data_dir::check(arguments, &config)?;
+        check_clients(&config).map(|()| config)
+    });
+    match checked {
         Ok(config) => {
             print!("{}", describe(&config));
             ExitCode::SUCCESS
         }
         Err(problem) => fail_with(USAGE, &problem),
+    }
+}
+
+/// Fails if protected mode would make the node fail its health check. The users are in the data, so
+/// the running node is asked for them. A node that joins a cluster gets them from there.
+fn check_clients(config: &Settings) -> Result<()> {
+    let Some(listener) = config.guarded_listener() else { return Ok(()) };
+    let has_file = config.client_files()[3].is_some();
+    let doubt = |text: &str| {
+        eprintln!(
+            "raftkvd: warning: {text}; without a password, protected mode refuses other hosts"
+        );
+        false
+    };
+    let is_open = match data_dir::has_store(&config.data_dir).then(|| open_users(config)) {
+        None => !has_file && config.join.is_empty(),
+        Some(Ok(users)) if has_file && users == [DEFAULT] => doubt(
+            "the running node requires no password, so it has not read auth.password_file yet, or \
+             a command has removed the password and only CONFIG SET requirepass can set one",
+        ),
+        Some(Ok(users)) => !users.is_empty(),
+        Some(Err(_)) if has_file => false,
+        Some(Err(error)) => doubt(&format!("cannot ask the node about its users ({error})")),
+    };
+    ensure!(
+        !is_open,
+        "a user has no password, so protected mode would refuse other hosts on {listener}, and the \
+         node would not be ready; {}",
+        password_remedy()
+    );
+    Ok(())
+}
+
+/// The running node's users without a password, as far as they fail the health check.
+fn open_users(config: &Settings) -> Result<Vec<String>> {
+    let file = config.client_files()[3];
+    let builder = file.into_iter().fold(Client::builder(), Builder::password_file);
+    let mut node = match health::connect(config, builder) {
+        Err(error) if error.to_string().contains("DENIED") => return Ok(vec![DEFAULT.to_owned()]),
+        connected => connected?,
+    };
+    let text = |value: &Value| match value {
+        Value::Bulk(bytes) | Value::Text(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+        _ => String::new(),
+    };
+    let previous = format!("raft_command_set:{}\r", CommandSet::PREVIOUS);
+    let is_upgrade = text(&node.call(&["INFO", "raft"], health::TIMEOUT)?).contains(&previous);
+    let open_user = |line: String| {
+        let (name, _) = line.strip_prefix("user ")?.split_once(" on nopass")?;
+        (is_upgrade || name == DEFAULT).then(|| name.to_owned())
+    };
+    match node.call(&["ACL", "LIST"], health::TIMEOUT)? {
+        Value::Array(users) => Ok(users.iter().map(text).filter_map(open_user).collect()),
+        Value::Error(error) => match error.split(' ').next() {
+            Some("NOAUTH") => Ok(Vec::new()),
+            Some("NOPERM" | "DENIED") if file.is_none() => Ok(vec![DEFAULT.to_owned()]),
+            _ => bail!(error),
+        },
+        other => bail!("it has answered {other:?}"),
     }
 }
 
@@ -53,6 +122,10 @@ fn describe(config: &Settings) -> String {
     }
     if let Some(warning) = config.warning() {
         line("warning", warning);
+    }
+    if config.may_refuse_host_names() {
+        let rule = "without a password, HTTP refuses host names other than this node's";
+        line("note", format!("{rule}; list those that clients use in http.allowed_hosts"));
     }
     if !config.join.is_empty() {
         line("join", config.join.join(", "));

@@ -2,13 +2,11 @@
 
 use std::path::Path;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use raftkv::config::{ConfigError, Settings, Sources};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use raftkv::config::{ConfigError, HOLD, Settings, Sources, parse_switch};
 use raftkv::sys::text;
 
 use super::arguments::NodeArguments;
-
-const HOLD: &str = "RAFTKV_UPGRADE_HOLD";
 
 impl NodeArguments {
     /// The settings, without reading the files that they name.
@@ -20,14 +18,9 @@ impl NodeArguments {
             .filter(|name| !name.is_empty())
             .unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
         for (name, value) in std::env::vars_os() {
-            let text = name.to_string_lossy();
-            // An upgrade that was meant to be held cannot be taken back.
-            let resembles_hold = text.starts_with("RAFTKV_") && text.contains("UPGRADE");
-            let is_misspelled =
-                sources.offer(&text, &value.to_string_lossy()) || resembles_hold && text != HOLD;
-            if is_misspelled && log::max_level() == log::LevelFilter::Off {
-                eprintln!("raftkvd: warning: {} is not a setting, and is ignored", name.display());
-            }
+            sources
+                .offer(&name.to_string_lossy(), &value.to_string_lossy())
+                .map_err(anyhow::Error::msg)?;
         }
         if let Some(members) = &self.members {
             sources.set("members", members).map_err(anyhow::Error::msg)?;
@@ -45,20 +38,14 @@ impl NodeArguments {
             None => String::new(),
         };
         // `-c /dev/null` and an empty pipe are deliberate.
-        if self.config.as_deref().is_some_and(Path::is_file) && is_blank(&text) {
-            let warning = format!(
-                "{file}the file is empty or has only comments; using flags, the environment and \
-                 the defaults"
-            );
-            match log::max_level() {
-                log::LevelFilter::Off => eprintln!("raftkvd: warning: {warning}"),
-                _ => log::warn!("{warning}"),
-            }
-        }
+        ensure!(
+            !(self.config.as_deref().is_some_and(Path::is_file) && is_blank(&text)),
+            "{file}the file is empty or has only comments; restore it, or run without a file to use \
+             only flags, the environment and the defaults"
+        );
         let mut settings = Settings::from_sources(&text, &self.overrides(), &sources)
             .map_err(|error| anyhow!("{file}{error}{}", hint(&text, &error)))?;
-        settings.has_empty_file = is_blank(&text);
-        settings.holds_upgrade = holds_upgrade()?;
+        settings.holds_upgrade = switch(HOLD)?.unwrap_or(false);
         for path in [&mut settings.data_dir].into_iter().chain(&mut settings.log.file) {
             *path = text::expand_home(path);
             let is_usable = !path.starts_with("~") || path.exists();
@@ -70,6 +57,7 @@ impl NodeArguments {
     /// The settings with their passwords, and with certificates that load.
     pub fn load(&self) -> Result<Settings> {
         let mut settings = self.parse()?;
+        settings.check_peer_protection().map_err(anyhow::Error::msg)?;
         let has_client_password = ["RAFTKV_PASSWORD", "RAFTKV_PASSWORD_FILE"]
             .iter()
             .any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
@@ -90,13 +78,14 @@ impl NodeArguments {
     }
 }
 
-fn holds_upgrade() -> Result<bool> {
-    let value = std::env::var_os(HOLD).unwrap_or_default();
-    match value.to_string_lossy().trim().to_ascii_lowercase().as_str() {
-        "true" | "yes" | "on" | "1" => Ok(true),
-        "false" | "no" | "off" | "0" | "" => Ok(false),
-        _ => bail!("{HOLD} is {value:?}, expected true or false"),
-    }
+/// The value of a variable that turns something on or off, or `None` if it is unset.
+pub(super) fn switch(name: &str) -> Result<Option<bool>> {
+    let value = std::env::var_os(name).filter(|value| !value.is_empty());
+    let parse = |value: std::ffi::OsString| {
+        parse_switch(&value.to_string_lossy())
+            .with_context(|| format!("{name} is {value:?}, expected true or false"))
+    };
+    value.map(parse).transpose()
 }
 
 /// A suffix for `error` that names a cause on its line that an editor does not show.

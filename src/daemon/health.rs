@@ -21,16 +21,21 @@ pub fn run(arguments: &NodeArguments) -> ExitCode {
 }
 
 /// Connects to the node if it is healthy.
-pub fn probe(settings: &Settings, mut builder: Builder) -> Result<Connection> {
+pub fn probe(settings: &Settings, builder: Builder) -> Result<Connection> {
+    let mut connection = connect(settings, builder)?;
+    match connection.call(&["RAFT", "HEALTH"], TIMEOUT)? {
+        Value::Error(reason) => Err(anyhow!(reason)),
+        _ => Ok(connection),
+    }
+}
+
+/// Connects to the client port of the node on this machine.
+pub fn connect(settings: &Settings, mut builder: Builder) -> Result<Connection> {
     let mut address =
         settings.client_listen().0.replace("0.0.0.0:", "127.0.0.1:").replace("[::]", "[::1]");
     if let [ca, Some(cert), Some(key), _] = settings.client_files() {
         builder = ca.into_iter().fold(builder.client_certificate(cert, key), Builder::ca_file);
         address.clone_from(&settings.own().client);
     }
-    let mut connection = builder.into_parts()?.0.open(&address, Wire::Text, TIMEOUT)?;
-    match connection.call(&["RAFT", "HEALTH"], TIMEOUT)? {
-        Value::Error(reason) => Err(anyhow!(reason)),
-        _ => Ok(connection),
-    }
+    Ok(builder.into_parts()?.0.open(&address, Wire::Text, TIMEOUT)?)
 }

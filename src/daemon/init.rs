@@ -1,12 +1,15 @@
-//! `raftkvd init`: a commented configuration file for each member.
+//! `raftkvd init`: a commented configuration file for each member, and the secrets that protected
+//! mode needs between hosts.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
-use raftkv::config::{NodeConfig, Settings};
+use raftkv::config::{NodeConfig, Settings, is_loopback};
+use raftkv::diagnosis::quoted;
 
 use super::arguments::NodeArguments;
-use super::{cert, create_file};
+use super::cert::{self, Tls};
+use super::create_file;
 
 #[derive(clap::Args, Debug)]
 pub struct InitArguments {
@@ -26,7 +29,7 @@ pub struct InitArguments {
     #[arg(long, default_value = "main")]
     name: String,
 
-    /// Also create certificates and a password, and turn them on
+    /// Use TLS for clients too. Peers on other hosts always get certificates, and clients a password
     #[arg(long)]
     secure: bool,
 
@@ -51,31 +54,49 @@ pub fn run(arguments: &InitArguments) -> Result<()> {
         bail!("{} already exists; nothing was written", existing.display());
     }
     std::fs::create_dir_all(&arguments.dir).with_context(|| arguments.dir.display().to_string())?;
-    if arguments.secure {
-        cert::secure(&arguments.dir, nodes, &arguments.san)?;
+    let is_local = nodes.iter().all(|node| is_loopback(&node.peer));
+    let tls =
+        if arguments.secure { Some(Tls::AllPorts) } else { (!is_local).then_some(Tls::OnlyPeers) };
+    if let Some(tls) = tls {
+        cert::secure(&arguments.dir, nodes, &arguments.san, tls)?;
     }
     for node in nodes {
-        create_file(&path(node), &text(arguments, &settings, node.id.0), 0o644)?;
+        create_file(&path(node), &text(arguments, &settings, node.id.0, tls), 0o644)?;
         println!("created {} for {}", path(node).display(), node.client);
     }
-    let secrets =
-        if arguments.secure { " with nodeN.pem, nodeN.key, ca.pem and password" } else { "" };
-    println!("Copy each file to its host{secrets}, and run: raftkvd -c nodeN.toml");
+    print_steps(&arguments.dir, nodes, tls);
     Ok(())
 }
 
-fn text(arguments: &InitArguments, settings: &Settings, id: u64) -> String {
+fn print_steps(dir: &Path, nodes: &[NodeConfig], tls: Option<Tls>) {
+    let secrets =
+        if tls.is_some() { " with nodeN.pem, nodeN.key, ca.pem and password" } else { "" };
+    println!("Copy each file to its host{secrets}, and run: raftkvd -c nodeN.toml");
+    let flag = |name, file| format!(" --{name} {}", quoted(&dir.join(file).display().to_string()));
+    let (scheme, flags) = match tls {
+        None => ("redis://", String::new()),
+        Some(Tls::OnlyPeers) => ("redis://:PASSWORD@", flag("password-file", "password")),
+        Some(Tls::AllPorts) => {
+            ("rediss://:PASSWORD@", flag("cacert", "ca.pem") + &flag("password-file", "password"))
+        }
+    };
+    if tls.is_some() {
+        println!("Keep ca.key off the nodes; `raftkvd add-node` needs it.");
+    }
+    let endpoints: Vec<_> = nodes.iter().map(|node| node.client.as_str()).collect();
+    println!("Once all nodes run, connect with:");
+    println!("  rkv-cli -c {}{flags} status", quoted(&endpoints.join(",")));
+    println!("A Redis library takes the URL {scheme}{}", endpoints[0]);
+}
+
+fn text(arguments: &InitArguments, settings: &Settings, id: u64, tls: Option<Tls>) -> String {
     let member = |NodeConfig { id, peer, client, http }: &NodeConfig| {
         let http = http.as_ref().map(|http| format!("http = {http:?}\n")).unwrap_or_default();
         format!("[[cluster.node]]\nid = {id}\npeer = {peer:?}\nclient = {client:?}\n{http}\n")
     };
-    let comment = |line: &str| {
-        if arguments.secure || line.is_empty() {
-            format!("{line}\n")
-        } else {
-            format!("# {line}\n")
-        }
-    };
+    let security = tls.map_or(String::new(), |tls| {
+        format!("\n# Paths are relative to this file.\n{}", cert::sections(id, tls))
+    });
     format!(
         include_str!("init.toml"),
         id = id,
@@ -83,6 +104,6 @@ fn text(arguments: &InitArguments, settings: &Settings, id: u64) -> String {
             toml::Value::from(arguments.data_dir.join(format!("node{id}")).display().to_string()),
         name = settings.cluster.name,
         members = settings.cluster.nodes.iter().map(member).collect::<String>(),
-        security = cert::sections(id).lines().map(comment).collect::<String>(),
+        security = security,
     )
 }

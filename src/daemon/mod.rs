@@ -7,6 +7,7 @@ pub mod arguments;
 pub mod cert;
 pub mod check;
 mod configuration;
+mod data_dir;
 pub mod demo;
 mod dropping;
 pub mod health;

@@ -17,8 +17,8 @@ use raftkv::sys::service::{notify_ready, take_inherited};
 use rand::TryRng as _;
 use rand::rngs::SysRng;
 
-use super::arguments::unless_empty;
 use super::{FAULT, USAGE, fail, fail_with, journal, run};
+use raftkv::sys::text::unless_empty;
 
 #[derive(Args, Clone, Debug)]
 pub struct ProxyArguments {
@@ -173,6 +173,8 @@ impl ProxyArguments {
             listen: listen.collect::<Result<_>>()?,
             http: self.http.as_deref().map(|text| tcp_address("--http", text)).transpose()?,
             tls,
+            is_protected: super::configuration::switch("RAFTKV_AUTH_PROTECTED_MODE")?
+                .unwrap_or(true),
             inherited: Vec::new(),
             files: files.into_iter().flatten().cloned().collect(),
             reload: Box::new(move || arguments.read_secrets()),

@@ -28,7 +28,9 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag::register_conditional_shutdown;
 
 use super::arguments::{Arguments, NodeArguments};
-use super::{FAULT, USAGE, fail, fail_with, journal, log_queue, storage_options, with_causes};
+use super::{
+    FAULT, USAGE, data_dir, fail, fail_with, journal, log_queue, storage_options, with_causes,
+};
 
 thread_local! {
     /// Where a panic of the event loop's thread is recorded.
@@ -37,7 +39,8 @@ thread_local! {
 
 /// Runs a node until it is told to stop.
 pub fn run(arguments: &Arguments) -> ExitCode {
-    let mut config = match arguments.node.load() {
+    let claim = |config| data_dir::claim(&arguments.node, &config).map(|()| config);
+    let mut config = match arguments.node.load().and_then(claim) {
         Ok(config) => config,
         Err(problem) => return fail_with(USAGE, &problem),
     };

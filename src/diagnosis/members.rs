@@ -107,13 +107,11 @@ fn is_relayable(report: &Report, answers: &[Answer]) -> bool {
         && direct.is_some_and(|answer| match &answer.report {
             Err(Missing::Unreachable(_)) => !answer.is_given,
             // In a container, a published address of a member can lead to the container's own node.
-            Ok(other) => is_same_cluster(report, other) && is_loopback(&answer.address),
+            Ok(other) => {
+                is_same_cluster(report, other) && crate::config::is_loopback(&answer.address)
+            }
             Err(_) => false,
         })
-}
-
-fn is_loopback(address: &str) -> bool {
-    ["127.", "localhost:", "[::1]:"].iter().any(|start| address.starts_with(start))
 }
 
 impl<'a> Cluster<'a> {
@@ -445,6 +443,11 @@ impl<'a> Cluster<'a> {
             }
             // `integrity.rs` reports this, with its remedy.
             State::NotReady if Unready::of(cause) == Unready::Contradicted => return,
+            State::NotReady if Unready::of(cause) == Unready::NoSecret => (
+                "other_hosts_refused",
+                format!("node {id} refuses clients on other hosts, because a user has no password"),
+                super::password_remedy(),
+            ),
             State::Failing | State::NotReady => (
                 "member_failing",
                 format!("node {id} fails its health check: {cause}"),

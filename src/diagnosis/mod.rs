@@ -28,7 +28,8 @@ pub use limits::hide_key_prefixes;
 pub use members::{Member, State};
 pub use report::{Report, explain_found, is_compared};
 pub use unready::{
-    CONTRADICTED, DRAINING, FILES_LOST, FOREIGN_PEERS, HALTED, LAGGING, REPAIRING, Unready,
+    CONTRADICTED, DRAINING, FILES_LOST, FOREIGN_PEERS, HALTED, LAGGING, REPAIRING, Unready, denied,
+    password_remedy,
 };
 
 /// What is wrong with a member whose configuration lists only itself.

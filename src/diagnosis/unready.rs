@@ -24,6 +24,26 @@ pub const HALTED: &str = "this node is halted";
 /// The start of the cause in the errors of a node whose log has lost entries.
 pub const REPAIRING: &str = "this node is repairing its damaged log";
 
+/// The error of protected mode, for a client on another host and for the health check.
+pub fn denied() -> String {
+    format!(
+        "DENIED protected mode serves other hosts only if they log in with a password or a \
+         certificate; {}",
+        password_remedy()
+    )
+}
+
+/// How to end the refusals of protected mode. The password file has no effect once a command has
+/// replaced the default user's password.
+pub fn password_remedy() -> String {
+    format!(
+        "set auth.password_file on every node, and let no user have nopass; if a command has \
+         removed the password, run CONFIG SET requirepass instead, over loopback or as the recovery \
+         user; {}",
+        crate::config::OPT_OUT
+    )
+}
+
 /// The meaning of a health error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Unready {
@@ -45,6 +65,8 @@ pub enum Unready {
     MemoryFull,
     /// The same for lack of disk space.
     DisksFull,
+    /// Protected mode refuses its clients on other hosts.
+    NoSecret,
     /// Any other cause, such as a missing leader.
     Other,
 }
@@ -61,6 +83,7 @@ impl Unready {
             _ if error.contains(HALTED) => Unready::Halted,
             _ if error.contains(REPAIRING) => Unready::Repairing,
             Some("LOADING") => Unready::CatchingUp,
+            Some("DENIED") => Unready::NoSecret,
             Some("OOM") => Unready::MemoryFull,
             Some("MISCONF") => Unready::DisksFull,
             _ => Unready::Other,

@@ -114,11 +114,8 @@ impl Inbox<'_> {
 }
 
 impl Conversation {
-    pub(crate) fn over_http(is_loopback: bool) -> Conversation {
-        Conversation {
-            wire: Wire::Http(Box::new(Session::new(is_loopback))),
-            ..Conversation::default()
-        }
+    pub(crate) fn over_http() -> Conversation {
+        Conversation { wire: Wire::Http(Box::new(Session::new())), ..Conversation::default() }
     }
 
     pub(crate) fn http(&self) -> Option<&Session> {
@@ -845,11 +842,11 @@ mod tests {
         let put =
             |length: usize| format!("PUT /kv/k?raw HTTP/1.1\r\nContent-Length: {length}\r\n\r\n");
         for (length, status) in [(17 * MIB, b"HTTP/1.1 503"), (26 * MIB, b"HTTP/1.1 413")] {
-            let conversation = &mut Conversation::over_http(false);
+            let conversation = &mut Conversation::over_http();
             let (flow, _, output) = feed_within(Some(MIB), conversation, put(length).as_bytes());
             assert!(flow == Flow::Ended && output.starts_with(status));
         }
-        let mut conversation = Conversation::over_http(false);
+        let mut conversation = Conversation::over_http();
         feed(&mut conversation, put(17 * MIB).as_bytes());
         conversation.answer(Protocol::Resp2, Reply::Simple("PONG"), &mut Vec::new());
         assert_eq!(conversation.reserved_bytes(), 17 * MIB);
@@ -864,7 +861,7 @@ mod tests {
     fn large_http_value_is_not_copied_when_raw_and_not_escaped_in_json() {
         let value = Bytes::from(vec![0_u8; limits::VALUE_BYTES + 1]);
         let get = |target: &str| {
-            let mut conversation = Conversation::over_http(false);
+            let mut conversation = Conversation::over_http();
             feed(&mut conversation, format!("GET {target} HTTP/1.1\r\n\r\n").as_bytes());
             let mut item = vec![Reply::Integer(1); 5];
             item.push(Reply::Bulk(value.clone()));

@@ -39,7 +39,7 @@ impl ErrorClass {
             b"INDOUBT" => ErrorClass::InDoubt,
             b"CLUSTERDOWN" | b"LOADING" => ErrorClass::Unavailable,
             b"REDIRECT" | b"MOVED" => ErrorClass::Redirected,
-            b"OOM" | b"MISCONF" | b"NOAUTH" => ErrorClass::Refused,
+            b"OOM" | b"MISCONF" | b"NOAUTH" | b"DENIED" => ErrorClass::Refused,
             _ => ErrorClass::Other,
         }
     }

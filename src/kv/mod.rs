@@ -5,7 +5,7 @@
 //! `script` and `commands` have the handlers, `table` lists them, and [`machine`] applies log
 //! entries.
 
-pub(crate) mod acl;
+pub mod acl;
 pub mod commands;
 pub mod dispatch;
 pub mod engine;

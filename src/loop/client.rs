@@ -125,6 +125,8 @@ pub(super) struct Shared {
     pub(super) shortages: Vec<(&'static Limit, ClientId)>,
     /// Clients that have closed their side while a reply is outstanding.
     pub(super) half_closed: Vec<ClientId>,
+    /// Clients that have completed a handshake with a certificate, and its common name.
+    pub(super) certified: Vec<(ClientId, Box<[u8]>)>,
 }
 
 impl Client {
@@ -382,7 +384,17 @@ impl Client {
                 continue;
             }
             let window = scratch.len().min(budget);
-            match self.stream.read(&mut scratch[..window]) {
+            let was_handshaking = self.stream.is_handshaking();
+            let result = self.stream.read(&mut scratch[..window]);
+            if was_handshaking
+                && !self.stream.is_handshaking()
+                && let Some(certificate) = self.stream.certificate()
+            {
+                shared.certified.push((self.id, crate::tls::common_name(certificate)));
+                // The first command can arrive with the handshake, and may be a large one.
+                inbox.free_bytes = Some(shared.ledger.large.free_bytes(self.id));
+            }
+            match result {
                 Ok(0) => {
                     self.readable = false;
                     self.read_ended = true;

@@ -159,7 +159,7 @@ impl Clients {
     ) -> Option<(ClientId, ClientInfo)> {
         let local_address = if port == Port::Unix { address } else { stream.local_addr().ok()? };
         let mut conversation = match port {
-            Port::Http => Conversation::over_http(local_address.ip().to_canonical().is_loopback()),
+            Port::Http => Conversation::over_http(),
             _ => Conversation::default(),
         };
         sockets::tune_client(&stream);
@@ -258,6 +258,11 @@ impl Clients {
         self.shared.shortages.drain(..).for_each(|(limit, id)| report(limit, id));
     }
 
+    /// The clients that have presented a verified certificate, with its common name.
+    pub(super) fn take_certified(&mut self) -> Vec<(ClientId, Box<[u8]>)> {
+        std::mem::take(&mut self.shared.certified)
+    }
+
     pub(super) fn take_half_closed(&mut self) -> Vec<ClientId> {
         std::mem::take(&mut self.shared.half_closed)
     }
@@ -304,7 +309,7 @@ impl Clients {
             if client.needs_handshake() && !self.handshakes.admit(id, client.is_http()) {
                 continue;
             }
-            let is_logged_in = !self.policy.requires_auth || is_authenticated(id);
+            let is_logged_in = is_authenticated(id);
             client.set_authenticated(is_logged_in, now);
             client.in_ready = false;
             let mut inbox = Inbox {
@@ -510,7 +515,7 @@ impl Clients {
                 continue;
             };
             let id = client.id;
-            client.set_authenticated(!self.policy.requires_auth || is_authenticated(id), now);
+            client.set_authenticated(is_authenticated(id), now);
             if client.suspend_timeouts(now) {
                 continue;
             }

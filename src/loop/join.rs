@@ -5,14 +5,11 @@
 
 use std::fmt::Display;
 
-use mio::net::TcpStream;
 use mio::{Registry, Token};
 
 use super::Peers;
 use crate::event_loop::peer::{Fault, PeerConnection};
 use crate::limits;
-use crate::sys::sockets;
-use crate::tls::Transport;
 use crate::types::Instant;
 
 /// An address through which this node tries to join.
@@ -63,15 +60,13 @@ impl Peers {
             target.retry_at = now.after(limits::JOIN_RETRY);
             let slot = self.slots.vacant_key();
             let token = Token(self.first_token + slot);
-            let connection = TcpStream::connect(address).and_then(|stream| {
-                sockets::tune_peer(&stream);
-                let mut connection = PeerConnection::to_join_target(
-                    Transport::dialled(stream, super::connector(&self.tls), &target.name)?,
-                    now,
-                );
-                connection.register(registry, token)?;
-                Ok(connection)
-            });
+            let connection =
+                self.connect(address, &self.join_targets[index].name).and_then(|stream| {
+                    let mut connection = PeerConnection::to_join_target(stream, now);
+                    connection.register(registry, token)?;
+                    Ok(connection)
+                });
+            let target = &mut self.join_targets[index];
             match connection {
                 Ok(connection) => {
                     self.slots.insert(connection);

@@ -301,7 +301,9 @@ impl Server {
         server.observe_wall();
         server.log_start();
         server.apply_settings();
-        server.secure().map_err(|problem| LoopError::Poll(io::Error::other(problem)))?;
+        server
+            .load_certificates(&config.tls)
+            .map_err(|problem| LoopError::Poll(io::Error::other(problem)))?;
         Ok(server)
     }
 

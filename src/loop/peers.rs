@@ -20,7 +20,7 @@ use self::join::JoinTarget;
 use super::names::Names;
 use super::peer::{Fault, PeerConnection, Stage};
 use super::security::{HANDSHAKES_PER_TURN, Refusals};
-use crate::config::TlsMode;
+use crate::config::{OPT_OUT, TlsMode, is_local};
 use crate::driver::output::Spares;
 use crate::driver::peers::{self as rules, PeerEvent};
 use crate::limits;
@@ -62,6 +62,8 @@ pub(super) struct Peers {
     violations: u64,
     traffic: BTreeMap<ServerId, PeerTraffic>,
     tls: Option<Arc<NodeTls>>,
+    /// Peers on other hosts must use TLS.
+    is_protected: bool,
     refusals: Refusals,
 }
 
@@ -96,6 +98,7 @@ impl Peers {
             spares: Spares::default(),
             violations: 0,
             tls: None,
+            is_protected: true,
             refusals: Refusals::default(),
             traffic: BTreeMap::new(),
         }
@@ -184,13 +187,8 @@ impl Peers {
     fn dial(&mut self, id: ServerId, address: SocketAddr, registry: &Registry, now: Instant) {
         let slot = self.slots.vacant_key();
         let token = Token(self.first_token + slot);
-        let connection = TcpStream::connect(address).and_then(|stream| {
-            sockets::tune_peer(&stream);
-            let mut connection = PeerConnection::new(
-                Transport::dialled(stream, connector(&self.tls), &self.dials[&id].name)?,
-                Some(id),
-                now,
-            );
+        let connection = self.connect(address, &self.dials[&id].name).and_then(|stream| {
+            let mut connection = PeerConnection::new(stream, Some(id), now);
             connection.register(registry, token)?;
             Ok(connection)
         });
@@ -204,6 +202,18 @@ impl Peers {
                 self.dial_failed(id, &Fault::Io(error), now);
             }
         }
+    }
+
+    /// Starts a connection to `address`, which `name` has resolved to.
+    fn connect(&self, address: SocketAddr, name: &str) -> io::Result<Transport> {
+        let tls = self.tls.as_ref().filter(|tls| tls.settings.peer >= TlsMode::Prefer);
+        let tls = tls.and_then(|tls| tls.to_peers.as_ref());
+        if self.is_protected && tls.is_none() && !is_local(address.ip()) {
+            return Err(unverified_peer());
+        }
+        let stream = TcpStream::connect(address)?;
+        sockets::tune_peer(&stream);
+        Transport::dialled(stream, tls, name)
     }
 
     /// Schedules the next attempt.
@@ -323,10 +333,29 @@ impl Peers {
     pub(super) fn set_tls(&mut self, tls: Option<Arc<NodeTls>>, now: Instant) {
         let mode = tls.as_ref().map_or(TlsMode::Off, |tls| tls.settings.peer);
         self.tls = tls;
-        let outdated = self
-            .slots
-            .iter()
-            .filter(|(_, connection)| mode == TlsMode::Require && connection.stream.is_plain());
+        if mode == TlsMode::Require {
+            self.close_for_tls(|connection| connection.stream.is_plain(), now);
+        }
+    }
+
+    /// Turns protected mode on or off, and closes the established connections that it does not allow.
+    pub(super) fn set_protected(&mut self, is_protected: bool, now: Instant) {
+        self.is_protected = is_protected;
+        let is_refused =
+            |it: &PeerConnection| it.stage == Stage::Established && it.stream.is_unverified();
+        self.close_for_tls(|connection| is_protected && is_refused(connection), now);
+    }
+
+    /// Fails if protected mode does not allow the connection in `slot`.
+    pub(super) fn check_protection(&self, slot: usize) -> io::Result<()> {
+        match self.is_protected && self.transport(slot).is_some_and(Transport::is_unverified) {
+            true => Err(unverified_peer()),
+            false => Ok(()),
+        }
+    }
+
+    fn close_for_tls(&mut self, is_outdated: impl Fn(&PeerConnection) -> bool, now: Instant) {
+        let outdated = self.slots.iter().filter(|(_, connection)| is_outdated(connection));
         for slot in outdated.map(|(slot, _)| slot).collect::<Vec<_>>() {
             let lost = self.close(slot, Fault::Io(io::Error::other("TLS is now required")), now);
             self.lost.extend(lost);
@@ -578,8 +607,9 @@ impl Peers {
     }
 }
 
-fn connector(tls: &Option<Arc<NodeTls>>) -> Option<&Arc<rustls::ClientConfig>> {
-    tls.as_ref().filter(|tls| tls.settings.peer >= TlsMode::Prefer)?.to_peers.as_ref()
+fn unverified_peer() -> io::Error {
+    let problem = format!("a peer on another host must use TLS; set tls.cert_file; {OPT_OUT}");
+    io::Error::new(io::ErrorKind::InvalidData, problem)
 }
 
 #[cfg(test)]

@@ -13,9 +13,7 @@ impl Server {
         // Renewed files change no setting, so they get their own log line.
         self.watch_certificates();
         let settings = (self.loader)().and_then(|loaded| {
-            let members = self.node.raft().membership().members();
-            let peers: Vec<_> = members.iter().map(|member| &*member.peer).collect();
-            self.node.settings().check_reload(&loaded, &peers)?;
+            self.node.check_reload(&loaded)?;
             self.load_certificates(&loaded.tls).map(|()| Box::new(loaded))
         });
         let is_valid = settings.is_ok();
@@ -32,7 +30,10 @@ impl Server {
             log::warn!("{warning}");
         }
         self.clients.ledger().budget_bytes = settings.max_client_buffers;
-        self.clients.policy.own_address.clone_from(&settings.own().http);
+        let own = settings.own();
+        let addresses = [&own.peer, &own.client].into_iter().chain(&own.http);
+        self.clients.policy.own_addresses = addresses.cloned().collect();
+        self.peers.set_protected(settings.auth.is_protected, self.now);
         self.clients.policy.allowed_hosts.clone_from(&settings.allowed_hosts);
         self.exporter = Exporter::configure(self.exporter.take(), settings);
     }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use super::Server;
-use crate::config::{ClientCertificates, TlsMode, TlsSettings};
+use crate::config::TlsSettings;
 use crate::limits;
 use crate::node::Input;
 use crate::tls::{self, NodeTls};
@@ -44,29 +44,6 @@ impl Refusals {
 }
 
 impl Server {
-    /// Sets up TLS at start-up, and warns about ports that other hosts can use freely.
-    pub(super) fn secure(&mut self) -> Result<(), String> {
-        let settings = self.node.settings().tls.clone();
-        self.load_certificates(&settings)?;
-        let ports = [("peer", settings.peer), ("client", settings.client), ("HTTP", settings.http)];
-        for ((_, listener), (name, mode)) in self.listeners.iter_mut().zip(ports) {
-            let has_tls = settings.cert_file.is_some() && mode == TlsMode::Require;
-            let verifies = has_tls
-                && (name == "peer" || settings.client_certificates == ClientCertificates::Require);
-            let lacks = match (has_tls, verifies || name != "peer" && self.node.requires_auth()) {
-                (true, true) => continue,
-                (true, false) => "authentication",
-                (false, true) => "TLS",
-                (false, false) => "TLS or authentication",
-            };
-            let address = listener.address();
-            if !address.ip().is_loopback() {
-                log::warn!("unprotected {name} port: {address} does not require {lacks}");
-            }
-        }
-        Ok(())
-    }
-
     pub(super) fn load_certificates(&mut self, settings: &TlsSettings) -> Result<(), String> {
         self.certificates_stamp = stamp(settings);
         self.clients.tls = NodeTls::load(settings)?;

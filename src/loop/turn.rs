@@ -249,6 +249,12 @@ impl Server {
         for item in events.drain(..) {
             match item {
                 _ if self.lost_files.is_some() => {}
+                PeerEvent::Hello(_) | PeerEvent::Refused(_)
+                    if let Err(error) = self.peers.check_protection(slot) =>
+                {
+                    self.close_peer(slot, Fault::Io(error));
+                    break;
+                }
                 PeerEvent::Hello(hello) => self.handle_hello(slot, &hello)?,
                 PeerEvent::Refused(refused) => {
                     let is_known = self.peers.is_dialled_or_known(slot);
@@ -596,7 +602,9 @@ impl Steps for Server {
     /// commands stay in the sockets and TCP applies backpressure.
     fn read_clients(&mut self) {
         self.clients.ledger().follow(&self.node);
-        self.clients.policy.requires_auth = self.node.requires_auth();
+        let tls = &self.node.settings().tls;
+        self.clients.policy.requires_auth =
+            self.node.requires_auth() || tls.requires_certificate(tls.http);
         // A node whose requests wait for a script must still see health checks and SCRIPT KILL.
         let is_rationed = !self.reads_clients();
         if !is_rationed || self.node.is_blocked_by_script() {
@@ -608,6 +616,9 @@ impl Steps for Server {
                 |id| self.node.is_authenticated(id),
                 |id, partial, taken| self.node.read_allowance(id, partial, taken),
             );
+            for (client, name) in self.clients.take_certified() {
+                self.handle(Input::Certified { client, name });
+            }
             throttled.into_iter().for_each(|client| self.handle(Input::Throttled { client }));
         }
         let bytes = self.clients.ledger().large.largest_command_bytes();

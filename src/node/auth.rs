@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::config::Settings;
-use crate::kv::acl::{DEFAULT, Denial, Users};
+use crate::kv::acl::{Denial, Users};
 use crate::node::replica::Replica;
 use crate::proto::batch::changes_users;
 use crate::proto::entry::{Entry, Recovered};
@@ -32,6 +32,8 @@ pub struct Auth {
     /// The users against which the open connections were last checked.
     checked: Arc<Users>,
     pub denials: VecDeque<LoggedDenial>,
+    /// Whether the log says why clients cannot log in on this node.
+    pub has_logged_problem: bool,
     /// The driver's source of secrets. It returns whether it filled the buffer.
     pub entropy: Option<fn(&mut [u8]) -> bool>,
 }
@@ -61,10 +63,7 @@ impl Auth {
 
     /// Whether a connection may act as the default user without `AUTH`.
     pub fn is_open(&self, settings: &Settings, users: &Users) -> bool {
-        self.knows_users()
-            && users
-                .get(DEFAULT.as_bytes())
-                .is_some_and(|user| user.is_open(settings.auth.password))
+        self.knows_users() && users.default_user().is_open(settings.auth.password)
     }
 
     /// Returns whether the users have changed since the last call.

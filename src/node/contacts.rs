@@ -85,6 +85,11 @@ impl Contacts {
         note.is_some_and(|note| !note.hears_receiver)
     }
 
+    /// Whether a connected peer has reported that it has `auth.password_file`.
+    pub fn has_password(&self, peer: ServerId) -> bool {
+        self.connected.get(&peer).and_then(|it| it.note).is_some_and(|note| note.has_password)
+    }
+
     /// The largest command that a connected peer can afford.
     pub fn command_bytes(&self, peer: ServerId) -> Option<usize> {
         Some(self.connected.get(&peer)?.note?.large.command_bytes)
@@ -163,6 +168,7 @@ impl Contacts {
                         is_halted: raft.is_halted(),
                         backlog,
                         large,
+                        has_password: config.auth.password.is_some(),
                     },
                 ));
             }

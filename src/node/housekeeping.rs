@@ -11,7 +11,6 @@ use super::membership::loopback_warnings;
 use super::notices::CLUSTER_MISMATCH;
 use super::telemetry::metrics::HostMetrics;
 use crate::config::Settings;
-use crate::kv::acl;
 use crate::types::Instant;
 use log::Level;
 
@@ -22,6 +21,7 @@ impl Node {
         notes::confirm_audience(&mut self.backend, effects);
         notes::repeat_lease_promises(&self.backend, effects);
         self.backend.maintain_checks(now, effects);
+        self.backend.log_listeners(now, self.frontend.data.gateway.id().is_some(), effects);
         self.backend.announce_priority(now, self.stopping.has_begun(), effects);
         if !self.stopping.has_begun() {
             self.backend.regain_lease(now);
@@ -52,10 +52,9 @@ impl Node {
 
     /// Applies the settings that can change at run time, and answers `CONFIG RELOAD`.
     pub(super) fn reload(&mut self, loaded: Result<Settings, String>, effects: &mut Vec<Effect>) {
-        let default_user = self.backend.replica.store().users().get(acl::DEFAULT.as_bytes());
         if let Ok(Settings { auth, .. }) = &loaded
             && auth.password.is_some()
-            && default_user.is_some_and(|user| !user.uses_file)
+            && !self.backend.replica.store().users().default_user().uses_file
         {
             // Taking the file over here keeps it out of the list of applied settings.
             self.backend.config.auth.password = auth.password;

@@ -71,6 +71,13 @@ pub enum Input {
         /// The connection's number and addresses.
         info: ClientInfo,
     },
+    /// A client has completed a TLS handshake with a verified certificate. This precedes its commands.
+    Certified {
+        /// The client.
+        client: ClientId,
+        /// The certificate's common name.
+        name: Box<[u8]>,
+    },
     /// All client commands of this turn, in arrival order. A connection's commands are contiguous.
     Requests {
         /// The commands.

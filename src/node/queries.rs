@@ -159,8 +159,15 @@ impl Node {
     }
 
     pub fn requires_auth(&self) -> bool {
-        !access::is_unprotected(&self.backend)
-            && !self.backend.auth.is_open(&self.backend.config, self.machine().store().users())
+        !self.backend.auth.is_open(&self.backend.config, self.machine().store().users())
+    }
+
+    /// Fails if a reload must not apply `loaded`.
+    pub fn check_reload(&self, loaded: &Settings) -> Result<(), String> {
+        let members = self.raft().membership().members();
+        let peers: Vec<_> = members.iter().map(|member| &*member.peer).collect();
+        self.backend.config.check_reload(loaded, &peers)?;
+        self.backend.check_reloaded_password(loaded)
     }
 
     pub fn is_authenticated(&self, id: ClientId) -> bool {

@@ -6,6 +6,7 @@ use super::backend::{Backend, notes};
 use super::effect::Effect;
 use super::facts::ClientInfo;
 use super::frontend::Frontend;
+use super::frontend::access;
 use super::input::Input;
 use super::{Node, clients, lost_files};
 use crate::kv::dispatch::ReadMode;
@@ -107,6 +108,7 @@ impl Node {
                     client.settings.read_mode = ReadMode::of_node(&self.backend.config);
                 }
             }
+            Input::Certified { client, name } => access::certify(&mut self.backend, client, name),
             Input::Requests { mut batch } => {
                 if self.stopping.is_refusing() {
                     batch = self.stopping.refuse(&batch);

@@ -141,6 +141,7 @@ impl Node {
             &mut self.backend.replica,
             now,
         );
+        self.backend.record_required_password(now);
         if self.stopping.has_begun()
             || self.backend.snapshots.is_loading_full(&self.backend.replica)
         {

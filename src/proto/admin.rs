@@ -75,6 +75,17 @@ pub enum AdminRequest {
     },
 }
 
+impl AdminRequest {
+    /// The addresses that it gives to a member.
+    pub fn addresses(&self) -> Option<&Addresses> {
+        match self {
+            Self::Add { addresses, .. } => addresses.as_ref(),
+            Self::Replace { addresses, .. } | Self::Move { addresses, .. } => Some(addresses),
+            Self::Remove { .. } | Self::Promote { .. } | Self::Transfer { .. } => None,
+        }
+    }
+}
+
 /// A request's ID. It includes the boot counter, so a late answer cannot match a later process's
 /// request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -14,6 +14,7 @@ use bytes::Bytes;
 
 use crate::limits;
 use crate::proto::args::Args;
+use crate::proto::empty_payload::EmptyPayload;
 use crate::proto::entry::{Entry, EntryKind};
 use crate::proto::message::{BatchId, GatewayId};
 use crate::types::{BatchSeq, Boot, Incarnation, LogIndex, ServerId};
@@ -216,6 +217,7 @@ pub(crate) fn changes_users(entry: &Entry) -> bool {
     let mut rest = entry.payload.get(HEADER_BYTES..).unwrap_or_default();
     entry.kind == EntryKind::Batch
         && std::iter::from_fn(|| next_command(&mut rest)).any(|(code, ..)| code == ACL_CODE)
+        || matches!(EmptyPayload::of(entry), Some(EmptyPayload::PasswordRequired))
 }
 
 /// The commands of a payload that is known to be a valid batch.

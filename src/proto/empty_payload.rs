@@ -19,6 +19,7 @@ const LEADER_OFFSET: u8 = 5;
 const COMPARISON: u8 = 6;
 const CACHE_KEYS: u8 = 7;
 const EVICTION: u8 = 8;
+const PASSWORD_REQUIRED: u8 = 9;
 
 #[derive(Debug)]
 pub enum EmptyPayload<'a> {
@@ -43,6 +44,9 @@ pub enum EmptyPayload<'a> {
     /// Deletes these stored keys, except those that have changed since the leader chose them. From
     /// set 7.
     Eviction { chosen_at: Revision, keys: Args<'a> },
+    /// Every voter has `auth.password_file`. If the default user takes its password from there, it
+    /// now needs one on a node without that file too. From set 9.
+    PasswordRequired,
 }
 
 /// A part of script outcomes that are too large for their batch's entry, and are logged before it.
@@ -74,6 +78,7 @@ impl EmptyPayload<'_> {
             }
             Self::LeaderOffset(ms) => &[&[LEADER_OFFSET], &ms.to_le_bytes()],
             Self::Comparison { is_requested } => &[&[COMPARISON, u8::from(*is_requested)]],
+            Self::PasswordRequired => &[&[PASSWORD_REQUIRED]],
             Self::CacheKeys(keys) => &[&[CACHE_KEYS], &keys.encode()],
             Self::Eviction { chosen_at, keys } => {
                 &[&[EVICTION], &chosen_at.0.to_le_bytes(), &encode_args(*keys)]
@@ -95,6 +100,7 @@ impl EmptyPayload<'_> {
             MEMORY_LIMIT => EmptyPayload::MemoryLimit { bytes: number()?, default: number() },
             LEADER_OFFSET => EmptyPayload::LeaderOffset(number()?.cast_signed()),
             COMPARISON => EmptyPayload::Comparison { is_requested: fields.try_get_u8().ok()? != 0 },
+            PASSWORD_REQUIRED => EmptyPayload::PasswordRequired,
             CACHE_KEYS => return CacheKeys::decode(fields).map(EmptyPayload::CacheKeys),
             EVICTION => {
                 let chosen_at = Revision(number()?);

@@ -107,8 +107,10 @@ pub struct Alive {
     /// The entries that the sender must replay before it can serve, or `u64::MAX` if it is about to
     /// stop. The field is omitted if it is 0 and the last.
     pub backlog: u64,
-    /// The fields are omitted if they have their defaults.
+    /// The fields are omitted if they have their defaults and are the last.
     pub large: LargeNote,
+    /// Whether the sender has `auth.password_file`. The field is omitted unless it has.
+    pub has_password: bool,
 }
 
 /// See `node/backend/large_data.rs`.
@@ -285,7 +287,7 @@ impl Alive {
         let (holds, boot) = self.hold;
         fields.put_u8(holds.into());
         fields.put_u64_le(boot.0);
-        let has_large = self.large != LargeNote::default();
+        let has_large = self.large != LargeNote::default() || self.has_password;
         if self.is_halted || self.backlog > 0 || has_large {
             fields.put_u8(self.is_halted.into());
         }
@@ -296,6 +298,7 @@ impl Alive {
             fields.put_u64_le(self.large.command_bytes as u64);
             fields.put_u64_le(self.large.delay.as_millis() as u64);
         }
+        fields.extend(self.has_password.then_some(1));
         fields
     }
 
@@ -318,6 +321,7 @@ impl Alive {
             is_halted,
             backlog,
             large: large.unwrap_or_default(),
+            has_password: take_flag(fields) == Some(true),
         })
     }
 }

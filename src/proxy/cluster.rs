@@ -18,6 +18,7 @@ use super::node::{Condition, Needs, Node, NodeReport, Status};
 use super::wire::Wire;
 use crate::command_sets::PREVIOUS_RELEASE;
 use crate::diagnosis::DRAINING;
+use crate::diagnosis::denied;
 use crate::failover::is_endpoint;
 use crate::limits;
 use crate::types::{Instant, Lineage};
@@ -62,6 +63,8 @@ pub(super) struct Cluster {
     pub needs_history: bool,
     /// Whether clients must log in, as the last usable node has reported.
     pub needs_login: Option<bool>,
+    /// See [`Proxy::expect_remote_clients`](super::Proxy::expect_remote_clients).
+    pub has_remote_clients: bool,
 }
 
 impl Cluster {
@@ -77,6 +80,7 @@ impl Cluster {
             has_explained_discovery: false,
             needs_history: false,
             needs_login: None,
+            has_remote_clients: false,
         }
     }
 
@@ -198,6 +202,7 @@ impl Cluster {
         bytes: &[u8],
     ) -> Option<Status> {
         let place = self.nodes.iter().position(|node| node.has_socket(socket))?;
+        let was_refusing = self.refuses_remote_clients();
         let status = self.nodes[place].receive(settings, io, now, socket, bytes);
         self.choose_lineage(settings, io, now);
         match &status {
@@ -219,8 +224,15 @@ impl Cluster {
             }
             None => {}
         }
+        if self.refuses_remote_clients() && !was_refusing {
+            io.log(Level::Error, format!("this proxy is not ready: {}", denied()));
+        }
         self.review(io, now);
         status
+    }
+
+    fn refuses_remote_clients(&self) -> bool {
+        self.has_remote_clients && self.nodes.iter().any(|it| self.is_usable(it) && !it.needs_login)
     }
 
     fn has_ready_node(&self) -> bool {
@@ -404,6 +416,7 @@ impl Cluster {
 
     fn problem(&self, node: &Node) -> Option<String> {
         Some(match &node.condition {
+            _ if self.is_usable(node) && self.has_remote_clients && !node.needs_login => denied(),
             _ if self.is_usable(node) => return node.refusal.clone(),
             Condition::Unknown => "it has not answered yet".to_owned(),
             Condition::Down(reason) | Condition::Unavailable(_, reason) => reason.clone(),

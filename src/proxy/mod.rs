@@ -202,6 +202,19 @@ impl Proxy {
         self.places.admissions(false, describe(&self.connections))
     }
 
+    /// Declares that other hosts can reach the proxy, and that protected mode is on. The proxy is
+    /// then ready only while the cluster requires a login.
+    pub fn expect_remote_clients(&mut self) {
+        self.shared.cluster.has_remote_clients = true;
+    }
+
+    /// Declares that a client that was just accepted is on another host.
+    pub fn set_remote(&mut self, socket: SocketId) {
+        let is_protected = self.shared.cluster.has_remote_clients;
+        let entry = self.connections.get_mut(&socket.owner());
+        entry.into_iter().for_each(|entry| entry.connection.is_remote = is_protected);
+    }
+
     /// A client has connected. Returns the ID of its socket.
     pub fn accept(&mut self, now: Instant) -> SocketId {
         let socket = self.shared.io.new_owner();

@@ -180,8 +180,8 @@ impl Setup {
             }
             _ => {
                 self.caching.take_if(|_| name != "multi");
-                // After NOPERM or NOAUTH, no key is watched.
-                if name == "watch" && !reply.starts_with(b"-NO") {
+                // After NOPERM, NOAUTH or DENIED, no key is watched.
+                if name == "watch" && !reply.starts_with(b"-NO") && !reply.starts_with(b"-DENIED") {
                     self.watched.record(self.database, &request.command);
                     self.refused = None;
                 }

@@ -394,7 +394,12 @@ fn recover(
     };
     if let DirectoryState::SettingAside(pending) = &meta.standing {
         let kept = quarantine::path(dir, pending.number);
-        *start = Start::SetsAside { kept, why: pending.why.clone() };
+        let mut why = pending.why.clone();
+        if meta.is_before_repair() {
+            why += "; these are the old files of a repair, so this applies only to a start on this \
+                    folder, and not to the repaired node";
+        }
+        *start = Start::SetsAside { kept, why };
     } else if let Some(why) = quarantine::rejection_reason(meta) {
         *start = match quarantine::free_number(disk, &options)? {
             Some(number) => Start::SetsAside { kept: quarantine::path(dir, number), why },

@@ -68,3 +68,8 @@ pub fn password_doubt(password: &[u8]) -> Option<String> {
             .then(|| "the password starts or ends with whitespace, or has several lines".to_owned())
     })
 }
+
+/// The name of an environment variable, unless it is empty and so counts as unset.
+pub fn unless_empty(name: &'static str) -> Option<&'static str> {
+    std::env::var_os(name).is_none_or(|value| !value.is_empty()).then_some(name)
+}

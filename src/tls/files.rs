@@ -81,6 +81,18 @@ pub fn connector(ca: Option<&Path>, own: Option<[&Path; 2]>) -> Result<Arc<Clien
     Ok(Arc::new(config))
 }
 
+/// The same configuration for a client that has no certificate.
+pub(crate) fn without_certificate(config: &ClientConfig) -> Arc<ClientConfig> {
+    let anonymous = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .expect("ring supports them")
+        .with_root_certificates(RootCertStore::empty())
+        .with_no_client_auth();
+    let mut config = config.clone();
+    config.client_auth_cert_resolver = anonymous.client_auth_cert_resolver;
+    Arc::new(config)
+}
+
 /// The name that the certificate of `host:port` must have.
 pub fn server_name(address: &str) -> io::Result<ServerName<'static>> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);

@@ -9,10 +9,10 @@ mod transport;
 mod trust;
 
 pub use files::{connector, read_password};
-pub(crate) use files::{provider, server_name};
+pub(crate) use files::{provider, server_name, without_certificate};
 #[cfg(feature = "server")]
 pub(crate) use {
-    node::{NodeTls, is_server_certificate, is_valid_for},
+    node::{NodeTls, common_name, is_server_certificate, is_valid_for},
     trust::warning,
 };
 #[cfg(feature = "server")]

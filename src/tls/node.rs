@@ -75,7 +75,7 @@ impl NodeTls {
             super::trust::expiry(cas.as_deref().unwrap_or_default(), &chain);
         Ok(Some(Arc::new(NodeTls {
             settings: settings.clone(),
-            for_clients: acceptor(ca, own, settings.client_certificates)?,
+            for_clients: acceptor(ca, own, settings.asked_certificates())?,
             for_peers: acceptor(ca, own, ClientCertificates::Require)?,
             to_peers: ca.map(|ca| connector(Some(ca), Some(own))).transpose()?,
             expiry,
@@ -172,4 +172,12 @@ pub fn is_valid_for(certificate: &CertificateDer<'_>, address: &str) -> bool {
 /// Whether the extended key usage includes `serverAuth`; `None` if there is no such extension.
 pub fn is_server_certificate(certificate: &CertificateDer<'_>) -> Option<bool> {
     Some(parse_x509_certificate(certificate).ok()?.1.extended_key_usage().ok()??.value.server_auth)
+}
+
+/// The subject's common name. It is empty unless there is exactly one, in text form.
+pub fn common_name(certificate: &CertificateDer<'_>) -> Box<[u8]> {
+    let parsed = parse_x509_certificate(certificate).ok();
+    let mut names = parsed.iter().flat_map(|(_, fields)| fields.subject().iter_common_name());
+    let only = names.next().filter(|_| names.next().is_none());
+    only.and_then(|name| name.as_str().ok()).unwrap_or_default().as_bytes().into()
 }

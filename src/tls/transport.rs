@@ -13,7 +13,7 @@ use mio::net::TcpStream;
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ClientConnection, Connection, ServerConfig, ServerConnection};
 
-use crate::config::TlsMode;
+use crate::config::{TlsMode, is_local};
 
 const HANDSHAKE_RECORD: u8 = 0x16;
 /// The plaintext that is encrypted ahead of the socket.
@@ -83,6 +83,11 @@ impl Transport {
 
     pub(crate) fn is_plain(&self) -> bool {
         matches!(self.layer, Layer::Plain)
+    }
+
+    /// Whether it is in plaintext, and not known to be with this machine.
+    pub(crate) fn is_unverified(&self) -> bool {
+        self.is_plain() && !self.socket.peer_addr().is_ok_and(|it| is_local(it.ip()))
     }
 
     /// Whether a handshake is under way, or may still begin.

@@ -9,6 +9,7 @@ use anyhow::Result;
 use clap::error::ErrorKind;
 use clap::{ArgAction, Args, Command};
 use raftkv::client::{Client, Connector, LinkError, Url, Wire};
+use raftkv::sys::text::unless_empty;
 
 const DEFAULT_NODE: &str = "127.0.0.1:7101";
 
@@ -56,7 +57,7 @@ pub fn connector() -> &'static Connector {
 pub struct ConnectArguments {
     /// The nodes, as hosts, host:port pairs or URLs
     #[arg(short, long, value_name = "HOST:PORT,...", value_delimiter = ',')]
-    #[arg(default_value = DEFAULT_NODE, env = "RAFTKV_ENDPOINTS", hide_env_values = true)]
+    #[arg(default_value = DEFAULT_NODE, env = unless_empty("RAFTKV_ENDPOINTS"), hide_env_values = true)]
     connect: Vec<String>,
 
     /// One node's host; without a value, print a summary of this help
@@ -76,7 +77,7 @@ pub struct ConnectArguments {
     socket: Option<String>,
 
     /// The user name
-    #[arg(long, env = "RAFTKV_USER")]
+    #[arg(long, env = unless_empty("RAFTKV_USER"))]
     user: Option<String>,
 
     /// The password; other users of this machine can see flags [env: RAFTKV_PASSWORD]
@@ -88,7 +89,7 @@ pub struct ConnectArguments {
     askpass: bool,
 
     /// A file with the password
-    #[arg(long, value_name = "FILE", env = "RAFTKV_PASSWORD_FILE")]
+    #[arg(long, value_name = "FILE", env = unless_empty("RAFTKV_PASSWORD_FILE"))]
     password_file: Option<PathBuf>,
 
     /// The database number
@@ -100,15 +101,15 @@ pub struct ConnectArguments {
     tls: bool,
 
     /// Use TLS with these CAs
-    #[arg(long, value_name = "FILE", env = "RAFTKV_CACERT")]
+    #[arg(long, value_name = "FILE", env = unless_empty("RAFTKV_CACERT"))]
     cacert: Option<PathBuf>,
 
     /// Use TLS with this client certificate
-    #[arg(long, value_name = "FILE", requires = "key", env = "RAFTKV_CERT")]
+    #[arg(long, value_name = "FILE", requires = "key", env = unless_empty("RAFTKV_CERT"))]
     cert: Option<PathBuf>,
 
     /// The client certificate's private key
-    #[arg(long, value_name = "FILE", requires = "cert", env = "RAFTKV_KEY")]
+    #[arg(long, value_name = "FILE", requires = "cert", env = unless_empty("RAFTKV_KEY"))]
     key: Option<PathBuf>,
 
     /// Print help
@@ -183,7 +184,16 @@ impl ConnectArguments {
                 (_, host, Some(_)) => {
                     vec![format!("{}:{port}", host.as_deref().unwrap_or("127.0.0.1"))]
                 }
-                (None, None, None) => self.connect.clone(),
+                (None, None, None) => {
+                    // Each part is parsed by itself, and an error would show a part of the password.
+                    let is_rest = |it: &String| it.contains('@') && !it.contains("://");
+                    if self.connect.iter().skip(1).any(is_rest) {
+                        anyhow::bail!(
+                            "--connect: write a comma in a password as %2C, or use --url"
+                        );
+                    }
+                    self.connect.clone()
+                }
             };
         let mut builder = endpoints
             .into_iter()

@@ -8,9 +8,12 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use raftkv::client::Client;
+use raftkv::kv::commands::server::monitor::precedes_password;
 use raftkv::kv::dispatch::Spec;
 use raftkv::kv::manual;
 use raftkv::kv::table::TABLE;
+use raftkv::proto::args::Args;
+use raftkv::proto::inline::split_line;
 use raftkv::proto::reply_decoder::Value;
 use rustyline::completion::{Completer, Pair};
 use rustyline::error::ReadlineError;
@@ -235,14 +238,14 @@ fn command_names(client: &mut Client) -> Vec<String> {
 
 /// Whether a line may be saved in the history. Lines with passwords are not.
 fn belongs_in_history(line: &str) -> bool {
-    let words: Vec<String> = line.split_whitespace().map(str::to_ascii_lowercase).collect();
-    let is = |index: usize, word: &str| words.get(index).is_some_and(|it| it == word);
-    let has_auth = words.iter().any(|word| word == "auth");
-    let is_secret = is(0, "auth")
-        || is(0, "hello") && has_auth
-        || is(1, "setuser")
-        || words.iter().any(|word| word == "requirepass");
-    !words.is_empty() && !is_secret
+    let mut encoded = Vec::new();
+    let words: Vec<&[u8]> = match split_line(line.as_bytes(), &mut encoded) {
+        Ok(count) => Args::new(count, &encoded).iter().collect(),
+        Err(_) => {
+            line.split_whitespace().map(|it| it.trim_matches(['"', '\'']).as_bytes()).collect()
+        }
+    };
+    words.split_last().is_some_and(|(_, earlier)| !earlier.iter().any(|it| precedes_password(it)))
 }
 
 fn history_file(wanted: Option<PathBuf>) -> Option<PathBuf> {
@@ -386,6 +389,12 @@ mod tests {
         assert!(belongs_in_history("GET auth"));
         assert!(!belongs_in_history("auth secret"));
         assert!(!belongs_in_history("HELLO 3 AUTH default secret"));
+        for line in [r#""AUTH" secret"#, r#"'auth' "secret"#, r#""\x61uth" x"#, "TXN THEN 2 AUTH x"]
+        {
+            assert!(!belongs_in_history(line), "{line}");
+        }
+        assert!(!belongs_in_history(r#"ACL "SETUSER" app >secret"#));
+        assert!(!belongs_in_history(r#"CONFIG SET 'requirepass' secret"#));
         assert!(!belongs_in_history("   "));
     }
 }

@@ -59,7 +59,7 @@ pub struct Settings {
     pub(crate) large_command_memory: u64,
     /// The keys whose eviction this node allows.
     pub(crate) cache_keys: super::CacheKeys,
-    /// No members are configured, so the node runs alone on the default ports.
+    /// No members are configured, so the node runs alone.
     pub(crate) is_standalone: bool,
     pub(crate) allowed_hosts: Vec<String>,
     pub(crate) trace_endpoint: Option<String>,
@@ -95,8 +95,6 @@ pub struct Settings {
     /// The data directory was prepared for a restore, so this node must not help bootstrap a
     /// cluster.
     pub awaits_restore: bool,
-    /// The configuration file is missing or sets nothing.
-    pub has_empty_file: bool,
     /// [`Settings::would_bootstrap_alone`] of the configuration that was last reloaded.
     reloaded_bootstraps_alone: Option<bool>,
     /// This node keeps the cluster at its command set. It has no key in node.toml, because the
@@ -188,6 +186,11 @@ impl Settings {
         [self.tls.ca_file.as_deref(), self.tls.cert_file.as_deref()]
     }
 
+    /// Whether no client or browser ever sees this node's certificate.
+    pub fn has_tls_only_for_peers(&self) -> bool {
+        [self.tls.client, self.tls.http] == [super::TlsMode::Off; 2]
+    }
+
     /// Sets the defaults that depend on a node's `memory_bytes`.
     pub(super) fn fit_defaults(&mut self, memory_bytes: u64) {
         let spare = memory_bytes.saturating_sub(limits::MEMORY_OVERHEAD_BYTES);
@@ -239,9 +242,8 @@ impl Default for Settings {
             reads_by_lease: false,
             scrub_interval: limits::INTEGRITY_INTERVAL,
             compare_interval: limits::INTEGRITY_INTERVAL,
-            reports_loading: false,
+            reports_loading: true,
             awaits_restore: false,
-            has_empty_file: false,
             reloaded_bootstraps_alone: None,
             holds_upgrade: false,
             slowlog_threshold_us: 10_000,
@@ -257,13 +259,13 @@ impl Default for Settings {
             script_effects_bytes: limits::SCRIPT_EFFECTS_BYTES as u64,
             discovery_dns: None,
             discovery_size: 3,
-            always_primary: false,
-            cluster_view: false,
+            always_primary: true,
+            cluster_view: true,
             unix_socket: None,
             unix_socket_mode: 0o600,
             tls: Default::default(),
             cache_keys: Default::default(),
-            auth: Default::default(),
+            auth: super::AuthSettings { is_protected: true, ..Default::default() },
             max_client_buffers: scaled(limits::CLIENT_BUFFERS_BYTES),
             large_command_memory: scaled(limits::LARGE_MEMORY_BYTES),
         }
@@ -289,12 +291,14 @@ pub(super) struct Key {
 }
 
 impl Key {
-    /// Assigns a TOML value, or else the text as a string or as a comma-separated list.
+    /// Assigns a TOML value, or else the text as a string, a comma-separated list or a switch.
     pub fn assign_text(&self, settings: &mut Settings, text: &str) -> Result<(), String> {
         let quote = |text: &str| toml::Value::from(text.trim()).to_string();
         let items: Vec<_> = text.split(',').map(quote).collect();
         let mut first_error = None;
-        for form in [text, &quote(text), &format!("[{}]", items.join(",")), &format!("[{text}]")] {
+        let switch = super::parse_switch(text).map_or(String::new(), |is_on| is_on.to_string());
+        let lists = [format!("[{}]", items.join(",")), format!("[{text}]")];
+        for form in [text, &quote(text), &lists[0], &lists[1], &switch] {
             match Value::from_toml(form).map(|value| (self.assign)(settings, value)) {
                 Some(Ok(())) => return Ok(()),
                 Some(Err(error)) => first_error = first_error.or(Some(error)),

@@ -33,8 +33,7 @@ impl Settings {
         self.reloaded_bootstraps_alone.unwrap_or(at_start)
     }
 
-    /// Fails if `loaded` cannot be meant for this node. Its missing keys would take their defaults,
-    /// which turns TLS and passwords off. `member_peers` has the current members' peer addresses.
+    /// Fails if `loaded` cannot be meant for this node. `member_peers` has the current members' peer addresses.
     pub(crate) fn check_reload(
         &self,
         loaded: &Settings,
@@ -47,9 +46,7 @@ impl Settings {
         });
         let moves_lone_node =
             old.nodes.len() == 1 && new.nodes.len() == 1 && self.data_dir == loaded.data_dir;
-        let problem = if loaded.has_empty_file && !self.has_empty_file {
-            "has become empty".to_owned()
-        } else if loaded.id != self.id {
+        let problem = if loaded.id != self.id {
             format!("is for node {}, but this is node {}", loaded.id, self.id)
         } else if new.name != old.name {
             format!("is for cluster {:?}, but this node belongs to {:?}", new.name, old.name)
@@ -99,7 +96,6 @@ impl Settings {
                 changes.applied.push(key);
             }
         }
-        self.has_empty_file = loaded.has_empty_file;
         self.reloaded_bootstraps_alone = Some(loaded.would_bootstrap_alone());
         self.has_explicit_timeout = loaded.has_explicit_timeout;
         self.has_explicit_max_memory = loaded.has_explicit_max_memory;

@@ -227,7 +227,7 @@ pub(super) static TABLE: &[Setting] = &[
         always_primary,
         bool::to_string,
         Value::parse,
-        "Followers also report `master` in `INFO`, `ROLE` and `HELLO`."
+        "Followers also report `master` in `INFO`, `ROLE` and `HELLO`. The default is `false` with `client.redirect = \"moved\"`."
     ),
     key!(
         "client.cluster_view",
@@ -336,7 +336,7 @@ pub(super) static TABLE: &[Setting] = &[
             name: "limits.max_memory",
             show: |s| s.limits.max_memory.to_string(),
             assign: |s, value| {
-                s.limits.max_memory = value.bytes(0..=u64::MAX)?;
+                s.limits.max_memory = memory_limit(value)?;
                 s.has_explicit_max_memory = true;
                 Ok(())
             },
@@ -351,8 +351,8 @@ pub(super) static TABLE: &[Setting] = &[
                 Ok(())
             }),
         }),
-        help: "The store size in bytes at which commands that add data get `OOM`. An explicit 0 \
-               means no limit. If it is not set, it is [derived](MEMORY.md) from the \
+        help: "The store size in bytes at which commands that add data get `OOM`. It is at least 64 KiB, \
+               or 0 for no limit. If it is not set, it is [derived](MEMORY.md) from the \
                RAM or cgroup limit of the smallest voter.",
     },
     key!(
@@ -520,6 +520,20 @@ pub(super) static TABLE: &[Setting] = &[
         |mode: &_| name_of(CERTIFICATES, *mode),
         |value| Value::choice(value, CERTIFICATES),
         "On the client and HTTP ports: `\"off\"`, `\"optional\"` or `\"require\"`."
+    ),
+    key!(
+        "tls.certificate_login",
+        tls.certificate_login,
+        bool::to_string,
+        Value::parse,
+        "The common name of a client's certificate [selects its user](SECURITY.md#log-in-by-certificate)."
+    ),
+    key!(
+        "auth.protected_mode",
+        auth.is_protected,
+        bool::to_string,
+        Value::parse,
+        "Clients and peers on other hosts [need a password or a certificate](SECURITY.md#protected-mode)."
     ),
     key!(
         "auth.password_file",
@@ -742,5 +756,15 @@ fn check_interval(value: Value<'_>) -> Result<Duration, String> {
     match value.millis(0..=limits::INTEGRITY_INTERVAL_MS_MAX)? {
         ms @ 1..1000 => Err(format!("is {ms}, expected 0 or at least 1000 milliseconds")),
         ms => Ok(Duration::from_millis(ms)),
+    }
+}
+
+/// A lower limit holds next to nothing, and has probably lost its unit.
+fn memory_limit(value: Value<'_>) -> Result<u64, String> {
+    match value.bytes(0..=u64::MAX)? {
+        bytes @ 1..65_536 => Err(format!(
+            "is {bytes} bytes, expected at least 64 KiB or 0 for no limit; write a size such as \"512mb\""
+        )),
+        bytes => Ok(bytes),
     }
 }

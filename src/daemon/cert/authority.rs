@@ -21,12 +21,20 @@ use crate::daemon::create_file;
 const DAY: Duration = Duration::from_secs(86_400);
 const CA_DAYS: u16 = 3650;
 
+/// How long new certificates are valid.
+#[derive(Clone, Copy)]
+pub struct Lifetime {
+    pub days: u16,
+    /// A node's certificate ends with the CA instead. Browsers limit the lifetime of a server's
+    /// certificate, but if only peers see it, an earlier end would only stop the cluster.
+    pub nodes_follow_ca: bool,
+}
+
 pub struct Authority {
     pub path: PathBuf,
     pub certificate: Certificate,
     issuer: Issuer<'static, KeyPair>,
-    /// How long the certificates that it signs are valid.
-    days: u16,
+    lifetime: Lifetime,
 }
 
 impl Authority {
@@ -35,11 +43,14 @@ impl Authority {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        create_pair(path, |key| Ok(complete(params, path, key, CA_DAYS).self_signed(key)?.pem()))
+        let end = SystemTime::now() + DAY * CA_DAYS.into();
+        create_pair(path, |key| {
+            Ok(complete(params, unique_name(path, key), key, end).self_signed(key)?.pem())
+        })
     }
 
     /// Loads the CA. During a rotation the file has two certificates, and the key selects one.
-    pub fn open(path: &Path, days: u16) -> Result<Authority> {
+    pub fn open(path: &Path, lifetime: Lifetime) -> Result<Authority> {
         let key_path = path.with_extension("key");
         let key = read_to_string(&key_path).map_err(anyhow::Error::from);
         let key = key.and_then(|text| Ok(KeyPair::from_pem(&text)?));
@@ -56,13 +67,13 @@ impl Authority {
             )
         })?;
         let issuer = Issuer::from_ca_cert_der(certificate.der(), key)?;
-        Ok(Authority { path: path.to_owned(), certificate, issuer, days })
+        Ok(Authority { path: path.to_owned(), certificate, issuer, lifetime })
     }
 
     /// Whether the CA expires more than a day before the certificates that it signs now.
     pub fn expires_early(&self) -> bool {
         let left = self.certificate.fields().validity().time_to_expiration();
-        left.is_none_or(|left| left.whole_days() + 1 < i64::from(self.days))
+        left.is_none_or(|left| left.whole_days() + 1 < i64::from(self.lifetime.days))
     }
 
     /// Whether `certificate` is a node's from this CA, so that [`Authority::reissue`] loses
@@ -91,23 +102,35 @@ impl Authority {
             CertificateParams::new(Vec::from_iter(names.into_iter().flatten().cloned()))?;
         params.extended_key_usages =
             if names.is_some() { vec![ServerAuth, ClientAuth] } else { vec![ClientAuth] };
-        Ok(complete(params, path, key, self.days).signed_by(key, &self.issuer)?.pem())
+        let end = match names.is_some() && self.lifetime.nodes_follow_ca {
+            true => self.certificate.fields().validity().not_after.to_datetime().into(),
+            false => SystemTime::now() + DAY * self.lifetime.days.into(),
+        };
+        // A client's name can select its user. A node's has spaces, so it is never a user's.
+        let name = match names {
+            Some(_) => unique_name(path, key),
+            None => path.file_stem().unwrap_or_default().display().to_string(),
+        };
+        Ok(complete(params, name, key, end).signed_by(key, &self.issuer)?.pem())
     }
+}
+
+/// Two CAs are trusted at once during a rotation, so their names must differ.
+fn unique_name(path: &Path, key: &impl PublicKeyData) -> String {
+    let name = path.file_stem().unwrap_or_default().display();
+    format!("raftkv {name} {}", hex::encode(&key.der_bytes()[1..5]))
 }
 
 /// Adds the fields that all certificates have.
 fn complete(
     mut params: CertificateParams,
-    path: &Path,
+    name: String,
     key: &impl PublicKeyData,
-    days: u16,
+    end: SystemTime,
 ) -> CertificateParams {
-    let name = path.file_stem().unwrap_or_default().display();
-    // Two CAs are trusted at once during a rotation, so their names must differ.
-    let name = format!("raftkv {name} {}", hex::encode(&key.der_bytes()[1..5]));
     params.distinguished_name.push(DnType::CommonName, name);
     params.not_before = (SystemTime::now() - DAY).into();
-    params.not_after = (SystemTime::now() + DAY * days.into()).into();
+    params.not_after = end.into();
     // The default is derived from the key, and would repeat in a reissued certificate.
     let since_1970 = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64;
     params.serial_number =

@@ -16,7 +16,7 @@ use raftkv::config::NodeConfig;
 
 use super::arguments::NodeArguments;
 use super::create_file;
-use authority::Authority;
+use authority::{Authority, Lifetime};
 use certificate::{Certificate, node_files};
 use names::Names;
 
@@ -40,9 +40,9 @@ pub struct CertArguments {
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     san: Vec<String>,
 
-    /// How long node and client certificates are valid
-    #[arg(long, default_value_t = DAYS, value_parser = clap::value_parser!(u16).range(1..=3650))]
-    days: u16,
+    /// How long certificates are valid [default: 825; as long as the CA if only peers see them]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=3650))]
+    days: Option<u16>,
 }
 
 /// What a run does with one certificate file.
@@ -65,22 +65,33 @@ pub fn run(arguments: &CertArguments) -> Result<()> {
         settings.certificate_files().map(|file| Some(raftkv::tls::locate(base, file?)));
     let cas = ca.into_iter().chain([base.join("ca.pem"), "ca.pem".into()]);
     let other_ca = cas.into_iter().find(|path| path.exists());
-    let report =
-        issue_all(arguments, &settings.cluster.nodes, installed.as_deref(), other_ca.as_deref())?;
+    let nodes = (&settings.cluster.nodes[..], settings.has_tls_only_for_peers());
+    let report = issue_all(arguments, nodes, installed.as_deref(), other_ca.as_deref())?;
     println!("{report}Keep ca.key off the nodes; it is needed only to issue certificates.");
     Ok(())
 }
 
-/// Creates certificates with the additional names `san` and a random password, for `--secure`.
-pub fn secure(dir: &Path, nodes: &[NodeConfig], san: &[String]) -> Result<()> {
+/// Which ports of a new cluster use TLS.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Tls {
+    OnlyPeers,
+    AllPorts,
+}
+
+/// Creates certificates with the additional names `san`, and a random password. Existing files
+/// are kept.
+pub fn secure(dir: &Path, nodes: &[NodeConfig], san: &[String], tls: Tls) -> Result<()> {
     let arguments = CertArguments {
         node: NodeArguments::default(),
         dir: dir.into(),
-        client: vec!["client".to_owned()],
+        client: Vec::from_iter((tls == Tls::AllPorts).then(|| "client".to_owned())),
         san: san.to_vec(),
-        days: DAYS,
+        days: None,
     };
-    issue_all(&arguments, nodes, None, None)?;
+    issue_all(&arguments, (nodes, tls == Tls::OnlyPeers), None, None)?;
+    if dir.join("password").exists() {
+        return Ok(());
+    }
     let mut password = [0; 16];
     rand::TryRng::try_fill_bytes(&mut rand::rngs::SysRng, &mut password)?;
     create_file(&dir.join("password"), &(hex::encode(password) + "\n"), 0o600)
@@ -94,6 +105,7 @@ pub struct NodeFiles<'a> {
     pub installed: &'a Path,
     pub own: &'a Path,
     pub key: &'a Path,
+    pub is_only_for_peers: bool,
 }
 
 /// Issues a new node's certificate unless it has one, and returns "created" or "kept". It never
@@ -131,7 +143,8 @@ pub fn issue_for_new_node(
         files.key.display(),
         path.with_extension("key").display()
     );
-    let ca = Authority::open(&path, DAYS)?;
+    let ca =
+        Authority::open(&path, Lifetime { days: DAYS, nodes_follow_ca: files.is_only_for_peers })?;
     ensure!(
         Certificate::read_all(files.ca)?.contains(&ca.certificate),
         "the members do not trust {}: it is not in {}",
@@ -145,10 +158,14 @@ pub fn issue_for_new_node(
 }
 
 /// The configuration that uses the files of [`secure`].
-pub fn sections(id: u64) -> String {
+pub fn sections(id: u64, tls: Tls) -> String {
+    let clients = match tls {
+        Tls::OnlyPeers => "client = \"off\"\nhttp = \"off\"\n",
+        Tls::AllPorts => "",
+    };
     format!(
-        "[tls]\ncert_file = \"node{id}.pem\"\nkey_file = \"node{id}.key\"\nca_file = \"ca.pem\"\n\n\
-         [auth]\npassword_file = \"password\"\n"
+        "[tls]\ncert_file = \"node{id}.pem\"\nkey_file = \"node{id}.key\"\nca_file = \"ca.pem\"\n\
+         {clients}\n[auth]\npassword_file = \"password\"\n"
     )
 }
 
@@ -156,7 +173,7 @@ pub fn sections(id: u64) -> String {
 /// `other_ca` is the CA file that the cluster appears to use.
 fn issue_all(
     arguments: &CertArguments,
-    nodes: &[NodeConfig],
+    (nodes, is_only_for_peers): (&[NodeConfig], bool),
     installed: Option<&Path>,
     other_ca: Option<&Path>,
 ) -> Result<String> {
@@ -180,7 +197,9 @@ fn issue_all(
     let mut report = line(if is_new { "created" } else { "kept" }, &ca_path);
     let needs_ca = is_new || plan.values().any(|action| !matches!(action, Action::Keep));
     if needs_ca {
-        let ca = Authority::open(&ca_path, arguments.days)?;
+        let days = arguments.days.unwrap_or(DAYS);
+        let nodes_follow_ca = is_only_for_peers && arguments.days.is_none();
+        let ca = Authority::open(&ca_path, Lifetime { days, nodes_follow_ca })?;
         warn_about_ca(&ca, other_ca);
         execute(&plan, &ca, &requested)?;
     }

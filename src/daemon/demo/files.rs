@@ -17,10 +17,6 @@ const NODES: u16 = 3;
 const BASE_PORT: u16 = 7100;
 const PEER_OFFSET: u16 = 100;
 const HTTP_OFFSET: u16 = 200;
-/// The settings that `init` writes, except `drain_ms`: the demo has no load balancer, and Ctrl-C
-/// should stop it at once.
-const CLIENT_SETTINGS: &str =
-    "[client]\nalways_primary = true\ncluster_view = true\nunavailable_error = \"loading\"\n";
 
 /// The configuration and paths of one demo node.
 pub struct NodeFiles {
@@ -79,13 +75,13 @@ fn create(arguments: &DemoArguments, dir: &Path) -> Result<Vec<NodeFiles>> {
     let (nodes, base) = size_and_base_port(arguments)?;
     if arguments.secure {
         let settings = Settings::parse(&text(dir, 1, nodes, base), &Overrides::default())?;
-        cert::secure(dir, &settings.cluster.nodes, &[])?;
+        cert::secure(dir, &settings.cluster.nodes, &[], cert::Tls::AllPorts)?;
     }
     // Node 1's file is written last, so its presence means that all the files exist.
     for id in (1..=nodes).rev() {
         let path = config_path(dir, id);
         let security = if arguments.secure {
-            format!("\n{}", cert::sections(id.into()))
+            format!("\n{}", cert::sections(id.into(), cert::Tls::AllPorts))
         } else {
             String::new()
         };
@@ -106,7 +102,7 @@ fn text(dir: &Path, id: u16, nodes: u16, base: u16) -> String {
         )
         .expect("writing to a String cannot fail");
     }
-    text + "\n[cluster]\nname = \"demo\"\n\n" + CLIENT_SETTINGS
+    text + "\n[cluster]\nname = \"demo\"\n"
 }
 
 fn data_dir_line(data: &Path) -> String {

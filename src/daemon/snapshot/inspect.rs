@@ -144,7 +144,7 @@ fn as_table(location: &Location, contents: &Contents) -> String {
 }
 
 fn as_json(location: &Location, contents: &Contents) -> String {
-    let Contents { header, end, key_bytes, value_bytes, expiring, is_migrating } = contents;
+    let Contents { header, end, key_bytes, value_bytes, expiring, is_migrating, .. } = contents;
     let members = members(contents).into_iter().map(|member| {
         json!({
             "id": member.id.0,

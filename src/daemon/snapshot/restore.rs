@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use rand::TryRng as _;
 use rand::rngs::SysRng;
 
@@ -22,6 +22,7 @@ use raftkv::backup::snapshot::{
 use raftkv::backup::time::show_time;
 use raftkv::backup::{Error, ErrorKind};
 use raftkv::config::{NodeConfig, Settings};
+use raftkv::kv::acl::Users;
 use raftkv::kv::machine::StateMachine;
 use raftkv::node::restore::{NewCluster, SnapshotRewriter, restored_header, unix_ms_of};
 use raftkv::proto::snapshot::SnapshotHeader;
@@ -32,7 +33,7 @@ use raftkv::types::{Lineage, Revision, WallClock};
 use super::{awaiting, state};
 use crate::daemon::arguments::RestoreArguments;
 use crate::daemon::dropping::{self, Plan};
-use crate::daemon::{FAULT, USAGE, fail, fail_with, storage_options};
+use crate::daemon::{FAULT, USAGE, data_dir, fail, fail_with, storage_options};
 
 /// Runs the subcommand. Exits with 0, 1 or 2.
 pub fn restore(arguments: &RestoreArguments) -> ExitCode {
@@ -59,7 +60,8 @@ pub fn restore(arguments: &RestoreArguments) -> ExitCode {
         }
         Err(error) => return fail(FAULT, &error.message),
     };
-    let config = match arguments.node.parse() {
+    let claim = |config| data_dir::claim(&arguments.node, &config).map(|()| config);
+    let config = match arguments.node.parse().and_then(claim) {
         Ok(config) => config,
         Err(problem) => return fail_with(USAGE, &problem),
     };
@@ -80,6 +82,15 @@ enum Source {
 
 fn warn(warnings: impl IntoIterator<Item = impl std::fmt::Display>) {
     warnings.into_iter().for_each(|warning| eprintln!("warning: {warning}"));
+}
+
+fn check_login(users: &Users, config: &Settings) -> Result<()> {
+    ensure!(
+        users.have_login(config),
+        "the backup's cluster requires a login, and with this configuration no user could log in; \
+         set auth.password_file, whose password can be a new one, or auth.recovery_password_file"
+    );
+    Ok(())
 }
 
 fn open_directory(
@@ -103,6 +114,7 @@ fn open_directory(
         });
         Ok(replayed??)
     })?;
+    check_login(snapshot::users_of(&machine), config)?;
     warn(snapshot::is_migrating(&machine).then_some(MIGRATION_WARNING));
     prepare_state((machine, &header), plan, arguments, config)
 }
@@ -153,6 +165,7 @@ fn open_file(
     if contents.header.is_incomplete() && !arguments.allow_incomplete {
         bail!("{name}: {INCOMPLETE_WARNING}; --allow-incomplete restores it anyway");
     }
+    check_login(&contents.users, config)?;
     warn(contents.header.is_incomplete().then_some(INCOMPLETE_WARNING));
     warn(name_warning(&contents.header, None, &config.cluster.name));
     warn(contents.is_migrating.then_some(MIGRATION_WARNING));

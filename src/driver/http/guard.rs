@@ -12,8 +12,8 @@ use crate::proto::otlp::TraceParent;
 
 #[derive(Debug, Default)]
 pub(crate) struct Policy {
-    /// This node's own `http` address.
-    pub own_address: Option<String>,
+    /// This node's own peer, client and HTTP addresses.
+    pub own_addresses: Vec<String>,
     /// `http.allowed_hosts`: names, with or without a port, under which a proxy serves this node.
     pub allowed_hosts: Vec<String>,
     pub requires_auth: bool,
@@ -51,14 +51,14 @@ fn split_port(authority: &str) -> (&str, Option<&str>) {
         .map_or((authority, None), |(name, port)| (name, Some(port)))
 }
 
-/// Refuses DNS rebinding: a foreign name that resolves to an unprotected loopback listener.
+/// Refuses DNS rebinding: a foreign name that resolves to a listener that needs no login.
 pub(super) fn check_host(request: &Request, policy: &Policy) -> Result<(), Response> {
     let Some(host) = request.host().filter(|_| !policy.requires_auth) else {
         return Ok(());
     };
     let host = String::from_utf8_lossy(host);
     let (name, _) = split_port(&host);
-    let configured = policy.own_address.iter().chain(&policy.allowed_hosts);
+    let configured = policy.own_addresses.iter().chain(&policy.allowed_hosts);
     let mut known = configured.map(|known| split_port(known).0).chain(["localhost"]);
     if known.any(|known| known.eq_ignore_ascii_case(name))
         || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()

@@ -38,7 +38,6 @@ pub(super) const NO_MEMORY: Invalid =
 #[derive(Debug, Default)]
 pub(crate) struct Session {
     decoder: Decoder,
-    is_loopback: bool,
     /// Whether a further request may follow, if the client wants that.
     pub keeps_alive: bool,
     pub has_lacked_memory: bool,
@@ -70,8 +69,8 @@ enum State {
 }
 
 impl Session {
-    pub fn new(is_loopback: bool) -> Session {
-        Session { is_loopback, keeps_alive: true, ..Session::default() }
+    pub fn new() -> Session {
+        Session { keeps_alive: true, ..Session::default() }
     }
 
     pub fn held_bytes(&self) -> usize {
@@ -172,14 +171,7 @@ impl Session {
             Ok(conditions) => conditions,
             Err(response) => return self.respond(response, out),
         };
-        let routed = routes::route(
-            &request,
-            &conditions,
-            observed,
-            inbox.policy,
-            inbox.sizes,
-            self.is_loopback,
-        );
+        let routed = routes::route(&request, &conditions, observed, inbox.policy, inbox.sizes);
         if matches!(request.method(), b"GET" | b"HEAD") {
             self.read_conditions = conditions;
         }

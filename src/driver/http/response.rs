@@ -89,6 +89,7 @@ impl Response {
         let (prefix, message) = error.split_once(' ').unwrap_or((error, ""));
         let (status, code) = match prefix {
             "NOAUTH" | "WRONGPASS" => (401, "unauthorized"),
+            "DENIED" => (403, "protected_mode"),
             "NOPERM" => (403, "forbidden"),
             "WRONGTYPE" => (409, "wrong_type"),
             "COMPACTED" => (410, "compacted"),

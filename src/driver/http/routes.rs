@@ -206,7 +206,6 @@ pub(super) fn route(
     observed: Option<u64>,
     policy: &Policy,
     sizes: Sizes,
-    is_loopback: bool,
 ) -> Result<(HttpCommand, HttpContext), Response> {
     let (path, encoded_query) = split(request.path_and_query(), b'?');
     let path = if path.is_empty() { b"/" } else { path };
@@ -228,9 +227,7 @@ pub(super) fn route(
         let shape = Shape::Health { needs_space: path == b"/health", drain_status };
         return Ok((HttpCommand::new(shape, &[b"RAFT", b"HEALTH"]), HttpContext::default()));
     }
-    if is_loopback {
-        guard::check_host(request, policy)?;
-    }
+    guard::check_host(request, policy)?;
     guard::check_site(
         request,
         policy,

@@ -167,8 +167,10 @@ impl Store {
         self.credit_leases(entry, is_new_term);
         self.advance_clock(entry.time);
         self.wall_offset.apply(entry);
-        if let Some(payload) = EmptyPayload::of(entry) {
-            self.apply_memory_decision(payload);
+        match EmptyPayload::of(entry) {
+            Some(EmptyPayload::PasswordRequired) => self.require_password(),
+            Some(payload) => self.apply_memory_decision(payload),
+            None => {}
         }
         self.expire_due(limits::EXPIRE_KEYS);
         self.sessions.expire(self.clock);

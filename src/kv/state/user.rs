@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 
-use crate::config::PasswordHash;
+use crate::config::{PasswordHash, Settings};
 
 pub const DEFAULT: &str = "default";
 /// The user of `auth.recovery_password_file`. Other names have no space, so none can clash.
@@ -213,6 +213,16 @@ impl User {
         self.is_enabled && self.has_no_password && !(self.uses_file && file.is_some())
     }
 
+    /// Whether it would need no password on a node that has lost `auth.password_file`.
+    pub fn is_closed_only_by_file(&self) -> bool {
+        self.uses_file && self.has_no_password
+    }
+
+    /// Whether nobody could log in as this user on a node without `auth.password_file`.
+    pub fn needs_file(&self) -> bool {
+        self.is_enabled && self.uses_file && !self.has_no_password && self.passwords.is_empty()
+    }
+
     pub fn accepts(&self, password: PasswordHash, file: Option<PasswordHash>) -> bool {
         self.is_open(file)
             || self.is_enabled
@@ -315,6 +325,24 @@ impl Users {
 
     pub fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
         self.0.get(name).or_else(|| BUILT_IN.iter().find(|user| user.name.as_bytes() == name))
+    }
+
+    pub fn default_user(&self) -> &Arc<User> {
+        self.0.get(DEFAULT.as_bytes()).unwrap_or(&BUILT_IN[0])
+    }
+
+    /// Whether anyone could log in on a node with these settings.
+    pub fn have_login(&self, Settings { auth, tls, .. }: &Settings) -> bool {
+        let has_login = |user: &Arc<User>| {
+            user.is_enabled
+                && (user.has_no_password
+                    || !user.passwords.is_empty()
+                    || user.uses_file && auth.password_file.is_some()
+                    || tls.certificate_login)
+        };
+        auth.recovery_password_file.is_some()
+            || has_login(self.default_user())
+            || self.0.values().any(has_login)
     }
 
     /// The user with this name, if its rules list databases.

@@ -100,16 +100,13 @@ pub fn has_scripts(payload: &[u8]) -> bool {
 /// does not cover. So do the steps of uploads, but a trial can skip those that only add or drop bytes.
 pub fn is_replayable(entry: &Entry) -> bool {
     match entry.kind {
+        _ if changes_users(entry) => false,
         EntryKind::Empty => !matches!(
             EmptyPayload::of(entry),
             Some(EmptyPayload::Part(_) | EmptyPayload::CacheKeys(_))
         ),
         EntryKind::Batch => {
-            !changes_users(entry)
-                && !matches!(
-                    upload_step(entry),
-                    Some(UploadStep::Run { .. } | UploadStep::Limit(_))
-                )
+            !matches!(upload_step(entry), Some(UploadStep::Run { .. } | UploadStep::Limit(_)))
         }
         EntryKind::Membership | EntryKind::CommandSet => false,
     }

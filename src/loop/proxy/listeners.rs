@@ -15,6 +15,7 @@ use mio::{Registry, Token};
 use super::super::LoopError;
 use super::super::listener::Listener;
 use super::socket::Socket;
+use crate::config::is_local;
 use crate::limits;
 use crate::sys::service;
 use crate::types::Instant;
@@ -100,16 +101,15 @@ impl Listeners {
                     listener
                 }
             };
-            if matches!(address, Address::Tcp(_)) && !listener.address().ip().is_loopback() {
-                log::warn!(
-                    "{address} is reachable from other hosts, without TLS; the proxy cannot hide a \
-                     failure of a connection that crosses the network"
-                );
-            }
             listener.register(registry, Token(token))?;
             listeners.push((address.clone(), listener));
         }
         Ok(Listeners(listeners))
+    }
+
+    /// Whether only this machine can connect.
+    pub fn are_local(&self) -> bool {
+        self.0.iter().all(|(_, listener)| is_local(listener.address().ip()))
     }
 
     pub fn describe(&self) -> String {
@@ -128,10 +128,12 @@ impl Listeners {
         self.0.iter().map(|(_, listener)| listener.deadline()).min().unwrap_or(Instant::NEVER)
     }
 
-    /// Hands a bounded number of waiting connections to `admit`.
-    pub fn accept(&mut self, most: usize, now: Instant, mut admit: impl FnMut(Socket)) {
+    /// Hands a bounded number of waiting connections to `admit`, each with whether it is local.
+    pub fn accept(&mut self, most: usize, now: Instant, mut admit: impl FnMut(Socket, bool)) {
         for (_, listener) in &mut self.0 {
-            listener.accept_at_most(most, now, |stream, _| admit(Socket::accepted(stream)));
+            listener.accept_at_most(most, now, |stream, source| {
+                admit(Socket::accepted(stream), is_local(source.ip()))
+            });
         }
     }
 

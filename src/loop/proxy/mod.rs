@@ -50,6 +50,8 @@ pub struct Options {
     pub http: Option<String>,
     /// How to connect to the nodes, if they use TLS.
     pub tls: Option<Arc<rustls::ClientConfig>>,
+    /// Clients on other hosts are served only if they log in with a password.
+    pub is_protected: bool,
     /// Further clients are served only if they are probes or operators.
     pub max_clients: usize,
     /// The listening sockets that the service manager has kept, by name.
@@ -110,10 +112,15 @@ impl ProxyServer {
         {
             std::thread::sleep(Duration::from_millis(1));
         }
+        let timeout = settings.timeout;
+        let mut proxy =
+            Proxy::new(settings).with_limit(options.max_clients, process::open_files_limit());
+        if options.is_protected && !listeners.are_local() {
+            proxy.expect_remote_clients();
+        }
         Ok(ProxyServer {
-            timeout: settings.timeout,
-            proxy: Proxy::new(settings)
-                .with_limit(options.max_clients, process::open_files_limit()),
+            timeout,
+            proxy,
             file_times: options.modification_times(),
             files_due_at: Instant::ZERO,
             options,
@@ -259,8 +266,11 @@ impl ProxyServer {
         if let Some(http) = &mut self.http {
             http.accept(self.poll.registry(), now);
         }
-        self.listeners.accept(self.proxy.admissions().min(most), now, |mut socket| {
+        self.listeners.accept(self.proxy.admissions().min(most), now, |mut socket, is_local| {
             let id = self.proxy.accept(now);
+            if !is_local {
+                self.proxy.set_remote(id);
+            }
             match socket.register(self.poll.registry(), id) {
                 Ok(()) => _ = self.sockets.insert(id, socket),
                 Err(error) => self.proxy.lost(now, id, &error.to_string()),

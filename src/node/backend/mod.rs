@@ -7,6 +7,7 @@ mod large_data;
 mod leadership;
 mod memory;
 pub mod notes;
+mod protection;
 pub mod readiness;
 pub mod repairs;
 mod replay;

@@ -6,7 +6,7 @@
 
 use super::Backend;
 use super::health::Impairment;
-use crate::diagnosis::{CONTRADICTED, DRAINING, HALTED};
+use crate::diagnosis::{CONTRADICTED, DRAINING, HALTED, denied};
 use crate::kv::commands::server::fence;
 use crate::kv::panic_site::Site;
 use crate::node::replies::{left_behind, loading, refusal};
@@ -42,6 +42,10 @@ pub enum NotReady<'a> {
     Full(GrowthRefusal),
     /// It still serves, but asks clients to leave.
     Draining,
+    /// Protected mode refuses the clients on other hosts, because they need no password.
+    NoSecret,
+    /// The cluster requires a login, and no user can log in on this node.
+    NoLogin,
 }
 
 impl NotReady<'_> {
@@ -51,6 +55,11 @@ impl NotReady<'_> {
             Self::Impaired(Impairment::DiskFull) => return left_behind(),
             Self::Full(why) => return refusal(why),
             Self::Draining => return Reply::Error(DRAINING.into()),
+            Self::NoSecret => return Reply::Error(denied().into()),
+            Self::NoLogin => "the cluster requires a login, but no user can log in on this node; \
+                              set auth.password_file, or auth.recovery_password_file to repair the \
+                              users"
+                .to_owned(),
             Self::Inactive(reason) => format!("{}: {reason}", Impairment::Inactive),
             Self::Halted(site) => format!("{HALTED}: it has panicked twice while {site}"),
             Self::Fenced(successor) => fence::cause(successor),
@@ -166,6 +175,8 @@ mod tests {
             (NotReady::Full(GrowthRefusal::Memory), Unready::MemoryFull),
             (NotReady::Full(GrowthRefusal::Disk), Unready::DisksFull),
             (NotReady::Draining, Unready::Draining),
+            (NotReady::NoSecret, Unready::NoSecret),
+            (NotReady::NoLogin, Unready::Other),
             (impaired(Impairment::Inactive), Unready::Other),
             (impaired(Impairment::Removed), Unready::Other),
             (impaired(Impairment::FilesLost), Unready::FilesLost),

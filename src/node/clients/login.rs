@@ -9,7 +9,8 @@ use crate::kv::acl::{DEFAULT, Proof};
 pub enum Login {
     /// The default user, as long as that has no password.
     Anonymous,
-    /// The credentials of the HTTP request are wrong, or those of a login were already revoked.
+    /// The credentials of the HTTP request are wrong, those of a login were already revoked, or the
+    /// certificate names no user.
     Rejected,
     User(Arc<str>),
 }
@@ -20,6 +21,20 @@ impl Login {
     }
 }
 
+/// Where a connection comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Source {
+    /// This machine, over loopback or the Unix socket.
+    Local,
+    Remote,
+    /// Another host, through a proxy in protected mode. That mode applies even if this node's is off.
+    RemoteByProxy,
+}
+
+/// A user's name, and the hash of the password. Without one, the name is that in the connection's
+/// certificate.
+pub type Candidate = (Box<[u8]>, Option<PasswordHash>);
+
 /// The credentials of a connection's last login.
 ///
 /// A login is checked on the node's local state, which may lack an acknowledged change of users. It
@@ -27,12 +42,18 @@ impl Login {
 /// `proof`.
 #[derive(Debug)]
 pub struct Credentials {
-    /// User names with password hashes, in the order in which they are tried. An HTTP token can be
-    /// read in two ways.
-    pub candidates: Vec<(Box<[u8]>, PasswordHash)>,
-    /// `None` if the credentials were rejected.
+    /// In the order in which they are tried. An HTTP token can be read in two ways.
+    pub candidates: Vec<Candidate>,
+    /// `None` if the credentials were rejected, or are a certificate, which no change of users can
+    /// revoke by itself.
     pub proof: Option<Proof>,
     pub confirmation: Confirmation,
+}
+
+impl Credentials {
+    pub fn is_certificate(&self) -> bool {
+        matches!(self.candidates[..], [(_, None)])
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

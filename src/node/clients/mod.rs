@@ -30,7 +30,7 @@ pub use keyspace_events::StoringEvents;
 use large_output::{LargeOutput, Unsent};
 use large_pops::LargePops;
 pub use large_pops::large_pop_bytes;
-pub use login::{Confirmation, Credentials, Login};
+pub use login::{Candidate, Confirmation, Credentials, Login, Source};
 use script_window::ScriptWindow;
 pub use state::{Barrier, Event, Obstacle, State};
 use state::{Parked, ParkedBytes};
@@ -40,7 +40,7 @@ use super::effect::Effect;
 use super::facts::ClientInfo;
 use super::notices::Notices;
 use super::replies::SILENCE;
-use crate::config::{NotifyFlags, Settings};
+use crate::config::{NotifyFlags, Settings, is_local};
 use crate::diagnosis::limits::UNREAD_MESSAGES;
 use crate::kv::acl::Proof;
 use crate::kv::dispatch::{ConnectionSettings, Spec, Trait};
@@ -124,6 +124,9 @@ pub struct Client {
     pub waited_ms: u64,
     /// Its last `CONFIG SET` that went into the log, with the keyspace events that it sets.
     pub storing_events: Option<StoringEvents>,
+    pub source: Source,
+    /// The common name of its verified certificate.
+    pub certificate: Option<Box<[u8]>>,
     pub login: Login,
     pub credentials: Option<Box<Credentials>>,
     /// The client has closed its side of the connection, and can still receive replies.
@@ -313,6 +316,8 @@ impl Clients {
             self.connections.resize_with(place + 1, || None);
         }
         let client = Client {
+            source: if is_local(info.address.ip()) { Source::Local } else { Source::Remote },
+            certificate: None,
             info,
             protocol: Protocol::Resp2,
             settings: ConnectionSettings::default(),

@@ -6,10 +6,13 @@
 //! Until then, each of the client's reads and writes carries a proof of the password, which is
 //! checked where the command takes effect. The old password therefore gives no access to data, and
 //! a login costs no round trip.
+//!
+//! In protected mode, a client on another host needs a secret: a password or a verified certificate.
+//! A user without a password therefore admits only local clients, and those with a certificate.
 
 use super::client_list::client_line;
 use super::transaction::refuse_in_transaction;
-use crate::config::PasswordHash;
+use crate::config::{PasswordHash, Settings};
 use crate::kv::acl::{self, DEFAULT, Denial, Proof, RECOVERY};
 use crate::kv::dispatch::{self, CommandArgs, Flags, Group, NEVER_LOGGED, ReadMode, Trait};
 use crate::kv::error::CommandError;
@@ -19,7 +22,7 @@ use crate::limits;
 use crate::node::auth::LoggedDenial;
 use crate::node::backend::Backend;
 use crate::node::backend::readiness::NotReady;
-use crate::node::clients::{Client, Confirmation, Credentials, Login};
+use crate::node::clients::{Candidate, Client, Confirmation, Credentials, Login, Source};
 use crate::node::effect::Effect;
 use crate::proto::args::Args;
 use crate::proto::reply::{Reply, escape_echo};
@@ -38,33 +41,81 @@ fn users_unknown(backend: &Backend) -> Reply {
     backend.halt().map_or(Reply::Error(text.into()), NotReady::reply)
 }
 
+/// Whether protected mode keeps this client from acting as a user that has no password. If
+/// certificates name users, one admits its holder only as that user.
+#[inline]
+pub fn needs_password(backend: &Backend, client: &Client) -> bool {
+    let Settings { auth, tls, .. } = &backend.config;
+    match client.source {
+        Source::Local => false,
+        Source::Remote => {
+            auth.is_protected && (client.certificate.is_none() || tls.certificate_login)
+        }
+        Source::RemoteByProxy => true,
+    }
+}
+
+fn admits_anonymous(backend: &Backend, client: &Client) -> bool {
+    backend.auth.is_open(&backend.config, backend.replica.store().users())
+        && !needs_password(backend, client)
+}
+
 pub fn is_authenticated(backend: &Backend, client: &Client) -> bool {
     match client.login {
-        Login::Anonymous => backend.auth.is_open(&backend.config, backend.replica.store().users()),
+        Login::Anonymous => admits_anonymous(backend, client),
         Login::Rejected => false,
         Login::User(_) => true,
     }
 }
 
-/// Whether the cluster uses neither passwords nor ACLs, so that nothing needs checking.
+/// Whether nothing needs checking, because the cluster uses neither passwords nor ACLs and this
+/// client may rely on that.
 #[inline]
-pub fn is_unprotected(backend: &Backend) -> bool {
+pub fn is_unchecked(backend: &Backend, id: ClientId) -> bool {
     backend.auth.knows_users()
         && backend.config.auth.password.is_none()
         && backend.replica.store().users().is_empty()
+        && backend.clients.get(id).is_some_and(|client| {
+            client.login != Login::Rejected && !needs_password(backend, client)
+        })
+}
+
+/// The error of protected mode, if that is why the client cannot act as this user.
+fn protected_refusal(backend: &Backend, client: &Client, name: &[u8]) -> Option<Reply> {
+    let user = backend.replica.store().users().get(name)?;
+    (needs_password(backend, client) && user.is_open(backend.config.auth.password))
+        .then(|| NotReady::NoSecret.reply())
 }
 
 pub(super) fn unauthenticated(backend: &Backend, client: &Client) -> Reply {
-    match client.login {
+    match client.credentials.as_ref().and_then(|it| it.candidates.last()) {
         _ if !backend.auth.knows_users() => users_unknown(backend),
-        Login::Rejected => CommandError::WrongPassword.reply(),
-        _ => Reply::Error("NOAUTH Authentication required.".into()),
+        Some((name, None)) => {
+            let name = escape_echo(name, limits::ECHO_BYTES);
+            let text = format!(
+                "WRONGPASS the client certificate's name '{name}' is not an enabled user; create \
+                 that user, or log in with a password"
+            );
+            Reply::Error(text.into())
+        }
+        Some((name, _)) if client.login == Login::Rejected => {
+            protected_refusal(backend, client, name)
+                .unwrap_or_else(|| CommandError::WrongPassword.reply())
+        }
+        _ => protected_refusal(backend, client, DEFAULT.as_bytes())
+            .unwrap_or_else(|| Reply::Error("NOAUTH Authentication required.".into())),
     }
 }
 
-fn verify(backend: &Backend, name: &[u8], password: PasswordHash) -> Option<Login> {
+/// Without a password, `name` is that in the client's certificate.
+fn verify(
+    backend: &Backend,
+    id: ClientId,
+    name: &[u8],
+    password: Option<PasswordHash>,
+) -> Option<Login> {
     let secrets = &backend.config.auth;
-    if name == b"recovery" && secrets.recovery_password == Some(password) {
+    if name == b"recovery" && password.is_some() && secrets.recovery_password == password {
         return Some(Login::User(RECOVERY.into()));
     }
     let user = backend
@@ -73,41 +124,61 @@ fn verify(backend: &Backend, name: &[u8], password: PasswordHash) -> Option<Logi
         .users()
         .get(name)
         .filter(|_| backend.auth.knows_users() && name != RECOVERY.as_bytes())?;
-    // A default user without a password accepts any. Such a login counts as anonymous, so that it
-    // ends when a password is set.
-    let is_anonymous = *user.name == *DEFAULT && user.is_open(secrets.password);
-    user.accepts(password, secrets.password)
-        .then(|| if is_anonymous { Login::Anonymous } else { Login::User(user.name.clone()) })
+    let named = Login::User(user.name.clone());
+    match password {
+        None => user.is_enabled.then_some(named),
+        Some(password) if !user.is_open(secrets.password) => {
+            user.accepts(password, secrets.password).then_some(named)
+        }
+        Some(_) if needs_password(backend, backend.clients.get(id)?) => None,
+        // A default user without a password accepts any. Such a login counts as anonymous, so that
+        // it ends when a password is set.
+        Some(_) => Some(if *user.name == *DEFAULT { Login::Anonymous } else { named }),
+    }
 }
 
 /// An HTTP token can be `user:password` or the default user's password, so there are several
 /// candidates. One that logs in as a named user wins. Otherwise the last one decides, so
 /// `user:wrong` is refused although the default user accepts any password.
-fn verify_any(backend: &Backend, candidates: &[(Box<[u8]>, PasswordHash)]) -> Option<Login> {
-    let mut logins = candidates.iter().map(|(name, password)| verify(backend, name, *password));
+fn verify_any(backend: &Backend, id: ClientId, candidates: &[Candidate]) -> Option<Login> {
+    let mut logins = candidates.iter().map(|(name, password)| verify(backend, id, name, *password));
     let named = logins.clone().flatten().find(|login| *login != Login::Anonymous);
     named.or_else(|| logins.next_back()?)
 }
 
 /// Records the verdict on `candidates`. The recovery user does not depend on replicated state, and
 /// an anonymous client is checked with every command. Any other verdict needs to be confirmed.
-fn set_login(
-    backend: &mut Backend,
-    id: ClientId,
-    login: Login,
-    candidates: Vec<(Box<[u8]>, PasswordHash)>,
-) {
+fn set_login(backend: &mut Backend, id: ClientId, login: Login, candidates: Vec<Candidate>) {
     let (users, file) = (backend.replica.store().users(), backend.config.auth.password);
     let proof = candidates.iter().find_map(|(name, password)| {
         let user = users.get(name).filter(|user| login == Login::User(user.name.clone()))?;
-        user.accepts(*password, file).then(|| Proof::of(user, *password, file))
+        password.filter(|it| user.accepts(*it, file)).map(|it| Proof::of(user, it, file))
     });
     let Some(client) = backend.clients.find(id) else { return };
     client.login = login;
-    let is_local = client.login == Login::Anonymous || client.user() == RECOVERY;
+    let is_final = client.login == Login::Anonymous || client.user() == RECOVERY;
     let credentials = Credentials { candidates, proof, confirmation: Confirmation::Needed };
-    client.credentials = (!is_local).then(|| Box::new(credentials));
+    client.credentials = (!is_final).then(|| Box::new(credentials));
     backend.clients.note_login(id);
+}
+
+/// The login that the client's certificate offers.
+fn certified(backend: &Backend, id: ClientId) -> Option<Candidate> {
+    let client = backend.clients.get(id).filter(|_| backend.config.tls.certificate_login)?;
+    Some((client.certificate.clone()?, None))
+}
+
+/// Records the name in a client's verified certificate.
+pub fn certify(backend: &mut Backend, id: ClientId, name: Box<[u8]>) {
+    backend.clients.find(id).into_iter().for_each(|client| client.certificate = Some(name.clone()));
+    reset_login(backend, id);
+}
+
+/// Gives a connection the login that it has before any `AUTH`: its certificate's user, or none.
+pub(super) fn reset_login(backend: &mut Backend, id: ClientId) {
+    let candidates = Vec::from_iter(certified(backend, id));
+    let otherwise = if candidates.is_empty() { Login::Anonymous } else { Login::Rejected };
+    set_login(backend, id, verify_any(backend, id, &candidates).unwrap_or(otherwise), candidates);
 }
 
 /// Checks a login again after the read barrier with this number has passed.
@@ -121,7 +192,7 @@ pub(super) fn confirm(
     let is_due =
         |it: &Credentials| matches!(it.confirmation, Confirmation::Awaits(n) if n <= barrier);
     let Some(credentials) = credentials.filter(|it| is_due(it)) else { return };
-    let login = verify_any(backend, &credentials.candidates).unwrap_or(Login::Rejected);
+    let login = verify_any(backend, id, &credentials.candidates).unwrap_or(Login::Rejected);
     let Some(client) = backend.clients.find(id) else { return };
     client.credentials.iter_mut().for_each(|it| it.confirmation = Confirmation::Done);
     if std::mem::replace(&mut client.login, login) != client.login {
@@ -130,18 +201,22 @@ pub(super) fn confirm(
 }
 
 /// Whether the command is a login that this node's state refuses.
-pub(super) fn is_failing_login(backend: &Backend, (command, args): CommandArgs<'_>) -> bool {
+pub(super) fn is_failing_login(
+    backend: &Backend,
+    id: ClientId,
+    (command, args): CommandArgs<'_>,
+) -> bool {
     let credentials = command.credentials.and_then(|credentials| credentials(args));
     credentials.is_some_and(|[name, password]| {
-        has_needless_password(backend, args)
-            || verify(backend, name, PasswordHash::of(password)).is_none()
+        has_needless_password(backend, id, args)
+            || verify(backend, id, name, Some(PasswordHash::of(password))).is_none()
     })
 }
 
 /// Whether a login is `AUTH password` although the default user has none, which Redis reports as an
 /// error.
-pub(super) fn has_needless_password(backend: &Backend, args: Args<'_>) -> bool {
-    args.len() == 2 && backend.auth.is_open(&backend.config, backend.replica.store().users())
+pub(super) fn has_needless_password(backend: &Backend, id: ClientId, args: Args<'_>) -> bool {
+    args.len() == 2 && backend.clients.get(id).is_some_and(|it| admits_anonymous(backend, it))
 }
 
 /// `AUTH` and `HELLO`. Without credentials, the connection must be authenticated already.
@@ -155,8 +230,8 @@ pub(super) fn log_in(
         let refused = backend.clients.get(id).filter(|client| !is_authenticated(backend, client));
         return refused.map_or(Ok(()), |client| Err(unauthenticated(backend, client)));
     };
-    let password = PasswordHash::of(password);
-    let Some(login) = verify(backend, name, password) else {
+    let password = Some(PasswordHash::of(password));
+    let Some(login) = verify(backend, id, name, password) else {
         return Err(refuse_login(backend, now, id, name));
     };
     set_login(backend, id, login, vec![(name.into(), password)]);
@@ -169,21 +244,24 @@ fn refuse_login(backend: &mut Backend, now: Instant, id: ClientId, name: &[u8]) 
         return users_unknown(backend);
     }
     log_denial(backend, now, id, Some(name), Denial { reason: "auth", object: "AUTH".to_owned() });
-    CommandError::WrongPassword.reply()
+    let denied =
+        backend.clients.get(id).and_then(|client| protected_refusal(backend, client, name));
+    denied.unwrap_or_else(|| CommandError::WrongPassword.reply())
 }
 
-/// Every HTTP request is authenticated again, by `user:password` or the default user's password.
-/// Credentials that were confirmed on this connection need no further barrier.
+/// Every HTTP request is authenticated again, by `user:password`, the default user's password or
+/// the certificate. Credentials that were confirmed on this connection need no further barrier.
 pub(super) fn log_in_http(backend: &mut Backend, now: Instant, id: ClientId, token: Option<&[u8]>) {
-    let candidate = |name: &[u8], password| (name.into(), PasswordHash::of(password));
+    let candidate = |name: &[u8], password| (name.into(), Some(PasswordHash::of(password)));
     let default = DEFAULT.as_bytes();
-    let candidates =
-        token.map_or(Vec::new(), |token| match token.iter().position(|byte| *byte == b':') {
+    let candidates = token.map_or(Vec::from_iter(certified(backend, id)), |token| {
+        match token.iter().position(|byte| *byte == b':') {
             Some(0) => vec![candidate(default, &token[1..])],
             Some(at) => vec![candidate(default, token), candidate(&token[..at], &token[at + 1..])],
             None => vec![candidate(default, token)],
-        });
-    let login = match (verify_any(backend, &candidates), candidates.last()) {
+        }
+    });
+    let login = match (verify_any(backend, id, &candidates), candidates.last()) {
         (Some(login), _) => login,
         (None, None) => Login::Anonymous,
         (None, Some((name, _))) => {
@@ -266,9 +344,20 @@ pub(super) fn authorize(
     Err(reply)
 }
 
-/// Closes the connections that the current users and password files no longer allow.
+/// Closes the connections that the current users and settings no longer allow. A certificate that
+/// has not logged its holder in gets another try.
 pub(super) fn enforce(backend: &mut Backend, effects: &mut Vec<Effect>) {
     let ids: Vec<_> = backend.clients.iter_with_ids().map(|(id, _)| id).collect();
+    let awaits_user = |client: &Client| {
+        !matches!(client.login, Login::User(_))
+            && client.certificate.is_some()
+            && client.credentials.as_ref().is_none_or(|it| it.is_certificate())
+    };
+    for id in &ids {
+        if backend.clients.get(*id).is_some_and(awaits_user) {
+            reset_login(backend, *id);
+        }
+    }
     enforce_on(backend, ids, effects);
 }
 
@@ -286,7 +375,12 @@ fn enforce_on(
 }
 
 fn is_revoked(backend: &Backend, id: ClientId, client: &Client) -> bool {
+    let has_outdated_login = client.credentials.as_ref().is_some_and(|it| {
+        it.is_certificate() && !backend.config.tls.certificate_login
+            || it.proof == Some(Proof::NoPassword) && needs_password(backend, client)
+    });
     match backend.replica.store().users().get(client.user().as_bytes()) {
+        _ if has_outdated_login => true,
         _ if client.user() == RECOVERY => backend.config.auth.recovery_password.is_none(),
         // An idle client stays connected, and gets NOAUTH for its next command. So does one whose
         // login was rejected, because each of its pending commands fails by itself.

@@ -85,7 +85,7 @@ impl Frontend {
             }
             Resolved::Invalid(error, args) => {
                 // As in Redis, a missing permission is reported before invalid arguments.
-                if !access::is_unprotected(backend)
+                if !access::is_unchecked(backend, id)
                     && let Ok(command) = TABLE.named(*args)
                     && command.takes(args.len())
                     && let Err(denied) = access::admit(

@@ -45,8 +45,8 @@ pub fn gate(data: &DataPath, backend: &Backend, id: ClientId, call: CommandArgs<
     {
         return Gate::Refuse(why.reply());
     }
-    let is_permitted = client.login != Login::Rejected && access::is_unprotected(backend)
-        || access::check(backend, client, call).is_ok();
+    let is_permitted =
+        access::is_unchecked(backend, id) || access::check(backend, client, call).is_ok();
     let is_usual = is_permitted
         && call.0.is_data()
         && backend.replica.accepts_every_command()
@@ -76,7 +76,7 @@ fn gate_unusual(
             && !is_on(Mutation::OomIgnoresPipeline)
             && (TABLE.grows(command, args) || is_exec && client.block.grows())
     };
-    let reason = if !is_permitted || access::is_failing_login(backend, call) {
+    let reason = if !is_permitted || access::is_failing_login(backend, id, call) {
         // HTTP requests log in one by one. If that login was rejected, an earlier request's barrier
         // has not checked it again, so it needs its own.
         (!has_passed || client.login == Login::Rejected && client.is_unconfirmed())

@@ -21,7 +21,7 @@ use super::{Frontend, access};
 use crate::kv::dispatch::{Flags, ReadMode, Task, Trait, during};
 use crate::limits::{self, scaled};
 use crate::node::backend::Backend;
-use crate::node::clients::{Client, Clients, Login, Obstacle, State, large_pop_bytes};
+use crate::node::clients::{Client, Clients, Obstacle, State, large_pop_bytes};
 use crate::node::effect::Effect;
 use crate::node::requests::Requests;
 use crate::proto::message::GrowthRefusal;
@@ -169,7 +169,7 @@ impl Frontend {
         let is_node_usual = growth_refusal.is_none()
             && !backend.is_halted()
             && backend.replica.accepts_every_command()
-            && access::is_unprotected(backend)
+            && access::is_unchecked(backend, id)
             && !backend.subscriptions.has_unfinished_changes();
         let taken = resolved.iter().filter(|request| !(is_disk_full && request.grows()));
         let Some(client) = backend.clients.find(id) else {
@@ -199,8 +199,7 @@ impl Frontend {
         let in_batch = has_write || follows_write;
         // In the usual case no data command needs a barrier, so the gate is skipped. Any other
         // command may change that, for example by logging in.
-        let mut skips_gate =
-            is_node_usual && client.login != Login::Rejected && client.barrier.is_none();
+        let mut skips_gate = is_node_usual && client.barrier.is_none();
         let is_ordinary = skips_gate && is_ordinary(backend, id);
         let known = Known { is_permitted: true, is_ordinary, growth_refusal: None };
         let may_pop_large = has_write && backend.replica.store().largest_value_bytes() > 0;

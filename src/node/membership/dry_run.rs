@@ -3,10 +3,10 @@
 //! It runs on the leader, which alone knows which members are reachable.
 
 use std::fmt::Write;
-use std::net::IpAddr;
 
 use super::Members;
 use super::admin::{halting_risk, list, refusal};
+use crate::config::is_loopback;
 use crate::node::replica::Replica;
 use crate::proto::admin::{AdminRequest, Answer};
 use crate::raft::change::ChangeRefused;
@@ -147,12 +147,6 @@ pub(crate) fn loopback_warnings(membership: &Membership) -> Vec<String> {
     let first =
         |member| warning(member, |it| &it.peer).or_else(|| warning(member, |it| &it.client));
     members.iter().filter_map(first).collect()
-}
-
-fn is_loopback(address: &str) -> bool {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-    host.eq_ignore_ascii_case("localhost")
-        || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
 /// The voters after all pending promotions.

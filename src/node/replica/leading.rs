@@ -17,6 +17,8 @@ pub(super) struct Leading {
     /// [`WallOffset::lagging_ms`](crate::proto::wall_offset::WallOffset::lagging_ms) after the last
     /// offset that was appended.
     pub lagging_ms: Option<i64>,
+    /// Whether it has appended that the default user needs a password.
+    pub has_required_password: bool,
 }
 
 #[derive(Debug, Default)]

@@ -18,9 +18,10 @@ use crate::kv::versions;
 use crate::node::effect::Effect;
 use crate::node::notices::Notices;
 use crate::proto::args::Args;
+use crate::proto::empty_payload::EmptyPayload;
 use crate::proto::entry::{Entry, EntryKind, Recovered};
 use crate::testing::{Mark, reached};
-use crate::types::{CommandSet, SnapshotId};
+use crate::types::{CommandSet, Instant, SnapshotId};
 
 impl Replica {
     /// The newest version that this build supports.
@@ -42,6 +43,19 @@ impl Replica {
         let is_in_log = self.last_applied() < index
             && (index <= log.base().last.index || log.term_at(index) == Some(term));
         self.machine.command_set().max(if is_in_log { set } else { CommandSet::FIRST })
+    }
+
+    /// On the leader, logs that the default user needs a password, once the command set allows that.
+    pub fn log_required_password(&mut self, now: Instant) {
+        if !self.leading.get(&self.raft).has_required_password
+            && self.logged_command_set().records_required_password()
+            && self.may_append()
+            && !self.is_log_reserved()
+        {
+            let payload = EmptyPayload::PasswordRequired.encode();
+            let is_appended = self.raft.propose(now, EntryKind::Empty, payload).is_some();
+            self.leading.get_mut(&self.raft).has_required_password = is_appended;
+        }
     }
 
     /// Whether this leader has appended a command set that is not applied yet.

@@ -9,7 +9,9 @@ use std::collections::VecDeque;
 use super::silence::Silence;
 use super::timeout::close_commands;
 use super::{Connection, Expected, Link, Phase, Retries, Shared};
+use crate::diagnosis::denied;
 use crate::limits::{self, scaled};
+use crate::proxy::answer::error;
 use crate::proxy::cluster::Usability;
 use crate::proxy::request::{Class, Command, Request};
 use crate::proxy::wire::Wire;
@@ -171,6 +173,13 @@ impl Connection {
             }
             return;
         };
+        if self.is_remote && shared.cluster.node(node).is_some_and(|node| !node.needs_login) {
+            // A command that an earlier link has carried may have run, and must get no error.
+            if self.last_socket == self.client {
+                self.output.extend(error(denied().as_bytes()));
+            }
+            return self.close(shared);
+        }
         let has_lost_watch = self.setup.watched.is_lost && !is_on(Mutation::ProxyForgetsWatch);
         let resume = (self.was_ready && !is_on(Mutation::ProxyResubscribesAtEnd))
             .then(|| self.setup.listening.resume(has_lost_watch));
@@ -188,6 +197,9 @@ impl Connection {
         };
         let name = shared.io.name_of(self.last_socket);
         send(&Command::new([&b"PROXY"[..], b"ATTACH", &name]), Expected::Attach);
+        if self.is_remote {
+            send(&Command::new([&b"PROXY"[..], b"REMOTE"]), Expected::Ignored);
+        }
         let login = self.setup.login();
         login.iter().for_each(|command| send(command, Expected::Setup));
         let closes = self.claim.as_ref().map_or(Vec::new(), |claim| close_commands(claim));

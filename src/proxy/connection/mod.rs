@@ -235,6 +235,8 @@ pub(super) struct Connection {
     transfer: Transfer,
     /// What its commands have shown of the client, if it is in the reserve.
     purpose: Option<Purpose>,
+    /// The client is on another host, and protected mode is on.
+    pub is_remote: bool,
 }
 
 impl Connection {
@@ -269,6 +271,7 @@ impl Connection {
             retries: Retries::default(),
             transfer: Transfer::default(),
             purpose: None,
+            is_remote: false,
         }
     }
 

@@ -216,10 +216,14 @@ impl ReplyCheck {
         None
     }
 
-    /// Checks that a reply is `OOM` only if the store had reached `limit`, which all nodes have.
+    /// Checks that a reply is `OOM` only if the store had reached `limit`, which all nodes have, or
+    /// if the padding of a `SETRANGE` would take it too far beyond.
     pub fn check_refusal(&mut self, checkers: &Checkers, line: &str, got: &Value, limit: u64) {
         if matches!(got, Value::Error(text) if text.contains(OUT_OF_MEMORY)) {
-            let is_full = |store: &Store| store.used_bytes() as u64 >= limit;
+            let offset = line.strip_prefix("SETRANGE ").and_then(|rest| rest.split(' ').nth(1));
+            let padding = offset.and_then(|it| it.parse::<u64>().ok()).map_or(0, |it| it + 1024);
+            let beyond = padding.saturating_sub(crate::limits::overshoot(limit));
+            let is_full = |store: &Store| store.used_bytes() as u64 + beyond >= limit;
             self.find_state(&checkers.once.log, line, got, is_full);
         }
     }

@@ -164,6 +164,17 @@ impl Cluster {
         self.world.config = usual;
     }
 
+    /// Restarts a node with `auth.password_file`. Its next restart loses that setting.
+    pub fn restart_with_password(&mut self, id: ServerId, password: &str) {
+        let usual = self.world.config.clone();
+        self.world.config.auth.password_file = Some("password".to_owned());
+        self.world.config.auth.password =
+            Some(crate::config::PasswordHash::of(password.as_bytes()));
+        self.kill(id);
+        self.start(id);
+        self.world.config = usual;
+    }
+
     /// Restarts a node on a machine from whose RAM it derives this memory limit; 0 means none.
     pub fn restart_with_default_limit(&mut self, id: ServerId, bytes: u64) {
         self.kill(id);

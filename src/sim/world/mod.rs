@@ -645,6 +645,8 @@ fn config_of(script: &Script) -> Settings {
             http: None,
         })
         .collect();
+    // The simulated network has no TLS. A client asks for protected mode as a proxy does.
+    config.auth.is_protected = false;
     if settings.readmit > 0 {
         config.cluster.readmit = Readmit::Auto;
     }

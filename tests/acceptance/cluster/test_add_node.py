@@ -228,7 +228,7 @@ def test_unused_node_that_bootstrapped_alone_stops_serving(new_node, new_cluster
     node = new_node(LATE_ELECTIONS)
     lone = add_lone_node(node, new_cluster)
     wait_for("the refusal", lambda: code_of(lone, "RAFT", "HEALTH") == "CLUSTERDOWN")
-    assert [code_of(lone, *line.split()) for line in ("SET k v", "GET k")] == ["CLUSTERDOWN"] * 2
+    assert [code_of(lone, *line.split()) for line in ("SET k v", "GET k")] == ["LOADING"] * 2
     for side in node, lone:
         wait_for_log(side.log, "started without `join`")
         assert "cluster_mismatch" in [it["code"] for it in status([side])["problems"]]
@@ -262,7 +262,7 @@ def test_unused_node_refuses_for_as_long_as_it_is_listed(node, new_cluster):
     wait_for("the refusal", lambda: code_of(lone, "RAFT", "HEALTH") == "CLUSTERDOWN")
     deadline = time.monotonic() + 2 * LAPSE_S
     while time.monotonic() < deadline:
-        assert code_of(lone, "SET", "k", "v") == "CLUSTERDOWN"
+        assert code_of(lone, "SET", "k", "v") == "LOADING"
         time.sleep(0.05)
     node.call("RAFT", "REMOVE", 4)
     lone.wait_healthy()

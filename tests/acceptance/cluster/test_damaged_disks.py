@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import struct
 import time
 
 import pytest
@@ -27,6 +28,13 @@ def await_logs(cluster):
     last = cluster.leader_first()[0].info()["raft_last_log_index"]
     for node in cluster.nodes:
         wait_for("the log", lambda node=node: node.info()["raft_durable_index"] >= last)
+
+
+def await_record(node, field):
+    """Waits until the file `synced` has reached this index of INFO."""
+    index, offset = node.info()[field], {"raft_durable_index": 48, "raft_commit_index": 80}[field]
+    path = node.data / "synced"
+    wait_for("the record", lambda: struct.unpack_from("<Q", path.read_bytes(), offset)[0] >= index)
 
 
 def zero_from(node, job):
@@ -82,8 +90,7 @@ def cut_power_and_flip_the_last_write(node):
 
 
 def kill_and_zero_the_last_block(node):
-    # A node records a write within milliseconds.
-    time.sleep(1)
+    await_record(node, "raft_durable_index")
     node.kill()
     zero_block(node, JOBS[-1])
 
@@ -165,7 +172,7 @@ def test_follower_without_a_confirmed_entry_catches_up_under_the_same_leader(clu
     before_last_writes(follower)
     push(leader)
     await_logs(cluster)
-    time.sleep(1)
+    await_record(follower, "raft_durable_index")
     follower.kill() if is_visible else cut_power(follower)
     zero_from(follower, JOBS[-1])
     term = leader.info()["raft_term"]
@@ -348,7 +355,7 @@ def test_repairing_node_does_not_call_a_lost_user_wrong(cluster):
 def test_lone_restarted_node_reports_to_a_user_from_its_log(cluster, tmp_path):
     node = cluster.leader_first()[1]
     node.call("ACL", "SETUSER", "ops", "on", ">secret", "+@all", "~*")
-    time.sleep(1)
+    await_record(node, "raft_commit_index")
     cluster.kill()
     node.start()
     login = ("--user", "ops", "--pass", "secret")

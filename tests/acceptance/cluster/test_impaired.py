@@ -171,7 +171,7 @@ CONDITIONS = {
 
 # Clients. An outcome is a reply, an error code, an HTTP status, or one of these:
 CLOSED, SILENT, NIL = "closed", "silent", "nil"
-DOWN, INDOUBT = "CLUSTERDOWN", "INDOUBT"
+DOWN, INDOUBT = "LOADING", "INDOUBT"
 
 # When a client sends its last command: on the healthy node, at the start of the condition, or
 # after the health checks have failed.

@@ -7,7 +7,7 @@ from harness import BIN, LONG_REQUESTS, ReplyError, paused, wait_for, wait_for_l
 from keyspace import run
 
 NAME = "notify-keyspace-events"
-VIEW = {"client.cluster_view": True}
+NO_VIEW = {"client.cluster_view": False}
 WARNING = "on this node only, until it restarts"
 
 
@@ -21,7 +21,7 @@ def settings(cluster):
 
 
 def test_events_continue_through_the_proxy_while_every_node_restarts(new_cluster):
-    cluster = new_cluster(3).start()
+    cluster = new_cluster(3, NO_VIEW).start()
     proxy = Proxy(cluster).start()
     assert run(proxy, ["CONFIG", "SET", NAME, "Egx"], ["CONFIG", "GET", NAME])[1][1] == b"gxE"
     subscriber = proxy.connect()
@@ -36,7 +36,7 @@ def test_events_continue_through_the_proxy_while_every_node_restarts(new_cluster
 
 
 def test_setting_outlasts_a_flush_a_snapshot_and_a_restore(new_cluster, tmp_path):
-    cluster = new_cluster(3, VIEW).start()
+    cluster = new_cluster(3).start()
     first = cluster.nodes[0]
     run(first, ["CONFIG", "SET", NAME, "Egx"], ["SET", "cart", 1], ["FLUSHALL"])
     assert settings(cluster) == ["gxE"] * 3
@@ -52,7 +52,7 @@ def test_setting_outlasts_a_flush_a_snapshot_and_a_restore(new_cluster, tmp_path
 def test_setting_adds_to_each_nodes_own_and_other_settings_stay_local(new_cluster):
     cluster = new_cluster(3, {"client.notify_keyspace_events": "Kl"})
     first, second, third = cluster.nodes
-    first.settings |= VIEW
+    second.settings |= NO_VIEW
     cluster.start()
     first.call("CONFIG", "SET", "slowlog-max-len", 7, NAME, "Ex")
     assert settings(cluster) == ["lxKE"] * 3
@@ -68,7 +68,7 @@ def test_setting_adds_to_each_nodes_own_and_other_settings_stay_local(new_cluste
 
 
 def test_events_follow_the_setting_in_log_order_on_a_lagging_node(new_cluster):
-    leader, follower, _ = new_cluster(3, VIEW).start().leader_first()
+    leader, follower, _ = new_cluster(3).start().leader_first()
     subscriber = follower.connect()
     subscriber.call("SUBSCRIBE", "__keyevent@0__:set")
     with paused([follower]):
@@ -78,7 +78,7 @@ def test_events_follow_the_setting_in_log_order_on_a_lagging_node(new_cluster):
 
 
 def test_setting_needs_only_the_permission_for_config_set(new_node):
-    node = new_node(VIEW)
+    node = new_node()
     for user, rules in {"app": ["+config|set"], "admin": ["+@admin"], "reader": ["+@read"]}.items():
         node.call("ACL", "SETUSER", user, "on", ">password", *rules)
     for user, events in (("app", "xE"), ("admin", "gE")):
@@ -90,7 +90,7 @@ def test_setting_needs_only_the_permission_for_config_set(new_node):
 
 
 def test_in_a_transaction_it_applies_to_one_node_until_the_next_change(new_cluster):
-    cluster = new_cluster(3, VIEW).start()
+    cluster = new_cluster(3).start()
     first, second, _ = cluster.nodes
     assert run(first, ["MULTI"], ["CONFIG", "SET", NAME, "KEA"], ["EXEC"])[-1] == ["OK"]
     wait_for_log(first.log, WARNING)
@@ -102,7 +102,7 @@ def test_in_a_transaction_it_applies_to_one_node_until_the_next_change(new_clust
 
 @pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
 def test_without_a_quorum_it_applies_to_one_node(new_cluster, role):
-    nodes = new_cluster(3, VIEW | LONG_REQUESTS).start().leader_first()
+    nodes = new_cluster(3, LONG_REQUESTS).start().leader_first()
     node = nodes.pop(role)
     with paused(nodes):
         # The first is sent before the node has noticed the outage, and the second afterwards.
@@ -115,7 +115,6 @@ def test_without_a_quorum_it_applies_to_one_node(new_cluster, role):
 def test_setting_reaches_the_previous_release(new_cluster, old_bin):
     cluster = new_cluster(3, None, old_bin).start()
     first = cluster.nodes[0]
-    first.settings |= VIEW
     first.stop()
     first.bin = BIN
     first.start()
@@ -131,7 +130,7 @@ def isolate(network, node, cluster):
 
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
 def test_proxy_stores_the_setting_although_its_node_is_cut_off(new_cluster, leads):
-    cluster = new_cluster(3)
+    cluster = new_cluster(3, NO_VIEW)
     network = Network(cluster)
     proxy = Proxy(cluster.start()).start()
     client = proxy.connect()
@@ -150,7 +149,7 @@ def test_proxy_stores_the_setting_although_its_node_is_cut_off(new_cluster, lead
 
 
 def test_setting_that_arrives_late_does_not_undo_a_later_one(new_cluster):
-    cluster = new_cluster(3, VIEW)
+    cluster = new_cluster(3)
     network = Network(cluster)
     leader, follower, _ = cluster.start().leader_first()
     follower.call("SET", "cart", 1)
@@ -163,7 +162,7 @@ def test_setting_that_arrives_late_does_not_undo_a_later_one(new_cluster):
 
 
 def test_each_node_replaces_what_another_has_just_set(new_cluster):
-    cluster = new_cluster(3, VIEW).start()
+    cluster = new_cluster(3).start()
     clients = [node.connect() for node in cluster.nodes]
     for number in range(30):
         for place, events in enumerate(["gE", "xE", "lK"]):

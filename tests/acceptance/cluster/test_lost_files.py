@@ -74,7 +74,7 @@ def send_until_refused(node, is_idle):
             writes = [["SET", "load", b"v" * 64 * KIB], ["INCR", "load:count"]]
             *_, reply = client.pipeline(*[["GET", "load"]] if is_idle else writes)
             if isinstance(reply, ReplyError):
-                assert reply.code in ("CLUSTERDOWN", "INDOUBT")
+                assert reply.code in ("LOADING", "INDOUBT")
                 return None
             count += not is_idle
     return count
@@ -142,7 +142,7 @@ def test_others_continue_without_it_and_admit_it_again(new_cluster, role):
     wait_for_log(node.log, NOTICED)
     found = eventually(lambda: status(nodes), "degraded", "member_lost_files")
     assert nodes[0].call("INCR", "cart") == 2
-    with paused(nodes[1:]), pytest.raises(ReplyError, match="CLUSTERDOWN|INDOUBT"):
+    with paused(nodes[1:]), pytest.raises(ReplyError, match="LOADING|INDOUBT"):
         nodes[0].call("SET", "order", 1)
     node.kill()
     node.start()

@@ -109,7 +109,7 @@ def test_takeover_fence_and_the_way_back(regions):
     follow(problem(home, "rival_cluster"), f"RAFT FENCE {old} {new}")
     for node in home:
         for command in [("PEXPIRE", "lock:export", 600_000), ("GET", "lock:export")]:
-            with pytest.raises(ReplyError, match="CLUSTERDOWN this cluster is fenced"):
+            with pytest.raises(ReplyError, match="LOADING this cluster is fenced"):
                 node.call(*command)
         assert requests.get(f"{node.url}/readyz", timeout=TIMEOUT_S).status_code == 503
         assert requests.get(f"{node.url}/livez", timeout=TIMEOUT_S).ok

@@ -55,7 +55,7 @@ class Scene:
         """Return the node's own outcomes. The proxy must match those that are not refusals."""
         direct = outcomes([self.node.connect() for _ in REQUESTS], REQUESTS)
         for request, expected in zip(REQUESTS, direct, strict=True):
-            if expected not in ("CLUSTERDOWN", "LOADING"):
+            if expected != "LOADING":
                 assert outcome(self.proxy, request) == expected
                 assert outcome(self.old[request], request) == expected
         return direct
@@ -73,7 +73,7 @@ def test_node_without_a_quorum_serves_stale_reads(scene):
     for node in scene.others:
         node.kill()
     scene.wait_unready("knows no leader")
-    assert scene.compare() == ["CLUSTERDOWN", "CLUSTERDOWN", VALUE]
+    assert scene.compare() == ["LOADING", "LOADING", VALUE]
     late = Proxy(scene.cluster).start(wait=False)
     wait_for("a proxy that starts now", lambda: outcome(late, STALE_READ) == VALUE)
 
@@ -101,7 +101,7 @@ def test_node_with_a_stalled_disk_serves_reads(scene):
         scene.wait_unready("disk is stalled")
         # A linearizable read succeeds only for as long as the node receives the leader's entries.
         write, _, stale_read = scene.compare()
-        assert (write, stale_read) == ("CLUSTERDOWN", VALUE)
+        assert (write, stale_read) == ("LOADING", VALUE)
 
 
 def test_contradicted_node_is_not_used_even_while_draining(new_cluster):

@@ -1,7 +1,6 @@
 """CLIENT LIST, KILL and UNBLOCK, and the subscriber counts, across the nodes of a cluster."""
 
 import time
-import tomllib
 
 import pytest
 from client_proxy import Proxy
@@ -19,21 +18,27 @@ from harness import (
 )
 from security import run
 
-VIEW = {"client.cluster_view": True}
+NO_VIEW = {"client.cluster_view": False}
 # With the product's election timeout, nodes notice a failure in about a second.
 NOTICE_S = 3 if STOPWATCH else TIMEOUT_S
 
 
 @pytest.fixture(scope="module")
 def viewing_cluster(tmp_path_factory):
-    with Cluster(tmp_path_factory.mktemp("view") / "cluster", 3, VIEW) as cluster:
+    with Cluster(tmp_path_factory.mktemp("view") / "cluster", 3) as cluster:
         yield cluster.start()
 
 
 @pytest.fixture
 def nodes(viewing_cluster):
-    """Like `trio`, but with the setting on."""
     return viewing_cluster.leader_first()
+
+
+@pytest.fixture(scope="module")
+def module_cluster(tmp_path_factory):
+    """The cluster of `trio`, which has the setting off in this module."""
+    with Cluster(tmp_path_factory.mktemp("local") / "cluster", 3, NO_VIEW) as cluster:
+        yield cluster.start()
 
 
 @pytest.fixture
@@ -232,7 +237,7 @@ def test_publish_counts_each_delivery_on_every_node(nodes, connect):
     await_reply(nodes[1], ("PUBSUB", "NUMPAT"), 0)
 
 
-def test_by_default_answers_cover_one_node_unless_a_filter_asks_for_more(trio, connect):
+def test_without_the_setting_answers_cover_one_node_unless_a_filter_asks_for_more(trio, connect):
     clients = [connect(node) for node in trio]
     asker, _, other = clients
     connect(trio[1], ("SUBSCRIBE", "default"))
@@ -267,11 +272,6 @@ def test_the_proxy_covers_the_cluster_without_the_setting(module_cluster, trio, 
     await_count(asker, "proxied", 0)
 
 
-def test_init_turns_the_setting_on(tmp_path):
-    run(BIN / "raftkvd", "init", "--dir", tmp_path, "a.test", "b.test", "c.test")
-    assert tomllib.loads((tmp_path / "node2.toml").read_text())["client"]["cluster_view"] is True
-
-
 def assert_unique_ids(nodes):
     ids = [node.call("CLIENT", "ID") for node in nodes for _ in range(20)]
     assert len(set(ids)) == len(ids)
@@ -295,7 +295,7 @@ def test_client_ids_are_unique_with_large_node_ids(new_cluster):
 @pytest.mark.slow
 @pytest.mark.measures
 def test_a_hung_node_is_left_out_until_it_returns(new_cluster, connect):
-    nodes = new_cluster(3, VIEW).start().leader_first()
+    nodes = new_cluster(3).start().leader_first()
     leader, follower, hung = nodes
     clients = [connect(node, ("SUBSCRIBE", "news")) for node in nodes]
     await_count(follower, "news", 3)
@@ -324,7 +324,7 @@ def test_a_hung_node_is_left_out_until_it_returns(new_cluster, connect):
 def test_a_restarted_node_forgets_its_subscribers_and_learns_the_others(
     new_cluster, connect, position
 ):
-    cluster = new_cluster(3, VIEW).start()
+    cluster = new_cluster(3).start()
     nodes = cluster.leader_first()
     victim, survivor = nodes[position], nodes[1]
     clients = [connect(node, ("SUBSCRIBE", "news")) for node in nodes]
@@ -346,7 +346,7 @@ def test_a_restarted_node_forgets_its_subscribers_and_learns_the_others(
 @pytest.mark.slow
 @pytest.mark.measures
 def test_changes_during_a_cut_between_followers_are_counted_after_it(new_cluster, connect):
-    cluster = new_cluster(3, VIEW)
+    cluster = new_cluster(3)
     network = Network(cluster)
     _, asker, other = cluster.start().leader_first()
     leaving = connect(other, ("SUBSCRIBE", "old"))
@@ -362,7 +362,7 @@ def test_changes_during_a_cut_between_followers_are_counted_after_it(new_cluster
 
 @pytest.mark.slow
 def test_many_subscriptions_and_clients(new_cluster, connect):
-    _, asker, other = new_cluster(3, VIEW).start().leader_first()
+    _, asker, other = new_cluster(3).start().leader_first()
     channels = [f"{number:0200}" for number in range(20_000)]
     subscriber = connect(other)
     subscriber.sendall(encode(("SUBSCRIBE", *channels)))
@@ -380,7 +380,7 @@ def test_many_subscriptions_and_clients(new_cluster, connect):
 
 @pytest.mark.slow
 def test_client_list_covers_the_nodes_of_both_releases(new_cluster, old_bin, connect):
-    cluster = new_cluster(3, VIEW)
+    cluster = new_cluster(3)
     new, _, old = cluster.nodes
     old.bin = old_bin
     cluster.start()
@@ -394,7 +394,7 @@ def test_client_list_covers_the_nodes_of_both_releases(new_cluster, old_bin, con
 @pytest.mark.parametrize("connections", [1, 100], ids=["pipelined", "concurrent"])
 @pytest.mark.measures
 def test_many_listings_are_complete_and_cause_no_election(new_cluster, connect, connections):
-    leader, follower, _ = new_cluster(3, VIEW).start().leader_first()
+    leader, follower, _ = new_cluster(3).start().leader_first()
     for _ in range(500):
         connect(leader, ("CLIENT", "SETNAME", "n" * 2000))
     askers = [connect(follower) for _ in range(connections)]
@@ -409,7 +409,7 @@ def test_many_listings_are_complete_and_cause_no_election(new_cluster, connect, 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [("KILL", "ID"), ("UNBLOCK",)], ids=["kill", "unblock"])
 def test_a_client_of_a_silent_node_is_not_reported_as_missing(new_cluster, connect, command):
-    _, asker, silent = new_cluster(3, VIEW).start().leader_first()
+    _, asker, silent = new_cluster(3).start().leader_first()
     client, asker = connect(silent, ("SET", "k", 1)), connect(asker)
     assert listed(asker, [client]) == [client]
     with paused([silent]), pytest.raises(ReplyError, match=r"^INDOUBT"):

@@ -240,7 +240,7 @@ def test_always_primary(trio, new_cluster):
     def roles(node):
         return node.info()["role"], pairs(node.call("HELLO", 3))[b"role"], node.call("ROLE")[0]
 
-    assert roles(trio[1]) == ("slave", b"replica", b"slave")
-    nodes = new_cluster(3, {"client.always_primary": True}).start().leader_first()
-    assert {roles(node) for node in nodes} == {("master", b"master", b"master")}
-    assert nodes[1].info()["raft_role"] == "follower"
+    assert {roles(node) for node in trio} == {("master", b"master", b"master")}
+    assert trio[1].info()["raft_role"] == "follower"
+    nodes = new_cluster(3, {"client.always_primary": False}).start().leader_first()
+    assert roles(nodes[1]) == ("slave", b"replica", b"slave")

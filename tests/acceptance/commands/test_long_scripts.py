@@ -39,7 +39,7 @@ DEFAULT_REQUEST_TIMEOUT_S = 2.5
 # so a reply that waits for the end of an endless script is too late in either case.
 SLACK_S = 2 if STOPWATCH else TIMEOUT_S
 PATIENCE_S = 300
-UNDECIDED = ("CLUSTERDOWN", "INDOUBT")
+UNDECIDED = ("LOADING", "INDOUBT")
 
 INCR = "return redis.call('INCR', KEYS[1])"
 SPIN = "for _ = 1, tonumber(ARGV[1]) do end "
@@ -515,7 +515,7 @@ def test_commands_behind_a_long_script_are_slow_but_succeed(nodes):
 
 
 def check_verdicts(connections, timeout_s):
-    """Every connection gets CLUSTERDOWN or INDOUBT in time."""
+    """Every connection gets LOADING or INDOUBT in time."""
     deadline = time.monotonic() + timeout_s + SLACK_S
     for connection in connections:
         assert has_input(connection, max(0, deadline - time.monotonic())), "no verdict in time"

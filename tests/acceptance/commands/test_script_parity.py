@@ -61,8 +61,7 @@ def command_flags(server):
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     # A leader that loses its majority, even briefly on a busy machine, invalidates all caches.
-    settings = LATE_ELECTIONS | {"client.cluster_view": True}
-    with Cluster(tmp_path_factory.mktemp("parity") / "cluster", 3, settings) as cluster:
+    with Cluster(tmp_path_factory.mktemp("parity") / "cluster", 3, LATE_ELECTIONS) as cluster:
         for node in cluster.start().nodes:
             prepare(node)
         yield cluster
@@ -538,8 +537,9 @@ def test_publish_counts_the_subscribers_of_the_cluster(nodes, role, subscribed):
 
 
 @pytest.mark.parametrize("role", ROLES)
-def test_publish_counts_local_subscribers_without_the_cluster_view(trio, role):
-    node = prepare(trio[ROLES.index(role)])
+def test_publish_counts_local_subscribers_without_the_cluster_view(new_cluster, role):
+    nodes = new_cluster(3, {"client.cluster_view": False}).start().leader_first()
+    node = prepare(nodes[ROLES.index(role)])
     check_counts(node, [node])
 
 

@@ -1,4 +1,4 @@
-"""`client.unavailable_error = "loading"`, and the job queue workers that it keeps alive."""
+"""The error `LOADING` of a node that cannot serve, and the job queue workers that it keeps alive."""
 
 import itertools
 import os
@@ -14,7 +14,6 @@ from client_proxy import Proxy
 from faults import lost_quorum
 from harness import LATE_ELECTIONS, TIMEOUT_S, ReplyError, encode, paused, wait_for
 
-SETTINGS = {"client.unavailable_error": "loading"}
 OUTAGE_S = 30
 # RQ doubles its pause between attempts, up to a minute.
 RECOVERY_S = 90
@@ -70,7 +69,7 @@ def test_idle_workers_survive_a_lost_quorum(new_cluster):
     # Each case has its own cluster, and all share one outage.
     cases, workers = [], []
     for fault, role in itertools.product((killed, paused), ("leader", "follower")):
-        cluster = new_cluster(3, SETTINGS).start()
+        cluster = new_cluster(3).start()
         gateway, *others = cluster.nodes
         cases.append((cluster, fault, gateway if role == "leader" else others[0], others))
         for name in ("default-celery", "default-rq"):
@@ -103,7 +102,7 @@ def test_idle_workers_survive_a_lost_quorum(new_cluster):
 
 @pytest.mark.slow
 def test_rq_worker_finishes_its_job_during_an_outage(new_cluster):
-    cluster = new_cluster(3, SETTINGS).start()
+    cluster = new_cluster(3).start()
     node, proxy = cluster.leader_first()[0], Proxy(cluster, "--timeout", "2s").start()
     cases = []
     for database, (route, server) in enumerate({"node": node, "proxy": proxy}.items()):
@@ -130,7 +129,7 @@ def test_rq_worker_finishes_its_job_during_an_outage(new_cluster):
 
 
 def test_only_commands_that_did_not_run_get_loading(new_cluster):
-    cluster = new_cluster(3, SETTINGS | LATE_ELECTIONS).start()
+    cluster = new_cluster(3, LATE_ELECTIONS).start()
     leader, *followers = cluster.leader_first()
 
     def check(*cases):

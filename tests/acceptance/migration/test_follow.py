@@ -250,7 +250,8 @@ def test_source_with_a_password(migration):
     assert "NOAUTH" in migration.command("--follow", code=1)
     migration.source.credentials = ["s3cret"]
     migration.url = f"redis://:s3cret@{migration.source.address}"
-    migration.follow()
+    assert "--without-login" in migration.command("--follow", code=1)
+    migration.follow("--without-login")
     migration.finish()
     assert "s3cret" not in migration.tool.output
 

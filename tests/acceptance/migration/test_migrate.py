@@ -32,6 +32,7 @@ def migrate(node, redis):
     def call(direction, *flags, path="", password=PASSWORD, code=0):
         url = f"redis://:{password}@{redis.address}{path}"
         command = [BIN / "rkv-cli", "-c", node.address, direction, url, *flags]
+        command.append("--without-login")
         result = subprocess.run(
             command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
         )

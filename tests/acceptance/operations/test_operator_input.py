@@ -101,17 +101,18 @@ def test_errors_name_their_source():
     assert "RAFTKV_LIMITS_MAX_MEMORY" in check("", LIMITS_MAX_MEMORY="lots", code=2)
     assert "RAFTKV_MEMBERS" in check("", MEMBERS="a:7201", code=2)
     assert "no such setting" in check("", "--set", "log.levl=info", code=2)
-    assert "RAFTKV_LOG_LEVL is not a setting" in check("", LOG_LEVL="info")
+    assert "RAFTKV_LOG_LEVL is not a setting" in check("", LOG_LEVL="info", code=2)
     assert "warning" not in check("", CLIENT_SERVICE_HOST="a", CERT="c")
     assert "set RAFTKV_AUTH_PASSWORD_FILE" in check("", PASSWORD_FILE="b")
 
 
-def test_hostname_selects_the_member():
+def test_hostname_selects_the_member(monkeypatch):
+    monkeypatch.setenv("RAFTKV_AUTH_PROTECTED_MODE", "false")
     assert "node 7 of 3" in check("", MEMBERS="5=a.test,7=b.test,9=c.test", HOSTNAME="b")
 
 
 def test_discovery_lists_initial_members_and_later_ordinals_join():
-    discovery = {"DISCOVERY_DNS": "kv.test", "DISCOVERY_SIZE": 5}
+    discovery = {"DISCOVERY_DNS": "kv.test", "DISCOVERY_SIZE": 5, "AUTH_PROTECTED_MODE": "false"}
     initial = check("", HOSTNAME="my-kv-1", **discovery)
     assert "node 2 of 5" in initial
     assert "peer my-kv-4.kv.test:7201" in initial
@@ -391,6 +392,7 @@ def test_client_ports_that_containers_publish_on_loopback_get_no_warning(new_clu
     cluster = new_cluster(1)
     (node,) = cluster.nodes
     node.peer_host = "127.1"
+    node.settings["auth.protected_mode"] = False
     cluster.start()
     assert b"loopback" not in node.call("RAFT", "ADD", 2, "node2:7201", "127.0.0.1:2", "DRYRUN")
 

@@ -569,7 +569,7 @@ def test_member_that_lost_its_disk_fails_closed(new_cluster):
         early[1].call("MONITOR")
         early[2].call("HELLO", 3)
         early[2].call("CLIENT", "TRACKING", "ON", "BCAST")
-    wait_for("the refusal", lambda: outcome(node.connect(), "GET probe") == "CLUSTERDOWN")
+    wait_for("the refusal", lambda: outcome(node.connect(), "GET probe") == "LOADING")
     anonymous_read(node)
     for command in ("KWATCH other", f"RAFT ADD {node.id}"):
         assert outcome(node.connect(), command) != "OK", command

@@ -377,7 +377,7 @@ OWN_CATEGORIES = {
     "@read @slow": "kwatch kunwatch",
     "@write @slow @transaction": "txn",
     "@write @fast": "session|open session|close proxy|open proxy|release proxy|settle",
-    "@fast @connection": """proxy|attach proxy|check proxy|resume proxy|rewatch proxy|status
+    "@fast @connection": """proxy|attach proxy|check proxy|remote proxy|resume proxy|rewatch proxy|status
         proxy|waited""",
     "@slow @connection": "client|capa client|readmode session|do session|help",
     "@write @stream @slow": "xsetpending",
@@ -481,6 +481,7 @@ OWN_COMMANDS = [
     Case("PROXY WAITED 0", NOTHING, needs=""),
     Case(f"PROXY RESUME 0 {CURSOR} {CURSOR}", NOTHING, needs=""),
     Case("PROXY ATTACH", NOTHING, needs=""),
+    Case("PROXY REMOTE", NOTHING, needs=""),
     Case("PROXY CHECK order-proxy-link", NOTHING, needs=""),
     Case("PROXY REWATCH \0\0\0\0\0\0\0\0", NOTHING, needs="watch"),
     Case("CLIENT CAPA unknown", NOTHING),

@@ -378,14 +378,6 @@ def test_init_secure_writes_a_valid_configuration(tmp_path):
     assert mode(tmp_path / "password") == 0o600
 
 
-def test_unprotected_port_warns_unless_it_is_loopback(node):
-    assert "unprotected" not in node.log.read_text()
-    node.stop()
-    node.settings |= {"listen.client": f"0.0.0.0:{node.port}"} | password_file(node, PASSWORD)
-    with logs("unprotected client port.*TLS", node):
-        node.start()
-
-
 def test_secure_demo_prints_commands_that_work(tmp_path, cleanup):
     base, output = wait_for("free ports", free_demo_base_port), tmp_path / "output"
     command = [BIN / "raftkvd", "demo", "--secure", f"--dir={tmp_path}/demo", f"--base-port={base}"]

@@ -41,6 +41,7 @@ class SlowNetwork:
             pytest.skip("needs /dev/net/tun")
         for node in cluster.nodes:
             node.peer_host = FAR
+            node.env["RAFTKV_AUTH_PROTECTED_MODE"] = "false"
             node.settings["listen.peer"] = f"{NEAR}:{node.peer_port}"
         # A thread would delay packets whenever the test holds the interpreter's lock.
         command = [sys.executable, __file__, *(str(node.peer_port) for node in cluster.nodes)]

@@ -24,6 +24,7 @@ fn u64s(numbers: &[u64]) -> Vec<u8> {
 pub fn samples() -> Vec<(&'static str, PeerNote<'static>, Vec<u8>)> {
     let memory = Memory { default_limit: 1 << 30, machine: 7 };
     let usual = Alive {
+        has_password: false,
         hears_receiver: true,
         memory,
         hold: (false, Boot(4)),
@@ -163,7 +164,7 @@ fn notes_keep_their_released_bytes() {
 #[test]
 fn a_later_release_may_add_notes_and_fields() {
     assert_eq!(PeerNote::decode(&args(&[b"unknown", b"1"])), None);
-    let [known, longer] = [35, 40].map(|length| args(&[b"alive", &vec![1; length]]));
+    let [known, longer] = [52, 60].map(|length| args(&[b"alive", &vec![1; length]]));
     assert_eq!(PeerNote::decode(&longer).unwrap().encode(), known);
 }
 

@@ -184,7 +184,7 @@ fn maximum_term_stops_elections_without_crashing_nodes() {
     cluster.run_for(SECOND);
     // 3. There is no leader, but the nodes stay up and report it.
     let Value::Error(text) = cluster.call(leader, "SET x 1") else { panic!("a leader exists") };
-    assert!(text.starts_with("CLUSTERDOWN"), "{text}");
+    assert!(text.starts_with("LOADING"), "{text}");
 }
 
 #[test]

@@ -34,7 +34,8 @@ struct Recorder {
 
 impl Recorder {
     fn start(set: CommandSet, turn_work: u64) -> Recorder {
-        let text = config_text(1) + "[client]\nnotify_keyspace_events = \"KEA\"\n";
+        let text = config_text(1)
+            + "[client]\nnotify_keyspace_events = \"KEA\"\n[auth]\nprotected_mode = false\n";
         let mut config = Settings::parse(&text, &Overrides::default()).unwrap();
         config.limits.turn_work = turn_work;
         let cluster = ClusterId::from_name(&config.cluster.name);

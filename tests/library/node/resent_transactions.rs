@@ -68,7 +68,7 @@ impl Payer {
                 let others = followers(&self.cluster, self.node);
                 others.iter().for_each(|id| self.cluster.cut(self.node, *id));
                 self.cluster.run_for(Duration::from_secs(2));
-                assert!(is_error(&self.ask(&PAYMENT), "CLUSTERDOWN"));
+                assert!(is_error(&self.ask(&PAYMENT), "LOADING"));
                 self.cluster.heal();
                 self.cluster.run_for(Duration::from_secs(10));
             }

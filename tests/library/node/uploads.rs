@@ -132,10 +132,7 @@ fn an_upload_that_is_cut_off_fails_for_certain() {
     cluster.strike(Kind::Isolate, gateway.0, 0, 0);
     cluster.run_for(3 * SECOND);
     let replies = cluster.replies(client);
-    assert!(
-        matches!(&replies[..], [Value::Error(it)] if it.starts_with("CLUSTERDOWN")),
-        "{replies:?}"
-    );
+    assert!(matches!(&replies[..], [Value::Error(it)] if it.starts_with("LOADING")), "{replies:?}");
     cluster.heal();
     assert_all_hold(&mut cluster, 0);
 }

@@ -434,7 +434,7 @@ fn removed_node_refuses_watches() {
     let Value::Error(text) = cluster.call(left, "KWATCH a") else {
         panic!("the watch was accepted")
     };
-    assert_eq!(text, "CLUSTERDOWN this node was removed from the cluster");
+    assert_eq!(text, "LOADING this node was removed from the cluster");
 }
 
 #[test]

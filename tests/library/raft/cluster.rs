@@ -150,7 +150,7 @@ fn partitioned_leader_is_replaced_and_serves_no_stale_read() {
         cluster.heal();
         cluster.run_for(Duration::from_secs(6));
         let replies = cluster.replies(reader);
-        let is_right = matches!(&replies[..], [Value::Error(e)] if e.starts_with("CLUSTERDOWN"))
+        let is_right = matches!(&replies[..], [Value::Error(e)] if e.starts_with("LOADING"))
             || replies == [bulk("new")];
         assert!(is_right, "seed {seed}: {replies:?}");
     }
@@ -237,8 +237,8 @@ fn lost_majority_yields_only_clusterdown_or_indoubt() {
         other => format!("{other:?}"),
     };
     assert_eq!(code(cluster.replies(client)), "INDOUBT", "it was numbered and appended");
-    assert_eq!(code(cluster.replies(reader)), "CLUSTERDOWN");
-    assert_eq!(code(cluster.replies(late)), "CLUSTERDOWN", "there was no leader");
+    assert_eq!(code(cluster.replies(reader)), "LOADING");
+    assert_eq!(code(cluster.replies(late)), "LOADING", "there was no leader");
 }
 
 #[test]
@@ -364,7 +364,7 @@ fn collect(
                 *in_doubt.entry(id).or_default() += 1;
                 *acked.entry(ServerId(id.0 + 100)).or_default() -= 1;
             }
-            Value::Error(text) if text.starts_with("CLUSTERDOWN") => {}
+            Value::Error(text) if text.starts_with("LOADING") => {}
             Value::Nil => {}
             other => panic!("unexpected reply: {other:?}"),
         }

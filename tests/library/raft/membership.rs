@@ -359,9 +359,9 @@ fn removed_node_can_be_added_again() {
     assert_eq!(cluster.call(gone, "INCR n"), Value::Integer(1));
     assert_eq!(cluster.call(leader, &format!("RAFT REMOVE {gone}")), ok());
     cluster.run_for(3 * SECOND);
-    // 1. Its clients get CLUSTERDOWN.
+    // 1. Its clients get LOADING.
     let reply = cluster.call(gone, "INCR n");
-    assert!(error(&reply).starts_with("CLUSTERDOWN "), "{reply:?}");
+    assert!(error(&reply).starts_with("LOADING "), "{reply:?}");
     // 2. It is added again with the same ID and directory, and its batch numbering restarts.
     assert_eq!(cluster.call(leader, &format!("RAFT ADD {}", member_args(gone.0))), ok());
     wait_for_voters(&mut cluster, &[1, 2, 3]);

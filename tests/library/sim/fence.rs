@@ -31,7 +31,10 @@ fn is_error(reply: &Value, start: &str) -> bool {
 }
 
 fn is_fenced(reply: &Value) -> bool {
-    is_error(reply, "CLUSTERDOWN this cluster is fenced")
+    // The commands of operators keep the code CLUSTERDOWN.
+    ["LOADING", "CLUSTERDOWN"]
+        .iter()
+        .any(|it| is_error(reply, &format!("{it} this cluster is fenced")))
 }
 
 fn lineage(cluster: &mut Cluster) -> String {

@@ -12,6 +12,7 @@ mod locks;
 mod marks;
 mod mutants;
 mod neighbours;
+mod protection;
 mod slowness;
 
 use std::path::PathBuf;

@@ -228,17 +228,17 @@ const MISTAKES: &[(&str, &str)] = &[
     (
         "id = 1\n[[cluster.node]]\nid = 1\npeer = \"a\"\nclient = \"a:2\"\n",
         "line 4: cluster.node.peer: \"a\" has no port; expected host:port, such as \
-         \"10.0.0.1:7101\"",
+         \"a:7201\"",
     ),
     (
         "id = 1\n[[cluster.node]]\nid = 1\npeer = \"a:1\"\nclient = \"a:70000\"\n",
         "line 5: cluster.node.client: \"a:70000\" has no port from 1 to 65535; expected \
-         host:port, such as \"10.0.0.1:7101\"",
+         host:port, such as \"a:7101\"",
     ),
     (
         "id = 1\n[[cluster.node]]\nid = 1\npeer = \"a:1\"\nclient = \"a:2\"\nhttp = \":+8\"\n",
         "line 6: cluster.node.http: \":+8\" has no valid host; expected host:port, such as \
-         \"10.0.0.1:7101\"",
+         \"10.0.0.1:7301\"",
     ),
     (
         "[listen]\nclient = \"::1:7101\"\n",

@@ -26,8 +26,8 @@ use workload::{ClientHistory, Outcome, Request, Workload};
 const SECONDS: u64 = 20;
 /// How long healed nodes may take to agree and serve, on a busy machine.
 const CONVERGENCE: Duration = Duration::from_secs(60);
-/// Nodes time out requests before most clients do.
-const TOML: &str = "\n[client]\nrequest_timeout_ms = 1500\n";
+/// Nodes time out requests before most clients do. Their network is private.
+const TOML: &str = "\n[client]\nrequest_timeout_ms = 1500\n\n[auth]\nprotected_mode = false\n";
 
 fn from_environment(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name}: {text:?}")))

@@ -22,7 +22,7 @@ const SECONDS: u64 = 60;
 const CONVERGENCE: Duration = Duration::from_secs(20);
 /// Small limits, so that nodes take snapshots, compact logs and send snapshots to new members.
 const TOML: &str = "\n[client]\nrequest_timeout_ms = 1500\n\n[storage]\n\
-                    segment_bytes = 4194304\nsnapshot_log_bytes = 1048576\n";
+                    segment_bytes = 4194304\nsnapshot_log_bytes = 1048576\n\n[auth]\nprotected_mode = false\n";
 /// Delay between faults, in milliseconds: long enough to add or remove a member.
 const NEXT_MS: Range<u64> = 300..5_000;
 /// Delay between a client's pipelines. It limits the history, which is kept in memory.

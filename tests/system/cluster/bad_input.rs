@@ -363,7 +363,7 @@ fn commands_after_a_blocked_write_stay_in_the_socket_buffer() {
     // Replies start, in order, once the write times out. A leader without a majority holds writes.
     let mut replies = BufReader::new(&stream).lines().map(Result::unwrap);
     let refusal = replies.next().unwrap();
-    assert!(refusal.starts_with("-CLUSTERDOWN "), "{refusal}");
+    assert!(refusal.starts_with("-LOADING "), "{refusal}");
     assert!(refusal.ends_with("the command was not executed"), "{refusal}");
     assert_eq!(replies.next().unwrap(), "+PONG");
     // With one more node, a logged write would make this node the leader and then commit.

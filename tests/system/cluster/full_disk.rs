@@ -237,7 +237,7 @@ fn one_full_disk_is_tolerated_and_two_refuse_growth() {
         }
     }
     let refusal = refusal.expect("the log eventually fills");
-    assert!(refusal.text().starts_with("CLUSTERDOWN this node's disk is full"), "{refusal:?}");
+    assert!(refusal.text().starts_with("LOADING this node's disk is full"), "{refusal:?}");
     let health = clients[first].must(&["RAFT", "HEALTH"]);
     assert_eq!(health, refusal);
     assert_eq!(clients[first].must(&["READONLY"]), Reply::ok());

@@ -69,7 +69,7 @@ fn wiped_nodes_never_bootstrap_a_second_cluster() {
         });
     }
     let reply = cluster.client(0).must(&["SET", "a", "2"]);
-    assert!(reply.text().starts_with("CLUSTERDOWN "), "{reply:?}");
+    assert!(reply.text().starts_with("LOADING "), "{reply:?}");
     assert!(cluster.leader().is_none());
 }
 

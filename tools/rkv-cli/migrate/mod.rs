@@ -48,6 +48,7 @@ mod from_backup;
 mod full_copy;
 mod lag;
 mod load;
+mod login;
 mod position;
 mod replica;
 mod server;
@@ -122,6 +123,10 @@ struct Arguments {
     #[arg(long, conflicts_with_all = ["live", "prune", "merge"])]
     users: bool,
 
+    /// Copy even if the source requires a login and the destination does not
+    #[arg(long)]
+    without_login: bool,
+
     /// The CAs of a rediss:// URL
     #[arg(long, value_name = "FILE")]
     redis_cacert: Option<PathBuf>,
@@ -181,6 +186,24 @@ impl Remote {
 
     fn server(&self) -> Server {
         Server(self.connector.client(self.options.clone()))
+    }
+
+    fn check_login(&self, own: &mut Server, arguments: &Arguments, is_import: bool) -> Result<()> {
+        let (mut remote, cluster) = (self.server(), connector());
+        let mut ends = [(&self.connector, &mut remote), (&cluster, own)];
+        let remedy = match is_import {
+            true => {
+                "set auth.password_file on every node, or first copy the source's users by adding \
+                 --users --replace to this command"
+            }
+            false => {
+                ends.reverse();
+                "give the destination a password"
+            }
+        };
+        let [(from, source), (to, target)] = ends;
+        let is_source_open = login::is_open(from, source)?;
+        login::check(arguments, is_source_open, || login::is_open(to, target), remedy)
     }
 }
 
@@ -347,6 +370,9 @@ fn migrate(
         Some(path) => file::export(options, path, arguments.replace, report),
         None => {
             let remote = Remote::parse(arguments)?;
+            if !arguments.finish && !arguments.verify {
+                remote.check_login(&mut own, arguments, is_import)?;
+            }
             match () {
                 () if arguments.follow => follow::run(own, &remote, arguments, report),
                 () if arguments.finish => {

@@ -46,8 +46,18 @@ const PARTS: [(&str, &[&str]); 5] = [
 ];
 
 /// A script can make any word the code of an error, so only these are counted in the file.
-const ERRORS: [&str; 9] =
-    ["ERR", "CLUSTERDOWN", "INDOUBT", "LOADING", "MISCONF", "NOAUTH", "NOPERM", "OOM", "WRONGPASS"];
+const ERRORS: [&str; 10] = [
+    "ERR",
+    "CLUSTERDOWN",
+    "DENIED",
+    "INDOUBT",
+    "LOADING",
+    "MISCONF",
+    "NOAUTH",
+    "NOPERM",
+    "OOM",
+    "WRONGPASS",
+];
 
 pub fn handles(command: &[Vec<u8>]) -> bool {
     command.first().is_some_and(|name| name.eq_ignore_ascii_case(b"diagnose"))

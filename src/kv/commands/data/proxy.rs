@@ -54,6 +54,13 @@ const SUBCOMMANDS: &[Spec] = &[
         .marked(Trait::NeedsNoLogin)
         .marked(Trait::IgnoresStore)
         .doc("[name]", "Declare that a proxy has opened this connection", "The cluster's lineage."),
+    internal("proxy|remote", 2, Node)
+        .marked(Trait::Probes)
+        .marked(Trait::DelaysLater)
+        .marked(Trait::NeedsNoLogin)
+        .marked(Trait::IgnoresStore)
+        .since("0.8.0")
+        .doc("", "Declare that the proxy's client is on another host", help::OK),
     internal("proxy|rewatch", 3, Node)
         .marked(Trait::Resumes)
         .marked(Trait::ReadsRevisions)

@@ -212,7 +212,8 @@ fn rest(words: ArgsIter<'_>, most: usize, allowed: &[Word]) -> Result<Rest, Comm
         } else if is(b"dryrun") {
             Some(&mut rest.dry_run)
         } else if rest.addresses.len() < most {
-            rest.addresses.push(address(word)?);
+            let kind = ["peer", "client"].get(rest.addresses.len()).unwrap_or(&"http");
+            rest.addresses.push(address(kind, word)?);
             continue;
         } else {
             None
@@ -234,12 +235,12 @@ fn server_id(word: Option<&[u8]>) -> Result<ServerId, CommandError> {
     }
 }
 
-fn address(word: &[u8]) -> Result<String, CommandError> {
+fn address(kind: &str, word: &[u8]) -> Result<String, CommandError> {
     let shown = || escape_echo(word, limits::ECHO_BYTES);
     let Ok(text) = std::str::from_utf8(word) else {
         return Err(CommandError::Address(format!("{:?} is not an address", shown())));
     };
-    match address_problem(text) {
+    match address_problem(kind, text) {
         None => Ok(text.to_owned()),
         // The message may quote the whole input, so limit its length.
         Some(problem) if problem.len() <= 2 * limits::ECHO_BYTES => {

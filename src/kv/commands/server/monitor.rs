@@ -58,8 +58,15 @@ pub fn line(
     out
 }
 
-/// Finds the arguments to redact: all arguments of AUTH, and the two after HELLO's AUTH option,
-/// even if the command is otherwise invalid.
+/// Whether a password can follow this word, wherever the command that it belongs to is nested.
+pub fn precedes_password(word: &[u8]) -> bool {
+    let words = ["auth", "auth2", "setuser", "requirepass", "masterauth"];
+    words.iter().any(|known| word.eq_ignore_ascii_case(known.as_bytes()))
+}
+
+/// Finds the arguments to redact, even if the command is otherwise invalid: all arguments of AUTH,
+/// and the two after HELLO's AUTH option. In a command that carries others, they are all arguments
+/// after a word that [`precedes_password`].
 struct Secrets {
     command: &'static str,
     /// The number of upcoming arguments to redact.
@@ -81,7 +88,9 @@ impl Secrets {
             self.hidden -= 1;
             return true;
         }
-        if is_first && self.command == "auth" {
+        let carries_commands =
+            ["txn", "session", "command"].iter().any(|it| self.command.starts_with(it));
+        if is_first && self.command == "auth" || carries_commands && precedes_password(word) {
             self.hidden = usize::MAX;
         } else if !is_first && self.command == "hello" {
             self.hidden = if word.eq_ignore_ascii_case(b"auth") { 2 } else { 0 };

@@ -303,6 +303,16 @@ impl Store {
         Arc::make_mut(&mut self.users).set(name, user);
     }
 
+    /// Applies [`EmptyPayload::PasswordRequired`](crate::proto::empty_payload::EmptyPayload). A
+    /// command that has opened the default user in the meantime stays in force.
+    pub(super) fn require_password(&mut self) {
+        let user = self.users.default_user();
+        if user.is_closed_only_by_file() {
+            let closed = User { has_no_password: false, ..User::clone(user) };
+            self.set_user(crate::kv::state::user::DEFAULT, Some(closed));
+        }
+    }
+
     /// Rebuilds the parsed user table from the `USERS` space.
     pub(super) fn load_users(&mut self) {
         let mut users = Users::default();

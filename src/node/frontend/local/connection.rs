@@ -6,7 +6,6 @@ use crate::kv::commands::server::connection;
 use crate::kv::dispatch::{Credentials, Outcome, ReadMode};
 use crate::kv::error::CommandError;
 use crate::kv::table::TABLE;
-use crate::node::clients::Login;
 use crate::node::frontend::access;
 use crate::node::frontend::client_list::version_number;
 use crate::node::status::Role;
@@ -31,7 +30,7 @@ fn credentials(args: Args<'_>) -> Credentials<'_> {
 }
 
 fn auth(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
-    if access::has_needless_password(call.backend, args) {
+    if access::has_needless_password(call.backend, call.id, args) {
         return Err(CommandError::NoPassword.into());
     }
     Ok(access::log_in(call.backend, call.now, call.id, credentials(args))
@@ -72,8 +71,9 @@ fn reset(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     call.backend.clients.take_block(call.id);
     let reply = call.backend.subscriptions.reset_client(call.slot()?);
     let read_mode = ReadMode::of_node(&call.backend.config);
+    access::reset_login(call.backend, call.id);
     let client = call.client();
-    (client.protocol, client.login, client.credentials) = (Protocol::Resp2, Login::Anonymous, None);
+    client.protocol = Protocol::Resp2;
     let settings = &mut client.settings;
     settings.name.clear();
     (settings.database, settings.read_mode) = (0, read_mode);

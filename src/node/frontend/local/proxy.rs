@@ -9,6 +9,7 @@ use crate::kv::table::TABLE;
 use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::backend::readiness::NotReady;
+use crate::node::clients::Source;
 use crate::node::clients::transaction::CarriedWatch;
 use crate::node::frontend::access;
 use crate::node::replies::not_executed;
@@ -23,6 +24,7 @@ pub const HANDLERS: Handlers = &[
     ("proxy|status", status),
     ("proxy|check", check),
     ("proxy|attach", attach),
+    ("proxy|remote", mark_remote),
     ("proxy|rewatch", rewatch),
     ("proxy|resume", resume),
     ("proxy|waited", shorten_wait),
@@ -38,7 +40,9 @@ fn status(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let backend = &mut *call.backend;
     backend.subscriptions.keep_history_for(call.id, is_set(args, 2));
     let verdict = match backend.readiness(call.now, call.data.gateway.id().is_some()) {
-        Ok(()) | Err(NotReady::Full(_)) => Ok(()),
+        Ok(()) | Err(NotReady::Full(_)) => backend.check_logins(
+            backend.clients.get(call.id).is_some_and(|it| access::needs_password(backend, it)),
+        ),
         Err(_) if backend.replica.raft().is_contradicted() => Err(NotReady::Contradicted),
         Err(why) => Err(why),
     };
@@ -89,6 +93,13 @@ fn attach(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     }
     call.client().is_proxied = true;
     Ok(Reply::Integer(call.backend.members.lineage().0.cast_signed()))
+}
+
+/// The proxy's address and certificate must not admit a client that is on another host.
+fn mark_remote(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
+    (call.client().source, call.client().certificate) = (Source::RemoteByProxy, None);
+    access::reset_login(call.backend, call.id);
+    Ok(Reply::OK)
 }
 
 /// The `WATCH` that follows checks the client's permissions, and uses these revisions.

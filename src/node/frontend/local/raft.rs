@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{Handlers, LATER, NodeCall};
 use crate::diagnosis::Report;
-use crate::kv::commands::server::fence;
+use crate::kv::commands::server::{fence, membership};
 use crate::kv::dispatch::{Outcome, Target};
 use crate::kv::table::TABLE;
 use crate::limits;
@@ -142,6 +142,12 @@ fn request_comparison(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
 }
 
 fn send_to_leader(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    if let Some(addresses) = membership::parse(args)?.request.addresses() {
+        call.backend
+            .config
+            .check_peer(&addresses.peer)
+            .map_err(|problem| format!("ERR {problem}"))?;
+    }
     let (origin, Backend { members, clients, .. }) = (call.slot()?, &mut *call.backend);
     members.submit_admin(clients, call.now, origin, args, call.effects);
     LATER
@@ -189,7 +195,10 @@ fn health(data: &DataPath, backend: &Backend, now: Instant) -> Reply {
     let verdict = if backend.health.is_draining {
         backend.check_following().and(Err(NotReady::Draining))
     } else {
-        backend.readiness(now, data.gateway.id().is_some())
+        match backend.readiness(now, data.gateway.id().is_some()) {
+            serving @ (Ok(()) | Err(NotReady::Full(_))) => backend.check_listeners().and(serving),
+            unready => unready,
+        }
     };
     verdict.map_or_else(NotReady::reply, |()| Reply::OK)
 }

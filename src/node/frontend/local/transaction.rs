@@ -184,7 +184,7 @@ fn find_refusal(
     {
         return Some(Reply::Error(mirror::REFUSAL.into()));
     }
-    if access::is_unprotected(backend) {
+    if access::is_unchecked(backend, call.id) {
         return None;
     }
     // Permissions may have changed since the commands were queued.

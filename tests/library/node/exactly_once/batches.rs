@@ -110,15 +110,15 @@ fn pending_batch_is_appended_locally_when_its_node_becomes_leader() {
 }
 
 #[test]
-fn request_never_assigned_to_a_batch_times_out_with_clusterdown() {
+fn request_never_assigned_to_a_batch_times_out_as_not_executed() {
     let mut world = World::start(1);
     world.request(1, "SET a 1");
     world.request(2, "GET a");
     world.wait(REQUEST_TIMEOUT - Duration::from_millis(1));
     assert_eq!(world.replies(1), [""; 0]);
     world.wait(Duration::from_millis(1));
-    assert!(world.replies(1)[0].starts_with("-CLUSTERDOWN "));
-    assert!(world.replies(2)[0].starts_with("-CLUSTERDOWN "));
+    assert!(world.replies(1)[0].starts_with("-LOADING "));
+    assert!(world.replies(2)[0].starts_with("-LOADING "));
 
     // The write was dropped, so the next one gets the first sequence number.
     world.append_from(2, 2, 1);
@@ -136,7 +136,7 @@ fn timed_out_batch_returns_indoubt_and_is_resent_empty_with_same_number() {
     world.wait(REQUEST_TIMEOUT);
     let replies = world.replies(1);
     assert!(replies[0].starts_with("-INDOUBT "), "{replies:?}");
-    assert!(replies[1].starts_with("-CLUSTERDOWN "), "a read has no effect");
+    assert!(replies[1].starts_with("-LOADING "), "a read has no effect");
 
     // 2. Resends keep the sequence number but drop the commands, so the next batch leaves no gap.
     world.append_from(3, 3, 1);
@@ -326,7 +326,7 @@ fn batches_covered_by_installed_snapshot_return_indoubt_and_later_ones_apply() {
     assert!(replies[0].starts_with("-INDOUBT this node was brought up to date"), "{replies:?}");
     let replies = world.replies(2);
     assert!(replies[0].starts_with("-INDOUBT "), "{replies:?}");
-    assert!(replies[1].starts_with("-CLUSTERDOWN "), "a read has no effect: {replies:?}");
+    assert!(replies[1].starts_with("-LOADING "), "a read has no effect: {replies:?}");
     assert_eq!(world.replies(3), Vec::<String>::new());
 
     // 3. The third is applied once after the snapshot and answered normally.

@@ -134,14 +134,14 @@ fn later_forwarded_entries_do_not_delay_the_leaders_own_commands() {
 }
 
 #[test]
-fn commands_waiting_on_an_uncommitted_entry_time_out_with_clusterdown() {
+fn commands_waiting_on_an_uncommitted_entry_time_out_as_not_executed() {
     let mut leader = World::leading();
     leader.disk_works = false;
     leader.request(1, "SET a 1");
     leader.request(2, "SET b 1");
     leader.wait(REQUEST_TIMEOUT);
     assert!(leader.replies(1)[0].starts_with("-INDOUBT "));
-    assert!(leader.replies(2)[0].starts_with("-CLUSTERDOWN "));
+    assert!(leader.replies(2)[0].starts_with("-LOADING "));
 }
 
 #[test]

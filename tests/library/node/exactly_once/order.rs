@@ -112,7 +112,7 @@ fn parked_commands_resume_when_the_preceding_read_times_out() {
     world.wait(REQUEST_TIMEOUT);
     let replies = world.replies(1);
     assert_eq!(replies.len(), 1);
-    assert!(replies[0].starts_with("-CLUSTERDOWN "));
+    assert!(replies[0].starts_with("-LOADING "));
     world.append_from(2, 2, 1);
     let batches = world.forwarded(2);
     assert_eq!(batches.len(), 1);

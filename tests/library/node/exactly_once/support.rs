@@ -75,6 +75,7 @@ pub fn config() -> Settings {
     (settings.cluster.name, settings.cluster.nodes) =
         (CLUSTER.to_owned(), (1..=3).map(node).collect());
     (settings.client.request_timeout, settings.has_explicit_timeout) = (REQUEST_TIMEOUT, true);
+    settings.listen.client = Some("127.0.0.1:7101".to_owned());
     settings
 }
 
@@ -345,7 +346,7 @@ impl World {
     }
 
     pub fn arrive(&mut self, slot: u32) {
-        let address: SocketAddr = "10.1.1.1:5000".parse().expect("an address");
+        let address: SocketAddr = "127.0.0.1:5000".parse().expect("an address");
         let info = ClientInfo { id: u64::from(slot), address, local_address: address };
         let client = client(slot);
         self.input(Input::ClientArrived { client, info });

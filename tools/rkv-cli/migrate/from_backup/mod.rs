@@ -174,6 +174,17 @@ pub fn run(
     // Best effort: if discovery fails, failover uses only the given endpoints.
     let _ = cluster.0.discover();
     let machine = source::load(location, arguments, &mut cluster, report)?;
+    if !dry_run {
+        let is_open =
+            Some(raftkv::backup::snapshot::users_of(&machine).default_user().is_open(None));
+        let is_cluster_open = || super::login::is_open(&connector(), &mut cluster);
+        super::login::check(
+            arguments,
+            is_open,
+            is_cluster_open,
+            "set auth.password_file on every node",
+        )?;
+    }
     if pattern.is_none() && db.is_none() {
         import_libraries(&mut cluster, &machine, arguments, report)?;
     }

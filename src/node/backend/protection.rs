@@ -1,0 +1,87 @@
+//! Keeps the data closed, and reports a node that clients cannot use because of that.
+//!
+//! A password file belongs to one node, so by itself it would not protect the data on a node that
+//! lacks it, or in a restored backup. Once every voter has the file, the leader therefore logs that
+//! the default user needs a password. The password itself stays out of the log.
+//!
+//! A node that turns away the clients it listens for fails its health check, so that a rollout stops
+//! at the first such node. It still votes, and serves the clients that can log in.
+
+use log::Level;
+
+use super::Backend;
+use super::readiness::NotReady;
+use crate::config::Settings;
+use crate::node::effect::Effect;
+use crate::proto::reply::Reply;
+use crate::types::Instant;
+
+impl Backend {
+    #[inline]
+    pub fn record_required_password(&mut self, now: Instant) {
+        let raft = self.replica.raft();
+        if self.config.auth.password.is_some()
+            && raft.is_leader()
+            && self.replica.store().users().default_user().is_closed_only_by_file()
+            && raft
+                .membership()
+                .voters()
+                .all(|id| id == raft.id() || self.contacts.has_password(id))
+        {
+            self.replica.log_required_password(now);
+        }
+    }
+
+    /// Fails if nobody can log in. With `serves_other_hosts`, it also fails if protected mode refuses
+    /// the clients that the users' rules admit.
+    pub fn check_logins(&self, serves_other_hosts: bool) -> Result<(), NotReady<'_>> {
+        let (users, file) = (self.replica.store().users(), self.config.auth.password);
+        // Another user without a password only stops an upgrade. Later, creating one must not take
+        // every node out of service.
+        let is_open = || match self.replica.machine().command_set().has_protected_mode() {
+            true => users.default_user().is_open(file),
+            false => users.all().any(|user| user.is_open(file)),
+        };
+        if !users.have_login(&self.config) {
+            Err(NotReady::NoLogin)
+        } else if serves_other_hosts && is_open() {
+            Err(NotReady::NoSecret)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// [`Backend::check_logins`] for the ports on which this node listens.
+    pub fn check_listeners(&self) -> Result<(), NotReady<'_>> {
+        self.check_logins(self.config.guarded_listener().is_some())
+    }
+
+    /// Logs the failure of [`Backend::check_listeners`] once, as soon as the users are current.
+    pub fn log_listeners(&mut self, now: Instant, has_gateway: bool, effects: &mut Vec<Effect>) {
+        if self.readiness(now, has_gateway).is_err() {
+            return;
+        }
+        let problem = self.check_listeners().err().map(NotReady::reply);
+        let was_logged = std::mem::replace(&mut self.auth.has_logged_problem, problem.is_some());
+        if let Some(Reply::Error(text)) = problem.filter(|_| !was_logged) {
+            let line = format!("this node fails its health check: {text}");
+            effects.push(Effect::Log { level: Level::Error, line });
+        }
+    }
+
+    /// Fails if a reload would take away the default user's only password.
+    pub fn check_reloaded_password(&self, loaded: &Settings) -> Result<(), String> {
+        let is_removed = self.config.auth.password.is_some() && loaded.auth.password.is_none();
+        let user = self.replica.store().users().default_user();
+        // Under an older command set, the log cannot show that every voter has had the file.
+        let is_unrecorded = user.is_closed_only_by_file()
+            && !self.replica.machine().command_set().records_required_password();
+        match is_removed && (user.needs_file() || is_unrecorded) {
+            true => Err("auth.password_file is missing, but the cluster requires a password, so \
+                         nothing was changed; restore that line, or first open the cluster with \
+                         CONFIG SET requirepass \"\""
+                .to_owned()),
+            false => Ok(()),
+        }
+    }
+}
