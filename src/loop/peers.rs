@@ -341,16 +341,19 @@ impl Peers {
     /// Turns protected mode on or off, and closes the established connections that it does not allow.
     pub(super) fn set_protected(&mut self, is_protected: bool, now: Instant) {
         self.is_protected = is_protected;
-        let is_refused =
-            |it: &PeerConnection| it.stage == Stage::Established && it.stream.is_unverified();
+        let is_refused = |it: &PeerConnection| {
+            it.stage == Stage::Established && it.stream.is_unverified().unwrap_or(true)
+        };
         self.close_for_tls(|connection| is_protected && is_refused(connection), now);
     }
 
     /// Fails if protected mode does not allow the connection in `slot`.
     pub(super) fn check_protection(&self, slot: usize) -> io::Result<()> {
-        match self.is_protected && self.transport(slot).is_some_and(Transport::is_unverified) {
-            true => Err(unverified_peer()),
-            false => Ok(()),
+        match self.transport(slot) {
+            Some(transport) if self.is_protected && transport.is_unverified()? => {
+                Err(unverified_peer())
+            }
+            _ => Ok(()),
         }
     }
 

@@ -85,9 +85,9 @@ impl Transport {
         matches!(self.layer, Layer::Plain)
     }
 
-    /// Whether it is in plaintext, and not known to be with this machine.
-    pub(crate) fn is_unverified(&self) -> bool {
-        self.is_plain() && !self.socket.peer_addr().is_ok_and(|it| is_local(it.ip()))
+    /// Whether it is in plaintext, and with another host. Fails if the connection has ended.
+    pub(crate) fn is_unverified(&self) -> io::Result<bool> {
+        Ok(self.is_plain() && !is_local(self.socket.peer_addr()?.ip()))
     }
 
     /// Whether a handshake is under way, or may still begin.

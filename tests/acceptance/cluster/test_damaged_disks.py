@@ -19,7 +19,7 @@ from damage import (
     raftkvd,
     zero_block,
 )
-from harness import LONG_REQUESTS, SMALL_LOG, TIMEOUT_S, ReplyError, wait_for
+from harness import LONG_REQUESTS, SMALL_LOG, TIMEOUT_S, ReplyError, paused, wait_for
 from verdicts import cli, eventually, outline, problem, stable_notes, status
 
 
@@ -318,8 +318,11 @@ def test_any_majority_starts_after_torn_writes_on_all_nodes(cluster):
         before_last_writes(node)
     cluster.nodes[0].call("SET", "torn", b"t" * 3000)
     await_logs(cluster)
+    # The others would answer the loss of the leader with an election, and so with later writes.
+    with paused(cluster.nodes):
+        for node in cluster.nodes:
+            cut_power(node)
     for node, sector in zip(cluster.nodes, (1, 2, 4), strict=True):
-        cut_power(node)
         path, _, offset = locate(node, b"t" * 3000)
         overwrite(path, (offset // 512 + sector) * 512, bytes(512))
         assert raftkvd("verify", node.data).returncode == 0

@@ -431,7 +431,7 @@ def test_long_reads_get_a_reply_at_shutdown(new_node, keys):
         connection.call("PING")
     for connection in connections:
         connection.sendall(encode(["KEYS", pattern]))
-    wait_for("the reads to start", lambda: node.call("CLIENT", "LIST").count(b"cmd=keys") == 16)
+    wait_for("the reads to start", lambda: node.call("CLIENT", "LIST", "NODE", "self").count(b"cmd=keys") == 16)
     node.stop()
     for connection in connections:
         reply = connection.read()
@@ -593,7 +593,7 @@ def test_watch_fails_when_the_cluster_is_rebuilt(new_cluster, cleanup, old_write
                 wait_for("a write", lambda key=key, number=number: first.call("SET", key, number))
 
     def watchers_connected():
-        return sum(node.call("CLIENT", "LIST").count(b"cmd=kwatch") for node in cluster.nodes) == 4
+        return first.call("CLIENT", "LIST").count(b"cmd=kwatch") == 4
 
     def watchers_reconnected():
         # A watcher that retries at once instead of waiting on its connection may never be seen.

@@ -117,7 +117,8 @@ def test_leadership_and_the_proxys_clients_return_to_the_preferred_node(new_clus
         def has_moved():
             assert client.call("INCR", "orders") == next(counts)
             is_leader = preferred.info()["raft_role"] == "leader"
-            return is_leader and b"name=order-service" in preferred.call("CLIENT", "LIST")
+            clients = preferred.call("CLIENT", "LIST", "NODE", "self")
+            return is_leader and b"name=order-service" in clients
 
         wait_for("the move", has_moved, 2 * TIMEOUT_S)
         assert watcher.pipeline(["MULTI"], ["SET", "cart", 1], ["EXEC"])[-1] == ["OK"]

@@ -6,7 +6,6 @@ import pytest
 from client_proxy import Proxy
 from faults import Network
 from harness import (
-    BIN,
     HOST,
     STOPWATCH,
     TIMEOUT_S,
@@ -16,7 +15,6 @@ from harness import (
     paused,
     wait_for,
 )
-from security import run
 
 NO_VIEW = {"client.cluster_view": False}
 # With the product's election timeout, nodes notice a failure in about a second.
@@ -382,7 +380,7 @@ def test_many_subscriptions_and_clients(new_cluster, connect):
 def test_client_list_covers_the_nodes_of_both_releases(new_cluster, old_bin, connect):
     cluster = new_cluster(3)
     new, _, old = cluster.nodes
-    old.bin = old_bin
+    old.bin, old.settings["client.cluster_view"] = old_bin, True
     cluster.start()
     clients = [connect(node, ("SUBSCRIBE", "news")) for node in (new, old)]
     for node in (new, old):

@@ -337,7 +337,7 @@ def test_repeated_stream_with_a_long_group_name_is_checked_once(new_node, start)
 
 
 def test_long_plan_of_a_membership_change_reaches_a_follower(new_cluster):
-    cluster = new_cluster(3).start()
+    cluster = new_cluster(3, {"auth.protected_mode": False}).start()
     leader, follower, _ = cluster.leader_first()
     # The plan has a warning for each member with a loopback address.
     for member in range(4, 31):

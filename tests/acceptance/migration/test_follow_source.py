@@ -174,8 +174,9 @@ def test_source_that_requires_a_client_certificate(new_cluster, new_migration, n
     for mode in ([], ["--follow"]):
         assert "--redis-cert" in migration.command(*mode, *flags[:2], code=1)
     assert "missing.key" in migration.command(*flags[:-1], "missing.key", code=1)
-    assert "copied: 100" in migration.command(*flags)
-    migration.follow("--replace", *flags)
+    assert "requires a login" in migration.command(*flags, code=1)
+    assert "copied: 100" in migration.command("--without-login", *flags)
+    migration.follow("--replace", "--without-login", *flags)
     migration.catch_up()
     assert "verified: 101" in migration.command("--verify", *flags)
     migration.finish(*flags)

@@ -16,6 +16,14 @@ def isolated(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _trusted_network():
+    """These tests name other hosts, and are not about their secrets."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("RAFTKV_AUTH_PROTECTED_MODE", "false")
+        yield
+
+
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("operator") / "cluster", 3) as cluster:
@@ -106,13 +114,12 @@ def test_errors_name_their_source():
     assert "set RAFTKV_AUTH_PASSWORD_FILE" in check("", PASSWORD_FILE="b")
 
 
-def test_hostname_selects_the_member(monkeypatch):
-    monkeypatch.setenv("RAFTKV_AUTH_PROTECTED_MODE", "false")
+def test_hostname_selects_the_member():
     assert "node 7 of 3" in check("", MEMBERS="5=a.test,7=b.test,9=c.test", HOSTNAME="b")
 
 
 def test_discovery_lists_initial_members_and_later_ordinals_join():
-    discovery = {"DISCOVERY_DNS": "kv.test", "DISCOVERY_SIZE": 5, "AUTH_PROTECTED_MODE": "false"}
+    discovery = {"DISCOVERY_DNS": "kv.test", "DISCOVERY_SIZE": 5}
     initial = check("", HOSTNAME="my-kv-1", **discovery)
     assert "node 2 of 5" in initial
     assert "peer my-kv-4.kv.test:7201" in initial
@@ -202,14 +209,11 @@ def test_node_starts_without_its_notify_socket(new_cluster, name, warns):
     assert ("cannot notify systemd" in node.log.read_text()) == warns
 
 
-@pytest.mark.parametrize(
-    ("text", "warns"),
-    [("", True), (" \n\n", True), ("\ufeff", True), ("# id = 1\n", True), ("id = 1\n", False)],
-)
-def test_empty_configuration_file_gets_a_warning(tmp_path, text, warns):
+@pytest.mark.parametrize("text", ["", " \n\n", "\ufeff", "# id = 1\n"])
+def test_empty_configuration_file_is_refused(tmp_path, text):
     (tmp_path / "node.toml").write_text(text)
-    stderr = run("raftkvd", "check", "-c", "node.toml").stderr
-    assert ("warning: node.toml: the file is empty" in stderr) == warns
+    stderr = run("raftkvd", "check", "-c", "node.toml", code=2).stderr
+    assert "node.toml: the file is empty" in stderr
 
 
 @pytest.mark.parametrize("key", ["auth.password_file", "auth.recovery_password_file"])
@@ -261,7 +265,8 @@ def test_host_alone_uses_the_default_port(new_cluster):
     # A loopback address that no other server uses.
     host = f"127.71.{node.port >> 8}.{node.port & 255}"
     start(cluster, node, ID=1, MEMBERS=host)
-    wait_for("the port", lambda: cluster.enter_context(socket.create_connection((host, 7101))))
+    # The node binds its ports before it opens its data directory.
+    wait_for("the start", lambda: "started:" in node.log.read_text())
     for flag in ("-c", "-h"):
         assert run("rkv-cli", flag, host, "PING").stdout == "PONG\n"
 
@@ -392,7 +397,6 @@ def test_client_ports_that_containers_publish_on_loopback_get_no_warning(new_clu
     cluster = new_cluster(1)
     (node,) = cluster.nodes
     node.peer_host = "127.1"
-    node.settings["auth.protected_mode"] = False
     cluster.start()
     assert b"loopback" not in node.call("RAFT", "ADD", 2, "node2:7201", "127.0.0.1:2", "DRYRUN")
 

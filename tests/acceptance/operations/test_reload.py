@@ -2,14 +2,12 @@
 
 import json
 import signal
-import subprocess
 from datetime import datetime
 
 import pytest
 import requests
 from harness import (
     DEFAULT_MEMORY_LIMIT,
-    HOST,
     MIB,
     TIMEOUT_S,
     Node,

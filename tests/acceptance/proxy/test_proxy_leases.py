@@ -61,7 +61,8 @@ def check_move(cluster, obstacle):
     wait_for("the move", lambda: is_served_by(new), MOVE_S)
     assert is_served_by(new)
     assert client.call("ACL", "WHOAMI") == b"orders"
-    wait_for("the old link to close", lambda: b"user=orders" not in old.call("CLIENT", "LIST"))
+    listing = ("CLIENT", "LIST", "NODE", "self")
+    wait_for("the old link to close", lambda: b"user=orders" not in old.call(*listing))
     assert proxy.metrics()["closed_total"] == 0
 
 

@@ -29,7 +29,9 @@ from security import PASSWORD, mode, password_file, reload, run
 APP = ("app", "app-s3cret")
 TENANT = "+@all -@admin ~app:* &app:*"
 # A proxy sends these before its client has logged in. They have a test of their own.
-OPEN_PROXY_COMMANDS = {f"proxy|{it}" for it in ("attach", "check", "resume", "status", "waited")}
+OPEN_PROXY_COMMANDS = {
+    f"proxy|{it}" for it in ("attach", "check", "remote", "resume", "status", "waited")
+}
 OPEN_COMMANDS = {"auth", "hello", "quit", "reset", "raft|health"} | OPEN_PROXY_COMMANDS
 OPEN_ROUTES = {"/", "/openapi.json", "/health", "/livez", "/readyz"}
 REPORT_ROUTES = {"/status", "/cluster/info", "/stats", "/metrics", "/history"}

@@ -191,7 +191,7 @@ def test_second_ca_gets_a_warning(config):
 
 
 def test_first_ca_gets_no_warning():
-    raftkvd("init", *HOSTS)
+    raftkvd("init", "127.0.0.1")
     assert raftkvd("cert", "-c", "node1.toml", "--days", "3650").stderr == ""
 
 

@@ -335,7 +335,8 @@ def test_the_proxy_carries_watches_over_a_failover_without_database_0(new_cluste
     unchanged, changed = log_in(proxy), log_in(proxy)
     send(unchanged, "SET a 1; WATCH a; SELECT 2; WATCH a")
     send(changed, "SET b 1; WATCH b")
-    next(it for it in cluster.nodes if b"user=app" in it.call("CLIENT", "LIST")).kill()
+    listing = ("CLIENT", "LIST", "NODE", "self")
+    next(it for it in cluster.nodes if b"user=app" in it.call(*listing)).kill()
     log_in(proxy).call("INCR", "b")
     assert [send(it, "MULTI; INCR a; EXEC")[-1] for it in (unchanged, changed)] == [[1], None]
     assert proxy.failovers() > 0

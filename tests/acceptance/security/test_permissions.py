@@ -776,7 +776,7 @@ def test_user_without_commands_cannot_append_to_the_log(new_node):
         if not isinstance(reply, ReplyError)
     ]
     open_to_all = {"raft health", "proxy attach", "proxy resume", "proxy status", "proxy waited"}
-    open_to_all |= {"proxy check"}
+    open_to_all |= {"proxy check", "proxy remote"}
     assert {" ".join(line.split()[:2]) for line in accepted} == open_to_all
     assert node.info()["raft_commit_index"] == before
     assert node.call("SESSION", "DO", session, 1, 1, "SET", "k", "v") == "OK"

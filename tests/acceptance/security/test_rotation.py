@@ -34,7 +34,7 @@ def assert_clients_outlast(rotate, node, start, flags):
     _, watcher_log = start("watcher", *flags, "--watch", "config:")
 
     def connections(name):
-        return node.call("CLIENT", "LIST").count(f"cmd={name}".encode())
+        return node.call("CLIENT", "LIST", "NODE", "self").count(f"cmd={name}".encode())
 
     wait_for("the clients", lambda: connections("kwatch") and connections("acquire"))
     node.call("SET", "config:mode", "slow")

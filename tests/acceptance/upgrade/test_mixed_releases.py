@@ -274,12 +274,13 @@ def assert_no_faults(nodes):
     for node in nodes:
         info = node.info()
         assert info["raft_command_set"] == common
-        assert {name: info[name] for name in FAULT_COUNTERS} == dict.fromkeys(FAULT_COUNTERS, 0)
         assert not list(node.data.glob("damaged-*")) + list(node.data.glob("snap/*.damaged"))
         for line in node.log.read_text().splitlines():
             assert "[ERROR]" not in line and "DIVERGENCE" not in line, f"{node}: {line}"
             if "is disconnected: " in line or "peer port connection closed: " in line:
                 assert ORDINARY_DISCONNECT.search(line), f"{node}: {line}"
+        # The log comes first, because it names the cause.
+        assert {name: info[name] for name in FAULT_COUNTERS} == dict.fromkeys(FAULT_COUNTERS, 0)
 
 
 def disturb(cluster, load):
@@ -626,7 +627,8 @@ def test_status_of_a_mixed_cluster(new_cluster, old_bin):
     new, old, _ = cluster.nodes
     new.bin = BIN
     cluster.start()
-    notes = ["versions_differ", "upgrade_in_progress"]
+    # Three defaults have changed.
+    notes = [*["setting_differs"] * 3, "versions_differ", "upgrade_in_progress"]
     for leader in (new, old):
         leader.lead()
         for probe in (lambda: status([old]), lambda: dashboard(new), lambda: dashboard(old)):

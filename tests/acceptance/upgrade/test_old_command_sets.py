@@ -194,9 +194,13 @@ def test_upgraded_majority_takes_over_from_a_running_old_leader(cluster_at_set_7
 def test_upgraded_majority_takes_over_from_an_old_node_that_wins_the_election(cluster_at_set_7):
     cluster = cluster_at_set_7
     old, *upgraded = cluster.nodes
-    # The leader's log is the longest, so it can win.
+    # The leader's log is the longest once it is synced, so it can win.
     old.lead()
-    cluster.kill()
+    for node in upgraded:
+        node.kill()
+    last = old.info()["raft_last_log_index"]
+    wait_for("the sync", lambda: old.info()["raft_durable_index"] >= last)
+    old.kill()
     start_upgraded(upgraded)
     old.start()
     wait_until_led_by(old, upgraded[0])

@@ -308,7 +308,10 @@ fn every_end_of_a_lock_wakes_the_next_living_waiter() {
         let timed_out = line.client(line.nodes[2], "ACQUIRE lock hurried 0.1 PX 600000");
         let without_lease = line.client(line.nodes[2], "ACQUIRE lock forgetful 0 LEASE 9");
         let next = line.join(line.nodes[0]);
-        assert_eq!(line.cluster.call(line.nodes[1], "CLIENT KILL TYPE normal"), Value::Integer(1));
+        assert_eq!(
+            line.cluster.call(line.nodes[1], "CLIENT KILL TYPE normal NODE self"),
+            Value::Integer(1)
+        );
         line.cluster.run_for(200 * MS);
         assert_eq!(line.replies(timed_out), [Value::Nil]);
         line.cluster.call(line.nodes[0], end);

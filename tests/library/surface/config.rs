@@ -383,7 +383,8 @@ fn raftkvd_rejects_bad_config_with_one_line_code_2_and_no_data_directory() {
 #[test]
 fn raftkvd_check_prints_the_effective_config() {
     let directory = tempfile::tempdir().unwrap();
-    std::fs::write(directory.path().join("node.toml"), THREE).unwrap();
+    let text = format!("{THREE}[auth]\nprotected_mode = false\n");
+    std::fs::write(directory.path().join("node.toml"), text).unwrap();
     let output = raftkvd(&["check", "-c", "node.toml", "--id", "2"], directory.path());
     assert_eq!(output.status.code(), Some(0));
     let stdout = String::from_utf8(output.stdout).unwrap();

@@ -239,7 +239,7 @@ fn one_full_disk_is_tolerated_and_two_refuse_growth() {
     let refusal = refusal.expect("the log eventually fills");
     assert!(refusal.text().starts_with("LOADING this node's disk is full"), "{refusal:?}");
     let health = clients[first].must(&["RAFT", "HEALTH"]);
-    assert_eq!(health, refusal);
+    assert_eq!(health.text(), refusal.text().replacen("LOADING", "CLUSTERDOWN", 1));
     assert_eq!(clients[first].must(&["READONLY"]), Reply::ok());
     assert_eq!(clients[first].must(&["GET", "a"]), Reply::bulk("1"));
     let next = cluster.wait_for_leader();

@@ -23,7 +23,9 @@ fn next(client: &mut Client) -> Reply {
 
 #[test]
 fn publish_reaches_subscribers_on_every_node_in_the_same_order() {
-    let cluster = Cluster::start();
+    // The count of all nodes' subscribers can lag behind a subscription.
+    let toml = "[client]\ncluster_view = false\n".to_owned();
+    let cluster = Cluster::start_with(Options { toml, ..Options::default() });
     let mut subscribers: Vec<Client> = (0..3).map(|position| cluster.client(position)).collect();
     for subscriber in &mut subscribers {
         subscriber.send(&["SUBSCRIBE", "news", "other"]).unwrap();

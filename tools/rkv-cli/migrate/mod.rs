@@ -190,7 +190,7 @@ impl Remote {
 
     fn check_login(&self, own: &mut Server, arguments: &Arguments, is_import: bool) -> Result<()> {
         let (mut remote, cluster) = (self.server(), connector());
-        let mut ends = [(&self.connector, &mut remote), (&cluster, own)];
+        let mut ends = [(&self.connector, &mut remote), (cluster, own)];
         let remedy = match is_import {
             true => {
                 "set auth.password_file on every node, or first copy the source's users by adding \

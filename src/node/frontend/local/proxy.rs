@@ -98,7 +98,9 @@ fn attach(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
 /// The proxy's address and certificate must not admit a client that is on another host.
 fn mark_remote(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     (call.client().source, call.client().certificate) = (Source::RemoteByProxy, None);
-    access::reset_login(call.backend, call.id);
+    if call.client().credentials.as_ref().is_some_and(|it| it.is_certificate()) {
+        access::reset_login(call.backend, call.id);
+    }
     Ok(Reply::OK)
 }
 

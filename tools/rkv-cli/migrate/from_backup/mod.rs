@@ -177,7 +177,7 @@ pub fn run(
     if !dry_run {
         let is_open =
             Some(raftkv::backup::snapshot::users_of(&machine).default_user().is_open(None));
-        let is_cluster_open = || super::login::is_open(&connector(), &mut cluster);
+        let is_cluster_open = || super::login::is_open(connector(), &mut cluster);
         super::login::check(
             arguments,
             is_open,
