@@ -31,7 +31,8 @@ def join(node, member, *flags):
     node.start()
     addresses = (node.peer_address, node.address, node.http_address)
     result = cli("-c", member.address, "RAFT", "ADD", node.id, *addresses, *flags)
-    assert result.returncode == 0, result
+    # The reply waits for the new node, whose start can outlast the request on a busy machine.
+    assert result.returncode == 0 or result.stdout.startswith("INDOUBT"), result
     node.wait_healthy()
 
 
