@@ -236,6 +236,12 @@ class Node:
         config = self.write_config()
         assert self.run("raftkvd", "snapshot", "restore", path, "-c", config, *flags) == 0
 
+    def allow_growth(self, *others: "Node") -> None:
+        """Give this running node a `join` key. A sole member refuses new members without one."""
+        self.settings["join"] = [node.peer_address for node in others]
+        self.write_config()
+        self.call("CONFIG", "RELOAD")
+
     def connect_anonymously(self) -> Connection:
         connection = TlsConnection(self.tls) if self.tls else Connection()
         if not self.tls:
