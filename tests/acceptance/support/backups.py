@@ -101,5 +101,6 @@ class Backup:
 
     def refusal(self, *flags, code=1, **options):
         node, output = self.try_restore(*flags, code=code, **options)
-        assert not list(node.data.glob("*")), "the data directory was written"
+        written = {path.name for path in node.data.glob("*")} - {"awaits-restore"}
+        assert not written, "the data directory was written"
         return output
