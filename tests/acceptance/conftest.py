@@ -135,7 +135,7 @@ def new_node(new_cluster, bootstrapped_data):
     """A factory of running single-node clusters.
 
     No other node can replace their leader, so they need no long election timeout, which would delay
-    every start. A test that adds members passes LATE_ELECTIONS.
+    every start. A test that adds members passes LATE_ELECTIONS, and calls `allow_growth`.
     """
 
     def create(settings=None, stderr=None):

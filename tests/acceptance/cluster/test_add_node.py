@@ -217,6 +217,7 @@ def add_lone_node(member, new_cluster, prepare=lambda node: None):
     lone.start()
     lone.wait_healthy()
     prepare(lone)
+    member.allow_growth(lone)
     member.call("RAFT", "ADD", 4, lone.peer_address, lone.address)
     wait_for(
         "both logs", lambda: all("cluster mismatch" in it.log.read_text() for it in (member, lone))
@@ -326,6 +327,7 @@ def test_mistyped_address_does_not_stop_an_unused_cluster_of_three(node, new_clu
     for old in removed:
         wait_for("the removal", lambda old=old: other.call("RAFT", "REMOVE", old))
     wait_for("the voters", lambda: other.voters() == {1, 2, 3} - {*removed})
+    node.allow_growth(other)
     node.call("RAFT", "ADD", 3, other.peer_address, other.address)
     wait_for("the mismatch", lambda: "cluster mismatch" in other.log.read_text())
     time.sleep(0.5)
@@ -340,5 +342,6 @@ def test_member_list_names_the_wrong_node(node, new_cluster, own_id, name, found
     wrong = Node(new_cluster(0), own_id)
     wrong.settings["cluster.name"] = name
     wrong.start("--join", node.peer_address)
+    node.allow_growth(wrong)
     node.call("RAFT", "ADD", 4, wrong.peer_address, wrong.address)
     wait_for(found, lambda: node.call("RAFT", "NODES").split()[-1] == f"found={found}".encode())

@@ -6,7 +6,8 @@ from pathlib import Path
 from subprocess import PIPE, Popen
 
 import pytest
-from harness import BIN, SMALL_LOG, Node, ReplyError, wait_for
+from harness import BIN, FROM_SNAPSHOT, SMALL_LOG, Node, ReplyError, wait_for
+from lineages import error_of
 
 SETTINGS = SMALL_LOG | {"cluster.readmit": "auto"}
 
@@ -241,3 +242,25 @@ def test_session_does_not_resume_on_another_cluster(new_cluster, cleanup):
     output = client.communicate(b"INCR n\n", timeout=60)
     assert foreign.call("GET", "n") is None
     assert b"another cluster" in b"".join(output)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [1, 3])
+def test_wiped_cluster_does_not_take_old_ids_for_its_own(new_cluster, size):
+    cluster = new_cluster(size).start()
+    node = cluster.nodes[-1]
+    create = [("LEASE", "GRANT", 600_000), ("SESSION", "OPEN"), ("SET", "k", "v"), ("GETREV", "k")]
+    lease, session, _, (_, revision) = node.pipeline(*create)
+    cluster.kill()
+    for it in cluster.nodes:
+        shutil.rmtree(it.data)
+    cluster.start()
+    first = node.pipeline(*create * 20)[3][1]
+
+    assert error_of(node, "LEASE", "KEEPALIVE", lease).startswith("NOLEASE")
+    assert error_of(node, "SESSION", "DO", session, 1, 1, "INCR", "n").startswith("INDOUBT")
+    assert error_of(node, "KWATCH", "k", "FROM", revision)
+    if not FROM_SNAPSHOT:
+        watcher = node.connect()
+        watcher.call("KWATCH", "k", "FROM", 0)
+        assert watcher.read()[2:4] == [b"set", first]

@@ -20,6 +20,7 @@ from harness import (
     wait_for_log,
 )
 from keyspace import dump, no_election, populate, transfer_snapshot
+from lineages import error_of, raftkvd, stale_read
 from panicking import arm, supervised, wait_halted
 from verdicts import cli, dashboard, eventually, outline, stable_notes, status
 
@@ -254,14 +255,17 @@ def http_status(node, path):
     return requests.get(node.url + path, timeout=TIMEOUT_S).status_code
 
 
-def wait_serving_but_unready(node):
+def wait_contradicted(node):
     def is_so():
-        assert node.call("GET", BALANCE)
         (health,) = node.pipeline(("RAFT", "HEALTH"))
         return "differ" in str(health) and node.info()["raft_role"] == "follower"
 
     wait_for(f"{node} to be an unready follower", is_so)
     assert [http_status(node, path) for path in ("/livez", "/readyz")] == [200, 503]
+    for command in [("GET", BALANCE), ("INCR", "orders"), ("SUBSCRIBE", "news"), ("KWATCH", "a")]:
+        assert "differ" in error_of(node, *command), command
+    assert "differ" in str(stale_read(node, BALANCE))
+    assert http_status(node, f"/kv/{BALANCE}") == 503
 
 
 @pytest.mark.parametrize("priority", [{}, {"cluster.leader_priority": 9}], ids=["equal", "highest"])
@@ -279,7 +283,7 @@ def test_contradicted_leader_hands_over_and_is_unready(new_cluster, priority):
         if is_restarted:
             wrong.kill()
             wrong.start()
-        wait_serving_but_unready(wrong)
+        wait_contradicted(wrong)
         wait_for("the proxy to leave", lambda: client.call("GET", BALANCE) == b"250000")
         with pytest.raises(ReplyError):
             others[0].call("RAFT", "TRANSFER", wrong.id)
@@ -290,27 +294,35 @@ def test_contradicted_leader_hands_over_and_is_unready(new_cluster, priority):
                 other.wait_healthy()
             node.call("RAFT", "TRANSFER")
             assert cluster.leader_first()[0] is not wrong
-        assert wrong.call("INCR", "orders") == 1 + is_restarted
+        assert client.call("INCR", "orders") == 1 + is_restarted
 
     for node in cluster.nodes:
-        saved = cli("-c", node.address, "snapshot", "save", cluster.root / f"node{node.id}.rkv")
-        assert (saved.returncode, "differ" in saved.stderr) == (0, node is wrong), saved
-    wrong.call("EVAL", WITHDRAW, 1, BALANCE)
-    assert [node.call("GET", BALANCE) for node in others] == [b"249999"] * 2
+        file, is_wrong = cluster.root / f"node{node.id}.rkv", node is wrong
+        saved = cli("-c", node.address, "snapshot", "save", file)
+        assert (saved.returncode, "differ" in saved.stderr) == (is_wrong, is_wrong), saved
+        assert file.exists() != is_wrong
+    # The file may be the last copy, so --stale writes it. Only an explicit restore accepts it.
+    file = cluster.root / "stale.rkv"
+    assert cli("-c", wrong.address, "snapshot", "save", file, "--stale").returncode == 1
+    (target,) = new_cluster(1).nodes
+    assert "--allow-incomplete" in raftkvd(target, "snapshot", "restore", file, code=1)
+    target.restore(file, "--allow-incomplete")
+    assert "differ" in error_of(wrong, "EVAL", WITHDRAW, 1, BALANCE)
+    assert [node.call("GET", BALANCE) for node in others] == [b"250000"] * 2
 
 
 def test_contradicted_node_keeps_the_majority_even_with_the_longest_log(new_cluster):
     leader, wrong, behind = new_cluster(3).start().leader_first()
     give_wrong_balance(wrong)
     leader.call("RAFT", "COMPARE")
-    wait_serving_but_unready(wrong)
+    wait_contradicted(wrong)
     behind.stop()
     assert leader.call("INCR", "orders") == 1
     leader.kill()
     behind.start()
     wait_for("the intact node to lead", lambda: behind.info()["raft_role"] == "leader")
     assert behind.call("INCR", "orders") == 2
-    wait_serving_but_unready(wrong)
+    wait_contradicted(wrong)
 
 
 def test_contradicted_node_is_ready_if_no_other_voter_can_serve(new_cluster):
@@ -320,7 +332,7 @@ def test_contradicted_node_is_ready_if_no_other_voter_can_serve(new_cluster):
     cluster.start()
     give_wrong_balance(wrong)
     wrong.call("RAFT", "COMPARE")
-    wait_serving_but_unready(wrong)
+    wait_contradicted(wrong)
     with supervised(others):
         wrong.pipeline(("INCR", "panic:apply:orders"))
         wait_halted(others)
@@ -349,7 +361,7 @@ def test_comparison_names_the_node_and_the_advice_fixes_it(new_cluster, role):
         str(node.id): int(node is wrong) for node in cluster.nodes
     }
     wait_for_log(intact.log, f'against_majority="{wrong.id}"')
-    assert wrong.call("INCR", "orders") == 1
+    assert intact.call("INCR", "orders") == 1
 
     wrong.stop()
     wrong.data.rename(wrong.data.with_suffix(".old"))

@@ -1,78 +1,49 @@
 """Follows docs/REGIONS.md: a learner takes over, the old voters return, and the way back."""
 
 import shutil
-import time
 
 import pytest
 import requests
 from client_proxy import SHORT_TIMEOUT, Proxy
-from faults import Network
-from harness import TIMEOUT_S, ReplyError, wait_for, wait_for_log
-from verdicts import cli, dashboard, eventually, follow, outline, poll, problem, status
+from harness import (
+    SMALL_LOG,
+    TIMEOUT_S,
+    Node,
+    ReplyError,
+    paused,
+    wait_for,
+    wait_for_log,
+)
+from lineages import (
+    BOOTSTRAP_S,
+    CONFIRMATION,
+    FENCED,
+    Regions,
+    assert_never_serves,
+    error_of,
+    fenced_for,
+    join,
+    lineage,
+    raftkvd,
+    restart,
+    stale_read,
+    take_over,
+    wait_refusing,
+)
+from panicking import files
+from verdicts import cli, dashboard, eventually, follow, outline, problem, status
 
 pytestmark = pytest.mark.slow
 
-ONE_WAY_DELAY_S = 0.03
-# Longer than a node remembers a refused handshake.
-LAPSE_S = 6
 
-
-def lineage(node):
-    return node.call("RAFT", "INFO").decode().split("raft_lineage:")[1][:16]
-
-
-def rival(node):
-    return node.call("RAFT", "INFO").decode().split("raft_rival:")[1].split()[0]
-
-
-def join(node, member, *flags):
-    shutil.rmtree(node.data, ignore_errors=True)
-    node.settings["join"] = [member.peer_address]
-    node.start()
-    addresses = (node.peer_address, node.address, node.http_address)
-    result = cli("-c", member.address, "RAFT", "ADD", node.id, *addresses, *flags)
-    # The reply waits for the new node, whose start can outlast the request on a busy machine.
-    assert result.returncode == 0 or result.stdout.startswith("INDOUBT"), result
-    node.wait_healthy()
-
-
-def take_over(learner):
-    learner.stop()
-    flags = ("-c", learner.write_config(), "--yes-i-lost-the-majority-for-good")
-    assert learner.run("raftkvd", "recover-quorum", *flags) == 0
-    learner.start()
-    learner.wait_healthy()
-
-
-@pytest.fixture
-def regions(new_cluster):
-    """Three voters, their learner, and two spare nodes beside the learner."""
-    cluster = new_cluster(6)
-    Network(cluster, ONE_WAY_DELAY_S)
-    home, (learner, *spares) = cluster.nodes[:3], cluster.nodes[3:]
-    for node in cluster.nodes:
-        node.members = home if node in home else [node]
-    # As in the file that `raftkvd add-node` writes.
-    learner.members = [*home, learner]
-    for node in home:
-        node.start()
-    wait_for("the newest command set", lambda: home[0].call("ACQUIRE", "warm-up", "me", 1, "PX", 1))
-    join(learner, home[0], "LEARNER")
-    return cluster, home, learner, spares
-
-
-def test_takeover_fence_and_the_way_back(regions):
-    cluster, home, learner, spares = regions
-    proxy = Proxy(cluster, *SHORT_TIMEOUT, seeds=[home[0], learner]).start()
+def test_takeover_fence_and_the_way_back(new_cluster):
+    regions = Regions(new_cluster, 3, spares=2)
+    home, learner, spares = regions.home, regions.learner, regions.spares
+    proxy = Proxy(regions.cluster, *SHORT_TIMEOUT, seeds=[home[0], learner]).start()
     token = proxy.call("ACQUIRE", "lock:billing", "worker-a", 1, "PX", 600_000)
     assert learner.call("GET", "lock:billing") == b"worker-a"
-    old = lineage(learner)
 
-    for node in home:
-        node.kill()
-    learner.members, learner.settings["join"] = [learner], None
-    take_over(learner)
-    new = lineage(learner)
+    old, new = regions.lose_home()
     for node in spares:
         join(node, learner)
     away = [learner, *spares]
@@ -80,48 +51,30 @@ def test_takeover_fence_and_the_way_back(regions):
     wait_for_log(proxy.log, f"lineage {new} instead of {old}")
     assert proxy.call("ACQUIRE", "lock:export", "worker-b", 1, "PX", 600_000) > token
 
-    # One old voter alone does not serve, so it is no rival. It must not be recovered either.
+    # One old voter has no quorum to log a fence. It refuses anyway, and must not be recovered.
     home[0].start()
-    problem(home[:1], "rival_cluster")
-    assert "recover nothing" in problem(home[:1], "no_quorum")["action"]
-    eventually(lambda: status(away), "healthy")
-    assert "runs beside" not in learner.log.read_text()
+    assert_never_serves(home[:1], f"LOADING {FENCED} in favour of lineage {new}")
+    assert "recover-quorum" not in str(status(home[:1])["problems"])
 
     for node in home[1:]:
         node.start()
-    for side, other in [(home, new), (away, old)]:
-        assert f"lineage {other} runs" in problem(side, "rival_cluster")["message"]
-    time.sleep(LAPSE_S)
-    assert outline(status(spares)) == ["degraded", "rival_cluster"]
-    assert outline(status(home)) == ["degraded", "rival_cluster"]
-    assert "`rkv-cli" not in problem(away, "rival_cluster")["action"], "pasting must not fence it"
-    late = Proxy(cluster, seeds=[learner, *home]).start()
-    wait_for_log(late.log, "belongs to another cluster")
-    late.stop()
-    assert "rival_cluster" in outline(dashboard(learner))
-    assert b"raftkv_rival 1" in learner.call("RAFT", "REPORT", "METRICS")
-    assert f"lineage {old} runs beside this cluster" in learner.log.read_text()
-    assert home[0].call("ACQUIRE", "lock:export", "worker-c", 1, "PX", 600_000), (
-        "nothing has fenced"
-    )
-
-    with pytest.raises(ReplyError, match=f"this cluster has the lineage {new}, not {old}"):
-        learner.call("RAFT", "FENCE", old, new)
-    follow(problem(home, "rival_cluster"), f"RAFT FENCE {old} {new}")
+    assert_never_serves(home, f"LOADING {FENCED} in favour of lineage {new}")
     for node in home:
-        for command in [("PEXPIRE", "lock:export", 600_000), ("GET", "lock:export")]:
-            with pytest.raises(ReplyError, match="LOADING this cluster is fenced"):
-                node.call(*command)
+        assert error_of(node, "RAFT", "HEALTH").startswith("CLUSTERDOWN")
+        assert fenced_for(node) == new
         assert requests.get(f"{node.url}/readyz", timeout=TIMEOUT_S).status_code == 503
         assert requests.get(f"{node.url}/livez", timeout=TIMEOUT_S).ok
-        wait_for_log(node.log, "unavailable: this cluster is fenced")
-    assert outline(status(home)) == ["unavailable", "cluster_fenced"]
+        wait_for_log(node.log, f"unavailable: {FENCED}")
+        wait_for("a stale read", lambda node=node: stale_read(node, "region") == b"home")
+    eventually(lambda: status(home), "unavailable", "cluster_fenced")
+    assert "cluster_fenced" in outline(dashboard(home[0]))
     eventually(lambda: status(away), "healthy")
+    with pytest.raises(ReplyError, match=f"this cluster has the lineage {new}, not {old}"):
+        learner.call("RAFT", "FENCE", old, new)
 
     # A client that knows both regions moves on by itself.
     result = cli("-c", f"{home[0].address},{learner.address}", "GET", "lock:export")
     assert result.stdout == "worker-b\n"
-    assert f"{learner.address} has lineage {new} instead of {old}" in result.stderr
 
     for node in home:
         node.stop()
@@ -138,29 +91,133 @@ def test_takeover_fence_and_the_way_back(regions):
     assert wait_for("the proxy", lambda: proxy.call("GET", "lock:export")) == b"worker-b"
 
 
-def test_lone_node_that_lists_the_old_voters_serves_once_they_are_fenced(regions):
-    _, home, learner, _ = regions
-    old = lineage(learner)
-    for node in home:
-        node.kill()
-    take_over(learner)
-    for node in home:
-        node.start()
-    wait_for("the rival", lambda: rival(learner) == old)
-    assert outline(status([learner]))[:2] == ["unavailable", "rival_cluster"]
-    eventually(lambda: status(home), "degraded", "rival_cluster")
-    follow(problem(home, "rival_cluster"), f"RAFT FENCE {old} {lineage(learner)}")
-    learner.wait_healthy()
+def test_fence_and_unfence_outlast_restarts_and_snapshots(new_cluster):
+    regions = Regions(new_cluster, 3, settings=SMALL_LOG)
+    home, learner = regions.home, regions.learner
+    *majority, behind = home
+    old, new = regions.lose_home()
+    regions.start_home()
+    assert_never_serves(home, FENCED)
+    eventually(lambda: status(home), "unavailable", "cluster_fenced")
+    assert learner.call("SET", "region", "away", "GET") == b"away"
 
+    # The fence is in the log, so it does not depend on meeting the successor again.
+    learner.kill()
+    restart(home)
+    wait_for("a leader", lambda: all(node.info()["raft_leader_id"] for node in home))
+    assert_never_serves(home, FENCED)
+    behind.kill()
+
+    learner.start()
+    follow(problem(majority, "cluster_fenced"), f"RAFT UNFENCE {old}")
+    for _ in range(2):
+        wait_for("writes", lambda: majority[0].fill(200))
+        for node in majority:
+            node.save()
+    # Two nodes find the UNFENCE in their own snapshots, and the third in the leader's.
+    restart(home)
     for node in home:
-        node.kill()
-        node.start()
-    problem(home, "cluster_fenced")
+        node.wait_healthy()
+    assert f"lineage {new} runs" in problem(home, "rival_cluster")["message"]
+    assert f"lineage {old} runs" in problem([learner], "rival_cluster")["message"]
+    assert "`rkv-cli" not in problem([learner], "rival_cluster")["action"], "pasting must not fence"
+    assert b"raftkv_rival 1" in learner.call("RAFT", "REPORT", "METRICS")
+    for node in home:
+        assert node.call("SET", "region", "home", "GET") == b"home"
+    assert learner.call("GET", "region") == b"away"
+
+    # The operator can still change that decision.
+    follow(problem(home, "rival_cluster"), f"RAFT FENCE {old} {new}")
+    wait_refusing(home, FENCED)
+
+
+def test_serving_cluster_is_fenced_when_a_partition_ends(new_cluster):
+    regions = Regions(new_cluster, 3, settings={"client.redirect": "moved"})
+    home, learner = regions.home, regions.learner
+    with regions.partition():
+        with paused(home):
+            take_over(learner)
+        leader = wait_for("a leader", lambda: [it for it in home if not error_of(it, "GET", "k")])[0]
+        subscriber = leader.connect()
+        subscriber.call("SUBSCRIBE", "news")
+    wait_refusing(home, FENCED)
+    with pytest.raises(ConnectionError):
+        while isinstance(subscriber.read(), ReplyError):
+            pass
     assert learner.call("SET", "region", "away") == "OK"
 
-    follow(problem(home, "cluster_fenced"), f"RAFT UNFENCE {old}")
-    assert home[1].call("SET", "region", "home") == "OK"
-    poll("the rival again", lambda: rival(learner) == old)
+    # No kind of discovery sends a client to a fenced node.
+    for node in home:
+        assert FENCED in str(node.pipeline(["CLIENT", "CAPA", "redirect"], ["SET", "k", 1])[1])
+        masters = node.pipeline(
+            ["SENTINEL", "GET-MASTER-ADDR-BY-NAME", "main"],
+            ["SENTINEL", "MASTERS"],
+            ["CLUSTER", "SLOTS"],
+            ["CLUSTER", "SHARDS"],
+        )
+        for reply in masters:
+            assert not any(str(it.port) in str(reply) for it in home), reply
+        assert "0-16383" not in str(node.pipeline(["CLUSTER", "NODES"]))
+
+    # New members would let the fenced cluster take the places of the successor's.
+    new = Node(regions.cluster, 9)
+    for change in [("ADD", new.id), ("REPLACE", home[0].id, new.id)]:
+        assert "fenced" in error_of(leader, "RAFT", *change, new.peer_address, new.address)
+
+
+def test_takeover_is_refused_while_a_majority_answers(new_cluster):
+    regions = Regions(new_cluster, 3)
+    (first, second, third), learner = regions.home, regions.learner
+
+    def assert_refused(node):
+        before = files(node)
+        assert "majority" in raftkvd(node, "recover-quorum", CONFIRMATION, code=1)
+        assert files(node) == before
+
+    # Two voters are a majority for the learner. For a voter, one other is enough.
+    for node, stopped in [(learner, [learner, third]), (third, [second])]:
+        for it in stopped:
+            it.stop()
+        assert_refused(node)
+    raftkvd(learner, "recover-quorum", CONFIRMATION)
+    learner.start()
+    learner.wait_healthy()
+    wait_refusing([first], FENCED)
+
+
+def test_second_takeover_succeeds_the_first_cluster_too(new_cluster):
+    regions = Regions(new_cluster, 1)
+    _, second = regions.lose_home()
+    take_over(regions.learner)
+    third = lineage(regions.learner)
+    assert third != second
+    regions.start_home()
+    assert_never_serves(regions.home, f"{FENCED} in favour of lineage {third}")
+
+
+@pytest.mark.parametrize("origin", ["restore", "clone"])
+def test_rehearsed_takeover_fences_nothing(new_cluster, origin):
+    """The rehearsal's node ends up at the learner's address, where the voter finds it."""
+    regions = Regions(new_cluster, 1)
+    (voter,), learner = regions.home, regions.learner
+    original = lineage(voter)
+    voter.back_up(regions.cluster.root / "backup.rkv")
+    voter.stop()
+    learner.stop()
+    address = learner.peer_port
+    if origin == "restore":
+        shutil.rmtree(learner.data)
+        learner.restore(regions.cluster.root / "backup.rkv")
+    else:
+        learner.peer_port = regions.cluster.reserve_port()
+    raftkvd(learner, "recover-quorum", CONFIRMATION)
+    learner.peer_port = address
+    learner.start()
+    learner.wait_healthy()
+    voter.start()
+    wait_refusing([learner], f"{FENCED} in favour of lineage {original}")
+    assert_never_serves([learner], FENCED, BOOTSTRAP_S)
+    assert voter.call("SET", "region", "home", "GET") == b"home"
 
 
 def test_restore_and_recovery_do_not_inherit_a_fence(node, new_cluster, tmp_path):

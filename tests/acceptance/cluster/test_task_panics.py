@@ -284,6 +284,7 @@ def test_recovery_prints_the_command_that_brings_a_learner_back(new_cluster):
     cluster = new_cluster(1).start()
     node, learner = cluster.nodes[0], Node(cluster, 2)
     learner.start("--join", node.peer_address)
+    node.allow_growth(learner)
     node.call("RAFT", "ADD", learner.id, learner.peer_address, learner.address, "LEARNER")
     learner.wait_healthy()
     node.call("SET", UNSAVABLE, "3 items")

@@ -985,6 +985,7 @@ def test_connection_outlasts_the_replacement_of_every_node(new_cluster):
     assert client.call("INCR", "n") == 1
     new = Node(cluster, 2)
     new.start("--join", old.peer_address)
+    old.allow_growth(new)
     wait_for("admission", lambda: old.call("RAFT", "ADD", 2, new.peer_address, new.address))
     wait_for("the new voter", lambda: old.voters() == {1, 2})
     new.lead()
