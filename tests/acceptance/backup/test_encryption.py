@@ -14,7 +14,7 @@ from backups import Backup, Key, counting, metric, now, stock
 from harness import BIN, KIB, MIB, paused, wait_for
 from keyspace import populate
 from recordings import FIXTURES, assert_replies
-from transfer import assert_equal, cli, execute, slowly, text_of
+from transfer import Background, assert_equal, cli, execute, slowly, text_of
 
 SECRET = b"a session token that must stay private"
 FAST = ["--seal-every", "100ms"]
@@ -47,8 +47,9 @@ class PackedBackup(Backup):
 
     def catch_up(self, node):
         node.call("SET", "mark", time.monotonic_ns())
-        index = node.info()["raft_commit_index"]
+        self.wait_for_entry(node.info()["raft_commit_index"])
 
+    def wait_for_entry(self, index):
         def has_index():
             return any(it[1] >= index for log in self.files("log-*") for it in frames(log))
 
@@ -269,10 +270,41 @@ def test_one_backup_mixes_plain_files_and_keys(backup, packed, node, key, other_
         assert backup.restore("--until", moment, *flags).call("GET", "stage") == stage
     assert WRONG in backup.refusal(*key.private)
     assert json.loads(backup.inspect("--json", *other_key.private))["lineages"][0]["encrypted"]
-    backup.start(node)
-    backup.tool.expect("without --recipient its new files are not")
+    backup.start(node, "--unencrypted")
     backup.stop(node)
     assert_equal(node, backup.restore(*both))
+
+
+def test_encrypted_backup_does_not_continue_in_the_clear(packed, node, key):
+    packed.start(node, *key.public)
+    packed.stop(node)
+    node.call("SET", "token", SECRET)
+    packed.launch(node)
+    tool = packed.tool
+    wait_for("the outcome", lambda: tool.process.poll() is not None or "reading" in tool.output)
+    assert tool.process.poll(), tool.output
+    assert "--recipient" in tool.output and "--unencrypted" in tool.output
+    assert not any(SECRET in file.read_bytes() for file in packed.files("*"))
+
+
+@pytest.mark.parametrize("is_encrypted", [True, False], ids=["encrypted", "compressed"])
+def test_last_entries_are_written_when_the_cluster_goes_silent(packed, node, key, is_encrypted):
+    def log_requests():
+        return int(re.match(r"calls=(\d+)", node.info()["cmdstat_raft|log"])[1])
+
+    flags = key.public if is_encrypted else ["--compress"]
+    # The backup must not depend on a timeout of its request.
+    packed.tool = Background(packed.owner, node, "--timeout", 600, "backup", packed.path, *flags)
+    packed.tool.wait_until("a snapshot", packed.snapshots)
+    packed.catch_up(node)
+    node.call("SET", "last", SECRET)
+    index, requests = node.info()["raft_commit_index"], log_requests()
+    # The backup sends a request only after it has the reply to the previous one.
+    wait_for("the backup to have the write", lambda: log_requests() >= requests + 2)
+    with paused([node]):
+        packed.wait_for_entry(index)
+        packed.tool.kill()
+    assert packed.restore(*key.private).call("GET", "last") == SECRET
 
 
 def test_checksum_is_that_of_the_verified_bytes(packed, node, key):

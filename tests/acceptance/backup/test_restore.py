@@ -17,6 +17,7 @@ from harness import (
     ReplyError,
     wait_for,
 )
+from keyspace import run
 from transfer import assert_equal, cli, execute, text_of, writing
 
 
@@ -71,10 +72,18 @@ def test_every_spelling_of_a_time_restores_the_same_state(copy, recorded, monkey
         assert f"{moment:%FT%T}" in output and "warning" not in output
     assert "after the backup's end" in copy.refusal("--until", "0s ago")
     assert "before the oldest" in copy.refusal("--until", "10m ago")
+
+
+def test_time_without_a_zone_is_accepted_only_on_a_machine_in_utc(copy, recorded, node, monkeypatch):
+    text, revision = recorded[1][2]
+    bare = text.removesuffix("Z")
+    monkeypatch.setenv("TZ", "UTC")
+    assert restored_revision(copy, "--until", bare) == revision
     monkeypatch.setenv("TZ", "XYZ-2")
-    _, output = copy.try_restore("--until", f"{moment:%F %T.%f}")
-    assert int(AS_OF.search(output)[2]) == revision
-    assert "read as UTC" in output and f"{moment + timedelta(hours=2):%FT%T}" in output
+    assert "UTC" in copy.refusal("--until", bare, code=2)
+    assert "UTC" in cli(node, "import", copy.path, "--until", bare, code=2)
+    assert node.call("DBSIZE") == 0
+    assert restored_revision(copy, "--until", text) == revision
 
 
 def flip(path, offset=-1):
@@ -101,7 +110,7 @@ def check_agreement(backup, points, is_latest_intact):
     )
     (lineage,) = json.loads(result.stdout)["lineages"]
     assert lineage["ends_in_gap"] != is_latest_intact
-    assert result.returncode == (not is_latest_intact and bool(lineage["damaged"]))
+    assert result.returncode == (not is_latest_intact or len(lineage["restorable"]) > 1)
     if not is_latest_intact:
         assert "can restore" in backup.refusal()
     periods = [
@@ -164,6 +173,14 @@ def test_damaged_log_costs_only_the_time_up_to_the_next_snapshot(copy, recorded,
     DAMAGE[how](log_with(copy, number))
     restorable = check_agreement(copy, recorded[1], is_latest_intact=number < 4)
     assert restorable == [it for it in range(6) if it < number or it // 2 > number // 2]
+
+
+@pytest.mark.parametrize("number", [0, 4], ids=["in the middle", "at the end"])
+def test_inspect_fails_for_a_missing_log_file(copy, number):
+    assert "GAP" not in copy.inspect()
+    log_with(copy, number).unlink()
+    assert "GAP" in copy.inspect(code=1)
+    copy.inspect("--json", code=1)
 
 
 @pytest.mark.slow
@@ -245,7 +262,7 @@ def test_restore_only_on_node_2_starts_no_empty_cluster(new_cluster, node, tmp_p
 
 
 @pytest.mark.parametrize("kind", ["file", pytest.param("directory", marks=pytest.mark.slow)])
-def test_backup_of_another_cluster_is_restored_with_a_warning(backup, new_cluster, kind):
+def test_backup_of_a_cluster_with_another_name_needs_a_flag(backup, new_cluster, kind):
     name = "staging-" + "x" * 56
     (node,) = new_cluster(1, {"cluster.name": name}).start().nodes
     node.call("SET", "key", 1)
@@ -260,8 +277,9 @@ def test_backup_of_another_cluster_is_restored_with_a_warning(backup, new_cluste
         found = backup.describe()
     assert found["cluster_name"] == name and name in backup.inspect()
     assert "warning" not in backup.try_restore(settings={"cluster.name": name})[1]
-    restored, output = backup.try_restore(settings={"cluster.name": "prod"})
-    assert f'warning: this is a backup of the cluster "{name}", not of "prod"' in output
+    output = backup.refusal(settings={"cluster.name": "prod"})
+    assert name in output and "--other-cluster" in output
+    restored, _ = backup.try_restore("--other-cluster", settings={"cluster.name": "prod"})
     restored.start()
     restored.wait_healthy()
     assert_equal(node, restored)
@@ -271,24 +289,38 @@ def test_backup_of_another_cluster_is_restored_with_a_warning(backup, new_cluste
 
 
 @pytest.mark.parametrize("kind", ["file", pytest.param("directory", marks=pytest.mark.slow)])
-def test_backup_from_a_migration_names_the_way_out(backup, node, kind):
+def test_backup_from_a_migration_is_incomplete_and_names_the_way_out(backup, node, kind):
     node.call("SET", "key", 1)
     node.call("MIRROR", "SET", "- 1 0 0")
     if kind == "file":
-        output = cli(node, "snapshot", "save", backup.path)
+        output = cli(node, "snapshot", "save", backup.path, code=1)
     else:
         backup.start(node)
         backup.tool.expect("--abort")
         backup.tool.stop()
         output = backup.tool.output
-    restored, restore_output = backup.try_restore()
-    for text in (output, backup.inspect(), restore_output):
+    assert "--allow-incomplete" in backup.refusal()
+    restored, restore_output = backup.try_restore("--allow-incomplete")
+    for text in (output, backup.inspect(code=1), restore_output):
         assert "live migration" in text and "`rkv-cli import --abort`" in text
+    run(node, ["MIRROR", "END"], ["FLUSHALL"])
+    assert "--allow-incomplete" in cli(node, "import", backup.path, code=1)
+    assert node.call("DBSIZE") == 0
+    cli(node, "import", backup.path, "--allow-incomplete")
+    assert node.call("GET", "key") == b"1"
     restored.start()
     restored.wait_healthy()
     assert restored.pipeline(["SET", "key", 2])[0].code == "READONLY"
     cli(restored, "import", "--abort")
     assert restored.call("INCR", "key") == 2
+
+
+def test_save_during_a_migration_replaces_no_file(node, tmp_path):
+    node.back_up(path := tmp_path / "backup.rkv")
+    complete = path.read_bytes()
+    node.call("MIRROR", "SET", "- 1 0 0")
+    cli(node, "snapshot", "save", path, "--force", code=1)
+    assert path.read_bytes() == complete
 
 
 def test_interrupted_save_can_be_repeated(new_node, tmp_path):

@@ -41,12 +41,12 @@ def test_advice_for_a_restarted_survivor_recovers_all_keys(new_cluster, has_snap
     survivor.start()
     wait_for("the restart", lambda: survivor.info()["loading"] == 0)
 
-    output = cli(survivor, "snapshot", "save", file, "--stale", code=0 if has_snapshot else 1)
+    output = cli(survivor, "snapshot", "save", file, "--stale", code=1)
     assert ADVICE in output
     assert file.exists() == has_snapshot
     if has_snapshot:
         info = survivor.info()
-        lacking = int(re.search(r"warning: the file lacks (\d+) entries", output)[1])
+        lacking = int(re.search(r"the file lacks (\d+) entries", output)[1])
         assert ORDERS <= lacking == info["raft_last_log_index"] - info["raft_snapshot_index"]
 
     survivor.stop()
@@ -54,6 +54,33 @@ def test_advice_for_a_restarted_survivor_recovers_all_keys(new_cluster, has_snap
     survivor.start()
     survivor.wait_healthy()
     assert dump(survivor) == expected
+
+
+def test_file_that_lacks_entries_is_written_but_never_passes_as_complete(backup, new_cluster, node):
+    survivor, *others = new_cluster(3).start().leader_first()
+    survivor.call("SET", "config:region", "eu-west-1")
+    survivor.back_up(older := backup.owner.root / "older.rkv")
+    survivor.call("SET", "order:1", "paid")
+    for other in others:
+        other.kill()
+    survivor.stop()
+    (survivor.data / "synced").unlink()
+    survivor.start()
+    wait_for("the restart", lambda: survivor.info()["loading"] == 0)
+
+    complete = older.read_bytes()
+    for path in (backup.path, older):
+        cli(survivor, "snapshot", "save", path, "--stale", "--force", code=1)
+    assert older.read_bytes() == complete
+    piped = execute("rkv-cli", "-c", survivor.address, "snapshot", "save", "-", "--stale", code=1)
+    backup.inspect(code=1)
+    assert "--allow-incomplete" in backup.refusal()
+    assert "--allow-incomplete" in backup.refusal(source="-", stdin=piped.stdout)
+    assert "--allow-incomplete" in cli(node, "import", backup.path, code=1)
+    assert node.call("DBSIZE") == 0
+    cli(node, "import", backup.path, "--allow-incomplete")
+    for copy in (node, backup.restore("--allow-incomplete")):
+        assert copy.call("KEYS", "*") == [b"config:region"]
 
 
 def test_file_with_the_whole_log_gets_no_advice(new_cluster):
@@ -89,6 +116,6 @@ def test_halted_node_is_not_advised_to_recover_the_quorum(node):
     with supervised([node]):
         node.connect().sendall(encode(["SET", "panic:apply:report", "draft"]))
         wait_halted([node])
-    output = cli(node, "snapshot", "save", node.log.with_suffix(".rkv"), "--stale")
-    assert "warning: the file lacks" in output
+    output = cli(node, "snapshot", "save", node.log.with_suffix(".rkv"), "--stale", code=1)
+    assert "the file lacks" in output
     assert "recover-panic" in output and ADVICE not in output

@@ -97,7 +97,6 @@ SELECTIONS = [
     ("-u URL/0 import FILE --replace --same-cluster", 0, LOST | CHANGED),
     ("import FILE --prune", 1, LOST | NEW),
     ("import FILE --prune --replace --pattern a:* -n 1", 0, only(LOST | CHANGED | NEW, 1, "a")),
-    ("import FILE --pattern nothing*", 0, {}),
 ]
 
 
@@ -127,24 +126,42 @@ def test_only_the_selected_keys_change_and_a_dry_run_names_them(node, saved):
         assert {db for db in (0, 1) if f"changed db {db};" in output} == {db for db, _ in changes}
 
 
-def test_database_in_the_url_of_other_transfers_gets_a_warning(node, tmp_path):
+@pytest.mark.parametrize(
+    "flags", ["--pattern order:*", "--pattern order:* --prune", "--db 5 --prune"]
+)
+def test_selection_that_matches_nothing_fails_and_deletes_nothing(node, saved, flags):
     node.call("SET", "cart", 1)
-    url, path = f"redis://{node.address}/3", tmp_path / "dump.rdb"
-    assert "affects all databases" in cli(node, "-u", url, "export", path)
-    node.call("FLUSHALL")
+    path = saved()
+    run(node, ["SET", "order:1", 1], ["SELECT", 5], ["SET", "order:1", 1])
+    cli(node, "import", path, *flags.split(), code=1)
+    assert len(dump(node)) == 3
+
+
+def test_options_for_backups_do_not_apply_to_an_rdb_file(node, tmp_path):
+    cli(node, "export", path := tmp_path / "dump.rdb")
     assert f"{path} is not one" in cli(node, "import", path, "--dry-run", code=2)
-    assert "affects all databases" in cli(node, "-u", url, "import", path)
-    assert node.call("GET", "cart") == b"1"
+
+
+def test_undo_that_copies_nothing_from_the_latest_state_fails(backup, node):
+    node.call("MSET", "lost", 1, "kept", 1)
+    backup.start(node)
+    node.call("DEL", "lost")
+    backup.stop(node)
+    assert "--before-revision" in cli(node, "import", backup.path, code=1)
+    cli(node, "import", backup.path, "--verify")
 
 
 @pytest.mark.parametrize("origin", ["same name", "other name", "before the restore"])
 @pytest.mark.parametrize("form", ["file", "directory"])
-def test_same_cluster_refuses_any_other_backup(node, backup, saved, new_cluster, origin, form):
-    node.call("SET", "cart", "staging")
+def test_backup_of_another_cluster_destroys_nothing_by_default(
+    node, backup, saved, new_cluster, origin, form
+):
+    node.call("MSET", "cart", "staging", "user", "staging")
     backup.start(node)
     backup.stop(node)
     path, flags = saved() if form == "file" else backup.path, ["--replace", "--prune"]
-    cli(node, "import", path, *flags, "--same-cluster")
+    node.call("DEL", "cart")
+    cli(node, "import", path, *flags)
     if origin == "before the restore":
         other = backup.restore()
         other.back_up(own := backup.owner.root / "own.rkv")
@@ -152,12 +169,20 @@ def test_same_cluster_refuses_any_other_backup(node, backup, saved, new_cluster,
     else:
         settings = {"cluster.name": "production"} if origin == "other name" else None
         (other,) = new_cluster(1, settings).start().nodes
-    other.call("MSET", "cart", "production", "order", 1)
+    run(other, ["MSET", "cart", "production", "order", 1], ["DEL", "user"])
     before = dump(other)
-    assert "nothing was changed" in cli(other, "import", path, *flags, "--same-cluster", code=1)
+    for refused in [["--replace"], ["--prune"]] + [[]] * (origin == "other name"):
+        output = cli(other, "import", path, *refused, code=1)
+        assert "nothing was changed" in output and "--other-cluster" in output
+    assert "nothing was changed" in cli(other, "import", path, "--same-cluster", code=1)
+    assert "would be" in cli(other, "import", path, *flags, "--dry-run")
+    assert 'key "cart"' in cli(other, "import", path, "--verify", code=1)
     assert dump(other) == before
-    cli(other, "import", path, *flags)
+    if origin != "other name":
+        cli(other, "import", path, "--pattern", "user")
+    cli(other, "import", path, *flags, "--other-cluster")
     assert dump(other) == dump(node)
+    cli(other, "import", path, "--verify")
 
 
 def test_verify_ignores_the_order_of_sets_and_hashes(node, saved):
@@ -379,7 +404,7 @@ def test_neither_the_latest_state_nor_a_new_lineage_passes_for_the_lost_data(
     backup.start(node)
     node.call("FLUSHALL")
     backup.stop(node)
-    assert "--before-revision or --until" in cli(node, "import", backup.path)
+    assert "--before-revision or --until" in cli(node, "import", backup.path, code=1)
     (empty,) = new_cluster(1).start().nodes
     backup.launch(empty)
     backup.tool.expect("saved")

@@ -1,5 +1,6 @@
 """A live import reports success only if the data is right, and never deletes the only copy."""
 
+import signal
 import subprocess
 import time
 
@@ -31,8 +32,27 @@ def test_cut_over_from_a_replica_needs_its_link(migration, node):
     for flag in ("--finish", "--verify"):
         assert f"link to its primary {primary.address} is down" in migration.command(flag, code=1)
     assert node.call("MIRROR", "GET")
-    cli(node, "import", "--abort")
-    assert "warning: the source is a replica whose link" in migration.command()
+
+
+@pytest.mark.parametrize("state", ["link", "failover"])
+def test_source_that_may_lack_writes_is_copied_but_prunes_nothing(migration, node, state):
+    primary = migration.source
+    primary.call("SET", "cart", 1)
+    replica = migration.start_replica()
+    if state == "link":
+        migration.url = f"redis://{replica.address}"
+        primary.kill()
+        wait_for("the link to break", lambda: replica.info()["master_link_status"] == "down")
+    else:
+        # The failover waits for a replica that never receives the last write.
+        replica.process.send_signal(signal.SIGSTOP)
+        run(primary, ["SET", "cart", 1], ["FAILOVER"])
+    node.call("SET", "newer", 1)
+    assert state in migration.command("--prune", code=1)
+    assert node.call("KEYS", "*") == [b"newer"]
+    output = migration.command("--merge", code=1)
+    assert state in output and "problems: 1" in output
+    assert node.call("GET", "cart") == b"1"
 
 
 @slow
@@ -45,19 +65,18 @@ def test_cut_over_from_a_promoted_replica(migration):
     migration.finish()
 
 
-@slow
-@pytest.mark.parametrize("url", ["replica", "primary"])
-def test_cut_over_of_a_replica_takes_either_url(migration, node, url):
+@pytest.mark.parametrize("url", ["replica", pytest.param("primary", marks=slow)])
+def test_cut_over_of_a_replica_needs_the_primary_or_a_flag(migration, node, url):
     follow_replica(migration)
     migration.source.fill(100)
     migration.catch_up()
     if url == "primary":
         migration.url = f"redis://{migration.source.address}"
-    assert ("warning: the source is a replica" in migration.command("--finish")) == (
-        url != "primary"
-    )
-    migration.tool.wait()
-    assert_equal(migration.source, node)
+        migration.finish()
+    else:
+        assert "--from-replica" in migration.command("--finish", code=1)
+        assert node.call("MIRROR", "GET")
+        migration.finish("--from-replica")
 
 
 @pytest.mark.parametrize(
@@ -270,9 +289,26 @@ def test_a_rehearsal_can_be_repeated(migration, node):
     for _ in range(2):
         migration.source.call("INCR", "counter")
         migration.follow("--replace")
-        migration.finish()
+        migration.finish("--no-protect")
         node.call("SET", "rehearsal", 1)
     assert "deleting the cluster's 2 keys" in migration.tool.output
+
+
+@pytest.mark.parametrize("flag", ["--finish", "--abort"])
+def test_repeated_rehearsal_does_not_overwrite_production(migration, node, flag):
+    migration.follow("--replace")
+    migration.command(flag)
+    migration.tool.wait(code=int(flag == "--abort"))
+    node.call("SET", "order", 1)
+    assert node.call("MIRROR", "RESULT")[1] == 1
+    assert "--force" in migration.command("--follow", "--replace", code=1)
+    assert node.call("INCR", "order") == 2
+
+
+def test_rehearsal_can_be_aborted_without_protection(node):
+    node.call("MIRROR", "SET", "- 1 0 0")
+    cli(node, "import", "--abort", "--no-protect")
+    assert node.call("MIRROR", "RESULT")[1] == 0
 
 
 @pytest.mark.parametrize(
@@ -304,6 +340,9 @@ def test_flags_that_would_be_ignored_are_refused(node):
         "import --finish",
         f"import {url} --protect",
         f"import {url} --follow --protect",
+        f"import {url} --follow --no-protect",
+        f"import {url} --finish --protect --no-protect",
+        f"import {url} --from-replica",
         f"import {url} --force",
         f"import {url} --finish --force",
         f"import {url} --verify --replace",

@@ -7,6 +7,7 @@ import pytest
 from harness import BIN, HOST, TIMEOUT_S, wait_for
 from keyspace import FUTURE_MS, HOUR_MS, LIBRARY, dump, populate, run, select
 from large_values import VALUE_LIMIT
+from transfer import cli
 
 PASSWORD = "redis-password"
 
@@ -117,13 +118,21 @@ def test_copies_functions(migrate, route):
     assert target.call("FCALL", "f", 0) == b"f"
 
 
-def test_warns_if_the_source_refuses_to_list_functions(migrate, route):
-    direction, source, _ = route
-    source.call("FUNCTION", "LOAD", LIBRARY.format("f"))
+def test_source_that_refuses_to_list_functions_is_a_problem(migrate, route):
+    direction, source, target = route
+    run(source, ["FUNCTION", "LOAD", LIBRARY.format("f")], ["SET", "key", 1])
     source.call("ACL", "SETUSER", "default", "-function")
-    assert "function libraries are left out" in migrate(direction)
+    assert "function libraries" in migrate(direction, code=1)
+    assert target.call("GET", "key") == b"1"
     if direction == "import":
-        assert "function libraries are left out" in migrate(direction, "--verify")
+        assert "function libraries" in migrate(direction, "--verify", code=1)
+
+
+def test_export_during_a_live_migration_is_a_problem(migrate, node, redis, tmp_path):
+    run(node, ["SET", "key", 1], ["MIRROR", "SET", "- 1 0 0"])
+    for output in (migrate("export", code=1), cli(node, "export", tmp_path / "dump.rdb", code=1)):
+        assert "migration" in output and "problems: 1" in output
+    assert redis.call("GET", "key") == b"1" and (tmp_path / "dump.rdb").exists()
 
 
 def test_url_selects_one_database(migrate, route):

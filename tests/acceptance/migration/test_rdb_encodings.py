@@ -109,6 +109,13 @@ def test_stream_with_a_wrong_count_keeps_its_entries(node, file):
     assert node.call("XRANGE", "s", "-", "+") == [[b"%d-0" % ms, [b"f", b"v"]] for ms in (2, 4, 6)]
 
 
+def test_key_whose_command_fails_does_not_count_as_copied(node, file):
+    same_group_twice = length(2) + (string(b"group") + bytes(4)) * 2
+    file.write_bytes(rdb(key(15, b"s", first_stream_format(3) + same_group_twice), record(b"a")))
+    output = cli(node, "import", file, code=1)
+    assert 'key "s"' in output and "copied: 1, problems: 1" in output
+
+
 @pytest.mark.parametrize("size", BOUNDARY_SIZES)
 @pytest.mark.parametrize(
     "server", [REDIS_8, *(pytest.param(it, marks=pytest.mark.slow) for it in (REDIS_7, VALKEY))]
@@ -154,8 +161,10 @@ def test_newer_records_are_reported_and_keep_the_keys(node, file):
     for name, (version, prefix, code, text) in NEWER_RECORDS.items():
         prefix = expiry + prefix if name == "metadata" else prefix + expiry
         file.write_bytes(rdb(prefix, record(b"a"), record(b"b"), version=version))
-        output = cli(node, "import", file, code=code)
-        assert text in output and f"copied: 2, problems: {code}" in output, name
+        if "shard" in text:
+            assert text in cli(node, "import", file, code=1), name
+        output = cli(node, "import", file, "--merge", code=code)
+        assert f"copied: 2, problems: {code}" in output and (text in output or not code), name
         assert run(node, *commands("PEXPIRETIME a; PTTL b; DEL a b")) == [FUTURE_MS, -1, 2], name
 
 

@@ -181,7 +181,7 @@ def test_expired_keys_do_not_come_back(node, file):
     seconds = EXPIRES_S + (2**31 - 1).to_bytes(4, "little") + record(b"seconds")
     node.call("SET", "string", "old")
     file.write_bytes(rdb(past + record(b"string"), past + a_set, seconds))
-    cli(node, "import", file, "--replace")
+    assert "copied: 1, expired: 2, problems: 0" in cli(node, "import", file, "--replace")
     assert node.call("KEYS", "*") == [b"seconds"]
     assert node.call("EXPIRETIME", "seconds") == 2**31 - 1
 

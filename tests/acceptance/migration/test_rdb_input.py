@@ -70,11 +70,8 @@ ACCEPTED = {
     "gzip in two members": (gzip.compress(FILE[:3]) + gzip.compress(FILE[3:]), None),
     "gzip with an end mark": (gzip.compress(FILE + MARK), None),
     "unknown bytes": (FILE + b"Transfer finished", "17 unknown bytes"),
-    "unknown bytes, disabled checksum": (UNCHECKED + b"done", "4 unknown bytes"),
     "disabled checksum": (UNCHECKED, "no checksum"),
     "old version with an end mark": (OLD + MARK, "no checksum"),
-    "preamble without commands": (PREAMBLE, "only the base"),
-    "base": (BASE, "only the base"),
 }
 # Each input, and its error.
 REFUSED = {
@@ -150,6 +147,37 @@ def test_any_other_input_is_refused_before_the_first_write(node, run_import):
     assert node.info()["raft_revision"] == revision
 
 
+def test_unknown_bytes_need_a_verified_checksum(node, run_import):
+    output = run_import(UNCHECKED + b"done", code=1)
+    assert "head -c" in output and node.call("DBSIZE") == 0
+
+
+def test_base_of_an_aof_alone_is_imported_with_a_problem(node, run_import):
+    for data in (BASE, PREAMBLE):
+        output = run_import(data, code=1)
+        assert "only the base" in output and "copied: 2, problems: 1" in output
+        assert node.call("DEL", "a", "b") == 2
+
+
+@pytest.mark.parametrize(
+    ("later", "code", "keys"),
+    [([b""], 0, 2), ([COMMANDS], 1, 0), ([b"", COMMANDS], 1, 0), ([None], 1, None)],
+    ids=["empty", "commands", "commands in the second", "missing"],
+)
+def test_base_of_an_aof_is_complete_only_if_its_later_files_are_empty(
+    node, tmp_path, later, code, keys
+):
+    (base := tmp_path / "x.aof.1.base.rdb").write_bytes(BASE)
+    manifest = f"file {base.name} seq 1 type b\n"
+    for number, data in enumerate(later, 1):
+        manifest += f"file x.aof.{number}.incr.aof seq {number} type i\n"
+        if data is not None:
+            (tmp_path / f"x.aof.{number}.incr.aof").write_bytes(data)
+    (tmp_path / "x.aof.manifest").write_text(manifest)
+    assert ("AOF" in cli(node, "import", base, code=code)) == bool(code)
+    assert keys in (None, node.call("DBSIZE"))
+
+
 def test_same_name_in_two_databases_is_not_a_repeated_key(node, tmp_path):
     (tmp_path / "dump.rdb").write_bytes(checked(A_LIST, SELECT + length(1), A_LIST))
     assert "copied: 2, problems: 0" in cli(node, "import", tmp_path / "dump.rdb")
@@ -159,7 +187,7 @@ def test_parts_of_an_aof_are_recognized_by_their_names(node, tmp_path):
     base, later = tmp_path / "x.aof.1.base.rdb", tmp_path / "x.aof.1.incr.aof"
     base.write_bytes(FILE)
     later.write_bytes(COMMANDS)
-    assert "only the base" in cli(node, "import", base)
+    assert "only the base" in cli(node, "import", base, code=1)
     # Converting this file alone would lose the base.
     output = cli(node, "import", later, code=1)
     assert "appendonlydir" in output and "redis-server" not in output
@@ -219,9 +247,8 @@ def test_instructions_convert_the_whole_aof(new_cluster, node, tmp_path, server,
     single.write_bytes(base.read_bytes() + later.read_bytes())
     packed.write_bytes(gzip.compress(single.read_bytes()))
     for path in (directory, directory / "my.aof.manifest", base, later, single, packed):
-        is_imported = path.suffix == ".rdb"
-        output = cli(node, "import", path, code=0 if is_imported else 1)
-        assert ("only the base" in output) == bool(dump(node)) == is_imported
+        output = cli(node, "import", path, code=1)
+        assert dump(node) == {}
         converted = follow_instructions(new_cluster(0), server, output)
         cli(node, "import", converted, "--replace", "--prune")
         assert_equal(source, node)

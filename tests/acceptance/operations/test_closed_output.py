@@ -7,7 +7,7 @@ import socket
 import subprocess
 
 import pytest
-from harness import BIN, DEFAULT_ELECTIONS, TIMEOUT_S, Cluster, wait_for
+from harness import BIN, DEFAULT_ELECTIONS, HOST, TIMEOUT_S, Cluster, wait_for
 
 # Each command succeeds and prints something. `health` prints only errors. `demo` and `proxy` never
 # end.
@@ -21,6 +21,7 @@ COMMANDS = [
     "raftkvd snapshot restore {root}/backup --data-dir restored",
     "raftkvd recover-quorum -c {config} --data-dir data --yes-i-lost-the-majority-for-good",
     "raftkvd recover-panic -c {config} --data-dir data --without-node 1 --yes",
+    "raftkvd readdress -c {root}/moved.toml --data-dir data",
     "raftkvd salvage data --output salvaged",
     "raftkvd verify data",
     "raftkvd verify data --replay",
@@ -54,10 +55,14 @@ def prepared(tmp_path_factory):
         node.wait_healthy()
         node.call("SET", "k", "v")
         node.back_up(root / "backup")
+        moved = node.write_config().read_text()
+        for address in (node.peer_address, node.address):
+            moved = moved.replace(address, f"{HOST}:{cluster.reserve_port()}")
+        (root / "moved.toml").write_text(moved)
         yield {"root": root, "address": node.address, "config": node.write_config()}
 
 
-def run(command, prepared, directory, **streams):
+def run(command, prepared, directory, stdin=b"", **streams):
     program, *arguments = shlex.split(command.format(**prepared))
     if not (BIN / program).exists():
         pytest.skip(f"{program} is not among the binaries")
@@ -66,7 +71,7 @@ def run(command, prepared, directory, **streams):
     return subprocess.run(
         [BIN / program, *arguments],
         cwd=directory,
-        input=b"",
+        input=stdin,
         timeout=TIMEOUT_S,
         check=False,
         **streams,
@@ -124,6 +129,12 @@ def test_init_writes_every_file_although_the_pipe_is_closed(tmp_path, closed_pip
 def test_closed_pipe_does_not_hide_a_failure(prepared, tmp_path, closed_pipe, command, code):
     done = run(command, prepared, tmp_path, stdout=closed_pipe, stderr=closed_pipe)
     assert done.returncode == code
+
+
+def test_closed_pipe_does_not_hide_the_errors_of_a_load(prepared, tmp_path, closed_pipe):
+    streams = {"stdout": closed_pipe, "stderr": closed_pipe}
+    done = run("rkv-cli -c {address} --pipe", prepared, tmp_path, b"INCR k\n", **streams)
+    assert done.returncode == 1
 
 
 @pytest.mark.parametrize(

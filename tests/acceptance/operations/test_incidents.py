@@ -333,6 +333,20 @@ def test_frozen_leader_blames_itself(new_cluster):
 # Will TLS keep working?
 
 
+@pytest.mark.parametrize("name", ["lease-wait", "lease-wait.tmp"], ids=["read", "write"])
+def test_unusable_lease_file_stops_the_start(node, name):
+    node.stop()
+    node.settings["raft.lease"] = True
+    (obstacle := node.data / name).mkdir()
+    node.start()
+    wait_for("the outcome", lambda: node.process.poll() is not None or node.call("PING"))
+    assert node.process.poll() == 1
+    assert "lease-wait" in node.log.read_text()
+    obstacle.rmdir()
+    node.start()
+    node.wait_healthy()
+
+
 def await_days_left(node, ca, days):
     def days_left():
         stats = requests.get(node.url + "/stats", verify=ca, timeout=TIMEOUT_S).json()

@@ -7,7 +7,8 @@ import subprocess
 
 import pytest
 from demos import use_test_defaults
-from harness import BIN, HOST, TIMEOUT_S, Cluster, wait_for
+from harness import BIN, HOST, TIMEOUT_S, Cluster, Node, wait_for, wait_for_log
+from transfer import Background
 
 
 @pytest.fixture(autouse=True)
@@ -306,10 +307,26 @@ def test_shorthands(server):
     assert "GET key" in cli(server, "help", "get").stdout
 
 
-def test_ignored_and_misplaced_flags_warn(server):
-    assert "warning: --count" in cli(server, "--count", 3, "SET", "k", 1).stderr
-    assert "warning: -c" in cli(server, "DEL", "k", "-c", server.address).stderr
-    assert cli(server, "SET", "k", -1).stderr == ""
+@pytest.mark.parametrize(
+    ("line", "flag"),
+    [
+        ("DEL k -c {address}", "-c"),
+        ("DEL k -n 3", "-n"),
+        ("DEL k --db=3", "--db"),
+        ("--count 3 DEL k", "--count"),
+        ("--db 3 snapshot save backup.rkv", "--db"),
+    ],
+)
+def test_ignored_and_misplaced_flags_stop_the_command(server, line, flag):
+    server.call("SET", "k", 1)
+    assert flag in cli(server, *line.format(address=server.address).split(), code=2).stderr
+    assert server.call("GET", "k") == b"1" and not os.listdir()
+
+
+@pytest.mark.parametrize("line", ["-- SET k -c", "-- SET k --db", "SET k -1"])
+def test_value_may_look_like_a_flag(server, line):
+    assert cli(server, *line.split()).stderr == ""
+    assert server.call("GET", "k").decode() == line.split()[-1]
 
 
 def test_snapshot_to_stdout(server):
@@ -328,6 +345,23 @@ def test_pipe_errors_have_line_numbers(server, invalid, code):
     done = cli(server, "--pipe", stdin=f"# it's a comment\n\nSET piped x\n{invalid}", code=code)
     assert "line 4:" in done.stderr
     assert done.stderr.count("line ") == 1
+
+
+@pytest.mark.parametrize(
+    ("lines", "code", "value"),
+    [
+        ("MULTI; SET piped x; LPUSH piped y; EXEC", 1, b"x"),
+        ("WATCH piped; SET piped x; MULTI; SET piped y; EXEC", 1, b"x"),
+        ("MULTI; SET piped x", 2, None),
+        ("SELECT 99; SET piped x", 1, None),
+        ("MULTI; SET piped x; EXEC; MULTI; SET piped y; DISCARD; GET missing", 0, b"x"),
+    ],
+    ids=["error in EXEC", "nil EXEC", "open MULTI", "failed SELECT", "no failure"],
+)
+def test_pipe_succeeds_only_if_every_write_was_applied(server, lines, code, value):
+    server.call("DEL", "piped")
+    cli(server, "--pipe", stdin=lines.replace("; ", "\n") + "\n", code=code)
+    assert server.call("GET", "piped") == value
 
 
 @pytest.mark.parametrize("flags", [["--pipe"], []], ids=["pipe", "lines"])
@@ -352,7 +386,13 @@ def test_password_flags_override_the_environment(new_cluster, tmp_path):
 
 
 def test_removing_a_non_member_states_the_cause(server):
-    assert "33 is not a member" in cli(server, "RAFT", "REMOVE", 33).stderr
+    assert "33 is not a member" in cli(server, "RAFT", "REMOVE", 33, code=1).stderr
+
+
+def test_add_node_replaces_only_a_listed_member():
+    run("raftkvd", "init", "127.0.0.1", "127.0.0.2", "127.0.0.3")
+    done = run("raftkvd", "add-node", "-c", "node1.toml", "127.0.0.4", "--replace", 33, code=2)
+    assert "33" in done.stderr and not os.path.exists("node4.toml")
 
 
 def test_adding_swapped_addresses_states_the_cause(server, new_cluster):
@@ -401,12 +441,18 @@ def test_client_ports_that_containers_publish_on_loopback_get_no_warning(new_clu
     assert b"loopback" not in node.call("RAFT", "ADD", 2, "node2:7201", "127.0.0.1:2", "DRYRUN")
 
 
-def test_adding_a_remote_node_to_a_loopback_one_gets_a_warning(node, new_cluster, cleanup):
-    (new,) = new_cluster(1).nodes
-    addresses = [f"127.1:{new.peer_port}", f"127.1:{new.port}"]
-    command = [BIN / "rkv-cli", "-c", node.address, "RAFT", "ADD", "2", *addresses]
-    process = cleanup.enter_context(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
-    cleanup.callback(process.kill)
+@pytest.mark.parametrize("command", ["ADD 4", "REPLACE 3 4"])
+def test_remote_node_is_not_added_to_loopback_ones(new_cluster, command):
+    cluster = new_cluster(3).start()
+    leader, new = cluster.leader_first()[0], Node(cluster, 4)
+    arguments = ["RAFT", *command.split(), f"127.1:{new.peer_port}", f"127.1:{new.port}"]
+    tool = Background(cluster, leader, *arguments)
+    is_added = lambda: b"id=4" in leader.call("RAFT", "NODES")
+    wait_for("the outcome", lambda: tool.process.poll() is not None or is_added())
+    assert not is_added()
+    tool.wait(code=1)
     warning = f"node 1 advertises the loopback address {HOST}:"
-    assert warning in process.stderr.readline()
-    wait_for("the warning in the log", lambda: warning in node.log.read_text())
+    assert warning in tool.output
+    # Other clients are not checked.
+    leader.call(*arguments)
+    wait_for_log(leader.log, warning)

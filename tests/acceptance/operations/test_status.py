@@ -287,14 +287,14 @@ def test_each_wrong_step_of_a_ca_rotation_is_a_problem(secure, tmp_path):
         found = eventually(probe, verdict, *["certificate_untrusted"] * len(untrusted))
         assert [problem["node"] for problem in found["problems"]] == list(untrusted)
 
-    def check():
-        return run(BIN / "raftkvd", "check", "-c", first.write_config())
+    def check(code=0):
+        return run(BIN / "raftkvd", "check", "-c", first.write_config(), code=code)
 
     # The new CA replaces the old one, and has the same name.
     shutil.copy(new, first.settings["tls.ca_file"])
     expect(1, 2, 3)
     wait_for_log(first.log, "no CA in tls.ca_file")
-    assert "no CA in tls.ca_file" in check()
+    assert "no CA in tls.ca_file" in check(code=2)
     shutil.copy(both, first.settings["tls.ca_file"])
     expect()
     assert "warning" not in check()
@@ -307,7 +307,7 @@ def test_each_wrong_step_of_a_ca_rotation_is_a_problem(secure, tmp_path):
     server_only = f"subjectAltName=IP:{HOST}\nextendedKeyUsage=serverAuth"
     install(first, issue(folder / "node1.pem", new, server_only), both)
     expect(1)
-    assert "clientAuth" in check()
+    assert "clientAuth" in check(code=2)
 
 
 def test_trusting_the_root_or_the_intermediate_is_healthy(new_cluster, tmp_path):

@@ -143,7 +143,7 @@ def test_new_member_and_new_ca_get_added_names():
     raftkvd("cert", *HERE, "--san", "lb.test")
     raftkvd("cert", *HERE, "--members", ",".join([*HOSTS, "kv4.test"]))
     assert names("node4.pem") == expected(4, "DNS:lb.test")
-    raftkvd("cert", "-c", "node1.toml", "--dir", "new")
+    raftkvd("cert", "-c", "node1.toml", "--dir", "new", "--new-ca")
     assert names("new/node2.pem") == expected(2, "DNS:lb.test")
 
 
@@ -170,7 +170,7 @@ def test_certificate_of_another_ca_is_never_replaced(tmp_path):
 
 def test_key_selects_the_ca_during_and_after_its_rotation():
     raftkvd("init", "--secure", *HOSTS)
-    raftkvd("cert", "-c", "node1.toml", "--dir", "new")
+    raftkvd("cert", "-c", "node1.toml", "--dir", "new", "--new-ca")
     Path("ca.pem").write_text(Path("new/ca.pem").read_text() + Path("ca.pem").read_text())
     remove("node1")
     raftkvd("cert", *HERE)
@@ -183,11 +183,13 @@ def test_key_selects_the_ca_during_and_after_its_rotation():
 
 
 @pytest.mark.parametrize("config", [("-c", "node1.toml"), ()], ids=["configured", "bare"])
-def test_second_ca_gets_a_warning(config):
+def test_second_ca_needs_a_flag(config):
     raftkvd("init", "--secure", *HOSTS)
     assert raftkvd("cert", *config, "--dir", ".", "--client", "app").stderr == ""
-    for client in ("first", "second"):
-        assert "second CA" in raftkvd("cert", *config, "--client", client).stderr
+    assert "--new-ca" in raftkvd("cert", *config, "--client", "app", code=2).stderr
+    assert not Path("certs").exists()
+    raftkvd("cert", *config, "--client", "app", "--new-ca")
+    assert Path("certs/ca.pem").read_text() != Path("ca.pem").read_text()
 
 
 def test_first_ca_gets_no_warning():
@@ -195,11 +197,19 @@ def test_first_ca_gets_no_warning():
     assert raftkvd("cert", "-c", "node1.toml", "--days", "3650").stderr == ""
 
 
-def test_kept_certificate_without_a_changed_host_gets_a_warning():
+def test_kept_certificate_without_a_changed_host_is_a_failure():
     raftkvd("init", "--secure", *HOSTS)
-    warning = raftkvd("cert", *HERE, "--members", "kv1.test,moved.test,kv3.test").stderr
-    assert "node2.pem lacks moved.test" in warning
-    assert warning.count("warning") == 1
+    members = "kv1.test,moved.test,kv3.test,kv4.test"
+    error = raftkvd("cert", *HERE, "--members", members, code=1).stderr
+    assert "node2.pem lacks moved.test" in error and error.count(".pem lacks") == 1
+    assert names("node4.pem") == expected(4)
+
+
+def test_check_fails_for_a_certificate_of_another_ca():
+    raftkvd("init", "--secure", *HOSTS)
+    raftkvd("check", "-c", "node1.toml")
+    issue(Path("ca.pem"), None, CA)
+    assert "tls.ca_file" in raftkvd("check", "-c", "node1.toml", code=2).stderr
 
 
 def test_certificate_that_outlives_its_ca_gets_a_warning(tmp_path):
