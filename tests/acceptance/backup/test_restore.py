@@ -17,7 +17,6 @@ from harness import (
     ReplyError,
     wait_for,
 )
-from keyspace import run
 from transfer import assert_equal, cli, execute, text_of, writing
 
 
@@ -303,7 +302,8 @@ def test_backup_from_a_migration_is_incomplete_and_names_the_way_out(backup, nod
     restored, restore_output = backup.try_restore("--allow-incomplete")
     for text in (output, backup.inspect(code=1), restore_output):
         assert "live migration" in text and "`rkv-cli import --abort`" in text
-    run(node, ["MIRROR", "END"], ["FLUSHALL"])
+    cli(node, "import", "--abort")
+    node.call("FLUSHALL")
     assert "--allow-incomplete" in cli(node, "import", backup.path, code=1)
     assert node.call("DBSIZE") == 0
     cli(node, "import", backup.path, "--allow-incomplete")

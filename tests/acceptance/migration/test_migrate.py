@@ -131,7 +131,7 @@ def test_source_that_refuses_to_list_functions_is_a_problem(migrate, route):
 def test_export_during_a_live_migration_is_a_problem(migrate, node, redis, tmp_path):
     run(node, ["SET", "key", 1], ["MIRROR", "SET", "- 1 0 0"])
     for output in (migrate("export", code=1), cli(node, "export", tmp_path / "dump.rdb", code=1)):
-        assert "migration" in output and "problems: 1" in output
+        assert "incomplete" in output and "problems: 1" in output
     assert redis.call("GET", "key") == b"1" and (tmp_path / "dump.rdb").exists()
 
 

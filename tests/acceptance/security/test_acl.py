@@ -539,6 +539,7 @@ def test_backup_contains_the_users(node, new_cluster, tmp_path):
 @pytest.mark.parametrize("settings", [{}, SMALL_LOG], ids=["log", "snapshot"])
 def test_joining_node_fails_closed(new_node, new_cluster, settings):
     member, joiner = new_node(settings | LATE_ELECTIONS), Node(new_cluster(0), 2)
+    member.allow_growth(joiner)
     member.call("SET", "other", "theirs")
     member.fill(3000)
     protect(member)

@@ -197,12 +197,14 @@ def test_first_ca_gets_no_warning():
     assert raftkvd("cert", "-c", "node1.toml", "--days", "3650").stderr == ""
 
 
-def test_kept_certificate_without_a_changed_host_is_a_failure():
+def test_kept_certificate_without_a_changed_host_is_refused():
     raftkvd("init", "--secure", *HOSTS)
-    members = "kv1.test,moved.test,kv3.test,kv4.test"
-    error = raftkvd("cert", *HERE, "--members", members, code=1).stderr
-    assert "node2.pem lacks moved.test" in error and error.count(".pem lacks") == 1
-    assert names("node4.pem") == expected(4)
+    command, before = ("cert", *HERE, "--members", "kv1.test,moved.test,kv3.test"), files()
+    assert "node2.pem lacks moved.test" in raftkvd(*command, code=2).stderr
+    assert files() == before
+    remove("node2")
+    raftkvd(*command)
+    assert_verifies("moved.test", "node2.pem")
 
 
 def test_check_fails_for_a_certificate_of_another_ca():

@@ -312,7 +312,7 @@ def test_node_joins_over_tls(new_node, new_cluster, certificate, ca):
     member, joiner = new_node(LATE_ELECTIONS), Node(new_cluster(0), 2)
     for node in (member, joiner):
         install(node, certificate, ca)
-    reload(member)
+    reload(member, {"join": [joiner.peer_address]})
     member.tls = joiner.tls = trusting(ca)
     member.call("SET", "k", "v")
     joiner.start("--join", member.peer_address)
