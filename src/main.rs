@@ -50,6 +50,7 @@ fn parse_and_run() -> ExitCode {
             }
         },
         Some(Subcommands::RecoverQuorum(recover)) => recover_quorum::recover_quorum(recover),
+        Some(Subcommands::Readdress(node)) => daemon::readdress::run(node),
         Some(Subcommands::Salvage(salvage)) => daemon::salvage::run(salvage),
         Some(Subcommands::RecoverPanic(recover)) => daemon::recover_panic::run(recover),
         Some(Subcommands::Verify(verify)) => daemon::inspect::verify(verify),

@@ -4,6 +4,8 @@
 //! Practice", 2014). Nothing here reads a clock: an [`Instant`] is a number that a driver passes
 //! in.
 
+mod lineage;
+
 use std::fmt;
 use std::time::Duration;
 
@@ -383,39 +385,6 @@ impl Default for CommandSet {
 impl fmt::Display for CommandSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.0, f)
-    }
-}
-
-impl Lineage {
-    /// Marks the identity of a bootstrapped cluster. The other 40 bits are random.
-    const BOOTSTRAPPED: u64 = 0x00b0_07ed;
-
-    /// The identity that a bootstrapped cluster derives from a random `seed`.
-    pub(crate) const fn bootstrapped(seed: u64) -> Lineage {
-        Lineage(Lineage::BOOTSTRAPPED << 40 | seed >> 24)
-    }
-
-    /// Whether this is such an identity. A cluster acquires it while running, so unlike the lineage
-    /// of a restore it does not change the [`ClusterId`] in messages and files.
-    pub(crate) const fn is_bootstrapped(self) -> bool {
-        self.0 >> 40 == Lineage::BOOTSTRAPPED
-    }
-
-    /// Whether a restore or a quorum recovery started this lineage.
-    pub(crate) const fn is_restored(self) -> bool {
-        self.0 != 0 && !self.is_bootstrapped()
-    }
-
-    /// The form that operators see.
-    pub(crate) fn hex(self) -> String {
-        format!("{:016x}", self.0)
-    }
-
-    /// The inverse of [`Lineage::hex`]. Zero is not the lineage of any one cluster.
-    pub(crate) fn parse(text: &str) -> Option<Lineage> {
-        let mut bytes = [0; 8];
-        hex::decode_to_slice(text, &mut bytes).ok()?;
-        Some(Lineage(u64::from_be_bytes(bytes))).filter(|lineage| *lineage != Lineage::ZERO)
     }
 }
 

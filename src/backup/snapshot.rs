@@ -22,9 +22,44 @@ pub const MIGRATION_WARNING: &str = "this backup was taken during a live migrati
     be incomplete, and a cluster that is restored from it refuses writes. To make that cluster \
     writable, run `rkv-cli import --abort`; to continue the migration, run `rkv-cli import URL --follow`";
 
-/// What to tell the operator about a snapshot that was saved from a halted node.
-pub const INCOMPLETE_WARNING: &str = "this file is INCOMPLETE and is not a backup: it comes from a \
-    halted node, and lacks the entry that made the node panic and all later writes";
+/// What to tell the operator about a snapshot whose header is marked as incomplete.
+pub const INCOMPLETE_WARNING: &str = "this file is INCOMPLETE and is not a backup: its node had not \
+    applied all of its log, or a majority contradicted its contents";
+
+/// Why a backup may lack data.
+pub fn incompleteness(header: &SnapshotHeader, is_migrating: bool) -> Option<&'static str> {
+    header
+        .is_incomplete()
+        .then_some(INCOMPLETE_WARNING)
+        .or(is_migrating.then_some(MIGRATION_WARNING))
+}
+
+/// Unless `is_allowed`, fails if there is a `problem` with a backup. Otherwise prints a warning.
+pub fn refuse_unless(
+    (is_allowed, flag): (bool, &str),
+    location: &dyn std::fmt::Display,
+    problem: Option<impl std::fmt::Display>,
+) -> Result<()> {
+    match problem {
+        None => Ok(()),
+        Some(problem) if is_allowed => {
+            eprintln!("warning: {problem}");
+            Ok(())
+        }
+        Some(problem) => {
+            let text = format!("{problem}; nothing was changed, and {flag} accepts it");
+            Err(Error::new(ErrorKind::Refused, location, text))
+        }
+    }
+}
+
+/// The [fingerprint](Lineage::fingerprint) of a snapshot's cluster, if that had this name.
+pub fn fingerprint(header: &SnapshotHeader, name: &str) -> u64 {
+    match header.cluster == ClusterId::from_name(name) {
+        true => header.cluster_record().identity.0,
+        false => header.cluster.0,
+    }
+}
 
 /// A summary of a verified snapshot.
 #[derive(Clone, Debug)]
@@ -199,7 +234,7 @@ pub struct Copier {
     copying: Option<(SnapshotHeader, SnapshotEncoder)>,
     /// Whether a live migration was in progress, going by the records so far.
     pub is_migrating: bool,
-    /// Set this to mark the copy as that of a halted node.
+    /// Set this to mark the copy as incomplete.
     pub is_incomplete: bool,
 }
 

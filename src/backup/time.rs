@@ -58,22 +58,23 @@ impl Moment {
         self.time.as_millisecond().try_into().unwrap_or(0)
     }
 
-    /// The lines that show the operator which time was understood.
-    pub fn explain(self) -> String {
+    /// The line that shows the operator which time was understood.
+    ///
+    /// # Errors
+    /// The time has no zone, and this machine does not use UTC, so it could mean either.
+    pub fn explain(self) -> Result<String, String> {
         self.explain_in(&TimeZone::system())
     }
 
-    fn explain_in(self, zone: &TimeZone) -> String {
+    fn explain_in(self, zone: &TimeZone) -> Result<String, String> {
         let offset = zone.to_offset(self.time);
         let local = format!("{:.3}", self.time.display_with_offset(offset));
-        let text = format!("--until is {:.3}, which is {local} in local time", self.time);
         match self.lacks_zone && offset != Offset::UTC {
-            true => format!(
-                "warning: --until names no time zone, so it is read as UTC; for local time, end it \
-                 with {}\n{text}",
+            true => Err(format!(
+                "--until names no time zone; end it with UTC, or for local time with {}",
                 &local[local.rfind(['+', '-']).unwrap_or(0)..]
-            ),
-            false => text,
+            )),
+            false => Ok(format!("--until is {:.3}, which is {local} in local time", self.time)),
         }
     }
 }
@@ -154,13 +155,13 @@ mod tests {
     }
 
     #[test]
-    fn only_a_time_without_a_zone_outside_utc_gets_a_warning() {
+    fn only_a_time_without_a_zone_outside_utc_is_refused() {
         let east = TimeZone::fixed(Offset::constant(1));
         let line = "--until is 2026-01-31T13:05:00.000Z, which is 2026-01-31T14:05:00.000+01:00 in \
                     local time";
-        assert_eq!(parse("2026-01-31T13:05Z").unwrap().explain_in(&east), line);
+        assert_eq!(parse("2026-01-31T13:05Z").unwrap().explain_in(&east).unwrap(), line);
         let bare = parse("2026-01-31T13:05").unwrap();
-        assert!(bare.explain_in(&east).ends_with(&format!("end it with +01:00\n{line}")));
-        assert!(!bare.explain_in(&TimeZone::UTC).contains("warning"));
+        assert!(bare.explain_in(&east).unwrap_err().ends_with("with +01:00"));
+        assert!(bare.explain_in(&TimeZone::UTC).is_ok());
     }
 }

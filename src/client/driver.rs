@@ -13,6 +13,8 @@ use crate::failover::{
     Action, Backoff, ClientError, Command, Endpoints, Failover, LinkError, Outcome, Policy,
 };
 use crate::proto::frame::SessionMark;
+use crate::proto::hello::{HelloRefused, Refusal};
+use crate::proto::proxy::UNFENCED_FROM;
 use crate::proto::reply_decoder::Value;
 use crate::types::{self, Lineage};
 
@@ -277,6 +279,9 @@ impl Client {
         let Options { wire, connect_timeout, .. } = self.options;
         let mut connection = self.setup.connector.open(endpoint, wire, connect_timeout)?;
         let previous = self.failover.lineage();
+        if previous.succeeds(connection.lineage) {
+            check_unfenced(&mut connection, previous, connect_timeout)?;
+        }
         self.failover.check_lineage(connection.lineage)?;
         if ![Lineage::ZERO, self.failover.lineage()].contains(&previous) {
             log::warn!(
@@ -399,4 +404,19 @@ pub(super) fn unique_number() -> u64 {
     let time = || std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_nanos() as u64);
     generate(&SystemRandom::new())
         .map_or_else(|_| time(), |bytes| u64::from_le_bytes(bytes.expose()))
+}
+
+/// Fails unless the operator has lifted the fence that `successor` has caused in this node's cluster.
+fn check_unfenced(
+    node: &mut Connection,
+    successor: Lineage,
+    timeout: Duration,
+) -> Result<(), LinkError> {
+    if let Value::Array(status) = node.call(&["PROXY", "STATUS", "0"], timeout)?
+        && status.get(UNFENCED_FROM) == Some(&Value::Integer(successor.0.cast_signed()))
+    {
+        return Ok(());
+    }
+    let text = format!("lineage {} has taken over from this server's cluster", successor.hex());
+    Err(LinkError::Refused(HelloRefused { code: Refusal::Cluster, text }))
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use raftkv::config::{NodeConfig, Overrides, Settings, Sources};
-use raftkv::diagnosis::{JOIN_MISSING, join_remedy, quoted};
+use raftkv::diagnosis::{missing_join, quoted};
 use raftkv::sys::text::read_to_string;
 use raftkv::types::ServerId;
 use toml::{Table, Value};
@@ -51,7 +51,7 @@ pub fn run(arguments: &AddNodeArguments) -> Result<()> {
     let (id, path) = (node.id.0, file_of(base, node.id.0));
     let replaced = listed.iter().find(|it| Some(it.id.0) == arguments.replace);
     if let (Some(old), None) = (arguments.replace, replaced) {
-        warn(&format!("{} does not list node {old}; check its ID", source.display()));
+        bail!("{} does not list node {old}; check its ID, or use a current file", source.display());
     }
     // The new node joins through the other members, or through the old node if there are none.
     let stays = |it: &&NodeConfig| Some(*it) != replaced || listed.len() == 1;
@@ -116,20 +116,12 @@ pub fn run(arguments: &AddNodeArguments) -> Result<()> {
     };
     let flags = raftkv::tls::login_flags(&member, base);
     let flags: String = flags.iter().map(|word| format!(" {}", quoted(word))).collect();
-    print_steps(change, &flags, (&path, &file), &members, &node);
-    if let ([founder], [], None) = (&listed[..], &member.join[..], replaced) {
-        println!("Node {} {JOIN_MISSING}.", founder.id);
-        println!(
-            "Finally, unless it already has a `join` line, {}, and run:",
-            join_remedy(&[&node.peer])
-        );
+    if let ([founder], []) = (&listed[..], &member.join[..]) {
+        println!("First: {}. Then run:", missing_join(founder.id, &[&node.peer]));
         println!("  rkv-cli -c {}{flags} CONFIG RELOAD", quoted(&founder.client));
     }
+    print_steps(change, &flags, (&path, &file), &members, &node);
     Ok(())
-}
-
-fn warn(text: &str) {
-    eprintln!("raftkvd: warning: {text}");
 }
 
 fn file_of(base: &Path, id: u64) -> PathBuf {

@@ -113,11 +113,18 @@ pub enum Subcommands {
     /// missing, as with a minority of the directories, it says why and exits with 1.
     Salvage(super::salvage::SalvageArguments),
 
+    /// Give a stopped cluster, or a copy of its disks, new addresses and a new lineage
+    ///
+    /// Run it on every node, with configurations that list the same nodes at their new addresses. No
+    /// write is lost, and the old files are kept. To move a single node, use RAFT MOVE instead.
+    Readdress(NodeArguments),
+
     /// Recover from this server alone after permanently losing a majority of the members
     ///
     /// Makes a stopped node the only member of a new cluster with the same name, keeping its whole
     /// log and a copy of the old files. Acknowledged writes that never reached this node are lost.
-    /// Prints the plan and asks for confirmation.
+    /// The old cluster fences itself if it returns and finds this one. Refuses while a majority
+    /// answers; otherwise prints the plan and asks for confirmation.
     RecoverQuorum(RecoverArguments),
 
     /// Recover a cluster whose nodes all panic on a committed command, by dropping that command
@@ -140,18 +147,18 @@ pub enum Subcommands {
 
 #[derive(Subcommand, Debug)]
 pub enum SnapshotSubcommands {
-    /// Restore a backup as a new cluster, by default with this server as its only member
+    /// Restore a backup as a new cluster of the nodes in the configuration
     ///
     /// The whole file is verified first, and the data directory must be empty. Revisions continue
-    /// from a time-based number, so fencing tokens are never reused. Other servers join with empty
-    /// directories (`--join`, RAFT ADD).
+    /// from a time-based number, so fencing tokens are never reused. The other nodes start with empty
+    /// directories, and the cluster serves once a majority has the data.
     Restore(RestoreArguments),
 
     /// Verify a backup and summarize its contents
     ///
     /// For the directory of a continuous backup, lists the periods that can be restored, the gaps
     /// between them, the damaged files, and the recent FLUSHALL and FLUSHDB commands. The exit code
-    /// is 1 if damage prevents a restore of the latest state.
+    /// is 1 if the backup has a gap, or may be incomplete.
     Inspect {
         /// The backup: a file, the directory of a continuous backup, or an s3:// URL of either
         file: PathBuf,
@@ -177,7 +184,7 @@ pub struct RestoreArguments {
     pub file: PathBuf,
 
     /// From a directory: restore the state at this time, such as 2026-01-31T14:05:00+01:00, seconds
-    /// since 1970 or "10m ago". A time without a zone is UTC
+    /// since 1970 or "10m ago". A time needs a zone, unless this machine uses UTC
     #[arg(long, value_name = "TIME")]
     pub until: Option<raftkv::backup::time::Moment>,
 
@@ -185,8 +192,8 @@ pub struct RestoreArguments {
     #[arg(long, value_name = "REVISION", conflicts_with = "until")]
     pub before_revision: Option<u64>,
 
-    /// Form one cluster of all nodes in the configuration. The node with the lowest id gets the
-    /// data, and the others copy it when they start; the same command is safe on every node
+    /// Give the data to the node with the lowest id instead of this one, so that the same command can
+    /// run on every node
     #[arg(long)]
     pub cluster: bool,
 
@@ -198,9 +205,13 @@ pub struct RestoreArguments {
     #[command(flatten)]
     pub dropping: super::dropping::DropArguments,
 
-    /// Accept a file that was saved from a halted node, although it lacks committed writes
+    /// Accept a backup that may lack writes, or was taken during a live migration
     #[arg(long)]
     pub allow_incomplete: bool,
+
+    /// Accept a backup of a cluster with another name
+    #[arg(long)]
+    pub other_cluster: bool,
 
     #[command(flatten)]
     pub keys: raftkv::backup::packing::KeyFiles,

@@ -5,22 +5,28 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::{Result, bail, ensure};
-use raftkv::client::{Builder, Client};
+use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
+use raftkv::client::{Builder, Client, Wire};
 use raftkv::config::{Settings, SyncMode};
 use raftkv::diagnosis::password_remedy;
 use raftkv::kv::acl::DEFAULT;
+use raftkv::node::placement;
 use raftkv::proto::reply_decoder::Value;
+use raftkv::raft::membership::Member;
+use raftkv::storage::inspection::unlocked_state;
 use raftkv::types::CommandSet;
 
 use super::arguments::NodeArguments;
-use super::{USAGE, data_dir, fail_with, health, journal};
+use super::replay::membership;
+use super::{USAGE, data_dir, fail_with, health, journal, storage_options};
 
 /// Exits with 0 if a node with this configuration could serve, or else with 2.
 pub fn check(arguments: &NodeArguments) -> ExitCode {
     let checked = arguments.load().and_then(|config| {
         journal::check(&config)?;
         data_dir::check(arguments, &config)?;
+        check_membership(&config)?;
+        raftkv::tls::ca_warning(&config).map_or(Ok(()), |problem| Err(anyhow!(problem)))?;
         check_clients(&config).map(|()| config)
     });
     match checked {
@@ -29,6 +35,37 @@ pub fn check(arguments: &NodeArguments) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(problem) => fail_with(USAGE, &problem),
+    }
+}
+
+/// Fails if the node would be refused as a member with this configuration. Its own log does not have a
+/// `RAFT MOVE` that was sent while it was stopped, so the other nodes are asked about its address too.
+fn check_membership(config: &Settings) -> Result<()> {
+    let Ok(stored) = unlocked_state(&storage_options(config).dir) else { return Ok(()) };
+    let members = membership(stored.snapshot.as_ref().map(|(_, header)| header), &stored.entries);
+    let Some(members) = members else { return Ok(()) };
+    placement::check_join(config, &members).map_err(Error::msg)?;
+    let own = format!("peer={}", config.own().peer);
+    let lists_own = |member: &Member| {
+        let mut node =
+            health::open(config, with_password(config), &member.client, Wire::Text).ok()?;
+        let list = text(&node.call(&["RAFT", "NODES"], health::TIMEOUT).ok()?);
+        let line = list.lines().find(|line| line.starts_with(&format!("id={} ", config.id)))?;
+        line.split(' ').any(|field| field.eq_ignore_ascii_case(&own)).then_some(())
+    };
+    let mut others = members.members().iter().filter(|member| member.id != config.id);
+    placement::check_address(config, &members)
+        .or_else(|problem| others.find_map(lists_own).context(problem))
+}
+
+fn with_password(config: &Settings) -> Builder {
+    config.client_files()[3].into_iter().fold(Client::builder(), Builder::password_file)
+}
+
+fn text(value: &Value) -> String {
+    match value {
+        Value::Bulk(bytes) | Value::Text(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+        _ => String::new(),
     }
 }
 
@@ -65,14 +102,9 @@ fn check_clients(config: &Settings) -> Result<()> {
 /// The running node's users without a password, as far as they fail the health check.
 fn open_users(config: &Settings) -> Result<Vec<String>> {
     let file = config.client_files()[3];
-    let builder = file.into_iter().fold(Client::builder(), Builder::password_file);
-    let mut node = match health::connect(config, builder) {
+    let mut node = match health::connect(config, with_password(config)) {
         Err(error) if error.to_string().contains("DENIED") => return Ok(vec![DEFAULT.to_owned()]),
         connected => connected?,
-    };
-    let text = |value: &Value| match value {
-        Value::Bulk(bytes) | Value::Text(bytes) => String::from_utf8_lossy(bytes).into_owned(),
-        _ => String::new(),
     };
     let previous = format!("raft_command_set:{}\r", CommandSet::PREVIOUS);
     let is_upgrade = text(&node.call(&["INFO", "raft"], health::TIMEOUT)?).contains(&previous);
@@ -116,9 +148,6 @@ fn describe(config: &Settings) -> String {
                 format!("{} does not exist; the node needs it to start", dir.display()),
             );
         }
-    }
-    if let Some(warning) = raftkv::tls::ca_warning(config) {
-        line("warning", warning.to_owned());
     }
     if let Some(warning) = config.warning() {
         line("warning", warning);

@@ -30,12 +30,24 @@ pub fn probe(settings: &Settings, builder: Builder) -> Result<Connection> {
 }
 
 /// Connects to the client port of the node on this machine.
-pub fn connect(settings: &Settings, mut builder: Builder) -> Result<Connection> {
-    let mut address =
-        settings.client_listen().0.replace("0.0.0.0:", "127.0.0.1:").replace("[::]", "[::1]");
+pub fn connect(settings: &Settings, builder: Builder) -> Result<Connection> {
+    let listened = settings.client_listen().0;
+    let address = match settings.client_files() {
+        [_, Some(_), Some(_), _] => settings.own().client.clone(),
+        _ => listened.replace("0.0.0.0:", "127.0.0.1:").replace("[::]", "[::1]"),
+    };
+    open(settings, builder, &address, Wire::Text)
+}
+
+/// Connects to a client port of this node's cluster.
+pub fn open(
+    settings: &Settings,
+    mut builder: Builder,
+    address: &str,
+    wire: Wire,
+) -> Result<Connection> {
     if let [ca, Some(cert), Some(key), _] = settings.client_files() {
         builder = ca.into_iter().fold(builder.client_certificate(cert, key), Builder::ca_file);
-        address.clone_from(&settings.own().client);
     }
-    Ok(builder.into_parts()?.0.open(&address, Wire::Text, TIMEOUT)?)
+    Ok(builder.into_parts()?.0.open(address, wire, TIMEOUT)?)
 }

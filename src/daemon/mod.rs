@@ -16,12 +16,14 @@ pub mod inspect;
 mod journal;
 mod log_queue;
 pub mod proxy;
+pub mod readdress;
 pub mod recover_panic;
 pub mod recover_quorum;
 mod replay;
 pub mod run;
 pub mod salvage;
 pub mod snapshot;
+mod takeover;
 
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;

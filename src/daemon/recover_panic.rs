@@ -24,6 +24,7 @@ use super::dropping::{self, DropArguments, Plan};
 use super::inspect::json::hex;
 use super::replay::{LogSummary, membership, replay_stored};
 use super::snapshot::state;
+use super::takeover::{next_lineage, refuse_beside_majority};
 use super::{USAGE, fail, fail_with, storage_options};
 
 /// How long to wait for a connection to a node that should be stopped.
@@ -83,6 +84,8 @@ fn recover(arguments: &RecoverPanicArguments, config: &Settings) -> Result<Strin
             member.peer
         );
     }
+    let old = (stored.meta.lineage, &members);
+    refuse_beside_majority(config, old, false)?;
     let mut logs = vec![own.clone()];
     for path in &arguments.reports {
         logs.push(read_report(path, &own, &members).with_context(|| path.display().to_string())?);
@@ -112,8 +115,9 @@ fn recover(arguments: &RecoverPanicArguments, config: &Settings) -> Result<Strin
         storage.close()?;
         bail!("this node was started in the meantime; stop all nodes and begin again");
     }
-    let (lineage, _, old_files) =
-        state::replace(storage, (config, &voters(&members)), &header, &mut machine)?;
+    let lineage = next_lineage(config, old)?;
+    let (_, old_files) =
+        state::replace(storage, (config, &voters(&members), lineage), &header, &mut machine)?;
     let learners =
         members.members().iter().filter(|it| !it.voter && !it.promote && it.id != config.id);
     let add_learner = |Member { id, peer, client, http, .. }: &Member| {
@@ -128,7 +132,7 @@ fn recover(arguments: &RecoverPanicArguments, config: &Settings) -> Result<Strin
          the old files are in {}\n\
          move the data directory of every other node away, and then start all nodes, the others \
          with --join {}\n\
-         the voters rejoin by themselves\n{}",
+         the voters rejoin by themselves, and the cluster serves once a majority votes\n{}",
         config.id,
         config.cluster.name,
         lineage.0,

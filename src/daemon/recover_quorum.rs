@@ -3,7 +3,8 @@
 //!
 //! The node's whole log is kept, committed or not. Acknowledged writes that it lacks are lost, and
 //! there is no way to detect them. The command therefore asks for confirmation and keeps the old
-//! files. It also starts a new lineage, so that returning members of the old cluster are refused.
+//! files. It also starts a new lineage, so that returning members of the old cluster are refused,
+//! and fence their cluster.
 
 use std::process::ExitCode;
 
@@ -24,6 +25,7 @@ use super::dropping::is_confirmed;
 use super::recover_panic::accepts_connections;
 use super::replay::{membership, replay};
 use super::snapshot::state;
+use super::takeover::{next_lineage, refuse_beside_majority};
 use super::{FAULT, USAGE, fail, fail_with, storage_options};
 
 /// Why recovery failed. The cases have different exit codes.
@@ -75,20 +77,29 @@ fn recover(arguments: &RecoverArguments, config: &Settings) -> Result<String, Re
         let text = format!("{text}\n{}", describe_quarantined(config));
         return Err(anyhow!("{}", text.trim_end()).into());
     };
+    let old = (recovered.lineage, &membership);
+    if let Err(problem) = refuse_beside_majority(config, old, recovered.recovering.is_none()) {
+        storage.close()?;
+        return Err(problem.into());
+    }
     eprint!("{}{}", warning(config, &recovered, &membership), describe_quarantined(config));
     if !arguments.yes_i_lost_the_majority_for_good && !is_confirmed(&config.cluster.name)? {
         storage.close()?;
         return Err(RecoverError::NotConfirmed);
     }
     let (header, mut machine) = load(config, &recovered)?;
-    let (lineage, revision, quarantine_dir) =
-        state::replace(storage, (config, &[]), &header, &mut machine)?;
+    let lineage = next_lineage(config, old)?;
+    let (revision, quarantine_dir) =
+        state::replace(storage, (config, &[], lineage), &header, &mut machine)?;
+    let origin = match lineage.succeeds(recovered.lineage) {
+        true => "it replaces lineage {}, which fences itself if it returns and finds this node",
+        false => "it is only a copy of lineage {}, because that lists this node at another address",
+    };
     Ok(format!(
         "server {} is the only member of a new cluster \"{}\" (lineage {:016x}): {} records\n\
          revisions continue after {}\n\
          the old files are in {}\n\
-         if the other members may return, remove them from `cluster.node` and `join` in its file,\n\
-         because it would stop serving beside them\n\
+         {}\n\
          start it; then, for each additional server, with an empty data directory:\n  \
          raftkvd -c node.toml --id N --join {}\n  \
          rkv-cli -c {} RAFT ADD N peer-address client-address [http-address]\n",
@@ -98,6 +109,7 @@ fn recover(arguments: &RecoverArguments, config: &Settings) -> Result<String, Re
         machine.store().stored(),
         revision,
         quarantine_dir.display(),
+        origin.replace("{}", &recovered.lineage.hex()),
         config.own().peer,
         config.own().client,
     ))

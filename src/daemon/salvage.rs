@@ -11,9 +11,8 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Args;
 use raftkv::backup::panics::catch;
 use raftkv::backup::time::show_time;
-use raftkv::kv::machine::{SnapshotContext, StateMachine};
+use raftkv::kv::machine::SnapshotContext;
 use raftkv::kv::salvage::Salvage;
-use raftkv::limits;
 use raftkv::node::restore::unix_ms_of;
 use raftkv::storage::io::read_only::ReadOnly;
 use raftkv::storage::io::real::RealDisk;
@@ -23,7 +22,7 @@ use raftkv::sys::owner;
 
 use super::inspect::check_data_directory;
 use super::replay::{apply, replay};
-use super::snapshot::state::header_of;
+use super::snapshot::state::{encode, header_of};
 use super::{FAULT, fail_with};
 
 #[derive(Args, Debug)]
@@ -83,7 +82,8 @@ fn write_backup(SalvageArguments { dirs, output, accept_loss }: &SalvageArgument
     let header = header_of(&mut machine, cluster)?;
     let (membership_index, membership) = (membership.0, membership.1.encode());
     let context = SnapshotContext { cluster, membership_index, membership };
-    catch(|| encode(&mut machine, context, file.as_file()))?.with_context(named)?;
+    let write = |bytes: &[u8]| Ok(file.as_file().write_all(bytes)?);
+    catch(|| encode(&mut machine, context, write))?.with_context(named)?;
     owner::inherit(file.as_file(), output);
     file.as_file().sync_all().with_context(named)?;
     file.persist_noclobber(output).with_context(named)?;
@@ -97,18 +97,4 @@ fn write_backup(SalvageArguments { dirs, output, accept_loss }: &SalvageArgument
         if doubts.is_empty() { "; no acknowledged write is missing" } else { "" },
     );
     Ok(())
-}
-
-fn encode(
-    machine: &mut StateMachine,
-    context: SnapshotContext,
-    mut file: &File,
-) -> std::io::Result<()> {
-    let mut bytes = Vec::new();
-    machine.begin_snapshot(context, &mut bytes);
-    while machine.snapshot_slice(limits::SNAPSHOT_SLICE_BYTES, &mut bytes).is_none() {
-        file.write_all(&bytes)?;
-        bytes.clear();
-    }
-    file.write_all(&bytes)
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Unready;
 use super::members::Cluster;
 use super::report::Report;
-use super::{AWAIT_PAGES, Findings, JOIN_MISSING, duration, join_remedy, nodes, quoted, size};
+use super::{AWAIT_PAGES, Findings, duration, nodes, quoted, size};
 use crate::proto::trust::Trust;
 
 const CLOCK_OFFSET_MS: u64 = 1000;
@@ -25,7 +25,6 @@ pub(super) fn run(cluster: &Cluster<'_>, now_seconds: u64, found: &mut Findings)
     for member in &cluster.evidence {
         if let Ok(report) = member.report {
             node(report, &member.listed.client, now_seconds, found);
-            join(report, &member.listed.client, found);
         }
     }
     backup(cluster.view, now_seconds, found);
@@ -182,18 +181,6 @@ fn node(report: &Report, address: &str, now_seconds: u64, found: &mut Findings) 
                  and copy the new files to the node"
             ),
         );
-    }
-}
-
-fn join(Report { id, missing_join, .. }: &Report, address: &str, found: &mut Findings) {
-    if !missing_join.is_empty() {
-        let action = format!(
-            "{}, and run `rkv-cli -c {address} CONFIG RELOAD`; if it has no file, always start it \
-             with RAFTKV_JOIN={}",
-            join_remedy(missing_join),
-            missing_join.join(",")
-        );
-        found.note("join_missing", format!("node {id} {JOIN_MISSING}"), Some(action));
     }
 }
 

@@ -32,13 +32,15 @@ pub use unready::{
     password_remedy,
 };
 
-/// What is wrong with a member whose configuration lists only itself.
-pub const JOIN_MISSING: &str = "would start a second cluster if it lost its disk, because its \
-                                configuration lists no other node and has no `join`";
-
-/// How to fix [`JOIN_MISSING`], given the other members' peer addresses.
-pub fn join_remedy(peers: &[impl std::fmt::Debug]) -> String {
-    format!("add the line `join = {peers:?}` at the top of its configuration file")
+/// What is wrong with a member whose configuration lists only itself, and how to fix that. `peers`
+/// has the other members' peer addresses.
+pub fn missing_join(id: crate::types::ServerId, peers: &[&str]) -> String {
+    format!(
+        "node {id} would start a second cluster if it lost its disk, because its configuration \
+         lists no other node; add the line `join = {peers:?}` at the top of its configuration \
+         file, or if it has no file of its own, always start it with RAFTKV_JOIN={}",
+        peers.join(",")
+    )
 }
 
 /// The code of the note that a member was judged by the report that another has passed on.

@@ -57,11 +57,8 @@ pub struct Report {
     pub(crate) claimed_by: Option<u64>,
     /// The lineage of another cluster that serves beside this one.
     pub(crate) rival: Option<String>,
-    /// The lineage of the cluster that has replaced this one, if this one is fenced.
+    /// The lineage of the cluster in whose favour this one is fenced, if it is.
     pub(crate) fenced_for: Option<String>,
-    /// The peer addresses that it needs as its `join` key, if it needs one.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) missing_join: Vec<String>,
     pub(crate) leader_priority: u64,
     /// Whether it leads by an operator's choice, and so ignores priorities.
     pub(crate) is_pinned: bool,

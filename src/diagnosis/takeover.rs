@@ -8,12 +8,11 @@ use crate::types::Lineage;
 pub(super) fn run(cluster: &Cluster<'_>, found: &mut Findings) {
     let own = cluster.view.lineage.as_deref().unwrap_or("LINEAGE");
     if let Some(successor) = &cluster.view.fenced_for {
-        let message =
-            format!("this cluster is fenced, because lineage {successor} has replaced it");
+        let message = format!("this cluster is fenced in favour of lineage {successor}");
         let action = format!(
             "send clients to that cluster, and let these nodes join it with empty data \
-             directories; only if it has stopped or is fenced, {} makes this one serve again; see \
-             docs/REGIONS.md",
+             directories; to keep this cluster instead, stop or fence the other, and then run {}; \
+             see docs/REGIONS.md",
             cluster.command(&format!("RAFT UNFENCE {own}"))
         );
         found.problem("cluster_fenced", None, message, action);

@@ -12,6 +12,9 @@ pub const FOREIGN_PEERS: &str = "this node's configured peers belong to another 
 /// The health error of a node that a comparison has named.
 pub const CONTRADICTED: &str = "this node's contents differ from those of the majority";
 
+/// The start of the cause in the errors of a fenced cluster.
+const FENCED: &str = "this cluster is fenced";
+
 /// The whole health error of a node that drains.
 pub const DRAINING: &str = "CLUSTERDOWN this node is draining before it stops";
 
@@ -51,6 +54,8 @@ pub enum Unready {
     Draining,
     /// It would answer reads from data that a majority contradicts.
     Contradicted,
+    /// Its cluster has yielded to another.
+    Fenced,
     /// It lacks committed entries, or loads or replays them.
     CatchingUp,
     /// An entry or a snapshot makes it panic.
@@ -80,6 +85,7 @@ impl Unready {
             _ if error.ends_with(LAGGING) => Unready::CatchingUp,
             _ if error.ends_with(FILES_LOST) => Unready::FilesLost,
             _ if error.ends_with(FOREIGN_PEERS) => Unready::ForeignPeers,
+            _ if error.contains(FENCED) => Unready::Fenced,
             _ if error.contains(HALTED) => Unready::Halted,
             _ if error.contains(REPAIRING) => Unready::Repairing,
             Some("LOADING") => Unready::CatchingUp,

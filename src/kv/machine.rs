@@ -110,11 +110,24 @@ impl StateMachine {
         self.identity
     }
 
+    /// The revision of a cluster that has taken no write yet.
+    pub(crate) fn first_revision(&self) -> Revision {
+        self.identity.first_revision()
+    }
+
+    /// Whether the cluster has ever taken a write.
+    pub(crate) fn is_used(&self) -> bool {
+        ![Revision::ZERO, self.first_revision()].contains(&self.store.committed_revision())
+    }
+
     /// Activates a command set, as a log entry directs. The version never decreases.
     pub fn raise(&mut self, set: CommandSet) {
         if !self.command_set().has_cluster_identity() && set.has_cluster_identity() {
             // The digest covers the random incarnations of the first membership.
             self.identity = Lineage::bootstrapped(self.digest());
+            if set.starts_at_random_revision() && self.store.revision() == Revision::ZERO {
+                self.store.start_after(self.identity.first_revision());
+            }
         }
         self.store.raise(set.max(self.command_set()));
     }
@@ -480,6 +493,10 @@ impl StateMachine {
             Section::Sessions if bytes.starts_with(&Store::DEFAULT_LIMIT_MARKER) => {
                 let limit = bytes[Store::DEFAULT_LIMIT_MARKER.len()..].try_into().ok();
                 limit.map(|limit| self.store.default_limit = u64::from_le_bytes(limit))
+            }
+            Section::Sessions if bytes.starts_with(&Store::UNFENCE_MARKER) => {
+                let other = bytes[Store::UNFENCE_MARKER.len()..].try_into().ok();
+                other.map(|it| self.store.unfenced_from = Some(Lineage(u64::from_le_bytes(it))))
             }
             Section::Sessions if bytes.starts_with(&Store::FENCE_MARKER) => {
                 let successor = bytes[Store::FENCE_MARKER.len()..].try_into().ok();

@@ -47,7 +47,8 @@ pub const JOIN_RETRY: Duration = Duration::from_secs(1);
 pub const STRAY_LAPSE: Duration = Duration::from_secs(5);
 
 /// How long a sole initial member waits before it bootstraps. If it has lost its disk, the members
-/// of its existing cluster dial it within this time.
+/// of its existing cluster dial it within this time. For the same reason, a node that has just started
+/// waits this long for missing members before it campaigns.
 pub const SOLO_BOOTSTRAP_DELAY: Duration = Duration::from_millis(1600);
 
 // If its machine was down, their last attempt was not refused and must time out first.

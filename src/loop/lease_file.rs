@@ -10,19 +10,19 @@ use std::time::Duration;
 use std::{fs, io};
 
 use crate::config::Settings;
+use crate::storage::DiskError;
 use crate::sys::owner;
 
 const NAME: &str = "lease-wait";
 
 /// Waits until no lease can rely on the previous process, and records this one's promise. The caller
 /// must hold the lock of `directory`, and must not have answered a peer yet.
-pub(super) fn keep_promise(directory: &Path, settings: &Settings) {
-    let text = fs::read_to_string(directory.join(NAME)).unwrap_or_else(|error| {
-        if error.kind() != io::ErrorKind::NotFound {
-            log::warn!("cannot read {NAME} in the data directory: {error}");
-        }
-        String::new()
-    });
+pub(super) fn keep_promise(directory: &Path, settings: &Settings) -> Result<(), DiskError> {
+    let path = directory.join(NAME);
+    let text = match fs::read_to_string(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        read => read.map_err(|error| DiskError::new("read", &path, error))?,
+    };
     let before_ms: u64 = text.trim().parse().unwrap_or(0);
     let timeout_ms = settings.raft.election_timeout.0.as_millis() as u64;
     let now_ms = if settings.raft.lease { timeout_ms } else { 0 };
@@ -33,15 +33,11 @@ pub(super) fn keep_promise(directory: &Path, settings: &Settings) {
         );
         std::thread::sleep(Duration::from_millis(before_ms));
     }
-    // A node must start on a full disk.
-    if before_ms != now_ms
-        && let Err(error) = record(directory, now_ms)
-    {
-        log::warn!(
-            "cannot update {NAME} in the data directory: {error}; before you change the lease \
-             settings again, leave this node stopped for {timeout_ms} ms"
-        );
+    // Only a change of the settings needs free space, so a node still starts on a full disk.
+    if before_ms != now_ms {
+        record(directory, now_ms).map_err(|error| DiskError::new("write", &path, error))?;
     }
+    Ok(())
 }
 
 fn record(directory: &Path, wait_ms: u64) -> io::Result<()> {

@@ -82,6 +82,9 @@ pub enum LoopError {
     /// A write, a sync or the directory failed; nothing was acknowledged after it.
     #[error("{0}")]
     Storage(#[from] StorageError),
+    /// The configuration is not safe for the data directory's cluster.
+    #[error("{0}")]
+    Configuration(String),
     /// A second signal arrived during a graceful shutdown.
     #[error("shutdown interrupted by a second signal")]
     Interrupted,
@@ -212,7 +215,7 @@ impl Server {
         let (mut storage, recovered) = Storage::open_streaming(None, options)?;
         // The socket may be in the data directory, which exists only now.
         let mut listeners = listeners.with_unix_socket(config)?;
-        lease_file::keep_promise(&options.dir, config);
+        lease_file::keep_promise(&options.dir, config).map_err(StorageError::from)?;
         let clock = Clock::start();
         let panic_file = PanicFile::new(&options.dir, recovered.identity.incarnation);
         let newest = recovered.snapshot.as_ref().map(|(header, _)| header.id.index);
@@ -229,6 +232,8 @@ impl Server {
             ..Environment::default()
         };
         let node = Node::new(config, recovered, environment, clock.now());
+        crate::node::placement::check_join(config, node.raft().membership())
+            .map_err(LoopError::Configuration)?;
 
         let poll = Poll::new().map_err(LoopError::Poll)?;
         // SIGHUP stops a node that logs to a terminal which has closed. Otherwise it reloads.

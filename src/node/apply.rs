@@ -87,6 +87,7 @@ impl Node {
     ) {
         let entry = &applying.entry;
         self.backend.snapshots.note_applied(entry);
+        self.backend.subscriptions.note_applied(entry);
         self.backend.replica.note_offset(entry.index);
         match entry.kind {
             EntryKind::Empty => {

@@ -26,10 +26,7 @@ impl Node {
         if !self.stopping.has_begun() {
             self.backend.regain_lease(now);
         }
-        let Backend { members, config, replica, notices, .. } = &mut self.backend;
-        members.check_own_addresses(config, replica, notices, now);
-        members.log_missing_join(config, replica, notices);
-        members.resolve_older_obstacle(replica, now, effects);
+        self.backend.members.resolve_older_obstacle(&mut self.backend.replica, now, effects);
     }
 
     /// Updates the recent figures, and sends this node's report to its peers.

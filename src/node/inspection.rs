@@ -9,6 +9,11 @@ use crate::config::Settings;
 use crate::types::{LogIndex, ServerId, Term};
 
 impl Node {
+    /// With `true`, acts as if a reload had added `join` to the configuration.
+    pub fn reconfigure_join(&mut self, has_join: bool) {
+        self.backend.config.reloaded_bootstraps_alone = has_join.then_some(false);
+    }
+
     /// Changes the settings of a running node, without a file to reload.
     pub(crate) fn reconfigure(&mut self, change: impl FnOnce(&mut Settings)) {
         change(&mut self.backend.config);

@@ -53,7 +53,7 @@ pub use facts::{ClientInfo, Facts};
 use frontend::Frontend;
 pub use input::Input;
 use membership::Members;
-pub use membership::Verdict;
+pub use membership::{Verdict, placement};
 use notices::Notices;
 pub use panics::Panics;
 pub use queues::Queue;
@@ -127,6 +127,7 @@ impl Node {
         let saved_set = recovered.snapshot.as_ref().map(|(header, _)| header.command_set);
         let snapshot = recovered.snapshot.map(|(header, bytes)| snapshot_of(&header, bytes));
         let (repair_target, pending) = recovered.damage.unrepaired.unzip();
+        let is_new_copy = recovered.lineage.is_copy() && recovered.hard_state.voted_for.is_none();
         let setup = Setup {
             id: identity.server,
             incarnation: identity.incarnation,
@@ -144,6 +145,9 @@ impl Node {
         let mut replica = Replica::new(Raft::new(setup, now), environment.known_command_set);
         replica.raft_mut().clock.recover_offset(wall_offset.0, wall_offset.1);
         replica.expect_command_set(command_set);
+        if is_new_copy || replica.raft().membership().members().len() > 1 {
+            replica.raft_mut().await_members(now.after(crate::limits::SOLO_BOOTSTRAP_DELAY));
+        }
         // A snapshot from a newer release may have sections that this one cannot load.
         replica.note_in_force(saved_set.unwrap_or_default());
         snapshots.note_log_bytes(replica.raft().log().total_bytes() as u64);

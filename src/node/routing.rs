@@ -351,6 +351,10 @@ impl Node {
             PeerNote::AudienceLost => notes::restart_audience(backend, from, effects),
             PeerNote::Links(names) => notes::receive_links(backend, names, effects),
             PeerNote::Waiters(waiters) => waits.blocking.receive_announcements(from, &waiters),
+            PeerNote::Yield(other) => {
+                backend.members.rivals.yield_to(other);
+                backend.health.check_soon();
+            }
             PeerNote::Busy { holds_writes } => {
                 waits.leader_is_busy(data, backend, now, from, holds_writes)
             }

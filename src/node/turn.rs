@@ -142,6 +142,7 @@ impl Node {
             now,
         );
         self.backend.record_required_password(now);
+        self.backend.record_fence(now);
         if self.stopping.has_begun()
             || self.backend.snapshots.is_loading_full(&self.backend.replica)
         {

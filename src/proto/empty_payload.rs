@@ -9,7 +9,7 @@ use super::admin::{decode_args, encode_args};
 use super::args::Args;
 use super::entry::{Entry, EntryKind};
 use crate::config::CacheKeys;
-use crate::types::{ClusterTime, Revision};
+use crate::types::{ClusterTime, Lineage, Revision};
 
 const LEADER_LAST_SEEN: u8 = 1;
 const WALL_OFFSET: u8 = 2;
@@ -20,6 +20,7 @@ const COMPARISON: u8 = 6;
 const CACHE_KEYS: u8 = 7;
 const EVICTION: u8 = 8;
 const PASSWORD_REQUIRED: u8 = 9;
+const FENCE: u8 = 10;
 
 #[derive(Debug)]
 pub enum EmptyPayload<'a> {
@@ -47,6 +48,9 @@ pub enum EmptyPayload<'a> {
     /// Every voter has `auth.password_file`. If the default user takes its password from there, it
     /// now needs one on a node without that file too. From set 9.
     PasswordRequired,
+    /// Fences the cluster in favour of this one, unless the operator has lifted that fence before.
+    /// From set 9.
+    Fence(Lineage),
 }
 
 /// A part of script outcomes that are too large for their batch's entry, and are logged before it.
@@ -79,6 +83,7 @@ impl EmptyPayload<'_> {
             Self::LeaderOffset(ms) => &[&[LEADER_OFFSET], &ms.to_le_bytes()],
             Self::Comparison { is_requested } => &[&[COMPARISON, u8::from(*is_requested)]],
             Self::PasswordRequired => &[&[PASSWORD_REQUIRED]],
+            Self::Fence(other) => &[&[FENCE], &other.0.to_le_bytes()],
             Self::CacheKeys(keys) => &[&[CACHE_KEYS], &keys.encode()],
             Self::Eviction { chosen_at, keys } => {
                 &[&[EVICTION], &chosen_at.0.to_le_bytes(), &encode_args(*keys)]
@@ -101,6 +106,7 @@ impl EmptyPayload<'_> {
             LEADER_OFFSET => EmptyPayload::LeaderOffset(number()?.cast_signed()),
             COMPARISON => EmptyPayload::Comparison { is_requested: fields.try_get_u8().ok()? != 0 },
             PASSWORD_REQUIRED => EmptyPayload::PasswordRequired,
+            FENCE => EmptyPayload::Fence(Lineage(number()?)),
             CACHE_KEYS => return CacheKeys::decode(fields).map(EmptyPayload::CacheKeys),
             EVICTION => {
                 let chosen_at = Revision(number()?);

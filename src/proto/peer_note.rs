@@ -17,7 +17,7 @@ use super::message::Message;
 use super::proxy::LinkName;
 use crate::config::CacheKeys;
 use crate::limits::scaled;
-use crate::types::{BatchSeq, Boot, Incarnation, LogEnd, LogIndex, ServerId, Term};
+use crate::types::{BatchSeq, Boot, Incarnation, Lineage, LogEnd, LogIndex, ServerId, Term};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PeerNote<'a> {
@@ -38,6 +38,8 @@ pub enum PeerNote<'a> {
     Priority(Priority),
     /// An operator's transfer of the leadership to the receiver begins.
     Chosen,
+    /// The sender has met a cluster to which this one must yield.
+    Yield(Lineage),
     /// Asks the leader for a comparison of the contents.
     Compare {
         after: LogIndex,
@@ -199,6 +201,7 @@ impl<'a> PeerNote<'a> {
             Self::Report(json) => &[b"report", json],
             Self::Priority(priority) => &[b"priority", &priority.encode()],
             Self::Chosen => &[b"chosen"],
+            Self::Yield(other) => &[b"yield", &other.0.to_le_bytes()],
             Self::Compare { after } => &[b"compare", &after.0.to_le_bytes()],
             Self::Extend { through } => &[b"extend", &through.0.to_le_bytes()],
             Self::AskLogEnd { boot } => &[b"ask-log-end", &boot.0.to_le_bytes()],
@@ -247,6 +250,7 @@ impl<'a> PeerNote<'a> {
             [b"lags", mut lags] => Self::Lags(take_pairs(&mut lags, |id, lag| (ServerId(id), lag))),
             [b"report", json] => Self::Report(json),
             [b"priority", fields] => Self::Priority(Priority::decode(fields)?),
+            [b"yield", other] => Self::Yield(Lineage(integer(other)?)),
             [b"chosen"] => Self::Chosen,
             [b"compare", index] => Self::Compare { after: LogIndex(integer(index)?) },
             [b"extend", index] => Self::Extend { through: LogIndex(integer(index)?) },

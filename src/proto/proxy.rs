@@ -58,6 +58,31 @@ impl Cursor {
     }
 }
 
+/// The position in the reply to `PROXY STATUS` of the lineage that `RAFT UNFENCE` has overruled.
+pub const UNFENCED_FROM: usize = 6;
+
+/// The index and the time of a committed entry.
+///
+/// Times never decrease along a log. A cluster whose disks were reverted to copies appends entries
+/// at indexes that it has used before, with other times. The first entry of its new term therefore
+/// contradicts the last entry of the lost history, however far the log has grown since.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub struct Landmark {
+    /// Zero if the entry is not known.
+    pub index: u64,
+    /// The cluster time in milliseconds.
+    pub time: u64,
+}
+
+impl Landmark {
+    /// Whether the two entries cannot be in one log.
+    pub fn contradicts(self, other: Landmark) -> bool {
+        let [first, second] = [self.min(other), self.max(other)];
+        first.index > 0
+            && (first.time > second.time || first.index == second.index && self != other)
+    }
+}
+
 /// The name that a proxy gives a link in `PROXY ATTACH`, and asks about in `PROXY CHECK`. Half of
 /// it is the proxy's secret, so other clients cannot ask about the link. The last two bytes count
 /// the links of one client, and wrap around.

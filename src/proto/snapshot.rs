@@ -381,7 +381,7 @@ impl SnapshotHeader {
         String::from_utf8(name).ok().filter(|name| !name.is_empty())
     }
 
-    /// Whether this is a copy of a halted node's state, which lacks committed entries.
+    /// Whether this is a copy of a node's state that may lack acknowledged writes.
     pub fn is_incomplete(&self) -> bool {
         self.gateways.last() == Some(&INCOMPLETE_ROW)
     }

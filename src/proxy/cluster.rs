@@ -6,7 +6,8 @@
 //! another has been ready for a while. A draining node is usable only while no other is.
 //!
 //! The proxy serves one cluster at a time, identified by its lineage. Session IDs and cursors mean
-//! nothing in another.
+//! nothing in another, or in the same one after its disks were reverted to copies. Once the proxy has
+//! seen a cluster's successor, it uses that cluster only if the operator has unfenced it.
 
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use crate::diagnosis::DRAINING;
 use crate::diagnosis::denied;
 use crate::failover::is_endpoint;
 use crate::limits;
+use crate::proto::proxy::Landmark;
 use crate::types::{Instant, Lineage};
 
 /// What connections must react to.
@@ -29,7 +31,7 @@ pub(super) enum Change {
     #[default]
     None,
     Nodes,
-    /// The nodes now belong to another cluster.
+    /// The nodes now belong to another cluster, or have lost a part of their history.
     Lineage,
 }
 
@@ -53,6 +55,8 @@ pub(super) struct Cluster {
     lineage: Option<Lineage>,
     /// Whether a node of that lineage has ever been usable. Until then, any ready node overrules it.
     is_confirmed: bool,
+    /// The newest entry that the cluster is known to have committed.
+    newest_entry: Landmark,
     /// When a node was last usable.
     usable_at: Instant,
     /// The nearest usable node, if it leads and answers reads without a round trip.
@@ -74,6 +78,7 @@ impl Cluster {
             usability: Vec::new(),
             lineage: None,
             is_confirmed: false,
+            newest_entry: Landmark::default(),
             usable_at: Instant::ZERO,
             lease_leader: None,
             change: Change::None,
@@ -208,6 +213,7 @@ impl Cluster {
         match &status {
             Some(status) if self.is_usable(&self.nodes[place]) => {
                 (self.usable_at, self.needs_login) = (now, Some(self.nodes[place].needs_login));
+                self.follow_history(io, self.nodes[place].landmarks);
                 self.discover(settings, io, place, status);
             }
             Some(status) => {
@@ -235,14 +241,33 @@ impl Cluster {
         self.has_remote_clients && self.nodes.iter().any(|it| self.is_usable(it) && !it.needs_login)
     }
 
+    /// Notices from a usable node's entries that the cluster has lost some that it had committed.
+    fn follow_history(&mut self, io: &mut Io, landmarks @ [_, last]: [Landmark; 2]) {
+        if landmarks.iter().any(|it| it.contradicts(self.newest_entry)) {
+            let text = "the cluster has lost committed writes, as if its disks were reverted to \
+                        copies; closing the connections that have state from before";
+            io.log(Level::Error, text.to_owned());
+            (self.newest_entry, self.change) = (last, Change::Lineage);
+        }
+        self.newest_entry = self.newest_entry.max(last);
+    }
+
+    /// The cluster that has taken over from a node's, unless the operator has overruled that.
+    fn successor_of(&self, node: &Node) -> Option<Lineage> {
+        let mut seen = self.nodes.iter().map(|it| it.lineage).chain(self.lineage);
+        seen.find(|other| other.succeeds(node.lineage) && *other != node.unfenced_from)
+    }
+
+    fn is_own(&self, node: &Node) -> bool {
+        Some(node.lineage) == self.lineage && self.successor_of(node).is_none()
+    }
+
     fn has_ready_node(&self) -> bool {
-        self.nodes
-            .iter()
-            .any(|it| it.condition == Condition::Ready && Some(it.lineage) == self.lineage)
+        self.nodes.iter().any(|it| it.condition == Condition::Ready && self.is_own(it))
     }
 
     fn is_usable(&self, node: &Node) -> bool {
-        Some(node.lineage) == self.lineage
+        self.is_own(node)
             && (node.condition == Condition::Ready || node.is_draining() && !self.has_ready_node())
     }
 
@@ -258,7 +283,8 @@ impl Cluster {
         let ready = self
             .nodes
             .iter()
-            .filter(|node| node.condition == Condition::Ready || node.is_draining());
+            .filter(|node| node.condition == Condition::Ready || node.is_draining())
+            .filter(|node| self.successor_of(node).is_none());
         let counted = ready.clone().map(|it| {
             (ready.clone().filter(|other| other.lineage == it.lineage).count(), it.lineage)
         });
@@ -266,6 +292,7 @@ impl Cluster {
         let has_majority = 2 * count > self.nodes.len();
         let is_due = match self.lineage.filter(|_| self.is_confirmed) {
             None => has_majority || self.nodes.iter().all(|it| it.condition != Condition::Unknown),
+            Some(current) if lineage.succeeds(current) => true,
             Some(_) => {
                 now.since(self.usable_at) >= settings.timeout
                     && (has_majority || !lineage.is_bootstrapped())
@@ -292,7 +319,7 @@ impl Cluster {
                 previous.hex()
             );
             io.log(Level::Warn, text);
-            self.change = Change::Lineage;
+            (self.newest_entry, self.change) = (Landmark::default(), Change::Lineage);
         }
     }
 
@@ -303,7 +330,7 @@ impl Cluster {
             let mut known = self
                 .nodes
                 .iter()
-                .filter(|it| it.answers() && it.lineage != Lineage::ZERO)
+                .filter(|it| it.answers() && it.lineage != Lineage::ZERO && !it.has_wrong_data())
                 .map(|it| it.lineage);
             self.lineage = known.next().filter(|first| known.all(|other| other == *first));
         }
@@ -363,10 +390,10 @@ impl Cluster {
     }
 
     fn judge(&self, node: &Node) -> Usability {
-        let is_reachable = |node: &Node| node.answers() && Some(node.lineage) == self.lineage;
+        let is_reachable = |node: &Node| node.answers() && self.is_own(node);
         match node.condition {
             _ if self.is_usable(node) => Usability::Usable,
-            _ if node.is_contradicted() => Usability::Replaced,
+            _ if node.has_wrong_data() => Usability::Replaced,
             Condition::Unavailable(..) if is_reachable(node) && !node.is_left_behind => {
                 Usability::Reachable
             }
@@ -421,6 +448,11 @@ impl Cluster {
             Condition::Unknown => "it has not answered yet".to_owned(),
             Condition::Down(reason) | Condition::Unavailable(_, reason) => reason.clone(),
             Condition::Outdated => outdated(),
+            Condition::Ready if self.successor_of(node).is_some() => {
+                "another cluster has taken over from its own; to return to it, fence and unfence \
+                 it, as docs/REGIONS.md explains"
+                    .to_owned()
+            }
             Condition::Ready if self.lineage.is_none() => {
                 "other nodes have not answered yet".to_owned()
             }

@@ -20,7 +20,7 @@ use super::io::{Io, SocketId};
 use super::wire::Wire;
 use crate::diagnosis::Unready;
 use crate::limits;
-use crate::proto::proxy::{CHECKED_LINKS, LinkState};
+use crate::proto::proxy::{CHECKED_LINKS, Landmark, LinkState, UNFENCED_FROM};
 use crate::proto::reply_decoder::Value;
 use crate::types::{Instant, Lineage, Nonce, ServerId};
 
@@ -84,6 +84,10 @@ pub(super) struct Node {
     /// When the next failure of a single connection may be logged.
     quiet_until: Instant,
     pub lineage: Lineage,
+    /// The cluster to which its own no longer yields, because the operator has lifted that fence.
+    pub unfenced_from: Lineage,
+    /// The first and the last entry of the newest term that it has applied.
+    pub landmarks: [Landmark; 2],
     pub is_leader: bool,
     /// Whether lease reads are its default.
     pub reads_by_lease: bool,
@@ -126,6 +130,8 @@ impl Node {
             heard_at: Instant::ZERO,
             quiet_until: Instant::ZERO,
             lineage: Lineage::ZERO,
+            unfenced_from: Lineage::ZERO,
+            landmarks: Default::default(),
             is_leader: false,
             reads_by_lease: false,
             needs_login: false,
@@ -167,9 +173,9 @@ impl Node {
         matches!(self.condition, Condition::Unavailable(Unready::Draining, _))
     }
 
-    /// Whether it would answer reads from data that a majority contradicts.
-    pub fn is_contradicted(&self) -> bool {
-        matches!(self.condition, Condition::Unavailable(Unready::Contradicted, _))
+    /// Whether even its stale reads are wrong: a majority contradicts its data, or it is fenced.
+    pub fn has_wrong_data(&self) -> bool {
+        matches!(self.condition, Condition::Unavailable(Unready::Contradicted | Unready::Fenced, _))
     }
 
     pub fn answers(&self) -> bool {
@@ -389,8 +395,13 @@ impl Node {
             return None;
         };
         (self.is_leader, self.lineage) = (*leads == 1, Lineage(lineage.cast_unsigned()));
-        self.reads_by_lease = parts.get(4) == Some(&Value::Integer(1));
-        self.needs_login = parts.get(5) == Some(&Value::Integer(1));
+        let number = |at| match parts.get(at) {
+            Some(Value::Integer(number)) => number.cast_unsigned(),
+            _ => 0,
+        };
+        (self.reads_by_lease, self.needs_login) = (number(4) == 1, number(5) == 1);
+        self.unfenced_from = Lineage(number(UNFENCED_FROM));
+        self.landmarks = [7, 9].map(|at| Landmark { index: number(at), time: number(at + 1) });
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let condition = match &state[..] {
             b"ready" => Condition::Ready,

@@ -202,6 +202,7 @@ impl Raft {
         member.voter = true;
         member.promote = false;
         member.replaces = None;
+        next.end_founding();
         reached(Mark::LearnerPromoted);
         let reachable = next.voters().filter(|id| self.is_reachable(now, *id)).count();
         (reachable > next.voters().count() / 2).then_some(next)
@@ -300,17 +301,18 @@ impl Raft {
     /// that is committed, those of its predecessors. A removed leader keeps leading until then.
     pub(crate) fn relevant_members(&self) -> Vec<&Member> {
         let mut relevant: Vec<&Member> = Vec::new();
-        for (index, membership) in self.memberships.iter().rev() {
-            for member in membership.members() {
-                if !relevant.iter().any(|known| known.id == member.id) {
-                    relevant.push(member);
-                }
-            }
-            if *index <= self.commit_index {
-                break;
+        for member in self.relevant_memberships().flat_map(Membership::members) {
+            if !relevant.iter().any(|known| known.id == member.id) {
+                relevant.push(member);
             }
         }
         relevant
+    }
+
+    /// The last committed membership and all later ones, newest first.
+    pub(crate) fn relevant_memberships(&self) -> impl Iterator<Item = &Membership> {
+        let committed = self.memberships.iter().rposition(|(index, _)| *index <= self.commit_index);
+        self.memberships[committed.unwrap_or(0)..].iter().rev().map(|(_, membership)| membership)
     }
 
     /// Whether this node may campaign: it is a voter, or a removed voter that does not know whether

@@ -131,6 +131,7 @@ impl Raft {
             Change::Readmit { id } if self.is_reachable(now, *id) => {}
             _ => edit(&mut target, change)?,
         }
+        target.end_founding();
         let voters: Vec<ServerId> = target.voters().collect();
         if voters.is_empty() {
             return Err(ChangeRefused::LastVoter);

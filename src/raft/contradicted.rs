@@ -34,14 +34,6 @@ impl Raft {
         }
     }
 
-    /// Whether this node leads, and no other voter could take over. One that has just failed to do
-    /// so still counts: it can serve clients while this node waits to try again.
-    pub(crate) fn has_to_lead(&self, now: Instant) -> bool {
-        self.is_leader()
-            && !self.is_handing_over()
-            && self.successor_where(now, Urgency::MustGo, self.can_take_over(now)).is_none()
-    }
-
     /// A voter that lags cannot take over: writes would pause until it has caught up.
     fn can_take_over(&self, now: Instant) -> impl Fn(&Progress) -> bool + use<> {
         let (timeout, committed) = (self.config.election_timeout.1, self.commit_index);

@@ -118,10 +118,24 @@ impl Raft {
         }
     }
 
+    /// Postpones campaigns until this time, unless there are other members and all are connected. The
+    /// place of a missing member, or this node's own, may have been taken by another cluster, and
+    /// the two must meet before this one serves.
+    pub(crate) fn await_members(&mut self, until: Instant) {
+        self.awaits_members_until = until;
+    }
+
+    fn awaits_members(&self, now: Instant) -> bool {
+        let members = self.membership().members();
+        let is_missing = |member: &Member| member.id != self.id && !self.has_link(member.id);
+        now < self.awaits_members_until && (members.len() == 1 || members.iter().any(is_missing))
+    }
+
     /// Handles an expired election timer by starting a pre-vote, if this node may campaign.
     pub(super) fn election_timed_out(&mut self, now: Instant) {
         let has_lost_state = self.recovering || self.repair_target.is_some();
-        if has_lost_state || !(self.may_campaign() || self.is_bootstrapping()) {
+        let may_campaign = self.may_campaign() || self.is_bootstrapping();
+        if has_lost_state || !may_campaign || self.awaits_members(now) {
             self.note_leader_loss(now, false);
             self.leader = None;
             self.reset_election_timer(now);

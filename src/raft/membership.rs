@@ -26,7 +26,8 @@ pub struct Member {
     pub voter: bool,
     /// Whether it votes in the old set, while joint.
     pub outgoing_voter: bool,
-    /// Whether to promote it once it has caught up (§4.2.1).
+    /// Whether to promote it once it has caught up (§4.2.1). A voter has this flag only as a
+    /// [waiting founder](Membership::waiting_founder).
     pub promote: bool,
     /// The member to remove when this one is promoted.
     pub replaces: Option<ServerId>,
@@ -102,6 +103,14 @@ impl Membership {
         &mut self.members
     }
 
+    /// This membership after `edit` has changed the addresses of each member.
+    #[must_use]
+    pub fn with_addresses(&self, edit: impl FnMut(&mut Member)) -> Membership {
+        let mut next = self.clone();
+        next.members.iter_mut().for_each(edit);
+        next
+    }
+
     /// Whether a change of voters is in progress.
     pub fn is_joint(&self) -> bool {
         self.joint
@@ -151,6 +160,21 @@ impl Membership {
             member
         };
         Membership::new(self.members.iter().filter(stays).map(settled).collect())
+    }
+
+    /// The node that got a restored cluster's data, for as long as the voters are no majority of the
+    /// members that are meant to vote. Such a cluster serves no data: it would acknowledge writes
+    /// from too few disks, and another restore could be serving on the other nodes.
+    pub fn waiting_founder(&self) -> Option<ServerId> {
+        self.members.iter().find(|member| member.voter && member.promote).map(|member| member.id)
+    }
+
+    /// Ends that wait if a majority votes.
+    pub(super) fn end_founding(&mut self) {
+        let meant = self.members.iter().filter(|member| member.voter || member.promote).count();
+        if 2 * self.voters().count() > meant {
+            self.members.iter_mut().for_each(|member| member.promote &= !member.voter);
+        }
     }
 
     /// Whether `id` has a vote.

@@ -186,6 +186,8 @@ pub struct Raft {
     /// Until then, failed elections are retried within milliseconds: the leader's connection has
     /// closed, and the other nodes are about to notice that too.
     pub(super) fast_election_until: Instant,
+    /// See [`Raft::await_members`].
+    pub(super) awaits_members_until: Instant,
     pub(super) punctuality: Punctuality,
     /// The connected peers, each with the incarnation from its handshake.
     pub(super) links: BTreeMap<ServerId, Incarnation>,
@@ -268,6 +270,7 @@ impl Raft {
             ignoring_lease: Default::default(),
             up_to_date: now,
             fast_election_until: Instant::ZERO,
+            awaits_members_until: Instant::ZERO,
             punctuality: Punctuality::default(),
             links: BTreeMap::new(),
             withheld: VecDeque::new(),

@@ -222,6 +222,14 @@ pub struct StoredState {
 /// As for [`inspect`], or the directory is corrupt.
 pub fn stored_state(dir: &Path) -> Result<StoredState, StorageError> {
     let _lock = lock::look(dir)?;
+    unlocked_state(dir)
+}
+
+/// Like [`stored_state`], but the node may be running.
+///
+/// # Errors
+/// As for [`stored_state`], and also if the node removes a file meanwhile.
+pub fn unlocked_state(dir: &Path) -> Result<StoredState, StorageError> {
     let disk = &mut ReadOnly::new(RealDisk::blocking(dir)?);
     let (meta, _) = Meta::read_either(disk, dir)?.ok_or_else(|| missing_meta(dir))?;
     if meta.standing == DirectoryState::Unfinished {

@@ -20,9 +20,10 @@ use super::io::real::RealDisk;
 use super::meta::{self, DirectoryState, Meta, sync_directory};
 use super::quarantine::move_files;
 use super::snapshot::files::SnapshotEvent;
-use super::{Options, Purpose, Storage, lock};
+use super::{Options, Purpose, Storage, lock, sync_record};
 use crate::limits;
-use crate::types::{ClusterId, Identity, Incarnation, Lineage, SnapshotId, SnapshotKind};
+use crate::proto::entry::{Entry, HardState, LogWrite};
+use crate::types::{ClusterId, Identity, Incarnation, Lineage, SnapshotId, SnapshotKind, WalSeq};
 
 /// The empty file that marks a directory whose data will come from a restored node.
 pub const AWAITS_RESTORE: &str = "awaits-restore";
@@ -37,6 +38,10 @@ pub struct DirectoryBuilder {
     id: SnapshotId,
     queued: u64,
     written: u64,
+    /// The directory's metadata from before, if the node keeps its identity.
+    kept: Option<Meta>,
+    /// The term, the vote and the entries after the snapshot, if the log continues.
+    log: Option<(HardState, Vec<Entry>)>,
 }
 
 /// Whether a directory that contains `name` can still count as empty.
@@ -70,14 +75,15 @@ impl DirectoryBuilder {
     }
 
     /// Starts building a directory of `lineage` in place of an open one. The old files move to a
-    /// subdirectory, whose path is also returned.
+    /// subdirectory, whose path is also returned. With `keeps_identity`, the node stays the member that
+    /// it was, so the caller must [continue its log](DirectoryBuilder::continue_with).
     ///
     /// # Errors
     /// A disk operation failed. Once the meta file is replaced, the directory is marked unfinished.
     pub fn begin_over(
         mut old: Storage,
         options: &Options,
-        lineage: Lineage,
+        (lineage, keeps_identity): (Lineage, bool),
     ) -> Result<(DirectoryBuilder, PathBuf), StorageError> {
         let lock = old._lock.take();
         let old_meta = old.meta.clone();
@@ -92,7 +98,13 @@ impl DirectoryBuilder {
         let mark = disk.open(&backup.join(MOVING), Open::New)?;
         disk.close(mark);
         old_meta.write_copy(&mut disk, &backup)?;
-        let meta = Meta::new(&mut disk, options, lineage, DirectoryState::Unfinished)?;
+        let mut meta = Meta::new(&mut disk, options, lineage, DirectoryState::Unfinished)?;
+        let kept = keeps_identity.then_some(old_meta);
+        if let Some(kept) = &kept {
+            meta.incarnation = kept.incarnation;
+            // The record describes the old log. A directory without one is still usable.
+            disk.remove(&options.dir.join(sync_record::NAME))?;
+        }
         meta.replace(&mut disk, &options.dir)?;
         for name in ["log", "snap"] {
             move_files(&mut disk, &options.dir.join(name), &backup.join(name), &|_| true)?;
@@ -101,7 +113,10 @@ impl DirectoryBuilder {
         disk.rename(&backup.join(MOVING), &moved)?;
         sync_directory(&mut disk, &backup)?;
         sync_directory(&mut disk, &options.dir)?;
-        Ok((DirectoryBuilder::open_storage(disk, options, lock)?, backup))
+        Ok((
+            DirectoryBuilder { kept, ..DirectoryBuilder::open_storage(disk, options, lock)? },
+            backup,
+        ))
     }
 
     fn open_storage(
@@ -113,7 +128,7 @@ impl DirectoryBuilder {
             Storage::recover_on(Box::new(disk), options, Purpose::Restore)?;
         storage._lock = Some(lock);
         let (identity, id) = (recovered.identity, SnapshotId::default());
-        Ok(DirectoryBuilder { storage, identity, id, queued: 0, written: 0 })
+        Ok(DirectoryBuilder { storage, identity, id, queued: 0, written: 0, kept: None, log: None })
     }
 
     /// The directory's cluster.
@@ -145,6 +160,41 @@ impl DirectoryBuilder {
         Ok(())
     }
 
+    /// Makes [`DirectoryBuilder::finish`] write this term, vote and log after the snapshot.
+    pub fn continue_with(&mut self, hard_state: HardState, entries: Vec<Entry>) {
+        self.log = Some((hard_state, entries));
+    }
+
+    fn write_log(
+        &mut self,
+        hard_state: HardState,
+        entries: Vec<Entry>,
+    ) -> Result<(), StorageError> {
+        let mut entries = entries.into_iter().peekable();
+        let mut write =
+            LogWrite { reset: Some(self.id), hard_state: Some(hard_state), ..LogWrite::default() };
+        for seq in (1..).map(WalSeq) {
+            self.storage.append(seq, &std::mem::take(&mut write));
+            self.storage.submit()?;
+            while self.storage.complete()? != Some(seq) {
+                self.storage.submit()?;
+                if self.storage.writer.is_stuck() {
+                    return Err(StorageError::NoSpace { directory: self.storage.dir.clone() });
+                }
+                self.storage.disk.wait()?;
+            }
+            let mut bytes = 0;
+            while let Some(entry) = entries.next_if(|_| bytes < limits::SNAPSHOT_WRITE_BYTES) {
+                bytes += size_of::<Entry>() + entry.payload.len();
+                write.entries.push(entry);
+            }
+            if write.is_empty() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Makes the snapshot durable and marks the directory as usable.
     ///
     /// # Errors
@@ -153,6 +203,13 @@ impl DirectoryBuilder {
         let (kind, id, length) = (SnapshotKind::Received, self.id, self.queued);
         self.storage.finish_snapshot(kind, id, length)?;
         while !self.wait()? {}
+        self.log
+            .take()
+            .map_or(Ok(()), |(hard_state, entries)| self.write_log(hard_state, entries))?;
+        if let Some(mut kept) = self.kept.take() {
+            kept.adopt(self.storage.meta.lineage);
+            self.storage.meta = kept;
+        }
         self.storage.meta.standing = DirectoryState::Sound;
         let Storage { meta, disk, dir, .. } = &mut self.storage;
         meta.replace(&mut **disk, dir)?;

@@ -204,7 +204,7 @@ struct Arguments {
     #[arg(value_parser = clap::value_parser!(u64).range(1..=3600))]
     timeout: Option<u64>,
 
-    /// The command and its arguments
+    /// The command and its arguments; put -- before it if an argument looks like a flag
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 
@@ -384,14 +384,17 @@ fn run_save(wanted: Result<save::Save, save::UsageError>, options: &Options) -> 
     let (problem, outcome) = match wanted {
         Err(usage) => (usage, Outcome::BadUsage),
         Ok((location, wanted)) => match save::save(options, &wanted, &location) {
-            Ok(text) => {
+            Ok((text, problems)) => {
                 // The backup is complete even if this message cannot be printed.
                 let _ = if wanted.is_stdout() {
                     writeln!(io::stderr(), "{text}")
                 } else {
                     writeln!(io::stdout(), "{text}")
                 };
-                return ExitCode::SUCCESS;
+                if problems.is_empty() {
+                    return ExitCode::SUCCESS;
+                }
+                (anyhow::anyhow!(problems.join("\n")), Outcome::Failed)
             }
             Err(problem) => (problem, Outcome::Failed),
         },
@@ -487,10 +490,18 @@ fn parse_and_run() -> ExitCode {
         return ExitCode::from(Outcome::BadUsage as u8);
     }
     if arguments.count.is_some() && !arguments.takes_count() {
-        eprintln!("rkv-cli: warning: --count is ignored without --watch, --stat or --latency");
+        eprintln!("rkv-cli: --count needs --watch, --stat or --latency");
+        return ExitCode::from(Outcome::BadUsage as u8);
     }
-    if !migrate::handles(&command) && !backup::handles(&command) && !lock::handles(&command) {
-        shorthand::warn_about_flags(&Arguments::command(), &command);
+    let has_own_flags =
+        migrate::handles(&command) || backup::handles(&command) || lock::handles(&command);
+    let is_verbatim = std::env::args_os().rev().nth(command.len()).is_some_and(|arg| arg == "--");
+    if !has_own_flags
+        && !is_verbatim
+        && let Err(problem) = shorthand::refuse_flags(&Arguments::command(), &mut command)
+    {
+        eprintln!("rkv-cli: {problem}");
+        return ExitCode::from(Outcome::BadUsage as u8);
     }
     if arguments.last_from_stdin {
         let mut last = Vec::new();
@@ -517,7 +528,8 @@ fn parse_and_run() -> ExitCode {
     }
     if let Some(wanted) = save::parse(&command) {
         if arguments.connect.db.is_some_and(|database| database > 0) {
-            eprintln!("rkv-cli: warning: a backup contains all databases");
+            eprintln!("rkv-cli: a backup contains all databases; remove -n or --db");
+            return ExitCode::from(Outcome::BadUsage as u8);
         }
         return run_save(wanted, &options);
     }

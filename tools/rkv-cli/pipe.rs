@@ -12,6 +12,7 @@ use raftkv::client::{Client, ClientError};
 use raftkv::failover::{BulkLoad, LoadEnd};
 use raftkv::proto::args::Args;
 use raftkv::proto::reply::Reply;
+use raftkv::proto::reply_decoder::Value;
 use raftkv::proto::resp::{Decoded, ProtocolError, RequestDecoder};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::fstat;
@@ -35,6 +36,10 @@ type Command = Vec<Vec<u8>>;
 enum InputError {
     #[error("line {line}: the input ends within a command")]
     Truncated { line: usize },
+    #[error("line {line}: the input ends within this transaction, so none of it has run")]
+    OpenTransaction { line: usize },
+    #[error("line {line}: SELECT has failed, so the rest of the input was not sent")]
+    NotSelected { line: usize },
     #[error("line {line}: {problem}")]
     Invalid { line: usize, problem: String },
 }
@@ -90,19 +95,21 @@ pub fn run(client: &mut Client, mut input: impl Read, output: OutputFormat) -> i
         line: 1,
         command_line: 1,
         is_in_comment: false,
+        transaction_line: None,
         bar: progress(),
     };
     let ended = load.read(&mut input, has_more)?;
-    let mut stdout = io::stdout();
+    let open = load.transaction_line.filter(|_| !load.bulk.has_ended());
+    let ended = ended.and(open.map_or(Ok(()), |line| Err(InputError::OpenTransaction { line })));
     if let Some(bar) = &load.bar {
         bar.finish_and_clear();
     }
     let tally = load.tally;
-    stdout.write_all(tally.text(output.style).as_bytes())?;
-    stdout.flush()?;
+    print!("{}", tally.text(output.style));
     if let Err(problem) = ended {
-        writeln!(io::stderr(), "rkv-cli: {problem}")?;
-        return Ok(Outcome::BadUsage);
+        eprintln!("rkv-cli: {problem}");
+        let has_failed = matches!(problem, InputError::NotSelected { .. });
+        return Ok(if has_failed { Outcome::Failed } else { Outcome::BadUsage });
     }
     let is_clean = tally.errors + tally.in_doubt + tally.not_sent == 0;
     Ok(if is_clean { Outcome::Done } else { Outcome::Failed })
@@ -122,6 +129,8 @@ struct Load<'a> {
     line: usize,
     command_line: usize,
     is_in_comment: bool,
+    /// The line of the `MULTI` that has not been ended yet.
+    transaction_line: Option<usize>,
 }
 
 impl Load<'_> {
@@ -143,6 +152,7 @@ impl Load<'_> {
                 break;
             }
             if self.bulk.has_ended() {
+                self.show(&format!("line {}: the rest of the input was not read", self.line), 1);
                 return Ok(Ok(()));
             }
             total += count as u64;
@@ -195,6 +205,16 @@ impl Load<'_> {
                     self.waiting.push(args.iter().map(<[u8]>::to_vec).collect());
                     self.waiting_bytes += encoded.len();
                     self.lines.push(self.command_line);
+                    let line = self.command_line;
+                    match &args.get(0).unwrap_or_default().to_ascii_uppercase()[..] {
+                        b"MULTI" => self.transaction_line = Some(line),
+                        b"EXEC" | b"DISCARD" | b"RESET" => self.transaction_line = None,
+                        // The next commands would run in the wrong database.
+                        b"SELECT" if !self.send() => {
+                            return Ok(Err(InputError::NotSelected { line }));
+                        }
+                        _ => {}
+                    }
                     let is_full = self.waiting.len() >= CHUNK_COMMANDS;
                     if is_full || self.waiting_bytes >= CHUNK_BYTES {
                         self.send();
@@ -227,8 +247,9 @@ impl Load<'_> {
         input
     }
 
-    /// Sends the buffered commands and counts their results.
-    fn send(&mut self) {
+    /// Sends the buffered commands and counts their results. Returns whether the last has succeeded.
+    fn send(&mut self) -> bool {
+        let (last_line, mut has_succeeded) = (self.lines.last().copied(), false);
         self.waiting_bytes = 0;
         while !self.waiting.is_empty() {
             let commands = std::mem::take(&mut self.waiting);
@@ -239,12 +260,16 @@ impl Load<'_> {
             for ((command, result), line) in
                 commands.into_iter().zip(results).zip(std::mem::take(&mut self.lines))
             {
+                has_succeeded |= Some(line) == last_line && result.is_ok();
                 match result {
                     _ if self.bulk.should_resubmit(&result) => {
                         self.waiting.push(command);
                         self.lines.push(line);
                     }
-                    Ok(_) => self.tally.replies += 1,
+                    Ok(reply) => {
+                        self.tally.replies += 1;
+                        self.note_inner_errors(line, &command, &reply);
+                    }
                     Err(ClientError::Reply(reply)) => {
                         self.tally.replies += 1;
                         self.note_error(line, &crate::input::explain(&reply.text, &command));
@@ -261,6 +286,24 @@ impl Load<'_> {
                     Err(error) => self.note_error(line, &error.to_string()),
                 }
             }
+        }
+        has_succeeded
+    }
+
+    /// Counts the errors within a reply, such as those of a transaction's commands.
+    fn note_inner_errors(&mut self, line: usize, command: &Command, reply: &Value) {
+        match reply {
+            Value::Error(text) => self.note_error(line, text),
+            Value::Array(parts) => {
+                parts.iter().for_each(|it| self.note_inner_errors(line, &Vec::new(), it))
+            }
+            Value::Nil if command.first().is_some_and(|it| it.eq_ignore_ascii_case(b"EXEC")) => {
+                self.note_error(
+                    line,
+                    "the transaction has not run, because a watched key has changed",
+                )
+            }
+            _ => {}
         }
     }
 

@@ -48,18 +48,19 @@ pub fn goal(args: &[Vec<u8>]) -> Option<Goal> {
 
 /// Catches mistakes that the server accepts. Returns why the command must not be sent.
 pub fn check(client: &mut Client, args: &[Vec<u8>]) -> Option<String> {
-    warn_of_loopback_addresses(client, args);
+    if let Some(problem) = check_loopback_addresses(client, args) {
+        return Some(problem);
+    }
     if let Goal::Removed(id) = goal(args)? {
-        // Only a warning: a script may repeat a removal.
         if let Ok(Value::Bulk(nodes) | Value::Text(nodes)) = client.command(&["RAFT", "NODES"]) {
             let nodes = String::from_utf8_lossy(&nodes);
             let ids: Vec<_> =
                 nodes.split_whitespace().filter_map(|field| field.strip_prefix("id=")).collect();
             if !ids.contains(&&*id.to_string()) {
                 let ids = ids.join(", ");
-                eprintln!(
-                    "rkv-cli: warning: {id} is not a member, so nothing is removed; members: {ids}"
-                );
+                return Some(format!(
+                    "{id} is not a member, so nothing is removed; members: {ids}"
+                ));
             }
         }
         return None;
@@ -72,23 +73,27 @@ pub fn check(client: &mut Client, args: &[Vec<u8>]) -> Option<String> {
     })
 }
 
-/// Prints the leader's warnings about addresses, which a reply of `OK` cannot carry.
-fn warn_of_loopback_addresses(client: &mut Client, args: &[Vec<u8>]) {
+/// Returns the leader's warning about addresses, which a reply of `OK` cannot carry. For `RAFT MOVE`
+/// it only prints it, because a cluster leaves loopback one node at a time.
+fn check_loopback_addresses(client: &mut Client, args: &[Vec<u8>]) -> Option<String> {
     let is = |at: usize, name: &str| {
         args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(name.as_bytes()))
     };
     let sets_addresses = is(0, "raft") && (is(1, "add") || is(1, "replace") || is(1, "move"));
     if !sets_addresses || (2..args.len()).any(|at| is(at, "dryrun")) {
-        return;
+        return None;
     }
     let dry_run = [args, &[b"DRYRUN".to_vec()]].concat();
-    if let Ok(Value::Bulk(plan) | Value::Text(plan)) = client.command(&dry_run) {
-        for line in String::from_utf8_lossy(&plan).lines() {
-            if line.starts_with("warning: ") && line.contains("loopback address") {
-                eprintln!("rkv-cli: {line}");
-            }
-        }
+    let Ok(Value::Bulk(plan) | Value::Text(plan)) = client.command(&dry_run) else { return None };
+    let plan = String::from_utf8_lossy(&plan);
+    let warnings = plan.lines().filter_map(|line| line.strip_prefix("warning: "));
+    let mut warnings = warnings.filter(|line| line.contains("loopback address"));
+    // With only an ID, the command readmits a member at its recorded addresses.
+    if is(1, "move") || args.len() == 3 {
+        warnings.for_each(|line| eprintln!("rkv-cli: warning: {line}"));
+        return None;
     }
+    warnings.next().map(|line| format!("nothing was changed, because after that, {line}"))
 }
 
 /// Prints each change in progress towards `goal` on stderr. Returns whether it was reached.

@@ -37,19 +37,27 @@ pub fn help(args: &[Vec<u8>], program: fn() -> Command) -> Option<String> {
     Some(entries.collect::<Vec<_>>().join("\n"))
 }
 
-/// Everything after the command's name is sent to the server, also what looks like a flag.
-pub fn warn_about_flags(program: &Command, args: &[Vec<u8>]) {
+/// Fails if an argument after the command's name looks like a flag of `program`, unless `--` precedes
+/// it. That `--` is removed; any other is a value.
+pub fn refuse_flags(program: &Command, args: &mut Vec<Vec<u8>>) -> Result<(), String> {
     let flags = program.get_arguments().flat_map(|flag| {
         [
             flag.get_short().map(|short| format!("-{short}")),
             flag.get_long().map(|long| format!("--{long}")),
         ]
     });
-    for flag in flags.flatten() {
-        if args.iter().any(|arg| arg.split(|byte| *byte == b'=').next() == Some(flag.as_bytes())) {
-            eprintln!(
-                "rkv-cli: warning: {flag} is sent as an argument; put flags before the command"
-            );
-        }
-    }
+    let flags: Vec<_> = flags.flatten().collect();
+    let flag_of = |arg: &[u8]| {
+        flags.iter().find(|it| arg.split(|byte| *byte == b'=').next() == Some(it.as_bytes()))
+    };
+    let Some((at, flag)) = args.iter().enumerate().find_map(|(at, arg)| Some((at, flag_of(arg)?)))
+    else {
+        return Ok(());
+    };
+    let separator = args[..at].iter().rposition(|arg| arg == b"--").ok_or(format!(
+        "{flag} follows the command, so nothing was sent; put flags before the command, or to send \
+         it as a value, put -- before the command"
+    ))?;
+    args.remove(separator);
+    Ok(())
 }

@@ -96,7 +96,7 @@ pub struct Settings {
     /// cluster.
     pub awaits_restore: bool,
     /// [`Settings::would_bootstrap_alone`] of the configuration that was last reloaded.
-    reloaded_bootstraps_alone: Option<bool>,
+    pub(crate) reloaded_bootstraps_alone: Option<bool>,
     /// This node keeps the cluster at its command set. It has no key in node.toml, because the
     /// previous release would refuse such a file, and going back to that release is its purpose.
     pub holds_upgrade: bool,

@@ -28,7 +28,7 @@ pub(crate) struct Changes {
 
 impl Settings {
     /// Whether the next start would create a cluster of one if the data directory were empty.
-    pub(crate) fn would_bootstrap_alone(&self) -> bool {
+    pub fn would_bootstrap_alone(&self) -> bool {
         let at_start = self.join.is_empty() && self.cluster.nodes.len() == 1;
         self.reloaded_bootstraps_alone.unwrap_or(at_start)
     }

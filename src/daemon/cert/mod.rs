@@ -43,6 +43,10 @@ pub struct CertArguments {
     /// How long certificates are valid [default: 825; as long as the CA if only peers see them]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=3650))]
     days: Option<u16>,
+
+    /// Use a CA that the configured nodes do not trust yet, in order to replace theirs
+    #[arg(long)]
+    new_ca: bool,
 }
 
 /// What a run does with one certificate file.
@@ -64,9 +68,11 @@ pub fn run(arguments: &CertArguments) -> Result<()> {
     let [ca, installed] =
         settings.certificate_files().map(|file| Some(raftkv::tls::locate(base, file?)));
     let cas = ca.into_iter().chain([base.join("ca.pem"), "ca.pem".into()]);
-    let other_ca = cas.into_iter().find(|path| path.exists());
+    if let Some(trusted) = cas.into_iter().find(|path| path.exists() && !arguments.new_ca) {
+        refuse_second_ca(&arguments.dir, &trusted)?;
+    }
     let nodes = (&settings.cluster.nodes[..], settings.has_tls_only_for_peers());
-    let report = issue_all(arguments, nodes, installed.as_deref(), other_ca.as_deref())?;
+    let report = issue_all(arguments, nodes, installed.as_deref())?;
     println!("{report}Keep ca.key off the nodes; it is needed only to issue certificates.");
     Ok(())
 }
@@ -87,8 +93,9 @@ pub fn secure(dir: &Path, nodes: &[NodeConfig], san: &[String], tls: Tls) -> Res
         client: Vec::from_iter((tls == Tls::AllPorts).then(|| "client".to_owned())),
         san: san.to_vec(),
         days: None,
+        new_ca: false,
     };
-    issue_all(&arguments, (nodes, tls == Tls::OnlyPeers), None, None)?;
+    issue_all(&arguments, (nodes, tls == Tls::OnlyPeers), None)?;
     if dir.join("password").exists() {
         return Ok(());
     }
@@ -151,7 +158,7 @@ pub fn issue_for_new_node(
         path.display(),
         files.ca.display()
     );
-    warn_about_ca(&ca, None);
+    warn_about_ca(&ca);
     let dir = path.with_file_name(".");
     let added = names::added_earlier(&dir, Some(files.installed), members)?;
     ca.issue(files.own, Some(&(&names | &added))).map(|()| "created")
@@ -175,7 +182,6 @@ fn issue_all(
     arguments: &CertArguments,
     (nodes, is_only_for_peers): (&[NodeConfig], bool),
     installed: Option<&Path>,
-    other_ca: Option<&Path>,
 ) -> Result<String> {
     let dir = &arguments.dir;
     let requested = names::parse(arguments.san.iter().map(String::as_str)).context("--san")?;
@@ -200,7 +206,7 @@ fn issue_all(
         let days = arguments.days.unwrap_or(DAYS);
         let nodes_follow_ca = is_only_for_peers && arguments.days.is_none();
         let ca = Authority::open(&ca_path, Lifetime { days, nodes_follow_ca })?;
-        warn_about_ca(&ca, other_ca);
+        warn_about_ca(&ca);
         execute(&plan, &ca, &requested)?;
     }
     match names::record(dir, &added) {
@@ -243,9 +249,7 @@ fn plan_nodes(
                 let missing = &own - &(&old.names() | added);
                 if old.is_generated_for_node() && !missing.is_empty() {
                     let (path, missing) = (path.display(), names::join(&missing));
-                    warn(&format!(
-                        "{path} lacks {missing}; delete it and its key, and run this again"
-                    ));
+                    bail!("{path} lacks {missing}; delete it and its key, and run this again");
                 }
                 plan_existing(old, requested, added)
             }
@@ -293,19 +297,23 @@ fn execute(plan: &BTreeMap<PathBuf, Action>, ca: &Authority, requested: &Names) 
     })
 }
 
-/// A second CA is only a warning, because replacing the CA creates one on purpose.
-fn warn_about_ca(ca: &Authority, other_ca: Option<&Path>) {
+/// Fails if the CA in `dir`, or the one that would be created there, is not among those in `trusted`.
+fn refuse_second_ca(dir: &Path, trusted: &Path) -> Result<()> {
+    let own = dir.join("ca.pem");
+    let is_own = |ca: &Certificate| Certificate::read(&own).is_ok_and(|own| own == *ca);
+    ensure!(
+        Certificate::read_all(trusted).map_or(true, |all| all.iter().any(is_own)),
+        "{} would be a second CA, and nodes that trust {} would refuse its certificates; run this \
+         again with --dir naming the directory of the first ca.key, or with --new-ca to replace \
+         that CA",
+        own.display(),
+        trusted.display()
+    );
+    Ok(())
+}
+
+fn warn_about_ca(ca: &Authority) {
     let own = ca.path.display();
-    if let Some(other) = other_ca
-        && Certificate::read_all(other).is_ok_and(|trusted| !trusted.contains(&ca.certificate))
-    {
-        warn(&format!(
-            "{own} is a second CA: nodes that trust {} will refuse its certificates. Unless you \
-             are replacing the CA, run this again with --dir naming the directory of the first \
-             ca.key",
-            other.display()
-        ));
-    }
     if ca.expires_early() {
         let end = ca.certificate.fields().validity().not_after;
         warn(&format!("{own}: the CA expires on {end}, before the new certificates do"));

@@ -1,8 +1,8 @@
-//! The mark on a data directory that `restore --cluster` has prepared but left empty.
+//! The mark on an empty data directory for which a restore has begun.
 //!
-//! Only the node with the lowest ID gets the data. If its restore fails or is forgotten, all
-//! directories are empty, and the nodes would bootstrap an empty cluster. A bootstrap needs every
-//! initial member, so one marked node is enough to prevent that.
+//! Only one node gets the data. If its restore fails or is forgotten, all directories are empty, and
+//! the nodes would bootstrap an empty cluster. A bootstrap needs every initial member, so one marked
+//! node is enough to prevent that.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -42,8 +42,8 @@ pub fn check(directory: &Path) -> bool {
         let _ = fs::remove_file(&mark);
     } else {
         warn!(
-            "this node was prepared for a restore, and waits for the data of the node with the \
-             lowest ID; to start an empty cluster instead, delete {} and restart",
+            "this node was prepared for a restore, and waits for the node that has the restored \
+             data; if the restore has failed, repeat it; to start an empty cluster instead, delete {} and restart",
             mark.display()
         );
     }

@@ -13,7 +13,7 @@ use raftkv::backup::history::{History, with_histories};
 use raftkv::backup::location::Location;
 use raftkv::backup::packing::KeyFiles;
 use raftkv::backup::periods::{Flush, Period};
-use raftkv::backup::snapshot::{Contents, INCOMPLETE_WARNING, MIGRATION_WARNING, verify};
+use raftkv::backup::snapshot::{Contents, MIGRATION_WARNING, incompleteness, verify};
 use raftkv::backup::time::show_time;
 use raftkv::kv::machine::Flushed;
 use raftkv::node::restore::unix_ms_of;
@@ -29,8 +29,7 @@ struct Summary {
     problem: Option<String>,
 }
 
-/// Exits with 0, or with 1 if the backup is incomplete or damage prevents a restore of its latest
-/// state.
+/// Exits with 0, or with 1 if the backup has a gap or may be incomplete.
 pub fn inspect(path: &Path, keys: &KeyFiles, last: Duration, json: bool) -> ExitCode {
     let (location, keys) =
         match Location::parse(path.as_os_str()).and_then(|it| Ok((it, keys.read()?))) {
@@ -44,7 +43,8 @@ pub fn inspect(path: &Path, keys: &KeyFiles, last: Duration, json: bool) -> Exit
         false => {
             let show = if json { as_json } else { as_table };
             let contents = verify(&location, &keys, Some("verifying"))?;
-            let problem = contents.header.is_incomplete().then(|| INCOMPLETE_WARNING.to_owned());
+            let problem =
+                incompleteness(&contents.header, contents.is_migrating).map(str::to_owned);
             Ok(Summary { text: show(&location, &contents), problem })
         }
     });
@@ -80,8 +80,16 @@ fn describe_directory(histories: &[History], last: Duration, json: bool) -> Resu
         text.extend(survey.is_migrating.then(|| format!("  warning      {MIGRATION_WARNING}\n")));
         let unreadable = [survey.damage.last().or(survey.archived.last()), survey.encrypted.last()];
         let damage = Vec::from_iter(unreadable.into_iter().flatten().cloned()).join("; ");
-        if survey.ends_in_gap() && !damage.is_empty() {
-            problem = Some(format!("the latest state of {directory} cannot be restored; {damage}"));
+        if survey.ends_in_gap() {
+            let cause = if damage.is_empty() { "a file is missing" } else { &damage };
+            problem = Some(format!("the latest state of {directory} cannot be restored; {cause}"));
+        } else if survey.periods.len() > 1 {
+            problem.get_or_insert(format!(
+                "{directory} has a gap, so only the periods that are listed as restorable can be \
+                 restored; they include its latest state"
+            ));
+        } else if survey.is_migrating {
+            problem.get_or_insert(format!("{directory}: {MIGRATION_WARNING}"));
         }
         let periods = survey.periods.iter().map(|Period { unix_ms, first_revision, .. }| {
             let [from, to] = unix_ms.map(show_time);

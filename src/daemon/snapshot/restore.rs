@@ -1,14 +1,15 @@
 //! `raftkvd snapshot restore FILE`: creates a new cluster's data directory from a backup.
 //!
-//! The whole file is verified before the directory is touched. The new cluster has this node as its
-//! only voter, a new lineage, and a revision above any that a client has seen.
+//! The directory is marked first, and the whole file is verified before anything else is written. The
+//! new cluster has a new lineage, and a revision above any that a client has seen. This node is its
+//! only voter until the other configured nodes have copied the data.
 
 use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use rand::TryRng as _;
 use rand::rngs::SysRng;
 
@@ -16,10 +17,8 @@ use raftkv::backup::history::{Point, Restored, only_lineage, with_histories};
 use raftkv::backup::location::Location;
 use raftkv::backup::packing::Keys;
 use raftkv::backup::panics::catch;
-use raftkv::backup::snapshot::{
-    self, INCOMPLETE_WARNING, MIGRATION_WARNING, for_each_chunk, name_warning,
-};
-use raftkv::backup::time::show_time;
+use raftkv::backup::snapshot::{self, for_each_chunk, incompleteness, name_warning, refuse_unless};
+use raftkv::backup::time::{Moment, show_time};
 use raftkv::backup::{Error, ErrorKind};
 use raftkv::config::{NodeConfig, Settings};
 use raftkv::kv::acl::Users;
@@ -39,6 +38,18 @@ use crate::daemon::{FAULT, USAGE, data_dir, fail, fail_with, storage_options};
 pub fn restore(arguments: &RestoreArguments) -> ExitCode {
     if !arguments.node.join.is_empty() {
         return fail(USAGE, "restore creates a new cluster and cannot be used with --join");
+    }
+    let claim = |config| data_dir::claim(&arguments.node, &config).map(|()| config);
+    let config = match arguments.node.parse().and_then(claim) {
+        Ok(config) => config,
+        Err(problem) => return fail_with(USAGE, &problem),
+    };
+    let dir = &config.data_dir;
+    let marked = DirectoryBuilder::check_empty(dir).map_err(anyhow::Error::from);
+    if let Err(problem) =
+        marked.and_then(|()| awaiting::mark(dir).context(dir.display().to_string()))
+    {
+        return fail_with(FAULT, &problem);
     }
     if arguments.dropping.deny_command && !arguments.drop_panicking {
         return fail(USAGE, "--deny-command needs --drop-panicking");
@@ -60,12 +71,10 @@ pub fn restore(arguments: &RestoreArguments) -> ExitCode {
         }
         Err(error) => return fail(FAULT, &error.message),
     };
-    let claim = |config| data_dir::claim(&arguments.node, &config).map(|()| config);
-    let config = match arguments.node.parse().and_then(claim) {
-        Ok(config) => config,
-        Err(problem) => return fail_with(USAGE, &problem),
-    };
-    arguments.until.iter().for_each(|moment| eprintln!("{}", moment.explain()));
+    match arguments.until.map(Moment::explain).transpose() {
+        Ok(line) => line.iter().for_each(|line| eprintln!("{line}")),
+        Err(problem) => return fail(USAGE, &problem),
+    }
     let backup = match point {
         Some(point) => open_directory(&location, &keys, point, arguments, &config),
         None => open_file(&location, &keys, arguments, &config),
@@ -82,6 +91,19 @@ enum Source {
 
 fn warn(warnings: impl IntoIterator<Item = impl std::fmt::Display>) {
     warnings.into_iter().for_each(|warning| eprintln!("warning: {warning}"));
+}
+
+/// Refuses a backup that may be incomplete or is from a cluster with another name, unless a flag allows it.
+fn check_backup(
+    name: &dyn std::fmt::Display,
+    (header, lineage, is_migrating): (&SnapshotHeader, Option<u64>, bool),
+    arguments: &RestoreArguments,
+    config: &Settings,
+) -> raftkv::backup::Result<()> {
+    let incomplete = incompleteness(header, is_migrating);
+    refuse_unless((arguments.allow_incomplete, "--allow-incomplete"), name, incomplete)?;
+    let foreign = name_warning(header, lineage, &config.cluster.name);
+    refuse_unless((arguments.other_cluster, "--other-cluster"), name, foreign)
 }
 
 fn check_login(users: &Users, config: &Settings) -> Result<()> {
@@ -109,13 +131,14 @@ fn open_directory(
             }
             let restored = restored?;
             warn(history.skipped());
-            warn(name_warning(&restored.header, history.lineage(), &config.cluster.name));
+            let found =
+                (&restored.header, history.lineage(), snapshot::is_migrating(&restored.machine));
+            check_backup(location, found, arguments, config)?;
             Ok(Ok(restored))
         });
         Ok(replayed??)
     })?;
     check_login(snapshot::users_of(&machine), config)?;
-    warn(snapshot::is_migrating(&machine).then_some(MIGRATION_WARNING));
     prepare_state((machine, &header), plan, arguments, config)
 }
 
@@ -162,13 +185,8 @@ fn open_file(
     let local = copy.as_ref().map_or(location.clone(), |copy| Location::Local(copy.path()));
     let contents = snapshot::verify(&local, keys, Some("verifying"))
         .map_err(|error| anyhow!(error.message.replacen(&local.to_string(), &name, 1)))?;
-    if contents.header.is_incomplete() && !arguments.allow_incomplete {
-        bail!("{name}: {INCOMPLETE_WARNING}; --allow-incomplete restores it anyway");
-    }
+    check_backup(&name, (&contents.header, None, contents.is_migrating), arguments, config)?;
     check_login(&contents.users, config)?;
-    warn(contents.header.is_incomplete().then_some(INCOMPLETE_WARNING));
-    warn(name_warning(&contents.header, None, &config.cluster.name));
-    warn(contents.is_migrating.then_some(MIGRATION_WARNING));
     if arguments.drop_panicking {
         let ((header, machine), plan) = Plan::find(|salvage| {
             Ok(catch(|| snapshot::load(&local, keys, Some("loading"), salvage))??)
@@ -199,16 +217,15 @@ fn rewrite(
     Ok((end.records, header.revision))
 }
 
-/// With `is_cluster`, all nodes of the configuration become members.
+/// With `is_cluster`, only the node with the lowest ID gets the data.
 fn restore_into(
     (source, header): (Source, SnapshotHeader),
     is_cluster: bool,
     config: &Settings,
 ) -> Result<String> {
-    let nodes = if is_cluster { &config.cluster.nodes[..] } else { &[] };
-    if let Some(first) = nodes.first().filter(|first| first.id != config.id) {
-        DirectoryBuilder::check_empty(&config.data_dir)?;
-        awaiting::mark(&config.data_dir).with_context(|| config.data_dir.display().to_string())?;
+    // The other nodes in a file with `join` are those of the cluster that this node once joined.
+    let nodes = if is_cluster || config.join.is_empty() { &config.cluster.nodes[..] } else { &[] };
+    if let Some(first) = nodes.first().filter(|first| is_cluster && first.id != config.id) {
         return Ok(format!(
             "the backup is valid, and {} is empty\n\
              restore on server {} too, then start all nodes: this one waits for the data from there\n",
@@ -216,7 +233,7 @@ fn restore_into(
             first.id
         ));
     }
-    let lineage = new_lineage()?;
+    let lineage = Lineage::copy_of(snapshot::fingerprint(&header, &config.cluster.name), random()?);
     let options = storage_options(config);
     let mut founding = DirectoryBuilder::begin(&options, lineage)?;
     let new = (new_cluster(config, &founding), nodes);
@@ -235,8 +252,8 @@ fn restore_into(
         return Ok(format!(
             "restored {} records into {}\n\
              new cluster \"{name}\" (lineage {:016x}); revisions continue after {revision}\n\
-             start all nodes, the others with empty data directories, and wait until RAFT NODES \
-             shows vote=yes for each\n",
+             start all nodes, the others with empty data directories; the cluster serves once a \
+             majority has the data\n",
             records,
             config.data_dir.display(),
             lineage.0
@@ -248,8 +265,7 @@ fn restore_into(
          revisions continue after {revision}\n\
          start it; then, for each additional server, with an empty data directory:\n  \
          raftkvd -c node.toml --id N --join {}\n  \
-         rkv-cli -c {} RAFT ADD N peer-address client-address\n\
-         do not restore on the other nodes: each would become a separate cluster (see --cluster)\n",
+         rkv-cli -c {} RAFT ADD N peer-address client-address\n",
         records,
         config.data_dir.display(),
         config.id,
@@ -263,13 +279,9 @@ fn unix_ms(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
-/// Generates a random lineage.
-///
-/// # Errors
-/// System randomness is unavailable.
-pub fn new_lineage() -> Result<Lineage> {
-    let number = SysRng.try_next_u64().context("system randomness is unavailable")?;
-    Ok(Lineage(number.max(1)))
+/// The random part of a new lineage.
+pub fn random() -> Result<u64> {
+    SysRng.try_next_u64().context("system randomness is unavailable")
 }
 
 /// Describes a new cluster whose only member is this node.

@@ -7,7 +7,7 @@ use raftkv::backup::panics::catch;
 use raftkv::backup::progress::Progress;
 use raftkv::config::{NodeConfig, Settings};
 use raftkv::kv::loader::Loader;
-use raftkv::kv::machine::StateMachine;
+use raftkv::kv::machine::{SnapshotContext, StateMachine};
 use raftkv::kv::salvage::resolve_page;
 use raftkv::limits;
 use raftkv::node::restore::{
@@ -19,7 +19,7 @@ use raftkv::storage::Storage;
 use raftkv::storage::restore::{DirectoryBuilder, undo_unfinished};
 use raftkv::types::{ClusterId, Lineage, Revision};
 
-use super::restore::{new_cluster, new_lineage};
+use super::restore::new_cluster;
 use crate::daemon::{storage_options, with_causes};
 
 /// The header that a snapshot of `machine` would have. Fails for an unknown command set.
@@ -76,21 +76,49 @@ fn try_reading(machine: &mut StateMachine, read: impl FnOnce(&mut StateMachine))
     })
 }
 
+/// Passes a snapshot of `machine` to `write`, in chunks.
+pub fn encode(
+    machine: &mut StateMachine,
+    context: SnapshotContext,
+    mut write: impl FnMut(&[u8]) -> Result<()>,
+) -> Result<()> {
+    let mut bytes = Vec::new();
+    machine.begin_snapshot(context, &mut bytes);
+    while machine.snapshot_slice(limits::SNAPSHOT_SLICE_BYTES, &mut bytes).is_none() {
+        write(&bytes)?;
+        bytes.clear();
+    }
+    write(&bytes)
+}
+
 /// Replaces the contents of a node's directory with a new cluster that also has these `nodes`.
-/// Returns its lineage, its initial revision and the folder with the old files.
+/// Returns its initial revision and the folder with the old files.
 pub fn replace(
     old: Storage,
-    (config, nodes): (&Settings, &[NodeConfig]),
+    (config, nodes, lineage): (&Settings, &[NodeConfig], Lineage),
     header: &SnapshotHeader,
     machine: &mut StateMachine,
-) -> Result<(Lineage, Revision, PathBuf)> {
-    let (lineage, options) = (new_lineage()?, storage_options(config));
+) -> Result<(Revision, PathBuf)> {
+    rebuild(old, config, (lineage, false), |directory| {
+        let new = (new_cluster(config, directory), nodes);
+        write(directory, new, header, machine)
+    })
+}
+
+/// Replaces the contents of a node's directory with what `fill` writes, or puts them back if that
+/// fails. `identity` is as for [`DirectoryBuilder::begin_over`]. Also returns the folder with the old files.
+pub fn rebuild<T>(
+    old: Storage,
+    config: &Settings,
+    identity: (Lineage, bool),
+    fill: impl FnOnce(&mut DirectoryBuilder) -> Result<T>,
+) -> Result<(T, PathBuf)> {
+    let options = storage_options(config);
     let build = || {
-        let (mut directory, old_files) = DirectoryBuilder::begin_over(old, &options, lineage)?;
-        let new = (new_cluster(config, &directory), nodes);
-        let revision = write(&mut directory, new, header, machine)?;
+        let (mut directory, old_files) = DirectoryBuilder::begin_over(old, &options, identity)?;
+        let result = fill(&mut directory)?;
         directory.finish()?;
-        Ok((lineage, revision, old_files))
+        Ok((result, old_files))
     };
     build().map_err(|error| {
         let outcome = match undo_unfinished(&options.dir) {

@@ -111,8 +111,10 @@ pub struct Store {
     pub(crate) memory_limit: u64,
     /// The lowest default memory limit of any voter that was logged last; 0 means none.
     pub(crate) default_limit: u64,
-    /// The cluster that has replaced this one, according to `RAFT FENCE`.
+    /// The cluster in whose favour this one is fenced.
     pub(crate) fenced_for: Option<Lineage>,
+    /// The same for the last fence that was lifted. This cluster no longer yields to that one.
+    pub(crate) unfenced_from: Option<Lineage>,
     pub(crate) cache: cache::Cache,
     /// Lookups that missed and that hit. Statistics, not replicated state.
     lookups: [Cell<u64>; 2],
@@ -169,6 +171,9 @@ impl Store {
         self.wall_offset.apply(entry);
         match EmptyPayload::of(entry) {
             Some(EmptyPayload::PasswordRequired) => self.require_password(),
+            Some(EmptyPayload::Fence(other)) if self.unfenced_from != Some(other) => {
+                self.fenced_for.get_or_insert(other);
+            }
             Some(payload) => self.apply_memory_decision(payload),
             None => {}
         }
@@ -782,6 +787,12 @@ impl Store {
     pub(in crate::kv) fn take_revision(&mut self) -> Revision {
         self.revision = self.revision.next();
         self.revision
+    }
+
+    /// Starts the revisions of an empty store after this one. No watch can start earlier.
+    pub(in crate::kv) fn start_after(&mut self, revision: Revision) {
+        self.revision = revision;
+        self.history.forget(revision);
     }
 
     /// Leaves the revisions up to this one unused.

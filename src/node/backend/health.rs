@@ -103,6 +103,9 @@ pub struct Health {
     /// renewed once it has.
     lag_marker: (LogIndex, Instant),
     next_disconnect: Instant,
+    /// The last check has found none of the reasons in `refusals.rs`.
+    pub(super) serves_data: bool,
+    pub(super) has_logged_refusal: bool,
     pub is_draining: bool,
     /// See `node/lost_files.rs`.
     pub has_lost_files: bool,
@@ -111,12 +114,12 @@ pub struct Health {
 impl Health {
     /// Makes this turn end with a check.
     pub fn check_soon(&mut self) {
-        self.next_check = Instant::ZERO;
+        (self.next_check, self.serves_data) = (Instant::ZERO, false);
     }
 
     #[inline]
     pub fn is_due(&self, now: Instant) -> bool {
-        now >= self.next_check || self.holds_writes.is_some()
+        now >= self.next_check || self.holds_writes.is_some() || !self.serves_data
     }
 
     /// Whether this node has been unable to serve for so long that waiting is unlikely to help.
@@ -203,6 +206,11 @@ impl Backend {
         let checked_at = std::mem::replace(&mut self.health.checked_at, now);
         let was_paused = now.since(checked_at) > self.stall_limit() && !self.replay.is_behind();
         self.health.next_check = now.after(self.config.raft.heartbeat / 2);
+        self.members.rivals.overrule(self.replica.store().unfenced_from);
+        self.members.review_address(&self.config, &mut self.replica, &mut self.notices, now);
+        if self.replica.raft().leader().is_some() {
+            self.replica.raft_mut().await_members(Instant::ZERO);
+        }
         let boot = self.members.identity().boot;
         let backlog =
             if self.health.is_draining || is_stopping { u64::MAX } else { self.backlog() };
@@ -212,6 +220,9 @@ impl Backend {
             self.contacts.check(&self.config, self.replica.raft(), boot, backlog, large, now)
         {
             notes::send(self, peer, &PeerNote::Alive(note), effects);
+            if let Some(other) = self.pending_fence() {
+                notes::send(self, peer, &PeerNote::Yield(other), effects);
+            }
             if shares_cache_keys {
                 notes::send(
                     self,
@@ -249,11 +260,12 @@ impl Backend {
             self.replay.fall_behind();
         }
         self.report_health(now, impairment, now.since(since));
+        self.review_refusal();
         self.review_rivals(now, impairment);
         let has_outage =
             impairment.is_some() && now.since(since) >= limits::UNAVAILABLE_GRACE.max(4 * timeout);
-        let must_disconnect = (has_outage || self.replica.store().fenced_for.is_some())
-            && now >= self.health.next_disconnect;
+        let is_wrong = self.fenced_for().is_some() || self.replica.raft().is_contradicted();
+        let must_disconnect = (has_outage || is_wrong) && now >= self.health.next_disconnect;
         if must_disconnect {
             self.health.next_disconnect = now.after(limits::UNAVAILABLE_DISCONNECT_INTERVAL);
         }
@@ -283,8 +295,11 @@ impl Backend {
     }
 
     fn review_rivals(&mut self, now: Instant, impairment: Option<Impairment>) {
-        let standing = match (self.replica.store().fenced_for, impairment) {
+        let standing = match (self.fenced_for(), impairment) {
             (Some(_), _) => Standing::Fenced,
+            _ if self.replica.raft().membership().waiting_founder().is_some() => {
+                Standing::Unavailable
+            }
             // A node that replays its log may not have reached a fence yet.
             (None, None) if !self.replay.is_behind() => Standing::Serving,
             // It only stands back for the old cluster, whose operator must still choose between them.
@@ -304,7 +319,7 @@ impl Backend {
     }
 
     fn report_health(&mut self, now: Instant, impairment: Option<Impairment>, lasted: Duration) {
-        let raft = self.replica.raft();
+        let (raft, fenced_for) = (self.replica.raft(), self.fenced_for());
         let time_ms = raft.clock.wall(now).map_or(0, |wall| wall.0);
         let events = &mut self.telemetry.events;
         let peers = raft.membership().members().iter().filter(|member| member.id != raft.id());
@@ -312,7 +327,7 @@ impl Backend {
         if !events.has_just_paused(now) {
             events.observe_peers(time_ms, peers);
         }
-        if let Some(successor) = self.replica.store().fenced_for {
+        if let Some(successor) = fenced_for {
             events.observe_availability(time_ms, Some(&fence::cause(successor)));
         } else if impairment.is_none() || lasted >= self.config.raft.election_timeout.1 {
             // An ordinary election is shorter, and has an event of its own.

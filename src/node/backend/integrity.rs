@@ -126,14 +126,6 @@ impl Backend {
         self.replica.raft_mut().set_contradicted(differing);
     }
 
-    /// Whether a majority contradicts this node's contents, and another voter can serve its clients.
-    pub fn should_be_avoided(&self, now: Instant) -> bool {
-        let raft = self.replica.raft();
-        raft.is_contradicted()
-            && !raft.has_to_lead(now)
-            && raft.membership().voters().any(|id| raft.can_serve(id) && self.is_reachable(id))
-    }
-
     pub fn contents_verdict(&self) -> ContentsVerdict {
         let mut verdict = self.comparison.hashes.judge(self.replica.raft().membership());
         // The result of an earlier comparison must not pass for that of the last one.

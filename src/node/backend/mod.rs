@@ -9,6 +9,7 @@ mod memory;
 pub mod notes;
 mod protection;
 pub mod readiness;
+mod refusals;
 pub mod repairs;
 mod replay;
 mod shortages;
@@ -254,10 +255,9 @@ impl Backend {
                 refused_after: self.replica.panics().refusals().collect(),
                 refused: self.replica.panics().describe_refusal(),
                 postponed_after: self.replica.panics().postponements().collect(),
-                missing_join: self.members.missing_join(&self.config, &self.replica),
                 claimed_by: self.members.claimed_by(&self.replica, now),
                 rival: self.members.rivals.current(),
-                fenced_for: self.replica.store().fenced_for,
+                fenced_for: self.fenced_for(),
             },
             members: self.member_metrics(now),
             integrity: self.integrity_metrics(),

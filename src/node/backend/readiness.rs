@@ -13,7 +13,7 @@ use crate::node::replies::{left_behind, loading, refusal};
 use crate::node::status::Role;
 use crate::proto::message::GrowthRefusal;
 use crate::proto::reply::Reply;
-use crate::types::{CommandSet, Instant, Lineage};
+use crate::types::{CommandSet, Instant, Lineage, ServerId};
 
 /// Why a node fails its health check. Other programs read the error's text, and
 /// [`Unready`](crate::diagnosis::Unready) interprets it for them.
@@ -25,12 +25,16 @@ pub enum NotReady<'a> {
     Halted(&'a Site),
     /// It has loaded this percentage of a snapshot, or replayed it of its log.
     Loading(u64),
-    /// The cluster with this lineage has replaced its own.
+    /// Its cluster has yielded to the one with this lineage.
     Fenced(Lineage),
+    /// Its configured peer address is not the recorded one, as this text explains.
+    Misplaced(String),
+    /// The cluster was restored on this node, and too few of its members vote.
+    Founding(ServerId),
     /// It has never had a leader, for this reason.
     NotStarted(String),
     Impaired(Impairment),
-    /// A majority contradicts its contents, and another voter can serve its clients.
+    /// A majority contradicts its contents.
     Contradicted,
     /// It leads, but has not committed an entry of its term.
     NewLeader,
@@ -50,12 +54,28 @@ pub enum NotReady<'a> {
 
 impl NotReady<'_> {
     pub fn reply(self) -> Reply {
-        let cause = match self {
-            Self::Loading(percent) => return loading(percent),
-            Self::Impaired(Impairment::DiskFull) => return left_behind(),
-            Self::Full(why) => return refusal(why),
-            Self::Draining => return Reply::Error(DRAINING.into()),
-            Self::NoSecret => return Reply::Error(denied().into()),
+        match self {
+            Self::Loading(percent) => loading(percent),
+            Self::Impaired(Impairment::DiskFull) => left_behind(),
+            Self::Full(why) => refusal(why),
+            Self::Draining => Reply::Error(DRAINING.into()),
+            Self::NoSecret => Reply::Error(denied().into()),
+            other => Reply::Error(format!("CLUSTERDOWN {}", other.cause()).into()),
+        }
+    }
+
+    /// The text after `CLUSTERDOWN`.
+    pub(super) fn cause(self) -> String {
+        match self {
+            Self::Loading(_) | Self::Full(_) | Self::Draining | Self::NoSecret => {
+                unreachable!("these have errors of their own")
+            }
+            Self::Misplaced(problem) => problem,
+            Self::Founding(id) => format!(
+                "this cluster was restored, and serves once a majority of its members votes; start \
+                 the others with empty data directories, or run RAFT PROMOTE {id} to serve from \
+                 fewer disks"
+            ),
             Self::NoLogin => "the cluster requires a login, but no user can log in on this node; \
                               set auth.password_file, or auth.recovery_password_file to repair the \
                               users"
@@ -72,8 +92,7 @@ impl NotReady<'_> {
                 CommandSet::PREVIOUS
             ),
             Self::NotAdmitted => "this node has not applied its admission yet".to_owned(),
-        };
-        Reply::Error(format!("CLUSTERDOWN {cause}").into())
+        }
     }
 }
 
@@ -85,14 +104,13 @@ impl Backend {
         if let Some(successor) = self.replica.store().fenced_for {
             return Err(NotReady::Fenced(successor));
         }
+        self.find_refusal().map_or(Ok(()), Err)?;
         if let Some(cause) = self.impairment(now) {
             let problem = self.start_problem().filter(|_| cause == Impairment::NoLeader);
             return Err(problem.map_or(NotReady::Impaired(cause), NotReady::NotStarted));
         }
         let raft = self.replica.raft();
-        if self.should_be_avoided(now) {
-            Err(NotReady::Contradicted)
-        } else if raft.is_leader() && !raft.is_ready() {
+        if raft.is_leader() && !raft.is_ready() {
             Err(NotReady::NewLeader)
         } else if !has_gateway {
             Err(NotReady::NotAdmitted)
@@ -136,16 +154,15 @@ impl Backend {
         self.replica.halt_cause().map(NotReady::Halted)
     }
 
-    /// The reason to refuse data commands if this node is empty and another cluster has added it.
-    #[inline]
-    pub fn claim(&self) -> Option<NotReady<'_>> {
+    /// The reason if this node is empty and another cluster has added it.
+    fn claim(&self) -> Option<NotReady<'_>> {
         self.health.holds_writes().filter(|it| *it == Impairment::Claimed).map(NotReady::Impaired)
     }
 
     /// What a node that has no log yet is waiting for.
     fn start_problem(&self) -> Option<String> {
-        const RESTORE: &str = "this node was prepared for a restore, and waits for the node with \
-                               the lowest ID to be restored and started";
+        const RESTORE: &str = "this node was prepared for a restore, and waits for the node that \
+                               has the restored data";
         let awaits_restore = self.config.awaits_restore && self.replica.is_blank();
         self.replica.raft().bootstrap_problem().or(awaits_restore.then(|| RESTORE.to_owned()))
     }
@@ -166,7 +183,7 @@ mod tests {
             (NotReady::Inactive("its data directory is empty"), Unready::Other),
             (NotReady::Halted(&site), Unready::Halted),
             (NotReady::Loading(40), Unready::CatchingUp),
-            (NotReady::Fenced(Lineage(7)), Unready::Other),
+            (NotReady::Fenced(Lineage(7)), Unready::Fenced),
             (NotReady::NotStarted("waiting for node 2".to_owned()), Unready::Other),
             (NotReady::Contradicted, Unready::Contradicted),
             (NotReady::NewLeader, Unready::Other),

@@ -51,7 +51,7 @@ pub(super) fn is_ordinary(backend: &Backend, id: ClientId) -> bool {
         && !backend.subscriptions.has(id)
         && !may_redirect(backend, id)
         && !backend.replica.store().is_mirror()
-        && backend.claim().is_none()
+        && backend.refusal().is_none()
 }
 
 impl Frontend {
@@ -362,7 +362,9 @@ fn refuse_early(
     } else if backend.replica.store().is_mirror() && mirror::is_refused(command, args) {
         Reply::Error(mirror::REFUSAL.into())
     } else {
-        backend.claim().filter(|_| command.is_data())?.reply()
+        let reads_stale = backend.clients.get(id)?.settings.read_mode == ReadMode::Stale;
+        let why = backend.refusal_of(command, reads_stale && !command.is_write());
+        why.filter(|_| command.is_data())?.reply()
     };
     abort_transaction(&mut backend.clients, id);
     Some(refusal)

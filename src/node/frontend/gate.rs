@@ -10,6 +10,7 @@ use super::access;
 use super::data::DataPath;
 use super::waiting::barrier::Reason;
 use crate::kv::commands::server::config::sets_keyspace_events;
+use crate::kv::commands::server::watches;
 use crate::kv::dispatch::{Channels, CommandArgs, Flags, ReadMode, Spec, Trait};
 use crate::kv::table::TABLE;
 use crate::limits::Sizes;
@@ -107,6 +108,10 @@ fn gate_unusual(
         (client.block.queued().is_none() && client.block.carried.is_none()).then_some(Reason::Watch)
     } else if subscribes(command) {
         (!is_on(Mutation::SubscribesAtOnce)).then_some(Reason::Freshness)
+    } else if command.name == "kwatch" {
+        // A revision that a current node has not reached is from another cluster.
+        let from = watches::parse(args).ok().and_then(|watch| watch.from);
+        (from > Some(backend.replica.store().committed_revision())).then_some(Reason::Freshness)
     } else if command.has(Trait::Resumes) {
         // A replaying node serves stale reads, but a listener cannot resume before its cursor.
         let reads_stale =

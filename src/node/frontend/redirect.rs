@@ -15,6 +15,7 @@ use crate::types::ClientId;
 /// Whether this node is not the leader, and the client wants to be redirected.
 pub fn may_redirect(backend: &Backend, id: ClientId) -> bool {
     !backend.replica.raft().is_leader()
+        && backend.fenced_for().is_none()
         && backend.clients.get(id).is_some_and(|client| {
             let is_moved = backend.config.client.redirect == Redirect::Moved;
             (is_moved || client.settings.takes_redirects) && !client.is_http && !client.is_proxied

@@ -10,6 +10,8 @@ use bytes::Bytes;
 
 use super::Members;
 use crate::config::{Readmit, Settings};
+use crate::diagnosis::missing_join;
+use crate::kv::commands::server::fence;
 use crate::kv::commands::server::membership::parse;
 use crate::limits;
 use crate::node::clients::{Clients, Origin};
@@ -440,7 +442,7 @@ impl Members {
         request: &mut Held,
     ) {
         let next = match &request.stage {
-            Stage::Waiting => self.begin(replica, now, &request.admin),
+            Stage::Waiting => self.begin(config, replica, now, &request.admin),
             Stage::Started(index) if replica.raft().change_concluded(*index) => {
                 Ok(Stage::Finished(Answer::Done))
             }
@@ -463,10 +465,14 @@ impl Members {
 
     fn begin(
         &mut self,
+        config: &Settings,
         replica: &mut Replica,
         now: Instant,
         admin: &Admin,
     ) -> Result<Stage, ChangeRefused> {
+        if let Some(problem) = self.growth_problem(config, replica, &admin.request) {
+            return Ok(Stage::Finished(Answer::Refused(problem)));
+        }
         if admin.dry_run {
             return Ok(Stage::Finished(self.dry_run(replica, now, &admin.request)));
         }
@@ -489,6 +495,26 @@ impl Members {
         }
         let begun = replica.raft_mut().propose_change(now, &change, force)?;
         Ok(begun.map_or(Stage::Finished(Answer::Done), Stage::Started))
+    }
+
+    /// The error if the request would add a member to a cluster that must not grow.
+    fn growth_problem(
+        &self,
+        config: &Settings,
+        replica: &Replica,
+        request: &AdminRequest,
+    ) -> Option<String> {
+        let (AdminRequest::Add { id, .. } | AdminRequest::Replace { new: id, .. }) = request else {
+            return None;
+        };
+        let peer = &request.addresses().filter(|_| replica.member(*id).is_none())?.peer;
+        if let Some(other) = replica.store().fenced_for.or(self.rivals.prevailing()) {
+            return Some(format!("CLUSTERDOWN {}", fence::cause(other)));
+        }
+        config.would_bootstrap_alone().then(|| {
+            let problem = missing_join(config.id, &[peer]);
+            format!("ERR {problem}; then run CONFIG RELOAD on that node, and try again")
+        })
     }
 
     /// Translates a request into a change of the current membership.

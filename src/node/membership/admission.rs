@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use super::Members;
 use crate::config::{NodeConfig, Settings};
-use crate::diagnosis::{JOIN_MISSING, join_remedy};
 use crate::limits;
 use crate::node::notices::Notices;
 use crate::node::replica::Replica;
@@ -43,10 +42,8 @@ pub struct Admission {
     pub liveness_probes: BTreeMap<ServerId, Instant>,
     /// The peers whose address has recently led to the wrong node, with the cause and the time.
     wrong_nodes: BTreeMap<ServerId, (&'static str, Instant)>,
-    /// Whether its configured addresses have been compared with those in the membership.
-    has_checked_addresses: bool,
-    /// Whether the lack of a `join` key has been logged, while that lasts.
-    has_logged_missing_join: bool,
+    /// Whether the current membership has had this process's configured peer address.
+    pub is_address_confirmed: bool,
 }
 
 impl Admission {
@@ -99,10 +96,11 @@ impl Members {
             return others.map(peer).collect();
         }
         let dials_everyone = self.dials_everyone(replica);
+        let may_dial = self.misplacement(config, replica).is_none();
         let peer = |member: &Member| Peer {
             id: member.id,
             address: member.peer.clone(),
-            dial: own < member.id || !member.has_incarnation() || dials_everyone,
+            dial: may_dial && (own < member.id || !member.has_incarnation() || dials_everyone),
         };
         let concerned =
             replica.raft().relevant_members().into_iter().filter(|member| member.id != own);
@@ -152,25 +150,6 @@ impl Members {
     pub(super) fn was_removed_while_away(&self, replica: &Replica) -> bool {
         let known = replica.raft().membership_index().max(replica.raft().commit_index());
         self.admission.unlisted_as_of > known && replica.raft().leader().is_none()
-    }
-
-    /// Logs a warning if the membership has other addresses for this node than its configuration,
-    /// because peers would not find it.
-    fn compare_addresses(&mut self, config: &Settings, replica: &Replica, notices: &mut Notices) {
-        let id = self.identity.server;
-        let own = config.cluster.nodes.iter().find(|node| node.id == id);
-        let Some((own, member)) = own.zip(replica.raft().membership().member(id)) else {
-            return;
-        };
-        if (&own.peer, &own.client) != (&member.peer, &member.client) {
-            let http = own.http.as_ref().map(|address| format!(" {address}")).unwrap_or_default();
-            let text = format!(
-                "the membership lists this server at peer {}, client {}, but its configuration \
-                 has peer {}, client {}; run RAFT MOVE {id} {} {}{http} to update the membership",
-                member.peer, member.client, own.peer, own.client, own.peer, own.client
-            );
-            notices.push(text);
-        }
     }
 
     /// Whether this node is not a member and knows no leader.
@@ -290,14 +269,6 @@ impl Members {
         membership.is_quorum(|id| id == own || is_linked(id))
     }
 
-    /// The peer addresses that this node needs as its `join` key, or none if it needs no such key.
-    /// A node that has lost its disk has only its configuration to tell that from a first start.
-    pub fn missing_join<'a>(&self, config: &Settings, replica: &'a Replica) -> Vec<&'a str> {
-        let members = replica.raft().membership().members().iter();
-        let others = members.filter(|it| config.would_bootstrap_alone() && it.id != replica.id());
-        others.map(|member| &*member.peer).collect()
-    }
-
     /// The configured nodes that ask to join, and are not members.
     pub fn joiners<'a>(
         &self,
@@ -315,35 +286,5 @@ impl Members {
             .iter()
             .filter(|it| raft.membership().member(it.id).is_none() && asks(it.id))
             .collect()
-    }
-
-    pub fn log_missing_join(
-        &mut self,
-        config: &Settings,
-        replica: &Replica,
-        notices: &mut Notices,
-    ) {
-        let peers = self.missing_join(config, replica);
-        if !peers.is_empty() && !self.admission.has_logged_missing_join {
-            let remedy = join_remedy(&peers);
-            notices.push(format!("this node {JOIN_MISSING}; {remedy}, and run CONFIG RELOAD"));
-        }
-        self.admission.has_logged_missing_join = !peers.is_empty();
-    }
-
-    /// Compares this node's configured and replicated addresses once its log has caught up.
-    pub fn check_own_addresses(
-        &mut self,
-        config: &Settings,
-        replica: &Replica,
-        notices: &mut Notices,
-        now: Instant,
-    ) {
-        let is_current = replica.raft().staleness(now) < config.raft.election_timeout.0;
-        if is_current && replica.raft().leader().is_some() && !self.admission.has_checked_addresses
-        {
-            self.admission.has_checked_addresses = true;
-            self.compare_addresses(config, replica, notices);
-        }
     }
 }

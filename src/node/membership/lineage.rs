@@ -1,6 +1,6 @@
 //! Keeps clusters with the same name but different histories apart.
 //!
-//! Every cluster has a random lineage. A restore or quorum recovery draws one; a bootstrapped
+//! Every cluster has a random lineage. A restore or quorum recovery creates one; a bootstrapped
 //! cluster derives one from its log when command set 2 comes into force, and is zero until then. An
 //! empty node adopts the lineage of the member that admits it.
 
@@ -12,7 +12,7 @@ use crate::limits;
 use crate::node::notices::{CLUSTER_MISMATCH, Notices};
 use crate::node::replica::Replica;
 use crate::proto::hello::{Hello, HelloRefused, Refusal};
-use crate::types::{ClusterId, Instant, Lineage, LogIndex, Revision, ServerId};
+use crate::types::{ClusterId, Incarnation, Instant, Lineage, LogIndex, ServerId};
 
 /// Starts the text of a refusal between two nodes that both have no data.
 const BOTH_BLANK: &str = "neither server";
@@ -56,13 +56,14 @@ impl Members {
         let own = self.lineage_state.lineage;
         let text = lineage_text(hello, self.identity.server, own, self.rivals.own);
         if !hello.is_blank {
-            if own.is_restored() {
-                self.rivals.note_hello(now, hello);
+            let is_serving = own.is_restored() && self.rivals.note_hello(now, hello);
+            if self.must_yield(config, replica, hello, is_serving) {
+                self.rivals.yield_to(hello.lineage);
             }
             // A lone node would otherwise accept writes until its own next probe.
             if replica.raft().membership().members().len() == 1
                 && config.cluster.nodes.iter().any(|node| node.id == hello.sender)
-                && !self.rivals.is_fenced(hello.lineage)
+                && !self.prevails_over(hello.lineage)
             {
                 self.lineage_state.mismatch_seen = Some(now);
             }
@@ -74,6 +75,31 @@ impl Members {
             self.log_mismatch(notices, hello.sender, notice);
         }
         Err(HelloRefused { code: Refusal::Lineage, text })
+    }
+
+    /// Whether this cluster must yield to that of a refused hello; see [`Rivals`](super::Rivals).
+    fn must_yield(
+        &self,
+        config: &Settings,
+        replica: &Replica,
+        hello: &Hello,
+        is_serving: bool,
+    ) -> bool {
+        let (own, theirs) = (self.lineage_state.lineage, hello.lineage);
+        // A member that was only added, perhaps with a mistyped address, has no incarnation.
+        let is_in_members_place = hello.receiver_incarnation != Incarnation::ZERO;
+        let has_lost_disk = self.has_bootstrapped_alone(replica)
+            && hello.receiver == self.identity.server
+            && hello.receiver_incarnation != self.identity.incarnation
+            && theirs != Lineage::ZERO;
+        let is_copy = is_serving && own.is_copy_of(theirs, &config.cluster.name);
+        theirs.succeeds(own) && replica.member(hello.sender).is_some()
+            || is_in_members_place && (has_lost_disk || is_copy)
+    }
+
+    /// Whether the other cluster is no reason for this one to stop: it is fenced, or will fence itself.
+    fn prevails_over(&self, other: Lineage) -> bool {
+        self.rivals.is_fenced(other) || self.lineage_state.lineage.succeeds(other)
     }
 
     /// A cluster that has shrunk to one node does not count: its old members may still dial it.
@@ -92,7 +118,7 @@ impl Members {
     }
 
     /// Whether this node must not serve, because it was meant to join another cluster. One that has
-    /// ever taken a write may be a real cluster whose address was mistyped, so it keeps serving.
+    /// ever taken a write may be a real cluster whose address was mistyped, so `RAFT ADD` cannot stop it.
     pub fn is_claimed_and_unused(&self, replica: &Replica, now: Instant) -> bool {
         // After a restart, the store shows all earlier writes once an entry of this term is
         // applied.
@@ -100,7 +126,7 @@ impl Members {
         self.claimed_by(replica, now).is_some()
             && raft.is_leader()
             && raft.log().term_at(replica.last_applied()) == Some(raft.current_term())
-            && replica.store().committed_revision() == Revision::ZERO
+            && !replica.machine().is_used()
     }
 
     fn may_share_history(&self, replica: &Replica, hello: &Hello) -> bool {
@@ -160,9 +186,13 @@ impl Members {
         if text.starts_with(BOTH_BLANK) {
             return;
         }
-        // A fenced cluster is no reason for this one to stop.
-        if !self.rivals.note_refusal(now, peer, text) {
-            self.lineage_state.mismatch_seen = Some(now);
+        let other = Standing::parse(text).inspect(|it| self.rivals.note_refusal(now, peer, *it));
+        match other.map(|(lineage, _)| lineage) {
+            Some(other) if other.succeeds(self.lineage()) && peer.is_some() => {
+                self.rivals.yield_to(other)
+            }
+            Some(other) if self.prevails_over(other) => {}
+            _ => self.lineage_state.mismatch_seen = Some(now),
         }
         let mut notice = format!("{CLUSTER_MISMATCH}: refused by a peer: {text}");
         if let Some(new) = peer.and_then(|id| replica.member(id)).filter(|it| !it.has_incarnation())
@@ -189,8 +219,7 @@ impl Members {
         // The file may list members that have since been removed. A restored node, or one that has
         // always been alone, has become a cluster of one without their consent. The latter keeps
         // serving if it has taken a write, so that a new node with a wrong file cannot stop it.
-        let is_unused = self.has_bootstrapped_alone(replica)
-            && replica.store().committed_revision() == Revision::ZERO;
+        let is_unused = self.has_bootstrapped_alone(replica) && !replica.machine().is_used();
         let is_consented = match membership.voters().count() {
             0 => false,
             1 => !self.lineage_state.lineage.is_restored() && !is_unused,

@@ -5,6 +5,7 @@ mod admission;
 mod dry_run;
 mod handshake;
 mod lineage;
+pub mod placement;
 mod rivals;
 mod versions;
 
@@ -91,6 +92,7 @@ impl Members {
     pub fn peer_up(&mut self, peer: ServerId) {
         self.requested.forget_stray(peer);
         self.admission.note_connected(peer);
+        self.rivals.note_connected(peer);
     }
 
     /// When a membership command times out or must be resent.

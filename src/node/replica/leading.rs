@@ -19,6 +19,8 @@ pub(super) struct Leading {
     pub lagging_ms: Option<i64>,
     /// Whether it has appended that the default user needs a password.
     pub has_required_password: bool,
+    /// The cluster in whose favour it has last appended a fence.
+    pub fenced_for: Option<crate::types::Lineage>,
 }
 
 #[derive(Debug, Default)]

@@ -21,7 +21,7 @@ use crate::proto::args::Args;
 use crate::proto::empty_payload::EmptyPayload;
 use crate::proto::entry::{Entry, EntryKind, Recovered};
 use crate::testing::{Mark, reached};
-use crate::types::{CommandSet, Instant, SnapshotId};
+use crate::types::{CommandSet, Instant, Lineage, SnapshotId};
 
 impl Replica {
     /// The newest version that this build supports.
@@ -55,6 +55,19 @@ impl Replica {
             let payload = EmptyPayload::PasswordRequired.encode();
             let is_appended = self.raft.propose(now, EntryKind::Empty, payload).is_some();
             self.leading.get_mut(&self.raft).has_required_password = is_appended;
+        }
+    }
+
+    /// On the leader, logs a fence in favour of `other`, once the command set allows that.
+    pub fn log_fence(&mut self, now: Instant, other: Lineage) {
+        if self.leading.get(&self.raft).fenced_for != Some(other)
+            && self.logged_command_set().fences_itself()
+            && self.may_append()
+            && !self.is_log_reserved()
+        {
+            let index =
+                self.raft.propose(now, EntryKind::Empty, EmptyPayload::Fence(other).encode());
+            self.leading.get_mut(&self.raft).fenced_for = index.map(|_| other);
         }
     }
 

@@ -133,7 +133,8 @@ impl SnapshotRewriter {
         }
     }
 
-    /// Also makes the other `nodes` members: learners that are promoted once they have caught up.
+    /// Also makes the other `nodes` members: learners that are promoted once they have caught up. The
+    /// cluster [waits](Membership::waiting_founder) for them.
     #[must_use]
     pub fn with_members(mut self, nodes: &[NodeConfig]) -> SnapshotRewriter {
         let learner = |node: &NodeConfig| Member {
@@ -163,8 +164,9 @@ impl SnapshotRewriter {
                 SnapshotItem::Header(header) => {
                     let mut header = restored_header(&header, &self.new)?;
                     let founded = Membership::decode(&header.membership).expect("just encoded");
-                    header.membership =
-                        Membership::new([founded.members(), &self.learners].concat()).encode();
+                    let mut members = [founded.members(), &self.learners].concat();
+                    members[0].promote = !self.learners.is_empty();
+                    header.membership = Membership::new(members).encode();
                     self.id = header.id;
                     self.encoder = Some(SnapshotEncoder::new(&header, out));
                 }

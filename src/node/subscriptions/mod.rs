@@ -463,7 +463,7 @@ impl Subscriptions {
         &mut self,
         replica: &Replica,
         now: Instant,
-        (id, is_proxied): (ClientId, bool),
+        (id, is_proxied, is_current): (ClientId, bool, bool),
         database: u8,
         args: Args<'_>,
     ) -> Reply {
@@ -473,7 +473,22 @@ impl Subscriptions {
             Err(error) => return error.reply(),
         };
         let store = replica.store();
-        let after = watch.from.unwrap_or(store.revision());
+        let after = match watch.from {
+            Some(Revision::ZERO)
+                if store.history().floor() == replica.machine().first_revision() =>
+            {
+                store.history().floor()
+            }
+            from => from.unwrap_or(store.revision()),
+        };
+        if is_current && after > store.revision() {
+            let text = format!(
+                "COMPACTED {} this cluster has not reached that revision, so it is from another \
+                 history: read the keys again and watch from their revision",
+                store.revision()
+            );
+            return Reply::Error(text.into());
+        }
         // A proxy moves a watch that has ended at a large value, until every node has refused it.
         let lost = store.history().next_if_lost(after).filter(|(change, detail)| {
             detail.database == database && change.key.starts_with(watch.prefix)

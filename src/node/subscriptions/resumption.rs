@@ -20,9 +20,10 @@ use crate::node::clients::Clients;
 use crate::node::effect::Effect;
 use crate::node::replica::Replica;
 use crate::node::replies::not_executed;
-use crate::proto::proxy::{Cursor, Note};
+use crate::proto::entry::Entry;
+use crate::proto::proxy::{Cursor, Landmark, Note};
 use crate::proto::reply::Reply;
-use crate::types::{ClientId, Instant, LogIndex};
+use crate::types::{ClientId, Instant, LogIndex, Term};
 
 /// What this node does for proxies.
 #[derive(Default, Debug)]
@@ -36,6 +37,8 @@ pub(super) struct Proxied {
     /// The cursor of that end, unless a client has resumed since. It also moves with entries that
     /// change nothing. A node that loads a snapshot of those cannot tell that they had no message.
     marked_cursor: Option<Cursor>,
+    /// The term of the last applied entry, the first applied entry of that term, and the last.
+    landmarks: (Term, [Landmark; 2]),
 }
 
 impl Proxied {
@@ -81,6 +84,20 @@ impl Subscriptions {
             true => self.proxied.history_keepers.insert(proxy),
             false => self.proxied.history_keepers.remove(&proxy),
         };
+    }
+
+    #[inline]
+    pub fn note_applied(&mut self, entry: &Entry) {
+        let (term, [first, last]) = &mut self.proxied.landmarks;
+        *last = Landmark { index: entry.index.0, time: entry.time.0 };
+        if std::mem::replace(term, entry.term) != entry.term {
+            *first = *last;
+        }
+    }
+
+    /// The entries by which a proxy notices that the cluster's history has been rewritten.
+    pub fn landmarks(&self) -> [Landmark; 2] {
+        self.proxied.landmarks.1
     }
 
     /// Whether a client receives changes, or may resume here.

@@ -403,7 +403,7 @@ pub fn nodes(metrics: &Metrics<'_>) -> Reply {
             member.peer,
             member.client,
             if peer.is_reachable { "up" } else { "down" },
-            if member.promote { "yes" } else { "no" },
+            if member.promote && !member.voter { "yes" } else { "no" },
             if member.has_incarnation() { "yes" } else { "no" },
         )
     };

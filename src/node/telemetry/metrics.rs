@@ -159,8 +159,6 @@ pub struct RaftMetrics<'a> {
     pub rival: Option<Lineage>,
     /// The cluster that has replaced this one, if this one is fenced.
     pub fenced_for: Option<Lineage>,
-    /// The peer addresses that this node needs as its `join` key, if it needs one.
-    pub missing_join: Vec<&'a str>,
     /// The panic that has halted this node.
     pub halted_by: Option<&'a Site>,
     /// The last entry that a halted node applies.

@@ -293,7 +293,7 @@ impl World {
 
     /// Configures a node to join rather than bootstrap, where the manual asks for that. No peer would
     /// dial a removed node to announce the cluster. The only initial member of a cluster that has
-    /// grown has been warned with `join_missing`, and may be cut off when it starts.
+    /// grown was given `join` before that, and may be cut off when it starts.
     fn configure_join(&mut self, id: ServerId) {
         let is_sole_founder = self.script.settings.nodes == 1;
         let needs_join = self.checkers.newest_committed().is_some_and(|newest| {

@@ -133,6 +133,9 @@ impl World {
                 http: None,
             }];
         }
+        for own in config.cluster.nodes.iter_mut().filter(|node| node.id == id) {
+            own.peer = server.addresses(id).pop().unwrap_or_else(|| server.address(id));
+        }
         server.boot = recovered.identity.boot;
         server.failed_starts = 0;
         let now = server.clock.local(self.now);
@@ -163,6 +166,8 @@ impl World {
         };
         let mut node = Node::new(&settings, recovered, environment, now);
         node.set_part_bytes(Some(PART_BYTES));
+        // The operator gives a sole founder its `join` key before the cluster grows.
+        node.reconfigure_join(self.script.settings.nodes == 1 && has_others);
         let limit = coordinators::memory_limit(self.script.seed, &self.script.settings);
         limit.filter(|_| !self.is_healing).inspect(|limit| node.set_max_memory(*limit));
         self.checkers.set_build(id, server.build);

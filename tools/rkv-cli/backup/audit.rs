@@ -278,11 +278,8 @@ impl Audit {
                 &format!("{place} has no snapshot yet, so it can restore nothing before now"),
             );
         }
-        let was_encrypted = archive.snapshots.last().is_some_and(|it| it.key_id() != 0);
-        if self.finding.is_none() && was_encrypted && key_id == 0 {
-            let text =
-                "warning: this backup was encrypted, but without --recipient its new files are not";
-            log(Priority::Warning, text);
+        if let Err(error) = self.backup.check_encryption(&archive) {
+            self.backup.shared.lock().fatal = Some(error);
         }
         self.note_gaps(&archive, base.filter(|base| base.end >= expected), expected);
         self.next_at = Instant::now() + pause;

@@ -231,6 +231,14 @@ impl Directory {
         if is_full { self.write_frame() } else { Ok(()) }
     }
 
+    /// Runs a `request` to a node. If that reports silence, this writes the entries that wait for their
+    /// frame, because they may be the last of a cluster that has just been lost.
+    pub fn write_if_slow<T>(&mut self, request: impl FnOnce(&mut dyn FnMut()) -> T) -> Result<T> {
+        let mut written = Ok(());
+        let reply = request(&mut || written = written.clone().and_then(|()| self.write_frame()));
+        written.map(|()| reply)
+    }
+
     fn write_frame(&mut self) -> Result<()> {
         let Some(Unwritten { first, last, encoded }) = self.unwritten.take() else { return Ok(()) };
         self.write(&encode_frame(&self.packing, first, &last, &encoded).map_err(named(&self.path))?)

@@ -31,8 +31,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
+use raftkv::backup::archive::Archive;
 use raftkv::backup::location::{Location, ServerEncryption};
 use raftkv::backup::packing::Packing;
+use raftkv::backup::{Error, ErrorKind};
 use raftkv::client::{Options, Wire};
 
 use crate::Outcome;
@@ -63,6 +65,10 @@ struct Arguments {
     /// For a URL: the directory in which files wait for their upload [default: one in TMPDIR]
     #[arg(long, value_name = "DIR")]
     spool: Option<PathBuf>,
+
+    /// Continue an encrypted backup without encryption
+    #[arg(long, conflicts_with = "recipients")]
+    unencrypted: bool,
 
     #[command(flatten)]
     packing: Packing,
@@ -97,6 +103,20 @@ struct Backup {
 impl Backup {
     fn is_remote(&self) -> bool {
         self.destination.is_remote()
+    }
+
+    /// Fails if a forgotten `--recipient` would continue an encrypted backup in the clear.
+    fn check_encryption(&self, archive: &Archive) -> raftkv::backup::Result<()> {
+        let was_encrypted = archive.snapshots.last().is_some_and(|it| it.key_id() != 0);
+        if was_encrypted
+            && self.arguments.packing.recipients.is_empty()
+            && !self.arguments.unencrypted
+        {
+            let text =
+                "this backup is encrypted; give its --recipient, or --unencrypted to go on without";
+            return Err(Error::new(ErrorKind::Refused, &archive.location, text));
+        }
+        Ok(())
     }
 }
 

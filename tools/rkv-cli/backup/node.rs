@@ -1,13 +1,16 @@
 //! A connection over which the backup reads one node's log.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use raftkv::client::{Connection, Options};
+use raftkv::client::{Connection, LinkError, Options};
 use raftkv::proto::reply_decoder::Value;
 use raftkv::types::LogIndex;
 
 use super::status::Barrier;
 use crate::connect::connector;
+
+/// After this time, a reply is late.
+const SILENCE: Duration = Duration::from_millis(100);
 
 /// Why a node cannot be used.
 pub enum Failure {
@@ -43,18 +46,35 @@ impl Node {
         self.connection.lineage()
     }
 
-    pub fn call(&mut self, command: &[&str]) -> Result<Value, Failure> {
-        match self.connection.call(command, self.timeout) {
+    /// Runs a command. It calls `on_silence` if the reply is late, and keeps waiting.
+    pub fn call(
+        &mut self,
+        command: &[&str],
+        on_silence: &mut dyn FnMut(),
+    ) -> Result<Value, Failure> {
+        let reply = match self.connection.call(command, SILENCE) {
+            Err(LinkError::TimedOut) if self.connection.queued_bytes() == 0 => {
+                on_silence();
+                self.connection.receive(Instant::now() + self.timeout)
+            }
+            reply => reply,
+        };
+        match reply {
             Ok(Value::Error(text)) => Err(Failure::Other(text)),
             reply => reply.map_err(|error| Failure::Other(error.to_string())),
         }
     }
 
     /// Reads about `bytes` of entries. The node keeps those from `from` on readable for a while.
-    pub fn read(&mut self, from: LogIndex, bytes: usize) -> Result<Entries, Failure> {
+    pub fn read(
+        &mut self,
+        from: LogIndex,
+        bytes: usize,
+        on_silence: &mut dyn FnMut(),
+    ) -> Result<Entries, Failure> {
         self.next = from;
         let Value::Array(parts) =
-            self.call(&["RAFT", "LOG", &from.to_string(), &bytes.to_string()])?
+            self.call(&["RAFT", "LOG", &from.to_string(), &bytes.to_string()], on_silence)?
         else {
             return Err(Failure::Compacted);
         };
@@ -67,10 +87,10 @@ impl Node {
     }
 
     /// Confirms with a quorum that the node is current. The connection must read linearizably.
-    pub fn barrier(&mut self) -> Result<Barrier, Failure> {
-        let unix_ms = self.read(self.next, 0)?.unix_ms;
+    pub fn barrier(&mut self, on_silence: &mut dyn FnMut()) -> Result<Barrier, Failure> {
+        let unix_ms = self.read(self.next, 0, on_silence)?.unix_ms;
         // DBSIZE names no key, so it is never redirected to the leader.
-        self.call(&["DBSIZE"])?;
-        Ok(Barrier { index: self.read(self.next, 0)?.committed, unix_ms })
+        self.call(&["DBSIZE"], on_silence)?;
+        Ok(Barrier { index: self.read(self.next, 0, on_silence)?.committed, unix_ms })
     }
 }

@@ -211,6 +211,14 @@ impl Recorder<'_> {
             self.lock = Lock::acquire(local)?;
         }
         let destination = destination.join(&directory_name(lineage));
+        let check = |archive: &Archive| {
+            self.backup.check_encryption(archive).map_err(|it| Stop::Fatal(it.into()))
+        };
+        if !self.backup.is_remote()
+            && let Ok(archive) = Archive::list(destination.clone())
+        {
+            check(&archive)?;
+        }
         let mut directory =
             Directory::open(local, lineage, self.backup.is_remote(), arguments.packing.clone())?;
         if self.backup.is_remote() {
@@ -220,7 +228,9 @@ impl Recorder<'_> {
             let location = destination.clone();
             std::thread::spawn(move || sender.send(Archive::list(location)));
             match receiver.recv_timeout(if has_position { LIST_PATIENCE } else { Duration::MAX }) {
-                Ok(Ok(archive)) => directory.continue_after(&archive)?,
+                Ok(Ok(archive)) => {
+                    check(&archive).and_then(|()| Ok(directory.continue_after(&archive)?))?
+                }
                 Ok(Err(error)) if !has_position => return Err(error.into()),
                 _ => {}
             }
@@ -239,8 +249,8 @@ impl Recorder<'_> {
     fn read_from(&mut self, endpoint: &str) -> Result<(), Stop> {
         let Backup { arguments, options, shared, destination, .. } = self.backup;
         let mut node = Node::open(endpoint, options)?;
-        node.call(&["CLIENT", "READMODE", "linearizable"])?;
-        let first = node.barrier()?;
+        node.call(&["CLIENT", "READMODE", "linearizable"], &mut || ())?;
+        let first = node.barrier(&mut || ())?;
         self.refused_since = None;
         self.open_directory(node.lineage().ok_or(Failure::Other("it has no cluster yet".into()))?)?;
         let directory = self.directory.as_mut().expect("it was just opened");
@@ -259,7 +269,8 @@ impl Recorder<'_> {
                 status.position = Some(position);
                 std::mem::take(&mut status.wants_seal)
             };
-            let entries = node.read(position.next, READ_BYTES)?;
+            let entries = directory
+                .write_if_slow(|on_silence| node.read(position.next, READ_BYTES, on_silence))??;
             let mut last = position.next.prev();
             if let Some(entry) = last_of(&entries.encoded, position.next)? {
                 last = entry.index;
@@ -284,7 +295,7 @@ impl Recorder<'_> {
                 directory.seal()?;
             }
             if goal.is_none() && synced.elapsed() >= SYNC_INTERVAL {
-                goal = Some(node.barrier()?);
+                goal = Some(directory.write_if_slow(|on_silence| node.barrier(on_silence))??);
             } else if last >= entries.committed {
                 std::thread::sleep(POLL_PAUSE);
             } else if entries.encoded.is_empty() {
@@ -340,7 +351,7 @@ fn has_same_history(node: &mut Node, directory: &Directory, now: Barrier) -> Res
     let Some(own) = &directory.last_part else { return Ok(true) };
     let started = Instant::now();
     while started.elapsed() < FETCH_TIMEOUT {
-        match node.read(own.last(), 1) {
+        match node.read(own.last(), 1, &mut || ()) {
             Ok(entries) if entries.encoded.is_empty() => std::thread::sleep(FETCH_PAUSE),
             Ok(entries) => {
                 let entry = log_archive::take(&mut &entries.encoded[..]);

@@ -48,7 +48,10 @@ pub fn run(backup: &Arc<Backup>) {
             let Some((mut node, position)) = node.zip(position) else { continue };
             // After a crash, the next process needs every entry that was not synced.
             if node.lineage() != Some(position.lineage)
-                || matches!(node.read(position.synced.next(), 0), Err(Failure::Other(_)))
+                || matches!(
+                    node.read(position.synced.next(), 0, &mut || ()),
+                    Err(Failure::Other(_))
+                )
             {
                 continue;
             }
@@ -88,5 +91,5 @@ fn report(
     let mut args = vec!["RAFT", "BACKEDUP", &complete];
     args.extend(gap.iter().flat_map(|gap| ["GAP", gap]));
     args.extend(is_unread.then_some("UNREAD"));
-    node.call(&args).map(drop)
+    node.call(&args, &mut || ()).map(drop)
 }

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use raftkv::backup::archive::{check_snapshot, directory_name, snapshot_name};
 use raftkv::backup::location::Location;
-use raftkv::backup::snapshot::MIGRATION_WARNING;
 use raftkv::backup::{Error, ErrorKind, Result};
 use raftkv::client::Options;
 use raftkv::failover::Backoff;
@@ -153,8 +152,6 @@ fn take(
     }
     backup.shared.note_stored(target.to_string(), Stored { bytes, entries: None });
     log(Priority::Info, &format!("saved {target}"));
-    if downloaded.is_migrating {
-        log(Priority::Warning, &format!("warning: {MIGRATION_WARNING}"));
-    }
+    downloaded.problems.iter().for_each(|it| log(Priority::Warning, &format!("warning: {it}")));
     Ok(index)
 }

@@ -7,10 +7,12 @@
 //! The scans are not a snapshot. Both servers must be idle, or the comparison reports the keys that
 //! changed.
 
+use std::collections::BTreeSet;
+
 use super::extra::{self, SourceKeys};
 use super::server::{ByteStrings, Item, Result, Server};
 use super::sizes::Sizes;
-use super::{Arguments, Remote, Report};
+use super::{Arguments, EMPTY_SOURCE, Remote, Report, check_prune, leased};
 
 /// A key that exists on only one side is not a problem if its TTL there is below this, because it
 /// has probably just expired on the other side.
@@ -22,6 +24,8 @@ struct Migration<'a> {
     /// The target's limits.
     sizes: Sizes,
     replaces: bool,
+    /// The keys of the current database that must not be replaced.
+    leased: BTreeSet<Vec<u8>>,
     report: &'a mut Report,
     database: u64,
     /// The source's keys, for finding those that exist only at the destination. This is `None` if
@@ -41,6 +45,8 @@ pub fn run(
     let is_wanted = |(database, _): &(u64, u64)| remote.database.is_none_or(|it| it == *database);
     let [databases, mut used] = [source.databases()?, target.databases()?];
     used.retain(is_wanted);
+    let is_empty = !databases.iter().any(is_wanted) && !used.is_empty();
+    check_prune(arguments, is_empty.then_some(EMPTY_SOURCE))?;
     let source_keys = (!used.is_empty() && !arguments.merge).then(SourceKeys::default);
     let (replaces, database) = (arguments.replace, 0);
     let sizes = Sizes::read(&mut target)?;
@@ -49,6 +55,7 @@ pub fn run(
         target,
         sizes,
         replaces,
+        leased: BTreeSet::new(),
         report,
         database,
         source_keys,
@@ -75,7 +82,7 @@ pub fn copy_libraries(
     replaces: bool,
     report: &mut Report,
 ) -> Result<()> {
-    let present = target.libraries(report)?;
+    let present = target.try_libraries()?.unwrap_or_default();
     for source in sources.into_iter().filter(|source| !present.contains(source)) {
         let mut command = vec![b"FUNCTION".to_vec(), b"LOAD".to_vec()];
         command.extend(replaces.then(|| b"REPLACE".to_vec()));
@@ -98,8 +105,11 @@ impl Migration<'_> {
         let select = ["SELECT", &self.database.to_string()];
         self.source.0.command(&select)?;
         if let Err(error) = self.target.0.command(&select) {
-            self.report(b"*", &format!("the database is not copied: {error}"));
+            self.report(b"*", &format!("the database is not copied: {error}; keys: {count}"));
             return Ok(());
+        }
+        if self.replaces {
+            self.leased = leased::keys(&mut self.target)?;
         }
         for (name, pass) in [
             ("copying", Self::copy as fn(&mut Self, &ByteStrings) -> _),
@@ -132,6 +142,7 @@ impl Migration<'_> {
                 (Err(problem), _) => self.report(key, &format!("not copied: {problem}")),
                 (Ok(None), _) => {}
                 (Ok(Some(item)), Ok(Some(existing))) if item.matches(&existing) => {}
+                _ if self.leased.contains(key) => self.report.leave_leased(self.database, key),
                 (_, Ok(Some(_))) if !self.replaces => self.report(
                     key,
                     "not copied: it exists with another value; --replace overwrites it",

@@ -19,7 +19,7 @@ use super::follow::check_source;
 use super::position::{LastImport, Position};
 use super::server::{Result, Server, byte_strings};
 use super::source::Status;
-use super::{Remote, Report};
+use super::{Arguments, Remote, Report};
 use crate::connect::connector;
 
 /// The cut-over needs the source to take no write for this long.
@@ -117,18 +117,16 @@ pub fn finish(
     mut cluster: Server,
     options: &Options,
     remote: &Remote,
-    protects: bool,
+    arguments: &Arguments,
     report: &mut Report,
 ) -> Result<String> {
-    let mut source = check_source(remote)?;
+    let (mut source, protects) = (check_source(remote)?, !arguments.no_protect);
     Position::read(&mut cluster)?.context(NO_IMPORT)?;
-    if protects && LastImport::read(&mut cluster)?.is_none() {
-        bail!(
-            "--protect needs the permission +mirror. The import continues; finish it without --protect, \
-             or as a user with that permission"
-        );
-    }
+    check_protection(&mut cluster, protects)?;
     let (started, mut target) = (Instant::now(), Status::read_current(&mut source)?);
+    if let Some(doubt) = target.replica_warning().filter(|_| !arguments.from_replica) {
+        bail!("{doubt}, and --from-replica accepts this one. The import continues");
+    }
     let (mut quiet_since, mut progress) = (Instant::now(), Progress::default());
     let mut last_behind = Instant::now();
     let position = loop {
@@ -157,12 +155,22 @@ pub fn finish(
     }
     await_nodes(&cluster, options);
     if let Some(warning) = target.replica_warning() {
-        report.note(&warning);
+        report.note(&format!("warning: {warning}"));
     }
     if protects {
         report.note("the cluster is protected: another --follow needs --force");
     }
     Ok(format!("caught up at offset {}; the cluster now takes writes", position.offset))
+}
+
+fn check_protection(cluster: &mut Server, protects: bool) -> Result<()> {
+    if protects && LastImport::read(cluster)?.is_none() {
+        bail!(
+            "protecting the cluster from another import needs the permission +mirror. The import \
+             continues; end it as a user with that permission, or with --no-protect"
+        );
+    }
+    Ok(())
 }
 
 /// Ends the import if it is still at this position.
@@ -198,9 +206,13 @@ fn await_nodes(cluster: &Server, options: &Options) {
     });
 }
 
-pub fn abort(mut cluster: Server, options: &Options) -> Result<String> {
+pub fn abort(mut cluster: Server, options: &Options, protects: bool) -> Result<String> {
     if cluster.0.command(&["MIRROR", "GET"])? == Value::Nil {
         bail!(NO_IMPORT);
+    }
+    check_protection(&mut cluster, protects)?;
+    if protects {
+        cluster.0.command(&["MIRROR", "PROTECT", "ON"])?;
     }
     // The empty position has no replication ID, so `--follow` cannot mistake it for a cut-over.
     cluster.0.command(&["MIRROR", "SET", &Position::default().encode()])?;

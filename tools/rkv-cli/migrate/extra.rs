@@ -10,8 +10,8 @@ use std::hash::{BuildHasher as _, RandomState};
 
 use raftkv::client::ClientError;
 
-use super::server::{Result, Server, byte_strings};
-use super::{Report, describe_key};
+use super::server::{Result, Server};
+use super::{Report, describe_key, leased};
 
 /// The source's keys, as a randomly keyed 64-bit hash each.
 #[derive(Default)]
@@ -59,13 +59,13 @@ pub fn check(
         while let Some(mut keys) = target.scan(&[b"SCAN"], &mut cursor)? {
             report.bar.inc(keys.len() as u64);
             keys.retain(|key| !is_at_source(database, key));
-            count += keys.len();
-            if !prunes {
-                for key in keys {
-                    report.problem(&describe_key(database, &key, "exists only at the destination"));
-                }
-            } else if !keys.is_empty() {
-                target.0.command(&[byte_strings(&[b"UNLINK"]), keys].concat())?;
+            if prunes {
+                count += leased::delete_others(target, (database, keys), report)?;
+                continue;
+            }
+            count += keys.len() as u64;
+            for key in keys {
+                report.problem(&describe_key(database, &key, "exists only at the destination"));
             }
         }
     }

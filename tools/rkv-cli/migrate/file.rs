@@ -29,7 +29,7 @@ use super::load::Survey;
 use super::server::{PAGE, Result, Server, byte_strings};
 use super::sizes::Sizes;
 use super::writer::Writer;
-use super::{Arguments, Report};
+use super::{Arguments, EMPTY_SOURCE, Report, check_prune, leased};
 use crate::save::{self, Save, Target};
 use duplicates::Duplicates;
 
@@ -90,25 +90,39 @@ pub fn import(
     let sizes = Sizes::read(&mut cluster)?;
     let is_used: BTreeSet<_> = used.iter().map(|(database, _)| *database).collect();
     let (mut keys, mut conflicts) = (SourceKeys::default(), Conflicts::default());
-    let mut duplicates = Duplicates::default();
+    let (mut duplicates, mut count, mut kept) = (Duplicates::default(), 0, Vec::new());
+    let leased = if arguments.replace { leased::all(&mut cluster)? } else { BTreeSet::new() };
     report.begin("verifying".into(), file.metadata()?.len(), true);
     let survey = Survey::take(from_start(&file)?, sizes, report, |number, key| {
         duplicates.add(&key);
+        count += 1;
         if !is_used.contains(&key.database) {
             return Ok(());
         }
         keys.insert(key.database, &key.name);
-        if arguments.replace { Ok(()) } else { conflicts.add(&mut cluster, number, key) }
+        if !arguments.replace {
+            return conflicts.add(&mut cluster, number, key);
+        }
+        let key = (key.database, key.name);
+        kept.extend(leased.contains(&key).then_some((number, key)));
+        Ok(())
     });
     let mut survey = survey.map_err(named)?;
-    input::check_end(&file, path, &survey, report).map_err(unwritten)?;
+    let doubt = input::check_end(&file, path, &survey, report).map_err(unwritten)?;
     duplicates.check(from_start(&file)?).map_err(named)?;
-    if survey.is_shard {
-        report.note(&format!(
-            "warning: {} has the keys of only one shard of a Redis Cluster; import the file of each \
-             shard, with --merge",
-            input::name_of(path)
-        ));
+    if survey.is_shard && !arguments.merge {
+        let name = input::name_of(path);
+        bail!(unwritten(format!(
+            "{name} has the keys of only one shard of a Redis Cluster; import the file of each \
+             shard, with --merge"
+        )));
+    }
+    check_prune(arguments, doubt.as_ref().map(|_| "the file is only the base of an AOF"))?;
+    check_prune(arguments, (count == 0 && !used.is_empty()).then_some(EMPTY_SOURCE))?;
+    doubt.iter().for_each(|doubt| report.problem(doubt));
+    for (number, (database, key)) in kept {
+        report.leave_leased(database, &key);
+        survey.skipped.insert(number);
     }
     // Keys that cannot be imported still count as the source's, so that `--prune` does not delete
     // them in the cluster.
@@ -125,12 +139,13 @@ pub fn import(
     let libraries = std::mem::take(&mut survey.libraries);
     copy_libraries(&mut cluster, libraries, arguments.replace, report)?;
     let mut writer = Writer::new(cluster, report);
-    let copied = survey.load(from_start(&file)?, &mut writer, !used.is_empty())?;
+    let (copied, expired) = survey.load(from_start(&file)?, &mut writer, !used.is_empty())?;
     let summary = match arguments.merge {
         true => String::new(),
         false => extra::check(&mut writer.cluster, &used, keys, arguments.prune, writer.report)?,
     };
-    Ok(format!("{summary}copied: {copied}"))
+    let expired = if expired > 0 { format!(", expired: {expired}") } else { String::new() };
+    Ok(format!("{summary}copied: {copied}{expired}"))
 }
 
 pub fn export(
@@ -156,7 +171,7 @@ pub fn export(
     let temporary =
         || tempfile::tempfile_in(&place).map_err(|error| anyhow!("{}: {error}", place.display()));
     let (mut snapshot, mut scratch) = (temporary()?, temporary()?);
-    save::download(options, &mut snapshot)?;
+    save::download(options, &mut snapshot)?.iter().for_each(|problem| report.problem(problem));
     report.begin("converting".into(), 2 * snapshot.metadata()?.len(), true);
     let mut convert = |out: &mut dyn io::Write| {
         rdb_export::export(&mut snapshot, &mut scratch, out, |bytes| report.bar.inc(bytes))

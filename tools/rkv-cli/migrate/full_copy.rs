@@ -22,6 +22,7 @@ use super::replica::{Cursor, Replica};
 use super::server::{Result, Server, byte_strings, now_ms};
 use super::sizes::Sizes;
 use super::writer::Writer;
+use super::{describe_key, leased};
 
 /// What the operator has allowed, with `--replace` and `--force`.
 #[derive(Clone, Copy, Default)]
@@ -47,6 +48,13 @@ impl Consent {
                 "the cluster is not empty: it has {}; --replace deletes them",
                 contents(cluster)?
             );
+        }
+        if self.replaces
+            && !self.forces
+            && let Some((database, key)) = leased::all(cluster)?.pop_first()
+        {
+            let text = "it is on a live lease, so the cluster is in use; --force deletes it anyway";
+            bail!(describe_key(database, &key, text));
         }
         Ok(is_protected)
     }
@@ -117,6 +125,7 @@ impl Snapshot {
             Some(old) if consent.forces || consent.replaces && !old.is_stopped => {}
             Some(_) => stop_if_keys_are_lost(writer, keys, history)?,
         }
+        writer.forget_selection();
         // These reads only serve the message, so ignore their errors. With `--replace`, the
         // operator's user may lack the permission for them.
         if !is_empty(&mut writer.cluster).unwrap_or(false) {
@@ -136,7 +145,7 @@ impl Snapshot {
         for source in &survey.libraries {
             writer.push(&[b"FUNCTION", b"LOAD", source])?;
         }
-        let copied = survey.load(input, writer, false)?;
+        let (copied, _) = survey.load(input, writer, false)?;
         writer.report.note(&format!("copied {copied} keys"));
         Ok(survey.stream_database)
     }

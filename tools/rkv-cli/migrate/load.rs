@@ -18,7 +18,7 @@ use raftkv::limits;
 use raftkv::proto::rdb::file::{Ending, FileReader, Item, Key};
 use raftkv::proto::rdb::{self, Element, StreamId, Type};
 
-use super::server::{ByteStrings, Result};
+use super::server::{ByteStrings, Result, now_ms};
 use super::sizes::Sizes;
 use super::writer::Writer;
 use super::{Report, describe_key};
@@ -105,6 +105,7 @@ impl Survey {
         mut visit: impl FnMut(u64, Key) -> Result<()>,
     ) -> Result<Survey> {
         let (mut reader, mut survey, mut number) = (FileReader::new(input), Survey::default(), 0);
+        let mut beyond = BTreeMap::<u64, u64>::new();
         while let Some(item) = located(reader.item(), &reader, None)? {
             match item {
                 Item::Key(key, _) => {
@@ -118,7 +119,7 @@ impl Survey {
                         problem = problem.or_else(|| obstacle(&element, sizes));
                     }
                     if key.database >= limits::DATABASES.into() {
-                        report.key_problem(key.database, b"*", "not copied: no such database");
+                        *beyond.entry(key.database).or_default() += 1;
                         survey.skipped.insert(number);
                     } else if let Some(problem) = problem {
                         report.key_problem(
@@ -162,14 +163,29 @@ impl Survey {
                 report.bar.set_position(reader.offset());
             }
         }
+        for (database, count) in beyond {
+            report.key_problem(
+                database,
+                b"*",
+                &format!("not copied: no such database; keys: {count}"),
+            );
+        }
         Ok(Survey { bytes: reader.offset(), ending: reader.ending(), ..survey })
     }
 
-    /// Writes the keys of the file that was surveyed, and returns their number. With `replaces`, it
-    /// deletes the old value before it writes a collection, so that the two are not merged.
-    pub fn load(&self, input: impl Read, writer: &mut Writer<'_>, replaces: bool) -> Result<u64> {
+    /// Writes the keys of the file that was surveyed, and returns how many it has copied and how many
+    /// had expired. With `replaces`, it deletes the old value before it writes a collection, so that the two are not merged.
+    pub fn load(
+        &self,
+        input: impl Read,
+        writer: &mut Writer<'_>,
+        replaces: bool,
+    ) -> Result<(u64, u64)> {
         writer.report.begin("importing".into(), self.bytes, true);
-        let (mut reader, mut number, mut copied) = (FileReader::new(input), 0, 0);
+        let (mut reader, mut number, mut copied) = (FileReader::new(input), 0, 0_u64);
+        // During a live import, keys expire only when the source deletes them.
+        let (now, mut expired) = (writer.position.is_none().then(now_ms), 0);
+        writer.failed.clear();
         while let Some(item) = located(reader.item(), &reader, None)? {
             let Item::Key(key, of) = item else { continue };
             if !self.skipped.contains(&number) {
@@ -182,14 +198,17 @@ impl Survey {
                     value.add(element)?;
                 }
                 value.finish()?;
-                copied += 1;
+                match key.expires_ms.zip(now).is_some_and(|(deadline, now)| deadline <= now) {
+                    true => expired += 1,
+                    false => copied += 1,
+                }
             }
             number += 1;
             if number.is_multiple_of(1024) || of != Type::String {
                 writer.report.bar.set_position(reader.offset());
             }
         }
-        writer.flush().map(|()| copied)
+        writer.flush().map(|()| (copied.saturating_sub(writer.failed.len() as u64), expired))
     }
 }
 

@@ -47,6 +47,7 @@ mod follow;
 mod from_backup;
 mod full_copy;
 mod lag;
+mod leased;
 mod load;
 mod login;
 mod position;
@@ -107,11 +108,19 @@ struct Arguments {
     #[arg(long, group = "live")]
     abort: bool,
 
-    /// With --finish: refuse any later --follow that does not have --force
-    #[arg(long, requires = "finish", conflicts_with_all = ["follow", "abort", "verify", "users"])]
+    /// With --finish or --abort: refuse any later --follow that does not have --force [default]
+    #[arg(long, requires = "live", conflicts_with_all = ["follow", "verify", "users"])]
     protect: bool,
 
-    /// With --follow: replace a protected cluster, or a copy whose source has lost its keys
+    /// With --finish or --abort: allow a later --follow --replace, as after a rehearsal
+    #[arg(long, requires = "live", conflicts_with_all = ["protect", "follow", "verify", "users"])]
+    no_protect: bool,
+
+    /// With --finish: accept a source that is a replica, although it may lack its primary's last writes
+    #[arg(long, requires = "finish", conflicts_with_all = ["follow", "abort", "verify", "users"])]
+    from_replica: bool,
+
+    /// With --follow: replace a protected cluster, keys on leases, or a copy whose source has lost its keys
     #[arg(long, requires = "follow", conflicts_with_all = ["finish", "abort", "verify", "users"])]
     force: bool,
 
@@ -247,15 +256,41 @@ impl Report {
         }
     }
 
+    /// Names a key that is neither replaced nor deleted, because its lease is alive.
+    fn leave_leased(&mut self, database: u64, key: &[u8]) {
+        if self.keys.insert((database, key.to_vec())) {
+            self.note(&describe_key(database, key, "kept: it is on a live lease"));
+        }
+    }
+
     /// Reports a command that was not applied to the cluster, and names the key that it would have
     /// changed.
     fn command_problem(&mut self, database: u64, command: &[Vec<u8>], text: &str) {
         let name = command.first().map_or(Vec::new(), |name| name.to_ascii_uppercase());
-        let at = if matches!(&name[..], b"BITOP" | b"MSETEX" | b"XGROUP") { 2 } else { 1 };
-        let key = command.get(at).map_or(&[][..], |key| key);
+        let key = keys_of(command).next().unwrap_or_default();
         self.problem(&describe_key(database, key, &format!("{} {text}", name.escape_ascii())));
     }
 }
+
+/// The key that a write command changes first, and for `MSET` the others too.
+fn keys_of(command: &[Vec<u8>]) -> impl Iterator<Item = &[u8]> {
+    let (at, count) = match &command.first().map_or(Vec::new(), |it| it.to_ascii_uppercase())[..] {
+        b"BITOP" | b"MSETEX" | b"XGROUP" => (2, 1),
+        b"MSET" => (1, usize::MAX),
+        _ => (1, 1),
+    };
+    command.iter().skip(at).step_by(2).take(count).map(Vec::as_slice)
+}
+
+/// Fails if `--prune` would delete keys because the source is only a part of the data.
+fn check_prune(arguments: &Arguments, doubt: Option<impl std::fmt::Display>) -> Result<()> {
+    match doubt.filter(|_| arguments.prune) {
+        Some(doubt) => Err(anyhow!("{doubt}, so --prune is refused; nothing was changed")),
+        None => Ok(()),
+    }
+}
+
+const EMPTY_SOURCE: &str = "the source has none of the selected keys (FLUSHDB deletes all keys)";
 
 fn describe_key(database: u64, key: &[u8], text: &str) -> String {
     format!("db {database} key \"{}\": {text}", key[..key.len().min(256)].escape_ascii())
@@ -326,9 +361,12 @@ fn usage_problem(arguments: &Arguments, is_import: bool, selected: Option<u8>) -
     if arguments.users && !is_import {
         return Some("--users is for an import; ACL LIST prints the cluster's users".into());
     }
+    let touches_keys =
+        !arguments.abort && !arguments.users && !arguments.finish && !arguments.verify;
+    let selected = selected.or(Some(connector().database()).filter(|_| touches_keys));
     let database = selected.filter(|it| *it > 0 && !arguments.url.ends_with(&format!("/{it}")))?;
     let advice = match arguments.file() {
-        Some(_) => "a file has all databases".to_owned(),
+        Some(_) => format!("a file has all databases, so do not select database {database}"),
         None => format!("to copy only database {database}, end the Redis URL with /{database}"),
     };
     Some(format!("import and export keep each key in its database; {advice}"))
@@ -341,28 +379,13 @@ fn migrate(
     is_import: bool,
     report: &mut Report,
 ) -> Result<String> {
-    let database = connector().database();
-    if database > 0
-        && !arguments.abort
-        && !arguments.users
-        && !arguments.url.ends_with(&format!("/{database}"))
-    {
-        let scope = match arguments.url.rsplit_once('/').map(|(_, last)| last.parse::<u8>()) {
-            Some(Ok(only)) if arguments.file().is_none() => format!("only database {only}"),
-            _ => "all databases".to_owned(),
-        };
-        report.note(&format!(
-            "warning: database {database} in the cluster's URL is ignored; this affects {scope}, \
-             and each key keeps its database"
-        ));
-    }
     let mut own = Server(connector().client(options.clone()));
     if arguments.file().is_some() || arguments.is_live() {
         // Best effort: if discovery fails, failover uses only the given endpoints.
         let _ = own.0.discover();
     }
     if arguments.abort {
-        return cutover::abort(own, options);
+        return cutover::abort(own, options, !arguments.no_protect);
     }
     match arguments.file() {
         _ if arguments.users => users::import(own, arguments, report),
@@ -375,19 +398,24 @@ fn migrate(
             }
             match () {
                 () if arguments.follow => follow::run(own, &remote, arguments, report),
-                () if arguments.finish => {
-                    cutover::finish(own, options, &remote, arguments.protect, report)
-                }
+                () if arguments.finish => cutover::finish(own, options, &remote, arguments, report),
                 () if arguments.verify => verify::run(own, &remote, report),
                 () if is_import => {
-                    // A stale replica may be the last copy of the data, so this is no error.
+                    // A stale replica may be the last copy of the data, so it is still copied.
                     let mut source = remote.server();
-                    if let Some(doubt) = Status::read(&mut source).ok().and_then(|it| it.doubt()) {
-                        report.note(&format!("warning: {doubt}"));
-                    }
+                    let doubt = Status::read(&mut source).ok().and_then(|it| it.doubt());
+                    check_prune(arguments, doubt.as_ref())?;
+                    doubt.iter().for_each(|doubt| report.problem(doubt));
                     copy::run([source, own], &remote, arguments, report)
                 }
-                () => copy::run([own, remote.server()], &remote, arguments, report),
+                () => {
+                    let doubt = position::Position::read(&mut own).ok().flatten();
+                    let doubt = doubt
+                        .map(|_| "a live import is in progress, so the data may be incomplete");
+                    check_prune(arguments, doubt)?;
+                    doubt.iter().for_each(|doubt| report.problem(doubt));
+                    copy::run([own, remote.server()], &remote, arguments, report)
+                }
             }
         }
     }

@@ -70,7 +70,7 @@ impl Position {
 pub struct LastImport {
     /// The position at which the import ended; `None` if no import has ended yet.
     pub position: Option<Position>,
-    /// Whether `--finish --protect` has forbidden another import without `--force`.
+    /// Whether its end has forbidden another import without `--force`.
     pub is_protected: bool,
 }
 

@@ -156,12 +156,12 @@ impl Server {
         })
     }
 
-    /// The code of each function library. If the server refuses to list them, this warns and
-    /// returns none, so that a user who may only read keys can still copy those.
+    /// The code of each function library. If the server refuses to list them, that is a problem, and
+    /// this returns none, so that a user who may only read keys can still copy those.
     pub fn libraries(&mut self, report: &mut Report) -> Result<ByteStrings> {
         Ok(self.try_libraries()?.unwrap_or_else(|ErrorReply { text }| {
-            report.note(&format!(
-                "warning: function libraries are left out, because {} refuses FUNCTION LIST: {text}",
+            report.problem(&format!(
+                "function libraries are left out, because {} refuses FUNCTION LIST: {text}",
                 self.0.endpoint()
             ));
             Vec::new()

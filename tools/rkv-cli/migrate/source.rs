@@ -87,7 +87,7 @@ impl Status {
             false => "",
         };
         Some(format!(
-            "warning: the source is a replica that last heard from its primary {primary} \
+            "the source is a replica that last heard from its primary {primary} \
              {seconds} s ago; writes that it has not received are not copied{local}. The \
              primary's URL works here too"
         ))

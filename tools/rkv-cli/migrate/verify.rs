@@ -60,7 +60,7 @@ pub fn run(cluster: Server, remote: &Remote, report: &mut Report) -> Result<Stri
     // Redis 7.2 and later can leave the access times unchanged, on which their eviction depends.
     let _ = source.0.command(&["CLIENT", "NO-TOUCH", "ON"]);
     if let Some(warning) = Status::read_current(&mut source)?.replica_warning() {
-        report.note(&warning);
+        report.note(&format!("warning: {warning}"));
     }
     let suspects = Vec::new();
     let mut run =

@@ -19,7 +19,7 @@
 //! The condition cannot recover the replies of that earlier copy, so a live import first resends a
 //! group under its session number, for as long as an outage lasts, and gets the cached replies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raftkv::client::ClientError;
@@ -27,10 +27,10 @@ use raftkv::failover::Backoff;
 use raftkv::limits;
 use raftkv::proto::reply_decoder::Value;
 
-use super::Report;
 use super::position::{Position, Superseded};
 use super::server::{ByteStrings, Result, Server, byte_strings};
 use super::sizes::Sizes;
+use super::{Report, keys_of};
 
 /// A group is sent once it has this size. Each argument counts as `ARG_BYTES` more.
 const GROUP_BYTES: usize = 1024 * 1024;
@@ -57,6 +57,8 @@ pub struct Writer<'a> {
     pub committed: Option<Position>,
     /// The position after the open group. `None` unless the import is live.
     pub position: Option<Position>,
+    /// The keys of the commands that have failed, with their databases.
+    pub failed: BTreeSet<(u64, Vec<u8>)>,
     /// The database of the commands that are added next.
     database: u64,
     /// The database of the connection, if it is known.
@@ -93,6 +95,7 @@ impl<'a> Writer<'a> {
             report,
             committed,
             position,
+            failed: BTreeSet::new(),
             database: 0,
             selected: None,
             commands,
@@ -140,6 +143,11 @@ impl<'a> Writer<'a> {
         }
         self.is_ordered = true;
         Ok(())
+    }
+
+    /// Must follow a `SELECT` that this writer has not sent.
+    pub fn forget_selection(&mut self) {
+        self.selected = None;
     }
 
     /// The connection to the cluster, for reads in this database.
@@ -255,6 +263,7 @@ impl<'a> Writer<'a> {
                 && !text.starts_with("ERR reply dropped")
             {
                 self.report.command_problem(database, command, &format!("failed: {text}"));
+                self.failed.extend(keys_of(command).map(|key| (database, key.to_vec())));
             }
         }
         (self.committed, self.bytes) = (self.position.clone(), 0);

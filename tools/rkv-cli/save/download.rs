@@ -14,7 +14,7 @@ use anyhow::{Result, anyhow, bail};
 use raftkv::backup::archive::Stamp;
 use raftkv::backup::packing::Packing;
 use raftkv::backup::progress::Progress;
-use raftkv::backup::snapshot::Copier;
+use raftkv::backup::snapshot::{Copier, INCOMPLETE_WARNING, MIGRATION_WARNING};
 use raftkv::client::{Connection, Options};
 use raftkv::diagnosis::Unready;
 use raftkv::failover::{Backoff, Endpoints, Next};
@@ -32,6 +32,8 @@ const CHUNKS_IN_FLIGHT: usize = 4;
 const INTERVAL: Duration = Duration::from_millis(50);
 /// Give up if the node's snapshot makes no progress for this long.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a stale save waits for the node to apply the entries that it has logged.
+const COMMIT_PATIENCE: Duration = Duration::from_secs(2);
 /// The limit on downloads, each of which fails if a newer snapshot replaces the one being read.
 const ATTEMPTS: u32 = 3;
 
@@ -41,8 +43,8 @@ struct Source {
     id: SnapshotId,
     bytes: u64,
     cluster_name: String,
-    is_halted: bool,
-    warnings: Vec<String>,
+    /// What the node knows to be missing or wrong in it.
+    problems: Vec<String>,
 }
 
 /// A complete download.
@@ -53,12 +55,8 @@ pub struct Downloaded {
     /// The size of the file.
     pub bytes: u64,
     pub stamp: Option<Stamp>,
-    /// Whether a live migration was in progress.
-    pub is_migrating: bool,
-    /// Whether the node was halted.
-    pub is_incomplete: bool,
-    /// What the node knows to be missing or wrong in the snapshot.
-    pub warnings: Vec<String>,
+    /// Why it may be incomplete.
+    pub problems: Vec<String>,
 }
 
 /// Downloads a current snapshot of this lineage without showing progress.
@@ -118,7 +116,7 @@ fn fetch(
     let unwritable = |error| named(name, &error);
     let mut packer = packing.begin(&mut out).map_err(unwritable)?;
     let (mut copier, mut output) = (Copier::new(source.id, &source.cluster_name), Vec::new());
-    copier.is_incomplete = source.is_halted;
+    copier.is_incomplete = !source.problems.is_empty();
     let progress = (!node.is_quiet).then(|| Progress::new("saving", source.bytes));
     let mut requested = 0;
     let mut in_flight = VecDeque::new();
@@ -144,7 +142,9 @@ fn fetch(
         done += length;
         progress.iter().for_each(|progress| progress.at(done));
     }
-    let is_migrating = copier.is_migrating;
+    let marks =
+        [(copier.is_incomplete, INCOMPLETE_WARNING), (copier.is_migrating, MIGRATION_WARNING)];
+    let marks = marks.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text.to_owned());
     let end = copier.finish(&mut output).map_err(|error| anyhow!("{}: {error}", node.endpoint))?;
     packer.write_all(&output).and_then(|()| packer.end()).map_err(unwritable)?;
     drop(progress);
@@ -153,9 +153,7 @@ fn fetch(
         records: end.records,
         bytes: out.bytes,
         stamp: Stamp::new(packing, out.hasher.digest()),
-        is_migrating,
-        is_incomplete: source.is_halted,
-        warnings: source.warnings.clone(),
+        problems: marks.chain(source.problems.clone()).collect(),
     }))
 }
 
@@ -228,15 +226,20 @@ impl Node {
                 bail!("{}: {text} ({advice})", self.endpoint);
             }
         }
-        let info = self.info()?;
+        let mut info = self.info()?;
+        // Without `stale`, the later entries had not been acknowledged when this began.
+        let logged = if stale { number(&info, "raft_last_log_index")? } else { 0 };
+        let started = Instant::now();
+        while number(&info, "raft_applied_index")? < logged && started.elapsed() < COMMIT_PATIENCE {
+            std::thread::sleep(INTERVAL);
+            info = self.info()?;
+        }
         let halted_after = number(&info, "raft_halted_after").ok();
         let wanted = match halted_after {
             // The node may still be replaying its log.
             Some(index) => index.min(number(&info, "raft_commit_index")?),
             None => number(&info, "raft_applied_index")?,
         };
-        // Without `stale`, the later entries had not been acknowledged when this began.
-        let logged = if stale { number(&info, "raft_last_log_index")? } else { 0 };
         let mut since = Instant::now();
         let mut last = String::new();
         loop {
@@ -263,8 +266,14 @@ impl Node {
                     id,
                     bytes: number(&info, "raft_snapshot_bytes")?,
                     cluster_name,
-                    is_halted: halted_after.is_some(),
-                    warnings: unapplied.into_iter().chain(contents_warning(&info)).collect(),
+                    problems: [
+                        halted_after.map(|_| "the node is halted".to_owned()),
+                        unapplied,
+                        contents_warning(&info),
+                    ]
+                    .into_iter()
+                    .flatten()
+                    .collect(),
                 });
             }
             let state = value(&info, "raft_snapshot_state")?.to_owned();

@@ -15,10 +15,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, anyhow, bail};
 use raftkv::backup::location::{Location, ServerEncryption};
 use raftkv::backup::packing::Packing;
-use raftkv::backup::snapshot::{INCOMPLETE_WARNING, MIGRATION_WARNING};
 use raftkv::client::Options;
 
-use crate::journal::{self, Priority};
 pub use download::download_quietly;
 use download::{Downloaded, Node};
 pub use target::Target;
@@ -93,14 +91,20 @@ fn named(path: &Path, error: &io::Error) -> anyhow::Error {
     anyhow!("{}: {error}", path.display())
 }
 
-/// Takes a backup from the first reachable node. Returns a summary to print.
+/// Takes a backup from the first reachable node. Returns a summary to print, and why the file that
+/// it has written may be incomplete.
 ///
 /// # Errors
 /// A one-line message.
-pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<String> {
+pub fn save(
+    options: &Options,
+    wanted: &Save,
+    location: &Location,
+) -> Result<(String, Vec<String>)> {
     let exists = format!("{location} already exists; --force overwrites it");
-    let not_replaced =
-        format!("the node is halted, and its incomplete data must not replace {location}");
+    let not_replaced = format!(
+        "the node's data may be incomplete, so it must not replace {location}; name a new file"
+    );
     let connect = || Node::connect(options);
     let saved = match location {
         _ if wanted.is_stdout() && io::stdout().is_terminal() => {
@@ -122,7 +126,7 @@ pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<Str
                 &wanted.packing,
                 Some((&mut target.file, &target.temporary)),
             )?;
-            if saved.is_incomplete && path.exists() {
+            if !saved.problems.is_empty() && path.exists() {
                 bail!(not_replaced);
             }
             target.finish().map(|()| saved)?
@@ -136,7 +140,7 @@ pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<Str
             let mut file = tempfile::tempfile().map_err(|error| named(&name, &error))?;
             let saved =
                 connect()?.download(wanted.stale, &wanted.packing, Some((&mut file, &name)))?;
-            if saved.is_incomplete && bucket.exists(key)? {
+            if !saved.problems.is_empty() && bucket.exists(key)? {
                 bail!(not_replaced);
             }
             eprintln!("uploading {} bytes", saved.bytes);
@@ -144,22 +148,17 @@ pub fn save(options: &Options, wanted: &Save, location: &Location) -> Result<Str
             is_stored.then_some(saved).context(exists)?
         }
     };
-    let Downloaded { index, records, bytes, .. } = saved;
-    let warn = |text: &str| journal::write(Priority::Warning, &format!("warning: {text}"));
-    if saved.is_incomplete {
-        warn(INCOMPLETE_WARNING);
-    }
-    saved.warnings.iter().for_each(|warning| warn(warning));
-    if saved.is_migrating {
-        warn(MIGRATION_WARNING);
-    }
-    Ok(format!("saved {records} records, {bytes} bytes, up to entry {index}, to {location}"))
+    let Downloaded { index, records, bytes, problems, .. } = saved;
+    Ok((
+        format!("saved {records} records, {bytes} bytes, up to entry {index}, to {location}"),
+        problems,
+    ))
 }
 
-/// Downloads a current snapshot into a temporary file.
-pub fn download(options: &Options, file: &mut File) -> Result<()> {
+/// Downloads a current snapshot into a temporary file. Returns why it may be incomplete.
+pub fn download(options: &Options, file: &mut File) -> Result<Vec<String>> {
     let to = Some((file, Path::new("the temporary file")));
-    Node::connect(options)?.download(false, &Packing::default(), to).map(drop)
+    Ok(Node::connect(options)?.download(false, &Packing::default(), to)?.problems)
 }
 
 #[cfg(test)]

@@ -36,7 +36,8 @@ const SUBCOMMANDS: &[Spec] = &[
             "keep-history",
             "Report whether a proxy can use this node",
             "`ready`, `outdated` or the reason why the node cannot serve; whether it leads; its \
-             lineage; and the members' IDs and addresses, if the user may run `RAFT NODES`.",
+             lineage; the members' IDs and addresses, if the user may run `RAFT NODES`; and further \
+             facts for the proxy.",
         ),
     internal("proxy|check", 3, Node)
         .marked(Trait::Probes)

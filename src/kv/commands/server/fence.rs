@@ -5,7 +5,7 @@
 //! therefore acknowledge a later write or answer a later linearizable read, however far it lags.
 //!
 //! The store does not know its cluster's lineage, so the receiving node checks that argument, and
-//! then logs [`STORE_FENCE`].
+//! then logs [`STORE_FENCE`]. A cluster also fences itself; see `node/membership/rivals.rs`.
 
 use crate::kv::dispatch::prelude::*;
 use crate::proto::batch::ACL_CODE;
@@ -30,8 +30,11 @@ pub(in crate::kv) const FENCE: Spec = declare("raft|fence", 4).doc(
     "`OK` once a majority has stored the fence.",
 );
 
-pub(in crate::kv) const UNFENCE: Spec =
-    declare("raft|unfence", 3).doc("lineage", "Let a fenced cluster serve again", help::OK);
+pub(in crate::kv) const UNFENCE: Spec = declare("raft|unfence", 3).doc(
+    "lineage",
+    "Let a fenced cluster serve again, even beside the other cluster",
+    help::OK,
+);
 
 /// Either command in the log, with the client's arguments.
 pub static STORE_FENCE: Spec = Spec::new("raft|store-fence", -3, Write(294, SET_8, store_fence))
@@ -48,7 +51,11 @@ pub fn parse(args: Args<'_>) -> Outcome<(Lineage, Option<Lineage>)> {
 }
 
 fn store_fence(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
-    (_, call.store_mut().fenced_for) = parse(args)?;
+    let (store, (_, successor)) = (call.store_mut(), parse(args)?);
+    let earlier = std::mem::replace(&mut store.fenced_for, successor);
+    if successor.is_none() && store.command_set().fences_itself() {
+        store.unfenced_from = earlier.or(store.unfenced_from);
+    }
     Ok(Reply::OK)
 }
 
@@ -60,7 +67,7 @@ pub fn is_refused(spec: &Spec) -> bool {
 
 /// Why a fenced cluster does not serve.
 pub fn cause(successor: Lineage) -> String {
-    format!("this cluster is fenced, because lineage {} has replaced it", successor.hex())
+    format!("this cluster is fenced in favour of lineage {}", successor.hex())
 }
 
 /// The reply to a refused command. Its code makes clients try another node.

@@ -58,7 +58,7 @@ pub(super) struct Savepoint {
     wall_offset: WallOffset,
     memory_limit: u64,
     default_limit: u64,
-    fenced_for: Option<Lineage>,
+    fences: (Option<Lineage>, Option<Lineage>),
 }
 
 impl Store {
@@ -77,7 +77,7 @@ impl Store {
             wall_offset: self.wall_offset,
             memory_limit: self.memory_limit,
             default_limit: self.default_limit,
-            fenced_for: self.fenced_for,
+            fences: (self.fenced_for, self.unfenced_from),
         }));
     }
 
@@ -136,7 +136,8 @@ impl Store {
         }
         self.leases.roll_back();
         self.sessions.roll_back();
-        (self.default_limit, self.fenced_for) = (savepoint.default_limit, savepoint.fenced_for);
+        self.default_limit = savepoint.default_limit;
+        (self.fenced_for, self.unfenced_from) = savepoint.fences;
         let Savepoint { capture, totals, content_bytes, counts, wall_offset, memory_limit, .. } =
             *savepoint;
         self.creations.roll_back(totals.revision);

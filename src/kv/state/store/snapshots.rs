@@ -20,6 +20,8 @@ impl Store {
     pub(in crate::kv) const DEFAULT_LIMIT_MARKER: [u8; 8] = 8u64.to_le_bytes();
     /// The same for [`Store::fenced_for`]. A restore drops the session sections, and so the fence.
     pub(in crate::kv) const FENCE_MARKER: [u8; 8] = 10u64.to_le_bytes();
+    /// The same for [`Store::unfenced_from`].
+    pub(in crate::kv) const UNFENCE_MARKER: [u8; 8] = 12u64.to_le_bytes();
 
     /// Starts a snapshot of the current state and appends the file's first bytes to `out`. Until it
     /// is finished or abandoned, each change preserves the old data that the snapshot needs.
@@ -30,9 +32,11 @@ impl Store {
             self.creations.encode().filter(|_| !is_on(Mutation::SnapshotDropsCreations));
         let default_limit = (self.default_limit > 0)
             .then(|| [Self::DEFAULT_LIMIT_MARKER, self.default_limit.to_le_bytes()].concat());
-        let fence = self.fenced_for.map(|it| [Self::FENCE_MARKER, it.0.to_le_bytes()].concat());
+        let fences =
+            [(Self::FENCE_MARKER, self.fenced_for), (Self::UNFENCE_MARKER, self.unfenced_from)]
+                .map(|(marker, other)| Some([marker, other?.0.to_le_bytes()].concat()));
         let sections = Sections::new(
-            creations.into_iter().chain(default_limit).chain(fence),
+            creations.into_iter().chain(default_limit).chain(fences.into_iter().flatten()),
             self.sessions.captured(),
             self.leases.captured(),
             self.uploads.captured(),

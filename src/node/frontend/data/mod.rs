@@ -296,6 +296,7 @@ impl DataPath {
             let mut responder = Responder {
                 clients: &mut backend.clients,
                 subscriptions: &mut backend.subscriptions,
+                prevailing: backend.members.rivals.prevailing(),
                 contacts: &backend.contacts,
                 listings: &mut self.listings,
                 long_read: &mut self.long_read,

@@ -187,6 +187,8 @@ pub fn probe(store: &Store, command: &Spec, args: Args<'_>) -> Reply {
 pub struct Responder<'a> {
     pub clients: &'a mut Clients,
     pub subscriptions: &'a mut Subscriptions,
+    /// The cluster to which this one yields, even if the store has no fence yet.
+    pub prevailing: Option<crate::types::Lineage>,
     pub contacts: &'a Contacts,
     pub listings: &'a mut Listings,
     pub long_read: &'a mut Option<LongRead>,
@@ -224,7 +226,7 @@ impl Responder<'_> {
                 return self.clients.answer(origin, denial.logged_reply(), self.effects);
             }
         }
-        if let Some(successor) = store.fenced_for
+        if let Some(successor) = store.fenced_for.or(self.prevailing)
             && !origin.scope.is_stale
             && fence::is_refused(command)
         {

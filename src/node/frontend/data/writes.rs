@@ -12,6 +12,7 @@ use super::gateway::Pending;
 use super::pending_reads::{HeldReads, Responder};
 use super::uploads::Uploader;
 use crate::kv::acl::ANONYMOUS;
+use crate::kv::commands::server::fence;
 use crate::kv::dispatch::audience::count_receivers;
 use crate::kv::dispatch::logged::{self, Logged};
 use crate::kv::dispatch::{Audience, CommandArgs, Group, Spec, Task, Trait, during};
@@ -212,6 +213,7 @@ impl DataPath {
             responder: Responder {
                 clients: &mut backend.clients,
                 subscriptions: &mut backend.subscriptions,
+                prevailing: backend.members.rivals.prevailing(),
                 contacts: &backend.contacts,
                 listings: &mut self.listings,
                 long_read: &mut self.long_read,
@@ -256,11 +258,13 @@ impl DataPath {
     }
 
     pub fn send_batches(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
-        if let Some(cause @ (Impairment::ForeignPeers | Impairment::Claimed)) =
-            backend.health.holds_writes()
-        {
-            // Waiting does not help: an operator must resolve this.
-            let (reply, clients) = (|| not_executed(cause), &mut backend.clients);
+        // Waiting does not help in these cases: an operator must resolve them.
+        let cause = match backend.health.holds_writes() {
+            Some(it @ (Impairment::ForeignPeers | Impairment::Claimed)) => Some(it.to_string()),
+            _ => backend.pending_fence().map(fence::cause),
+        };
+        if let Some(cause) = cause {
+            let (reply, clients) = (|| not_executed(&cause), &mut backend.clients);
             self.gateway.refuse_unsent(now, Duration::ZERO, reply, clients, effects);
         }
         if !self.gateway.has_output() {

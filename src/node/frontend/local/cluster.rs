@@ -58,14 +58,14 @@ fn own_name(backend: &Backend) -> Reply {
 }
 
 fn master_address(backend: &Backend) -> Reply {
-    backend.replica.leader_member().map_or(Reply::NilArray, |leader| {
+    leader(backend).map_or(Reply::NilArray, |leader| {
         let (host, port) = split_address(&leader.client);
         Reply::Array(vec![text(host), text(port.to_string())])
     })
 }
 
 fn masters(backend: &Backend) -> Reply {
-    let master = backend.replica.leader_member().map(|_| sentinel_master(backend));
+    let master = leader(backend).map(|_| sentinel_master(backend));
     Reply::Array(master.into_iter().collect())
 }
 
@@ -77,14 +77,26 @@ fn sentinels(backend: &Backend) -> Reply {
     other_members(backend, Some(backend.replica.id()), "sentinel")
 }
 
+/// The members to which clients may be sent. A fenced cluster has none.
 fn all_members(backend: &Backend) -> &[Member] {
-    backend.replica.raft().membership().members()
+    match backend.fenced_for() {
+        Some(_) => &[],
+        None => backend.replica.raft().membership().members(),
+    }
+}
+
+fn advertised(backend: &Backend, id: ServerId) -> Option<&Member> {
+    all_members(backend).iter().find(|member| member.id == id)
+}
+
+fn leader(backend: &Backend) -> Option<&Member> {
+    advertised(backend, backend.replica.raft().leader()?)
 }
 
 /// The node that CLUSTER reports as the master of all slots: the leader, or else this node, where
 /// commands wait for the next leader. Clients give up if no master is reported.
 fn slots_master(backend: &Backend) -> Option<&Member> {
-    backend.replica.leader_member().or_else(|| backend.replica.member(backend.replica.id()))
+    leader(backend).or_else(|| advertised(backend, backend.replica.id()))
 }
 
 fn is_master(backend: &Backend, member: &Member) -> bool {
@@ -96,7 +108,7 @@ fn is_up(backend: &Backend, member: &Member) -> bool {
 }
 
 fn cluster_info(backend: &Backend) -> Reply {
-    let has_leader = backend.replica.raft().leader().is_some();
+    let has_leader = leader(backend).is_some();
     let (state, slots) = if has_leader { ("ok", SLOTS) } else { ("fail", 0) };
     let (term, known) = (backend.replica.raft().current_term(), all_members(backend).len());
     let lines = format!(
@@ -175,7 +187,7 @@ fn cluster_shards(backend: &Backend) -> Reply {
 
 /// The fields of Sentinel's master description that clients use.
 fn sentinel_master(backend: &Backend) -> Reply {
-    let Some(leader) = backend.replica.leader_member() else {
+    let Some(leader) = leader(backend) else {
         return Reply::Error("ERR this node knows no leader".into());
     };
     let others = all_members(backend).len().saturating_sub(1);
@@ -195,7 +207,7 @@ fn other_members(backend: &Backend, but: Option<ServerId>, kind: &'static str) -
         let (down, link) = if is_up(backend, member) { ("", "ok") } else { (",s_down", "err") };
         let flags = format!("{kind}{down}");
         let mut fields = sentinel_fields(member.client.clone(), member, &flags);
-        let leader = backend.replica.leader_member().map(|leader| split_address(&leader.client));
+        let leader = leader(backend).map(|leader| split_address(&leader.client));
         let (host, port) = leader.unwrap_or_default();
         fields.extend([
             (Reply::Word("master-link-status"), Reply::Word(link)),

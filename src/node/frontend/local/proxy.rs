@@ -63,17 +63,19 @@ fn status(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
         ])
     });
     let reads_by_lease = ReadMode::of_node(&backend.config) == ReadMode::Lease;
+    let needs_login = !backend.auth.is_open(&backend.config, backend.replica.store().users());
     let parts = [
         state,
         Reply::Integer(backend.replica.raft().is_leader().into()),
         Reply::Integer(backend.members.lineage().0.cast_signed()),
         Reply::Array(members.collect()),
     ];
-    let needs_login = !backend.auth.is_open(&backend.config, backend.replica.store().users());
-    // The reply ends with the last flag that is set.
-    let flags = [reads_by_lease, needs_login].map(|flag| Reply::Integer(flag.into()));
-    let count = if needs_login { 2 } else { usize::from(reads_by_lease) };
-    Ok(Reply::Array(parts.into_iter().chain(flags.into_iter().take(count)).collect()))
+    let unfenced_from = backend.replica.store().unfenced_from.unwrap_or_default();
+    let landmarks = backend.subscriptions.landmarks().map(|it| [it.index, it.time]);
+    let numbers = [reads_by_lease.into(), needs_login.into(), unfenced_from.0];
+    let numbers = numbers.iter().chain(landmarks.as_flattened());
+    let numbers = numbers.map(|number| Reply::Integer(number.cast_signed()));
+    Ok(Reply::Array(parts.into_iter().chain(numbers).collect()))
 }
 
 fn check(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {

@@ -46,7 +46,8 @@ fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     if let Err(why) = call.backend.check_following() {
         return Ok(why.reply());
     }
-    let (database, client) = (call.client().settings.database, (call.id, call.client().is_proxied));
+    let database = call.client().settings.database;
+    let client = (call.id, call.client().is_proxied, call.client().is_covered);
     let Backend { subscriptions, replica, .. } = &mut *call.backend;
     Ok(subscriptions.begin_watch(replica, call.now, client, database, args))
 }

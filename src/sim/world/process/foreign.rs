@@ -2,7 +2,7 @@
 
 use super::Process;
 use crate::proto::hello::{Hello, Refusal};
-use crate::types::{Incarnation, Lineage, LogIndex, Revision, ServerId};
+use crate::types::{Incarnation, Lineage, LogIndex, ServerId};
 
 /// One process in this many shares its address with a member of the other cluster.
 const FOREIGN_IN: u64 = 4;
@@ -19,7 +19,7 @@ impl Process {
         }
         let is_unused = self.node.raft().membership().members().len() == 1
             && self.node.raft().membership_index() == LogIndex(1)
-            && self.node.machine().store().committed_revision() == Revision::ZERO;
+            && !self.node.machine().is_used();
         if std::mem::replace(&mut self.has_met_foreign_cluster, true) && is_unused {
             return;
         }

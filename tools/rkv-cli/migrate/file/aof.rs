@@ -51,14 +51,34 @@ pub fn refusal(path: &Path, what: &str) -> String {
     format!("{} {what}, which rkv-cli cannot replay. {advice}", name_of(path))
 }
 
-/// The warning for the snapshot with which an AOF starts.
-pub fn base_warning(path: &Path) -> String {
-    format!(
-        "warning: {} is only the base of an append-only file (AOF), and lacks any writes since the \
-         AOF was last rewritten. {}",
-        name_of(path),
-        find_manifest(path).map_or(FIND_DIRECTORY.into(), convert_directory)
-    )
+/// Checks the snapshot with which an AOF starts. Fails if later writes lie beside it. Returns a problem
+/// if the rest of the AOF is elsewhere.
+pub fn check_base(path: &Path) -> anyhow::Result<Option<String>> {
+    let file = path.file_name().unwrap_or_default().to_string_lossy();
+    let mut sizes = Vec::new();
+    // The name is `NAME.NUMBER.base.rdb`.
+    if let Some((name, _)) = file.split_once(".base.").and_then(|(start, _)| start.rsplit_once('.'))
+    {
+        for entry in std::fs::read_dir(path.with_file_name("."))? {
+            let other = entry?.path();
+            let text = other.file_name().unwrap_or_default().to_string_lossy();
+            if text.starts_with(&format!("{name}.")) && text.contains(".incr.aof") {
+                sizes.push(other.metadata()?.len());
+            }
+        }
+    }
+    if sizes.iter().any(|size| *size > 0) {
+        let what = "is the base of an append-only file (AOF) with later commands beside it";
+        anyhow::bail!(refusal(path, what));
+    }
+    Ok(sizes.is_empty().then(|| {
+        format!(
+            "{} is only the base of an append-only file (AOF), and lacks any writes since the AOF \
+             was last rewritten. {}",
+            name_of(path),
+            find_manifest(path).map_or(FIND_DIRECTORY.into(), convert_directory)
+        )
+    }))
 }
 
 fn quoted(text: &str) -> String {

@@ -147,8 +147,13 @@ fn temporary_copy(
 }
 
 /// Fails if more data follows the RDB file that `survey` describes, and warns if that file may be
-/// incomplete or damaged.
-pub fn check_end(mut file: &File, path: &Path, survey: &Survey, report: &Report) -> Result<()> {
+/// damaged. Returns why it may be incomplete.
+pub fn check_end(
+    mut file: &File,
+    path: &Path,
+    survey: &Survey,
+    report: &Report,
+) -> Result<Option<String>> {
     let (name, end) = (name_of(path), survey.bytes);
     file.seek(SeekFrom::Start(end))?;
     let mut rest = BufReader::new(file);
@@ -163,9 +168,10 @@ pub fn check_end(mut file: &File, path: &Path, survey: &Survey, report: &Report)
     // or the commands.
     let mut formats = (0..head.len()).map(|at| identify(&head[at..]));
     let has_commands = head.windows(3).any(|it| it == b"\r\n$") || identify(&head) == Format::Aof;
+    let mut doubt = None;
     if head.is_empty() {
         if survey.is_aof_base || aof::is_named_as_part(path) {
-            report.note(&aof::base_warning(path));
+            doubt = aof::check_base(path)?;
         }
     } else if formats.any(|it| it == Format::Rdb) || identify(&head) == GZIP {
         let advice = "import each file separately, with --merge";
@@ -173,7 +179,7 @@ pub fn check_end(mut file: &File, path: &Path, survey: &Survey, report: &Report)
     } else if survey.is_aof_base || has_commands {
         let what = format!("is an append-only file (AOF) with commands after offset {end}");
         bail!(aof::refusal(path, &what));
-    } else if survey.ending == Ending::Bare {
+    } else if survey.ending != Ending::Verified {
         // Without a checksum, one damaged byte can look like the end marker.
         bail!(
             "{name} continues after its end at offset {end}, and has no checksum, so it is probably \
@@ -189,7 +195,7 @@ pub fn check_end(mut file: &File, path: &Path, survey: &Survey, report: &Report)
     if survey.ending != Ending::Verified {
         report.note(&format!("warning: {name} has no checksum, so damage can go unnoticed"));
     }
-    Ok(())
+    Ok(doubt)
 }
 
 /// Skips the zeros with which a file is padded to a block size, and white space.

@@ -18,6 +18,7 @@ mod compare;
 mod large;
 mod source;
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::path::Path;
 
@@ -38,7 +39,7 @@ use super::copy::copy_libraries;
 use super::load;
 use super::server::{ByteStrings, PAGE, Result, Server, byte_strings, flatten, info_field};
 use super::sizes::Sizes;
-use super::{Arguments, Report, describe_key};
+use super::{Arguments, EMPTY_SOURCE, Report, check_prune, describe_key, leased};
 use crate::connect::connector;
 use compare::Found;
 
@@ -51,7 +52,7 @@ const SET_BYTES: usize = 64;
 #[command(next_help_heading = "From a raftkv backup")]
 pub struct BackupArguments {
     /// Take the keys as they were at this time, such as 2026-01-31T14:05:00+01:00, seconds since
-    /// 1970 or "10m ago". A time without a zone is UTC
+    /// 1970 or "10m ago". A time needs a zone, unless this machine uses UTC
     #[arg(long, value_name = "TIME")]
     until: Option<Moment>,
 
@@ -72,9 +73,18 @@ pub struct BackupArguments {
     #[arg(long)]
     dry_run: bool,
 
-    /// Refuse a backup of another cluster, or from before this cluster was last restored
+    /// Refuse a backup of another cluster, or from before this cluster was last restored. This is
+    /// the default with --replace or --prune
     #[arg(long)]
     same_cluster: bool,
+
+    /// Accept such a backup, even of a cluster with another name
+    #[arg(long, conflicts_with = "same_cluster")]
+    other_cluster: bool,
+
+    /// Accept a backup that may lack writes, or was taken during a live migration
+    #[arg(long)]
+    allow_incomplete: bool,
 
     #[command(flatten)]
     keys: KeyFiles,
@@ -102,6 +112,8 @@ pub fn select(
         if !is_used
             && !options.dry_run
             && !options.same_cluster
+            && !options.other_cluster
+            && !options.allow_incomplete
             && options.keys.identities.is_empty()
         {
             return Ok(None);
@@ -114,8 +126,8 @@ pub fn select(
             _ => format!("no such file or directory is at {source}"),
         };
         bail!(
-            "--identity, --until, --before-revision, --pattern, --db, --dry-run and --same-cluster \
-             are for an import from a raftkv backup, and {problem}"
+            "--identity, --until, --before-revision, --pattern, --db, --dry-run, --same-cluster, \
+             --other-cluster and --allow-incomplete are for an import from a raftkv backup, and {problem}"
         );
     };
     if !is_import {
@@ -126,6 +138,9 @@ pub fn select(
     }
     if selected.zip(options.db).is_some_and(|(first, second)| first != second) {
         bail!("--db is given twice, with different databases");
+    }
+    if let Some(moment) = options.until {
+        eprintln!("{}", moment.explain().map_err(anyhow::Error::msg)?);
     }
     let of_url = Some(connector().database()).filter(|database| *database > 0);
     arguments.backup.db = options.db.or(selected).or(of_url);
@@ -160,6 +175,8 @@ struct Import<'a> {
     /// The keys that the cluster may evict.
     cache_keys: CacheKeys,
     database: u8,
+    /// The keys of that database that are on live leases.
+    leased: BTreeSet<Vec<u8>>,
     counts: Counts,
 }
 
@@ -185,9 +202,7 @@ pub fn run(
             "set auth.password_file on every node",
         )?;
     }
-    if pattern.is_none() && db.is_none() {
-        import_libraries(&mut cluster, &machine, arguments, report)?;
-    }
+    let is_whole = pattern.is_none() && db.is_none();
     let pattern = pattern.clone().map_or(b"*".into(), std::ffi::OsString::into_encoded_bytes);
     let (machine, counts, cache_keys) = (&machine, Counts::default(), cache_keys(&mut cluster)?);
     let mut import = Import {
@@ -199,18 +214,17 @@ pub fn run(
         pattern,
         cache_keys,
         database: 0,
+        leased: BTreeSet::new(),
         counts,
     };
     let databases = (0..limits::DATABASES).filter(|database| db.is_none_or(|db| db == *database));
     let total: usize = databases.clone().map(|database| import.keys(database).count()).sum();
-    if total == 0 && arguments.prune && !dry_run && db.is_none() && import.pattern == b"*" {
-        bail!(
-            "the backup has no keys at that point, so --prune would delete all keys; \
-                    nothing was changed. To do that, use FLUSHALL"
-        );
-    }
     if total == 0 {
-        import.report.note("warning: the backup has no matching key at that point");
+        check_prune(arguments, Some(EMPTY_SOURCE).filter(|_| !dry_run))?;
+        import.report.problem("the backup has no matching key at that point");
+    }
+    if is_whole {
+        import_libraries(&mut import.cluster, machine, arguments, import.report)?;
     }
     import
         .report
@@ -235,9 +249,13 @@ pub fn run(
         let evicted = if evicted > 0 { format!(", evicted: {evicted}") } else { String::new() };
         return Ok(format!("verified: {unchanged}, {rest}{evicted}"));
     }
-    if copied == 0 && !arguments.backup.names_a_point() && location.is_directory()? {
-        import.report.note(
-            "warning: nothing was copied from the backup's latest state, which includes any mistake; \
+    if copied + deleted == 0
+        && total > 0
+        && !arguments.backup.names_a_point()
+        && location.is_directory()?
+    {
+        import.report.problem(
+            "nothing was copied from the backup's latest state, which includes any mistake; \
              choose an earlier one with --before-revision or --until",
         );
     }
@@ -293,6 +311,9 @@ impl<'a> Import<'a> {
             return Ok(());
         }
         self.cluster.0.command(&["SELECT", &self.database.to_string()])?;
+        if self.arguments.replace || self.arguments.prune {
+            self.leased = leased::keys(&mut self.cluster)?;
+        }
         while keys.peek().is_some() {
             let page: Vec<_> = keys.by_ref().take(PAGE).collect();
             self.report.bar.inc(page.len() as u64);
@@ -339,6 +360,10 @@ impl<'a> Import<'a> {
             }
             Found::Missing if *verify => self.problem(key.name, "it is missing in the cluster"),
             Found::Different if *verify => self.problem(key.name, "it differs from the backup"),
+            _ if self.leased.contains(key.name) => {
+                self.counts.leased += 1;
+                self.report.leave_leased(self.database.into(), key.name);
+            }
             Found::Unreadable(error) if *verify || !replace => {
                 self.counts.kept += 1;
                 self.problem(key.name, &format!("kept: it cannot be compared: {error}"));
@@ -450,13 +475,14 @@ impl<'a> Import<'a> {
             names.retain(|name| {
                 key_export::keys(store, database, name).next().is_none_or(|key| key.name != name)
             });
-            self.counts.deleted += names.len() as u64;
             if self.arguments.backup.dry_run {
+                names.retain(|name| !self.leased.contains(name));
+                self.counts.deleted += names.len() as u64;
                 names.iter().try_for_each(|name| self.announce(name, "would be deleted"))?;
             } else {
-                for page in names.chunks(PAGE) {
-                    self.cluster.0.command(&[&byte_strings(&[b"UNLINK"]), page].concat())?;
-                }
+                let names = (database.into(), names);
+                self.counts.deleted +=
+                    leased::delete_others(&mut self.cluster, names, self.report)?;
             }
             if cursor == b"0" {
                 return Ok(());

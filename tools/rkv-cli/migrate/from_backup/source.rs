@@ -11,7 +11,7 @@ use anyhow::{Context as _, bail};
 use raftkv::backup::archive::Archive;
 use raftkv::backup::history::{Point, Restored, only_lineage, with_histories};
 use raftkv::backup::location::Location;
-use raftkv::backup::snapshot::{self, name_warning};
+use raftkv::backup::snapshot::{self, name_warning, refuse_unless};
 use raftkv::backup::time::show_time;
 use raftkv::backup::{Error, ErrorKind};
 use raftkv::client::Wire;
@@ -47,7 +47,7 @@ pub fn locate(source: &str) -> raftkv::backup::Result<Option<Location>> {
 
 pub fn load(
     location: &Location,
-    Arguments { backup: arguments, verify: is_comparison, .. }: &Arguments,
+    Arguments { backup: arguments, verify: is_comparison, replace, prune, .. }: &Arguments,
     cluster: &mut Server,
     report: &Report,
 ) -> Result<StateMachine> {
@@ -55,23 +55,24 @@ pub fn load(
     let name =
         info_field(&info, "raft_cluster").context("the destination is not a raftkv cluster")?;
     let warn = |warning: String| report.note(&format!("warning: {warning}"));
-    arguments.until.iter().for_each(|moment| report.note(&moment.explain()));
+    let only_reads = *is_comparison || arguments.dry_run;
     let timeout = std::time::Duration::from_secs(5);
     let connection = connector().open(cluster.0.endpoint(), Wire::Frames, timeout);
     let own = connection.ok().and_then(|mut it| it.call(&["PING"], timeout).ok().and(it.lineage()));
     let check_origin = |header: &SnapshotHeader, lineage| {
         let warning = name_warning(header, lineage, name);
-        if arguments.same_cluster && !own.is_some_and(|own| snapshot::is_of(header, name, own)) {
-            let problem = warning.unwrap_or(
-                "this is a backup of another cluster, or from before the last restore".into(),
-            );
+        let is_own = own.is_some_and(|own| snapshot::is_of(header, name, own));
+        let must_be_own =
+            arguments.same_cluster || (*replace || *prune) && !arguments.other_cluster;
+        let other = "this is a backup of another cluster, or from before the last restore";
+        let problem = warning.or((must_be_own && !is_own).then(|| other.to_owned()));
+        if let Some(problem) = problem.as_ref().filter(|_| arguments.same_cluster) {
             let problem = format!("{problem}; --same-cluster refuses it, and nothing was changed");
             return Err(Error::new(ErrorKind::Refused, location, problem));
         }
-        warning.into_iter().for_each(warn);
-        Ok(())
+        refuse_unless((arguments.other_cluster || only_reads, "--other-cluster"), location, problem)
     };
-    let machine = if location.is_directory()? {
+    let (header, machine) = if location.is_directory()? {
         with_histories(location, &keys, |histories| {
             // The mistake to undo is normally in the cluster's current lineage. But `--verify` is
             // used to check a restore, and comparing the cluster with its own lineage would not
@@ -84,7 +85,7 @@ pub fn load(
             history.skipped().into_iter().for_each(warn);
             check_origin(&header, history.lineage())?;
             report.note(&format!("reading {}", history.location()));
-            Ok(machine)
+            Ok((header, machine))
         })?
     } else if arguments.names_a_point() {
         let rule = "--until and --before-revision need the directory of a continuous backup";
@@ -92,16 +93,11 @@ pub fn load(
     } else {
         let (header, machine) =
             snapshot::load(location, &keys, Some("loading"), &mut Salvage::none())?;
-        if header.is_incomplete() {
-            let advice = "restore it with --allow-incomplete, and import from that cluster";
-            bail!("{location}: {}; {advice}", snapshot::INCOMPLETE_WARNING);
-        }
         check_origin(&header, None)?;
-        machine
+        (header, machine)
     };
-    if snapshot::is_migrating(&machine) {
-        warn("a live migration was in progress at that point, so keys may be incomplete".into());
-    }
+    let incomplete = snapshot::incompleteness(&header, snapshot::is_migrating(&machine));
+    refuse_unless((arguments.allow_incomplete, "--allow-incomplete"), location, incomplete)?;
     let (store, time) = (machine.store(), show_time(machine.unix_ms(machine.store().clock())));
     report.note(&format!("the backup's data is as of {time}, revision {}", store.revision()));
     Ok(machine)

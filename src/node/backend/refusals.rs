@@ -1,0 +1,82 @@
+//! The reasons for which a node that follows its cluster refuses data commands all the same.
+//!
+//! In each of them the node could answer, but its answer might be wrong or might conflict with that of
+//! another cluster. Administration still works, because that is how the operator ends the refusal.
+
+use super::Backend;
+use super::health::Impairment;
+use super::readiness::NotReady;
+use crate::kv::commands::server::fence;
+use crate::kv::dispatch::Spec;
+use crate::node::notices::CLUSTER_MISMATCH;
+use crate::types::{Instant, Lineage};
+
+impl Backend {
+    /// The cluster to which this one yields, even if that fence is not committed yet.
+    #[inline]
+    pub fn fenced_for(&self) -> Option<Lineage> {
+        self.replica.store().fenced_for.or(self.members.rivals.prevailing())
+    }
+
+    /// Why this node refuses data commands on their arrival. A committed fence is not such a reason,
+    /// because the store enforces it, and still gives a resent write its first reply.
+    #[inline]
+    pub fn refusal(&self) -> Option<NotReady<'static>> {
+        if self.health.serves_data { None } else { self.find_refusal() }
+    }
+
+    /// [`Backend::refusal`], if it covers this data command.
+    pub fn refusal_of(&self, command: &Spec, is_stale_read: bool) -> Option<NotReady<'static>> {
+        self.refusal().filter(|why| match why {
+            NotReady::Impaired(Impairment::Claimed) => true,
+            NotReady::Contradicted => fence::is_refused(command),
+            _ => fence::is_refused(command) && !is_stale_read,
+        })
+    }
+
+    pub(super) fn find_refusal(&self) -> Option<NotReady<'static>> {
+        let (raft, impairment) = (self.replica.raft(), self.health.holds_writes());
+        if let Some(other) = self.pending_fence() {
+            Some(NotReady::Fenced(other))
+        } else if let Some(cause @ (Impairment::Claimed | Impairment::ForeignPeers)) = impairment {
+            Some(NotReady::Impaired(cause))
+        } else if raft.is_contradicted() {
+            Some(NotReady::Contradicted)
+        } else if let Some(problem) = self.members.misplacement(&self.config, &self.replica) {
+            Some(NotReady::Misplaced(problem))
+        } else {
+            raft.membership().waiting_founder().map(NotReady::Founding)
+        }
+    }
+
+    /// The cluster to which this one yields, while the store has no fence.
+    #[inline]
+    pub fn pending_fence(&self) -> Option<Lineage> {
+        self.members.rivals.prevailing().filter(|_| self.replica.store().fenced_for.is_none())
+    }
+
+    /// On the leader, logs the fence before this turn's writes.
+    #[inline]
+    pub fn record_fence(&mut self, now: Instant) {
+        if let Some(other) = self.pending_fence() {
+            self.replica.log_fence(now, other);
+        }
+    }
+
+    /// Renews the flag that lets [`Backend::refusal`] return at once, and logs a new refusal.
+    pub(super) fn review_refusal(&mut self) {
+        let refusal = self.find_refusal();
+        self.health.serves_data = refusal.is_none();
+        self.health.has_logged_refusal &= refusal.is_some();
+        let notice = match refusal {
+            _ if self.health.has_logged_refusal => return,
+            Some(NotReady::Fenced(other)) => {
+                format!("{CLUSTER_MISMATCH}: {}; run `rkv-cli status`", fence::cause(other))
+            }
+            Some(why @ (NotReady::Misplaced(_) | NotReady::Founding(_))) => why.cause(),
+            _ => return,
+        };
+        self.health.has_logged_refusal = true;
+        self.notices.push(notice);
+    }
+}
