@@ -23,7 +23,8 @@ ca_roots() {
       cat "$bundle"
       return
     done
-    echo "warning: the image gets no CA roots; install ca-certificates or set IMAGE_CA_BUNDLE" >&2
+    echo "this machine has no CA roots for the image; install ca-certificates, or set IMAGE_CA_BUNDLE (to /dev/null for none)" >&2
+    return 1
   fi
 }
 

@@ -56,8 +56,10 @@ def api_server(tmp_path_factory, kubernetes_version):
 def control_plane(api_server):
     flags = f"--kubeconfig={os.environ['KUBECONFIG']}", "--secure-port=0", "--leader-elect=false"
     controllers = "--controllers=statefulset,garbagecollector,pvc-protection"
+    # As in a real cluster, admission then sees which controller has sent a request.
+    accounts = "--use-service-account-credentials"
     with (
-        background("kube-controller-manager", *flags, controllers),
+        background("kube-controller-manager", *flags, controllers, accounts),
         background("kube-scheduler", *flags),
     ):
         yield

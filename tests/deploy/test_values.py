@@ -1,6 +1,7 @@
 """Every value of the chart takes effect or is refused."""
 
 import re
+from contextlib import nullcontext
 
 import pytest
 import yaml
@@ -16,14 +17,25 @@ def values_file(*assignments):
         path, value = assignment.split(": ", 1)
         *parents, key = path.split(".")
         lines.append(
-            "".join(f"{it}: {{" for it in parents) + f"{key}: {value}" + "}" * len(parents)
+            "".join(f"{it}: {{" for it in parents)
+            + f"{key}: {value}"
+            + "}" * len(parents)
         )
     return "\n".join(lines)
 
 
 class Rendered:
     def __init__(self, *assignments, chart=CHART, flags=()):
-        command = ("helm", "template", "raftkv", chart, "-f", "-", f"--set={OPEN}", *flags)
+        command = (
+            "helm",
+            "template",
+            "raftkv",
+            chart,
+            "-f",
+            "-",
+            f"--set={OPEN}",
+            *flags,
+        )
         self.text = run(*command, stdin=values_file(*assignments))
         self.objects = {item["kind"]: item for item in yaml.safe_load_all(self.text)}
         stateful_set = self.objects["StatefulSet"]
@@ -111,12 +123,14 @@ def test_valid_values_are_accepted():
         flags=["--set-string=image.tag=20261231"],
     )
     assert rendered.container["image"] == "raftkv:20261231"
-    assert '"runAsUser":1000680000' in rendered.text
+    assert "runAsUser: 1000680000" in rendered.text
     assert environment(rendered.container)["RAFTKV_LIMITS_MAX_MEMORY"] == "1073741824"
 
 
 def test_values_of_a_parent_chart_are_accepted(tmp_path):
-    (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: parent, version: 1.0.0}")
+    (tmp_path / "Chart.yaml").write_text(
+        "{apiVersion: v2, name: parent, version: 1.0.0}"
+    )
     run("helm", "package", CHART, "-d", tmp_path / "charts")
     values = "global.domain: mine", "raftkv: {enabled: true, backup: {enable: true}}"
     (problem,) = problems(*values, chart=tmp_path)
@@ -128,15 +142,24 @@ def test_chart_knows_every_setting():
     documented = set(re.findall(r"^\| `(\w+\.\w+)`", table, re.MULTILINE))
     sections = yaml.safe_load((CHART / "known-values.yaml").read_text())["settings"]
     known = {f"{section}.{key}" for section, keys in sections.items() for key in keys}
-    assert known == documented | {"listen.client", "listen.peer", "listen.http", "upgrade.hold"}
+    assert known == documented | {
+        "listen.client",
+        "listen.peer",
+        "listen.http",
+        "upgrade.hold",
+    }
 
 
 def test_join_keeps_the_first_pod_of_a_grown_cluster_from_bootstrapping():
-    peers = [f"raftkv-{n}.raftkv-headless.default.svc.cluster.local:7201" for n in range(3)]
+    peers = [
+        f"raftkv-{n}.raftkv-headless.default.svc.cluster.local:7201" for n in range(3)
+    ]
 
     def joined_by(ordinal, *assignments):
         rendered = Rendered("initialMembers: 1", *assignments, flags=["-n", "default"])
-        variables = environment(rendered.container) | {"RAFTKV_HOSTNAME": f"raftkv-{ordinal}"}
+        variables = environment(rendered.container) | {
+            "RAFTKV_HOSTNAME": f"raftkv-{ordinal}"
+        }
         shown = run("env", *map("=".join, variables.items()), BIN / "raftkvd", "check")
         return re.findall(r"^\s*join\W+(.*)", shown, re.MULTILINE)
 
@@ -153,13 +176,29 @@ def test_null_setting_is_unset():
 
 @pytest.mark.parametrize(
     "drain",
-    ["60s", "2m", "1m 30s", "1.5min", "90 seconds", "45000ms", "45000millis", "6e4", "0", "''"]
+    [
+        "60s",
+        "2m",
+        "1m 30s",
+        "1.5min",
+        "90 seconds",
+        "45000ms",
+        "45000millis",
+        "6e4",
+        "0",
+        "''",
+    ]
     + ["'60000'", "'060000'", "'60_000'", "auto"],
 )
 def test_chart_and_server_read_the_same_drain(drain):
     rendered = Rendered(f"settings.client.drain_ms: {drain}")
     name = "RAFTKV_CLIENT_DRAIN_MS"
-    shown = run("env", f"{name}={environment(rendered.container)[name]}", BIN / "raftkvd", "check")
+    shown = run(
+        "env",
+        f"{name}={environment(rendered.container)[name]}",
+        BIN / "raftkvd",
+        "check",
+    )
     drain_ms = int(re.search(r"drain_ms\D+(\d+)", shown)[1])
     assert rendered.pod["terminationGracePeriodSeconds"] == drain_ms // 1000 + 25
 
@@ -170,12 +209,16 @@ def test_chart_and_server_read_the_same_drain(drain):
         ("settings.client.drain_ms=34s", True),
         ("settings.client.drain_ms=null", True),
         ("settings.client.drain_ms=35s", False),
+        ("settings.client.drain_ms=35s,dnsCacheSeconds=60", True),
+        ("dnsCacheSeconds=60", False),
+        ("settings.client.drain_ms=0,dnsCacheSeconds=0", False),
         ("settings.client.drain_ms=0,replicas=1,initialMembers=1", False),
     ],
 )
-def test_notes_mention_a_short_drain(values, is_short):
-    notes = run("helm", "install", "raftkv", CHART, "--dry-run=client", f"--set={OPEN},{values}")
-    assert ("drain_ms is too short" in notes) == is_short
+def test_short_drain_is_refused(values, is_short):
+    refusal = pytest.raises(ChildProcessError, match="drain_ms is too short")
+    with refusal if is_short else nullcontext():
+        Rendered(flags=["--kube-version=1.33.0", f"--set={values}"])
 
 
 @pytest.mark.parametrize(
@@ -191,5 +234,7 @@ def test_notes_mention_a_short_drain(values, is_short):
     ],
 )
 def test_helm_or_kubernetes_reports_the_other_mistakes(api_server, assignment, cause):
-    script = 'helm install raftkv "$0" -f - 2>&1; helm uninstall raftkv --ignore-not-found'
+    script = (
+        'helm install raftkv "$0" -f - 2>&1; helm uninstall raftkv --ignore-not-found'
+    )
     assert cause in run("sh", "-c", script, CHART, stdin=values_file(assignment))

@@ -5,22 +5,37 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# The name of the StatefulSet and the service, in at most 45 characters. Never change it later.
+# The name of the StatefulSet and the service, in at most 45 characters. It cannot change later.
 fullnameOverride: ""
 # Labels for all objects and pods, but not for the nodes' volume claims.
 commonLabels: {}
 
 replicas: 3
-# The pods that bootstrap the cluster. Further pods wait for RAFT ADD. Never raise it later.
+# The pods that bootstrap the cluster. Further pods wait for RAFT ADD. It cannot be raised later.
 initialMembers: 3
-# Once a cluster with one initial member has grown, list the added pods as HOST:7201. The first pod
+# Before a cluster with one initial member grows, list the further pods as HOST:7201. The first pod
 # then never bootstraps, so it cannot start a second cluster after losing its volume.
 join: []
 clusterDomain: cluster.local
+# How long the cluster's DNS caches an address. A rollout pauses 5 s longer, or not at all for 0.
+dnsCacheSeconds: 30
 # How long a rollout waits after each pod. Kubernetes ignores it before 1.34; see drain_ms.
 minReadySeconds: 35
 # A rollout replaces only the pods with this ordinal or a higher one.
 rolloutPartition: 0
+# Replace a pod only when it is deleted.
+manualRollout: false
+
+# Keeps a rollout from stopping a node that the quorum needs; see docs/KUBERNETES.md.
+quorumGuard:
+  # `helm upgrade` reads the pods, and refuses such a rollout.
+  check: true
+  # A cluster-wide ValidatingAdmissionPolicy pauses it. `auto` adds one only where Helm cannot read the
+  # pods, as under `helm template` and Argo CD, and only for Kubernetes 1.30 or later.
+  admissionPolicy: auto
+# Lets the upgrade to this revision of the release pass although it harms the running cluster.
+# The refusal gives the number.
+forceRevision: 0
 
 # Sections and keys as in docs/CONFIGURATION.md.
 settings:
@@ -28,7 +43,7 @@ settings:
   # auth: {protected_mode: false}
   client:
     # How long a terminating pod keeps serving, such as 60s. Its grace period is 25 s longer.
-    # `auto` is at least 5 s, and long enough for a rollout to outlast a DNS cache of 30 s.
+    # `auto` is at least 5 s, and long enough for a rollout to outlast dnsCacheSeconds.
     drain_ms: auto
   # These accept IPv4 and IPv6. On a kernel without IPv6, use ":7101" and so on. Keep the ports.
   listen:

@@ -43,3 +43,82 @@ the restore is needed. A test compares these lists with the templates.
 {{- end }}
 {{- end }}
 {{- end }}
+
+{{/* The override names one revision, so that `--reuse-values` does not carry it into later upgrades. */}}
+{{- define "raftkv.isForced" -}}
+{{ if eq (int .Values.forceRevision) .Release.Revision }}true{{ end }}
+{{- end }}
+
+{{/*
+Refuses an upgrade that would harm the running cluster. It lists all reasons at once, because one
+override covers them all. Takes a list: the root context and the new pod template.
+*/}}
+{{- define "raftkv.checkUpgrade" -}}
+{{- $root := first . }}
+{{- $values := $root.Values }}
+{{- $namespace := $root.Release.Namespace }}
+{{- $name := include "raftkv.name" $root }}
+{{- if and $root.Release.IsUpgrade (not (include "raftkv.isForced" $root)) }}
+{{- $live := lookup "apps/v1" "StatefulSet" $namespace $name }}
+{{- $problems := list }}
+
+{{- if dig "check" true ($values.quorumGuard | default dict) }}
+  {{- $pods := dict }}
+  {{- $isGrown := false }}
+  {{- range $ordinal := until (dig "spec" "replicas" 0 $live | max $values.replicas | int) }}
+    {{- $pod := lookup "v1" "Pod" $namespace (print $name "-" $ordinal) }}
+    {{- $_ := set $pods (toString $ordinal) $pod }}
+    {{- $isGrown = or $isGrown (and $ordinal (lt $ordinal (int $values.replicas)) (include "raftkv.isReady" $pod)) }}
+  {{- end }}
+  {{- $problems = dict "root" $root "live" $live "pods" $pods "template" (last .) | include "raftkv.quorumProblem" | append $problems }}
+  {{- if and $isGrown (include "raftkv.missingJoin" $root) }}
+    {{- $problems = printf "%s-0 would not start, because initialMembers is 1 and the cluster has other members. Add %s" $name (include "raftkv.missingJoin" $root) | append $problems }}
+  {{- end }}
+{{- end }}
+
+{{- if $live }}
+  {{- $size := include "raftkv.discoverySize" $live.spec.template | int }}
+  {{- if lt $size (include "raftkv.discoverySize" (last .) | int) }}
+    {{- $problems = printf "It would raise initialMembers, which is only for the first start. Keep initialMembers=%d, raise replicas, and add the pods with RAFT ADD." $size | append $problems }}
+  {{- end }}
+  {{- if and ($values.networkPolicy).enabled (not $values.networkPolicy.clients) }}
+    {{- if not (lookup "networking.k8s.io/v1" "NetworkPolicy" $namespace $name) }}
+      {{- $problems = append $problems "The new network policy would cut off every application. List the applications, their proxies and Prometheus in networkPolicy.clients." }}
+    {{- end }}
+  {{- end }}
+{{- else }}
+  {{- /* A restore that has not begun has left no mark on the volume. */}}
+  {{- with lookup "batch/v1" "Job" $namespace (print $name "-restore") }}
+    {{- if not .status.completionTime }}
+      {{- $problems = printf "The job %s-restore has not succeeded, so the nodes would start without the data. Wait for it, or repeat the restore." $name | append $problems }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
+{{- with compact $problems }}
+{{- fail (printf "this upgrade is refused, and nothing was changed.\n  - %s\nTo upgrade anyway, add --set forceRevision=%d" (join "\n  - " .) $root.Release.Revision) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The number of initial members in a pod template. */}}
+{{- define "raftkv.discoverySize" -}}
+{{- range (first .spec.containers).env }}
+{{- if eq .name "RAFTKV_DISCOVERY_SIZE" }}{{ .value }}{{ end }}
+{{- end }}
+{{- end }}
+
+{{/* The flag that sets `join`, if the first pod needs it before it can have other members. */}}
+{{- define "raftkv.missingJoin" -}}
+{{- $isSet := .Values.join }}
+{{- range .Values.extraEnv }}
+{{- $isSet = or $isSet (eq .name "RAFTKV_JOIN") }}
+{{- end }}
+{{- if and (eq (int .Values.initialMembers) 1) (gt (int .Values.replicas) 1) (not $isSet) }}
+{{- $peers := list }}
+{{- range untilStep 1 (int .Values.replicas) 1 }}
+{{- $peers = printf "%s-%d.%s:7201" (include "raftkv.name" $) . (include "raftkv.domain" $) | append $peers }}
+{{- end -}}
+--set 'join={{ join "," $peers | printf "{%s}" }}'
+{{- end }}
+{{- end }}
