@@ -6,13 +6,13 @@ from harness import HOST, SMALL_LOG, TIMEOUT_S, Node, wait_for
 from lineages import (
     assert_never_serves,
     copy_directory,
+    data_files,
     error_of,
     lineage,
     raftkvd,
     restart,
     stale_read,
 )
-from panicking import files
 from transfer import execute, text_of
 from verdicts import eventually, status
 
@@ -136,9 +136,9 @@ def test_readdress_keeps_the_writes_that_one_node_lacks(new_cluster, missing):
     for node in new.nodes:
         raftkvd(node, "readdress")
         assert list(node.data.glob("before-*"))
-        written = files(node)
+        written = data_files(node)
         raftkvd(node, "readdress")
-        assert files(node) == written
+        assert data_files(node) == written
         raftkvd(node, "check")
     for node in behind, follower:
         node.start()
@@ -165,10 +165,10 @@ def test_readdress_needs_a_stopped_node_and_a_majority_of_the_voters(new_cluster
     assert "in use" in raftkvd(old.nodes[0], "readdress", code=1)
     old.kill()
     node, other, _ = clone(old, new_cluster).nodes
-    before = files(node)
+    before = data_files(node)
     node.members = [node]
-    assert "majority" in raftkvd(node, "readdress", code=1)
-    assert files(node) == before
+    assert "the members are 1, 2, 3" in raftkvd(node, "readdress", code=1)
+    assert data_files(node) == before
 
     # The copy must not dial the original of a member that its file leaves out.
     node.members = [node, other]

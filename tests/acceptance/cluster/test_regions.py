@@ -1,6 +1,7 @@
 """Follows docs/REGIONS.md: a learner takes over, the old voters return, and the way back."""
 
 import shutil
+import time
 
 import pytest
 import requests
@@ -20,6 +21,7 @@ from lineages import (
     FENCED,
     Regions,
     assert_never_serves,
+    data_files,
     error_of,
     fenced_for,
     join,
@@ -30,7 +32,6 @@ from lineages import (
     take_over,
     wait_refusing,
 )
-from panicking import files
 from verdicts import cli, dashboard, eventually, follow, outline, problem, status
 
 pytestmark = pytest.mark.slow
@@ -64,7 +65,7 @@ def test_takeover_fence_and_the_way_back(new_cluster):
         assert fenced_for(node) == new
         assert requests.get(f"{node.url}/readyz", timeout=TIMEOUT_S).status_code == 503
         assert requests.get(f"{node.url}/livez", timeout=TIMEOUT_S).ok
-        wait_for_log(node.log, f"unavailable: {FENCED}")
+        wait_for_log(node.log, f"{FENCED} in favour of lineage {new}")
         wait_for("a stale read", lambda node=node: stale_read(node, "region") == b"home")
     eventually(lambda: status(home), "unavailable", "cluster_fenced")
     assert "cluster_fenced" in outline(dashboard(home[0]))
@@ -141,6 +142,7 @@ def test_serving_cluster_is_fenced_when_a_partition_ends(new_cluster):
         subscriber = leader.connect()
         subscriber.call("SUBSCRIBE", "news")
     wait_refusing(home, FENCED)
+    wait_for_log(leader.log, f"unavailable: {FENCED}")
     with pytest.raises(ConnectionError):
         while isinstance(subscriber.read(), ReplyError):
             pass
@@ -170,9 +172,9 @@ def test_takeover_is_refused_while_a_majority_answers(new_cluster):
     (first, second, third), learner = regions.home, regions.learner
 
     def assert_refused(node):
-        before = files(node)
+        before = data_files(node)
         assert "majority" in raftkvd(node, "recover-quorum", CONFIRMATION, code=1)
-        assert files(node) == before
+        assert data_files(node) == before
 
     # Two voters are a majority for the learner. For a voter, one other is enough.
     for node, stopped in [(learner, [learner, third]), (third, [second])]:
@@ -193,6 +195,22 @@ def test_second_takeover_succeeds_the_first_cluster_too(new_cluster):
     assert third != second
     regions.start_home()
     assert_never_serves(regions.home, f"{FENCED} in favour of lineage {third}")
+
+
+def test_successor_keeps_serving_when_the_old_region_returns_empty(new_cluster):
+    """The successor's file still lists the old voters, which bootstrap a cluster of their own."""
+    regions = Regions(new_cluster, 3)
+    learner = regions.learner
+    proxy = Proxy(regions.cluster, *SHORT_TIMEOUT).start()
+    regions.lose_home()
+    wait_for("the proxy to follow", lambda: proxy.call("GET", "region") == b"away")
+    for node in regions.home:
+        shutil.rmtree(node.data)
+    regions.start_home()
+    deadline = time.monotonic() + 3 * BOOTSTRAP_S
+    while time.monotonic() < deadline:
+        assert [it.call("GET", "region") for it in (learner, proxy)] == [b"away"] * 2
+        time.sleep(0.1)
 
 
 @pytest.mark.parametrize("origin", ["restore", "clone"])

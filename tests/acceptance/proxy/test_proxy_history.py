@@ -3,7 +3,7 @@
 from subprocess import PIPE, STDOUT, Popen
 
 import pytest
-from client_proxy import Proxy
+from client_proxy import Links, Proxy
 from harness import BIN, TIMEOUT_S, ReplyError, paused, wait_for, wait_for_log
 from lineages import (
     FENCED,
@@ -118,8 +118,9 @@ def test_cli_returns_only_to_a_cluster_that_was_unfenced(regions, cleanup):
 @pytest.mark.parametrize("later_writes", [0, 100], ids=["behind", "overtaken"])
 def test_reverted_disks_close_the_connections_with_state(new_cluster, later_writes):
     """In the second case, the new history is the longer one when the proxy next sees a node."""
-    cluster = new_cluster(3).start()
-    node = cluster.nodes[0]
+    cluster = new_cluster(3)
+    links = Links(cluster)
+    node = cluster.start().nodes[0]
     node.call("SET", "n", 0)
     with paused(cluster.nodes):
         for it in cluster.nodes:
@@ -133,6 +134,8 @@ def test_reverted_disks_close_the_connections_with_state(new_cluster, later_writ
         assert subscriber.read() == [b"message", b"news", b"%d" % number]
         while watcher.read()[2] != b"set":
             pass
+    # The proxy learns the cluster's newest entry from its probes.
+    links.wait_until_history_is_kept()
 
     with paused([proxy]):
         cluster.kill()
@@ -147,7 +150,7 @@ def test_reverted_disks_close_the_connections_with_state(new_cluster, later_writ
             # The first node may have sent one report before it was killed.
             for _ in range(2):
                 assert client.read()[2] == b"progress"
-    wait_for_log(proxy.log, "went back")
+    wait_for_log(proxy.log, "has lost committed writes")
     assert wait_for("a read", lambda: plain.call("GET", "n")) == b"1000"
     assert plain.call("INCR", "n") == 1001
     subscriber = proxy.connect()

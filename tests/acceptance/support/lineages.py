@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from faults import Network
 from harness import BIN, DEFAULT_ELECTIONS, ReplyError, wait_for
+from panicking import files
 from transfer import execute, text_of
 from verdicts import cli
 
@@ -69,6 +70,11 @@ def copy_directory(source, target):
     with suppress(FileNotFoundError):
         shutil.rmtree(target)
     subprocess.check_call(["cp", "-a", "--sparse=always", source, target])
+
+
+def data_files(node):
+    """The modification times of the files, except for the lock, which every tool writes."""
+    return {path: it for path, it in files(node).items() if path.name != "LOCK"}
 
 
 def restart(nodes):

@@ -1,0 +1,77 @@
+"""A restore at the addresses of its origin yields to that cluster, but not to a minority of it."""
+
+import shutil
+
+import pytest
+from harness import wait_for
+from lineages import (
+    BOOTSTRAP_S,
+    FENCED,
+    assert_never_serves,
+    error_of,
+    lineage,
+    restart,
+)
+from verdicts import outline, poll, status
+
+pytestmark = pytest.mark.slow
+
+
+def wait_leading(node):
+    wait_for(f"{node} to lead", lambda: node.info()["raft_role"] == "leader")
+
+
+@pytest.mark.parametrize("members", ["listed", "--cluster", "join"])
+def test_restore_into_one_member_serves_nothing(new_cluster, members):
+    cluster = new_cluster(3).start()
+    restored, *others = cluster.nodes
+    others[0].lead()
+    origin = lineage(restored)
+    restored.back_up(cluster.root / "backup.rkv")
+    assert others[0].call("ACQUIRE", "lock", "holder", 1, "PX", 600_000)
+    restored.stop()
+    shutil.rmtree(restored.data)
+    if members == "join":
+        restored.settings["join"] = [node.peer_address for node in others]
+    restored.restore(cluster.root / "backup.rkv", *[members] * (members == "--cluster"))
+    restored.start()
+    assert_never_serves([restored], f"{FENCED} in favour of lineage {origin}")
+    wait_leading(restored)
+    assert [node.call("GET", "lock") for node in others] == [b"holder"] * 2
+    poll("the finding", lambda: "cluster_fenced" in outline(status([restored])))
+
+    for node in others:
+        node.kill()
+    restart([restored])
+    wait_leading(restored)
+    assert_never_serves([restored], FENCED)
+    if members == "join":
+        restored.call("RAFT", "UNFENCE", lineage(restored))
+        restored.wait_healthy()
+        assert restored.call("GET", "lock") is None
+
+
+@pytest.mark.parametrize("origin", ["bootstrapped", "restored"])
+def test_minority_of_the_origin_does_not_fence_a_restore(new_cluster, node, origin):
+    cluster = new_cluster(3)
+    *restored, forgotten = cluster.nodes
+    backup = cluster.root / "backup.rkv"
+    if origin == "restored":
+        node.back_up(cluster.root / "first.rkv")
+        restored[0].restore(cluster.root / "first.rkv", "--cluster")
+    cluster.start()
+    wait_for("three voters", lambda: len(forgotten.voters()) == 3)
+    forgotten.back_up(backup)
+    for it in restored:
+        it.kill()
+    wait_for("the loss of the quorum", lambda: error_of(forgotten, "RAFT", "HEALTH"))
+    for it in restored:
+        shutil.rmtree(it.data)
+        it.restore(backup, "--cluster")
+        it.start()
+    for it in restored:
+        it.wait_healthy()
+    # The old node dials several times meanwhile.
+    assert_never_serves([forgotten], duration_s=2 * BOOTSTRAP_S)
+    assert [it.call("INCR", "n") for it in restored] == [1, 2]
+    assert FENCED not in error_of(forgotten, "RAFT", "HEALTH")
