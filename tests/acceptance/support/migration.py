@@ -62,7 +62,7 @@ class Migration:
         """
 
         def is_confirmed():
-            assert "caught up" in self.command("--finish")
+            assert "caught up" in self.command("--finish", "--no-protect")
             if self.tool.process.wait(TIMEOUT_S) == 0:
                 return True
             self.tool.wait(code=1)
