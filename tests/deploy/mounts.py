@@ -11,10 +11,10 @@ from harness import BIN
 AUTH, TLS, SECRETS = "/etc/raftkv/auth", "/etc/raftkv/tls", "/secrets"
 
 
-def chart_secrets(root: Path) -> dict[str, Path]:
+def chart_secrets(root: Path, domain: str = DOMAIN) -> dict[str, Path]:
     """Create the contents of the chart's Secrets. Returns their directories by mount path."""
     auth, tls = root / "auth", root / "tls"
-    run(BIN / "raftkvd", "cert", "--dir", tls, "--san", f"*.{DOMAIN}", "--san", SERVICE)
+    run(BIN / "raftkvd", "cert", "--dir", tls, "--san", f"*.{domain}", "--san", SERVICE)
     for file, key in {"node1.pem": "tls.crt", "node1.key": "tls.key", "ca.pem": "ca.crt"}.items():
         (tls / file).rename(tls / key)
     auth.mkdir()

@@ -125,7 +125,8 @@ def test_chart_restores_from_a_bucket_with_a_private_ca(image_files, site):
     shutil.copy(site.ca, mounts["/data"])
     env = site.env | {"AWS_CA_BUNDLE": "/data/ca.pem"}
     run(*container(image_files, env, mounts, read_only=False), *save)
-    job = render(f"{bucket_values(site)},restore.source={URL}/a.rkv")["Job"]
+    restore = f"restore.source={URL}/a.rkv,restore.options={{--other-cluster}}"
+    job = render(f"{bucket_values(site)},{restore}")["Job"]
     spec = job["spec"]["template"]["spec"]
     prefix = pod_container(image_files, site, spec)
     assert "restored" in run(*prefix, *spec["containers"][0]["command"])

@@ -44,10 +44,7 @@ def refusal(*flags):
     before = get("statefulset/raftkv")["spec"], run("helm", "history", "raftkv")
     with pytest.raises(ChildProcessError) as error:
         upgrade(*flags)
-    assert (
-        get("statefulset/raftkv")["spec"],
-        run("helm", "history", "raftkv"),
-    ) == before
+    assert (get("statefulset/raftkv")["spec"], run("helm", "history", "raftkv")) == before
     return str(error.value)
 
 
@@ -63,11 +60,7 @@ class Pods:
 
     def replaced(self):
         now = self.read()
-        return {
-            ordinal
-            for ordinal, uid in self.uids.items()
-            if now.get(ordinal, uid) != uid
-        }
+        return {ordinal for ordinal, uid in self.uids.items() if now.get(ordinal, uid) != uid}
 
     def expect(self, *ordinals):
         """Exactly these pods have been replaced since the previous call."""
@@ -101,10 +94,7 @@ def test_upgrade_stops_no_node_that_the_quorum_needs(states, needed, unready):
     pods.expect()
 
 
-@pytest.mark.parametrize(
-    "states",
-    ["+++", "++-", "---", "--+", "-+-", "-++++", "+", "++"],
-)
+@pytest.mark.parametrize("states", ["+++", "++-", "---", "--+", "-+-", "-++++", "+", "++"])
 def test_other_upgrades_replace_the_highest_pod_and_wait(states):
     pods = install(states)
     upgrade(MISTAKE)
@@ -124,9 +114,7 @@ def test_terminating_pod_is_not_ready():
 
 
 def test_upgrade_from_the_previous_release_is_checked(tmp_path):
-    pods = install(
-        "-++", f"--set={SECRETS}", chart=released_chart(RELEASE_070, tmp_path)
-    )
+    pods = install("-++", f"--set={SECRETS}", chart=released_chart(RELEASE_070, tmp_path))
     assert REFUSAL in refusal()
     set_states("+++")
     upgrade()
@@ -320,13 +308,7 @@ def test_rendered_cluster_shrinks_and_stops_while_a_pod_is_unready(rendered):
     set_states("-+++")
     apply()
     wait_for("three pods", lambda: len(rendered.read()) == 3)
-    run(
-        "kubectl",
-        "delete",
-        "statefulset/raftkv",
-        "--cascade=foreground",
-        "--timeout=60s",
-    )
+    run("kubectl", "delete", "statefulset/raftkv", "--cascade=foreground", "--timeout=60s")
     assert not rendered.read()
 
 
@@ -339,10 +321,6 @@ def test_helm_creates_cluster_wide_objects_only_on_request():
     pods.expect(2)
 
 
-@pytest.mark.parametrize(
-    "flag", ["--set=quorumGuard.admissionPolicy=false", "--kube-version=1.29"]
-)
+@pytest.mark.parametrize("flag", ["--set=quorumGuard.admissionPolicy=false", "--kube-version=1.29"])
 def test_rendering_can_omit_the_policy(flag):
-    assert "Admission" not in run(
-        "helm", "template", "raftkv", CHART, f"--set={SECRETS}", flag
-    )
+    assert "Admission" not in run("helm", "template", "raftkv", CHART, f"--set={SECRETS}", flag)

@@ -17,6 +17,7 @@ from harness import TIMEOUT_S, encode, wait_for
 from mounts import chart_secrets, compose_secrets
 from namespaces import IPV4, Network, private_network_namespace
 from panicking import VARIABLE, can_panic
+from rolling import http_status
 
 STEPS = manual_section("DEPLOYMENT.md", "Procedures in containers")
 MAINTENANCE = "maintenance.pods={raftkv-0,raftkv-1,raftkv-2}"
@@ -88,14 +89,19 @@ class Helm(Deployment):
 
     def __init__(self, *arguments):
         super().__init__(*arguments)
-        self.variables = environment(pod_specs("replicas=3")[0]["containers"][0])
-        (self.spec,) = pod_specs(MAINTENANCE)[0]["containers"]
+        self.configure("cluster.local")
+
+    def configure(self, cluster_domain):
+        values = f"clusterDomain={cluster_domain}"
+        self.domain = DOMAIN.replace("cluster.local", cluster_domain)
+        self.variables = environment(pod_specs(values)[0]["containers"][0])
+        (self.spec,) = pod_specs(f"{values},{MAINTENANCE}")[0]["containers"]
 
     def server_env(self, _node):
         return self.variables
 
     def host(self, node):
-        return f"raftkv-{node - 1}.{DOMAIN}"
+        return f"raftkv-{node - 1}.{self.domain}"
 
     def addresses(self, node):
         return [f"{self.host(node)}:{port}" for port in (7201, 7101, 7301)]
@@ -210,6 +216,41 @@ def test_restoring_a_local_file(nodes):
     for node in NODES:
         nodes.step("Move its data away", node)
     nodes.step("Restore a local file", 1)
+    with nodes.running():
+        check_greeting(nodes)
+
+
+@pytest.mark.parametrize("nodes", [Helm], indirect=True)
+def test_no_empty_cluster_starts_after_a_failed_restore(nodes):
+    for node in NODES:
+        volume(nodes.data(node))
+    with pytest.raises(ChildProcessError, match="mistyped"):
+        run(*nodes.pod(1), "raftkvd", "snapshot", "restore", "mistyped.rkv", "--cluster")
+    with nodes.running():
+        wait_for("the second pod", lambda: http_status(nodes.network, nodes.host(2), "/livez"))
+        with pytest.raises(ChildProcessError):
+            nodes.cli(2, "SET", "greeting", "hello")
+
+
+@pytest.mark.parametrize("nodes", [Helm], indirect=True)
+def test_volumes_serve_under_another_domain_once_they_are_readdressed(nodes):
+    with nodes.running():
+        write_greeting(nodes)
+    volumes = [nodes.data(node) for node in NODES]
+    nodes.configure("other.example")
+    for node, old in zip(NODES, volumes, strict=True):
+        old.rename(nodes.data(node))
+    # The certificate must have the new names.
+    shutil.rmtree(nodes.root / "auth")
+    shutil.rmtree(nodes.root / "tls")
+    chart_secrets(nodes.root, nodes.domain)
+    run("chown", "-R", str(USER), *nodes.secrets.values())
+    with nodes.running():
+        wait_for("the first pod", lambda: http_status(nodes.network, nodes.host(1), "/livez"))
+        with pytest.raises(ChildProcessError, match="peer address"):
+            nodes.cli(1, "GET", "greeting")
+    for node in NODES:
+        run(*nodes.pod(node), "raftkvd", "readdress")
     with nodes.running():
         check_greeting(nodes)
 

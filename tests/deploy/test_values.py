@@ -17,25 +17,14 @@ def values_file(*assignments):
         path, value = assignment.split(": ", 1)
         *parents, key = path.split(".")
         lines.append(
-            "".join(f"{it}: {{" for it in parents)
-            + f"{key}: {value}"
-            + "}" * len(parents)
+            "".join(f"{it}: {{" for it in parents) + f"{key}: {value}" + "}" * len(parents)
         )
     return "\n".join(lines)
 
 
 class Rendered:
     def __init__(self, *assignments, chart=CHART, flags=()):
-        command = (
-            "helm",
-            "template",
-            "raftkv",
-            chart,
-            "-f",
-            "-",
-            f"--set={OPEN}",
-            *flags,
-        )
+        command = ("helm", "template", "raftkv", chart, "-f", "-", f"--set={OPEN}", *flags)
         self.text = run(*command, stdin=values_file(*assignments))
         self.objects = {item["kind"]: item for item in yaml.safe_load_all(self.text)}
         stateful_set = self.objects["StatefulSet"]
@@ -128,9 +117,7 @@ def test_valid_values_are_accepted():
 
 
 def test_values_of_a_parent_chart_are_accepted(tmp_path):
-    (tmp_path / "Chart.yaml").write_text(
-        "{apiVersion: v2, name: parent, version: 1.0.0}"
-    )
+    (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: parent, version: 1.0.0}")
     run("helm", "package", CHART, "-d", tmp_path / "charts")
     values = "global.domain: mine", "raftkv: {enabled: true, backup: {enable: true}}"
     (problem,) = problems(*values, chart=tmp_path)
@@ -142,24 +129,15 @@ def test_chart_knows_every_setting():
     documented = set(re.findall(r"^\| `(\w+\.\w+)`", table, re.MULTILINE))
     sections = yaml.safe_load((CHART / "known-values.yaml").read_text())["settings"]
     known = {f"{section}.{key}" for section, keys in sections.items() for key in keys}
-    assert known == documented | {
-        "listen.client",
-        "listen.peer",
-        "listen.http",
-        "upgrade.hold",
-    }
+    assert known == documented | {"listen.client", "listen.peer", "listen.http", "upgrade.hold"}
 
 
 def test_join_keeps_the_first_pod_of_a_grown_cluster_from_bootstrapping():
-    peers = [
-        f"raftkv-{n}.raftkv-headless.default.svc.cluster.local:7201" for n in range(3)
-    ]
+    peers = [f"raftkv-{n}.raftkv-headless.default.svc.cluster.local:7201" for n in range(3)]
 
     def joined_by(ordinal, *assignments):
         rendered = Rendered("initialMembers: 1", *assignments, flags=["-n", "default"])
-        variables = environment(rendered.container) | {
-            "RAFTKV_HOSTNAME": f"raftkv-{ordinal}"
-        }
+        variables = environment(rendered.container) | {"RAFTKV_HOSTNAME": f"raftkv-{ordinal}"}
         shown = run("env", *map("=".join, variables.items()), BIN / "raftkvd", "check")
         return re.findall(r"^\s*join\W+(.*)", shown, re.MULTILINE)
 
@@ -176,29 +154,13 @@ def test_null_setting_is_unset():
 
 @pytest.mark.parametrize(
     "drain",
-    [
-        "60s",
-        "2m",
-        "1m 30s",
-        "1.5min",
-        "90 seconds",
-        "45000ms",
-        "45000millis",
-        "6e4",
-        "0",
-        "''",
-    ]
+    ["60s", "2m", "1m 30s", "1.5min", "90 seconds", "45000ms", "45000millis", "6e4", "0", "''"]
     + ["'60000'", "'060000'", "'60_000'", "auto"],
 )
 def test_chart_and_server_read_the_same_drain(drain):
     rendered = Rendered(f"settings.client.drain_ms: {drain}")
     name = "RAFTKV_CLIENT_DRAIN_MS"
-    shown = run(
-        "env",
-        f"{name}={environment(rendered.container)[name]}",
-        BIN / "raftkvd",
-        "check",
-    )
+    shown = run("env", f"{name}={environment(rendered.container)[name]}", BIN / "raftkvd", "check")
     drain_ms = int(re.search(r"drain_ms\D+(\d+)", shown)[1])
     assert rendered.pod["terminationGracePeriodSeconds"] == drain_ms // 1000 + 25
 
@@ -234,7 +196,5 @@ def test_short_drain_is_refused(values, is_short):
     ],
 )
 def test_helm_or_kubernetes_reports_the_other_mistakes(api_server, assignment, cause):
-    script = (
-        'helm install raftkv "$0" -f - 2>&1; helm uninstall raftkv --ignore-not-found'
-    )
+    script = 'helm install raftkv "$0" -f - 2>&1; helm uninstall raftkv --ignore-not-found'
     assert cause in run("sh", "-c", script, CHART, stdin=values_file(assignment))
