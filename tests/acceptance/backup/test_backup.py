@@ -185,8 +185,8 @@ def test_stalled_backup_holds_up_nothing_and_reports_its_gap(backup, new_cluster
     backup.tool.expect("GAP")
     backup.tool.expect("saved")
     backup.stop(node)
-    assert "GAP" in backup.inspect()
-    assert len(backup.describe()["restorable"]) == 2
+    assert "GAP" in backup.inspect(code=1)
+    assert len(backup.describe(code=1)["restorable"]) == 2
     assert "gap" in backup.refusal("--until", missing)
     assert backup.restore("--until", before).call("KEYS", "*") == [b"key"]
     assert_equal(node, backup.restore())
@@ -202,7 +202,7 @@ def test_missing_or_corrupt_log_file_is_reported(backup, node):
     log.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
     assert log.name in backup.refusal()
     log.unlink()
-    assert "GAP" in backup.inspect()
+    assert "GAP" in backup.inspect(code=1)
     assert "gap" in backup.refusal().lower()
 
 

@@ -1,6 +1,5 @@
 """Compressed and encrypted backups, compared with the stock zstd and age programs."""
 
-import json
 import os
 import random
 import re
@@ -269,7 +268,7 @@ def test_one_backup_mixes_plain_files_and_keys(backup, packed, node, key, other_
     for moment, (stage, flags) in zip(moments, keys.items(), strict=True):
         assert backup.restore("--until", moment, *flags).call("GET", "stage") == stage
     assert WRONG in backup.refusal(*key.private)
-    assert json.loads(backup.inspect("--json", *other_key.private))["lineages"][0]["encrypted"]
+    assert backup.describe(*other_key.private, code=1)["encrypted"]
     backup.start(node, "--unencrypted")
     backup.stop(node)
     assert_equal(node, backup.restore(*both))

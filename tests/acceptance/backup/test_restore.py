@@ -211,7 +211,7 @@ def test_newer_lineage_without_a_snapshot_is_not_passed_over(copy):
     newer.mkdir()
     shutil.copy(log_with(copy, 5), newer)
     assert "several lineages" in copy.refusal()
-    assert "no intact snapshot" in copy.inspect()
+    assert "no intact snapshot" in copy.inspect(code=1)
 
 
 def test_inspect_and_restore_work_beside_a_running_backup(backup, new_node):
@@ -345,7 +345,8 @@ def test_interrupted_save_can_be_repeated(new_node, tmp_path):
     "url",
     ["gs://bucket/x", "https://host/bucket", "file:///x", "s3:bucket/x", "s3://", "s3://a:9000/b"],
 )
-def test_unknown_url_is_an_error_and_creates_nothing(node, url, tmp_path, monkeypatch):
+def test_unknown_url_is_an_error_and_creates_nothing(new_cluster, url, tmp_path, monkeypatch):
+    (node,) = new_cluster(1).nodes
     (work := tmp_path / "work").mkdir()
     monkeypatch.chdir(work)
     config = node.write_config()

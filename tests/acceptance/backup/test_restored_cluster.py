@@ -120,11 +120,12 @@ def test_two_separate_restores_of_one_cluster_do_not_both_serve(new_cluster, fil
     assert_serves_no_data(other)
 
 
-def test_node_with_a_join_key_is_restored_alone(new_cluster, file):
+def test_node_with_a_join_key_waits_for_the_nodes_in_its_file_too(new_cluster, file):
     first, second, _ = new_cluster(3, DEFAULT_ELECTIONS).nodes
     second.settings["join"] = [first.peer_address]
     second.restore(file)
-    second.start()
-    second.wait_healthy()
-    assert second.call("GETSET", "key", "new") == b"saved"
-    assert second.call("RAFT", "NODES").count(b"\nid=") == 0
+    start_alone(second)
+    assert_serves_no_data(second)
+    first.start()
+    first.wait_healthy()
+    assert first.call("GET", "key") == b"saved"

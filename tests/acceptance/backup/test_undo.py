@@ -281,7 +281,7 @@ def test_refusals(node, saved, tmp_path):
     empty = saved().rename(tmp_path / "empty.rkv")
     node.fill(2000)
     path = saved()
-    assert "FLUSHALL" in cli(node, "import", empty, "--prune", code=1)
+    assert "FLUSH" in cli(node, "import", empty, "--prune", code=1)
     assert "continuous backup" in cli(node, "import", path, "--until", "1m ago", code=1)
     assert "No such file" in cli(node, "import", tmp_path / "typo.rkv", code=1)
     for arguments in (

@@ -39,7 +39,8 @@ def test_continues_through_a_planned_failover(new_migration, node, server):
     wait_for("the new primary", lambda: new.call("ROLE")[0] == b"master")
     migration.source = new
     migration.catch_up()
-    migration.finish()
+    # The URL still names the old primary, which is a replica now.
+    migration.finish("--from-replica")
     assert old.info()["sync_full"] == copies
 
 
@@ -114,7 +115,7 @@ def test_needs_only_the_documented_permissions(migration, node):
     node.call("ACL", "SETUSER", "default", "-info", "-dbsize", "-mirror|result", "-mirror|protect")
     migration.url = f"redis://copy:p@{source.address}"
     migration.follow("--replace")
-    assert "+mirror" in migration.command("--finish", "--protect", code=1)
+    assert "+mirror" in migration.command("--finish", code=1)
     migration.finish_without_result()
     assert node.call("INCR", "key") == 2
 

@@ -61,6 +61,17 @@ def test_live_import_needs_force_while_a_lease_has_keys(migration, node):
     assert node.call("KEYS", "*") == [b"cart"]
 
 
+@pytest.mark.parametrize("source_of", ["RDB file", "server"], indirect=True)
+def test_old_data_does_not_overwrite_a_protected_cluster(node, source_of):
+    source = source_of("cart")
+    run(node, ["MSET", "cart", "new", "order", 1], ["MIRROR", "PROTECT", "ON"])
+    for flag in ("--replace", "--prune"):
+        assert "--force" in cli(node, "import", source, flag, code=1)
+    assert node.call("MGET", "cart", "order") == [b"new", b"1"]
+    cli(node, "import", source, "--replace", "--prune", "--force")
+    assert node.call("MGET", "cart", "order") == [b"old", None]
+
+
 def test_empty_source_prunes_nothing(node, source_of):
     source = source_of()
     node.call("SET", "cart", 1)

@@ -89,14 +89,15 @@ def test_reports_keys_that_exist_only_at_the_destination(migrate, route):
     direction, source, target = route
     source.call("MSET", "finished", 1, "kept", 1)
     select(source, 3).call("SET", "kept", 1)
+    select(source, 5).call("MSET", "finished", 1, "kept", 1)
     migrate(direction)
-    run(source, ["DEL", "finished"], ["SELECT", 3], ["FLUSHDB"])
+    run(source, ["DEL", "finished"], ["SELECT", 3], ["FLUSHDB"], ["SELECT", 5], ["DEL", "finished"])
     output = migrate(direction, "--replace", code=1)
     assert 'db 0 key "finished": exists only' in output and 'db 3 key "kept": exists only' in output
-    assert len(dump(target)) == 3
-    assert "deleted: 1," in migrate(direction, "--prune", path="/3")
+    assert len(dump(target)) == 5
+    assert "deleted: 1," in migrate(direction, "--prune", path="/5")
     assert target.call("EXISTS", "finished") == 1
-    assert "deleted: 1," in migrate(direction, "--prune")
+    assert "deleted: 2," in migrate(direction, "--prune")
     assert dump(target) == dump(source)
 
 

@@ -187,7 +187,8 @@ def test_parts_of_an_aof_are_recognized_by_their_names(node, tmp_path):
     base, later = tmp_path / "x.aof.1.base.rdb", tmp_path / "x.aof.1.incr.aof"
     base.write_bytes(FILE)
     later.write_bytes(COMMANDS)
-    assert "only the base" in cli(node, "import", base, code=1)
+    output = cli(node, "import", base, code=1)
+    assert "the base of an append-only file" in output and node.call("DBSIZE") == 0
     # Converting this file alone would lose the base.
     output = cli(node, "import", later, code=1)
     assert "appendonlydir" in output and "redis-server" not in output

@@ -17,9 +17,9 @@ def test_nodes_left_out_of_a_restore_are_noted_until_added_or_stopped(node, new_
     node.call("SET", "config:region", "eu-west-1")
     node.back_up(tmp_path / "backup.rkv")
     restored, added, stopped = new_cluster(3).nodes
-    # A node with a `join` key is restored as the only member.
-    restored.settings["join"] = [added.peer_address]
+    restored.members = [restored]
     restored.restore(tmp_path / "backup.rkv")
+    restored.members = added.members
     restored.start()
     restored.wait_healthy()
 

@@ -311,7 +311,9 @@ def test_shorthands(server):
     ("line", "flag"),
     [
         ("DEL k -c {address}", "-c"),
+        ("DEL k -c{address}", "-c"),
         ("DEL k -n 3", "-n"),
+        ("DEL k -n3", "-n"),
         ("DEL k --db=3", "--db"),
         ("--count 3 DEL k", "--count"),
         ("--db 3 snapshot save backup.rkv", "--db"),
@@ -422,7 +424,11 @@ def test_dry_run_names_loopback_addresses_among_remote_members(new_cluster):
     cluster = new_cluster(1)
     (node,) = cluster.nodes
     # The server takes 127.1 for a host name, and the resolver keeps it on this machine.
-    start(cluster, node, ID=1, MEMBERS=members(cluster)[0].replace(HOST, "127.1"))
+    member = members(cluster)[0].replace(HOST, "127.1")
+    start(cluster, node, ID=1, MEMBERS=member)
+    node.wait_healthy()
+    node.stop()
+    start(cluster, node, ID=1, MEMBERS=member, JOIN=Node(cluster, 2).peer_address)
     node.wait_healthy()
     for peer, client, named in [
         ("localhost:1", "kv.test:2", b"localhost:1"),
@@ -438,6 +444,7 @@ def test_client_ports_that_containers_publish_on_loopback_get_no_warning(new_clu
     (node,) = cluster.nodes
     node.peer_host = "127.1"
     cluster.start()
+    node.allow_growth(Node(cluster, 2))
     assert b"loopback" not in node.call("RAFT", "ADD", 2, "node2:7201", "127.0.0.1:2", "DRYRUN")
 
 

@@ -345,7 +345,7 @@ def test_the_proxy_carries_watches_over_a_failover_without_database_0(new_cluste
 def test_rules_survive_a_snapshot_and_a_restore(node, new_cluster, tmp_path):
     set_user(node, f"{ALL} db=1,99 ({ALL} resetdbs)")
     users, path = node.call("ACL", "LIST"), tmp_path / "backup"
-    login = ("--user", "app", "-a", "password", "-n", "1")
+    login = ("-u", f"redis://app:password@{node.address}/1")
     assert "NOPERM" in cli(node, *login, "snapshot", "save", path, code=1)
     node.save()
     node.back_up(path)

@@ -270,7 +270,8 @@ def test_plaintext_peer_on_another_host_gets_no_data(single):
     stock = HostedNode(node.lan, 2)
     stock.env, stock.settings = OPT_OUT, ALL_INTERFACES | {"join": [f"{node.host.ip}:7201"]}
     stock.start()
-    node.allow_growth(stock)
+    # Protected mode would refuse the other host's address in the file.
+    reload(node, {"join": [f"{HOST}:7202"]})
     refusal = r"address=10\.0\.0\.2:{} .*auth\.protected_mode"
     wait_for("the inbound refusal", lambda: re.search(refusal.format(r"\d+"), node.log.read_text()))
     (answer,) = node.pipeline(["RAFT", "ADD", 2, stock.peer_address, stock.address])
