@@ -173,7 +173,7 @@ since! {
     /// Every member has protected mode, so no rollout is cutting off clients without a password.
     has_protected_mode,
     /// The leader logs a fence when its cluster must yield to another, and the store remembers
-    /// the last fence that was lifted.
+    /// the last fence that was lifted. A node that does not serve shows that to any other cluster.
     fences_itself,
     /// A new cluster's revisions start at a random number.
     starts_at_random_revision,

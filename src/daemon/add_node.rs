@@ -120,6 +120,9 @@ pub fn run(arguments: &AddNodeArguments) -> Result<()> {
         println!("First: {}. Then run:", missing_join(founder.id, &[&node.peer]));
         println!("  rkv-cli -c {}{flags} CONFIG RELOAD", quoted(&founder.client));
     }
+    // After a takeover, the file's other nodes belong to the old cluster.
+    let mut members = members;
+    members.sort_by_key(|it| it.id != member.id);
     print_steps(change, &flags, (&path, &file), &members, &node);
     Ok(())
 }

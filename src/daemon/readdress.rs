@@ -6,12 +6,14 @@
 //! restart, so no acknowledged write is lost. The entries themselves cannot be edited, because the
 //! digest of the state covers them.
 
+use std::fs;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use raftkv::config::Settings;
+use raftkv::config::{NodeConfig, Settings};
 use raftkv::kv::machine::SnapshotContext;
 use raftkv::kv::salvage::Salvage;
+use raftkv::node::placement;
 use raftkv::proto::entry::EntryKind;
 use raftkv::raft::membership::{Member, Membership};
 use raftkv::storage::Storage;
@@ -21,7 +23,12 @@ use raftkv::types::{ClusterId, Lineage, LogIndex};
 use super::arguments::NodeArguments;
 use super::replay::{membership, replay};
 use super::snapshot::state;
+use super::takeover::refuse_beside_majority;
 use super::{USAGE, data_dir, dropping, fail_with, storage_options};
+
+/// The file that holds the fingerprint of the original cluster until the node next runs. With it, a run
+/// with a corrected configuration gives the lineage that the other nodes have.
+pub const ORIGIN: &str = "readdressed-from";
 
 /// Runs the subcommand. Exits with 0, 1 or 2.
 pub fn run(arguments: &NodeArguments) -> ExitCode {
@@ -39,29 +46,46 @@ fn readdress(config: &Settings) -> Result<String> {
         bail!("this node's data cannot be trusted, so empty its directory and readmit it: {why}");
     }
     let saved = old.snapshot.as_ref().map(|(header, _)| header);
-    let members = membership(saved, &old.entries).context("there is no data in this directory")?;
-    let members = with_new_addresses(&members, config)?;
-    let seed = config.cluster.nodes.iter().map(|node| format!("{}={} ", node.id, node.peer));
-    let seed = ClusterId::from_name(&seed.collect::<String>()).0;
-    if old.lineage.is_copy_with(seed) {
+    let old_members =
+        membership(saved, &old.entries).context("there is no data in this directory")?;
+    let members = with_new_addresses(&old_members, config)?;
+    let describe = |it: &NodeConfig| {
+        format!("{} {} {} {}\n", it.id, it.peer, it.client, it.http.as_deref().unwrap_or(""))
+    };
+    let seed =
+        ClusterId::from_name(&config.cluster.nodes.iter().map(describe).collect::<String>()).0;
+    let origin = match fs::read_to_string(dir.join(ORIGIN)) {
+        Ok(text) => text.parse().with_context(|| dir.join(ORIGIN).display().to_string())?,
+        Err(_) if old.lineage.is_copy_with(seed) => bail!(
+            "this node has these addresses already, and has run since, so nothing was changed; if \
+             the other nodes were copied anew, copy this one too, or empty its data directory"
+        ),
+        Err(_) => old.lineage.fingerprint(name),
+    };
+    let lineage = Lineage::copy_of(origin, seed);
+    if lineage == old.lineage {
         storage.close()?;
         return Ok(format!(
             "node {} has these addresses already; nothing was changed\n",
             config.id
         ));
     }
+    if placement::is_listed(config, &old_members) {
+        refuse_beside_majority(config, (old.lineage, &old_members), true)?;
+    }
     let last = old.entries.iter().rposition(|entry| entry.kind == EntryKind::Membership);
     let (covered, rest) = old.entries.split_at(last.map_or(0, |last| last + 1));
     // No leader can replace the first entry, because every initial member has voted for its author.
     ensure!(
-        covered.last().is_none_or(|it| it.index <= old.committed.index.max(LogIndex(1))),
+        covered.last().is_none_or(|it| it.index == LogIndex(1)
+            || old.entries[covered.len() - 1..].iter().any(|later| later.id() == old.committed)),
         "this node does not know whether its last membership change is committed; let the cluster \
          run at its old addresses first, or use `raftkvd salvage` and restore the result"
     );
     let path = saved.map(|header| catalog::path(&dir.join("snap"), header.id));
     let mut machine = replay(path.as_deref(), covered, &mut Salvage::none())?;
     let index = covered.last().map(|it| it.index).or(saved.map(|it| it.membership_index));
-    let lineage = Lineage::copy_of(old.lineage.fingerprint(name), seed);
+    fs::write(dir.join(ORIGIN), origin.to_string())?;
     let ((), old_files) = state::rebuild(storage, config, (lineage, true), |directory| {
         let (cluster, membership) = (directory.cluster(), members.encode());
         let context =

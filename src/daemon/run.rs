@@ -115,6 +115,9 @@ fn serve(
     let loader = Box::new(move || arguments.load().map_err(|error| with_causes(&error)));
     let server =
         Server::open(config, &storage_options(config), seed, loader, log_queue::dropped_lines);
+    if server.is_ok() {
+        let _usually_missing = std::fs::remove_file(config.data_dir.join(super::readdress::ORIGIN));
+    }
     // Ready means listening. Waiting for a quorum would block the first node of a cluster.
     if server.is_ok()
         && let Err(error) = notify_ready()

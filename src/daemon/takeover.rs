@@ -39,7 +39,7 @@ pub fn refuse_beside_majority(
     ensure!(
         running.is_empty() || !members.is_quorum(votes),
         "the cluster has not lost its majority, because these voters answer: {}; nothing was \
-         changed. Start this node again, or stop them if you mean to replace their cluster",
+         changed. Start this node again, or stop them if you mean to replace or move their cluster",
         names.join(", ")
     );
     Ok(())
@@ -48,8 +48,8 @@ pub fn refuse_beside_majority(
 /// The lineage of the new cluster. A directory at another address than its member's is only a copy, so
 /// the original cluster will not yield to it.
 pub fn next_lineage(config: &Settings, (old, members): (Lineage, &Membership)) -> Result<Lineage> {
-    Ok(match placement::check_address(config, members) {
-        Ok(()) => old.successor(random()?),
-        Err(_) => Lineage::copy_of(old.fingerprint(&config.cluster.name), random()?),
+    Ok(match placement::is_listed(config, members) {
+        true => old.successor(random()?),
+        false => Lineage::copy_of(old.fingerprint(&config.cluster.name), random()?),
     })
 }

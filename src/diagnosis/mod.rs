@@ -28,8 +28,8 @@ pub use limits::hide_key_prefixes;
 pub use members::{Member, State};
 pub use report::{Report, explain_found, is_compared};
 pub use unready::{
-    CONTRADICTED, DRAINING, FILES_LOST, FOREIGN_PEERS, HALTED, LAGGING, REPAIRING, Unready, denied,
-    password_remedy,
+    CONTRADICTED, DRAINING, FILES_LOST, FOREIGN_PEERS, FOUNDING, HALTED, LAGGING, MISPLACED,
+    REPAIRING, Unready, denied, password_remedy,
 };
 
 /// What is wrong with a member whose configuration lists only itself, and how to fix that. `peers`
@@ -220,7 +220,7 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
     if !is_available {
         let action = match cluster.has_member(State::Halted) {
             _ if takeover::is_reported(&cluster) => {
-                "recover nothing, and follow the advice about the other cluster"
+                "recover nothing, and follow the advice for the first problem"
             }
             _ if cluster.reports().any(|it| it.unready() == Some(Unready::FilesLost)) => {
                 "stop no node yet, and follow the advice for those that have lost their files"
@@ -256,7 +256,7 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
     found.protect_majority(&cluster.needed_voters());
 
     let verdict = match () {
-        () if !is_available || is_fenced => Verdict::Unavailable,
+        () if !is_available || takeover::is_refusing(&cluster) => Verdict::Unavailable,
         () if !found.problems.is_empty() => Verdict::Degraded,
         () if !found.not_checked.is_empty() => Verdict::Unknown,
         () => Verdict::Healthy,
@@ -267,6 +267,7 @@ pub fn diagnose(answers: &[Answer], now_seconds: u64) -> Diagnosis {
     let is_exact = members.iter().all(|member| member.state != State::NotChecked);
     let outlook = match (tolerated, is_exact) {
         _ if is_fenced => "the cluster is fenced".to_owned(),
+        _ if takeover::is_refusing(&cluster) => "the cluster serves no data".to_owned(),
         (None, _) => "the cluster cannot serve commands".to_owned(),
         (Some(0), true) => "the cluster survives no further failure".to_owned(),
         (Some(0), false) => "the cluster may survive no further failure".to_owned(),

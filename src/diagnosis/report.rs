@@ -141,7 +141,8 @@ pub fn explain_found(found: &str) -> [&'static str; 2] {
     match found {
         "other_cluster" => [
             "the node at its peer address belongs to another cluster",
-            "if the address is wrong, correct it with RAFT MOVE, or undo the RAFT ADD with RAFT \
+            "if `raftkvd readdress` has skipped it, run that there; if the address is wrong, correct it \
+             with RAFT MOVE, or undo the RAFT ADD with RAFT \
              REMOVE; if that node was meant to join and has no data that you need, stop it, move its \
              data directory away, and start it with --join, after which a former member needs RAFT ADD; \
              if it was just recovered or restored, do that to the other nodes instead, but only if \

@@ -1,21 +1,36 @@
-//! Finds the problems that remain after one cluster has taken over from another.
+//! Finds the problems that remain after a takeover, a restore or a move.
 
-use super::Findings;
 use super::members::Cluster;
+use super::{Findings, Unready};
 use crate::types::Lineage;
 
-/// Reports a fence or a rival. Both outweigh any other problem, so this runs first.
+/// Reports a fence, a refusal or a rival. These outweigh any other problem, so this runs first.
 pub(super) fn run(cluster: &Cluster<'_>, found: &mut Findings) {
     let own = cluster.view.lineage.as_deref().unwrap_or("LINEAGE");
     if let Some(successor) = &cluster.view.fenced_for {
         let message = format!("this cluster is fenced in favour of lineage {successor}");
+        let lineages = Lineage::parse(successor).zip(Lineage::parse(own));
+        let cause = match lineages.is_some_and(|(other, own)| other.succeeds(own)) {
+            true => "that cluster has taken over from this one",
+            false => "compare the two, because either may have the newer data",
+        };
         let action = format!(
-            "send clients to that cluster, and let these nodes join it with empty data \
-             directories; to keep this cluster instead, stop or fence the other, and then run {}; \
-             see docs/REGIONS.md",
-            cluster.command(&format!("RAFT UNFENCE {own}"))
+            "{cause}. To keep this cluster, stop or fence the other, and then run {}. To keep the \
+             other, first save this one with {}, and then let its nodes join the other with empty \
+             data directories; see docs/REGIONS.md",
+            cluster.command(&format!("RAFT UNFENCE {own}")),
+            cluster.command("snapshot save FILE --stale")
         );
         found.problem("cluster_fenced", None, message, action);
+    } else if let Some((code, error)) = refusal(cluster) {
+        let text = error.strip_prefix("CLUSTERDOWN ").unwrap_or(error);
+        let (cause, action) = text.split_once("; ").unwrap_or((text, ""));
+        found.problem(
+            code,
+            None,
+            format!("node {} reports: {cause}", cluster.view.id),
+            action.to_owned(),
+        );
     } else if let Some(rival) = cluster.reports().find_map(|report| report.rival.as_deref()) {
         let message = format!(
             "lineage {rival} runs beside this cluster, which has lineage {own}, so the two may \
@@ -41,7 +56,23 @@ pub(super) fn run(cluster: &Cluster<'_>, found: &mut Findings) {
     }
 }
 
+/// The problem's code and the health error, if the best informed node serves nothing until the operator
+/// completes a restore or a move.
+fn refusal<'a>(cluster: &Cluster<'a>) -> Option<(&'static str, &'a str)> {
+    let code = match cluster.view.unready()? {
+        Unready::Misplaced => "address_mismatch",
+        Unready::Founding => "restore_waiting",
+        _ => return None,
+    };
+    Some((code, cluster.view.health_error.as_deref()?))
+}
+
+/// Whether the cluster serves no data for one of these reasons.
+pub(super) fn is_refusing(cluster: &Cluster<'_>) -> bool {
+    cluster.view.fenced_for.is_some() || refusal(cluster).is_some()
+}
+
 /// Whether [`run`] has reported a problem.
 pub(super) fn is_reported(cluster: &Cluster<'_>) -> bool {
-    cluster.view.fenced_for.is_some() || cluster.reports().any(|report| report.rival.is_some())
+    is_refusing(cluster) || cluster.reports().any(|report| report.rival.is_some())
 }

@@ -15,6 +15,13 @@ pub const CONTRADICTED: &str = "this node's contents differ from those of the ma
 /// The start of the cause in the errors of a fenced cluster.
 const FENCED: &str = "this cluster is fenced";
 
+/// The start of the cause for a node whose peer address is not the recorded one.
+pub const MISPLACED: &str = "this node is configured with the peer address";
+
+/// The start of the cause for a restored cluster whose data is on too few nodes.
+pub const FOUNDING: &str =
+    "this cluster was restored, and serves once a majority of its members votes";
+
 /// The whole health error of a node that drains.
 pub const DRAINING: &str = "CLUSTERDOWN this node is draining before it stops";
 
@@ -56,6 +63,10 @@ pub enum Unready {
     Contradicted,
     /// Its cluster has yielded to another.
     Fenced,
+    /// It is a copy of a member, or has moved without its cluster's knowledge.
+    Misplaced,
+    /// Its cluster was restored, and waits for more voters.
+    Founding,
     /// It lacks committed entries, or loads or replays them.
     CatchingUp,
     /// An entry or a snapshot makes it panic.
@@ -86,6 +97,8 @@ impl Unready {
             _ if error.ends_with(FILES_LOST) => Unready::FilesLost,
             _ if error.ends_with(FOREIGN_PEERS) => Unready::ForeignPeers,
             _ if error.contains(FENCED) => Unready::Fenced,
+            _ if error.contains(MISPLACED) => Unready::Misplaced,
+            _ if error.contains(FOUNDING) => Unready::Founding,
             _ if error.contains(HALTED) => Unready::Halted,
             _ if error.contains(REPAIRING) => Unready::Repairing,
             Some("LOADING") => Unready::CatchingUp,

@@ -9,6 +9,12 @@ use crate::config::Settings;
 use crate::types::{LogIndex, ServerId, Term};
 
 impl Node {
+    /// Makes an empty node bootstrap a cluster of this lineage.
+    pub fn assume_lineage(&mut self, lineage: crate::types::Lineage) {
+        let cluster = crate::types::ClusterId::from_name(&self.backend.config.cluster.name);
+        self.backend.members.set_lineage(cluster.of_lineage(lineage), lineage);
+    }
+
     /// With `true`, acts as if a reload had added `join` to the configuration.
     pub fn reconfigure_join(&mut self, has_join: bool) {
         self.backend.config.reloaded_bootstraps_alone = has_join.then_some(false);

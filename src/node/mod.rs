@@ -115,7 +115,8 @@ impl Node {
         // state. Otherwise a cluster whose disks are all corrupt would bootstrap an empty one.
         let has_lost_state =
             recovered.recovering.is_some() || recovered.damage.unrepaired.is_some();
-        let may_bootstrap = config.join.is_empty() && !config.awaits_restore && !has_lost_state;
+        let awaits_restore = config.awaits_restore || recovered.lineage.is_restored();
+        let may_bootstrap = config.join.is_empty() && !awaits_restore && !has_lost_state;
         let initial_members = config.cluster.nodes.iter().filter(|_| may_bootstrap);
         let identity = recovered.identity;
         let mut snapshots = Snapshots::new(recovered.snapshot.as_ref());

@@ -167,7 +167,7 @@ impl Node {
         let members = self.raft().membership().members();
         let peers: Vec<_> = members.iter().map(|member| &*member.peer).collect();
         self.backend.config.check_reload(loaded, &peers)?;
-        super::placement::check_join(loaded, self.raft().membership())?;
+        super::membership::placement::check_join(loaded, self.raft().membership())?;
         self.backend.check_reloaded_password(loaded)
     }
 

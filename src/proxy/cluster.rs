@@ -286,16 +286,25 @@ impl Cluster {
             .filter(|node| node.condition == Condition::Ready || node.is_draining())
             .filter(|node| self.successor_of(node).is_none());
         let counted = ready.clone().map(|it| {
-            (ready.clone().filter(|other| other.lineage == it.lineage).count(), it.lineage)
+            (
+                it.lineage.is_successor(),
+                ready.clone().filter(|other| other.lineage == it.lineage).count(),
+                it.lineage,
+            )
         });
-        let Some((count, lineage)) = counted.max() else { return self.guess_lineage() };
+        let Some((_, count, lineage)) = counted.max() else { return self.guess_lineage() };
         let has_majority = 2 * count > self.nodes.len();
         let is_due = match self.lineage.filter(|_| self.is_confirmed) {
             None => has_majority || self.nodes.iter().all(|it| it.condition != Condition::Unknown),
             Some(current) if lineage.succeeds(current) => true,
-            Some(_) => {
-                now.since(self.usable_at) >= settings.timeout
-                    && (has_majority || !lineage.is_bootstrapped())
+            Some(current) => {
+                let is_unfenced =
+                    ready.clone().any(|it| it.lineage == lineage && it.unfenced_from == current);
+                // The addresses of a successor's lost nodes may outnumber its own.
+                let may_return =
+                    current.is_successor() && self.nodes.iter().any(|it| it.lineage == current);
+                let is_replaced = !lineage.is_bootstrapped() || has_majority && !may_return;
+                now.since(self.usable_at) >= settings.timeout && (is_unfenced || is_replaced)
             }
         };
         if is_due

@@ -97,9 +97,13 @@ impl Raft {
     /// earlier and then lost its disk. It must not create a second cluster, even if other nodes
     /// fail while it catches up.
     pub(crate) fn cancel_solo_bootstrap(&mut self, now: Instant) {
-        if self.initial_members.len() != 1 {
-            return;
+        if self.initial_members.len() == 1 {
+            self.cancel_bootstrap(now);
         }
+    }
+
+    /// Keeps this node out of any bootstrap.
+    pub(crate) fn cancel_bootstrap(&mut self, now: Instant) {
         self.initial_members.clear();
         if self.memberships.is_empty() {
             // Abandon any campaign: this node's own vote may be about to become durable.

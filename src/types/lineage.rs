@@ -74,6 +74,10 @@ impl Lineage {
         self.0 != 0 && !self.is_bootstrapped()
     }
 
+    pub(crate) const fn is_successor(self) -> bool {
+        self.0 >> 56 == SUCCESSOR
+    }
+
     pub(crate) const fn is_copy(self) -> bool {
         self.0 >> 56 == COPY
     }
@@ -84,11 +88,14 @@ impl Lineage {
         other != Lineage::ZERO && own.0 == theirs.0 && own.1 > theirs.1
     }
 
-    /// Whether this cluster is a copy of `other`, or of the cluster that `other` came from. Both have
-    /// this name.
+    /// Whether this cluster is a copy of `other`. Both have this name.
     pub fn is_copy_of(self, other: Lineage, name: &str) -> bool {
-        let origin = Some(tag_of(other.fingerprint(name)));
-        self.is_copy() && [origin, other.tag()].contains(&self.tag())
+        self.is_copy() && self.tag() == tag_of(other.fingerprint(name))
+    }
+
+    /// Whether the two clusters have a takeover between them, or have taken over from the same one.
+    pub(crate) fn shares_line_with(self, other: Lineage) -> bool {
+        self.succession().0 == other.succession().0
     }
 
     /// The revision after which a bootstrapped cluster starts. It is random, so that the session IDs,
@@ -98,16 +105,13 @@ impl Lineage {
         Revision(low_bits(self.0, 30))
     }
 
-    fn tag(self) -> Option<u64> {
-        matches!(self.0 >> 56, SUCCESSOR | COPY).then_some(low_bits(self.0 >> 28, 28))
+    fn tag(self) -> u64 {
+        low_bits(self.0 >> 28, 28)
     }
 
     /// The line of takeovers, and this cluster's generation in it.
     fn succession(self) -> (u64, u8) {
-        match self.tag().filter(|_| !self.is_copy()) {
-            Some(line) => (line, (self.0 >> 20) as u8),
-            None => (tag_of(self.0), 0),
-        }
+        if self.is_successor() { (self.tag(), (self.0 >> 20) as u8) } else { (tag_of(self.0), 0) }
     }
 
     /// The form that operators see.
@@ -141,7 +145,7 @@ mod tests {
                     prop_assert!(!other.succeeds(first) && !other.succeeds(second));
                 }
                 prop_assert!(!second.succeeds(first.successor(b)));
-                prop_assert!(copy.is_copy_of(first, "main") && copy.is_copy_of(copy_of(first, b), "main"));
+                prop_assert!(copy.is_copy_of(first, "main") && !copy.is_copy_of(copy_of(first, b), "main"));
                 prop_assert!(copy_of(third, b).is_copy_of(third, "main"));
                 prop_assert!(!first.is_copy_of(copy, "main") && !second.is_copy_of(first, "main"));
                 prop_assert!(!copy.is_copy_of(stranger, "main"));

@@ -48,7 +48,11 @@ pub fn refuse_flags(program: &Command, args: &mut Vec<Vec<u8>>) -> Result<(), St
     });
     let flags: Vec<_> = flags.flatten().collect();
     let flag_of = |arg: &[u8]| {
-        flags.iter().find(|it| arg.split(|byte| *byte == b'=').next() == Some(it.as_bytes()))
+        // A short flag's value can be attached, as in -n1 or -chost:7101.
+        let (short, value) = arg.split_at(arg.len().min(2));
+        let has_value = value.contains(&b':') || value.iter().all(u8::is_ascii_digit);
+        let name = arg.split(|byte| *byte == b'=').next();
+        flags.iter().find(|it| name == Some(it.as_bytes()) || has_value && short == it.as_bytes())
     };
     let Some((at, flag)) = args.iter().enumerate().find_map(|(at, arg)| Some((at, flag_of(arg)?)))
     else {

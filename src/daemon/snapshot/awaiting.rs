@@ -9,12 +9,38 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
+use anyhow::Context as _;
 use log::warn;
-use raftkv::storage::restore::AWAITS_RESTORE;
+use raftkv::storage::StorageError;
+use raftkv::storage::inspection::stored_state;
+use raftkv::storage::restore::{AWAITS_RESTORE, DirectoryBuilder};
 use raftkv::sys::owner;
 
+/// Marks a directory that must be empty. A node that has waited in it, or an interrupted restore, has
+/// left no data, so those files are removed.
+pub fn prepare(directory: &Path) -> anyhow::Result<()> {
+    let named = || directory.display().to_string();
+    let has_no_data = || match stored_state(directory) {
+        Ok(stored) => stored.snapshot.is_none() && stored.entries.is_empty(),
+        Err(error) => matches!(error, StorageError::Unfinished { .. }),
+    };
+    if directory.join(AWAITS_RESTORE).exists() && has_no_data() {
+        remove_node_files(directory).with_context(named)?;
+    }
+    DirectoryBuilder::check_empty(directory)?;
+    mark(directory).with_context(named)
+}
+
+fn remove_node_files(directory: &Path) -> io::Result<()> {
+    for folder in ["log", "snap"].into_iter().flat_map(|name| fs::read_dir(directory.join(name))) {
+        folder.into_iter().try_for_each(|file| fs::remove_file(file?.path()))?;
+    }
+    let files = ["synced", "lease-wait", "meta.spare", "meta"].map(|name| directory.join(name));
+    files.iter().filter(|file| file.exists()).try_for_each(fs::remove_file)
+}
+
 /// Marks the directory durably, and creates it if it is missing.
-pub fn mark(directory: &Path) -> io::Result<()> {
+fn mark(directory: &Path) -> io::Result<()> {
     let directory = std::path::absolute(directory)?;
     let created: Vec<_> = directory.ancestors().take_while(|path| !path.exists()).collect();
     let existing = directory.ancestors().nth(created.len()).unwrap_or(&directory);

@@ -44,11 +44,7 @@ pub fn restore(arguments: &RestoreArguments) -> ExitCode {
         Ok(config) => config,
         Err(problem) => return fail_with(USAGE, &problem),
     };
-    let dir = &config.data_dir;
-    let marked = DirectoryBuilder::check_empty(dir).map_err(anyhow::Error::from);
-    if let Err(problem) =
-        marked.and_then(|()| awaiting::mark(dir).context(dir.display().to_string()))
-    {
+    if let Err(problem) = awaiting::prepare(&config.data_dir) {
         return fail_with(FAULT, &problem);
     }
     if arguments.dropping.deny_command && !arguments.drop_panicking {
@@ -223,8 +219,7 @@ fn restore_into(
     is_cluster: bool,
     config: &Settings,
 ) -> Result<String> {
-    // The other nodes in a file with `join` are those of the cluster that this node once joined.
-    let nodes = if is_cluster || config.join.is_empty() { &config.cluster.nodes[..] } else { &[] };
+    let nodes = &config.cluster.nodes[..];
     if let Some(first) = nodes.first().filter(|first| is_cluster && first.id != config.id) {
         return Ok(format!(
             "the backup is valid, and {} is empty\n\

@@ -303,7 +303,11 @@ impl Backend {
             // A node that replays its log may not have reached a fence yet.
             (None, None) if !self.replay.is_behind() => Standing::Serving,
             // It only stands back for the old cluster, whose operator must still choose between them.
-            (None, Some(Impairment::ForeignPeers)) if self.members.lineage().is_restored() => {
+            (None, Some(Impairment::ForeignPeers))
+                if self.members.lineage().is_restored()
+                    && self.replica.raft().leader().is_some()
+                    && self.has_quorum(now) =>
+            {
                 Standing::Serving
             }
             (None, _) => Standing::Unavailable,

@@ -268,7 +268,7 @@ impl Backend {
     fn member_metrics(&self, now: Instant) -> Vec<MemberMetrics<'_>> {
         let raft = self.replica.raft();
         let matches = raft.match_indexes();
-        let members = raft.membership().members().iter().map(|member| {
+        let members = self.shown_members().iter().map(|member| {
             let id = member.id;
             let is_self = id == self.replica.id();
             // A connected member is healthy even if another process also uses its id.

@@ -6,7 +6,7 @@
 
 use super::Backend;
 use super::health::Impairment;
-use crate::diagnosis::{CONTRADICTED, DRAINING, HALTED, denied};
+use crate::diagnosis::{CONTRADICTED, DRAINING, FOUNDING, HALTED, denied};
 use crate::kv::commands::server::fence;
 use crate::kv::panic_site::Site;
 use crate::node::replies::{left_behind, loading, refusal};
@@ -72,7 +72,7 @@ impl NotReady<'_> {
             }
             Self::Misplaced(problem) => problem,
             Self::Founding(id) => format!(
-                "this cluster was restored, and serves once a majority of its members votes; start \
+                "{FOUNDING}; start \
                  the others with empty data directories, or run RAFT PROMOTE {id} to serve from \
                  fewer disks"
             ),

@@ -9,6 +9,7 @@ use super::readiness::NotReady;
 use crate::kv::commands::server::fence;
 use crate::kv::dispatch::Spec;
 use crate::node::notices::CLUSTER_MISMATCH;
+use crate::raft::membership::Member;
 use crate::types::{Instant, Lineage};
 
 impl Backend {
@@ -39,14 +40,43 @@ impl Backend {
         if let Some(other) = self.pending_fence() {
             Some(NotReady::Fenced(other))
         } else if let Some(cause @ (Impairment::Claimed | Impairment::ForeignPeers)) = impairment {
-            Some(NotReady::Impaired(cause))
+            Some(self.fenced_for().map_or(NotReady::Impaired(cause), NotReady::Fenced))
         } else if raft.is_contradicted() {
             Some(NotReady::Contradicted)
+        } else if self.replica.store().fenced_for.is_some() {
+            None
         } else if let Some(problem) = self.members.misplacement(&self.config, &self.replica) {
             Some(NotReady::Misplaced(problem))
         } else {
             raft.membership().waiting_founder().map(NotReady::Founding)
         }
+    }
+
+    /// The members that clients are told of. A copy of a member would send them to the original cluster.
+    pub fn shown_members(&self) -> &[Member] {
+        match self.members.misplacement(&self.config, &self.replica) {
+            Some(_) => &[],
+            None => self.replica.raft().membership().members(),
+        }
+    }
+
+    /// Why the writes that wait in this node must be refused. An operator must resolve each of these.
+    #[inline]
+    pub fn refusal_of_unsent(&self) -> Option<String> {
+        if self.health.serves_data {
+            return None;
+        }
+        let founder = self.replica.raft().membership().waiting_founder();
+        let why = match self.health.holds_writes() {
+            Some(cause @ (Impairment::ForeignPeers | Impairment::Claimed)) => {
+                self.fenced_for().map_or(NotReady::Impaired(cause), NotReady::Fenced)
+            }
+            // Unlike the founder, another node can have accepted writes before it knew of the wait.
+            _ => self.pending_fence().map(NotReady::Fenced).or_else(|| {
+                founder.filter(|id| *id != self.replica.id()).map(NotReady::Founding)
+            })?,
+        };
+        Some(why.cause())
     }
 
     /// The cluster to which this one yields, while the store has no fence.

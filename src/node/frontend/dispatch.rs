@@ -364,7 +364,7 @@ fn refuse_early(
     } else {
         let reads_stale = backend.clients.get(id)?.settings.read_mode == ReadMode::Stale;
         let why = backend.refusal_of(command, reads_stale && !command.is_write());
-        why.filter(|_| command.is_data())?.reply()
+        why.filter(|_| command.is_data() || command.has(Trait::WatchesKeys))?.reply()
     };
     abort_transaction(&mut backend.clients, id);
     Some(refusal)

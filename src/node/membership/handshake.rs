@@ -115,6 +115,9 @@ impl Members {
         if hello.membership_index > LogIndex::ZERO {
             replica.raft_mut().cancel_solo_bootstrap(now);
         }
+        if hello.lineage.is_restored() && !hello.is_blank {
+            replica.raft_mut().cancel_bootstrap(now);
+        }
         self.note_own_listing(replica, notices, hello);
         let adopt = self.adopt(replica, notices, cluster, hello);
         let record = (known != Some(identity)).then_some(identity);

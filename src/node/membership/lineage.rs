@@ -56,19 +56,20 @@ impl Members {
         let own = self.lineage_state.lineage;
         let text = lineage_text(hello, self.identity.server, own, self.rivals.own);
         if !hello.is_blank {
-            let is_serving = own.is_restored() && self.rivals.note_hello(now, hello);
-            if self.must_yield(config, replica, hello, is_serving) {
-                self.rivals.yield_to(hello.lineage);
-            }
+            self.meet_rival(config, replica, now, hello);
             // A lone node would otherwise accept writes until its own next probe.
             if replica.raft().membership().members().len() == 1
                 && config.cluster.nodes.iter().any(|node| node.id == hello.sender)
-                && !self.prevails_over(hello.lineage)
+                && !self.prevails_over(Some(hello.lineage))
             {
                 self.lineage_state.mismatch_seen = Some(now);
             }
             let mut notice = format!("{CLUSTER_MISMATCH}: refused a server: {text}");
-            if hello.receiver == self.identity.server && self.has_bootstrapped_alone(replica) {
+            // A cluster that does not serve names no receiver.
+            let is_claim = hello.receiver == self.identity.server
+                || hello.receiver == ServerId::ZERO
+                    && hello.receiver_incarnation != Incarnation::ZERO;
+            if is_claim && self.has_bootstrapped_alone(replica) {
                 self.lineage_state.claimed = Some((hello.sender, now));
                 notice += &format!("; if it was meant to join that cluster, this node {STRAY}");
             }
@@ -77,29 +78,34 @@ impl Members {
         Err(HelloRefused { code: Refusal::Lineage, text })
     }
 
-    /// Whether this cluster must yield to that of a refused hello; see [`Rivals`](super::Rivals).
-    fn must_yield(
-        &self,
-        config: &Settings,
-        replica: &Replica,
-        hello: &Hello,
-        is_serving: bool,
-    ) -> bool {
+    /// Decides whether this cluster yields to that of a refused hello; see [`Rivals`](super::Rivals).
+    fn meet_rival(&mut self, config: &Settings, replica: &Replica, now: Instant, hello: &Hello) {
         let (own, theirs) = (self.lineage_state.lineage, hello.lineage);
         // A member that was only added, perhaps with a mistyped address, has no incarnation.
         let is_in_members_place = hello.receiver_incarnation != Incarnation::ZERO;
-        let has_lost_disk = self.has_bootstrapped_alone(replica)
-            && hello.receiver == self.identity.server
+        let is_lone = match own.is_copy() {
+            true => replica.raft().membership().members().len() == 1,
+            false => self.has_bootstrapped_alone(replica) && hello.command_set.fences_itself(),
+        };
+        let has_taken_id = is_lone
+            && [self.identity.server, ServerId::ZERO].contains(&hello.receiver)
             && hello.receiver_incarnation != self.identity.incarnation
             && theirs != Lineage::ZERO;
-        let is_copy = is_serving && own.is_copy_of(theirs, &config.cluster.name);
-        theirs.succeeds(own) && replica.member(hello.sender).is_some()
-            || is_in_members_place && (has_lost_disk || is_copy)
+        let is_intruder =
+            is_in_members_place && (has_taken_id || own.is_copy_of(theirs, &config.cluster.name));
+        let is_serving = (own.is_restored() || is_intruder) && self.rivals.note_hello(now, hello);
+        let is_replaced = theirs.succeeds(own) && replica.member(hello.sender).is_some();
+        if is_replaced || is_intruder && is_serving {
+            self.rivals.yield_to(theirs);
+        }
     }
 
-    /// Whether the other cluster is no reason for this one to stop: it is fenced, or will fence itself.
-    fn prevails_over(&self, other: Lineage) -> bool {
-        self.rivals.is_fenced(other) || self.lineage_state.lineage.succeeds(other)
+    /// Whether another cluster at a configured address is no reason for this one to stop. A successor's
+    /// file still lists the lost nodes, so it stops only for another takeover of the same cluster.
+    fn prevails_over(&self, other: Option<Lineage>) -> bool {
+        let own = self.lineage_state.lineage;
+        let is_sibling = other.is_some_and(|it| own.shares_line_with(it) && !own.succeeds(it));
+        other.is_some_and(|it| self.rivals.is_fenced(it)) || own.is_successor() && !is_sibling
     }
 
     /// A cluster that has shrunk to one node does not count: its old members may still dial it.
@@ -186,12 +192,11 @@ impl Members {
         if text.starts_with(BOTH_BLANK) {
             return;
         }
-        let other = Standing::parse(text).inspect(|it| self.rivals.note_refusal(now, peer, *it));
-        match other.map(|(lineage, _)| lineage) {
+        match self.rivals.note_refusal(now, peer, text) {
             Some(other) if other.succeeds(self.lineage()) && peer.is_some() => {
                 self.rivals.yield_to(other)
             }
-            Some(other) if self.prevails_over(other) => {}
+            other if self.prevails_over(other) => {}
             _ => self.lineage_state.mismatch_seen = Some(now),
         }
         let mut notice = format!("{CLUSTER_MISMATCH}: refused by a peer: {text}");
@@ -233,6 +238,8 @@ impl Members {
     /// peers run another.
     pub fn addresses_to_probe(&self, config: &Settings, replica: &Replica) -> Vec<String> {
         match replica.raft().membership().members() {
+            // Its predecessor's nodes must neither serve nor, if they are empty, bootstrap.
+            [_] if self.lineage().is_successor() && !config.join.is_empty() => config.join.clone(),
             [only] if only.id == replica.id() => config
                 .cluster
                 .nodes
@@ -285,16 +292,17 @@ impl Members {
             return None;
         }
         assert!(replica.is_blank(), "a server with data keeps its lineage");
-        self.identity.cluster = cluster;
-        self.lineage_state.lineage = lineage;
-        for peer in self.known_peers.values_mut() {
-            peer.cluster = cluster;
-        }
+        self.set_lineage(cluster, lineage);
         notices.push(format!(
             "adopted lineage {:016x} from the cluster that is admitting this node",
             lineage.0
         ));
         Some(lineage)
+    }
+
+    pub fn set_lineage(&mut self, cluster: ClusterId, lineage: Lineage) {
+        (self.identity.cluster, self.lineage_state.lineage) = (cluster, lineage);
+        self.known_peers.values_mut().for_each(|peer| peer.cluster = cluster);
     }
 }
 

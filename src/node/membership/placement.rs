@@ -10,7 +10,7 @@
 
 use super::Members;
 use crate::config::Settings;
-use crate::diagnosis::missing_join;
+use crate::diagnosis::{MISPLACED, missing_join};
 use crate::node::notices::Notices;
 use crate::node::replica::Replica;
 use crate::proto::admin::Addresses;
@@ -29,16 +29,21 @@ pub fn check_join(config: &Settings, membership: &Membership) -> Result<(), Stri
     }
 }
 
+/// Whether the membership has the node at its configured peer address.
+pub fn is_listed(config: &Settings, membership: &Membership) -> bool {
+    membership.member(config.id).is_some_and(|it| it.peer.eq_ignore_ascii_case(&config.own().peer))
+}
+
 /// Fails if the node is one of several members, and is listed at another peer address than its own.
 pub fn check_address(config: &Settings, membership: &Membership) -> Result<(), String> {
     let own = config.own();
     let member = membership.member(own.id).filter(|_| membership.members().len() > 1);
-    let Some(member) = member.filter(|it| !it.peer.eq_ignore_ascii_case(&own.peer)) else {
+    let Some(member) = member.filter(|_| !is_listed(config, membership)) else {
         return Ok(());
     };
     let http = own.http.as_ref().map(|address| format!(" {address}")).unwrap_or_default();
     Err(format!(
-        "this node is configured with the peer address {}, but its cluster lists it at {}; correct \
+        "{MISPLACED} {}, but its cluster lists it at {}; correct \
          the configuration, or if only this node has moved, run RAFT MOVE {} {0} {}{http} on \
          another member; if the whole cluster was moved or copied, run `raftkvd readdress` on each \
          of its nodes",
@@ -55,10 +60,10 @@ impl Members {
         if self.admission.is_address_confirmed || own.incarnation != self.identity.incarnation {
             return None;
         }
-        let mut problems =
-            replica.raft().relevant_memberships().map(|it| check_address(config, it));
-        let newest = problems.next()?.err()?;
-        problems.all(|older| older.is_err()).then_some(newest)
+        let mut memberships = replica.raft().relevant_memberships();
+        let problem = check_address(config, memberships.next()?).err()?;
+        // The change of its address may still be undone.
+        (!memberships.any(|older| is_listed(config, older))).then_some(problem)
     }
 
     /// Confirms this node's address once its log has caught up. A sole member records a new one.
@@ -75,7 +80,7 @@ impl Members {
         let is_due = is_current && !self.admission.is_address_confirmed;
         let Some(member) = replica.member(own.id).filter(|_| is_due) else { return };
         let http = own.http.clone().unwrap_or_default();
-        if member.peer.eq_ignore_ascii_case(&own.peer) {
+        if is_listed(config, raft.membership()) {
             self.admission.is_address_confirmed = true;
             if member.client != own.client {
                 let command = format!("RAFT MOVE {} {} {} {http}", own.id, own.peer, own.client);

@@ -3,17 +3,19 @@
 //! A cluster yields, by fencing itself, in three cases:
 //!
 //! - It meets its successor. The operator has decided to replace it.
-//! - It is a copy, and its origin serves and has a member in the place of one of its nodes. A minority
-//!   of old nodes does not count, so a forgotten machine cannot stop a restored cluster.
-//! - It is a node that has bootstrapped alone where another cluster has a member.
+//! - It is a copy, and its origin has a member in the place of one of its nodes.
+//! - It is a single node that was restored or has bootstrapped alone, and another cluster has a member
+//!   with its ID in its place.
+//!
+//! In the last two cases, the other cluster must serve, so a forgotten machine cannot stop this one.
 //!
 //! The other cluster still dials its member's address. Each side learns from those refused handshakes
 //! whether the other serves. A hello cannot grow, because a node refuses trailing bytes, so this uses
 //! what the protocol already has:
 //!
 //! - The refusal's text ends with the refusing cluster's lineage and [`Standing`].
-//! - A node that has been refused by a restored cluster names the receiver in its next hellos only
-//!   while its own cluster serves. Its first hello always does, so only a second one counts.
+//! - A node that has been refused by another cluster names the receiver in its next hellos only while
+//!   its own cluster serves. It does so until it has read a refusal, so only a series of hellos counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,8 +24,8 @@ use crate::limits;
 use crate::proto::hello::Hello;
 use crate::types::{Instant, Lineage, Nonce, ServerId};
 
-/// How long another cluster must have served before it is reported. Most yield before that.
-const CONFIRMATION: Duration = Duration::from_secs(1);
+/// How long another cluster must have been seen to serve, and how often.
+const CONFIRMATION: (Duration, u32) = (Duration::from_millis(500), 3);
 
 /// Whether a cluster serves, as far as one of its nodes knows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -49,7 +51,7 @@ impl Standing {
     }
 
     /// The inverse of [`Standing::suffix`]. Other refusals have none.
-    pub(super) fn parse(refusal: &str) -> Option<(Lineage, Standing)> {
+    fn parse(refusal: &str) -> Option<(Lineage, Standing)> {
         let (lineage, text) = refusal.rsplit_once("; ")?.1.split_once(' ')?;
         let all = [Standing::Unavailable, Standing::Serving, Standing::Fenced];
         Some((Lineage::parse(lineage)?, all.into_iter().find(|it| it.text() == text)?))
@@ -61,6 +63,13 @@ impl Standing {
 struct Seen {
     first: Instant,
     last: Instant,
+    count: u32,
+}
+
+impl Seen {
+    fn is_confirmed(&self) -> bool {
+        self.last.since(self.first) >= CONFIRMATION.0 && self.count >= CONFIRMATION.1
+    }
 }
 
 /// What refused handshakes have shown about other clusters. [`Rivals::review`] forgets old signs.
@@ -70,7 +79,7 @@ pub struct Rivals {
     /// The clusters that serve, each with the process that has dialled this one, or with zero if the
     /// sign was a refusal.
     serving: BTreeMap<(Lineage, Nonce), Seen>,
-    /// The members whose address has led to a restored cluster since they were last connected.
+    /// The members whose address has led to another cluster since they were last connected.
     replaced_members: BTreeSet<ServerId>,
     /// The cluster that was last seen fenced, unless it has served since.
     fenced: Option<Lineage>,
@@ -83,29 +92,28 @@ pub struct Rivals {
 }
 
 impl Rivals {
-    /// This node, whose cluster was restored, refuses the hello of another cluster. Returns whether
-    /// that shows that the other cluster serves.
+    /// This node refuses the hello of another cluster. Returns whether that one is known to serve.
     pub fn note_hello(&mut self, now: Instant, hello: &Hello) -> bool {
         let key = (hello.lineage, hello.nonce);
         if hello.receiver == ServerId::ZERO {
             self.serving.remove(&key);
             return false;
         }
-        let is_repeated = self.serving.contains_key(&key);
         self.note_serving(now, key);
-        is_repeated
+        self.serving.get(&key).is_some_and(Seen::is_confirmed)
     }
 
-    /// Another cluster has refused this node's hello to `peer`.
+    /// Another cluster has refused this node's hello to `peer`. Returns its lineage, if that is known.
     pub fn note_refusal(
         &mut self,
         now: Instant,
         peer: Option<ServerId>,
-        (lineage, standing): (Lineage, Standing),
-    ) {
-        if lineage.is_restored() && self.replaced_members.len() < limits::KNOWN_PEERS {
+        text: &str,
+    ) -> Option<Lineage> {
+        if self.replaced_members.len() < limits::KNOWN_PEERS {
             self.replaced_members.extend(peer);
         }
+        let (lineage, standing) = Standing::parse(text)?;
         match standing {
             Standing::Serving => {
                 self.fenced.take_if(|fenced| *fenced == lineage);
@@ -115,12 +123,19 @@ impl Rivals {
             // A restarted node does not know of a fence before it has applied its log.
             Standing::Unavailable => {}
         }
+        Some(lineage)
     }
 
     fn note_serving(&mut self, now: Instant, key: (Lineage, Nonce)) {
+        self.forget_old_signs(now);
         if self.serving.len() < limits::MEMBERS || self.serving.contains_key(&key) {
-            self.serving.entry(key).or_insert(Seen { first: now, last: now }).last = now;
+            let seen = self.serving.entry(key).or_insert(Seen { first: now, last: now, count: 0 });
+            (seen.last, seen.count) = (now, seen.count.saturating_add(1));
         }
+    }
+
+    fn forget_old_signs(&mut self, now: Instant) {
+        self.serving.retain(|_, seen| now.since(seen.last) < limits::STRAY_LAPSE);
     }
 
     pub fn note_connected(&mut self, peer: ServerId) {
@@ -163,8 +178,8 @@ impl Rivals {
     /// Records this cluster's standing. Returns a rival that has just been confirmed.
     pub fn review(&mut self, now: Instant, own: Standing) -> Option<Lineage> {
         self.own = own;
-        self.serving.retain(|_, seen| now.since(seen.last) < limits::STRAY_LAPSE);
-        let confirmed = self.serving.iter().find(|(_, it)| it.last.since(it.first) >= CONFIRMATION);
+        self.forget_old_signs(now);
+        let confirmed = self.serving.iter().find(|(_, it)| it.is_confirmed());
         let rival = confirmed.map(|((lineage, _), _)| *lineage).filter(|_| own != Standing::Fenced);
         let earlier = std::mem::replace(&mut self.current, rival);
         rival.filter(|_| rival != earlier)

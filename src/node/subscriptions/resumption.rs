@@ -76,6 +76,8 @@ pub struct Resumption<'a> {
     pub cursors: [Cursor; 2],
     /// The subscriptions that started after their cursor, by command and name.
     pub newer: BTreeMap<(&'a [u8], &'a [u8]), Cursor>,
+    /// Whether this node has passed a read barrier, so that a later cursor is from a lost history.
+    pub is_current: bool,
 }
 
 impl Subscriptions {
@@ -142,11 +144,12 @@ impl Subscriptions {
                 if let Some((_, position)) = last.filter(|(known, _)| *known == cursor) {
                     return Ok(position);
                 }
-                if cursor > end {
+                if cursor > end && !resumption.is_current {
                     return Err(not_executed("this node is behind the subscriber"));
                 }
-                let position =
-                    positions.entry(cursor).or_insert_with(|| history.after_cursor(cursor));
+                let position = positions
+                    .entry(cursor)
+                    .or_insert_with(|| history.after_cursor(cursor).filter(|_| cursor <= end));
                 last = position.map(|position| (cursor, position));
                 position.ok_or(Reply::Error(
                     "COMPACTED this node no longer has the subscriber's next messages".into(),

@@ -8,16 +8,28 @@ use crate::driver;
 use crate::node::{Input, Verdict};
 use crate::proto::hello::{Hello, HelloRefused};
 use crate::sim::faults::corruption::Damage;
+use crate::sim::script::Settings;
 use crate::sim::world::World;
 use crate::sim::world::media::Media;
 use crate::sim::world::process::{PendingInput, Process};
 use crate::sim::world::proxy::ANY_NODE;
-use crate::types::ServerId;
+use crate::types::{Lineage, ServerId};
 
 /// A disk that was taken out of its server.
 pub struct RemovedDisk(Media);
 
 impl Cluster {
+    /// Like [`Cluster::with`], for a cluster that began with another's data. Its store is empty.
+    pub fn of_lineage(seed: u64, settings: Settings, lineage: Lineage) -> Cluster {
+        let mut cluster = Cluster::with(seed, settings);
+        for id in cluster.ids() {
+            let Process { node, storage, .. } = cluster.process(id);
+            storage.adopt_lineage(lineage).expect("the disk works");
+            node.assume_lineage(lineage);
+        }
+        cluster
+    }
+
     /// Starts a proxy. Clients reach it under the returned ID.
     pub fn start_proxy(&mut self) -> ServerId {
         self.world.start_plain_proxy(false);

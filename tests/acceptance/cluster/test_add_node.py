@@ -1,5 +1,6 @@
 """`raftkvd add-node`, and what happens if a node that was meant to join has bootstrapped alone."""
 
+import re
 import shlex
 import shutil
 import subprocess
@@ -76,8 +77,12 @@ def test_printed_commands_add_a_node_to_a_secure_cluster(new_cluster, cleanup, m
     first.call("SET", "k", "v")
 
     output = add_node(root / "node1.toml", address_of(second))
+    join = re.search(r"`(join = .*?)`", output)[1]
+    (root / "node1.toml").write_text(f"{join}\n{(root / 'node1.toml').read_text()}")
+    reload, add = printed(output, "rkv-cli")
+    run(*reload)
     start(second, *printed(output, "raftkvd"), cleanup)
-    run(*printed(output, "rkv-cli")[0])
+    run(*add)
     assert first.credentials[0] not in output
     assert first.voters() == {1, 2}
     assert second.call("GET", "k") == b"v"

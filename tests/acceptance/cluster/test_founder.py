@@ -77,9 +77,8 @@ def test_first_step_of_add_node_lets_the_cluster_grow(new_node, new_cluster):
     def add_node(node):
         return raftkvd(founder, "add-node", f"{HOST}:{node.peer_port}:{node.port}")
 
-    first_steps = add_node(second).partition("rkv-cli -c")[0]
-    assert "join = [" in first_steps
-    assert follow_advice(founder, first_steps + "CONFIG RELOAD") == {second.peer_address}
+    first_step = add_node(second).partition("raftkvd -c")[0]
+    assert follow_advice(founder, first_step) == {second.peer_address}
     join(second, founder)
     assert founder.voters() == {1, 2}
     assert "join = [" not in add_node(third)

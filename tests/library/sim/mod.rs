@@ -14,6 +14,7 @@ mod mutants;
 mod neighbours;
 mod protection;
 mod slowness;
+mod two_clusters;
 
 use std::path::PathBuf;
 

@@ -24,8 +24,6 @@ struct Migration<'a> {
     /// The target's limits.
     sizes: Sizes,
     replaces: bool,
-    /// The keys of the current database that must not be replaced.
-    leased: BTreeSet<Vec<u8>>,
     report: &'a mut Report,
     database: u64,
     /// The source's keys, for finding those that exist only at the destination. This is `None` if
@@ -55,7 +53,6 @@ pub fn run(
         target,
         sizes,
         replaces,
-        leased: BTreeSet::new(),
         report,
         database,
         source_keys,
@@ -108,9 +105,6 @@ impl Migration<'_> {
             self.report(b"*", &format!("the database is not copied: {error}; keys: {count}"));
             return Ok(());
         }
-        if self.replaces {
-            self.leased = leased::keys(&mut self.target)?;
-        }
         for (name, pass) in [
             ("copying", Self::copy as fn(&mut Self, &ByteStrings) -> _),
             ("verifying", Self::verify),
@@ -135,6 +129,7 @@ impl Migration<'_> {
 
     fn copy(&mut self, keys: &ByteStrings) -> Result<()> {
         let (mut commands, mut owners) = (Vec::new(), Vec::new());
+        let leased = if self.replaces { leased::keys(&mut self.target)? } else { BTreeSet::new() };
         for ((key, item), existing) in
             keys.iter().zip(self.source.read(keys)?).zip(self.target.read(keys)?)
         {
@@ -142,7 +137,7 @@ impl Migration<'_> {
                 (Err(problem), _) => self.report(key, &format!("not copied: {problem}")),
                 (Ok(None), _) => {}
                 (Ok(Some(item)), Ok(Some(existing))) if item.matches(&existing) => {}
-                _ if self.leased.contains(key) => self.report.leave_leased(self.database, key),
+                _ if leased.contains(key) => self.report.leave_leased(self.database, key),
                 (_, Ok(Some(_))) if !self.replaces => self.report(
                     key,
                     "not copied: it exists with another value; --replace overwrites it",

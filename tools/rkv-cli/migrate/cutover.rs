@@ -158,7 +158,7 @@ pub fn finish(
         report.note(&format!("warning: {warning}"));
     }
     if protects {
-        report.note("the cluster is protected: another --follow needs --force");
+        report.note("the cluster is protected: another import that overwrites it needs --force");
     }
     Ok(format!("caught up at offset {}; the cluster now takes writes", position.offset))
 }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::anyhow;
 use raftkv::client::ClientError;
 use raftkv::proto::reply_decoder::Value;
 
@@ -15,7 +16,9 @@ use super::server::{ByteStrings, Result, Server, byte_strings, flatten};
 pub fn keys(server: &mut Server) -> Result<BTreeSet<Vec<u8>>> {
     let leases = match server.0.command(&["LEASE", "LIST"]) {
         Err(ClientError::Reply(reply)) if reply.text.starts_with("ERR unknown") => Vec::new(),
-        leases => flatten(leases?),
+        leases => flatten(leases.map_err(|error| {
+            anyhow!("cannot list the leases, whose keys must be kept: {error}")
+        })?),
     };
     let commands: Vec<_> =
         leases.iter().map(|id| byte_strings(&[b"LEASE", b"TTL", id, b"KEYS"])).collect();

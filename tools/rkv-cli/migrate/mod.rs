@@ -64,13 +64,14 @@ mod writer;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail};
 use clap::Parser;
 use indicatif::{ProgressBar, ProgressStyle};
 use raftkv::client::{Client, ClientError, Connector, Options, Wire};
 
 use crate::Outcome;
 use crate::connect::connector;
+use position::{LastImport, Position};
 use server::{Result, Server};
 use source::Status;
 
@@ -108,7 +109,7 @@ struct Arguments {
     #[arg(long, group = "live")]
     abort: bool,
 
-    /// With --finish or --abort: refuse any later --follow that does not have --force [default]
+    /// With --finish or --abort: refuse any later --follow, --replace or --prune without --force [default]
     #[arg(long, requires = "live", conflicts_with_all = ["follow", "verify", "users"])]
     protect: bool,
 
@@ -120,8 +121,8 @@ struct Arguments {
     #[arg(long, requires = "finish", conflicts_with_all = ["follow", "abort", "verify", "users"])]
     from_replica: bool,
 
-    /// With --follow: replace a protected cluster, keys on leases, or a copy whose source has lost its keys
-    #[arg(long, requires = "follow", conflicts_with_all = ["finish", "abort", "verify", "users"])]
+    /// Overwrite a protected cluster; with --follow, also keys on leases, or a copy whose source has lost its keys
+    #[arg(long, conflicts_with_all = ["finish", "abort", "verify", "users"])]
     force: bool,
 
     /// Only compare every key of the server or backup with the cluster; writers can continue
@@ -387,6 +388,17 @@ fn migrate(
     if arguments.abort {
         return cutover::abort(own, options, !arguments.no_protect);
     }
+    let overwrites =
+        (arguments.replace || arguments.prune) && !arguments.users && !arguments.is_live();
+    if is_import
+        && overwrites
+        && !arguments.force
+        && LastImport::read(&mut own)?.is_some_and(|it| it.is_protected)
+    {
+        bail!(
+            "the cluster is protected since its cut-over, so nothing was changed; --force overwrites its keys"
+        );
+    }
     match arguments.file() {
         _ if arguments.users => users::import(own, arguments, report),
         Some(path) if is_import => file::import(own, path, arguments, report),
@@ -409,7 +421,7 @@ fn migrate(
                     copy::run([source, own], &remote, arguments, report)
                 }
                 () => {
-                    let doubt = position::Position::read(&mut own).ok().flatten();
+                    let doubt = Position::read(&mut own).ok().flatten();
                     let doubt = doubt
                         .map(|_| "a live import is in progress, so the data may be incomplete");
                     check_prune(arguments, doubt)?;

@@ -150,6 +150,9 @@ impl Server {
             Ok(Value::Array(all)) => {
                 Ok(all.into_iter().filter_map(|it| flatten(it).pop()).collect())
             }
+            Err(ClientError::Reply(reply)) if reply.is_retryable() => {
+                return Err(ClientError::Reply(reply).into());
+            }
             Err(ClientError::Reply(reply)) if !reply.text.starts_with("ERR unknown") => Err(reply),
             Ok(_) | Err(ClientError::Reply(_)) => Ok(Vec::new()),
             Err(error) => return Err(error.into()),

@@ -12,7 +12,6 @@ use super::gateway::Pending;
 use super::pending_reads::{HeldReads, Responder};
 use super::uploads::Uploader;
 use crate::kv::acl::ANONYMOUS;
-use crate::kv::commands::server::fence;
 use crate::kv::dispatch::audience::count_receivers;
 use crate::kv::dispatch::logged::{self, Logged};
 use crate::kv::dispatch::{Audience, CommandArgs, Group, Spec, Task, Trait, during};
@@ -27,7 +26,6 @@ use crate::kv::trial::Growth;
 use crate::kv::trial::has_script;
 use crate::limits;
 use crate::node::backend::Backend;
-use crate::node::backend::health::Impairment;
 use crate::node::clients::Clients;
 use crate::node::clients::{Client, Login, Origin};
 use crate::node::effect::Effect;
@@ -258,12 +256,7 @@ impl DataPath {
     }
 
     pub fn send_batches(&mut self, backend: &mut Backend, now: Instant, effects: &mut Vec<Effect>) {
-        // Waiting does not help in these cases: an operator must resolve them.
-        let cause = match backend.health.holds_writes() {
-            Some(it @ (Impairment::ForeignPeers | Impairment::Claimed)) => Some(it.to_string()),
-            _ => backend.pending_fence().map(fence::cause),
-        };
-        if let Some(cause) = cause {
+        if let Some(cause) = backend.refusal_of_unsent() {
             let (reply, clients) = (|| not_executed(&cause), &mut backend.clients);
             self.gateway.refuse_unsent(now, Duration::ZERO, reply, clients, effects);
         }

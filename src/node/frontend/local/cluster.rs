@@ -81,7 +81,7 @@ fn sentinels(backend: &Backend) -> Reply {
 fn all_members(backend: &Backend) -> &[Member] {
     match backend.fenced_for() {
         Some(_) => &[],
-        None => backend.replica.raft().membership().members(),
+        None => backend.shown_members(),
     }
 }
 

@@ -55,7 +55,7 @@ fn status(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let client = backend.clients.get(call.id);
     let may_list =
         client.is_some_and(|client| access::check(backend, client, (nodes, args)).is_ok());
-    let members = backend.replica.raft().membership().members().iter().filter(|_| may_list);
+    let members = backend.shown_members().iter().filter(|_| may_list);
     let members = members.map(|member| {
         Reply::Array(vec![
             Reply::Integer(member.id.0 as i64),
@@ -145,6 +145,7 @@ fn resume(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let resumption = Resumption {
         cursors: [cursor(operands[0])?, cursor(operands[1])?],
         newer: newer.collect::<Result<_, CommandError>>()?,
+        is_current: call.client().is_covered,
     };
     // After the barrier, this covers every write that the client has had acknowledged. `WAIT`
     // counts the replicas that have it. A stale reader skips the barrier during a long replay.

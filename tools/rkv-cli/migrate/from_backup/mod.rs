@@ -175,7 +175,7 @@ struct Import<'a> {
     /// The keys that the cluster may evict.
     cache_keys: CacheKeys,
     database: u8,
-    /// The keys of that database that are on live leases.
+    /// The keys that were on live leases when the current page was compared.
     leased: BTreeSet<Vec<u8>>,
     counts: Counts,
 }
@@ -311,9 +311,6 @@ impl<'a> Import<'a> {
             return Ok(());
         }
         self.cluster.0.command(&["SELECT", &self.database.to_string()])?;
-        if self.arguments.replace || self.arguments.prune {
-            self.leased = leased::keys(&mut self.cluster)?;
-        }
         while keys.peek().is_some() {
             let page: Vec<_> = keys.by_ref().take(PAGE).collect();
             self.report.bar.inc(page.len() as u64);
@@ -334,6 +331,11 @@ impl<'a> Import<'a> {
         });
         let (mut writes, mut bytes) = (Vec::new(), 0);
         let findings = compare::find(&mut self.cluster, &keys, now_ms)?;
+        if self.arguments.replace
+            && findings.iter().any(|it| matches!(it, Found::Different | Found::Unreadable(_)))
+        {
+            self.leased = leased::keys(&mut self.cluster)?;
+        }
         for (key, found) in keys.iter().zip(findings) {
             if !self.should_write(key, found)? {
                 continue;
@@ -360,7 +362,7 @@ impl<'a> Import<'a> {
             }
             Found::Missing if *verify => self.problem(key.name, "it is missing in the cluster"),
             Found::Different if *verify => self.problem(key.name, "it differs from the backup"),
-            _ if self.leased.contains(key.name) => {
+            Found::Different | Found::Unreadable(_) if self.leased.contains(key.name) => {
                 self.counts.leased += 1;
                 self.report.leave_leased(self.database.into(), key.name);
             }
@@ -476,7 +478,8 @@ impl<'a> Import<'a> {
                 key_export::keys(store, database, name).next().is_none_or(|key| key.name != name)
             });
             if self.arguments.backup.dry_run {
-                names.retain(|name| !self.leased.contains(name));
+                let leased = leased::keys(&mut self.cluster)?;
+                names.retain(|name| !leased.contains(name));
                 self.counts.deleted += names.len() as u64;
                 names.iter().try_for_each(|name| self.announce(name, "would be deleted"))?;
             } else {
