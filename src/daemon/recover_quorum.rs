@@ -24,6 +24,7 @@ use super::arguments::RecoverArguments;
 use super::dropping::is_confirmed;
 use super::recover_panic::accepts_connections;
 use super::replay::{membership, replay};
+use super::snapshot::restore::steps_to_grow;
 use super::snapshot::state;
 use super::takeover::{next_lineage, refuse_beside_majority};
 use super::{FAULT, USAGE, fail, fail_with, storage_options};
@@ -101,10 +102,7 @@ fn recover(arguments: &RecoverArguments, config: &Settings) -> Result<String, Re
         "server {} is the only member of a new cluster \"{}\" (lineage {:016x}): {} records\n\
          revisions continue after {}\n\
          the old files are in {}\n\
-         {}\n\
-         start it; then, for each additional server, with an empty data directory:\n  \
-         raftkvd -c node.toml --id N --join {}\n  \
-         rkv-cli -c {} RAFT ADD N peer-address client-address [http-address]\n",
+         {}\n{}",
         config.id,
         config.cluster.name,
         lineage.0,
@@ -112,8 +110,7 @@ fn recover(arguments: &RecoverArguments, config: &Settings) -> Result<String, Re
         revision,
         quarantine_dir.display(),
         origin.replace("{}", &recovered.lineage.hex()),
-        config.own().peer,
-        config.own().client,
+        steps_to_grow(config),
     ))
 }
 

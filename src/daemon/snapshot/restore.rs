@@ -242,7 +242,7 @@ fn restore_into(
     founding.finish()?;
     let time = show_time(unix_ms_of(&header, header.clock));
     println!("the data is as of {time}, revision {}", header.revision);
-    let (own, name) = (config.own(), &config.cluster.name);
+    let name = &config.cluster.name;
     if nodes.len() > 1 {
         return Ok(format!(
             "restored {} records into {}\n\
@@ -257,17 +257,27 @@ fn restore_into(
     Ok(format!(
         "restored {} records into {}\n\
          server {} is the only member of a new cluster \"{name}\" (lineage {:016x})\n\
-         revisions continue after {revision}\n\
-         start it; then, for each additional server, with an empty data directory:\n  \
-         raftkvd -c node.toml --id N --join {}\n  \
-         rkv-cli -c {} RAFT ADD N peer-address client-address\n",
+         revisions continue after {revision}\n{}",
         records,
         config.data_dir.display(),
         config.id,
         lineage.0,
-        own.peer,
-        own.client,
+        steps_to_grow(config),
     ))
+}
+
+/// What the operator does next with the only member of a new cluster.
+pub fn steps_to_grow(config: &Settings) -> String {
+    let NodeConfig { peer, client, .. } = config.own();
+    let join = match config.would_bootstrap_alone() {
+        true => " (if it will grow, with `--join` and the peer address of another server)",
+        false => "",
+    };
+    format!(
+        "start it{join}; then, for each additional server, with an empty data directory:\n  \
+         raftkvd -c node.toml --id N --join {peer}\n  \
+         rkv-cli -c {client} RAFT ADD N peer-address client-address [http-address]\n"
+    )
 }
 
 fn unix_ms(time: SystemTime) -> u64 {

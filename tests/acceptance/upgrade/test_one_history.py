@@ -8,6 +8,7 @@ from lineages import (
     error_of,
     join,
     raftkvd,
+    restart,
 )
 from recordings import HOLD
 
@@ -70,10 +71,9 @@ def test_held_cluster_refuses_after_a_takeover_without_logging_a_fence(new_clust
     assert_never_serves([voter], f"{FENCED} in favour of lineage {new}")
     wait_for("the election", lambda: voter.info()["raft_role"] == "leader")
     assert voter.info()["raft_command_set"] == 8
-    assert "finalize" in error_of(voter, "RAFT", "UNFENCE", old)
+    assert "stop the other cluster" in error_of(voter, "RAFT", "UNFENCE", old)
 
-    # `raft finalize` needs every member, and the learner is no longer one of this cluster.
-    voter.call("RAFT", "REMOVE", learner.id)
-    assert voter.run("rkv-cli", "-c", voter.address, "raft", "finalize") == 0
-    wait_for("the end of the fence", lambda: voter.call("RAFT", "UNFENCE", old))
+    learner.stop()
+    restart([voter])
     voter.wait_healthy()
+    assert voter.call("GET", "region") == b"home"

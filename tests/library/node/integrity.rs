@@ -66,6 +66,10 @@ fn filled(nodes: u64, seed: u64, keys: usize) -> (Cluster, ServerId) {
     (cluster, leader)
 }
 
+fn assert_refused(reply: &Value) {
+    assert!(matches!(reply, Value::Error(it) if it.contains("contents differ")), "{reply:?}");
+}
+
 fn list(ids: impl Iterator<Item = u64>) -> String {
     let ids: Vec<_> = ids.map(|id| id.to_string()).collect();
     if ids.is_empty() { "-".to_owned() } else { ids.join(",") }
@@ -73,7 +77,7 @@ fn list(ids: impl Iterator<Item = u64>) -> String {
 
 /// Every subset of the nodes gets a different fault each. The leader is not trusted more than others.
 #[test]
-fn a_node_is_named_only_against_a_majority_and_nothing_stops() {
+fn a_node_is_named_only_against_a_majority_and_the_others_keep_serving() {
     for (nodes, faulty) in [2, 3, 5].into_iter().flat_map(|n| (0..1 << n).map(move |it| (n, it))) {
         let (mut cluster, leader) = filled(nodes, faulty, 20);
         let is_faulty = |id: &u64| faulty >> (id - 1) & 1 == 1;
@@ -86,11 +90,14 @@ fn a_node_is_named_only_against_a_majority_and_nothing_stops() {
             false => format!("- - {}", list(1..=nodes)),
         };
         assert_eq!(compare(&mut cluster, ServerId(1 + faulty % nodes)), expected);
+        let is_named = |id: ServerId| is_faulty(&id.0) && !expected.starts_with('-');
         for id in cluster.ids() {
             assert_eq!(verdict(&mut cluster, id), expected, "on n{id}");
-            assert_eq!(cluster.call(id, "GET config:region"), bulk("eu-west-1"));
+            match cluster.call(id, "GET config:region") {
+                reply if is_named(id) => assert_refused(&reply),
+                reply => assert_eq!(reply, bulk("eu-west-1")),
+            }
         }
-        let is_named = |id: ServerId| is_faulty(&id.0) && !expected.starts_with('-');
         let current = cluster.leader().expect("there is a leader");
         assert!(!is_named(current) && (current == leader || is_named(leader)), "{expected}");
         for id in cluster.ids() {
@@ -116,7 +123,9 @@ fn a_named_node_runs_no_script_even_after_a_restart_or_an_election() {
         cluster.run_for(Duration::from_secs(1));
         assert_ne!(cluster.call(wrong, "RAFT HEALTH"), ok());
         cluster.kill(cluster.leader().expect("there is a leader"));
-        assert_eq!(cluster.call(wrong, read), bulk("eu-west-1"), "seed {seed}");
+        assert_refused(&cluster.call(wrong, read));
+        let intact = cluster.alive().into_iter().find(|id| *id != wrong).unwrap();
+        assert_eq!(cluster.call(intact, read), bulk("eu-west-1"), "seed {seed}");
     }
 }
 
@@ -173,7 +182,7 @@ fn a_named_leader_passes_no_health_check_while_it_waits_to_repeat_a_failed_hando
 }
 
 #[test]
-fn a_named_node_serves_if_no_other_can() {
+fn a_named_node_refuses_even_if_no_other_can_serve() {
     let (mut cluster, wrong) = filled(3, 1, 20);
     for id in followers(&cluster, wrong) {
         cluster.replace_binary(id, true);
@@ -184,8 +193,10 @@ fn a_named_node_serves_if_no_other_can() {
     assert_ne!(cluster.call(wrong, "RAFT HEALTH"), ok());
     cluster.call(wrong, "INCR panic:run:orders");
     cluster.run_for(Duration::from_secs(15));
-    assert_eq!((cluster.leader(), cluster.call(wrong, "RAFT HEALTH")), (Some(wrong), ok()));
-    assert_eq!(cluster.call(wrong, "EVAL return(7) 0"), Value::Integer(7));
+    assert_eq!(cluster.leader(), Some(wrong));
+    for line in ["RAFT HEALTH", "EVAL return(7) 0", "GET config:region"] {
+        assert_refused(&cluster.call(wrong, line));
+    }
 }
 
 #[test]
@@ -309,7 +320,8 @@ fn an_overwritten_value_clears_the_finding_at_the_next_comparison() {
     let (mut cluster, leader) = filled(3, 2, 20);
     cluster.flip_bit(leader, REGION);
     assert!(compare(&mut cluster, leader).ends_with(&format!(" {leader} -")));
-    assert_eq!(cluster.call(leader, "SET config:region eu-west-2"), ok());
+    let [intact, _] = followers(&cluster, leader);
+    assert_eq!(cluster.call(intact, "SET config:region eu-west-2"), ok());
     assert_eq!(compare(&mut cluster, leader), "1,2,3 - -");
 }
 

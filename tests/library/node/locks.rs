@@ -58,22 +58,24 @@ fn invalid_arguments_get_an_error_without_waiting() {
 
 #[test]
 fn lock_is_a_string_with_a_ttl_or_a_lease_and_does_not_wait_inside_other_commands() {
-    check(
-        &mut Server::new(),
-        "ACQUIRE timed me 0 PX 90000 => :3
-        TTL timed => :90
+    let server = &mut Server::new();
+    let first: u64 = server.call(0, "ACQUIRE timed me 0 PX 90000")[1..].trim().parse().unwrap();
+    let [second, third] = [first + 1, first + 2];
+    let lines = format!(
+        "TTL timed => :90
         SET timed other NX => $-1
-        ACQUIRE timed me 0 PX 90000 => :3
-        ACQUIRE leased me 0 px 60000 lease 7 => :4
+        ACQUIRE timed me 0 PX 90000 => :{first}
+        ACQUIRE leased me 0 px 60000 lease 7 => :{second}
         TTL leased => :-1
-        ACQUIRE second me 0 LEASE 7 => :5
-        ACQUIRE leased me 0 LEASE 7 => :4
+        ACQUIRE second me 0 LEASE 7 => :{third}
+        ACQUIRE leased me 0 LEASE 7 => :{second}
         EVAL return(redis.call('ACQUIRE','timed','other',0,'PX',5)) 0 => $-1
         EVAL return(redis.call('ACQUIRE','leased','me',0,'PX',5)) 0 => $-1
         LEASE REVOKE 7 => :2
         SELECT 1 => +OK
-        ACQUIRE timed other 0 PX 5000 => :",
+        ACQUIRE timed other 0 PX 5000 => :"
     );
+    check(server, &lines);
 }
 
 #[test]

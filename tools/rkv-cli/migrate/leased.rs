@@ -5,17 +5,21 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail};
 use raftkv::client::ClientError;
 use raftkv::proto::reply_decoder::Value;
 
 use super::Report;
 use super::server::{ByteStrings, Result, Server, byte_strings, flatten};
 
+fn is_unknown(error: &ClientError) -> bool {
+    matches!(error, ClientError::Reply(reply) if reply.text.starts_with("ERR unknown"))
+}
+
 /// The leased keys of the selected database. Redis has none.
 pub fn keys(server: &mut Server) -> Result<BTreeSet<Vec<u8>>> {
     let leases = match server.0.command(&["LEASE", "LIST"]) {
-        Err(ClientError::Reply(reply)) if reply.text.starts_with("ERR unknown") => Vec::new(),
+        Err(error) if is_unknown(&error) => Vec::new(),
         leases => flatten(leases.map_err(|error| {
             anyhow!("cannot list the leases, whose keys must be kept: {error}")
         })?),
@@ -71,7 +75,10 @@ pub fn delete_others(
                 b"TXN", b"IF", b"REV", name, revision, b"THEN", b"2", b"UNLINK", name,
             ])),
             Ok(_) => {}
-            Err(_) => commands.push(byte_strings(&[b"UNLINK", name])),
+            Err(error) if error.downcast_ref().is_some_and(is_unknown) => {
+                commands.push(byte_strings(&[b"UNLINK", name]))
+            }
+            Err(error) => bail!("cannot read the revisions of the keys to delete: {error}"),
         }
     }
     let mut count = 0;

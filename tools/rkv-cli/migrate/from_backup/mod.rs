@@ -479,7 +479,9 @@ impl<'a> Import<'a> {
             });
             if self.arguments.backup.dry_run {
                 let leased = leased::keys(&mut self.cluster)?;
-                names.retain(|name| !leased.contains(name));
+                for name in names.extract_if(.., |name| leased.contains(name)) {
+                    self.report.leave_leased(database.into(), &name);
+                }
                 self.counts.deleted += names.len() as u64;
                 names.iter().try_for_each(|name| self.announce(name, "would be deleted"))?;
             } else {
