@@ -115,6 +115,17 @@ def client_buffers(_node, hog, bystander):
     assert bystander.call("PING") == "PONG"
 
 
+@case({"limits.max_client_buffers": 32 * MIB})
+def unread_replies(node, hog, bystander):
+    """The clients are only paused, so nothing is refused and no connection is closed."""
+    report, hogs = bytes(100_000), [hog, connect(node, HOG)]
+    bystander.call("SET", "report", report)
+    for client in hogs:
+        send(client, *[("GET", "report")] * 300)
+    yield
+    assert bystander.call("GET", "report") == report
+
+
 @case({"limits.large_command_memory": 32 * MIB})
 def large_command_memory(node, hog, bystander):
     wait_for("large values", lambda: node.info()["raft_max_value_bytes"] > 8 * MIB)
@@ -258,7 +269,9 @@ def test_limit_names_its_consumer_and_a_remedy(new_node, limit):
     steps = exhaust(node, connect(node, HOG), connect(node, BYSTANDER))
     next(steps)
     line = log_line(node, f"limit={limit} ")
-    assert [name for name, count in reached(node).items() if count] == [limit]
+    # A client that does not read is paused before it is disconnected.
+    earlier = {"unread_replies"} if limit == "client_buffers" else set()
+    assert {name for name, count in reached(node).items() if count} - earlier == {limit}
     # Full connections are also the problem `clients_near_limit`.
     verdict = "degraded" if limit == "clients" else "healthy"
     note = finding(lambda: status([node]), "limit_reached", verdict)
@@ -287,8 +300,15 @@ def test_replies_that_evict_sessions_are_reported(node):
     assert HOG in log_line(node, "limit=sessions ")
 
 
-def test_error_of_a_script_is_no_limit(node):
-    assert is_refused(node, ("EVAL", "return redis.error_reply('ERR too many leases today')", 0))
+@pytest.mark.parametrize("ending", ["return redis.error_reply(ARGV[1])", "error({err = ARGV[1]})"])
+def test_error_of_a_script_is_no_limit(node, ending):
+    for text in (
+        "ERR too many leases today",
+        "ERR too many leases (at most 3 per customer)",
+        "ERR too many watches on this node",
+        "OOM command not allowed for this tenant",
+    ):
+        assert is_refused(node, ("EVAL", ending, 0, text), ("EVAL_RO", ending, 0, text))
     assert not any(reached(node).values())
 
 

@@ -554,6 +554,15 @@ def test_jobs_on_all_nodes_run_in_order_and_a_killed_waiter_is_skipped(new_clust
     assert holder.finish() == 0
 
 
+def test_descendants_end_when_the_holder_is_killed(node, lock):
+    holder = lock(node.address, "--ttl", "5m", command=shell(EXCLUSIVE, GRANDCHILD, WORK)).started()
+    holder.send("KILL")
+    probe = ["flock", "-n", holder.stdout.with_name("report.flock"), "true"]
+    wait_for("the descendants to end", lambda: subprocess.call(probe) == 0)
+    node.call("DEL", NAME)
+    assert lock(node.address).started().finish() == 0
+
+
 def test_lock_polls_for_a_user_who_may_not_block(new_cluster, lock, waiter):
     cluster = new_cluster(1).start()
     cluster.nodes[0].call("ACL", "SETUSER", "default", "-@blocking")

@@ -129,6 +129,15 @@ def test_ctrl_c_ends_the_calling_loop(either, interpreter, program):
     assert "host=b" not in either.screen
 
 
+@pytest.mark.linux
+def test_ctrl_c_reaches_a_stopped_command(either):
+    command = either.start("$WRAPPER ./work", "working")
+    os.kill(command, signal.SIGSTOP)
+    wait_for("the command to stop", lambda: is_stopped(command))
+    either.enter("\x03", "ready 130")
+    wait_for("the command to end", lambda: not is_running(command))
+
+
 def test_ctrl_c_arrives_once(either):
     either.start("$WRAPPER ./count-interrupts")
     either.enter("\x03", "interrupts=1")
