@@ -540,8 +540,12 @@ def test_refused_watch_does_not_abort_a_transaction_after_a_failover(scene):
 
 
 @pytest.mark.slow
-def test_nothing_is_resent_for_a_client_that_has_left(scene):
+def test_nothing_is_resent_for_a_client_that_has_given_up(scene):
+    count = scene.proxy.metrics()["commands_total"]
     with scene.failover(("INCR", "n"), lost=[REQUESTS]):
+        wait_for("the write", lambda: scene.proxy.metrics()["commands_total"] > count)
+        # The write of a client that closes within 200 ms would still run.
+        time.sleep(0.5)
         scene.client.close()
         scene.wait_for_nodes(0)
     wait_for("the connection to end", lambda: scene.proxy.metrics()["clients"] == 0)
@@ -704,7 +708,7 @@ def test_subscriber_of_very_many_channels_resumes(own_scene, count):
 
 
 @pytest.mark.slow
-def test_client_that_leaves_a_waiting_write_is_counted_and_told_the_remedy(scene):
+def test_client_that_leaves_a_waiting_write_is_counted_and_logged(scene):
     clients, count = [scene.client, scene.proxy.connect()], scene.proxy.metrics()["commands_total"]
     with scene.links.cut(scene.cluster.nodes):
         for client in clients:
@@ -715,8 +719,8 @@ def test_client_that_leaves_a_waiting_write_is_counted_and_told_the_remedy(scene
         for client in clients:
             client.close()
         wait_for("the count", lambda: scene.proxy.metrics()["abandoned_total"] == 2)
-    wait_for_log(scene.proxy.log, "set the library's timeout above")
-    assert scene.proxy.log.read_text().count("set the library's timeout above") == 1
+    wait_for_log(scene.proxy.log, "a client left after waiting")
+    assert scene.proxy.log.read_text().count("a client left after waiting") == 1
 
 
 @pytest.mark.slow

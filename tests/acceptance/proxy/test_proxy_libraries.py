@@ -44,7 +44,7 @@ FAULTS = ["kill", "hang", "cut", "cut replies", "cut peers"]
 ROLES = ["leader", "follower"]
 # A workload cannot complete this many batches on replies that were already in flight.
 STEP = 5
-# redis-py resends a write after its own timeout, which suffices only on a quiet machine.
+# After its own timeout, redis-py resends a write and gets INDOUBT. Only a quiet machine avoids that.
 LIBRARY_ENV = {} if STOPWATCH else {"SOCKET_TIMEOUT_S": str(TIMEOUT_S)}
 
 

@@ -1,0 +1,303 @@
+"""A write does not run twice if its client gives up waiting and sends it again.
+
+The rule is the same for the proxy and for a node's own clients, so most tests take both routes.
+Their write is a script that runs until the test ends it, whatever the speed of the machine.
+"""
+
+import select
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import redis
+from client_proxy import Proxy
+from harness import (
+    HOST,
+    LONG_REQUESTS,
+    TIMEOUT_S,
+    Cluster,
+    ReplyError,
+    encode,
+    paused,
+    wait_for,
+    wait_for_log,
+)
+
+on_each_route = pytest.mark.parametrize("route", ["node", "proxy"])
+
+# A client that closes its connection has given up if it was silent for 200 ms.
+PATIENCE_S = 0.4
+REDIS_RB_TIMEOUT_S = 1
+REFUSAL = "INDOUBT an identical write may have run"
+# A script can see this many clients connect, because connecting does not wait for it.
+CROWD = 30
+STARTED = "the long script has started"
+SCRIPT = f"""
+    redis.log(redis.LOG_WARNING, '{STARTED}')
+    repeat
+      for _ = 1, 100000 do end
+    until tonumber(redis.call('INFO', 'clients'):match('connected_clients:(%d+)')) >= {CROWD}
+    return redis.call('INCR', KEYS[1])"""
+LONG_INCR = ("EVAL", SCRIPT, 1, "n")
+
+
+class Scene:
+    """One node, and the `server` that clients use, which is that node or a proxy."""
+
+    def __init__(self, node, server):
+        self.node, self.server = node, server
+
+    def wait_for_script(self):
+        wait_for_log(self.node.log, STARTED)
+
+    def end_script(self):
+        """Let the long script finish. Its later runs finish at once."""
+        for _ in range(CROWD):
+            self.node.connect()
+
+    def abandon(self, *commands):
+        """Send commands that include the long script, and give up while it runs."""
+        client = send(self.server, *commands)
+        self.wait_for_script()
+        give_up(client)
+
+    def resend(self, *commands):
+        """Send the commands on a new connection, end the script, and return their replies."""
+        client = send(self.server, *commands)
+        self.end_script()
+        return read(client, len(commands))
+
+    def counts(self, *keys):
+        return counts(self.node, *keys)
+
+
+@pytest.fixture
+def scene(route, new_node, new_cluster):
+    node = new_node({"scripts.time_limit_ms": int(TIMEOUT_S * 1000)})
+    return Scene(node, node if route == "node" else Proxy(new_cluster(0), seeds=[node]).start())
+
+
+def send(server, *commands):
+    """Return a new connection with these commands in flight."""
+    client = server.connect()
+    client.sendall(encode(*commands))
+    return client
+
+
+def give_up(client):
+    time.sleep(PATIENCE_S)
+    client.close()
+
+
+def read(client, count=1):
+    """Return the next replies. REFUSAL stands for any error that starts with it."""
+    replies = [client.read() for _ in range(count)]
+    return [REFUSAL if str(reply).startswith(REFUSAL) else reply for reply in replies]
+
+
+def counts(server, *keys):
+    """Return the counters once the writes that were in flight have run."""
+    wait_for("a write", lambda: server.call("SET", "barrier", 1))
+    return [int(value or 0) for value in server.call("MGET", *keys)]
+
+
+@pytest.mark.slow
+@on_each_route
+def test_redis_py_with_its_defaults_runs_a_long_script_once(scene):
+    connections = []
+
+    def on_connect(connection):
+        connections.append(connection)
+        connection.on_connect()
+
+    client = redis.Redis(HOST, scene.server.port, redis_connect_func=on_connect)
+    with client, ThreadPoolExecutor(1) as pool:
+        result = pool.submit(client.execute_command, *LONG_INCR)
+        try:
+            scene.wait_for_script()
+            before = len(connections)
+            wait_for("the client to time out and reconnect", lambda: len(connections) > before)
+        finally:
+            scene.end_script()
+        with pytest.raises(redis.ResponseError, match=REFUSAL):
+            result.result()
+    assert scene.counts("n") == [1]
+
+
+@on_each_route
+def test_only_one_copy_is_refused_and_it_does_not_wait(scene):
+    scene.abandon(LONG_INCR)
+    client = send(scene.server, LONG_INCR)
+    assert read(client) == [REFUSAL]
+    scene.end_script()
+    assert scene.counts("n") == [1]
+    assert client.call(*LONG_INCR) == 2
+
+
+@on_each_route
+def test_write_is_remembered_after_it_has_finished(scene):
+    scene.abandon(LONG_INCR)
+    # The reply shows that the server has seen the earlier close.
+    assert scene.server.call("PING") == "PONG"
+    scene.end_script()
+    assert scene.counts("n") == [1]
+    assert scene.resend(LONG_INCR) == [REFUSAL]
+    assert scene.counts("n") == [1]
+
+
+@on_each_route
+def test_answered_writes_of_a_resent_pipeline_run_once(scene):
+    pipeline = [("INCR", "a"), ("INCR", "a"), ("SCRIPT", "LOAD", "return 1"), LONG_INCR]
+    client = send(scene.server, *pipeline)
+    first, second, digest = read(client, 3)
+    assert (first, second) == (1, 2)
+    scene.wait_for_script()
+    give_up(client)
+    # Loading a script is safe to repeat.
+    assert scene.resend(*pipeline) == [REFUSAL, REFUSAL, digest, REFUSAL]
+    assert scene.counts("a", "n") == [2, 1]
+
+
+@on_each_route
+def test_write_of_an_earlier_pipeline_is_not_remembered(scene):
+    client = scene.server.connect()
+    assert client.call("INCR", "a") == 1
+    time.sleep(PATIENCE_S)
+    client.sendall(encode(LONG_INCR))
+    scene.wait_for_script()
+    give_up(client)
+    assert scene.resend(LONG_INCR, ("INCR", "a")) == [REFUSAL, 2]
+
+
+@on_each_route
+def test_transaction_is_refused_as_a_whole(scene):
+    transaction = [("MULTI",), ("INCR", "a"), LONG_INCR, ("EXEC",)]
+    scene.abandon(*transaction)
+    # The same command outside the transaction is another write.
+    replies = scene.resend(("INCR", "a"), *transaction, ("PING",))
+    assert replies == [2, "OK", "QUEUED", "QUEUED", REFUSAL, "PONG"]
+    assert scene.counts("a", "n") == [2, 1]
+
+
+@on_each_route
+def test_pipeline_that_is_resent_repeatedly_runs_once(scene):
+    pipeline = [("INCR", "a"), LONG_INCR]
+    scene.abandon(*pipeline)
+    # The last write waits for the script, so the client gives up on each copy too.
+    for attempt in range(2):
+        client = send(scene.server, *pipeline, ("INCR", f"waits:{attempt}"))
+        assert read(client, 2) == [REFUSAL, REFUSAL]
+        give_up(client)
+    assert scene.resend(*pipeline) == [REFUSAL, REFUSAL]
+    assert scene.counts("a", "n") == [1, 1]
+
+
+@on_each_route
+def test_other_users_databases_and_arguments_are_not_affected(scene):
+    scene.node.call("ACL", "SETUSER", "ann", "on", ">secret", "~*", "+@all")
+    ann, elsewhere = scene.server.connect("ann", "secret"), scene.server.connect()
+    elsewhere.call("SELECT", 1)
+    scene.abandon(LONG_INCR)
+    assert scene.resend(("EVAL", SCRIPT, 1, "other")) == [1]
+    assert ann.call(*LONG_INCR) == 2
+    assert elsewhere.call(*LONG_INCR) == 1
+    assert scene.resend(LONG_INCR) == [REFUSAL]
+
+
+@on_each_route
+def test_client_that_sends_and_closes_at_once_is_not_remembered(scene):
+    for count in range(1, 4):
+        with scene.server.connect() as client:
+            # The kernel holds the command until the close, so no pause can come between them.
+            client.sendall(encode(("INCR", "n")), socket.MSG_MORE)
+        wait_for("the write", lambda count=count: scene.counts("n") == [count])
+    assert scene.server.call("INCR", "n") == 4
+
+
+@on_each_route
+@pytest.mark.parametrize(
+    ("command", "release"),
+    [("BLPOP jobs 0", "RPUSH jobs job"), ("ACQUIRE lock me 0 PX 600000", "DEL lock")],
+    ids=["BLPOP", "ACQUIRE"],
+)
+def test_blocking_command_can_be_resent(scene, command, release):
+    def wait_for_blocked(count):
+        wait_for(f"{count} blocked", lambda: scene.node.info()["blocked_clients"] == count)
+
+    scene.node.call("SET", "lock", "another owner")
+    client = send(scene.server, command.split())
+    wait_for_blocked(1)
+    give_up(client)
+    wait_for_blocked(0)
+    client = send(scene.server, command.split())
+    wait_for_blocked(1)
+    scene.node.call(*release.split())
+    reply = client.read()
+    assert reply and not isinstance(reply, ReplyError), reply
+
+
+@pytest.mark.parametrize("route", ["node"])
+def test_write_that_a_node_only_held_succeeds_when_it_is_resent(scene):
+    send(scene.node, LONG_INCR)
+    scene.wait_for_script()
+    # The node holds new writes once the script has run for 100 ms. The reply takes a later turn.
+    time.sleep(PATIENCE_S)
+    scene.node.call("PING")
+    for _ in range(2):
+        give_up(send(scene.node, ("INCR", "a")))
+    assert scene.resend(("INCR", "a")) == [1]
+    assert scene.counts("a") == [1]
+
+
+@pytest.mark.parametrize("route", ["proxy"])
+def test_write_that_the_proxy_only_held_succeeds_when_it_is_resent(scene):
+    proxy = scene.server
+    scene.node.kill()
+    wait_for("the proxy to notice", lambda: not proxy.get("/readyz").ok)
+    for count in range(1, 3):
+        client = send(proxy, ("INCR", "a"))
+        wait_for("the write", lambda count=count: proxy.metrics()["commands_total"] == count)
+        give_up(client)
+    client = send(proxy, ("INCR", "a"))
+    scene.node.start()
+    assert read(client) == [1]
+    assert scene.counts("a") == [1]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("resends") / "cluster", 3, LONG_REQUESTS) as cluster:
+        yield cluster.start()
+
+
+@pytest.mark.slow
+@on_each_route
+@pytest.mark.parametrize("count", [1, 4])
+def test_clients_that_resend_while_the_majority_is_away_count_once(cluster, cleanup, route, count):
+    """Like redis-rb, each client waits for a second, reconnects and resends once."""
+    cluster.wait_ready()
+    server, *followers = cluster.leader_first()
+    if route == "proxy":
+        server = Proxy(cluster).start()
+        cleanup.callback(server.kill)
+    key = f"{route}:{count}"
+    clients = [server.connect() for _ in range(count)]
+    # The proxy sends a write only once its connection has a session.
+    for client in clients:
+        client.call("SET", key, 0)
+    with paused(followers):
+        for client in clients:
+            client.sendall(encode(("INCR", key)))
+        time.sleep(REDIS_RB_TIMEOUT_S)
+        answered, _, _ = select.select(clients, [], [], 0)
+        impatient = [client for client in clients if client not in answered]
+        for client in impatient:
+            client.close()
+        copies = [send(server, ("INCR", key)) for _ in impatient]
+    replies = [client.read() for client in answered + copies]
+    # On a busy machine, the leader may notice the outage first and only hold a write.
+    errors = [reply.code for reply in replies if isinstance(reply, ReplyError)]
+    assert set(errors) <= {"INDOUBT", "LOADING"}, replies
+    (total,) = counts(server, key)
+    assert count - len(errors) <= total <= count - errors.count("LOADING"), replies
