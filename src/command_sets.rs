@@ -177,4 +177,8 @@ since! {
     fences_itself,
     /// A new cluster's revisions start at a random number.
     starts_at_random_revision,
+    /// A pooled session with several cached replies loses them after two idle minutes.
+    frees_idle_replies,
+    /// Cached replies and TTLs do not use up the reserve for locks.
+    guards_lock_reserve,
 }

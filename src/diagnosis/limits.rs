@@ -63,6 +63,8 @@ limits! {
          node; meanwhile, `{cli} CLIENT KILL {filters} NODE SELF` closes that consumer's connections");
     CLIENT_BUFFERS = ("client_buffers", "a limit on the clients' buffers", Usage::Offender, [],
         "make that client read its replies or send less at once; the log names the setting to raise");
+    UNREAD_REPLIES = ("unread_replies", "half of limits.max_client_buffers with unread replies",
+        Usage::Buffers, [], KILL);
     LARGE_COMMAND_MEMORY = ("large_command_memory", "limits.large_command_memory", Usage::Buffers,
         [OVER_LARGE_MEMORY], KILL);
     UNREAD_MESSAGES = ("unread_messages", "a limit on unread messages", Usage::Offender, [],

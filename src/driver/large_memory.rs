@@ -18,6 +18,8 @@ pub(crate) struct LargeMemory {
     pub(crate) sizes: Sizes,
     /// The setting, less what the node holds.
     pub(crate) budget_bytes: usize,
+    /// Whether the node is uploading a command whose client has left.
+    pub(crate) has_orphans: bool,
     /// What replies may take in addition. A popped element has freed its size in the store, and would
     /// be lost with its client.
     spare_bytes: usize,
@@ -85,10 +87,12 @@ impl LargeMemory {
         }
     }
 
-    /// What a client's command may reserve.
+    /// What a client's command may reserve. A client that leaves after each large command escapes the
+    /// flow control of its connection, so half of the rest then stays free for other clients.
     pub(crate) fn free_bytes(&self, client: ClientId) -> usize {
         let others = self.commands.iter().filter(|command| command.client != client);
         self.budget_bytes.saturating_sub(others.map(|command| command.reserved_bytes).sum())
+            / if self.has_orphans { 2 } else { 1 }
     }
 
     /// The declared size of the largest incomplete command, or 0.

@@ -74,6 +74,7 @@ impl Ledger {
         self.large.sizes = node.settings().sizes();
         self.large.set_spare(memory.spare_reply_bytes, node.reserved_pops());
         self.large.budget_bytes = memory.free_bytes;
+        self.large.has_orphans = memory.has_orphans;
     }
 
     /// The bytes that count towards the budget.
@@ -125,9 +126,14 @@ impl Ledger {
         Some(largest.expect("the bytes belong to clients").client)
     }
 
+    /// Whether clients are paused after little unread output, because the budget is half used.
+    pub fn is_tight(&self) -> bool {
+        self.used_bytes() > self.budget_bytes / 2
+    }
+
     /// The unread bytes above which a client is paused.
     pub fn pause_bytes(&self, id: ClientId) -> usize {
-        match self.used_bytes() > self.budget_bytes / 2 {
+        match self.is_tight() {
             // The node keeps the reservation for as long as the client is behind.
             _ if self.large.pop_bytes(id) > 0 => 0,
             true => scaled(limits::CLIENT_OUTPUT_PAUSE_BYTES_LOW),

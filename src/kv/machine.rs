@@ -110,14 +110,9 @@ impl StateMachine {
         self.identity
     }
 
-    /// The revision of a cluster that has taken no write yet.
-    pub(crate) fn first_revision(&self) -> Revision {
-        self.identity.first_revision()
-    }
-
     /// Whether the cluster has ever taken a write.
     pub(crate) fn is_used(&self) -> bool {
-        ![Revision::ZERO, self.first_revision()].contains(&self.store.committed_revision())
+        ![Revision::ZERO, self.identity.first_revision()].contains(&self.store.committed_revision())
     }
 
     /// Activates a command set, as a log entry directs. The version never decreases.

@@ -5,6 +5,7 @@
 //! `script` and `commands` have the handlers, `table` lists them, and [`machine`] applies log
 //! entries.
 
+pub(crate) mod abandoned;
 pub mod acl;
 pub mod commands;
 pub mod dispatch;

@@ -3,7 +3,8 @@
 //! A write that grows nothing runs, such as the extension of a lock, unless it is logged in parts.
 //! A small new lock may exceed the limit by a bounded amount. `SET NX` with a short TTL gets less
 //! of that reserve than `ACQUIRE` and leases do, so an application that creates many such keys
-//! cannot use it up.
+//! cannot use it up. Nor can what a full store still accepts: cached replies do not count, and for
+//! `ACQUIRE` and leases, neither do TTLs.
 //!
 //! The log decides, from the replicated state. A gateway asks the same question of its own state,
 //! so that it need not log a write that would be refused.
@@ -23,15 +24,21 @@ pub fn admits(store: &Store, limit: u64, database: u8, spec: &Spec, args: Args<'
     if !store.command_set().has_lock_reserve() || bytes > scaled(limits::UNSPLIT_COMMAND_BYTES) {
         return false;
     }
-    let reserve =
-        match store.within(Scope { database, ..store.scope() }, || need(store, spec, args)) {
-            Need::Nothing => return true,
-            Need::Lock => limits::overshoot(limit) + scaled(limits::LOCK_RESERVE_BYTES),
-            Need::PossibleLock => limits::overshoot(limit) / 2,
-            Need::Memory => return false,
-        };
-    bytes <= limits::LOCK_COMMAND_BYTES
-        && (store.charged_bytes() as u64) < limit.saturating_add(reserve)
+    let (reserve, ttl_bytes) = match store
+        .within(Scope { database, ..store.scope() }, || need(store, spec, args))
+    {
+        Need::Nothing => return true,
+        Need::Lock => {
+            (limits::overshoot(limit) + scaled(limits::LOCK_RESERVE_BYTES), store.deadline_bytes())
+        }
+        Need::PossibleLock => (limits::overshoot(limit) / 2, 0),
+        Need::Memory => return false,
+    };
+    let used_bytes = match store.command_set().guards_lock_reserve() {
+        true => store.used_bytes() - store.sessions().bytes() - ttl_bytes,
+        false => store.charged_bytes(),
+    };
+    bytes <= limits::LOCK_COMMAND_BYTES && (used_bytes as u64) < limit.saturating_add(reserve)
 }
 
 fn need(store: &Store, spec: &Spec, args: Args<'_>) -> Need {

@@ -21,6 +21,9 @@ pub(super) fn names() -> impl Iterator<Item = &'static str> {
 pub(super) fn hint(name: &str) -> &'static str {
     match name.to_ascii_lowercase().as_str() {
         "migrate" => "; raftkv does not support it: use DUMP and RESTORE, or rkv-cli import",
+        "help" => {
+            "; COMMAND LIST names the commands, COMMAND DOCS SET describes one, and QUIT disconnects"
+        }
         "sync" => "; raftkv does not support it: use rkv-cli export to get an RDB file",
         name if names().any(|known| known == name) => "; raftkv does not support it",
         _ => "",

@@ -92,9 +92,6 @@ pub(crate) const PROXY_TRANSFER_BYTES: usize = 16 * 1024;
 /// The most sessions with unknown outcomes that one connection closes at a time.
 pub(crate) const PROXY_CLOSED_SESSIONS: usize = 1024;
 
-/// A client that leaves a write which has waited this long has probably timed out.
-pub(crate) const PROXY_IMPATIENCE: Duration = Duration::from_millis(200);
-
 /// While the proxy stops, a client that has sent nothing for this long is between two pipelines.
 pub(crate) const PROXY_STOP_QUIET: Duration = Duration::from_millis(100);
 

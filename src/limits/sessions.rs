@@ -3,6 +3,8 @@
 //! They apply to `kv/state/sessions.rs` and `kv/state/leases.rs`, and must be the same on every
 //! node of a cluster.
 
+use std::time::Duration;
+
 use super::{KEY_BYTES, LARGE_COMMAND_BYTES, SNAPSHOT_BLOCK_BYTES, SNAPSHOT_RECORD_BYTES};
 
 /// A session expires after this long without use, by the cluster clock. A later command gets
@@ -47,6 +49,23 @@ pub(crate) const KEPT_LARGE_REPLY_BYTES: usize = 2 * LARGE_COMMAND_BYTES;
 /// the least recently used sessions lose their replies. So does one that is idle for
 /// [`SESSION_IDLE_MS`].
 pub(crate) const POOLED_SESSIONS_BYTES: usize = 128 * 1024 * 1024;
+
+/// From command set 9, a pooled session that has several replies loses them after this long without
+/// use. A single one stays, because it may be that of a blocking pop, whose retries have no timeout.
+pub(crate) const POOLED_REPLIES_IDLE_MS: u64 = 120_000;
+
+/// If the cached replies of pooled sessions take this much, an idle leader logs the time to free them.
+pub(crate) const POOLED_IDLE_BYTES: usize = 1024 * 1024;
+
+/// A client that leaves with unanswered commands this long after its last input has given up on them.
+pub(crate) const CLIENT_IMPATIENCE: Duration = Duration::from_millis(200);
+
+/// How long the writes of such clients are remembered, and how many. The oldest are forgotten first.
+pub(crate) const ABANDONED_WRITE_LIFETIME: Duration = Duration::from_secs(60);
+pub(crate) const ABANDONED_WRITES: usize = 128 * 1024;
+
+/// Of the writes in such a client's pipeline that were answered, the last this many are remembered.
+pub(crate) const ANSWERED_WRITES: usize = 1024;
 
 /// The expired sessions removed per entry. Clients cannot observe the delay.
 pub const EXPIRE_SESSIONS: usize = 256;

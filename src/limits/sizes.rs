@@ -22,6 +22,9 @@ pub(crate) const LARGE_REPLY_BYTES: usize = VALUE_BYTES + 2 * KEY_BYTES;
 /// element or its large pushes.
 pub(crate) const LARGE_OUTPUT_STALL: Duration = Duration::from_secs(30);
 
+/// Unread replies that take half of `limits.max_client_buffers` are reported this often.
+pub(crate) const UNREAD_REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
 /// A blocking pop cannot time out before its first attempt. While that attempt waits for memory, the
 /// timeout is extended in steps of this length.
 pub(crate) const LARGE_POP_RETRY: Duration = Duration::from_millis(100);

@@ -413,7 +413,7 @@ impl Client {
                     self.received_bytes += count as u64;
                     // A short read has drained the socket (epoll(7)), but a reported end of stream
                     // must still be read.
-                    self.readable = count == window || self.read_closed;
+                    self.readable = count == window || self.read_closed || self.stream.has_ended();
                     match self.phase {
                         Phase::Open if self.skipped.is_none() && self.account.is_paused() => {
                             self.backlog.push(&scratch[..count]);

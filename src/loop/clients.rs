@@ -19,7 +19,7 @@ use super::client::{Allowance, Client, Phase, Shared};
 use super::handshakes::Handshakes;
 use super::listener::Port;
 use crate::config::Settings;
-use crate::diagnosis::limits::{CLIENT_BUFFERS, CLIENTS, Limit};
+use crate::diagnosis::limits::{CLIENT_BUFFERS, CLIENTS, Limit, UNREAD_REPLIES};
 use crate::driver::conversation::{Conversation, Inbox};
 use crate::driver::http::Policy;
 use crate::driver::ledger::{Account, Ledger};
@@ -69,6 +69,8 @@ pub(super) struct Clients {
     shared: Shared,
     sweep_at: Instant,
     sweep_from: usize,
+    /// When unread replies may be reported again.
+    report_unread_at: Instant,
     recounts: recount::Schedule,
     pub(super) policy: Policy,
     pub(super) tls: Option<Arc<NodeTls>>,
@@ -113,6 +115,7 @@ impl Clients {
             shared: Shared::default(),
             sweep_at: Instant::ZERO,
             sweep_from: 0,
+            report_unread_at: Instant::ZERO,
             recounts: Default::default(),
         }
     }
@@ -158,6 +161,11 @@ impl Clients {
         now: Instant,
     ) -> Option<(ClientId, ClientInfo)> {
         let local_address = if port == Port::Unix { address } else { stream.local_addr().ok()? };
+        // On `[::]`, the kernel reports an IPv4 address in its IPv6 form.
+        let [address, local_address] = [address, local_address].map(|mut it| {
+            it.set_ip(it.ip().to_canonical());
+            it
+        });
         let mut conversation = match port {
             Port::Http => Conversation::over_http(),
             _ => Conversation::default(),
@@ -518,6 +526,13 @@ impl Clients {
             client.set_authenticated(is_authenticated(id), now);
             if client.suspend_timeouts(now) {
                 continue;
+            }
+            if now >= self.report_unread_at
+                && client.account.is_paused()
+                && self.shared.ledger.is_tight()
+            {
+                self.report_unread_at = now.after(limits::UNREAD_REPORT_INTERVAL);
+                self.shared.shortages.push((&UNREAD_REPLIES, id));
             }
             if client.account.check_stall(now, &holds_up_others) {
                 log::warn!(

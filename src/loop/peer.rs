@@ -228,7 +228,8 @@ impl PeerConnection {
             Ok(0) => Err(Fault::Closed),
             Ok(count) => {
                 // A short read has drained the socket, except for a reported end of stream.
-                self.readable = count == scratch.len() || self.read_closed;
+                self.readable =
+                    count == scratch.len() || self.read_closed || self.stream.has_ended();
                 self.decoder.receive(&scratch[..count], events).map_err(Fault::Protocol)?;
                 Ok(count)
             }

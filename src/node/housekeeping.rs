@@ -18,6 +18,7 @@ impl Node {
     /// Handles `Input::Observed`.
     pub(super) fn observe(&mut self, now: Instant, facts: Facts, effects: &mut Vec<Effect>) {
         self.backend.telemetry.observe(now, facts);
+        self.backend.clients.abandoned.expire(now);
         notes::confirm_audience(&mut self.backend, effects);
         notes::repeat_lease_promises(&self.backend, effects);
         self.backend.maintain_checks(now, effects);
@@ -42,6 +43,9 @@ impl Node {
 
     #[inline]
     pub(super) fn review_shortages(&mut self, now: Instant) {
+        if !self.backend.clients.hits.of_scripts.is_empty() {
+            self.backend.confirm_shortages(now);
+        }
         if !self.backend.clients.hits.new.is_empty() {
             self.backend.review_shortages(now, |id| self.frontend.data.uploader.bytes_of(id));
         }

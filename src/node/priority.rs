@@ -77,6 +77,11 @@ impl Priorities {
         self.members.insert(id, Announced { priority, at: now, fit });
     }
 
+    /// The member may return as a new process, which must prove itself fit again.
+    pub fn peer_down(&mut self, id: ServerId) {
+        self.members.entry(id).and_modify(|member| member.fit = None);
+    }
+
     /// Whether the leader of `term` must transfer to `id` now. It is asked on each announcement of
     /// `id`, so that a member which has just begun to drain is not chosen on old news.
     pub fn moves_to(&mut self, now: Instant, term: Term, own_priority: u64, id: ServerId) -> bool {

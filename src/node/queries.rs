@@ -20,6 +20,8 @@ use crate::types::{ClientId, Instant, Lineage, ServerId};
 pub struct LargeMemory {
     /// How much of `limits.large_command_memory` the commands that have been decoded leave free.
     pub free_bytes: usize,
+    /// Whether one of those commands is being uploaded for a client that has left.
+    pub has_orphans: bool,
     /// The free part of the memory limit that large replies may use, at most four times that setting.
     pub spare_reply_bytes: usize,
     /// The largest value that a turn may soon have to copy.
@@ -124,6 +126,7 @@ impl Node {
         };
         LargeMemory {
             free_bytes: budget_bytes.saturating_sub(used_bytes),
+            has_orphans: self.frontend.data.uploader.has_orphans(clients),
             spare_reply_bytes: unused_bytes.min(4 * budget_bytes),
             copy_bytes: large_data.copy_bytes().min(config.sizes().value_bytes),
         }

@@ -91,6 +91,8 @@ impl Node {
                 self.frontend.waits.blocking.peer_down(&mut self.frontend.waits.timers, peer);
                 self.backend.subscriptions.peers.forget(peer);
                 self.backend.contacts.peer_down(peer);
+                self.backend.priorities.peer_down(peer);
+                self.frontend.waits.census.peer_down(peer);
                 self.backend.replica.set_cache_keys_of(peer, None);
                 self.backend.health.check_soon();
             }
@@ -142,10 +144,10 @@ impl Node {
             }
             Input::PipelineEnded { client } => self.stopping.end_pipeline(client),
             Input::HalfClosed { client } => {
-                self.frontend.client_half_closed(&mut self.backend, client, effects)
+                self.frontend.client_half_closed(&mut self.backend, now, client, effects)
             }
             Input::ClientGone { client } => {
-                self.frontend.client_gone(&mut self.backend, client, effects)
+                self.frontend.client_gone(&mut self.backend, now, client, effects)
             }
             Input::Persisted { through } => {
                 self.backend.replica.raft_mut().persisted(now, through);
@@ -249,7 +251,8 @@ impl Node {
         let backend = &mut self.backend;
         backend.replica.raft_mut().peer_up(peer, incarnation);
         backend.members.peer_up(peer);
-        if backend.replica.raft().leader() == Some(peer) {
+        // A link that is replaced within one turn makes Raft forget its leader only briefly.
+        if [backend.replica.raft().leader(), self.followed.1].contains(&Some(peer)) {
             self.frontend.data.resend_all(backend);
         }
     }

@@ -103,6 +103,8 @@ enum State {
     /// Before the first byte of a command.
     #[default]
     Start,
+    /// After this many bytes of a byte order mark, which an editor puts at the start of a file.
+    Mark(usize),
     /// In an inline command.
     Inline,
     /// In the `*` line.
@@ -323,6 +325,7 @@ impl RequestDecoder {
         loop {
             let step = match self.state {
                 State::Start => self.start(input),
+                State::Mark(seen) => self.mark(seen, input),
                 State::Inline => self.inline(input, target),
                 State::Count => self.count_line(input),
                 State::BulkLine => self.bulk_line(input, target),
@@ -352,12 +355,26 @@ impl RequestDecoder {
                 self.state = State::Count;
                 CONTINUE
             }
-            Some(b' '..=b'~' | b'\t'..=b'\r') => {
+            Some(0xef) => self.mark(0, input),
+            // A terminal sends ESC for an arrow key.
+            Some(b' '.. | b'\t'..=b'\r' | 0x1b) => {
                 self.state = State::Inline;
                 CONTINUE
             }
             Some(_) => Err(ProtocolError::NotText),
         }
+    }
+
+    fn mark(&mut self, seen: usize, input: &mut Input<'_>) -> Step {
+        const MARK: &[u8] = "\u{feff}".as_bytes();
+        let Some(byte) = input.rest().first() else { return WAIT };
+        if *byte == MARK[seen] {
+            input.at += 1;
+            self.state = if seen + 1 == MARK.len() { State::Start } else { State::Mark(seen + 1) };
+        } else {
+            (self.line, self.state) = (MARK[..seen].to_vec(), State::Inline);
+        }
+        CONTINUE
     }
 
     fn inline(&mut self, input: &mut Input<'_>, target: &mut Target<'_>) -> Step {

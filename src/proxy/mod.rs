@@ -165,7 +165,7 @@ impl Proxy {
     pub(crate) fn with_owners_after(settings: Settings, owner: u64) -> Proxy {
         let mut io = io::Io::new(settings.secret, owner);
         let cluster = Cluster::new(&settings.nodes, &mut io);
-        let (pool, counters, now, read_at, stop, quiet_until) = Default::default();
+        let (pool, counters, now, read_at, stop, abandoned) = Default::default();
         Proxy {
             shared: Shared {
                 settings,
@@ -176,7 +176,7 @@ impl Proxy {
                 now,
                 read_at,
                 stop,
-                quiet_until,
+                abandoned,
                 cached_bytes: Default::default(),
                 buffer_bytes: 0,
                 spare_buffers: Default::default(),
@@ -309,6 +309,7 @@ impl Proxy {
     /// A node's silence is measured up to then, or a stall of this process would count against it.
     pub fn tick(&mut self, read_at: Instant, now: Instant) {
         (self.shared.read_at, self.shared.now) = (read_at, now);
+        self.shared.abandoned.expire(now);
         let Shared { settings, io, cluster, .. } = &mut self.shared;
         cluster.needs_history = self.listeners > 0;
         cluster.tick(settings, io, (read_at, now));

@@ -1,5 +1,6 @@
 //! A client's command, and how it may be sent and resent.
 
+use crate::kv::abandoned::Digest;
 use crate::kv::commands::collections::blocking::with_wait;
 use crate::kv::commands::data::session::parse_do;
 use crate::kv::commands::server::clients::{ReplyMode, reply_mode};
@@ -165,6 +166,8 @@ pub(super) struct Request {
     pub own_reply: Option<Box<[u8]>>,
     /// What `CLIENT REPLY` asks for. The proxy suppresses replies itself, so the node gets `ON`.
     pub reply_mode: Option<ReplyMode>,
+    /// It is a write or an `EXEC` that a resend must not repeat.
+    pub digest: Option<Digest>,
     pub number: Option<RequestSeq>,
     /// A copy was sent whose fate is unknown. While this is set, `number` does not change.
     pub is_in_doubt: bool,
@@ -225,6 +228,15 @@ impl Request {
         Request { own_reply, ..Request::of_class(Command::invalid(), Class::Free, now) }
     }
 
+    /// Replaces it by a command that gets `reply`, and that discards the transaction of an `EXEC`.
+    pub fn refuse(&mut self, reply: &[u8]) {
+        let command = match self.ends_transaction() {
+            true => Command::new([&b"EXEC"[..], b"REFUSED"]),
+            false => Command::invalid(),
+        };
+        *self = Request { command, digest: self.digest, ..Request::refused(reply, self.since) };
+    }
+
     /// A protocol error, after which the connection is closed.
     pub fn fatal(reply: &[u8], now: Instant) -> Request {
         Request { own_class: Class::Last, ..Request::refused(reply, now) }
@@ -238,6 +250,7 @@ impl Request {
             class,
             own_reply: None,
             reply_mode: None,
+            digest: None,
             number: None,
             is_in_doubt: false,
             refusal: None,

@@ -66,6 +66,11 @@ impl Setup {
         self.login.as_ref().map_or(b"default", |[user, _]| user)
     }
 
+    /// Like [`Setup::user`], but empty without a login.
+    pub fn login_name(&self) -> &[u8] {
+        self.login.as_ref().map_or(b"", |[user, _]| user)
+    }
+
     pub fn has_login(&self) -> bool {
         self.login.is_some()
     }

@@ -381,6 +381,7 @@ impl Raft {
             ballot.walls,
         );
         self.leader = Some(self.id);
+        self.leader_refuses_growth = None;
         self.drop_withheld();
         let is_bootstrapping = self.is_bootstrapping();
         let term_start = self.log.last_index().next();

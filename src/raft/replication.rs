@@ -3,6 +3,8 @@
 //! The leader sends entries before they are durable on its own disk, but counts itself towards a
 //! majority only once they are.
 
+use std::cmp::Reverse;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
@@ -133,6 +135,12 @@ impl Raft {
             reached(Mark::LeaderLostQuorum);
             self.step_down(now);
         } else {
+            // After this term, the node's staleness counts from its last contact with a majority.
+            let silence = |id| self.last_contact(now, id).unwrap_or_default();
+            let ago = self.membership().quorum_value(|id| Reverse(silence(id)));
+            if let Some(Reverse(ago)) = ago.filter(|_| self.is_ready()) {
+                self.up_to_date = Instant(now.0 - ago.as_nanos() as u64);
+            }
             self.check_install_timeouts(now);
             self.hand_over_stalled(now);
         }

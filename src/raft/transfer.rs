@@ -135,7 +135,10 @@ impl Raft {
             && let Some(failed) = leading.transfer.take_if(|transfer| now >= transfer.deadline)
         {
             reached(Mark::TransferAborted);
-            self.note_failed_transfer(now, failed.to);
+            // A peer that reconnects starts with a clean record.
+            if self.has_link(failed.to) {
+                self.note_failed_transfer(now, failed.to);
+            }
         }
     }
 

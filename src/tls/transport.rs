@@ -114,6 +114,12 @@ impl Transport {
             && !matches!(self.layer, Layer::Undecided(_, TlsMode::Accept | TlsMode::Prefer))
     }
 
+    /// Whether the other side has ended the TLS session. No poll event reports that, so the caller must
+    /// go on reading after a short read.
+    pub(crate) fn has_ended(&self) -> bool {
+        matches!(&self.layer, Layer::Tls(session) if session.has_ended)
+    }
+
     /// Whether `flush` has something to write.
     pub(crate) fn wants_write(&self) -> bool {
         matches!(&self.layer, Layer::Tls(session) if session.connection.wants_write())

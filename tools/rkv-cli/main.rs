@@ -459,6 +459,9 @@ fn run(arguments: Arguments, command: &[Vec<u8>], options: Options) -> io::Resul
 }
 
 fn main() -> ExitCode {
+    if lock::watchdog::is_requested() {
+        return lock::watchdog::run();
+    }
     journal::show_client_warnings();
     output::exit_code(parse_and_run())
 }

@@ -80,6 +80,11 @@ impl<'o> Clients<'o> {
             [b".start", turn_work, sets_behind, ref settings @ ..] => {
                 let toml = String::from_utf8(settings.join(&b'\n')).expect("settings are text");
                 self.connections.clear();
+                // The commands name small revisions, which only an upgraded cluster has.
+                if self.server.log.is_empty() {
+                    self.server.start(number(turn_work), 1, &toml);
+                    (0..4).for_each(|_| self.sleep(500));
+                }
                 self.server.start(number(turn_work), number(sets_behind), &toml);
                 (0..4).for_each(|_| self.sleep(500));
             }

@@ -43,6 +43,8 @@ impl Server {
         let toml = format!("{SETTINGS}\n{toml}");
         let mut settings = Settings::parse(&toml, &Overrides::default()).expect("valid settings");
         settings.limits.turn_work = turn_work;
+        // A cluster grows only once its node would not bootstrap again.
+        settings.join.extend((!self.log.is_empty()).then(|| "127.0.0.1:7202".to_owned()));
         self.boot.0 += 1;
         let snapshot = self.snapshots.last();
         let covered = snapshot.map_or(0, |(header, _)| header.id.index.0 as usize);

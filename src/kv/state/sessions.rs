@@ -417,6 +417,34 @@ impl Sessions {
         }
     }
 
+    /// Drops the replies of the pooled sessions that have become idle between two times, unless a session
+    /// has only one.
+    pub(in crate::kv) fn free_idle_replies(&mut self, before: ClusterTime, now: ClusterTime) {
+        if self.pooled.is_empty() || !self.command_set.frees_idle_replies() {
+            return;
+        }
+        let idle = self.pooled.range(first_in_use(before)..first_in_use(now)).map(|(_, id)| *id);
+        for id in Vec::from_iter(idle.filter(|id| self.table[id].replies.len() > 1)) {
+            self.release(id, RequestSeq(u64::MAX));
+        }
+    }
+
+    /// When an entry may next free the replies of a pooled session, if they take much memory together.
+    #[inline]
+    pub(crate) fn next_release(&self, now: ClusterTime) -> Option<ClusterTime> {
+        if self.pooled_bytes + self.large_bytes < scaled(limits::POOLED_IDLE_BYTES) {
+            return None;
+        }
+        let dormant_at = self.pooled.first()?.0.plus_ms(limits::SESSION_IDLE_MS);
+        let next = self.pooled.range(first_in_use(now)..).next();
+        let next = next.filter(|_| self.command_set.frees_idle_replies());
+        Some(
+            next.map_or(dormant_at, |it| {
+                dormant_at.min(it.0.plus_ms(limits::POOLED_REPLIES_IDLE_MS))
+            }),
+        )
+    }
+
     /// Removes a bounded number of expired sessions, and makes idle pooled ones dormant.
     pub(in crate::kv) fn expire(&mut self, now: ClusterTime) {
         for _ in 0..limits::EXPIRE_SESSIONS {
@@ -650,6 +678,11 @@ impl Row for Session {
         out.extend([id, self.used.0, self.last.0].into_iter().flat_map(u64::to_le_bytes));
         out.extend(self.token.iter().flatten());
     }
+}
+
+/// The lower bound of the pooled sessions that may keep several replies at this time.
+fn first_in_use(now: ClusterTime) -> (ClusterTime, SessionId) {
+    (ClusterTime(now.0.saturating_sub(limits::POOLED_REPLIES_IDLE_MS - 1)), SessionId::ZERO)
 }
 
 fn is_expired(used: ClusterTime, now: ClusterTime) -> bool {

@@ -85,6 +85,9 @@ pub struct Store {
     deadlines: BTreeSet<(ClusterTime, Box<[u8]>)>,
     clock: ClusterTime,
     revision: Revision,
+    /// The random revision after which it has started. A snapshot does not need it, because the
+    /// history then starts later.
+    first_revision: Revision,
     /// The size of all keys and values, plus the key copies in `deadlines`.
     content_bytes: usize,
     /// The snapshot in progress. It must be notified of every record that is changed or removed.
@@ -167,6 +170,7 @@ impl Store {
             self.history.begin_entry(entry.index);
         }
         self.credit_leases(entry, is_new_term);
+        let before = self.clock;
         self.advance_clock(entry.time);
         self.wall_offset.apply(entry);
         match EmptyPayload::of(entry) {
@@ -179,6 +183,7 @@ impl Store {
         }
         self.expire_due(limits::EXPIRE_KEYS);
         self.sessions.expire(self.clock);
+        self.sessions.free_idle_replies(before, self.clock);
     }
 
     /// The Unix time in milliseconds at which the cluster clock shows `time`.
@@ -228,6 +233,7 @@ impl Store {
             self.command_set = set;
             self.reinsert_displaced(displaced);
             self.sessions.raise(set);
+            self.sessions.free_idle_replies(ClusterTime(0), self.clock);
         }
     }
 
@@ -309,6 +315,11 @@ impl Store {
     /// The memory by which commands are admitted or refused.
     pub(in crate::kv) fn charged_bytes(&self) -> usize {
         self.used_bytes() - if self.exempts_replies() { self.sessions.bytes() } else { 0 }
+    }
+
+    /// The memory of all TTLs, which a full store lets clients add to existing keys.
+    pub(in crate::kv) fn deadline_bytes(&self) -> usize {
+        self.deadlines.len() * DEADLINE_BYTES + self.counts.expiring_key_bytes
     }
 
     /// Whether cached replies only cause evictions. The leader cannot know their size before it
@@ -789,10 +800,14 @@ impl Store {
         self.revision
     }
 
-    /// Starts the revisions of an empty store after this one. No watch can start earlier.
+    /// Starts the revisions of an empty store after this one.
     pub(in crate::kv) fn start_after(&mut self, revision: Revision) {
-        self.revision = revision;
-        self.history.forget(revision);
+        (self.revision, self.first_revision) = (revision, revision);
+    }
+
+    /// Whether this store has skipped a revision at its start, so that it is from another cluster.
+    pub(crate) fn has_skipped(&self, revision: Revision) -> bool {
+        (Revision(1)..self.first_revision).contains(&revision)
     }
 
     /// Leaves the revisions up to this one unused.
@@ -944,11 +959,13 @@ impl Store {
             assert!(was_there, "each record with a deadline is in the set");
             self.records.holes().note_freed(key.len());
             self.content_bytes -= key.len();
+            self.counts.expiring_key_bytes -= key.len();
         }
         if after != NEVER {
             self.deadlines.insert((after, Box::from(key)));
             self.records.holes().note_allocated(key.len());
             self.content_bytes += key.len();
+            self.counts.expiring_key_bytes += key.len();
         }
     }
 }

@@ -383,8 +383,13 @@ impl ProxyServer {
     fn flush(&mut self, id: SocketId, now: Instant) {
         let Some(socket) = self.sockets.get_mut(&id) else { return };
         let before = socket.reported_backlog;
-        if let Err(error) = socket.flush() {
-            return self.fail(id, &error, now);
+        match socket.flush() {
+            Ok(()) => {}
+            // The client has gone, but its last commands may be unread.
+            Err(_) if id.is_client() && socket.is_readable && socket.linger_until.is_none() => {
+                socket.discard_output()
+            }
+            Err(error) => return self.fail(id, &error, now),
         }
         socket.reported_backlog = socket.backlog();
         match (socket.linger_until, socket.backlog()) {

@@ -95,7 +95,9 @@ impl Socket {
         let result = self.stream.read(buffer);
         (self.is_readable, self.is_ended) = match &result {
             Ok(0) => (false, true),
-            Ok(count) => (*count == buffer.len() || self.is_read_closed, false),
+            Ok(count) => {
+                (*count == buffer.len() || self.is_read_closed || self.stream.has_ended(), false)
+            }
             Err(error) => (false, error.kind() != ErrorKind::WouldBlock),
         };
         result
@@ -108,6 +110,12 @@ impl Socket {
         }
         self.backlog += bytes.len();
         self.output.push_back(bytes);
+    }
+
+    /// After a failed write, drops the output and lets the next reads find the rest of the input.
+    pub fn discard_output(&mut self) {
+        (self.output, self.written, self.backlog, self.is_closing) = Default::default();
+        self.is_read_closed = true;
     }
 
     pub fn close_write(&mut self) {

@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Backend;
-use crate::diagnosis::limits::{LIMITS, LargestKeys, SESSIONS, Shortage, Usage};
+use crate::diagnosis::limits::{
+    DISK, LIMITS, LargestKeys, MEMORY, SCRIPT_TIME, SESSIONS, Shortage, Usage,
+};
 use crate::diagnosis::quoted;
 use crate::kv::dispatch::{Maintenance, Spec, Task, Trait, during};
 use crate::kv::largest_keys::Search;
 use crate::limits;
 use crate::node::clients::Client;
+use crate::proto::message::GrowthRefusal;
 use crate::types::{ClientId, Instant};
 
 /// How long a limit is reported after it was last reached.
@@ -70,6 +73,22 @@ impl Backend {
         *client.profile.allocations.entry(name).or_default() += 1;
         if opens_session && self.replica.store().sessions().is_full() {
             self.clients.note_shortage(&SESSIONS, id);
+        }
+    }
+
+    /// Counts the errors of scripts for which this node can see the cause.
+    #[cold]
+    pub fn confirm_shortages(&mut self, now: Instant) {
+        for (limit, id) in std::mem::take(&mut self.clients.hits.of_scripts) {
+            let waited = self.clients.get(id).map(|client| now.since(client.burst.since));
+            let causes = [
+                (&MEMORY, self.is_over_quota() || self.replica.store().is_full()),
+                (&DISK, self.growth_refusal() == Some(GrowthRefusal::Disk)),
+                (&SCRIPT_TIME, waited >= Some(self.config.script_time / 2)),
+            ];
+            if causes.iter().any(|(cause, exists)| cause.name == limit.name && *exists) {
+                self.clients.note_shortage(limit, id);
+            }
         }
     }
 

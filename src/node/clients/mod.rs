@@ -42,6 +42,7 @@ use super::notices::Notices;
 use super::replies::SILENCE;
 use crate::config::{NotifyFlags, Settings, is_local};
 use crate::diagnosis::limits::UNREAD_MESSAGES;
+use crate::kv::abandoned::{Abandoned, Digest};
 use crate::kv::acl::Proof;
 use crate::kv::dispatch::{ConnectionSettings, Spec, Trait};
 use crate::kv::resend::invites_resend;
@@ -171,10 +172,15 @@ pub struct Traffic {
 /// The commands since a connection last had none outstanding; see [`retries`].
 #[derive(Debug, Default)]
 pub struct Burst {
+    /// When its first command arrived.
+    pub since: Instant,
     /// This burst has a write outside a session, which may be among the parked commands.
     pub may_park_write: bool,
     /// Writes of this burst that ran or may still run.
     writes: usize,
+    /// The slots and digests of the last ones that a resend must not repeat.
+    digests: VecDeque<(u64, Digest)>,
+    has_given_up: bool,
     /// More of this burst waits in the socket, so it continues even if all replies have left.
     is_throttled: bool,
     /// When that was last the case.
@@ -258,6 +264,7 @@ pub struct Clients {
 
     pub stats: stats::CommandStats,
     pub audit: audit::Audit,
+    pub(crate) abandoned: Abandoned,
     pub(crate) hits: shortages::Hits,
     /// This turn's reads that have themselves taken long, for the slow log.
     pub costly_reads: VecDeque<stats::CostlyRead>,
@@ -547,9 +554,7 @@ impl Clients {
             unreachable!("an origin names a command's slot");
         };
         assert!(answer.is_none(), "exactly-once: a command has one reply");
-        if *is_write && retries::retried_message(&reply).is_some() {
-            client.burst.writes -= 1;
-        }
+        let is_unexecuted = *is_write && retries::retried_message(&reply).is_some();
         if *is_silent {
             reply = SILENCE;
         } else if has_exemption {
@@ -566,6 +571,9 @@ impl Clients {
         }
         if has_listed {
             self.read_done(origin.client);
+        }
+        if is_unexecuted {
+            self.forget_write(origin);
         }
     }
 
@@ -602,7 +610,7 @@ impl Clients {
         let command = if let Some(Slot::Command { command, .. }) = slot { *command } else { None };
         let text = error.strip_prefix(EXECUTED).unwrap_or(error);
         self.stats.count_error(command, text);
-        self.note_refusal(origin.client, text);
+        self.note_refusal(origin.client, command, text);
         if let Some(open) = self.find(origin.client).and_then(|it| it.block.transaction.as_mut()) {
             open.invites_resend |= invites_resend(error.as_bytes());
         }

@@ -3,11 +3,15 @@
 //! go-redis resends a whole pipeline when its first error is CLUSTERDOWN or LOADING. The server
 //! cannot see where a pipeline ends, so it tracks bursts: a burst lasts until the client has no
 //! command outstanding. Writes in a session are safe to resend and do not count.
+//!
+//! A burst is also what [`crate::kv::abandoned`] remembers of a client that gives up.
 
 use std::time::Duration;
 
 use super::{Clients, Origin, Slot};
-use crate::kv::dispatch::{Group, Spec};
+use crate::kv::abandoned::{Digest, RESENT, is_repeatable};
+use crate::kv::dispatch::{CommandArgs, Group, Spec};
+use crate::limits;
 use crate::node::effect::Effect;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant};
@@ -47,9 +51,79 @@ impl Clients {
         }
     }
 
+    /// Records a write that is about to run. If it repeats an abandoned one, answers it and returns `true`.
+    #[inline]
+    pub fn refuses_resend(
+        &mut self,
+        origin: Origin,
+        (command, args): CommandArgs<'_>,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let Some(client) = self.find(origin.client) else { return false };
+        if client.mark.is_some()
+            || client.is_http
+            || origin.scope.may_block
+            || is_repeatable(command)
+        {
+            return false;
+        }
+        let (write, digests) =
+            (Digest::start(origin.scope.database).with(args), &mut client.burst.digests);
+        while digests.len() >= client.outbox.slots.len() + limits::ANSWERED_WRITES {
+            digests.pop_front();
+        }
+        digests.push_back((origin.slot, write));
+        let is_resend = !self.abandoned.is_empty() && self.take_abandoned(origin.client, write);
+        if is_resend {
+            self.note_write(origin);
+            self.answer(origin, Reply::Error(RESENT.into()), effects);
+        }
+        is_resend
+    }
+
+    #[cold]
+    fn take_abandoned(&mut self, id: ClientId, write: Digest) -> bool {
+        let client = self.connections[id.slot as usize].as_ref().expect("it is connected");
+        self.abandoned.take(client.login.user().as_bytes(), write)
+    }
+
+    /// Forgets a write that has certainly not run, so that its resend succeeds.
+    #[cold]
+    pub(super) fn forget_write(&mut self, origin: Origin) {
+        let Some(burst) = self.find(origin.client).map(|client| &mut client.burst) else { return };
+        burst.writes -= 1;
+        let place = burst.digests.binary_search_by_key(&origin.slot, |(slot, _)| *slot);
+        let write = place.ok().and_then(|place| burst.digests.remove(place));
+        if let Some((_, write)) = write.filter(|_| burst.has_given_up) {
+            self.take_abandoned(origin.client, write);
+        }
+    }
+
+    /// Remembers the burst of a client that is leaving, if it has waited for a reply in vain. Returns
+    /// whether it has. Its commands that have not been sent must then be dropped.
+    pub fn note_departure(&mut self, now: Instant, id: ClientId) -> bool {
+        let Some(client) = self.connections.get_mut(id.slot as usize).and_then(Option::as_mut)
+        else {
+            return false;
+        };
+        let has_given_up = client.generation == id.generation
+            && !(client.is_half_closed || client.is_behind || client.is_proxied)
+            && !client.burst.digests.is_empty()
+            && !client.outbox.slots.is_empty()
+            && client.blocked_on().is_none()
+            && now.since(client.profile.active) >= limits::CLIENT_IMPATIENCE;
+        if has_given_up {
+            client.burst.has_given_up = true;
+            for (_, write) in &client.burst.digests {
+                self.abandoned.add(now, client.login.user().as_bytes(), *write);
+            }
+        }
+        has_given_up
+    }
+
     /// Called when a connection's input is left in its socket.
     pub fn note_throttled(&mut self, now: Instant, id: ClientId) {
-        self.note_arrival(id);
+        self.note_arrival(now, id);
         let Some(client) = self.find(id) else { return };
         client.burst.is_throttled = true;
         client.burst.throttled_at = Some(now);
@@ -76,7 +150,7 @@ impl Clients {
     }
 
     /// Called for newly read requests: starts a burst if all earlier replies have left.
-    pub fn note_arrival(&mut self, id: ClientId) {
+    pub fn note_arrival(&mut self, now: Instant, id: ClientId) {
         let turn = self.turn;
         if let Some(client) = self.find(id)
             && !std::mem::take(&mut client.burst.is_throttled)
@@ -85,6 +159,8 @@ impl Clients {
             && client.outbox.left_in != turn
         {
             (client.burst.writes, client.burst.may_park_write) = (0, false);
+            client.burst.digests.clear();
+            client.burst.since = now;
         }
     }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use super::Clients;
 use crate::diagnosis::Sender;
 use crate::diagnosis::limits::{LIMITS, Limit, Usage};
+use crate::kv::dispatch::{Spec, Trait};
 use crate::types::ClientId;
 
 /// The counts, by the limit's name.
@@ -15,6 +16,8 @@ pub(crate) struct Hits {
     pub totals: BTreeMap<&'static str, u64>,
     /// Those that have not been reviewed, with the first client that they have affected.
     pub new: BTreeMap<&'static str, (u64, Option<Sender>)>,
+    /// The limits that the errors of this turn's scripts name. A script can return any text.
+    pub of_scripts: Vec<(&'static Limit, ClientId)>,
 }
 
 impl Clients {
@@ -27,9 +30,12 @@ impl Clients {
     }
 
     /// The same for an error reply, if a shared limit has caused it.
-    pub(super) fn note_refusal(&mut self, id: ClientId, error: &str) {
+    pub(super) fn note_refusal(&mut self, id: ClientId, command: Option<&Spec>, error: &str) {
         let is_cause = |limit: &&&Limit| limit.errors.iter().any(|it| error.starts_with(it));
         if let Some(limit) = LIMITS.iter().find(is_cause) {
+            if command.is_some_and(|it| it.has(Trait::RunsScript)) {
+                return self.hits.of_scripts.push((limit, id));
+            }
             self.note_shortage(limit, id);
             if let (Usage::Calls(name), Some(client)) = (limit.usage, self.find(id)) {
                 client.profile.allocations.entry(name).and_modify(|it| *it = it.saturating_sub(1));

@@ -231,20 +231,32 @@ impl Frontend {
     pub fn client_half_closed(
         &mut self,
         backend: &mut Backend,
+        now: Instant,
         id: ClientId,
         effects: &mut Vec<Effect>,
     ) {
+        let has_given_up = backend.clients.note_departure(now, id);
         if let Some(client) = backend.clients.find(id) {
             client.is_half_closed = true;
         }
+        if has_given_up {
+            backend.clients.take_parked(id);
+            backend.clients.close(id, effects);
+        }
         self.waits.cancel(backend, id, Cause::HalfClosed, effects);
-        self.data.busy.client_closed(id);
+        self.data.busy.client_closed(id, has_given_up);
     }
 
-    pub fn client_gone(&mut self, backend: &mut Backend, id: ClientId, effects: &mut Vec<Effect>) {
+    pub fn client_gone(
+        &mut self,
+        backend: &mut Backend,
+        now: Instant,
+        id: ClientId,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.data.busy.client_closed(id, backend.clients.note_departure(now, id));
         self.waits.cancel(backend, id, Cause::Disconnected, effects);
         self.data.reads.forget(id);
-        self.data.busy.client_closed(id);
         backend.subscriptions.leave(id);
         backend.clients.leave(id);
     }

@@ -104,7 +104,7 @@ impl Frontend {
         effects: &mut Vec<Effect>,
     ) {
         for (client, run) in batch.runs() {
-            backend.clients.note_arrival(client);
+            backend.clients.note_arrival(now, client);
             self.route_run(backend, now, client, batch, run, effects);
         }
     }

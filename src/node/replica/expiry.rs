@@ -45,9 +45,11 @@ impl Replica {
         self.raft.growth_refusal() == Some(GrowthRefusal::Disk)
     }
 
-    /// The cluster time at which the next entry is needed, for a deadline or for a tick.
+    /// The cluster time at which the next entry is needed, for a deadline, a tick or idle replies.
     fn next_time_to_log(&self) -> Option<ClusterTime> {
-        let deadline = self.store().next_deadline()?;
+        let release = self.store().sessions().next_release(self.store().clock());
+        let Some(deadline) = self.store().next_deadline() else { return release };
+        let deadline = release.map_or(deadline, |release| release.min(deadline));
         let tick = match self.saves_log_space() || is_on(Mutation::IdleLeaderLogsNoTime) {
             true => deadline,
             false => self.store().clock().plus_ms(limits::CLOCK_TICK_MS).min(deadline),

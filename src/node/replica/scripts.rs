@@ -387,6 +387,8 @@ impl Replica {
         if !self.raft.is_leader() || scripts.term != term {
             let (trial, part_bytes) = (scripts.trial.take(), scripts.part_bytes);
             *scripts = Sequencer { term, trial, part_bytes, ..Sequencer::default() };
+            // This frees the state of an earlier term.
+            self.leading.get_mut(&self.raft);
             return self.end_trial();
         }
         // If another entry has interrupted the parts, or disks are full, the batch must run again.

@@ -1,27 +1,21 @@
 //! The watches that lag, and what each of them waits for.
 //!
-//! A lagging watch waits to read the history, for its client's socket, or for this node to reach its
-//! revision. Only the first kind costs any time, and a turn moves a bounded number of watches between
-//! the three.
+//! A lagging watch waits to read the history, or for its client's socket. Only the first kind costs any
+//! time, and a turn moves a bounded number of watches between the two.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::testing::steps;
-use crate::types::{ClientId, Revision};
+use crate::types::ClientId;
 
 /// The number of a database, followed by the watched prefix.
 pub type Prefix = Box<[u8]>;
 
-/// Watches by the revision that they wait for and by their place. They are keyed so that removal
-/// needs no scan, because a closing client may have thousands of watches.
-type Line = BTreeMap<(Revision, u64), (ClientId, Prefix)>;
-
 #[derive(Default, Debug)]
 pub struct Queue {
-    /// The watches that can receive more, longest waiting first. The revision in their keys is zero.
-    ready: Line,
-    /// The watches that have seen a later revision than this node.
-    ahead: Line,
+    /// The watches that can receive more, longest waiting first. They are keyed by their place so that
+    /// removal needs no scan, because a closing client may have thousands of watches.
+    ready: BTreeMap<u64, (ClientId, Prefix)>,
     next_place: u64,
     /// The watches that wait for their client's socket. They have no place.
     stalled: BTreeMap<ClientId, BTreeSet<Prefix>>,
@@ -37,12 +31,11 @@ impl Queue {
         self.ready.len()
     }
 
-    /// Adds a watch that can continue once this node has `revision`, and returns its place.
-    pub fn push(&mut self, client: ClientId, prefix: Prefix, revision: Revision) -> u64 {
+    /// Adds a watch that can continue, and returns its place.
+    pub fn push(&mut self, client: ClientId, prefix: Prefix) -> u64 {
         steps::count();
-        let line = if revision == Revision::ZERO { &mut self.ready } else { &mut self.ahead };
         self.next_place += 1;
-        line.insert((revision, self.next_place), (client, prefix));
+        self.ready.insert(self.next_place, (client, prefix));
         self.next_place
     }
 
@@ -55,10 +48,8 @@ impl Queue {
         self.ready.values().next()
     }
 
-    /// Removes the watch at `place`, which has the changes up to `after`.
-    pub fn remove(&mut self, place: u64, after: Revision) {
-        self.ready.remove(&(Revision::ZERO, place));
-        self.ahead.remove(&(after, place));
+    pub fn remove(&mut self, place: u64) {
+        self.ready.remove(&place);
     }
 
     /// Makes a watch wait until its client's socket accepts data.
@@ -73,16 +64,9 @@ impl Queue {
         }
     }
 
-    /// Makes up to `most` watches ready whose revision this node has reached. Also removes and returns
-    /// about `most` stalled watches whose sockets have drained, an equal number for each client.
-    pub fn wake(&mut self, revision: Revision, most: usize) -> Vec<(ClientId, Prefix)> {
-        for _ in 0..most {
-            let Some(due) = self.ahead.first_entry().filter(|it| it.key().0 <= revision) else {
-                break;
-            };
-            let ((_, place), watch) = due.remove_entry();
-            self.ready.insert((Revision::ZERO, place), watch);
-        }
+    /// Removes and returns about `most` stalled watches whose sockets have drained, an equal number for
+    /// each client.
+    pub fn wake(&mut self, most: usize) -> Vec<(ClientId, Prefix)> {
         let (mut woken, share) = (Vec::new(), most.div_ceil(self.drained.len().max(1)));
         for client in std::mem::take(&mut self.drained) {
             let Some(prefixes) = self.stalled.get_mut(&client) else { continue };
@@ -96,8 +80,8 @@ impl Queue {
     }
 
     /// Whether another call of [`Queue::wake`] would find a watch.
-    pub fn can_wake(&self, revision: Revision) -> bool {
-        !self.drained.is_empty() || self.ahead.keys().next().is_some_and(|it| it.0 <= revision)
+    pub fn can_wake(&self) -> bool {
+        !self.drained.is_empty()
     }
 
     /// Counts a watch that has begun to lag.

@@ -322,7 +322,8 @@ impl Subscriptions {
 }
 
 impl Subscriptions {
-    /// Publishes Sentinel's `+switch-master` message when the leader has changed.
+    /// Publishes Sentinel's messages for a failover when the leader has changed. node-redis acts only on
+    /// those that declare the old leader down.
     pub fn announce_leader(
         &mut self,
         config: &Settings,
@@ -339,9 +340,15 @@ impl Subscriptions {
         }
         let [(old_host, old_port), (host, port)] = [&before, &leader].map(|it| split_address(it));
         let name = &config.cluster.name;
-        let text = format!("{name} {old_host} {old_port} {host} {port}");
-
-        self.subscribers.announce(b"+switch-master", &text, clients, effects);
+        let old = format!("{name} {old_host} {old_port}");
+        let quorum = replica.raft().membership().voters().count() / 2 + 1;
+        for (channel, text) in [
+            ("+sdown", format!("master {old}")),
+            ("+odown", format!("master {old} #quorum {quorum}/{quorum}")),
+            ("+switch-master", format!("{old} {host} {port}")),
+        ] {
+            self.subscribers.announce(channel.as_bytes(), &text, clients, effects);
+        }
     }
 
     /// Delivers the changes since the last call.
@@ -473,17 +480,13 @@ impl Subscriptions {
             Err(error) => return error.reply(),
         };
         let store = replica.store();
-        let after = match watch.from {
-            Some(Revision::ZERO)
-                if store.history().floor() == replica.machine().first_revision() =>
-            {
-                store.history().floor()
-            }
-            from => from.unwrap_or(store.revision()),
-        };
-        if is_current && after > store.revision() {
+        let after = watch.from.unwrap_or(store.revision());
+        if after > store.revision() && !is_current {
+            return Reply::Error("CLUSTERDOWN this node has not reached that revision yet".into());
+        }
+        if after > store.revision() || store.has_skipped(after) {
             let text = format!(
-                "COMPACTED {} this cluster has not reached that revision, so it is from another \
+                "COMPACTED {} this cluster has never had that revision, so it is from another \
                  history: read the keys again and watch from their revision",
                 store.revision()
             );

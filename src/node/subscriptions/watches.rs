@@ -262,7 +262,7 @@ impl Watches {
             false => after,
         };
         // It becomes live at the end of the turn if it has nothing to catch up on.
-        let place = Some(self.queue.push(client, prefix.into(), Revision::ZERO));
+        let place = Some(self.queue.push(client, prefix.into()));
         self.queue.note_lagging(client);
         group.members.insert(client, Pace::Lagging { after, position: None, place });
         self.of_clients.entry(client).or_default().insert(prefix.into());
@@ -295,8 +295,8 @@ impl Watches {
     fn remove(&mut self, client: ClientId, prefix: &[u8]) {
         steps::count();
         let group = self.groups.get_mut(prefix).expect("each watch is in its prefix's group");
-        if let Some(Pace::Lagging { after, place, .. }) = group.members.remove(&client) {
-            place.inspect(|place| self.queue.remove(*place, after));
+        if let Some(Pace::Lagging { place, .. }) = group.members.remove(&client) {
+            place.inspect(|place| self.queue.remove(*place));
             self.queue.note_done(client, prefix);
         }
         if group.members.is_empty() {
@@ -389,15 +389,14 @@ impl Watches {
             false => self.reset(delivered),
         }
         self.requeue();
-        for (client, prefix) in self.queue.wake(revision, limits::WOKEN_WATCHES) {
+        for (client, prefix) in self.queue.wake(limits::WOKEN_WATCHES) {
             let pace = self.groups.get_mut(&prefix).and_then(|it| it.members.get_mut(&client));
             if let Some(Pace::Lagging { place: place @ None, .. }) = pace {
-                *place = Some(self.queue.push(client, prefix, Revision::ZERO));
+                *place = Some(self.queue.push(client, prefix));
             }
         }
-        self.deliver_lagging((history, saved_after), revision, clients, effects);
-        self.has_more |=
-            self.must_requeue || self.requeue_from.is_some() || self.queue.can_wake(revision);
+        self.deliver_lagging((history, saved_after), clients, effects);
+        self.has_more |= self.must_requeue || self.requeue_from.is_some() || self.queue.can_wake();
         for prefix in std::mem::take(&mut self.advanced) {
             let floor = self.backlogs.floor(&prefix).max(saved_after);
             self.backlogs.release(&prefix, self.groups[&prefix].needs_after(revision, floor));
@@ -488,8 +487,7 @@ impl Watches {
                     if waits {
                         self.queue.stall(*client, prefix.into());
                     }
-                    let place =
-                        (!waits).then(|| self.queue.push(*client, prefix.into(), Revision::ZERO));
+                    let place = (!waits).then(|| self.queue.push(*client, prefix.into()));
                     self.queue.note_lagging(*client);
                     *pace = Pace::Lagging { after: delivered, position: None, place };
                 }
@@ -500,7 +498,6 @@ impl Watches {
     fn deliver_lagging(
         &mut self,
         (history, saved_after): (&History, Revision),
-        revision: Revision,
         clients: &mut Clients,
         effects: &mut Vec<Effect>,
     ) {
@@ -615,16 +612,13 @@ impl Watches {
                     group.was_notified = true;
                     self.has_more = true;
                 }
-                (*position, *place) = (None, Some(self.queue.push(client, prefix, Revision::ZERO)));
+                (*position, *place) = (None, Some(self.queue.push(client, prefix)));
             } else if position.is_none_or(|next| next < history.end()) {
                 self.has_more = true;
-                *place = Some(self.queue.push(client, prefix, Revision::ZERO));
-            } else if *after <= revision {
+                *place = Some(self.queue.push(client, prefix));
+            } else {
                 *pace = Pace::Live;
                 self.queue.note_done(client, &prefix);
-            } else {
-                // It has seen a later revision than this node, which will catch up.
-                (*position, *place) = (None, Some(self.queue.push(client, prefix, *after)));
             }
         }
     }
@@ -713,7 +707,7 @@ impl Watches {
             looked_at += group.members.len();
             for (client, pace) in &mut group.members {
                 if let Pace::Lagging { place: place @ None, .. } = pace {
-                    *place = Some(self.queue.push(*client, prefix.clone(), Revision::ZERO));
+                    *place = Some(self.queue.push(*client, prefix.clone()));
                 }
             }
         }

@@ -23,10 +23,12 @@ pub(super) struct Input {
     pub has_begun: bool,
     /// The client has sent more while it had unanswered commands, so it may write before it reads.
     pub has_overlapped: bool,
-    /// The proxy stops, and discards all further input.
+    /// All further input is discarded, for example because the proxy stops.
     pub is_cut: bool,
     /// The client has closed its sending side.
     pub is_ended: bool,
+    /// Its socket has failed too, so its replies are discarded.
+    pub is_gone: bool,
     /// The queue ends with `QUIT` or a protocol error, after which nothing may run.
     is_finished: bool,
 }
@@ -143,7 +145,7 @@ impl Connection {
             let mut args = shared.spare_buffers.take();
             let (consumed, decoded) = self.input.decoder.decode(&bytes[used..], &mut args);
             used += consumed;
-            let request = match decoded {
+            let mut request = match decoded {
                 Decoded::Incomplete => break,
                 Decoded::Command { count } => self.screen(shared, Command { count, bytes: args }),
                 Decoded::Refused(why) => {
@@ -151,6 +153,7 @@ impl Connection {
                 }
                 Decoded::Closed(error) => Request::fatal(&encode(error.reply()), now),
             };
+            request.digest = self.pipeline.add(&request);
             shared.counters.commands += 1;
             self.input.is_finished = request.own_class == Class::Last;
             self.queue_bytes += request.command.cost();

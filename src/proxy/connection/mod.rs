@@ -21,6 +21,7 @@
 //! | `failover` | Opens and replaces links. |
 //! | `large` | Paces large commands and replies. |
 //! | `moving` | Moves to a leader that serves lease reads. |
+//! | `resends` | Refuses a write that repeats one whose client has given up. |
 //! | `reserve` | Serves only probes and operators beyond the limit on clients. |
 //! | `silence` | Finds a link that has died although its node is healthy. |
 //! | `timeout` | Ends the wait for a reply, and keeps the unanswered writes from running late. |
@@ -32,6 +33,7 @@ mod large;
 mod moving;
 mod receive;
 mod recount;
+mod resends;
 mod reserve;
 mod send;
 mod silence;
@@ -42,6 +44,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use input::Input;
 use large::Transfer;
+use resends::Pipeline;
 use send::ReplySizes;
 use silence::Silence;
 pub(super) use stop::Stop;
@@ -56,6 +59,7 @@ use super::wire::Wire;
 use super::{Counters, Settings};
 use crate::driver::reserve::Purpose;
 use crate::failover::Backoff;
+use crate::kv::abandoned::Abandoned;
 use crate::limits::{self, scaled};
 use crate::types::{Instant, Revision};
 
@@ -70,8 +74,7 @@ pub(super) struct Shared {
     /// All input that had arrived by this time has been passed in.
     pub read_at: Instant,
     pub stop: Option<Stop>,
-    /// When the next client that abandons a write may be logged.
-    pub quiet_until: Instant,
+    pub abandoned: Abandoned,
     pub cached_bytes: TotalBytes,
     /// The size of the buffers of all connections.
     pub buffer_bytes: usize,
@@ -199,6 +202,7 @@ pub(super) struct Connection {
     backlog: usize,
     queue: VecDeque<Request>,
     queue_bytes: usize,
+    pipeline: Pipeline,
     /// How many commands of the queue are writes, and how many have a number.
     writes: usize,
     numbered: usize,
@@ -249,6 +253,7 @@ impl Connection {
             backlog: 0,
             queue: VecDeque::new(),
             queue_bytes: 0,
+            pipeline: Pipeline::default(),
             writes: 0,
             numbered: 0,
             window: limits::PROXY_WINDOW,
@@ -356,7 +361,7 @@ impl Connection {
     }
 
     pub fn end_input(&mut self, shared: &mut Shared) {
-        self.count_abandoned_write(shared);
+        self.note_departure(shared);
         self.input.is_ended = true;
     }
 
@@ -364,7 +369,8 @@ impl Connection {
         self.cancel_move_from(shared, socket);
         if socket == self.client {
             self.end_input(shared);
-            self.close(shared);
+            self.set_backlog(shared.now, socket, 0);
+            self.input.is_gone = true;
         } else if let Some(link) = self.link.as_ref().filter(|link| link.wire.socket == socket) {
             if let (None, Some(node)) = (link.wire.server, shared.cluster.node_mut(link.node)) {
                 node.refused(&mut shared.io, shared.now, cause);
@@ -379,6 +385,17 @@ impl Connection {
         (self.queue_bytes, self.writes, self.numbered) = (0, 0, 0);
     }
 
+    /// The commands of a client that has gone still run, up to the first that could take an element.
+    fn cancel_wait_of_gone(&mut self, shared: &mut Shared) {
+        let is_wait = |it: &&Request| it.own_class.blocks() && self.setup.exec_class().is_none();
+        let Some(wait) = self.queue.front().filter(is_wait) else { return };
+        if wait.number.is_some() || self.link.as_ref().is_some_and(|link| link.sent > 0) {
+            return self.close(shared);
+        }
+        self.clear_queue();
+        self.input.discard();
+    }
+
     /// Does whatever has become possible or due, and hands the output to the driver.
     pub fn advance(&mut self, shared: &mut Shared) {
         if shared.read_at >= self.reserve_deadline() {
@@ -387,7 +404,12 @@ impl Connection {
         if matches!(self.phase, Phase::Open | Phase::Settling(_)) {
             self.return_to_leader(shared);
             self.decode_more(shared);
+            self.refuse_resends(shared);
+            if self.input.is_gone && self.phase == Phase::Open {
+                self.cancel_wait_of_gone(shared);
+            }
             self.supervise(shared);
+            self.refuse_resends(shared);
             self.cut_input(shared);
             self.release_replies(scaled(limits::PROXY_PROMPT_RELEASE_BYTES));
             self.send_requests(shared);
@@ -403,7 +425,9 @@ impl Connection {
             self.end_claim(shared, false);
         }
         self.pace_transfer(shared);
-        if !self.holds_output(shared) {
+        if self.input.is_gone {
+            self.output.clear();
+        } else if !self.holds_output(shared) {
             shared.io.flush(self.client, &mut self.output);
         }
         if let Some(link) = &mut self.link {

@@ -428,6 +428,9 @@ impl Connection {
         if self.queue.is_empty() && self.input.bytes() == 0 {
             (self.has_written, self.window) = (false, limits::PROXY_WINDOW);
             self.queue.shrink_to(16);
+            self.pipeline.end();
+        } else if let Some(write) = request.digest {
+            self.pipeline.note_answered(write);
         }
         request.command
     }

@@ -9,7 +9,6 @@
 //! closed before the user's next write; see `pool.rs`.
 
 use super::{Connection, Expected, Phase, Shared};
-use crate::limits;
 use crate::limits::copy_time;
 use crate::proto::proxy::Cursor;
 use crate::proxy::answer::{Answer, error};
@@ -77,6 +76,7 @@ impl Connection {
             || self.queue.iter().any(|it| it.is_in_doubt && it.class == Class::Write)
                 && !is_on(Mutation::ProxyReportsDoubtAsRefusal);
         self.abandon_session(shared);
+        self.forget_unsent_writes(shared);
         let cause = match stop.is_some() {
             true => "the proxy has stopped",
             false if self.retries.was_turned_away && shared.cluster.usable_count() > 0 => {
@@ -178,28 +178,6 @@ impl Connection {
         if let Some(claim) = self.claim.take() {
             shared.pool.end_claim(&claim, is_closed);
             shared.cluster.wake_connections();
-        }
-    }
-
-    /// Counts a client that leaves while a write waits. Its library has probably timed out.
-    pub(super) fn count_abandoned_write(&mut self, shared: &mut Shared) {
-        let Some(oldest) = self.queue.front().filter(|_| !self.input.is_ended) else { return };
-        let waited = shared.now.since(oldest.since.max(self.progress_at));
-        let has_write =
-            self.queue.iter().any(|it| [it.own_class, it.class].contains(&Class::Write));
-        if !has_write || oldest.class.blocks() || waited < limits::PROXY_IMPATIENCE {
-            return;
-        }
-        shared.counters.abandoned += 1;
-        if shared.now >= shared.quiet_until {
-            shared.quiet_until = shared.now.after(limits::PROXY_LOG_INTERVAL);
-            let text = format!(
-                "a client left after waiting {} ms for a write, which may run twice if its library \
-                 sends it again; set the library's timeout above the proxy's --timeout of {} ms",
-                waited.as_millis(),
-                shared.settings.timeout.as_millis()
-            );
-            shared.io.log(log::Level::Warn, text);
         }
     }
 }

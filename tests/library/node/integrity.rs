@@ -191,7 +191,9 @@ fn a_named_node_refuses_even_if_no_other_can_serve() {
     cluster.flip_bit(wrong, REGION);
     compare(&mut cluster, wrong);
     assert_ne!(cluster.call(wrong, "RAFT HEALTH"), ok());
-    cluster.call(wrong, "INCR panic:run:orders");
+    let [intact, _] = followers(&cluster, wrong);
+    let connection = cluster.connect(intact);
+    cluster.send(connection, &["INCR panic:run:orders"]);
     cluster.run_for(Duration::from_secs(15));
     assert_eq!(cluster.leader(), Some(wrong));
     for line in ["RAFT HEALTH", "EVAL return(7) 0", "GET config:region"] {

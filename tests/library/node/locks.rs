@@ -177,3 +177,44 @@ fn reserve_is_bounded_and_set_nx_cannot_use_it_up() {
         assert_eq!(reply.starts_with(':'), template.starts_with("SET"), "{reply}");
     }
 }
+
+/// Caches `count` replies of 1 MiB in a new pooled session, as for a proxy's client that does not read.
+fn cache_replies(server: &mut Server, count: u64) {
+    let session = server.operate("PROXY OPEN");
+    for number in 1..=count {
+        let reply =
+            server.operate(&format!("SESSION DO {} {number} 1 GET page", session[1..].trim()));
+        assert!(reply.len() > MIB);
+    }
+}
+
+#[test]
+fn neither_ttls_nor_cached_replies_use_up_the_reserve() {
+    for has_ttls in [false, true] {
+        let server = &mut Server::with_config("limits.max_memory = \"64MiB\"");
+        server.operate(&format!("SET page {}", "x".repeat(MIB)));
+        let key = |number: usize| format!("{number:032000}");
+        let keys = (0..)
+            .take_while(|it| server.call(0, &format!("SET {} 1", key(*it))) == "+OK\r\n")
+            .count();
+        match has_ttls {
+            true => (0..keys).for_each(|it| _ = server.operate(&format!("EXPIRE {} 900", key(it)))),
+            false => (0..5).for_each(|_| cache_replies(server, 12)),
+        }
+        assert!(used_bytes(server) > 120 * MIB);
+        check(server, "SET more 1 => -OOM\nACQUIRE lock me 0 PX 5000 => :\nLEASE GRANT 5000 => :");
+    }
+}
+
+#[test]
+fn idle_cluster_frees_the_replies_that_no_proxy_has_released() {
+    let server = &mut Server::new();
+    server.operate(&format!("SET page {}", "x".repeat(MIB)));
+    let data_bytes = used_bytes(server);
+    [10, 1].into_iter().for_each(|count| cache_replies(server, count));
+    // The single reply could be that of a blocking pop.
+    for (seconds, mib) in [(110, 11), (15, 1), (3400, 1), (100, 0)] {
+        (0..seconds * 10).for_each(|_| server.tick());
+        assert_eq!((used_bytes(server) - data_bytes) / MIB, mib, "after {seconds} s more");
+    }
+}

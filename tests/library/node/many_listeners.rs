@@ -388,16 +388,6 @@ fn named_watches_end() {
 }
 
 #[test]
-fn watches_wait_for_a_later_revision() {
-    let mut scene = Scene::watching(8, "FROM 3");
-    for _ in 0..5 {
-        scene.call(OTHER, &format!("SET {}:status paid", name(COUNT - 1)));
-    }
-    assert_eq!(scene.times_pushed("paid"), 2, "the revisions 4 and 5");
-    scene.assert_turns_within(SLICE, "watches from a later revision");
-}
-
-#[test]
 fn watches_get_nothing_while_they_are_being_removed() {
     for ends in ["KUNWATCH", "RESET", "KUNWATCH of all but one"] {
         let mut scene = Scene::watching(8, "");

@@ -11,10 +11,12 @@ use std::time::Duration;
 
 use raftkv::config::{Overrides, Settings};
 use raftkv::kv::table::TABLE;
+use raftkv::kv::versions;
 use raftkv::node::{ClientInfo, Effect, Environment, Input, Node, Requests};
 use raftkv::proto::args::Args;
+use raftkv::proto::entry::{Entry, EntryKind};
 use raftkv::proto::resp::{Decoded, RequestDecoder};
-use raftkv::types::{ClientId, ClusterId, CommandSet, Instant, WallClock};
+use raftkv::types::{ClientId, ClusterId, CommandSet, Instant, LogIndex, WallClock};
 
 use super::fixtures::{config_text, member, membership_entry, recovered};
 
@@ -39,7 +41,15 @@ impl Recorder {
         let mut config = Settings::parse(&text, &Overrides::default()).unwrap();
         config.limits.turn_work = turn_work;
         let cluster = ClusterId::from_name(&config.cluster.name);
-        let recovered = recovered(cluster, 1, vec![membership_entry([member(1)], START_MS)]);
+        let mut entries = vec![membership_entry([member(1)], START_MS)];
+        // The commands name revisions, and only an upgraded cluster starts them at 1.
+        entries.extend((set > CommandSet::PREVIOUS).then(|| Entry {
+            index: LogIndex(2),
+            kind: EntryKind::CommandSet,
+            payload: versions::encode(CommandSet::PREVIOUS).to_vec().into(),
+            ..entries[0].clone()
+        }));
+        let recovered = recovered(cluster, 1, entries);
         let environment = Environment { known_command_set: set, ..Environment::default() };
         let node = Node::new(&config, recovered, environment, Instant::ZERO);
         let mut recorder =

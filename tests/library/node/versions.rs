@@ -54,12 +54,12 @@ fn node(id: u64, build: CommandSet, members: u64, in_force: Option<CommandSet>) 
     )
 }
 
-/// Runs the node for 1.2 s from `from_s` with an instant disk and no peers. Returns all effects
+/// Runs the node for 2 s from `from_s` with an instant disk and no peers. Returns all effects
 /// other than `Persist`.
 fn run(node: &mut Node, from_s: u64) -> Vec<Effect> {
     let mut unhandled = Vec::new();
     let mut now = Instant(from_s * 1_000_000_000);
-    for turn in 0..60 {
+    for turn in 0..100 {
         now = now.after(Duration::from_millis(20));
         let mut effects = Vec::new();
         node.handle(now, Input::Tick { wall: WallClock(1_700_000_000_000 + turn) }, &mut effects);

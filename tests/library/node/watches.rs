@@ -52,6 +52,10 @@ fn watch(cluster: &mut Cluster, id: ServerId, line: &str) -> (Connection, Value)
     (connection, first)
 }
 
+fn revision(cluster: &Cluster, id: ServerId) -> i64 {
+    cluster.node(id).expect("the node is running").machine().store().revision().signed()
+}
+
 /// A node's history after revision `from`, as a watcher of all keys would receive it.
 fn history(cluster: &Cluster, id: ServerId, from: u64) -> Vec<WatchEvent> {
     let history = cluster.node(id).expect("the node is running").machine().store().history();
@@ -88,8 +92,9 @@ fn kwatch_delivers_every_kind_of_change_in_order_on_every_node() {
     let (mut cluster, leader) = bootstrapped(1, calm());
     let watchers: Vec<_> =
         cluster.ids().into_iter().map(|id| watch(&mut cluster, id, "KWATCH a")).collect();
+    let start = revision(&cluster, leader);
     for (_, answer) in &watchers {
-        assert_eq!(*answer, Value::Integer(0));
+        assert_eq!(*answer, Value::Integer(start));
     }
     for line in [
         "SET a 1",
@@ -132,7 +137,7 @@ fn kwatch_delivers_every_kind_of_change_in_order_on_every_node() {
             .into_iter()
             .map(|(event, revision, items)| {
                 let items = items.iter().map(|item| (*item).to_owned()).collect();
-                (event.to_owned(), revision, items)
+                (event.to_owned(), start as u64 + revision, items)
             })
             .collect();
         assert_eq!(received, expected);
@@ -142,16 +147,22 @@ fn kwatch_delivers_every_kind_of_change_in_order_on_every_node() {
 #[test]
 fn kwatch_uses_resp3_pushes_separate_from_replies() {
     let (mut cluster, leader) = bootstrapped(2, calm());
-    let connection = cluster.connect(leader);
+    let (connection, start) = (cluster.connect(leader), revision(&cluster, leader));
     cluster.send(connection, &["HELLO 3", "KWATCH k", "SET k 1", "GET k"]);
     cluster.run_for(Duration::from_millis(200));
     let replies = cluster.replies(connection);
-    let push =
-        vec![bulk("kwatch"), bulk("k"), bulk("set"), Value::Integer(1), bulk("k"), bulk("1")];
+    let push = vec![
+        bulk("kwatch"),
+        bulk("k"),
+        bulk("set"),
+        Value::Integer(start + 1),
+        bulk("k"),
+        bulk("1"),
+    ];
     // Replies come first, then the event.
     assert_eq!(
         replies[1..],
-        [Value::Integer(0), Value::Simple("OK".to_owned()), bulk("1"), Value::Push(push)]
+        [Value::Integer(start), Value::Simple("OK".to_owned()), bulk("1"), Value::Push(push)]
     );
     // KWATCH is not allowed in a transaction, and KUNWATCH ends it.
     cluster
@@ -166,12 +177,13 @@ fn kwatch_uses_resp3_pushes_separate_from_replies() {
 #[test]
 fn kwatch_from_replays_history_without_duplicates() {
     let (mut cluster, leader) = bootstrapped(3, calm());
+    let start = revision(&cluster, leader);
     for number in 1..=20 {
         cluster.call(leader, &format!("SET k{number} v"));
     }
     cluster.converge(Duration::from_secs(1));
     for id in cluster.ids() {
-        for from in [0, 1, 7, 19, 20] {
+        for from in [0, start, start + 1, start + 7, start + 19, start + 20] {
             let (connection, answer) = watch(&mut cluster, id, &format!("KWATCH k FROM {from}"));
             assert_eq!(answer, Value::Integer(from));
             // `watch` discarded the replayed events, and none is repeated.
@@ -180,21 +192,42 @@ fn kwatch_from_replays_history_without_duplicates() {
         }
         // The replay matches the history.
         let connection = cluster.connect(id);
-        cluster.send(connection, &["KWATCH k FROM 7"]);
+        cluster.send(connection, &[&format!("KWATCH k FROM {}", start + 7)]);
         cluster.run_for(Duration::from_millis(20));
         let replies = cluster.replies(connection);
         let whole: Vec<WatchEvent> = replies.into_iter().skip(1).map(message).collect();
-        assert_eq!(whole, history(&cluster, id, 7));
-        // Starting from a revision that this node has not reached skips events up to it.
-        let ahead = cluster.node(leader).unwrap().machine().store().revision().0 + 2;
-        let (connection, _) = watch(&mut cluster, id, &format!("KWATCH k FROM {ahead}"));
-        for _ in 0..4 {
-            cluster.call(leader, "SET k-more v");
+        assert_eq!(whole, history(&cluster, id, start as u64 + 7));
+        for foreign in [1, start - 1, start + 21] {
+            let (_, reply) = watch(&mut cluster, id, &format!("KWATCH k FROM {foreign}"));
+            assert!(
+                matches!(&reply, Value::Error(it) if it.starts_with("COMPACTED ")),
+                "{reply:?}"
+            );
         }
-        cluster.run_for(Duration::from_millis(50));
-        let received = received(&mut cluster, connection);
-        let revisions: Vec<u64> = received.iter().map(|(_, revision, _)| *revision).collect();
-        assert_eq!(revisions, [ahead + 1, ahead + 2], "{id}");
+    }
+}
+
+#[test]
+fn lagging_node_never_takes_a_later_revision_for_a_foreign_one() {
+    for is_healed in [false, true] {
+        let (mut cluster, leader) = bootstrapped(3, calm());
+        let [lagging, other] = super::values::followers(&cluster, leader);
+        [leader, other].into_iter().for_each(|id| cluster.cut(id, lagging));
+        cluster.call(leader, "SET k old");
+        let (connection, from) = (cluster.connect(lagging), revision(&cluster, leader));
+        cluster.send(connection, &[&format!("KWATCH k FROM {from}")]);
+        cluster.call(leader, "SET k new");
+        if is_healed {
+            cluster.heal();
+        }
+        cluster.run_for(Duration::from_secs(4));
+        match &cluster.replies(connection)[..] {
+            [Value::Error(text)] if !is_healed => assert!(text.starts_with("LOADING "), "{text}"),
+            [first, event] if is_healed && *first == Value::Integer(from) => {
+                assert_eq!(message(event.clone()).2, ["k", "new"])
+            }
+            replies => panic!("{replies:?}"),
+        }
     }
 }
 
@@ -205,7 +238,7 @@ fn idle_watchers_receive_progress_events() {
     cluster.call(leader, "SET k v");
     cluster.run_for(Duration::from_secs(6));
     let marks: Vec<WatchEvent> = cluster.replies(connection).into_iter().map(message).collect();
-    assert_eq!(marks, [("progress".to_owned(), 1, Vec::new())]);
+    assert_eq!(marks, [("progress".to_owned(), revision(&cluster, leader) as u64, Vec::new())]);
 }
 
 fn watch_count(cluster: &mut Cluster, node: ServerId) -> u64 {
@@ -428,7 +461,7 @@ fn snapshot_install_ends_watches_on_that_node_only() {
 fn removed_node_refuses_watches() {
     let (mut cluster, leader) = bootstrapped(9, calm());
     let left = cluster.ids().into_iter().find(|id| *id != leader).expect("three nodes");
-    assert_eq!(cluster.call(left, "KWATCH a"), Value::Integer(0));
+    assert_eq!(cluster.call(left, "KWATCH a"), Value::Integer(revision(&cluster, left)));
     assert_eq!(cluster.call(leader, &format!("RAFT REMOVE {left}")), Value::Simple("OK".into()));
     cluster.run_for(Duration::from_secs(2));
     let Value::Error(text) = cluster.call(left, "KWATCH a") else {
@@ -453,8 +486,9 @@ fn watch_over_the_per_client_limit_is_refused_without_affecting_others() {
     cluster.send(other, &["KWATCH k0"]);
     cluster.send(client, &["KUNWATCH k0", "KWATCH another"]);
     cluster.run_for(Duration::from_millis(20));
-    assert_eq!(cluster.replies(other), [Value::Integer(0)]);
-    assert_eq!(cluster.replies(client), [Value::Integer(1), Value::Integer(0)]);
+    let start = Value::Integer(revision(&cluster, leader));
+    assert_eq!(cluster.replies(other), std::slice::from_ref(&start));
+    assert_eq!(cluster.replies(client), [Value::Integer(1), start]);
 }
 
 #[test]

@@ -183,7 +183,7 @@ fn a_compacted_watch_continues_on_a_node_that_has_its_history() {
 fn only_a_watch_whose_history_no_node_has_ends() {
     for (protocol, marker) in [(2, "*"), (3, ">")] {
         let mut network = Network::with_addresses(3);
-        call(&mut network, &format!("HELLO {protocol}; KWATCH a; KWATCH b FROM 100"));
+        call(&mut network, &format!("HELLO {protocol}; KWATCH a FROM 0; KWATCH b"));
         compact(&mut network);
         let refusals = ["COMPACTED 200 changes", "COMPACTED 100 changes", "COMPACTED 300 changes"];
         network.plan = vec![plan("KWATCH a", &refusals.map(NotQueued))];

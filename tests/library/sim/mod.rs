@@ -4,6 +4,7 @@
 //! failures.
 
 mod bystanders;
+mod departures;
 mod fairness;
 mod fence;
 mod full_disks;

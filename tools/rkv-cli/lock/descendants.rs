@@ -52,16 +52,35 @@ pub fn are_visible() -> bool {
 /// The descendants of this process that are in its session, parents first, without the `excluded`
 /// ones and their own descendants.
 pub fn list(excluded: &[Process]) -> Vec<Process> {
-    let Some(own) = read_own() else { return Vec::new() };
-    let pid = |id: i64| Pid::from_raw(id.max(0) as i32);
     let is_excluded = |stat: &Stat| {
         excluded.iter().any(|it| (Some(it.id), it.start_ticks) == (pid(stat.id), stat.start_ticks))
     };
+    find(is_excluded, |_| false)
+}
+
+/// The processes in this session that were started with a variable, and their descendants.
+pub fn with_variable(name: &str) -> Vec<Process> {
+    let start = format!("{name}=");
+    let has_variable = |stat: &Stat| {
+        let all = fs::read(format!("/proc/{}/environ", stat.id)).unwrap_or_default();
+        all.split(|byte| *byte == 0).any(|it| it.starts_with(start.as_bytes()))
+    };
+    find(|_| false, has_variable)
+}
+
+fn pid(id: i64) -> Option<Pid> {
+    Pid::from_raw(id.max(0) as i32)
+}
+
+/// Like [`list`], but a process that `is_adopted` counts as a child of this one.
+fn find(is_excluded: impl Fn(&Stat) -> bool, is_adopted: impl Fn(&Stat) -> bool) -> Vec<Process> {
+    let Some(own) = read_own() else { return Vec::new() };
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let mut others: Vec<_> = entries
         .filter_map(|entry| read(entry.file_name().to_str()?))
         .filter(|other| other.session == own.session && !is_excluded(other))
         .collect();
+    others.iter_mut().filter(|it| is_adopted(it)).for_each(|it| it.parent = own.id);
     let (mut parents, mut found) = (vec![own.id], Vec::new());
     while let Some(parent) = parents.pop() {
         for child in others.extract_if(.., |it| it.parent == parent) {

@@ -18,9 +18,10 @@ use signal_hook::consts::SIGINT;
 use super::descendants::{self, Process};
 use super::signals::Signals;
 use super::terminal::{Terminal, group_exists};
+use super::watchdog::Watchdog;
 
-const KILL_ROUNDS: u32 = 100;
-const KILL_INTERVAL: Duration = Duration::from_millis(20);
+pub const KILL_ROUNDS: u32 = 100;
+pub const KILL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub struct Group<'a> {
     /// The ID of the command's process, and of its group if it has one. Once both have ended, it is
@@ -29,6 +30,7 @@ pub struct Group<'a> {
     /// The children that this process has inherited, such as the `tee` in `> >(tee log)`.
     inherited: Vec<Process>,
     signals: &'a Signals,
+    watchdog: &'a Watchdog,
     /// A signal arrived while the command was being started, so it may have missed that.
     is_signalled_early: bool,
     status: Option<WaitStatus>,
@@ -36,16 +38,21 @@ pub struct Group<'a> {
 }
 
 impl<'a> Group<'a> {
-    pub fn spawn(mut command: Command, signals: &'a Signals) -> io::Result<Group<'a>> {
+    pub fn spawn(
+        mut command: Command,
+        signals: &'a Signals,
+        watchdog: &'a Watchdog,
+    ) -> io::Result<Group<'a>> {
         let terminal = Terminal::open()?;
         tie_to_this_process(&mut command);
         if !(terminal.exists() && descendants::are_visible()) {
             command.process_group(0);
         }
         let inherited = descendants::list(&[]);
-        let id = Some(Pid::from_child(&command.spawn()?));
+        let id = Some(Pid::from_child(&command.env(&watchdog.variable, "1").spawn()?));
+        watchdog.set_group(id);
         let is_signalled_early = signals.exit_code().is_some();
-        Ok(Group { id, inherited, signals, is_signalled_early, status: None, terminal })
+        Ok(Group { id, inherited, signals, watchdog, is_signalled_early, status: None, terminal })
     }
 
     /// Sends a signal to all processes, and wakes those that are stopped so that they handle it.
@@ -66,10 +73,11 @@ impl<'a> Group<'a> {
                 Some(group) if seen.insert(group) => {
                     signals.iter().for_each(|it| _ = process::kill_process_group(group, *it));
                 }
-                None if !is_typed => {
-                    signals.iter().for_each(|it| _ = process::kill_process(id, *it))
+                Some(_) => {}
+                None => {
+                    let unseen = &signals[usize::from(is_typed)..];
+                    unseen.iter().for_each(|it| _ = process::kill_process(id, *it))
                 }
-                _ => {}
             }
         }
     }
@@ -119,7 +127,9 @@ impl<'a> Group<'a> {
                 None => {}
             }
         }
-        self.id.take_if(|id| self.status.is_some() && !group_exists(*id));
+        if self.id.take_if(|id| self.status.is_some() && !group_exists(*id)).is_some() {
+            self.watchdog.set_group(None);
+        }
     }
 }
 

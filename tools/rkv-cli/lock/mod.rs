@@ -8,6 +8,7 @@ mod descendants;
 mod group;
 mod signals;
 mod terminal;
+pub mod watchdog;
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, IsTerminal as _};
@@ -23,6 +24,7 @@ use rustix::process::Signal;
 use crate::connect::connector;
 use group::Group;
 use signals::Signals;
+use watchdog::Watchdog;
 
 const LOST: u8 = 123;
 const HELD: u8 = 124;
@@ -94,6 +96,8 @@ fn run_locked(options: Options, arguments: &Arguments, signals: &Signals) -> Res
     if arguments.name.is_empty() {
         return Err((crate::Outcome::BadUsage as u8, "the lock's name is empty".to_owned()));
     }
+    let watchdog = Watchdog::start()
+        .map_err(|error| (FAILED, format!("cannot start the watchdog process: {error}")))?;
     let lock = acquire(options, arguments, signals);
     signals.set_forwarding(true);
     if let Some(code) = signals.exit_code() {
@@ -106,7 +110,7 @@ fn run_locked(options: Options, arguments: &Arguments, signals: &Signals) -> Res
     })?;
     let mut command = Command::new(program);
     command.args(&arguments.command[1..]).env("RAFTKV_LOCK_TOKEN", lock.token().to_string());
-    let group = Group::spawn(command, signals).map_err(|error| {
+    let group = Group::spawn(command, signals, &watchdog).map_err(|error| {
         let code = if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE };
         let hint =
             if program.as_bytes().contains(&b' ') { "; a shell command needs `sh -c`" } else { "" };

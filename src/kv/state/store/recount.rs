@@ -22,6 +22,7 @@ impl Store {
             expiring += usize::from(has_deadline);
             bytes += record.key.len() * (1 + usize::from(has_deadline)) + record.value.len();
             counts.add(space, 1, has_deadline.into());
+            counts.expiring_key_bytes += record.key.len() * usize::from(has_deadline);
             counts.collections += usize::from(record.is_collection());
             if next_of(record).is_some() {
                 counts.expiring_hashes[usize::from(space)] += 1;

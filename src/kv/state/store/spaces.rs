@@ -19,6 +19,8 @@ pub(super) struct Counts {
     /// Keys and keys with a TTL per space. Those of database 0 are the remainder.
     spaces: [(usize, usize); scope::SPACES],
     pub collections: usize,
+    /// The size of the keys that have a TTL.
+    pub expiring_key_bytes: usize,
     /// The hashes with field deadlines in each database.
     pub expiring_hashes: [usize; limits::DATABASES as usize],
 }

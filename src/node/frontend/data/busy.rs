@@ -7,8 +7,8 @@
 //! and they do the same.
 //!
 //! During a long script, new writes also stay on their own node instead of going to the leader.
-//! There they can still be dropped when their client closes its connection. A client that gives up
-//! and sends its writes again would otherwise run them twice.
+//! There they can still be dropped when their client closes its connection, so that its resend succeeds.
+//! The unsent writes of a client that [gives up](crate::kv::abandoned) are dropped at any time.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -37,7 +37,7 @@ pub struct Busy {
     /// When this leader last sent a note, and whether that note asked followers to hold writes
     /// back.
     announced: (Instant, bool),
-    /// The clients that have closed their connection in this turn, while writes were held back.
+    /// The clients that have closed their connection in this turn, and whose unsent writes are dropped.
     closed: BTreeSet<ClientId>,
 }
 
@@ -67,8 +67,8 @@ impl Busy {
         (self.seen, self.is_held_by_leader) = (Some(now), holds_writes);
     }
 
-    pub fn client_closed(&mut self, id: ClientId) {
-        if self.holds_writes {
+    pub fn client_closed(&mut self, id: ClientId, has_given_up: bool) {
+        if self.holds_writes || has_given_up {
             self.closed.insert(id);
         }
     }
@@ -76,7 +76,10 @@ impl Busy {
     /// Whether [`Busy::track`] must run even in a turn that leaves no work.
     #[inline]
     pub(super) fn is_tracking(&self) -> bool {
-        self.working_since.is_some() || self.is_held_by_leader || self.holds_writes
+        self.working_since.is_some()
+            || self.is_held_by_leader
+            || self.holds_writes
+            || !self.closed.is_empty()
     }
 
     /// Decides at the end of a turn whether to postpone timeouts and to hold writes back.
@@ -125,7 +128,14 @@ impl Busy {
             return;
         }
         gateway.withdraw(|id| closed.contains(&id), clients, effects);
-        uploader.refuse(|it| closed.contains(&it.origin.client), &withdrawn(), clients, effects);
+        if self.holds_writes {
+            uploader.refuse(
+                |it| closed.contains(&it.origin.client),
+                &withdrawn(),
+                clients,
+                effects,
+            );
+        }
         for id in closed {
             clients.take_parked(id);
             clients.close(id, effects);

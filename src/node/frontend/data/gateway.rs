@@ -670,8 +670,8 @@ fn left_cluster() -> Reply {
 }
 
 pub(super) fn withdrawn() -> Reply {
-    let text = "CLUSTERDOWN the connection was closed while a script was running; the command was \
-                not executed";
+    let text = "CLUSTERDOWN the connection was closed while the command was waiting; the command \
+                was not executed";
     Reply::Error(text.into())
 }
 

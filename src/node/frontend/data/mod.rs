@@ -148,6 +148,9 @@ impl DataPath {
         in_batch: bool,
         effects: &mut Vec<Effect>,
     ) {
+        if command.is_write() && backend.clients.refuses_resend(origin, (command, args), effects) {
+            return;
+        }
         if self.needs_upload(backend, origin, (command, args)) {
             return self.upload(backend, now, origin, Owned::copy_of(command, args));
         }

@@ -151,6 +151,13 @@ impl Uploader {
         self.bytes
     }
 
+    /// Whether it holds a command beyond the basic value size whose client has left.
+    pub fn has_orphans(&self, clients: &Clients) -> bool {
+        let mut large =
+            self.queue.iter().filter(|it| it.head.total_bytes > scaled(limits::VALUE_BYTES));
+        large.any(|it| clients.get(it.origin.client).is_none_or(|client| client.is_half_closed))
+    }
+
     pub fn bytes_of(&self, client: ClientId) -> usize {
         self.queue
             .iter()

@@ -144,8 +144,10 @@ fn exec(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     let is_guarded = guard.is_some();
     guard.into_iter().for_each(|guard| call.backend.clients.hold_guard(origin, guard));
     if call.data.needs_upload(call.backend, origin, whole) {
-        let command = composite.into_command(TABLE.exec(transaction.effect));
-        call.data.upload(call.backend, call.now, origin, command);
+        if !call.backend.clients.refuses_resend(origin, whole, call.effects) {
+            let command = composite.into_command(TABLE.exec(transaction.effect));
+            call.data.upload(call.backend, call.now, origin, command);
+        }
         return LATER;
     }
     call.data.route(call.backend, call.now, origin, whole, call.in_batch, call.effects);

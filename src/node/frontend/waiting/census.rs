@@ -143,6 +143,11 @@ impl Census {
         }
     }
 
+    /// Drops the start of a message whose link has closed.
+    pub fn peer_down(&mut self, peer: ServerId) {
+        self.incoming.remove(&peer);
+    }
+
     /// Handles a `census` note, which is a chunk of a question or of an answer. Returns a question
     /// once it is complete.
     pub fn receive(

@@ -6,6 +6,7 @@
 //! event therefore does not depend on the number of waiters that it leaves waiting.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::deferrals::{Deferral, Deferrals};
 use super::order::{QueueId, WaiterOrder};
@@ -29,6 +30,9 @@ use crate::types::{ClientId, Instant, LogIndex, ServerId};
 /// more waiters or keys than this, the node keeps a longer history instead.
 const RECHECKED: usize = 256;
 
+/// The time between two searches for expired locks, for each [`RECHECKED`] of their waiters.
+const LOCK_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+
 #[derive(Debug, Default)]
 pub struct Waiters {
     pub(super) by_client: BTreeMap<ClientId, Waiter>,
@@ -40,6 +44,8 @@ pub struct Waiters {
     /// The waiters for locks that have no attempt in flight. One may hold its lock already, through
     /// an earlier copy of its command.
     holders: BTreeSet<(Holder, ClientId)>,
+    /// When those may next be examined during a backlog of expired keys.
+    locks_due_at: Instant,
     /// The number of waiters that are reported as blocked.
     blocked: usize,
     /// The changes before this position in the history have marked their classes.
@@ -198,6 +204,22 @@ impl Waiters {
         for database in cleared {
             let queues = self.queues.range((database, Vec::new())..(database + 1, Vec::new()));
             self.marked.extend(queues.map(|(key, _)| (key.clone(), None)));
+        }
+    }
+
+    /// Marks the locks that have expired, while their removal waits for that of many other keys.
+    pub(super) fn mark_expired_locks(&mut self, store: &Store, now: Instant) {
+        if self.holders.is_empty()
+            || now < self.locks_due_at
+            || store.next_deadline().is_none_or(|deadline| deadline > store.clock())
+        {
+            return;
+        }
+        self.locks_due_at =
+            now.after(LOCK_CHECK_INTERVAL * (1 + self.holders.len() / RECHECKED) as u32);
+        for waiter in self.holders.iter().map(|(_, id)| &self.by_client[id]) {
+            let free = waiter.keys.iter().filter(|key| waiter.available(store, key) > 0);
+            self.marked.extend(free.map(|key| (key.clone(), Some(waiter.class(key)))));
         }
     }
 

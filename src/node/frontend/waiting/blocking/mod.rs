@@ -274,6 +274,7 @@ impl Waiters {
         effects: &mut Vec<Effect>,
     ) {
         self.follow(backend.replica.store().history());
+        self.mark_expired_locks(backend.replica.store(), now);
         while let Some((key, classes, has_changed)) = self.pop_marked() {
             for class in classes {
                 let last_ticket = self.last_ticket;

@@ -1,0 +1,122 @@
+//! Keeps a library from running a write twice when it resends that write after its own timeout.
+//!
+//! Such a library closes its connection, opens another, and repeats its command or its whole pipeline.
+//! Nothing in RESP shows that this is a repetition. A node or proxy therefore remembers the writes of
+//! a client that *gives up*: it leaves with unanswered commands, some time after its last input. Each
+//! remembered write makes one identical command of that user and database fail with `INDOUBT`.
+//!
+//! That reply is true even if another client has sent the command: an identical write may have run.
+//! A write that has certainly not run is forgotten, so its resend succeeds.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::dispatch::{Spec, Trait};
+use crate::limits;
+use crate::proto::args::Args;
+use crate::types::Instant;
+
+pub const RESENT: &str = "INDOUBT an identical write may have run, and its client has left without \
+    the reply; this copy was not executed";
+
+/// Only this much at each end of a long command is hashed. A false match costs one error.
+const HASHED_BYTES: usize = 2048;
+
+/// Identifies a write or a transaction in one database.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Digest(u64);
+
+impl Digest {
+    #[inline]
+    pub fn start(database: u8) -> Digest {
+        Digest(database.into())
+    }
+
+    /// The digest after one more command.
+    #[inline]
+    #[must_use]
+    pub fn with(self, args: Args<'_>) -> Digest {
+        let bytes = args.encoded();
+        if bytes.len() <= 2 * HASHED_BYTES {
+            return self.with_bytes(bytes);
+        }
+        let ends = [&bytes[..HASHED_BYTES], &bytes[bytes.len() - HASHED_BYTES..]];
+        ends.into_iter().fold(Digest(self.0 ^ (bytes.len() as u64) << 8), Digest::with_bytes)
+    }
+
+    #[inline]
+    fn with_bytes(self, bytes: &[u8]) -> Digest {
+        Digest(xxh3_64_with_seed(bytes, self.0))
+    }
+}
+
+/// Whether a second run of this write does no harm. Callers also exempt a command that blocks,
+/// because a worker must be able to wait again.
+#[inline]
+pub fn is_repeatable(command: &Spec) -> bool {
+    command.has(Trait::ManagesSessions) || matches!(command.name, "lease|keepalive" | "script|load")
+}
+
+/// The writes of the clients that have recently given up.
+#[derive(Default, Debug)]
+pub struct Abandoned {
+    /// Each write with a number of its own, because several can be identical.
+    writes: BTreeSet<(Digest, u64)>,
+    /// When each one lapses, oldest first. It may have been taken already.
+    order: VecDeque<(Instant, (Digest, u64))>,
+    count: u64,
+}
+
+impl Abandoned {
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.writes.is_empty()
+    }
+
+    pub fn add(&mut self, now: Instant, user: &[u8], write: Digest) {
+        self.count += 1;
+        let entry = (write.with_bytes(user), self.count);
+        self.writes.insert(entry);
+        self.order.push_back((now.after(limits::ABANDONED_WRITE_LIFETIME), entry));
+        self.expire(now);
+    }
+
+    /// Forgets one such write, and returns whether there was one.
+    pub fn take(&mut self, user: &[u8], write: Digest) -> bool {
+        let digest = write.with_bytes(user);
+        let oldest = self.writes.range((digest, 0)..=(digest, u64::MAX)).next().copied();
+        oldest.is_some_and(|entry| self.writes.remove(&entry))
+    }
+
+    /// Forgets the writes that have lapsed or exceed the limit.
+    pub fn expire(&mut self, now: Instant) {
+        while let Some(&(until, entry)) = self.order.front()
+            && (until <= now || self.order.len() > limits::ABANDONED_WRITES)
+        {
+            self.writes.remove(&entry);
+            self.order.pop_front();
+        }
+        if self.writes.is_empty() {
+            self.order = VecDeque::new();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_write_matches_once_and_only_for_a_while() {
+        let write = |database| Digest::start(database).with(Args::new(1, b"\x01\0\0\0a"));
+        let mut table = Abandoned::default();
+        (0..3).for_each(|_| table.add(Instant::ZERO, b"app", write(0)));
+        assert!(!table.take(b"other", write(0)) && !table.take(b"app", write(1)));
+        assert_eq!([(); 4].map(|()| table.take(b"app", write(0))), [true, true, true, false]);
+        (0..=limits::ABANDONED_WRITES).for_each(|_| table.add(Instant::ZERO, b"app", write(0)));
+        assert_eq!(table.writes.len(), limits::ABANDONED_WRITES);
+        table.expire(Instant::ZERO.after(limits::ABANDONED_WRITE_LIFETIME));
+        assert!(table.is_empty() && table.order.capacity() == 0);
+    }
+}
