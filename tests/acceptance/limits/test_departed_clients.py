@@ -195,19 +195,25 @@ def test_every_account_returns_to_the_data_after_all_clients_have_left(new_clust
     cluster = new_cluster(3, LONG_REQUESTS).start()
     proxy = Proxy(cluster).start()
     leader, follower, _ = cluster.leader_first()
-    leader.call("SET", "report", REPORT, "EX", 3600)
-    leader.call("ACQUIRE", "lock", "holder", 0, "PX", 3_600_000)
+    # Each round has its own database, so that its writes are not taken for resends.
+    for database in range(2):
+        lock = ["ACQUIRE", "lock", "holder", 0, "PX", 3_600_000]
+        leader.pipeline(
+            ["SELECT", database], ["SET", "report", REPORT, "EX", 3600], lock
+        )
     needed = data_bytes(leader)
 
     def total(field):
         return sum(node.info()[field] for node in cluster.nodes)
 
-    for leave in (reset, lambda client: client.close()):
+    for database, leave in enumerate((reset, lambda client: client.close())):
         clients = []
         for server in (leader, follower, proxy):
             for request in STATES.values():
                 clients.append(server.connect())
-                clients[-1].call("CLIENT", "SETNAME", "leaver")
+                clients[-1].pipeline(
+                    ["SELECT", database], ["CLIENT", "SETNAME", "leaver"]
+                )
                 clients[-1].sendall(request)
         wait_for("the waits", lambda: total("blocked_clients") >= 9)
         wait_for("cached replies", lambda: total("client_session_bytes") > 3 * MIB)
@@ -231,7 +237,7 @@ def test_every_account_returns_to_the_data_after_all_clients_have_left(new_clust
 
         with suppress(AssertionError):
             wait_for("empty accounts", is_idle, RELEASE_S)
-        assert held == {}
+        assert held == {}, f"round {database}"
     replies = leader.pipeline(
         ["RPUSH", "jobs", "invoice"], ["DEL", "lock"], ["INCR", "later"]
     )
