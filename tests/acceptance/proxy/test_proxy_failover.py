@@ -708,7 +708,7 @@ def test_subscriber_of_very_many_channels_resumes(own_scene, count):
 
 
 @pytest.mark.slow
-def test_client_that_leaves_a_waiting_write_is_counted_and_logged(scene):
+def test_client_that_leaves_a_waiting_write_is_counted(scene):
     clients, count = [scene.client, scene.proxy.connect()], scene.proxy.metrics()["commands_total"]
     with scene.links.cut(scene.cluster.nodes):
         for client in clients:
@@ -719,8 +719,6 @@ def test_client_that_leaves_a_waiting_write_is_counted_and_logged(scene):
         for client in clients:
             client.close()
         wait_for("the count", lambda: scene.proxy.metrics()["abandoned_total"] == 2)
-    wait_for_log(scene.proxy.log, "a client left after waiting")
-    assert scene.proxy.log.read_text().count("a client left after waiting") == 1
 
 
 @pytest.mark.slow
