@@ -152,9 +152,11 @@ def test_readdress_keeps_the_writes_that_one_node_lacks(new_cluster, missing):
     for node in new.nodes:
         assert peer_addresses(node) == [it.peer_address for it in new.nodes]
 
-    # A start script may run the command before every start.
+    # A node that has run since may be left over from an earlier copy, so the command refuses it.
     behind.stop()
-    raftkvd(behind, "readdress")
+    written = data_files(behind)
+    assert "has run since" in raftkvd(behind, "readdress", code=1)
+    assert data_files(behind) == written
     behind.start()
     behind.wait_healthy()
     assert (lineage(behind), behind.call("GET", "n")) == (after, b"20")

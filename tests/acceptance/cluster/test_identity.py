@@ -7,7 +7,7 @@ from subprocess import PIPE, Popen
 
 import pytest
 from harness import BIN, FROM_SNAPSHOT, SMALL_LOG, Node, ReplyError, wait_for
-from lineages import error_of
+from lineages import error_of, lineage
 
 SETTINGS = SMALL_LOG | {"cluster.readmit": "auto"}
 
@@ -142,8 +142,11 @@ def test_node_restored_from_a_different_backup_is_unhealthy(new_cluster, node, b
     first.restore(backup, "--cluster")
     second.restore(backup, "--cluster")
     third.restore(backup.with_name("later.snap"))
-    for member in (first, second, third):
+    for member in (first, second):
         member.start()
+    # The second node is empty, and joins the restored node that reaches it first.
+    wait_for("the second node to join", lambda: lineage(second) == lineage(first))
+    third.start()
     first.wait_healthy()
     assert first.call("GET", "owner") == b"backup"
     wait_for("an error in the log", lambda: "ERROR" in third.log.read_text())

@@ -90,6 +90,7 @@ def test_recovery_needs_the_best_log_of_a_majority(new_cluster, node):
     done = tool(follower, "recover-panic", "--yes", *lost, report(leader), has_bug=False)
     assert "nothing will be dropped" in text_of(done)
     follower.start()
+    wait_for("the promotion", lambda: follower.call("RAFT", "PROMOTE", follower.id))
     follower.wait_healthy()
     assert follower.call("GET", POISON[1]) == SECRET.encode()
     plan = text_of(tool(leader, "recover-panic", "--yes", *lost, "--without-majority"))
@@ -231,7 +232,7 @@ def test_restore_drops_the_same_commands(node, backup, new_cluster):
     assert "--drop-panicking" in refusal
     tool(earlier, *restore, "--until", re.search(r"--until (\S+),", refusal)[1])
     assert "not confirmed" in text_of(tool(target, *restore, "--drop-panicking", code=2))
-    assert not target.data.exists()
+    assert [path.name for path in target.data.iterdir()] == ["awaits-restore"]
     plan = tool(target, *restore, "--drop-panicking", "--deny-command", "--yes")
     check_history(target, text_of(plan))
     with pytest.raises(ReplyError, match="NOPERM"):

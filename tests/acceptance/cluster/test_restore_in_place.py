@@ -47,6 +47,8 @@ def test_restore_into_one_member_serves_nothing(new_cluster, members):
     assert_never_serves([restored], FENCED)
     if members == "join":
         restored.call("RAFT", "UNFENCE", lineage(restored))
+        assert_never_serves([restored], "serves once a majority")
+        restored.call("RAFT", "PROMOTE", restored.id)
         restored.wait_healthy()
         assert restored.call("GET", "lock") is None
 

@@ -108,7 +108,7 @@ def test_restore_drops_the_keys_whose_expiry_panics(node, backup, new_cluster):
     restore = ("snapshot", "restore", backup.path)
     assert "--drop-panicking" in text_of(tool(target, *restore, code=1))
     assert_plan_names_the_keys(text_of(tool(target, *restore, "--drop-panicking", code=2)))
-    assert not target.data.exists()
+    assert [path.name for path in target.data.iterdir()] == ["awaits-restore"]
     tool(target, *restore, "--drop-panicking", "--yes")
     arm([target])
     cluster.start()

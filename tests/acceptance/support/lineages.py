@@ -1,8 +1,10 @@
 """Helpers for tests with two clusters that share a history: takeovers, restores and copies."""
 
+import re
 import shutil
 import subprocess
 import time
+import zlib
 from contextlib import suppress
 
 from faults import Network
@@ -73,8 +75,11 @@ def copy_directory(source, target):
 
 
 def data_files(node):
-    """The modification times of the files, except for the lock, which every tool writes."""
-    return {path: it for path, it in files(node).items() if path.name != "LOCK"}
+    """The lineage, and a checksum of each file that opening the directory does not change."""
+    rewritten = {node.data / name for name in ("LOCK", "meta", "meta.spare", "synced")}
+    sums = {path: zlib.crc32(path.read_bytes()) for path in files(node).keys() - rewritten}
+    contents = text_of(execute("raftkvd", "inspect", node.data))
+    return re.search(r"lineage\W+([0-9a-f]{16})", contents)[1], sums
 
 
 def restart(nodes):
