@@ -261,11 +261,18 @@ def wait_contradicted(node):
         return "differ" in str(health) and node.info()["raft_role"] == "follower"
 
     wait_for(f"{node} to be an unready follower", is_so)
+    assert_refuses_data(node)
+
+
+def assert_refuses_data(node):
     assert [http_status(node, path) for path in ("/livez", "/readyz")] == [200, 503]
-    for command in [("GET", BALANCE), ("INCR", "orders"), ("SUBSCRIBE", "news"), ("KWATCH", "a")]:
+    for command in [("GET", BALANCE), ("INCR", "orders"), ("PUBLISH", "news", 1), ("KWATCH", "a")]:
         assert "differ" in error_of(node, *command), command
     assert "differ" in str(stale_read(node, BALANCE))
     assert http_status(node, f"/kv/{BALANCE}") == 503
+    with node.connect() as subscriber, pytest.raises(ConnectionError):
+        subscriber.call("SUBSCRIBE", "news")
+        subscriber.read()
 
 
 @pytest.mark.parametrize("priority", [{}, {"cluster.leader_priority": 9}], ids=["equal", "highest"])
@@ -325,7 +332,7 @@ def test_contradicted_node_keeps_the_majority_even_with_the_longest_log(new_clus
     wait_contradicted(wrong)
 
 
-def test_contradicted_node_is_ready_if_no_other_voter_can_serve(new_cluster):
+def test_contradicted_node_refuses_even_if_no_other_voter_can_serve(new_cluster):
     cluster = new_cluster(3)
     wrong, *others = cluster.nodes
     arm(others)
@@ -334,10 +341,12 @@ def test_contradicted_node_is_ready_if_no_other_voter_can_serve(new_cluster):
     wrong.call("RAFT", "COMPARE")
     wait_contradicted(wrong)
     with supervised(others):
-        wrong.pipeline(("INCR", "panic:apply:orders"))
+        with suppress(ConnectionError):
+            others[0].pipeline(("INCR", "panic:apply:orders"))
         wait_halted(others)
-    wrong.wait_healthy()
-    assert Proxy(cluster).start().call("INCR", "orders") == 1
+    wait_for("the only node that can lead", lambda: wrong.info()["raft_role"] == "leader")
+    assert "differ" in error_of(wrong, "RAFT", "HEALTH")
+    assert_refuses_data(wrong)
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])

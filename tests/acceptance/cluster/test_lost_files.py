@@ -119,14 +119,19 @@ def test_last_copy_refuses_writes_and_can_be_saved(new_cluster, monkeypatch, los
         node.call("SAVE")
     monkeypatch.chdir(cluster.root)
     saved = cli(*printed_command(found["problems"][1]))
-    assert saved.returncode == 0
+    # A write that was in flight at the loss may be in the log, and is never applied.
+    info = node.info()
+    is_incomplete = info["raft_last_log_index"] > info["raft_applied_index"]
+    assert not (is_idle and is_incomplete)
+    assert (saved.returncode, "INCOMPLETE" in saved.stderr) == (is_incomplete, is_incomplete), saved
     # That tool needs the files, and stopping the node for it would lose the last copy.
     assert "recover-quorum" not in saved.stdout + saved.stderr
     node.process.terminate()
     assert node.process.wait(TIMEOUT_S) == 1
     assert set(node.data.glob("**/*")) == files
     restored = new_cluster(1)
-    restored.nodes[0].restore(cluster.root / "node1.rkv")
+    flags = ["--allow-incomplete"] if is_incomplete else []
+    restored.nodes[0].restore(cluster.root / "node1.rkv", *flags)
     (copy,) = restored.start().nodes
     copy.call("DEL", "load", "load:count")
     assert dump(copy) == expected

@@ -165,7 +165,7 @@ def test_data_of_a_halted_node_is_saved_as_incomplete(one_faulty, backup):
     wait_halted([node])
     file = one_faulty.root / "halted.rkv"
     assert "halted" in cli(node, "snapshot", "save", file, code=1)
-    assert "INCOMPLETE" in cli(node, "snapshot", "save", file, "--stale")
+    assert "INCOMPLETE" in cli(node, "snapshot", "save", file, "--stale", code=1)
     assert "not replace" in cli(node, "snapshot", "save", file, "--stale", "--force", code=1)
     found = execute("raftkvd", "snapshot", "inspect", file, "--json", code=1)
     assert json.loads(found.stdout)["incomplete"]

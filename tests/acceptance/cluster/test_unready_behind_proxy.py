@@ -1,6 +1,6 @@
 """The proxy fails no command that the only node within its reach can serve.
 
-A node whose data a majority contradicts cannot serve, although it answers its own clients.
+A node whose data a majority contradicts cannot serve, so the proxy does not use it.
 """
 
 from concurrent.futures import ThreadPoolExecutor
@@ -9,7 +9,7 @@ import pytest
 from client_proxy import Links, Proxy
 from faults import THREAD_SYNC, stalled_disk
 from harness import ReplyError, wait_for
-from test_integrity import BALANCE, give_wrong_balance, wait_serving_but_unready
+from test_integrity import BALANCE, give_wrong_balance, wait_contradicted
 
 pytestmark = pytest.mark.slow
 
@@ -115,12 +115,12 @@ def test_contradicted_node_is_not_used_even_while_draining(new_cluster):
     # A refused READONLY would close the connection, so the old client sends it now.
     wait_for("READONLY", lambda: scene.old[STALE_READ].call("READONLY"))
     wrong.call("RAFT", "COMPARE")
-    wait_serving_but_unready(wrong)
+    wait_contradicted(wrong)
     for reason in ("differ", "draining"):
         if reason == "draining":
             wrong.process.terminate()
         scene.wait_unready(reason)
-        assert [outcome(wrong, it) for it in REQUESTS] == ["OK", b"950000", b"950000"]
+        assert [outcome(wrong, it) for it in REQUESTS] == ["LOADING"] * 3
         clients = [*scene.old.values(), *(scene.proxy.connect() for _ in REQUESTS)]
         assert outcomes(clients, (WRITE, READ, READ, *REQUESTS)) == ["LOADING"] * 6
     for node in scene.others:

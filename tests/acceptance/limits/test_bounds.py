@@ -19,6 +19,7 @@ from harness import (
     DEFAULT_MEMORY_LIMIT,
     HUGE_REQUESTS,
     KIB,
+    LATE_ELECTIONS,
     LONG_REQUESTS,
     MIB,
     STOPWATCH,
@@ -701,7 +702,8 @@ def test_time_to_block_and_serve_a_crowd_is_linear(new_node, name):
     prepare, wait, serve = CROWDS[name]
 
     def measure(n):
-        node = new_node(UNLIMITED | COUNTS_WORK | {"limits.max_clients": n + 100})
+        # After a pause of two election timeouts, a node refuses commands until it has caught up.
+        node = new_node(UNLIMITED | LATE_ELECTIONS | COUNTS_WORK | {"limits.max_clients": n + 100})
         node.call("XGROUP", "CREATE", "s", "g", "$", "MKSTREAM")
         assert exchange(node, repeat(prepare, n if prepare else 0)) == []
         with ExitStack() as stack:
@@ -952,6 +954,16 @@ def test_catch_up_under_load_stays_within_the_documented_bound(new_cluster, clea
     def has_received():
         return follower.info()["raft_snapshot_index"] >= needed
 
+    def wait_for_needed_snapshot():
+        nonlocal writer
+        wait_for_snapshots(leader, 2, unless=has_received)
+        if not STOPWATCH and not has_received():
+            # On a busy machine the writes can outrun the transfer, which then starts again.
+            writer.kill()
+            wait_for("the follower's snapshot", has_received, 4 * TIMEOUT_S)
+            writer = start_writer()
+        wait_for("the follower's snapshot", has_received, 4 * TIMEOUT_S)
+
     writer = start_writer()
     # The peak depends on how far behind the follower is when it takes its own snapshot.
     for outage in range(4):
@@ -960,12 +972,8 @@ def test_catch_up_under_load_stays_within_the_documented_bound(new_cluster, clea
         wait_for_snapshots(leader, 2)
         needed = leader.info()["raft_snapshot_index"]
         follower.start()
-        wait_for_snapshots(leader, 2, unless=has_received)
-        if not STOPWATCH and not has_received():
-            # On a busy machine the writes can outrun the transfer, which then starts again.
-            writer.kill()
-            wait_for("the leader's snapshot", has_received, 4 * TIMEOUT_S)
-            writer = start_writer()
-        wait_for("the leader's snapshot", has_received, 4 * TIMEOUT_S)
-        wait_for_snapshots(follower, 2)
+        wait_for_needed_snapshot()
+        for _ in range(2):
+            needed = follower.info()["raft_snapshot_index"] + 1
+            wait_for_needed_snapshot()
         check_peaks({f"outage {outage}": peak_bytes(follower)}, documented_bound(data_bytes))

@@ -1,6 +1,7 @@
 """A live import reports success only if the data is right, and never deletes the only copy."""
 
 import signal
+import socket
 import subprocess
 import time
 
@@ -333,8 +334,11 @@ def test_abort_needs_no_source(node, url):
     assert node.call("SET", "key", 1) == "OK"
 
 
-def test_flags_that_would_be_ignored_are_refused(node):
-    url = f"redis://{HOST}:1"
+def test_flags_that_would_be_ignored_are_refused(node, cleanup):
+    # This socket does not listen, so a command that passes the check fails with code 1.
+    closed = cleanup.enter_context(socket.socket())
+    closed.bind((HOST, 0))
+    url = f"redis://{HOST}:{closed.getsockname()[1]}"
     for arguments in (
         "import",
         "import --finish",
