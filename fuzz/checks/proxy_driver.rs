@@ -94,7 +94,8 @@ impl Driver {
     pub fn lose(&mut self, socket: SocketId) {
         self.proxy.lost(self.now, socket, "connection reset");
         self.execute_effects();
-        assert!(self.client != Some(socket) && !self.links.contains_key(&socket), "it stays open");
+        // A client's complete commands still run.
+        assert!(!self.links.contains_key(&socket), "it stays open");
     }
 
     pub fn wait(&mut self, time: Duration) {

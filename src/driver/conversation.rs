@@ -53,6 +53,8 @@ pub(crate) struct Conversation {
     /// What the incomplete command has reserved, and whether it waits to reserve more.
     reserved_bytes: usize,
     awaits_memory: bool,
+    /// The next input must reserve that memory again, because other clients now get a share of it.
+    pub(crate) is_under_review: bool,
     /// What its commands have shown of the client, if it is in the [reserve](super::reserve).
     purpose: Option<Purpose>,
 }
@@ -191,7 +193,8 @@ impl Conversation {
         let flow = self.decode(bytes, inbox, output);
         let flow = self.purpose.and_then(|_| self.screen(first, inbox)).unwrap_or(flow);
         (self.reserved_bytes, self.awaits_memory) = (0, false);
-        let large_bytes = self.large_bytes();
+        let (large_bytes, is_under_review) =
+            (self.large_bytes(), std::mem::take(&mut self.is_under_review));
         if large_bytes == 0 || flow != Flow::Open || inbox.free_bytes.is_none() {
             return flow;
         }
@@ -199,7 +202,8 @@ impl Conversation {
             // The reservation belonged to a command that has ended.
             reserved_bytes = 0;
         }
-        if large_bytes <= reserved_bytes || !inbox.lacks_memory(large_bytes) {
+        let is_kept = large_bytes <= reserved_bytes && !(is_under_review && self.awaited == 0);
+        if is_kept || !inbox.lacks_memory(large_bytes) {
             self.reserved_bytes = large_bytes;
         } else if self.awaited > 0 {
             (self.reserved_bytes, self.awaits_memory) = (reserved_bytes, true);

@@ -88,11 +88,12 @@ impl LargeMemory {
     }
 
     /// What a client's command may reserve. A client that leaves after each large command escapes the
-    /// flow control of its connection, so half of the rest then stays free for other clients.
+    /// flow control of its connection, so a share then stays free for smaller commands.
     pub(crate) fn free_bytes(&self, client: ClientId) -> usize {
         let others = self.commands.iter().filter(|command| command.client != client);
-        self.budget_bytes.saturating_sub(others.map(|command| command.reserved_bytes).sum())
-            / if self.has_orphans { 2 } else { 1 }
+        let free =
+            self.budget_bytes.saturating_sub(others.map(|command| command.reserved_bytes).sum());
+        free - if self.has_orphans { free.min(self.sizes.command_bytes) / 2 } else { 0 }
     }
 
     /// The declared size of the largest incomplete command, or 0.

@@ -181,6 +181,10 @@ impl Client {
         self.conversation.http().is_some()
     }
 
+    pub(super) fn review_reservation(&mut self) {
+        self.conversation.is_under_review = true;
+    }
+
     /// Gives it an ordinary place.
     pub(super) fn leave_reserve(&mut self) {
         self.conversation.set_in_reserve(false);

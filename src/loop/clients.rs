@@ -3,8 +3,7 @@
 //! This module provides fairness and backpressure. Each queue holds only the connections that need
 //! work, and a normal turn does not scan the others, so 10,000 idle connections cost only memory.
 
-use std::collections::BTreeMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -328,6 +327,9 @@ impl Clients {
                 sizes: self.shared.ledger.large.sizes,
                 free_bytes: is_logged_in.then(|| self.shared.ledger.large.free_bytes(id)),
             };
+            if self.shared.ledger.large.has_orphans {
+                client.review_reservation();
+            }
             client.read_query(now, scratch, &mut inbox, &mut self.shared, budget);
             self.settle(id);
             self.enforce_budget(now);
@@ -484,9 +486,13 @@ impl Clients {
         self.settle(id);
     }
 
-    /// Removes the dead connections and reports each one.
-    pub(super) fn remove_gone(&mut self, mut report: impl FnMut(ClientId)) {
-        for id in self.gone.drain(..) {
+    /// Removes and reports the dead connections that have no command in `requests`.
+    pub(super) fn remove_gone(&mut self, requests: &Requests, mut report: impl FnMut(ClientId)) {
+        if self.gone.is_empty() {
+            return;
+        }
+        let senders: BTreeSet<ClientId> = requests.runs().map(|(client, _)| client).collect();
+        for id in self.gone.extract_if(.., |id| !senders.contains(id)) {
             let client = self.slots.remove(id.slot as usize);
             assert_eq!(client.id, id, "a slot is reused only after removal");
             self.handshakes.remove(id);

@@ -685,8 +685,8 @@ impl Steps for Server {
         }
     }
 
-    /// Step 4, first half: passes the turn's commands to the node as one batch. Closed connections
-    /// are reported afterwards, so that the node never sees a command from a client it has removed.
+    /// Step 4, first half: passes the turn's commands to the node as one batch. A closed connection
+    /// is reported after its commands, so that the node never sees one from a client it has removed.
     /// `EndOfTurn` then makes the node emit its remaining effects.
     fn hand_over_requests(&mut self) {
         let Server { clients, node, requests, effects, now, .. } = self;
@@ -698,11 +698,13 @@ impl Steps for Server {
         clients.report_traffic(|client, traffic| handle(Input::Traffic { client, traffic }));
         clients.report_shortages(|limit, client| handle(Input::Shortage { client, limit }));
         clients.report_behind(|client, is_behind| handle(Input::Behind { client, is_behind }));
+        // A library's resend can arrive in the same turn as the reset of its old connection.
+        clients.remove_gone(requests, |client| handle(Input::ClientGone { client }));
         if !requests.is_empty() {
             handle(Input::Requests { batch: std::mem::take(requests) });
         }
         clients.report_drained(|client, bytes| handle(Input::Drained { client, bytes }));
-        clients.remove_gone(|client| handle(Input::ClientGone { client }));
+        clients.remove_gone(requests, |client| handle(Input::ClientGone { client }));
         self.handle(Input::EndOfTurn);
     }
 

@@ -55,6 +55,11 @@ impl Contacts {
         self.connected.values_mut().for_each(|contact| contact.next_note = Instant::ZERO);
     }
 
+    /// The connected peers.
+    pub fn peers(&self) -> impl Iterator<Item = ServerId> {
+        self.connected.keys().copied()
+    }
+
     pub fn peer_down(&mut self, peer: ServerId) {
         self.connected.remove(&peer);
     }

@@ -77,6 +77,11 @@ impl Priorities {
         self.members.insert(id, Announced { priority, at: now, fit });
     }
 
+    /// The members that count as fit to lead.
+    pub fn peers(&self) -> impl Iterator<Item = ServerId> {
+        self.members.iter().filter(|(_, it)| it.fit.is_some()).map(|(id, _)| *id)
+    }
+
     /// The member may return as a new process, which must prove itself fit again.
     pub fn peer_down(&mut self, id: ServerId) {
         self.members.entry(id).and_modify(|member| member.fit = None);

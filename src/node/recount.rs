@@ -3,6 +3,7 @@
 use super::Node;
 use super::backend::Backend;
 use crate::limits;
+use crate::testing::recount;
 
 impl Node {
     #[cold]
@@ -15,6 +16,7 @@ impl Node {
         replica.recount();
         let listener_bytes: usize = subscriptions.queues().iter().map(|queue| queue.held).sum();
         let store = replica.store();
+        self.recount_scopes();
         self.recounts.done(
             clients.len()
                 + listener_bytes / limits::WATCH_BYTES
@@ -23,6 +25,27 @@ impl Node {
                 + store.leases().count()
                 + replica.raft().log().entries_in_memory(),
         );
+    }
+
+    /// Checks that nothing outlasts the link or the leadership to which it belongs.
+    fn recount_scopes(&self) {
+        let (backend, waits, raft) =
+            (&self.backend, &self.frontend.waits, self.backend.replica.raft());
+        let remembered = (backend.contacts.peers().chain(backend.priorities.peers()))
+            .chain(backend.subscriptions.peers.peers())
+            .chain(waits.census.peers().chain(waits.blocking.peers()));
+        let unlinked = remembered.filter(|id| *id != raft.id() && !raft.has_link(*id));
+        recount::same(
+            "the peers that have state but no link",
+            Vec::from_iter(unlinked),
+            Vec::new(),
+        );
+        // A leader can resign late in a turn, after the clean-up.
+        if !raft.is_leader() && self.followed == (raft.current_term(), raft.leader()) {
+            let has_requests =
+                self.frontend.data.reads.held().2 > 0 || backend.replica.holds_batches();
+            recount::holds("only a leader holds other nodes' requests", !has_requests);
+        }
     }
 
     /// The name of something that this node holds only for the sake of clients, if there is any.
@@ -37,6 +60,7 @@ impl Node {
             ("a listener", !backend.subscriptions.is_empty()),
             ("a held batch", backend.replica.holds_batches()),
             ("an upload", !backend.replica.store().uploads().is_empty()),
+            ("cached replies", backend.replica.store().sessions().has_unreleased_replies()),
             ("an export", backend.snapshots.is_exporting()),
         ];
         queues.chain(others).find(|(_, is_held)| *is_held).map(|(name, _)| name)

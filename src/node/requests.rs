@@ -209,7 +209,7 @@ impl Requests {
     }
 
     /// The clients, each with the positions of its consecutive requests.
-    pub(super) fn runs(&self) -> impl Iterator<Item = (ClientId, Range<usize>)> {
+    pub(crate) fn runs(&self) -> impl Iterator<Item = (ClientId, Range<usize>)> {
         self.heads.chunk_by(|one, next| one.client == next.client).scan(0, |end, run| {
             *end += run.len();
             Some((run[0].client, *end - run.len()..*end))

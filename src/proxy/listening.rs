@@ -173,3 +173,19 @@ impl Listening {
         Command::new(args.iter().map(|arg| &arg[..]))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_watches_before_the_floor_end() {
+        let (mut listening, mut output) = (Listening::default(), Vec::new());
+        listening
+            .watches
+            .extend([(b"a".to_vec(), (0, Revision(99))), (b"b".to_vec(), (0, Revision(100)))]);
+        listening.end_watches_before(Revision(100), true, &mut output);
+        assert_eq!(output, b">4\r\n$6\r\nkwatch\r\n$1\r\na\r\n$9\r\ncompacted\r\n:100\r\n");
+        assert!(listening.watches.keys().eq([b"b"]));
+    }
+}

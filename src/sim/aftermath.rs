@@ -71,6 +71,7 @@ fn check_full_service(world: &mut World, route: ServerId, timeout: Duration) {
 /// *recount*: once all clients have vanished, whatever they were doing, no node holds anything for
 /// them.
 fn check_nothing_is_held(world: &mut World, timeout: Duration) {
+    let idle = Duration::from_millis(limits::POOLED_REPLIES_IDLE_MS);
     let deadline = world.now.after(timeout + limits::UPLOAD_SILENCE);
     loop {
         world.remove_clients();
@@ -80,6 +81,7 @@ fn check_nothing_is_held(world: &mut World, timeout: Duration) {
         else {
             return;
         };
+        let deadline = if what == "cached replies" { deadline.after(idle) } else { deadline };
         assert!(world.now < deadline, "recount: n{id} has no client, but still holds {what}");
     }
 }

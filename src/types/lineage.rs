@@ -98,6 +98,11 @@ impl Lineage {
         self.succession().0 == other.succession().0
     }
 
+    /// Whether `other` is in this cluster's line of takeovers, or is a copy of that line's first cluster.
+    pub(crate) fn may_have_replaced(self, other: Lineage) -> bool {
+        self.shares_line_with(other) || other.is_copy() && other.tag() == self.succession().0
+    }
+
     /// The revision after which a bootstrapped cluster starts. It is random, so that the session IDs,
     /// lease IDs and watch positions of an earlier cluster at the same addresses mean nothing to it.
     /// It is small, because a revision above 32 bits needs more memory in every key.

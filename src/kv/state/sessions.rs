@@ -429,6 +429,13 @@ impl Sessions {
         }
     }
 
+    /// Whether an idle cluster must soon free the replies of a pooled session.
+    pub(crate) fn has_unreleased_replies(&self) -> bool {
+        self.command_set.frees_idle_replies()
+            && self.pooled_bytes + self.large_bytes >= scaled(limits::POOLED_IDLE_BYTES)
+            && self.pooled.iter().any(|(_, id)| self.table[id].replies.len() > 1)
+    }
+
     /// When an entry may next free the replies of a pooled session, if they take much memory together.
     #[inline]
     pub(crate) fn next_release(&self, now: ClusterTime) -> Option<ClusterTime> {

@@ -43,12 +43,12 @@ impl Backend {
             Some(self.fenced_for().map_or(NotReady::Impaired(cause), NotReady::Fenced))
         } else if raft.is_contradicted() {
             Some(NotReady::Contradicted)
-        } else if self.replica.store().fenced_for.is_some() {
-            None
-        } else if let Some(problem) = self.members.misplacement(&self.config, &self.replica) {
-            Some(NotReady::Misplaced(problem))
         } else {
-            raft.membership().waiting_founder().map(NotReady::Founding)
+            let misplaced = self.members.misplacement(&self.config, &self.replica);
+            let founding = || raft.membership().waiting_founder().map(NotReady::Founding);
+            let why = misplaced.map(NotReady::Misplaced).or_else(founding)?;
+            // These outlast a fence, so the store must not be left to refuse the command.
+            Some(self.replica.store().fenced_for.map_or(why, NotReady::Fenced))
         }
     }
 

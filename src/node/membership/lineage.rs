@@ -83,7 +83,8 @@ impl Members {
         let (own, theirs) = (self.lineage_state.lineage, hello.lineage);
         // A member that was only added, perhaps with a mistyped address, has no incarnation.
         let is_in_members_place = hello.receiver_incarnation != Incarnation::ZERO;
-        let is_lone = match own.is_copy() {
+        // A takeover of a copy no longer names its origin, so it yields as a restored node does.
+        let is_lone = match own.is_copy() || own.is_successor() && !own.may_have_replaced(theirs) {
             true => replica.raft().membership().members().len() == 1,
             false => self.has_bootstrapped_alone(replica) && hello.command_set.fences_itself(),
         };
@@ -145,9 +146,8 @@ impl Members {
             (false, true) => true,
             (true, true) => !is_restored,
             // An empty node must not be fed by two clusters at once.
-            (true, false) if hello.receiver == ServerId::ZERO && own.is_restored() => {
-                // A lone node that only probes must not take it from the cluster that it is
-                // joining.
+            (true, false) if own.is_restored() => {
+                // Another restore must not take it from the cluster that it is joining.
                 !self.known_peers.keys().any(|id| *id != hello.sender && raft.has_link(*id))
             }
             (true, false) => {

@@ -136,6 +136,11 @@ impl PeerCounts {
         false
     }
 
+    /// The peers whose counts it has.
+    pub fn peers(&self) -> impl Iterator<Item = ServerId> {
+        self.received.keys().copied()
+    }
+
     /// The connection to `peer` has closed.
     pub fn forget(&mut self, peer: ServerId) {
         self.received.remove(&peer);

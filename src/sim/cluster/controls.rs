@@ -57,6 +57,14 @@ impl Cluster {
         self.world.schedule_network();
     }
 
+    /// Closes the client's sending side, which a node notices at once.
+    pub fn end_input(&mut self, connection: Connection) {
+        if let Some(stream) = self.world.clients[connection.0].stream {
+            self.world.network.end_sending(self.world.now, stream, 0);
+            self.world.schedule_network();
+        }
+    }
+
     /// Whether a client has a connection that neither side has closed.
     pub fn is_connected(&self, connection: Connection) -> bool {
         self.world.clients[connection.0].stream.is_some()

@@ -219,9 +219,6 @@ def test_every_account_returns_to_the_data_after_all_clients_have_left(new_clust
         wait_for("cached replies", lambda: total("client_session_bytes") > 3 * MIB)
         for client in clients:
             leave(client)
-        # The next leader must not inherit anything either.
-        leader, follower = follower, leader
-        leader.lead()
         held = {}
 
         def is_idle(held=held):
@@ -238,6 +235,9 @@ def test_every_account_returns_to_the_data_after_all_clients_have_left(new_clust
         with suppress(AssertionError):
             wait_for("empty accounts", is_idle, RELEASE_S)
         assert held == {}, f"round {database}"
+        # The next round must not meet anything of this leader's term.
+        leader, follower = follower, leader
+        leader.lead()
     replies = leader.pipeline(
         ["RPUSH", "jobs", "invoice"], ["DEL", "lock"], ["INCR", "later"]
     )

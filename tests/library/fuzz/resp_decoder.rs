@@ -135,12 +135,20 @@ fn decode_closes_without_a_reply_on_http_and_tls() {
         b"Host: localhost\r\nPING\r\n",
         b"\x16\x03\x01\x02\x00\x01",
         b"\0RKV",
-        b"\xff\xfe",
     ] {
         assert_eq!(transcript(input), ["", "closed"], "{}", input.escape_ascii());
         check::resp_decoder(input);
     }
     assert_eq!(transcript(b"GET HTTP/1.1\r\n"), ["GET HTTP/1.1"]);
+}
+
+#[test]
+fn decode_skips_a_byte_order_mark_however_it_is_split() {
+    for input in ["\u{feff}PING\r\n", "\u{feff}*1\r\n$4\r\nPING\r\n"].map(str::as_bytes) {
+        assert_eq!(transcript(input), ["PING"]);
+        check::resp_decoder(input);
+    }
+    check::resp_decoder(b"\xef\xbbPING\r\n\x1b[A\r\n");
 }
 
 #[test]

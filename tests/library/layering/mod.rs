@@ -28,8 +28,8 @@ const ORDERS: [(&str, &str); 3] = [
     (
         "kv",
         "unsupported error glob engine rng state dispatch legacy acl script commands table manual \
-         versions resend reserve panic_site machine loader salvage rdb_export key_export largest_keys \
-         trial",
+         versions resend abandoned reserve panic_site machine loader salvage rdb_export key_export \
+         largest_keys trial",
     ),
     (
         "node",

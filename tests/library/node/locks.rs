@@ -172,7 +172,9 @@ fn reserve_is_bounded_and_set_nx_cannot_use_it_up() {
         let mut is_refused =
             |it: &u32| server.call(0, &template.replace('#', &it.to_string())).starts_with("-OOM");
         let granted = (0..1000).find(|it| is_refused(it)).expect("the reserve ends");
-        assert!(granted > 20 && used_bytes(server) < before + 11_000, "{template}: {granted}");
+        // The TTL of an `ACQUIRE` does not count, and takes less than its record.
+        let most = before + if template.starts_with("SET") { 11_000 } else { 22_000 };
+        assert!(granted > 20 && used_bytes(server) < most, "{template}: {granted}");
         let reply = server.call(0, "ACQUIRE lock me 0 PX 30000");
         assert_eq!(reply.starts_with(':'), template.starts_with("SET"), "{reply}");
     }
@@ -191,7 +193,9 @@ fn cache_replies(server: &mut Server, count: u64) {
 #[test]
 fn neither_ttls_nor_cached_replies_use_up_the_reserve() {
     for has_ttls in [false, true] {
-        let server = &mut Server::with_config("limits.max_memory = \"64MiB\"");
+        let server = &mut Server::with_config(
+            "limits.max_memory = \"64MiB\"\nstorage.snapshot_log_bytes = \"1GiB\"",
+        );
         server.operate(&format!("SET page {}", "x".repeat(MIB)));
         let key = |number: usize| format!("{number:032000}");
         let keys = (0..)

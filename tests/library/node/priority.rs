@@ -244,3 +244,26 @@ fn a_lease_rests_only_on_voters_that_wait_as_long() {
         );
     }
 }
+
+#[test]
+fn a_restarted_voter_must_be_fit_for_the_whole_time_again() {
+    let (mut cluster, [leader, preferred, _]) = preferring(1);
+    cluster.run_for(8 * SECOND);
+    cluster.kill(preferred);
+    cluster.start(preferred);
+    cluster.run_for(9 * SECOND);
+    assert_eq!(cluster.leader(), Some(leader));
+    await_leader(&mut cluster, preferred, 10);
+}
+
+#[test]
+fn a_former_leader_is_only_as_stale_as_its_last_contact() {
+    let (mut cluster, leader) = bootstrapped(1);
+    cluster.run_for(60 * SECOND);
+    followers(&cluster, leader).into_iter().for_each(|id| cluster.cut(id, leader));
+    cluster.run_for(5 * SECOND);
+    let Value::Bulk(info) = cluster.call(leader, "RAFT INFO") else { panic!("INFO has text") };
+    let info = String::from_utf8(info).unwrap();
+    let ms = info.lines().find_map(|line| line.strip_prefix("raft_staleness_ms:")?.parse().ok());
+    assert!(matches!(ms, Some(4900..6000)), "{ms:?}");
+}

@@ -183,13 +183,18 @@ fn a_compacted_watch_continues_on_a_node_that_has_its_history() {
 fn only_a_watch_whose_history_no_node_has_ends() {
     for (protocol, marker) in [(2, "*"), (3, ">")] {
         let mut network = Network::with_addresses(3);
-        call(&mut network, &format!("HELLO {protocol}; KWATCH a FROM 0; KWATCH b"));
+        call(&mut network, &format!("HELLO {protocol}; KWATCH a"));
         compact(&mut network);
-        let refusals = ["COMPACTED 200 changes", "COMPACTED 100 changes", "COMPACTED 300 changes"];
+        // These revisions are above any at which a cluster starts.
+        let refusals =
+            ["COMPACTED 9000000200 a", "COMPACTED 9000000100 a", "COMPACTED 9000000300 a"];
         network.plan = vec![plan("KWATCH a", &refusals.map(NotQueued))];
-        assert_eq!(network.receive(1), [COMPACTED.replace('*', marker)]);
+        assert_eq!(
+            network.receive(1),
+            [COMPACTED.replace('*', marker).replace(":100", ":9000000100")]
+        );
         assert_eq!(network.attempts, 3);
-        assert_eq!(call(&mut network, "KUNWATCH a; KUNWATCH b"), ":0\r\n:1\r\n");
+        assert_eq!(call(&mut network, "KUNWATCH a"), ":0\r\n");
     }
 }
 

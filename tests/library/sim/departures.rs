@@ -1,6 +1,6 @@
 //! Clients that leave with unanswered commands, while nodes fail.
 //!
-//! *resend-runs-once*: a library that gives up, reconnects to its node and repeats its pipeline runs no
+//! *resend-runs-once*: a library that gives up, reconnects to its node or proxy and repeats its pipeline runs no
 //! write twice. A write that is acknowledged to it has run once.
 
 use std::time::Duration;
@@ -28,6 +28,7 @@ fn call_like_a_library(
         cluster.send(connection, lines);
         cluster.run_for(Duration::from_millis(timeout_ms));
         let mut replies = cluster.replies(connection);
+        cluster.end_input(connection);
         cluster.disconnect(connection);
         cluster.run_for(Duration::from_millis(5));
         let is_refused = |it: &Value| matches!(it, Value::Error(text) if text.contains("LOADING"));
@@ -41,8 +42,9 @@ fn call_like_a_library(
 #[test]
 fn a_resent_pipeline_runs_at_most_once() {
     let mut outcomes = [0; 2];
-    for seed in 0..36 {
+    for (seed, is_proxied) in (0..36).flat_map(|seed| [(seed, false), (seed, true)]) {
         let mut cluster = Cluster::new(3, seed);
+        let proxy = is_proxied.then(|| cluster.start_proxy());
         cluster.run_for(Duration::from_secs(3));
         let (id, lines) = (ServerId(1 + seed % 3), PIPELINES[seed as usize / 3 % 3]);
         let others = cluster.ids().into_iter().filter(|other| *other != id);
@@ -51,7 +53,7 @@ fn a_resent_pipeline_runs_at_most_once() {
             _ => others.for_each(|other| cluster.cut(id, other)),
         }
         cluster.run_for(Duration::from_millis(seed / 18 * 400));
-        let reply = call_like_a_library(&mut cluster, id, lines, 300);
+        let reply = call_like_a_library(&mut cluster, proxy.unwrap_or(id), lines, 300);
         cluster.heal();
         cluster.run_for(Duration::from_secs(5));
         let is_acknowledged = !matches!(reply, Value::Error(_));

@@ -359,6 +359,10 @@ fn usage_problem(arguments: &Arguments, is_import: bool, selected: Option<u8>) -
             "--follow, --finish, --abort and --verify are for an import from a server".into(),
         );
     }
+    let overwrites = arguments.follow || arguments.replace || arguments.prune;
+    if arguments.force && !(is_import && overwrites) {
+        return Some("--force is for an import with --follow, --replace or --prune".into());
+    }
     if arguments.users && !is_import {
         return Some("--users is for an import; ACL LIST prints the cluster's users".into());
     }

@@ -143,6 +143,11 @@ impl Census {
         }
     }
 
+    /// The peers whose messages are incomplete.
+    pub fn peers(&self) -> impl Iterator<Item = ServerId> {
+        self.incoming.keys().copied()
+    }
+
     /// Drops the start of a message whose link has closed.
     pub fn peer_down(&mut self, peer: ServerId) {
         self.incoming.remove(&peer);

@@ -434,6 +434,11 @@ impl Waiters {
         announce(backend, peer, &self.order.all(), effects);
     }
 
+    /// The peers that have announced waiters.
+    pub fn peers(&self) -> impl Iterator<Item = ServerId> {
+        self.order.peers()
+    }
+
     pub fn peer_down(&mut self, timers: &mut Timers, peer: ServerId) {
         self.order.forget(peer);
         self.restart_deferrals(timers);

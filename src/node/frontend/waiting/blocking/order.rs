@@ -134,6 +134,11 @@ impl WaiterOrder {
         }
     }
 
+    /// The peer of each announced waiter.
+    pub fn peers(&self) -> impl Iterator<Item = ServerId> {
+        self.remote.keys().map(|(_, peer)| *peer)
+    }
+
     pub fn forget(&mut self, peer: ServerId) {
         self.remote.retain(|(_, node), _| *node != peer);
     }
