@@ -251,6 +251,7 @@ fn a_restarted_voter_must_be_fit_for_the_whole_time_again() {
     cluster.run_for(8 * SECOND);
     cluster.kill(preferred);
     cluster.start(preferred);
+    cluster.set_leader_priority(preferred, 10);
     cluster.run_for(9 * SECOND);
     assert_eq!(cluster.leader(), Some(leader));
     await_leader(&mut cluster, preferred, 10);
