@@ -356,8 +356,8 @@ impl RequestDecoder {
                 CONTINUE
             }
             Some(0xef) => self.mark(0, input),
-            // A terminal sends ESC for an arrow key.
-            Some(b' '.. | b'\t'..=b'\r' | 0x1b) => {
+            // A terminal sends ESC for an arrow key. The highest bytes start UTF-8 or UTF-16 text.
+            Some(b' '..=b'~' | b'\t'..=b'\r' | 0x1b | 0xc2..) => {
                 self.state = State::Inline;
                 CONTINUE
             }

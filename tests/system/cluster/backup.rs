@@ -188,7 +188,7 @@ fn small_backup(directory: &Path) -> (Cluster, PathBuf) {
 }
 
 #[test]
-fn restore_rejects_corrupt_backup_with_offset_and_creates_nothing() {
+fn restore_rejects_corrupt_backup_with_offset_and_leaves_only_its_mark() {
     let directory = tempfile::tempdir().unwrap();
     let (_cluster, file) = small_backup(directory.path());
     let whole = std::fs::read(&file).unwrap();
@@ -198,7 +198,8 @@ fn restore_rejects_corrupt_backup_with_offset_and_creates_nothing() {
         let args = ["snapshot", "restore", name(&file), "--data-dir", name(&data)];
         let text = expect(&raftkvd(&args), 1);
         assert!(text.contains("at byte "), "{text}");
-        assert!(!data.exists(), "a corrupt backup created a data directory");
+        let files = std::fs::read_dir(&data).unwrap().map(|it| it.unwrap().file_name());
+        assert_eq!(Vec::from_iter(files), ["awaits-restore"]);
     };
     for at in [0, 4, 9, whole.len() / 2, whole.len() - 1] {
         let mut flipped = whole.clone();

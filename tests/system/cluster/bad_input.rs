@@ -94,7 +94,7 @@ fn malformed_resp_gets_redis_error_and_closes_connection() {
     let address = cluster.nodes[0].client.clone();
     let mut witness = cluster.client(0);
     let long_line = [b"a".repeat(limits::INLINE_BYTES + 1), b"\r\n".to_vec()].concat();
-    let table: [(&[u8], &str); 22] = [
+    let table: [(&[u8], &str); 23] = [
         (b"*2147483648\r\n", "-ERR Protocol error: invalid multibulk length\r\n"),
         (b"*+1\r\n", "-ERR Protocol error: invalid multibulk length\r\n"),
         (b"*01\r\n", "-ERR Protocol error: invalid multibulk length\r\n"),
@@ -121,6 +121,7 @@ fn malformed_resp_gets_redis_error_and_closes_connection() {
         (b"Host: x\r\nSET evil 1\r\n", ""),
         (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", ""),
         (b"\x80\x81\x82\r\nSET evil 1\r\n", ""),
+        (b"\xff\xfeQ\0U\0I\0T\0\n\0", "-ERR Protocol error: zero byte in inline request\r\n"),
         (b"\0RKX", ""),
         (b"\0RKV\x01\xff\xff\xff\xff\0\0\0\0\x01\0\0\0", ""),
     ];

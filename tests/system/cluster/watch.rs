@@ -94,7 +94,7 @@ fn watcher_that_falls_behind_the_history_gets_a_compacted_event() {
     let cluster = Cluster::start();
     let leader = cluster.wait_for_leader();
     let mut slow = cluster.client(leader);
-    assert_eq!(slow.must(&["KWATCH", "k"]), Reply::Integer(0));
+    let mut last = slow.must(&["KWATCH", "k"]).number().unwrap();
     // 1. Write more than the history retains while the watcher is not reading.
     let mut writer = cluster.client(leader);
     let value = "v".repeat(1024 * 1024);
@@ -103,7 +103,6 @@ fn watcher_that_falls_behind_the_history_gets_a_compacted_event() {
         assert_eq!(writer.must(&["SET", &key, &value]), Reply::ok());
     }
     // 2. Events arrive in order and end with `compacted`. The connection stays open.
-    let mut last = 0;
     let mut received = 0;
     let end = loop {
         let (event, revision, _) = message(slow.receive().unwrap());
@@ -131,8 +130,9 @@ fn thousand_watchers_of_one_prefix_receive_every_event() {
     for watcher in &mut watchers {
         watcher.send(&["KWATCH", "k"]).unwrap();
     }
+    let start = cluster.info_number(leader, "raft_revision") as i64;
     for watcher in &mut watchers {
-        assert_eq!(watcher.receive().unwrap(), Reply::Integer(0));
+        assert_eq!(watcher.receive().unwrap(), Reply::Integer(start));
     }
     let mut writer = cluster.client(leader);
     let begun = Instant::now();
@@ -146,7 +146,7 @@ fn thousand_watchers_of_one_prefix_receive_every_event() {
     for watcher in &mut watchers {
         for number in 0..WRITES {
             let (event, revision, fields) = message(watcher.receive().unwrap());
-            assert_eq!((event.as_str(), revision), ("set", number as i64 + 1));
+            assert_eq!((event.as_str(), revision), ("set", start + number as i64 + 1));
             assert_eq!(fields[1], number.to_string());
         }
     }

@@ -140,18 +140,20 @@ impl Cluster {
     pub fn prepare_another(&mut self) -> usize {
         let position = self.nodes.len();
         let id = position as u64 + 1;
-        let join = self.peers.join(",");
         let host = self.addresses.get(position).map_or(LOOPBACK, String::as_str).to_owned();
         let (peer, client) = self.reserve_addresses_at(&host);
         let file = self.directory.path().join(format!("node{id}.toml"));
         let data = self.directory.path().join(format!("data{id}"));
         let log = self.directory.path().join(format!("node{id}.log"));
-        let mut node = Node::new(id, client, file, data, log);
-        node.arguments = vec!["--join".to_owned(), join];
-        self.nodes.push(node);
+        self.nodes.push(Node::new(id, client, file, data, log));
         self.peers.push(peer);
         self.wrappers.resize(self.wrappers.len().max(position + 1), Vec::new());
         self.write_solo_config(position);
+        if position == 1 {
+            // A single node needs `join` before its cluster can grow.
+            self.write_solo_config(0);
+            assert!(!self.client(0).must(&["CONFIG", "RELOAD"]).is_error());
+        }
         position
     }
 
@@ -167,13 +169,14 @@ impl Cluster {
         (format!("{host}:{peer}"), format!("{host}:{client}"))
     }
 
-    /// Writes a configuration that lists only this node, at its current addresses.
+    /// Writes a configuration that lists only this node, at its current addresses, and joins the others.
     pub fn write_solo_config(&self, position: usize) {
         let node = &self.nodes[position];
         let (id, data) = (node.id, node.data.display().to_string());
+        let join = Vec::from_iter(self.peers.iter().filter(|it| **it != self.peers[position]));
         let text = format!(
-            "id = {id}\ndata_dir = {data:?}\n\n[[cluster.node]]\nid = {id}\npeer = {:?}\n\
-             client = {:?}\n{}",
+            "id = {id}\ndata_dir = {data:?}\njoin = {join:?}\n\n[[cluster.node]]\nid = {id}\n\
+             peer = {:?}\nclient = {:?}\n{}",
             self.peers[position], node.client, self.toml
         );
         std::fs::write(&node.file, text).unwrap();

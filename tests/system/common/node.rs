@@ -20,14 +20,12 @@ pub struct Node {
     pub file: PathBuf,
     pub data: PathBuf,
     pub log: PathBuf,
-    /// Extra command-line arguments.
-    pub arguments: Vec<String>,
     child: Option<Child>,
 }
 
 impl Node {
     pub fn new(id: u64, client: String, file: PathBuf, data: PathBuf, log: PathBuf) -> Node {
-        Node { id, client, file, data, log, arguments: Vec::new(), child: None }
+        Node { id, client, file, data, log, child: None }
     }
 
     /// Starts the node. `wrapper` is a command that runs it, such as strace with its options.
@@ -44,7 +42,6 @@ impl Node {
             // breaks this; `strace -D` does not.
             .arg("--end-with-parent")
             .arg(std::process::id().to_string())
-            .args(&self.arguments)
             .envs(environment.iter().copied())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
