@@ -27,7 +27,7 @@ impl Node {
         if !self.stopping.has_begun() {
             self.backend.regain_lease(now);
         }
-        self.backend.members.resolve_older_obstacle(&mut self.backend.replica, now, effects);
+        self.backend.members.resolve_older_obstacle(&self.backend.replica, now, effects);
     }
 
     /// Updates the recent figures, and sends this node's report to its peers.

@@ -106,10 +106,11 @@ impl Clients {
         else {
             return false;
         };
+        let is_exempt = client.is_half_closed || client.is_behind || client.is_proxied;
+        let awaits_write = !client.burst.digests.is_empty() && !client.outbox.slots.is_empty();
         let has_given_up = client.generation == id.generation
-            && !(client.is_half_closed || client.is_behind || client.is_proxied)
-            && !client.burst.digests.is_empty()
-            && !client.outbox.slots.is_empty()
+            && !is_exempt
+            && awaits_write
             && client.blocked_on().is_none()
             && now.since(client.profile.active) >= limits::CLIENT_IMPATIENCE;
         if has_given_up {

@@ -33,7 +33,8 @@ impl Clients {
     pub(super) fn note_refusal(&mut self, id: ClientId, command: Option<&Spec>, error: &str) {
         let is_cause = |limit: &&&Limit| limit.errors.iter().any(|it| error.starts_with(it));
         if let Some(limit) = LIMITS.iter().find(is_cause) {
-            if command.is_some_and(|it| it.has(Trait::RunsScript)) {
+            // The subcommands with this trait only load code, which cannot choose their reply.
+            if command.is_some_and(|it| it.has(Trait::RunsScript) && !it.name.contains('|')) {
                 return self.hits.of_scripts.push((limit, id));
             }
             self.note_shortage(limit, id);

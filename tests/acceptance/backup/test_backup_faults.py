@@ -83,8 +83,9 @@ ACCIDENTS = {
     "lineage deleted": lambda it: shutil.rmtree(it.files("*.rkv")[0].parent),
     "snapshot deleted": lambda it: it.files("*.rkv")[0].unlink(),
     "snapshot truncated": lambda it: truncate(it.files("*.rkv")[0]),
-    "log deleted": lambda it: it.files("*.rkvlog")[0].unlink(),
-    "log truncated": lambda it: truncate(it.files("*.rkvlog")[0]),
+    # The first log file may hold only entries that the snapshot has too.
+    "log deleted": lambda it: it.files("*.rkvlog")[1].unlink(),
+    "log truncated": lambda it: truncate(it.files("*.rkvlog")[1]),
 }
 
 

@@ -121,14 +121,15 @@ fn watch_leaves_a_node_that_has_no_majority() {
     let mut stderr_lines = BufReader::new(watching.0.stderr.take().unwrap()).lines();
     let mut lines = watching.lines();
     cluster.client(leader).must(&["SET", "k", "1"]);
-    assert!(lines.next().unwrap().ends_with(r#"set "k" "1""#));
+    let first = lines.next().unwrap();
+    let position = first.strip_suffix(r#" set "k" "1""#).expect(&first);
     // Without a quorum, the node would keep sending progress events forever.
     let others = cluster.others(watched);
     others.iter().for_each(|other| cluster.pause(*other));
     let line = stderr_lines.next().unwrap().unwrap();
     let endpoint = &cluster.nodes[watched].client;
     assert!(line.starts_with(&format!("rkv-cli: {endpoint}: ")), "{line}");
-    assert!(line.ends_with("; resuming from 1"), "{line}");
+    assert!(line.ends_with(&format!("; resuming from {position}")), "{line}");
     others.iter().for_each(|other| cluster.resume(*other));
     cluster.wait_until_caught_up();
     cluster.client(leader).must(&["SET", "k", "2"]);
