@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raftkv::diagnosis::MISPLACED;
 use raftkv::limits;
 use raftkv::node::Role;
 use raftkv::proto::reply_decoder::Value;
@@ -298,7 +299,7 @@ impl Storm {
                 self.cluster.step();
             }
             let leader = self.cluster.leader().expect("it has settled");
-            let reply = self.cluster.call(leader, "INCR n");
+            let reply = self.increment_at_placed_member(leader);
             // A pending request may remove the leader at this moment, but only in the first round.
             let role = self.cluster.node(leader).expect("the node is running").status().role;
             let is_excused = timeout_s == 60 && role == Role::Removed;
@@ -325,6 +326,17 @@ impl Storm {
                 self.cluster.step();
             }
         }
+    }
+
+    /// Moves leave the nodes' configuration as it is here, and a node that is configured with
+    /// another address than the recorded one refuses its own clients. The others must still serve.
+    fn increment_at_placed_member(&mut self, leader: ServerId) -> Value {
+        let mut members = self.cluster.ids();
+        members.retain(|id| *id != leader && self.is_on_its_disk(*id));
+        let mut replies =
+            [leader].into_iter().chain(members).map(|id| self.cluster.call(id, "INCR n"));
+        let is_misplaced = |it: &Value| matches!(it, Value::Error(e) if e.contains(MISPLACED));
+        replies.find(|reply| !is_misplaced(reply)).expect("a member is at its recorded address")
     }
 
     /// Members that run on a disk other than the admitted one.
