@@ -23,7 +23,9 @@ impl Backend {
     /// because the store enforces it, and still gives a resent write its first reply.
     #[inline]
     pub fn refusal(&self) -> Option<NotReady<'static>> {
-        if self.health.serves_data { None } else { self.find_refusal() }
+        // The result of a comparison can arrive between two reviews of the flag.
+        let serves_data = self.health.serves_data && !self.replica.raft().is_contradicted();
+        if serves_data { None } else { self.find_refusal() }
     }
 
     /// [`Backend::refusal`], if it covers this data command.

@@ -173,7 +173,8 @@ def test_runaway_script_of_a_disconnected_client_is_named(nodes, role):
     leader = nodes[LEADER]
     probe = lambda: status([leader], *login(leader))
     with connect(nodes[role], "nightly-report") as client:
-        client.sendall(encode(*RUNAWAYS["eval"]))
+        # The node refuses a copy of an abandoned command, so no other test may send this one.
+        client.sendall(encode(("EVAL", ENDLESS, 0, f"abandoned-{role}")))
         await_finding(probe, "script_running", leader)
         # Close with a reset, as a client that has crashed does.
         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
