@@ -152,6 +152,7 @@ def test_metadata(shared_node, references):
 @pytest.mark.slow
 @pytest.mark.parametrize("is_paused", [False, True], ids=["nothing-pending", "paused"])
 def test_a_blocked_claim_writes_only_when_it_may_find_something(node, is_paused):
+    node.wait_for_recorded_address()
     node.call("XGROUP", "CREATE", "s", "g", 0, "MKSTREAM")
     add = ["XADD", "s", "1-1", "f", "v"]
     with node.connect() as client:

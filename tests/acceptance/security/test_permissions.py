@@ -759,6 +759,7 @@ def test_user_without_commands_cannot_append_to_the_log(new_node):
     table = command_table(node)
     # These would end the login. They affect only their own connection.
     names = table.keys() - {"auth", "hello", "quit", "reset"}
+    node.wait_for_recorded_address()
     lines = [table[name].example() for name in sorted(names)]
     lines += [case.request for case in own_cases(node, table)]
     session = node.call("SESSION", "OPEN", "token")

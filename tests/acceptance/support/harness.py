@@ -273,6 +273,14 @@ class Node:
         fields = (line.split(":", 1) for line in lines if ":" in line)
         return {k: int(v) if v.removeprefix("-").isdigit() else v for k, v in fields}
 
+    def wait_for_recorded_address(self) -> None:
+        """Wait until a sole member has committed its configured peer address."""
+        address = self.peer_address.encode()
+        wait_for("the recorded address", lambda: address in self.call("RAFT", "NODES"))
+        self.wait_healthy()
+        last = self.info()["raft_last_log_index"]
+        wait_for("the address to commit", lambda: self.info()["raft_commit_index"] >= last)
+
     def voters(self) -> set[int]:
         lines = self.call("RAFT", "NODES").decode().splitlines()
         return {int(line.split()[0].removeprefix("id=")) for line in lines if "vote=yes" in line}
