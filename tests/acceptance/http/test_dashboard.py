@@ -17,6 +17,27 @@ MANUAL_REFRESH = """
     window.setTimeout = (run, delayMs) =>
         delayMs === 10_000 ? (window.refreshTables = run) : schedule(run, delayMs);
 """
+# Logging out gives up on another node when a test calls `giveUp`, not after 4 s.
+MANUAL_GIVE_UP = """
+    const schedule = setTimeout;
+    window.setTimeout = (run, delayMs) =>
+        delayMs === 4000 ? void (window.giveUp = run) : schedule(run, delayMs);
+"""
+# Values, each with the encoding in which the editor opens it.
+AWKWARD_VALUES = {
+    b"": "text",
+    b"\nfirst\n\tlast \n": "text",
+    rb'{"path":"C:\\new\x41","text":"a\nb"}': "text",
+    b"</textarea><img src=x>&amp;": "text",
+    "\ufeff日本\u00a0\u2028😀".encode(): "text",
+    b"long " * 20_000: "text",
+    b"one\r\ntwo\r\n": "crlf",
+    b"lone\rreturn": "escaped",
+    b"mixed\r\nends\n\\x41\r\r\n": "escaped",
+    b"nul\0\x1b[0m": "escaped",
+    b"caf\xe9\r\n": "base64",
+    bytes(range(256)): "base64",
+}
 
 
 @pytest.fixture(scope="module")
@@ -24,6 +45,7 @@ def context():
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--disable-gpu"])
         context = browser.new_context(locale="en-US")
+        context.grant_permissions(["clipboard-read", "clipboard-write"])
         context.set_default_timeout(TIMEOUT_S * 1000)
         expect.set_options(timeout=TIMEOUT_S * 1000)
         yield context
@@ -38,11 +60,20 @@ def node(new_node):
 def page(context):
     errors, console = [], []
     with context.new_page() as page:
+        # The answers to the next questions. Any further question is accepted.
+        page.answers = []
         page.on("pageerror", lambda error: errors.append(error))
         page.on("console", lambda message: console.append(message.text))
-        page.on("dialog", lambda dialog: dialog.accept())
+        page.on("dialog", lambda dialog: answer(dialog, page.answers))
         yield page
     assert errors + [line for line in console if "Content Security Policy" in line] == []
+
+
+def answer(dialog, answers):
+    if not answers or answers.pop(0):
+        dialog.accept()
+    else:
+        dialog.dismiss()
 
 
 def click(page, name):
@@ -73,6 +104,26 @@ def memory_row(page, name):
     """The key count and the size."""
     row = page.locator("#memory tr", has=page.get_by_text(name, exact=True))
     return row.locator("td").all_inner_texts()[1:3]
+
+
+def edit(page, key):
+    click(page, key)
+    expect(page.locator("#editor")).to_be_visible()
+
+
+def paste(page, text):
+    page.evaluate("text => navigator.clipboard.writeText(text)", text)
+    page.press("#value", "Control+v")
+
+
+def intercept_write(page, handle):
+    """Pass the route of each write to `handle`."""
+    page.route(re.compile(r"/kv/"), handle)
+
+
+def lose_response(route):
+    route.fetch()
+    route.abort()
 
 
 def log_in(page, password):
@@ -193,6 +244,26 @@ def test_markup_and_binary_data_round_trip(page, node):
     expect(page.locator("body script, dialog img")).to_have_count(0)
     page.fill("#search", r"\xff")
     expect_keys(page, r"\xff\x00\\")
+
+
+@pytest.mark.slow
+def test_collections_show_text_unaltered_and_mark_other_bytes(page, node):
+    # Only its mark tells the byte 0xff from the last of these texts.
+    texts = [r'{"a":"b\n\"c\\"}', "one\r\ntwo\n\t", "<i>é</i>", "", "x" * 5000, r"\xff"]
+    shown = {text.encode(): (text, []) for text in texts} | {
+        b"\xff": (r"\xff", [r"\xff"]),
+        "\ufeffé\r\\\0".encode(): (r"\xef\xbb\xbfé\x0d\\x00", [r"\xef\xbb\xbf", r"\x0d", r"\x00"]),
+    }
+    node.call("RPUSH", "list", *shown)
+    node.call("XADD", "stream", "*", *(part for value in shown for part in ("field", value)))
+    page.goto(node.url)
+    for key, selector in {"list": "#elements td", "stream": "#entries dd"}.items():
+        edit(page, key)
+        cells = page.locator(selector)
+        expect(cells).to_have_count(len(shown))
+        found = [(it.text_content(), it.locator(".bytes").all_text_contents()) for it in cells.all()]
+        assert found == list(shown.values())
+        click(page, "Close")
 
 
 @pytest.mark.slow

@@ -70,15 +70,26 @@ const hex = (bytes, marker) =>
 const percentEncode = (bytes) => bytes.replace(/[^\w.:-]+/g, (run) => hex(run, "%"));
 
 /**
- * Writes binary and invisible characters as `\xff`, and a backslash as `\\`.
+ * Splits bytes into runs of readable text and runs in the notation `\xff`, which alternate.
  * @param {Bytes} bytes
+ * @param {string} kept The control characters that count as readable.
+ * @returns {string[]} Readable text is at the even indexes.
  */
-export function escapeBytes(bytes) {
-  const escaped = bytes.replaceAll("\\", "\\\\");
-  const text = toText(escaped);
-  if (text === null) return escaped.replace(/[^ -~]+/g, (run) => hex(run, "\\x"));
-  return text.replace(/\p{C}+/gu, (run) => hex(toBytes(run), "\\x"));
+export function splitReadable(bytes, kept = "") {
+  const text = toText(bytes);
+  const unreadable = text === null ? `[^ -~${kept}]` : `(?![${kept}])[\\p{C}\\p{Zl}\\p{Zp}]`;
+  const runs = (text ?? bytes).split(new RegExp(`((?:${unreadable}){1,1000})`, "u"));
+  return runs.map((run, at) => (at % 2 ? hex(text === null ? run : toBytes(run), "\\x") : run));
 }
+
+/**
+ * Writes binary and invisible characters as `\xff`, and a backslash as `\\`. This notation is for
+ * what the user can type back, such as a key.
+ * @param {Bytes} bytes
+ * @param {string} [kept] The control characters to leave as they are.
+ */
+export const escapeBytes = (bytes, kept) =>
+  splitReadable(bytes.replaceAll("\\", "\\\\"), kept).join("");
 
 /** @param {string} text In the notation of `escapeBytes`. */
 export function unescapeBytes(text) {

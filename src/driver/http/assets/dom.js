@@ -1,5 +1,7 @@
 // DOM and formatting helpers. Strings always become text nodes, never markup.
 
+import { splitReadable } from "./api.js";
+
 /**
  * @template {keyof HTMLElementTagNameMap} [Tag="div"]
  * @param {string} id
@@ -51,6 +53,32 @@ export function render(parent, children) {
  */
 export function setText(id, text) {
   render(byId(id), text ? [new Text(text)] : []);
+}
+
+/** Each mark is an element, and too many of them would freeze the page. */
+const SHOWN_RUNS = 2000;
+
+/**
+ * Shows stored data without altering its text. Line breaks get a label, and unreadable bytes are
+ * written as `\xff` in a mark, which tells them from the same four characters in the text.
+ * @param {import("./api.js").Bytes} bytes
+ * @returns {(Node | string)[]}
+ */
+export function showBytes(bytes) {
+  const runs = [];
+  for (const [at, part] of bytes.split(/(\r?\n)/).entries()) {
+    if (at % 2) runs.push({ text: part, mark: part === "\n" ? "lf" : "crlf" });
+    else {
+      for (const [index, text] of splitReadable(part, "\t").entries()) {
+        if (text) runs.push({ text, mark: index % 2 ? "bytes" : "" });
+      }
+    }
+    if (runs.length > SHOWN_RUNS) break;
+  }
+  const shown = runs.slice(0, SHOWN_RUNS);
+  const nodes = shown.map(({ text, mark }) => (mark ? html("span", { class: mark }, text) : text));
+  if (shown.length === runs.length) return nodes;
+  return [...nodes, html("small", {}, `Shortened from ${formatBytes(bytes.length)}`)];
 }
 
 /** @param {number} bytes */

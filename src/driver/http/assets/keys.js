@@ -13,7 +13,16 @@ import {
   toText,
   unescapeBytes,
 } from "./api.js";
-import { byId, formatBytes, formatCount, formatDuration, html, render, setText } from "./dom.js";
+import {
+  byId,
+  formatBytes,
+  formatCount,
+  formatDuration,
+  html,
+  render,
+  setText,
+  showBytes,
+} from "./dom.js";
 import { StreamView } from "./stream.js";
 
 /** @typedef {import("./api.js").Bytes} Bytes */
@@ -526,7 +535,7 @@ function keyRow(item) {
 
 /** @param {Bytes[]} cells */
 function elementRow(cells) {
-  return html("tr", {}, ...cells.map((bytes) => html("td", {}, escapeBytes(bytes))));
+  return html("tr", {}, ...cells.map((bytes) => html("td", {}, ...showBytes(bytes))));
 }
 
 /** @param {Item} item */

@@ -1,7 +1,7 @@
 // A stream's consumer groups and its entries, newest first.
 
-import { escapeBytes, poll } from "./api.js";
-import { byId, formatDuration, formatTime, html, render, setText } from "./dom.js";
+import { poll } from "./api.js";
+import { byId, formatDuration, formatTime, html, render, setText, showBytes } from "./dom.js";
 
 /** @typedef {import("./api.js").Bytes} Bytes */
 /** @typedef {import("./api.js").Database} Database */
@@ -112,7 +112,11 @@ function groupRow(group, isExpanded) {
     html(
       "td",
       {},
-      html("button", { type: "button", "aria-expanded": `${isExpanded}` }, escapeBytes(group.name)),
+      html(
+        "button",
+        { type: "button", "aria-expanded": `${isExpanded}` },
+        ...showBytes(group.name),
+      ),
     ),
     ...[group.consumers, group.pending, group.lag].map(countCell),
     html("td", { class: "number optional" }, group["last-delivered-id"]),
@@ -124,7 +128,7 @@ function consumerRow({ name, pending, idle }) {
   return html(
     "tr",
     {},
-    html("td", {}, escapeBytes(name)),
+    html("td", {}, ...showBytes(name)),
     countCell(pending),
     html("td", { class: "number" }, formatDuration(Math.floor(idle / 1000))),
   );
@@ -135,7 +139,9 @@ function entryRow([id, pairs]) {
   const timeMs = parseInt(id, 10);
   const isTime = ID_TIMES_MS.min <= timeMs && timeMs < ID_TIMES_MS.max;
   const time = isTime ? [html("div", { class: "muted" }, formatTime(timeMs))] : [];
-  const fields = pairs.map((bytes, index) => html(index % 2 ? "dd" : "dt", {}, escapeBytes(bytes)));
+  const fields = pairs.map((bytes, index) =>
+    html(index % 2 ? "dd" : "dt", {}, ...showBytes(bytes)),
+  );
   return html(
     "tr",
     {},
