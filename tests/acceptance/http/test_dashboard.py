@@ -209,11 +209,9 @@ def test_editing_is_compare_and_swap_and_keeps_ttl(page, node):
     value.fill("draft")
     node.call("SET", "config", "theirs", "KEEPTTL")
     expect_text(page, "#editor-error", "Another client")
-    for action in ("Save", "Delete"):
-        with page.expect_response(lambda response: response.status == 412):
-            click(page, action)
-    expect(value).to_have_value("draft")
-    click(page, "Reload")
+    expect(page.locator("#current-value")).to_have_text("theirs")
+    expect(page.locator("#save")).to_be_disabled()
+    click(page, "Discard draft")
     expect(value).to_have_value("theirs")
     value.fill("merged")
     submit(page)
@@ -247,6 +245,54 @@ def test_markup_and_binary_data_round_trip(page, node):
 
 
 @pytest.mark.slow
+def test_editing_changes_only_the_edited_bytes(page, node):
+    node.pipeline(*(("SET", f"k{index}", value) for index, value in enumerate(AWKWARD_VALUES)))
+    page.goto(node.url)
+    for index, (value, encoding) in enumerate(AWKWARD_VALUES.items()):
+        edit(page, f"k{index}")
+        expect(page.locator("#encoding")).to_have_value(encoding)
+        for other in ("base64", "crlf", "text", "escaped", encoding.replace("base64", "escaped")):
+            page.select_option("#encoding", other)
+        for key in ("Control+End", "!", "Enter"):
+            page.press("#value", key)
+        submit(page)
+        assert node.call("GET", f"k{index}") == value + (b"!\r\n" if encoding == "crlf" else b"!\n")
+
+
+@pytest.mark.slow
+def test_pasted_text_is_saved_exactly(page, node):
+    node.call("SET", "k", "lone\r")
+    page.goto(node.url)
+    for value in [it for it, encoding in AWKWARD_VALUES.items() if it and encoding != "base64"]:
+        edit(page, "k")
+        page.press("#value", "Control+a")
+        paste(page, value.decode())
+        submit(page)
+        assert node.call("GET", "k") == value
+
+    edit(page, "k")
+    page.fill("#value", "a\nb")
+    page.press("#value", "ArrowLeft")
+    paste(page, "\\\r\n")
+    page.keyboard.type("!")
+    submit(page)
+    assert node.call("GET", "k") == b"a\n\\\r\n!b"
+
+
+@pytest.mark.slow
+def test_text_that_is_cut_or_inserted_keeps_its_line_breaks(page, node):
+    page.goto(node.url)
+    click(page, "New key")
+    page.fill("#key", "k")
+    page.focus("#value")
+    page.keyboard.insert_text("a\r\nb\r\n")
+    for key in ("Control+a", "Control+x", "Control+v", "Control+v"):
+        page.press("#value", key)
+    submit(page)
+    assert node.call("GET", "k") == b"a\r\nb\r\n" * 2
+
+
+@pytest.mark.slow
 def test_collections_show_text_unaltered_and_mark_other_bytes(page, node):
     # Only its mark tells the byte 0xff from the last of these texts.
     texts = [r'{"a":"b\n\"c\\"}', "one\r\ntwo\n\t", "<i>é</i>", "", "x" * 5000, r"\xff"]
@@ -264,6 +310,128 @@ def test_collections_show_text_unaltered_and_mark_other_bytes(page, node):
         found = [(it.text_content(), it.locator(".bytes").all_text_contents()) for it in cells.all()]
         assert found == list(shown.values())
         click(page, "Close")
+
+
+@pytest.mark.slow
+def test_draft_survives_every_conflict(page, node):
+    node.call("SET", "k", "first")
+    page.goto(node.url)
+    edit(page, "k")
+    page.fill("#value", "draft")
+    node.call("DEL", "k")
+    expect_text(page, "#editor-error", "no longer exists")
+    node.call("HSET", "k", "field", 1)
+    expect_text(page, "#current-title", "hash")
+    expect(page.locator("#overwrite")).to_be_disabled()
+    node.call("SET", "k", "theirs")
+    expect_text(page, "#current-value", "theirs")
+    submit(page, "Overwrite")
+    assert node.call("GET", "k") == b"draft"
+
+    click(page, "New key")
+    page.fill("#key", "k")
+    page.fill("#value", "new")
+    click(page, "Save")
+    expect_text(page, "#editor-error", "already exists")
+    expect_text(page, "#current-value", "draft")
+    page.fill("#key", "other")
+    submit(page)
+    assert node.call("MGET", "k", "other") == [b"draft", b"new"]
+
+
+@pytest.mark.slow
+def test_applied_write_is_not_reported_as_a_conflict(page, node):
+    def resend(route):
+        """A browser does this by itself if a reused connection closes without a response."""
+        route.fetch()
+        route.continue_()
+
+    page.goto(node.url)
+    for fault in (lose_response, resend):
+        page.unroute_all()
+        intercept_write(page, fault)
+        click(page, "New key")
+        page.fill("#key", "k")
+        submit(page)
+        edit(page, "k")
+        page.fill("#value", "mine")
+        page.fill("#ttl", "6000")
+        submit(page)
+        assert node.call("GET", "k") == b"mine"
+        edit(page, "k")
+        submit(page, "Delete")
+        expect_keys(page)
+
+
+@pytest.mark.slow
+def test_save_in_doubt_is_settled_without_losing_later_edits(page, node):
+    def time_out(route):
+        route.fulfill(status=504, json={"error": {"code": "indoubt", "message": "timed out"}})
+
+    node.call("SET", "k", "first")
+    page.goto(node.url)
+    intercept_write(page, time_out)
+    edit(page, "k")
+    page.fill("#value", "second")
+    click(page, "Save")
+    expect_text(page, "#editor-error", "may have been applied")
+    page.fill("#value", "third")
+    node.call("SET", "k", "second")
+    expect_text(page, "#editor-error", "earlier write was applied")
+    expect(page.locator("#value")).to_have_value("third")
+
+    # The same value without the TTL is not the result of this save.
+    page.fill("#ttl", "6000")
+    click(page, "Save")
+    expect_text(page, "#editor-error", "may have been applied")
+    node.call("SET", "k", "third")
+    expect_text(page, "#current-value", "third")
+    expect_text(page, "#editor-error", "may have been applied")
+
+
+@pytest.mark.slow
+def test_key_that_changes_before_every_write_can_be_overwritten_and_deleted(page, node):
+    def change_first(route):
+        node.call("INCR", "hot")
+        route.continue_()
+
+    node.call("SET", "hot", 1)
+    page.goto(node.url)
+    intercept_write(page, change_first)
+    edit(page, "hot")
+    page.fill("#value", "-100")
+    click(page, "Save")
+    expect_text(page, "#editor-error", "Another client")
+    submit(page, "Overwrite")
+    assert node.call("GET", "hot") == b"-100"
+
+    edit(page, "hot")
+    page.answers += [True, False]
+    click(page, "Delete")
+    expect(page.locator("#value")).to_have_value("-99")
+    submit(page, "Delete")
+    assert node.call("EXISTS", "hot") == 0
+
+
+@pytest.mark.slow
+def test_keys_of_every_kind_can_be_opened_and_deleted(page, node):
+    keys = {
+        "(empty key)": b"",
+        ".": b".",
+        "..": b"..",
+        r"a\x0d\x0a\x00": b"a\r\n\0",
+        "x" * 200 + "…": b"x" * 8000,
+        r"\xef\xbb\xbfbom": "\ufeffbom".encode(),
+    }
+    node.pipeline(*(("SET", key, name) for name, key in keys.items()))
+    page.goto(node.url)
+    for index, (name, key) in enumerate(keys.items()):
+        # A row that moves between aiming and clicking would open another key.
+        expect_keys(page, *list(keys)[index:])
+        edit(page, name)
+        expect(page.locator("#value")).to_have_value(name)
+        submit(page, "Delete")
+        assert node.call("EXISTS", key) == 0
 
 
 @pytest.mark.slow

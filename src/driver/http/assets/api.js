@@ -263,6 +263,12 @@ const decodeItem = (item) => ({
   expiresAtMs: "ttl_ms" in item ? Date.now() + item.ttl_ms : null,
 });
 
+/**
+ * Whether a path can name the key. Browsers resolve dot segments even if they are percent-encoded.
+ * @param {Bytes} key
+ */
+export const isAddressable = (key) => !["", ".", ".."].includes(key);
+
 /** The keys of one logical database. */
 export class Database {
   #query;
@@ -298,13 +304,14 @@ export class Database {
   /**
    * @param {Bytes} key
    * @param {Bytes} value
-   * @param {string | undefined} revision Undefined if the key must not exist.
+   * @param {string | null} revision The one that the key must have: "0" if it must not exist, or
+   *   null for any.
    * @param {number | null} ttlMs Null keeps the TTL, and 0 removes it.
    */
   async put(key, value, revision, ttlMs) {
     await request(`${this.#path(key)}&keep_ttl=${ttlMs === null}`, {
       method: "PUT",
-      headers: revision ? { "If-Match": `"${revision}"` } : { "If-None-Match": "*" },
+      headers: revision === null ? {} : { "If-Match": `"${revision}"` },
       body: JSON.stringify({ value_base64: btoa(value), ttl_ms: ttlMs || undefined }),
     });
   }
@@ -344,8 +351,16 @@ export class Database {
     });
   }
 
-  /** @param {Item} item */
-  async delete({ key, revision }) {
+  /**
+   * @param {Bytes} key
+   * @param {string | null} revision As in `put`. With null, the key need not be addressable.
+   */
+  async delete(key, revision) {
+    if (revision === null) {
+      const body = JSON.stringify({ operations: [{ type: "delete", key_base64: btoa(key) }] });
+      await request(`batch${this.#query}`, { method: "POST", body });
+      return;
+    }
     await request(this.#path(key), { method: "DELETE", headers: { "If-Match": `"${revision}"` } });
   }
 
@@ -372,8 +387,7 @@ export class Database {
 
   /** @param {Bytes} key */
   #path(key) {
-    // Browsers resolve dot segments even when they are percent-encoded.
-    if (["", ".", ".."].includes(key)) {
+    if (!isAddressable(key)) {
       throw new ApiError(400, `A URL cannot name the key "${key}". Change it with rkv-cli.`);
     }
     return `kv/${percentEncode(key)}${this.#query}`;

@@ -1,10 +1,16 @@
-// The key browser and its editor. Every write is conditional on the revision that the editor shows.
+// The key browser and its editor.
+//
+// A write is conditional on the revision that the editor shows, unless the user confirms otherwise.
+// A failed response does not show what happened: it may have been lost, and a browser may resend a
+// request by itself, whose condition then fails because of the first copy. The editor therefore
+// reads the key, and reports a conflict only if the key does not hold the result of its own write.
 
 import {
   ApiError,
   DATABASES,
   Database,
   escapeBytes,
+  isAddressable,
   pacer,
   poll,
   report,
@@ -37,7 +43,10 @@ const COUNT_PAUSE_MS = 3000;
 /** Counting a database ends after this many requests. */
 const COUNT_REQUESTS = 20;
 const LABEL_CHARS = 200;
-const CONFLICT = "Another client changed or deleted this key. Reload to see its current state.";
+/** How far the deadline of a key may be from the one that a save has requested. */
+const DEADLINE_SLACK_MS = 1000;
+/** The clipboard format of the value field's exact bytes, in Base64. */
+const CLIPBOARD_TYPE = "application/x-raftkv-bytes";
 /** @type {Record<string, string[]>} */
 const COLUMNS = {
   hash: ["Field", "Value"],
@@ -46,19 +55,172 @@ const COLUMNS = {
   zset: ["Member", "Score"],
 };
 
+/**
+ * @typedef {object} Encoding How the value field writes bytes.
+ * @property {(bytes: Bytes) => string} write
+ * @property {(text: string) => Bytes} read Throws if the text is invalid.
+ */
+
+/** @type {Record<string, Encoding>} */
+const ENCODINGS = {
+  text: { write: (bytes) => toText(bytes) ?? "", read: toBytes },
+  crlf: {
+    write: (bytes) => toText(bytes.replaceAll("\r\n", "\n")) ?? "",
+    read: (text) => toBytes(text).replaceAll("\n", "\r\n"),
+  },
+  escaped: { write: (bytes) => escapeBytes(bytes, "\t\n"), read: unescapeBytes },
+  base64: { write: (bytes) => btoa(bytes), read: (text) => atob(text) },
+};
+
+/**
+ * Whether a textarea shows `bytes` in this encoding, and returns them unchanged. It turns every CR
+ * and CRLF into LF, and hides other control characters.
+ * @param {string} encoding
+ * @param {Bytes} bytes
+ */
+function canHold(encoding, bytes) {
+  const { write, read } = ENCODINGS[encoding];
+  const text = write(bytes);
+  return !/[^\t\n -\uffff]/.test(text) && read(text) === bytes;
+}
+
+/** A textarea for bytes. Its encoding changes how the bytes look, and never the bytes. */
+class ValueField {
+  #area = byId("value", "textarea");
+  #selector = byId("encoding", "select");
+  #encoding = "text";
+
+  constructor() {
+    this.#selector.addEventListener("change", () => this.#convert());
+    this.#area.addEventListener("copy", (event) => this.#copy(event));
+    this.#area.addEventListener("cut", (event) => this.#copy(event));
+    this.#area.addEventListener("paste", (event) => {
+      const text = event.clipboardData?.getData("text/plain") ?? "";
+      const exact = event.clipboardData?.getData(CLIPBOARD_TYPE);
+      this.#insert(event, text, exact ? atob(exact) : toBytes(text));
+    });
+    // Dropped text, for example.
+    this.#area.addEventListener("beforeinput", (event) => {
+      const { data, inputType } = event;
+      if (inputType !== "insertFromPaste" && data?.includes("\r")) {
+        this.#insert(event, data, toBytes(data));
+      }
+    });
+  }
+
+  /**
+   * @param {Bytes} bytes
+   * @param {string[]} preferred Encodings to try before the most readable one.
+   */
+  show(bytes, ...preferred) {
+    const readable = toText(bytes) === null ? [] : ["text", "crlf", "escaped"];
+    const encoding = [...preferred, ...readable].find((name) => canHold(name, bytes));
+    this.#selector.value = this.#encoding = encoding ?? "base64";
+    this.#area.value = ENCODINGS[this.#encoding].write(bytes);
+  }
+
+  /** @returns {Bytes | null} Null after reporting invalid input. */
+  read() {
+    try {
+      return ENCODINGS[this.#encoding].read(this.#area.value);
+    } catch {
+      setText("editor-error", "The value is not valid Base64.");
+      return null;
+    }
+  }
+
+  #convert() {
+    const wanted = this.#selector.value;
+    this.#selector.value = this.#encoding;
+    const bytes = this.read();
+    if (bytes === null) return;
+    this.show(bytes, wanted, this.#encoding);
+    const refusal = "That encoding cannot hold this value's line breaks or other bytes.";
+    setText("editor-error", this.#encoding === wanted ? "" : refusal);
+  }
+
+  /** @returns {Bytes[]} The bytes before, in and after the selection. Not for Base64. */
+  #parts() {
+    const { value, selectionStart: start, selectionEnd: end } = this.#area;
+    const texts = [value.slice(0, start), value.slice(start, end), value.slice(end)];
+    return texts.map(ENCODINGS[this.#encoding].read);
+  }
+
+  /**
+   * Adds the exact bytes, because the system's clipboard may use other line breaks.
+   * @param {ClipboardEvent} event
+   */
+  #copy(event) {
+    const selected = this.#encoding === "base64" ? "" : this.#parts()[1];
+    if (!selected) return;
+    event.preventDefault();
+    event.clipboardData?.setData("text/plain", toText(selected) ?? escapeBytes(selected));
+    event.clipboardData?.setData(CLIPBOARD_TYPE, btoa(selected));
+    // Unlike `setRangeText`, this can be undone.
+    if (event.type === "cut") document.execCommand("delete");
+  }
+
+  /**
+   * Makes `event` insert exactly `bytes`, and changes the encoding if it cannot hold the result.
+   * @param {Event} event
+   * @param {string} text What the browser is about to insert.
+   * @param {Bytes} bytes
+   */
+  #insert(event, text, bytes) {
+    if (this.#encoding === "base64") return;
+    const { write } = ENCODINGS[this.#encoding];
+    const plain = text.replace(/\r\n?/g, "\n");
+    // The browser's own insertion can be undone, so it is preferred wherever it is exact.
+    if (write(bytes) === plain && canHold(this.#encoding, bytes)) return;
+    event.preventDefault();
+    const [before, , after] = this.#parts();
+    const whole = before + bytes + after;
+    this.show(whole, ...(toText(whole) === null ? ["escaped"] : []));
+    const caret = ENCODINGS[this.#encoding].write(before + bytes).length;
+    this.#area.setSelectionRange(caret, caret);
+    this.#area.dispatchEvent(new Event("input", { bubbles: true }));
+  }
+}
+
+/**
+ * @typedef {object} Write A save or a deletion.
+ * @property {Bytes} key
+ * @property {Bytes | null} value Null deletes the key.
+ * @property {number | null} ttlMs As in `Database.put`.
+ * @property {number} edits The editor's count of edits when the user asked for this write.
+ * @property {number} startMs
+ */
+
+/**
+ * Whether a key is in the state in which a write would have left it.
+ * @param {Item | null} item
+ * @param {Write} write
+ */
+function isResultOf(item, { value, ttlMs, startMs }) {
+  if (value === null || item === null) return value === null && item === null;
+  if (item.value !== value) return false;
+  if (ttlMs === null) return true;
+  if (ttlMs === 0 || item.expiresAtMs === null) return ttlMs === 0 && item.expiresAtMs === null;
+  const appliedMs = item.expiresAtMs - ttlMs;
+  return startMs - DEADLINE_SLACK_MS <= appliedMs && appliedMs <= Date.now() + DEADLINE_SLACK_MS;
+}
+
 class Editor {
   #dialog = byId("editor", "dialog");
   #fields = byId("editor-fields", "fieldset");
-  #key = byId("key", "input");
-  #value = byId("value", "textarea");
-  #encoding = byId("encoding", "select");
+  #keyField = byId("key", "input");
+  #value = new ValueField();
   #ttl = byId("ttl", "input");
   #stream = new StreamView();
   #database = new Database(0);
-  /** @type {Item | null} Null for a key that does not exist. */
+  /** @type {Bytes | null} The key to follow. Null for a new key until the user saves it. */
+  #key = null;
+  /** @type {Item | null} The latest state that is shown, beside the draft during a conflict. */
   #item = null;
-  #isBase64 = false;
-  #isDirty = false;
+  /** Counts the changes to the draft. There is no draft while it is 0. */
+  #edits = 0;
+  /** @type {Write[]} The writes that may have been applied, or may be later. */
+  #inDoubt = [];
   /** Counts user actions, so that a late response cannot affect a newer one. */
   #generation = 0;
   #onWrite;
@@ -66,17 +228,27 @@ class Editor {
   /** @param {(key: Bytes) => void} onWrite */
   constructor(onWrite) {
     this.#onWrite = onWrite;
-    this.#dialog.addEventListener("input", () => (this.#isDirty = true));
+    byId("string-fields").addEventListener("input", () => this.#edits++);
+    this.#keyField.addEventListener("input", () => {
+      this.#generation++;
+      this.#key = null;
+      this.#inDoubt = [];
+      this.#setItem(null, false, "");
+    });
     this.#dialog.addEventListener("close", () => {
       // The event is queued, so another key may be open by now.
       if (!this.#dialog.open) this.#stream.hide();
     });
-    this.#encoding.addEventListener("change", () => this.#convert());
     byId("editor-form").addEventListener("submit", (event) => {
       event.preventDefault();
-      this.#save();
+      this.#save(false);
     });
-    byId("reload").addEventListener("click", () => this.open(this.#database, this.#item?.key));
+    byId("overwrite").addEventListener("click", () => {
+      if (this.#ttl.reportValidity()) this.#save(true);
+    });
+    byId("discard").addEventListener("click", () => {
+      this.open(this.#database, this.#key ?? undefined);
+    });
     byId("delete").addEventListener("click", () => this.#delete());
     byId("close").addEventListener("click", () => this.close());
   }
@@ -90,8 +262,12 @@ class Editor {
     try {
       const item = key === undefined ? null : await database.get(key);
       if (generation !== this.#generation) return;
+      // A refresh of the previous key may have started in the meantime.
+      this.#generation++;
       this.#database = database;
-      this.#key.value = escapeBytes(key ?? "");
+      this.#key = key ?? null;
+      this.#inDoubt = [];
+      this.#keyField.value = escapeBytes(key ?? "");
       this.#fields.disabled = false;
       this.#show(item);
       if (key !== undefined && !item) setText("editor-error", "This key no longer exists.");
@@ -106,37 +282,56 @@ class Editor {
     this.#dialog.close();
   }
 
-  /** Follows changes to the open key, but never replaces a draft. */
+  /** Follows changes to the open key. */
   async refresh() {
-    const [shown, generation] = [this.#item, this.#generation];
-    if (!this.#dialog.open || this.#fields.disabled || !shown) return;
-    const current = await this.#database.get(shown.key, { keysOnly: true });
-    if (current?.revision === shown.revision) return;
-    const item = current && !this.#isDirty ? await this.#database.get(shown.key) : current;
+    const [key, generation] = [this.#key, this.#generation];
+    if (!this.#dialog.open || this.#fields.disabled || key === null) return;
+    const listed = await this.#database.get(key, { keysOnly: true });
+    if (listed?.revision === this.#item?.revision) return;
+    const item = listed && (await this.#database.get(key));
     if (generation !== this.#generation || !this.#dialog.open) return;
-    if (item?.revision === shown.revision) return;
-    if (item && !this.#isDirty) this.#show(item);
-    else setText("editor-error", CONFLICT);
+    if (item?.revision !== this.#item?.revision) this.#follow(item);
+  }
+
+  /**
+   * Takes in a new state of the key, but never replaces a draft.
+   * @param {Item | null} item
+   */
+  #follow(item) {
+    const own = this.#inDoubt.findLast((write) => isResultOf(item, write));
+    if (own?.edits === this.#edits) {
+      this.#finish(own);
+    } else if (own) {
+      this.#inDoubt = [];
+      this.#setItem(item, false, "Your earlier write was applied. The later edits are not saved.");
+    } else if (item && !this.#edits && !this.#inDoubt.length) {
+      this.#show(item);
+    } else {
+      this.#setItem(item, true, this.#describeConflict(item));
+    }
   }
 
   /** @param {Item | null} item */
+  #describeConflict(item) {
+    const doubt = this.#inDoubt.length ? " Your write may have been applied before that." : "";
+    if (!item) return `This key no longer exists.${doubt}`;
+    if (!this.#keyField.readOnly) return `This key already exists.${doubt}`;
+    return `Another client has changed this key.${doubt}`;
+  }
+
+  /**
+   * Replaces the draft.
+   * @param {Item | null} item
+   */
   #show(item) {
-    const isCollection = item !== null && item.value === null;
-    this.#item = item;
-    this.#isDirty = false;
-    this.#key.readOnly = item !== null;
+    const isCollection = item?.value === null;
+    this.#value.show(item?.value ?? "");
+    this.#edits = 0;
+    this.#keyField.readOnly = item !== null;
     this.#ttl.value = "";
-    this.#ttl.placeholder = item?.expiresAtMs ? "unchanged" : "none";
-    this.#showValue(item?.value ?? "", false);
-    setText(
-      "editor-title",
-      item ? `${item.type} · ${formatSize(item)} · revision ${item.revision}` : "New key",
-    );
-    setText("editor-error", "");
+    setText("editor-title", item ? describe(item) : "New key");
     byId("string-fields").hidden = byId("save").hidden = isCollection;
-    // Enter submits through a hidden button unless it is also disabled.
-    byId("save", "button").disabled = isCollection;
-    byId("reload").hidden = byId("delete").hidden = !item;
+    this.#setItem(item, false, "");
     const isStream = item?.type === "stream";
     render(byId("elements"), isCollection && !isStream ? [elementTable(item)] : []);
     if (isStream) this.#stream.show(this.#database, item.key);
@@ -144,80 +339,89 @@ class Editor {
   }
 
   /**
-   * @param {Bytes} bytes
-   * @param {boolean} wantsBase64
+   * Sets the state on which the next write is conditional, and leaves the draft alone.
+   * @param {Item | null} item
+   * @param {boolean} isConflict
+   * @param {string} notice
    */
-  #showValue(bytes, wantsBase64) {
-    // A textarea rewrites carriage returns and hides other control characters.
-    const text = wantsBase64 || /[\0-\x08\x0b-\x1f]/.test(bytes) ? null : toText(bytes);
-    this.#isBase64 = text === null;
-    this.#encoding.value = this.#isBase64 ? "base64" : "text";
-    this.#value.value = text ?? btoa(bytes);
+  #setItem(item, isConflict, notice) {
+    const hasValueField = !byId("string-fields").hidden;
+    this.#item = item;
+    this.#ttl.placeholder = item?.expiresAtMs ? "unchanged" : "none";
+    setText("editor-error", notice);
+    // Enter submits through a hidden button unless it is also disabled.
+    byId("save", "button").disabled = isConflict || !hasValueField;
+    byId("overwrite").hidden = byId("discard").hidden = !(isConflict && hasValueField);
+    // A save would replace a collection with a string.
+    byId("overwrite", "button").disabled = item?.value === null;
+    byId("delete").hidden = !item;
+    const current = isConflict ? item : null;
+    byId("current").hidden = !current;
+    setText("current-title", current ? `Now stored: ${describe(current)}` : "");
+    render(byId("current-value"), [html("span", {}, ...showBytes(current?.value ?? ""))]);
   }
 
-  /** @returns {Bytes | null} Null after reporting invalid input. */
-  #readValue() {
-    try {
-      return this.#isBase64 ? atob(this.#value.value) : toBytes(this.#value.value);
-    } catch {
-      setText("editor-error", "The value is not valid Base64.");
-      return null;
-    }
-  }
-
-  #convert() {
-    const wantsBase64 = this.#encoding.value === "base64";
-    const bytes = this.#readValue();
-    if (bytes === null) {
-      this.#encoding.value = "base64";
-      return;
-    }
-    this.#showValue(bytes, wantsBase64);
-    const isBinary = this.#isBase64 && !wantsBase64;
-    setText("editor-error", isBinary ? "This value has bytes that a text field cannot hold." : "");
-  }
-
-  #save() {
-    // Saving would replace a collection with a string.
-    if (this.#item?.value === null) return;
-    const value = this.#readValue();
+  /** @param {boolean} isOverwrite */
+  #save(isOverwrite) {
+    const value = this.#value.read();
     if (value === null) return;
-    const key = this.#item?.key ?? unescapeBytes(this.#key.value);
+    const key = (this.#key ??= unescapeBytes(this.#keyField.value));
     const ttlMs = this.#ttl.value === "" ? null : Math.round(this.#ttl.valueAsNumber * 1000);
-    this.#finish(key, this.#database.put(key, value, this.#item?.revision, ttlMs));
+    // A value that the user has tried to save is a draft, even without an edit.
+    this.#edits ||= 1;
+    const write = { key, value, ttlMs, edits: this.#edits, startMs: Date.now() };
+    this.#write(write, this.#item?.revision ?? "0", isOverwrite ? "Overwrite" : null);
   }
 
   #delete() {
-    const item = this.#item;
-    if (!item || !confirm(`Delete ${label(item.key)}?`)) return;
-    this.#finish(item.key, this.#database.delete(item));
+    if (!this.#item) return;
+    const { key, revision } = this.#item;
+    const isChecked = isAddressable(key);
+    const caveat = isChecked ? "" : " The dashboard cannot check whether this key has changed.";
+    if (!confirm(`Delete ${label(key)}?${caveat}`)) return;
+    const write = { key, value: null, ttlMs: null, edits: this.#edits, startMs: Date.now() };
+    this.#write(write, isChecked ? revision : null, "Delete");
   }
 
   /**
-   * @param {Bytes} key
-   * @param {Promise<void>} write
+   * @param {Write} write
+   * @param {string | null} revision As in `Database.put`.
+   * @param {string | null} verb Offers to repeat the write without a condition after a conflict,
+   *   because no revision of a key that changes often stays current for long enough.
    */
-  async #finish(key, write) {
-    const generation = ++this.#generation;
+  async #write(write, revision, verb) {
+    const { key, value, ttlMs } = write;
+    const [database, generation] = [this.#database, ++this.#generation];
     this.#fields.disabled = true;
-    const error = await write.catch(ApiError.from);
+    const sent =
+      value === null ? database.delete(key, revision) : database.put(key, value, revision, ttlMs);
+    const error = await sent.catch(ApiError.from);
+    const item = error?.status === 412 ? await database.get(key).catch(() => undefined) : undefined;
     if (generation !== this.#generation) return;
     this.#fields.disabled = false;
-    if (!error) {
-      this.close();
-      this.#onWrite(key);
+    if (!error || (item !== undefined && isResultOf(item, write))) {
+      this.#finish(write);
       return;
     }
-    setText("editor-error", this.#explain(error));
     // Escape may have closed the dialog while the write was pending.
     this.#dialog.showModal();
+    if (item !== undefined) {
+      this.#follow(item);
+      if (!verb || !item || !this.#dialog.open || (value !== null && item.value === null)) return;
+      const question = `${label(key)} has changed in the meantime. ${verb} it whatever it holds?`;
+      if (confirm(question)) this.#write(write, null, null);
+    } else if ([0, 412, 502, 504].includes(error.status)) {
+      this.#inDoubt.push(write);
+      setText("editor-error", `The write may have been applied. ${error.message}`);
+    } else {
+      setText("editor-error", `Not applied. ${error.message}`);
+    }
   }
 
-  /** @param {ApiError} error */
-  #explain({ status, message }) {
-    if (status === 412) return `Not applied. ${this.#item ? CONFLICT : "This key already exists."}`;
-    if ([0, 502, 504].includes(status)) return `The write may have been applied. ${message}`;
-    return `Not applied. ${message}`;
+  /** @param {Write} write */
+  #finish({ key }) {
+    this.close();
+    this.#onWrite(key);
   }
 }
 
@@ -513,6 +717,9 @@ function formatSize({ type, size }) {
   if (type === "string") return formatBytes(size);
   return type === "stream" ? formatCount(size, "entry", "entries") : formatCount(size, "element");
 }
+
+/** @param {Item} item */
+const describe = (item) => `${item.type} · ${formatSize(item)} · revision ${item.revision}`;
 
 /** @param {Item} item */
 function formatTtl({ expiresAtMs }) {
