@@ -549,6 +549,29 @@ def test_login_survives_a_reload_until_logout(page, context, node):
 
 
 @pytest.mark.slow
+def test_search_and_database_survive_a_reload(page, node):
+    node.pipeline(("SELECT", 3), ("MSET", b"a&b=#% +\xff1", 1, "other", 1))
+    page.goto(node.url)
+    page.select_option("#database", "3")
+    page.fill("#search", r"a&b=#% +\xff?")
+    page.reload()
+    expect(page.locator("#search")).to_have_value(r"a&b=#% +\xff?")
+    expect_keys(page, r"a&b=#% +\xff1")
+    page.goto(f"{node.url}/#db=3&search=o")
+    expect_keys(page, "other")
+
+
+@pytest.mark.slow
+def test_full_last_page_offers_no_next_page(page, node):
+    node.fill(1500, b"v")
+    page.goto(node.url)
+    for search, first in {"key:0000[0-4]?": 0, "*:0000[5-9]?": 50}.items():
+        page.fill("#search", search)
+        expect_keys(page, *(f"key:{number:06}" for number in range(first, first + 50)))
+        expect(page.locator("#next")).to_be_disabled()
+
+
+@pytest.mark.slow
 def test_rejected_password_is_forgotten(page, node):
     node.call("CONFIG", "SET", "requirepass", "old")
     page.goto(node.url)

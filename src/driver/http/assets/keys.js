@@ -534,9 +534,30 @@ class KeyList {
   /** @param {AbortSignal} signal */
   start(signal) {
     signal.addEventListener("abort", () => this.stop());
-    this.follow([]);
+    window.addEventListener("hashchange", () => this.#restore(), { signal });
+    this.#restore();
     // The list reports errors; the editor keeps what it shows.
     poll(signal, EDITOR_REFRESH_MS, this.#editor.refresh.bind(this.#editor), () => {});
+  }
+
+  /** Runs the search that the address names. */
+  #restore() {
+    const saved = new URLSearchParams(location.hash.slice(1));
+    this.stop();
+    this.#search.value = saved.get("search") ?? "";
+    this.#selector.value = saved.get("db") ?? "0";
+    if (this.#selector.selectedIndex < 0) this.#selector.selectedIndex = 0;
+    this.follow([]);
+  }
+
+  /** Puts the search in the address's fragment, which the browser does not send to any server. */
+  #remember() {
+    const saved = new URLSearchParams();
+    if (this.#selector.selectedIndex) saved.set("db", this.#selector.value);
+    if (this.#search.value) saved.set("search", this.#search.value);
+    const address = new URL(location.href);
+    address.hash = `${saved}`;
+    history.replaceState(null, "", address);
   }
 
   /**
@@ -567,6 +588,7 @@ class KeyList {
       this.#clear();
       setText("keys-error", message);
     });
+    this.#remember();
   }
 
   /**
@@ -577,7 +599,8 @@ class KeyList {
    */
   async #find(pattern, signal) {
     const [database, paced] = [this.#database, pacer(signal)];
-    const limit = pattern.isPrefix ? PAGE_KEYS : undefined;
+    // Only a further match shows that there is a next page.
+    const limit = pattern.isPrefix ? PAGE_KEYS + 1 : undefined;
     const range = { prefix: pattern.prefix, after: this.#cursors.at(-1), limit };
     const matches = [];
     let [revision, scannedKeys] = ["", 0];
@@ -587,7 +610,7 @@ class KeyList {
       scannedKeys += page.items.length;
       matches.push(...page.items.filter(({ key }) => pattern.matches(key)));
       if (requests > LIVE_REQUESTS && !pattern.isPrefix) this.#state = "searching";
-      const isDone = page.next === null || matches.length >= PAGE_KEYS;
+      const isDone = page.next === null || matches.length > PAGE_KEYS;
       // Partial results would make a live page flicker.
       if (isDone || this.#state === "searching") {
         this.#items = matches.slice(0, PAGE_KEYS);
