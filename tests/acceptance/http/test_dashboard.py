@@ -682,7 +682,7 @@ def test_memory_by_prefix_agrees_with_memory_usage(page, node):
         node.pipeline(*commands)
     page.goto(node.url)
     click(page, "Measure")
-    expect_text(page, "#memory-status", re.compile(r"Complete: .* 1,244 keys.* \d\d of 1,204 coll"))
+    expect_text(page, "#memory-status", re.compile(r"Complete: .* 1,244 keys.* 4 collections"))
     click(page, "bull:*")
     for name, commands in groups.items():
         keys = {command[1] for command in commands}
@@ -694,6 +694,19 @@ def test_memory_by_prefix_agrees_with_memory_usage(page, node):
         assert kib == pytest.approx(usage / 1024, rel=0.01 if is_exact else 0.1), name
     click(page, "Browse zset")
     expect_keys(page, "zset")
+
+
+@pytest.mark.slow
+def test_memory_counts_a_few_large_hashes_among_many_small_ones(page, node):
+    node.pipeline(*(("HSET", f"user:{number:04}", "name", "v") for number in range(1200)))
+    for number in (100, 700, 1100):
+        node.call("HSET", f"user:{number:04}", "name", b"v" * MIB)
+        node.call("SET", f"user:{number:04}:photo", b"v" * MIB)
+    fields = [part for field in range(500) for part in (field, b"v" * 4096)]
+    node.call("HSET", "user:0900", *fields)
+    page.goto(node.url)
+    click(page, "Measure")
+    expect_text(page, "#memory-status", "Complete: ≈ 8 MiB in 1,203 keys")
 
 
 @pytest.mark.slow

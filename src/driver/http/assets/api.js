@@ -279,12 +279,13 @@ export class Database {
   }
 
   /**
-   * @param {{prefix: Bytes, after?: Bytes, limit?: number}} range
+   * @param {{prefix: Bytes, after?: Bytes, limit?: number, keysOnly?: boolean}} range
    * @param {AbortSignal} signal
    * @returns {Promise<Page>}
    */
-  async list({ prefix, after, limit = SCAN_KEYS }, signal) {
-    let path = `kv${this.#query}&keys_only&limit=${limit}&prefix=${percentEncode(prefix)}`;
+  async list({ prefix, after, limit = SCAN_KEYS, keysOnly = true }, signal) {
+    let path = `kv${this.#query}&keys_only=${keysOnly}&limit=${limit}`;
+    path += `&prefix=${percentEncode(prefix)}`;
     if (after !== undefined) path += `&after=${percentEncode(after)}`;
     const page = await parse(await request(path, { signal }));
     return { ...page, items: page.items.map(decodeItem), next: bytesField(page, "next") };

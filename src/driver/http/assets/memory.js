@@ -1,7 +1,8 @@
 // Memory by database and prefix. A paced scan lists every key, and the browser adds up the sizes.
 //
-// A listing has the exact size of a string, but only the element count of a collection. The size
-// of an element is therefore sampled, and every figure that depends on a sample is marked.
+// A listing has the exact size of a string, but only the element count of a collection. Neither a
+// collection's name nor its count predicts its size, so the scan reads the first elements of every
+// collection and extrapolates from them. Every figure that includes a collection is marked.
 
 import { ApiError, DATABASES, Database, escapeBytes, pacer, unescapeBytes } from "./api.js";
 import { byId, formatBytes, formatCount, html, render, setText } from "./dom.js";
@@ -15,7 +16,7 @@ import { label, showKeys } from "./keys.js";
  * @property {Bytes} name
  * @property {boolean} isKey
  * @property {number} keys
- * @property {number} sampledKeys How many of the keys are collections.
+ * @property {number} collections How many of the keys are collections.
  * @property {number} bytes
  * @property {Group[]} children Only the largest, so they need not add up to the group.
  */
@@ -40,60 +41,8 @@ const SHOWN_CHILDREN = 10;
 const DETAIL_SHARE = 1e-5;
 const DRAW_MS = 250;
 
-/** A collection with this many elements is always sampled. */
-const LARGE_ELEMENTS = 1000;
-/** Of similarly named collections, the first few are sampled and then one per interval. */
-const FIRST_SAMPLES = 4;
-const SAMPLE_INTERVAL = 500;
-const RECENT_SAMPLES = 16;
-const MAX_FAMILIES = 200;
-
-/** Estimates collections from samples of their family: those whose names differ only in IDs. */
-class Sampler {
-  /** @type {Map<string, {seen: number, recent: number[]}>} */
-  #families = new Map();
-  #read;
-  samples = 0;
-
-  /** @param {(key: Bytes) => Promise<Item | null>} read */
-  constructor(read) {
-    this.#read = read;
-  }
-
-  /**
-   * @param {Item} item A collection.
-   * @returns {Promise<number>} The average size of its elements.
-   */
-  async elementBytes({ key, type, size }) {
-    if (size === 0) return 0;
-    const family = this.#family(key, type);
-    const isDue = family.recent.length < FIRST_SAMPLES || ++family.seen % SAMPLE_INTERVAL === 0;
-    const sample = isDue || size >= LARGE_ELEMENTS ? await this.#read(key) : null;
-    if (sample?.type !== type || !sample.elements.length) return mean(family.recent);
-    const bytes = mean(sample.elements.map(ELEMENT_BYTES[type]));
-    this.samples++;
-    if (isDue) family.recent = [...family.recent, bytes].slice(-RECENT_SAMPLES);
-    return bytes;
-  }
-
-  /**
-   * @param {Bytes} key
-   * @param {string} type
-   */
-  #family(key, type) {
-    let name = `${type} ${key.replace(/[\da-zA-Z]+/g, (run) => (isId(run) ? "*" : run))}`;
-    if (!this.#families.has(name) && this.#families.size >= MAX_FAMILIES) name = type;
-    const family = this.#families.get(name) ?? { seen: 0, recent: [] };
-    this.#families.set(name, family);
-    return family;
-  }
-}
-
-/** @param {string} word */
-const isId = (word) => /\d|^[a-f]{4,}$/i.test(word);
-
-/** @param {number[]} values */
-const mean = (values) => values.reduce((sum, value) => sum + value, 0) / (values.length || 1);
+/** A listing with values may include strings up to this size, to reach more collections at once. */
+const PASSED_STRING_BYTES = 16 * 1024;
 
 /** Totals per prefix. Keys must arrive in order: a prefix is complete once they leave it. */
 class PrefixTree {
@@ -109,9 +58,9 @@ class PrefixTree {
   /**
    * @param {Bytes} key
    * @param {number} bytes
-   * @param {boolean} isSampled
+   * @param {boolean} isCollection
    */
-  add(key, bytes, isSampled) {
+  add(key, bytes, isCollection) {
     while (this.#last.isKey || !key.startsWith(this.#last.name)) this.#close();
     for (let at = this.#last.name.length; at < key.length && this.#path.length < MAX_DEPTH; at++) {
       if (SEPARATORS.includes(key[at])) this.#open(newGroup(key.slice(0, at + 1), false));
@@ -119,7 +68,7 @@ class PrefixTree {
     this.#open(newGroup(key, true));
     for (const group of this.#path) {
       group.keys++;
-      group.sampledKeys += Number(isSampled);
+      group.collections += Number(isCollection);
       group.bytes += bytes;
     }
   }
@@ -149,7 +98,7 @@ const newGroup = (name, isKey) => ({
   name,
   isKey,
   keys: 0,
-  sampledKeys: 0,
+  collections: 0,
   bytes: 0,
   children: [],
 });
@@ -171,12 +120,13 @@ function longestPrefix(group) {
 /** The measurement of one database. */
 class Scan {
   #database;
-  #sampler;
   #tree;
   #paced;
   #signal;
   /** @type {Bytes | undefined} */
   lastKey;
+  /** How many collections have more elements than were read. */
+  extrapolated = 0;
   /** @type {Set<Bytes>} The prefixes whose rows the user has expanded. */
   expanded = new Set();
   /** @type {boolean | undefined} Undefined until the user expands or collapses the database. */
@@ -192,31 +142,71 @@ class Scan {
     this.#database = new Database(index);
     this.#signal = signal;
     this.#paced = pacer(signal);
-    this.#sampler = new Sampler((key) => this.#paced(() => this.#database.get(key, { signal })));
     this.#tree = new PrefixTree(prefix);
     this.root = this.#tree.root;
-  }
-
-  get samples() {
-    return this.#sampler.samples;
   }
 
   async run() {
     /** @type {Bytes | null | undefined} */
     let after;
     while (after !== null) {
-      const range = { prefix: this.root.name, after };
-      /** @type {import("./api.js").Page} */
-      const page = await this.#paced(() => this.#database.list(range, this.#signal));
-      for (const item of page.items) {
-        const isSampled = item.type !== "string";
-        const unitBytes = isSampled ? await this.#sampler.elementBytes(item) : 1;
-        this.#tree.add(item.key, keyBytes(item) + Math.round(item.size * unitBytes), isSampled);
-        this.lastKey = item.key;
+      const { items, next } = await this.#list({ after });
+      for (let at = 0; at < items.length;) {
+        if (items[at].type === "string") {
+          this.#add(items[at++]);
+          continue;
+        }
+        const run = collectionRun(items, at);
+        await this.#addWithElements(run);
+        at += run.length;
       }
-      after = page.next;
+      after = next;
     }
   }
+
+  /**
+   * Lists the keys again with their values, from the last added key to the end of `run`.
+   * @param {Item[]} run
+   */
+  async #addWithElements(run) {
+    const end = run[run.length - 1].key;
+    let after = this.lastKey;
+    while (after === undefined || after < end) {
+      const limit = run.filter(({ key }) => after === undefined || key > after).length;
+      const { items, next } = await this.#list({ after, limit, keysOnly: false });
+      for (const item of items) if (item.key <= end) this.#add(item);
+      if (next === null) return;
+      after = next;
+    }
+  }
+
+  /** @param {{after?: Bytes, limit?: number, keysOnly?: boolean}} range */
+  #list(range) {
+    const prefix = this.root.name;
+    return this.#paced(() => this.#database.list({ prefix, ...range }, this.#signal));
+  }
+
+  /** @param {Item} item */
+  #add(item) {
+    const isCollection = item.type !== "string";
+    this.#tree.add(item.key, keyBytes(item) + valueBytes(item), isCollection);
+    if (isCollection && item.elements.length < item.size) this.extrapolated++;
+    this.lastKey = item.key;
+  }
+}
+
+/**
+ * The items from the collection at `start` to the last collection before the next large string.
+ * @param {Item[]} items
+ * @param {number} start
+ */
+function collectionRun(items, start) {
+  let end = start;
+  for (let at = start; at < items.length; at++) {
+    if (items[at].type !== "string") end = at;
+    else if (items[at].size > PASSED_STRING_BYTES) break;
+  }
+  return items.slice(start, end + 1);
 }
 
 class MemoryView {
@@ -311,7 +301,7 @@ class MemoryView {
         rows.push(groupRow(group, total, depth, name, escapeBytes(group.name)));
         if (isExpanded) addChildren(scan, group, depth + 1);
         rest.keys -= group.keys;
-        rest.sampledKeys -= group.sampledKeys;
+        rest.collections -= group.collections;
         rest.bytes -= group.bytes;
       }
       if (rest.keys === 0) return;
@@ -339,15 +329,22 @@ function keyBytes({ key, type, expiresAtMs }) {
   return RECORD_BYTES + key.length + deadlineBytes + (type === "stream" ? STREAM_BYTES : 0);
 }
 
+/** @param {Item} item */
+function valueBytes({ type, size, elements }) {
+  if (type === "string") return size;
+  const readBytes = elements.reduce((sum, row) => sum + ELEMENT_BYTES[type](row), 0);
+  return Math.round((readBytes * size) / (elements.length || 1));
+}
+
 /** @param {Group} group */
-const formatUsage = ({ bytes, sampledKeys }) => `${sampledKeys ? "≈ " : ""}${formatBytes(bytes)}`;
+const formatUsage = ({ bytes, collections }) => `${collections ? "≈ " : ""}${formatBytes(bytes)}`;
 
 /** @param {Scan[]} scans */
 function totalOf(scans) {
   const total = newGroup("", false);
   for (const { root } of scans) {
     total.keys += root.keys;
-    total.sampledKeys += root.sampledKeys;
+    total.collections += root.collections;
     total.bytes += root.bytes;
   }
   return total;
@@ -356,11 +353,11 @@ function totalOf(scans) {
 /** @param {Scan[]} scans */
 function summary(scans) {
   const root = totalOf(scans);
-  const samples = scans.reduce((sum, scan) => sum + scan.samples, 0);
+  const extrapolated = scans.reduce((sum, scan) => sum + scan.extrapolated, 0);
   const total = `${formatUsage(root)} in ${formatCount(root.keys, "key")}.`;
-  if (!root.sampledKeys) return total;
-  const sampled = `${samples.toLocaleString()} of ${formatCount(root.sampledKeys, "collection")}`;
-  return `${total} Sizes with ≈ are estimated from the first elements of ${sampled}.`;
+  if (!extrapolated) return total;
+  const collections = formatCount(extrapolated, "collection");
+  return `${total} For ${collections}, the size is extrapolated from the first elements.`;
 }
 
 /**
