@@ -828,6 +828,30 @@ def test_slow_log_clients_and_scripts(page, node):
 
 
 @pytest.mark.slow
+def test_busiest_clients_include_closed_connections(page, node):
+    def wait_for_tables():
+        wait_for("the end of a refresh", lambda: page.evaluate("Boolean(window.refreshTables)"))
+
+    def refresh():
+        page.evaluate("() => { const run = refreshTables; refreshTables = null; run(); }")
+
+    page.add_init_script(MANUAL_REFRESH)
+    page.goto(node.url)
+    wait_for_tables()
+    for _ in range(20):
+        node.pipeline(*[("GET", "k")] * 1000)
+    wait_for("the connections to close", lambda: b"cmd=get" not in node.call("CLIENT", "LIST"))
+    refresh()
+    expect_text(page, "#clients tr:first-child", "Closed connections")
+
+    with node.connect() as lasting:
+        wait_for_tables()
+        lasting.pipeline(("CLIENT", "SETNAME", "lasting"), *[("GET", "k")] * 20_000)
+        refresh()
+        expect_text(page, "#clients tr:first-child", "lasting")
+
+
+@pytest.mark.slow
 def test_denied_tables_are_explained_and_not_retried(page, node):
     node.call("ACL", "SETUSER", "default", "-slowlog", "-client|list")
     page.add_init_script(MANUAL_REFRESH)

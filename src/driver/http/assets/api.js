@@ -183,6 +183,16 @@ export async function textLines(path, signal) {
 }
 
 /**
+ * How many commands the node has received since it started.
+ * @param {AbortSignal} signal
+ * @returns {Promise<number>}
+ */
+export async function commandCount(signal) {
+  const stats = await parse(await request("stats", { signal }, TABLE_TIMEOUT_MS));
+  return Object.values(stats.commands_total).reduce((sum, calls) => sum + calls, 0);
+}
+
+/**
  * @param {AbortSignal} signal
  * @returns {Promise<[number, number, number, Bytes[], Bytes, Bytes][]>} As `SLOWLOG GET` replies.
  */

@@ -4,7 +4,7 @@
 // during a pause. A browser opens only six connections to a host, so the tables send one request
 // at a time and leave the other connections to the rest of the page.
 
-import { ApiError, poll, slowLog, textLines } from "./api.js";
+import { ApiError, commandCount, poll, slowLog, textLines } from "./api.js";
 import {
   byId,
   formatBytes,
@@ -53,10 +53,26 @@ async function slowLogRows(signal) {
   );
 }
 
-/** Ranks clients by their command rate since the previous listing, or else since they connected. */
+/**
+ * Ranks clients by their command rate since the previous listing, or else since they connected.
+ *
+ * A listing omits the connections that have closed. They share one row, with the commands that the
+ * node has counted and no listed client accounts for. The node's count is taken over a period
+ * inside that of the listings, so a busy open connection never adds to that row.
+ */
 function clientReader() {
   /** @type {Map<string, Record<string, string>>} */
   let previous = new Map();
+  /** The node's count just after the previous listing. NaN if it is unknown. */
+  let counted = { commands: NaN, timeMs: 0 };
+  let mayCount = true;
+  /** @param {AbortSignal} signal */
+  const count = async (signal) => {
+    const result = mayCount ? await commandCount(signal).catch(ApiError.from) : NaN;
+    // Each retry would count in the ACL log.
+    if (result instanceof ApiError) mayCount = result.status !== 403;
+    return { commands: result instanceof ApiError ? NaN : result, timeMs: performance.now() };
+  };
   /** @param {Record<string, string>} client An ID alone may recur after a restart. */
   const identity = ({ id, addr }) => `${id} ${addr}`;
   /** @param {Record<string, string>} client */
@@ -66,15 +82,25 @@ function clientReader() {
     const growth = (field) => Number(client[field]) - Number(before?.[field] ?? 0);
     const seconds = Math.max(1, growth("age"));
     const bytes = (growth("tot-net-in") + growth("tot-net-out")) / seconds;
-    return { client, commands: growth("tot-cmds") / seconds, bytes };
+    return { client, sent: growth("tot-cmds"), commands: growth("tot-cmds") / seconds, bytes };
   };
   return async (/** @type {AbortSignal} */ signal) => {
+    const before = await count(signal);
     const lines = await textLines("clients", signal);
     const clients = lines.map((line) => parseFields(line.split(" ")));
     const ranked = clients.map(withRates);
     ranked.sort((a, b) => b.commands - a.commands || b.bytes - a.bytes);
     previous = new Map(clients.map((client) => [identity(client), client]));
-    return ranked.slice(0, TOP_ROWS).map(clientRow);
+    // The node has counted a blocked command, but its client's total does not include it yet.
+    const blocked = clients.filter(({ flags }) => flags.includes("b")).length;
+    const listed = ranked.reduce((sum, { sent }) => sum + sent, blocked);
+    const seconds = Math.max(1, (before.timeMs - counted.timeMs) / 1000);
+    const closedRate = (before.commands - counted.commands - listed) / seconds;
+    counted = await count(signal);
+    const rows = ranked.slice(0, TOP_ROWS).map(clientRow);
+    const rank = ranked.filter(({ commands }) => commands >= closedRate).length;
+    if (closedRate > 0) rows.splice(rank, 0, closedRow(closedRate));
+    return rows;
   };
 }
 
@@ -88,6 +114,18 @@ function clientRow({ client, commands, bytes }) {
     cell("number", `${formatCompact(commands)}/s`),
     cell("number", `${formatBytes(Math.round(bytes))}/s`),
     cell("number optional", formatBytes(Number(client["tot-mem"]))),
+  );
+}
+
+/** @param {number} commands Per second. */
+function closedRow(commands) {
+  return html(
+    "tr",
+    {},
+    cell("code", "Closed connections", html("small", {}, "together, since the previous refresh")),
+    cell("number", `${formatCompact(commands)}/s`),
+    cell("number", "–"),
+    cell("number optional", "–"),
   );
 }
 
