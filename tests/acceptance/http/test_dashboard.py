@@ -2,7 +2,9 @@
 
 import json
 import re
+import shlex
 import shutil
+from contextlib import ExitStack
 
 import pytest
 from harness import LONG_REQUESTS, MIB, STOPWATCH, TIMEOUT_S, encode, paused, wait_for
@@ -849,6 +851,27 @@ def test_busiest_clients_include_closed_connections(page, node):
         lasting.pipeline(("CLIENT", "SETNAME", "lasting"), *[("GET", "k")] * 20_000)
         refresh()
         expect_text(page, "#clients tr:first-child", "lasting")
+
+
+@pytest.mark.slow
+def test_backtick_in_a_client_name_stays_inside_the_command(page, new_node):
+    node = new_node({"limits.max_clients": 40})
+    name = "a`reboot`'b"
+    with ExitStack() as stack:
+        clients = [stack.enter_context(node.connect()) for _ in range(30)]
+        for client in clients:
+            client.call("CLIENT", "SETNAME", name)
+
+        def is_reported():
+            extra.enter_context(node.connect_anonymously())
+            return b"CLIENT KILL IP" in clients[0].call("RAFT", "REPORT", "CLUSTER")
+
+        with ExitStack() as extra:
+            wait_for("the limit on clients", is_reported)
+        wait_for("free connections", lambda: node.call("CLIENT", "LIST").count(b"\n") <= 31)
+        page.goto(node.url)
+        command = page.locator("#status code", has_text="CLIENT KILL")
+        assert shlex.split(command.text_content())[-4:] == ["NAME", name, "NODE", "SELF"]
 
 
 @pytest.mark.slow

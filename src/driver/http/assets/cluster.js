@@ -104,10 +104,11 @@ function showStatus({ verdict, summary, problems, not_checked, notes }, hasWarni
 /**
  * @param {string} label
  * @param {string} tone
- * @param {Finding} finding Commands in its action are in backticks.
+ * @param {Finding} finding Commands in its action are in backticks. They are quoted for a shell,
+ *   so a backtick between single quotes, as in a client's name, does not end a command.
  */
 function findingRow(label, tone, { message, action }) {
-  const parts = (action ?? "").split("`");
+  const parts = (action ?? "").split(/`((?:[^`'\\]|\\.|'[^']*')*)`/);
   const advice = parts.map((part, index) => (index % 2 ? html("code", {}, part) : part));
   return html(
     "div",
