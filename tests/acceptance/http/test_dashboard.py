@@ -538,7 +538,8 @@ def test_login_survives_a_reload_until_logout(page, context, node):
     expect_keys(page, "secret")
     page.reload()
     expect_keys(page, "secret")
-    assert context.storage_state() == {"cookies": [], "origins": []}
+    assert context.cookies() == []
+    assert page.evaluate("Object.keys(localStorage)") in ([], ["raftkv.logout"])
 
     with context.new_page() as other:
         other.goto(node.url)
@@ -546,6 +547,36 @@ def test_login_survives_a_reload_until_logout(page, context, node):
         expect_keys(other, "secret")
         click(other, "Log out")
         for tab in (other, page):
+            expect(tab.locator("#login")).to_be_visible()
+            assert tab.evaluate("sessionStorage.length") == 0
+
+
+@pytest.mark.slow
+def test_logout_covers_every_node_and_names_those_it_missed(page, context, new_cluster):
+    first, second, third = new_cluster(3).start().nodes
+    first.call("ACL", "SETUSER", "<b>é", "on", ">password", "~*", "+@all")
+    first.call("CONFIG", "SET", "requirepass", "other")
+
+    def visit(tab, node):
+        wait_for("the user", lambda: node.connect("<b>é", "password").call("PING"))
+        tab.goto(node.url)
+        tab.fill("#user", "<b>é")
+        log_in(tab, "password")
+        expect(tab.locator("#whoami")).to_have_text("Logged in as <b>é")
+        expect(tab.locator("#members a")).to_have_count(2)
+
+    page.add_init_script(MANUAL_GIVE_UP)
+    with context.new_page() as other:
+        visit(other, second)
+        visit(page, second)
+        visit(page, first)
+        third.kill()
+        with context.expect_event("requestfailed", lambda it: it.url.startswith(third.url)):
+            click(page, "Log out")
+        page.evaluate("giveUp()")
+        expect_text(page, "#logout-error", f"Could not log out of {third.http_address}.")
+        page.goto(second.url)
+        for tab in (page, other):
             expect(tab.locator("#login")).to_be_visible()
             assert tab.evaluate("sessionStorage.length") == 0
 

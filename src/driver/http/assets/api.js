@@ -21,11 +21,18 @@ const REPORT_TIMEOUT_MS = 2000;
 /** A paused node keeps the connection of each abandoned request, so retries must be rare. */
 const TABLE_TIMEOUT_MS = 300_000;
 const SCAN_KEYS = 1000;
-const STORAGE_KEY = "raftkv.authorization";
+const LOGIN_KEY = "raftkv.authorization";
+const LOGOUT_KEY = "raftkv.logout";
 
-/** Fires `unauthorized` when the server asks for credentials. */
+/**
+ * Fires `unauthorized` when the server asks for credentials, and `logout` when another tab has
+ * logged out.
+ */
 export const session = new EventTarget();
-let authorization = withStorage((storage) => storage.getItem(STORAGE_KEY)) ?? "";
+let authorization = withStorage(() => sessionStorage.getItem(LOGIN_KEY)) ?? "";
+dropIfLoggedOut();
+window.addEventListener("storage", dropIfLoggedOut);
+window.addEventListener("pageshow", dropIfLoggedOut);
 
 export class ApiError extends Error {
   /**
@@ -103,12 +110,12 @@ export function unescapeBytes(text) {
  * limits it to this tab and origin. Local storage would keep it indefinitely, and a cookie would
  * also go to every other port of the host.
  * @template T
- * @param {(storage: Storage) => T} use
+ * @param {() => T} use
  * @returns {T | null} Null if the browser blocks storage. A login then lasts until the next reload.
  */
 function withStorage(use) {
   try {
-    return use(sessionStorage);
+    return use();
   } catch {
     return null;
   }
@@ -120,15 +127,38 @@ function withStorage(use) {
  */
 export function setCredentials(user, password) {
   authorization = `Basic ${btoa(toBytes(`${user}:${password}`))}`;
-  withStorage((storage) => storage.setItem(STORAGE_KEY, authorization));
+  withStorage(() => {
+    sessionStorage.setItem(LOGIN_KEY, authorization);
+    sessionStorage.setItem(LOGOUT_KEY, localStorage.getItem(LOGOUT_KEY) ?? "");
+  });
 }
 
 export function clearCredentials() {
   authorization = "";
-  withStorage((storage) => storage.removeItem(STORAGE_KEY));
+  withStorage(() => [LOGIN_KEY, LOGOUT_KEY].forEach((key) => sessionStorage.removeItem(key)));
+}
+
+/**
+ * Ends the logins of all tabs on this origin. Local storage gets a new mark, and a login is valid
+ * only with the mark under which it began. That also covers a tab that returns here later.
+ */
+export function endLogins() {
+  clearCredentials();
+  withStorage(() => localStorage.setItem(LOGOUT_KEY, `${Math.random()}`));
+}
+
+function dropIfLoggedOut() {
+  const isStale = () =>
+    (sessionStorage.getItem(LOGOUT_KEY) ?? "") !== (localStorage.getItem(LOGOUT_KEY) ?? "");
+  if (!authorization || !withStorage(isStale)) return;
+  clearCredentials();
+  session.dispatchEvent(new Event("logout"));
 }
 
 export const hasCredentials = () => authorization !== "";
+
+/** The user whose password this tab sends, if it has credentials. */
+export const userName = () => escapeBytes(atob(authorization.slice("Basic ".length)).split(":")[0]);
 
 /**
  * @param {string} path

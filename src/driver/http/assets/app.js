@@ -1,26 +1,40 @@
 // Starts the panels, and stops them while the login form is shown.
+//
+// Each node's page is an origin with its own storage, which no other page can clear. Logging out
+// therefore opens a window, and loads each other node's page in it with the fragment `#logout`.
+// That page ends its logins and confirms with a message.
 
-import { clearCredentials, hasCredentials, session, setCredentials } from "./api.js";
+import {
+  clearCredentials,
+  endLogins,
+  hasCredentials,
+  session,
+  setCredentials,
+  userName,
+} from "./api.js";
 import { startCharts } from "./charts.js";
-import { startCluster } from "./cluster.js";
+import { otherAddresses, startCluster } from "./cluster.js";
 import { byId, setText } from "./dom.js";
 import { startKeys } from "./keys.js";
 import { startLoad } from "./load.js";
 import { startMemory } from "./memory.js";
 
-/** Duplicating a tab copies its credentials, so logging out applies to all tabs of this origin. */
-const logouts = new BroadcastChannel("logout");
+const LOGOUT_FRAGMENT = "#logout";
+const LOGOUT_TIMEOUT_MS = 4000;
+
 let panels = new AbortController();
 
-/** @param {"login" | "dashboard"} view */
+/** @param {"login" | "dashboard" | "logout"} view */
 function show(view) {
   panels.abort();
-  byId("login").hidden = view !== "login";
-  for (const id of ["dashboard", "health", "account"]) byId(id).hidden = view === "login";
-  if (view === "login") {
-    byId("password").focus();
-    return;
+  for (const id of ["login", "logout"]) byId(id).hidden = view !== id;
+  for (const id of ["dashboard", "health", "whoami", "account"]) {
+    byId(id).hidden = view !== "dashboard";
   }
+  if (view === "login") byId("password").focus();
+  if (view !== "dashboard") return;
+  if (hasCredentials()) setText("logout-error", "");
+  setText("whoami", hasCredentials() ? `Logged in as ${userName()}` : "");
   setText("account", hasCredentials() ? "Log out" : "Log in");
   panels = new AbortController();
   startCluster(panels.signal);
@@ -30,15 +44,47 @@ function show(view) {
   startMemory(panels.signal);
 }
 
-function logOut() {
-  clearCredentials();
-  // Reloading drops everything that was read with the credentials.
+/**
+ * Drops everything that was read with the credentials, and the search.
+ * @param {string} warning Shown afterwards.
+ */
+function reload(warning) {
+  history.replaceState(warning, "", location.pathname);
   location.reload();
 }
 
-logouts.addEventListener("message", () => {
-  if (hasCredentials()) logOut();
-});
+/**
+ * @param {Window} helper
+ * @param {string} address
+ * @returns {Promise<boolean>} Whether that node's page has confirmed.
+ */
+async function logOutOf(helper, address) {
+  const url = new URL(`//${address}/${LOGOUT_FRAGMENT}`, location.href);
+  return new Promise((resolve) => {
+    setTimeout(() => resolve(false), LOGOUT_TIMEOUT_MS);
+    window.addEventListener("message", ({ origin, data }) => {
+      if (origin === url.origin && data === LOGOUT_FRAGMENT) resolve(true);
+    });
+    helper.location.replace(url);
+  });
+}
+
+async function logOut() {
+  endLogins();
+  show("logout");
+  const addresses = otherAddresses ?? [];
+  const helper = addresses.length ? window.open("", "", "popup,width=400,height=200") : null;
+  const missed = otherAddresses ? [] : ["any other nodes"];
+  for (const address of addresses) {
+    const isDone = helper && (await logOutOf(helper, address).catch(() => false));
+    if (!isDone) missed.push(address);
+  }
+  helper?.close();
+  const advice = "If you have logged in there, log out there too or close those tabs.";
+  reload(missed.length ? `Could not log out of ${missed.join(", ")}. ${advice}` : "");
+}
+
+session.addEventListener("logout", () => reload(""));
 
 session.addEventListener("unauthorized", () => {
   setText("login-error", hasCredentials() ? "Wrong user or password." : "");
@@ -55,13 +101,13 @@ byId("login").addEventListener("submit", (event) => {
   show("dashboard");
 });
 
-byId("account").addEventListener("click", () => {
-  if (!hasCredentials()) {
-    show("login");
-    return;
-  }
-  logouts.postMessage(null);
-  logOut();
-});
+byId("account").addEventListener("click", () => (hasCredentials() ? logOut() : show("login")));
 
-show("dashboard");
+if (location.hash === LOGOUT_FRAGMENT && window.opener) {
+  endLogins();
+  show("logout");
+  window.opener.postMessage(LOGOUT_FRAGMENT, "*");
+} else {
+  setText("logout-error", history.state ?? "");
+  show("dashboard");
+}

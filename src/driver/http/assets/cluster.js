@@ -53,6 +53,9 @@ const WARNINGS = new Map([
   ["limit_reached", "Limit reached"],
 ]);
 
+/** @type {string[] | null} The HTTP addresses of the other members, once they are known. */
+export let otherAddresses = null;
+
 /** @param {AbortSignal} signal */
 export function startCluster(signal) {
   poll(signal, POLL_MS, async () => showCluster(await report("cluster/info", signal)), showError);
@@ -60,6 +63,7 @@ export function startCluster(signal) {
 
 /** @param {Cluster} cluster */
 function showCluster({ id, name, leader, members, events, status }) {
+  otherAddresses = members.flatMap((member) => (member.id === id ? [] : (member.http ?? [])));
   document.title = `raftkv · node ${id}`;
   setText("identity", `${name} · node ${id}`);
   setText("offline", "");
