@@ -146,18 +146,18 @@ fn open_refuses_files_of_a_newer_format() {
 #[ignore = "needs mount"]
 fn open_refuses_a_read_only_directory() {
     let mount = SmallFilesystem::mount(4);
-    let data = mount.path().join("data");
-    let options = options(&data, SyncMode::Thread, 64 * 1024);
-    let (mut storage, _) = open(&options);
+    let writable = options(&mount.path().join("data"), SyncMode::Thread, 64 * 1024);
+    let (mut storage, _) = open(&writable);
     persist(&mut storage, 1, &entries(vec![entry(1, 1, b"x")])).unwrap();
     storage.close().unwrap();
-    mount.forbid_writes(true);
-    let error = Storage::open(&options).err().expect("nothing can be written");
+    let read_only = mount.read_only();
+    let data = read_only.path().join("data");
+    let opened = Storage::open(&options(&data, SyncMode::Thread, 64 * 1024));
+    let error = opened.err().expect("nothing can be written");
     let StorageError::Disk(failed) = &error else { panic!("{error}") };
     assert!(failed.file.starts_with(&data), "{error}");
     assert!(error.to_string().contains("Read-only file system"), "{error}");
-    mount.forbid_writes(false);
-    assert_eq!(open(&options).1.entries.len(), 1);
+    assert_eq!(open(&writable).1.entries.len(), 1);
 }
 
 #[test]

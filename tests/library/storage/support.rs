@@ -175,11 +175,14 @@ impl SmallFilesystem {
         self.directory.path()
     }
 
-    /// Remounts it read-only or read-write.
-    pub fn forbid_writes(&self, forbids: bool) {
-        let how = if forbids { "remount,ro" } else { "remount,rw" };
-        let remounted = Command::new("mount").args(["-o", how]).arg(self.path()).status();
-        assert!(remounted.unwrap().success());
+    /// Mounts it again, read-only, at another path. A remount would fail while a file is open for
+    /// writing, and a process that another test is starting holds copies of this one's descriptors.
+    pub fn read_only(&self) -> SmallFilesystem {
+        let directory = tempfile::tempdir().unwrap();
+        let paths = [self.path(), directory.path()];
+        let mounted = Command::new("mount").args(["-o", "bind,ro"]).args(paths).status();
+        assert!(mounted.unwrap().success(), "cannot mount the tmpfs again");
+        SmallFilesystem { directory }
     }
 
     /// Makes it larger or smaller.
