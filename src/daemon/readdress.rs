@@ -58,7 +58,7 @@ fn readdress(config: &Settings) -> Result<String> {
         Ok(text) => text.parse().with_context(|| dir.join(ORIGIN).display().to_string())?,
         Err(_) if old.lineage.is_copy_with(seed) => bail!(
             "this node has these addresses already, and has run since, so nothing was changed; if \
-             the other nodes were copied anew, copy this one too, or empty its data directory"
+             the other nodes were copied again, copy this one too, or empty its data directory"
         ),
         Err(_) => old.lineage.fingerprint(name),
     };

@@ -20,9 +20,6 @@ use crate::types::Instant;
 pub const RESENT: &str = "INDOUBT an identical write may have run, and its client has left without \
     the reply; this copy was not executed";
 
-/// Only this much at each end of a long command is hashed. A false match costs one error.
-const HASHED_BYTES: usize = 2048;
-
 /// Identifies a write or a transaction in one database.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Digest(u64);
@@ -37,12 +34,7 @@ impl Digest {
     #[inline]
     #[must_use]
     pub fn with(self, args: Args<'_>) -> Digest {
-        let bytes = args.encoded();
-        if bytes.len() <= 2 * HASHED_BYTES {
-            return self.with_bytes(bytes);
-        }
-        let ends = [&bytes[..HASHED_BYTES], &bytes[bytes.len() - HASHED_BYTES..]];
-        ends.into_iter().fold(Digest(self.0 ^ (bytes.len() as u64) << 8), Digest::with_bytes)
+        self.with_bytes(args.encoded())
     }
 
     #[inline]
@@ -56,6 +48,60 @@ impl Digest {
 #[inline]
 pub fn is_repeatable(command: &Spec) -> bool {
     command.has(Trait::ManagesSessions) || matches!(command.name, "lease|keepalive" | "script|load")
+}
+
+/// The answered writes of a connection's current pipeline, which a library would resend with the rest.
+///
+/// A pipeline ends when no command is unanswered. A connection that many tasks share may never reach
+/// that point, and its old writes would cause needless errors. Such a connection has few commands in
+/// flight, so the number of writes kept depends on that depth.
+#[derive(Default, Debug)]
+pub struct Answered {
+    writes: VecDeque<Digest>,
+    /// The most commands that were unanswered at one time.
+    depth: usize,
+    /// How many writes were refused as resends. They are kept in addition to the others.
+    refusals: usize,
+    /// A refusal is immediate, so the rest of its pipeline may arrive until this time.
+    continues_until: Instant,
+}
+
+impl Answered {
+    /// Records a write, and how many commands of its connection are unanswered.
+    #[inline]
+    pub fn push(&mut self, write: Digest, unanswered: usize) {
+        self.depth = self.depth.max(unanswered);
+        let most = (self.depth * limits::ANSWERED_WRITES_PER_COMMAND).max(limits::ANSWERED_WRITES);
+        if self.writes.len() >= (most + self.refusals).min(limits::ABANDONED_WRITES) {
+            self.writes.pop_front();
+        }
+        self.writes.push_back(write);
+    }
+
+    pub fn note_refusal(&mut self, now: Instant) {
+        self.refusals += 1;
+        self.continues_until = now.after(limits::CLIENT_IMPATIENCE);
+    }
+
+    /// Called while no command is unanswered. Returns whether the pipeline has ended.
+    #[inline]
+    pub fn end(&mut self, now: Instant) -> bool {
+        let has_ended = now >= self.continues_until;
+        if has_ended {
+            self.writes.clear();
+            self.writes.shrink_to(limits::ANSWERED_WRITES);
+            (self.depth, self.refusals) = (0, 0);
+        }
+        has_ended
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.writes.is_empty()
+    }
+
+    pub fn take(&mut self) -> VecDeque<Digest> {
+        std::mem::take(&mut self.writes)
+    }
 }
 
 /// The writes of the clients that have recently given up.
@@ -118,5 +164,25 @@ mod tests {
         assert_eq!(table.writes.len(), limits::ABANDONED_WRITES);
         table.expire(Instant::ZERO.after(limits::ABANDONED_WRITE_LIFETIME));
         assert!(table.is_empty() && table.order.capacity() == 0);
+    }
+
+    #[test]
+    fn a_deep_pipeline_keeps_more_answered_writes_than_a_shared_connection() {
+        for (depth, kept) in [(50, 1024), (2000, 20_000)] {
+            let mut answered = Answered::default();
+            (0..20_000).for_each(|_| answered.push(Digest::start(0), depth));
+            assert_eq!(answered.take().len(), kept);
+        }
+    }
+
+    #[test]
+    fn a_copy_that_arrives_in_parts_is_one_pipeline() {
+        let mut answered = Answered::default();
+        answered.note_refusal(Instant::ZERO);
+        answered.push(Digest::start(0), 0);
+        assert!(!answered.end(Instant::ZERO.after(limits::CLIENT_IMPATIENCE / 2)));
+        assert_eq!(answered.writes.len(), 1);
+        assert!(answered.end(Instant::ZERO.after(limits::CLIENT_IMPATIENCE)));
+        assert!(answered.writes.is_empty());
     }
 }

@@ -33,6 +33,11 @@ pub(crate) const PROXY_COMMAND_COST: usize = 128;
 /// more before they can make progress.
 pub(crate) const PROXY_BUFFERS_BYTES: usize = 48 * 1024 * 1024;
 
+/// How much of a client's input the proxy reads while the oldest command has waited this long. It
+/// must reach the end of the input to see that a client has given up.
+pub(crate) const PROXY_READ_AHEAD_BYTES: usize = 16 * 1024 * 1024;
+pub(crate) const PROXY_READ_AHEAD_AFTER: Duration = Duration::from_millis(200);
+
 /// An incomplete command stops counting towards that limit after this long without input.
 pub(crate) const PROXY_STALL: Duration = Duration::from_millis(200);
 

@@ -64,8 +64,10 @@ pub(crate) const CLIENT_IMPATIENCE: Duration = Duration::from_millis(200);
 pub(crate) const ABANDONED_WRITE_LIFETIME: Duration = Duration::from_secs(60);
 pub(crate) const ABANDONED_WRITES: usize = 128 * 1024;
 
-/// Of the writes in such a client's pipeline that were answered, the last this many are remembered.
+/// How many answered writes of such a client's pipeline are remembered: at least the first number,
+/// and the second for each command that was unanswered at one time.
 pub(crate) const ANSWERED_WRITES: usize = 1024;
+pub(crate) const ANSWERED_WRITES_PER_COMMAND: usize = 16;
 
 /// The expired sessions removed per entry. Clients cannot observe the delay.
 pub const EXPIRE_SESSIONS: usize = 256;

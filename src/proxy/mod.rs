@@ -272,6 +272,12 @@ impl Proxy {
         self.enforce_buffer_limit();
     }
 
+    /// The poll has shown that a client has closed its sending side. Some input may still be unread.
+    pub fn closing(&mut self, now: Instant, client: SocketId) {
+        self.shared.now = now;
+        self.update(client.owner(), Connection::note_close);
+    }
+
     /// The other side has closed its sending side of a socket. A client may still read replies.
     pub fn ended(&mut self, now: Instant, socket: SocketId) {
         self.shared.now = now;
@@ -299,10 +305,10 @@ impl Proxy {
     /// Whether the driver should read from a socket now.
     pub fn wants_input(&self, socket: SocketId) -> bool {
         // During a stop, a client that is not read would seem to have ended its pipeline.
-        let is_short = self.transient_bytes > scaled(limits::PROXY_BUFFERS_BYTES)
-            && !(self.shared.stop.is_some() && socket.is_client());
+        let is_exempt = self.shared.stop.is_some() && socket.is_client();
+        let (now, bytes) = (self.shared.now, if is_exempt { 0 } else { self.transient_bytes });
         let entry = self.connections.get(&socket.owner());
-        entry.is_none_or(|entry| entry.connection.wants_input(socket, is_short))
+        entry.is_none_or(|entry| entry.connection.wants_input(now, socket, bytes))
     }
 
     /// Handles the timers that are due. All input that had arrived by `read_at` has been passed in.

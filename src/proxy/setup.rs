@@ -40,7 +40,7 @@ pub(super) struct Setup {
     /// The user name and password of the last successful login.
     login: Option<[Vec<u8>; 2]>,
     pub is_resp3: bool,
-    database: u8,
+    pub database: u8,
     /// The last command that has changed each of the simple settings.
     settings: BTreeMap<&'static str, Command>,
     /// Each `CLIENT TRACKING ON` since tracking was last off. They can add prefixes.

@@ -258,6 +258,9 @@ impl ProxyServer {
                 if socket.wants_flush() {
                     self.unflushed.push(id);
                 }
+                if event.is_read_closed() && id.is_client() {
+                    self.proxy.closing(now, id);
+                }
             }
         }
     }

@@ -42,7 +42,7 @@ use super::notices::Notices;
 use super::replies::SILENCE;
 use crate::config::{NotifyFlags, Settings, is_local};
 use crate::diagnosis::limits::UNREAD_MESSAGES;
-use crate::kv::abandoned::{Abandoned, Digest};
+use crate::kv::abandoned::{Abandoned, Answered, Digest};
 use crate::kv::acl::Proof;
 use crate::kv::dispatch::{ConnectionSettings, Spec, Trait};
 use crate::kv::resend::invites_resend;
@@ -178,13 +178,16 @@ pub struct Burst {
     pub may_park_write: bool,
     /// Writes of this burst that ran or may still run.
     writes: usize,
-    /// The slots and digests of the last ones that a resend must not repeat.
+    /// The slots and digests of the last ones that a resend must not repeat, and the earlier ones.
     digests: VecDeque<(u64, Digest)>,
+    answered: Answered,
     has_given_up: bool,
     /// More of this burst waits in the socket, so it continues even if all replies have left.
     is_throttled: bool,
     /// When that was last the case.
     throttled_at: Option<Instant>,
+    /// When the unread input was first seen. It may be only the end of the input.
+    unread_since: Option<Instant>,
 }
 
 /// A connection's replies and pushes, in order.

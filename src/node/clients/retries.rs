@@ -9,10 +9,11 @@
 use std::time::Duration;
 
 use super::{Clients, Origin, Slot};
-use crate::kv::abandoned::{Digest, RESENT, is_repeatable};
-use crate::kv::dispatch::{CommandArgs, Group, Spec};
+use crate::kv::abandoned::{Digest, RESENT};
+use crate::kv::dispatch::{Group, Spec};
 use crate::limits;
 use crate::node::effect::Effect;
+use crate::proto::args::Args;
 use crate::proto::reply::Reply;
 use crate::types::{ClientId, Instant};
 
@@ -51,30 +52,31 @@ impl Clients {
         }
     }
 
-    /// Records a write that is about to run. If it repeats an abandoned one, answers it and returns `true`.
+    /// Records a write or a transaction that is about to run. If it repeats an abandoned one, answers
+    /// it and returns `true`.
     #[inline]
-    pub fn refuses_resend(
+    pub fn refuses_resend<'a>(
         &mut self,
+        now: Instant,
         origin: Origin,
-        (command, args): CommandArgs<'_>,
+        commands: impl IntoIterator<Item = Args<'a>>,
         effects: &mut Vec<Effect>,
     ) -> bool {
         let Some(client) = self.find(origin.client) else { return false };
-        if client.mark.is_some()
-            || client.is_http
-            || origin.scope.may_block
-            || is_repeatable(command)
-        {
+        if client.mark.is_some() || client.is_http || origin.scope.may_block {
             return false;
         }
-        let (write, digests) =
-            (Digest::start(origin.scope.database).with(args), &mut client.burst.digests);
-        while digests.len() >= client.outbox.slots.len() + limits::ANSWERED_WRITES {
-            digests.pop_front();
+        let write = commands.into_iter().fold(Digest::start(origin.scope.database), Digest::with);
+        let (burst, outbox) = (&mut client.burst, &client.outbox);
+        let depth = outbox.slots.len().max(burst.digests.len());
+        while let Some(&(_, old)) = burst.digests.front().filter(|it| it.0 < outbox.first_slot) {
+            burst.digests.pop_front();
+            burst.answered.push(old, depth);
         }
-        digests.push_back((origin.slot, write));
+        burst.digests.push_back((origin.slot, write));
         let is_resend = !self.abandoned.is_empty() && self.take_abandoned(origin.client, write);
         if is_resend {
+            self.find(origin.client).expect("it is connected").burst.answered.note_refusal(now);
             self.note_write(origin);
             self.answer(origin, Reply::Error(RESENT.into()), effects);
         }
@@ -107,16 +109,21 @@ impl Clients {
             return false;
         };
         let is_exempt = client.is_half_closed || client.is_behind || client.is_proxied;
-        let awaits_write = !client.burst.digests.is_empty() && !client.outbox.slots.is_empty();
+        let (burst, has_parked) = (&mut client.burst, !client.parked.requests.is_empty());
+        let has_write = !burst.digests.is_empty()
+            || !burst.answered.is_empty()
+            || burst.may_park_write && has_parked;
+        let silence = burst.unread_since.unwrap_or(now).since(client.profile.active);
         let has_given_up = client.generation == id.generation
             && !is_exempt
-            && awaits_write
-            && client.blocked_on().is_none()
-            && now.since(client.profile.active) >= limits::CLIENT_IMPATIENCE;
+            && has_write
+            && (has_parked || !client.outbox.slots.is_empty())
+            && silence >= limits::CLIENT_IMPATIENCE;
         if has_given_up {
-            client.burst.has_given_up = true;
-            for (_, write) in &client.burst.digests {
-                self.abandoned.add(now, client.login.user().as_bytes(), *write);
+            burst.has_given_up = true;
+            let last = burst.digests.iter().map(|(_, write)| *write);
+            for write in burst.answered.take().into_iter().chain(last) {
+                self.abandoned.add(now, client.login.user().as_bytes(), write);
             }
         }
         has_given_up
@@ -124,8 +131,10 @@ impl Clients {
 
     /// Called when a connection's input is left in its socket.
     pub fn note_throttled(&mut self, now: Instant, id: ClientId) {
+        let unread_since = self.get(id).and_then(|client| client.burst.unread_since);
         self.note_arrival(now, id);
         let Some(client) = self.find(id) else { return };
+        client.burst.unread_since = unread_since.or(Some(now));
         client.burst.is_throttled = true;
         client.burst.throttled_at = Some(now);
         if client.outbox.slots.is_empty() {
@@ -153,14 +162,17 @@ impl Clients {
     /// Called for newly read requests: starts a burst if all earlier replies have left.
     pub fn note_arrival(&mut self, now: Instant, id: ClientId) {
         let turn = self.turn;
-        if let Some(client) = self.find(id)
-            && !std::mem::take(&mut client.burst.is_throttled)
+        let Some(client) = self.find(id) else { return };
+        client.burst.unread_since = None;
+        if !std::mem::take(&mut client.burst.is_throttled)
             && client.outbox.slots.is_empty()
             && client.parked.requests.is_empty()
             && client.outbox.left_in != turn
         {
             (client.burst.writes, client.burst.may_park_write) = (0, false);
-            client.burst.digests.clear();
+            if client.burst.answered.end(now) {
+                client.burst.digests.clear();
+            }
             client.burst.since = now;
         }
     }

@@ -20,6 +20,8 @@ pub(super) struct Input {
     undecoded_bytes: usize,
     /// When the last bytes arrived, or else when the client connected.
     pub arrived: Instant,
+    /// When the client closed its sending side, which may be long before that end is read.
+    pub closed_at: Option<Instant>,
     pub has_begun: bool,
     /// The client has sent more while it had unanswered commands, so it may write before it reads.
     pub has_overlapped: bool,
@@ -63,6 +65,11 @@ impl Input {
         self.undecoded_bytes > scaled(limits::PROXY_OUTPUT_BYTES)
     }
 
+    /// Whether it is backed up, and may still grow while the cluster does not answer.
+    pub fn may_read_ahead(&self) -> bool {
+        self.is_backed_up() && self.undecoded_bytes < scaled(limits::PROXY_READ_AHEAD_BYTES)
+    }
+
     pub fn recount(&self) {
         let bytes = self.undecoded.iter().map(Vec::len).sum();
         recount::same("the size of the undecoded input", self.undecoded_bytes, bytes);
@@ -90,6 +97,7 @@ impl Connection {
         if self.input.is_cut {
             return;
         }
+        self.end_pipeline(shared.now);
         self.input.arrived = shared.now;
         let is_first = !std::mem::replace(&mut self.input.has_begun, true);
         if is_first && bytes.first() == Some(&PREFACE_BYTE) {

@@ -316,11 +316,12 @@ impl Connection {
         }
     }
 
-    /// Whether to read from one of its sockets. `is_short` means that buffers must not grow.
-    pub fn wants_input(&self, socket: SocketId, is_short: bool) -> bool {
+    /// Whether to read from one of its sockets, given the transient bytes of all connections.
+    pub fn wants_input(&self, now: Instant, socket: SocketId, total_bytes: usize) -> bool {
         if self.transfer.held == Some(socket) {
             return false;
         }
+        let is_short = total_bytes > scaled(limits::PROXY_BUFFERS_BYTES);
         if socket != self.client {
             let limit = if is_short { 0 } else { scaled(limits::PROXY_OUTPUT_BYTES) };
             // Other connections wait for a claim to end, so a slow client must not delay that.
@@ -332,7 +333,10 @@ impl Connection {
         let must_send_more = self.backlog > 0 || self.queue.is_empty() && self.input.bytes() > 0;
         // A blocked client must be noticed when it leaves.
         let is_blocked = self.queue.len() == 1 && self.queue[0].class.blocks();
-        must_send_more || (!is_short || is_blocked) && !self.input.is_backed_up()
+        must_send_more
+            || (!is_short || is_blocked) && !self.input.is_backed_up()
+            || total_bytes <= scaled(limits::PROXY_BUFFERS_BYTES) / 2
+                && self.reads_ahead_at() <= now
     }
 
     pub fn set_backlog(&mut self, now: Instant, socket: SocketId, bytes: usize) {
@@ -358,6 +362,10 @@ impl Connection {
         } else if self.phase == Phase::Open {
             self.receive_from_client(shared, bytes);
         }
+    }
+
+    pub fn note_close(&mut self, shared: &mut Shared) {
+        self.input.closed_at.get_or_insert(shared.now);
     }
 
     pub fn end_input(&mut self, shared: &mut Shared) {
@@ -392,6 +400,7 @@ impl Connection {
         if wait.number.is_some() || self.link.as_ref().is_some_and(|link| link.sent > 0) {
             return self.close(shared);
         }
+        self.forget_unsent_writes(shared);
         self.clear_queue();
         self.input.discard();
     }
@@ -437,7 +446,8 @@ impl Connection {
 
     /// When something is due, unless an event comes first.
     pub fn deadline(&self, shared: &Shared) -> Instant {
-        let stall = Some(self.input.stalls_at()).filter(|at| *at > shared.now);
+        let changes = [self.input.stalls_at(), self.reads_ahead_at()];
+        let change = changes.into_iter().filter(|at| *at > shared.now).min();
         let deadlines = [
             self.link_deadline(shared),
             self.check_deadline(shared),
@@ -447,7 +457,7 @@ impl Connection {
             self.transfer.read_until.unwrap_or(Instant::NEVER),
             self.quit_deadline(shared).unwrap_or(Instant::NEVER),
         ];
-        deadlines.into_iter().fold(stall.unwrap_or(Instant::NEVER), Instant::min)
+        deadlines.into_iter().fold(change.unwrap_or(Instant::NEVER), Instant::min)
     }
 
     /// Closes the connection once nothing precedes its `QUIT`, protocol error or end of input.

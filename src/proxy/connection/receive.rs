@@ -425,12 +425,12 @@ impl Connection {
         if self.setup.record(&mut request, reply, start) && self.phase == Phase::Open {
             prepared(&mut self.output).extend_from_slice(conflict.as_deref().unwrap_or(reply));
         }
-        if self.queue.is_empty() && self.input.bytes() == 0 {
+        if let Some(write) = request.digest {
+            self.pipeline.answered.push(write, self.queue.len());
+        }
+        if self.end_pipeline(self.input.arrived) {
             (self.has_written, self.window) = (false, limits::PROXY_WINDOW);
             self.queue.shrink_to(16);
-            self.pipeline.end();
-        } else if let Some(write) = request.digest {
-            self.pipeline.note_answered(write);
         }
         request.command
     }

@@ -3,14 +3,13 @@
 //! A write gets its digest when it is decoded, and a transaction's belongs to its `EXEC`. It is
 //! compared with the abandoned writes at once, unless it follows a login that is still unanswered.
 
-use std::collections::VecDeque;
-
 use super::{Connection, Phase, Shared};
-use crate::kv::abandoned::{Digest, RESENT, is_repeatable};
+use crate::kv::abandoned::{Answered, Digest, RESENT, is_repeatable};
 use crate::limits;
 use crate::proto::integer::parse_integer;
 use crate::proxy::answer::error;
 use crate::proxy::request::{Class, Request};
+use crate::types::Instant;
 
 #[derive(Default, Debug)]
 pub(super) struct Pipeline {
@@ -20,8 +19,7 @@ pub(super) struct Pipeline {
     transaction: Option<(Digest, bool)>,
     /// How many commands at the end of the queue have not been compared yet.
     pub unchecked: usize,
-    /// The last answered writes since the queue was empty.
-    answered: VecDeque<Digest>,
+    pub answered: Answered,
     has_given_up: bool,
 }
 
@@ -49,22 +47,33 @@ impl Pipeline {
         }
         None
     }
-
-    /// Records a write that was answered while later commands were not.
-    pub fn note_answered(&mut self, write: Digest) {
-        if self.answered.len() == limits::ANSWERED_WRITES {
-            self.answered.pop_front();
-        }
-        self.answered.push_back(write);
-    }
-
-    #[inline]
-    pub fn end(&mut self) {
-        self.answered.clear();
-    }
 }
 
 impl Connection {
+    /// Ends the pipeline if no command is unanswered or incomplete, and returns whether that is so.
+    #[inline]
+    pub(super) fn end_pipeline(&mut self, now: Instant) -> bool {
+        let is_idle = self.queue.is_empty() && self.input.bytes() == 0;
+        if is_idle {
+            self.pipeline.answered.end(now);
+            // A `SELECT` may have been refused or discarded.
+            if self.pipeline.transaction.is_none() {
+                self.pipeline.database = self.setup.database;
+            }
+        }
+        is_idle
+    }
+
+    /// From when the client is read beyond the usual limit, because it gets no replies.
+    pub(super) fn reads_ahead_at(&self) -> Instant {
+        match self.queue.front().filter(|_| self.input.may_read_ahead()) {
+            Some(oldest) => {
+                oldest.since.max(self.progress_at).after(limits::PROXY_READ_AHEAD_AFTER)
+            }
+            None => Instant::NEVER,
+        }
+    }
+
     /// Replaces each new write that repeats an abandoned one by an error.
     #[inline]
     pub(super) fn refuse_resends(&mut self, shared: &mut Shared) {
@@ -84,6 +93,7 @@ impl Connection {
                 request.refuse(&error(RESENT.as_bytes()));
                 self.queue_bytes += request.command.cost();
                 self.has_written = true;
+                self.pipeline.answered.note_refusal(shared.now);
                 shared.counters.in_doubt += 1;
             }
         }
@@ -92,14 +102,14 @@ impl Connection {
     /// Remembers the pipeline of a client that is leaving, if it has waited for a reply in vain. The
     /// commands that do not fit the queue are dropped, because their resend could overtake them.
     pub(super) fn note_departure(&mut self, shared: &mut Shared) {
-        let has_waited = self.queue.front().is_some_and(|oldest| !oldest.class.blocks())
-            && self.backlog == 0
-            && shared.now.since(self.input.arrived) >= limits::CLIENT_IMPATIENCE;
+        let silence = self.input.closed_at.unwrap_or(shared.now).since(self.input.arrived);
+        let has_waited =
+            !self.queue.is_empty() && self.backlog == 0 && silence >= limits::CLIENT_IMPATIENCE;
         if !has_waited || self.input.is_ended || self.phase != Phase::Open {
             return;
         }
         let unanswered = self.queue.iter().filter_map(|request| request.digest);
-        for write in self.pipeline.answered.drain(..).chain(unanswered) {
+        for write in self.pipeline.answered.take().into_iter().chain(unanswered) {
             shared.abandoned.add(shared.now, self.setup.login_name(), write);
             self.pipeline.has_given_up = true;
         }

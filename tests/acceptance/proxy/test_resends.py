@@ -4,8 +4,10 @@ The rule is the same for the proxy and for a node's own clients, so most tests t
 Their write is a script that runs until the test ends it, whatever the speed of the machine.
 """
 
+import fcntl
 import select
 import socket
+import termios
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -23,6 +25,7 @@ from harness import (
     wait_for,
     wait_for_log,
 )
+from verdicts import has_unread_request
 
 on_each_route = pytest.mark.parametrize("route", ["node", "proxy"])
 
@@ -60,6 +63,18 @@ class Scene:
         """Send commands that include the long script, and give up while it runs."""
         client = send(self.server, *commands)
         self.wait_for_script()
+        self.give_up(client)
+
+    def give_up(self, client):
+        """Give up once the server has read everything, as it does within a library's timeout."""
+
+        def is_sent():
+            return not any(fcntl.ioctl(client, termios.TIOCOUTQ, bytes(4)))
+
+        wait_for(
+            "the server to read",
+            lambda: is_sent() and not has_unread_request(self.server),
+        )
         give_up(client)
 
     def resend(self, *commands):
@@ -75,7 +90,9 @@ class Scene:
 @pytest.fixture
 def scene(route, new_node, new_cluster):
     node = new_node({"scripts.time_limit_ms": int(TIMEOUT_S * 1000)})
-    return Scene(node, node if route == "node" else Proxy(new_cluster(0), seeds=[node]).start())
+    return Scene(
+        node, node if route == "node" else Proxy(new_cluster(0), seeds=[node]).start()
+    )
 
 
 def send(server, *commands):
@@ -117,7 +134,10 @@ def test_redis_py_with_its_defaults_runs_a_long_script_once(scene):
         try:
             scene.wait_for_script()
             before = len(connections)
-            wait_for("the client to time out and reconnect", lambda: len(connections) > before)
+            wait_for(
+                "the client to time out and reconnect",
+                lambda: len(connections) > before,
+            )
         finally:
             scene.end_script()
         with pytest.raises(redis.ResponseError, match=REFUSAL):
@@ -193,6 +213,127 @@ def test_pipeline_that_is_resent_repeatedly_runs_once(scene):
     assert scene.counts("a", "n") == [1, 1]
 
 
+def pushes(count):
+    return [("RPUSH", "jobs", f"{number:0100}") for number in range(count)]
+
+
+def assert_pushed_once(scene, commands, replies):
+    scene.counts("n")
+    jobs = scene.node.call("LRANGE", "jobs", 0, -1)
+    assert len(jobs) == len(set(jobs))
+    accepted = {
+        it[2].encode()
+        for it, reply in zip(commands, replies, strict=True)
+        if reply != REFUSAL
+    }
+    assert accepted <= set(jobs)
+
+
+@on_each_route
+def test_pipeline_that_exceeds_flow_control_runs_once(scene):
+    commands = pushes(6000)
+    scene.abandon(LONG_INCR, *commands)
+    first, *replies = scene.resend(LONG_INCR, *commands)
+    assert first == REFUSAL
+    assert_pushed_once(scene, commands, replies)
+
+
+@on_each_route
+def test_thousands_of_answered_writes_run_once_although_a_copy_times_out_too(scene):
+    commands, wait = pushes(3000), ("BLPOP", "reply", 0)
+    client = scene.server.connect()
+    # The pause lets the whole pipeline arrive before any of it is answered.
+    scene.node.call("CLIENT", "PAUSE", int(TIMEOUT_S * 1000), "WRITE")
+    client.sendall(encode(*commands[:1500]))
+    wait_for("the server to read", lambda: not has_unread_request(scene.server))
+    client.sendall(encode(*commands[1500:], wait))
+    scene.node.call("CLIENT", "UNPAUSE")
+    assert read(client, len(commands))[-1] == len(commands)
+    scene.give_up(client)
+    for _ in range(2):
+        client = send(scene.server, *commands, wait)
+        assert set(read(client, len(commands))) == {REFUSAL}
+        scene.give_up(client)
+    assert scene.node.call("LLEN", "jobs") == len(commands)
+
+
+@on_each_route
+@pytest.mark.parametrize(
+    "wait", ["BLPOP reply 0", "XREAD BLOCK 0 STREAMS reply $", "WAIT 5 0"]
+)
+def test_writes_around_a_blocking_command_run_once(scene, wait):
+    pipeline = [("INCR", "before"), wait.split(), ("INCR", "after")]
+    client = send(scene.server, *pipeline)
+    assert read(client) == [1]
+    scene.give_up(client)
+    client = send(scene.server, *pipeline)
+    assert read(client) == [REFUSAL]
+    scene.give_up(client)
+    before, after = scene.counts("before", "after")
+    assert before == 1 and after <= 1
+
+
+@on_each_route
+def test_write_that_a_pause_holds_runs_once(scene):
+    scene.node.call("CLIENT", "PAUSE", int(TIMEOUT_S * 1000), "WRITE")
+    scene.give_up(send(scene.server, ("INCR", "a")))
+    client = send(scene.server, ("INCR", "a"))
+    scene.node.call("CLIENT", "UNPAUSE")
+    assert read(client) in ([1], [REFUSAL])
+    assert scene.counts("a") in ([0], [1])
+
+
+@on_each_route
+def test_copy_is_remembered_while_its_rest_waits(scene):
+    scene.abandon(LONG_INCR)
+    client = send(scene.server, LONG_INCR, ("WATCH", "x"))
+    assert read(client) == [REFUSAL]
+    scene.give_up(client)
+    assert scene.resend(LONG_INCR) == [REFUSAL]
+    assert scene.counts("n") == [1]
+
+
+@on_each_route
+def test_transaction_is_recognised_although_its_watched_key_has_changed(scene):
+    transaction = [("MULTI",), ("INCR", "a"), LONG_INCR, ("EXEC",)]
+    client = scene.server.connect()
+    client.call("WATCH", "a")
+    client.sendall(encode(*transaction))
+    scene.wait_for_script()
+    scene.give_up(client)
+    scene.end_script()
+    assert scene.counts("a") == [1]
+    assert scene.resend(("WATCH", "a"), *transaction)[-1] == REFUSAL
+    assert scene.counts("a", "n") == [1, 1]
+
+
+@on_each_route
+def test_long_command_that_differs_only_in_its_middle_is_another_write(scene):
+    first, second = (("RPUSH", "jobs", "x" * 5000 + it + "x" * 5000) for it in "ab")
+    scene.abandon(first, LONG_INCR)
+    assert scene.resend(second, first) == [2, REFUSAL]
+
+
+@on_each_route
+def test_discarded_select_does_not_hide_a_resend(scene):
+    client = scene.server.connect()
+    client.pipeline(["MULTI"], ["SELECT", 1], ["DISCARD"])
+    client.sendall(encode(LONG_INCR))
+    scene.wait_for_script()
+    give_up(client)
+    assert scene.resend(LONG_INCR) == [REFUSAL]
+
+
+@on_each_route
+@pytest.mark.parametrize("count", [3900, 4100, 4300, 20000])
+def test_long_pipeline_of_a_client_that_closes_at_once_runs_whole(scene, count):
+    client = scene.server.connect()
+    scene.node.call("CLIENT", "PAUSE", 600, "WRITE")
+    client.sendall(encode(*pushes(count)), socket.MSG_MORE)
+    client.shutdown(socket.SHUT_WR)
+    assert read(client, count) == list(range(1, count + 1))
+
+
 @on_each_route
 def test_other_users_databases_and_arguments_are_not_affected(scene):
     scene.node.call("ACL", "SETUSER", "ann", "on", ">secret", "~*", "+@all")
@@ -223,7 +364,9 @@ def test_client_that_sends_and_closes_at_once_is_not_remembered(scene):
 )
 def test_blocking_command_can_be_resent(scene, command, release):
     def wait_for_blocked(count):
-        wait_for(f"{count} blocked", lambda: scene.node.info()["blocked_clients"] == count)
+        wait_for(
+            f"{count} blocked", lambda: scene.node.info()["blocked_clients"] == count
+        )
 
     scene.node.call("SET", "lock", "another owner")
     client = send(scene.server, command.split())
@@ -257,7 +400,9 @@ def test_write_that_the_proxy_only_held_succeeds_when_it_is_resent(scene):
     wait_for("the proxy to notice", lambda: not proxy.get("/readyz").ok)
     for count in range(1, 3):
         client = send(proxy, ("INCR", "a"))
-        wait_for("the write", lambda count=count: proxy.metrics()["commands_total"] == count)
+        wait_for(
+            "the write", lambda count=count: proxy.metrics()["commands_total"] == count
+        )
         give_up(client)
     client = send(proxy, ("INCR", "a"))
     scene.node.start()
@@ -267,14 +412,18 @@ def test_write_that_the_proxy_only_held_succeeds_when_it_is_resent(scene):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with Cluster(tmp_path_factory.mktemp("resends") / "cluster", 3, LONG_REQUESTS) as cluster:
+    with Cluster(
+        tmp_path_factory.mktemp("resends") / "cluster", 3, LONG_REQUESTS
+    ) as cluster:
         yield cluster.start()
 
 
 @pytest.mark.slow
 @on_each_route
 @pytest.mark.parametrize("count", [1, 4])
-def test_clients_that_resend_while_the_majority_is_away_count_once(cluster, cleanup, route, count):
+def test_clients_that_resend_while_the_majority_is_away_count_once(
+    cluster, cleanup, route, count
+):
     """Like redis-rb, each client waits for a second, reconnects and resends once."""
     cluster.wait_ready()
     server, *followers = cluster.leader_first()

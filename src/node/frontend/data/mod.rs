@@ -38,7 +38,8 @@ use uploads::Uploader;
 use writes::OwnBatch;
 
 use crate::config::Settings;
-use crate::kv::dispatch::logged::{Logged, Owned};
+use crate::kv::abandoned::is_repeatable;
+use crate::kv::dispatch::logged::{Logged, Owned, is_exec};
 use crate::kv::dispatch::{CommandArgs, Executor, Flags, ReadMode, Spec, Trait};
 use crate::kv::engine::work::Until;
 use crate::kv::rng::Rng;
@@ -148,7 +149,9 @@ impl DataPath {
         in_batch: bool,
         effects: &mut Vec<Effect>,
     ) {
-        if command.is_write() && backend.clients.refuses_resend(origin, (command, args), effects) {
+        // A transaction has been checked already, by the commands that its client has sent.
+        let may_repeat = command.is_write() && !is_repeatable(command) && !is_exec(command.code);
+        if may_repeat && backend.clients.refuses_resend(now, origin, [args], effects) {
             return;
         }
         if self.needs_upload(backend, origin, (command, args)) {

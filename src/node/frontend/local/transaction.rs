@@ -143,11 +143,15 @@ fn exec(call: &mut NodeCall<'_>, _: Args<'_>) -> Outcome {
     }
     let is_guarded = guard.is_some();
     guard.into_iter().for_each(|guard| call.backend.clients.hold_guard(origin, guard));
+    let sent = transaction.commands().map(|(_, args)| args);
+    if whole.0.is_write()
+        && call.backend.clients.refuses_resend(call.now, origin, sent, call.effects)
+    {
+        return LATER;
+    }
     if call.data.needs_upload(call.backend, origin, whole) {
-        if !call.backend.clients.refuses_resend(origin, whole, call.effects) {
-            let command = composite.into_command(TABLE.exec(transaction.effect));
-            call.data.upload(call.backend, call.now, origin, command);
-        }
+        let command = composite.into_command(TABLE.exec(transaction.effect));
+        call.data.upload(call.backend, call.now, origin, command);
         return LATER;
     }
     call.data.route(call.backend, call.now, origin, whole, call.in_batch, call.effects);
