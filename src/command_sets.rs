@@ -168,6 +168,8 @@ since! {
 
 since! {
     NINTH:
+    /// A write that keeps a key's time to live keeps its lease too, and `CAS` accepts `KEEPTTL`.
+    keeps_leases,
     /// The leader logs that the default user needs a password.
     records_required_password,
     /// Every member has protected mode, so no rollout is cutting off clients without a password.

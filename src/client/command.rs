@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use crate::kv::commands::collections::blocking::with_wait;
+use crate::kv::commands::server::watches::parse_read;
 use crate::kv::dispatch::Flags;
 use crate::kv::dispatch::logged::Owned;
 use crate::kv::table::TABLE;
+use crate::proto::args::{Args, push_arg};
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::{push_bulk, push_count};
 
@@ -30,6 +32,12 @@ pub(super) fn extra_timeout(args: &[impl AsRef<[u8]>]) -> Duration {
             _ => HOUR,
         },
         _ if is_command(args, "SAVE") => HOUR,
+        _ if is_command(args, "KREAD") => {
+            let mut encoded = Vec::new();
+            args.iter().for_each(|arg| push_arg(&mut encoded, arg.as_ref()));
+            let read = parse_read(Args::new(args.len() as u32, &encoded)).ok();
+            read.and_then(|read| read.block_ms).map(blocked_for).unwrap_or_default()
+        }
         _ => blocking_time(args).unwrap_or_default(),
     }
 }
@@ -40,7 +48,12 @@ fn blocking_time(args: &[impl AsRef<[u8]>]) -> Option<Duration> {
         .lookup(args.first()?.as_ref())
         .filter(|command| command.flags.contains(Flags::BLOCKING) && command.takes(args.len()))?;
     let ms = with_wait(command, Owned::new(command, args).args(), |wait| wait.timeout_ms)?;
-    Some(Duration::from_millis(if ms == 0 { u32::MAX.into() } else { ms.min(u32::MAX.into()) }))
+    Some(blocked_for(ms))
+}
+
+/// The duration of a timeout for which 0 means none.
+fn blocked_for(ms: u64) -> Duration {
+    Duration::from_millis(if ms == 0 { u32::MAX.into() } else { ms.min(u32::MAX.into()) })
 }
 
 #[cfg(test)]

@@ -5,6 +5,9 @@
 //! a client that *gives up*: it leaves with unanswered commands, some time after its last input. Each
 //! remembered write makes one identical command of that user and database fail with `INDOUBT`.
 //!
+//! A client that waits for data does not give up: that is how every idle worker leaves, and an error
+//! for the write before its next pop would cost it the job.
+//!
 //! That reply is true even if another client has sent the command: an identical write may have run.
 //! A write that has certainly not run is forgotten, so its resend succeeds.
 

@@ -65,6 +65,12 @@ pub(crate) const PROXY_COPIES_BYTES: usize = PUSHED_BYTES / 8;
 /// values, and a large message closes the clients that have not read the oldest large push.
 pub(crate) const LARGE_OUTPUT_BYTES: usize = 4 * LARGE_COMMAND_BYTES;
 
+/// The most changes in the reply to a `KREAD` without `COUNT`.
+pub(crate) const READ_CHANGES: usize = 1000;
+
+/// After a `KREAD`, the history keeps its full size this long for the client's next one.
+pub(crate) const NEXT_READ_WAIT: Duration = Duration::from_secs(10);
+
 /// The bytes sent to a watcher at once. A single larger change may exceed it.
 pub const WATCH_SLICE_BYTES: usize = 128 * 1024;
 

@@ -24,6 +24,7 @@ impl Node {
             return;
         };
         let is_followed = self.backend.subscriptions.needs_history()
+            || self.backend.subscriptions.reads.need_history()
             || self.backend.clients.watches_absent_keys();
         let has_many_waiters = self.frontend.waits.blocking.is_large();
         self.backend.replica.machine_mut().bound_history(is_followed || has_many_waiters);

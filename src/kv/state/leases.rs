@@ -15,7 +15,7 @@ use crate::proto::empty_payload::EmptyPayload;
 use crate::proto::entry::Entry;
 use crate::testing::bugs::{Mutation, is_on};
 use crate::testing::recount;
-use crate::types::{ClusterTime, LeaseId};
+use crate::types::{ClusterTime, LeaseId, Revision};
 
 /// The estimated overhead of a lease, and of an attached key beyond one copy of its bytes.
 const LEASE_BYTES: usize = 160;
@@ -455,6 +455,22 @@ impl Store {
             }
             lease => Ok(lease),
         }
+    }
+
+    /// Like [`set`](Store::set), for a command that keeps the key's `deadline`. It keeps the lease too.
+    #[inline]
+    pub(in crate::kv) fn edit(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        deadline: Option<ClusterTime>,
+    ) -> Revision {
+        let may_keep = !self.leases.by_key.is_empty() && self.command_set().keeps_leases();
+        let lease = may_keep.then(|| self.leases.of_key(&self.locate(key))).flatten();
+        let lease = lease.filter(|_| self.contains(key));
+        let revision = self.set(key, value, deadline);
+        lease.inspect(|id| self.attach(key, *id));
+        revision
     }
 
     /// Attaches a key if it is live. The caller must check [`may_attach`](Store::may_attach) first.

@@ -691,7 +691,9 @@ impl Store {
         }
         self.revision = self.revision.next();
         self.records.append(handle, tail, self.revision);
-        self.leases.detach(key);
+        if !self.command_set.keeps_leases() {
+            self.leases.detach(key);
+        }
         self.content_bytes += tail.len();
         self.log_change(ChangeKind::Appended, key, tail, None);
         length
@@ -714,7 +716,9 @@ impl Store {
             let is_whole = is_copied || !self.command_set.has_unbounded_transactions();
             self.work.touch(if is_whole { length } else { length - length_before + patch.len() });
             self.revision = next;
-            self.leases.detach(key);
+            if !self.command_set.keeps_leases() {
+                self.leases.detach(key);
+            }
             self.content_bytes += length - length_before;
             let RecordRef { value, deadline, .. } = self.records.at(handle);
             let detail = Detail { database: self.scope().database, ..Detail::default() };
@@ -735,7 +739,7 @@ impl Store {
         value[..length_before].copy_from_slice(before.map_or(&[], |record| record.value));
         value[offset..offset + patch.len()].copy_from_slice(patch);
         let deadline = before.and_then(|record| known_deadline(record.deadline));
-        self.set(name, &value, deadline);
+        self.edit(name, &value, deadline);
         length
     }
 

@@ -108,7 +108,10 @@ impl Clients {
         else {
             return false;
         };
-        let is_exempt = client.is_half_closed || client.is_behind || client.is_proxied;
+        let is_exempt = client.is_half_closed
+            || client.is_behind
+            || client.is_proxied
+            || client.awaits_only_data();
         let (burst, has_parked) = (&mut client.burst, !client.parked.requests.is_empty());
         let has_write = !burst.digests.is_empty()
             || !burst.answered.is_empty()

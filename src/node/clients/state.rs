@@ -66,6 +66,8 @@ pub enum Event {
     Data,
     /// More nodes to have the connection's last write: `WAIT` and `WAITAOF`.
     Replicas,
+    /// A change under a prefix: `KREAD`.
+    Changes,
     /// A snapshot to be durable: `SAVE`.
     Snapshot,
     /// Nothing: `DEBUG SLEEP`.
@@ -137,6 +139,12 @@ impl Client {
     /// The event that the connection is blocked on, if any.
     pub fn blocked_on(&self) -> Option<Event> {
         if let State::Blocked { event, .. } = self.state { Some(event) } else { None }
+    }
+
+    /// Whether its oldest unanswered command waits for an element or a change.
+    pub(super) fn awaits_only_data(&self) -> bool {
+        matches!(self.state, State::Blocked { command, event: Event::Data | Event::Changes }
+            if command.slot == self.outbox.first_slot)
     }
 
     /// Whether a reply to `origin` is only the result of one attempt by a blocking command.

@@ -13,6 +13,7 @@ mod patterns;
 mod peers;
 mod prefix_index;
 mod pubsub;
+mod reads;
 mod resumption;
 mod shared_scan;
 mod tracking;
@@ -29,6 +30,8 @@ pub use peers::Announcement;
 use peers::PeerCounts;
 pub use pubsub::Kind;
 use pubsub::Subscribers;
+pub use reads::Read;
+use reads::Reads;
 pub use resumption::Resumption;
 use resumption::{Cursors, Proxied};
 use tracking::Trackers;
@@ -41,9 +44,10 @@ use super::replica::Replica;
 use super::replies::split_address;
 use crate::config::{NotifyFlags, Settings};
 use crate::kv::acl::User;
-use crate::kv::commands::server::watches::parse as parse_watch;
+use crate::kv::commands::server::watches::{compacted_error, parse as parse_watch};
 use crate::kv::dispatch::{Access, Target};
 use crate::kv::state::history::{History, Position};
+use crate::kv::state::store::Store;
 use crate::kv::table::TABLE;
 use crate::limits::{self, scaled};
 use crate::proto::args::Args;
@@ -55,6 +59,7 @@ use crate::types::{ClientId, Instant, LogIndex, Revision, ServerId};
 pub struct Subscriptions {
     /// Watches of prefixes.
     watches: Watches,
+    pub reads: Reads,
     /// Subscriptions to channels.
     subscribers: Subscribers,
     shard_subscribers: Subscribers,
@@ -156,10 +161,12 @@ impl Subscriptions {
         };
         let monitored = self.monitors.has(client).then_some((0..limits::DATABASES, &b""[..]));
         let mut watched = self.watches.prefixes(client).map(|(own, prefix)| (own..own + 1, prefix));
+        let read = self.reads.prefix(client).map(|(own, prefix)| (own..own + 1, prefix));
         // The databases of invalidations and keyspace events are checked at their delivery.
         let tracked = self.trackers.broadcast_prefixes(client);
         may_read("monitor", &mut monitored.into_iter())
             && may_read("kwatch", &mut watched)
+            && may_read("kread", &mut read.into_iter())
             && may_read("client|tracking", &mut tracked.into_iter().map(|prefix| (0..0, prefix)))
             && may_subscribe("subscribe", Kind::Channel, false)
             && may_subscribe("psubscribe", Kind::Pattern, false)
@@ -176,11 +183,14 @@ impl Subscriptions {
     pub fn prepare_history(&self, config: &Settings, history: &mut History) {
         history.retain(self.retained(config));
         history.retain_large(!self.watches.is_empty() || !self.proxied.history_keepers.is_empty());
-        history.defer_eviction(!self.watches.is_empty() || !self.trackers.is_empty());
+        history.defer_eviction(
+            !self.watches.is_empty() || !self.trackers.is_empty() || !self.reads.is_empty(),
+        );
     }
 
     /// Shrinks the history to its limit, and saves what watchers and tracking clients still need.
     pub fn evict_excess(&mut self, history: &mut History) {
+        self.reads.scan(history);
         self.saved.0 = self.saved_after(history);
         let (delivered, trackers) = (self.delivered, &mut self.trackers);
         let mut save = self.watches.saver(delivered);
@@ -281,6 +291,7 @@ impl Subscriptions {
         } else if self.subscribers.has_more()
             || self.shard_subscribers.has_more()
             || self.trackers.has_garbage()
+            || self.reads.has_due()
         {
             Instant::ZERO
         } else {
@@ -312,6 +323,7 @@ impl Subscriptions {
 
     pub fn recount(&self, clients: &Clients) {
         self.watches.recount(clients);
+        self.reads.recount(clients);
         self.subscribers.recount(clients);
         self.shard_subscribers.recount(clients);
         self.trackers.recount(clients);
@@ -405,6 +417,7 @@ impl Subscriptions {
             }
         }
         self.trackers.free_slice();
+        self.reads.expire(now);
         self.position = history.end();
         self.entry_starts.clear();
         self.delivered = revision;
@@ -437,6 +450,7 @@ impl Subscriptions {
 
         self.events.follow(replica);
         self.watches.reset(self.delivered);
+        self.reads.wake_all();
         self.changes.abandon();
         self.subscribers.reset(clients, effects);
         self.shard_subscribers.reset(clients, effects);
@@ -481,16 +495,8 @@ impl Subscriptions {
         };
         let store = replica.store();
         let after = watch.from.unwrap_or(store.revision());
-        if after > store.revision() && !is_current {
-            return Reply::Error("CLUSTERDOWN this node has not reached that revision yet".into());
-        }
-        if after > store.revision() || store.has_skipped(after) {
-            let text = format!(
-                "COMPACTED {} this cluster has never had that revision, so it is from another \
-                 history: read the keys again and watch from their revision",
-                store.revision()
-            );
-            return Reply::Error(text.into());
+        if let Some(refusal) = refuse_unknown_revision(store, after, is_current) {
+            return refusal;
         }
         // A proxy moves a watch that has ended at a large value, until every node has refused it.
         let lost = store.history().next_if_lost(after).filter(|(change, detail)| {
@@ -498,11 +504,7 @@ impl Subscriptions {
         });
         let floor = lost.map_or(store.history().floor(), |(change, _)| change.revision);
         if after < floor {
-            let text = format!(
-                "COMPACTED {floor} changes up to this revision were discarded: read the keys \
-                 again and watch from their revision"
-            );
-            return Reply::Error(text.into());
+            return compacted_error(floor);
         }
         charge(replica, limits::WATCH_BYTES + watch.prefix.len());
         let watches = &mut self.watches;
@@ -526,4 +528,21 @@ impl Subscriptions {
             ),
         }
     }
+}
+
+/// The error for a revision that the store has not had. `is_current` means that it does not lag.
+pub fn refuse_unknown_revision(store: &Store, after: Revision, is_current: bool) -> Option<Reply> {
+    if after > store.revision() && !is_current {
+        return Some(Reply::Error(
+            "CLUSTERDOWN this node has not reached that revision yet".into(),
+        ));
+    }
+    (after > store.revision() || store.has_skipped(after)).then(|| {
+        let text = format!(
+            "COMPACTED {} this cluster has never had that revision, so it is from another \
+             history: read the keys again and watch from their revision",
+            store.revision()
+        );
+        Reply::Error(text.into())
+    })
 }

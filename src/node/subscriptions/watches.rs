@@ -30,7 +30,7 @@ use crate::testing::steps;
 use crate::types::{ClientId, Instant, Revision};
 
 /// What it costs to find a revision in the history, which means scanning a chunk.
-const SEARCH_BYTES: usize = limits::HISTORY_CHUNK_BYTES / 32;
+pub(super) const SEARCH_BYTES: usize = limits::HISTORY_CHUNK_BYTES / 32;
 
 /// The watchers of one prefix.
 #[derive(Default, Debug)]
@@ -167,13 +167,22 @@ fn has_ended(
     ended.get(&client).is_some_and(|prefixes| prefixes.contains(prefix))
 }
 
+/// Whether a change is under a prefix, which starts with its database.
+pub(super) fn concerns(prefix: &[u8], change: &Change<'_>, detail: Detail) -> bool {
+    match change.kind {
+        ChangeKind::Cleared => !detail.is_special || prefix[0] == detail.database,
+        ChangeKind::Message => false,
+        _ => prefix[0] == detail.database && change.key.starts_with(&prefix[1..]),
+    }
+}
+
 /// The groups whose prefixes a changed key starts with. `key` is a buffer.
-fn matching<'a>(
-    groups: &'a BTreeMap<Prefix, Group>,
+pub(super) fn matching<'a, G>(
+    groups: &'a BTreeMap<Prefix, G>,
     lengths: &BTreeMap<usize, usize>,
     (change, detail): (&Change<'_>, Detail),
     key: &mut Vec<u8>,
-) -> impl Iterator<Item = (&'a Prefix, &'a Group)> {
+) -> impl Iterator<Item = (&'a Prefix, &'a G)> {
     key.clear();
     key.push(detail.database);
     key.extend_from_slice(change.key);
@@ -780,12 +789,7 @@ fn read_slice<'a>(
             break;
         };
         *budget = budget.saturating_sub(limits::WATCH_BYTES + change.key.len());
-        let concerns = match change.kind {
-            ChangeKind::Cleared => !detail.is_special || prefix[0] == detail.database,
-            ChangeKind::Message => false,
-            _ => prefix[0] == detail.database && change.key.starts_with(&prefix[1..]),
-        };
-        if concerns && change.revision > *after {
+        if concerns(prefix, &change, detail) && change.revision > *after {
             if detail.is_large {
                 *after = change.revision.prev();
                 return (messages, Some(change));

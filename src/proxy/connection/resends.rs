@@ -66,7 +66,7 @@ impl Connection {
 
     /// From when the client is read beyond the usual limit, because it gets no replies.
     pub(super) fn reads_ahead_at(&self) -> Instant {
-        match self.queue.front().filter(|_| self.input.may_read_ahead()) {
+        match self.queue.front().filter(|it| !it.class.blocks() && self.input.may_read_ahead()) {
             Some(oldest) => {
                 oldest.since.max(self.progress_at).after(limits::PROXY_READ_AHEAD_AFTER)
             }
@@ -103,8 +103,11 @@ impl Connection {
     /// commands that do not fit the queue are dropped, because their resend could overtake them.
     pub(super) fn note_departure(&mut self, shared: &mut Shared) {
         let silence = self.input.closed_at.unwrap_or(shared.now).since(self.input.arrived);
-        let has_waited =
-            !self.queue.is_empty() && self.backlog == 0 && silence >= limits::CLIENT_IMPATIENCE;
+        let is_delayed =
+            |it: &Request| !it.class.blocks() || matches!(it.name(), "wait" | "waitaof");
+        let has_waited = self.queue.front().is_some_and(is_delayed)
+            && self.backlog == 0
+            && silence >= limits::CLIENT_IMPATIENCE;
         if !has_waited || self.input.is_ended || self.phase != Phase::Open {
             return;
         }

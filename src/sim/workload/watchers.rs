@@ -1,7 +1,7 @@
 //! Simulated clients that watch a prefix and resume on another server after the last revision seen.
 //!
 //! [`crate::sim::checkers`] verifies every notification (*watch-lossless*). Watchers use the real
-//! codecs and never inspect server state.
+//! codecs and never inspect server state. The second watcher uses `KREAD` on every other connection.
 
 use std::time::Duration;
 
@@ -45,6 +45,8 @@ pub(crate) struct Watcher {
     stage: Stage,
     /// The revision up to which it has all changes, or `None` if it must start from scratch.
     revision_seen: Option<Revision>,
+    /// Whether this connection uses `KREAD`.
+    reads: bool,
     /// The number of watches started, which identifies the one that a timer belongs to.
     watches: u64,
     random: Xoshiro256PlusPlus,
@@ -56,6 +58,9 @@ enum Stage {
     Asked,
     Watching,
 }
+
+/// Small enough for replies to be cut, and for reads to time out.
+const READ_OPTIONS: [&[u8]; 4] = [b"COUNT", b"3", b"BLOCK", b"40"];
 
 impl Watcher {
     /// All watchers of a run.
@@ -69,6 +74,7 @@ impl Watcher {
             decoder: ReplyDecoder::new(),
             stage: Stage::Asked,
             revision_seen: None,
+            reads: false,
             watches: 0,
             random: Xoshiro256PlusPlus::seed_from_u64(random.random_range(0..=u64::MAX)),
         };
@@ -81,11 +87,17 @@ impl Watcher {
             let bulks = words.iter().map(|word| Reply::bulk(word)).collect();
             Reply::Array(bulks).encode(Protocol::Resp2, &mut out);
         };
-        if self.protocol == Protocol::Resp3 {
+        if self.stage == Stage::Introduced {
             push_command(&[b"HELLO", b"3"]);
         }
         match self.revision_seen {
             None => push_command(&[b"KWATCH", self.prefix]),
+            Some(revision_seen) if self.reads => {
+                let after = revision_seen.0.to_string();
+                push_command(
+                    &[&[b"KREAD", self.prefix, after.as_bytes()], &READ_OPTIONS[..]].concat(),
+                )
+            }
             Some(revision_seen) => push_command(&[
                 b"KWATCH",
                 self.prefix,
@@ -137,6 +149,7 @@ impl World {
             Protocol::Resp3 => Stage::Introduced,
         };
         watcher.watches += 1;
+        watcher.reads = number == 1 && watcher.watches % 2 == 0 && watcher.revision_seen.is_some();
         let (bytes, watch) = (watcher.request(), watcher.watches);
         self.network.send(self.now, stream, 0, bytes);
         if self.watchers[number].revision_seen.is_some() {
@@ -185,6 +198,27 @@ impl World {
         }
     }
 
+    /// Checks the reply to a `KREAD` as the events of a watch, and sends the next one.
+    fn watcher_has_read(&mut self, number: usize, reply: &[Value]) {
+        let [reached @ Value::Integer(_), Value::Array(changes)] = reply else {
+            panic!("watch-lossless: w{number} has read {reply:?}");
+        };
+        let watcher = &mut self.watchers[number];
+        if self.checkers.distrusted.contains(&watcher.server) {
+            return;
+        }
+        let progress = Value::Array(vec![Value::Bulk(b"progress".into()), reached.clone()]);
+        for change in changes.iter().chain([&progress]) {
+            let Value::Array(fields) = change else { panic!("watch-lossless: {change:?}") };
+            let head = [Value::Bulk(b"kwatch".into()), Value::Bulk(watcher.prefix.into())];
+            let seen = watcher.revision_seen.expect("a read has no event that ends it");
+            let event = [&head[..], fields].concat();
+            watcher.revision_seen = self.checkers.check_notification(watcher.prefix, seen, &event);
+        }
+        let stream = watcher.stream.expect("the reply has come on it");
+        self.network.send(self.now, stream, 0, watcher.request());
+    }
+
     fn watcher_handles(&mut self, number: usize, value: Value) {
         let watcher = &mut self.watchers[number];
         match (watcher.stage, value) {
@@ -199,6 +233,7 @@ impl World {
                 watcher.stage = Stage::Watching;
                 self.checkers.check_watch_start(after);
             }
+            (Stage::Asked, Value::Array(reply)) => self.watcher_has_read(number, &reply),
             (Stage::Introduced | Stage::Asked, Value::Error(text)) => {
                 if let Some(rest) = text.strip_prefix("COMPACTED ") {
                     let floor = rest.split(' ').next().and_then(|word| word.parse().ok());

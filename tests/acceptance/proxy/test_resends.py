@@ -43,6 +43,7 @@ SCRIPT = f"""
     until tonumber(redis.call('INFO', 'clients'):match('connected_clients:(%d+)')) >= {CROWD}
     return redis.call('INCR', KEYS[1])"""
 LONG_INCR = ("EVAL", SCRIPT, 1, "n")
+LONG_WAIT = ("WAIT", 5, 0)
 
 
 class Scene:
@@ -71,10 +72,7 @@ class Scene:
         def is_sent():
             return not any(fcntl.ioctl(client, termios.TIOCOUTQ, bytes(4)))
 
-        wait_for(
-            "the server to read",
-            lambda: is_sent() and not has_unread_request(self.server),
-        )
+        wait_for("the server to read", lambda: is_sent() and not has_unread_request(self.server))
         give_up(client)
 
     def resend(self, *commands):
@@ -90,9 +88,7 @@ class Scene:
 @pytest.fixture
 def scene(route, new_node, new_cluster):
     node = new_node({"scripts.time_limit_ms": int(TIMEOUT_S * 1000)})
-    return Scene(
-        node, node if route == "node" else Proxy(new_cluster(0), seeds=[node]).start()
-    )
+    return Scene(node, node if route == "node" else Proxy(new_cluster(0), seeds=[node]).start())
 
 
 def send(server, *commands):
@@ -134,10 +130,7 @@ def test_redis_py_with_its_defaults_runs_a_long_script_once(scene):
         try:
             scene.wait_for_script()
             before = len(connections)
-            wait_for(
-                "the client to time out and reconnect",
-                lambda: len(connections) > before,
-            )
+            wait_for("the client to time out and reconnect", lambda: len(connections) > before)
         finally:
             scene.end_script()
         with pytest.raises(redis.ResponseError, match=REFUSAL):
@@ -222,9 +215,7 @@ def assert_pushed_once(scene, commands, replies):
     jobs = scene.node.call("LRANGE", "jobs", 0, -1)
     assert len(jobs) == len(set(jobs))
     accepted = {
-        it[2].encode()
-        for it, reply in zip(commands, replies, strict=True)
-        if reply != REFUSAL
+        it[2].encode() for it, reply in zip(commands, replies, strict=True) if reply != REFUSAL
     }
     assert accepted <= set(jobs)
 
@@ -240,7 +231,7 @@ def test_pipeline_that_exceeds_flow_control_runs_once(scene):
 
 @on_each_route
 def test_thousands_of_answered_writes_run_once_although_a_copy_times_out_too(scene):
-    commands, wait = pushes(3000), ("BLPOP", "reply", 0)
+    commands, wait = pushes(3000), LONG_WAIT
     client = scene.server.connect()
     # The pause lets the whole pipeline arrive before any of it is answered.
     scene.node.call("CLIENT", "PAUSE", int(TIMEOUT_S * 1000), "WRITE")
@@ -258,11 +249,23 @@ def test_thousands_of_answered_writes_run_once_although_a_copy_times_out_too(sce
 
 
 @on_each_route
-@pytest.mark.parametrize(
-    "wait", ["BLPOP reply 0", "XREAD BLOCK 0 STREAMS reply $", "WAIT 5 0"]
-)
-def test_writes_around_a_blocking_command_run_once(scene, wait):
-    pipeline = [("INCR", "before"), wait.split(), ("INCR", "after")]
+@pytest.mark.parametrize("wait", ["BLPOP jobs 0", "XREAD BLOCK 0 STREAMS jobs $"])
+def test_worker_that_writes_before_it_waits_can_be_restarted(scene, wait):
+    for count in range(1, 3):
+        client = send(scene.server, ("INCR", "heartbeats"), wait.split())
+        assert read(client) == [count]
+        scene.give_up(client)
+
+
+@on_each_route
+def test_write_before_a_blocking_command_is_remembered_while_it_is_unanswered(scene):
+    scene.abandon(LONG_INCR, ("BLPOP", "jobs", 0))
+    assert scene.resend(LONG_INCR) == [REFUSAL]
+
+
+@on_each_route
+def test_writes_around_a_wait_for_replicas_run_once(scene):
+    pipeline = [("INCR", "before"), LONG_WAIT, ("INCR", "after")]
     client = send(scene.server, *pipeline)
     assert read(client) == [1]
     scene.give_up(client)
@@ -364,9 +367,7 @@ def test_client_that_sends_and_closes_at_once_is_not_remembered(scene):
 )
 def test_blocking_command_can_be_resent(scene, command, release):
     def wait_for_blocked(count):
-        wait_for(
-            f"{count} blocked", lambda: scene.node.info()["blocked_clients"] == count
-        )
+        wait_for(f"{count} blocked", lambda: scene.node.info()["blocked_clients"] == count)
 
     scene.node.call("SET", "lock", "another owner")
     client = send(scene.server, command.split())
@@ -400,9 +401,7 @@ def test_write_that_the_proxy_only_held_succeeds_when_it_is_resent(scene):
     wait_for("the proxy to notice", lambda: not proxy.get("/readyz").ok)
     for count in range(1, 3):
         client = send(proxy, ("INCR", "a"))
-        wait_for(
-            "the write", lambda count=count: proxy.metrics()["commands_total"] == count
-        )
+        wait_for("the write", lambda count=count: proxy.metrics()["commands_total"] == count)
         give_up(client)
     client = send(proxy, ("INCR", "a"))
     scene.node.start()
@@ -412,18 +411,14 @@ def test_write_that_the_proxy_only_held_succeeds_when_it_is_resent(scene):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with Cluster(
-        tmp_path_factory.mktemp("resends") / "cluster", 3, LONG_REQUESTS
-    ) as cluster:
+    with Cluster(tmp_path_factory.mktemp("resends") / "cluster", 3, LONG_REQUESTS) as cluster:
         yield cluster.start()
 
 
 @pytest.mark.slow
 @on_each_route
 @pytest.mark.parametrize("count", [1, 4])
-def test_clients_that_resend_while_the_majority_is_away_count_once(
-    cluster, cleanup, route, count
-):
+def test_clients_that_resend_while_the_majority_is_away_count_once(cluster, cleanup, route, count):
     """Like redis-rb, each client waits for a second, reconnects and resends once."""
     cluster.wait_ready()
     server, *followers = cluster.leader_first()

@@ -44,9 +44,7 @@ def wait_refusing(nodes, reason):
     for node in nodes:
         wait_for(
             f"{node} to reply {reason!r}",
-            lambda node=node: all(
-                reason in error_of(node, *it) for it in DATA_COMMANDS
-            ),
+            lambda node=node: all(reason in error_of(node, *it) for it in DATA_COMMANDS),
         )
 
 
@@ -79,9 +77,7 @@ def copy_directory(source, target):
 def data_files(node):
     """The lineage, and a checksum of each file that opening the directory does not change."""
     rewritten = {node.data / name for name in ("LOCK", "meta", "meta.spare", "synced")}
-    sums = {
-        path: zlib.crc32(path.read_bytes()) for path in files(node).keys() - rewritten
-    }
+    sums = {path: zlib.crc32(path.read_bytes()) for path in files(node).keys() - rewritten}
     contents = text_of(execute("raftkvd", "inspect", node.data))
     return re.search(r"lineage\W+([0-9a-f]{16})", contents)[1], sums
 
@@ -125,9 +121,7 @@ class Regions:
 
     def __init__(self, new_cluster, voters, spares=0, settings=None, binaries=BIN):
         elections = DEFAULT_ELECTIONS if voters == 1 else {}
-        self.cluster = new_cluster(
-            voters + 1 + spares, elections | (settings or {}), binaries
-        )
+        self.cluster = new_cluster(voters + 1 + spares, elections | (settings or {}), binaries)
         self.network, nodes = Network(self.cluster), self.cluster.nodes
         self.home, (self.learner, *self.spares) = nodes[:voters], nodes[voters:]
         for node in nodes:
@@ -138,14 +132,11 @@ class Regions:
             node.start()
         # A follower may be configured to redirect its clients.
         first = wait_for(
-            "a leader",
-            lambda: [it for it in self.home if it.info()["raft_role"] == "leader"],
+            "a leader", lambda: [it for it in self.home if it.info()["raft_role"] == "leader"]
         )[0]
         wait_for("the first write", lambda: first.call("SET", "region", "home"))
         known = first.info()["raft_command_set_known"]
-        wait_for(
-            "the newest command set", lambda: first.info()["raft_command_set"] == known
-        )
+        wait_for("the newest command set", lambda: first.info()["raft_command_set"] == known)
         if voters == 1:
             first.allow_growth(self.learner)
         join(self.learner, first, "LEARNER")

@@ -160,7 +160,7 @@ fn run(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         if options.is_float {
             store.begin_command(INCRBYFLOAT);
         }
-        store.set(key, text.as_bytes(), old_deadline);
+        store.edit(key, text.as_bytes(), old_deadline);
         if deadline.is_some() || options.persists() && old_deadline.is_some() {
             store.set_deadline(key, deadline);
         }

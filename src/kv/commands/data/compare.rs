@@ -1,6 +1,7 @@
 //! Compare-and-set commands (CAS, CAD, DELIFEQ), and GETREV, which returns the revision for IFREV.
 
 use super::expiry::{Lifetime, Unit};
+use super::set::set_keeping_ttl;
 use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::Store;
 
@@ -13,7 +14,7 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
         .keys(Keys::UPDATES)
         .notifies_expire()
         .doc(
-            "key old new [EX seconds | PX milliseconds]",
+            "key old new [EX seconds | PX milliseconds | KEEPTTL]",
             "Set a key only if its current value matches",
             "1 if swapped, 0 if the value differs, -1 if the key does not exist.",
         )
@@ -63,6 +64,7 @@ struct Cas<'a> {
     old: &'a [u8],
     new: &'a [u8],
     lifetime: Option<Lifetime>,
+    keeps_ttl: bool,
 }
 
 fn parse_cas(args: Args<'_>) -> Result<Cas<'_>, CommandError> {
@@ -70,8 +72,11 @@ fn parse_cas(args: Args<'_>) -> Result<Cas<'_>, CommandError> {
     let (Some(key), Some(old), Some(new)) = (words.next(), words.next(), words.next()) else {
         return Err(CommandError::WrongArity("cas"));
     };
-    let lifetime = match (words.next(), words.next(), words.next()) {
+    let option = words.next();
+    let keeps_ttl = option.is_some_and(|option| is(option, "keepttl"));
+    let lifetime = match (option, words.next(), words.next()) {
         (None, ..) => None,
+        (_, None, _) if keeps_ttl => None,
         (Some(unit), Some(text), None) if unit.eq_ignore_ascii_case(b"ex") => {
             Some(Lifetime::relative(text, Unit::Seconds, "cas")?)
         }
@@ -80,7 +85,7 @@ fn parse_cas(args: Args<'_>) -> Result<Cas<'_>, CommandError> {
         }
         _ => return Err(CommandError::Syntax),
     };
-    Ok(Cas { key, old, new, lifetime })
+    Ok(Cas { key, old, new, lifetime, keeps_ttl })
 }
 
 fn need_of_cas(store: &Store, args: Args<'_>) -> Need {
@@ -91,12 +96,16 @@ fn need_of_cas(store: &Store, args: Args<'_>) -> Need {
 
 fn cas(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     let store = call.store_mut();
-    let Cas { key, old, new, lifetime } = parse_cas(args)?;
-
+    let Cas { key, old, new, lifetime, keeps_ttl } = parse_cas(args)?;
+    ensure(!keeps_ttl || store.command_set().keeps_leases(), CommandError::Syntax)?;
     let deadline = lifetime.map(|lifetime| lifetime.deadline(store, "cas")).transpose()?;
     match store.get(key) {
         None => Ok(NO_KEY),
         Some(item) if item.value != old => Ok(OTHER_VALUE),
+        Some(item) if keeps_ttl => {
+            set_keeping_ttl(store, key, new, item.deadline);
+            Ok(DONE)
+        }
         Some(_) => {
             store.set(key, new, deadline);
             Ok(DONE)

@@ -130,9 +130,11 @@ fn msetex(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
             call.stop_if(must_exist.is_some_and(|wanted| call.store().contains(key) != wanted));
             return ensure(key.len() <= limits::KEY_BYTES, CommandError::KeyTooLong);
         }
-        let deadline =
-            if keeps_ttl { call.store().get(key).and_then(|item| item.deadline) } else { deadline };
-        call.store_mut().set(key, value, deadline);
+        let store = call.store_mut();
+        match keeps_ttl {
+            true => store.edit(key, value, store.get(key).and_then(|item| item.deadline)),
+            false => store.set(key, value, deadline),
+        };
         call.job.total = 1;
         Ok(())
     })?;

@@ -96,7 +96,7 @@ fn add(call: &mut Call<'_>, args: Args<'_>, increment: i64) -> Outcome {
     let sum = current.checked_add(increment).ok_or(CommandError::IncrementOverflow)?;
     let mut text = Vec::with_capacity(20);
     push_integer(&mut text, sum);
-    store.set(key, &text, deadline);
+    store.edit(key, &text, deadline);
     Ok(Reply::Integer(sum))
 }
 
@@ -115,6 +115,6 @@ fn incrbyfloat(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
         None => (Decimal::zero(), None),
     };
     let sum = current.plus(addend).ok_or(CommandError::NotFinite)?;
-    store.set(key, sum.as_bytes(), deadline);
+    store.edit(key, sum.as_bytes(), deadline);
     Ok(Reply::bulk(sum.as_bytes()))
 }

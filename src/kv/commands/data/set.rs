@@ -10,7 +10,7 @@ use crate::kv::dispatch::prelude::*;
 use crate::kv::state::store::{Item, Store};
 use crate::limits;
 use crate::proto::integer::parse_integer;
-use crate::types::{LeaseId, Revision};
+use crate::types::{ClusterTime, LeaseId, Revision};
 
 /// A parsed SET command.
 pub(in crate::kv) struct Set<'a> {
@@ -229,15 +229,25 @@ pub(in crate::kv) fn apply(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
     if let Some(lease) = set.lease {
         store.may_attach(set.key, lease)?;
     }
-    if set.expiry == Expiry::Keep {
-        // The deadline is unchanged, so subscribers get a `set` event but no `expire` event.
-        store.begin_command(NEVER_LOGGED);
-    }
-    let revision = store.set(set.key, set.value, deadline);
+    let revision = match set.expiry {
+        Expiry::Keep => set_keeping_ttl(store, set.key, set.value, deadline),
+        _ => store.set(set.key, set.value, deadline),
+    };
     if let Some(lease) = set.lease {
         store.attach(set.key, lease);
     }
     Ok(if set.rev { Reply::Integer(revision.signed()) } else { reply })
+}
+
+/// Writes a value with `KEEPTTL`. Subscribers get a `set` event but no `expire` event.
+pub(super) fn set_keeping_ttl(
+    store: &mut Store,
+    key: &[u8],
+    value: &[u8],
+    deadline: Option<ClusterTime>,
+) -> Revision {
+    store.begin_command(NEVER_LOGGED);
+    store.edit(key, value, deadline)
 }
 
 pub(super) fn need(store: &Store, args: Args<'_>) -> Need {

@@ -38,9 +38,8 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
              revision; 0 means \"must not exist\". Otherwise both return nil for a missing key. \
              `REV` returns the new revision, a fencing token, instead of `OK`. `LEASE lease` \
              attaches the key to a lease, so it is deleted when the lease ends (at most 10,000 \
-             keys per lease; `NOLEASE no such lease` if it does not exist). Writing another value \
-             without LEASE detaches the key, even if the write keeps the time to live (APPEND, \
-             INCR, KEEPTTL).",
+             keys per lease; `NOLEASE no such lease` if it does not exist). A write that keeps the \
+             time to live (KEEPTTL, APPEND, INCR) keeps the lease, and any other detaches the key.",
         ),
     Spec::new("get", 2, Read(2, SET_1, get))
         .group(Group::String)

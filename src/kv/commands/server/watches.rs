@@ -1,10 +1,10 @@
-//! KWATCH and KUNWATCH: declarations, parsing and event format.
+//! KWATCH, KUNWATCH and KREAD: declarations, parsing and event format.
 //!
 //! As in etcd, a watcher receives every change after a revision, in order, and is notified if some
 //! have already left [`crate::kv::state::history`].
 
 use crate::kv::dispatch::prelude::*;
-use crate::kv::state::history::{Change, ChangeKind};
+use crate::kv::state::history::{Change, ChangeKind, Detail};
 use crate::limits;
 use crate::proto::integer::parse_integer;
 use crate::proto::reply::{push_bulk, push_count, push_number};
@@ -52,7 +52,69 @@ pub(in crate::kv) const COMMANDS: &[Spec] = &[
             "The number of watches cancelled.",
         )
         .own(),
+    Spec::new("kread", -3, Node)
+        .marked(Trait::NotInTransactions)
+        .marked(Trait::AwaitsEarlier)
+        .marked(Trait::Waits)
+        .check(|args| parse_read(args).map(drop))
+        .group(Group::PubSub)
+        .with(&[Flags::NOSCRIPT, Flags::STALE])
+        .targets(|args, visit| visit(Target::Prefix(args.get(1).unwrap_or_default()), Access::Read))
+        .marked(Trait::WatchesKeys)
+        .doc(
+            "prefix revision [COUNT count] [BLOCK milliseconds]",
+            "Read the changes to keys with a prefix after a revision, or wait for one",
+            "The revision to pass to the next call, and an array of changes, which is empty after \
+             a timeout. Each change has the fields of a `KWATCH` event from the event's name on.",
+        )
+        .since("0.8.0")
+        .errors("`COMPACTED revision ...`: changes up to that revision were discarded")
+        .differs(
+            "Not in Redis. It keeps no state on the connection, so it works through any pool, \
+             proxy or node. A reply has at most `count` changes (1,000 by default), and may have \
+             fewer although more exist. `BLOCK 0` waits without limit. A value of more than about \
+             8 MiB is reported as `update`, without the value.",
+        ),
 ];
+
+/// A parsed KREAD command.
+pub struct ChangeRead<'a> {
+    /// The prefix of the keys.
+    pub prefix: &'a [u8],
+    /// Only later changes are wanted.
+    pub after: Revision,
+    /// The most changes in the reply.
+    pub count: usize,
+    /// How long to wait for a change, where 0 means no limit.
+    pub block_ms: Option<u64>,
+}
+
+fn parse_unsigned(word: Option<&[u8]>) -> Result<u64, CommandError> {
+    let number = parse_integer(word.ok_or(CommandError::Syntax)?);
+    number.and_then(|number| u64::try_from(number).ok()).ok_or(CommandError::NotAnInteger)
+}
+
+/// Parses KREAD.
+///
+/// # Errors
+/// Fails on an unknown option, an invalid number or a prefix longer than the key size limit.
+pub fn parse_read(args: Args<'_>) -> Result<ChangeRead<'_>, CommandError> {
+    let mut words = args.iter().skip(1);
+    let prefix = words.next().ok_or(CommandError::WrongArity("kread"))?;
+    if prefix.len() > limits::KEY_BYTES {
+        return Err(CommandError::KeyTooLong);
+    }
+    let after = Revision(parse_unsigned(words.next())?);
+    let mut read = ChangeRead { prefix, after, count: limits::READ_CHANGES, block_ms: None };
+    while let Some(option) = words.next() {
+        match option {
+            _ if is(option, "count") => read.count = parse_unsigned(words.next())? as usize,
+            _ if is(option, "block") => read.block_ms = Some(parse_unsigned(words.next())?),
+            _ => return Err(CommandError::Syntax),
+        }
+    }
+    if read.count > 0 { Ok(read) } else { Err(CommandError::Syntax) }
+}
 
 /// A parsed KWATCH command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -76,9 +138,7 @@ pub fn parse(args: Args<'_>) -> Result<Watch<'_>, CommandError> {
     let from = match words.next() {
         None => None,
         Some(word) if word.eq_ignore_ascii_case(b"from") => {
-            let revision = parse_integer(words.next().ok_or(CommandError::Syntax)?);
-            let revision = revision.and_then(|revision| u64::try_from(revision).ok());
-            Some(Revision(revision.ok_or(CommandError::NotAnInteger)?))
+            Some(Revision(parse_unsigned(words.next())?))
         }
         Some(_) => return Err(CommandError::Syntax),
     };
@@ -98,31 +158,50 @@ fn begin(out: &mut Vec<u8>, count: usize, prefix: &[u8], event: &[u8], revision:
     push_number(out, revision.signed());
 }
 
-/// Appends the event that reports `change` to a watcher of `prefix`.
-pub fn push_change(out: &mut Vec<u8>, prefix: &[u8], change: &Change<'_>) {
+/// The name of a change's event, and its key, value and deadline as far as it has them.
+type Event<'a> = (&'static [u8], Option<&'a [u8]>, Option<&'a [u8]>, Option<i64>);
+
+fn event<'a>(change: &Change<'a>) -> Event<'a> {
     let deadline = change.deadline.map(|time| i64::try_from(time.0).unwrap_or(i64::MAX));
-    let (event, has_value): (&[u8], bool) = match (change.kind, deadline) {
-        (ChangeKind::Set, _) => (b"set", true),
-        (ChangeKind::Appended, _) => (b"append", true),
-        (ChangeKind::Deadline, Some(_)) => (b"expire", false),
-        (ChangeKind::Deadline, None) => (b"persist", false),
-        (ChangeKind::Deleted, _) => (b"del", false),
-        (ChangeKind::Expired, _) => (b"expired", false),
-        (ChangeKind::Cleared, _) => {
-            begin(out, 4, prefix, b"clear", change.revision);
-            return;
-        }
+    let (name, value): (&[u8], _) = match (change.kind, deadline) {
+        (ChangeKind::Set, _) => (b"set", Some(change.value)),
+        (ChangeKind::Appended, _) => (b"append", Some(change.value)),
+        (ChangeKind::Deadline, Some(_)) => (b"expire", None),
+        (ChangeKind::Deadline, None) => (b"persist", None),
+        (ChangeKind::Deleted, _) => (b"del", None),
+        (ChangeKind::Expired, _) => (b"expired", None),
+        (ChangeKind::Cleared, _) => return (b"clear", None, None, None),
         (ChangeKind::Message, _) => unreachable!("watchers receive only key changes"),
     };
-    let count = 5 + usize::from(has_value) + usize::from(deadline.is_some());
-    begin(out, count, prefix, event, change.revision);
-    push_bulk(out, change.key);
-    if has_value {
-        push_bulk(out, change.value);
-    }
-    if let Some(deadline) = deadline {
-        push_number(out, deadline);
-    }
+    (name, Some(change.key), value, deadline)
+}
+
+/// Appends the event that reports `change` to a watcher of `prefix`.
+pub fn push_change(out: &mut Vec<u8>, prefix: &[u8], change: &Change<'_>) {
+    let (name, key, value, deadline) = event(change);
+    let texts = key.into_iter().chain(value);
+    begin(out, 4 + texts.clone().count() + deadline.iter().count(), prefix, name, change.revision);
+    texts.for_each(|text| push_bulk(out, text));
+    deadline.into_iter().for_each(|deadline| push_number(out, deadline));
+}
+
+/// An element of KREAD's reply. Like a collection's contents, a large value is left out.
+pub(crate) fn change_reply(change: &Change<'_>, detail: Detail) -> Reply {
+    let is_update = detail.is_large || detail.is_special && change.kind == ChangeKind::Set;
+    let (name, key, value, deadline) =
+        if is_update { (&b"update"[..], Some(change.key), None, None) } else { event(change) };
+    let head = [Reply::bulk(name), Reply::Integer(change.revision.signed())];
+    let texts = key.into_iter().chain(value).map(Reply::bulk);
+    Reply::Array(head.into_iter().chain(texts).chain(deadline.map(Reply::Integer)).collect())
+}
+
+/// The reply to a command that needs changes up to `floor`, which were discarded.
+pub(crate) fn compacted_error(floor: Revision) -> Reply {
+    let text = format!(
+        "COMPACTED {floor} changes up to this revision were discarded: read the keys again and \
+         watch from their revision"
+    );
+    Reply::Error(text.into())
 }
 
 /// Appends the event for a changed collection. Its contents are not sent.

@@ -1,13 +1,18 @@
 //! The commands that start, end and inspect subscriptions, watches, tracking and monitors.
 
+use std::time::Duration;
+
 use super::{Handlers, NodeCall, now_or_later};
+use crate::kv::commands::server::watches::{ChangeRead, parse_read};
 use crate::kv::dispatch::Outcome;
 use crate::kv::error::CommandError;
 use crate::node::backend::Backend;
-use crate::node::subscriptions::Action;
+use crate::node::frontend::waiting::Waits;
 use crate::node::subscriptions::Kind::{self, Channel, Pattern};
+use crate::node::subscriptions::{Action, Read, refuse_unknown_revision};
 use crate::proto::args::Args;
 use crate::proto::reply::Reply;
+use crate::types::Instant;
 
 pub const HANDLERS: Handlers = &[
     ("subscribe", |call, args| change(call, PLAIN, true, args)),
@@ -18,6 +23,7 @@ pub const HANDLERS: Handlers = &[
     ("sunsubscribe", |call, args| change(call, SHARDED, false, args)),
     ("kwatch", watch),
     ("kunwatch", unwatch),
+    ("kread", read_changes),
     ("monitor", monitor),
     ("client|tracking", track),
     ("client|caching", choose_caching),
@@ -50,6 +56,28 @@ fn watch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
     let client = (call.id, call.client().is_proxied, call.client().is_covered);
     let Backend { subscriptions, replica, .. } = &mut *call.backend;
     Ok(subscriptions.begin_watch(replica, call.now, client, database, args))
+}
+
+fn read_changes(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {
+    let waited_ms = std::mem::take(&mut call.client().waited_ms);
+    let ChangeRead { prefix, after, count, block_ms } = parse_read(args)?;
+    let (origin, is_current) = (call.slot()?, call.client().is_covered);
+    if let Err(why) = call.backend.check_following() {
+        return Ok(why.reply());
+    }
+    if let Some(refusal) = refuse_unknown_revision(call.backend.replica.store(), after, is_current)
+    {
+        return Ok(refusal);
+    }
+    let prefix = [&[origin.scope.database], prefix].concat().into();
+    let blocks = block_ms.is_some() && !call.client().is_half_closed;
+    let until = match block_ms {
+        None | Some(0) => Instant::NEVER,
+        Some(ms) => call.now.after(Duration::from_millis(ms.saturating_sub(waited_ms).max(1))),
+    };
+    let Waits { progress, timers, .. } = &mut *call.waits;
+    progress.begin_read(timers, call.backend, origin, Read { prefix, after, count, blocks }, until);
+    now_or_later(None)
 }
 
 fn unwatch(call: &mut NodeCall<'_>, args: Args<'_>) -> Outcome {

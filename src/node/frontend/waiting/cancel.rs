@@ -62,12 +62,19 @@ impl Waits {
             (Event::Data, Cause::Stopping | Cause::Unavailable) => {
                 blocking.disconnect(timers, &mut backend.clients, id, effects)
             }
-            (_, Cause::Disconnected) => progress.remove(timers, id).is_some(),
-            (Event::Replicas, Cause::Unblocked { is_error }) => {
+            (_, Cause::Disconnected) => {
+                backend.subscriptions.reads.end(id);
+                progress.remove(timers, id).is_some()
+            }
+            (Event::Changes, Cause::HalfClosed) => {
+                backend.subscriptions.reads.stop_blocking(id);
+                true
+            }
+            (Event::Replicas | Event::Changes, Cause::Unblocked { is_error }) => {
                 progress.end(timers, backend, id, is_error.then(error), effects);
                 true
             }
-            (_, Cause::Stopping) => {
+            (_, Cause::Stopping) | (Event::Changes, Cause::Unavailable) => {
                 progress.end(timers, backend, id, None, effects);
                 true
             }

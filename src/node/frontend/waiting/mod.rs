@@ -149,7 +149,7 @@ impl Waits {
         while let Some(timer) = self.timers.pop_expired(times.next().unwrap_or(Instant::ZERO)) {
             self.fire(timer, data, backend, now, effects);
         }
-        self.progress.release_finished(&mut self.timers, backend, effects);
+        self.progress.release_finished(&mut self.timers, backend, now, effects);
         self.census.release_finished(&mut self.timers, backend, effects);
         self.census.ask(&mut self.timers, backend, now, effects);
         let may_pop = backend.has_visible_state() && !self.pause.holds(now, true);

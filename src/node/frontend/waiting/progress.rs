@@ -1,5 +1,5 @@
-//! Commands that wait for progress other than new data: `WAIT` and `WAITAOF` for replication,
-//! `SAVE` for a snapshot, and `DEBUG SLEEP` for time to pass.
+//! Commands that wait for something other than an element: `WAIT` and `WAITAOF` for replication,
+//! `KREAD` for changes, `SAVE` for a snapshot, and `DEBUG SLEEP` for time to pass.
 //!
 //! `WAIT 2 100` replies as soon as two other nodes have the connection's last write on disk, or
 //! after 100 ms with the number that have it by then. That number is exact on the leader. A
@@ -15,6 +15,7 @@ use crate::limits;
 use crate::node::backend::Backend;
 use crate::node::clients::{Clients, Event, Origin};
 use crate::node::effect::Effect;
+use crate::node::subscriptions::Read;
 use crate::proto::reply::Reply;
 use crate::testing::recount;
 use crate::types::{ClientId, Instant, LogIndex};
@@ -27,6 +28,8 @@ pub enum Goal {
         index: LogIndex,
         reply: fn(usize) -> Reply,
     },
+    /// The client's [`Read`] has found changes.
+    Changes,
     /// A snapshot includes this entry.
     Snapshot(LogIndex),
     Time,
@@ -88,6 +91,21 @@ impl ProgressWaits {
         None
     }
 
+    /// `KREAD`, which times out at `until`.
+    pub fn begin_read(
+        &mut self,
+        timers: &mut Timers,
+        backend: &mut Backend,
+        origin: Origin,
+        read: Read,
+        until: Instant,
+    ) {
+        timers.set(Timer::Blocked(origin.client), until);
+        backend.subscriptions.reads.begin(origin.client, read);
+        self.goals.insert(origin.client, Goal::Changes);
+        backend.clients.block(origin, Event::Changes);
+    }
+
     /// `SAVE`, whose snapshot has just been requested.
     pub fn begin_save(&mut self, backend: &mut Backend, origin: Origin) {
         let through = backend.replica.machine().snapshot_point().0.index;
@@ -125,17 +143,19 @@ impl ProgressWaits {
         Some(goal)
     }
 
-    /// Answers a client with `error` if there is one, or else with the progress so far.
+    /// Answers a client with `reply` if there is one, or else with the progress so far.
     pub(super) fn end(
         &mut self,
         timers: &mut Timers,
         backend: &mut Backend,
         id: ClientId,
-        error: Option<Reply>,
+        reply: Option<Reply>,
         effects: &mut Vec<Effect>,
     ) {
         let Some(goal) = self.remove(timers, id) else { return };
-        let reply = error.unwrap_or_else(|| match goal {
+        let reached = backend.subscriptions.reads.end(id);
+        let reply = reply.or(reached).unwrap_or_else(|| match goal {
+            Goal::Changes => unreachable!("the client has a read"),
             Goal::Replicas { index, reply, .. } => reply(replicas_with(backend, index)),
             Goal::Snapshot(through) => save_reply(backend, through),
             Goal::Time => Reply::OK,
@@ -148,10 +168,16 @@ impl ProgressWaits {
         &mut self,
         timers: &mut Timers,
         backend: &mut Backend,
+        now: Instant,
         effects: &mut Vec<Effect>,
     ) {
         if self.is_empty() {
             return;
+        }
+        if backend.has_visible_state() {
+            for (id, reply) in backend.subscriptions.reads.advance(now, backend.replica.store()) {
+                self.end(timers, backend, id, Some(reply), effects);
+            }
         }
         let mut finished = BTreeSet::<ClientId>::new();
         if !backend.replica.raft().is_leader() {

@@ -62,7 +62,7 @@ fn load(store: &Store, key: &[u8]) -> Outcome<Option<Sketch>> {
 fn save(call: &mut Call<'_>, key: &[u8]) {
     let (store, sketch) = (call.executor.store_mut(), std::mem::take::<Sketch>(call.job.state()));
     let deadline = store.get(key).and_then(|item| item.deadline);
-    store.set(key, &sketch.encode(), deadline);
+    store.edit(key, &sketch.encode(), deadline);
 }
 
 fn add(call: &mut Call<'_>, args: Args<'_>) -> Outcome {
